@@ -16,7 +16,7 @@ impl<'a> Planner<'a> {
     pub(super) fn balance(&mut self, settled: &[Shard<'a>]) {
         let moved = self.balance_store(settled, Store::Memory);
         self.balance_store(settled, Store::Disk);
-        let staying = settled.iter().filter(|shard| !moved.contains(&shard.id()));
+        let staying = settled.iter().filter(|shard| !moved.contains(&shard.id));
         for &shard in staying.filter(|shard| shard.table.takes_pushes()) {
             self.balance_primary(shard);
         }
@@ -48,7 +48,7 @@ impl<'a> Planner<'a> {
             };
             match self.best_move(from, &held[&from], &moved, mean) {
                 Some((shard, to)) => {
-                    moved.insert(shard.id());
+                    moved.insert(shard.id);
                     let plan = shard.moving(MoveCause::Rebalance, from, Some(to));
                     self.add(shard, plan, TaskState::Ready);
                 }
@@ -88,7 +88,7 @@ impl<'a> Planner<'a> {
             };
             let fits = |s: &&Shard<'a>| {
                 helps(s.stored_bytes(), empty)
-                    && !moved.contains(&s.id())
+                    && !moved.contains(&s.id)
                     && empty.takes(**s)
                     && keeps_domains(**s)
             };

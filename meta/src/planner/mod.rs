@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use mneme_proto::control::PoolReport;
 use mneme_proto::health::Sickness;
-use mneme_proto::ids::{Epoch, NodeId, ShardId, ShardIndex, TableId};
+use mneme_proto::ids::{Epoch, NodeId, ShardId, TableId};
 use mneme_proto::maintenance::MoveCause;
 use mneme_proto::map::TableState;
 
@@ -99,19 +99,13 @@ pub enum TaskState {
 #[derive(Clone, Copy)]
 struct Shard<'a> {
     table: &'a TableRecord,
-    index: ShardIndex,
+    id: ShardId,
     set: &'a ShardRecord,
     /// The size of one copy, with its previous version.
     bytes: u64,
 }
 
 impl<'a> Shard<'a> {
-    const fn id(&self) -> ShardId {
-        let table = self.table.id;
-        let shard = self.index;
-        ShardId { table, shard }
-    }
-
     /// Whether a copy of this shard counts against a node's memory or its disk.
     const fn store(&self) -> Store {
         match self.table.options.on_disk {
@@ -168,9 +162,9 @@ pub fn plan(state: &State, observed: &Observed, rebalances: bool) -> Vec<Task> {
         made.flat_map(|table| {
             let bytes = observed.table_bytes.get(&table.id).copied().unwrap_or(0);
             let bytes = (bytes / table.shards.len().max(1) as u64).max(PLANNED_SHARD_BYTES_MIN);
-            (0..).zip(&table.shards).map(move |(index, set)| Shard {
+            table.replica_sets().map(move |(id, set)| Shard {
                 table,
-                index: ShardIndex(index),
+                id,
                 set,
                 bytes,
             })
@@ -184,12 +178,12 @@ pub fn plan(state: &State, observed: &Observed, rebalances: bool) -> Vec<Task> {
         tasks: Vec::new(),
     };
     for shard in shards() {
-        if let Some(running) = shard.table.move_of(shard.index) {
+        if let Some(running) = shard.table.move_of(shard.id.shard) {
             planner.add(shard, running.plan, TaskState::Running);
         }
     }
     let mut settled = Vec::new();
-    for shard in shards().filter(|shard| shard.table.move_of(shard.index).is_none()) {
+    for shard in shards().filter(|shard| shard.table.move_of(shard.id.shard).is_none()) {
         let before = planner.tasks.len();
         planner.plan_shard(shard);
         if rebalances && planner.tasks.len() == before && planner.obstacle(shard).is_none() {
@@ -215,7 +209,7 @@ impl<'a> Planner<'a> {
         };
         let is_removal = plan.joiner.is_none() && !matches!(state, TaskState::Waits(_));
         self.tasks.push(Task {
-            shard: shard.id(),
+            shard: shard.id,
             epoch: shard.set.epoch,
             plan,
             source,
@@ -227,7 +221,7 @@ impl<'a> Planner<'a> {
 
     /// Returns a reason to postpone a move: copying keeps failing, or the primary's disk is faulty.
     fn risk(&self, shard: Shard<'a>, plan: MovePlan) -> Option<String> {
-        if let Some(why) = plan.joiner.and(self.observed.failing.get(&shard.id())) {
+        if let Some(why) = plan.joiner.and(self.observed.failing.get(&shard.id)) {
             return Some(format!("its copying keeps failing: {why}"));
         }
         let primary = shard.set.primary().filter(|_| shard.table.takes_pushes())?;

@@ -131,7 +131,7 @@ impl<'a> Planner<'a> {
     fn repair(&mut self, shard: Shard<'a>, live: usize) -> bool {
         let failed = || shard.set.members().filter(|copy| !self.state.is_live(copy));
         let away = failed().map(|copy| copy.node);
-        let away = away.chain(shard.table.removed_from(shard.index));
+        let away = away.chain(shard.table.removed_from(shard.id.shard));
         let awaited = away.filter_map(|node| Some((self.awaited_for(node)?, node)));
         let awaited: Vec<_> = awaited.collect();
         let given_up = failed().find(|copy| self.awaited_for(copy.node).is_none());

@@ -190,7 +190,7 @@ impl<'a> Nodes<'a> {
     ) -> Result<NodeId, String> {
         let rank = |(id, node): (&NodeId, &Node<'_>)| {
             let is_listed = shard.set.members().any(|copy| copy.node == *id);
-            let returns = is_listed || shard.table.removed_from(shard.index).any(|n| n == *id);
+            let returns = is_listed || shard.table.removed_from(shard.id.shard).any(|n| n == *id);
             let has_table = f64::from(u8::from(node.tables.contains(&shard.table.id)));
             let load = node.load_with(shard);
             let preference = (!returns, self.beside(shard, *id, leaver));

@@ -1,14 +1,12 @@
 //! Plans that are carried out on the real state machine, with nodes that do as they are told.
 
-use mneme_proto::control::{NodeRegistration, ShardReport, ShardStatus, TableRef};
-use mneme_proto::ids::{ClusterId, RegionId};
+use mneme_proto::control::{ShardReport, ShardStatus, TableRef};
 use mneme_proto::maintenance::Maintenance;
-use mneme_proto::map::{Coherence, Descriptor, Medium, RegionState, Tier};
 use mneme_proto::moves::{FinishedMove, MoveEnd};
-use mneme_proto::schema::{Dtype, RowSchema, TableKind, TableSpec};
 use mneme_proto::table_options::TableOptions;
 
 use super::*;
+use crate::fixture::{self, place_command, region, registration, reset_command, shard_id, spec};
 use crate::state::command::{Command, Outcome};
 use crate::state::sickness::Diagnosis;
 
@@ -22,12 +20,9 @@ struct Cluster {
 impl Cluster {
     /// A node of 100 GiB in each of these domains.
     fn new(domains: &[&str]) -> Self {
-        let state = State::default();
+        let state = fixture::Cluster::new().state;
         let observed = Observed::default();
         let mut cluster = Self { state, observed };
-        cluster.apply(Command::Found {
-            cluster: ClusterId(1),
-        });
         domains
             .iter()
             .for_each(|domain| cluster.add_node(domain, 100));
@@ -41,35 +36,20 @@ impl Cluster {
 
     fn add_node(&mut self, domain: &str, gib: u64) {
         let node = NodeId(self.observed.nodes.len() as u64 + 1);
-        let medium = Medium {
-            tier: Tier::Dram,
-            coherence: Coherence::Host,
-            page_bytes: 4096,
-            numa: -1,
-            paths: Vec::new(),
-        };
-        self.apply(Command::Register(NodeRegistration {
-            name: format!("n{node}"),
-            address: format!("n{node}:1"),
-            domain: domain.into(),
-            pools: Vec::new(),
-            media: vec![medium],
-            held: Vec::new(),
-            succeeds: None,
-        }));
-        let pool = PoolReport {
-            spec: String::new(),
-            tier: Tier::Dram,
-            limit_bytes: gib * GIB,
-            used_bytes: 0,
-            damaged_regions: 0,
-        };
+        let mut registration = registration(&format!("n{node}"), Vec::new());
+        registration.domain = domain.into();
+        registration.pools[0].limit_bytes = gib * GIB;
         let facts = NodeFacts {
             is_responsive: true,
-            pools: vec![pool],
+            pools: registration.pools.clone(),
             ..NodeFacts::default()
         };
+        self.apply(Command::Register(registration));
         self.observed.nodes.insert(node, facts);
+    }
+
+    fn facts(&mut self, node: u64) -> &mut NodeFacts {
+        self.observed.nodes.entry(NodeId(node)).or_default()
     }
 
     /// Creates a table with these replica sets and 1 GiB per shard.
@@ -80,22 +60,7 @@ impl Cluster {
     /// A table `on_disk` waits for its first version.
     fn create_in(&mut self, sets: &[&[u64]], on_disk: bool) -> TableId {
         let id = TableId(self.observed.table_bytes.len() as u64 + 1);
-        let mut options = TableOptions::default();
-        options.on_disk = on_disk;
-        options.replicas = sets[0].len() as u32;
-        let schema = RowSchema::single(Dtype::F32, 1);
-        self.apply(Command::CreateTable {
-            creator: None,
-            request: id.0,
-            spec: TableSpec {
-                tenant: "default".into(),
-                ..TableSpec::new(format!("t{id}"), TableKind::Hashed, schema)
-            },
-            loading: on_disk,
-            candidates: Vec::new(),
-            placed: sets.concat().into_iter().map(NodeId).collect(),
-            options,
-        });
+        self.apply(place_command(id.0, spec(&format!("t{id}")), sets, on_disk));
         self.observed
             .table_bytes
             .insert(id, sets.len() as u64 * GIB);
@@ -113,31 +78,19 @@ impl Cluster {
     }
 
     fn report(&mut self, table: TableId) {
-        for (shard, set) in (0..).map(ShardIndex).zip(self.table(table).shards) {
+        for (shard, set) in self.table(table).replica_sets() {
             for copy in &set.replicas {
                 let generation = self.state.node(copy.node).expect("listed").generations_from;
-                let region = Descriptor {
-                    region: RegionId(1),
-                    generation,
-                    state: RegionState::Mutable,
-                    medium: 0,
-                    rows: 0,
-                    bytes: 0,
-                    digest: 0,
-                };
                 let report = ShardReport {
-                    shard: ShardId { table, shard },
+                    shard,
                     epoch: set.epoch,
                     generation: 0.into(),
-                    status: ShardStatus::Serving(region),
+                    status: ShardStatus::Serving(region(generation, 0)),
                 };
-                let node = copy.node;
-                let incarnation = copy.incarnation;
-                let shards = vec![report];
                 self.apply(Command::Report {
-                    node,
-                    incarnation,
-                    shards,
+                    node: copy.node,
+                    incarnation: copy.incarnation,
+                    shards: vec![report],
                 });
             }
         }
@@ -257,11 +210,7 @@ fn a_drain_moves_only_copies_and_says_what_it_lacks() {
     assert_eq!(cluster.sets(alone), [[2], [2]]);
     assert!(cluster.obstacle().contains("add a node"));
     cluster.add_node("", 1);
-    assert!(
-        cluster.obstacle().contains("room"),
-        "{}",
-        cluster.obstacle()
-    );
+    assert_contains!(cluster.obstacle(), "room");
     cluster.add_node("", 100);
     cluster.observed.loading.insert(copied);
     assert!(cluster.obstacle().contains("staged"));
@@ -275,10 +224,7 @@ fn a_drain_moves_only_copies_and_says_what_it_lacks() {
 fn a_cancelled_move_cannot_be_finished_and_its_id_is_not_given_again() {
     let mut cluster = Cluster::new(&["", ""]);
     let table = cluster.create(&[&[1]]);
-    let shard = ShardId {
-        table,
-        shard: ShardIndex(0),
-    };
+    let shard = shard_id(table, 0);
     let mut ids = Vec::new();
     for _ in 0..2 {
         cluster.maintain(drain("n1", true));
@@ -349,19 +295,9 @@ fn a_rebalancing_fills_nodes_by_their_size_and_spreads_primaries() {
 fn copies_that_share_a_failure_domain_move_apart_when_they_can() {
     let mut cluster = Cluster::new(&["a", "a", "b"]);
     let table = cluster.create(&[&[1, 2], &[2, 1], &[1, 3]]);
-    cluster
-        .observed
-        .nodes
-        .get_mut(&NodeId(3))
-        .unwrap()
-        .is_responsive = false;
+    cluster.facts(3).is_responsive = false;
     assert!(cluster.plan().is_empty());
-    cluster
-        .observed
-        .nodes
-        .get_mut(&NodeId(3))
-        .unwrap()
-        .is_responsive = true;
+    cluster.facts(3).is_responsive = true;
     assert_eq!(cluster.settle().len(), 2);
     assert_eq!(cluster.sets(table), [[1, 3], [2, 3], [1, 3]]);
     assert!(cluster.plan().is_empty());
@@ -378,7 +314,7 @@ fn copies_leave_a_failed_disk_at_once_and_a_full_one_after_the_wait() {
         cluster.create(&[&[1, 2]]);
         let diagnosis = Diagnosis::Node(NodeId(2), 2.into(), Some(sickness));
         cluster.apply(Command::Diagnose(diagnosis));
-        let facts = cluster.observed.nodes.get_mut(&NodeId(2)).unwrap();
+        let facts = cluster.facts(2);
         facts.fault = Some("it is sick".into());
         facts.sickness = Some((sickness, Duration::from_secs(sick_s)));
         assert_eq!(cluster.settle().len(), moves, "{sickness:?}");
@@ -393,8 +329,7 @@ fn a_table_on_disk_needs_disk_space_and_no_memory() {
     cluster.create_in(&[&[1]], true);
     cluster.maintain(drain("n1", true));
     assert!(cluster.obstacle().contains("disk space"));
-    let facts = cluster.observed.nodes.entry(NodeId(2)).or_default();
-    facts.free_disk_bytes = 10 * GIB;
+    cluster.facts(2).free_disk_bytes = 10 * GIB;
     assert_eq!(cluster.plan()[0].plan.joiner, Some(NodeId(2)));
 }
 
@@ -417,16 +352,12 @@ fn disks_are_evened_out_apart_from_memory() {
 fn no_table_is_mutable_and_on_disk() {
     let mut cluster = Cluster::new(&[""]);
     let id = cluster.create_in(&[&[1]], true);
-    let reset = || Command::ResetTable {
-        table: TableRef::Id(id),
-        moves: Vec::new(),
-    };
     let set = |tier: &str| Command::SetTable {
         table: TableRef::Id(id),
         options: vec![(TableOptions::TIER.into(), tier.into())],
     };
-    assert!(format!("{:?}", cluster.state.apply(reset())).contains("--tier auto"));
+    assert!(format!("{:?}", cluster.state.apply(reset_command(id))).contains("--tier auto"));
     cluster.apply(set("auto"));
-    cluster.apply(reset());
+    cluster.apply(reset_command(id));
     assert!(format!("{:?}", cluster.state.apply(set("disk"))).contains("table seal"));
 }

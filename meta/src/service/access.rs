@@ -404,9 +404,8 @@ mod samples;
 
 #[cfg(test)]
 mod tests {
-    use mneme_proto::control::NodeRegistration;
-
     use super::*;
+    use crate::fixture::registration;
 
     fn principal(role: Role, name: &str) -> Caller {
         let name = name.into();
@@ -417,15 +416,7 @@ mod tests {
     #[test]
     fn roles_and_names_are_checked() {
         let state = State::default();
-        let register = CatalogueRequest::Register(NodeRegistration {
-            name: "n1".into(),
-            address: "h:1".into(),
-            domain: String::new(),
-            pools: vec![],
-            media: vec![],
-            held: vec![],
-            succeeds: None,
-        });
+        let register = CatalogueRequest::Register(registration("n1", vec![]));
         let heartbeat = CatalogueRequest::Heartbeat {
             node: NodeId(1),
             incarnation: 1.into(),

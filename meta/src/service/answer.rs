@@ -130,11 +130,7 @@ impl Member {
                 Err(declined) => Err(declined),
             },
         };
-        let outcome = match &answer {
-            Ok(_) => "ok",
-            Err(declined) => declined.word(),
-        };
-        self.metrics.count_request(word, outcome);
+        self.count_request(word, answer.as_ref().err());
         answer.unwrap_or_else(|declined| self.response(declined))
     }
 
@@ -149,16 +145,18 @@ impl Member {
             return self.answer_caller(peer, number, request).await.to_bytes();
         }
         let word = access::word(&request);
-        match self.shared_map(peer, request).await {
-            Ok(map) => {
-                self.metrics.count_request(word, "ok");
-                map
-            }
-            Err(declined) => {
-                self.metrics.count_request(word, declined.word());
-                self.response(declined).to_bytes()
-            }
-        }
+        let map = self.shared_map(peer, request).await;
+        self.count_request(word, map.as_ref().err());
+        map.unwrap_or_else(|declined| self.response(declined).to_bytes())
+    }
+
+    fn count_request(&self, request: &'static str, declined: Option<&Declined>) {
+        let outcome = match declined {
+            None => "ok",
+            Some(Declined::Refused(_)) => "refused",
+            Some(Declined::NotLeader(_)) => "not_leader",
+        };
+        self.metrics.count_request(request, outcome);
     }
 
     async fn shared_map(
@@ -291,12 +289,13 @@ impl Member {
                 Ok(CatalogueResponse::Versions(versions))
             }),
             Ask::GetMap { table } => Ok(CatalogueResponse::Map(self.encoded_map(peer, &table)?)),
-            Ask::Watch { from, wait_ms } => self.watch(peer, from, wait_ms).await,
+            Ask::Watch { from, wait_ms } => {
+                let changes = self.watch(peer, from, wait_ms);
+                self.group.while_leading(changes).await
+            }
             Ask::Status => self.status(peer),
             Ask::Health => Ok(self.leader.read(|view| view.cluster_health(peer))),
-            Ask::NoteExport { .. } => done(Outcome::Done {
-                revision: self.view.revision(),
-            }),
+            Ask::NoteExport { .. } => self.done_without_change(),
             Ask::NoteSnapshot(note) => self.note_snapshot(peer, note).await,
             Ask::LastSnapshot { table } => self.view.read(|state| last_snapshot(state, &table)),
             Ask::Grants { table } => self.view.read(|state| -> Answer {
@@ -362,6 +361,12 @@ impl Member {
         }
     }
 
+    /// The answer to a request that has succeeded without a command.
+    pub(super) fn done_without_change(&self) -> Answer {
+        let revision = self.view.revision();
+        Ok(CatalogueResponse::Done { revision })
+    }
+
     fn hello(&self) -> Answer {
         let (cluster, revision, term, young) = self
             .view
@@ -389,7 +394,8 @@ impl Member {
         table: TableId,
         created: bool,
     ) -> Answer {
-        self.wait_until_served(table, created).await?;
+        let served = self.wait_until_served(table, created);
+        self.group.while_leading(served).await??;
         let map = self.encoded_map(peer, &TableRef::Id(table))?;
         Ok(CatalogueResponse::Map(map))
     }

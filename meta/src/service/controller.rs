@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use mneme_proto::ids::{Incarnation, NodeId, ShardId, ShardIndex};
+use mneme_proto::ids::{Incarnation, NodeId};
 use mneme_proto::map::TableState;
 use mneme_proto::schema::Durability;
 use tokio::sync::Notify;
@@ -66,11 +66,7 @@ pub fn promotions(state: &State, leases: &Leases, now: Duration) -> Vec<Promotio
         // A copy on a full disk can serve only pulls, so it is the last choice. A copy whose log
         // has failed is marked gone, and is no candidate.
         let has_fault = |copy: &ReplicaRecord| needs_log && leases.fault(copy.node).is_some();
-        for (shard, index) in table.shards.iter().zip(0..) {
-            let id = ShardId {
-                table: table.id,
-                shard: ShardIndex(index),
-            };
+        for (id, shard) in table.replica_sets() {
             let has_ended = |(node, incarnation)| {
                 leases.has_ended(node, incarnation, now)
                     || leases.has_released(id, shard.epoch, node, incarnation, now)
@@ -238,36 +234,16 @@ impl LeaderView<'_> {
 
 #[cfg(test)]
 mod tests {
-    use mneme_proto::control::{DiskReport, NodeRegistration, ShardReport, ShardStatus};
-    use mneme_proto::map::{Coherence, Descriptor, Medium, RegionState, Tier};
-    use mneme_proto::schema::{Dtype, RowSchema, TableKind, TableSpec};
-    use mneme_proto::table_options::TableOptions;
+    use mneme_proto::control::DiskReport;
 
     use super::*;
+    use crate::fixture::{Cluster, place_command, registration, spec, table_of};
 
     const START: Duration = Duration::from_secs(100);
     const NODE: NodeId = NodeId(1);
 
-    fn registration(name: &str) -> NodeRegistration {
-        NodeRegistration {
-            name: name.into(),
-            address: "h:1".into(),
-            domain: String::new(),
-            pools: vec![],
-            media: vec![Medium {
-                tier: Tier::Dram,
-                coherence: Coherence::Host,
-                page_bytes: 4096,
-                numa: -1,
-                paths: vec![],
-            }],
-            held: vec![],
-            succeeds: None,
-        }
-    }
-
     fn register(state: &mut State) {
-        state.apply(Command::Register(registration("n1")));
+        state.apply(Command::Register(registration("n1", vec![])));
     }
 
     /// A new leader waits a full lease, and declares a node dead only once.
@@ -293,42 +269,21 @@ mod tests {
     /// I-3: a restart of the primary does not end its lease, and a silent backup is not promoted.
     #[test]
     fn a_promotion_waits_for_the_lease_and_for_a_node_that_is_heard() {
-        let mut state = State::default();
+        let mut cluster = Cluster::new();
         let mut leases = Leases::new(START);
-        let register = |state: &mut State, name: &str, succeeds| {
-            state.apply(Command::Register(NodeRegistration {
-                succeeds,
-                ..registration(name)
-            }))
-        };
-        for name in ["n1", "n2", "n3"] {
-            register(&mut state, name, None);
-        }
-        let mut options = TableOptions::default();
-        options.replicas = 3;
-        let schema = RowSchema::single(Dtype::F32, 1);
-        state.apply(Command::CreateTable {
-            creator: None,
-            request: 1,
-            spec: TableSpec {
-                tenant: "default".into(),
-                ..TableSpec::new("t", TableKind::Hashed, schema)
-            },
-            loading: false,
-            candidates: vec![],
-            placed: [1, 2, 3].repeat(4).into_iter().map(NodeId).collect(),
-            options,
-        });
-        for node in [2, 3] {
-            report_shards(&mut state, NodeId(node), 4);
+        let mut nodes = cluster.register_all(["n1", "n2", "n3"]);
+        let create = place_command(1, spec("t"), &[&[1_u64, 2, 3][..]; 4], false);
+        let table = table_of(&cluster.state.apply(create));
+        for backup in &mut nodes[1..] {
+            cluster.serve(table, backup);
         }
         let heard = START + 2 * NODE_LEASE;
         leases.record_heartbeat(NODE, Incarnation(1), heard, vec![]);
-        register(&mut state, "n1", Some(Incarnation(1)));
+        cluster.register("n1", vec![]);
         leases.record_heartbeat(NODE, Incarnation(4), heard, vec![]);
         let over = heard + NODE_LEASE;
         let chosen = |leases: &Leases, now| -> Vec<u64> {
-            let promotions = promotions(&state, leases, now);
+            let promotions = promotions(&cluster.state, leases, now);
             promotions
                 .iter()
                 .map(|promotion| promotion.node.0)
@@ -350,34 +305,6 @@ mod tests {
         assert_eq!(chosen(&leases, over), [3; 4]);
         leases.record_disk(NodeId(3), full);
         assert_eq!(chosen(&leases, over), [2, 3, 2, 3]);
-    }
-
-    /// Has a node report the mutable regions of the first table.
-    fn report_shards(state: &mut State, node: NodeId, shards: u32) {
-        let record = state.node(node).expect("it is registered");
-        let report = |shard| ShardReport {
-            shard: ShardId {
-                table: 1.into(),
-                shard: ShardIndex(shard),
-            },
-            epoch: 1.into(),
-            generation: 0.into(),
-            status: ShardStatus::Serving(Descriptor {
-                region: 1.into(),
-                generation: record.generations_from,
-                state: RegionState::Mutable,
-                medium: 0,
-                rows: 0,
-                bytes: 0,
-                digest: 0,
-            }),
-        };
-        let command = Command::Report {
-            node,
-            incarnation: record.entry.incarnation,
-            shards: (0..shards).map(report).collect(),
-        };
-        state.apply(command);
     }
 
     /// The leader hears from a newer incarnation before the state shows it.

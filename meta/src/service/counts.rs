@@ -95,7 +95,7 @@ impl Counts {
     pub(super) fn of(&self, table: &TableRecord, node: NodeId) -> Option<&TableCount> {
         let counts = self.0.get(&node)?;
         let count = &counts[counts.binary_search_by_key(&table.id, |c| c.table).ok()?];
-        let primary = table.shards.get(count.shard.0 as usize)?.replicas.first()?;
+        let primary = table.replica_set(count.shard)?.replicas.first()?;
         (primary.node == node && primary.copy.0 == count.began.0 && !primary.gone).then_some(count)
     }
 }

@@ -1,6 +1,5 @@
 //! Incoming Raft messages. They are passed to Raft only if they name this member and its disk.
 
-use std::fmt::Display;
 use std::sync::{Arc, Mutex};
 
 use mneme_host::sync::lock;
@@ -72,12 +71,12 @@ impl Inbox {
             }
             Content::Append(rpc) => match self.raft.append_entries(rpc).await {
                 Ok(response) => Reply::Appended(response),
-                Err(error) => stopped(&error),
+                Err(error) => Reply::Stopped(error.to_string()),
             },
             Content::Election(log) => self.elections.advise(log).await,
             Content::Vote(rpc) => match self.raft.vote(rpc).await {
                 Ok(response) => Reply::Voted(response),
-                Err(error) => stopped(&error),
+                Err(error) => Reply::Stopped(error.to_string()),
             },
             Content::Snapshot(_) if !self.elections.has_room() => {
                 Reply::Stopped("its disk is full".into())
@@ -136,11 +135,7 @@ impl Inbox {
         };
         match self.raft.install_full_snapshot(piece.vote, snapshot).await {
             Ok(response) => Reply::Installed(response),
-            Err(error) => stopped(&error),
+            Err(error) => Reply::Stopped(error.to_string()),
         }
     }
-}
-
-fn stopped(error: &impl Display) -> Reply {
-    Reply::Stopped(error.to_string())
 }

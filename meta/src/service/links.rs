@@ -81,10 +81,7 @@ async fn serve_request(member: Arc<Member>, mut request: Request) {
     };
     let asked = match asked {
         Ok(asked) => asked,
-        Err(why) => {
-            send(request, Err(Refusal::malformed(why))).await;
-            return;
-        }
+        Err(why) => return send(request, Err(Refusal::malformed(why))).await,
     };
     let number = header.request.get();
     let given_up = request.given_up();

@@ -83,12 +83,16 @@ pub(super) enum Declined {
     NotLeader(Option<MemberId>),
 }
 
-impl Declined {
-    /// The value of the `outcome` label in metrics.
-    pub const fn word(&self) -> &'static str {
-        match self {
-            Self::Refused(_) => "refused",
-            Self::NotLeader(_) => "not_leader",
+impl From<RaftError<MemberId, ClientWriteError<MemberId, MemberNode>>> for Declined {
+    fn from(error: RaftError<MemberId, ClientWriteError<MemberId, MemberNode>>) -> Self {
+        match error {
+            RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => {
+                Self::NotLeader(forward.leader_id)
+            }
+            RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => {
+                Refusal::conflict("the catalogue's members", error.to_string()).into()
+            }
+            error @ RaftError::Fatal(_) => stopped(&error),
         }
     }
 }
@@ -196,15 +200,9 @@ impl Member {
     /// Like `commit`, but does not first record this leader in the catalogue's history.
     pub(super) async fn propose(&self, command: Command) -> Result<Outcome, Declined> {
         self.store.has_room().map_err(Refusal::unavailable)?;
-        match self.raft.client_write(command).await {
-            Ok(written) => match written.data {
-                Outcome::Refused(refusal) => Err(refusal.into()),
-                outcome => Ok(outcome),
-            },
-            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
-                Err(Declined::NotLeader(forward.leader_id))
-            }
-            Err(error) => Err(stopped(&error)),
+        match self.raft.client_write(command).await?.data {
+            Outcome::Refused(refusal) => Err(refusal.into()),
+            outcome => Ok(outcome),
         }
     }
 

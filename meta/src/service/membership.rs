@@ -13,7 +13,6 @@ use std::time::Duration;
 use mneme_host::sync::lock;
 use mneme_proto::control::{CatalogueResponse, MemberRole, MemberStatus};
 use mneme_proto::refusal::Refusal;
-use openraft::error::{ClientWriteError, RaftError};
 use openraft::{ChangeMembers, Membership, ServerState};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -26,7 +25,7 @@ use crate::limits::{
 use crate::network::message::Content;
 use crate::network::transport::Transport;
 use crate::raft::{MemberId, MemberNode, Raft};
-use crate::service::member::{Declined, stopped};
+use crate::service::member::Declined;
 
 /// Join requests from known member ids on new disks, each with the time when it was last made.
 type Offers = BTreeMap<MemberId, (MemberNode, Instant)>;
@@ -105,11 +104,16 @@ impl RaftGroup {
         *self.leads.borrow()
     }
 
-    /// Resolves when this member leads no more, as far as it can tell.
-    pub(super) async fn deposed(&self) -> Declined {
+    /// Runs `work`, and gives it up when this member leads no more, as far as it can tell.
+    pub(super) async fn while_leading<F: Future>(&self, work: F) -> Result<F::Output, Declined> {
         // An error means that Raft has stopped, so this member does not lead either.
-        let _ = self.leads.clone().wait_for(|leads| !leads).await;
-        Declined::NotLeader(self.leader().map(|(id, _)| id))
+        let mut leads = self.leads.clone();
+        let deposed = async { drop(leads.wait_for(|leads| !leads).await) };
+        tokio::select! {
+            biased;
+            done = work => Ok(done),
+            () = deposed => Err(Declined::NotLeader(self.leader().map(|(id, _)| id))),
+        }
     }
 
     pub(super) fn address(&self, member: MemberId) -> Option<String> {
@@ -300,9 +304,10 @@ impl RaftGroup {
     ) -> Result<(), Declined> {
         let changed = self.raft.change_membership(change, false);
         let Ok(changed) = timeout(CATCH_UP_WAIT, changed).await else {
-            return Err(no_majority());
+            let why = "the change of members waits for a majority of old and new ones";
+            return Err(Refusal::unavailable(why).into());
         };
-        changed.map(|_| ()).map_err(refused)
+        changed.map(|_| ()).map_err(Declined::from)
     }
 
     /// Adds a member as a learner and waits until it has caught up.
@@ -310,7 +315,7 @@ impl RaftGroup {
         self.transport.learn(id, &node);
         let added = self.raft.add_learner(id, node, true);
         match timeout(CATCH_UP_WAIT, added).await {
-            Ok(added) => added.map(|_| ()).map_err(refused),
+            Ok(added) => added.map(|_| ()).map_err(Declined::from),
             Err(_) => Err(refusal(id, "it does not catch up: is it reachable?".into())),
         }
     }
@@ -411,22 +416,6 @@ fn follow_lead(raft: &Raft) -> watch::Receiver<bool> {
 
 fn is_fresh(offered: Instant) -> bool {
     offered.elapsed() < OFFER_KEPT
-}
-
-fn no_majority() -> Declined {
-    Refusal::unavailable("the change of members waits for a majority of old and new ones").into()
-}
-
-fn refused(error: RaftError<MemberId, ClientWriteError<MemberId, MemberNode>>) -> Declined {
-    match error {
-        RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => {
-            Declined::NotLeader(forward.leader_id)
-        }
-        RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => {
-            Refusal::conflict("the catalogue's members", error.to_string()).into()
-        }
-        error @ RaftError::Fatal(_) => stopped(&error),
-    }
 }
 
 #[cfg(test)]

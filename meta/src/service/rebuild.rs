@@ -259,11 +259,8 @@ impl Member {
         backup: Option<CatalogueBackup>,
     ) -> Answer {
         let identity = origin.identity;
-        if let Some((_, done)) = self
-            .rebuild_records()
-            .done
-            .as_ref()
-            .filter(|d| d.0 == identity)
+        if let Some((request, done)) = &self.rebuild_records().done
+            && *request == identity
         {
             return Ok(CatalogueResponse::Rebuilt(done.clone()));
         }

@@ -29,7 +29,9 @@ impl Rounds {
                 while let Ok(next) = waiting.try_recv() {
                     all.push(next);
                 }
-                let round = run(&raft).await;
+                // A leader that loses its quorum in the middle would wait for ever.
+                let round = timeout(ROUND_WAIT, run(&raft)).await;
+                let round = round.unwrap_or(Err(Declined::NotLeader(None)));
                 for one in all {
                     // The caller may have stopped waiting.
                     let _ = one.send(round.clone());
@@ -49,34 +51,17 @@ impl Rounds {
 }
 
 async fn run(raft: &Raft) -> Round {
-    let tries = async {
-        let mut tries = 1;
-        loop {
-            let round = raft.ensure_linearizable().await;
-            let silent = matches!(
-                &round,
-                Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_)))
-            );
-            // Followers have a tenth of a second to answer, which busy ones miss now and then.
-            if !silent || tries == ROUND_TRIES {
-                return round;
+    for _ in 0..ROUND_TRIES {
+        match raft.ensure_linearizable().await {
+            Ok(read) => return Ok(read.map_or(0, |log_id| log_id.leader_id.term)),
+            Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(forward))) => {
+                return Err(Declined::NotLeader(forward.leader_id));
             }
-            tries += 1;
+            // Followers have a tenth of a second to answer, which busy ones miss now and then.
+            Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_))) => {}
+            Err(error @ RaftError::Fatal(_)) => return Err(stopped(&error)),
         }
-    };
-    // A leader that loses its quorum in the middle would wait for ever.
-    let Ok(round) = timeout(ROUND_WAIT, tries).await else {
-        return Err(Declined::NotLeader(None));
-    };
-    match round {
-        Ok(read) => Ok(read.map_or(0, |log_id| log_id.leader_id.term)),
-        Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(forward))) => {
-            Err(Declined::NotLeader(forward.leader_id))
-        }
-        // Others may have elected a leader that this one has not heard of.
-        Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_))) => {
-            Err(Declined::NotLeader(None))
-        }
-        Err(error @ RaftError::Fatal(_)) => Err(stopped(&error)),
     }
+    // Others may have elected a leader that this one has not heard of.
+    Err(Declined::NotLeader(None))
 }

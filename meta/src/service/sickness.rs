@@ -12,7 +12,7 @@ use std::time::Duration;
 use mneme_net::retry::exponential;
 use mneme_proto::control::{CopyRemoval, TableRef};
 use mneme_proto::health::{NodeHealth, Sickness};
-use mneme_proto::ids::{Epoch, Incarnation, NodeId, Revision, ShardId, ShardIndex, TableId};
+use mneme_proto::ids::{Epoch, Incarnation, NodeId, Revision, ShardId, TableId};
 use mneme_proto::map::NodeEntry;
 use mneme_proto::schema::Durability;
 
@@ -83,13 +83,8 @@ impl HealthHistory {
 fn led_sets(state: &State) -> impl Iterator<Item = (ShardId, &ShardRecord, NodeId)> {
     let tables = state.tables();
     let tables = tables.filter(|table| table.is_replicated() && table.takes_pushes());
-    tables.flat_map(|table| {
-        (0..).zip(&table.shards).filter_map(|(index, set)| {
-            let table = table.id;
-            let shard = ShardIndex(index);
-            Some((ShardId { table, shard }, set, set.primary()?.node))
-        })
-    })
+    let sets = tables.flat_map(|table| table.replica_sets());
+    sets.filter_map(|(id, set)| Some((id, set, set.primary()?.node)))
 }
 
 /// Returns the commands that mark nodes as sick or well, and that depose sick primaries. Call it
@@ -151,12 +146,9 @@ impl Leases {
         health.unreached.truncate(NODES_MAX);
         health.reached.truncate(NODES_MAX);
         health.problems.truncate(NODE_PROBLEMS_MAX);
-        for text in health
-            .problems
-            .iter_mut()
-            .flat_map(|p| [&mut p.0, &mut p.1])
-        {
-            *text = text.chars().take(FAILURE_BYTES_MAX).collect();
+        for (cause, what) in &mut health.problems {
+            *cause = cause.chars().take(FAILURE_BYTES_MAX).collect();
+            *what = what.chars().take(FAILURE_BYTES_MAX).collect();
         }
         let watched = self
             .health
@@ -224,7 +216,7 @@ impl Leases {
             None => state.node_registry().has_sick_disk(primary),
         };
         let table = state.table(&TableRef::Id(table)).ok();
-        let set = table.and_then(|table| table.shards.get(copy.shard.0 as usize));
+        let set = table.and_then(|table| table.replica_set(copy.shard));
         let mut members = set.into_iter().flat_map(ShardRecord::members);
         let member = members.find(|member| member.node == copy.node && state.is_live(member));
         let Some(member) = member.filter(|_| is_sick && state.upkeep().has_second_version()) else {
@@ -262,10 +254,9 @@ impl Leases {
     pub(super) fn note_vacancies(&mut self, state: &State, now: Duration) {
         let before = std::mem::take(&mut self.health.vacancies);
         for table in state.tables().filter(|table| table.tally.vacant > 0) {
-            for (shard, set) in (0..).map(ShardIndex).zip(&table.shards) {
+            for (shard, set) in table.replica_sets() {
                 if set.vacancy.is_some_and(|v| v.leased_to.is_some()) {
-                    let table = table.id;
-                    let key = (ShardId { table, shard }, set.epoch);
+                    let key = (shard, set.epoch);
                     let seen = before.get(&key).copied().unwrap_or((state.revision(), now));
                     self.health.vacancies.insert(key, seen);
                 }

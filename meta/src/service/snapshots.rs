@@ -14,7 +14,7 @@ use crate::service::answer::{Answer, done};
 use crate::service::caller::Caller;
 use crate::service::member::Member;
 use crate::state::State;
-use crate::state::command::{Command, Outcome};
+use crate::state::command::Command;
 use crate::state::snapshots::NotedSnapshot;
 
 fn now_ms() -> u64 {
@@ -63,12 +63,10 @@ impl Member {
             (state.upkeep().has_second_version() && says_anything && takes_snapshots)
                 .then_some(noted)
         });
-        done(match noted {
-            Some(noted) => self.write(Command::NoteSnapshot(noted)).await?,
-            None => Outcome::Done {
-                revision: self.view.revision(),
-            },
-        })
+        match noted {
+            Some(noted) => done(self.write(Command::NoteSnapshot(noted)).await?),
+            None => self.done_without_change(),
+        }
     }
 
     /// Sets the metrics about snapshots. Only the leader has them, since there is a series for each

@@ -220,13 +220,11 @@ impl Member {
             }
             TenantRequest::CheckRoom { tenant, bytes, .. } => {
                 self.leader.read(|view| view.check_quota(&tenant, bytes))?;
-                let revision = self.view.revision();
-                Ok(CatalogueResponse::Done { revision })
+                self.done_without_change()
             }
             TenantRequest::CheckMemory { tier, needs, .. } => {
                 self.leader.read(|view| view.check_memory(tier, &needs))?;
-                let revision = self.view.revision();
-                Ok(CatalogueResponse::Done { revision })
+                self.done_without_change()
             }
             TenantRequest::Claim {
                 node,

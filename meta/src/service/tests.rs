@@ -12,14 +12,14 @@ use mneme_proto::control::{
 };
 use mneme_proto::ids::{Incarnation, NodeId, Revision, TableId};
 use mneme_proto::map::TableMap;
-use mneme_proto::schema::{Dtype, RowSchema, TableKind, TableSpec};
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 
 use super::caller::Caller;
 use super::{Catalogue, CatalogueOptions, Clock, Member};
+use crate::fixture::{place_command, registration, spec, table_of};
 use crate::limits::EVENTS_KEPT;
-use crate::state::command::{Candidate, Command, Outcome};
+use crate::state::command::{Command, Outcome};
 
 /// Clients that watch at once.
 const WATCHERS: usize = 2000;
@@ -45,20 +45,11 @@ async fn catalogue(folder: &TempDir) -> Catalogue {
     Catalogue::open(options).await.unwrap()
 }
 
-async fn register(member: &Member) -> NodeId {
-    register_after(member, None).await.0
-}
-
 /// Registers the node's next incarnation. `last` is the one whose process is known to have ended.
 async fn register_after(member: &Member, last: Option<Incarnation>) -> (NodeId, Incarnation) {
     let registration = NodeRegistration {
-        name: "n1".into(),
-        address: "n1:1".into(),
-        domain: String::new(),
-        pools: vec![],
-        media: vec![],
-        held: vec![],
         succeeds: last,
+        ..registration("n1", vec![])
     };
     match member.write(Command::Register(registration)).await {
         Ok(Outcome::Registered {
@@ -68,32 +59,11 @@ async fn register_after(member: &Member, last: Option<Incarnation>) -> (NodeId, 
     }
 }
 
-async fn create(member: &Member, node: NodeId, request: u64, shards: u32) -> TableId {
-    let spec = TableSpec {
-        shards,
-        tenant: "default".into(),
-        ..TableSpec::new(
-            format!("t{request}"),
-            TableKind::Hashed,
-            RowSchema::single(Dtype::F32, 4),
-        )
-    };
-    let command = Command::CreateTable {
-        creator: None,
-        request,
-        spec,
-        loading: false,
-        candidates: vec![Candidate {
-            node,
-            free_bytes: 1,
-        }],
-        placed: vec![],
-        options: Default::default(),
-    };
-    match member.write(command).await {
-        Ok(Outcome::Table { table, .. }) => table,
-        other => panic!("{other:?}"),
-    }
+async fn create(member: &Member, node: NodeId, request: u64, shards: usize) -> TableId {
+    let set: &[u64] = &[node.0];
+    let spec = spec(&format!("t{request}"));
+    let command = place_command(request, spec, &vec![set; shards], false);
+    table_of(&member.write(command).await.unwrap())
 }
 
 async fn ask(member: &Arc<Member>, name: &str, request: CatalogueRequest) -> Bytes {
@@ -112,7 +82,7 @@ async fn thousands_of_watchers_share_one_map() {
     let folder = tempfile::tempdir().unwrap();
     let catalogue = catalogue(&folder).await;
     let member = catalogue.member();
-    let node = register(member).await;
+    let (node, _) = register_after(member, None).await;
     let table = create(member, node, 1, 4096).await;
     let from = catalogue.revision();
     let mut watchers = JoinSet::new();

@@ -73,22 +73,12 @@ impl Member {
         table: TableId,
         created: bool,
     ) -> Result<(), Declined> {
-        tokio::select! {
-            biased;
-            served = self.served(table, created) => served,
-            deposed = self.group.deposed() => Err(deposed),
-        }
-    }
-
-    async fn served(&self, table: TableId, created: bool) -> Result<(), Declined> {
         let mut revisions = self.view.revisions();
         let deadline = Instant::now() + SERVE_WAIT;
         loop {
             revisions.borrow_and_update();
-            let failure = match self
-                .view
-                .read(|state| creation_progress(state, table, created))?
-            {
+            let progress = self.view.read(|s| creation_progress(s, table, created))?;
+            let failure = match progress {
                 CreationProgress::Over => return Ok(()),
                 CreationProgress::Failed(refusal) => refusal,
                 CreationProgress::OnDeadNodes => match self.move_off_dead_nodes(table).await {
@@ -115,21 +105,13 @@ impl Member {
     }
 
     /// Returns the changes after `from` that `peer` may read. If there are none, waits for one for
-    /// up to `wait_ms`. Fails if this member loses its leadership meanwhile.
+    /// up to `wait_ms`.
     pub(super) async fn watch(
         &self,
         peer: &Caller,
-        from: Revision,
+        mut from: Revision,
         wait_ms: u32,
-    ) -> Result<CatalogueResponse, Declined> {
-        tokio::select! {
-            biased;
-            changes = self.changes(peer, from, wait_ms) => Ok(changes),
-            deposed = self.group.deposed() => Err(deposed),
-        }
-    }
-
-    async fn changes(&self, peer: &Caller, mut from: Revision, wait_ms: u32) -> CatalogueResponse {
+    ) -> CatalogueResponse {
         let mut revisions = self.view.revisions();
         let wait = Duration::from_millis(wait_ms.into()).min(WATCH_WAIT);
         let deadline = Instant::now() + wait;

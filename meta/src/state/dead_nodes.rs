@@ -183,7 +183,7 @@ impl TableRecord {
     /// Returns each with its shard's index.
     fn arrivals(&self, moves: &[Move], nodes: &NodeRegistry) -> Vec<(usize, ReplicaRecord)> {
         let arrival = |&(index, node): &Move| {
-            let shard = self.shards.get(index.0 as usize)?;
+            let shard = self.replica_set(index)?;
             let incarnation = nodes.get(node)?.entry.incarnation;
             let copy = ReplicaRecord::new(node, incarnation, CopyId(shard.epoch.0 + 1));
             (shard.is_on_dead_nodes(nodes) && !nodes.is_dead(node))

@@ -102,9 +102,8 @@ impl State {
             let index = removal.shard.0 as usize;
             let is_valid = |shard: &ShardRecord| {
                 shard.epoch == removal.epoch
-                    && shard
-                        .primary()
-                        .is_some_and(|r| r.node == primary && !r.gone)
+                    && shard.is_led_by(primary)
+                    && !shard.replicas[0].gone
                     && shard.replica(removal.node).is_some()
             };
             if record.takes_pushes() && record.shards.get(index).is_some_and(is_valid) {
@@ -115,12 +114,7 @@ impl State {
             self.advance();
             self.reshape(table, |record| {
                 for (index, nodes) in leaving {
-                    let shard = &mut record.shards[index];
-                    shard.epoch.0 += 1;
-                    let removed = shard.replicas.extract_if(.., |r| nodes.contains(&r.node));
-                    for copy in Vec::from_iter(removed) {
-                        record.note_removed(ShardIndex(index as u32), &copy);
-                    }
+                    record.remove_copies(ShardIndex(index as u32), |node| nodes.contains(&node));
                 }
             });
         }
@@ -138,7 +132,7 @@ impl TableRecord {
     ) -> Option<ShardRecord> {
         let node = promotion.node;
         let incarnation = promotion.incarnation;
-        let shard = self.shards.get(promotion.shard.shard.0 as usize)?;
+        let shard = self.replica_set(promotion.shard.shard)?;
         let copy = shard.replica(node)?;
         let is_due =
             self.takes_pushes() && shard.vacancy.is_some() && !history.is_disputed(shard, nodes);

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mneme_proto::control::Change;
 use mneme_proto::heartbeat::{AssignedShard, Assignments, Roster};
-use mneme_proto::ids::{NodeId, Revision, ShardIndex};
+use mneme_proto::ids::{NodeId, Revision};
 use mneme_proto::mix64::mix64;
 
 use crate::state::State;
@@ -119,11 +119,11 @@ impl State {
 
 impl TableRecord {
     fn assigned(&self, node: NodeId) -> Vec<AssignedShard> {
-        let here = (0..)
-            .zip(&self.shards)
+        let here = self
+            .replica_sets()
             .filter(|(_, s)| s.replica(node).is_some());
-        here.map(|(index, shard)| AssignedShard {
-            shard: ShardIndex(index),
+        here.map(|(id, shard)| AssignedShard {
+            shard: id.shard,
             epoch: shard.epoch,
             began: shard.began(Some(node)),
             is_primary: shard.is_led_by(node),

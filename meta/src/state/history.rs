@@ -209,12 +209,7 @@ impl State {
             return Ok(());
         };
         self.change_shared_sets(node, |table, index| {
-            let set = &mut table.shards[index.0 as usize];
-            set.epoch.0 += 1;
-            let removed = Vec::from_iter(set.replicas.extract_if(.., |copy| copy.node == node));
-            for copy in &removed {
-                table.note_removed(index, copy);
-            }
+            table.remove_copies(index, |other| other == node);
         });
         Ok(())
     }

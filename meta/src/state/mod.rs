@@ -429,6 +429,19 @@ impl State {
     }
 }
 
+/// Refuses `asked` more of `what` if they and the `used` ones exceed `limit` (I-12).
+fn check_limit(what: &str, asked: usize, used: usize, limit: usize) -> Result<(), Refusal> {
+    if used + asked <= limit {
+        return Ok(());
+    }
+    Err(Refusal::Limit {
+        what: what.into(),
+        asked: asked as u64,
+        used: used as u64,
+        limit: limit as u64,
+    })
+}
+
 /// Builds the refusal for adding one more `what` when `used` has reached `limit` (I-12).
 fn limit_reached(what: &str, used: usize, limit: usize) -> Refusal {
     Refusal::Limit {

@@ -22,7 +22,7 @@ use crate::state::State;
 use crate::state::command::Outcome;
 use crate::state::maintenance::Upkeep;
 use crate::state::node_registry::NodeRegistry;
-use crate::state::record::{Contents, MUTABLE, ReplicaRecord, ShardRecord, TableRecord};
+use crate::state::record::{MUTABLE, ReplicaRecord, ShardRecord, TableRecord};
 
 /// A change of one replica set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,7 +66,7 @@ impl TableRecord {
     /// The move of a shard in its current epoch.
     #[must_use]
     pub fn move_of(&self, shard: ShardIndex) -> Option<&ShardMove> {
-        let epoch = self.shards.get(shard.0 as usize)?.epoch;
+        let epoch = self.replica_set(shard)?.epoch;
         let recorded = self.changes.moves.get(&shard);
         recorded.filter(|running| running.epoch == epoch)
     }
@@ -304,7 +304,7 @@ impl State {
         let mut changed = Changed::new();
         for (id, epoch, plan) in plans {
             let started = self.tables.get(id.table).and_then(|table| {
-                let shard = table.shards.get(id.shard.0 as usize)?;
+                let shard = table.replica_set(id.shard)?;
                 let is_due = shard.epoch == *epoch && table.move_of(id.shard).is_none();
                 table.started(is_due.then_some(shard)?, *plan, &self.nodes, &self.upkeep)
             });
@@ -391,17 +391,6 @@ impl State {
     }
 }
 
-impl ShardRecord {
-    /// The same set in the next epoch.
-    fn next_epoch(&self) -> Self {
-        let epoch = Epoch(self.epoch.0 + 1);
-        Self {
-            epoch,
-            ..self.clone()
-        }
-    }
-}
-
 impl ReplicaRecord {
     /// Records the sealed `versions` that this joiner holds. A version is accepted only if it is
     /// `wanted` and its digest matches another copy's in `set` (I-8).
@@ -415,9 +404,7 @@ impl ReplicaRecord {
             let mut known = set.members().filter_map(|r| r.contents.get(&generation));
             let is_wanted = generation != MUTABLE && wanted.contains(&generation);
             if is_wanted && known.any(|contents| contents.digest == digest) {
-                let region = None;
-                self.contents
-                    .insert(generation, Contents { region, digest });
+                self.note_unreported(generation, digest);
             }
         }
     }

@@ -65,17 +65,14 @@ impl NodeRegistry {
         node: NodeId,
         incarnation: Incarnation,
     ) -> Result<&NodeRecord, Refusal> {
-        match self.0.get(&node) {
+        let node = match self.get(node) {
             Some(record) if record.entry.incarnation == incarnation && !record.removed => {
-                Ok(record)
+                return Ok(record);
             }
-            Some(record) => Err(Refusal::StaleIncarnation {
-                node: record.entry.name.clone(),
-            }),
-            None => Err(Refusal::StaleIncarnation {
-                node: format!("#{node}"),
-            }),
-        }
+            Some(record) => record.entry.name.clone(),
+            None => format!("#{node}"),
+        };
+        Err(Refusal::StaleIncarnation { node })
     }
 
     /// Whether a node is dead, or not known at all.

@@ -15,9 +15,9 @@ use mneme_proto::schema::{Durability, validate_name};
 use crate::limits::{
     GENERATIONS_AT_REGISTRATION, GENERATIONS_BLOCK_MAX, PATHS_MAX, POOLS_MAX, TEXT_BYTES_MAX,
 };
-use crate::state::State;
 use crate::state::command::Outcome;
 use crate::state::record::{MUTABLE, NodeRecord, ReplicaRecord, ShardRecord, TableRecord, Vacancy};
+use crate::state::{State, check_limit};
 
 /// What a node reports holding, by shard. A sealed shard may be held in several generations.
 type HeldByShard = BTreeMap<ShardId, Vec<Held>>;
@@ -106,7 +106,7 @@ impl State {
         let is_earlier = |copy: CopyId| Revision(copy.0).term() < term;
         for (id, held) in held {
             let table = self.tables.get(id.table).filter(|t| t.is_replicated());
-            let set = table.and_then(|table| table.shards.get(id.shard.0 as usize));
+            let set = table.and_then(|table| table.replica_set(id.shard));
             let (Some(table), Some(set), Some(copy)) = (table, set, mutable_copy(held)) else {
                 continue;
             };
@@ -383,20 +383,13 @@ fn check_registration(node: &NodeRegistration) -> Result<(), Refusal> {
 
 fn check_media(media: &[Medium]) -> Result<(), Refusal> {
     // The last one is the node's disk.
-    check_count("media of one node", media.len(), POOLS_MAX + 1)?;
+    check_limit("media of one node", media.len(), 0, POOLS_MAX + 1)?;
     for medium in media {
-        check_count("paths to one pool", medium.paths.len(), PATHS_MAX)?;
+        check_limit("paths to one pool", medium.paths.len(), 0, PATHS_MAX)?;
         let mut locators = medium.paths.iter().map(|path| &path.locator);
         locators.try_for_each(|locator| check_text("path", locator))?;
     }
     Ok(())
-}
-
-fn check_count(what: &str, count: usize, limit: usize) -> Result<(), Refusal> {
-    if count <= limit {
-        return Ok(());
-    }
-    Err(Refusal::too_large(what, count as u64, limit as u64))
 }
 
 /// Checks a node's description of its memory against the limits.
@@ -404,7 +397,7 @@ fn check_count(what: &str, count: usize, limit: usize) -> Result<(), Refusal> {
 /// # Errors
 /// [`Refusal::Limit`], [`Refusal::Schema`].
 pub(crate) fn check_pools(pools: &[PoolReport]) -> Result<(), Refusal> {
-    check_count("pools of one node", pools.len(), POOLS_MAX)?;
+    check_limit("pools of one node", pools.len(), 0, POOLS_MAX)?;
     pools.iter().try_for_each(|p| check_text("pool", &p.spec))
 }
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use mneme_proto::ids::{Epoch, Incarnation, NodeId, ShardId, ShardIndex};
+use mneme_proto::ids::{Epoch, Incarnation, NodeId};
 use mneme_proto::recovery::{CopyPosition, NodeState};
 use mneme_proto::refusal::Refusal;
 
@@ -47,14 +47,10 @@ impl State {
         let mut positions = Vec::new();
         let has_copies = |t: &&TableRecord| t.takes_pushes() || t.options.replaced.is_some();
         for table in self.tables().filter(has_copies) {
-            let shards = (0..).zip(&table.shards);
-            positions.extend(shards.filter_map(|(index, shard)| {
-                let replica = shard.replica(node).filter(|r| r.position.index.0 > 0)?;
+            positions.extend(table.replica_sets().filter_map(|(shard, set)| {
+                let replica = set.replica(node).filter(|r| r.position.index.0 > 0)?;
                 Some(CopyPosition {
-                    shard: ShardId {
-                        table: table.id,
-                        shard: ShardIndex(index),
-                    },
+                    shard,
                     began: Epoch(replica.copy.0),
                     position: replica.position,
                 })

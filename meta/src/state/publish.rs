@@ -101,7 +101,7 @@ impl TableRecord {
         if !self.is_replicated() {
             return;
         }
-        let copy = |index: ShardIndex, node| self.shards.get(index.0 as usize)?.replica(node);
+        let copy = |index: ShardIndex, node| self.replica_set(index)?.replica(node);
         named.retain(|&(index, node), sealed| {
             copy(index, node).is_some_and(|copy| copy.incarnation == sealed.incarnation)
         });
@@ -109,13 +109,8 @@ impl TableRecord {
             let key = |copy: &ReplicaRecord| (ShardIndex(index), copy.node);
             let was_away = |copy: &&ReplicaRecord| generation <= copy.loads_missed && !copy.gone;
             for copy in shard.members().filter(was_away) {
-                if let Some(region) = copy.region(generation) {
-                    named.entry(key(copy)).or_insert_with(|| SealedReplica {
-                        shard: ShardIndex(index),
-                        node: copy.node,
-                        incarnation: copy.incarnation,
-                        region: region.clone(),
-                    });
+                if let Some(sealed) = copy.sealed(ShardIndex(index), generation) {
+                    named.entry(key(copy)).or_insert(sealed);
                 }
             }
             if let Some(stand_in) = shard.replicas.iter().find(|copy| copy.stand_in)
@@ -133,10 +128,7 @@ impl TableRecord {
             return;
         }
         for (&(shard, node), sealed) in named {
-            let copy = self
-                .shards
-                .get(shard.0 as usize)
-                .and_then(|set| set.replica(node));
+            let copy = self.replica_set(shard).and_then(|set| set.replica(node));
             if let Some(now) = copy.and_then(|copy| copy.region(generation))
                 && now.digest == sealed.region.digest
                 && now.generation > sealed.region.generation
@@ -226,13 +218,8 @@ impl TableRecord {
             replica
                 .contents
                 .retain(|held, _| loads.contains(held) || (*held == previous && has_previous));
-            replica.contents.insert(
-                generation,
-                Contents {
-                    digest: sealed.region.digest,
-                    region: Some(sealed.region),
-                },
-            );
+            let contents = Contents::reported(sealed.region.digest, sealed.region);
+            replica.contents.insert(generation, contents);
         }
     }
 
@@ -242,12 +229,7 @@ impl TableRecord {
         for (shard, index) in self.shards.iter().zip(0..) {
             let holds = |replica: &ReplicaRecord| replica.region(generation).is_some();
             for replica in self.holders(shard, generation, nodes, holds) {
-                replicas.push(SealedReplica {
-                    shard: ShardIndex(index),
-                    node: replica.node,
-                    incarnation: replica.incarnation,
-                    region: replica.region(generation)?.clone(),
-                });
+                replicas.push(replica.sealed(ShardIndex(index), generation)?);
             }
         }
         Some(SealedVersion {
@@ -316,6 +298,16 @@ impl TableRecord {
 }
 
 impl ReplicaRecord {
+    /// The copy as `Publish` lists it, if its node has reported the generation.
+    fn sealed(&self, shard: ShardIndex, generation: TableGeneration) -> Option<SealedReplica> {
+        Some(SealedReplica {
+            shard,
+            node: self.node,
+            incarnation: self.incarnation,
+            region: self.region(generation)?.clone(),
+        })
+    }
+
     /// Checks `named` against what was reported or published for this generation. A region that the
     /// node has not reported yet is accepted as the command describes it. If the node had withdrawn
     /// the region, the load would already have ended.

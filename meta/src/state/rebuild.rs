@@ -11,7 +11,6 @@
 //! records must be of one history, because revisions of two cannot be compared.
 
 use std::cmp::Reverse;
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use mneme_proto::backup::CatalogueBackup;
@@ -36,7 +35,7 @@ use crate::state::moves::SetChanges;
 use crate::state::node_registry::NodeRegistry;
 use crate::state::nodes::mutable_copy;
 use crate::state::record::{
-    Contents, MUTABLE, NodeRecord, ReplicaRecord, ShardRecord, TableRecord, Tally, Vacancy,
+    MUTABLE, NodeRecord, ReplicaRecord, ShardRecord, TableRecord, Tally, Vacancy,
 };
 use crate::state::revocations::merged;
 use crate::state::{LastIds, State};
@@ -197,6 +196,19 @@ pub fn plan_from(
     Ok((rebuilt, plan))
 }
 
+/// Whether `holds` is true for enough nodes of every shard: one if the table is replicated, and
+/// otherwise all.
+fn is_whole(table: &records::TableRecord, holds: impl Fn(ShardIndex, NodeId) -> bool) -> bool {
+    table.shards.iter().zip(0..).all(|(shard, index)| {
+        let mut nodes = shard.replicas.iter().map(|r| &table.nodes[r.node as usize]);
+        let holds = |entry: &NodeEntry| holds(ShardIndex(index), entry.node);
+        match table.options.is_replicated() {
+            true => nodes.any(holds),
+            false => nodes.all(holds),
+        }
+    })
+}
+
 /// The nodes' records, indexed for lookup.
 struct Sources<'a> {
     base: u64,
@@ -243,14 +255,9 @@ impl<'a> Sources<'a> {
         let mut newest = BTreeMap::<TableId, &records::TableRecord>::new();
         let tables = self.answered.values().flat_map(|node| &node.tables);
         for table in tables.map(|table| &table.record) {
-            match newest.entry(table.table) {
-                Entry::Occupied(mut known) if known.get().revision < table.revision => {
-                    known.insert(table);
-                }
-                Entry::Occupied(_) => {}
-                Entry::Vacant(new) => {
-                    new.insert(table);
-                }
+            let known = newest.entry(table.table).or_insert(table);
+            if known.revision < table.revision {
+                *known = table;
             }
         }
         newest.into_values().collect()
@@ -260,19 +267,8 @@ impl<'a> Sources<'a> {
     /// was dropped, was never fully created, or lost its copies on that node. Only a replicated
     /// table survives that, and only if every shard may still have a copy elsewhere.
     fn is_there(&self, record: &records::TableRecord) -> bool {
-        let may_have = |node: &NodeEntry| {
-            !self.answered.contains_key(&node.node)
-                || self.records.contains_key(&(record.table, node.node))
-        };
-        record.shards.iter().all(|shard| {
-            let mut nodes = shard
-                .replicas
-                .iter()
-                .map(|copy| &record.nodes[copy.node as usize]);
-            match record.options.is_replicated() {
-                true => nodes.any(may_have),
-                false => nodes.all(may_have),
-            }
+        is_whole(record, |_, node| {
+            !self.answered.contains_key(&node) || self.records.contains_key(&(record.table, node))
         })
     }
 
@@ -322,9 +318,7 @@ impl<'a> Sources<'a> {
                 rebuilt.stand_in = !record.options.is_replicated() && at > 0 && replica.lost;
                 for &load in &loads {
                     let digest = self.digest(node.node, record.table, index, load);
-                    let region = None;
-                    let digest = digest.unwrap_or_default();
-                    rebuilt.contents.insert(load, Contents { region, digest });
+                    rebuilt.note_unreported(load, digest.unwrap_or_default());
                 }
                 rebuilt
             });
@@ -412,20 +406,8 @@ impl<'a> Sources<'a> {
 
     /// The previous generation if nodes that answered hold all of it, otherwise `MUTABLE`.
     fn previous(&self, record: &records::TableRecord) -> TableGeneration {
-        let holds = |shard: ShardIndex, node: NodeId| {
-            self.digest(node, record.table, shard, record.previous)
-                .is_some()
-        };
-        let whole = record.shards.iter().zip(0..).all(|(shard, index)| {
-            let mut replicas = shard.replicas.iter();
-            let holds = |r: &records::ReplicaRecord| {
-                holds(ShardIndex(index), record.nodes[r.node as usize].node)
-            };
-            match record.options.is_replicated() {
-                true => replicas.any(holds),
-                false => replicas.all(holds),
-            }
-        });
+        let digest = |shard, node| self.digest(node, record.table, shard, record.previous);
+        let whole = is_whole(record, |shard, node| digest(shard, node).is_some());
         if whole { record.previous } else { MUTABLE }
     }
 
@@ -456,36 +438,27 @@ impl<'a> Sources<'a> {
         let answered = self.answered.get(&node.node);
         let incarnation = answered.map(|node| node.entry.incarnation);
         let incarnation = incarnation.or_else(|| Some(self.missing.get(&node.node)?.incarnation));
-        let mut rebuilt = ReplicaRecord::new(
-            node.node,
-            incarnation.unwrap_or(replica.incarnation),
-            CopyId(copy.0),
-        );
+        let incarnation = incarnation.unwrap_or(replica.incarnation);
+        let mut rebuilt = ReplicaRecord::new(node.node, incarnation, CopyId(copy.0));
         let is_replicated = table.options.is_replicated();
         let known = self.positions.get(&(node.node, table.table, index));
         if let Some(known) = known.filter(|known| is_replicated && known.began == copy) {
             rebuilt.position = known.position;
         }
-        let mut hold = |generation, digest| {
-            let region = None;
-            rebuilt
-                .contents
-                .insert(generation, Contents { region, digest });
-        };
+        let held = self.held.get(&(node.node, table.table, index));
         let current = table.generation;
         let digest = |generation| self.digest(node.node, table.table, index, generation);
-        let lost = if current != MUTABLE {
+        rebuilt.gone = if current != MUTABLE {
             // Keep the published digest, even if the node holds different contents (I-8).
-            hold(current, replica.digest);
+            rebuilt.note_unreported(current, replica.digest);
             if let Some(digest) = digest(previous).filter(|_| previous != MUTABLE) {
-                hold(previous, digest);
+                rebuilt.note_unreported(previous, digest);
             }
             answered.is_some() && digest(current) != Some(replica.digest)
         } else if table.state == TableState::Loading {
             false
         } else {
-            hold(MUTABLE, 0);
-            let held = self.held.get(&(node.node, table.table, index));
+            rebuilt.note_unreported(MUTABLE, 0);
             let kept = held.into_iter().flatten().any(|held| match held {
                 Held::Untouched => !is_replicated,
                 Held::Rows { began } => *began == copy,
@@ -493,8 +466,6 @@ impl<'a> Sources<'a> {
             });
             replica.lost || (answered.is_some() && !kept)
         };
-        rebuilt.gone = lost;
-        let held = self.held.get(&(node.node, table.table, index));
         let is_mutable = |held: &&Held| matches!(held, Held::Untouched | Held::Rows { .. });
         rebuilt.lacks_mutable =
             answered.is_some() && !held.is_some_and(|h| h.iter().any(is_mutable));

@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use mneme_proto::control::PoolReport;
 use mneme_proto::grant::{Grant, Level};
 use mneme_proto::health::Sickness;
-use mneme_proto::ids::{CopyId, Epoch, Generation, Incarnation, NodeId, TableGeneration, TableId};
+use mneme_proto::ids::{
+    CopyId, Epoch, Generation, Incarnation, NodeId, ShardId, ShardIndex, TableGeneration, TableId,
+};
 use mneme_proto::maintenance::Versions;
 use mneme_proto::map::{Descriptor, NodeEntry, TableState};
 use mneme_proto::recovery::LogPosition;
@@ -230,6 +232,14 @@ impl NodeRecord {
     }
 }
 
+impl Contents {
+    /// The contents of a region that its node has reported.
+    pub(super) fn reported(digest: u64, region: Descriptor) -> Self {
+        let region = Some(region);
+        Self { region, digest }
+    }
+}
+
 impl ReplicaRecord {
     pub(super) fn new(node: NodeId, incarnation: Incarnation, copy: CopyId) -> Self {
         Self {
@@ -249,12 +259,15 @@ impl ReplicaRecord {
     /// A copy that has mutable rows, which its node has not reported yet.
     pub(super) fn with_rows(node: NodeId, incarnation: Incarnation, copy: CopyId) -> Self {
         let mut replica = Self::new(node, incarnation, copy);
+        replica.note_unreported(MUTABLE, 0);
+        replica
+    }
+
+    /// Records that the node holds a generation, whose region it has yet to report.
+    pub(super) fn note_unreported(&mut self, generation: TableGeneration, digest: u64) {
         let region = None;
-        let digest = 0;
-        replica
-            .contents
-            .insert(MUTABLE, Contents { region, digest });
-        replica
+        let contents = Contents { region, digest };
+        self.contents.insert(generation, contents);
     }
 
     /// The region of a generation, if its node reported it.
@@ -380,6 +393,11 @@ impl TableRecord {
         self.options.is_replicated()
     }
 
+    /// The refusal of a request that the table's current state does not allow.
+    pub(super) fn wrong_state(&self, remedy: &str) -> Refusal {
+        Refusal::table_state(&self.spec.name, self.state().word(), remedy)
+    }
+
     /// Refuses what would destroy rows of a protected table; `what` completes "it cannot be".
     pub(super) fn check_unprotected(&self, what: &str) -> Result<(), Refusal> {
         if !self.options.protected {
@@ -409,6 +427,18 @@ impl TableRecord {
             level: *level,
         };
         self.grants.iter().map(grant).collect()
+    }
+
+    /// A shard's replica set, if the table has that shard.
+    pub(crate) fn replica_set(&self, shard: ShardIndex) -> Option<&ShardRecord> {
+        self.shards.get(shard.0 as usize)
+    }
+
+    /// The replica sets, each with its shard's id.
+    pub(crate) fn replica_sets(&self) -> impl Iterator<Item = (ShardId, &ShardRecord)> {
+        let table = self.id;
+        let id = move |shard| ShardId { table, shard };
+        (0..).map(ShardIndex).map(id).zip(&self.shards)
     }
 
     /// All replicas of all shards.

@@ -29,6 +29,16 @@ impl TableRecord {
         }
     }
 
+    /// Starts a new epoch of a set, without the copies on the nodes for which `leaves` is true.
+    pub(super) fn remove_copies(&mut self, shard: ShardIndex, leaves: impl Fn(NodeId) -> bool) {
+        let set = &mut self.shards[shard.0 as usize];
+        set.epoch.0 += 1;
+        let removed = set.replicas.extract_if(.., |copy| leaves(copy.node));
+        for copy in Vec::from_iter(removed) {
+            self.note_removed(shard, &copy);
+        }
+    }
+
     /// The nodes whose copies were removed from a set, and are kept.
     pub fn removed_from(&self, shard: ShardIndex) -> impl Iterator<Item = NodeId> {
         let removed = self.changes.removed.get(&shard).into_iter().flatten();

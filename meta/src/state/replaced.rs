@@ -8,7 +8,7 @@ use mneme_proto::refusal::Refusal;
 
 use crate::state::State;
 use crate::state::command::Outcome;
-use crate::state::record::{Contents, MUTABLE, ReplicaRecord, TableRecord, Vacancy};
+use crate::state::record::{MUTABLE, ReplicaRecord, TableRecord, Vacancy};
 
 impl State {
     /// Makes the table mutable again under new epochs. The published version becomes a staged one,
@@ -17,11 +17,7 @@ impl State {
     pub(super) fn restore_mutable(&mut self, table: &TableRef) -> Result<Outcome, Refusal> {
         let record = self.table(table)?;
         let Some(replaced) = record.options.replaced else {
-            return Err(Refusal::table_state(
-                record.spec.name.clone(),
-                record.state().word(),
-                "it has no mutable rows to go back to",
-            ));
+            return Err(record.wrong_state("it has no mutable rows to go back to"));
         };
         record.check_replaceable()?;
         record.check_in_memory()?;
@@ -31,7 +27,7 @@ impl State {
         spec.validate()?;
         let mut dead = record.nodes();
         dead.retain(|node| self.is_dead(*node));
-        let revision = self.advance();
+        self.advance();
         self.reshape(id, |record| {
             record.spec = spec;
             record.unseal();
@@ -46,10 +42,7 @@ impl State {
                 }
             }
         });
-        Ok(Outcome::Table {
-            table: id,
-            revision,
-        })
+        Ok(self.table_outcome(id))
     }
 
     pub(super) fn release_mutable(&mut self, table: &TableRef) -> Result<Outcome, Refusal> {
@@ -84,11 +77,7 @@ impl TableRecord {
             let has_whole = shard.members().any(|copy| has_rows(copy) && !copy.gone);
             for replica in shard.replicas.iter_mut().filter(|r| !r.stand_in) {
                 // The copy has rows from here on: a node that restarts without them has lost them.
-                let region = None;
-                let digest = 0;
-                replica
-                    .contents
-                    .insert(MUTABLE, Contents { region, digest });
+                replica.note_unreported(MUTABLE, 0);
                 replica.gone = !has_rows(replica) || replica.gone && has_whole;
             }
         }

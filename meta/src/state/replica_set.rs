@@ -83,11 +83,17 @@ impl ShardRecord {
         }
     }
 
+    /// The same set in the next epoch.
+    pub(super) fn next_epoch(&self) -> Self {
+        let mut next = self.clone();
+        next.epoch.0 += 1;
+        next
+    }
+
     /// The set after `step`, in the next epoch, or the reason why the step is invalid.
     pub(super) fn after(&self, step: SetStep) -> Result<Self, &'static str> {
         let position = |node| self.replicas.iter().position(|r| r.node == node);
-        let mut next = self.clone();
-        next.epoch.0 += 1;
+        let mut next = self.next_epoch();
         match step {
             SetStep::Promote { node, .. } => {
                 let at = position(node).ok_or("it lists no copy of that node")?;
@@ -134,13 +140,9 @@ impl State {
         let shard = table.shards.get(index);
         let shard = shard.ok_or(Refusal::NotServed { shard: id.shard })?;
         table.check_change(shard, change, &self.nodes)?;
-        let next = shard.after(change.step).map_err(|why| Refusal::Conflict {
-            what: format!(
-                "the set of shard {} of '{}'",
-                id.shard,
-                table.spec.full_name()
-            ),
-            why: why.into(),
+        let next = shard.after(change.step).map_err(|why| {
+            let name = table.spec.full_name();
+            Refusal::conflict(format!("the set of shard {} of '{name}'", id.shard), why)
         })?;
 
         self.advance();
@@ -168,11 +170,9 @@ impl TableRecord {
             nodes.check_incarnation(primary.node, change.primary)?;
         }
         match change.step {
-            SetStep::Add { .. } if !self.takes_pushes() => Err(Refusal::table_state(
-                self.spec.name.clone(),
-                self.state().word(),
-                "only copies of mutable rows join a set",
-            )),
+            SetStep::Add { .. } if !self.takes_pushes() => {
+                Err(self.wrong_state("only copies of mutable rows join a set"))
+            }
             SetStep::Add {
                 node, incarnation, ..
             }

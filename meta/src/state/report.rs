@@ -55,9 +55,7 @@ impl State {
             }
         }
         for table in effects.keys() {
-            if let Some(table) = self.tables.get_mut(*table) {
-                table.note_made();
-            }
+            self.tables[*table].note_made();
         }
         if effects.values().any(|e| *e != Effect::None) {
             self.advance();
@@ -87,15 +85,12 @@ impl TableRecord {
     }
 
     fn accept(&mut self, node: NodeId, report: ShardReport, nodes: &NodeRegistry) -> Effect {
-        let index = report.shard.shard.0 as usize;
-        let generation = self.generation;
-        let tally = |shards: &[ShardRecord]| {
-            let shard = shards.get(index);
-            shard.map_or_else(Tally::default, |shard| Tally::of(shard, generation))
-        };
-        let before = tally(&self.shards);
+        let shard = report.shard.shard;
+        let tally = |table: &Self| Some(Tally::of(table.replica_set(shard)?, table.generation));
+        let before = tally(self).unwrap_or_default();
         let effect = self.record(node, report, nodes);
-        self.tally.replace(before, tally(&self.shards));
+        let after = tally(self).unwrap_or_default();
+        self.tally.replace(before, after);
         effect
     }
 
@@ -208,10 +203,7 @@ impl ShardRecord {
 impl ReplicaRecord {
     /// Records the region of a staged or previous generation.
     fn hold(&mut self, generation: TableGeneration, region: Descriptor) -> Effect {
-        let kept = Contents {
-            digest: region.digest,
-            region: Some(region),
-        };
+        let kept = Contents::reported(region.digest, region);
         match self.contents.insert(generation, kept) {
             Some(before) if before.region == self.contents[&generation].region => Effect::None,
             _ => Effect::Figures,
@@ -221,31 +213,17 @@ impl ReplicaRecord {
     /// Records the region that serves readers. A sealed region is accepted only with the published
     /// digest (I-8). Mutable rows that are marked lost stay lost until a reset or an import.
     fn serve(&mut self, generation: TableGeneration, region: Descriptor) -> Effect {
-        if generation == MUTABLE {
-            if self.gone {
-                return Effect::None;
-            }
-        } else {
-            let published = self.contents.get(&generation).map(|c| c.digest);
-            if published != Some(region.digest) {
-                return self.lose(generation);
-            }
-        }
-        let was_gone = self.gone;
-        let had_failed = self.failed.take().is_some();
-        self.gone = false;
-        let digest = if generation == MUTABLE {
-            0
-        } else {
-            region.digest
+        let published = self.contents.get(&generation).map(|c| c.digest);
+        let digest = match generation {
+            MUTABLE if self.gone => return Effect::None,
+            MUTABLE => 0,
+            _ if published == Some(region.digest) => region.digest,
+            _ => return self.lose(generation),
         };
-        let before = self.contents.insert(
-            generation,
-            Contents {
-                region: Some(region),
-                digest,
-            },
-        );
+        let was_gone = std::mem::take(&mut self.gone);
+        let had_failed = self.failed.take().is_some();
+        let contents = Contents::reported(digest, region);
+        let before = self.contents.insert(generation, contents);
         let now = self.region(generation).expect("it was inserted above");
         match before.and_then(|b| b.region) {
             _ if was_gone || had_failed => Effect::Map,

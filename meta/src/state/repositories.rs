@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::limits::{GRANTS_MAX, REPOSITORIES_MAX};
 use crate::state::command::Outcome;
-use crate::state::{State, limit_reached};
+use crate::state::{State, check_limit};
 
 fn refused(name: &str, why: String) -> Refusal {
     Refusal::schema(format!("repository '{name}'"), why)
@@ -22,13 +22,7 @@ fn grant(to: &mut Repository, principal: String, level: Option<Level>) -> Result
         None => !grantee.removes(Grantee::of(&grant.principal)),
     });
     if let Some(level) = level {
-        if to.grants.len() >= GRANTS_MAX {
-            return Err(limit_reached(
-                "grants of the repository",
-                to.grants.len(),
-                GRANTS_MAX,
-            ));
-        }
+        check_limit("grants of the repository", 1, to.grants.len(), GRANTS_MAX)?;
         to.grants.push(Grant { principal, level });
         to.grants.sort_by(|a, b| a.principal.cmp(&b.principal));
     }
@@ -55,13 +49,7 @@ impl Repositories {
             return Err(refused(&other.name, why));
         }
         if let Err(at) = self.0.binary_search_by(|found| found.name.cmp(&name)) {
-            if self.0.len() >= REPOSITORIES_MAX {
-                return Err(limit_reached(
-                    "repositories",
-                    self.0.len(),
-                    REPOSITORIES_MAX,
-                ));
-            }
+            check_limit("repositories", 1, self.0.len(), REPOSITORIES_MAX)?;
             let grants = Vec::new();
             self.0.insert(at, Repository { name, url, grants });
         }

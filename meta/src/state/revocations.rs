@@ -1,7 +1,7 @@
 //! Revoked certificates in the catalogue's state. Members and nodes refuse them; this file only
 //! keeps the list.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
 
 use mneme_proto::refusal::Refusal;
 use mneme_proto::revocation::Revocation;
@@ -18,19 +18,10 @@ fn is_over(revocation: &Revocation, now_ms: u64) -> bool {
 
 /// Merges revocations, keeping the latest for each name and role.
 pub(super) fn merged<'a>(all: impl Iterator<Item = &'a Revocation>) -> Vec<Revocation> {
-    let mut latest = BTreeMap::new();
-    for revocation in all {
-        let of = (&revocation.name, &revocation.role);
-        let until_ms = latest.entry(of).or_insert(0);
-        *until_ms = revocation.issued_until_ms.max(*until_ms);
-    }
-    let revocation =
-        |((name, role), issued_until_ms): ((&String, &Option<String>), u64)| Revocation {
-            name: name.clone(),
-            role: role.clone(),
-            issued_until_ms,
-        };
-    latest.into_iter().map(revocation).collect()
+    let mut list = Vec::from_iter(all);
+    list.sort_by_key(|&r| (&r.name, &r.role, Reverse(r.issued_until_ms)));
+    list.dedup_by(|a, b| a.name == b.name && a.role == b.role);
+    list.into_iter().cloned().collect()
 }
 
 /// Adds a revocation, and drops those whose certificates have all expired by `now_ms`, the
@@ -130,10 +121,7 @@ mod tests {
         unrevoke(&mut state, "ann");
         assert_eq!(state.revocations().list, [revocation("bob", None, NOW_MS)]);
         let refused = unrevoke(&mut state, "ann");
-        assert!(
-            matches!(refused, Outcome::Refused(Refusal::Schema { .. })),
-            "{refused:?}"
-        );
+        assert_matches!(refused, Outcome::Refused(Refusal::Schema { .. }));
     }
 
     #[test]
@@ -147,10 +135,7 @@ mod tests {
         }
         let full = state.clone();
         let refused = revoke(&mut state, revocation("more", None, NOW_MS));
-        assert!(
-            matches!(refused, Outcome::Refused(Refusal::Limit { .. })),
-            "{refused:?}"
-        );
+        assert_matches!(refused, Outcome::Refused(Refusal::Limit { .. }));
         assert_eq!(state, full);
     }
 }

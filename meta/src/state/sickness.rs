@@ -66,11 +66,8 @@ impl State {
             return;
         }
         self.reshape(id, |table| {
-            for (index, copy) in leaving {
-                let set = &mut table.shards[index];
-                set.epoch.0 += 1;
-                set.replicas.retain(|other| other.node != copy.node);
-                table.note_removed((index as u32).into(), &copy);
+            for (shard, node) in leaving {
+                table.remove_copies(shard, |other| other == node);
             }
         });
     }
@@ -84,19 +81,18 @@ impl TableRecord {
         epoch: Epoch,
         nodes: &NodeRegistry,
     ) -> Option<ShardRecord> {
-        let set = self.shards.get(shard.0 as usize);
-        let set = set.filter(|_| self.takes_pushes())?;
+        let set = self.replica_set(shard).filter(|_| self.takes_pushes())?;
         let has_successor = set.members().skip(1).any(|copy| nodes.is_promotable(copy));
         let mut next = (set.epoch == epoch && has_successor).then(|| set.clone())?;
         next.depose();
         Some(next)
     }
 
-    /// The copies on sick disks whose data a healthy copy holds too, with their shards' indexes.
-    fn spare_sick_copies(&self, nodes: &NodeRegistry) -> Vec<(usize, ReplicaRecord)> {
+    /// The copies on sick disks whose data a healthy copy holds too, by shard and node.
+    fn spare_sick_copies(&self, nodes: &NodeRegistry) -> Vec<(ShardIndex, NodeId)> {
         let keeps_mutable = self.options.replaced.is_some();
         let mut leaving = Vec::new();
-        for (index, set) in self.shards.iter().enumerate() {
+        for (id, set) in self.replica_sets() {
             let replaces = |other: &ReplicaRecord, copy: &ReplicaRecord| {
                 let holds = |generation| other.region(generation).is_some();
                 nodes.is_live(other)
@@ -110,7 +106,7 @@ impl TableRecord {
                     && !(self.takes_pushes() && set.is_led_by(copy.node))
                     && set.members().any(|other| replaces(other, copy))
             };
-            leaving.extend(set.members().filter(leaves).map(|c| (index, c.clone())));
+            leaving.extend(set.members().filter(leaves).map(|c| (id.shard, c.node)));
         }
         leaving
     }

@@ -10,6 +10,7 @@ use mneme_proto::schema::TableSpec;
 use serde::{Deserialize, Serialize};
 
 use crate::limits::{CREATES_KEPT, SHARDS_TOTAL_MAX, TABLES_MAX};
+use crate::state::check_limit;
 use crate::state::compact::Shared;
 use crate::state::record::{ShardRecord, TableRecord};
 
@@ -105,26 +106,9 @@ impl TableRegistry {
     /// Refuses a new table that exceeds the catalogue's limits (I-12).
     pub(super) fn check_limits(&self, spec: &TableSpec) -> Result<(), Refusal> {
         let shards: usize = self.records.values().map(|t| t.shards.len()).sum();
-        let limits = [
-            ("tables", 1, self.records.len(), TABLES_MAX),
-            (
-                "shards of all tables",
-                spec.shards as usize,
-                shards,
-                SHARDS_TOTAL_MAX,
-            ),
-        ];
-        for (what, asked, used, limit) in limits {
-            if used + asked > limit {
-                return Err(Refusal::Limit {
-                    what: what.into(),
-                    asked: asked as u64,
-                    used: used as u64,
-                    limit: limit as u64,
-                });
-            }
-        }
-        Ok(())
+        check_limit("tables", 1, self.records.len(), TABLES_MAX)?;
+        let asked = spec.shards as usize;
+        check_limit("shards of all tables", asked, shards, SHARDS_TOTAL_MAX)
     }
 
     /// The table that an earlier attempt of this creation made.

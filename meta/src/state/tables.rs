@@ -103,7 +103,7 @@ impl State {
         Ok(self.table_outcome(id))
     }
 
-    fn table_outcome(&self, table: TableId) -> Outcome {
+    pub(super) fn table_outcome(&self, table: TableId) -> Outcome {
         Outcome::Table {
             table,
             revision: self.revision,
@@ -148,11 +148,8 @@ impl State {
         record.check_unprotected("emptied")?;
         record.spec.check_not_quantized()?;
         if record.state() == TableState::Sealed {
-            return Err(Refusal::table_state(
-                record.spec.name.clone(),
-                TableState::Sealed.word(),
-                "its rows never change; import a new version, or drop it",
-            ));
+            let remedy = "its rows never change; import a new version, or drop it";
+            return Err(record.wrong_state(remedy));
         }
         record.check_in_memory()?;
         let id = record.id;
@@ -204,12 +201,9 @@ impl State {
         settings.check_disk_tier(record.takes_pushes())?;
         record.follow_retention(&spec, &mut settings, is_confirmed)?;
         // A move's new copy is made for one durability and tier, so a change of these ends moves.
-        let ends_moves = (spec.durability, settings.tier_of(&spec), settings.copies())
-            != (
-                record.spec.durability,
-                record.tier(),
-                record.options.copies(),
-            );
+        let ends_moves = spec.durability != record.spec.durability
+            || settings.tier_of(&spec) != record.tier()
+            || settings.copies() != record.options.copies();
         let is_relocated = regions_from != record.changes.regions_from;
         if spec != record.spec || settings != record.options || is_relocated {
             let id = record.id;
@@ -252,11 +246,7 @@ impl State {
         record.check_not_cache("a sealed version")?;
         record.check_replaceable()?;
         if record.state() == TableState::Creating {
-            return Err(Refusal::table_state(
-                record.spec.name.clone(),
-                TableState::Creating.word(),
-                "try again when its nodes have made its shards",
-            ));
+            return Err(record.wrong_state("try again when its nodes have made its shards"));
         }
         let id = record.id;
         let revision = self.advance();

@@ -23,9 +23,10 @@ use mneme_proto::records::{self, Fate, NodeRecords, RememberedTable};
 use mneme_proto::recovery::{CopyPosition, LogPosition};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::Durability;
-use mneme_proto::table_options::TableOptions;
 
-use crate::fixture::{Cluster, Process, refusal_of, region, shard_id, spec, table_of};
+use crate::fixture::{
+    Cluster, Process, place_command, refusal_of, region, shard_id, spec, table_of,
+};
 
 const SHARD: ShardIndex = ShardIndex(0);
 const ROWS: Held = Held::Rows { began: Epoch(1) };
@@ -53,17 +54,10 @@ impl Set {
     fn unmade(mut cluster: Cluster, durability: Durability, placed: &[usize]) -> Self {
         let nodes = Vec::from_iter((0..4).map(|n| cluster.register(&format!("n{n}"), vec![])));
         let mut spec = spec("t");
-        let mut options = TableOptions::default();
-        (spec.shards, spec.durability, options.replicas) = (placed.len() as u32 / 3, durability, 3);
-        let table = table_of(&cluster.state.apply(Command::CreateTable {
-            creator: None,
-            request: 1,
-            spec,
-            loading: false,
-            candidates: vec![],
-            placed: placed.iter().map(|node| nodes[*node].node).collect(),
-            options,
-        }));
+        spec.durability = durability;
+        let ids = Vec::from_iter(placed.iter().map(|node| nodes[*node].node.0));
+        let sets = Vec::from_iter(ids.chunks(3));
+        let table = table_of(&cluster.state.apply(place_command(1, spec, &sets, false)));
         Self {
             cluster,
             nodes,
@@ -136,12 +130,7 @@ impl Set {
             .cluster
             .serving_report(self.table, &mut self.nodes[node]);
         (shards[0].epoch, shards[0].status) = (epoch, ShardStatus::Failed("no disk".into()));
-        let (node, incarnation) = self.nodes[node].id();
-        self.apply(Command::Report {
-            node,
-            incarnation,
-            shards,
-        });
+        self.apply(self.nodes[node].report_command(shards));
     }
 
     fn die(&mut self, node: usize) {
@@ -192,23 +181,12 @@ impl Set {
     fn records(&self, node: usize, index: u64) -> NodeRecords {
         let state = &self.cluster.state;
         let process = &self.nodes[node];
-        NodeRecords {
-            cluster: ClusterId(77),
-            term: 0,
-            entry: state.node(process.node).unwrap().entry.clone(),
-            pools: vec![],
-            generations_from: process.generations.first,
-            digest: 1,
-            roster: Default::default(),
-            parts: 1,
-            part: None,
-            tables: vec![RememberedTable {
-                record: records::TableRecord::from(&state.map_on(self.record(), process.node)),
-                held: vec![(SHARD, ROWS)],
-                positions: vec![self.position(index)],
-            }],
-            revoked: vec![],
-        }
+        let table = RememberedTable {
+            record: records::TableRecord::from(&state.map_on(self.record(), process.node)),
+            held: vec![(SHARD, ROWS)],
+            positions: vec![self.position(index)],
+        };
+        self.cluster.node_records(process, vec![table])
     }
 }
 

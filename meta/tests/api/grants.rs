@@ -4,11 +4,11 @@ use mneme_meta::limits::GRANTS_MAX;
 use mneme_meta::state::command::{Command, Outcome};
 use mneme_meta::state::events::Since;
 use mneme_net::Role;
-use mneme_proto::control::{CatalogueRequest, CatalogueResponse, Change, TableRef};
+use mneme_proto::control::{CatalogueRequest, CatalogueResponse, Change};
 use mneme_proto::grant::{Grant, Level};
 use mneme_proto::refusal::Refusal;
 
-use crate::fixture::{Cluster, refusal_of, spec, table_of};
+use crate::fixture::{Cluster, drop_command, refusal_of, spec, table_of};
 use crate::site::{Caller, Site, TestNode, create_request, get_map, give, named};
 
 fn grant(principal: &str, level: Level) -> Grant {
@@ -62,9 +62,7 @@ fn grants_are_bounded_and_go_with_their_table() {
     cluster.grant(table, "ann", Some(Level::Read));
     assert_eq!(cluster.record(table).grants().len(), GRANTS_MAX);
 
-    cluster.state.apply(Command::DropTable {
-        table: TableRef::Id(table),
-    });
+    cluster.state.apply(drop_command(table));
     let again = cluster.served_table(spec("t"), &mut nodes);
     assert_eq!(cluster.record(again).grants(), vec![]);
 }
@@ -101,11 +99,6 @@ async fn listed(caller: &Caller) -> Vec<String> {
     }
 }
 
-async fn done(caller: &Caller, request: CatalogueRequest) {
-    let answer = caller.ask(request).await;
-    assert_matches!(answer, CatalogueResponse::Done { .. });
-}
-
 /// I-13: what is not granted is answered as what is not there, in lists, maps and watches alike.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_not_granted_is_not_there() {
@@ -135,24 +128,12 @@ async fn what_is_not_granted_is_not_there() {
         panic!("no status");
     };
     assert_eq!((status.nodes.len(), status.tables.len()), (1, 0));
-    let watch = CatalogueRequest::Watch { from, wait_ms: 1 };
-    let CatalogueResponse::Changes { changes, revision } = bob.ask(watch.clone()).await else {
-        panic!("no changes");
-    };
+    let (revision, changes) = bob.watch(from, 1).await;
     assert!(changes.is_empty() && revision > from, "{changes:?}");
 
     // A grant wakes its principal's watch, but does not allow the principal to grant.
-    let waiting = CatalogueRequest::Watch {
-        from: revision,
-        wait_ms: 10_000,
-    };
-    let (woken, ()) = tokio::join!(
-        bob.ask(waiting),
-        done(&ann, give("t", "bob", Some(Level::Write)))
-    );
-    let CatalogueResponse::Changes { changes, .. } = woken else {
-        panic!("not woken: {woken:?}");
-    };
+    let granted = ann.done(give("t", "bob", Some(Level::Write)));
+    let ((_, changes), ()) = tokio::join!(bob.watch(revision, 10_000), granted);
     assert_eq!(changes, [Change::Table(map.table)]);
     assert_eq!(bob.table("t").await.table, map.table);
     let refused = bob.refused(give("t", "bob", Some(Level::Admin))).await;
@@ -164,10 +145,9 @@ async fn what_is_not_granted_is_not_there() {
 
     // A dropped table has no grants left, so only its nodes are told; clients learn of it from
     // them.
-    done(&ann, CatalogueRequest::DropTable { table: named("t") }).await;
-    let CatalogueResponse::Changes { changes, .. } = ann.ask(watch).await else {
-        panic!("no changes");
-    };
+    ann.done(CatalogueRequest::DropTable { table: named("t") })
+        .await;
+    let (_, changes) = ann.watch(from, 1).await;
     assert!(changes.is_empty(), "{changes:?}");
 }
 
@@ -179,7 +159,7 @@ async fn grants_survive_and_admins_need_none() {
     tokio::spawn(node.run(false));
     let ops = site.dial(&catalogue, Role::Admin, "ops").await;
     ops.map(create_request(1, "t")).await;
-    done(&ops, give("t", "ann", Some(Level::Read))).await;
+    ops.done(give("t", "ann", Some(Level::Read))).await;
     catalogue.shutdown().await;
 
     let catalogue = site.open(false).await;

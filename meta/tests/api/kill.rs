@@ -7,7 +7,6 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use mneme_meta::Catalogue;
 use mneme_proto::control::CatalogueResponse;
 use mneme_proto::ids::Generation;
 
@@ -18,19 +17,13 @@ const SITE: &str = "MNEME_TEST_KILL_SITE";
 /// Answers seen before each kill: different moments between two commits of the store.
 const ANSWERS: [usize; 4] = [1, 37, 60, 83];
 
-async fn open(site: &Site) -> Catalogue {
-    Catalogue::open(site.options(&site.data(), true))
-        .await
-        .expect("the directory opens again")
-}
-
 /// The process that is killed: takes generations and prints each when it is answered.
 #[ignore = "started by the test below"]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_process() {
     let path = PathBuf::from(std::env::var_os(SITE).expect("the parent names the site"));
     let site = Site::at(&path);
-    let catalogue = open(&site).await;
+    let catalogue = site.open(true).await;
     let node = TestNode::enter(&site, &catalogue, "n1").await;
     let mut out = std::io::stdout();
     loop {
@@ -80,7 +73,7 @@ async fn what_was_answered_survives_kill_9() {
         let killed = tokio::task::spawn_blocking(move || kill_after(start(&path), answers));
         let last = killed.await.unwrap();
         let site = Site::at(dir.path());
-        let catalogue = open(&site).await;
+        let catalogue = site.open(true).await;
         clusters.push(catalogue.cluster());
         let node = TestNode::enter(&site, &catalogue, "n1").await;
         assert!(node.next > last.0, "{} was given after {last}", node.next);

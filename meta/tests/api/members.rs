@@ -4,8 +4,8 @@
 
 use std::time::Instant;
 
+use mneme_meta::Catalogue;
 use mneme_meta::limits::SNAPSHOT_EVERY_ENTRIES;
-use mneme_meta::{Catalogue, CatalogueOptions};
 use mneme_net::{CatalogueError, CatalogueLink, Role};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, MemberRole, MemberStatus};
 use mneme_proto::ids::{Generation, Incarnation, NodeId};
@@ -108,11 +108,7 @@ async fn the_group_outlives_its_leader() {
     assert_ne!(left[0].role, MemberRole::Leader);
 
     // The member restarts at another address and announces it.
-    let back = CatalogueOptions {
-        identity: site.identity(Role::Catalogue, "m1"),
-        ..site.options(&site.data(), false)
-    };
-    group.push(Catalogue::open(back).await.unwrap());
+    group.push(site.open(false).await);
     node.take().await;
     assert!(members(&way).await.iter().all(|m| m.answers));
     // With the restarted member back, the group survives the loss of another.

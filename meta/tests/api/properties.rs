@@ -12,7 +12,7 @@ use mneme_proto::ids::{NodeId, TableId};
 use mneme_proto::map::TableState;
 use proptest::prelude::*;
 
-use crate::fixture::{Cluster, Process, reset_command, spec};
+use crate::fixture::{Cluster, Process, drop_command, reset_command, spec};
 
 #[derive(Debug, Clone)]
 enum Step {
@@ -157,16 +157,10 @@ impl World {
         match step {
             Step::Register { node, keep } => self.register(node, keep),
             Step::Take { node, count, stale } => {
-                let Some(process) = self.process(node).cloned() else {
-                    return;
-                };
-                let mut incarnation = process.incarnation;
-                incarnation.0 += u64::from(stale);
-                self.apply(Command::TakeGenerations {
-                    node: process.node,
-                    incarnation,
-                    count,
-                });
+                if let Some(mut process) = self.process(node).cloned() {
+                    process.incarnation.0 += u64::from(stale);
+                    self.apply(process.take_command(count));
+                }
             }
             Step::Create {
                 request,
@@ -177,16 +171,8 @@ impl World {
                 let mut wanted = spec(&format!("t{name}"));
                 wanted.shards = shards;
                 let known: BTreeSet<_> = self.cluster.state.tables().map(|t| t.id).collect();
-                let candidates = self.cluster.candidates();
-                let outcome = self.apply(Command::CreateTable {
-                    creator: None,
-                    request: request.into(),
-                    spec: wanted,
-                    loading,
-                    candidates,
-                    placed: vec![],
-                    options: Default::default(),
-                });
+                let create = self.cluster.create_command(request.into(), wanted, loading);
+                let outcome = self.apply(create);
                 if let Outcome::Table { table, .. } = outcome
                     && !known.contains(&table)
                 {
@@ -195,9 +181,7 @@ impl World {
             }
             Step::Drop { table } => {
                 if let Some(table) = self.table(table) {
-                    self.apply(Command::DropTable {
-                        table: TableRef::Id(table),
-                    });
+                    self.apply(drop_command(table));
                 }
             }
             Step::Reset { table } => {
@@ -219,15 +203,8 @@ impl World {
         let name = format!("n{node}");
         let mut held = Vec::new();
         if keep && let Some(id) = self.process(node).map(|p| p.node) {
-            let sealed = self.cluster.state.tables();
-            let sealed: Vec<_> = sealed
-                .filter(|t| t.generation.0 > 0)
-                .map(|t| t.id)
-                .collect();
-            held = sealed
-                .into_iter()
-                .flat_map(|t| self.cluster.held_sealed(t, id))
-                .collect();
+            let sealed = self.cluster.state.tables().filter(|t| t.generation.0 > 0);
+            held.extend(sealed.flat_map(|t| self.cluster.held_sealed(t.id, id)));
         }
         let before = self.cluster.state.clone();
         let command = Command::Register(self.cluster.registration(&name, held.clone()));
@@ -248,13 +225,9 @@ impl World {
         if fail && let Some(report) = shards.first_mut() {
             report.status = ShardStatus::Failed("no room".into());
         }
-        let mut incarnation = process.incarnation;
-        incarnation.0 -= u64::from(stale);
-        self.apply(Command::Report {
-            node: process.node,
-            incarnation,
-            shards,
-        });
+        let mut sender = process.clone();
+        sender.incarnation.0 -= u64::from(stale);
+        self.apply(sender.report_command(shards));
         self.processes.retain(|p| p.name != process.name);
         self.processes.push(process);
     }

@@ -7,7 +7,7 @@ use mneme_meta::state::rebuild::plan;
 use mneme_proto::control::{Held, SealedReplica, TableRef};
 use mneme_proto::grant::Level;
 use mneme_proto::ids::{ClusterId, Epoch, Generation, Incarnation, ShardIndex, TableId};
-use mneme_proto::map::{NodeEntry, TableMap, TableState};
+use mneme_proto::map::{TableMap, TableState};
 use mneme_proto::records::{Fate, NodeRecords, RebuildPlan, RememberedTable, TableRecord};
 use mneme_proto::revocation::Revocation;
 
@@ -41,7 +41,6 @@ impl Lost {
     /// after pushes.
     fn records(&self, node: usize, lives: bool) -> NodeRecords {
         let process = &self.nodes[node];
-        let entry = self.cluster.state.node(process.node).unwrap().entry.clone();
         let tables = self.cluster.state.tables().map(|table| {
             let map = TableMap {
                 grants: table.grants(),
@@ -65,22 +64,9 @@ impl Lost {
                 positions: Vec::new(),
             }
         });
-        NodeRecords {
-            cluster: ClusterId(77),
-            term: 0,
-            entry: NodeEntry {
-                dead: !lives,
-                ..entry
-            },
-            pools: vec![],
-            generations_from: process.generations.first,
-            digest: 1,
-            roster: Default::default(),
-            parts: 1,
-            part: None,
-            tables: tables.collect(),
-            revoked: self.cluster.state.revocations().list.clone(),
-        }
+        let mut records = self.cluster.node_records(process, tables.collect());
+        records.entry.dead = !lives;
+        records
     }
 }
 
@@ -286,8 +272,7 @@ fn only_a_new_catalogue_is_rebuilt_and_of_one_cluster() {
 fn a_dead_node_comes_back_with_its_rows() {
     let mut lost = Lost::new();
     let [n1, n2] = &lost.nodes;
-    let node = n1.node;
-    let incarnation = n1.incarnation;
+    let (node, incarnation) = n1.id();
     let before = lost.cluster.map(lost.mutable);
     let other_life = Command::NodeDied {
         node,

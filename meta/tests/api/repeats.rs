@@ -9,7 +9,7 @@ use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::grant::Level;
 use mneme_proto::refusal::Refusal;
 
-use crate::site::{Site, TestNode, create_request, give, named};
+use crate::site::{Site, TestNode, begin_load, create_request, give, named};
 
 /// One principal that numbers its requests as it likes.
 struct Peer {
@@ -69,10 +69,7 @@ async fn a_number_is_no_licence() {
         CatalogueRequest::Versions { table: table() },
         CatalogueRequest::Grants { table: table() },
         CatalogueRequest::DropTable { table: table() },
-        CatalogueRequest::BeginLoad {
-            table: table(),
-            stand_ins: false,
-        },
+        begin_load("his"),
         give("his", "ann", Some(Level::Admin)),
         CatalogueRequest::Members,
         CatalogueRequest::RemoveMember { member: 1 },
@@ -104,10 +101,7 @@ async fn a_repeat_shows_nothing_new() {
     let reset = CatalogueRequest::ResetTable { table: named("t") };
     let answer = ann.ask(2, reset.clone()).await;
     assert_matches!(answer, CatalogueResponse::Map(_));
-    let begin = CatalogueRequest::BeginLoad {
-        table: named("t"),
-        stand_ins: false,
-    };
+    let begin = begin_load("t");
     let first = ann.ask(3, begin.clone()).await;
     assert_matches!(first, CatalogueResponse::Load { .. });
     assert_eq!(ann.ask(3, begin.clone()).await, first);

@@ -16,7 +16,7 @@ use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 use openraft::storage::RaftLogStorage;
 
-use crate::site::{PATIENCE, Site, TestNode, create_request, get_map, named};
+use crate::site::{PATIENCE, Site, TestNode, begin_load, create_request, get_map, named};
 
 /// The whole way of a table: made by its nodes, loaded, published, dropped.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -39,11 +39,7 @@ async fn a_table_from_creation_to_drop() {
     let taken = client.refused(create_request(3, "t")).await;
     assert_eq!(taken, Refusal::TableExists { table: "t".into() });
 
-    let begun = CatalogueRequest::BeginLoad {
-        table: named("t"),
-        stand_ins: false,
-    };
-    let CatalogueResponse::Load { generation, .. } = client.ask(begun).await else {
+    let CatalogueResponse::Load { generation, .. } = client.ask(begin_load("t")).await else {
         panic!("no load");
     };
     assert_eq!(generation, TableGeneration(1));
@@ -59,10 +55,8 @@ async fn a_table_from_creation_to_drop() {
         panic!("no list");
     };
     assert_eq!((tables.len(), tables[0].state), (1, TableState::Mutable));
-    let dropped = client
-        .ask(CatalogueRequest::DropTable { table: named("t") })
-        .await;
-    assert!(matches!(dropped, CatalogueResponse::Done { .. }));
+    let table = named("t");
+    client.done(CatalogueRequest::DropTable { table }).await;
     let gone = client.refused(get_map("t")).await;
     assert_eq!(gone, Refusal::UnknownTable { table: "t".into() });
     catalogue.shutdown().await;
@@ -146,17 +140,13 @@ async fn the_log_is_cut_behind_snapshots_and_nothing_is_lost() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn directories_are_founded_once_and_used_by_one() {
     let site = Site::new();
-    let empty = Catalogue::open(site.options(&site.data(), false))
-        .await
-        .unwrap_err();
+    let empty = site.try_open(false).await.unwrap_err();
     assert!(matches!(empty, CatalogueOpenError::NotInitialised { .. }));
     assert_contains!(empty, "--init");
 
     let catalogue = site.open(true).await;
     let cluster = catalogue.cluster();
-    let second = Catalogue::open(site.options(&site.data(), true))
-        .await
-        .unwrap_err();
+    let second = site.try_open(true).await.unwrap_err();
     assert_contains!(second, "in use by another process");
     let mut other = site.options(&site.data(), true);
     catalogue.shutdown().await;
@@ -175,7 +165,7 @@ async fn a_dropped_member_stops_and_lets_its_directory_go() {
     drop(catalogue);
     let deadline = Instant::now() + PATIENCE;
     let again = loop {
-        match Catalogue::open(site.options(&site.data(), false)).await {
+        match site.try_open(false).await {
             Ok(again) => break again,
             Err(error) => assert!(Instant::now() < deadline, "{error}"),
         }
@@ -241,23 +231,12 @@ async fn watchers_wait_and_are_woken() {
     let from = client.revision().await;
     let watch = |from, wait_ms| CatalogueRequest::Watch { from, wait_ms };
     // Nothing happened: an empty answer when the wait is over.
-    assert_eq!(
-        client.ask(watch(from, 1)).await,
-        CatalogueResponse::Changes {
-            revision: from,
-            changes: vec![]
-        }
-    );
+    assert_eq!(client.watch(from, 1).await, (from, vec![]));
     let ahead = Revision(from.0 + 100);
     let answer = client.ask(watch(ahead, 1)).await;
     assert_matches!(answer, CatalogueResponse::Compacted { .. });
-    let (woken, node) = tokio::join!(
-        client.ask(watch(from, 10_000)),
-        TestNode::enter(&site, &catalogue, "n1")
-    );
-    let CatalogueResponse::Changes { revision, changes } = woken else {
-        panic!("not woken: {woken:?}");
-    };
+    let entered = TestNode::enter(&site, &catalogue, "n1");
+    let ((revision, changes), node) = tokio::join!(client.watch(from, 10_000), entered);
     assert!(revision > from);
     assert_eq!(changes, [Change::Node(node.node)]);
 }

@@ -12,8 +12,10 @@ use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 
 use crate::fixture::{
-    Cluster, refusal_of, region, registration, reset_command, shard_id, spec, table_of,
+    Cluster, drop_command, refusal_of, region, registration, reset_command, shard_id, spec,
+    table_of,
 };
+use crate::site::named;
 
 #[test]
 fn the_first_cluster_id_stays() {
@@ -37,15 +39,10 @@ fn a_node_that_registers_again_is_fenced_from_its_old_life() {
     let old_end = old.generations.first.0 + u64::from(old.generations.count);
     assert!(new.generations.first.0 >= old_end);
 
-    let take = |incarnation| Command::TakeGenerations {
-        node: old.node,
-        incarnation,
-        count: 10,
-    };
-    let refused = refusal_of(cluster.state.apply(take(old.incarnation)));
+    let refused = refusal_of(cluster.state.apply(old.take_command(10)));
     assert_eq!(refused, Refusal::StaleIncarnation { node: "n1".into() });
     assert!(matches!(
-        cluster.state.apply(take(new.incarnation)),
+        cluster.state.apply(new.take_command(10)),
         Outcome::Generations(block) if block.first.0 == new.generations.first.0 + 1024
     ));
 }
@@ -94,11 +91,7 @@ fn bad_registrations_and_blocks_are_refused() {
     no_address.address.clear();
     refusal_of(cluster.state.apply(Command::Register(no_address)));
     for count in [0, u32::MAX] {
-        refusal_of(cluster.state.apply(Command::TakeGenerations {
-            node: node.node,
-            incarnation: node.incarnation,
-            count,
-        }));
+        refusal_of(cluster.state.apply(node.take_command(count)));
     }
     assert_eq!(cluster.state, before);
 }
@@ -150,9 +143,7 @@ fn creating_is_once_per_name_and_repeatable_per_request() {
     assert_eq!(other, Refusal::TableExists { table: "t".into() });
 
     // A table that was dropped meanwhile does not come back through a late retry.
-    cluster.state.apply(Command::DropTable {
-        table: TableRef::Id(table),
-    });
+    cluster.state.apply(drop_command(table));
     let refusal = refusal_of(cluster.create(1, spec("t")));
     assert_matches!(refusal, Refusal::UnknownTable { .. });
     // A new creation takes the name and a new id (I-6).
@@ -403,12 +394,9 @@ fn watchers_see_what_happened_and_a_future_revision_is_a_reload() {
     let node = cluster.register("n1", vec![]);
     let at = cluster.state.revision();
     let table = table_of(&cluster.create(1, spec("t")));
-    cluster.state.apply(Command::DropTable {
-        table: TableRef::Name {
-            tenant: "default".into(),
-            name: "t".into(),
-        },
-    });
+    cluster
+        .state
+        .apply(Command::DropTable { table: named("t") });
     let changes = vec![Change::Table(table), Change::Dropped(table)];
     assert_eq!(cluster.state.since(at), Since::Changes(changes));
     let all = cluster.state.since(Revision(0));

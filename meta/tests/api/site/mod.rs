@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use mneme_meta::{Catalogue, CatalogueOptions, Clock};
+use mneme_meta::{Catalogue, CatalogueOpenError, CatalogueOptions, Clock};
 use mneme_net::{
     CatalogueLink, Endpoint, Identity, Link, LinkOptions, Role, init_authority, issue,
 };
 use mneme_proto::codec;
 use mneme_proto::control::{
-    CatalogueRequest, CatalogueResponse, NodeRegistration, ShardReport, ShardStatus, TableRef,
+    CatalogueRequest, CatalogueResponse, Change, NodeRegistration, ShardReport, ShardStatus,
+    TableRef,
 };
 use mneme_proto::frame::FrameKind;
 use mneme_proto::grant::Level;
@@ -100,9 +101,11 @@ impl Site {
     }
 
     pub async fn open(&self, init: bool) -> Catalogue {
-        Catalogue::open(self.options(&self.data(), init))
-            .await
-            .unwrap()
+        self.try_open(init).await.unwrap()
+    }
+
+    pub async fn try_open(&self, init: bool) -> Result<Catalogue, CatalogueOpenError> {
+        Catalogue::open(self.options(&self.data(), init)).await
     }
 
     pub async fn dial(&self, catalogue: &Catalogue, role: Role, name: &str) -> Caller {
@@ -149,6 +152,19 @@ impl Caller {
             .unwrap();
         assert_eq!(answer.kind, FrameKind::Control);
         codec::decode(&answer.body.into_contiguous()).unwrap()
+    }
+
+    pub async fn done(&self, request: CatalogueRequest) {
+        let answer = self.ask(request).await;
+        assert_matches!(answer, CatalogueResponse::Done { .. });
+    }
+
+    /// Watches from `from`, and returns the revision reached and the changes up to it.
+    pub async fn watch(&self, from: Revision, wait_ms: u32) -> (Revision, Vec<Change>) {
+        match self.ask(CatalogueRequest::Watch { from, wait_ms }).await {
+            CatalogueResponse::Changes { revision, changes } => (revision, changes),
+            other => panic!("no changes: {other:?}"),
+        }
     }
 
     pub async fn refused(&self, request: CatalogueRequest) -> Refusal {
@@ -262,8 +278,7 @@ impl TestNode {
             incarnation: self.incarnation,
             shards,
         };
-        let answer = self.caller.ask(request).await;
-        assert_matches!(answer, CatalogueResponse::Done { .. });
+        self.caller.done(request).await;
     }
 
     /// Follows the catalogue for ever, as a node does.
@@ -304,6 +319,13 @@ impl TestNode {
 
 pub fn get_map(name: &str) -> CatalogueRequest {
     CatalogueRequest::GetMap { table: named(name) }
+}
+
+pub fn begin_load(name: &str) -> CatalogueRequest {
+    CatalogueRequest::BeginLoad {
+        table: named(name),
+        stand_ins: false,
+    }
 }
 
 pub fn give(table: &str, principal: &str, level: Option<Level>) -> CatalogueRequest {
