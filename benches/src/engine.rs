@@ -12,11 +12,12 @@ use mneme_proto::frame::{PushMode, PushPart};
 use mneme_proto::ids::{
     ClusterId, Epoch, Generation, RegionId, SessionId, ShardId, ShardIndex, TableId,
 };
-use mneme_proto::schema::{Dtype, Optimizer, RowSchema, TableKind, TableSpec};
+use mneme_proto::schema::{Optimizer, TableSpec};
 use mneme_server::replica::Replica;
 use mneme_server::shard::Shard;
 use mneme_server::shard::rules::TableRules;
 use mneme_server::shard::work::{PartData, Work};
+use mneme_tests::rows::hashed;
 use rustc_hash::FxHashMap;
 use zerocopy::IntoBytes;
 use zerocopy::little_endian::U64;
@@ -198,13 +199,8 @@ fn pull(
 pub fn spec(optimizer: &str, dim: u32) -> Result<TableSpec> {
     Ok(TableSpec {
         shards: 1,
-        optimizer: Optimizer::from_options(optimizer, &[])?,
         tenant: "default".into(),
-        ..TableSpec::new(
-            "bench",
-            TableKind::Hashed,
-            RowSchema::single(Dtype::F32, dim),
-        )
+        ..hashed("bench", dim, Optimizer::from_options(optimizer, &[])?)
     })
 }
 

@@ -34,6 +34,14 @@ impl Moved {
     pub fn median_gb_per_s(&self) -> f64 {
         median(&self.bytes_per_s, |rate| *rate).map_or(0.0, |rate| rate / 1e9)
     }
+
+    fn time(&mut self, bytes: u64, work: impl FnOnce() -> Result<()>) -> Result<()> {
+        let start = Instant::now();
+        work()?;
+        self.bytes_per_s
+            .push(bytes as f64 / start.elapsed().as_secs_f64());
+        Ok(())
+    }
 }
 
 /// Writes a safetensors file with `bytes` of rows, then times each method once per round.
@@ -70,16 +78,6 @@ pub fn run(bytes: u64, rounds: u32) -> Result<Vec<Moved>> {
         command.ok("table drop rows");
     }
     Ok(moved.into())
-}
-
-impl Moved {
-    fn time(&mut self, bytes: u64, work: impl FnOnce() -> Result<()>) -> Result<()> {
-        let start = Instant::now();
-        work()?;
-        self.bytes_per_s
-            .push(bytes as f64 / start.elapsed().as_secs_f64());
-        Ok(())
-    }
 }
 
 fn run_command(program: &str, paths: &[&Path]) -> Result<()> {

@@ -30,13 +30,7 @@ pub fn run(
     seconds: f64,
     table: &mut Table,
 ) -> Result<()> {
-    let workload = Workload {
-        rows,
-        row_bytes,
-        batch: BATCH,
-        draw: Draw::Uniform,
-        threads: 1,
-    };
+    let workload = Workload::uniform(rows, row_bytes, BATCH);
     let mut measure = |peer: &dyn Peer| -> Result<()> {
         for _ in 0..rounds {
             table.add(&workload.name(), peer.name(), workload.run(peer, seconds)?);

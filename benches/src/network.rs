@@ -96,14 +96,7 @@ impl Network {
         let options: &[&str] = if polls { &[] } else { &["--busy-poll-us", "0"] };
         let dev = mneme::start_with(&format!("dram:{}", 2 * bytes + (1 << 30)), options);
         mneme::sealed_table(&dev.client(), rows, row_bytes)?;
-        let work = Workload {
-            rows,
-            row_bytes,
-            batch: 1024,
-            draw: Draw::Uniform,
-            threads: 1,
-        };
-        Ok((dev, work))
+        Ok((dev, Workload::uniform(rows, row_bytes, 1024)))
     }
 
     fn pulls(
@@ -212,15 +205,8 @@ fn summary(table: &Table) -> String {
     for (name, threads, measure) in measures {
         for path in ["mneme tcp", "mneme tcp clear"] {
             let cell = |(row_bytes, batch)| {
-                let (rows, draw) = (0, Draw::Uniform);
-                let work = Workload {
-                    rows,
-                    row_bytes,
-                    batch,
-                    draw,
-                    threads,
-                }
-                .name();
+                let uniform = Workload::uniform(0, row_bytes, batch);
+                let work = Workload { threads, ..uniform }.name();
                 let ratios = RIVALS.map(|rival| table.ratio(&work, [path, rival], measure));
                 let least = ratios.into_iter().flatten().reduce(f64::min);
                 least.map_or(" |".into(), |ratio| format!(" {ratio:.2} |"))

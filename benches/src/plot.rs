@@ -51,10 +51,8 @@ pub fn svg(title: &str, series: &[Series]) -> String {
     if points().next().is_none() {
         return svg + "</svg>\n";
     }
-    let (across, up) = (
-        ends(points().map(|p| p.0), 4.0),
-        ends(points().map(|p| p.1), 10.0),
-    );
+    let across = ends(points().map(|p| p.0), 4.0);
+    let up = ends(points().map(|p| p.1), 10.0);
     let x = |value| LEFT + place(value, across) * (WIDTH - LEFT - RIGHT);
     let y = |value| HEIGHT - BELOW - place(value, up) * (HEIGHT - ABOVE - BELOW);
     let mut line = |text: String| {

@@ -61,13 +61,7 @@ impl Pulls {
     }
 
     fn workloads(&self, row_bytes: usize, all: bool) -> Vec<Workload> {
-        let plain = |batch: usize| Workload {
-            rows: self.rows,
-            row_bytes,
-            batch,
-            draw: Draw::Uniform,
-            threads: 1,
-        };
+        let plain = |batch: usize| Workload::uniform(self.rows, row_bytes, batch);
         let mut workloads: Vec<Workload> = self.batches.iter().map(|&batch| plain(batch)).collect();
         if all {
             workloads.extend(BESIDE.map(|batch| Workload {

@@ -102,18 +102,25 @@ impl Figure {
         let rows_per_s = threads.iter().map(rate).sum();
         let calls = threads.iter().map(|thread| thread.calls).sum();
         let server_cores = threads[0].server_cores;
-        let mut took_ns: Vec<u64> = threads
-            .into_iter()
-            .flat_map(|thread| thread.took_ns)
-            .collect();
+        let took_ns = threads.into_iter().flat_map(|thread| thread.took_ns);
+        Self {
+            calls,
+            server_cores,
+            ..Self::of_latencies(rows_per_s, took_ns.collect())
+        }
+    }
+
+    /// The figure of calls that took these times. There must be at least one.
+    #[must_use]
+    pub fn of_latencies(rows_per_s: f64, mut took_ns: Vec<u64>) -> Self {
         took_ns.sort_unstable();
         let at = |q: f64| took_ns[((took_ns.len() - 1) as f64 * q) as usize] as f64 / 1e3;
         Self {
             rows_per_s,
             p50_us: at(0.5),
             p99_us: at(0.99),
-            calls,
-            server_cores,
+            calls: took_ns.len(),
+            server_cores: None,
         }
     }
 

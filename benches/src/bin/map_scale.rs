@@ -69,14 +69,9 @@ fn line(what: &str, bytes: Option<usize>, took: Duration) {
     println!("| {what} | {bytes} | {:.1} |", took.as_secs_f64() * 1e3);
 }
 
-fn main() -> Result<()> {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()?;
-    runtime.block_on(run(Options::parse()))
-}
-
-async fn run(options: Options) -> Result<()> {
+#[tokio::main]
+async fn main() -> Result<()> {
+    let options = Options::parse();
     let folder = tempfile::tempdir()?;
     let catalogue = open(folder.path()).await?;
     let (running, stopped) = watch::channel(());

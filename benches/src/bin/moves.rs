@@ -37,10 +37,8 @@ fn main() {
         "table create t --kind hashed --dtype f32 --dim {DIM} --shards 64 --durability {durability}"
     ));
     fleet.ok("cluster set --copy-bandwidth 100GiB");
-    let (all, rows) = (
-        (NODES * mib) as u64 * 1024,
-        Rows::open(&fleet.client(), "t"),
-    );
+    let all = (NODES * mib) as u64 * 1024;
+    let rows = Rows::open(&fleet.client(), "t");
     for first in (0..all).step_by(8192) {
         rows.assign(&Vec::from_iter(first..first + 8192), &vec![1.0; 8192 * DIM]);
     }
@@ -84,12 +82,10 @@ fn measure(fleet: &Fleet, all: u64, what: &str, has_clients: bool, event: impl F
         times
     };
     let (seconds, [pulls, pushes]) = thread::scope(|scope| {
-        let (began, running) = (
-            Instant::now(),
-            clients
-                .each_ref()
-                .map(|client| scope.spawn(|| call(client))),
-        );
+        let began = Instant::now();
+        let running = clients
+            .each_ref()
+            .map(|client| scope.spawn(|| call(client)));
         event();
         let seconds = began.elapsed().as_secs_f64();
         is_over.store(true, Ordering::Relaxed);

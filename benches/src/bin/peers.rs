@@ -185,43 +185,19 @@ fn engine_figures(options: &Options, table: &mut Table) -> Result<()> {
     for _ in 0..options.rounds {
         let name = format!("engine pull {row_bytes} B x 1024");
         let seconds = options.seconds;
-        table.add(
-            &name,
-            "bare gather",
-            bare_gather::run(&flat, row_bytes, 1024, seconds),
-        );
+        let mut add = |peer: &str, figure| table.add(&name, peer, figure);
+        let by_loop = bare_gather::run(&flat, row_bytes, 1024, seconds);
+        add("bare gather", by_loop);
         let by_map = engine::pull_hash_map(&flat, row_bytes, 1024, seconds)?;
-        table.add(&name, "hash map", by_map);
-        table.add(
-            &name,
-            "sealed dense",
-            engine::pull_sealed(&sealed, 1024, seconds)?,
-        );
-        table.add(
-            &name,
-            "mutable dense",
-            engine::pull_mutable(&dense.reader(), 1024, seconds)?,
-        );
-        table.add(
-            &name,
-            "mutable hashed",
-            engine::pull_mutable(&hashed.reader(), 1024, seconds)?,
-        );
-        table.add(
-            &name,
-            "local sealed dense",
-            local_sealed.pull(1024, seconds)?,
-        );
-        table.add(
-            &name,
-            "local mutable hashed",
-            local_hashed.pull(1024, seconds)?,
-        );
-        table.add(
-            &name,
-            "local, with a writer",
-            local_hashed.pull_under_writer(1024, seconds)?,
-        );
+        add("hash map", by_map);
+        add("sealed dense", engine::pull_sealed(&sealed, 1024, seconds)?);
+        for (peer, shard) in [("mutable dense", &dense), ("mutable hashed", &hashed)] {
+            add(peer, engine::pull_mutable(&shard.reader(), 1024, seconds)?);
+        }
+        add("local sealed dense", local_sealed.pull(1024, seconds)?);
+        add("local mutable hashed", local_hashed.pull(1024, seconds)?);
+        let under_writer = local_hashed.pull_under_writer(1024, seconds)?;
+        add("local, with a writer", under_writer);
     }
     drop((flat, sealed, dense, hashed, local_sealed, local_hashed));
     for optimizer in (0..options.rounds).flat_map(|_| ["sgd", "adagrad"]) {

@@ -150,13 +150,6 @@ async fn run(
     }
     client.drop_table(name).await?;
     client.close().await;
-    took_ns.sort_unstable();
-    let at = |q: f64| took_ns[((took_ns.len() - 1) as f64 * q) as usize] as f64 / 1e3;
-    Ok(Figure {
-        rows_per_s: (took_ns.len() * batch) as f64 / seconds,
-        p50_us: at(0.5),
-        p99_us: at(0.99),
-        calls: took_ns.len(),
-        server_cores: None,
-    })
+    let rows_per_s = (took_ns.len() * batch) as f64 / seconds;
+    Ok(Figure::of_latencies(rows_per_s, took_ns))
 }

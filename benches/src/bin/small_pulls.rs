@@ -63,11 +63,8 @@ fn main() -> Result<()> {
                 path: PathChoice::Quic,
                 ..ClientConfig::load(dev.config())?
             };
-            table.add(
-                &workload,
-                peer,
-                runtime.block_on(run(config, &options, node))?,
-            );
+            let figure = runtime.block_on(run(config, &options, node))?;
+            table.add(&workload, peer, figure);
         }
     }
     println!("{}", table.markdown(&["alone"]));
@@ -120,20 +117,13 @@ async fn run(config: ClientConfig, options: &Options, node: u32) -> Result<Figur
         task.await.context("a task")??;
     }
     client.close().await;
-    let mut took_ns = std::mem::take(&mut *took_ns.lock().expect("no task panics"));
+    let took_ns = std::mem::take(&mut *took_ns.lock().expect("no task panics"));
     let us = |at: usize| (after[at] - before[at]).as_secs_f64() * 1e6 / took_ns.len() as f64;
     eprintln!(
         "processor time a row: client {:.2} us, node {:.2} us",
         us(0),
         us(1)
     );
-    took_ns.sort_unstable();
-    let at = |q: f64| took_ns[((took_ns.len() - 1) as f64 * q) as usize] as f64 / 1e3;
-    Ok(Figure {
-        rows_per_s: took_ns.len() as f64 / options.seconds,
-        p50_us: at(0.5),
-        p99_us: at(0.99),
-        calls: took_ns.len(),
-        server_cores: None,
-    })
+    let rows_per_s = took_ns.len() as f64 / options.seconds;
+    Ok(Figure::of_latencies(rows_per_s, took_ns))
 }

@@ -33,14 +33,6 @@ fn transport() -> quinn::TransportConfig {
     config
 }
 
-fn endpoint_config() -> Result<quinn::EndpointConfig> {
-    let mut config = quinn::EndpointConfig::default();
-    config
-        .max_udp_payload_size(MTU)
-        .context("a legal payload size")?;
-    Ok(config)
-}
-
 fn bind(server: Option<quinn::ServerConfig>) -> Result<quinn::Endpoint> {
     let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::DGRAM, None)?;
     // The kernel clamps these sizes to its limit, equally for every peer.
@@ -48,17 +40,17 @@ fn bind(server: Option<quinn::ServerConfig>) -> Result<quinn::Endpoint> {
     socket.set_send_buffer_size(8 << 20)?;
     socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into())?;
     let runtime = Arc::new(quinn::TokioRuntime);
-    Ok(quinn::Endpoint::new(
-        endpoint_config()?,
-        server,
-        socket.into(),
-        runtime,
-    )?)
+    let mut config = quinn::EndpointConfig::default();
+    config
+        .max_udp_payload_size(MTU)
+        .context("a legal payload size")?;
+    let endpoint = quinn::Endpoint::new(config, server, socket.into(), runtime)?;
+    Ok(endpoint)
 }
 
 /// Starts a server thread that answers every key of a stream with `row_bytes` of `answer`; returns
 /// its address and certificate. The thread ends with the process.
-fn serve(answer: Bytes, row_bytes: usize) -> Result<(SocketAddr, CertificateDer<'static>)> {
+fn serve(answer: Bytes, row_bytes: usize) -> Result<BareQuinn> {
     let made = rcgen::generate_simple_self_signed(vec!["localhost".into()])?;
     let certificate = made.cert.der().clone();
     let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
@@ -91,10 +83,10 @@ fn serve(answer: Bytes, row_bytes: usize) -> Result<(SocketAddr, CertificateDer<
             Ok(())
         })
     });
-    Ok((
-        address_in.recv().context("the server thread ended")?,
+    Ok(BareQuinn {
+        address: address_in.recv().context("the server thread ended")?,
         certificate,
-    ))
+    })
 }
 
 /// A peer that transfers the bytes of rows of one size over plain QUIC.
@@ -111,11 +103,7 @@ impl BareQuinn {
     /// If the certificate or the socket cannot be created.
     pub fn start(row_bytes: usize) -> Result<Self> {
         let answer = Bytes::from(vec![7; BATCH_MAX * row_bytes]);
-        let (address, certificate) = start_server(|| serve(answer, row_bytes))?;
-        Ok(Self {
-            address,
-            certificate,
-        })
+        start_server(|| serve(answer, row_bytes))
     }
 }
 

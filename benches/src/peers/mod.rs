@@ -68,6 +68,17 @@ pub struct Workload {
 }
 
 impl Workload {
+    /// Batches of uniform keys from one thread.
+    pub(crate) const fn uniform(rows: u64, row_bytes: usize, batch: usize) -> Self {
+        Self {
+            rows,
+            row_bytes,
+            batch,
+            draw: Draw::Uniform,
+            threads: 1,
+        }
+    }
+
     /// The workload's name in result tables. Uniform keys and a single thread are not mentioned.
     #[must_use]
     pub fn name(&self) -> String {
@@ -109,10 +120,8 @@ impl Workload {
         seconds: f64,
         ready: &Barrier,
     ) -> Result<Calls> {
-        let (reader, draws) = (
-            peer.reader(),
-            Draws::new(self.rows, self.draw, thread as u64),
-        );
+        let reader = peer.reader();
+        let draws = Draws::new(self.rows, self.draw, thread as u64);
         ready.wait();
         let (mut reader, mut draws) = (reader?, draws?);
         let mut out = vec![0; self.batch * self.row_bytes];

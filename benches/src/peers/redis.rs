@@ -13,6 +13,9 @@ use crate::cores;
 use crate::report::{Figure, measure, measure_at};
 use crate::workload::{Keys, fill_row};
 
+/// The program of valkey's server.
+const VALKEY: &str = "valkey-server";
+
 /// Rows of one MSET while rows are loaded.
 const STORED_AT_ONCE: u64 = 4096;
 
@@ -78,13 +81,7 @@ impl Redis {
             ["--tls-key-file", &both],
             ["--tls-auth-clients", "no"],
         ];
-        let plain = Self::launch(
-            "valkey-server",
-            "valkey",
-            options.as_flattened(),
-            rows,
-            row_bytes,
-        )?;
+        let plain = Self::launch(VALKEY, "valkey", options.as_flattened(), rows, row_bytes)?;
         let encrypted = Self {
             name: "valkey tls",
             port,
@@ -104,13 +101,7 @@ impl Redis {
     pub fn valkey_with_io_threads(rows: u64, row_bytes: usize) -> Result<Self> {
         let threads = cores::of_servers().len().min(IO_THREADS_MAX);
         let options = ["--io-threads", &threads.to_string()];
-        Self::launch(
-            "valkey-server",
-            "valkey io-threads",
-            &options,
-            rows,
-            row_bytes,
-        )
+        Self::launch(VALKEY, "valkey io-threads", &options, rows, row_bytes)
     }
 
     fn launch(
