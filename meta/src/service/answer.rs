@@ -26,6 +26,7 @@ use crate::service::snapshots::last_snapshot;
 use crate::service::{access, audit};
 use crate::state::State;
 use crate::state::command::{Command, Outcome};
+use crate::state::maintenance::Announcer;
 use crate::state::record::TableRecord;
 
 pub(super) type Answer = Result<CatalogueResponse, Declined>;
@@ -239,6 +240,7 @@ impl Member {
         answer
     }
 
+    #[expect(clippy::too_many_lines, reason = "a table of cases")]
     async fn decide(
         self: &Arc<Self>,
         origin: &RequestOrigin<'_>,
@@ -257,9 +259,36 @@ impl Member {
                 disk,
                 vitals,
             } => self.heartbeat(node, incarnation, pools, disk, vitals).await,
-            Ask::Report { .. } | Ask::ReportPositions { .. } | Ask::RemoveCopies { .. } => {
-                self.report(request).await
+            Ask::Report {
+                node,
+                incarnation,
+                shards,
+            } => {
+                let report = Command::Report {
+                    node,
+                    incarnation,
+                    shards,
+                };
+                self.write_report(report).await
             }
+            Ask::ReportPositions {
+                node,
+                incarnation,
+                positions,
+            } => {
+                let report = Command::ReportPositions {
+                    node,
+                    incarnation,
+                    positions,
+                };
+                self.write_report(report).await
+            }
+            Ask::RemoveCopies {
+                node,
+                incarnation,
+                table,
+                copies,
+            } => self.remove_copies(node, incarnation, table, copies).await,
             Ask::NodeState { node } => {
                 let known = self.view.read(|state| state.node_state(node));
                 Ok(CatalogueResponse::NodeState(known))
@@ -331,14 +360,34 @@ impl Member {
                 Ok(CatalogueResponse::Revocations(revocations))
             }
             Ask::Tenant(request) => self.answer_tenant_request(origin, request).await,
-            Ask::FinishMoves { .. }
-            | Ask::NodeStops { .. }
-            | Ask::AnnounceMember { .. }
-            | Ask::Maintain(_)
-            | Ask::ListMoves { .. }
-            | Ask::Stoppable { .. }
-            | Ask::ListRemovedCopies { .. }
-            | Ask::RestoreRemovedCopies { .. } => self.maintain(origin, request).await,
+            Ask::FinishMoves {
+                node,
+                incarnation,
+                table,
+                moves,
+            } => {
+                self.note_outcomes(table, &moves);
+                let by = (node, incarnation);
+                self.write_and_replan(Command::FinishMoves { by, table, moves })
+                    .await
+            }
+            Ask::NodeStops { node, incarnation } => {
+                self.write_and_replan(Command::NodeStopped { node, incarnation })
+                    .await
+            }
+            Ask::AnnounceMember { member, versions } => {
+                let who = Announcer::Member(member);
+                self.write_and_replan(Command::Announce { who, versions })
+                    .await
+            }
+            Ask::Maintain(change) => self.maintain(origin, change).await,
+            Ask::ListMoves { with_rebalance } => Ok(self.moves_status(peer, with_rebalance)),
+            Ask::Stoppable { node } => self.stop_obstacles(peer, &node).await,
+            Ask::ListRemovedCopies { table } => self.removed_copies(peer, &table),
+            Ask::RestoreRemovedCopies { table, copies } => {
+                let restore = Command::RestoreRemoved { table, copies };
+                self.write_and_replan(origin.once(restore)).await
+            }
             change => self.change_table(origin, change).await,
         }
     }

@@ -8,9 +8,8 @@ use mneme_net::catalogue::CatalogueLink;
 use mneme_net::{Endpoint, Role, cluster_versions};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
 use mneme_proto::ids::{NodeId, ShardId, TableId};
-use mneme_proto::maintenance::{MaintenanceStatus, MoveGroup};
+use mneme_proto::maintenance::{Maintenance, MaintenanceStatus, MoveGroup};
 use mneme_proto::moves::{FinishedMove, MoveEnd};
-use mneme_proto::refusal::Refusal;
 use tokio::time::sleep;
 
 use crate::limits::{MOVES_INTERVAL, WRITE_WAIT};
@@ -35,72 +34,44 @@ struct Progress {
 }
 
 impl Member {
-    /// Answers the requests of this module.
-    pub(super) async fn maintain(
-        &self,
-        origin: &RequestOrigin<'_>,
-        request: CatalogueRequest,
-    ) -> Answer {
-        use CatalogueRequest as Ask;
-        let command = match request {
-            Ask::ListMoves { with_rebalance } => {
-                return Ok(self.moves_status(origin.peer, with_rebalance));
-            }
-            Ask::Stoppable { node } => {
-                let silent = self.leader.silent_nodes().await;
-                let mut obstacles = self
-                    .view
-                    .read(|state| state.stop_obstacles(&node, &silent))?;
-                for obstacle in &mut obstacles {
-                    obstacle.table = origin.peer.table_name(&obstacle.table);
-                }
-                return Ok(CatalogueResponse::StopObstacles(obstacles));
-            }
-            Ask::ListRemovedCopies { table } => {
-                let list = |state: &State| state.table(&table).map(|t| state.removed_copies(t));
-                let mut copies = self.view.read(list)?;
-                // A client of release 0.3.0 fails unless every listed node answers.
-                copies.retain(|copy| !(origin.peer.is_released && copy.node.dead));
-                return Ok(CatalogueResponse::RemovedCopies(copies));
-            }
-            Ask::Maintain(change) => {
-                tracing::info!(by = %origin.peer, ?change, "an operator's change");
-                let members = self.group.members().into_iter().map(|(id, _)| id).collect();
-                self.write(origin.once(Command::Maintain { change, members }))
-                    .await?;
-                self.mover.notify_one();
-                return Ok(self.moves_status(origin.peer, false));
-            }
-            Ask::RestoreRemovedCopies { table, copies } => {
-                origin.once(Command::RestoreRemoved { table, copies })
-            }
-            Ask::FinishMoves {
-                node,
-                incarnation,
-                table,
-                moves,
-            } => {
-                self.note_outcomes(table, &moves);
-                let by = (node, incarnation);
-                Command::FinishMoves { by, table, moves }
-            }
-            Ask::NodeStops { node, incarnation } => Command::NodeStopped { node, incarnation },
-            Ask::AnnounceMember { member, versions } => {
-                let who = Announcer::Member(member);
-                Command::Announce { who, versions }
-            }
-            other => {
-                let why = format!("{} is not about moves", access::word(&other));
-                return Err(Refusal::internal(why).into());
-            }
-        };
+    /// Applies an operator's change, such as a drain, and returns the moves that follow from it.
+    pub(super) async fn maintain(&self, origin: &RequestOrigin<'_>, change: Maintenance) -> Answer {
+        tracing::info!(by = %origin.peer, ?change, "an operator's change");
+        let members = self.group.members().into_iter().map(|(id, _)| id).collect();
+        self.write(origin.once(Command::Maintain { change, members }))
+            .await?;
+        self.mover.notify_one();
+        Ok(self.moves_status(origin.peer, false))
+    }
+
+    pub(super) async fn stop_obstacles(&self, peer: &Caller, node: &str) -> Answer {
+        let silent = self.leader.silent_nodes().await;
+        let mut obstacles = self
+            .view
+            .read(|state| state.stop_obstacles(node, &silent))?;
+        for obstacle in &mut obstacles {
+            obstacle.table = peer.table_name(&obstacle.table);
+        }
+        Ok(CatalogueResponse::StopObstacles(obstacles))
+    }
+
+    pub(super) fn removed_copies(&self, peer: &Caller, table: &TableRef) -> Answer {
+        let list = |state: &State| state.table(table).map(|t| state.removed_copies(t));
+        let mut copies = self.view.read(list)?;
+        // A client of release 0.3.0 fails unless every listed node answers.
+        copies.retain(|copy| !(peer.is_released && copy.node.dead));
+        Ok(CatalogueResponse::RemovedCopies(copies))
+    }
+
+    /// Commits a command after which other promotions or moves may be possible.
+    pub(super) async fn write_and_replan(&self, command: Command) -> Answer {
         let outcome = self.write(command).await?;
         self.wake_for_promotions();
         self.mover.notify_one();
         done(outcome)
     }
 
-    fn note_outcomes(&self, table: TableId, moves: &[FinishedMove]) {
+    pub(super) fn note_outcomes(&self, table: TableId, moves: &[FinishedMove]) {
         let (mut leases, now) = self.leader.leases();
         for FinishedMove { shard, epoch, end } in moves {
             let joiner = self.view.read(|state| {
@@ -119,7 +90,7 @@ impl Member {
         }
     }
 
-    fn moves_status(&self, peer: &Caller, with_rebalance: bool) -> CatalogueResponse {
+    pub(super) fn moves_status(&self, peer: &Caller, with_rebalance: bool) -> CatalogueResponse {
         let (state, observed) = self.observe();
         let progress = self.leader.read(|view| view.progress());
         let members = self.group.members();

@@ -1,14 +1,13 @@
 //! The requests by which a node registers, renews its lease, finds its tables and reports on them.
 
 use mneme_proto::control::{
-    CatalogueRequest, CatalogueResponse, DiskReport, NodeRegistration, PoolReport,
+    CatalogueResponse, CopyRemoval, DiskReport, NodeRegistration, PoolReport,
 };
 use mneme_proto::heartbeat::Vitals;
 use mneme_proto::ids::{Incarnation, NodeId, TableId};
 use mneme_proto::refusal::Refusal;
 
 use crate::limits::MAPS_BYTES;
-use crate::service::access;
 use crate::service::answer::{Answer, done, unexpected};
 use crate::service::leader::LeaderView;
 use crate::service::member::{Declined, Member};
@@ -154,49 +153,29 @@ impl Member {
         Ok(alive?)
     }
 
-    /// Records a node's report, or its removal of copies. A repeat changes nothing.
-    pub(super) async fn report(&self, request: CatalogueRequest) -> Answer {
-        let command = match request {
-            CatalogueRequest::Report {
-                node,
-                incarnation,
-                shards,
-            } => Command::Report {
-                node,
-                incarnation,
-                shards,
-            },
-            CatalogueRequest::ReportPositions {
-                node,
-                incarnation,
-                positions,
-            } => Command::ReportPositions {
-                node,
-                incarnation,
-                positions,
-            },
-            CatalogueRequest::RemoveCopies {
-                node,
-                incarnation,
-                table,
-                mut copies,
-            } => {
-                self.leader.read(|view| {
-                    let LeaderView { state, leases, now } = *view;
-                    copies.retain(|copy| leases.may_remove(state, node, table, copy, now));
-                });
-                if copies.is_empty() {
-                    let why = "the primary's own disk is sick";
-                    return Err(Refusal::conflict("the removal of copies", why).into());
-                }
-                let by = (node, incarnation);
-                Command::RemoveCopies { by, table, copies }
-            }
-            other => {
-                let why = format!("{} is no report", access::word(&other));
-                return Err(Refusal::internal(why).into());
-            }
-        };
+    /// Removes copies from their replica sets at the request of their primary, `node`.
+    pub(super) async fn remove_copies(
+        &self,
+        node: NodeId,
+        incarnation: Incarnation,
+        table: TableId,
+        mut copies: Vec<CopyRemoval>,
+    ) -> Answer {
+        self.leader.read(|view| {
+            let LeaderView { state, leases, now } = *view;
+            copies.retain(|copy| leases.may_remove(state, node, table, copy, now));
+        });
+        if copies.is_empty() {
+            let why = "the primary's own disk is sick";
+            return Err(Refusal::conflict("the removal of copies", why).into());
+        }
+        let by = (node, incarnation);
+        self.write_report(Command::RemoveCopies { by, table, copies })
+            .await
+    }
+
+    /// Commits a node's report on its copies. A repeat changes nothing.
+    pub(super) async fn write_report(&self, command: Command) -> Answer {
         let outcome = self.write(command).await?;
         self.wake_for_promotions();
         done(outcome)

@@ -15,6 +15,8 @@ use sources::{Source, crates, root, rust_sources, text_files};
 const FILE_LINES_MAX: usize = 1000;
 /// Longest function, in lines.
 const FUNCTION_LINES_MAX: usize = 120;
+/// The attribute that exempts a function from that limit.
+const LONG_TABLE: &str = r#"#[expect(clippy::too_many_lines, reason = "a table of cases")]"#;
 /// Longest line, in characters.
 const COLUMNS_MAX: usize = 100;
 
@@ -135,7 +137,8 @@ fn functions_fit_a_screen() {
             // The code is formatted: the closing brace stands where the function began.
             let close = format!("{}}}", " ".repeat(indent));
             let end = lines[start..].iter().position(|l| *l == close).unwrap_or(0);
-            if end + 1 > FUNCTION_LINES_MAX {
+            let is_table = start > 0 && lines[start - 1].trim() == LONG_TABLE;
+            if end + 1 > FUNCTION_LINES_MAX && !is_table {
                 long.push(format!("{}:{}: {} lines", source.path, start + 1, end + 1));
             }
         }
