@@ -311,9 +311,12 @@ impl Member {
 impl LeaderView<'_> {
     fn nodes_have(&self, revision: Revision) -> bool {
         let Self { state, leases, now } = *self;
-        let live = leases.live_nodes(state, now);
-        live.iter()
-            .all(|node| leases.quotas.applied.get(node) >= Some(&revision))
+        // This runs at every heartbeat, so it stops at the first node that lags.
+        state.nodes().map(|node| &node.entry).all(|entry| {
+            leases.quotas.applied.get(&entry.node) >= Some(&revision)
+                || entry.dead
+                || !leases.is_alive(entry.node, now)
+        })
     }
 
     fn list_tenants(&self, peer: &Caller) -> Vec<TenantStatus> {

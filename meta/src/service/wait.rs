@@ -67,7 +67,7 @@ fn creation_progress(
 
 impl Member {
     /// Waits until every shard of a new (or emptied) table serves. A created table that a node
-    /// cannot hold is removed again, so that its name is free.
+    /// cannot hold is removed again, so that its name is free. Call it within `while_leading`.
     pub(super) async fn wait_until_served(
         &self,
         table: TableId,
@@ -105,7 +105,7 @@ impl Member {
     }
 
     /// Returns the changes after `from` that `peer` may read. If there are none, waits for one for
-    /// up to `wait_ms`.
+    /// up to `wait_ms`. Call it within `while_leading`.
     pub(super) async fn watch(
         &self,
         peer: &Caller,
