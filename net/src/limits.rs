@@ -92,7 +92,9 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_secs(50);
 
 /// A link is closed if its peer acknowledges nothing for this many checks, [`LINKS_TENDED_EVERY`]
 /// apart. With the two checks that first detect the silence, that lasts about two node leases.
-pub const SILENT_CHECKS_MAX: u32 = 4;
+pub(crate) const SILENT_CHECKS_MAX: u32 = 4;
+#[doc(hidden)]
+pub const SILENT_LOOKS_MAX: u32 = SILENT_CHECKS_MAX;
 
 /// [`KEEP_ALIVE`] for links to the catalogue. It is short, so that a watcher notices a lost leader.
 pub const CATALOGUE_KEEP_ALIVE: Duration = Duration::from_secs(1);

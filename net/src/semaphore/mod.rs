@@ -96,6 +96,12 @@ impl FairSemaphore {
         self.lock().shares.has_capacity(parties)
     }
 
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_room(&self, parties: &[Party]) -> bool {
+        self.has_capacity(parties)
+    }
+
     /// Waits for a permit. A released permit goes to the first waiter that is below its share.
     /// Returns `None` immediately if `parties` have used up their share of the wait queue.
     pub async fn take(self, parties: Vec<Party>) -> Option<FairPermit> {

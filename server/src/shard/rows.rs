@@ -18,7 +18,9 @@ pub struct Capacity {
 }
 
 #[doc(hidden)]
-pub use self::Capacity as Room;
+pub use self::{
+    ArchivedCapacity as ArchivedRoom, Capacity as Room, CapacityResolver as RoomResolver,
+};
 
 impl Capacity {
     /// No memory.
