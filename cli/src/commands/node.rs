@@ -145,11 +145,9 @@ impl Nodes {
         ];
         let faults = String::from_iter(self.nodes.iter().map(|n| n.problems.text(&n.name)));
         let drains = self.nodes.iter().filter(|n| n.draining).map(|node| {
-            let state = match node.shards {
-                0 => "drained: it gets no shards until `mneme node undrain`",
-                _ => "draining: `mneme status` shows the progress",
-            };
-            format!("\n\nnode '{}' is {state}", node.name)
+            // A tenant sees only its own shards, so a count of 0 does not mean that a drain is over.
+            let name = &node.name;
+            format!("\n\nnode '{name}' is draining or drained: see `mneme status`")
         });
         columns(&header, self.nodes.iter().map(line)) + &String::from_iter(drains) + &faults
     }

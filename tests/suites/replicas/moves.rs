@@ -108,7 +108,7 @@ fn a_drain_shows_its_progress_keeps_its_limit_and_is_cancelled() {
     let shown = fleet.mneme().ok("status").stdout;
     assert_contains!(shown, "draining", "left to copy, about");
     let listed = fleet.mneme().ok("node list").stdout;
-    assert_contains!(listed, "node 'n0' is draining");
+    assert_contains!(listed, "node 'n0' is draining or drained");
     assert_eq!(fleet.node(0)["state"], "alive");
     assert_eq!(fleet.node(0)["draining"], true);
     fleet.ok("node undrain n0");
