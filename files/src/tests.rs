@@ -375,7 +375,8 @@ fn unfinished_exports_leave_nothing() {
 /// Ctrl-C ends a process without running its destructors.
 #[test]
 fn an_export_that_is_never_dropped_leaves_nothing() {
-    let dir = Dir::new();
+    // tmpfs has `O_TMPFILE`, which the usual temporary folder may lack.
+    let dir = Dir(tempfile::tempdir_in("/dev/shm").expect("a folder"));
     let columns = [column("values", Dtype::F32, 2)];
     let path = dir.0.path().join("a.npy");
     let mut writer = RowWriter::create(&path, &columns, 2, KeyColumn::Integers).expect("created");

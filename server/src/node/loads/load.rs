@@ -131,7 +131,7 @@ impl Loads {
                 let stored = builder.ids_mut();
                 Ok(stored.used_bytes() + stored.cost_of_adding(view.ids))
             };
-            let needed: u64 = load.fill(shard, with_frame)?;
+            let needed: u64 = block_in_place(|| load.fill(shard, with_frame))?;
             let mut claimed = load.claimed.lock().await;
             let id_bytes = claimed.id_bytes - *of_shard + needed;
             let capacity = Capacity {
