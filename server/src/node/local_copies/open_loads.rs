@@ -333,6 +333,24 @@ mod tests {
         assert_eq!(repeated.fill(shard, put), Err(Refusal::NotServed { shard }));
     }
 
+    /// An abort that found the load in neither list would be lost, and the rows would stay.
+    #[test]
+    fn a_load_is_open_until_it_counts_as_finishing() {
+        let loads = OpenLoads::default();
+        let key = (TableId(1), TableGeneration(2));
+        let permit = loads.permits.try_take(Vec::new()).unwrap();
+        loads.insert(key, OpenLoad::new(4, BTreeMap::new(), permit.into()));
+        std::thread::scope(|scope| {
+            let _not_yet_finishing = lock(&loads.finishing);
+            scope.spawn(|| drop(loads.finish(key)));
+            while let Ok(is_open) = loads.open.try_lock().map(|open| open.contains_key(&key)) {
+                assert!(is_open);
+                std::thread::yield_now();
+            }
+            assert!(loads.open.try_lock().is_err());
+        });
+    }
+
     /// A seal blocks pushes, so a seal that nobody publishes is aborted soon. It is never aborted
     /// while its rows are being copied, however long that takes.
     #[test]
