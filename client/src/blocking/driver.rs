@@ -210,12 +210,11 @@ mod tests {
         }
     }
 
-    #[test]
-    fn an_ended_prefetch_is_freed_while_other_tasks_go_on() {
+    fn driver() -> Driver {
         let runtime = tokio::runtime::Builder::new_current_thread().build();
         let runtime = Arc::new(runtime.expect("a runtime"));
         let pause = Arc::<Pause>::default();
-        let driver = Driver {
+        Driver {
             interrupts: Interrupts::of(&ClientConfig::new(Vec::new(), "")),
             background: runtime.block_on(async { Background::current() }),
             thread: start(Arc::clone(&runtime), Arc::clone(&pause)),
@@ -224,7 +223,40 @@ mod tests {
             jobs: Jobs::default(),
             maintain_at_ns: AtomicU64::new(0),
             pause,
-        };
+        }
+    }
+
+    /// Each job keeps its thread busy, as the merge of a large push does, and then waits.
+    #[test]
+    fn a_queue_of_slow_jobs_does_not_starve_the_runtime() {
+        let driver = Arc::new(driver());
+        let task = Arc::new(driver.runtime.spawn(async {
+            for _ in 0..5000 {
+                tokio::task::yield_now().await;
+            }
+        }));
+        let spawn = driver.spawner().expect("a thread");
+        let (sender, has_finished) = mpsc::channel();
+        for _ in 0..1000 {
+            let task = Arc::clone(&task);
+            let sender = sender.clone();
+            spawn(Box::pin(async move {
+                let until_ns = now_ns() + 5_000_000;
+                while !task.is_finished() && now_ns() < until_ns {
+                    thread::yield_now();
+                }
+                let _ = sender.send(task.is_finished());
+                while !task.is_finished() {
+                    tokio::task::yield_now().await;
+                }
+            }));
+        }
+        assert!(has_finished.iter().take(1000).any(|finished| finished));
+    }
+
+    #[test]
+    fn an_ended_prefetch_is_freed_while_other_tasks_go_on() {
+        let driver = driver();
         let (_unfinished, task) = oneshot::channel::<()>();
         driver.background.spawn(task);
         driver.hand_over_tasks();

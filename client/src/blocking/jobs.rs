@@ -49,19 +49,7 @@ impl Client {
     /// goes on when the client is dropped.
     #[doc(hidden)]
     pub fn spawner(&self) -> io::Result<impl Fn(Job)> {
-        let Jobs { queue, queued, .. } = &self.driver.jobs;
-        let queue = match queue.get() {
-            Some(queue) => queue,
-            None => {
-                let started = start(Arc::clone(&self.driver.runtime))?;
-                queue.get_or_init(|| started)
-            }
-        };
-        Ok(move |job| {
-            queued.fetch_add(1, Ordering::Relaxed);
-            let sent = queue.unbounded_send(run(Arc::clone(&self.driver), job).boxed());
-            sent.expect("the thread ends only after its queue");
-        })
+        self.driver.spawner()
     }
 
     /// Waits until the jobs so far have been polled once, so that a blocking push is ordered after
@@ -75,6 +63,24 @@ impl Client {
             spawn(Box::pin(async move { drop(marker) }));
             let _ = dropped.recv();
         }
+    }
+}
+
+impl Driver {
+    pub(super) fn spawner(self: &Arc<Self>) -> io::Result<impl Fn(Job)> {
+        let Jobs { queue, queued, .. } = &self.jobs;
+        let queue = match queue.get() {
+            Some(queue) => queue,
+            None => {
+                let started = start(Arc::clone(&self.runtime))?;
+                queue.get_or_init(|| started)
+            }
+        };
+        Ok(move |job| {
+            queued.fetch_add(1, Ordering::Relaxed);
+            let sent = queue.unbounded_send(run(Arc::clone(self), job).boxed());
+            sent.expect("the thread ends only after its queue");
+        })
     }
 }
 
