@@ -175,8 +175,9 @@ impl OpenLoads {
     /// # Errors
     /// [`Refusal::Conflict`] if the load is unknown.
     pub(crate) fn finish(&self, key: LoadKey) -> Result<(Arc<OpenLoad>, Finishing<'_>), Refusal> {
-        let load = lock(&self.open).remove(&key);
-        let load = load.filter(|load| load.refusal.is_none());
+        // Held until the load is in the other list, so that `give_up` finds it in one of them.
+        let mut open = lock(&self.open);
+        let load = open.remove(&key).filter(|load| load.refusal.is_none());
         let load = load.ok_or_else(|| unknown(key))?;
         lock(&self.finishing).insert(key, false);
         Ok((load, Finishing { loads: self, key }))
