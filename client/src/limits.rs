@@ -88,7 +88,7 @@ pub const TENDED_EVERY: Duration = Duration::from_millis(20);
 /// five tasks on its way to the catalogue watch and back, and each yield polls the sockets once.
 pub const TENDED_TURNS: u32 = 16;
 
-/// How long queued background calls are started one after the other before the sockets get a turn.
+/// After background calls have kept their thread busy for this long, another one drives the links.
 pub(crate) const JOB_BURST_MAX: Duration = Duration::from_millis(1);
 
 /// After this long without a call, a blocking client's background thread drives its links. The next

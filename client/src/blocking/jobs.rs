@@ -4,12 +4,12 @@
 //! A job uses the client's links, maps, row cache and order of pushes. It is polled by a thread of
 //! its own instead of being a task of the runtime, where merging or copying its rows would delay
 //! the blocking calls. Between polls that thread drives the runtime, so that an answer reaches its
-//! job without waking another thread.
+//! job without waking another thread. Once jobs keep it busy, the background thread helps.
 
 use std::io;
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock, mpsc};
+use std::sync::{Arc, OnceLock, Weak, mpsc};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
 
@@ -19,7 +19,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use mneme_host::clock;
 use tokio::runtime::Runtime;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 
 use super::{Client, Driver, Table};
 use crate::limits::JOB_BURST_MAX;
@@ -72,7 +72,7 @@ impl Driver {
         let queue = match queue.get() {
             Some(queue) => queue,
             None => {
-                let started = start(Arc::clone(&self.runtime))?;
+                let started = start(self)?;
                 queue.get_or_init(|| started)
             }
         };
@@ -94,10 +94,12 @@ impl Table {
 }
 
 /// Starts the thread, which ends when the returned queue is dropped.
-fn start(runtime: Arc<Runtime>) -> io::Result<UnboundedSender<Job>> {
+fn start(driver: &Arc<Driver>) -> io::Result<UnboundedSender<Job>> {
     let (queue, jobs) = unbounded::<Job>();
+    let runtime = Arc::clone(&driver.runtime);
+    let driver = Arc::downgrade(driver);
     let builder = thread::Builder::new().name("mneme-jobs".into());
-    builder.spawn(move || poll_jobs(&runtime, jobs))?;
+    builder.spawn(move || poll_jobs(&runtime, &driver, jobs))?;
     Ok(queue)
 }
 
@@ -112,23 +114,26 @@ impl Wake for Woken {
 
 /// Polls the jobs outside `block_on`. There a blocking call can take the runtime over, and tokio's
 /// coop budget cannot cut a job's first poll short, which would let a later push overtake it.
-fn poll_jobs(runtime: &Runtime, mut queue: UnboundedReceiver<Job>) {
+fn poll_jobs(runtime: &Runtime, driver: &Weak<Driver>, mut queue: UnboundedReceiver<Job>) {
     let _within = runtime.enter();
     let woken = Arc::new(Woken(Notify::new()));
     let waker = Waker::from(Arc::clone(&woken));
     let cx = &mut Context::from_waker(&waker);
     let mut jobs = FuturesUnordered::new();
-    let mut drive_at = clock::now();
+    let mut busy_since = clock::now();
+    // The background thread drives the runtime until this sender is dropped.
+    let mut background_drives = None;
     loop {
         let next = if jobs.is_empty() {
+            background_drives = None;
             // A handle's `block_on` does not drive the runtime.
             let first = runtime.handle().block_on(queue.next());
-            drive_at = clock::now() + JOB_BURST_MAX;
+            busy_since = clock::now();
             Poll::Ready(first)
         } else {
             queue.poll_next_unpin(cx)
         };
-        let may_sleep = next.is_pending();
+        let is_queue_empty = next.is_pending();
         match next {
             Poll::Ready(Some(job)) => jobs.push(job),
             // No job is left, since each keeps the queue open.
@@ -136,15 +141,24 @@ fn poll_jobs(runtime: &Runtime, mut queue: UnboundedReceiver<Job>) {
             Poll::Pending => {}
         }
         while jobs.poll_next_unpin(cx) == Poll::Ready(Some(())) {}
-        if !jobs.is_empty() && (may_sleep || clock::now() >= drive_at) {
+        if jobs.is_empty() {
+            continue;
+        }
+        if background_drives.is_none()
+            && clock::since(busy_since) >= JOB_BURST_MAX
+            && let Some(driver) = driver.upgrade()
+        {
+            let (sender, channel) = oneshot::channel();
+            driver.drive_until_closed(channel);
+            background_drives = Some(sender);
+        }
+        if is_queue_empty {
             runtime.block_on(async {
                 // Sockets and timers get a turn even if a job is always ready.
                 tokio::task::yield_now().await;
-                if may_sleep {
-                    woken.0.notified().await;
-                }
+                woken.0.notified().await;
             });
-            drive_at = clock::now() + JOB_BURST_MAX;
+            busy_since = clock::now();
         }
     }
 }
