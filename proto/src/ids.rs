@@ -56,7 +56,7 @@ id! {
     Generation(u64)
 }
 id! {
-    /// The version of a sealed table's contents that a map names. 0 for mutable tables.
+    /// The number of one sealed version of a table's contents. 0 for mutable tables.
     TableGeneration(u64)
 }
 id! {

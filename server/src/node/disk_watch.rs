@@ -60,7 +60,7 @@ impl Node {
             (self.catalogue.health).set_problem(NodeProblem::DAMAGED_FILE, self.damage());
             let catalogue = Arc::clone(&self.catalogue);
             let storage = Arc::clone(&self.storage);
-            // A panic there has been printed already.
+            // If `keep` has panicked, the panic hook has printed that already.
             let _ = spawn_blocking(move || keep(&catalogue, &storage.directory)).await;
             sleep(DISK_PROBE_INTERVAL).await;
         }

@@ -319,7 +319,8 @@ fn a_later_epoch_replaces_what_waits() {
     assert_eq!(backup.shard.next(), LogIndex(last.0 + 1));
 }
 
-/// 40,000 clients push to one shard. More than fit are let in when others were idle for long.
+/// One shard holds the push sessions of 40,000 clients. At its limit it refuses a new session,
+/// until others have been idle long enough to expire.
 #[test]
 fn many_clients_push_to_one_shard() {
     let mut t = Member::new(&counter(), PlainRows::default());
