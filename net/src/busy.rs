@@ -59,6 +59,13 @@ impl BusyPoll {
         }
     }
 
+    /// Like [`BusyPoll::begin`], for a caller that polls its socket itself. The polling task stays
+    /// asleep, or it would make another thread that drives the runtime give its core away.
+    #[doc(hidden)]
+    pub fn begin_direct(&self) {
+        self.waits.begin(self.now_ns());
+    }
+
     /// Marks the end of the wait: the expected event has arrived.
     pub fn end(&self) {
         self.waits.end(self.now_ns());

@@ -92,7 +92,7 @@ impl Puller {
         });
         let calls = Vec::from_iter(calls);
         let mut is_whole = true;
-        busy.begin();
+        busy.begin_direct();
         for (turn, (cut, to, call)) in calls.into_iter().enumerate() {
             let answer = call.and_then(|call| call.answer(busy, begun + DIRECT_WAIT).ok());
             let exchanged = answer.map(|answer| classify(answer, FrameKind::Pulled));
