@@ -48,7 +48,7 @@ impl Thread {
     /// Starts a thread.
     ///
     /// # Errors
-    /// The system refuses another.
+    /// The operating system cannot create another thread.
     pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<Self> {
         let builder = thread::Builder::new().name(name.into());
         builder.spawn(work).map(Self)
@@ -56,7 +56,7 @@ impl Thread {
 
     /// Waits until the thread has ended.
     pub fn join(self) {
-        // A panic there has been printed already.
+        // If the thread has panicked, the panic hook has printed that already.
         let _ = self.0.join();
     }
 }
@@ -66,7 +66,7 @@ impl Thread {
 pub struct Wakeup(Mutex<bool>, Condvar);
 
 impl Wakeup {
-    /// Ends the thread's wait, or its next one.
+    /// Wakes the thread. If it is not waiting, its next wait returns at once.
     pub fn ring(&self) {
         let rung = self.0.lock();
         if !std::mem::replace(&mut *rung.unwrap_or_else(PoisonError::into_inner), true) {

@@ -10,7 +10,7 @@ pub fn now() -> Instant {
     Instant::now()
 }
 
-/// The time that has passed since `earlier`; zero if that is still to come.
+/// The time that has passed since `earlier`; zero if `earlier` is in the future.
 #[inline]
 #[must_use]
 pub fn since(earlier: Instant) -> Duration {

@@ -12,7 +12,7 @@ use std::path::Path;
 /// Makes a file's contents and metadata durable, or the names in a folder.
 ///
 /// # Errors
-/// The system's. What the disk then holds of the file is unknown.
+/// The operating system's error. The file's contents on disk are then unknown.
 #[inline]
 pub fn sync_all(file: &File) -> io::Result<()> {
     if_simulated!(|host| host.sync(file));
@@ -37,10 +37,10 @@ pub fn sync_folder(folder: &Path) -> io::Result<()> {
     sync_all(&File::open(folder)?)
 }
 
-/// Writes all `parts` at `offset`, one behind the other, also over what is there.
+/// Writes all `parts` at `offset`, consecutively, overwriting any existing bytes.
 ///
 /// # Errors
-/// The system's; a part of the bytes may be written.
+/// The operating system's error. Some of the bytes may have been written.
 pub fn write_at(file: &File, mut offset: u64, parts: &[&[u8]]) -> io::Result<()> {
     #[cfg(mneme_simulation)]
     if let Some(host) = crate::simulated::installed() {
@@ -64,7 +64,7 @@ pub fn write_at(file: &File, mut offset: u64, parts: &[&[u8]]) -> io::Result<()>
 /// Fills `out` from `offset` on.
 ///
 /// # Errors
-/// The system's, or `UnexpectedEof`.
+/// The operating system's error, or `UnexpectedEof`.
 pub fn read_at(file: &File, out: &mut [u8], offset: u64) -> io::Result<()> {
     #[cfg(mneme_simulation)]
     if let Some(host) = crate::simulated::installed() {

@@ -149,7 +149,7 @@ pub(crate) const BLOCKS_AT_ONCE: u64 = 32;
 pub(crate) const LOAD_BUFFER_BYTES: usize = (BLOCKS_AT_ONCE * BLOCK_BYTES) as usize;
 const _: () = assert!(LOAD_BUFFER_BYTES >= mneme_proto::limits::ROW_BYTES_MAX as usize + 8);
 
-/// A system call of a pull from disk takes about as long as work on so many bytes. That decides how
+/// The cost of one system call in a pull from disk, expressed as bytes of work. It determines how
 /// often a disk thread yields its core.
 pub(crate) const SYSTEM_CALL_BYTES: usize = 16 << 10;
 

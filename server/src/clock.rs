@@ -70,7 +70,7 @@ impl Lease {
     /// The remaining time of the lease at `now_ms`; 0 if it is not valid.
     #[must_use]
     pub fn left_ms(&self, now_ms: u64) -> u64 {
-        // Whoever sees a renewal also sees the demotions that came before it.
+        // `Acquire`: a thread that sees a renewal also sees the demotions that preceded it.
         let until_ms = self.until_ms.load(Ordering::Acquire);
         match now_ms < self.from_ms.load(Ordering::Acquire) {
             true => 0,

@@ -519,7 +519,7 @@ pub const REPORTED_SHARDS_AT_ONCE: usize = 2048;
 /// records of its existing tables.
 pub const DISK_FREE_MIN_BYTES: u64 = 16 << 20;
 
-/// Open files that new tables leave for sockets and records.
+/// The file descriptors that must stay free for sockets and records when a table is created.
 pub const FILES_SPARE: u64 = 64;
 
 /// Tables with series of their own on `/metrics`.
@@ -555,7 +555,7 @@ const _: () = assert!(SCAN_BYTES_MAX < CONTROL_BODY_BYTES_MAX as usize);
 const _: () = assert!(REPLACE_WAIT.as_millis() >= NODE_LEASE.as_millis() + 1000);
 const _: () = assert!(NODE_LEASE_HELD.as_millis() * 10 <= NODE_LEASE.as_millis() * 9);
 const _: () = assert!(HEARTBEAT_INTERVAL.as_millis() * 4 < NODE_LEASE_HELD.as_millis());
-// A session that is forgotten has no lease any more.
+// An idle session's lease must have expired by the time the session is forgotten.
 const _: () = assert!(LOCAL_SESSION_IDLE.as_millis() > CLIENT_LEASE.as_millis());
 
 const _: () = assert!(BACKUP_STALL.as_millis() > LOG_STALL.as_millis());

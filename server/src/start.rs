@@ -210,7 +210,7 @@ impl Node {
             let bound = bound.clone();
             async move {
                 let started = enter(options, pools, directory, &bound).await;
-                // The receiver waits below and is gone only if its thread is.
+                // The send fails only if the thread that waits below has ended.
                 let _ = done.send(started);
             }
         });
@@ -425,7 +425,7 @@ impl NodeHandle {
     pub async fn hand_over(&self) {
         if let Some((background, _)) = &self.background {
             let node = Arc::clone(&self.node);
-            // A panic there has been printed already.
+            // If the task has panicked, the panic hook has printed that already.
             let _ = background
                 .spawn(async move { node.hand_over().await })
                 .await;

@@ -76,7 +76,7 @@ pub(crate) const S3_FIRST_RETRIED_FOR: Duration = Duration::from_secs(10);
 #[cfg(feature = "s3")]
 pub(crate) const S3_PAUSES: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2)];
 
-/// How long a request to S3 fails before the log says so.
+/// How long a request to S3 must keep failing before a warning is logged.
 #[cfg(feature = "s3")]
 pub(crate) const S3_WARNED_AFTER: Duration = Duration::from_secs(5);
 

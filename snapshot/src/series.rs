@@ -29,7 +29,7 @@ pub struct Coverage {
 }
 
 impl Coverage {
-    /// Whether both are of one series.
+    /// Whether both snapshots belong to one series: they have the same cluster and client.
     #[must_use]
     pub fn continues(&self, other: &Self) -> bool {
         (&self.cluster, &self.client) == (&other.cluster, &other.client)

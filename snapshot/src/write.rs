@@ -258,8 +258,8 @@ impl<'a> LaneWriter<'a> {
     /// Takes the lane's next piece.
     ///
     /// # Errors
-    /// [`Error::Io`]; [`Error::Damaged`] if the base is; [`Error::Refused`] if the pieces of a
-    /// shard do not add up to its rows.
+    /// [`Error::Io`]; [`Error::Damaged`] if the base is damaged; [`Error::Refused`] if the pieces
+    /// of a shard do not add up to its rows.
     pub fn add(&mut self, piece: &Piece) -> Result<(), Error> {
         let rows = &piece.rows;
         if rows.records.len() != rows.keys.len() * self.to.shape.record_bytes() {

@@ -29,7 +29,7 @@ pub trait Host {
     /// Announces a read of rows from the disk, which may take time or fail.
     fn will_read(&self) -> io::Result<()>;
     fn free_bytes(&self, path: &Path) -> u64;
-    /// A future that does `work` on a stack of its own, which [`Host::block`] can leave.
+    /// A future that runs `work` as a stackful coroutine, which [`Host::block`] can suspend.
     fn thread(&self, work: Box<dyn FnOnce()>) -> Pin<Box<dyn Future<Output = ()>>>;
     fn is_in_thread(&self) -> bool;
     /// Suspends the current [`Host::thread`] until `poll` is ready.
@@ -40,7 +40,7 @@ thread_local! {
     static HOST: Cell<Option<&'static dyn Host>> = const { Cell::new(None) };
 }
 
-/// Makes `host` answer on this thread.
+/// Routes this thread's calls of the crate's functions to the simulated `host`.
 pub fn install(host: &'static dyn Host) {
     HOST.set(Some(host));
 }

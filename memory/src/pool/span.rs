@@ -109,7 +109,8 @@ impl Span {
         if let Backing::Anonymous { populated } = &self.region.backing {
             populated.fetch_add(to - from, Ordering::Relaxed);
         }
-        // If this check fails, the pages stay until the region is freed: the first may hold rows.
+        // If this check fails, the pages stay until the region is freed, because the range's first
+        // page may already hold rows.
         self.check_placement(from, to)
     }
 

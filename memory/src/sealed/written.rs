@@ -44,7 +44,7 @@ impl WrittenRows {
 mod tests {
     use super::*;
 
-    /// I-12.
+    /// I-12: recording a row with a huge index allocates nothing for the rows before it.
     #[test]
     fn a_far_row_takes_no_memory_for_the_rows_before_it() {
         let mut written = WrittenRows::default();

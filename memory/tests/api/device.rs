@@ -181,7 +181,8 @@ fn a_reader_does_not_believe_the_index_of_another_shard() {
     assert_eq!(pool.usage().resident_bytes, pool.used_bytes());
 }
 
-/// I-12: slabs of several segments and many runs, up to the last extent.
+/// I-12: two growing shards fill the device to its last extent, with slabs of several segments and
+/// many runs. Their rows stay intact, and dropping them frees all memory.
 #[test]
 fn growing_shards_fill_the_device_and_give_all_back() {
     let device = device(96);

@@ -218,7 +218,7 @@ fn a_load_that_is_dropped_or_refused_leaves_nothing() {
     assert_eq!((store.files(), store.pool.usage().used_bytes), (0, 0));
 }
 
-/// I-5.
+/// I-5: reads of a damaged block fail until it is repaired, and only the right bytes repair it.
 #[test]
 fn a_bad_block_is_refused_until_the_right_bytes_mend_it() {
     let store = Store::filled();

@@ -105,7 +105,7 @@ fn a_saved_file_leaves_the_page_cache() {
         assert_eq!(code, 0);
         pages.iter().filter(|page| **page & 1 == 1).count()
     };
-    // A file system in memory can drop nothing, so compare with what this one can.
+    // tmpfs cannot evict pages, so compare with an explicit eviction instead of expecting 0.
     let after_save = cached_pages();
     rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
     assert_eq!(after_save, cached_pages());

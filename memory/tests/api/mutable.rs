@@ -89,8 +89,8 @@ fn dense_is_filled_at_creation_and_refuses_rows_out_of_range() {
     assert_eq!(writer.bytes(), plan::mutable_bytes(1000, 12, 4, false));
 }
 
-/// I-6: rows of a dead region are not returned, and its memory comes back when the last reader
-/// has let go, not before.
+/// I-6: a dead region returns no rows, and its memory is freed only when its last reader is
+/// dropped.
 #[test]
 fn dead_region_answers_gone_and_gives_its_memory_back() {
     let pool = pool(64 << 20);
@@ -167,7 +167,7 @@ fn full_pool_refuses_and_changes_nothing() {
         writer.insert(key + 1, &[0; 256], &[0; 256]),
         Err(PoolError::Full { .. })
     ));
-    // What a dense shard would need is refused as a whole.
+    // A dense shard that does not fit is refused, and takes no memory.
     let dense = spec(MutableKind::Dense { rows: 1 << 40 }, 256, 256);
     assert!(mutable::create(&pool, &dense).is_err());
     assert_eq!(pool.usage(), before.2);
@@ -233,12 +233,12 @@ fn growth_under_readers_misses_nothing() {
     println!("longest insert {stall:?}");
 }
 
-/// An index that was outgrown gives its memory back an extent at a time, so that no insert waits
-/// for all of it; a push that needs the rest gets it at once.
+/// An outgrown index is freed one extent at a time, so that no insert waits for the whole release.
+/// If a push needs the remaining memory, all of it is freed at once.
 #[test]
 fn an_outgrown_index_gives_its_memory_back_in_pieces() {
     const EXTENT: u64 = 2 << 20;
-    // Inserts until the first extent is back.
+    // Inserts rows until the first extent of an outgrown index is freed.
     let outgrow = |limit: u64| {
         let pool = pool(limit);
         let made = mutable::create(&pool, &spec(MutableKind::Hashed, 64, 0));

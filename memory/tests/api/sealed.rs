@@ -115,8 +115,8 @@ fn hashed_rows_are_found_by_key_and_frame_keys_are_read_in_place() {
     assert_eq!(pool.usage().resident_bytes, pool.usage().used_bytes);
 }
 
-/// I-8, I-12: nothing incomplete is sealed; what does not fit is refused by name and changes
-/// nothing.
+/// I-8, I-12: an incomplete shard cannot be sealed. Rows that are out of range or of the wrong
+/// shape get a specific error and change nothing.
 #[test]
 fn refuses_what_is_incomplete_out_of_range_or_twice() {
     let pool = pool(4 << 20);
@@ -201,8 +201,8 @@ fn dead_shard_answers_gone_while_its_memory_still_stands() {
     assert_eq!(pool.usage().used_bytes, 0);
 }
 
-/// Equal contents have equal digests, whatever order they were loaded in; a changed bit, another
-/// order of slots or another shape has others.
+/// Equal contents have equal digests, whatever order they were loaded in. A changed bit, slot order
+/// or shape changes the digests.
 #[test]
 fn digests_tell_contents_apart() {
     let pool = pool(16 << 20);

@@ -95,7 +95,7 @@ impl TokenBucket {
 mod tests {
     use super::*;
 
-    /// I-12: a client that asks again when it is told to gets the rate, with frames of any size.
+    /// I-12: a client that waits as long as it is told averages the set rate, at any frame size.
     #[test]
     fn the_mean_rate_holds() {
         for frame in [1, 48, 5_000] {
@@ -112,7 +112,7 @@ mod tests {
         }
     }
 
-    /// I-13: clients that ask again at once take nothing from those that were told to wait.
+    /// I-13: clients that send again at once do not starve those that were told to retry later.
     #[test]
     fn refused_clients_get_their_share() {
         let start = Instant::now();

@@ -84,7 +84,8 @@ mod tests {
     use crate::tables::row_limit::Allowance;
     use crate::testing::{EPOCH, ended, engine, spec, table};
 
-    /// I-12: no shard is at its own limit, and the tenant has no byte of its quota left.
+    /// I-12: the tenant's session budget applies across its tables, although no shard is at its own
+    /// limit. A tenant with no quota left still gets the minimum budget.
     #[test]
     fn the_sessions_of_a_tenant_are_bounded_over_all_its_tables() {
         let quota = Arc::new(ByteQuota::new(Some(0), Arc::default()));

@@ -101,7 +101,7 @@ fn missing_keys_and_reused_buffers() {
     assert_eq!(engine.tables.get(TableId(1)).expect("made").rows(), 2);
 }
 
-/// Each group is answered for itself, and a refused one holds zeros.
+/// Each group of a pull succeeds or is refused independently. A refused group's rows are zeros.
 #[test]
 fn groups_are_refused_one_by_one() {
     let engine = engine(vec![table(1, with_sgd(1))]);

@@ -9,7 +9,7 @@ pub(crate) const INLINE_BLOCKS_MAX: u64 = 64;
 /// After a miss of the page cache, serving threads leave all reads to the disk threads this long.
 pub(crate) const INLINE_PAUSE_MS: u64 = 100;
 
-/// The pulls of one tenant that have a disk thread at a time. Each may keep many reads in flight.
+/// The most disk threads that one tenant's pulls use at once. Each may keep many reads in flight.
 pub(crate) const DISK_THREADS_PER_TENANT: usize = 32;
 
 /// Pulls that wait for the disk are refused when it has completed no read for this long. Clients

@@ -25,5 +25,5 @@ pub const HUNG_BACKUP_WAIT: Duration = Duration::from_secs(2);
 /// The catalogue needs about five heartbeats to find out whether the backups reach each other.
 pub const CUT_OFF_WAIT: Duration = Duration::from_secs(10);
 
-/// How long an answer to a probe shows that two nodes reach each other.
+/// How long an answered probe counts as proof that two nodes reach each other.
 pub const PROBE_COUNTS_FOR: Duration = Duration::from_millis(1500);

@@ -68,7 +68,7 @@ impl LogError {
         }
     }
 
-    /// A file or folder that can be read and does not hold what it should.
+    /// The error for a file or folder that is readable but has invalid contents.
     pub(crate) fn invalid(path: &Path, why: impl Display) -> Self {
         let source = io::Error::new(io::ErrorKind::InvalidData, why.to_string());
         Self::file(path, source)

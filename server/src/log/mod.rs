@@ -209,7 +209,7 @@ impl Log {
             SegmentFile::id_in(name).is_some() || checkpoint::journal_in(name).is_some()
         };
         if files.contains_key(checkpoint::TEMPORARY) {
-            // The checkpointer removes it before it writes another.
+            // The checkpointer removes this leftover file before it writes a checkpoint.
             queue.state().garbage.push(checkpoint::TEMPORARY.into());
         }
         let unclaimed = Unclaimed {

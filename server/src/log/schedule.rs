@@ -158,7 +158,7 @@ mod tests {
         assert_eq!((idle.due, idle.kept_bytes), (vec![0], 0));
     }
 
-    /// I-1: its records are kept, and pushes to other shards go on.
+    /// I-1: the log keeps an unrecovered shard's records, and pushes to other shards go on.
     #[test]
     fn a_shard_that_is_not_recovered_holds_the_log_and_stalls_nobody() {
         let mut shards = [shard(0), shard(9 * GB)];

@@ -59,7 +59,7 @@ impl Writer {
         }
     }
 
-    /// Reads the log, and hands what it holds to recovery once all of it is durable.
+    /// Scans the log, makes its last group durable, and then hands the records to recovery.
     pub(super) fn start(log: &Arc<Log>, opened: Opened) -> Result<Self> {
         let mut scan = scan(&*log.disk, &opened.manifest, || !log.is_closed())?;
         let last_entry = |journal: Arc<Journal>| {

@@ -87,8 +87,8 @@ mod tests {
         values
     }
 
-    /// The same arguments give the same bits, in any order and number of calls; any other
-    /// seed, table, key or lane gives others.
+    /// The same arguments give the same bits, in any order and number of calls. A different seed,
+    /// table, key or lane gives different bits.
     #[test]
     fn rows_depend_on_seed_table_and_key_alone() {
         let uniform = crate::testing::uniform(-0.05, 0.05);

@@ -67,7 +67,7 @@ impl Move {
         self.bytes.clear();
         match self.stage {
             _ if self.phase == Phase::Probing => CopyPart::Probe,
-            // Nothing is committed before the joiner has confirmed the head, so it never changes.
+            // The head cannot change, because nothing commits until the joiner has confirmed it.
             Stage::Empty => {
                 shard.copy_head(&mut self.bytes);
                 CopyPart::Head(&self.bytes)
@@ -212,8 +212,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         }
     }
 
-    /// Whether every entry is committed and every backup that runs knows so. A successor can then
-    /// serve at once.
+    /// Whether every entry is committed and every live backup knows the commit point. A successor
+    /// can then serve at once.
     pub fn is_quiet(&self) -> bool {
         let knows = |b: &Progress| b.told >= self.shard.last() || b.absence.is_some();
         !self.is_primary() || !self.shard.has_uncommitted() && self.backups.iter().all(knows)

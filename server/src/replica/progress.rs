@@ -97,7 +97,7 @@ impl Silence {
         self.unheard_awaited = Duration::ZERO;
     }
 
-    /// Whether the backup has owed an answer for too long to be waited for in any case.
+    /// Whether the backup has owed an answer for `BACKUP_IDLE_SILENCE`, the longest timeout.
     pub(super) fn is_too_long(&self) -> bool {
         self.unheard.max(self.stalled) >= BACKUP_IDLE_SILENCE
     }
@@ -157,7 +157,7 @@ impl Progress {
         } else if silence.stalled >= stall && is_awaited {
             Some(Removal::Stalled)
         } else {
-            // It stays overdue between requests, until it gives a sign of life.
+            // An overdue backup stays overdue between requests, until it gives a sign of life.
             self.removal.clone().filter(|_| is_silent)
         };
         self.removal = self.removal.take().filter(Removal::is_final).or(removal);

@@ -147,7 +147,8 @@ async fn serve_connection<B: Background>(
         let request = tokio::select! {
             biased;
             request = requests.next_in_pieces(&incoming) => request?,
-            // The session ended with its certificate. A client with a newer one opens another.
+            // The session has ended, for example because its certificate expired. A client with a
+            // newer certificate opens a new session.
             () = &mut ended => break,
         };
         let Some((_, kind, body)) = request else {
@@ -163,7 +164,7 @@ async fn serve_connection<B: Background>(
         };
         let answer = service.answer(caller, kind, body, incoming.scheduler).await;
         service.engine.metrics.by_local.inc();
-        // A connection carries one call at a time, so closing it ends only this one.
+        // A connection carries one call at a time, so closing it ends only this call.
         let Some((answer, scheduler)) = answer else {
             return Ok(());
         };

@@ -93,7 +93,7 @@ async fn serve_connection<B: Background>(
         };
         let answer = service.answer(caller, kind, body, incoming.scheduler).await;
         answered.inc();
-        // A connection carries one call at a time, so closing it ends only this one.
+        // A connection carries one call at a time, so closing it ends only this call.
         let Some((answer, scheduler)) = answer else {
             return Ok(());
         };

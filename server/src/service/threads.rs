@@ -203,11 +203,11 @@ async fn run<B: Background>(
             busy_poll: listen.busy_poll,
             fair_service: listen.fair_service,
         };
-        // The thread runs for as long as this sender is there.
+        // The thread runs until `serving.work` is dropped.
         let _ = serving.work.send((listeners, resources.clone())).await;
     }
     tokio::select! {
-        // Sent to or dropped: both mean stop.
+        // Stop on a message, and also if the sender is dropped.
         _ = stop => {}
         () = resources.background.stopped() => {}
         () = local::distribute(socket, &queues) => {}

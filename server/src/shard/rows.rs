@@ -121,7 +121,7 @@ pub trait Rows {
     ) -> Option<u64>;
 
     /// Calls `give` with the local key and usage of about `rows` rows, which `seed` picks at
-    /// random, or of all rows if there are no more.
+    /// random, or of all rows if the store has at most that many.
     fn sample(&self, rows: u64, seed: u64, give: impl FnMut(u64, Usage));
 
     /// Counts `bytes` of ordinary memory against the store's pool.

@@ -100,7 +100,7 @@ fn table(dim: u32, optimizer: Optimizer) -> TableSpec {
     }
 }
 
-/// I-2.
+/// I-2: a retried delete reports the same missing keys as its first attempt.
 #[test]
 fn a_delete_by_key_tells_a_repeat_the_same_keys() {
     let mut t = Bench::new(&table(1, sgd(1.0)));
@@ -269,7 +269,7 @@ fn the_padding_key_is_ignored_and_counted() {
     assert_eq!(t.row(0), [-1.0]);
 }
 
-/// A new row is the initializer's, whichever call makes it.
+/// A new row starts with the initializer's values, whether a gradient, an add or `init` creates it.
 #[test]
 fn new_rows_are_the_initializers() {
     let init = uniform(-1.0, 1.0);
@@ -329,7 +329,7 @@ fn byte_planes_take_assign_and_delete() {
     assert_matches!(refusal, Refusal::Shape { .. });
 }
 
-/// I-12: memory that is short refuses the part; what was there stays.
+/// I-12: a part that does not fit the pool is refused, and existing rows are unchanged.
 #[test]
 fn a_full_pool_refuses_the_part() {
     let mut t = Bench::new(&table(1, sgd(1.0)));
@@ -359,7 +359,7 @@ fn keys_must_ascend() {
     assert_eq!(applied(&t.push(PushMode::Gradient, &[], &[])), (0, 0));
 }
 
-/// I-3: the refusal of a wrong epoch brings the right one, and leaves the sequence open.
+/// I-3: the refusal of a wrong epoch names the current epoch, and leaves the sequence unsettled.
 #[test]
 fn a_wrong_epoch_is_told_the_right_one() {
     let mut t = Bench::new(&table(1, sgd(1.0)));

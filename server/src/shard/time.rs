@@ -44,7 +44,7 @@ mod tests {
         let next = &mut ShardTime::default();
         assert_eq!(at(next, DAY_MS / 24, 70), 70);
         assert_eq!(at(next, DAY_MS / 24 + 5, 70), 75);
-        // The first is primary again: the time in between is not counted twice.
+        // The first host is primary again: the time in between is not counted twice.
         time.follow();
         assert_eq!(at(time, 10 * DAY_MS, 5000), 5000);
         assert_eq!(at(time, 10 * DAY_MS + 1, 5000), 5001);

@@ -229,7 +229,7 @@ impl Lane {
         }))
     }
 
-    /// Notes that the node writes the lane. Returns false if it has done so before.
+    /// Marks the lane as being written by this node. Returns false if it was marked already.
     pub(crate) fn start_writing(&self) -> bool {
         !std::mem::replace(&mut lock(&self.status).is_written_here, true)
     }

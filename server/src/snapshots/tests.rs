@@ -204,7 +204,7 @@ fn the_saved_rows_of_all_lanes_are_bounded() {
 
 #[test]
 fn a_lane_fails_when_pushes_have_waited_too_long() {
-    // A push that began to wait that long ago, with a client that is alive; then a silent client.
+    // Two timeouts: a push has waited too long for a live client, or the client has gone silent.
     for (waited_ms, silent_ms, why) in [
         (LANE_FULL_MAX_MS, 0, "too slowly"),
         (0, LANE_FULL_MAX_MS, "silent"),
@@ -234,7 +234,7 @@ fn a_copy_that_stops_serving_ends_its_lanes() {
     assert_contains!(refusal, "shard 0 has changed its primary");
 }
 
-/// I-12, I-13
+/// I-12, I-13: a table's lanes are limited, private to their principal, and expire when idle.
 #[test]
 fn lanes_are_bounded_and_belong_to_their_principal() {
     let rig = Rig::new(4);

@@ -36,7 +36,7 @@ fn serving(table: &Table) -> Vec<&Arc<MutableShard>> {
 
 /// Evicts some rows if the table is near its limit. Returns whether more are to be evicted.
 pub(crate) fn evict_ahead(table: &Table, work: &mut Work) -> bool {
-    // A shard that takes no entries keeps its rows, and the others do not make up for it.
+    // A shard that takes no entries keeps its rows, and other shards evict no extra rows for it.
     let mut shards = serving(table);
     shards.retain(|shard| shard.core().may_remove(work));
     let Some((policy, limit)) = policy(table).zip(limit(table, shards.len())) else {

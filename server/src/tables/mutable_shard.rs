@@ -118,7 +118,7 @@ impl MutableShard {
         self.touched.load(Ordering::Acquire)
     }
 
-    /// Returns whether it has had any entry, so that the shard may differ from a new one.
+    /// Whether the shard's log has had any entry, so that the shard may differ from a new one.
     #[must_use]
     pub fn has_changed(&self) -> bool {
         self.core().held().index.0 > 0

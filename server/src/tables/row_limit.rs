@@ -66,7 +66,7 @@ pub struct Allowance {
     credit: AtomicU64,
     /// The byte quota of the table's tenant; `None` for a table without a node.
     quota: Option<Arc<ByteQuota>>,
-    /// The quota's limit when the credit was computed. Another limit makes the credit void.
+    /// The quota's limit when the credit was computed. A change of the limit voids the credit.
     credit_limit: AtomicU64,
     granted: Mutex<Granted>,
     /// Whether the last count found the table near its limit, so that eviction is due.
@@ -131,8 +131,8 @@ impl Allowance {
         }
     }
 
-    /// Makes the next insert count the rows, because the node may have become the primary of more,
-    /// or the table may have been emptied.
+    /// Makes the next insert count the rows, because the node may have become the primary of more
+    /// shards, or the table may have been emptied.
     pub fn recount(&self) {
         lock(&self.granted).rows = 0;
         self.credit.store(0, Ordering::Relaxed);
@@ -270,7 +270,7 @@ impl Allowance {
         let Some(count) = self.numbered((quota, limit), table, rows) else {
             return Ok(0);
         };
-        // The catalogue takes this count in place of all that it has granted before.
+        // At the catalogue, this count supersedes all earlier grants.
         lock(&self.granted).rows = 0;
         let spare = quota
             .claim(Claim::Rows { count, more })
@@ -390,7 +390,7 @@ impl Allowance {
 }
 
 impl Granted {
-    /// Forgets what was granted under another limit.
+    /// Discards the grant if the quota's limit has changed since it was made.
     fn under(&mut self, limit: u64) -> &mut Self {
         if self.limit != limit {
             *self = Self {

@@ -139,7 +139,7 @@ impl Outage {
         };
         let restore = "restore the node's newest files and start it again";
         match &**error {
-            // The refusal's own advice is to drop tables.
+            // Replace the refusal's own message, which advises dropping tables.
             LogError::Memory(Refusal::Limit {
                 what,
                 asked,

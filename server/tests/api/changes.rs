@@ -34,7 +34,7 @@ fn load(world: &World, client: &Client, generation: u64) {
     }
 }
 
-/// I-12: a client repeats a frame whose answer is late or lost.
+/// I-12: a load frame that is resent after a late or lost answer counts against the quota once.
 #[test]
 fn a_repeated_load_frame_is_charged_once() {
     let world = World::new();
@@ -80,7 +80,7 @@ fn a_repeated_load_frame_is_charged_once() {
     assert!(second.0 > first.0 && second.1 > first.1);
 }
 
-/// An import that runs into its deadline gives its load up while the node is still sealing it.
+/// A load that is aborted while the node seals it, as at an import's deadline, frees its memory.
 #[test]
 fn a_load_given_up_while_it_is_sealed_leaves_nothing() {
     let (world, node, client) = World::with_table(spec(1, sgd(1.0)));
@@ -105,7 +105,7 @@ fn a_load_given_up_while_it_is_sealed_leaves_nothing() {
     });
 }
 
-/// Nobody told the node, but the catalogue's map no longer names the load.
+/// The node drops a load that the catalogue's map no longer lists, even without an abort request.
 #[test]
 fn a_load_that_the_catalogue_gave_up_is_dropped() {
     let (world, node, client) = World::with_table(spec(1, sgd(1.0)));
@@ -118,7 +118,7 @@ fn a_load_that_the_catalogue_gave_up_is_dropped() {
     let (both, one) = (used(&node), (used(&node) - before) / 2);
     world.change(|map| map.loads = vec![TableGeneration(2)]);
     until("one of them to go", || used(&node) <= both - one);
-    // The other may still be finished.
+    // Load 2 is still listed, so it can be finished.
     client.finish(2).unwrap();
     world.change(|map| map.loads.clear());
     until("all to go", || used(&node) == before);
@@ -136,12 +136,12 @@ fn rows_live_on_in_a_later_epoch() {
         client.push(epoch, session, sequence, PushMode::Add, &[7], &one)
     };
     add(1, 1).unwrap();
-    // Declared dead, and back: the lease counts once the node follows the new epoch.
+    // As for a node that was declared dead and returns: it serves once it follows the new epoch.
     world.change(|map| map.shards[0].epoch = Epoch(2));
     until("the new epoch", || client.open(2).is_ok());
     assert_eq!(client.row(2, 0, 7), Ok((FOUND, vec![1.0])));
     assert!(matches!(add(1, 2), Err(Refusal::WrongEpoch { .. })));
-    // I-2: a repeat is known, a new push is applied.
+    // I-2: the retry of push 1 is deduplicated, and push 2 is applied.
     add(2, 1).unwrap();
     add(2, 2).unwrap();
     let rows = client.pull(2, 0, Missing::Error, &[7]).unwrap();

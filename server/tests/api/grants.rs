@@ -111,7 +111,7 @@ fn frames(client: &Client, session: SessionId) -> Vec<(Level, &'static str, Resu
     ]
 }
 
-/// A request without a line here does not compile.
+/// The match is exhaustive, so a new kind of request does not compile until it is listed here.
 const fn name_of(request: &NodeRequest) -> &'static str {
     match request {
         NodeRequest::OpenSessions { .. } => "open sessions",
@@ -210,7 +210,7 @@ fn a_grant_comes_and_goes_under_a_link() {
     let refusal = ann.row(1, 0, 7).unwrap_err();
     assert_matches!(refusal, Refusal::NotPermitted { has: None, .. });
     grant(&world, &[("c1", Level::Admin), ("ann", Level::Write)]);
-    // No waiting: the catalogue has answered, so the node must know.
+    // No polling: the catalogue has the grant, so the very first pull must succeed.
     let row = vec![(Status::Found as u8, vec![1.0])];
     assert_eq!(ann.pull(1, 0, Missing::Error, &[7]).unwrap(), row);
     let own = ann.open(1).unwrap();

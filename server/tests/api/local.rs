@@ -69,7 +69,7 @@ fn both_doors_lead_to_the_same_rows() {
     assert!(metric(&node, "mneme_answered_total") > 0);
     assert_eq!(metric(&node, "mneme_local_connections"), 1);
 
-    // The node says where, and what it costs there.
+    // The node advertises the local path, with its host's id and the path's cost.
     let region = client.region();
     let path = &world.medium(&region).paths[0];
     let host = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
@@ -97,7 +97,7 @@ fn rows_are_read_in_place_as_they_change() {
     }
     assert_eq!(read(&attached, 8).0, Status::Missing as u8);
 
-    // Only over the socket, and only what is there.
+    // An attach is refused over QUIC, and for a generation that does not exist.
     let refusal = client.attach(0).unwrap_err();
     assert_matches!(refusal, Refusal::Mode { .. });
     let refusal = here.attach(4).unwrap_err();
@@ -122,8 +122,8 @@ fn a_reset_closes_the_region_before_its_successor_serves() {
     );
 }
 
-/// I-6: the memory of a dropped table stays its own until its readers are done, and is counted as
-/// long as it is used; then it is free.
+/// I-6: a dropped table's memory stays allocated and counted until its reader has detached or the
+/// reader's lease has expired. Then it is freed.
 #[test]
 fn a_dropped_region_waits_for_its_reader() {
     let (world, node, client) = World::with_client();
@@ -138,7 +138,7 @@ fn a_dropped_region_waits_for_its_reader() {
         world.drop_table();
         until("the drop", || !attached.is_live());
         if says_so {
-            // Its lease is renewed all the time: only the acknowledgement frees the region.
+            // The client keeps renewing its lease, so only its acknowledgement frees the region.
             let told = || here.renew(0);
             until("the client to be told", || told().2 == [region]);
             here.renew(told().1);
@@ -151,8 +151,8 @@ fn a_dropped_region_waits_for_its_reader() {
     }
 }
 
-/// I-8: a superseded generation is read in place until it is dropped and its readers are done; what
-/// it holds is never the new one's rows.
+/// I-8: a superseded generation can be read in place until it is dropped and its readers are done.
+/// Its region never shows the new generation's rows.
 #[test]
 fn a_superseded_generation_drains() {
     let (world, _node, client) = World::with_client();
@@ -182,7 +182,7 @@ fn a_superseded_generation_drains() {
     for (_, attached, value) in &sealed {
         assert_eq!(read(attached, 7), (Status::Found as u8, *value));
     }
-    // The first one is neither published nor kept for a rollback.
+    // The first generation must be detached: it is neither published nor kept for a rollback.
     let (_, drained, mut detach) = here.renew(0);
     let mutable = detach
         .iter()

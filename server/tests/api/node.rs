@@ -111,7 +111,7 @@ fn pushes_are_applied_once_and_pulled() {
     assert_eq!(quic.unwrap().locator, node.local_addr().to_string());
 }
 
-/// I-3: epochs; a reset empties the shard; the node looks at a newer map by itself.
+/// I-3: a reset empties the shard and fences the old epoch. The node fetches the new map on demand.
 #[test]
 fn a_reset_begins_a_new_epoch() {
     let (world, _node, client) = World::with_client();
@@ -119,7 +119,7 @@ fn a_reset_begins_a_new_epoch() {
     let session = client.open(1).unwrap();
     client.assign_one(1, session, 1).unwrap();
     world.change(|map| begin(map, 2));
-    // The client's map is newer than the node's: the node looks, and serves it.
+    // The request names a newer epoch than the node knows, so the node fetches the map first.
     assert_eq!(client.row(2, 0, 7).unwrap().0, MISSING);
     let refusal = client.assign_one(1, session, 2).unwrap_err();
     assert_eq!(refusal, EPOCH_1_IS_OVER);
@@ -147,7 +147,7 @@ fn a_renewal_does_not_outlive_what_was_taken() {
     assert!(node.ready(), "its lease goes on");
 }
 
-/// A node that the catalogue can no longer tell what changed loads all its maps again.
+/// A node reloads all its maps if the catalogue has compacted changes that the node has not seen.
 #[test]
 fn a_compacted_watch_reloads_the_maps() {
     let world = World::new();
@@ -230,8 +230,8 @@ fn lost_rows_are_refused_until_a_reset() {
     );
 }
 
-/// I-8: a load is seen when it is published, whole; it outlives the node's process; the version
-/// before is kept, older ones are not.
+/// I-8: a load becomes visible atomically when it is published, and survives a restart of the node.
+/// The previous version is kept, and older ones are dropped.
 #[test]
 fn sealed_generations_are_published_kept_and_dropped() {
     let (world, node, client) = World::with_table(TableSpec {
@@ -307,7 +307,7 @@ fn sealed_generations_are_published_kept_and_dropped() {
     assert_eq!(world.reports_of(2, 3), 1);
 }
 
-/// A mutable table sealed in place: pushes wait, and go on if the seal is given up.
+/// While a mutable table is being sealed, pushes are refused. They succeed again after an abort.
 #[test]
 fn a_mutable_table_is_sealed() {
     let (world, _node, client) = World::with_table(spec(1, sgd(1.0)));

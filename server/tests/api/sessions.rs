@@ -14,8 +14,8 @@ fn assign(client: &Client, epoch: u64, session: SessionId, key: u64) -> Result<u
     pushed.map(|outcome| outcome.rows.get())
 }
 
-/// X has a session of the log before; Y opens one in the log of `epoch`. Each numbers its pushes
-/// from 1.
+/// Checks that `x`'s session from the previous log is refused, and that new sessions in `epoch`
+/// work for both clients. Each session numbers its pushes from 1.
 fn both_push(x: &Client, y: &Client, earlier: SessionId, epoch: u64) {
     let theirs = y.open(epoch).unwrap();
     let refusal = assign(x, epoch, earlier, 1).unwrap_err();
@@ -43,7 +43,7 @@ fn a_reset_ends_all_sessions() {
     both_push(&x, &y, earlier, 2);
 }
 
-/// The process ended, and its shard is made again: it had taken no push.
+/// A restart recreates a shard that had taken no push, and the shard's old sessions are refused.
 #[test]
 fn a_restart_ends_all_sessions() {
     let world = World::new();

@@ -29,7 +29,7 @@ fn spec() -> TableSpec {
         tenant: "default".into(),
         shards: SHARDS,
         key_type: KeyType::String,
-        // serde_json reads this number back with another last bit.
+        // serde_json reads this number back with a different last bit.
         optimizer: Optimizer::adagrad(0.212_915_890_726_713_46),
         ..TableSpec::new("t", TableKind::Hashed, RowSchema::single(Dtype::F32, 1))
     }

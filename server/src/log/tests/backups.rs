@@ -38,7 +38,8 @@ fn checkpoint(rig: &Rig) {
     checkpointer.make(&journal, &mut |_| Ok(())).unwrap();
 }
 
-/// I-1, I-4.
+/// I-1, I-4: a backup's uncommitted entries survive restarts and checkpoints without being applied,
+/// until a new primary replaces them.
 #[test]
 fn uncommitted_entries_outlive_restarts_and_checkpoints_until_they_are_replaced() {
     let (disk, first, second) = (FakeDisk::default(), empty_shard(), empty_shard());

@@ -88,7 +88,7 @@ impl FakeDisk {
         disk
     }
 
-    /// Changes a file behind the back of the log.
+    /// Changes a file in the page cache and on disk, without the log's knowledge.
     pub(super) fn spoil(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
         let mut state = self.state();
         let number = state.names[name];
@@ -191,7 +191,7 @@ impl DiskFile for FakeFile {
         Ok(())
     }
 
-    /// As Linux does it: pages whose write has failed count as clean.
+    /// As on Linux, pages whose write-back has failed count as clean.
     fn sync(&self) -> Result<()> {
         let synced = self.disk.call("fsync", &self.path).map(drop);
         let mut state = self.disk.state();

@@ -72,13 +72,13 @@ fn fail_every_call(count: usize) {
     }
 }
 
-/// I-1: whatever was acknowledged is there, bit for bit, with state and sessions.
+/// I-1: after a crash at any call, all acknowledged rows, state and sessions recover bit for bit.
 #[test]
 fn a_crash_at_any_call_loses_nothing() {
     fail_every_call(usize::MAX);
 }
 
-/// I-1: also where an fsync fails and its pages stay in the page cache, as if they were written.
+/// I-1: one failed call loses nothing, even an fsync that leaves unwritten pages in the page cache.
 #[test]
 fn one_failed_call_loses_nothing() {
     fail_every_call(1);
@@ -107,7 +107,7 @@ fn spoiled(before: &Rig, disk: &FakeDisk, model: &Model, name: &str, case: &str)
     first
 }
 
-/// I-1.
+/// I-1: after damage to any file, each shard recovers all acknowledged entries or reports an error.
 #[test]
 fn damage_is_named_or_harmless() {
     let model = Model::new();
@@ -152,7 +152,7 @@ fn a_log_that_was_removed_is_no_empty_one_and_takes_new_shards() {
     next.recover(rig.records[0]).unwrap();
 }
 
-/// I-2, I-4.
+/// I-2, I-4: one fsync commits a push to many shards. A retry is not applied, even after a restart.
 #[test]
 fn a_push_to_many_shards_is_seen_after_one_fsync_and_once() {
     let (disk, mut rig) = worked(0);
@@ -236,7 +236,7 @@ fn a_failed_fsync_ends_the_log() {
     assert_contains!(refusal, "log failed: 0000000001.segment");
 }
 
-/// `golden/wal-N` was written by format N; `MNEME_BLESS=1` writes today's, if it is not there.
+/// `golden/wal-N` holds a log in format N. `MNEME_BLESS=1` writes the current format's if missing.
 #[test]
 fn files_of_every_format_open() {
     let model = Model::new();

@@ -45,7 +45,7 @@ fn add_shard(rig: &mut Rig) {
     }
 }
 
-/// I-1.
+/// I-1: restoring a missing or faulty file recovers its rows, even after new shards were logged.
 #[test]
 fn a_file_that_is_put_back_brings_its_rows_though_new_shards_were_written() {
     let model = Model::new();
@@ -81,7 +81,7 @@ fn a_file_that_is_put_back_brings_its_rows_though_new_shards_were_written() {
     }
 }
 
-/// I-1: as when the record that names the journals is missing.
+/// I-1: unclaimed journals are kept until released, since the record naming them may be missing.
 #[test]
 fn journals_that_nobody_claims_are_kept_until_they_are_released() {
     let (disk, before) = worked(0);

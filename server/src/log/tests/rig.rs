@@ -168,7 +168,7 @@ impl Rig {
         }
     }
 
-    /// Pushes, group commits, cuts, and checkpoints with pushes between their pieces.
+    /// Runs rounds of pushes, group commits, truncations, and checkpoints interleaved with pushes.
     pub(super) fn work(&mut self, rounds: u64, seed: u64) -> Result<()> {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut checkpointer = Checkpointer::new(&self.log, Some(SEGMENT_BYTES_MIN));

@@ -38,7 +38,7 @@ impl HealthBoard {
         let mut board = lock(&self.0);
         board.reached.insert(node, clock::now());
         if board.unreached.contains(&node) {
-            // Primaries that are still cut off say so again.
+            // Primaries that still reach no backup call `note_unreached` again.
             board.unreached.clear();
         }
     }

@@ -110,7 +110,7 @@ impl CatalogueConnection {
                     .for_each(|roster| self.record_roster(roster));
             }
             Ok(other) => tracing::warn!(refusal = %unexpected(&other), "no lease renewal"),
-            // The process does not speak the cluster version.
+            // This release does not support the cluster version.
             Err(refusal @ Refusal::Conflict { .. }) => {
                 self.stop.request(NodeError::Refused(refusal))
             }

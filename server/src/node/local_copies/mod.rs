@@ -62,7 +62,7 @@ pub(crate) struct LocalCopies {
     /// Locked while the file of a replaced shard is written. It holds the tables whose last such
     /// write failed, with the reason.
     writing_replaced: tokio::sync::Mutex<FxHashMap<TableId, String>>,
-    /// Locked while a removed copy is written, so that others wait without their tables' locks.
+    /// Locked while a removed copy is written. Other such writes wait here, holding no table lock.
     writing_removed: tokio::sync::Mutex<()>,
     /// Whether every table's map has been applied at least once.
     pub(super) followed: watch::Sender<bool>,

@@ -246,7 +246,8 @@ impl LocalCopies {
             );
         }
         let table = self.engine.tables.get(map.table);
-        // A table that lags behind the map may lack a version that the lock's holder is adding.
+        // If the served table lags behind the map, it may lack a version that the task holding the
+        // table's lock is still adding.
         let table = table.filter(|table| table.generation == map.generation);
         let Some(table) = table else {
             return (Vec::new(), Some((ReplacedShard::Writing, None)));

@@ -243,7 +243,7 @@ impl OpenLoads {
         tables
     }
 
-    /// Loads that were left alone for too long, and seals that nobody published.
+    /// The loads and the unpublished seals that have exceeded their idle timeouts.
     pub(crate) fn idle(&self, now_ms: u64) -> Vec<LoadKey> {
         let old =
             |since: u64, idle: Duration| now_ms.saturating_sub(since) > idle.as_millis() as u64;

@@ -299,7 +299,7 @@ impl LocalCopies {
             return Ok(());
         };
         let mut outcome = Ok(());
-        // A version that cannot move must not hold up the other.
+        // If one version's shard cannot move, try the next version's.
         for found in moves {
             match self.move_sealed(&table, found).await {
                 Ok(next_at) => {

@@ -131,7 +131,7 @@ impl Sender {
             let piece_bytes = (began >= due).then(|| pacer.piece_bytes());
             let message = self.next_message(first, std::mem::take(&mut with_news), piece_bytes);
             has_joiner = message.has_joiner;
-            // The next message begins where this one was full, so that no shard starves.
+            // Start the next message at the first shard that did not fit, so that none starves.
             first = (first + message.visited) % self.shards.len();
             if message.bytes.is_empty() {
                 // The commit point usually travels with the next entries.

@@ -99,7 +99,7 @@ impl Scrubber {
         };
         loop {
             for table in self.local_copies.table_ids() {
-                // It fails only when the node stops.
+                // A scrub fails only when the node stops.
                 let _ = self.scrub(table, pass).await;
             }
             sleep((interval / 2).clamp(SCRUB_PAUSE[0], SCRUB_PAUSE[1])).await;

@@ -39,7 +39,7 @@ pub(super) struct Granted<'a> {
 /// Why there is no memory for hashes.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum HashShortage {
-    /// Other shards have memory, and will give it back.
+    /// Other shards' hashes occupy the memory, so a later try can succeed.
     ForNow,
     ForGood,
 }
@@ -115,7 +115,7 @@ mod tests {
 
     use super::*;
 
-    /// I-12
+    /// I-12: hashes are limited to their share, plus half of a pool's free memory.
     #[test]
     fn hashes_take_their_share_or_half_of_what_a_pool_has_free() {
         let pool = Pool::open(PoolSpec::dram(256 << 20)).unwrap();

@@ -50,7 +50,7 @@ impl Storage {
         }
     }
 
-    /// Drops all sealed versions of a shard. Those of a joiner are not in `held` yet.
+    /// Drops all sealed versions of a shard. A joiner's versions are not in `held` yet.
     fn drop_foreign_sealed(&self, table: &Table, held: &mut HeldTable, index: ShardIndex) {
         let mut paths = Vec::new();
         for (generation, set) in &mut held.sealed {

@@ -40,7 +40,7 @@ fn trained(optimizer: &Optimizer, lanes: &[(f32, [f32; 3])]) -> Vec<u32> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
-    /// I-10. A row of one element never enters a vector loop.
+    /// I-10: each element gets the same bits as in a row of one element, which runs scalar code.
     #[test]
     fn a_row_gets_the_bits_that_each_element_gets_alone(lanes in lanes()) {
         for (word, options) in OPTIMIZERS {
@@ -51,7 +51,7 @@ proptest! {
         }
     }
 
-    /// I-10.
+    /// I-10: row-wise adagrad matches a scalar reference that sums squares in the specified order.
     #[test]
     fn rowwise_adagrad_sums_in_the_order_of_the_format(lanes in lanes()) {
         let mut row: Vec<f32> = lanes.iter().map(|lane| lane.0).collect();

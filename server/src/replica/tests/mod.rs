@@ -67,7 +67,7 @@ fn value(replica: &Logged) -> Option<f32> {
     replica.rows().get(KEY).map(|(row, _)| row[0])
 }
 
-/// I-1, I-4.
+/// I-1, I-4: an entry is applied only once it is durable, or at once if there is no store.
 #[test]
 fn an_entry_is_applied_when_it_is_durable() {
     let mut replica = replica();
@@ -89,7 +89,7 @@ fn an_entry_is_applied_when_it_is_durable() {
     assert_eq!(value(&replica), Some(3.0), "without a store nothing waits");
 }
 
-/// I-2.
+/// I-2: voiding a sequence returns the same outcome before and after its entry is committed.
 #[test]
 fn a_void_tells_the_outcome_before_and_after_the_commit() {
     let mut replica = replica();

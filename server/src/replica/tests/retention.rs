@@ -100,7 +100,7 @@ impl Rig {
     }
 }
 
-/// I-2, I-10.
+/// I-2, I-10: a key is admitted at its third push, and retries of a push do not count.
 #[test]
 fn a_key_gets_its_row_at_its_nth_push_and_a_repeat_does_not_count() {
     let mut rig = Rig::new(Retention::default().with_admit_after(3));
@@ -155,7 +155,7 @@ fn rows_expire_after_their_last_push_and_downtime_does_not_count() {
     rig.pass(20_000);
     rig.restart(ttl());
     rig.pass(20_000);
-    // A paused process.
+    // Simulate a long pause of the process, which must not expire the rows.
     rig.now_ms += 30 * TTL_MS;
     rig.pass(18_000);
     assert_eq!(rig.keys(), [1, 2]);
@@ -197,7 +197,8 @@ fn eviction_takes_the_oldest_or_the_rarest_rows() {
     }
 }
 
-/// I-4, I-12.
+/// I-4, I-12: eviction skips rows with uncommitted pushes. A push to a key whose eviction is still
+/// uncommitted reserves memory for a new row.
 #[test]
 fn uncommitted_pushes_keep_their_rows_and_a_returning_key_reserves_memory() {
     let mut rig = Rig::new(Retention::default().with_eviction(Eviction::Lru));

@@ -59,8 +59,8 @@ fn insert(primary: &mut Logged, backup: &mut Logged, sequence: u64, key: u64, ms
     outcome.expect("ordered")
 }
 
-/// The time after which a primary wants its backup removed, if it looks at every interval and calls
-/// `between` in between.
+/// The milliseconds until a primary wants its backup removed. The primary checks at every
+/// `BACKUP_LOOK_INTERVAL`, and `between` runs before each check.
 fn patience(primary: &mut Logged, is_awaited: bool, between: impl Fn(&mut Logged)) -> Option<u128> {
     let times = (0..1_000_000).step_by(BACKUP_LOOK_INTERVAL.as_millis() as usize);
     let mut overdue = times.filter(|now_ms| {
@@ -70,7 +70,7 @@ fn patience(primary: &mut Logged, is_awaited: bool, between: impl Fn(&mut Logged
     overdue.next().map(u128::from)
 }
 
-/// I-1, I-4.
+/// I-1, I-4: the primary applies an entry only after the backup has confirmed it.
 #[test]
 fn an_entry_is_applied_when_the_backup_holds_it() {
     let (mut primary, mut backup) = pair(1, None);
@@ -95,7 +95,8 @@ fn an_entry_is_applied_when_the_backup_holds_it() {
     );
 }
 
-/// I-2, I-3.
+/// I-2, I-3: a deposed primary's push is in doubt. Its successor answers the retry, and applies the
+/// push only once.
 #[test]
 fn a_deposed_primary_leaves_its_push_in_doubt_and_the_next_one_answers_the_repeat() {
     let (mut old, mut new) = pair(1, None);
@@ -198,7 +199,8 @@ fn a_message_that_is_cut_off_is_not_parsed() {
     assert!((1..bytes.len()).all(|cut| Append::parse_all(&bytes[..cut]).is_none()));
 }
 
-/// I-4: only a copy with uncommitted entries, or one fresh from disk, needs the others to serve.
+/// I-4: a promoted copy waits for its backups only if it has uncommitted entries or was just read
+/// from disk.
 #[test]
 fn a_backup_that_has_applied_its_whole_log_serves_without_removing_anybody() {
     let dead = Member {

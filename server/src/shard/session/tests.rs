@@ -52,7 +52,8 @@ fn the_window_stands_on_the_lowest_open_sequence() {
     assert_eq!(standing(&sessions, 2), SequenceState::Settled(APPLIED));
 }
 
-/// I-12: 40,000 clients have a session each, and more than fit are refused until some are idle.
+/// I-12: a shard holds over 40,000 sessions. When full, it refuses a new session until some have
+/// been idle long enough, and then expires those idle longest.
 #[test]
 fn a_full_shard_expires_the_sessions_that_are_idle_longest() {
     let mut sessions = Sessions::default();
@@ -82,8 +83,8 @@ fn a_full_shard_expires_the_sessions_that_are_idle_longest() {
     assert_eq!(sessions.to_expire(late).expect("room"), None);
 }
 
-/// I-12: whatever pushes are refused for, notes stay within their bytes; I-2: a repeat is never
-/// told that it was applied.
+/// I-12: notes stay within their byte limit, however long the refusals are. I-2: a retry of a
+/// refused push is still refused if its note was not kept.
 #[test]
 fn refusals_beyond_their_room_are_kept_without_a_reason() {
     let mut sessions = Sessions::default();
@@ -135,7 +136,7 @@ proptest! {
                 }
                 SequenceState::Settled(settled) => prop_assert_eq!(&settled, &model[&sequence]),
                 SequenceState::Forgotten => {
-                    // No client repeats it: its sender is already a whole window ahead.
+                    // No client retries this sequence: the session is a whole window past it.
                     prop_assert!(sequence == 0 || sequence + SESSION_WINDOW <= highest);
                 }
                 SequenceState::Ahead(open) => {

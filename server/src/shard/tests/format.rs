@@ -148,7 +148,7 @@ fn entries_and_copies_with_usages_are_written_as_the_release_wrote_them() {
     assert_eq!((counts.admitted, counts.refused), (1, 2));
 }
 
-/// Bytes that are damaged, cut or of a later release are refused by name.
+/// Damaged or truncated entries, and those of a later format, fail to decode with a specific error.
 #[test]
 fn other_bytes_are_refused() {
     let (_, set) = entries().swap_remove(0);

@@ -147,8 +147,8 @@ fn counter() -> Arc<TableRules> {
     Arc::new(TableRules::new(TableId(7), &table(1, sgd(1.0))))
 }
 
-/// I-2: a push that is repeated while its entry waits is not ordered again, and its repeat is
-/// answered when the entry is applied; so is the giving up of its sequence.
+/// I-2: retrying or voiding a push whose entry is uncommitted orders no new entry. Both are
+/// answered when the existing entry is applied.
 #[test]
 fn a_repeat_of_a_push_in_flight_waits_for_it() {
     let mut t = Member::new(&counter(), PlainRows::default());

@@ -51,8 +51,8 @@ fn stochastic_rounding_repeats_and_differs() {
     assert!(values.iter().any(|v| *v != values[0]), "all lanes alike");
 }
 
-/// The master copy takes every update, the row is what it rounds to; both follow an assign, and
-/// a new row has both.
+/// Updates go to the f32 master copy, and the row is its rounded value. An assign sets both, and so
+/// does the creation of a row.
 #[test]
 fn a_master_copy_stands_behind_the_state() {
     let adagrad = Optimizer::adagrad(1e-3);
@@ -63,7 +63,7 @@ fn a_master_copy_stands_behind_the_state() {
         ..narrow(Dtype::F8e4m3, 1, adagrad)
     });
     t.push(PushMode::Gradient, &[1], &[0.0; 1]);
-    // 0/(0 + eps) moved nothing: the master copy is the initializer's, unrounded.
+    // The step 0/(0 + eps) is zero, so the master copy keeps the unrounded initial value.
     assert_eq!(t.state(1), [0.0, 0.1]);
     assert_eq!(t.stored(1), [0x1D]);
     t.sequence += 1;

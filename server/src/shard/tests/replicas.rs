@@ -24,7 +24,7 @@ enum Step {
     Expire(u64),
     Seal(u64, bool),
     Wait(u64),
-    /// The group closes: every replica holds it.
+    /// Commits the entries sent since the last commit, which every replica now holds.
     Commit,
     /// A replica joins.
     Join,
@@ -292,10 +292,9 @@ fn work_id(sessions: &[(SessionId, u64)]) -> u64 {
 }
 
 proptest! {
-    /// I-1, I-2, I-10: replicas that are fed the same bytes are equal bit for bit, rows, sessions
-    /// and time, and equal to a shard that applied each part when it came. An entry that is applied
-    /// twice is applied once, and a copy that was begun at any moment and fed the rest is the
-    /// original.
+    /// I-1, I-2, I-10: replicas that get the same entries have bit-identical rows, sessions and
+    /// time, and equal a shard that applied each part on arrival. Applying an entry twice changes
+    /// nothing, and a copy begun at any moment equals the original once it has caught up.
     #[test]
     fn replicas_are_equal_bit_for_bit(
         kind in 0usize..4,

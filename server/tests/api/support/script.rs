@@ -34,7 +34,7 @@ pub struct Script {
     pub loses: bool,
     /// Answers nothing while set.
     pub silent: bool,
-    /// Leaves watches that wait without an answer: the node follows no change by itself.
+    /// Leaves long-polling watches unanswered, so that the node is notified of no change.
     pub deaf: bool,
     /// Changes up to this revision are no longer kept.
     pub compacted: u64,
@@ -60,7 +60,7 @@ pub async fn serve(link: Link, script: Arc<Mutex<Script>>) {
                 asked => (asked, false),
             };
             if let CatalogueRequest::Watch { from, wait_ms } = asked {
-                // A bounded wait for news, as the catalogue's own.
+                // Long-poll for a change with a timeout, as the real catalogue does.
                 let wait = Duration::from_millis(wait_ms.min(500).into());
                 let deadline = Instant::now() + wait;
                 while script.lock().unwrap().revision <= from.0 && Instant::now() < deadline {

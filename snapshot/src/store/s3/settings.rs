@@ -9,7 +9,7 @@ use object_store::{Certificate, ClientOptions, RetryConfig};
 use super::retry::Retries;
 
 /// The sets of variables that each name a source of credentials. Without any, `object_store` would
-/// ask the instance metadata service of EC2, which nobody has chosen.
+/// ask the instance metadata service of EC2, although the user has not chosen it.
 const CREDENTIALS: [&[&str]; 5] = [
     &["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"],
     &["AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN"],
