@@ -56,7 +56,7 @@ pub struct Readers {
 }
 
 /// Grows a table of `dim` f32 with adagrad state from nothing to `rows` keys in one shard, deletes
-/// half of them and inserts as many others, beside `readers`.
+/// half of them and inserts as many new keys, while `readers` pull.
 ///
 /// # Errors
 /// If a push is refused, or a reader misses an existing row or gets a wrong one.

@@ -152,7 +152,7 @@ fn npy_orders_and_endianness() {
     }
 }
 
-/// What is no 2-D array of a known dtype is refused, naming what was found.
+/// Anything but a 2-D array of a known dtype is refused, and the error says what was found.
 #[test]
 fn npy_refusals() {
     let dir = Dir::new();
@@ -297,7 +297,7 @@ fn safetensors_layout_refusals() {
     }
 }
 
-/// What is no header, or describes no rows that a table takes, is refused.
+/// Malformed headers, and tensors that cannot be a table's rows, are refused.
 #[test]
 fn safetensors_content_refusals() {
     let dir = Dir::new();
@@ -397,7 +397,7 @@ fn npz_with_64_bit_records_that_are_not_announced() {
     let mut bytes = std::fs::read(&path).expect("a file");
     let end = bytes.len() - 22;
     let record = end - 20 - 56;
-    // Members on this disk, members, bytes of the directory, its start: 64 bits to 16 and 32.
+    // Copy both member counts and the directory's size and offset to the 16- and 32-bit fields.
     for (from, to, width) in [(24, 8, 2), (32, 10, 2), (40, 12, 4), (48, 16, 4)] {
         let field = bytes[record + from..][..width].to_vec();
         bytes[end + to..][..width].copy_from_slice(&field);

@@ -259,7 +259,8 @@ mod tests {
         assert_eq!(placed(&[0, 0]), [(0, 16), (1, 16)]);
     }
 
-    /// Heartbeats show the memory of a table only after the next one was placed.
+    /// Small tables are spread in proportion to free memory, even before heartbeats report their
+    /// usage.
     #[test]
     fn small_tables_take_turns() {
         let mut cluster = targets(&[1 << 30, 1 << 30, 2 << 30]);
@@ -288,7 +289,7 @@ mod tests {
             assert_eq!(counts(&led.flatten().copied().collect::<Vec<_>>()).len(), 4);
         }
         assert!(super::place(&hashed, 5, None, &cluster).is_empty());
-        // A node that is nearly full is better than too few.
+        // A nearly full node is used if there would otherwise be too few nodes.
         assert!(!super::place(&hashed, 2, None, &targets(&[1, 300])).is_empty());
     }
 

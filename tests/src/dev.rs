@@ -18,20 +18,20 @@ impl Dev {
         Self::start_with(&["--nodes", "2", "--memory", "dram:1GiB"])
     }
 
-    /// Starts it with these options of `mneme dev`.
+    /// Starts `mneme dev` with these options.
     #[must_use]
     pub fn start_with(options: &[&str]) -> Fleet {
         Self::start_in(None, options)
     }
 
-    /// Starts it with these options, in a network namespace if one is named.
+    /// Starts `mneme dev` with these options, in a network namespace if one is named.
     #[must_use]
     pub fn start_in(namespace: Option<String>, options: &[&str]) -> Fleet {
         let data = TempDir::new().expect("a temporary directory");
         Fleet::of_dev(data, namespace, options)
     }
 
-    /// Starts it on an existing data directory.
+    /// Starts `mneme dev` on an existing data directory.
     #[must_use]
     pub fn over(data: TempDir, options: &[&str]) -> Fleet {
         Fleet::of_dev(data, None, options)

@@ -140,7 +140,7 @@ pub enum Start {
 pub struct Trio;
 
 impl Trio {
-    /// Starts it, and waits until both nodes are alive.
+    /// Starts the fleet, and waits until both nodes are alive.
     #[must_use]
     pub fn start() -> Fleet {
         let fleet = Fleet::of_members(vec![free_address()], Topology::default());
@@ -152,13 +152,13 @@ impl Trio {
 pub struct Group;
 
 impl Group {
-    /// Starts it on the test's own host.
+    /// Starts the fleet on the test's own host.
     #[must_use]
     pub fn start() -> Fleet {
         Self::start_at(Topology::default())
     }
 
-    /// Starts it on the given hosts and disk, without HTTP.
+    /// Starts the fleet on the given hosts and disk, without HTTP.
     #[must_use]
     pub fn start_at(mut topology: Topology) -> Fleet {
         topology.without_http = true;

@@ -167,13 +167,13 @@ impl Process {
         self.child.id()
     }
 
-    /// What it has written to stdout.
+    /// What the process has written to stdout.
     #[must_use]
     pub fn stdout(&self) -> String {
         String::from_utf8_lossy(&std::fs::read(&self.out).unwrap_or_default()).into_owned()
     }
 
-    /// What it has written to stderr.
+    /// What the process has written to stderr.
     #[must_use]
     pub fn stderr(&self) -> String {
         String::from_utf8_lossy(&std::fs::read(&self.err).unwrap_or_default()).into_owned()
@@ -211,10 +211,10 @@ impl Process {
         self.child.try_wait().expect("it is our child")
     }
 
-    /// Waits for its end.
+    /// Waits for the process to exit.
     ///
     /// # Panics
-    /// If it goes on beyond `within`.
+    /// If it still runs after `within`.
     pub fn wait(&mut self, within: Duration) -> ExitStatus {
         wait_for(within, &format!("the end of {}", self.name), || {
             self.child.try_wait().expect("it is our child")
@@ -250,7 +250,7 @@ impl Process {
         }
     }
 
-    /// Stops it (SIGSTOP) and waits until the kernel says so.
+    /// Sends SIGSTOP, and waits until the kernel shows the process as stopped.
     pub fn pause(&self) {
         self.signal(Signal::STOP);
         wait_until(SOON, "a stopped process", || self.stat_field(2) == "T");

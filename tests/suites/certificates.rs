@@ -52,7 +52,7 @@ fn calls_end_with_a_certificate_that_is_not_renewed() {
             let (rows, key, over) = (Rows::open(client, "emb"), key as u64, &over);
             scope.spawn(move || {
                 while !over.load(Ordering::Relaxed) {
-                    // One less with every gradient.
+                    // Each gradient lowers the row by one.
                     rows.gradient(&[key], &[1.0]);
                     let count = pushed.fetch_add(1, Ordering::Relaxed) + 1;
                     assert_eq!(rows.pull(&[key]), [-(count as f32)], "client {key}");
@@ -165,7 +165,7 @@ fn a_revoked_certificate_is_refused_everywhere() {
     }
     ann.refused(1, "status", &["this end's certificate was revoked"]);
 
-    // The node remembers it without the catalogue.
+    // A restarted node remembers the revocation while the catalogue is down.
     trio.meta.kill();
     trio.restart(0);
     let (_, at) = &servers[1];

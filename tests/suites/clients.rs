@@ -9,7 +9,7 @@ use mneme_tests::wait::wait_until;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-/// Sockets and epoll instances that a process may have more than before.
+/// How many file descriptors (sockets and epoll instances) a process may gain during a test.
 const DESCRIPTORS_MORE: usize = 5;
 
 /// Stopped readers leave large responses unread. The pool's rows keep their memory, and other
@@ -26,7 +26,7 @@ fn stopped_readers_cost_no_rows() {
     let before = dev.process().descriptors();
     let config = dev.config().display().to_string();
     let batch = ROWS.to_string();
-    // One after the other: all at once they would only wait for each other.
+    // Start the readers one by one: started together, they would only wait for each other.
     let mut readers: Vec<Process> = Vec::new();
     for _ in 0..8 {
         let args = [config.as_str(), "wide", "quic", &batch, "2.5"];
@@ -67,7 +67,7 @@ fn killed_clients_leave_no_half_push() {
         let args = [config.as_str(), "whole", path, "1500", &value];
         let mut writer = Process::of(&program("writer"), "a writer", args);
         writer.line("writing");
-        // A moment that differs from round to round.
+        // Pull a random number of times, so that the moment of the kill varies.
         for _ in 0..random.random_range(0..20) {
             assert!(!rows.pull(&keys[..8]).is_empty());
         }

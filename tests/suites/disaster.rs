@@ -113,7 +113,7 @@ fn a_catalogue_without_its_disks_is_rebuilt_by_living_nodes() {
     assert_eq!(new.pull(&[7]), [7.0]);
     mneme.refused(1, "catalogue rebuild", &["nothing to rebuild"]);
 
-    // The catalogue and its nodes start again as ever.
+    // After the rebuild, the catalogue and its nodes restart normally.
     trio.restart_meta();
     trio.restart(0).line("ready");
     wait_until(limits::SOON, "sealed rows of a new process", || {
@@ -199,7 +199,7 @@ fn a_dead_node_is_named_and_returns_with_its_rows() {
     assert_eq!(state("n1"), "alive");
     let described = mneme.json("table describe t");
     assert_eq!(described["unavailable"], json!(["n2"]));
-    // A partial pull does not wait for it, whatever the deadline, and names it.
+    // A partial pull names the dead node and does not wait for it, whatever the deadline.
     wait_until(limits::SOON, "a map that says so", || {
         let (start, mut row) = (Instant::now(), [0; 16]);
         let within = |ms| pull_within(Duration::from_millis(ms));
@@ -208,14 +208,14 @@ fn a_dead_node_is_named_and_returns_with_its_rows() {
         let error = rows.table.pull(&[key], &mut row, &within(50));
         let error = error.expect_err("it is dead").to_string();
         assert_contains!(error, "'n2'");
-        // Nobody knows yet whether its process ended.
+        // The node may only be paused, so the error must not claim that its rows are lost.
         assert!(
             !error.contains("dead") || error.contains("with its process"),
             "{error}"
         );
         start.elapsed() < Duration::from_secs(2)
     });
-    // No shard is placed there.
+    // No new shard is placed on the dead node.
     let new = Rows::create(&client, hashed("new", 1, sgd(1.0)));
     let shards = new.table.describe().expect("described").shards;
     assert!(shards.iter().all(|shard| shard.node_name == "n1"));
@@ -267,7 +267,7 @@ fn a_table_with_a_dead_node_does_not_look_healthy() {
     assert_eq!(text.matches("on live nodes").count(), 2, "{text}");
 }
 
-/// A small table is on one node, so no other node's tables name that node.
+/// A rebuild notices an absent node even if no table on another node refers to it.
 #[test]
 fn a_node_that_shares_no_table_is_missed_too() {
     let mut trio = Trio::start();

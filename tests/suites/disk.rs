@@ -160,7 +160,7 @@ fn a_pool_for_two_versions_is_enough_if_the_previous_one_is_on_disk() {
     check(&fleet, "t", ROWS, 3);
 }
 
-/// I-5.
+/// I-5: pulls return correct rows despite a damaged block, and the file is repaired.
 #[test]
 fn a_bad_block_is_mended_from_another_copy() {
     let fleet = with_copies(2);
@@ -237,7 +237,7 @@ fn a_file_that_was_mended_late_is_not_reported_as_damaged() {
     wait_until(SOON, "the mended file", || are_damaged(0.0));
 }
 
-/// I-5.
+/// I-5: a pull from a damaged block fails with a checksum error, and other blocks are served.
 #[test]
 fn a_bad_block_of_the_only_copy_fails_only_its_rows() {
     let fleet = with_copies(1);

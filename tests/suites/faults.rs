@@ -60,7 +60,7 @@ fn kill_dev_and_start_again() {
     assert_eq!(untouched.pull(&[1]), [-0.25; 2]);
 }
 
-/// What `describe` says of a table that is not its rows or their place.
+/// The table's identity and schema in the output of `describe`, without counts or placement.
 fn schema(described: &Value) -> Value {
     let kept = [
         "name",
@@ -126,7 +126,7 @@ fn a_load_cut_short_leaves_the_old_version() {
         let mneme = dev.mneme();
         let import = file.clone();
         let loading = std::thread::spawn(move || mneme.run(&["import", "t", &import, "--seal"]));
-        // Some way into the load, a different one each time.
+        // Let the load get a little further in each round.
         let used = dev.process().resident_bytes();
         wait_until(limits::SOON, "some of the load", || {
             loading.is_finished() || dev.process().resident_bytes() > used + (round << 20)
@@ -170,7 +170,7 @@ fn killed_again_and_again_it_starts_again() {
     }
 }
 
-/// A clean end is no different for rows in memory: they are lost, and said to be.
+/// Rows of durability `memory` are also lost in a clean shutdown, and reported as lost.
 #[test]
 fn after_a_clean_end_mutable_rows_are_lost_too() {
     let mut dev = Dev::start();
@@ -198,7 +198,7 @@ fn a_nodes_place_is_taken_when_it_is_free() {
     next.line("ready");
     let list = trio.ok("table list");
     assert_eq!(list["tables"][0]["state"], "lost");
-    // The old disk comes too late.
+    // A process on the old disk is refused, because the node has been replaced.
     let mut late = trio.launch(0);
     late.assert_fails(&["node 'n1' runs at"]);
 }

@@ -32,7 +32,7 @@ fn corpus(target: &str) -> Vec<Vec<u8>> {
     inputs
 }
 
-/// Numbers that lengths and offsets go wrong at.
+/// Boundary values for lengths and offsets.
 const NUMBERS: [u64; 9] = [
     0,
     1,
@@ -72,7 +72,7 @@ fn mutate(input: &mut Vec<u8>, corpus: &[Vec<u8>], rng: &mut StdRng) {
             input.truncate(at);
             input.extend_from_slice(&other[from..]);
         }
-        // A digit for another: headers in text have their lengths in digits.
+        // Change one digit, because text headers give their lengths in decimal.
         _ => {
             if let Some(digit) = input[at..].iter_mut().find(|b| b.is_ascii_digit()) {
                 *digit = b'0' + rng.random_range(0..10);
@@ -118,7 +118,7 @@ fn file_formats() {
     }
 }
 
-/// I-12: what replicas and disks hold of a shard's log, too.
+/// I-12: fuzzes the decoders of a shard's log, as replicas receive it and as disks store it.
 #[test]
 fn log_entries_and_copies() {
     for (target, parse) in mneme_server::shard::fuzz::TARGETS {
@@ -127,7 +127,7 @@ fn log_entries_and_copies() {
     run("wal", mneme_server::log::fuzz::wal);
 }
 
-/// I-12: frames and control messages, too.
+/// I-12: fuzzes the decoders of frames and control messages.
 #[test]
 fn frames_and_control_messages() {
     for (target, parse) in mneme_proto::fuzz::TARGETS {
@@ -142,13 +142,13 @@ fn tls_records() {
     run("records", mneme_net::tcp::fuzz_records);
 }
 
-/// I-12: the directory of a device, too.
+/// I-12: fuzzes the parser of a device's directory.
 #[test]
 fn directories_of_devices() {
     run("device", mneme_memory::device::fuzz::directory);
 }
 
-/// I-12: the commands of Redis clients, too.
+/// I-12: fuzzes the parser of Redis commands.
 #[test]
 fn redis_commands() {
     run("resp", mneme_gateway::fuzz);

@@ -87,7 +87,7 @@ fn catch_up(fleet: &Fleet) {
     }
 }
 
-/// I-1, I-4.
+/// I-1, I-4: a catalogue started from old files exposes no stale rows, however high its revision.
 #[test]
 fn an_old_catalogue_serves_no_old_rows_however_far_it_has_caught_up() {
     let mut fleet = forked();
@@ -135,7 +135,7 @@ fn a_running_node_keeps_its_memory_until_its_catalogue_is_back() {
     assert_eq!(count(&fleet, "m"), 1.0);
 }
 
-/// I-4.
+/// I-4: a catalogue started from old files serves no replaced version and overwrites no backup.
 #[test]
 fn an_old_catalogue_gives_out_no_replaced_version_and_replaces_no_backup() {
     let mut fleet = pair();
@@ -171,7 +171,7 @@ fn a_rebuild_names_the_tables_of_the_backup_that_do_not_come_back() {
     assert_eq!(plan["not_found"], serde_json::json!(["default/gone"]));
 }
 
-/// I-1: `n0` has the higher revision, and the older rows.
+/// I-1: a rebuild refuses nodes of two histories. Here `n0` has the higher revision but older rows.
 #[test]
 fn a_rebuild_does_not_compare_two_histories() {
     let mut fleet = forked();
@@ -305,8 +305,8 @@ fn a_node_keeps_an_old_copy_of_a_shard_that_has_no_live_one() {
     assert!(fleet.path("n0/aside/1/mutable").exists() && fleet.path("n0/aside/wal").exists());
 }
 
-/// I-1: the same for a process that has run all the time, and has missed the changes. A table may
-/// take pushes until its own map is followed, so each needs its own copy of the log.
+/// I-1: a paused node that missed the changes also sets its old copies aside. A table may take
+/// pushes until its own map is applied, so each table needs its own copy of the log.
 #[test]
 fn a_node_that_was_away_keeps_such_a_copy_too() {
     let mut fleet = pair();

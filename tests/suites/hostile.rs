@@ -134,7 +134,7 @@ fn strangers_are_turned_away() {
             }
         }
     });
-    // The client says which of it was the matter, within its time.
+    // A client of another authority reports why it cannot connect, within its deadline.
     let stranger = target.trio.path("stranger.toml");
     let text = format!(
         "catalogue = [\"{}\"]\nidentity = \"other/admin\"\n",
@@ -243,7 +243,7 @@ fn nonsense() -> Vec<Vec<u8>> {
     all
 }
 
-/// Whatever comes back to nonsense is a refusal, not rows.
+/// Checks that the answer to a malformed request is a refusal or a control frame, not rows.
 fn assert_refusal(answer: &[u8]) {
     let (head, _) = answer
         .split_first_chunk::<FRAME_HEADER_BYTES>()
@@ -290,7 +290,7 @@ fn callers_that_vanish_leave_nothing_behind() {
         for _ in 0..200 {
             let connection = raw::connect(server, &identity).await;
             let (mut send, _recv) = connection.open_bi().await.expect("a stream");
-            // Half a frame, then gone without a word.
+            // Send part of a frame header, then drop the connection.
             send.write_all(b"MNEM\x01\x00\x03").await.expect("room");
             drop(connection);
         }

@@ -76,7 +76,7 @@ fn commands_go_on_when_members_are_killed_or_restarted() {
         over.store(true, Ordering::Relaxed);
         maker.join().expect("every command succeeds")
     });
-    // None lost, none twice.
+    // Each table was created exactly once.
     let list = group.ok("table list");
     let tables = list["tables"].as_array().expect("a list").len() as u64;
     assert_eq!(tables, made.load(Ordering::Relaxed) + 1);
@@ -144,7 +144,7 @@ fn a_minority_answers_no_command() {
     });
 }
 
-/// Three members in one process, found again with other ports.
+/// The three members of `mneme dev` find each other again after a restart on other ports.
 #[test]
 fn dev_has_three_members() {
     let mut dev = Dev::start_with(&["--members", "3", "--memory", "dram:256MiB"]);

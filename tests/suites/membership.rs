@@ -164,7 +164,7 @@ fn cut_short(group: &mut Fleet) {
             let removing = scope.spawn(|| mneme.run(&remove));
             std::thread::park_timeout(Duration::from_millis(after_ms));
             group.member(leader).kill();
-            // Whether it was made before, after or not at all does not matter.
+            // The removal may take effect before the kill, after it or not at all.
             let _ = removing.join().expect("no panic");
         });
         group.start_member(leader);

@@ -122,7 +122,7 @@ fn silent(far: &Far, rows: &Rows) {
         let took = begun.elapsed();
         println!("silence: {took:?}");
         assert!(error.is_deadline(), "{error}");
-        // 700 ms on a machine that does nothing else.
+        // The call takes 700 ms on an idle machine.
         assert!(took >= deadline && took < 3 * deadline, "{took:?}");
         far.hosts.filter("");
         arrives(rows, "after the silence");

@@ -45,7 +45,7 @@ fn a_leader_without_its_majority_says_nothing() {
     hosts.cut(&minority, &majority, true);
     let list = "table list --deadline 2s";
     cut_off.refused(1, list, &["catalogue"]);
-    // A command of the majority: its new leader has an entry of its own.
+    // The majority elects a new leader, which commits an entry of its own.
     wait_until(limits::SOON, "a command of the majority", || {
         group.mneme().run("table drop before").code == 0
     });

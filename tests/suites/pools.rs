@@ -43,13 +43,13 @@ impl Kept {
         Self { dev, pool, values }
     }
 
-    /// The regions' files and their inodes: a region that is loaded again has another.
+    /// The regions' files and their inodes. A region that is loaded again gets a new inode.
     fn regions(&self) -> BTreeMap<PathBuf, u64> {
         let mut found = BTreeMap::new();
         for node in ["node-1", "node-2"] {
             for entry in fs::read_dir(self.pool.path().join(node)).expect("a folder each") {
                 let path = entry.expect("an entry").path();
-                // One may be dropped while the folder is read.
+                // A region's file may be deleted while the folder is read.
                 if path.extension().is_some_and(|e| e == "mneme-region")
                     && let Ok(about) = fs::metadata(&path)
                 {
@@ -133,7 +133,7 @@ fn a_damaged_region_is_not_served() {
         said() == regions.len() as u64
     });
 
-    // The copies too, this time.
+    // Now damage both the regions and their copies in the data directory.
     kept.dev.kill_all();
     kept.regions()
         .keys()

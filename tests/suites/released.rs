@@ -54,8 +54,8 @@ const MEMORY: [&str; 4] = ["bytes", "mutable_bytes", "sealed_bytes", "usage_byte
 /// The record of the cluster with replicas and tenants.
 const SHARED: &str = "shared.json";
 
-/// What varies there too. Any copy may be the primary after a restart, and a tenant's use comes
-/// with heartbeats.
+/// Further keys that vary in the `SHARED` record. Any copy may be the primary after a restart, and
+/// a tenant's usage arrives with heartbeats.
 const VARYING_IF_SHARED: [&str; 7] = [
     ".epoch",
     ".index",
@@ -218,7 +218,7 @@ fn version_0_1_0() {
     check_release("0.1.0");
 }
 
-/// I-1: its nodes were killed with rows in checkpoints and in the log, string ids among them.
+/// I-1: the recorded nodes were killed with rows and string ids in checkpoints and in the log.
 #[test]
 fn version_0_2_0() {
     check_release("0.2.0");
@@ -462,7 +462,7 @@ fn recorded_requests_are_answered_in_their_version() {
             .block_on(ask_in(wire, &dev, server, at, &requests))
             .len()
     };
-    // Most of them name tables and nodes that are not there.
+    // Most of the recorded requests name tables and nodes that do not exist.
     for wire in RELEASED {
         assert!(ask(wire, Server::Catalogue, catalogue, "catalogue_request") >= 5);
         assert!(ask(wire, Server::Node, node, "node_request") >= 1);

@@ -79,7 +79,7 @@ fn a_rollback_restores_rows_and_state() {
     dev.refused("pull memory --keys 1", &["lost"]);
 }
 
-/// I-1. The first kill comes before the rows are written, the second one after.
+/// I-1: replaced rows survive a kill before they are written to their files, and a kill after.
 #[test]
 fn replaced_rows_outlive_kills_and_later_versions() {
     let mut dev = Dev::start_with(&[]);
@@ -185,7 +185,7 @@ fn a_protected_table_keeps_its_rows() {
     mneme.ok("table drop t");
 }
 
-/// I-10.
+/// I-10: a recreated table has the same initial rows, unless its seed or its name differs.
 #[test]
 fn initial_rows_depend_on_seed_and_name_alone() {
     let dev = Dev::start_with(&[]);

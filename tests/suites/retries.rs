@@ -116,7 +116,7 @@ fn a_long_outage_is_logged_briefly(trio: &mut Fleet, rows: &Rows) {
     }
     let before = lines(trio);
     wait_until(limits::SOON, "a count of lines left out", || {
-        // Under load; the node has one of these rows at least.
+        // Keep the node under load: it holds at least one of these rows.
         let has = |key: &u64| {
             let pulled = rows.table.pull_f32(&[*key], &mut [0.0], &within(100));
             pulled.is_ok()

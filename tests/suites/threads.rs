@@ -139,7 +139,7 @@ fn io_threads_add_links_as_work_needs_them() {
     });
 }
 
-/// A slow training step: longer than a node waits for an acknowledgement.
+/// The link survives a training step that is longer than a node waits for an acknowledgement.
 #[test]
 fn a_blocking_client_keeps_its_link_between_calls() {
     const STEP: Duration = Duration::from_secs(9);

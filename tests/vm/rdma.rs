@@ -260,7 +260,7 @@ fn a_second_device_is_used_removed_and_used_again() {
         }
         let registered = metric(dev.process(), "mneme_rdma_registered_bytes");
         std::thread::scope(|scope| {
-            // It returns only when every process has closed the device.
+            // The command returns only when every process has closed the device.
             let removal = scope.spawn(|| shell("rdma link delete rxe1"));
             wait_until(SOON, "the removal", || {
                 assert!(table.pull(&keys) == rows);

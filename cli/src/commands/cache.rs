@@ -142,7 +142,7 @@ pub fn run(args: &CacheArgs, session: &Session) -> anyhow::Result<()> {
             let text = format!("{} deleted", of(count, "value"));
             (json!({ "cache": args.cache, "deleted": deleted }), text)
         }
-        // Opening it first keeps a mistyped name from emptying or dropping a table.
+        // Opening the cache first keeps a mistyped name from emptying or dropping a table.
         Command::Clear { cache } => {
             open(cache).and_then(|_| client.reset_table(cache))?;
             did(cache, "cleared")

@@ -151,7 +151,7 @@ impl CheckedPages {
             Compression::BROTLI(_) => Box::new(brotli::Decompressor::new(packed()?, 4096)),
             _ => return Ok(()),
         };
-        // The decoder reports damage, and knows whether this page is compressed at all.
+        // Ignore errors: the decoder reports damage, and knows whether the page is compressed.
         match io::copy(
             &mut unpacked.take(header.unpacked_bytes + 1),
             &mut io::sink(),

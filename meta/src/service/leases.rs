@@ -272,7 +272,7 @@ mod tests {
         assert!(leases.is_alive(NODE, later + NODE_LEASE / 2));
         assert!(!leases.is_alive(NODE, later + NODE_LEASE));
         assert_eq!(leases.silent(NODE, later), Duration::ZERO);
-        // The same in the next term, though this member led before.
+        // A new term also gives every node a full lease, although this member led before.
         let again = later + 2 * NODE_LEASE;
         leases.lead(1, again);
         assert!(leases.is_alive(NODE, again + NODE_LEASE / 2));

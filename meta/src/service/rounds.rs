@@ -62,6 +62,6 @@ async fn run(raft: &Raft) -> Round {
             Err(error @ RaftError::Fatal(_)) => return Err(stopped(&error)),
         }
     }
-    // Others may have elected a leader that this one has not heard of.
+    // The other members may have elected a leader that this member has not heard of.
     Err(Declined::NotLeader(None))
 }

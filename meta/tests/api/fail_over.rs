@@ -50,7 +50,7 @@ impl Set {
         set
     }
 
-    /// Each three of `placed` are the nodes of one shard.
+    /// Creates a table that no node serves yet. `placed` lists three nodes for each shard.
     fn unmade(mut cluster: Cluster, durability: Durability, placed: &[usize]) -> Self {
         let nodes = Vec::from_iter((0..4).map(|n| cluster.register(&format!("n{n}"), vec![])));
         let mut spec = spec("t");
@@ -245,8 +245,8 @@ fn of_version(version: u32) -> Cluster {
     cluster
 }
 
-/// I-1: after a reset, a set takes pushes while the table still waits for another. A copy that has
-/// served may also have confirmed a push that another confirms once its report has arrived.
+/// I-1: after a reset, one replica set takes pushes while another is still being created. A copy
+/// that has served may also have confirmed a push that a second copy confirms after reporting.
 #[test]
 fn a_set_that_has_served_keeps_its_rows_while_its_table_is_being_created() {
     let mut set = Set::unmade(of_version(2), Durability::Memory, &[0, 1, 2, 3, 1, 2]);
@@ -309,7 +309,7 @@ fn only_the_primary_of_the_epoch_removes_copies() {
 #[test]
 fn a_failed_copy_is_gone_unless_it_is_the_last() {
     let mut set = Set::new(Durability::Disk);
-    // All reports name the first epoch, which the first of them ends.
+    // All three reports name the same epoch, although the first report ends it.
     let epoch = set.shard().epoch;
     (0..3).for_each(|node| set.fail(node, epoch));
     assert_eq!((set.gone(), set.primary()), (vec![0, 1], None));
@@ -336,7 +336,7 @@ fn a_salvaged_copy_replaces_its_set_and_a_late_position_does_not() {
     assert_eq!(set.primary(), Some(1));
 }
 
-/// I-8.
+/// I-8: a publish needs equal digests from all copies, except those whose nodes died or restarted.
 #[test]
 fn a_version_needs_equal_copies_on_all_nodes_that_were_there() {
     let mut set = Set::new(Durability::Disk);

@@ -108,7 +108,7 @@ fn once(command: Command) -> Command {
     }
 }
 
-/// One of each kind.
+/// One command of each kind that format 1 had.
 fn commands() -> Vec<Command> {
     let state = small_cluster();
     let node = NodeId(2);

@@ -99,7 +99,7 @@ async fn listed(caller: &Caller) -> Vec<String> {
     }
 }
 
-/// I-13: what is not granted is answered as what is not there, in lists, maps and watches alike.
+/// I-13: without a grant, a table looks as if it did not exist, in lists, maps and watches alike.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_not_granted_is_not_there() {
     let (site, catalogue) = Site::founded().await;

@@ -69,7 +69,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..60)
 }
 
-/// What was ever given out, to find anything given twice.
+/// All ids allocated so far, to detect any that is allocated twice.
 #[derive(Default)]
 struct Given {
     incarnations: BTreeSet<u64>,
@@ -209,7 +209,7 @@ impl World {
         let before = self.cluster.state.clone();
         let command = Command::Register(self.cluster.registration(&name, held.clone()));
         self.apply(command);
-        // The fixture's own registration, from the same state, makes the process to go on with.
+        // Repeat the registration on a copy of the earlier state, to get the fixture's `Process`.
         let mut twin = Cluster { state: before };
         let process = twin.register(&name, held);
         self.processes.retain(|p| p.name != name);

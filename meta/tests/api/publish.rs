@@ -116,8 +116,8 @@ fn the_generation_before_can_be_published_again() {
         Some(&of_first[0].region)
     );
 
-    // A node that comes back without the one before cannot roll back to it. The version stays on
-    // record, since the node's files may only be misplaced.
+    // A node that restarts without the previous version cannot roll back to it. The version stays
+    // on record, since the node's files may only be misplaced.
     let held = cluster.held_sealed(table, nodes[0].node);
     cluster.register("n1", held);
     let map = cluster.map(table);

@@ -246,7 +246,7 @@ fn the_newest_record_of_a_table_counts() {
     let (cluster, plan) = rebuild(&[old, lost.records(1, true)]);
     let table = cluster.record(lost.sealed);
     assert_eq!((table.generation.0, table.grants.len()), (2, 0));
-    // n1 has the version before: its part of the new one is not there.
+    // `n1` has only the previous version, so its shards of the new version are lost.
     assert_eq!(fates(&plan)[1], (Fate::Lost, 0));
 }
 
@@ -292,7 +292,7 @@ fn a_dead_node_comes_back_with_its_rows() {
         assert_eq!(after.began, before.began);
     }
     assert!(after.nodes.iter().any(|n| n.node == node && n.dead));
-    // Nothing is placed on it.
+    // No new shard is placed on the dead node.
     let table = table_of(&lost.cluster.create(9, spec("new")));
     assert!(lost.cluster.record(table).is_on(n2.node));
     assert!(!lost.cluster.record(table).is_on(node));

@@ -53,7 +53,7 @@ impl Peer {
     }
 }
 
-/// Ann has an outcome stored under a number, and asks other things under the same one.
+/// Reusing the number of a successful request does not get other requests past the access check.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_number_is_no_licence() {
     let (site, catalogue) = Site::founded().await;

@@ -18,7 +18,7 @@ use openraft::storage::RaftLogStorage;
 
 use crate::site::{PATIENCE, Site, TestNode, begin_load, create_request, get_map, named};
 
-/// The whole way of a table: made by its nodes, loaded, published, dropped.
+/// A table's life cycle: it is created on its nodes, loaded, published and dropped.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_table_from_creation_to_drop() {
     let (site, catalogue) = Site::founded().await;
@@ -93,7 +93,7 @@ async fn a_killed_member_comes_back_with_what_it_answered() {
     std::fs::create_dir(&copy).unwrap();
     let file = "catalogue.redb";
     std::fs::copy(site.data().join(file), copy.join(file)).unwrap();
-    // Without --init: the directory has its cluster. With it again below: harmless.
+    // The directory has a cluster, so `--init` is not needed. Giving it, as below, is harmless.
     let back = Catalogue::open(site.options(&copy, false)).await.unwrap();
     assert_eq!((back.cluster(), back.revision()), (cluster, revision));
     let client = site.dial(&back, Role::Client, "c").await;

@@ -165,11 +165,11 @@ fn a_copy_outlives_the_processes_of_other_nodes() {
         let (_, copy) = sets.told(kept);
         sets.restart(ended, &[]);
         assert_eq!(sets.replica(kept), &before);
-        // Its node goes on with the copy that it has.
+        // The node that did not restart keeps its copy.
         assert_eq!(sets.told(kept), (sets.shard().epoch, copy));
         assert!(sets.replica(ended).gone);
         assert_eq!(sets.state(), TableState::Mutable);
-        // The copy that is gone does not come back, and the shard is lost with the other one.
+        // The lost copy does not come back, so losing the second copy loses the shard.
         sets.serve();
         assert!(sets.replica(ended).gone);
         sets.restart(kept, &[]);
@@ -206,7 +206,7 @@ fn a_copy_that_its_node_still_holds_counts() {
     sets.restart(0, &[Held::Rows { began }]);
     assert_eq!(sets.told(0), (Epoch(epoch.0 + 1), began));
     assert_eq!(sets.shard().replicas[0].node, sets.node(0).0);
-    // Rows of another copy are not this one's.
+    // A node that holds rows under another copy id has lost the listed copy.
     let other = Epoch(began.0 + 1);
     sets.restart(0, &[Held::Rows { began: other }]);
     assert!(sets.replica(0).gone);
@@ -328,13 +328,13 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..80)
 }
 
-/// The set beside what nodes hold.
+/// The catalogue's replica set, and a model of the pushes that the nodes hold.
 struct World {
     sets: Sets,
     /// Pushes that each copy holds.
     copies: BTreeMap<(NodeId, CopyId), BTreeSet<u32>>,
     acknowledged: BTreeSet<u32>,
-    /// All that was ever asked for.
+    /// Every change that was ever requested.
     asked: Vec<SetChange>,
     /// The last number of a push or a copy.
     last: u32,
@@ -433,7 +433,7 @@ impl World {
             Step::Ask(ask, node) => self.ask(ask, node),
             Step::Get(which) => {
                 if let Some(at) = usize::from(which).checked_rem(self.asked.len()) {
-                    // The newest is the likeliest to be granted.
+                    // Prefer recent requests, which are the likeliest to be accepted.
                     self.sets.apply(self.asked[self.asked.len() - 1 - at / 8]);
                 }
             }

@@ -73,7 +73,7 @@ fn only_what_ended_or_died_is_replaced() {
     let [stranger, _] = strangers;
     let outcome = cluster.state.apply(Command::Register(stranger));
     assert_matches!(outcome, Outcome::Registered { .. });
-    // Too late.
+    // The old incarnation cannot return once it has been replaced.
     let returned = Command::NodeReturned { node, incarnation };
     let refused = refusal_of(cluster.state.apply(returned));
     assert_eq!(refused, Refusal::StaleIncarnation { node: "n1".into() });
@@ -226,7 +226,7 @@ fn a_table_to_load_serves_nothing_until_a_generation_is_published() {
         (map.state, map.generation),
         (TableState::Sealed, generation)
     );
-    // Without rows there is nothing to go back to, and without its node the rows are lost.
+    // There is no previous version, and the table is lost if its node restarts empty.
     assert_eq!(map.previous, TableGeneration(0));
     cluster.register("n1", vec![]);
     assert_eq!(cluster.table_state(table), TableState::Lost);
@@ -244,14 +244,14 @@ fn a_table_to_load_is_made_mutable_by_a_reset() {
     assert_eq!(cluster.table_state(table), TableState::Mutable);
 }
 
-/// Rows of a mutable table went with the old process: shown, never served as if empty.
+/// Mutable rows that ended with their process are reported as lost, never served as an empty table.
 #[test]
 fn mutable_rows_are_lost_with_their_process_until_reset() {
     let (mut cluster, mut nodes, table) = Cluster::with_table(["n1", "n2"]);
     let epochs: Vec<_> = cluster.map(table).shards.iter().map(|s| s.epoch).collect();
     nodes[0] = cluster.register("n1", vec![]);
     assert_eq!(cluster.table_state(table), TableState::Lost);
-    // The set changed, so the epoch did (I-3), of that node's shards only.
+    // Only the restarted node's shards get a new epoch, as only their replica sets changed (I-3).
     for (shard, before) in cluster.map(table).shards.iter().zip(epochs) {
         let replica = &shard.replicas[0];
         let moved = shard.epoch > before;

@@ -1,7 +1,7 @@
-//! Today's encodings, and decoders fed with bytes that are none.
+//! Tests the current encodings, and feeds the decoders invalid bytes.
 //!
 //! `proto/golden` pins a released version of the wire byte by byte: a difference is a change of the
-//! wire. `src/released.rs` says what to do about one.
+//! wire. `src/released.rs` says what such a change needs.
 
 use std::fmt::Debug;
 use std::path::PathBuf;
@@ -149,7 +149,7 @@ fn version_3_is_not_asked_for_its_clients() {
     assert!(wire3::check_request(Server::Node, FrameKind::Control, &body).is_err());
 }
 
-/// Its node would take the flag for an error, and its catalogue would drop the option.
+/// A version 3 node would reject `PUSH_BY_KEY`, and a version 3 catalogue would drop `padded`.
 #[test]
 fn version_3_is_sent_no_delete_by_key_and_no_padded_table() {
     let is_sent =

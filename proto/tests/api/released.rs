@@ -1,5 +1,5 @@
 //! The released versions of the wire, compared with the bytes that their releases wrote:
-//! `golden/*`. The samples of today say the same, with more where messages have grown.
+//! `golden/*`. The current samples hold the same values, plus any fields added since.
 
 use bytes::Bytes;
 use mneme_proto::codec::{self, Message};

@@ -107,7 +107,7 @@ fn a_table_is_not_made_without_files_for_its_shards() {
     fleet.ok(&format!("table create t {HASHED} --shards 16"));
 }
 
-/// I-12: the limit error, not the OOM killer.
+/// I-12: a table too large for the cgroup gets a limit error, and the node is not OOM-killed.
 #[test]
 #[ignore = "needs cgroups"]
 fn a_pool_keeps_to_its_cgroup() {

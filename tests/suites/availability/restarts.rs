@@ -27,12 +27,12 @@ fn members_find_each_other_at_new_addresses() {
         group.readdress(id);
         group.launch_member(id, Start::Init).line("ready");
         whole(&group);
-        // The node follows, though it was told the first addresses only.
+        // The node finds the moved member, although it was given only the original addresses.
         let create = format!("table create t{id} {HASHED} --deadline 20s");
         let create: Vec<_> = create.split(' ').collect();
         wait_until(SOON, "a table", || group.mneme().run(&create).code == 0);
     }
-    // All at once: they must be told where the others are.
+    // If all members move at once, each must be told the others' new addresses.
     for id in 1..=3 {
         group.member(id).kill();
         group.readdress(id);
@@ -66,7 +66,7 @@ fn a_nodes_death_and_restart_cost_other_nodes_no_map() {
     assert_eq!(asked(&fleet, "get_map"), maps);
     fleet.restart(1).line("ready");
     let revision = fleet.ok("status")["revision"].clone();
-    // The node that restarted looks at each of its tables when it has recovered it.
+    // The restarted node may fetch each table's map once, after recovering the table.
     assert!(asked(&fleet, "get_map") <= maps + f64::from(TABLES));
 
     // Counts come with heartbeats, and are void after a reset.

@@ -29,7 +29,7 @@ fn a_value_of_the_command_line_is_read_by_the_library() {
     assert_eq!(cache.exists(&["block"], None).unwrap(), [false]);
 }
 
-/// An engine's tasks move between threads.
+/// A cache's futures are `Send`, because an inference engine's tasks move between threads.
 #[test]
 fn the_calls_of_a_cache_can_be_spawned() {
     fn is_send(_: impl Send) {}

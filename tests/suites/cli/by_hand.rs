@@ -31,7 +31,7 @@ fn a_dead_node_is_not_an_absent_key() {
     let mut trio = Trio::start();
     let client = trio.client();
     let mut spec = dense("t", 1 << 20, 64, sgd(1.0));
-    // A busy machine does not draw so many random numbers within the deadline.
+    // On a busy machine, random initial values for so many rows would miss the deadline.
     spec.init = Initializer::Zeros;
     let rows = Rows::create(&client, spec);
     // A dense row id per node.

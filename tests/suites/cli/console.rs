@@ -168,7 +168,7 @@ fn a_client_sees_its_tables_and_their_reads_in_place() {
         assert!(!own.body.contains("\"ann\"") && !other.body.contains("secret"));
     }
 
-    // Who uses a table is told only to its admins, and from where only to those of the cluster.
+    // Only a table's admins see its other clients, and only cluster admins see their hosts.
     let [own] = &top["clients"].as_array().unwrap()[..] else {
         panic!("{top}");
     };

@@ -3,7 +3,7 @@
 use mneme_tests::{Dev, Mneme};
 use serde_json::{Value, json};
 
-/// `create t` and these words.
+/// Creates the hashed table `t` with the options in `words`.
 fn create(mneme: &Mneme, words: &str) {
     mneme.ok(&format!("table create t --kind hashed {words}"));
 }
@@ -65,7 +65,7 @@ fn every_dtype_in_one_row() {
     mneme.refused(1, add, &["add", "f:i8:1 g:u8:1"]);
 }
 
-/// `--state` names what the optimizer keeps; options and words are shown as they are effective.
+/// `--state` shows the optimizer's state by name, and `describe` shows the effective options.
 #[test]
 fn state_and_options_are_shown() {
     let dev = Dev::start();

@@ -20,7 +20,7 @@ fn run(dev: &Fleet, name: &str, args: &[&str]) -> String {
     String::from_utf8(output.stdout).expect("UTF-8")
 }
 
-/// Each of them twice: the second run finds the tables of the first.
+/// The examples succeed, also when a second run finds the tables of the first.
 #[test]
 fn examples_run() {
     let dev = Dev::start();

@@ -7,7 +7,7 @@ use mneme_tests::files::{
 };
 use mneme_tests::{Dev, Fleet, Mneme};
 
-/// Rows whose every element differs, odd bits among them.
+/// Rows of distinct elements, including a subnormal, -0, a NaN and an infinity.
 fn sample(rows: usize, dim: usize) -> Vec<f32> {
     let odd = [0x0000_0001, 0x8000_0000, 0x7FC0_0001, 0xFF80_0000].map(f32::from_bits);
     let plain = (0..rows * dim - odd.len()).map(|i| i as f32 * 0.37 - 5.0);
@@ -141,7 +141,7 @@ fn exported_rows(file: &Path, dim: usize) -> Vec<(u64, Vec<u8>)> {
         .collect()
 }
 
-/// A key twice in a file is refused, naming it, unless the user says which counts.
+/// A duplicate key is refused and named, unless the user says which of its rows to keep.
 #[test]
 fn duplicate_keys_in_a_file() {
     let dev = Dev::start();

@@ -6,7 +6,7 @@ use mneme_tests::process::binary;
 use mneme_tests::{Dev, Mneme, Process, Signal, limits};
 use tempfile::TempDir;
 
-/// SIGTERM and SIGINT end it cleanly, with code 0, within two seconds.
+/// SIGTERM and SIGINT end `mneme dev` cleanly, with code 0, within two seconds.
 #[test]
 fn signals_end_it_cleanly() {
     let mut dev = Dev::start();
@@ -41,7 +41,7 @@ fn it_may_open_as_many_files_as_the_hard_limit_says() {
     assert_eq!(files[0], files[1], "{limits}");
 }
 
-/// An open client does not keep it from ending.
+/// A connected client does not keep `mneme dev` from shutting down.
 #[test]
 fn clients_do_not_hold_up_its_end() {
     let mut dev = Dev::start();

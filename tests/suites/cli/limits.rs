@@ -53,7 +53,7 @@ fn what_goes_over_a_limit_changes_nothing() {
     mneme.refused(1, &push("assign", "1,2,3,4,5"), &full);
     assert_eq!(mneme.json("table describe t")["rows"], 0);
     mneme.ok(&push("assign", "1,2,3,4"));
-    // A full table still takes what changes rows that are there, but no new one beside them.
+    // A full table accepts pushes to existing rows, but refuses a push that also adds a row.
     mneme.ok(&push("add", "1,2"));
     mneme.refused(
         1,
@@ -78,7 +78,7 @@ fn what_goes_over_a_limit_changes_nothing() {
     mneme.refused(2, "table set t", &["--opt"]);
 }
 
-/// The keys of a file are compared with those that are there, so that the same file comes again.
+/// Only a file's new keys count towards the limit, so the same file can be imported again.
 #[test]
 fn an_import_over_a_limit_is_refused_before_its_first_row() {
     let dev = Dev::start_with(&["--nodes", "1", "--memory", "dram:256MiB"]);
@@ -156,7 +156,7 @@ fn a_limit_is_exact_under_many_clients() {
     assert_eq!(rows.count(), 5_000);
 }
 
-/// Over several nodes none refuses before the table is full, and it is passed by little.
+/// No node refuses rows before the table is full, and the table exceeds its limit only slightly.
 #[test]
 fn several_nodes_share_a_limit() {
     let dev = Dev::start();
@@ -171,7 +171,7 @@ fn several_nodes_share_a_limit() {
     let held = held.expect("the limit is met");
     assert!((10_000..=10_400).contains(&held), "{held}");
 
-    // More keys than there may ever be, in many frames to two nodes: none of them is sent.
+    // A push of more keys than the whole limit is refused before any of its many frames is sent.
     let rows = Rows::create(&client, limited("u", 100_000));
     let keys: Vec<u64> = (0..200_000).collect();
     let error = rows.push(PushMode::Assign, &keys, &vec![1.0; keys.len()]);

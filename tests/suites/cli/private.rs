@@ -85,7 +85,7 @@ fn a_certificate_says_its_role_and_its_end() {
     mneme.refused(2, "cert issue x --out x --days 0", &["--days"]);
 }
 
-/// A private key that others can read is named, with the remedy; the command goes on.
+/// A private key that other users can read causes a warning with the remedy, but no failure.
 #[test]
 fn an_open_private_key_is_named() {
     let dev = Dev::start();

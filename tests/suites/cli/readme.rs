@@ -58,7 +58,7 @@ fn every_command_of_the_documents_exists() {
             .take_while(is_word)
             .map(String::as_str)
             .collect();
-        // A positional argument may look like a subcommand: cut until the help is there.
+        // A positional argument may look like a subcommand: drop words until `--help` works.
         let help = loop {
             assert!(!path.is_empty(), "no command in {words:?}");
             let output = mneme.run(&[&path[..], &["--help"]].concat());

@@ -28,7 +28,7 @@ fn metrics_count_what_happens() {
         before + 3.0,
         "{text}"
     );
-    // Every family says what it is; no label names a key, a client or a port.
+    // The metrics have `HELP` and `TYPE` lines; no label names a key, a client or a port.
     assert!(text.lines().any(|l| l.starts_with("# HELP mneme_")));
     assert!(text.lines().any(|l| l.starts_with("# TYPE mneme_")));
     for label in ["key=", "client=", "port=", "peer="] {
@@ -49,7 +49,7 @@ fn without_the_option_nothing_listens() {
     assert!(http::get(for_rows, "/livez").is_none());
 }
 
-/// I-12.
+/// I-12: at the connection limit, the oldest idle connection is closed to admit a new one.
 #[test]
 fn idle_connections_make_room_for_a_probe() {
     let mut dev = Dev::start_with(&[]);

@@ -86,7 +86,7 @@ fn damaged_entries_are_reported_and_loaded_from_disk() {
     let mut dev = Dev::start_with(&["--memory", &pool(&device, "")]);
     import(&dev, "hashed", 1);
     dev.kill_all();
-    // The first superblock, and both records of the first entry.
+    // Damage the first superblock, and both records of the first entry.
     for page in [0, 4, 5] {
         device
             .as_file()

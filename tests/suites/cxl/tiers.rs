@@ -44,7 +44,8 @@ fn placement_keeps_to_the_tier_over_a_restart() {
     assert_eq!(fleet.ok("pull cxl --keys 7")["rows"][0]["values"][0], 5.0);
 }
 
-/// The older table is loaded first, and would take the DRAM that the other one needs.
+/// Shards return to their pools. Otherwise the older tables, which load first, would take the DRAM
+/// that the table `fixed` needs.
 #[test]
 fn a_restart_puts_shards_back_into_their_pools() {
     let mut fleet = Fleet::start(&[]);

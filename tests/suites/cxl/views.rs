@@ -147,7 +147,7 @@ fn a_view_ends_with_its_grant_or_certificate() {
     assert_eq!(viewed_version(&kept), 1);
 }
 
-/// I-13: no view gives a device that its pool's options keep from this client.
+/// I-13: a view is refused if the client may not map the device, and the error names the setting.
 #[test]
 fn a_refusal_names_what_is_missing() {
     for (options, host, missing) in [

@@ -118,8 +118,8 @@ impl Rig {
             self.fleet.ok("table drop other");
             self.fleet.stop(0);
         }
-        // Once the node has served all rows and written this file of its log, the original is
-        // itself one of an earlier time.
+        // Put the original back, unless the node has served all rows and written to this log file,
+        // which makes the original outdated.
         if !(served && file.starts_with("wal") && fs::read(&path).ok() != faulty) {
             fs::write(&path, whole).expect("writable");
         }

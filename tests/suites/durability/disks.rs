@@ -16,7 +16,7 @@ fn wait_for_fault(dev: &Fleet, words: &str) {
     });
 }
 
-/// I-1, I-12.
+/// I-1, I-12: a full disk makes pushes fail, but loses no acknowledged push.
 #[test]
 #[ignore = "needs mounts"]
 fn a_full_disk_refuses_pushes_and_loses_nothing() {
@@ -37,7 +37,7 @@ fn a_full_disk_refuses_pushes_and_loses_nothing() {
         let pushed = rows.table.push(PushMode::Add, &keys, &ones, &options);
         pushed.map(|_| done += 1.0)
     };
-    // More than the disk holds: the log is cut in time.
+    // These pushes exceed the disk's size, so the log must be truncated in time.
     (0..150).for_each(|_| push_within(None).expect("room"));
     let filler = disk.fill();
     assert!(
@@ -60,7 +60,7 @@ fn a_full_disk_refuses_pushes_and_loses_nothing() {
     assert!(after.iter().all(|value| *value == done), "{done}");
 }
 
-/// I-1: from the log alone, and from checkpoints.
+/// I-1: a restart recovers all rows of a full pool, from the log alone and from checkpoints.
 #[test]
 fn a_pool_that_was_full_holds_its_rows_again() {
     for log in ["1GiB", "1MiB"] {

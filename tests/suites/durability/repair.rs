@@ -107,7 +107,7 @@ fn one_damaged_entry_is_found_shown_and_given_up() {
     fleet.ok("server check --data n0");
 }
 
-/// The record that names a shard's journal is gone; the catalogue knows the journal too.
+/// Recovery works without the record that names a shard's journal: the catalogue has that id too.
 #[test]
 fn rows_are_recovered_without_their_record() {
     let mut fleet = Fleet::start(&[32]);

@@ -36,7 +36,7 @@ fn a_directory_is_refused_to_another_node_until_it_is_renamed() {
     fleet.setup(0).cert = Some("other");
     let folder = fleet.path("n0");
     let words = ["of node 'n0'", "mneme node rename n0 other"];
-    // The second time it is a directory as release 0.2.0 left it.
+    // In the second round the directory has no `owner` file, as in release 0.2.0.
     for _ in 0..2 {
         let before = contents(&folder);
         fleet.start_again(0).assert_fails(&words);

@@ -5,7 +5,7 @@ use mneme_tests::fleet::Fleet;
 use mneme_tests::rows::{Rows, dense, hashed, in_memory, sgd};
 use mneme_tests::{Dev, Trio, limits, wait_until};
 
-/// I-1.
+/// I-1: pushes, deletes, resets, seals and changes of durability all survive a restart.
 #[test]
 fn tables_come_back_as_they_were_left() {
     let mut dev = Dev::start_with(&[]);
@@ -77,7 +77,7 @@ fn rows_are_back_after_a_start_over_the_wrong_directory() {
     assert_eq!(Rows::open(&trio.client(), "t").pull(&keys), [3.0; 256]);
 }
 
-/// Rows come back in other slots than they had, and an old cursor would skip some.
+/// A scan fails after a restart: rows return in other slots, so an old cursor would skip some.
 #[test]
 fn a_scan_does_not_go_on_over_a_restart() {
     let mut fleet = Fleet::start(&[32]);

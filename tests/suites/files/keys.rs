@@ -60,7 +60,7 @@ fn a_column_of_ids_makes_a_table_hashed() {
     assert_eq!(site.mneme.json("table describe t")["kind"], "dense");
 }
 
-/// What could be meant in two ways, or has no key for a row, is refused.
+/// An import is refused if its key column is ambiguous or absent, or has a duplicate or a null.
 #[test]
 fn unclear_keys_are_refused() {
     let site = Site::start();

@@ -26,7 +26,7 @@ impl Site {
         Self::of(Dev::start())
     }
 
-    /// One node with so much memory.
+    /// Starts one node with the pool `memory`.
     fn with(memory: &str) -> Self {
         Self::of(Dev::start_with(&["--nodes", "1", "--memory", memory]))
     }

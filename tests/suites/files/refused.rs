@@ -40,7 +40,7 @@ fn damaged_containers() {
     site.refused(&file, &[], &["pickled"]);
 }
 
-/// What has no name of a format, is not there, or is a folder of something else.
+/// Unknown extensions, Git LFS pointers, missing files and folders without rows are refused.
 #[test]
 fn names_that_are_no_files_of_rows() {
     let site = Site::start();
@@ -56,7 +56,7 @@ fn names_that_are_no_files_of_rows() {
     site.refused(&file, &["--tensor", "w"], &["--tensor"]);
 }
 
-/// Unknown dtypes are named, shortly; other dtypes than the table's name both.
+/// An unsupported dtype is named in a short error. A mismatch with the table names both dtypes.
 #[test]
 fn dtypes_that_do_not_fit() {
     let site = Site::start();
@@ -130,8 +130,7 @@ fn tables_stay_as_they_were() {
     }
 }
 
-/// More than there is room for, in every format that could claim it: refused before a table is
-/// made.
+/// An npy file or a manifest whose rows exceed the free memory is refused before a table is made.
 #[test]
 fn more_than_there_is_room_for() {
     let site = Site::with("dram:16MiB");

@@ -45,7 +45,7 @@ fn a_version_has_its_own_number_of_rows() {
     assert_eq!(site.values("t", "299")[0][0], json!(300.0));
 }
 
-/// I-8.
+/// I-8: the rows and the valid row ids of a pull are those of a single version.
 #[test]
 fn a_pull_sees_one_version_while_the_size_changes() {
     let site = Site::start();

@@ -19,7 +19,7 @@ const DTYPES: [(&str, &str, usize); 7] = [
 const ROWS: usize = 300;
 const DIM: usize = 5;
 
-/// Bytes of every kind: as numbers they are NaN, infinite and subnormal, too.
+/// Pseudo-random bytes. Read as floats, they include NaNs, infinities and subnormals.
 fn noise(bytes: usize) -> Vec<u8> {
     let mut state = 0x9E37_79B9_7F4A_7C15u64;
     let next = || {

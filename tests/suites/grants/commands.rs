@@ -7,8 +7,8 @@ use mneme_tests::rows::{Rows, hashed, sgd};
 use mneme_tests::{Dev, Mneme, Trio, connect, limits, wait_until};
 use serde_json::json;
 
-/// I-13: read reads, write writes, and each refusal is one line that names who, what and the
-/// remedy.
+/// I-13: `read` allows pulls and `write` allows pushes. Each refusal is one line that names the
+/// client, the action and the remedy.
 #[test]
 fn a_level_allows_what_it_says() {
     let trio = Trio::start();
@@ -75,7 +75,7 @@ fn a_level_allows_what_it_says() {
     let described = admin.json("table describe emb");
     assert_eq!(described["grants"], json!({"ann": "write"}));
 
-    // A table's own admin needs nobody else, and may do all.
+    // A table's admin may grant access and drop the table without a cluster admin.
     admin.ok("grant emb ann admin");
     ann.ok("grant emb bob read");
     ann.ok("table drop emb");

@@ -141,7 +141,7 @@ fn take_room(red: &Red, name: &str, rng: &mut StdRng) {
     }
 }
 
-/// I-12: the margin is the one that docs/tenants.md states.
+/// I-12: a tenant's memory exceeds its quota by at most the margin in docs/tenants.md.
 #[test]
 fn random_tables_stay_within_their_quota() {
     let seeds = env_number("MNEME_QUOTA_SEEDS").unwrap_or(3);
@@ -257,7 +257,7 @@ fn deleted_rows_count_until_they_are_compacted() {
     let end = red.fill("t", id_bytes, 0);
     assert!(end < QUOTA / 300, "{end}");
     red.push("t", id_bytes, PushMode::Delete, 100..end).unwrap();
-    // The same happens to a tenant whose quota an upgrade makes too small.
+    // Put the tenant over its quota, as an upgrade may also do.
     let admin = red.dev.mneme();
     admin.ok("tenant set red --max-bytes 1MiB");
     assert!(red.counted() > QUOTA * 3 / 4);

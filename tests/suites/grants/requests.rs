@@ -147,7 +147,7 @@ fn targets(spec: &TableSpec, id: TableId) -> [Target; 2] {
     })
 }
 
-/// I-13: with all there is on `a`, no request reaches anything of `b`.
+/// I-13: an admin of table `a` can neither read nor change table `b` by any request.
 #[test]
 fn a_grant_on_one_table_reaches_nothing_of_another() {
     let trio = Trio::start();

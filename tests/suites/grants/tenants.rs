@@ -205,7 +205,7 @@ fn nothing_grows_at_the_byte_quota() {
     });
 }
 
-/// I-12: the rate is the asker's, whoever owns the table, and holds for both nodes together.
+/// I-12: the caller's rate limit applies, whoever owns the table, and covers both nodes together.
 #[test]
 fn a_rate_holds_over_two_nodes() {
     let mut dev = Dev::start_with(&["--nodes", "2", "--no-local"]);
@@ -248,7 +248,7 @@ fn a_rate_holds_over_two_nodes() {
     assert_eq!(rows.pull(&keys), [1.0; 800]);
 }
 
-/// I-5, I-13: frames that take turns at the gate move the same rows as whole ones.
+/// I-5, I-13: rows stay correct when a node interleaves the frames of several tenants.
 #[test]
 fn rows_are_right_while_tenants_take_turns() {
     take_turns(PathChoice::Quic, TcpMode::Tls);

@@ -78,12 +78,12 @@ fn the_removal_of_a_node_names_the_rollbacks_that_end() {
     assert_eq!(removed["rollbacks_lost"], json!(["default/t"]));
 }
 
-/// The primary is killed so shortly before that the catalogue takes it for alive.
+/// The primary is killed just before `table set`, so the catalogue still considers it alive.
 #[test]
 fn fewer_replicas_are_refused_while_the_only_listed_copy_is_silent() {
     let mut fleet = with_removed_copies();
     fleet.nodes[1].kill();
-    // Once it is known to be dead, cluster version 2 accepts the change and keeps the copies.
+    // If the node is already declared dead, cluster version 2 accepts this and keeps the copies.
     let set = fleet.mneme().run("table set red/t --replicas 1");
     assert!(
         set.code == 0 || set.stderr.contains("may be the last"),

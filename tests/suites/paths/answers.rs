@@ -19,14 +19,14 @@ fn pull(table: &Table, keys: &[u64], options: PullOptions) -> Answer {
     Ok((rows, statuses))
 }
 
-/// Pulls the same by both paths, over and over, and compares.
+/// Pulls the same random keys by `local` and `quic` many times, and compares the answers.
 fn compare(dev: &Fleet, name: &str, mut draw: impl FnMut(&mut StdRng) -> u64) {
     let clients = [PathChoice::Local, PathChoice::Quic].map(|path| dev.client_by(path));
     let [local, quic] = clients
         .each_ref()
         .map(|client| client.table(name).expect("there"));
     let mut rng = StdRng::seed_from_u64(1);
-    // The last one is larger than what is read from mapped memory at once.
+    // The last batch is too large to be read from mapped memory in one step.
     for count in [0, 1, 2, 7, 64, 1000, 5000] {
         for missing in [Missing::Default, Missing::Error] {
             for with_state in [false, true] {

@@ -63,7 +63,7 @@ fn an_engram_step_takes_one_round_trip_on_connectx() {
     let table = Rows::open(&client, "t");
     reads(&rig, &table, 1);
     for (rows, round_trips) in [(48, 1), (64, 1), (65, 2)] {
-        // The clock stands still until all are posted, which a client does in far less than 3 µs.
+        // Stop the clock until all READs are posted, which takes a client far less than 3 µs.
         rig.fabric.set(Faults {
             hold_reads: true,
             ..Faults::default()
@@ -262,7 +262,7 @@ fn a_device_is_opened_again_after_a_fatal_event() {
 fn small_frames_are_inline_and_receive_queues_follow_their_senders() {
     let rig = Rig::new(1);
     rig.fill(hashed("h", 1, Optimizer::None), 1, false);
-    // The node has two threads, and each gets one pair more than its first slots are for.
+    // Each of the node's two threads gets one more queue pair than its initial receive slots serve.
     let io_threads = 2 * (RDMA_RECEIVE_SLOTS / RDMA_CREDITS + 1);
     let client = Client::connect(ClientConfig {
         io_threads,

@@ -30,7 +30,7 @@ pub struct Rig {
     runtime: Runtime,
     /// The limits of the cards that are created from now on.
     pub limits: DeviceLimits,
-    /// The RDMA setting of those nodes, instead of one such card.
+    /// The RDMA setting of nodes started from now on. By default each gets one card with `limits`.
     pub node_rdma: Option<Rdma>,
     /// The pool of the nodes that are started from now on.
     pub pool: String,

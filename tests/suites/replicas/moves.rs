@@ -14,7 +14,7 @@ fn shards(fleet: &Fleet) -> Vec<u64> {
     (0..fleet.nodes.len()).map(of).collect()
 }
 
-/// I-1 to I-4, I-7.
+/// I-1 to I-4, I-7: a drain and a rebalancing lose no push, repeat none and cause no stale read.
 #[test]
 fn a_node_is_drained_and_filled_again_under_load() {
     for options in ["--durability memory", "--replicas 2"] {
@@ -120,7 +120,7 @@ fn a_drain_shows_its_progress_keeps_its_limit_and_is_cancelled() {
     assert_eq!((shards(&fleet), rows.count()), (vec![1, 0], 4096));
 }
 
-/// I-5, I-6.
+/// I-5, I-6: rows stay correct during compactions under load, and after a restart.
 #[test]
 fn rows_move_to_new_regions_under_load() {
     let mut fleet = Fleet::start(&[256; 2]);

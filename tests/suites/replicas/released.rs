@@ -79,7 +79,7 @@ fn released_clients_count_exactly_once_through_a_fail_over() {
     }
 }
 
-/// Its `table recover` asks every node that the catalogue lists as the keeper of a removed copy.
+/// The last release's `table recover` asks every node that is listed as keeping a removed copy.
 #[test]
 #[ignore = "needs released binaries"]
 fn the_last_release_recovers_a_table_while_the_keeper_of_a_copy_is_dead() {

@@ -92,7 +92,7 @@ fn a_node_that_stays_away_is_replaced_after_the_wait() {
     assert_eq!(fleet.ok("export ids ids.npz")["rows"], 6);
 }
 
-/// I-8.
+/// I-8: after its damaged sealed file is repaired, a node serves the published rows by itself.
 #[test]
 fn a_damaged_file_is_replaced_from_a_good_copy() {
     let mut fleet = Fleet::start(&[256; 2]);

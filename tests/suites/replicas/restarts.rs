@@ -28,7 +28,7 @@ fn restart_member(fleet: &mut Fleet, id: u64, before: &str) {
     fleet.start_member_after(id, before);
 }
 
-/// I-1 to I-4. The table is in memory only, so every restart ends copies.
+/// I-1 to I-4. In the short run the table is in memory only, so each restart loses a node's copies.
 #[test]
 fn all_processes_are_upgraded_one_by_one_under_load() {
     let mut fleet = Fleet::with_three_members(&[256; 3]);
@@ -102,7 +102,7 @@ fn a_node_is_stoppable_only_if_every_shard_goes_on() {
     };
     fleet.ok("table set copied --min-replicas 2");
     assert_eq!(obstacle(&fleet, "shards_below_min_replicas"), 8);
-    // The catalogue has not declared it dead yet.
+    // A killed node counts as absent even before the catalogue declares it dead.
     fleet.nodes[1].kill();
     assert_eq!(obstacle(&fleet, "unserved_shards"), 8);
 }

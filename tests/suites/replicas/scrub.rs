@@ -77,7 +77,7 @@ fn check_rows(fleet: &Fleet) {
     assert_eq!(rows, [1.0; ROWS]);
 }
 
-/// Scrubs `t`, and checks that so many files were written again from `origin`.
+/// Scrubs `t`, and checks that `count` files were rewritten from `origin`.
 fn scrub(fleet: &Fleet, count: usize, origin: &str) {
     let report = fleet.ok("table scrub t");
     let nodes = report["nodes"].as_array().unwrap().iter();
@@ -123,7 +123,7 @@ fn damaged_versions_are_written_again_from_memory() {
     check_stopped(&mut fleet, 0);
 }
 
-/// I-1.
+/// I-1: a scrub rewrites a damaged or outdated checkpoint from memory.
 #[test]
 fn a_damaged_checkpoint_is_written_again() {
     let mut fleet = Fleet::start(&[256]);
@@ -208,7 +208,7 @@ fn the_background_checks_what_is_due_whenever_the_node_started() {
     check_stopped(&mut fleet, 0);
 }
 
-/// I-8: the only source has bad files of all that it holds.
+/// I-8: a repair succeeds although the sealed and replaced files of its only source are all bad.
 #[test]
 fn a_repair_needs_no_file_of_a_version() {
     for damage in [flip, remove] {

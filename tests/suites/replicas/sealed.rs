@@ -125,7 +125,7 @@ fn a_sealed_table_goes_back_to_the_copies_that_remain() {
     assert_eq!(Rows::open(&fleet.client(), "t").pull(&keys), [2.0; 500]);
 }
 
-/// I-8.
+/// I-8: a scan returns each key once, although a new version is published while it runs.
 #[test]
 fn a_scan_keeps_its_version_while_another_is_published_and_rerouted() {
     let fleet = three_nodes();

@@ -46,7 +46,7 @@ fn leads(fleet: &Fleet, table: &str) -> bool {
     sets.any(|set| set["primary"] == "n0")
 }
 
-/// I-1, I-3.
+/// I-1, I-3: a backup takes over from a primary whose disk hangs, and no push is lost.
 #[test]
 #[ignore = "needs loop devices"]
 fn a_primary_on_a_hung_disk_is_replaced_and_comes_back() {

@@ -67,7 +67,7 @@ fn a_series_goes_on_while_tables_come_go_and_fall_sick() {
     assert_eq!(names(&fleet), ["by-hand", "a", "b"]);
     fleet.refused("snapshot restore shared --table t", &["default/t, red/t"]);
 
-    // A table that is left out keeps its snapshots for as long as that lasts.
+    // While backups leave a table out, pruning keeps the older snapshots that hold it.
     fleet.ok("table set new --opt restoring=true");
     for name in ["c", "d", "e"] {
         let line = nightly(name);
@@ -88,7 +88,7 @@ fn a_series_goes_on_while_tables_come_go_and_fall_sick() {
         "b"
     );
 
-    // A writer notices damage in the last chunk of a file. Only a verification finds it earlier.
+    // A writer notices damage in a file's last chunk. Only a verification checks earlier chunks.
     fleet.ok("table create wide --kind dense --rows 600 --dtype f32 --dim 1024 --shards 1");
     let damage = |least_bytes: usize| {
         for file in files(&fleet.path("shared"), "rows") {
@@ -258,7 +258,7 @@ fn more_tables_than_a_node_has_lanes_are_taken_in_rounds() {
     assert_eq!(contents(&client, "copy"), contents(&client, "t99"));
 }
 
-/// I-13
+/// I-13: a client's `--all` snapshot has only the tables that it may read, and no catalogue backup.
 #[test]
 fn a_client_takes_what_it_may_read_and_never_the_catalogue() {
     let trio = Trio::start();

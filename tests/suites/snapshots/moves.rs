@@ -23,7 +23,7 @@ struct TestLane {
 }
 
 impl TestLane {
-    /// Fixes the points, and reads the first piece.
+    /// Begins the snapshot at each shard's current log position, and reads the first piece.
     fn begin(client: &Client) -> Self {
         let (map, nodes) = client.table("t").unwrap().serving_nodes().unwrap();
         let mut lane = Self {
@@ -64,7 +64,7 @@ impl TestLane {
     }
 }
 
-/// I-11: the rows would get other slots in the new region, because it has no gaps.
+/// I-11: a compaction waits for a running snapshot, because closing gaps moves rows to other slots.
 #[test]
 fn a_compaction_waits_for_a_snapshot_of_its_shard() {
     let fleet = Fleet::start(&[256]);
@@ -119,7 +119,7 @@ fn a_hand_over_aborts_a_snapshot_and_a_new_copy_does_not() {
     assert_eq!(fleet.ok("snapshot create t --to shared")["rows"], 1000);
 }
 
-/// I-1
+/// I-1: restored rows and deltas reach every copy, including those that a move is still filling.
 #[test]
 fn a_restore_and_a_delta_reach_joiners_and_backups() {
     let mut fleet = cluster(&[256; 3]);

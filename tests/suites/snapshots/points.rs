@@ -47,7 +47,7 @@ fn check_point(all: &Contents, shards: u32, least: u64) {
     );
 }
 
-/// I-11
+/// I-11: a snapshot taken during pushes shows each shard at a single position of its log.
 #[test]
 fn a_snapshot_under_pushes_is_one_point_of_each_shard() {
     let mut fleet = cluster(&[256; 2]);
@@ -94,7 +94,7 @@ fn a_snapshot_under_pushes_is_one_point_of_each_shard() {
         check_point(&contents(&client, &format!("r{at}")), 4, *before);
         fleet.ok(&format!("table verify r{at}"));
     }
-    // The files of a repository are those of a directory, so another cluster can read them so.
+    // Another cluster can read a repository's files as a plain snapshot directory.
     let snapshot = fleet.path("shared@b");
     one.refused(
         &format!("snapshot restore {}", snapshot.display()),

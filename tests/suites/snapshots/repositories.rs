@@ -4,7 +4,7 @@ use mneme_tests::{Mneme, Trio};
 
 use super::*;
 
-/// I-13
+/// I-13: on a repository, `read` allows restores, `write` also creation, and `admin` also deletion.
 #[test]
 fn each_level_allows_its_commands() {
     let trio = Trio::start();
@@ -66,7 +66,7 @@ fn a_repository_is_checked_and_kept() {
     fleet.ok(&format!("table create t {} --shards 4", KINDS[0].1));
     assert_eq!(std::fs::read_dir(fleet.path("shared")).unwrap().count(), 0);
     fleet.ok("snapshot create t --to shared --name first");
-    // Not even root can make a file there.
+    // Not even root can create a file in `/proc/sys`.
     let added = fleet.ok("repository add fixed /proc/sys");
     assert_contains!(added["warnings"], "is read-only, because node");
     let add = format!("repository add shared {}", fleet.path("shared").display());

@@ -1,4 +1,4 @@
-//! `mneme doctor --rdma-test NODE`: what each port of this host can do with a node.
+//! `mneme doctor --rdma-test NODE`: tests the RDMA path from each port of this host to a node.
 
 use mneme_client::blocking::Client;
 use mneme_client::{Rdma, RdmaPortTest};

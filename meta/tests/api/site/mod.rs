@@ -23,7 +23,7 @@ use tempfile::TempDir;
 
 use crate::fixture::{region, registration, shard_id, spec};
 
-/// Longer than anything here takes.
+/// A timeout that is longer than any step of these tests.
 pub const PATIENCE: Duration = Duration::from_secs(20);
 
 /// A directory with an authority, and certificates and members made in it.

@@ -138,7 +138,8 @@ impl Disk {
             return names.try_for_each(|(name, of)| self.write_survivor(of, &to.join(name), dice));
         }
         fs::copy(path, to)?;
-        // redb syncs this file itself, unseen. What it has not committed is still in its memory.
+        // The simulation does not see redb's syncs. Keep the whole file: uncommitted writes are
+        // still in redb's memory.
         if to.extension().is_some_and(|end| end == "redb") {
             return Ok(());
         }

@@ -187,7 +187,7 @@ impl Folder {
         let path = parent.join(format!("mneme-{seed:0digits$}"));
         loop {
             fs::create_dir_all(&path)?;
-            // The history that had the folder removes it before it lets go of the lock.
+            // Another run of this seed removes the folder before it releases the lock.
             let lock = match File::open(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 opened => opened?,

@@ -74,7 +74,8 @@ fn no_seed_breaks_a_rule() {
     }
 }
 
-/// Another process has other addresses, hash keys and random numbers.
+/// A seed gives the same history in another process, although memory addresses, hash keys and
+/// random numbers differ between processes.
 #[test]
 fn a_seed_is_one_history_in_every_process() {
     for seed in [1, 2] {
@@ -100,7 +101,7 @@ fn seeds_that_have_broken_a_rule_keep_it() {
     run(9980, None).expect("every rule holds");
 }
 
-/// The power cuts take what was not synced, and the checks notice.
+/// If syncs falsely succeed, power cuts lose acknowledged pushes, and the checks detect the loss.
 #[test]
 fn disks_that_lie_are_found() {
     let rule = run_on_lying_disks(1).expect_err("acknowledged pushes are lost");

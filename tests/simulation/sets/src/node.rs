@@ -58,7 +58,7 @@ pub(super) struct Node {
 #[derive(Default)]
 pub(super) struct Process {
     incarnation: Incarnation,
-    /// The lease is valid from the first time to the second.
+    /// The start and the end of the lease.
     pub(super) lease_ms: (u64, u64),
     pub(super) copy: Option<SimulatedCopy>,
     /// The epoch and primary in the last applied map; `None` if a lease renewal has outdated them.

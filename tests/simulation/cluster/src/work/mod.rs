@@ -30,7 +30,8 @@ const KEYS: u64 = 64;
 
 type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 
-/// A row holds a number and its key, twice. That reveals a torn row, or the row of another key.
+/// A row holds the pair `number`, `number * key` twice. That reveals a torn row, or the row of
+/// another key.
 type Row = [f32; 4];
 
 fn row(number: u32, key: u64) -> Row {

@@ -109,7 +109,7 @@ async fn grow(
         ledger.count("a push over a quota");
     }
     rows.set(rows.get() + pushed?.rows);
-    // The rows of a failed node are not counted for half a second.
+    // Allow some overshoot: the rows of a failed node are not counted for half a second.
     let rule = || format!("{} rows were stored under a quota of {ROWS}", rows.get());
     ledger.require(rows.get() <= ROWS + ROWS / 4, rule);
     let found = numbers(table, keys, ledger).await?;
