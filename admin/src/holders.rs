@@ -6,7 +6,7 @@ use mneme_client::{ClientError, Refusal, TableId, TableKind, ViewHolder};
 use mneme_proto::control::NodeStatus;
 use mneme_proto::limits::ERROR_KEYS_NAMED_MAX;
 
-/// The views that stand in the way of an operator's task.
+/// The views that block an operator's task, such as a drop or a drain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Views {

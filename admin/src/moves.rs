@@ -38,7 +38,7 @@ impl Awaited {
                 let causes = [MoveCause::Repair, MoveCause::Trim, MoveCause::Tier];
                 is_of(table) && causes.contains(&group.cause)
             }
-            // A copy that moves for another reason has not left its region yet either.
+            // Also wait for moves with other causes: those copies are still in their old regions.
             Self::Relocation(table) => {
                 is_of(table) && (group.cause != MoveCause::Repair || group.running > 0)
             }

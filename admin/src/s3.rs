@@ -133,7 +133,7 @@ impl LocalCopy {
                 .map(drop);
         }
         if is_file {
-            // An empty object may mark a folder of its name.
+            // An empty object may be only a marker for a folder of the same name.
             std::fs::remove_file(path)?;
         }
         let root = &self.stands_for.0;

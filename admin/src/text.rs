@@ -28,7 +28,7 @@ pub fn plain(text: &str) -> Cow<'_, str> {
     Cow::Owned(shown)
 }
 
-/// Aligned columns under a header, without lines.
+/// Formats aligned columns under a header, without borders.
 #[must_use]
 pub fn columns(
     header: &[&str],

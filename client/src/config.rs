@@ -57,7 +57,7 @@ pub struct ClientConfig {
     /// tenant in the certificate takes its place.
     #[serde(default = "tenant_default")]
     pub tenant: String,
-    /// Deadline of a call whose options name none.
+    /// The default deadline, for calls that do not set their own.
     #[serde(default = "deadline_default", with = "duration")]
     pub deadline: Duration,
     /// Longest attempt to reach a node.
@@ -75,7 +75,7 @@ pub struct ClientConfig {
     /// one core's throughput. Not serialised when 0, because older clients refuse unknown keys.
     #[serde(default, skip_serializing_if = "is_default")]
     pub io_threads: usize,
-    /// The path of calls whose options name none.
+    /// The default path, for calls that do not set their own.
     #[serde(default)]
     pub path: PathChoice,
     /// Whether RDMA may be used, and on which device.
@@ -87,7 +87,7 @@ pub struct ClientConfig {
     /// Send several packets with one system call (GSO).
     #[serde(default = "yes")]
     pub segmentation_offload: bool,
-    /// The devices on which pools of other hosts are sought; without a list, all DAX devices.
+    /// The devices to search for pools that other hosts share. `None` searches all DAX devices.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub devices: Option<Vec<PathBuf>>,
     /// Lets the thread that waits in a blocking call cancel it. It cannot be set in TOML.

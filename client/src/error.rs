@@ -375,7 +375,7 @@ impl Fate {
         }
     }
 
-    /// Why it was not applied, or is not known to be.
+    /// Why the part was not applied or is in doubt; `None` if it was applied.
     #[must_use]
     pub fn why(&self) -> Option<String> {
         match self {

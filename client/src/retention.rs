@@ -16,7 +16,7 @@ impl Client {
     /// gets `yes=true` if the caller gave that, or if it removes no row at present.
     ///
     /// # Errors
-    /// [`Refusal::Schema`] with the number of rows that they would remove.
+    /// [`Refusal::Schema`] with the number of rows that an unconfirmed change would remove.
     pub(crate) async fn confirmed(
         &self,
         name: &str,

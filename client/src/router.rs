@@ -402,7 +402,7 @@ impl Router {
         }
     }
 
-    /// Refuses pushes to a table that is sealed or lost. Other states may end by themselves.
+    /// Refuses pushes to a cache, or a sealed or lost table. Transient states are accepted.
     pub(crate) fn check_pushable(&self) -> Result<(), Refusal> {
         match self.state {
             _ if self.is_cache => Err(cache::not_for_caches("a push", &self.spec.full_name())),

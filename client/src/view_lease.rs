@@ -35,7 +35,7 @@ pub(crate) struct ViewLease {
     _stop: oneshot::Sender<()>,
 }
 
-/// When a lease ends, in nanoseconds of [`now_ns`]. It is 0 once anyone has seen it end.
+/// A lease's expiry, in nanoseconds of [`now_ns`]. It is set to 0 once a check finds it expired.
 #[derive(Debug)]
 struct Term(InheritedWord);
 
@@ -49,7 +49,7 @@ impl Term {
         (left_ns > 0).then_some(Duration::from_nanos(left_ns))
     }
 
-    /// Moves the end, unless the lease was seen to end.
+    /// Sets a new expiry, unless a check has already found the lease expired.
     fn extend(&self, until_ns: u64) {
         let extended = |before_ns: u64| (before_ns != 0).then_some(until_ns);
         let _ = (self.0).fetch_update(Ordering::SeqCst, Ordering::SeqCst, extended);

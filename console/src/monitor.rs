@@ -27,7 +27,7 @@ pub(crate) struct Monitor {
     changed: Condvar,
 }
 
-/// For how long samples are wanted.
+/// How long the monitor should keep polling the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Demand {
     Always,
@@ -99,7 +99,7 @@ impl Monitor {
         }
     }
 
-    /// The latest overview, and those to come.
+    /// Subscribes to overviews, starting with the latest.
     pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<Overview>> {
         self.overview.subscribe()
     }

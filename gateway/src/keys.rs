@@ -12,7 +12,7 @@ use mneme_proto::schema::validate_name;
 use crate::options::GatewayError;
 use crate::reply::quoted;
 
-/// The keys with a prefix are rows of a table. Its text is `PREFIX=TABLE`.
+/// Maps the Redis keys with a given prefix to the rows of a table. Written as `PREFIX=TABLE`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Mapping {

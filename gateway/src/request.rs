@@ -138,7 +138,7 @@ impl Parser {
         };
         let line = &input[..=self.read + end];
         let mut first = 0;
-        // Redis would remove the quotes, so taking them as they are would store another value.
+        // Refuse quotes: Redis strips them, so keeping them would store a different value.
         if line.iter().any(|byte| matches!(byte, b'"' | b'\'')) {
             return Err(ProtocolError::Quotes);
         }

@@ -245,7 +245,7 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    /// Runs the commands of the transaction. Those of other connections may come between them.
+    /// Runs the transaction without isolation: other connections' commands may interleave with it.
     async fn execute(&mut self) {
         let transaction = self.transaction.take().unwrap_or_default();
         if transaction.is_aborted {

@@ -88,7 +88,7 @@ impl Target {
         self.spec.key_type == KeyType::String
     }
 
-    /// Whether both take the same keys and values.
+    /// Whether both tables have the same key and row format.
     pub(crate) fn is_like(&self, other: &Self) -> bool {
         let form = |own: &Self| {
             (

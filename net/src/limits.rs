@@ -247,8 +247,8 @@ pub(crate) const POLLING_PAUSE_FACTOR: u64 = 32;
 /// The longest pause in polling. A yield can take arbitrarily long if the process is stopped.
 pub(crate) const POLLING_PAUSE_MAX: Duration = Duration::from_millis(250);
 
-/// One system call sends up to this many TLS records. So few stay in the processor's cache after
-/// encryption, and fit the 64 KiB that the kernel hands to a network card at once.
+/// One system call sends up to this many TLS records: few enough to stay in the CPU cache after
+/// encryption, and to fit the 64 KiB that the kernel hands to a network card at once.
 pub const TCP_RECORDS_PER_SEND: usize = 3;
 
 /// Replaces `TCP_RECORDS_PER_SEND` for a frame that would need more than two sends, where fewer

@@ -27,7 +27,7 @@ pub enum NoLink {
     /// awaited.
     #[error("the deadline passed while waiting for {0}")]
     Deadline(&'static str),
-    /// The peer is silent or busy, or its address leads nowhere.
+    /// The peer is silent or busy, or its address cannot be reached.
     #[error("{0}")]
     Unreachable(String),
     /// One end does not accept the other, so the same dial would fail again.
@@ -272,13 +272,13 @@ impl PeerLink {
         self.open_tcp().await.map(drop)
     }
 
-    /// Opens another connection beside the QUIC link. Returns `None` if there are enough.
+    /// Opens another TCP connection beside the QUIC link. Returns `None` at a connection limit.
     async fn open_tcp(self) -> Result<Option<TcpConnection>, NoLink> {
         let quic = self.get(clock::now() + self.0.timeout).await?;
         let tcp = &self.0.tcp;
         let pool = self.0.pool_beside(&quic);
         let why = match pool.connect(clock::now() + self.0.timeout).await {
-            // A limit is no failure of the path, so the open connections stay in use.
+            // Reaching a connection limit is not a path failure, so open connections stay in use.
             Ok(None) => {
                 let limit = pool.limit_reached().filter(|_| !tcp.has_opened());
                 return limit.map_or(Ok(None), |why| Err(NoLink::NoTcp(why)));

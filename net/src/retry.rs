@@ -198,7 +198,7 @@ mod tests {
     fn a_resumed_path_remembers_its_failures_for_a_time() {
         let breaker = Breaker::default();
         let now_ns = fail(&breaker, 0, FIRST);
-        // A handshake that began before the failure ends no suspension.
+        // A handshake that began before the failure does not lift the suspension.
         breaker.resume(now_ns - 1);
         assert!(breaker.is_suspended(now_ns - 1));
         breaker.resume(now_ns);

@@ -1,4 +1,4 @@
-//! Who has access to a table, and what remains after some was taken away.
+//! Reports who has access to a table, and which access remains after a revocation.
 
 use mneme_admin::reports::{Access, Remaining};
 use mneme_client::Level;
@@ -12,8 +12,8 @@ pub fn table_access(py: Python<'_>, link: &Link, name: &str) -> PyResult<String>
     link.call(py, Some(name), |client| json(&Access::of(client, name)?))
 }
 
-/// What remains beyond `level`, which a change has accepted. `name` is that of a `table`, a
-/// `repository` or a `tenant`, as `kind` says. Without a principal, the tenant was dropped.
+/// Lists the access above `level` that `principal` keeps after a grant change. `kind` says whether
+/// `name` is a `table`, a `repository` or a `tenant`. `principal` is `None` for a dropped tenant.
 #[pyfunction]
 pub fn remaining_access(
     py: Python<'_>,
@@ -35,7 +35,7 @@ pub fn remaining_access(
     })
 }
 
-/// The warnings about tenants that this client's tables have brought into being, each once.
+/// Takes the warnings about tenants that this client created implicitly by creating a table.
 #[pyfunction]
 pub fn take_warnings(py: Python<'_>, link: &Link) -> PyResult<Vec<String>> {
     link.call(py, None, |client| Ok(client.take_warnings()))

@@ -58,7 +58,7 @@ pub fn distinct_numbers(ids: &[i64], padding: &[i64]) -> (Vec<i64>, Vec<usize>) 
     (keys, index)
 }
 
-/// How the rows of a bag become one.
+/// How the rows of a bag are pooled into one output row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
     /// Each bag has one id, and is a copy of its row. Only this mode reads the padding row.
@@ -92,7 +92,7 @@ pub struct Bags {
     pub mode: Mode,
     /// Where its ids are in [`Rows::index`].
     pub ids: Range<usize>,
-    /// Where each bag begins among its ids, and where the last one ends.
+    /// The start of each bag within the feature's ids, followed by the end of the last bag.
     bounds: Vec<usize>,
     weights: Option<Vec<f32>>,
 }

@@ -140,7 +140,7 @@ impl Part {
     }
 }
 
-/// Integer keys as torch has them.
+/// Reinterprets integer keys as `i64`, the type that torch uses.
 fn signed(keys: &Keys) -> &[i64] {
     zerocopy::transmute_ref!(keys.numbers.as_slice())
 }

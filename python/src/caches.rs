@@ -149,7 +149,7 @@ impl CacheLink {
         self.call(py, |cache| cache.touch(&names, deadline))
     }
 
-    /// As the places of `mneme cache locate --json`.
+    /// Returns the values' locations, as `mneme cache locate --json` prints them.
     fn locate(
         &self,
         py: Python<'_>,
@@ -215,7 +215,7 @@ pub fn create_cache(py: Python<'_>, link: &Link, name: &str, new: NewCache) -> P
     })
 }
 
-/// As the caches of `mneme cache list --json`.
+/// Returns the list of caches, as `mneme cache list --json` prints it.
 #[pyfunction]
 pub fn list_caches(py: Python<'_>, link: &Link) -> PyResult<String> {
     link.call(py, None, |client| json(&CacheDescription::all(client)?))

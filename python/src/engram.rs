@@ -104,7 +104,7 @@ impl Lookup {
         })
     }
 
-    /// The table's Engram numbers, as JSON.
+    /// The table's Engram hash parameters, as JSON.
     fn numbers(&self, py: Python<'_>) -> PyResult<String> {
         let (opened, _) = self.made(py)?;
         let spec = opened.table(py)?.spec();

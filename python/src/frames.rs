@@ -89,7 +89,7 @@ pub fn choose_columns(
     }
 }
 
-/// The kind of a column of strings, by some of its cells.
+/// Infers the kind of a string column from a sample of its cells.
 #[pyfunction]
 pub fn kind_of_strings(sample: Vec<String>) -> &'static str {
     let found = cells::kind_of_strings(sample.iter().map(String::as_str));

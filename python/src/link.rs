@@ -87,7 +87,7 @@ impl Link {
         done.map_err(|error| errors::of_lookup(py, client, table, &error))
     }
 
-    /// Has a table serve another version, and returns its number.
+    /// Switches a table to another version, and returns that version's number.
     fn switch(
         &self,
         py: Python<'_>,
@@ -136,13 +136,13 @@ impl Link {
         })
     }
 
-    /// The text that makes the same client elsewhere.
+    /// The configuration as TOML, from which another process can create the same client.
     fn config(&self, py: Python<'_>) -> PyResult<String> {
         let text = self.settings.to_toml();
         text.map_err(|error| errors::plain(py, "ConfigError", error))
     }
 
-    /// Which cluster's client it is, for people.
+    /// A human-readable description of the cluster that this client connects to.
     fn about(&self) -> String {
         let members = self
             .settings

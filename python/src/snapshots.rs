@@ -315,7 +315,7 @@ pub fn set_repository(
     })
 }
 
-/// Returns why a path cannot be one on this host, if it is a URL.
+/// Returns an error message if `path` is a URL instead of a local path.
 #[pyfunction]
 pub fn fault_of_path(path: PathBuf) -> Option<String> {
     mneme_proto::repository::check_local(&path).err()

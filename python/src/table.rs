@@ -241,7 +241,7 @@ impl Table {
         Ok(Self { link, name, opened })
     }
 
-    /// What is known of it without a call.
+    /// Describes the table from cached state, without contacting the cluster.
     fn __repr__(&self) -> String {
         let opened = lock(&self.opened).clone();
         let own = opened.as_ref().and_then(|opened| opened.table.get());
@@ -378,7 +378,7 @@ impl Table {
         Ok(rows.into_array().into_any())
     }
 
-    /// What decodes its rows, if it is quantized.
+    /// The decoder for the table's rows, if the table is quantized.
     fn _decoder(&self, py: Python<'_>) -> PyResult<Option<Decoder>> {
         Ok(self.opened(py)?.rows.quantized.clone().map(Decoder))
     }

@@ -107,7 +107,7 @@ mod tests {
 
     use super::*;
 
-    /// One row, during whose reading the user interrupts.
+    /// A source of one row that simulates a user's interrupt while the row is being read.
     struct Interrupting<'a>(&'a Cell<ControlFlow<()>>);
 
     impl RowSource<ImportError> for Interrupting<'_> {

@@ -9,7 +9,7 @@ use serde::Serialize;
 use super::{Batch, RowSink, RowSource};
 use crate::ImportError;
 
-/// How far the decoded values of a quantized version are from the values that it was made of.
+/// The quantization error: how far a version's decoded values are from the original values.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 #[non_exhaustive]
 pub struct Quantized {

@@ -112,7 +112,7 @@ impl Export {
     setters! {
         /// Writes the optimizer state too, and the seed of the table's initializer.
         pub fn state(bool);
-        /// If shards are out of service, writes the rows of the others with their keys.
+        /// Skips shards that are out of service, and writes the remaining rows with their keys.
         pub fn partial(bool);
         /// Writes the codes, scales and biases of a quantized table instead of its values as f32.
         /// The rows of other tables are always written as they are stored.

@@ -208,7 +208,7 @@ impl Delta {
         Ok(hashes)
     }
 
-    /// Checks that the table holds the earlier snapshot, perhaps with a part of this delta.
+    /// Checks that the table holds the earlier snapshot, allowing for a partly applied delta.
     fn check_start(
         &self,
         import: &Import,

@@ -140,8 +140,8 @@ impl Import {
         }
     }
 
-    /// The pattern of the keys to import from Redis, such as `item:*`. What stands before its first
-    /// wildcard is cut off each key, and the rest is the row's key. A value is one row.
+    /// The pattern of the keys to import from Redis, such as `item:*`. The prefix before the first
+    /// wildcard is stripped from each Redis key to give the row's key. A value is one row.
     pub fn matching(mut self, pattern: impl Into<Option<String>>) -> Self {
         self.redis.pattern = pattern.into();
         self
@@ -207,7 +207,7 @@ impl Import {
         chooses || converts || skips || self.create || self.replace
     }
 
-    /// Refuses options that exclude each other, and options that lack the one they need.
+    /// Refuses mutually exclusive options, and options given without an option that they require.
     pub(super) fn validate(&self) -> Result<(), ImportError> {
         let conflicts = [
             (

@@ -418,7 +418,7 @@ impl Imported {
         })
     }
 
-    /// Which columns were taken for keys and which were not, where the file had any.
+    /// The summary's suffix that names the key column and the unused columns, if there are any.
     fn keys_text(&self) -> String {
         let others = listed(self.left_out.iter().map(|name| format!("'{name}'")));
         match (&self.key_column, others.is_empty()) {

@@ -132,7 +132,7 @@ const fn empties(import: &Import, table: &TableSummary) -> bool {
     import.replace || !import.seal && matches!(table.state, TableState::Lost | TableState::Loading)
 }
 
-/// The table that the rows go to, created or emptied where it has to be.
+/// Opens the target table, after creating or emptying it if necessary.
 pub(super) fn open(
     import: &Import,
     client: &Client,

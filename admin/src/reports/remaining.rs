@@ -1,4 +1,4 @@
-//! What remains of somebody's access after a command has taken some away.
+//! The access that a client or tenant still has after a revocation.
 //!
 //! The command has had its effect by then. A query that fails is therefore reported as a line of
 //! the result, not as an error.
@@ -14,7 +14,7 @@ use crate::limits::REMAINING_LISTED_MAX;
 use crate::text::{in_full, plain};
 use crate::{Views, holders_text};
 
-/// The access that a client or a tenant may still have, with one line for each way.
+/// The access that a client or a tenant may still have, with one line per source of access.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[serde(transparent)]
 #[non_exhaustive]

@@ -33,7 +33,7 @@ pub struct AddedRepository {
     pub nodes: usize,
     /// Whether it only serves for restores.
     pub read_only: bool,
-    /// What the nodes cannot do there.
+    /// Warnings about operations that the nodes cannot perform in the repository.
     pub warnings: Vec<String>,
 }
 
@@ -93,13 +93,13 @@ impl NewRepository {
         Self { read_only, ..self }
     }
 
-    /// Adds the repository. Every live node lists its directory, writes a file there, tries to
-    /// write it again, reads it and deletes it. If one cannot write, the repository is read-only,
-    /// and the result has a warning. Adding it again with the same URL repeats all this.
+    /// Adds the repository. Every live node lists the directory, then writes, tries to overwrite,
+    /// reads and deletes a test file. If a node cannot write, the repository is read-only, and the
+    /// result has a warning. Adding a repository again with the same URL repeats these tests.
     ///
     /// # Errors
-    /// The catalogue's refusal, or a node cannot read the place. A new repository is removed again
-    /// then.
+    /// The catalogue refuses, or a node cannot read the repository. A newly added repository is
+    /// then removed.
     pub fn run(&self, client: &Client) -> Result<AddedRepository, SnapshotError> {
         let existed = client.repositories()?.iter().any(|r| r.name == self.name);
         let name = self.name.clone();

@@ -194,8 +194,8 @@ impl Snapshots {
             let group = group.into();
             self.execute_at(turn, PlaceRequest::Share { group })
         };
-        // The nodes may run as different users. The directory's owner goes first, and then each
-        // shares its own files.
+        // The nodes may run as different users. Try each until the directory's owner succeeds, and
+        // then let every node share its own files.
         let others = 1..self.executors();
         (others.clone()).fold(share(0), |shared, turn| shared.or_else(|_| share(turn)))?;
         if !others.is_empty() {

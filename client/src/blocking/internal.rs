@@ -41,7 +41,7 @@ impl Client {
     /// Tells the catalogue of a snapshot that was begun at `began`. A failure is only logged.
     #[doc(hidden)]
     pub fn note_snapshot(&self, began: Instant, tables: Vec<TableId>, backup: Option<BackupStage>) {
-        // It fails only if the client is closed or interrupted.
+        // `call` fails only if the client is closed or interrupted.
         let _ = self.driver.call(async {
             self.inner.note_snapshot(began, tables, backup).await;
             Ok(())

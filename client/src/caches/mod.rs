@@ -189,7 +189,7 @@ impl Cache {
             )));
         }
         let mut tasks = self.tasks(names, puts)?;
-        // A repeated name gets its first value, although the last one is sent first.
+        // The first value of a repeated name must win, although names are sent in reverse order.
         let mut firsts = BTreeMap::new();
         for (index, task) in tasks.iter_mut().enumerate() {
             let first = *firsts.entry(task.digest).or_insert(index);
@@ -217,7 +217,7 @@ impl Cache {
         self.run(self.tasks(names, gets)?, deadline).await
     }
 
-    /// Whether each name has a value. This counts as its use.
+    /// Whether each name has a value. The values found are marked as recently used.
     ///
     /// # Errors
     /// [`Refusal::NotPermitted`], [`Refusal::UnknownTable`].
@@ -246,7 +246,7 @@ impl Cache {
         Ok(are_some(&self.run(tasks, deadline).await?))
     }
 
-    /// Where the value of each name is, and what it costs to fetch. This counts as its use.
+    /// Returns each value's location and fetch cost, and marks the value as recently used.
     ///
     /// # Errors
     /// As [`Cache::exists`].
@@ -300,7 +300,7 @@ impl Cache {
         Ok(are_some(&self.run(tasks, deadline).await?))
     }
 
-    /// Asks the nodes what the cache holds, and what it has done.
+    /// Asks the nodes for the cache's current usage and its counters.
     ///
     /// # Errors
     /// As [`Cache::exists`]; [`ClientError::Catalogue`].

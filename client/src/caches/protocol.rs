@@ -59,7 +59,7 @@ pub trait Peer {
     fn read(&self, rows: &[u64], out: &mut [u8]) -> impl Future<Output = Result<(), Fault>>;
 }
 
-/// What a call wants for one name.
+/// A call's operation on one name, and its outcome.
 #[derive(Debug)]
 pub struct Task<T> {
     /// The name.
@@ -321,7 +321,7 @@ impl Get<'_, '_> {
                 Ok(Some(length))
             }
             Fetched::Located(value) => {
-                // A region that the shard has left may still be mapped, with other bytes (I-14).
+                // The shard's former region may still be mapped, and hold unrelated bytes (I-14).
                 if peer.region(task.at.shard) != Some(value.ticket.generation) {
                     Err(Fault::Stale)
                 } else if value.pieces.len() as u64 != peer.geometry().pieces_of(length) {
@@ -498,7 +498,7 @@ async fn existed(
     }
 }
 
-/// The fault of a request that was not answered as it should be.
+/// The fault of a request that failed, or `Silent` if it got an unexpected answer.
 fn fault_of(answer: Result<CacheResponse, Fault>) -> Fault {
     answer.err().unwrap_or(Fault::Silent)
 }

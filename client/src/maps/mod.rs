@@ -217,7 +217,7 @@ impl CachedMap {
                     router = fresh;
                     answered = true;
                 }
-                // The catalogue did answer, so it is the table that is late.
+                // The catalogue answered earlier, so the timeout means that the table is not ready.
                 Err(error) if answered && error.is_deadline() => break,
                 Err(error) => return Err(error),
             }

@@ -266,7 +266,7 @@ impl Plan {
         body.into()
     }
 
-    /// Whether it has grown so large that it should not be kept.
+    /// Whether the plan's buffers have grown too large to keep for reuse.
     fn is_oversized(&self) -> bool {
         self.keys.capacity() > PLAN_KEYS_KEPT || self.firsts.capacity() > 4 * PLAN_KEYS_KEPT
     }

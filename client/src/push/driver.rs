@@ -39,7 +39,7 @@ struct State {
     dispatcher: Dispatcher,
     callers: FxHashMap<PushId, oneshot::Sender<Vec<Outcome>>>,
     requests: FxHashMap<RequestId, AbortHandle>,
-    /// When the timer fires. It is replaced only by an earlier one, which few pushes need.
+    /// The timer's due time and handle. It is reset only to an earlier time, which few pushes need.
     timer: Option<(Instant, AbortHandle)>,
     /// Whether somebody waits for `Pusher::progress`.
     is_watched: bool,

@@ -63,14 +63,14 @@ pub(crate) struct PartKeys {
     pub(crate) ids: Range<usize>,
 }
 
-/// What a push has beside its mode, keys and values.
+/// The parameters of a push other than its mode, keys and values.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Extras<'a> {
     pub(crate) step: u64,
     pub(crate) lr: Option<f64>,
     pub(crate) assigned: Assigned,
     pub(crate) with_usage: bool,
-    /// The string ids that the keys were made of, their lengths checked.
+    /// The string ids that were hashed to the keys. Their lengths are already checked.
     pub(crate) ids: Option<&'a [&'a str]>,
     /// For a delete that reports for each key whether it had a row: the most keys of a part.
     pub(crate) by_key: Option<u32>,
@@ -373,7 +373,7 @@ fn bytes_of<'a>(
         Values::F32(numbers) => (Dtype::F32, numbers.as_bytes()),
         Values::Of(dtype, bytes) => (dtype, bytes),
     };
-    // Also for delete: values that would be ignored are a mistake of the caller's.
+    // A delete must have no values: ignoring them would hide the caller's mistake.
     let dim = if mode == PushMode::Delete { 0 } else { dim };
     if bytes.len() != keys * dim * dtype.bytes() as usize {
         let found = match bytes.len() % dtype.bytes() as usize {

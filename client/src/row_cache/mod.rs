@@ -25,7 +25,7 @@ use crate::options::Out;
 use crate::router::Router;
 use rows::RowCache;
 
-/// What a client's cache of hot rows has done.
+/// Statistics of a client's row cache.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize)]
 #[non_exhaustive]
 pub struct CacheStats {
@@ -42,7 +42,7 @@ pub struct CacheStats {
 #[derive(Debug, Default)]
 pub(crate) struct RowCaches {
     bytes: u64,
-    /// The tables that use the cache, each with the most bytes that it has a use for.
+    /// The tables that use the cache, each with the most bytes that it could fill.
     tables: Mutex<Vec<(Weak<Slot>, u64)>>,
     hits: AtomicU64,
     misses: AtomicU64,
@@ -66,7 +66,7 @@ struct Version {
     valid_until_ns: AtomicU64,
 }
 
-/// What the cache has done for one pull.
+/// The result of one pull's lookup in the row cache.
 #[derive(Debug)]
 pub(crate) struct Lookup {
     version: Arc<Version>,

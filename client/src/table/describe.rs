@@ -160,7 +160,7 @@ impl Table {
         loop {
             let (mut report, map) = self.describe_now(deadline).await?;
             let now = clock::now();
-            // Half of the time that is left stays for the last try.
+            // Reserve half of the remaining time for the last try.
             let wait = TAKE_OVER_WAIT.min(deadline.saturating_duration_since(now) / 2);
             let until = *until.get_or_insert(now + wait);
             if !report.find_uncounted(&map) || now + TAKE_OVER_POLL_INTERVAL >= until {

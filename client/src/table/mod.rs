@@ -222,7 +222,7 @@ impl Table {
             .pull_direct(keys, frame_options, &mut out, within, busy)
     }
 
-    /// The time that a pull with these options has.
+    /// The timeout of a pull with these options.
     pub(crate) fn deadline_of(&self, options: &PullOptions) -> Duration {
         options.deadline.unwrap_or(self.cluster().config.deadline)
     }

@@ -356,7 +356,7 @@ fn dead_copies(
     copies
 }
 
-/// Orders the copies of each shard by what their recovery loses.
+/// A sort key that orders each shard's copies by data loss, the smallest loss first.
 fn loss(copy: &RecoveredShard) -> (ShardIndex, (bool, bool), u64, Reverse<u64>) {
     let damage = (copy.is_emptied, copy.checkpoint_damaged);
     let entries_lost = copy.entries_lost.unwrap_or(u64::MAX);

@@ -58,7 +58,7 @@ async fn the_bound_ends_the_wait() {
     let first = tokio::spawn(pull(table.clone(), vec![1]));
     until("the first frame", || node.pulls().len() == 1).await;
     let second = tokio::spawn(pull(table.clone(), vec![2]));
-    // The first one is not answered, and yet the second goes out.
+    // The second pull is sent although the first is still unanswered.
     until("the second frame", || node.pulls().len() == 2).await;
     node.hold(false);
     first.await.expect("delivered");
@@ -114,7 +114,7 @@ async fn a_joined_pull_keeps_its_deadline() {
     assert_eq!(node.pulls(), [vec![1], vec![2]]);
 }
 
-/// With few streams and many dropped calls all others finish, and no stream leaks.
+/// With a low stream limit and half the pulls cancelled, the rest finish and no stream leaks.
 #[tokio::test]
 async fn a_small_stream_limit_holds_nobody_for_ever() {
     let options = LinkOptions {

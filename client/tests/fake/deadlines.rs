@@ -10,7 +10,7 @@ use mneme_client::{
 use crate::calls::{pull_within, rows};
 use crate::cluster::Cluster;
 
-/// Far less than a handshake takes, and enough for a call on a link that is there.
+/// A deadline far too short for a handshake, but long enough for a call on an open link.
 const SHORT: Duration = Duration::from_millis(1);
 
 fn config(cluster: &Cluster) -> ClientConfig {
@@ -109,7 +109,7 @@ async fn a_silent_node_costs_no_more_than_the_deadline() {
         check(&error.expect_err("nobody answers"));
         assert!(begun.elapsed() < Duration::from_millis(500));
     }
-    // With time for a whole attempt the error says what silence means.
+    // If the deadline allows a whole connection attempt, the error suggests a cause.
     let error = rows(&table, &[1]).await.expect_err("nobody answers");
     assert_contains!(error, "nobody listens there");
 }

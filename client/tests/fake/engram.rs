@@ -120,7 +120,7 @@ async fn a_step_is_one_batch() {
     assert_contains!(error, "layer 2, the table wants one of 1, 15");
 }
 
-/// A late row is an error at its deadline, and no other call notices.
+/// A late prefetch fails at its deadline, without affecting other prefetches.
 #[tokio::test]
 async fn late_rows_are_given_up() {
     let (cluster, engram) = filled(1, &[1]).await;

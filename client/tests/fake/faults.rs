@@ -43,7 +43,7 @@ async fn a_retried_pull_fills_all_repeats() {
     assert_eq!(out, keys.map(|key| key as f32));
 }
 
-/// The watch brings new maps without any pull meeting a refusal.
+/// The catalogue watch refreshes the cached map, without waiting for a node to refuse a pull.
 #[tokio::test]
 async fn the_watch_refreshes_maps() {
     let (cluster, table) = Cluster::with_table(1, 1).await;
@@ -52,7 +52,7 @@ async fn the_watch_refreshes_maps() {
     until("a newer map", || table.map().revision > before).await;
 }
 
-/// A change is announced once: a client asks for its map until it has it.
+/// A change is announced only once, so the client retries an unanswered request for the new map.
 #[tokio::test]
 async fn a_map_that_does_not_come_is_asked_for_again() {
     let (cluster, table) = Cluster::with_table(1, 1).await;
@@ -74,7 +74,7 @@ async fn a_compacted_watch_reloads_the_maps() {
     until("the map after the gap", || table.map().revision > before).await;
 }
 
-/// I-9: with the catalogue off warm pulls go on, also over a link that has to be made anew.
+/// I-9: pulls with a cached map succeed while the catalogue is down, even if they must reconnect.
 #[tokio::test]
 async fn warm_pulls_outlive_the_catalogue() {
     let (cluster, table) = Cluster::with_table(1, 4).await;
@@ -90,8 +90,8 @@ async fn warm_pulls_outlive_the_catalogue() {
     }
 }
 
-/// A silent node costs the deadline and no more, also after one reconnect; then calls
-/// work again.
+/// A pull from a silent node fails at its deadline, also after a reconnect. Pulls succeed again
+/// once the node answers.
 #[tokio::test]
 async fn silence_ends_at_the_deadline() {
     let (cluster, table) = Cluster::with_table(1, 1).await;
@@ -151,7 +151,7 @@ async fn a_node_that_is_down_takes_only_its_own_keys() {
         panic!("{error}")
     };
     assert_eq!(all.faults[0].positions, [2]);
-    // Pushes to the live node go on; those to the other were never sent.
+    // A push to the live node succeeds. A push to the node that is down fails without being sent.
     let to_live = add_within(&table, &here[..1], &[1.0], 700).await;
     to_live.expect("applied");
     let to_other = add_within(&table, &[there], &[1.0], 700).await;
@@ -250,8 +250,8 @@ async fn connecting_to_nobody_fails_in_time() {
     assert_contains!(error, why);
 }
 
-/// A catalogue that runs over an old directory gives out ids that the right one has given to other
-/// tables.
+/// A handle refuses the map of another table with the same id. A catalogue that was started from an
+/// outdated data directory may reuse ids.
 #[tokio::test]
 async fn a_handle_does_not_follow_its_id_to_another_table() {
     let cluster = Cluster::start(1).await;

@@ -130,7 +130,7 @@ impl Local {
         local
     }
 
-    /// Takes no connections and keeps none.
+    /// Refuses new connections and closes the open ones.
     pub fn fail(&self) {
         self.refuses.store(true, Ordering::SeqCst);
         self.cut.send_replace(true);

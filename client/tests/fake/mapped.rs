@@ -86,7 +86,7 @@ async fn rows_are_mapped_once_it_pays() {
     assert_eq!(cluster.nodes[0].pulls().len(), frames);
 }
 
-/// I-7: without a lease nothing is read here; the node is asked, and no call fails.
+/// I-7: without a lease, pulls do not read mapped memory. They succeed by asking the node.
 #[tokio::test]
 async fn without_a_lease_frames_are_sent() {
     let (_cluster, local, table) = mapped_table().await;

@@ -51,7 +51,7 @@ async fn the_later_push_wins() {
     assert_eq!(node.row(7), Some(vec![99.0]));
 }
 
-/// A push that was given up may still arrive: later ones wait until it cannot.
+/// A timed-out push may still arrive, so later pushes of its key wait until it is voided.
 #[test]
 fn a_push_in_doubt_is_closed_before_the_next_one() {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");

@@ -1,4 +1,4 @@
-//! Pulls that go well, and what they refuse before they start.
+//! Successful pulls, and invalid pulls that are refused before anything is sent.
 
 use mneme_client::{ClientError, Missing, PullOptions, PushMode, PushOptions, Status, blocking};
 use mneme_proto::refusal::Refusal;

@@ -1,4 +1,4 @@
-//! Pushes: merged, numbered, applied once, or an error that says what is not known.
+//! Pushes are merged, numbered and applied once, or fail with an error that says what is in doubt.
 
 use std::collections::HashSet;
 
@@ -45,7 +45,7 @@ async fn what_is_empty_or_not_finite_is_not_sent() {
     assert!(cluster.nodes[0].seen().is_empty());
 }
 
-/// I-2: an answer that was lost is asked for again under the same sequence.
+/// I-2: a push whose answer is lost is resent with the same sequence number, and applied once.
 #[tokio::test]
 async fn a_lost_answer_is_no_second_step() {
     let (cluster, table) = Cluster::with_table(1, 1).await;
@@ -88,7 +88,7 @@ async fn a_session_that_expired_is_replaced() {
     assert_eq!(cluster.nodes[0].row(7), Some(vec![2.0]));
 }
 
-/// The refusal of a wrong epoch brings a new map; the sequence stays.
+/// A push that is refused for a stale epoch is retried with a new map and the same sequence number.
 #[tokio::test]
 async fn a_wrong_epoch_keeps_the_sequence() {
     let (cluster, table) = Cluster::with_table(1, 1).await;
@@ -101,7 +101,7 @@ async fn a_wrong_epoch_keeps_the_sequence() {
     assert_eq!(pushes.len(), 2, "one sequence for each push: {pushes:?}");
 }
 
-/// Dropped pushes leave no gap: more of them than the window holds, and pushes still go.
+/// Cancelled pushes free their sequence numbers: a session survives more than a window of them.
 #[tokio::test]
 async fn dropped_pushes_leave_no_gap() {
     let (cluster, table) = Cluster::with_table(1, 1).await;
@@ -143,7 +143,7 @@ async fn a_push_that_times_out_is_closed() {
     assert_eq!(node.row(2), Some(vec![1.0]));
 }
 
-/// At most 64 in flight; the rest wait and are applied, each once.
+/// A session has at most 64 pushes in flight. Further pushes wait, and each is applied once.
 #[tokio::test]
 async fn the_window_holds_back_and_lets_go() {
     let (cluster, table) = Cluster::with_table(1, 1).await;
@@ -176,7 +176,7 @@ async fn the_window_holds_back_and_lets_go() {
     assert_eq!(out, [0.0]);
 }
 
-/// Shards are independent: what one refuses the others have applied, and the error lists both.
+/// If one shard refuses its part, the other parts are applied, and the error lists each outcome.
 #[tokio::test]
 async fn a_refused_part_is_told_apart() {
     let (cluster, table) = Cluster::with_table(2, 4).await;

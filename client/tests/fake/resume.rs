@@ -119,7 +119,7 @@ async fn a_push_that_reached_no_node_can_be_resumed() {
     assert_eq!(rows(&cluster), [1.0; 8]);
 }
 
-/// I-2: nothing is sent on a guess.
+/// I-2: `resume` does not resend a part if its node has forgotten whether it was applied.
 #[tokio::test]
 async fn a_forgotten_outcome_is_not_resumed() {
     let (cluster, table) = two_nodes().await;
@@ -141,7 +141,7 @@ async fn a_forgotten_outcome_is_not_resumed() {
     assert_matches!(error.refusal(), Some(Refusal::Mode { .. }));
 }
 
-/// No new handle of the table, job or client that shares the order gets past a part in doubt.
+/// A part in doubt is not overtaken by a push from a new table handle, a job or a paired client.
 #[test]
 fn a_push_in_doubt_holds_back_other_handles() {
     #[derive(Clone, Copy, PartialEq)]

@@ -11,7 +11,7 @@ use crate::calls::{add, rows};
 use crate::cluster::{Cluster, lock};
 use crate::node::Seen;
 
-/// 2048 rows of 1 KiB make a block: five blocks over two shards, the last one cut.
+/// Five blocks (of 2048 rows of 1 KiB) over two shards. The last block is partial.
 const ROWS: u64 = 10_000;
 const DIM: usize = 256;
 

@@ -1,4 +1,4 @@
-//! The rates of the last minutes, for charts. What is idle takes no memory.
+//! The rates of the last minutes, for charts. Idle series take no memory.
 
 use std::collections::{BTreeMap, VecDeque};
 

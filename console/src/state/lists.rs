@@ -1,4 +1,4 @@
-//! The lines of the lists: members, nodes, tiers, moves, tables and tenants.
+//! The entries of the console's lists: members, nodes, tiers, moves, tables and tenants.
 
 use std::collections::BTreeMap;
 
@@ -132,7 +132,7 @@ pub(crate) struct Move {
     pub(crate) waits_for: Option<String>,
 }
 
-/// The moves that are listed, running ones first, and the number of the others.
+/// Returns the moves to list, running ones first, and the number of moves left out.
 pub(super) fn moves(
     upkeep: &MaintenanceStatus,
     before: &[Move],
@@ -274,7 +274,7 @@ pub(super) fn tables(seen: &Observation, viewer: &Viewer) -> Vec<Table> {
     tables
 }
 
-/// A tenant, with the tables of it that the principal may read.
+/// A tenant, with totals over its tables that the viewer may read.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct Tenant {
     pub(crate) name: String,

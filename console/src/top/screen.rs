@@ -1,5 +1,5 @@
-//! Draws an overview: a summary, the problems, the recent rows in a second, and one list. All text
-//! from the cluster passes through [`plain`], so that none of it can command the terminal.
+//! Draws an overview: a summary, the problems, the recent row rate, and one list. All text from the
+//! cluster passes through [`plain`], so that it cannot inject terminal escape sequences.
 
 use mneme_admin::reports::{CacheLine, Rates};
 use mneme_admin::text::{bytes, count, of, plain, rate};

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::limits::{EXAMPLE_KEYS, VALUES_SHOWN_MAX};
 use crate::state::{Overview, table_label};
 
-/// Why there is no answer.
+/// Why a request for the details of a table or key failed.
 #[derive(Debug)]
 pub(super) enum Failure {
     NoPage,

@@ -111,8 +111,8 @@ impl<T> Deref for Shared<T> {
     type Target = [T];
 
     fn deref(&self) -> &[T] {
-        // SAFETY: this is the only way to the elements. A device writes them only for a call that
-        // has borrowed them mutably from here.
+        // SAFETY: the elements are accessed only through `self`. A device writes them only for a
+        // call that has borrowed them mutably from `self`.
         unsafe { &*self.0.0.0 }
     }
 }

@@ -47,7 +47,7 @@ struct Inner {
     permits: Arc<Semaphore>,
     /// Each open connection holds a clone, so the reference count tells whether there are any.
     opened: Arc<()>,
-    /// When a limit last kept a connection from being opened, and which.
+    /// When a limit last prevented a new connection, and a description of that limit.
     limited: Mutex<Option<(Instant, String)>>,
 }
 

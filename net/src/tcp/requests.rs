@@ -196,8 +196,8 @@ impl TcpRequests {
                     Err(refusal) => (refusal.clone(), refused_request(&refusal)),
                 }
             }
-            // The network may have damaged the request: in the clear, any field of its header too.
-            // A refusal would be final, so none is sent, and the dialer repeats the request.
+            // The network may have corrupted the request, and without TLS any header field too. A
+            // refusal would be final, so none is sent, and the dialer repeats the request.
             Err(Fault::Frame(bad)) if bad.is_damage() || !self.is_encrypted() => {
                 return Err(bad.error.into());
             }

@@ -13,7 +13,7 @@ use mneme_proto::limits::FRAME_BODY_BYTES_MAX;
 use crate::support;
 use crate::support::{Authority, check, echo, failed_call, in_ms, node_link, soon, until};
 
-/// By then a call with a short deadline has ended, even on a busy machine.
+/// A call with a short deadline must end within this time, even on a busy machine.
 const TOO_LATE: Duration = Duration::from_millis(1500);
 
 /// A link to an echoing node.
@@ -180,7 +180,7 @@ async fn more_calls_than_slots_all_finish() {
     assert_eq!(link.stats().open, 0);
 }
 
-/// A thousand callers give up at every stage; both ends are left with nothing open.
+/// A thousand calls that are cancelled at various stages leave no request open at either end.
 #[tokio::test]
 async fn cancelled_calls_leave_nothing_behind() {
     let authority = Authority::new();
@@ -261,7 +261,7 @@ async fn closing_tells_the_other_end_why() {
     assert!(node.accept().await.is_none());
 }
 
-/// Passes datagrams between dialers and a node until it is told to swallow them.
+/// Forwards datagrams between dialers and a node, and drops them while `swallow` is set.
 struct Relay {
     addr: SocketAddr,
     swallow: Arc<AtomicBool>,

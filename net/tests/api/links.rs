@@ -91,7 +91,7 @@ async fn a_call_outlasts_a_slow_node_but_not_a_frozen_one() {
         |link: Link| async move { link.call(FrameKind::Push, 1, vec![], in_ms(60_000)).await };
     let patient = tokio::spawn(held(to_slow));
     let mut doomed = tokio::spawn(held(to_frozen));
-    // Both requests are acknowledged by then: nothing is left to retransmit.
+    // Wait a second, so that both requests are acknowledged and nothing is left to retransmit.
     assert!(
         tokio::time::timeout(Duration::from_secs(1), &mut doomed)
             .await

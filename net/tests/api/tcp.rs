@@ -25,8 +25,8 @@ use zerocopy::IntoBytes;
 
 use crate::support::{Authority, PieceCounter, in_ms, raw, soon, until};
 
-/// A node that echoes pulls over TCP and holds other requests there. Over QUIC it answers every
-/// request with a ticket.
+/// A node that echoes pulls over TCP and leaves other TCP requests unanswered. Over QUIC it answers
+/// every request with a ticket.
 struct Node {
     authority: Authority,
     endpoint: Endpoint,
@@ -309,8 +309,8 @@ async fn strangers_are_turned_away() {
     until("all are counted", || failed() == 7).await;
 }
 
-/// I-12: a bad frame ends its own connection, with a refusal unless the network may be at fault.
-/// In the clear it always may.
+/// I-12: a bad frame closes only its own connection. The node sends a refusal unless the network
+/// may have corrupted the frame, which is always possible without TLS.
 #[tokio::test]
 async fn bad_frames_end_their_connection() {
     let node = Node::start();

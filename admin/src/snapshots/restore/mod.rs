@@ -74,7 +74,7 @@ impl Restore {
         pub fn replace(bool);
         /// First releases the version that a sealed table keeps for a rollback. Needs `replace`.
         pub fn replace_previous(bool);
-        /// Makes sealed versions, without optimizer state, also of tables that were mutable.
+        /// Restores all tables, even mutable ones, as sealed versions without optimizer state.
         pub fn seal(bool);
         /// The shards of new tables, a power of two. By default they are as in the snapshot.
         pub fn shards(impl Into<Option<NonZeroU32>>);

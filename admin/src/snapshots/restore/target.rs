@@ -255,7 +255,7 @@ impl<'a> Target<'a> {
         let trains = !self.is_sealed;
         let mut optimizer = found.optimizer;
         for (name, value) in self.learning_rate() {
-            // An optimizer without this option differs anyway.
+            // Ignore the error: an optimizer without a learning rate compares as different anyway.
             let _ = optimizer.set(&name, &value);
         }
         [

@@ -1,4 +1,4 @@
-//! A call on a path other than QUIC: how long it may take, and what its outcome says of that path.
+//! Calls on paths other than QUIC: their timeouts, and how they update the path's cost and health.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

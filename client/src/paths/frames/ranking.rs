@@ -82,7 +82,7 @@ impl NodeLink {
                 PathEstimate::ready(Transport::Quic, self.quic_ns(rows, bytes)),
             ),
         };
-        // TCP and RDMA must not keep a local socket that has failed from being tried again.
+        // Exclude TCP and RDMA if the local socket is a candidate, so a failed socket is retried.
         let are_allowed = !is_control && local.is_none();
         let rdma = (are_allowed && self.may_take_rdma(PathChoice::Auto))
             .then(|| self.rdma.frames.estimate(rows, bytes, now_ns));

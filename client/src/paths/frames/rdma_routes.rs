@@ -40,7 +40,7 @@ fn names(route: &Route) -> (String, String) {
 }
 
 impl FailedRoutes {
-    /// When the route has failed, unless that is long ago.
+    /// When the route last failed, if that was within `RDMA_FAILED_ROUTE_KEPT`.
     fn since(&self, route: &Route) -> Option<Instant> {
         let since = lock(&self.0).get(&names(route)).copied();
         since.filter(|since| clock::since(*since) < RDMA_FAILED_ROUTE_KEPT)

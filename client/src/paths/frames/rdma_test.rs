@@ -22,7 +22,7 @@ const STEP: (usize, usize) = (48, 264);
 /// The large READs of one call that measures bandwidth.
 const LARGE_READS: usize = 16;
 
-/// The routes that are probed at once. One that leads nowhere takes two seconds.
+/// How many routes are probed concurrently. Probing an unreachable port takes two seconds.
 const PROBES_AT_ONCE: usize = 32;
 
 /// What one port of this host can do with a node.

@@ -107,7 +107,7 @@ impl MappedShards {
         leased && !self.is_wanted_back.load(Ordering::Relaxed)
     }
 
-    /// Whether a lease is to be renewed, or there is none.
+    /// Whether any lease is due for renewal. Also true if this set has no lease at all.
     #[inline]
     pub(crate) fn is_due(&self, now_ns: u64) -> bool {
         let due =

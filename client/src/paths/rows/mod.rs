@@ -70,7 +70,7 @@ pub(crate) struct MappedTable {
     pub(crate) attaching: SingleFlight<()>,
     /// Decides whether mapping more shards is worth its cost.
     chooser: Mutex<Chooser>,
-    /// Trips when a request for shards brings none.
+    /// The circuit breaker that trips when a request to map shards yields no new shard.
     breaker: Breaker,
     /// The nodes and pools of the latest table map whose memory this host can map.
     here: ArcSwapOption<ReachableNodes>,

@@ -26,7 +26,7 @@ impl Dispatcher {
         }
     }
 
-    /// Reports a part to its push as it stands, and stops trying to apply it.
+    /// Stops trying to apply a part, and records its outcome so far in its push.
     pub(super) fn give_up(&mut self, number: u64, cx: &Context<'_>) {
         self.begin_void(number, cx);
         if self.parts.contains_key(&number) {

@@ -342,7 +342,7 @@ impl Dispatcher {
         self.nodes.entry(node).or_default().queue.insert(entry);
     }
 
-    /// Has the next poll look at the node of a shard. Returns that node.
+    /// Marks the shard's node for dispatch in the next poll, and returns that node.
     fn mark_dirty(&mut self, shard: u32) -> Option<NodeId> {
         let node = self.router.node(shard).map(|route| route.id);
         self.dirty.insert(node);

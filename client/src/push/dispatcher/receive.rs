@@ -38,8 +38,8 @@ impl Dispatcher {
         match reply {
             Reply::Pushed(results) => match &results[at] {
                 Ok(applied) => self.finish_part(number, (*applied).into()),
-                // The refusal may have come before the shard looked at the sequence, so it says
-                // nothing of the unanswered frame. Voiding the sequence tells its outcome.
+                // The shard may have refused before checking the sequence number, so an earlier,
+                // unanswered frame may still have been applied. Void the sequence to find out.
                 Err(refusal)
                     if consumes_sequence(refusal) && self.parts[&number].doubt.is_some() =>
                 {

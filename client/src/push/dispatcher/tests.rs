@@ -32,7 +32,7 @@ struct World {
     now: Instant,
     /// The requests that the dispatcher waits for.
     requests: Vec<(RequestId, Request)>,
-    /// Requests that it has given up, and that may still arrive.
+    /// Requests that the dispatcher has given up, and that may still reach their node.
     strays: Vec<Operation>,
     finished: BTreeMap<PushId, Vec<Outcome>>,
     sessions: u64,
@@ -365,8 +365,8 @@ fn resume_all(world: &mut World, pushes: &[(PushId, Vec<u64>)]) {
     }
 }
 
-/// I-2: a refusal that a node gives without looking at the sequence says nothing of an earlier
-/// frame.
+/// I-2: an applied part whose answer was lost is not reported as refused when the node refuses the
+/// retry without checking its sequence number.
 #[test]
 fn a_refused_repeat_does_not_hide_that_a_part_was_applied() {
     let mut world = World::new(1, 1, 1);

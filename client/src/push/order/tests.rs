@@ -1,4 +1,4 @@
-//! What depends on what, and that nothing waits for ever.
+//! Tests that parts with a key in common stay in order, and that no part waits for ever.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +28,7 @@ impl Queue {
         }
     }
 
-    /// Finishes a part. Returns whether others may be sent.
+    /// Finishes a part. Returns whether any waiting part may now be sent.
     fn finish(&mut self, number: u64) -> bool {
         self.waiting.remove(&number);
         let unblocked = self.order.finish(number).into_iter();
@@ -133,7 +133,7 @@ enum Step {
     Push(Vec<u64>),
     /// One of the parts that were sent is answered, or must be sent again.
     Answer(usize, bool),
-    /// The call of one of the parts that wait is dropped.
+    /// The caller cancels a waiting part.
     Drop(usize),
 }
 
@@ -147,7 +147,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..80)
 }
 
-/// Parts as a client has them, and what the node has seen.
+/// A model of the parts: their keys, and whether each is waiting, in flight or finished.
 #[derive(Default)]
 struct World {
     keys: BTreeMap<u64, Vec<u64>>,
@@ -177,8 +177,8 @@ impl World {
 }
 
 proptest! {
-    /// No part is sent before an earlier one with a key in common is over or ahead in its frame,
-    /// whatever is answered, sent again or dropped; and in the end none waits.
+    /// Under any mix of answers, resends and cancellations, a part is sent only once all earlier
+    /// parts that share a key are finished or ahead in its frame. No part waits for ever.
     #[test]
     fn nothing_overtakes_and_nothing_is_forgotten(steps in steps()) {
         let mut queue = Queue::new(None);

@@ -16,9 +16,9 @@ use crate::rdma::survey::{Gid, GidKind, PortFacts};
 pub struct Profile {
     /// The card's port.
     pub port: PortFacts,
-    /// The card's network. It reaches only cards on the same one, and none with `None`.
+    /// The card's network. Only cards on the same network reach each other; `None` is unplugged.
     pub network: Option<u32>,
-    /// The keys of the port's partitions. Pairs reach each other only within one.
+    /// The keys of the port's partitions. Queue pairs reach each other only within a partition.
     pub partitions: Vec<u16>,
 }
 

@@ -1,5 +1,5 @@
-//! What libibverbs does not tell of a device: its speed, its NUMA node, whose addresses its GIDs
-//! are, and whether it still exists.
+//! Device properties that libibverbs does not report: speed, NUMA node, which GIDs belong to this
+//! network namespace, and whether the device still exists.
 
 use std::fs::File;
 use std::net::Ipv6Addr;

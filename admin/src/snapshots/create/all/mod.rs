@@ -74,7 +74,7 @@ impl SnapshotAll {
         Self { options, ..self }
     }
 
-    /// The deadline of each request to a node, as [`Snapshot::deadline`] has it.
+    /// The deadline of each request to a node: see [`Snapshot::deadline`].
     pub fn deadline(self, deadline: Option<Duration>) -> Self {
         let options = self.options.deadline(deadline);
         Self { options, ..self }
