@@ -42,7 +42,7 @@ impl Registration {
 
 #[pymethods]
 impl Registration {
-    /// Unpins the array, once the pulls into it have ended. Again is fine.
+    /// Unpins the array, once the pulls into it have ended. It may be repeated.
     fn close(&self) {
         let landing = lock(&self.landing).take();
         drop(landing);

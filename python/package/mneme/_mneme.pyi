@@ -151,7 +151,7 @@ class Registration:
     def fault(self) -> Optional[str]:
         """Why the device does not write the array itself; `None` if it does."""
     def close(self) -> None:
-        """Unpins the array, once the pulls into it have ended. Again is fine."""
+        """Unpins the array, once the pulls into it have ended. It may be repeated."""
     def __enter__(self) -> Registration: ...
     def __exit__(self, _kind: object, _error: object, _trace: object) -> None: ...
 
