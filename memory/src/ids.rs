@@ -98,8 +98,8 @@ impl StringIds {
         }
     }
 
-    /// An upper bound of the bytes that adding `ids` takes, which is 0 for a repeated list. Only
-    /// leading ids are looked up, so that a new list needs one lookup.
+    /// An upper bound of the bytes that adding `ids` takes, or 0 if all are stored already. The
+    /// lookups stop at the first id that is not stored, so a new list needs only one.
     #[must_use]
     pub fn cost_of_adding(&self, ids: IdList<'_>) -> u64 {
         let new = ids.skip_while(|id| self.get(string_key(id)) == Some(*id));

@@ -145,7 +145,7 @@ impl Nodes {
         ];
         let faults = String::from_iter(self.nodes.iter().map(|n| n.problems.text(&n.name)));
         let drains = self.nodes.iter().filter(|n| n.draining).map(|node| {
-            // A tenant sees only its own shards, so a count of 0 does not mean that a drain is over.
+            // A tenant sees only its own shards, so a count of 0 does not prove a drain is over.
             let name = &node.name;
             format!("\n\nnode '{name}' is draining or drained: see `mneme status`")
         });

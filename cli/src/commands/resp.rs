@@ -65,7 +65,7 @@ struct KeyArgs {
 }
 
 impl KeyArgs {
-    /// The options of a gateway at `listen` with these keys.
+    /// Builds the options of a gateway at `listen` from `--map` and `--padded`.
     fn options(self, listen: SocketAddr) -> GatewayOptions {
         let mut options = GatewayOptions::new(listen);
         options.mappings = self.map;

@@ -1,4 +1,4 @@
-//! What has changed between two overviews. A short repair leaves no other trace.
+//! Turns the differences between two overviews into events, so that a brief incident still shows.
 
 use std::collections::{BTreeMap, BTreeSet};
 

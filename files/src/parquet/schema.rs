@@ -11,8 +11,8 @@ use crate::element::Element;
 /// Where the cells of a column are.
 #[derive(Debug, Clone)]
 pub(super) enum Shape {
-    /// The cells are in leaves that each hold one value or one list per row. A struct of elements
-    /// has several leaves.
+    /// The cells are in leaves that each hold one value or one list per row. A vector that is
+    /// stored as a struct has one leaf per field.
     Leaves(Vec<Leaf>),
     /// The cells are in Spark ML's struct of `type`, `size`, `indices` and `values`.
     Spark(Vec<Leaf>),

@@ -117,7 +117,8 @@ fn sealed_rows_of_many_shards_in_request_order() {
 #[test]
 fn sealed_index_spills_nothing() {
     let pool = pool(256 << 20);
-    // As full as an index gets: the last number of rows before the next extent.
+    // Fill a 4 MiB index to just under its load limit: 64 B buckets of 7 entries, 80% full, less
+    // one bucket. A few more rows would get a larger, emptier index.
     let rows = (4u64 << 20) / 64 * 7 * 8 / 10 - 7;
     let keys: Vec<u64> = (0..rows).map(|i| i.wrapping_mul(0x9E37_79B9)).collect();
     let owner = sealed(&pool, 0, &keys, true);

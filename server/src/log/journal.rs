@@ -48,7 +48,7 @@ pub(super) struct State {
     next_pin: Option<Position>,
     /// Entries that are not applied yet.
     waiting: VecDeque<Appended>,
-    /// The index in the head of the journal's checkpoint, as far as it is known.
+    /// The last entry that was applied when the latest durable checkpoint began, or 0 if unknown.
     pub(super) checkpointed: LogIndex,
     /// The size of the checkpoint file.
     pub(super) checkpoint_bytes: u64,

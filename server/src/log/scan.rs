@@ -136,7 +136,7 @@ impl Scanner<'_> {
         if bytes < listed.bytes {
             self.scan.short_segments.push(listed.id);
         }
-        // The last page holds an end mark at most.
+        // A file that lacks only its last page has lost no records: that page is for the end mark.
         if bytes + PAGE_BYTES < listed.bytes && self.short.is_none() {
             let why = match bytes {
                 0 => "the file is missing or empty".into(),

@@ -185,9 +185,9 @@ impl Storage {
         }
     }
 
-    /// Fills a new shard from its file of replaced or removed rows, and returns whether that file
-    /// exists. Fails if the shard is then behind the log position that the catalogue had recorded
-    /// when this process started (I-1).
+    /// Fills a new shard from the file that was saved when a sealed version replaced it or this
+    /// node's copy was removed. Returns whether there is such a file. Fails if the shard is then
+    /// behind the log position that the catalogue had recorded when this process started (I-1).
     fn restore(
         &self,
         table: TableId,

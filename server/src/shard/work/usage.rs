@@ -50,7 +50,8 @@ impl Work {
         }
     }
 
-    /// Gives each row that is set its new usage. `part` is `None` for initial rows of a pull.
+    /// Computes the new usage of each row that is written. `part` is `None` when a pull creates
+    /// rows for missing keys.
     pub(super) fn stamp<R: Rows>(&mut self, view: &ShardView<'_, R>, part: Option<PartData<'_>>) {
         let rules = view.rules;
         let now = view.stamp;
