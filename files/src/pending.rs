@@ -2,6 +2,7 @@
 //! behind. Nor does a killed one, if the file system has `O_TMPFILE`.
 
 use std::fs::File;
+use std::io::Seek;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -72,11 +73,7 @@ impl Pending {
         let io = FileError::io;
         self.file.sync_all().map_err(io(&self.path))?;
         if let Some(link) = &self.unnamed {
-            linkat(CWD, link, CWD, &self.temporary, AtFlags::SYMLINK_FOLLOW)
-                .map_err(std::io::Error::from)
-                // The link count has changed since the rows were synced.
-                .and_then(|()| self.file.sync_all())
-                .map_err(io(&self.path))?;
+            self.link_or_copy(link).map_err(io(&self.path))?;
         }
         std::fs::rename(&self.temporary, &self.target).map_err(io(&self.path))?;
         self.finished = true;
@@ -86,12 +83,26 @@ impl Pending {
             .map_err(io(folder))?;
         Ok(self.path.clone())
     }
+
+    /// Gives an unnamed file its temporary name. Where hard links are denied, as by some security
+    /// policies, the file is copied, which briefly takes twice its space.
+    fn link_or_copy(&self, link: &Path) -> std::io::Result<()> {
+        let mut file = &self.file;
+        if linkat(CWD, link, CWD, &self.temporary, AtFlags::SYMLINK_FOLLOW).is_ok() {
+            // The link count has changed since the rows were synced.
+            return file.sync_all();
+        }
+        let mut copy = File::create_new(&self.temporary)?;
+        file.rewind()?;
+        std::io::copy(&mut file, &mut copy)?;
+        copy.sync_all()
+    }
 }
 
 /// Creates a file that the kernel removes when it is closed, and returns it with the link by which
 /// it can get a name. Returns `None` if that fails, as on NFS or without `/proc`.
 fn create_unnamed(folder: &Path) -> Option<(File, PathBuf)> {
-    let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
+    let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
     let file = File::from(rustix::fs::open(folder, flags, Mode::from_raw_mode(0o666)).ok()?);
     let link = PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
     link.exists().then_some((file, link))
@@ -130,5 +141,28 @@ impl Drop for Pending {
             // Nothing better can be done about a name that cannot be removed.
             let _ = std::fs::remove_file(&self.temporary);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+
+    #[test]
+    fn a_file_is_finished_where_hard_links_are_denied() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("rows");
+        let mut pending = Pending::create(&path, b"").unwrap();
+        // This moves the file's position, as the Parquet writer does.
+        pending.file.write_all(b"rows").unwrap();
+        if let Some(link) = &mut pending.unnamed {
+            // Linking a folder fails with `EPERM`.
+            folder.path().clone_into(link);
+        }
+        pending.finish().unwrap();
+        assert_eq!(std::fs::read(path).unwrap(), b"rows");
+        assert_eq!(folder.path().read_dir().unwrap().count(), 1);
     }
 }
