@@ -202,6 +202,16 @@ mod tests {
         assert!(!waits.is_short());
     }
 
+    #[test]
+    fn a_direct_wait_polls_without_waking_the_task() {
+        let poll = BusyPoll::new(Duration::from_secs(3600));
+        let is_woken = || std::pin::pin!(poll.begun.notified()).enable();
+        poll.begin_direct();
+        assert!(poll.is_polling() && !is_woken());
+        poll.begin();
+        assert!(is_woken());
+    }
+
     /// The polling task lets other tasks run, and stops polling when the wait ends.
     #[test]
     fn a_runtime_polls_and_ends() {
