@@ -2,6 +2,7 @@
 //! away; names are added beside them. Do not adapt a program here to a change of the client: it
 //! stands for those that nobody can adapt.
 
+mod aliases;
 mod asynchronous;
 mod blocking;
 mod examples;
