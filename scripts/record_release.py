@@ -4,13 +4,16 @@ usage: python3 scripts/record_release.py MNEME FOLDER
 
 MNEME is the released binary. It makes a small cluster of three catalogue members and two nodes with
 every kind of table, is killed with signal 9, and starts again over the same files. So do a
-cluster of one node whose rows lie on a device, and one of three nodes with replicas and tenants.
-FOLDER then holds
+cluster of one node whose rows lie on a device, one of three nodes with replicas and tenants, and
+one with quantized tables, tables on disk and backups. FOLDER then holds
 
   cluster.tar.gz  the files of all as they were after the kill, without certificates
   answers.json    what the commands in READ and then CHANGE answered after it had started again
   on_device.json  what the commands in READ_ON_DEVICE answered
   shared.json     what the commands in READ_SHARED and then CHANGE_SHARED answered
+  on_disk.json    what the commands in USE_ON_DISK answered
+  restored.json   what the commands in RESTORE answered in a new cluster
+  rebuilt.json    the same for REBUILD
   names.json      all options, metrics with their labels, and HTTP routes
   values.yaml     the values of this checkout's Helm chart
 """
@@ -157,6 +160,56 @@ CHANGE_SHARED = [
     "snapshot delete ./snapshots@first",
     "snapshot verify ./snapshots@second",
 ]
+
+MAKE_ON_DISK = [
+    "tenant create red --max-tables 9 --admin red/ann",
+    "repository add archive {folder}/repository --read-only",
+    "cert revoke red/cleo",
+    "import red/words words-1.npy --create --seal --tier disk --replicas 2 --shards 2",
+    "import red/words words-2.npy --seal",
+    "grant red/words red/bob read",
+    "import keyed rows.npy --keys keys.npy --create --seal --tier disk --shards 2",
+    "import int8 words-1.npy --create --seal --quantize int8 --shards 2",
+    "table set int8 --previous-on-disk true",
+    "import int8 words-2.npy --seal --quantize int8",
+    "import int4 words-3.npy --create --seal --quantize int4 --tier disk --shards 2",
+    "table create padded --kind hashed --dtype u8 --dim 8 --shards 1",
+    "table set padded --opt padded=true",
+    "engram create texts --model qwen4-exp --vocab 9 --heads 1 --sizes 9,9 --layers 1 --pad 2"
+    " --dtype f32 --dim 1 --shards 1",
+    "table reset texts",
+    "catalogue backup catalogue.backup",
+    "snapshot create --all --to ./backups --name nightly",
+]
+
+READ_SETTINGS = ["tenant list", "repository list", "cert revoked"]
+
+READ_ON_DISK = [
+    *[f"pull {name} --keys 0,1,2,3,4,5,6,7,8" for name in ("red/words", "int8", "int4")],
+    "pull keyed --keys 7,18446744073709551615,8 --bits",
+]
+
+USE_ON_DISK = [
+    "cluster wait",
+    "cluster show",
+    *READ_SETTINGS,
+    *READ_ON_DISK,
+    *[f"table describe {name}" for name in "red/words keyed int8 int4 padded texts".split()],
+    "table scrub red/words",
+    "table rollback red/words",
+    "table rollback int8",
+    *READ_ON_DISK,
+]
+
+RESTORE = [
+    "snapshot list ./backups",
+    "snapshot verify ./backups@nightly",
+    "snapshot restore ./backups --all",
+    *READ_SETTINGS,
+    *READ_ON_DISK,
+]
+
+REBUILD = ["catalogue rebuild --from catalogue.backup", *READ_SETTINGS]
 
 READ = [
     "status",
@@ -324,14 +377,20 @@ def main() -> None:
         in_dram = ("cluster", ["--members", "3", "--nodes", "2", "--memory", "dram:256MiB"])
         on_device = ("on_device", ["--memory", f"dax:{device}"])
         shared = ("shared", ["--nodes", "3", "--memory", "dram:256MiB"])
-        for kind, commands in ((in_dram, MAKE), (on_device, MAKE_ON_DEVICE), (shared, MAKE_SHARED)):
+        two_nodes = ["--nodes", "2", "--memory", "dram:256MiB"]
+        for kind, commands in (
+            (in_dram, MAKE),
+            (on_device, MAKE_ON_DEVICE),
+            (shared, MAKE_SHARED),
+            (("on_disk", two_nodes), MAKE_ON_DISK),
+        ):
             with Cluster(mneme, folder, *kind) as cluster:
                 failed = [command for command in commands if cluster.run(command)["code"] != 0]
             assert not failed, failed
             for left in ("certs", "client.toml", "lock"):
                 subprocess.run(["rm", "-r", cluster.data / left], check=True)
         with tarfile.open(target / "cluster.tar.gz", "w:gz", compresslevel=9) as archive:
-            for name in ("cluster", "on_device", "device", "shared", "files"):
+            for name in ("cluster", "on_device", "device", "shared", "on_disk", "files"):
                 archive.add(folder / name, name)
         with Cluster(mneme, folder, *in_dram) as cluster:
             record(target / "answers.json", cluster, READ + CHANGE)
@@ -341,6 +400,9 @@ def main() -> None:
         with Cluster(mneme, folder, *shared) as cluster:
             record(target / "shared.json", cluster, READ_SHARED + CHANGE_SHARED)
             shared_metrics = {part: cluster.metrics(part) for part in ("catalogue", "node-1")}
+        for name, commands in ("on_disk", USE_ON_DISK), ("restored", RESTORE), ("rebuilt", REBUILD):
+            with Cluster(mneme, folder, name, two_nodes) as cluster:
+                record(target / f"{name}.json", cluster, commands)
     names = {"options": options(mneme), "metrics": metrics, "routes": ROUTES}
     names["shared_metrics"] = shared_metrics
     shutil.copy(pathlib.Path(__file__).parents[1] / "deploy/helm/values.yaml", target)

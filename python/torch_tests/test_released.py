@@ -58,7 +58,7 @@ class Training:
         return [*map(torch.from_numpy, rows), self.model["head"].weight.detach().clone()]
 
 
-@pytest.mark.parametrize("version", ["0.3.0"])
+@pytest.mark.parametrize("version", ["0.3.0", "0.4.0"])
 def test_training_goes_on_from_a_checkpoint_of(cluster, version):
     training = Training(cluster, f"of-{version}")
     mneme.torch.load(training.model, RELEASED / version, training.state)

@@ -3,6 +3,7 @@
 //! `golden/added-log-N.bin` and `golden/added-state-N.bin` have what format N added to both.
 
 mod format_4;
+mod format_5;
 
 use mneme_meta::log_store::format;
 use mneme_meta::raft::{DiskId, MemberNode, TypeConfig};
@@ -235,14 +236,11 @@ fn records(mut file: &[u8]) -> Vec<&[u8]> {
     records
 }
 
-/// The newest format that a release writes. A later one has no golden files yet.
-const CATALOGUE_VERSION_RELEASED: u32 = 4;
-
 /// Checks that a released format is still written as its release wrote it, so that the release can
 /// read it. `MNEME_BLESS=1` writes a golden file that is missing or empty.
 fn check_written(name: &str, bytes: &[u8]) {
     let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("golden");
-    let path = folder.join(format!("{name}-{CATALOGUE_VERSION_RELEASED}.bin"));
+    let path = folder.join(format!("{name}.bin"));
     let golden = std::fs::read(&path).unwrap_or_default();
     if golden.is_empty() && std::env::var_os("MNEME_BLESS").is_some() {
         return std::fs::write(&path, bytes).unwrap();
@@ -250,11 +248,28 @@ fn check_written(name: &str, bytes: &[u8]) {
     assert!(golden == bytes, "{name}: other bytes need another version");
 }
 
+/// Checks that the commands and the state that `version` added are written and read as then.
+fn check_added(version: u8, commands: &[Command], state: &State) {
+    let log = format::encode("commands", &commands).unwrap();
+    let snapshot = format::encode("the state", state).unwrap();
+    assert_eq!([log[0], snapshot[0]], [version; 2]);
+    check_written(&format!("added-log-{version}"), &log);
+    check_written(&format!("added-state-{version}"), &snapshot);
+    assert_eq!(
+        format::decode::<Vec<Command>>("commands", &log).unwrap(),
+        commands
+    );
+    assert_eq!(
+        &format::decode::<State>("the state", &snapshot).unwrap(),
+        state
+    );
+}
+
 #[test]
 fn states_of_all_versions_open() {
     let state = small_cluster();
     let written = format::encode("the state", &state).unwrap();
-    check_written("state", &written);
+    check_written("state-4", &written);
     for golden in STATES {
         let golden: State = format::decode("the state", golden).unwrap();
         assert_eq!(golden, state);
@@ -269,7 +284,7 @@ fn log_entries_of_all_versions_open() {
     let listed = written
         .iter()
         .flat_map(|r| [&(r.len() as u32).to_le_bytes()[..], r].concat());
-    check_written("log", &listed.collect::<Vec<u8>>());
+    check_written("log-4", &listed.collect::<Vec<u8>>());
     for golden in LOGS.map(records) {
         assert_eq!(golden.len(), entries.len());
         for (record, entry) in golden.into_iter().zip(&entries) {

@@ -4,6 +4,7 @@
 //! wire. `src/released.rs` says what such a change needs.
 
 use std::fmt::Debug;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use mneme_proto::cache::CacheRequest;
@@ -27,26 +28,33 @@ use zerocopy::IntoBytes;
 use crate::samples;
 use crate::samples::frames;
 
-fn golden_path(name: &str) -> PathBuf {
+fn golden_path(name: &str, version: u16) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("golden")
-        .join(format!("{name}_v{WIRE_VERSION_RELEASED}.bin"))
+        .join(format!("{name}_v{version}.bin"))
 }
 
 /// The newest version of the wire that a release speaks. A later one has no golden files yet.
-const WIRE_VERSION_RELEASED: u16 = wire3::VERSION;
+const WIRE_VERSION_RELEASED: u16 = 4;
 
-/// Compares `bytes` with the golden file, after which an unreleased version may have more messages.
-/// `MNEME_BLESS=1` writes a file that is missing.
+/// The released versions whose messages have the same bytes as today's.
+const UNTRANSLATED: RangeInclusive<u16> = wire3::VERSION..=WIRE_VERSION_RELEASED;
+
 fn check_golden(name: &str, bytes: &[u8]) {
-    let path = golden_path(name);
+    UNTRANSLATED.for_each(|version| check_version(name, version, bytes));
+}
+
+/// Compares `bytes` with the golden file, after which a later version may have more messages.
+/// `MNEME_BLESS=1` writes a file that is missing.
+fn check_version(name: &str, version: u16, bytes: &[u8]) {
+    let path = golden_path(name, version);
     if std::env::var_os("MNEME_BLESS").is_some() && !path.exists() {
         std::fs::write(&path, bytes).expect("the golden folder is writable");
     }
     let golden = std::fs::read(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
     let first = golden.iter().zip(bytes).position(|(a, b)| a != b);
     assert!(
-        golden == bytes || WIRE_VERSION > WIRE_VERSION_RELEASED && bytes.starts_with(&golden),
+        golden == bytes || WIRE_VERSION > version && bytes.starts_with(&golden),
         "{name}: {} B are golden, {} B are encoded now, first difference at {first:?}: see \
          src/released.rs",
         golden.len(),
@@ -114,7 +122,10 @@ fn version_3_is_sent_only_what_it_knows() {
             wire3::check_request(server, FrameKind::Control, &[(*request).clone()]).is_ok()
         };
         let sent = listed(requests.iter().filter(is_sent).map(|bytes| bytes.to_vec()));
-        assert!(sent == std::fs::read(golden_path(name)).unwrap(), "{name}");
+        assert!(
+            sent == std::fs::read(golden_path(name, 3)).unwrap(),
+            "{name}"
+        );
     }
 }
 
@@ -195,6 +206,20 @@ fn create_table() {
     check_golden("create_table", &listed(archives));
 }
 
+/// Version 4 has four options of a table in bytes that were padding. Each sample sets one more.
+#[test]
+fn options_of_version_4() {
+    let archives = (0..4).map(|last| {
+        let mut options = samples::map().options;
+        options.padded = true;
+        options.pad_ends_text = last >= 1;
+        options.on_disk = last >= 2;
+        options.previous_on_disk = last >= 3;
+        codec::encode(&options).to_vec()
+    });
+    check_version("table_options", 4, &listed(archives));
+}
+
 /// Splits a frame into its kind and its body.
 fn parse(frame: &[u8]) -> (FrameHeader, FrameKind, &[u8]) {
     let (head, body) = frame
@@ -204,12 +229,12 @@ fn parse(frame: &[u8]) -> (FrameHeader, FrameKind, &[u8]) {
     (header, kind, body)
 }
 
-/// The frames with the released version in their headers.
-fn as_released(mut frames: &[u8]) -> Vec<u8> {
+/// The frames with a released version in their headers.
+fn as_released(mut frames: &[u8], version: u16) -> Vec<u8> {
     let mut released = Vec::new();
     while !frames.is_empty() {
         let (mut header, _, rest) = parse(frames);
-        header.version = WIRE_VERSION_RELEASED.into();
+        header.version = version.into();
         let (body, rest) = rest.split_at(header.body_bytes.get() as usize);
         released.extend([header.as_bytes(), body].concat());
         frames = rest;
@@ -249,7 +274,10 @@ fn frames() {
     let view = LoadView::parse(parse(&load).2, frames::ROW_BYTES).expect("a load");
     assert_eq!((view.keys.len(), view.rows.len()), (3, 36));
 
-    let check_golden = |name, frames: &[u8]| check_golden(name, &as_released(frames));
+    let check_golden = |name, frames: &[u8]| {
+        UNTRANSLATED
+            .for_each(|version| check_version(name, version, &as_released(frames, version)));
+    };
     check_golden("frame_pull", &pull);
     check_golden("frame_pulled", &pulled);
     check_golden("frame_push", &push);

@@ -73,10 +73,10 @@ fn a_quantized_table_never_becomes_mutable() {
 
 #[test]
 #[ignore = "needs released binaries"]
-fn released_clients_list_a_quantized_table_and_do_not_open_it() {
+fn released_clients_list_a_quantized_table_and_open_it_from_0_4_0_on() {
     let dev = published();
     let binaries = std::env::var_os("MNEME_RELEASED").unwrap();
-    for binary in std::env::split_paths(&binaries) {
+    for (minor_version, binary) in (1..).zip(std::env::split_paths(&binaries)) {
         let run = |line: &str, succeeds| {
             let line = format!("{line} --config {}", dev.config().display());
             let mut process = Process::of(&binary, "a released client", line.split_whitespace());
@@ -85,6 +85,10 @@ fn released_clients_list_a_quantized_table_and_do_not_open_it() {
         };
         assert!(run("table list", true).contains("live"));
         assert!(run("status", true).contains("live"));
-        assert!(run("pull live --keys 7", false).contains("cannot decode its rows"));
+        let pulled = run("pull live --keys 7", minor_version >= 4);
+        match minor_version >= 4 {
+            true => assert_eq!(pulled, dev.mneme().ok("pull live --keys 7").stdout),
+            false => assert!(pulled.contains("cannot decode its rows")),
+        }
     }
 }

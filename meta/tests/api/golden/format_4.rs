@@ -207,7 +207,7 @@ fn commands_of_copies() -> Vec<Command> {
 
 /// A cluster with a tenant, a repository, a draining node and a replicated table. One of its shards
 /// is being handed over.
-fn cluster() -> State {
+pub(super) fn cluster() -> State {
     let mut cluster = Cluster::new();
     let mut nodes = [
         cluster.register("n1", vec![]),
@@ -253,14 +253,5 @@ fn what_format_4_added_opens() {
         commands_of_copies(),
     ]
     .concat();
-    let state = cluster();
-    check_written("added-log", &format::encode("commands", &commands).unwrap());
-    check_written("added-state", &format::encode("the state", &state).unwrap());
-    let golden = include_bytes!("../../../golden/added-log-4.bin");
-    assert_eq!(
-        format::decode::<Vec<Command>>("commands", golden).unwrap(),
-        commands
-    );
-    let golden = include_bytes!("../../../golden/added-state-4.bin");
-    assert_eq!(format::decode::<State>("the state", golden).unwrap(), state);
+    check_added(4, &commands, &cluster());
 }
