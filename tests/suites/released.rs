@@ -22,7 +22,7 @@ use tempfile::TempDir;
 use zerocopy::IntoBytes;
 
 /// Keys whose values differ from run to run: only their types are compared.
-const VARYING: [&str; 23] = [
+const VARYING: [&str; 24] = [
     "address",
     "bytes_per_s",
     "calls",
@@ -32,6 +32,7 @@ const VARYING: [&str; 23] = [
     "free_bytes",
     "generation",
     "incarnation",
+    "last_snapshot_age_s",
     "leader",
     "observed_us",
     "p50_us",
@@ -51,11 +52,11 @@ const VARYING: [&str; 23] = [
 /// Keys whose values are the memory of tables.
 const MEMORY: [&str; 4] = ["bytes", "mutable_bytes", "sealed_bytes", "usage_bytes"];
 
-/// The record of the cluster with replicas and tenants.
-const SHARED: &str = "shared.json";
+/// The records of the clusters with replicas and tenants.
+const SHARED: [&str; 3] = ["shared.json", "on_disk.json", "restored.json"];
 
-/// Further keys that vary in the `SHARED` record. Any copy may be the primary after a restart, and
-/// a tenant's usage arrives with heartbeats.
+/// Further keys that vary in the `SHARED` records. Any copy may be the primary after a restart,
+/// and a tenant's usage arrives with heartbeats.
 const VARYING_IF_SHARED: [&str; 7] = [
     ".epoch",
     ".index",
@@ -95,10 +96,12 @@ fn differences(at: &str, then: &Value, now: &Value, found: &mut Vec<String>) {
     // Its loss depends on initial rows, which releases up to 0.2.0 computed from the table's id.
     let of_demo =
         at.starts_with("answers.json: demo ") && (key == "node" || key.starts_with("loss_"));
-    let of_shared = at.starts_with(SHARED) && VARYING_IF_SHARED.iter().any(|end| at.ends_with(end));
+    let of_shared = SHARED.iter().any(|record| at.starts_with(record))
+        && VARYING_IF_SHARED.iter().any(|end| at.ends_with(end));
     // A later release speaks later cluster versions.
     let is_version = key == "finalizable_version" || at.ends_with(".processes.max");
-    let varies = VARYING.contains(&key) || is_version || of_demo || of_shared;
+    let is_new_cluster = at.starts_with("rebuilt.json") && key == "cluster";
+    let varies = VARYING.contains(&key) || is_new_cluster || is_version || of_demo || of_shared;
     // The same rows may take less memory than they did.
     let is_memory = MEMORY.contains(&key) && (at.contains(": table ") || at.contains(": status"));
     match (then, now) {
@@ -229,14 +232,50 @@ fn version_0_3_0() {
     check_release("0.3.0");
 }
 
+#[test]
+fn version_0_4_0() {
+    check_release("0.4.0");
+}
+
 /// I-1: replicas, tenants, retention, a cache, a replaced table, a chain of snapshots and a delta.
 #[test]
-fn a_shared_cluster_of_version_0_3_0() {
-    let dev = Dev::over(unpack("0.3.0", "shared"), &["--memory", "dram:256MiB"]);
-    let mut found = ask_again("0.3.0", SHARED, &dev);
-    let names = recorded("0.3.0", "names.json");
-    found.extend(missing_metrics(&names["shared_metrics"], &dev.metrics()));
+fn shared_clusters_of_releases() {
+    for version in ["0.3.0", "0.4.0"] {
+        let dev = Dev::over(unpack(version, "shared"), &["--memory", "dram:256MiB"]);
+        let mut found = ask_again(version, "shared.json", &dev);
+        let names = recorded(version, "names.json");
+        found.extend(missing_metrics(&names["shared_metrics"], &dev.metrics()));
+        assert!(found.is_empty(), "{version}: {found:#?}");
+    }
+}
+
+/// I-1: the recorded backups were killed before they knew that the table's only push was committed.
+/// Release 0.4.0 took the table for empty, so its answers to these commands are not in the record.
+#[test]
+fn a_rollback_finds_mutable_rows_that_backups_hold_uncommitted() {
+    let dev = Dev::over(unpack("0.4.0", "shared"), &["--memory", "dram:256MiB"]);
+    dev.ok("cluster wait");
+    dev.ok("table rollback replaced");
+    let rows = mneme_tests::rows::Rows::open(&dev.client(), "replaced");
+    assert_eq!(rows.pull(&[1, 2]), [-0.01, -0.02, -0.03, -0.04]);
+    dev.ok("table verify replaced");
+}
+
+#[test]
+fn quantized_tables_and_tables_on_disk_of_version_0_4_0() {
+    let dev = Dev::over(unpack("0.4.0", "on_disk"), &["--memory", "dram:256MiB"]);
+    let found = ask_again("0.4.0", "on_disk.json", &dev);
     assert!(found.is_empty(), "{found:#?}");
+}
+
+/// A snapshot of all tables, and a backup of the catalogue alone.
+#[test]
+fn backups_of_version_0_4_0_fill_a_new_cluster() {
+    for record in ["restored.json", "rebuilt.json"] {
+        let dev = Dev::start_with(&["--nodes", "2", "--memory", "dram:256MiB"]);
+        let found = ask_again("0.4.0", record, &dev);
+        assert!(found.is_empty(), "{found:#?}");
+    }
 }
 
 /// A process of release 0.3.0 may still come back, and it knows no name within a tenant.
@@ -323,7 +362,7 @@ fn quantized_tables_and_the_disk_tier_wait_for_cluster_version_2() {
 
 #[test]
 fn devices_of_releases() {
-    for version in ["0.2.0", "0.3.0"] {
+    for version in ["0.2.0", "0.3.0", "0.4.0"] {
         let device = unpack(version, "device");
         let pool = format!("dax:{}", device.path().join("dax").display());
         let dev = Dev::over(unpack(version, "on_device"), &["--memory", &pool]);
@@ -347,9 +386,11 @@ fn chart_values(file: &Path) -> Vec<String> {
 }
 
 #[test]
-fn chart_values_of_0_3_0_exist() {
+fn chart_values_of_releases_exist() {
     let chart = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/helm");
-    let mut gone = chart_values(&released("0.3.0", "values.yaml"));
+    let mut gone = ["0.3.0", "0.4.0"]
+        .map(|version| chart_values(&released(version, "values.yaml")))
+        .concat();
     assert!(gone.contains(&"nodes.storage.size".to_owned()));
     let today = chart_values(&chart.join("values.yaml"));
     gone.retain(|key| !today.contains(key));

@@ -78,7 +78,9 @@ impl Table {
                 for (shard, state) in shards {
                     match state {
                         ReplacedShard::Kept(rows) => {
-                            kept.insert(shard, rows);
+                            // A backup does not count rows that it holds as uncommitted entries.
+                            let most: &mut u64 = kept.entry(shard).or_default();
+                            *most = rows.max(*most);
                         }
                         ReplacedShard::Writing => {
                             is_written = false;
