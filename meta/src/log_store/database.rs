@@ -6,7 +6,8 @@
 //!   facts      "format"    -> version u32 LE of the newest release that had the file, read before
 //!                             anything else
 //!              "member"    -> record(u64): whose file this is
-//!              "disk"      -> record(DiskId): drawn when the file was made
+//!              "disk"      -> record(DiskId): drawn when the file was made or emptied
+//!              "emptied"   -> record(DiskId): the id before the file was emptied because of a gap
 //!              "removed"   -> record(bool): it was taken out of its group
 //!              "vote"      -> record(Vote)
 //!              "committed" -> record(Option<LogId>)
@@ -24,9 +25,10 @@ use mneme_host::blocking::spawn_blocking;
 use mneme_host::disk;
 use mneme_net::private;
 use mneme_proto::version::CATALOGUE_VERSION_FIRST;
+use openraft::{LogId, SnapshotMeta};
 use redb::{
     Database, DatabaseError, ReadableDatabase, ReadableTable, StorageBackend, Table,
-    TableDefinition,
+    TableDefinition, WriteTransaction,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -34,7 +36,7 @@ use tokio::sync::watch;
 
 use crate::limits::{DISK_FREE_MIN_BYTES, STORE_CACHE_BYTES};
 use crate::log_store::format::{self, FormatError};
-use crate::raft::{DiskId, MemberId};
+use crate::raft::{DiskId, MemberId, MemberNode};
 
 /// Raft's log by index.
 pub(crate) const LOG: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
@@ -49,7 +51,16 @@ const FILE_NAME: &str = "catalogue.redb";
 const FORMAT: &str = "format";
 const MEMBER: &str = "member";
 const DISK: &str = "disk";
+const EMPTIED: &str = "emptied";
 const REMOVED: &str = "removed";
+pub(super) const VOTE: &str = "vote";
+pub(super) const COMMITTED: &str = "committed";
+pub(super) const PURGED: &str = "purged";
+pub(crate) const META: &str = "meta";
+pub(crate) const STATE: &str = "state";
+
+/// The description of a snapshot.
+pub(crate) type Meta = SnapshotMeta<MemberId, MemberNode>;
 
 /// Why a member's data directory cannot be opened.
 #[derive(Debug, thiserror::Error)]
@@ -144,17 +155,18 @@ struct OpenFile {
     // Fields are dropped in order, so the lock is gone before `released` wakes its waiters.
     database: Database,
     released: watch::Sender<()>,
-    /// Set once, when the file is opened.
-    disk: DiskId,
+    owner: Owner,
     /// The directory of the file; `None` for a custom backend. If it is set, commits wait for a
     /// disk and must run on a blocking thread.
     folder: Option<PathBuf>,
 }
 
 /// The member and disk that a file belongs to.
+#[derive(Debug)]
 struct Owner {
     member: MemberId,
     disk: DiskId,
+    former_disk: Option<DiskId>,
     /// Whether that member was removed from the catalogue.
     removed: bool,
 }
@@ -197,7 +209,7 @@ impl CatalogueStore {
     }
 
     /// Opens the store of `member` on a backend that never blocks, such as a simulated disk. No
-    /// blocking threads are used. `disk` becomes the storage's id if the storage is new.
+    /// blocking threads are used. `disk` becomes the storage's id if it needs a new one.
     ///
     /// # Errors
     /// As [`CatalogueStore::open`].
@@ -246,7 +258,7 @@ impl CatalogueStore {
         let file = Arc::new(OpenFile {
             database,
             released: watch::Sender::new(()),
-            disk: found.disk,
+            owner: found,
             folder,
         });
         Ok(Self { file })
@@ -255,7 +267,13 @@ impl CatalogueStore {
     /// The identity of this disk: a member whose disk is new is a new member.
     #[must_use]
     pub fn disk(&self) -> DiskId {
-        self.file.disk
+        self.file.owner.disk
+    }
+
+    /// The identity that this disk had before it was emptied because of a gap in its log. Such a
+    /// member belongs to a cluster, even while it knows nothing about it.
+    pub(crate) fn former_disk(&self) -> Option<DiskId> {
+        self.file.owner.former_disk
     }
 
     /// Checks that the disk has more free space than the store needs for its own upkeep. The store
@@ -296,24 +314,16 @@ impl CatalogueStore {
     /// Reads one record of `table`.
     pub(crate) fn read<T: DeserializeOwned>(
         &self,
-        table: TableDefinition<&str, &[u8]>,
+        table: TableDefinition<&'static str, &'static [u8]>,
         name: &'static str,
     ) -> Result<Option<T>, StoreError> {
-        let table = self.database().begin_read()?.open_table(table)?;
-        let record = table.get(name)?;
-        Ok(record
-            .map(|r| format::decode(name, r.value()))
-            .transpose()?)
+        get(&self.database().begin_read()?.open_table(table)?, name)
     }
 
-    /// Returns the undecoded bytes of one record of `table`.
-    pub(crate) fn read_record(
-        &self,
-        table: TableDefinition<&str, &[u8]>,
-        name: &str,
-    ) -> Result<Option<Vec<u8>>, StoreError> {
-        let table = self.database().begin_read()?.open_table(table)?;
-        Ok(table.get(name)?.map(|record| record.value().to_vec()))
+    /// The id of the last entry that the stored snapshot covers.
+    pub(super) fn snapshot_end(&self) -> Result<Option<LogId<MemberId>>, StoreError> {
+        let meta = self.read::<Meta>(SNAPSHOT, META)?;
+        Ok(meta.and_then(|meta| meta.last_log_id))
     }
 
     /// Writes one record of the table `facts` and syncs it.
@@ -351,7 +361,7 @@ impl CatalogueStore {
 /// Checks the file's version and returns its owner. A new file becomes `member`'s.
 fn claim(database: &Database, member: MemberId, disk: DiskId) -> Result<Owner, StoreError> {
     let write = database.begin_write()?;
-    let owner = {
+    let mut owner = {
         let mut facts = write.open_table(FACTS)?;
         // Refuse a file of a newer release before any of its records is looked at.
         if let Some(stored) = facts.get(FORMAT)? {
@@ -365,13 +375,54 @@ fn claim(database: &Database, member: MemberId, disk: DiskId) -> Result<Owner, S
         Owner {
             member: get_or_put(&mut facts, MEMBER, member)?,
             disk: get_or_put(&mut facts, DISK, disk)?,
+            former_disk: get(&facts, EMPTIED)?,
             removed: facts.get(REMOVED)?.is_some(),
         }
     };
+    if owner.member == member && !owner.removed && has_gap(&write)? {
+        tracing::warn!(
+            "this member was stopped while it installed a snapshot, and lacks a part of its log: \
+             it copies the catalogue from the others, and has no vote until it has caught up"
+        );
+        empty(&write, &mut owner, disk)?;
+    }
     write.open_table(LOG)?;
     write.open_table(SNAPSHOT)?;
     write.commit()?;
     Ok(owner)
+}
+
+/// Whether entries were purged that the snapshot does not cover, so that the state cannot be
+/// rebuilt. Releases up to 0.4.0 purged the log before they had stored the leader's snapshot.
+fn has_gap(write: &WriteTransaction) -> Result<bool, StoreError> {
+    let purged: Option<LogId<MemberId>> = get(&write.open_table(FACTS)?, PURGED)?;
+    let snapshot: Option<Meta> = get(&write.open_table(SNAPSHOT)?, META)?;
+    Ok(purged > snapshot.and_then(|meta| meta.last_log_id))
+}
+
+/// Turns the file into that of a new disk. The member has lost entries that it has acknowledged, so
+/// under its old identity it could help to elect a leader that lacks them.
+fn empty(write: &WriteTransaction, owner: &mut Owner, disk: DiskId) -> Result<(), StoreError> {
+    write.delete_table(LOG)?;
+    write.delete_table(SNAPSHOT)?;
+    let mut facts = write.open_table(FACTS)?;
+    for name in [VOTE, COMMITTED, PURGED, EMPTIED, DISK] {
+        facts.remove(name)?;
+    }
+    owner.former_disk = Some(get_or_put(&mut facts, EMPTIED, owner.disk)?);
+    owner.disk = get_or_put(&mut facts, DISK, disk)?;
+    Ok(())
+}
+
+/// Decodes the record `name` of `table`.
+pub(crate) fn get<T: DeserializeOwned>(
+    table: &impl ReadableTable<&'static str, &'static [u8]>,
+    name: &'static str,
+) -> Result<Option<T>, StoreError> {
+    let record = table.get(name)?;
+    Ok(record
+        .map(|r| format::decode(name, r.value()))
+        .transpose()?)
 }
 
 /// Returns the record `name` of `facts`. If there is none, stores and returns `new`.
@@ -380,9 +431,8 @@ fn get_or_put<T: Serialize + DeserializeOwned>(
     name: &'static str,
     new: T,
 ) -> Result<T, StoreError> {
-    let found = facts.get(name)?.map(|record| record.value().to_vec());
-    if let Some(record) = found {
-        return Ok(format::decode(name, &record)?);
+    if let Some(found) = get(facts, name)? {
+        return Ok(found);
     }
     facts.insert(name, format::encode(name, &new)?.as_slice())?;
     Ok(new)

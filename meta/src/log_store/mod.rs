@@ -15,13 +15,10 @@ use std::ops::RangeBounds;
 use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
 use openraft::{AnyError, Entry, LogId, RaftLogReader, StorageError, StorageIOError, Vote};
 use redb::{ReadableDatabase, ReadableTable};
+use tokio::sync::watch;
 
-use crate::log_store::database::{CatalogueStore, FACTS, LOG, StoreError};
+use crate::log_store::database::{COMMITTED, CatalogueStore, FACTS, LOG, PURGED, StoreError, VOTE};
 use crate::raft::{MemberId, StorageResult, TypeConfig};
-
-const VOTE: &str = "vote";
-const COMMITTED: &str = "committed";
-const PURGED: &str = "purged";
 
 type LogEntry = Entry<TypeConfig>;
 
@@ -29,13 +26,48 @@ type LogEntry = Entry<TypeConfig>;
 #[derive(Debug, Clone)]
 pub struct LogStore {
     store: CatalogueStore,
+    /// Signals each snapshot that the state machine has installed, if the log has one.
+    installs: Option<watch::Receiver<()>>,
 }
 
 impl LogStore {
     /// The log kept in `store`.
     #[must_use]
     pub fn new(store: CatalogueStore) -> Self {
-        Self { store }
+        Self {
+            store,
+            installs: None,
+        }
+    }
+
+    /// The log of a state machine, which keeps every entry until a stored snapshot covers it.
+    /// Finishes a purge that a crash has interrupted.
+    pub(crate) fn open(
+        store: CatalogueStore,
+        installs: watch::Receiver<()>,
+    ) -> Result<Self, StoreError> {
+        // openraft compares terms here, and so overlooks a short log that ends in a later term.
+        if let Some(covered) = store.snapshot_end()?
+            && Self::state(&store)?
+                .last_log_id
+                .is_none_or(|end| end.index < covered.index)
+        {
+            Self::remove_through(&store, covered)?;
+        }
+        let installs = Some(installs);
+        Ok(Self { store, installs })
+    }
+
+    /// Waits until the stored snapshot covers `id`. openraft 0.9 asks for a purge as soon as it has
+    /// handed the leader's snapshot to the state machine, which stores it in another task.
+    async fn until_covered(&mut self, id: LogId<MemberId>) -> Result<(), AnyError> {
+        while let Some(installs) = &mut self.installs
+            && self.store.snapshot_end().map_err(|e| AnyError::new(&e))? < Some(id)
+        {
+            let stopped = |_| AnyError::error("the leader's snapshot could not be stored");
+            installs.changed().await.map_err(stopped)?;
+        }
+        Ok(())
     }
 
     /// Checks that the disk has enough free space for more entries.
@@ -211,6 +243,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, log_id: LogId<MemberId>) -> StorageResult<()> {
+        let covered = self.until_covered(log_id).await;
+        covered.map_err(StorageIOError::write_logs)?;
         self.store
             .blocking(move |store| Self::remove_through(store, log_id))
             .await

@@ -102,6 +102,11 @@ impl Transport {
         }
     }
 
+    /// The addresses that were recorded with [`Transport::learn`].
+    pub(crate) fn addresses(&self) -> Vec<String> {
+        lock(&self.0.seen).values().cloned().collect()
+    }
+
     /// The latest known address of a member.
     #[must_use]
     pub fn address_of(&self, member: MemberId, node: &MemberNode) -> String {

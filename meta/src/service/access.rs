@@ -126,6 +126,8 @@ enum Rule<'a> {
     Admins,
     /// Admins, and all nodes.
     AdminsAndNodes,
+    /// Admins, and members of the catalogue.
+    AdminsAndMembers,
     /// All nodes.
     Nodes,
     /// Members of the catalogue.
@@ -181,8 +183,8 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
             TenantRequest::Claim { node, .. } => Rule::Node(*node),
         },
         Ask::Join { .. } | Ask::AnnounceMember { .. } => Rule::Members,
-        Ask::AddMember { .. }
-        | Ask::RemoveMember { .. }
+        Ask::AddMember { .. } => Rule::AdminsAndMembers,
+        Ask::RemoveMember { .. }
         | Ask::RemoveNode { .. }
         | Ask::RenameNode { .. }
         | Ask::Maintain(_)
@@ -297,6 +299,7 @@ pub(super) fn check(
         Rule::AdminsAndNodes => matches!(peer.role, Role::Admin | Role::Node),
         Rule::Nodes => peer.role == Role::Node,
         Rule::Members => peer.role == Role::Catalogue,
+        Rule::AdminsAndMembers => matches!(peer.role, Role::Admin | Role::Catalogue),
         Rule::NodeNamed(name) => peer.role == Role::Node && peer.name == name,
         Rule::Node(node) => {
             // An unknown node passes here and is refused later, by the check of its incarnation.
@@ -457,6 +460,7 @@ mod tests {
                 Rule::Creators(_) | Rule::Writers(..) => "`client`, `admin`".into(),
                 Rule::Admins => "`admin`".into(),
                 Rule::AdminsAndNodes => "`admin`, `node`".into(),
+                Rule::AdminsAndMembers => "`admin`, `catalogue`".into(),
                 Rule::Nodes => "`node`; the request in it has its own rule".into(),
                 Rule::Members => "`catalogue`".into(),
                 Rule::NodeNamed(_) | Rule::Node(_) => "the `node` of that name".into(),

@@ -421,7 +421,7 @@ impl Member {
             .view
             .read(|s| (s.cluster(), s.revision(), s.term(), s.is_young()));
         let cluster = cluster.ok_or_else(|| Refusal::Unavailable {
-            why: match self.group.members().is_empty() {
+            why: match self.group.members().is_empty() && !self.was_emptied() {
                 true => super::bootstrap::NOT_FOUNDED.into(),
                 false => "the member has not applied its log yet".into(),
             },

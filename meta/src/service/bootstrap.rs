@@ -16,7 +16,6 @@ use tokio::time::{sleep, timeout};
 
 use crate::limits::{CATCH_UP_WAIT, OFFER_INTERVAL, READY_POLL_INTERVAL, SEEDS_WAIT};
 use crate::service::member::{Declined, Member};
-use crate::service::membership::RaftGroup;
 use crate::service::{Catalogue, CatalogueOpenError};
 use crate::state::command::Command;
 use crate::state::history::HistoryChange;
@@ -32,6 +31,7 @@ impl Member {
         if known.map_err(|error| error.to_string())? {
             return Ok(true);
         }
+        let init = init && !self.was_emptied();
         if init {
             let members = BTreeMap::from([(self.id, self.transport.me().1.clone())]);
             let initialised = self.raft.initialize(members).await;
@@ -68,7 +68,10 @@ impl Member {
                 let running = metrics.running_state.as_ref();
                 running.map_err(|error| error.to_string())?;
                 let membership = metrics.membership_config.membership();
-                let known = membership.get_node(&self.id).is_some();
+                // While it catches up, a member sees memberships that list its former disk.
+                let known = membership
+                    .get_node(&self.id)
+                    .is_some_and(|listed| listed.disk == self.disk());
                 (metrics.state, metrics.current_leader, known)
             };
             if *removed.borrow() {
@@ -144,12 +147,26 @@ impl Member {
             _ => Ok(()),
         }
     }
-}
 
-impl RaftGroup {
+    /// Waits until another member has sent a message, and returns the addresses of the senders.
+    async fn until_contacted(&self) -> Vec<HostPort> {
+        tracing::warn!("waiting for the other members: if none knows this address, give --join");
+        loop {
+            let addresses = self.transport.addresses();
+            let seeds = Vec::from_iter(addresses.iter().filter_map(|at| at.parse().ok()));
+            if !seeds.is_empty() {
+                return seeds;
+            }
+            sleep(OFFER_INTERVAL).await;
+        }
+    }
+
     /// Sends join requests to the members at `seeds` until one is accepted. Returns only if the
     /// request is rejected for good, with the reason; after a success it stays pending.
-    pub(super) async fn join_via(&self, endpoint: &Endpoint, seeds: Vec<HostPort>) -> String {
+    pub(super) async fn join_via(&self, endpoint: &Endpoint, mut seeds: Vec<HostPort>) -> String {
+        if seeds.is_empty() {
+            seeds = self.until_contacted().await;
+        }
         let catalogue = CatalogueLink::new(endpoint.clone(), seeds);
         let (member, node) = self.transport.me();
         let mut last_error = String::new();
@@ -171,6 +188,12 @@ impl RaftGroup {
                         last_error = why;
                     }
                 }
+            }
+            if self.was_emptied() {
+                // The member itself knows that its old disk is gone. A leader of release 0.4.0 or
+                // older refuses this, and the warning above then names the operator's command.
+                let add = CatalogueRequest::AddMember { member };
+                let _ = catalogue.ask(add, clock::now() + CATCH_UP_WAIT).await;
             }
             sleep(OFFER_INTERVAL).await;
         }
@@ -201,7 +224,7 @@ impl Catalogue {
     pub async fn ready_or_found(&self) -> Result<(), CatalogueOpenError> {
         tokio::select! {
             ready = self.ready() => ready,
-            why = self.found_among_new(), if !self.belongs => {
+            why = self.found_among_new(), if !self.belongs && !self.member.was_emptied() => {
                 let path = self.path.clone();
                 Err(CatalogueOpenError::Raft { path, why })
             }

@@ -11,7 +11,7 @@ use crate::limits::{ROUND_WAIT, SNAPSHOT_BYTES_MAX};
 use crate::log_store::format::{self, FormatError};
 use crate::network::message::{Content, Message, Piece, Reply};
 use crate::network::transport::Transport;
-use crate::raft::{MemberId, MemberNode, Raft};
+use crate::raft::{DiskId, MemberId, MemberNode, Raft};
 
 /// Handles messages from other members and assembles snapshots from their pieces. The buffer grows
 /// only by the bytes received (I-12).
@@ -19,6 +19,7 @@ pub struct Inbox {
     raft: Raft,
     transport: Transport,
     elections: Arc<Elections>,
+    former_disk: Option<DiskId>,
     partial: Mutex<Option<PartialSnapshot>>,
 }
 
@@ -32,11 +33,17 @@ struct PartialSnapshot {
 impl Inbox {
     /// Creates the inbox of the member that owns `raft`, `transport` and `elections`.
     #[must_use]
-    pub fn new(raft: Raft, transport: Transport, elections: Arc<Elections>) -> Self {
+    pub fn new(
+        raft: Raft,
+        transport: Transport,
+        elections: Arc<Elections>,
+        former_disk: Option<DiskId>,
+    ) -> Self {
         Self {
             raft,
             transport,
             elections,
+            former_disk,
             partial: Mutex::default(),
         }
     }
@@ -54,6 +61,10 @@ impl Inbox {
     async fn reply(&self, message: Message) -> Reply {
         let (me, node) = self.transport.me();
         if (message.to, message.disk) != (me, node.disk) {
+            // This is how a member whose store was emptied finds its group.
+            if Some(message.disk) == self.former_disk {
+                self.transport.learn(message.from, &message.sender);
+            }
             return Reply::NotMe;
         }
         self.transport.learn(message.from, &message.sender);

@@ -117,7 +117,8 @@ impl Member {
         let machine = StateMachine::open(setup.store.clone()).map_err(|e| e.to_string())?;
         let view = machine.view();
         let peers = Peers(transport.clone());
-        let log = LogStore::new(setup.store.clone());
+        let log = LogStore::open(setup.store.clone(), machine.installs());
+        let log = log.map_err(|e| e.to_string())?;
         log.resign(setup.id).map_err(|e| e.to_string())?;
         let raft = Raft::new(setup.id, setup.config, peers, log.clone(), machine)
             .await
@@ -126,7 +127,12 @@ impl Member {
         let leader = LeaderState::new(view.clone(), setup.clock);
         let member = Arc::new(Self {
             id: setup.id,
-            inbox: Inbox::new(raft.clone(), transport.clone(), elections.clone()),
+            inbox: Inbox::new(
+                raft.clone(),
+                transport.clone(),
+                elections.clone(),
+                setup.store.former_disk(),
+            ),
             elections,
             store: setup.store,
             rounds: Rounds::new(raft.clone()),
@@ -163,6 +169,12 @@ impl Member {
     #[must_use]
     pub fn disk(&self) -> DiskId {
         self.transport.me().1.disk
+    }
+
+    /// Whether the member's store was ever emptied because of a gap in its log. Such a member
+    /// founds no cluster, and rejoins its own without an operator.
+    pub(super) fn was_emptied(&self) -> bool {
+        self.store.former_disk().is_some()
     }
 
     /// The state as this member has applied it.

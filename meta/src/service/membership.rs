@@ -4,7 +4,8 @@
 //! number below it. A member that would make it even replicates as a standby until another joins.
 //! Every change uses Raft's joint consensus, and a change that a crash interrupted is finished by
 //! the next one. A member is admitted automatically only if its id is new. A known id on another
-//! disk has lost its votes, so an operator must confirm that the old disk is gone.
+//! disk has lost its votes, so an operator must confirm that the old disk is gone. A member that
+//! has emptied its own store confirms that itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};

@@ -202,10 +202,11 @@ impl Catalogue {
         let member = Member::start(setup, wire).await.map_err(failed)?;
         let started = async {
             let belongs = member.found(options.init).await.map_err(failed)?;
-            if !belongs && options.join.is_empty() {
+            let may_join = !options.join.is_empty() || member.was_emptied();
+            if !belongs && !may_join {
                 return Err(not_initialised());
             }
-            if belongs && options.join.is_empty() && !member.is_known().await.map_err(failed)? {
+            if !may_join && !member.is_known().await.map_err(failed)? {
                 let path = path.clone();
                 let member = options.id;
                 return Err(StoreOpenError::Removed { path, member }.into());
@@ -253,17 +254,16 @@ impl Catalogue {
     /// belongs to another cluster than the one to join.
     pub async fn ready(&self) -> Result<(), CatalogueOpenError> {
         let ready = async {
-            if self.belongs || self.join.is_empty() {
+            if self.belongs {
                 self.member.until_ready().await?;
                 self.member.view.read(maintenance::check_version)?;
                 return self.member.check_seeds(&self.endpoint, &self.join).await;
             }
-            let group = &self.member.group;
             tokio::select! {
                 ready = self.member.until_ready() => ready?,
-                why = group.join_via(&self.endpoint, self.join.clone()) => return Err(why),
+                why = self.member.join_via(&self.endpoint, self.join.clone()) => return Err(why),
             }
-            group.until_votes_are_given().await;
+            self.member.group.until_votes_are_given().await;
             Ok(())
         };
         ready.await.map_err(|why| CatalogueOpenError::Raft {

@@ -12,11 +12,12 @@ use openraft::{
     StorageError, StorageIOError, StoredMembership,
 };
 
-use redb::ReadableTable;
+use redb::ReadableDatabase;
+use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::limits::DISK_FULL_PAUSE;
-use crate::log_store::database::{CatalogueStore, SNAPSHOT, StoreError};
+use crate::log_store::database::{CatalogueStore, META, Meta, SNAPSHOT, STATE, StoreError, get};
 use crate::log_store::format;
 use crate::raft::{MemberId, MemberNode, StorageResult, TypeConfig};
 use crate::state::State;
@@ -24,11 +25,7 @@ use crate::state::command::Outcome;
 
 pub use view::StateView;
 
-const META: &str = "meta";
-const STATE: &str = "state";
-
 type Membership = StoredMembership<MemberId, MemberNode>;
-type Meta = SnapshotMeta<MemberId, MemberNode>;
 
 /// The state machine that openraft drives: the state, its last applied entry and its snapshots.
 #[derive(Debug)]
@@ -37,6 +34,7 @@ pub struct StateMachine {
     view: StateView,
     applied: Option<LogId<MemberId>>,
     membership: Membership,
+    installs: watch::Sender<()>,
 }
 
 impl StateMachine {
@@ -53,6 +51,7 @@ impl StateMachine {
             view: StateView::new(state.unwrap_or_default()),
             applied: meta.last_log_id,
             membership: meta.last_membership,
+            installs: watch::Sender::new(()),
         })
     }
 
@@ -60,6 +59,11 @@ impl StateMachine {
     #[must_use]
     pub fn view(&self) -> StateView {
         self.view.clone()
+    }
+
+    /// Signals each of the leader's snapshots once it is on disk. Closes when `self` is dropped.
+    pub(crate) fn installs(&self) -> watch::Receiver<()> {
+        self.installs.subscribe()
     }
 
     fn apply_entry(&mut self, state: &mut State, entry: Entry<TypeConfig>) -> Outcome {
@@ -75,11 +79,13 @@ impl StateMachine {
     }
 }
 
+/// Reads in one transaction, because another task may replace the snapshot meanwhile.
 fn read_snapshot(store: &CatalogueStore) -> Result<Option<Snapshot<TypeConfig>>, StoreError> {
-    let Some(meta) = store.read::<Meta>(SNAPSHOT, META)? else {
+    let table = store.database().begin_read()?.open_table(SNAPSHOT)?;
+    let Some(meta) = get(&table, META)? else {
         return Ok(None);
     };
-    let snapshot = store.read_record(SNAPSHOT, STATE)?.map(Box::new);
+    let snapshot = table.get(STATE)?.map(|r| Box::new(r.value().to_vec()));
     Ok(snapshot.map(|snapshot| Snapshot { meta, snapshot }))
 }
 
@@ -91,12 +97,8 @@ fn write_snapshot(store: &CatalogueStore, meta: &Meta, state: &[u8]) -> Result<(
     let write = store.database().begin_write()?;
     {
         let mut table = write.open_table(SNAPSHOT)?;
-        let kept = table.get(META)?.map(|kept| kept.value().to_vec());
-        if let Some(kept) = kept {
-            let kept: Meta = format::decode(META, &kept)?;
-            if kept.last_log_id > meta.last_log_id {
-                return Ok(());
-            }
+        if get::<Meta>(&table, META)?.is_some_and(|kept| kept.last_log_id > meta.last_log_id) {
+            return Ok(());
         }
         table.insert(META, record.as_slice())?;
         table.insert(STATE, state)?;
@@ -189,6 +191,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             .blocking(move |store| write_snapshot(store, &kept, &snapshot))
             .await
             .map_err(failed)?;
+        self.installs.send_replace(());
         self.view.change(|current| *current = state);
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();

@@ -4,12 +4,15 @@
 
 use std::time::Instant;
 
-use mneme_meta::Catalogue;
 use mneme_meta::limits::SNAPSHOT_EVERY_ENTRIES;
+use mneme_meta::log_store::LogStore;
+use mneme_meta::log_store::database::CatalogueStore;
+use mneme_meta::{Catalogue, CatalogueOptions};
 use mneme_net::{CatalogueError, CatalogueLink, Role};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, MemberRole, MemberStatus};
 use mneme_proto::ids::{Generation, Incarnation, NodeId};
 use mneme_proto::refusal::Refusal;
+use openraft::storage::RaftLogStorage;
 
 use crate::fixture::{registration, until};
 use crate::site::{PATIENCE, Site, create_request};
@@ -187,6 +190,44 @@ async fn a_wiped_member_is_a_new_one() {
     group.remove(0).shutdown().await;
     node.take().await;
     assert!(wiped.cluster() == group[0].cluster());
+}
+
+/// Up to release 0.4.0 a crash could leave a log that was purged for a snapshot that was never
+/// stored. This member is started as always, with `--init`, and must not found a second cluster.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_with_a_gap_before_its_log_rejoins_by_itself() {
+    let site = Site::new();
+    let mut group = three(&site).await;
+    let way = site.catalogue(&[&group[1], &group[2]], Role::Admin, "a");
+    let mut node = Taker::enter(&site, &group).await;
+    let listen = group[0].local_addr();
+    let old_disk = group[0].member().disk();
+    group.remove(0).shutdown().await;
+    node.take().await;
+    let mut log = LogStore::new(CatalogueStore::open(&site.data(), 1).unwrap());
+    log.purge(log.end().unwrap().unwrap()).await.unwrap();
+    drop(log);
+
+    let options = |init| CatalogueOptions {
+        listen,
+        ..site.options(&site.data(), init)
+    };
+    let interrupted = Catalogue::start(site.options(&site.data(), false))
+        .await
+        .unwrap();
+    assert_ne!(interrupted.member().disk(), old_disk, "it has no vote");
+    interrupted.shutdown().await;
+    let back = Catalogue::start(options(true)).await.unwrap();
+    back.ready_or_found().await.unwrap();
+    assert_eq!(back.cluster(), group[0].cluster());
+    let listed = members(&way).await;
+    assert!(
+        listed.len() == 3 && listed.iter().all(|m| m.answers),
+        "{listed:?}"
+    );
+    assert_eq!(listed[0].role, MemberRole::Voter);
+    group.remove(0).shutdown().await;
+    node.take().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,13 +1,26 @@
-//! Snapshots on a member's disk: the newest stays, whichever is written last.
+//! Snapshots on a member's disk, when they race with each other or with a crash.
+
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use mneme_meta::log_store::database::CatalogueStore;
-use mneme_meta::raft::TypeConfig;
+use mneme_meta::log_store::format;
+use mneme_meta::network::{Sent, Wire};
+use mneme_meta::raft::{DiskId, TypeConfig, config};
 use mneme_meta::state::State;
 use mneme_meta::state::command::Command;
 use mneme_meta::state_machine::StateMachine;
+use mneme_meta::{Clock, Member, MemberSetup};
 use mneme_proto::ids::ClusterId;
+use openraft::raft::AppendEntriesRequest;
 use openraft::storage::RaftStateMachine;
-use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, RaftSnapshotBuilder};
+use openraft::{
+    CommittedLeaderId, Entry, EntryPayload, LogId, RaftSnapshotBuilder, Snapshot, SnapshotMeta,
+    Vote,
+};
+use redb::StorageBackend;
+use redb::backends::InMemoryBackend;
 
 const CLUSTER: ClusterId = ClusterId(7);
 
@@ -53,4 +66,136 @@ async fn a_snapshot_being_built_never_replaces_a_newer_one() {
     let (applied, _) = again.applied_state().await.expect("readable");
     assert_eq!(applied, newer.meta.last_log_id);
     assert_eq!(again.view().read(State::clone), state);
+}
+
+/// A snapshot at `index`, whose state has that number as its cluster's id.
+fn snapshot(index: u64) -> Snapshot<TypeConfig> {
+    let mut state = State::default();
+    state.apply(Command::Found {
+        cluster: ClusterId(index),
+    });
+    Snapshot {
+        meta: SnapshotMeta {
+            last_log_id: Some(entry(index, EntryPayload::Blank).log_id),
+            ..SnapshotMeta::default()
+        },
+        snapshot: Box::new(format::encode("a snapshot", &state).unwrap()),
+    }
+}
+
+/// A follower that got a newer state with an older index would apply commands twice.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_snapshot_is_read_with_its_own_description() {
+    let store = CatalogueStore::on(InMemoryBackend::new(), 1, DiskId(1)).unwrap();
+    let mut reader = StateMachine::open(store.clone()).unwrap();
+    let mut writer = StateMachine::open(store).unwrap();
+    let writing = tokio::spawn(async move {
+        for Snapshot { meta, snapshot } in (1..300).map(snapshot) {
+            writer.install_snapshot(&meta, snapshot).await.unwrap();
+        }
+    });
+    while !writing.is_finished() {
+        if let Some(read) = reader.get_current_snapshot().await.unwrap() {
+            let state: State = format::decode("a snapshot", &read.snapshot).unwrap();
+            let index = read.meta.last_log_id.unwrap().index;
+            assert_eq!(state.cluster(), Some(ClusterId(index)));
+        }
+    }
+    writing.await.unwrap();
+}
+
+/// A disk that keeps a copy of itself after each sync: what a crash at that point would leave.
+#[derive(Debug, Default)]
+struct RecordingDisk {
+    disk: InMemoryBackend,
+    copies: Arc<Mutex<Vec<InMemoryBackend>>>,
+}
+
+impl StorageBackend for RecordingDisk {
+    fn len(&self) -> io::Result<u64> {
+        self.disk.len()
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.disk.read(offset, out)
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.disk.set_len(len)
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.disk.write(offset, data)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        let mut bytes = vec![0; self.len()? as usize];
+        self.read(0, &mut bytes)?;
+        let copy = InMemoryBackend::new();
+        copy.set_len(self.len()?)?;
+        copy.write(0, &bytes)?;
+        self.copies.lock().unwrap().push(copy);
+        Ok(())
+    }
+}
+
+#[derive(Debug)]
+struct NoNetwork;
+
+impl Wire for NoNetwork {
+    fn send(&self, _: &str, _: Vec<u8>, _: Duration) -> Sent {
+        Box::pin(std::future::pending())
+    }
+}
+
+async fn follower(disk: impl StorageBackend, id_if_new: DiskId) -> Arc<Member> {
+    let setup = MemberSetup {
+        id: 2,
+        store: CatalogueStore::on(disk, 2, id_if_new).unwrap(),
+        address: String::new(),
+        config: config(),
+        clock: Clock::boot(),
+    };
+    Member::start(setup, Box::new(NoNetwork)).await.unwrap()
+}
+
+#[tokio::test]
+async fn a_member_that_is_killed_while_it_installs_a_snapshot_starts_again() {
+    // An uncommitted entry may be of a later term than the snapshot that replaces it.
+    for term_of_last_entry in [1, 2] {
+        let disk = RecordingDisk::default();
+        let copies = disk.copies.clone();
+        let member = follower(disk, DiskId(1)).await;
+        let vote = Vote::new_committed(3, 1);
+        let mut entries = Vec::from_iter((0..3).map(|index| entry(index, EntryPayload::Blank)));
+        entries[2].log_id.leader_id.term = term_of_last_entry;
+        let append = AppendEntriesRequest {
+            vote,
+            prev_log_id: None,
+            leader_commit: Some(entries[1].log_id),
+            entries,
+        };
+        member.raft().append_entries(append).await.unwrap();
+        copies.lock().unwrap().clear();
+        member
+            .raft()
+            .install_full_snapshot(vote, snapshot(50))
+            .await
+            .unwrap();
+
+        let copies = std::mem::take(&mut *copies.lock().unwrap());
+        assert!(copies.len() >= 2, "the snapshot and the purge");
+        for copy in copies {
+            let member = follower(copy, DiskId(2)).await;
+            assert_eq!(member.disk(), DiskId(1), "it has kept its vote");
+            let raft = member.raft();
+            raft.install_full_snapshot(vote, snapshot(50))
+                .await
+                .unwrap();
+            let wait = raft.wait(Some(crate::site::PATIENCE));
+            wait.log_index(Some(50), "the log ends with the snapshot")
+                .await
+                .unwrap();
+        }
+    }
 }
