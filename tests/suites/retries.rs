@@ -58,7 +58,7 @@ fn a_rolling_restart_fails_no_read() {
     sealed(&trio);
     let over = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let readers = [PathChoice::Quic, PathChoice::Auto].map(|path| {
+        let readers = [PathChoice::Tcp, PathChoice::Quic, PathChoice::Auto].map(|path| {
             let rows = Rows::open(&trio.client_by(path), "t");
             scope.spawn({
                 let over = &over;

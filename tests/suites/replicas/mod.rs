@@ -71,12 +71,14 @@ fn heal(fleet: &Fleet) {
     assert!(tables.all(|table| table["under_replicated_shards"] == 0));
 }
 
-/// Runs `event` under 8 pushers, a reader by frame and a reader in place, on the empty table `t`.
-/// Returns the time of the slowest push.
+/// On one host, `Auto` reads in place and pushes over the local socket.
+const PATHS: [PathChoice; 3] = [PathChoice::Tcp, PathChoice::Quic, PathChoice::Auto];
+
+/// Runs `event` under 8 pushers, and readers over TCP, over QUIC and in place, on the empty table
+/// `t`. Returns the time of the slowest push.
 fn under_load(fleet: &mut Fleet, event: impl FnOnce(&mut Fleet, &Progress)) -> Duration {
     let open = |path| Rows::open(&fleet.client_by(path), "t");
-    let pushers = [[PathChoice::Quic, PathChoice::Auto]; 4].concat();
-    let pushers: Vec<_> = pushers.into_iter().map(open).collect();
-    let readers = [PathChoice::Quic, PathChoice::Auto].map(open);
+    let pushers: Vec<_> = PATHS.into_iter().cycle().take(8).map(open).collect();
+    let readers = PATHS.map(open);
     workload::run(&pushers, &readers, |progress| event(fleet, progress))
 }

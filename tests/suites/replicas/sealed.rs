@@ -35,7 +35,7 @@ fn no_read_fails_while_a_node_is_killed_or_stopped() {
     assert_eq!(equal_copies(&fleet, "t"), (2, 2));
     for at in 0..rounds(2) {
         let open = |path| Rows::open(&fleet.client_by(path), "t");
-        let warm = [PathChoice::Quic, PathChoice::Auto].map(open);
+        let warm = super::PATHS.map(open);
         let (cold, scanned) = (open(PathChoice::Auto), open(PathChoice::Quic));
         (0..20).for_each(|_| warm.iter().for_each(|rows| drop(rows.pull(&keys))));
         let mut scan = scanned.table.scan(None).unwrap();
