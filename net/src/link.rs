@@ -87,7 +87,7 @@ impl Answer {
             let what = "answer";
             return Err(FrameError::Malformed { what, why });
         }
-        if !wire.is_today() {
+        if !wire.is_today(self.kind) {
             let body = self.body.into_contiguous();
             self.body = wire.answer_today(self.kind, body)?.into();
         }

@@ -69,7 +69,7 @@ impl Request {
             Ok((header, kind, body)) => {
                 self.id = header.request.get();
                 self.wire.version = header.version.get();
-                if self.wire.is_today() {
+                if self.wire.is_today(kind) {
                     return Ok((header, kind, body));
                 }
                 match self.wire.request_today(kind, body.into_contiguous()) {

@@ -12,7 +12,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::released::RELEASED;
 use mneme_proto::translation::{Server, Translation};
 use mneme_proto::version::{ALPN, CLUSTER_VERSIONS, WIRE_VERSION};
-use mneme_proto::wire3;
+use mneme_proto::{first_version, tags, wire3, wire4};
 use quinn::Connection;
 use quinn::crypto::rustls::HandshakeData;
 
@@ -21,7 +21,11 @@ use crate::cert::Role;
 /// Returns the versions that this build speaks with their ALPN names, the newest first.
 fn spoken() -> impl Iterator<Item = (&'static [u8], u16)> {
     let released = RELEASED.map(|wire| (wire.alpn, wire.version));
-    let untranslated = [(ALPN, WIRE_VERSION), (wire3::ALPN, wire3::VERSION)];
+    let untranslated = [
+        (ALPN, WIRE_VERSION),
+        (wire4::ALPN, wire4::VERSION),
+        (wire3::ALPN, wire3::VERSION),
+    ];
     untranslated.into_iter().chain(released)
 }
 
@@ -80,10 +84,8 @@ impl Wire {
     /// # Errors
     /// The refusal to use as the answer, if the link's version cannot express the request.
     pub(crate) fn request(self, kind: FrameKind, body: Vec<Bytes>) -> Result<Vec<Bytes>, Refusal> {
+        first_version::check_request(self.version, self.server, kind, &body)?;
         match Translation::of(self.version) {
-            None if self.version == wire3::VERSION => {
-                wire3::check_request(self.server, kind, &body).map(|()| body)
-            }
             None => Ok(body),
             Some(released) => released.request(self.server, kind, body),
         }
@@ -94,6 +96,7 @@ impl Wire {
     /// # Errors
     /// The refusal to answer with.
     pub(crate) fn request_today(self, kind: FrameKind, body: Bytes) -> Result<Bytes, Refusal> {
+        let body = self.received(kind, body);
         match Translation::of(self.version) {
             None => Ok(body),
             Some(released) => released.request_today(self.server, kind, body),
@@ -102,6 +105,18 @@ impl Wire {
 
     /// Converts an answer to the link's version.
     pub(crate) fn answer(self, kind: FrameKind, body: Vec<Bytes>) -> (FrameKind, Vec<Bytes>) {
+        // The client would skip a required field without noticing.
+        if self.lacks_tags(kind)
+            && body
+                .first()
+                .is_some_and(|start| tags::cluster_version(start) > 0)
+        {
+            let refusal = Refusal::Version {
+                theirs: self.version,
+                ours: WIRE_VERSION,
+            };
+            return self.answer(FrameKind::Refused, vec![refusal.to_bytes()]);
+        }
         match Translation::of(self.version) {
             None => (kind, body),
             Some(released) => released.answer(self.server, kind, body),
@@ -113,6 +128,7 @@ impl Wire {
     /// # Errors
     /// [`FrameError::Malformed`] if the body is not a valid answer in the link's version.
     pub(crate) fn answer_today(self, kind: FrameKind, body: Bytes) -> Result<Bytes, FrameError> {
+        let body = self.received(kind, body);
         let Some(released) = Translation::of(self.version) else {
             return Ok(body);
         };
@@ -123,8 +139,48 @@ impl Wire {
         })
     }
 
-    /// Returns whether frames need no translation.
-    pub(crate) fn is_today(self) -> bool {
-        self.version >= wire3::VERSION
+    /// Returns whether a received frame of this kind needs no conversion.
+    pub(crate) fn is_today(self, kind: FrameKind) -> bool {
+        self.version >= wire3::VERSION && !self.lacks_tags(kind)
+    }
+
+    /// Whether this is a control message of a version that has no tagged fields.
+    fn lacks_tags(self, kind: FrameKind) -> bool {
+        self.version <= wire4::VERSION && kind == FrameKind::Control
+    }
+
+    fn received(self, kind: FrameKind, body: Bytes) -> Bytes {
+        match self.lacks_tags(kind) {
+            true => tags::untagged(body),
+            false => body,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mneme_proto::control::NodeResponse;
+
+    use super::*;
+
+    /// A section whose tag 99 is required from cluster version 3 on, and has the value `true`.
+    const SECTION: &[u8; 16] = b"\xFFmnemetg\x01\x63\x03\x02\x00\x01\0\0";
+
+    #[test]
+    fn only_a_peer_that_knows_tags_sends_or_gets_a_required_one() {
+        let message = Bytes::from([SECTION, &NodeResponse::Done.to_bytes()[..]].concat());
+        for version in wire3::VERSION..=WIRE_VERSION {
+            let wire = Wire::of(version, Role::Node);
+            let kind = FrameKind::Control;
+            let has_tags = |body: Bytes| tags::cluster_version(&body) == 3;
+            let passes = [
+                wire.request(kind, vec![message.clone()]).is_ok(),
+                wire.answer(kind, vec![message.clone()]).0 == kind,
+                has_tags(wire.request_today(kind, message.clone()).unwrap()),
+                has_tags(wire.answer_today(kind, message.clone()).unwrap()),
+                wire.is_today(kind),
+            ];
+            assert_eq!(passes, [version > wire4::VERSION; 5], "wire {version}");
+        }
     }
 }

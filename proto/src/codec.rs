@@ -1,6 +1,7 @@
 //! Control messages and maps as rkyv archives: written aligned, validated before access.
 //!
 //! bytecheck validates only the structure. The caller must still check the decoded values.
+//! A message may have tagged fields in front of its archive: see `tags.rs`.
 
 use rkyv::api::high::{HighDeserializer, HighSerializer, HighValidator};
 use rkyv::bytecheck::CheckBytes;
@@ -12,6 +13,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use crate::control::{CatalogueRequest, CatalogueResponse, NodeRequest, NodeResponse};
 use crate::map::TableMap;
 use crate::refusal::Refusal;
+use crate::tags::Section;
 
 /// Bytes that are no valid archive of the wanted message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -65,7 +67,26 @@ pub fn encode<T>(value: &T) -> AlignedVec
 where
     T: for<'a> Serialize<HighSerializer<AlignedVec, ArenaHandle<'a>, Error>>,
 {
-    rkyv::to_bytes::<Error>(value).expect("archives of owned data cannot fail")
+    let (archive, section) = archive(value);
+    section.prepend_to(archive)
+}
+
+fn archive<T>(value: &T) -> (AlignedVec, Section)
+where
+    T: for<'a> Serialize<HighSerializer<AlignedVec, ArenaHandle<'a>, Error>>,
+{
+    let (archive, section) = Section::collect(|| rkyv::to_bytes::<Error>(value));
+    (
+        archive.expect("archives of owned data cannot fail"),
+        section,
+    )
+}
+
+/// No field of a map is required: a client must be able to use a table that has a newer option.
+/// Nodes know all options of their cluster's version.
+fn encode_map(map: &TableMap) -> bytes::Bytes {
+    let (archive, section) = archive(map);
+    bytes::Bytes::from_owner(section.all_optional().prepend_to(archive))
 }
 
 /// Archives `value` into shared bytes, ready for a frame.
@@ -87,14 +108,17 @@ where
     T::Archived:
         for<'a> CheckBytes<HighValidator<'a, Error>> + Deserialize<T, HighDeserializer<Error>>,
 {
-    let aligned = align(bytes);
-    rkyv::from_bytes::<T, Error>(&aligned).map_err(|error| CodecError {
+    let decode = || -> Result<T, Box<dyn std::error::Error>> {
+        Section::of(bytes)?.supply(|| Ok(rkyv::from_bytes::<T, Error>(&align(bytes))?))
+    };
+    decode().map_err(|error| CodecError {
         what: short_name::<T>(),
         why: error.to_string(),
     })
 }
 
-/// Validates `bytes` (aligned, as [`align`] returns them) and lends the archive in place.
+/// Validates `bytes` (aligned, as [`align`] returns them) and lends the archive in place. It has no
+/// tagged fields.
 ///
 /// # Errors
 /// [`CodecError`] naming the message.
@@ -121,12 +145,12 @@ pub fn align(bytes: &[u8]) -> AlignedVec {
 /// are generic, so every crate that calls them compiles the whole message again. These methods are
 /// compiled once.
 macro_rules! compiled_once {
-    ($($message:ty),*) => {$(
+    ($encode:ident: $($message:ty),*) => {$(
         impl $message {
             /// Archives the message, ready for a frame.
             #[must_use]
             pub fn to_bytes(&self) -> bytes::Bytes {
-                encode_bytes(self)
+                $encode(self)
             }
 
             /// Validates an archive of the message, of any alignment, and deserialises it.
@@ -140,14 +164,19 @@ macro_rules! compiled_once {
     )*};
 }
 
-compiled_once!(
-    CatalogueRequest,
-    CatalogueResponse,
-    NodeRequest,
-    NodeResponse,
-    Refusal,
-    TableMap
-);
+compiled_once!(encode_bytes: CatalogueRequest, CatalogueResponse);
+compiled_once!(encode_bytes: NodeRequest, NodeResponse, Refusal);
+compiled_once!(encode_map: TableMap);
+
+impl CatalogueRequest {
+    /// The request without its optional fields, which is the same at members of all releases.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn to_required_bytes(&self) -> AlignedVec {
+        let (archive, section) = archive(self);
+        section.without_optional().prepend_to(archive)
+    }
+}
 
 #[cfg(test)]
 mod tests {

@@ -315,7 +315,12 @@ pub enum CatalogueRequest {
     /// Start or stop a drain or a rebalancing, change cluster settings, or finalize an upgrade.
     Maintain(Maintenance),
     /// The moves, settings and versions. `with_rebalance` adds what a rebalancing would move.
-    ListMoves { with_rebalance: bool },
+    ListMoves {
+        with_rebalance: bool,
+        #[cfg(test)]
+        #[rkyv(with = crate::tags::tests::AddedField)]
+        added: String,
+    },
     /// The tables that a stop of this node would leave without service.
     Stoppable { node: String },
     /// The table's copies that were removed from their replica sets, but that live nodes still

@@ -18,6 +18,8 @@ pub mod dense;
 pub mod dtype;
 mod durability;
 pub mod engram;
+#[doc(hidden)]
+pub mod first_version;
 pub mod frame;
 mod frozen;
 pub mod fuzz;
@@ -48,6 +50,8 @@ pub mod readable;
 pub mod records;
 pub mod recovery;
 pub mod refusal;
+#[doc(hidden)]
+pub mod refusal_code;
 pub mod released;
 pub mod repository;
 pub mod retention;
@@ -61,6 +65,8 @@ pub mod status;
 pub mod string_ids;
 pub mod table_limits;
 pub mod table_options;
+#[doc(hidden)]
+pub mod tags;
 pub mod tenant;
 pub mod traffic;
 pub mod translation;
@@ -69,4 +75,6 @@ pub mod views;
 pub mod wire1;
 pub mod wire2;
 pub mod wire3;
+#[doc(hidden)]
+pub mod wire4;
 pub mod words;

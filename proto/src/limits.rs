@@ -22,6 +22,9 @@ pub const BATCH_PULLED_BYTES_MAX: usize = FRAME_BODY_BYTES_MAX as usize / 2;
 /// The largest control message; a map of 4096 shards is well below it.
 pub const CONTROL_BODY_BYTES_MAX: u32 = 8 << 20;
 
+/// The most tags in one message. It bounds the memory for a section and the search for a tag in it.
+pub(crate) const TAGS_MAX: usize = 256;
+
 /// The most shards of one table.
 pub const SHARDS_MAX: u32 = 4096;
 

@@ -12,9 +12,14 @@ use crate::grant::Level;
 use crate::ids::{Epoch, ShardIndex, TableGeneration};
 use crate::limits::ERROR_KEYS_NAMED_MAX;
 use crate::readable::bytes;
+use crate::refusal_code::{Code, WithCodes};
 use crate::schema::{SchemaError, TableSpec};
 use crate::table_limits::MAX_BYTES;
+use crate::tags::{SNAPSHOT_CODES, UNAVAILABLE_CODES};
 use crate::tenant::{Quota, over_quota_line, split_name};
+
+#[doc(inline)]
+pub use crate::refusal_code::OUT_OF_SERVICE;
 
 /// Why a request was refused. A refused request, or refused part of one, changed nothing.
 #[serializable]
@@ -123,7 +128,10 @@ pub enum Refusal {
     StaleIncarnation { node: String },
     /// The catalogue has no leader, or the node is not ready; worth a retry.
     #[error("unavailable: {why}")]
-    Unavailable { why: String },
+    Unavailable {
+        #[rkyv(with = WithCodes<UNAVAILABLE_CODES>)]
+        why: String,
+    },
     /// Something that should not happen; the peer's log says more.
     #[error("internal error: {why}")]
     Internal { why: String },
@@ -182,7 +190,10 @@ pub enum Refusal {
     /// A snapshot was aborted, or its files cannot be written or read. A restore may have stored
     /// some rows.
     #[error("{why}")]
-    Snapshot { why: String },
+    Snapshot {
+        #[rkyv(with = WithCodes<SNAPSHOT_CODES>)]
+        why: String,
+    },
     /// A tenant has reached one of its limits. The figures are those of the whole cluster.
     #[error("{}", over_quota_line(tenant, *quota, [*asked, *used, *limit], *retry_after_ms))]
     OverQuota {
@@ -263,6 +274,17 @@ impl Refusal {
             state: state.into(),
             remedy: remedy.into(),
         }
+    }
+
+    /// `what` must wait until the cluster has `version`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn needs_cluster_version(what: &str, version: u32) -> Self {
+        let remedy = "upgrade all nodes and members, and run `mneme cluster finalize`";
+        Self::schema(
+            what,
+            format!("it needs cluster version {version}: {remedy}"),
+        )
     }
 
     /// One request alone asks for more than `limit`.
@@ -367,7 +389,7 @@ impl Refusal {
     /// Whether rows are unavailable until an operator acts, so that a call need not wait for them.
     #[must_use]
     pub fn is_out_of_service(&self) -> bool {
-        matches!(self, Self::Unavailable { why } if why.contains(OUT_OF_SERVICE))
+        self.has_code(Code::OutOfService)
     }
 }
 
@@ -400,10 +422,6 @@ fn missing_keys_line(keys: &[u64], total: u64) -> String {
     let have = if total == 1 { "key has" } else { "keys have" };
     format!("{total} {have} no row: {}{more}", named.join(", "))
 }
-
-/// Part of `why` in the [`Refusal::Unavailable`] of a shard that needs an operator. Nodes of all
-/// releases use these words.
-pub const OUT_OF_SERVICE: &str = "out of service";
 
 /// `what` of the [`Refusal::Limit`] of a full pool.
 pub const POOL_BYTES: &str = "bytes of the node's pool";

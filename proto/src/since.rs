@@ -14,6 +14,8 @@
 //! `skip_serializing_if = "mneme_proto::since::omits::<5, _>"`, and a variant's first field takes
 //! `serialize_with = "mneme_proto::since::needs::<5, _, _>"`.
 //!
+//! A type that is also part of a message gains a tagged field instead: see `tags.rs`.
+//!
 //! serde passes no context to these functions, so the record's version is kept in a thread-local.
 
 use std::cell::Cell;
@@ -61,7 +63,7 @@ pub fn writing<T>(oldest: u32, write: impl Fn(u32) -> T) -> T {
     written
 }
 
-fn need(version: u32) {
+pub(crate) fn need(version: u32) {
     let (writing, needed) = WRITING.get();
     WRITING.set((writing, needed.max(version)));
 }

@@ -21,14 +21,8 @@ use crate::retention::{AgeClock, Usage};
 use crate::schema::{KeyType, TableSpec};
 use crate::string_ids;
 
-/// The text in a node's [`Refusal::Snapshot`](crate::refusal::Refusal::Snapshot) that marks a
-/// lane's failure as transient. Nodes of all releases use it.
-pub const TAKE_AGAIN: &str = "take the snapshot again";
-/// As [`TAKE_AGAIN`], for a lane that has held pushes back for too long.
-pub const PUSHES_WAITED: &str = "while pushes were waiting for it";
-/// As [`TAKE_AGAIN`], for a lane that the node does not know.
-pub const LANE_FORGOTTEN: &str =
-    "the node has restarted, or has not heard of this client for too long";
+#[doc(inline)]
+pub use crate::refusal_code::{LANE_FORGOTTEN, PUSHES_WAITED, TAKE_AGAIN};
 
 /// A snapshot's random id, which is part of the names of its files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]

@@ -1,8 +1,8 @@
 //! The settings of a table that are not part of [`TableSpec`].
 //!
 //! Programs build a `TableSpec` as a struct literal, so a new field would break them. Every new
-//! setting of a table is a field of [`TableOptions`] instead. The options travel beside the spec in
-//! maps, in the catalogue's records and in the nodes' records.
+//! setting of a table is a tagged field of [`TableOptions`] instead (see `tags.rs`). The options
+//! travel beside the spec in maps, in the catalogue's records and in the nodes' records.
 
 use std::fmt;
 use std::str::FromStr;
@@ -83,6 +83,10 @@ pub struct TableOptions {
     /// How often the ages of all rows were set to zero, because an option of `retention` was
     /// switched on. Only the catalogue sets it.
     pub age_resets: u32,
+    #[cfg(test)]
+    #[rkyv(with = crate::tags::tests::AddedOption)]
+    #[serde(default, with = "crate::tags::tests::AddedOption")]
+    pub(crate) added: Option<u64>,
 }
 
 impl TableOptions {

@@ -2,20 +2,24 @@
 
 /// Version of frames and control messages. No release speaks it yet, so it may still change: see
 /// [`released`](crate::released).
-pub const WIRE_VERSION: u16 = 4;
+pub const WIRE_VERSION: u16 = 5;
 
 /// The oldest version that clients may still speak: [`wire1`](crate::wire1).
 pub const WIRE_VERSION_MIN: u16 = 1;
 
 /// ALPN of data and control connections; carries the version.
-pub const ALPN: &[u8] = b"mneme/4";
+pub const ALPN: &[u8] = b"mneme/5";
 
 /// Version of a region's header page and slab layout.
 pub const LAYOUT_VERSION: u32 = 1;
 
 /// Version of the catalogue's log entries and snapshots. No release writes it yet, so it may still
 /// change: see `meta/src/log_store/format.rs`.
-pub const CATALOGUE_VERSION: u32 = 5;
+pub const CATALOGUE_VERSION: u32 = 6;
+
+/// The first catalogue format whose records have tagged fields.
+#[doc(hidden)]
+pub const CATALOGUE_VERSION_TAGGED: u32 = 6;
 
 /// The catalogue format of the first cluster version. A record is written in it unless it holds
 /// something that only a later format has.
@@ -30,6 +34,10 @@ pub const CLUSTER_VERSION_FIRST: u32 = 1;
 /// primaries with a faulty disk or unreachable backups are replaced.
 pub const CLUSTER_VERSION_SECOND: u32 = 2;
 
+/// The third cluster version: wire 5, catalogue 6 and node records 4, which have tagged fields.
+#[doc(hidden)]
+pub const CLUSTER_VERSION_THIRD: u32 = 3;
+
 /// The cluster versions that this release speaks.
 pub const CLUSTER_VERSIONS: std::ops::RangeInclusive<u32> =
-    CLUSTER_VERSION_FIRST..=CLUSTER_VERSION_SECOND;
+    CLUSTER_VERSION_FIRST..=CLUSTER_VERSION_THIRD;

@@ -358,6 +358,10 @@ impl Background for Node {
         Self::grantee_of(self, peer)
     }
 
+    fn cluster_version(&self) -> u32 {
+        Self::cluster_version(self)
+    }
+
     async fn read_file(
         &self,
         joiner: &str,

@@ -3,6 +3,7 @@
 use std::io;
 
 use mneme_proto::refusal::Refusal;
+use mneme_proto::refusal_code::IS_DAMAGED;
 
 use crate::FORMAT_VERSION_QUANTIZED;
 
@@ -19,7 +20,7 @@ pub enum Error {
         cause: io::Error,
     },
     /// A file is missing, cut off or changed.
-    #[error("{file} is damaged: {why}")]
+    #[error("{file}{IS_DAMAGED}{why}")]
     Damaged {
         /// The file.
         file: String,

@@ -4,7 +4,7 @@
 use std::fs;
 use std::process::Command;
 
-use mneme_tests::fleet::Fleet;
+use mneme_tests::fleet::{Fleet, NodeSetup};
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::Rows;
 use mneme_tests::wait_until;
@@ -269,6 +269,32 @@ fn a_backup_fills_an_empty_cluster_and_leaves_the_grants() {
         &format!("catalogue rebuild --from {file}"),
         &["nothing to rebuild"],
     );
+}
+
+/// At the new catalogue's version, a cluster whose upgrade is unfinished would shut out its nodes.
+#[test]
+fn a_rebuild_keeps_the_cluster_version() {
+    let older = "export MNEME_TEST_CLUSTER_VERSION=2";
+    let mut fleet = Fleet::start(&[]);
+    fleet.meta.kill();
+    fleet.wipe_member(1);
+    fleet.start_member_after(1, older);
+    fleet.add_ready(NodeSetup::with_mib(128));
+    for version in [2, 3] {
+        // A node stores the history before it stores a table.
+        fleet.ok(&format!("table create t{version} {ROW}"));
+        fleet.stop(0);
+        fleet.lose_catalogue();
+        fleet.start_again(0);
+        until_awaited(&fleet, 1);
+        fleet.ok("catalogue rebuild");
+        assert_eq!(fleet.ok("cluster show")["cluster_version"], version);
+        fleet.nodes[0].line("ready");
+        wait_until(SOON, "cluster version 3", || {
+            let finalized = fleet.mneme().run("cluster finalize --json");
+            finalized.code == 0 && finalized.json()["cluster_version"] == 3
+        });
+    }
 }
 
 /// I-1: `n0` has a removed copy, which is all that is left when `n1` burns after a rebuild.

@@ -42,5 +42,6 @@ mod replicas;
 mod retries;
 mod snapshots;
 mod storm;
+mod tagged_fields;
 mod threads;
 mod versions;

@@ -5,6 +5,7 @@ use std::fmt::Display;
 use mneme_client::{ClientError, NodeFault};
 use mneme_files::FileError;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::refusal_code::Code;
 
 use super::CreatedAll;
 use crate::{ImportError, Refused};
@@ -79,8 +80,8 @@ impl SnapshotError {
     /// Whether a snapshot's file is missing or changed, as opposed to out of reach.
     pub(super) fn is_damage(&self) -> bool {
         match self.refusal() {
-            Some(Refusal::Snapshot { why }) => why.contains(" is damaged: "),
-            _ => matches!(
+            Some(refusal) => refusal.has_code(Code::SnapshotDamaged),
+            None => matches!(
                 self.root(),
                 Self::Files(mneme_snapshot::Error::Damaged { .. })
             ),

@@ -1,7 +1,7 @@
 //! Bytes of one record on disk: a version, then postcard.
 //!
 //! ```text
-//! record = version u32 LE, postcard body
+//! record = version u32 LE, from version 6 on the required tagged fields, postcard body
 //! ```
 //!
 //! Every record carries its version, so that a log written by several releases is read record by
@@ -19,7 +19,8 @@
 //! * A new command, outcome, refusal or other variant goes to the end of its enumeration, and
 //!   takes the attribute of [`mneme_proto::since`] for variants.
 //! * A new field takes the attributes of [`mneme_proto::since`], with the version to come. In older
-//!   records it is its type's default. A new setting of a table is a field of `TableOptions`.
+//!   records it is its type's default. A type of `proto`, such as `TableOptions`, gains a
+//!   tagged field instead (`proto/src/tags.rs`).
 //! * Nothing is taken away, reordered or given another type: leave the old field, and add one.
 //!
 //! `tests/api/golden.rs` fails where one of these is missed. When a version is released, its
@@ -27,7 +28,10 @@
 //! `CATALOGUE_VERSION`.
 
 use mneme_proto::since;
-use mneme_proto::version::{CATALOGUE_VERSION, CATALOGUE_VERSION_FIRST};
+use mneme_proto::tags::{Section, TagError};
+use mneme_proto::version::{
+    CATALOGUE_VERSION, CATALOGUE_VERSION_FIRST, CATALOGUE_VERSION_TAGGED, CLUSTER_VERSION_THIRD,
+};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -82,9 +86,32 @@ pub enum FormatError {
 /// # Errors
 /// [`FormatError::Encode`].
 pub fn encode<T: Serialize>(what: &'static str, value: &T) -> Result<Vec<u8>, FormatError> {
-    let write = |version: u32| postcard::to_extend(value, version.to_le_bytes().to_vec());
-    let written = since::writing(CATALOGUE_VERSION_FIRST, write);
+    let written = since::writing(CATALOGUE_VERSION_FIRST, |version| {
+        let head = version.to_le_bytes().to_vec();
+        let (record, section) = Section::collect(|| postcard::to_extend(value, head));
+        let mut record = record?;
+        if version >= CATALOGUE_VERSION_TAGGED {
+            // A member that skipped an optional field would have another state than the others.
+            record.splice(
+                VERSION_BYTES..VERSION_BYTES,
+                section.without_optional().to_bytes(),
+            );
+        }
+        Ok(record)
+    });
     written.map_err(|source| FormatError::Encode { what, source })
+}
+
+/// The cluster version from which all members can read `value`, or 0 if it fits format 5. What
+/// needs that format is refused where the request is answered.
+pub(crate) fn cluster_version<T: Serialize>(value: &T) -> u32 {
+    since::writing(CATALOGUE_VERSION_TAGGED - 1, |version| {
+        let (_, section) = Section::collect(|| postcard::to_io(value, std::io::sink()));
+        match version >= CATALOGUE_VERSION_TAGGED {
+            true => section.cluster_version().max(CLUSTER_VERSION_THIRD),
+            false => 0,
+        }
+    })
 }
 
 /// Decodes a record. `what` names it in errors.
@@ -95,8 +122,21 @@ pub fn decode<T: DeserializeOwned>(what: &'static str, record: &[u8]) -> Result<
     let split = record.split_first_chunk::<VERSION_BYTES>();
     let version = split.map_or(0, |(version, _)| u32::from_le_bytes(*version));
     check_version(what, record.len(), version)?;
-    since::reading(version, || postcard::from_bytes(&record[VERSION_BYTES..]))
-        .map_err(|source| FormatError::Damaged { what, source })
+    let decoded = since::reading(version, || {
+        let (section, body) = match version >= CATALOGUE_VERSION_TAGGED {
+            true => Section::split(&record[VERSION_BYTES..])?,
+            false => (Section::default(), &record[VERSION_BYTES..]),
+        };
+        section.supply(|| Ok(postcard::from_bytes(body)?))
+    });
+    decoded.map_err(|error| match error {
+        TagError::Damaged(source) => FormatError::Damaged { what, source },
+        // An unknown required field makes the record one of the next format, at least.
+        TagError::Unknown(_) => FormatError::Newer {
+            what,
+            found: CATALOGUE_VERSION + 1,
+        },
+    })
 }
 
 /// Refuses a version that this release cannot read. `bytes` is the length of the record.
@@ -114,6 +154,8 @@ pub(super) fn check_version(
 
 #[cfg(test)]
 mod tests {
+    use mneme_proto::tags::Tag;
+
     use super::*;
     use crate::state::State;
     use crate::state::command::Command;
@@ -140,6 +182,30 @@ mod tests {
         let record = encode("x", &state).unwrap();
         assert_eq!(format(&record), 5);
         assert_eq!(decode::<State>("x", &record).unwrap(), state);
+    }
+
+    /// A later form of a `u64`.
+    #[derive(Debug, PartialEq, Serialize, serde::Deserialize)]
+    struct Later(
+        u64,
+        #[serde(with = "Tag::<60_000, 3>")] u8,
+        #[serde(with = "Tag::<60_001>")] u8,
+    );
+
+    #[test]
+    fn only_a_required_field_is_stored_and_needs_the_third_cluster_version() {
+        let optional = Later(7, 0, 9);
+        assert_eq!(cluster_version(&optional), 0);
+        assert_eq!(encode("x", &optional).unwrap(), encode("x", &7u64).unwrap());
+
+        let required = [optional, Later(7, 8, 9)];
+        assert_eq!(cluster_version(&required), 3);
+        let record = encode("x", &required).unwrap();
+        assert_eq!(record[0], 6);
+        let read: [Later; 2] = decode("x", &record).unwrap();
+        assert_eq!(read, [Later(7, 0, 0), Later(7, 8, 0)]);
+        let unknown = decode::<[u64; 2]>("x", &record).unwrap_err();
+        assert_contains!(unknown, "start the newer release again");
     }
 
     #[test]

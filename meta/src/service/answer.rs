@@ -12,6 +12,7 @@ use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
 use mneme_proto::ids::TableId;
 use mneme_proto::lineage::Lineage;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::refusal_code::NOT_FOUNDED;
 use ring::digest::{Context, SHA256};
 
 use crate::raft::{DiskId, MemberNode};
@@ -85,7 +86,7 @@ impl RequestOrigin<'_> {
 fn identity(number: u64, request: &CatalogueRequest) -> u64 {
     let mut digest = Context::new(&SHA256);
     digest.update(&number.to_le_bytes());
-    digest.update(&request.to_bytes());
+    digest.update(&request.to_required_bytes());
     let digest = digest.finish();
     let (first, _) = digest
         .as_ref()
@@ -422,7 +423,7 @@ impl Member {
             .read(|s| (s.cluster(), s.revision(), s.term(), s.is_young()));
         let cluster = cluster.ok_or_else(|| Refusal::Unavailable {
             why: match self.group.members().is_empty() && !self.was_emptied() {
-                true => super::bootstrap::NOT_FOUNDED.into(),
+                true => NOT_FOUNDED.into(),
                 false => "the member has not applied its log yet".into(),
             },
         })?;

@@ -10,6 +10,7 @@ use mneme_proto::frame::FrameKind;
 use mneme_proto::ids::ClusterId;
 use mneme_proto::mix64::mix64;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::refusal_code::Code;
 use mneme_proto::version::CLUSTER_VERSION_FIRST;
 use openraft::ServerState;
 use tokio::time::{sleep, timeout};
@@ -208,9 +209,6 @@ pub(super) fn was_removed(member: u64) -> String {
     )
 }
 
-/// How a member that has never been in a Raft group refuses `Hello`.
-pub(super) const NOT_FOUNDED: &str = "the catalogue is not founded yet";
-
 impl Catalogue {
     /// Like [`Catalogue::ready`], but founds a cluster if this member belongs to none and all
     /// members that it was told to join belong to none either. Only one member of a group may call
@@ -268,5 +266,5 @@ async fn is_new(endpoint: &Endpoint, member: &HostPort) -> Option<bool> {
         FrameKind::Refused => CatalogueResponse::Refused(Refusal::from_bytes(&body).ok()?),
         _ => CatalogueResponse::from_bytes(&body).ok()?,
     };
-    Some(answer == CatalogueResponse::Refused(Refusal::unavailable(NOT_FOUNDED)))
+    Some(matches!(answer, CatalogueResponse::Refused(why) if why.has_code(Code::NotFounded)))
 }

@@ -14,7 +14,7 @@ use crate::elections::Elections;
 use crate::limits::WRITE_WAIT;
 use crate::log_store::LogStore;
 use crate::log_store::database::CatalogueStore;
-use crate::log_store::format::FormatError;
+use crate::log_store::format::{self, FormatError};
 use crate::metrics::Metrics;
 use crate::network::transport::Transport;
 use crate::network::{Peers, Wire};
@@ -212,6 +212,9 @@ impl Member {
     /// Like `commit`, but does not first record this leader in the catalogue's history.
     pub(super) async fn propose(&self, command: Command) -> Result<Outcome, Declined> {
         self.store.has_room().map_err(Refusal::unavailable)?;
+        let version = format::cluster_version(&command);
+        self.view
+            .read(|state| state.upkeep().check_version("this change", version))?;
         match self.raft.client_write(command).await?.data {
             Outcome::Refused(refusal) => Err(refusal.into()),
             outcome => Ok(outcome),

@@ -13,7 +13,7 @@ use mneme_proto::lineage::{self, Leader, Lineage};
 use mneme_proto::records::{NodeRecords, RebuildPlan, RememberedTable};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::tenant::ADMIN_PREFIX;
-use mneme_proto::version::CLUSTER_VERSION_FIRST;
+use mneme_proto::version::{CLUSTER_VERSION_FIRST, CLUSTER_VERSION_SECOND};
 use tokio::time::{sleep, timeout};
 
 use crate::limits::{REMEMBER_PARTS_MAX, REMEMBERED_WITHIN, RETURN_WAIT};
@@ -152,8 +152,8 @@ fn drop_former_admins(backup: &mut CatalogueBackup, records: &[NodeRecords]) {
     }
 }
 
-/// Returns the rebuild command and its plan. The rebuilt cluster has version 2 if the nodes
-/// have recorded any catalogue leaders, and otherwise version 1.
+/// Returns the rebuild command and its plan. The rebuilt cluster keeps its version. Nodes record
+/// that from version 3 on. In version 2 they record only leaders, and in version 1 neither.
 fn plan_rebuild(
     upkeep: &Upkeep,
     records: &[NodeRecords],
@@ -165,12 +165,12 @@ fn plan_rebuild(
         drop_former_admins(backup, records);
     }
     let (rebuilt, plan) = plan_from(records, backup.as_ref())?;
-    let version = upkeep.version;
     let has_history = !lineage.leaders.is_empty();
-    if version == CLUSTER_VERSION_FIRST && !has_history && backup.is_none() {
+    if upkeep.version == CLUSTER_VERSION_FIRST && !has_history && backup.is_none() {
         return Ok((Command::Rebuild(rebuilt), plan));
     }
-    upkeep.check_second_version("this rebuild")?;
+    let version = lineage.cluster_version.max(CLUSTER_VERSION_SECOND);
+    upkeep.check_version("this rebuild", version)?;
     if let Some(backup) = &backup {
         let is_same_term = backup.lineage.revision.term() == lineage.revision.term();
         if is_same_term && backup.lineage.diverges_from(&lineage) {

@@ -66,14 +66,15 @@ impl Upkeep {
     /// # Errors
     /// [`Refusal::Schema`] with the remedy.
     pub(crate) fn check_second_version(&self, what: &str) -> Result<(), Refusal> {
-        if self.has_second_version() {
-            return Ok(());
+        self.check_version(what, CLUSTER_VERSION_SECOND)
+    }
+
+    /// Refuses `what` until the cluster has `version`.
+    pub(crate) fn check_version(&self, what: &str, version: u32) -> Result<(), Refusal> {
+        match self.version >= version {
+            true => Ok(()),
+            false => Err(Refusal::needs_cluster_version(what, version)),
         }
-        Err(Refusal::schema(
-            what,
-            "it needs cluster version 2: upgrade all nodes and members, and run `mneme \
-                  cluster finalize`",
-        ))
     }
 
     /// Refuses a `TENANT/NAME` grantee before cluster version 2: older servers cannot interpret it.

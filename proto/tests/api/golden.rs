@@ -21,7 +21,7 @@ use mneme_proto::schema::{Dtype, RowSchema};
 use mneme_proto::tenant::TenantRequest;
 use mneme_proto::translation::Server;
 use mneme_proto::version::WIRE_VERSION;
-use mneme_proto::wire3;
+use mneme_proto::{first_version, wire3, wire4};
 use proptest::prelude::*;
 use zerocopy::IntoBytes;
 
@@ -35,7 +35,7 @@ fn golden_path(name: &str, version: u16) -> PathBuf {
 }
 
 /// The newest version of the wire that a release speaks. A later one has no golden files yet.
-const WIRE_VERSION_RELEASED: u16 = 4;
+const WIRE_VERSION_RELEASED: u16 = wire4::VERSION;
 
 /// The released versions whose messages have the same bytes as today's.
 const UNTRANSLATED: RangeInclusive<u16> = wire3::VERSION..=WIRE_VERSION_RELEASED;
@@ -108,9 +108,9 @@ pins_archives!(node_response, NodeResponse, samples::node_responses());
 pins_archives!(refusal, Refusal, samples::refusals());
 pins_archives!(table_map, TableMap, vec![samples::map()]);
 
-/// A server of version 3 is sent the requests that its release had, and no others.
+/// An older server is sent the requests that its release had, and no others.
 #[test]
-fn version_3_is_sent_only_what_it_knows() {
+fn a_released_server_is_sent_only_what_it_knows() {
     let catalogue = samples::catalogue_requests();
     let catalogue: Vec<_> = catalogue.iter().map(CatalogueRequest::to_bytes).collect();
     let node = Vec::from_iter(samples::node_requests().iter().map(NodeRequest::to_bytes));
@@ -118,14 +118,17 @@ fn version_3_is_sent_only_what_it_knows() {
         (Server::Catalogue, "catalogue_request", catalogue),
         (Server::Node, "node_request", node),
     ] {
-        let is_sent = |request: &&bytes::Bytes| {
-            wire3::check_request(server, FrameKind::Control, &[(*request).clone()]).is_ok()
-        };
-        let sent = listed(requests.iter().filter(is_sent).map(|bytes| bytes.to_vec()));
-        assert!(
-            sent == std::fs::read(golden_path(name, 3)).unwrap(),
-            "{name}"
-        );
+        for version in UNTRANSLATED {
+            let is_sent = |request: &&bytes::Bytes| {
+                let body = [(*request).clone()];
+                first_version::check_request(version, server, FrameKind::Control, &body).is_ok()
+            };
+            let sent = listed(requests.iter().filter(is_sent).map(|bytes| bytes.to_vec()));
+            assert!(
+                sent == std::fs::read(golden_path(name, version)).unwrap(),
+                "{name}"
+            );
+        }
     }
 }
 

@@ -43,6 +43,11 @@ impl Node {
         self.catalogue.grantee_of(peer)
     }
 
+    /// The cluster version as of the last heartbeat.
+    pub(crate) fn cluster_version(&self) -> u32 {
+        self.catalogue.cluster_version()
+    }
+
     async fn work_on(
         &self,
         peer: &Certificate,

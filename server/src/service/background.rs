@@ -36,6 +36,9 @@ pub(crate) trait Background: Send + Sync + 'static {
     /// The name for `peer` in the grant that a permission error suggests.
     fn grantee_of(&self, peer: &Certificate) -> String;
 
+    /// The cluster version as of the last heartbeat.
+    fn cluster_version(&self) -> u32;
+
     /// Answers the node `joiner`, which asks for the files of a sealed shard.
     fn read_file(
         &self,

@@ -21,11 +21,20 @@ use crate::tables::{Table, access};
 const NAMED: &str = "`NodeRequest::needs` names the request's table";
 
 impl<B: Background> Service<B> {
+    /// Decodes a request, unless it has a field that must wait for a later cluster version.
+    fn decode(&self, body: &[u8]) -> Result<NodeRequest, Refusal> {
+        let version = mneme_proto::tags::cluster_version(body);
+        if version > self.background.cluster_version() {
+            return Err(Refusal::needs_cluster_version("this request", version));
+        }
+        NodeRequest::from_bytes(body).map_err(malformed)
+    }
+
     pub(super) async fn control(&self, context: &RequestContext<'_>, body: &[u8]) -> Answered {
         let caller = context.caller;
         let peer = caller.certificate;
         let sharing = &self.sharing;
-        let request = NodeRequest::from_bytes(body).map_err(malformed)?;
+        let request = self.decode(body)?;
         let named = self.table_of_control(caller, &request).await?;
         let table = || named.as_ref().expect(NAMED);
         let renew = |session, applied| {

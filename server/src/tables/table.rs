@@ -127,7 +127,7 @@ pub enum Outage {
     #[error("being recovered from disk: try again later")]
     Recovering,
     /// It could not be loaded or recovered. Its files are kept.
-    #[error("out of service: {0}: {remedy}", remedy = .0.remedy())]
+    #[error("{OUT_OF_SERVICE}: {0}: {remedy}", remedy = .0.remedy())]
     Failed(Arc<LogError>),
 }
 
@@ -146,7 +146,7 @@ impl Outage {
                 used,
                 limit,
             }) if what == POOL_BYTES => format!(
-                "out of service: it needs {} of memory, and {} of {} are free: {}",
+                "{OUT_OF_SERVICE}: it needs {} of memory, and {} of {} are free: {}",
                 bytes(*asked),
                 bytes(limit.saturating_sub(*used)),
                 bytes(*limit),
@@ -154,10 +154,10 @@ impl Outage {
             ),
             _ if !error.is_damage() => self.to_string(),
             _ if is_sealed => {
-                format!("out of service: {error}: {restore}, or import the table again")
+                format!("{OUT_OF_SERVICE}: {error}: {restore}, or import the table again")
             }
             _ => format!(
-                "out of service: {error}: {restore}, or keep what can be read with `mneme table \
+                "{OUT_OF_SERVICE}: {error}: {restore}, or keep what can be read with `mneme table \
                  recover {table}`, or reset the table"
             ),
         }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use mneme_client::blocking::Client;
 use mneme_client::{ClientError, NodeFault};
 use mneme_proto::refusal::Refusal;
-use mneme_proto::snapshot::{LANE_FORGOTTEN, PUSHES_WAITED, TAKE_AGAIN};
+use mneme_proto::refusal_code::{Code, TAKE_AGAIN};
 
 use super::{PendingSnapshot, Snapshot};
 use crate::Progress;
@@ -116,9 +116,7 @@ pub(super) fn wait(pause: Duration, progress: OnProgress<'_>) -> Result<(), Snap
 /// after the first attempt, so a node that was dead from the start fails the snapshot at once.
 pub(super) fn is_transient(error: &SnapshotError, is_repeated: bool) -> bool {
     match (error.root(), error.refusal()) {
-        (_, Some(Refusal::Snapshot { why })) => [TAKE_AGAIN, PUSHES_WAITED, LANE_FORGOTTEN]
-            .iter()
-            .any(|words| why.contains(words)),
+        (_, Some(refusal @ Refusal::Snapshot { .. })) => refusal.has_code(Code::SnapshotTransient),
         (SnapshotError::Node { .. }, Some(refusal)) => {
             use Refusal::{GenerationGone, NotServed, WrongEpoch};
             let has_moved = matches!(

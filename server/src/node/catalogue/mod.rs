@@ -125,9 +125,14 @@ impl CatalogueConnection {
         self.term.load(Ordering::Relaxed)
     }
 
+    /// The cluster version as of the last heartbeat; 0 before it.
+    pub(super) fn cluster_version(&self) -> u32 {
+        self.version.load(Ordering::Relaxed)
+    }
+
     /// Whether the cluster is known to have version 2 or a later one.
     pub(super) fn has_second_version(&self) -> bool {
-        self.version.load(Ordering::Relaxed) >= CLUSTER_VERSION_SECOND
+        self.cluster_version() >= CLUSTER_VERSION_SECOND
     }
 
     /// The name for `peer` in the grant that a permission error suggests. It omits the tenant at

@@ -2,10 +2,8 @@
 //! an rkyv archive. It is replaced as a whole, so that a crash leaves either the old record or the
 //! new one.
 //!
-//! Archives are positional, so every record carries a format version. The `table` record changes
-//! with the messages that carry tables: its format is the last wire version that changed them, and
-//! the types of that version read it. To add a field to [`IncarnationRecord`] or [`MutableRecord`],
-//! keep the old type for the formats that use it, and decode those formats with the old type. An
+//! Formats 1 to 3 are the wire versions whose types read the `table` record. From then on records
+//! gain only tagged fields (`proto/src/tags.rs`), and have format 4 if one of these is required. An
 //! older release refuses a newer format and names it in the error.
 
 use std::fs::{self, File};
@@ -16,7 +14,8 @@ use mneme_proto::codec::{self, CodecError, Message};
 use mneme_proto::ids::{ClusterId, Epoch, Incarnation, NodeId, ShardIndex};
 use mneme_proto::records::TableRecord;
 use mneme_proto::translation::Translation;
-use mneme_proto::{wire1, wire3};
+use mneme_proto::version::CLUSTER_VERSIONS;
+use mneme_proto::{tags, wire1, wire3};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::DataError;
@@ -26,7 +25,9 @@ use crate::log::JournalRecord;
 
 const MAGIC: [u8; 4] = *b"MNDR";
 /// Version of the records and of the directory's layout.
-const FORMAT: u32 = wire3::VERSION as u32;
+const FORMAT: u32 = 4;
+/// The format of a record without required fields, which releases from 0.3.0 on read.
+const FORMAT_3: u32 = wire3::VERSION as u32;
 /// The format that nodes of version 1 wrote.
 const FORMAT_1: u32 = wire1::VERSION as u32;
 const HEADER_BYTES: usize = 12;
@@ -99,9 +100,13 @@ pub(super) fn table_record(format: u32, archive: &[u8]) -> Result<TableRecord, C
 /// Writes a record in place of the former one.
 pub(super) fn write_record<T: Message>(path: &Path, value: &T) -> Result<(), DataError> {
     let body = codec::encode(value);
+    let format = match tags::cluster_version(&body) {
+        0 => FORMAT_3,
+        _ => FORMAT,
+    };
     replace(path, |file| {
         file.write_all(&MAGIC)?;
-        file.write_all(&FORMAT.to_le_bytes())?;
+        file.write_all(&format.to_le_bytes())?;
         file.write_all(&crc32c::crc32c(&body).to_le_bytes())?;
         file.write_all(&body)
     })
@@ -122,10 +127,13 @@ pub(super) fn unless_damaged<T>(
     }
 }
 
+/// Whether a record has a later format, or is intact and has a field of a later cluster version.
 fn is_newer(path: &Path) -> bool {
     let mut start = [[0; 4]; 2];
     let read = File::open(path).and_then(|mut file| file.read_exact(start.as_flattened_mut()));
+    let needed = read_record_as(path, |_, body| Ok(tags::cluster_version(body)));
     read.is_ok() && start[0] == MAGIC && u32::from_le_bytes(start[1]) > FORMAT
+        || needed.is_ok_and(|needed| needed > Some(*CLUSTER_VERSIONS.end()))
 }
 
 /// Reads a record whose encoding is the same in all formats. Returns `None` if it is missing.
@@ -174,4 +182,35 @@ pub(super) fn read_record_as<T>(
     decode(format, body)
         .map(Some)
         .map_err(|e| DataError::record(path, e.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use mneme_proto::tags::Tag;
+
+    use super::*;
+
+    /// A `u32` as a later release writes it, with an optional field and a required one.
+    #[derive(Debug, PartialEq, Archive, Serialize, Deserialize)]
+    struct Later(
+        u32,
+        #[rkyv(with = Tag<60_000>)] u8,
+        #[rkyv(with = Tag<60_001, 99>)] u8,
+    );
+
+    #[test]
+    fn an_unknown_field_is_skipped_or_refused_but_never_taken_for_damage() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("record");
+        let mut damage = Vec::new();
+        let mut format_and_value = |later: Later| {
+            write_record(&path, &later).unwrap();
+            assert_eq!(read_record(&path).unwrap(), Some(later));
+            let value = unless_damaged(read_record::<u32>(&path), &mut damage);
+            (fs::read(&path).unwrap()[4], value)
+        };
+        assert_matches!(format_and_value(Later(7, 8, 0)), (3, Ok(Some(7))));
+        assert_matches!(format_and_value(Later(7, 0, 9)), (4, Err(_)));
+        assert!(damage.is_empty());
+    }
 }

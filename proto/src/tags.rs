@@ -1,0 +1,316 @@
+//! Tagged fields, by which a released message or record gains a field and keeps its bytes.
+//!
+//! Archives and postcard are positional, so a reader cannot skip a field that it does not know. A
+//! tagged field takes no room in them. Its values travel in a section in front, under a number:
+//!
+//! ```text
+//! message = [MAGIC, postcard of the columns, zeros to a multiple of 16] archive
+//! column  = tag, cluster version (0 if optional), postcard of (occurrence, value) pairs
+//! ```
+//!
+//! A field occurs many times in a message that has a list, so each value names its occurrence.
+//! Default values are left out, and so is an empty section. An archive is read from its end, so
+//! releases up to 0.4.0 never see the section, not even that of a map within an answer.
+//!
+//! To add a field at any depth, declare the next free [`Tag`] in this file, and mark the field:
+//!
+//! ```ignore
+//! #[rkyv(with = tags::Priority)]
+//! #[serde(default, with = "tags::Priority")] // if the type has a serde form
+//! pub priority: u8,
+//! ```
+//!
+//! A tag belongs to one field for ever. The field's type never changes, and has no tagged fields.
+//!
+//! serde passes no context to a field, so the section in use is kept in a thread-local.
+
+use std::cell::RefCell;
+use std::mem::{ManuallyDrop, replace};
+
+use bytes::Bytes;
+use rkyv::Place;
+use rkyv::rancor::{Fallible, ResultExt, Source};
+use rkyv::util::AlignedVec;
+use rkyv::with::{ArchiveWith, DeserializeWith, SerializeWith};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::limits::TAGS_MAX;
+use crate::since;
+use crate::version::CATALOGUE_VERSION_TAGGED;
+
+/// The codes of a [`Refusal::Unavailable`](crate::refusal::Refusal::Unavailable).
+pub(crate) const UNAVAILABLE_CODES: u16 = 1;
+/// The codes of a [`Refusal::Snapshot`](crate::refusal::Refusal::Snapshot).
+pub(crate) const SNAPSHOT_CODES: u16 = 2;
+/// The cluster version in a [`Lineage`](crate::lineage::Lineage).
+pub type LineageVersion = Tag<3>;
+
+/// Begins a section. No text begins with its first byte.
+const MAGIC: &[u8] = b"\xFFmnemetg";
+
+/// The tag `NUMBER`. By default it is *optional*: a reader that does not know it skips it, and the
+/// catalogue does not store it.
+///
+/// A field that changes state names its `CLUSTER_VERSION`, which makes it *required*. A reader that
+/// does not know it refuses the message, and so does a server in a cluster of a lower version.
+#[derive(Debug)]
+pub struct Tag<const NUMBER: u16, const CLUSTER_VERSION: u32 = 0>;
+
+/// Why the tagged fields of a message cannot be read.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum TagError {
+    /// The reader does not know the required field with this tag.
+    #[error("it has a field of a newer release (tag {0}): upgrade the older one")]
+    Unknown(u16),
+    /// The bytes are no section.
+    #[error("its tagged fields are damaged: {0}")]
+    Damaged(#[from] postcard::Error),
+}
+
+/// The values of one field.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Column {
+    tag: u16,
+    cluster_version: u32,
+    values: Vec<u8>,
+    /// The occurrences of the field that have been written or read.
+    #[serde(skip)]
+    occurrences: u32,
+    #[serde(skip)]
+    read_bytes: usize,
+}
+
+/// The tagged fields of one message or record.
+#[derive(Debug, Default)]
+pub struct Section(Vec<Column>);
+
+thread_local! {
+    /// It has no destructor, so that a thread can still encode messages while it exits.
+    static IN_USE: RefCell<ManuallyDrop<Option<Section>>> =
+        const { RefCell::new(ManuallyDrop::new(None)) };
+}
+
+impl Section {
+    /// Runs `work` with this section in use.
+    fn lend<T>(self, work: impl FnOnce() -> T) -> (T, Self) {
+        let swap = |section| IN_USE.with_borrow_mut(|in_use| replace(&mut **in_use, section));
+        let outer = swap(Some(self));
+        let done = work();
+        (done, swap(outer).unwrap_or_default())
+    }
+
+    /// Runs `serialize`, and collects the tagged fields that it meets.
+    pub fn collect<T>(serialize: impl FnOnce() -> T) -> (T, Self) {
+        let (written, mut section) = Self::default().lend(serialize);
+        section.0.retain(|column| !column.values.is_empty());
+        (written, section)
+    }
+
+    /// Runs `deserialize`, and gives their values to the tagged fields that it meets.
+    ///
+    /// # Errors
+    /// That of `deserialize`, or [`TagError::Unknown`] if no field has taken a required value.
+    pub fn supply<T, E: From<TagError>>(
+        self,
+        deserialize: impl FnOnce() -> Result<T, E>,
+    ) -> Result<T, E> {
+        let (read, section) = self.lend(deserialize);
+        let read = read?;
+        let mut required = section.without_optional().0.into_iter();
+        match required.find(|column| column.read_bytes < column.values.len()) {
+            Some(column) => Err(TagError::Unknown(column.tag).into()),
+            None => Ok(read),
+        }
+    }
+
+    /// The cluster version that the required fields need; 0 if there are none.
+    #[must_use]
+    pub fn cluster_version(&self) -> u32 {
+        self.0
+            .iter()
+            .map(|column| column.cluster_version)
+            .max()
+            .unwrap_or(0)
+    }
+
+    /// Drops the optional fields.
+    #[must_use]
+    pub fn without_optional(mut self) -> Self {
+        self.0.retain(|column| column.cluster_version > 0);
+        self
+    }
+
+    /// Lets a reader skip every field.
+    pub(crate) fn all_optional(mut self) -> Self {
+        for column in &mut self.0 {
+            column.cluster_version = 0;
+        }
+        self
+    }
+
+    /// Encodes the columns.
+    #[must_use]
+    pub fn to_bytes(&self) -> Vec<u8> {
+        postcard::to_stdvec(&self.0).expect("numbers and bytes always encode")
+    }
+
+    /// Decodes the columns at the start of `bytes`, and returns the bytes after them.
+    ///
+    /// # Errors
+    /// [`TagError::Damaged`], also for more than `TAGS_MAX` columns (I-12).
+    pub fn split(bytes: &[u8]) -> Result<(Self, &[u8]), TagError> {
+        if postcard::from_bytes::<usize>(bytes)? > TAGS_MAX {
+            return Err(postcard::Error::DeserializeBadEncoding.into());
+        }
+        let (columns, rest) = postcard::take_from_bytes(bytes)?;
+        Ok((Self(columns), rest))
+    }
+
+    /// The section of an encoded message.
+    pub(crate) fn of(message: &[u8]) -> Result<Self, TagError> {
+        match message.strip_prefix(MAGIC) {
+            Some(columns) => Ok(Self::split(columns)?.0),
+            None => Ok(Self::default()),
+        }
+    }
+
+    /// Puts this section in front of an archive. An empty one is needed only if the archive begins
+    /// like a section, as it may with a nested message or a user's bytes.
+    pub(crate) fn prepend_to(self, archive: AlignedVec) -> AlignedVec {
+        if self.0.is_empty() && !archive.starts_with(MAGIC) {
+            return archive;
+        }
+        let mut message = crate::codec::align(&[MAGIC, &self.to_bytes()].concat());
+        message.resize(message.len().next_multiple_of(<AlignedVec>::ALIGNMENT), 0);
+        message.extend_from_slice(&archive);
+        message
+    }
+}
+
+/// The cluster version that the required fields of an encoded message need; 0 if it has none.
+#[must_use]
+pub fn cluster_version(message: &[u8]) -> u32 {
+    Section::of(message).map_or(0, |section| section.cluster_version())
+}
+
+/// Turns the archive of a release without tags into a message, whatever bytes it begins with.
+#[must_use]
+pub fn untagged(archive: Bytes) -> Bytes {
+    match archive.starts_with(MAGIC) {
+        true => Bytes::from_owner(Section::default().prepend_to(crate::codec::align(&archive))),
+        false => archive,
+    }
+}
+
+impl<const NUMBER: u16, const CLUSTER_VERSION: u32> Tag<NUMBER, CLUSTER_VERSION> {
+    /// Counts an occurrence of the field, and calls `visit` with its number. Returns the default if
+    /// no section is in use.
+    fn occur<T: Default>(
+        visit: impl FnOnce(&mut Column, u32) -> postcard::Result<T>,
+    ) -> postcard::Result<T> {
+        IN_USE.with_borrow_mut(|in_use| {
+            let Some(Section(columns)) = &mut **in_use else {
+                return Ok(T::default());
+            };
+            let at = columns.iter().position(|column| column.tag == NUMBER);
+            let at = at.unwrap_or_else(|| {
+                columns.push(Column {
+                    tag: NUMBER,
+                    cluster_version: CLUSTER_VERSION,
+                    ..Column::default()
+                });
+                columns.len() - 1
+            });
+            let column = &mut columns[at];
+            let occurrence = column.occurrences;
+            column.occurrences += 1;
+            visit(column, occurrence)
+        })
+    }
+
+    pub(crate) fn put<T: Serialize + Default + PartialEq>(value: &T) -> postcard::Result<()> {
+        Self::occur(|column, occurrence| {
+            if *value != T::default() {
+                postcard::to_io(&(occurrence, value), &mut column.values)?;
+            }
+            Ok(())
+        })
+    }
+
+    pub(crate) fn take<T: DeserializeOwned + Default>() -> postcard::Result<T> {
+        Self::occur(|column, occurrence| {
+            let unread = &column.values[column.read_bytes..];
+            if unread.is_empty() || postcard::from_bytes::<u32>(unread)? != occurrence {
+                return Ok(T::default());
+            }
+            let ((_, value), rest) = postcard::take_from_bytes::<(u32, T)>(unread)?;
+            column.read_bytes = column.values.len() - rest.len();
+            Ok(value)
+        })
+    }
+
+    /// For serde's `with`. In JSON the field is an ordinary one.
+    ///
+    /// # Errors
+    /// If the value cannot be serialised.
+    pub fn serialize<T, S>(value: &T, to: S) -> Result<S::Ok, S::Error>
+    where
+        T: Serialize + Default + PartialEq,
+        S: Serializer,
+    {
+        if to.is_human_readable() {
+            return value.serialize(to);
+        }
+        if CLUSTER_VERSION > 0 && *value != T::default() {
+            since::need(CATALOGUE_VERSION_TAGGED);
+        }
+        Self::put(value).map_err(serde::ser::Error::custom)?;
+        to.serialize_unit()
+    }
+
+    /// For serde's `with`.
+    ///
+    /// # Errors
+    /// If the value cannot be deserialised.
+    pub fn deserialize<'de, T, D>(from: D) -> Result<T, D::Error>
+    where
+        T: DeserializeOwned + Default,
+        D: Deserializer<'de>,
+    {
+        match from.is_human_readable() {
+            true => T::deserialize(from),
+            false => Self::take().map_err(serde::de::Error::custom),
+        }
+    }
+}
+
+impl<T, const N: u16, const V: u32> ArchiveWith<T> for Tag<N, V> {
+    type Archived = ();
+    type Resolver = ();
+
+    fn resolve_with(_: &T, (): (), _: Place<()>) {}
+}
+
+impl<T, S, const N: u16, const V: u32> SerializeWith<T, S> for Tag<N, V>
+where
+    T: Serialize + Default + PartialEq,
+    S: Fallible<Error: Source> + ?Sized,
+{
+    fn serialize_with(field: &T, _: &mut S) -> Result<(), S::Error> {
+        Self::put(field).into_error()
+    }
+}
+
+impl<T, D, const N: u16, const V: u32> DeserializeWith<(), T, D> for Tag<N, V>
+where
+    T: DeserializeOwned + Default,
+    D: Fallible<Error: Source> + ?Sized,
+{
+    fn deserialize_with((): &(), _: &mut D) -> Result<T, D::Error> {
+        Self::take().into_error()
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests;
