@@ -18,10 +18,10 @@ WITH_C := $(BINARY) $(if $(filter dev,$(PROFILE)),,-p mneme-c --lib)
 DEMO_TABLE := .demo/model.safetensors
 DEMO_TENSOR := embeddings.word_embeddings.weight
 
-.PHONY: help demo build wheel dist release docs debug test test-build test-deploy test-workspace test-python test-torch test-redis test-engines test-serving test-trainers test-guests test-doc test-simulation test-loom test-address test-miri vm bench lint fuzz sim sim-cluster soak soak-upgrade soak-faults soak-s3
+.PHONY: help demo build wheel dist release docs debug test test-all test-released test-build test-deploy test-workspace test-python test-torch test-redis test-engines test-serving test-trainers test-guests test-doc test-simulation test-loom test-address test-miri vm bench lint fuzz sim sim-cluster soak soak-upgrade soak-faults soak-s3
 
 help: ## List the targets.
-	@sed -nE 's/^([a-z-]+):[^#]*## (.*)/\1 \2/p' Makefile | while read -r name what; do printf '%-12s %s\n' "$$name" "$$what"; done
+	@sed -nE 's/^([a-z-]+):[^#]*## (.*)/\1 \2/p' Makefile | while read -r name what; do printf '%-14s %s\n' "$$name" "$$what"; done
 
 demo: $(DEMO_TABLE) build ## Build, fetch a real table, and run the demo.
 	$(BUILT)/mneme demo --table $(DEMO_TABLE) --tensor $(DEMO_TENSOR)
@@ -59,12 +59,15 @@ release: ## Put wheel, source distribution, tarball, .deb and Helm chart into ta
 docs: ## Build the documentation site into target/docs/site (installs mdbook there if missing).
 	scripts/build_docs $(TARGET)
 
-# The first parts mostly wait for leases and timeouts, so those that mostly compile run beside them.
-# `make test SKIP=test-guests` leaves parts out.
-WAITING := test-workspace test-python test-c test-torch test-redis test-guests
-COMPILING := test-simulation test-loom test-address test-miri test-doc
+# `make test SKIP=test-c` leaves parts out.
 parts = $(foreach part,$(filter-out $(SKIP),$1),'make -s -o debug -o test-build $(part)')
-test: test-build ## Run all tests, the long ones in their short forms, and print the time of each part.
+test: test-build ## Test the workspace, Python and C from one build. Needs neither root nor micromamba.
+	@scripts/steps $(call parts,test-workspace test-python test-c)
+
+# The first parts mostly wait for leases and timeouts, so those that mostly compile run beside them.
+WAITING := test test-torch test-redis test-guests
+COMPILING := test-simulation test-loom test-address test-miri test-doc
+test-all: test-build ## Also test torch, Redis clients, guests, the simulations, loom, sanitizers and doc examples.
 	@scripts/steps $(call parts,$(WAITING)) --beside $(call parts,$(COMPILING))
 
 # The binary, the examples and the Python module, in the tests' profile.
@@ -96,6 +99,10 @@ test-torch: debug
 test-redis: debug
 	scripts/test_redis $(TARGET)
 
+test-released: test-build ## Run every test that needs the clients of earlier releases (builds them from the git history; not in CI).
+	MNEME_RELEASED=$$(scripts/released_binaries $(TARGET)/released); export MNEME_RELEASED; \
+	$(CARGO) test $(ALL) --test suites -- --ignored $$(grep -rh -A1 'needs released binaries' tests/suites | sed -nE 's/^ *fn (\w+).*/\1/p')
+
 test-engines: debug ## Test the adapters with SGLang, vLLM and LMCache themselves (installs them into the user's cache).
 	scripts/test_engines $(TARGET)
 
@@ -109,7 +116,7 @@ test-deploy: debug ## Test the console in Chromium, the Helm chart, compose, ale
 	scripts/test_deploy $(TARGET)
 
 # Guests are emulated, so the path of a row is optimized for them.
-GUEST_BUILD := $(ALL) $(foreach crate,net client server,--config profile.dev.package.mneme-$(crate).opt-level=1)
+GUEST_BUILD := $(ALL) $(foreach crate,client server,--config profile.dev.package.mneme-$(crate).opt-level=1)
 # `make vm ONLY=word` runs the tests with any of these words in their names.
 vm: ## Test RDMA and CXL in emulated guests (downloads Debian packages into the user's cache).
 	@why=$$(tests/vm/guest/fetch --check) || { echo "SKIP vm: $$why"; exit 0; }; set -x; \
@@ -140,9 +147,9 @@ test-loom:
 test-address:
 	scripts/test_address $(TARGET)/address $(QUICK_PROTO)
 
-# And under Miri, where it is installed.
+# Its copies through raw pointers and its seqlock under Miri, which cannot map the files of the others.
 test-miri:
-	@if $(CARGO) miri --version >/dev/null 2>&1; then MIRIFLAGS=-Zmiri-disable-isolation $(CARGO) miri test -p mneme-proto --lib --target-dir $(TARGET)/miri; else echo "SKIP miri: not installed (rustup component add miri, on a nightly toolchain)"; fi
+	@if $(CARGO) miri --version >/dev/null 2>&1; then MIRIFLAGS=-Zmiri-disable-isolation $(CARGO) miri test -p mneme-memory --lib --target-dir $(TARGET)/miri -- layout::words layout::slot; else echo "SKIP miri: not installed (rustup component add miri, on a nightly toolchain)"; fi
 
 # The list comes first, so that a wrong name is refused before the build.
 BENCH = benches/run.py --built $(BUILT) $(if $(ONLY),--only "$(ONLY)") $(if $(filter-out 0,$(QUICK)),--quick) $(if $(BEFORE),--before $(BEFORE))
@@ -177,7 +184,8 @@ sim-cluster: ## Simulate whole clusters of real members, nodes and clients: SEED
 soak: vm debug soak-upgrade soak-faults soak-s3 ## Long runs, not in CI: property tests with many cases, deeper loom, process tests repeated, random faults, an upgrade.
 	PROPTEST_CASES=20000 $(CARGO) test --locked --release -p mneme-proto -p mneme-memory -p mneme-net -p mneme-meta -p mneme-server -p mneme-client
 	LOOM_MAX_PREEMPTIONS=5 RUSTFLAGS="--cfg loom -A dead_code -A unused" $(CARGO) test --locked --release -p mneme-memory --lib --target-dir $(TARGET)/loom
-	for round in {1..20}; do $(MAKE) test-workspace || exit 1; done
+	$(MAKE) test-released
+	for round in {1..20}; do MNEME_SOAK=1 $(MAKE) test-workspace || exit 1; done
 	MNEME_FRAMES=2000 scripts/test_python $(TARGET) python/tests/test_columns.py
 	MNEME_SOAK=1 scripts/test_python $(TARGET) python/tests/test_caches.py
 	MNEME_CACHE_SEEDS=10000 $(CARGO) test --locked -p mneme-tests --test suites caches::

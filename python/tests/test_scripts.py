@@ -32,6 +32,23 @@ def test_skipped_tests_are_in_the_summary() -> None:
     assert steps(some, "--beside", nothing) == (0, [("passed", "some"), *skipped])
 
 
+def test_a_step_is_not_charged_for_the_steps_beside(tmp_path) -> None:
+    # At idle priority, the step beside might not get its processor time on a busy host.
+    (tmp_path / "chrt").write_text('#!/bin/sh\nshift 2; exec "$@"')
+    (tmp_path / "chrt").chmod(0o755)
+    os.mkfifo(tmp_path / "pid")
+    waits = "tail --pid $(cat pid) -f /dev/null"
+    works = "echo $PPID >pid; ulimit -t 2; while :; do :; done"
+    done = subprocess.run(
+        [ROOT / "scripts/steps", waits, "--beside", works],
+        cwd=tmp_path,
+        env={**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}"},
+        capture_output=True,
+        text=True,
+    )
+    assert done.stdout.endswith(f" 0 s  {waits}\n")
+
+
 def test_a_signal_ends_the_steps_beside(tmp_path) -> None:
     os.mkfifo(tmp_path / "pipe")
     command = [ROOT / "scripts/steps", "true", "--beside", "exec tail -f /dev/null 3>pipe"]

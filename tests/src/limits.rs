@@ -23,10 +23,22 @@ pub const GUEST: Duration = Duration::from_secs(600);
 /// In a guest, whose CPU is emulated, deadlines and pauses are this many times as long.
 pub const GUEST_SLOWDOWN: u32 = 5;
 
-/// The pause between two checks of a condition.
+/// The shortest pause between two checks of a condition.
 pub const POLL: Duration = Duration::from_millis(10);
 
-const _: () = assert!(POLL.as_millis() < CLEAN_END.as_millis() / 10);
+/// The longest pause between two checks of a condition.
+pub(crate) const POLL_MAX: Duration = Duration::from_millis(250);
+
+const _: () = assert!(POLL_MAX.as_millis() < CLEAN_END.as_millis() / 10);
+
+/// The rounds of a stress test: all of them with `MNEME_SOAK=1`, and otherwise a fifth.
+#[must_use]
+pub fn stress_rounds(in_soak: usize) -> usize {
+    match std::env::var_os("MNEME_SOAK") {
+        Some(_) => in_soak,
+        None => in_soak / 5,
+    }
+}
 
 /// The number in an environment variable, such as the seed or the rounds of a long run.
 ///

@@ -5,10 +5,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use mneme_proto::frame::Missing;
 use mneme_proto::schema::{Initializer, Optimizer, TableSpec};
 use mneme_tests::Dev;
+use mneme_tests::limits::stress_rounds;
 use mneme_tests::rows::{Rows, adagrad, bits, hashed, in_memory, sgd};
 
-/// Pushes a gradient of -1 in all lanes, `times` times from each of `threads` threads.
-fn storm(rows: &Rows, dim: usize, threads: usize, times: usize) {
+/// Pushes a gradient of -1 in all lanes, up to `times` times from each of `threads` threads.
+/// Returns the number of pushes.
+fn storm(rows: &Rows, dim: usize, threads: usize, times: usize) -> f32 {
+    let times = stress_rounds(times);
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
@@ -18,15 +21,16 @@ fn storm(rows: &Rows, dim: usize, threads: usize, times: usize) {
             });
         }
     });
+    (threads * times) as f32
 }
 
-/// 8 threads push 10,000 times each to one key, and the sum is exactly 80000 (I-2).
+/// 8 threads push to one key, and the sum is exact (I-2).
 #[test]
-fn eight_threads_make_exactly_eighty_thousand() {
+fn every_gradient_of_eight_threads_counts() {
     let dev = Dev::start();
     let rows = Rows::create(&dev.client(), in_memory(hashed("t", 1, sgd(1.0))));
-    storm(&rows, 1, 8, 10_000);
-    assert_eq!(rows.lane(1).to_bits(), 80_000_f32.to_bits());
+    let pushes = storm(&rows, 1, 8, 10_000);
+    assert_eq!(rows.lane(1).to_bits(), pushes.to_bits());
 }
 
 /// No update to a table on disk is lost, in any lane, nor in the optimizer's state.
@@ -35,14 +39,14 @@ fn no_update_is_lost() {
     let dev = Dev::start();
     let client = dev.client();
     let one = Rows::create(&client, hashed("one", 1, sgd(1.0)));
-    storm(&one, 1, 16, 1000);
-    assert_eq!(one.lane(1).to_bits(), 16_000_f32.to_bits());
+    let pushes = storm(&one, 1, 16, 1000);
+    assert_eq!(one.lane(1).to_bits(), pushes.to_bits());
     let wide = Rows::create(&client, hashed("wide", 1024, sgd(1.0)));
-    storm(&wide, 1024, 16, 1000);
-    assert_eq!(bits(&wide.pull(&[1])), vec![16_000_f32.to_bits(); 1024]);
+    let pushes = storm(&wide, 1024, 16, 1000);
+    assert_eq!(bits(&wide.pull(&[1])), vec![pushes.to_bits(); 1024]);
     let squares = Rows::create(&client, hashed("squares", 1, adagrad(0.1, 1e-10, 0.0)));
-    storm(&squares, 1, 16, 1000);
-    assert_eq!(squares.row_and_state(1).1, [16_000.0]);
+    let pushes = storm(&squares, 1, 16, 1000);
+    assert_eq!(squares.row_and_state(1).1, [pushes]);
 }
 
 /// A client reads its own acknowledged pushes (I-4).
@@ -50,7 +54,7 @@ fn no_update_is_lost() {
 fn a_client_reads_its_own_writes() {
     let dev = Dev::start();
     let rows = Rows::create(&dev.client(), hashed("t", 1, sgd(1.0)));
-    for i in 1..=10_000 {
+    for i in 1..=stress_rounds(10_000) {
         rows.gradient(&[3], &[-1.0]);
         assert_eq!(rows.lane(3), i as f32);
     }
@@ -75,12 +79,12 @@ fn reads_never_go_back() {
                 }
             });
         }
-        for _ in 0..5000 {
+        for _ in 0..stress_rounds(5000) {
             writer.gradient(&[1], &[-1.0]);
         }
         done.store(true, Ordering::Relaxed);
     });
-    assert_eq!(writer.lane(1), 5000.0);
+    assert_eq!(writer.lane(1), stress_rounds(5000) as f32);
 }
 
 /// Rows are never torn (I-5).
@@ -101,7 +105,7 @@ fn rows_are_never_torn() {
                 }
             });
         }
-        for i in 0..4000 {
+        for i in 0..stress_rounds(4000) {
             writer.assign(&[1], &[if i % 2 == 0 { 2.0 } else { 1.0 }; DIM]);
         }
         done.store(true, Ordering::Relaxed);
