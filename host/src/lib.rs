@@ -6,6 +6,7 @@
 //! * [`sync`]: locking that ignores poisoning.
 //! * [`yielding`]: long work that lets other threads have its core.
 //! * `blocking` (cargo feature `blocking`): threads, and work that may block one.
+//! * `limit!`, `reached`: limits that a simulation lowers, and code paths that it counts.
 //!
 //! `net`, `meta`, `server` and `client` get all of this here, and `clippy.toml` forbids them the
 //! originals. `memory` and `snapshot` sync their files here.
@@ -53,4 +54,31 @@ pub fn boot_id() -> Option<String> {
 pub fn variable(name: &str) -> Option<String> {
     if_simulated!(|host| host.variable(name));
     std::env::var(name).ok()
+}
+
+/// The value of a constant. A simulation may choose a smaller one by the constant's name, so that a
+/// small cluster runs the code that otherwise only a large one reaches.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! limit {
+    ($constant:ident) => {
+        $crate::named_limit(stringify!($constant), $constant)
+    };
+}
+
+#[doc(hidden)]
+#[inline(always)]
+pub fn named_limit<T: TryFrom<u64>>(_name: &str, value: T) -> T {
+    if_simulated!(|host| {
+        let small = host.limit(_name).and_then(|small| small.try_into().ok());
+        small.unwrap_or(value)
+    });
+    value
+}
+
+/// Tells a simulation that a code path was taken, so that it can check its coverage.
+#[doc(hidden)]
+#[inline(always)]
+pub fn reached(_event: &'static str) {
+    if_simulated!(|host| host.reached(_event));
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use mneme_host::limit;
 use openraft::{Config, SnapshotPolicy};
 use serde::{Deserialize, Serialize};
 
@@ -60,8 +61,8 @@ pub fn config() -> Arc<Config> {
         election_timeout_min: VOTE_WAIT_MS,
         election_timeout_max: LEAD_LEASE.as_millis() as u64,
         install_snapshot_timeout: INSTALL_SNAPSHOT_MS,
-        snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_EVERY_ENTRIES),
-        max_in_snapshot_log_to_keep: ENTRIES_KEPT,
+        snapshot_policy: SnapshotPolicy::LogsSinceLast(limit!(SNAPSHOT_EVERY_ENTRIES)),
+        max_in_snapshot_log_to_keep: limit!(ENTRIES_KEPT),
         max_payload_entries: ENTRIES_AT_ONCE,
         ..Config::default()
     };

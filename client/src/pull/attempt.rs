@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use mneme_host::clock;
+use mneme_host::{clock, limit};
 use mneme_proto::frame::{FrameKind, Status};
 use mneme_proto::refusal::Refusal;
 
@@ -85,7 +85,7 @@ impl Attempt<'_> {
 
     /// Cuts a plan into smaller frames if the node of its first large frame is reached by TCP.
     fn cut_for_tcp(self, plan: &mut Plan, row_bytes: usize) {
-        let keys_max = (TCP_FRAME_ROWS_BYTES / row_bytes).max(1);
+        let keys_max = (limit!(TCP_FRAME_ROWS_BYTES) / row_bytes).max(1);
         // Cutting a frame only in two was measured to cost a quarter more processor time.
         let Some(large) = plan.cuts.iter().find(|cut| cut.keys.len() > 2 * keys_max) else {
             return;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use mneme_host::clock;
+use mneme_host::{clock, limit};
 use mneme_net::background::boxed;
 use mneme_proto::control::{NodeRequest, SealedReplica};
 use mneme_proto::dense::DenseLayout;
@@ -446,8 +446,9 @@ impl Loader {
         let frame_rows = self.frame_rows();
         let mut open: Vec<Option<usize>> = vec![None; self.router.shards() as usize];
         let mut frames: Vec<(LoadFrame, Vec<u8>)> = Vec::new();
-        let has_capacity =
-            |frame: &LoadFrame| frame.count < frame_rows && frame.ids.len() < PUSH_FRAME_BYTES;
+        let has_capacity = |frame: &LoadFrame| {
+            frame.count < frame_rows && frame.ids.len() < limit!(PUSH_FRAME_BYTES)
+        };
         let mut ids = ids.iter();
         for (&key, row) in keys.iter().zip(rows.chunks_exact(row_bytes)) {
             let shard = self.router.shard(key).map_err(Refusal::from)?;
@@ -486,7 +487,7 @@ impl Loader {
 
     fn frame_rows(&self) -> usize {
         let row_bytes = self.router.spec.row_bytes() as usize + 8;
-        (PUSH_FRAME_BYTES / row_bytes).clamp(1, FRAME_KEYS_MAX as usize)
+        (limit!(PUSH_FRAME_BYTES) / row_bytes).clamp(1, FRAME_KEYS_MAX as usize)
     }
 }
 

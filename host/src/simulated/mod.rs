@@ -5,8 +5,10 @@
 pub mod blocking;
 
 use std::cell::{Cell, RefMut};
+use std::fmt::Debug;
 use std::fs::File;
 use std::io;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -22,6 +24,13 @@ pub trait Host {
     fn wall(&self) -> SystemTime;
     fn boot_id(&self) -> String;
     fn variable(&self, name: &str) -> Option<String>;
+    fn limit(&self, name: &str) -> Option<u64>;
+    fn reached(&self, event: &'static str);
+    /// Resolves when a node may see an answer of the catalogue, other than a lease renewal. The
+    /// simulated network cannot delay single answers, because it sees only encrypted packets.
+    fn catalogue_lag(&self) -> Pin<Box<dyn Future<Output = ()> + Send>>;
+    fn listen(&self, addr: SocketAddr) -> Box<dyn Listener>;
+    fn connect(&self, addr: SocketAddr) -> Box<dyn Stream>;
     fn generator(&self) -> RefMut<'_, StdRng>;
     fn sync(&self, file: &File) -> io::Result<()>;
     /// Announces a write that may replace bytes.
@@ -34,6 +43,27 @@ pub trait Host {
     fn is_in_thread(&self) -> bool;
     /// Suspends the current [`Host::thread`] until `poll` is ready.
     fn block(&self, poll: &mut dyn FnMut(&mut Context<'_>) -> Poll<()>);
+}
+
+/// A TCP port.
+pub trait Listener: Debug + Send + Sync {
+    /// Takes the next connection, with the address of its other end.
+    fn poll_accept(&self, task: &mut Context<'_>) -> Poll<(Box<dyn Stream>, SocketAddr)>;
+}
+
+/// One end of a TCP connection. Dropping it closes the connection.
+#[allow(clippy::missing_errors_doc)]
+pub trait Stream: Debug + Send + Sync {
+    /// Waits until the other host has accepted or refused the connection.
+    fn poll_connected(&self, task: &mut Context<'_>) -> Poll<io::Result<()>>;
+    /// Copies bytes that have arrived, and returns their number: 0 at the end of the stream.
+    fn poll_peek(&self, task: &mut Context<'_>, out: &mut [u8]) -> Poll<io::Result<usize>>;
+    /// Removes bytes that were peeked at.
+    fn consume(&self, bytes: usize);
+    /// Sends some of the bytes, and returns their number.
+    fn send(&self, bytes: &[u8]) -> io::Result<usize>;
+    /// Closes the connection. With `discard`, the other end gets a reset.
+    fn shut_down(&self, discard: bool);
 }
 
 thread_local! {
@@ -49,6 +79,11 @@ pub(crate) fn installed() -> Option<&'static dyn Host> {
     HOST.get()
 }
 
-fn host() -> &'static dyn Host {
-    installed().expect("blocking work needs a simulated host")
+/// This thread's simulated host.
+///
+/// # Panics
+/// If none is installed.
+#[must_use]
+pub fn host() -> &'static dyn Host {
+    installed().expect("a simulation installs its host first")
 }

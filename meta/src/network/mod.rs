@@ -17,6 +17,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::time::Duration;
 
+use mneme_host::limit;
 use openraft::error::{
     Fatal, NetworkError, PayloadTooLarge, RPCError, RaftError, ReplicationClosed, StreamingError,
 };
@@ -120,7 +121,7 @@ impl Peer {
         let bytes = *snapshot.snapshot;
         let mut sent = 0;
         loop {
-            let end = bytes.len().min(sent + SNAPSHOT_PIECE_BYTES);
+            let end = bytes.len().min(sent + limit!(SNAPSHOT_PIECE_BYTES));
             let piece = Piece {
                 vote,
                 meta: snapshot.meta.clone(),

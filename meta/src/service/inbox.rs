@@ -133,6 +133,7 @@ impl Inbox {
             meta: piece.meta,
             snapshot: Box::new(whole),
         };
+        mneme_host::reached("a Raft snapshot was sent");
         match self.raft.install_full_snapshot(piece.vote, snapshot).await {
             Ok(response) => Reply::Installed(response),
             Err(error) => Reply::Stopped(error.to_string()),

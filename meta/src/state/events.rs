@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 
+use mneme_host::limit;
 use mneme_proto::control::Change;
 use mneme_proto::ids::Revision;
 use serde::{Deserialize, Serialize};
@@ -36,7 +37,7 @@ impl Events {
     }
 
     pub(super) fn push(&mut self, revision: Revision, change: Change) {
-        if self.ring.len() == EVENTS_KEPT
+        if self.ring.len() == limit!(EVENTS_KEPT)
             && let Some((revision, _)) = self.ring.pop_front()
         {
             self.compacted = revision;

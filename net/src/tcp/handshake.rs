@@ -8,9 +8,9 @@ use std::sync::Arc;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, Connection, ServerConnection};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 use super::records::Records;
+use super::socket::TcpStream;
 use crate::cert::Certificate;
 use crate::endpoint::Endpoint;
 use crate::error::HandshakeFault;

@@ -10,14 +10,14 @@ use mneme_host::sync::lock;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::FrameKind;
 use mneme_proto::refusal::Refusal;
-use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout_at;
 
 use super::arriving::Received;
+use super::handshake;
 use super::records::RecordError;
+use super::socket::{TcpStream, files_limit_reached};
 use super::stream::{Fault, FrameStream};
-use super::{files_limit_reached, handshake};
 use crate::busy::BusyPoll;
 use crate::cert::Certificate;
 use crate::endpoint::Endpoint;
@@ -259,11 +259,7 @@ impl Inner {
         &self,
         deadline: Instant,
     ) -> Result<(FrameStream, Option<Certificate>), NotOpened> {
-        let socket = match cfg!(mneme_simulation) {
-            false => TcpStream::connect(self.quic.peer_addr()).await,
-            // A simulated address must not reach the kernel.
-            true => Err(std::io::ErrorKind::ConnectionRefused.into()),
-        };
+        let socket = TcpStream::connect(self.quic.peer_addr()).await;
         let mut socket = socket.map_err(|error| other(Fault::Io(error)))?;
         check_spare_files(&socket)?;
         socket.set_nodelay(true).map_err(other)?;

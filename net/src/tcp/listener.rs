@@ -8,20 +8,19 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use mneme_host::clock;
 use mneme_proto::frame::{FRAME_MAGIC, FrameKind};
 use mneme_proto::refusal::Refusal;
-use socket2::{Domain, Protocol, Socket, Type};
-use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
+use super::handshake;
 use super::requests::{TcpArrival, refuse_stranger};
+use super::socket::{Listener, TcpStream, files_limit_reached, listen};
 use super::stream::FrameStream;
 use super::tickets::TcpTickets;
-use super::{files_limit_reached, handshake};
 use crate::background::boxed;
 use crate::cert::Certificate;
 use crate::endpoint::Endpoint;
 use crate::limits::{
-    HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, HTTP_ACCEPT_PAUSE, LOCAL_HELLO_BYTES_MAX, TCP_BACKLOG,
+    HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, HTTP_ACCEPT_PAUSE, LOCAL_HELLO_BYTES_MAX,
     TCP_HANDSHAKES_WAITING_MAX,
 };
 use crate::semaphore::{FairSemaphore, Party};
@@ -29,7 +28,7 @@ use crate::semaphore::{FairSemaphore, Party};
 /// A bound TCP port.
 #[derive(Debug)]
 pub struct TcpListener {
-    socket: tokio::net::TcpListener,
+    socket: Listener,
     tickets: Option<Arc<TcpTickets>>,
 }
 
@@ -50,17 +49,8 @@ impl TcpListener {
     /// # Errors
     /// The operating system's error, most often that the port is in use.
     pub fn bind(addr: SocketAddr, clear: bool) -> io::Result<Self> {
-        let socket = Socket::new(Domain::for_address(addr), Type::STREAM, Some(Protocol::TCP))?;
-        if addr.is_ipv6() {
-            socket.set_only_v6(!addr.ip().is_unspecified())?;
-        }
-        // Otherwise a restart would have to wait until the old connections have left TIME_WAIT.
-        socket.set_reuse_address(true)?;
-        socket.set_nonblocking(true)?;
-        socket.bind(&addr.into())?;
-        socket.listen(TCP_BACKLOG)?;
         Ok(Self {
-            socket: tokio::net::TcpListener::from_std(socket.into())?,
+            socket: listen(addr)?,
             tickets: clear.then(|| Arc::new(TcpTickets::new())),
         })
     }

@@ -21,16 +21,16 @@ mod link;
 mod listener;
 mod records;
 mod requests;
+#[cfg_attr(mneme_simulation, path = "simulated_socket.rs")]
+mod socket;
 mod stream;
 mod tickets;
 
 use std::fmt;
-use std::os::fd::AsRawFd;
 use std::str::FromStr;
 
 use mneme_proto::map::{Medium, PathCost};
 use mneme_proto::schema::SchemaError;
-use rustix::process::{Resource, getrlimit};
 
 #[doc(hidden)]
 pub use fuzz::fuzz_records;
@@ -87,11 +87,4 @@ impl FromStr for TcpMode {
     fn from_str(word: &str) -> Result<Self, SchemaError> {
         mneme_proto::words::parse("tcp", word, &[Self::Tls, Self::Clear, Self::Off])
     }
-}
-
-/// Returns the process's limit on open files if more than `share(limit)` files are open. The new
-/// `socket`'s descriptor number serves as the count, since the kernel assigns the lowest free one.
-fn files_limit_reached(socket: &impl AsRawFd, share: impl Fn(u64) -> u64) -> Option<u64> {
-    let limit = getrlimit(Resource::Nofile).current?;
-    (socket.as_raw_fd() as u64 >= share(limit)).then_some(limit)
 }

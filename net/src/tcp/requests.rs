@@ -11,10 +11,10 @@ use mneme_host::clock;
 use mneme_proto::frame::FrameKind;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::wire3;
-use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep};
 
 use super::records::Records;
+use super::socket::{TcpStream, Unregistered};
 use super::stream::{Fault, FrameStream};
 use crate::buffers::Buffers;
 use crate::cert::{Certificate, Role};
@@ -29,7 +29,7 @@ use crate::versions::Wire;
 /// An authenticated connection that is not yet registered with a runtime.
 #[derive(Debug)]
 pub struct TcpArrival {
-    socket: std::net::TcpStream,
+    socket: Unregistered,
     records: Option<Box<Records>>,
     peer: Peer,
 }

@@ -4,28 +4,25 @@
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
-use std::net::Shutdown;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Poll, ready};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use crc32c::{crc32c, crc32c_append};
 use mneme_host::clock;
 use mneme_proto::frame::FrameHeader;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
-use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, recv, sendmsg};
-use socket2::SockRef;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, Interest, ReadBuf};
-use tokio::net::TcpStream;
+use rustix::net::RecvFlags;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, ReadBuf};
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::arriving::{Arriving, CHECKED_HEADER_BYTES, Received};
 use super::records::{
     CONTENT_BYTES_MAX, HEADER_BYTES, OVERHEAD_BYTES, RECORD_BYTES_MAX, RecordError, Records,
 };
+use super::socket::{self, TcpStream, recv, sleep_until_readable};
 use crate::buffers::Buffers;
 use crate::busy::BusyPoll;
 use crate::frames::BadFrame;
@@ -99,12 +96,7 @@ impl FrameStream {
     /// Shuts the connection down. A close alone would leave it open while a forked child holds the
     /// descriptor. With `discard`, the later close also drops the kernel's unsent bytes.
     pub(super) fn shut_down(&self, discard: bool) {
-        // These calls fail only if the connection has ended already.
-        let socket = SockRef::from(&self.socket);
-        if discard {
-            let _ = socket.set_linger(Some(Duration::ZERO));
-        }
-        let _ = socket.shutdown(Shutdown::Both);
+        socket::shut_down(&self.socket, discard);
     }
 
     /// Sends a frame as `frame_parts` made it.
@@ -225,13 +217,6 @@ impl FrameStream {
     }
 }
 
-/// Returns when the socket has bytes or has ended, after `timeout`, or when a signal arrives.
-fn sleep_until_readable(socket: &TcpStream, timeout: Duration) {
-    let timeout = Timespec::try_from(timeout).unwrap_or_default();
-    // The next read reports what is wrong with the socket.
-    let _ = poll(&mut [PollFd::new(socket, PollFlags::IN)], Some(&timeout));
-}
-
 /// A frame's header with the CRC32C of header and body, as it is sent in the clear.
 fn header_with_crc(parts: &[Bytes]) -> FrameHeader {
     let (header, body) = parts.split_first().expect("a frame has a header");
@@ -249,13 +234,8 @@ async fn send_clear(socket: &TcpStream, first: &[u8], rest: &[Bytes]) -> io::Res
     slices.extend(rest.iter().map(|part| IoSlice::new(part)));
     let mut slices = &mut slices[..];
     while !slices.is_empty() {
-        // `writev` could raise SIGPIPE, which ends a program that does not ignore it.
-        let send = || {
-            let next = &slices[..slices.len().min(TCP_PARTS_PER_SEND)];
-            let mut ancillary = SendAncillaryBuffer::default();
-            sendmsg(socket, next, &mut ancillary, SendFlags::NOSIGNAL).map_err(io::Error::from)
-        };
-        let sent = socket.async_io(Interest::WRITABLE, send).await?;
+        let next = &slices[..slices.len().min(TCP_PARTS_PER_SEND)];
+        let sent = socket::send(socket, next).await?;
         IoSlice::advance_slices(&mut slices, sent);
     }
     Ok(())

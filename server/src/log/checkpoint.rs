@@ -9,6 +9,7 @@
 use std::sync::{Mutex, MutexGuard};
 
 use crc32c::crc32c;
+use mneme_host::limit;
 use mneme_host::sync::lock;
 use mneme_memory::MutableWriter;
 use mneme_proto::ids::LogIndex;
@@ -126,7 +127,8 @@ pub(super) fn write_copy<'a>(
     let mut tail = tail.into_iter();
     let (rows, bytes) = locked().map(|shard| (shard.rows().len(), shard.copy_bytes()))?;
     let row_bytes = bytes / rows.max(1);
-    let at_once = (CHECKPOINT_PIECE_BYTES / row_bytes.max(1)).clamp(1, FRAME_KEYS_MAX.into());
+    let at_once =
+        (limit!(CHECKPOINT_PIECE_BYTES) / row_bytes.max(1)).clamp(1, FRAME_KEYS_MAX.into());
     let mut offset = size_of::<Header>() as u64;
     let mut synced = 0;
     let mut cursor = (rows > 0).then_some(0);

@@ -9,6 +9,8 @@
 
 use std::time::Duration;
 
+use mneme_host::limit;
+
 use super::Position;
 use crate::limits::{
     CHECKPOINT_BYTES_PER_S, CHECKPOINT_IDLE_MS, CHECKPOINT_PIECE_BYTES, LOG_BUDGET_BYTES_MIN,
@@ -80,7 +82,7 @@ impl Schedule {
         let all_bytes: u64 = live().map(cost).sum();
         let wanted = all_bytes.max(LOG_BUDGET_BYTES_MIN);
         let budget = self.budget_bytes.unwrap_or(wanted).min(room_bytes / 4);
-        let budget = budget.max(SEGMENT_BYTES_MIN);
+        let budget = budget.max(limit!(SEGMENT_BYTES_MIN));
         // The limit never decreases: dropping a large table must not stall the others.
         let oldest = live().filter_map(|journal| journal.pin).min();
         self.limit = self.limit.max(oldest.unwrap_or(end) + 2 * budget);
@@ -98,7 +100,7 @@ impl Schedule {
             floor: pins.fold(end, Position::min),
             limit: self.limit,
             kept_bytes: if is_idle { 0 } else { 2 * budget },
-            segment_bytes: (budget / 4).clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX),
+            segment_bytes: (budget / 4).clamp(limit!(SEGMENT_BYTES_MIN), SEGMENT_BYTES_MAX),
             ratio: 2.0 * all_bytes as f64 / budget as f64,
         }
     }

@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use mneme_host::limit;
 use mneme_proto::ids::LogIndex;
 use zerocopy::IntoBytes;
 
@@ -95,7 +96,7 @@ impl Segments {
             offset: scan.end.offset,
             next_group: scan.next_group,
             next_id: ids.fold(opened.last_segment_id, u64::max) + 1,
-            segment_bytes: SEGMENT_BYTES_MIN,
+            segment_bytes: limit!(SEGMENT_BYTES_MIN),
             disk,
             manifest,
         }
@@ -181,6 +182,10 @@ impl Segments {
     pub(super) fn advance(&mut self, record_bytes: u64) -> std::result::Result<(), WriteFailure> {
         self.provide(record_bytes)?;
         let next = self.manifest.segments[self.used.len()];
+        let written = &self.manifest.segments[..self.used.len()];
+        if written.last().is_some_and(|last| last.id > next.id) {
+            mneme_host::reached("a log segment was reused");
+        }
         self.file = Some(
             self.disk
                 .expect(&next.name())
@@ -202,7 +207,9 @@ impl Segments {
             return Ok(());
         }
         // Sizes double, so that a node with few pushes takes little of its disk.
-        let grown = self.bytes().clamp(SEGMENT_BYTES_MIN, self.segment_bytes);
+        let grown = self
+            .bytes()
+            .clamp(limit!(SEGMENT_BYTES_MIN), self.segment_bytes);
         let segment = SegmentFile {
             id: self.next_id,
             bytes: grown.max(needed).next_multiple_of(PAGE_BYTES),

@@ -27,6 +27,7 @@ mod retention;
 use std::convert::Infallible;
 use std::ops::Deref;
 
+use mneme_host::limit;
 use mneme_proto::frame::PushPart;
 use mneme_proto::ids::{Epoch, LogIndex, SessionId, ShardIndex, TableGeneration};
 use mneme_proto::refusal::Refusal;
@@ -441,7 +442,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     /// Ends the sessions that have been idle for long enough to make room, if there are any.
     pub(crate) fn expire_idle_sessions(&mut self, now_ms: u64) {
         if self.shard.has_idle_session(now_ms) {
-            self.expire_sessions(SESSION_IDLE_MS_MIN, now_ms);
+            self.expire_sessions(limit!(SESSION_IDLE_MS_MIN), now_ms);
         }
     }
 

@@ -4,6 +4,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use mneme_host::limit;
 use mneme_host::sync::lock;
 use mneme_proto::maintenance::ClusterSettings;
 
@@ -40,7 +41,7 @@ impl Pacer {
 
     /// The size of a piece. Under a low limit it is small, so that the pauses stay short.
     pub fn piece_bytes(&self) -> usize {
-        (self.bytes_per_s.load(Ordering::Relaxed) / 20).min(COPY_PIECE_BYTES) as usize
+        (self.bytes_per_s.load(Ordering::Relaxed) / 20).min(limit!(COPY_PIECE_BYTES)) as usize
     }
 
     /// Counts a piece that is sent at `now`. Returns how long the next one has to wait.

@@ -93,6 +93,11 @@ async fn serve_connection<B: Background>(
         };
         let answer = service.answer(caller, kind, body, incoming.scheduler).await;
         answered.inc();
+        mneme_host::reached(match (kind, path) {
+            (FrameKind::Member, _) => "replication by TCP",
+            (_, TrafficPath::Tcp) => "a client's request by TCP with TLS",
+            _ => "a client's request by TCP in the clear",
+        });
         // A connection carries one call at a time, so closing it ends only this call.
         let Some((answer, scheduler)) = answer else {
             return Ok(());

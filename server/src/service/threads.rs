@@ -263,13 +263,13 @@ fn local_listener(wanted: bool, directory: Option<&Path>) -> Option<LocalListene
 }
 
 /// Binds a node's endpoint on the current runtime, and returns it with the function that serves it
-/// there. A simulated process has one thread, and no sockets but those of QUIC.
+/// there. A simulated process has one thread, and no local socket.
 #[cfg(mneme_simulation)]
 pub(crate) fn on_this_thread<B: Background>(
     listen: &Listen,
 ) -> Result<(Bound, impl AsyncFnOnce(Resources<B>) + use<B>), NetError> {
     let limits = ConnectionLimits::new(1);
-    let (endpoint, _) = bind(listen, &[Handle::current()], &limits.links)?;
+    let (endpoint, listener) = bind(listen, &[Handle::current()], &limits.links)?;
     endpoint.guard().revoke(&listen.revoked.list);
     let (local, arrivals) = tokio::sync::mpsc::channel(1);
     let (tcp, tcp_arrivals) = tokio::sync::mpsc::channel(1);
@@ -278,11 +278,14 @@ pub(crate) fn on_this_thread<B: Background>(
         endpoint: endpoint.clone(),
         arrivals,
         tcp_arrivals,
-        tcp_tickets: None,
+        tcp_tickets: listener.as_ref().and_then(TcpListener::tickets),
         limits,
         busy_poll: listen.busy_poll,
         fair_service: listen.fair_service,
     };
+    if let Some(listener) = listener {
+        tokio::spawn(listener.run(endpoint.clone(), vec![tcp.clone()]));
+    }
     let serve = async move |resources| {
         let _open = (local, tcp);
         super::serve(listeners, resources).await;
@@ -290,7 +293,7 @@ pub(crate) fn on_this_thread<B: Background>(
     let bound = Bound {
         endpoint,
         socket: None,
-        tcp: TcpMode::Off,
+        tcp: listen.tcp,
     };
     Ok((bound, serve))
 }

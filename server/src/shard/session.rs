@@ -17,6 +17,7 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
+use mneme_host::limit;
 use mneme_proto::ids::SessionId;
 use mneme_proto::limits::SESSION_WINDOW;
 use mneme_proto::refusal::Refusal;
@@ -180,7 +181,9 @@ pub struct Sessions {
 impl<R: Rows> Shard<R> {
     /// Whether any session has been idle for long enough to expire.
     pub(crate) fn has_idle_session(&mut self, now_ms: u64) -> bool {
-        let since_ms = self.time_at(now_ms).checked_sub(SESSION_IDLE_MS_MIN);
+        let since_ms = self
+            .time_at(now_ms)
+            .checked_sub(limit!(SESSION_IDLE_MS_MIN));
         let mut sessions = self.applied.sessions.by_id.values();
         sessions.any(|session| Some(session.used_ms) <= since_ms)
     }
@@ -235,7 +238,7 @@ impl Sessions {
     /// [`Refusal::Limit`] if no session has been idle for long enough.
     pub fn to_expire(&mut self, now_ms: u64) -> Result<Option<u64>, Refusal> {
         let used = self.by_id.len() as u64 * SESSION_BYTES;
-        if used + SESSION_BYTES <= SESSIONS_BYTES_MAX {
+        if used + SESSION_BYTES <= limit!(SESSIONS_BYTES_MAX) {
             return Ok(None);
         }
         if now_ms >= self.busy_until_ms {
@@ -243,18 +246,19 @@ impl Sessions {
             let part = times.len() / SESSIONS_EXPIRED_PART;
             let (older, until, _) = times.select_nth_unstable(part);
             let oldest = older.iter().min().unwrap_or(until);
-            if let Some(idle) = now_ms.checked_sub(SESSION_IDLE_MS_MIN)
+            if let Some(idle) = now_ms.checked_sub(limit!(SESSION_IDLE_MS_MIN))
                 && *oldest <= idle
             {
+                mneme_host::reached("a push session expired to make room");
                 return Ok(Some(idle.min(*until)));
             }
-            self.busy_until_ms = oldest + SESSION_IDLE_MS_MIN;
+            self.busy_until_ms = oldest + limit!(SESSION_IDLE_MS_MIN);
         }
         Err(Refusal::Limit {
             what: "bytes of a shard's push sessions".into(),
             asked: SESSION_BYTES,
             used,
-            limit: SESSIONS_BYTES_MAX,
+            limit: limit!(SESSIONS_BYTES_MAX),
         })
     }
 

@@ -258,7 +258,8 @@ impl Drop for FrameSender {
 /// Sleeps until `at`. The runtime's timer has millisecond steps, so the last part is spent
 /// yielding, which lets other tasks read answers meanwhile.
 async fn sleep_precisely(at: Instant) {
-    const TIMER_STEP: Duration = Duration::from_millis(2);
+    // A simulated clock stands still while any task yields.
+    const TIMER_STEP: Duration = Duration::from_millis(if cfg!(mneme_simulation) { 0 } else { 2 });
     let left = at.saturating_duration_since(clock::now());
     if left > TIMER_STEP {
         tokio::time::sleep(left - TIMER_STEP).await;

@@ -3,6 +3,7 @@
 
 use std::time::Instant;
 
+use mneme_host::limit;
 use mneme_proto::ids::NodeId;
 use mneme_proto::limits::{FRAME_GROUPS_MAX, FRAME_KEYS_MAX};
 use mneme_proto::map::TableState;
@@ -34,7 +35,7 @@ impl Frame {
     fn accepts(&self, part: &Part) -> bool {
         self.parts.first().is_none_or(|(first, _)| {
             first.push.shares_frames_with(&part.push)
-                && self.bytes + part.frame_bytes() <= PUSH_FRAME_BYTES
+                && self.bytes + part.frame_bytes() <= limit!(PUSH_FRAME_BYTES)
                 && self.keys + part.keys() <= FRAME_KEYS_MAX as usize
                 && self.parts.len() < FRAME_GROUPS_MAX as usize
         })

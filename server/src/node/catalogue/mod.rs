@@ -155,6 +155,8 @@ impl CatalogueConnection {
         request: CatalogueRequest,
     ) -> Result<CatalogueResponse, Refusal> {
         let answer = self.follower.ask(request, deadline).await;
+        #[cfg(mneme_simulation)]
+        mneme_host::simulated::host().catalogue_lag().await;
         answer.map_err(|error| self.refusal_of(error))
     }
 

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mneme_host::clock;
+use mneme_host::{clock, limit};
 use mneme_net::retry::exponential;
 use mneme_proto::codec;
 use mneme_proto::control::CopyRemoval;
@@ -207,14 +207,14 @@ impl Sender {
             let bytes = &mut message.bytes;
             let is_needed = core.is_owed_by(node) || has_news && (with_news || !bytes.is_empty());
             let is_due = is_needed || core.copies_to(node) && piece_bytes.is_some();
-            let has_room = bytes.len() < REPLICATION_FRAME_BYTES;
+            let has_room = bytes.len() < limit!(REPLICATION_FRAME_BYTES);
             message.visited += usize::from(has_room);
             message.has_joiner |= core.copies_to(node);
             if is_due && has_room {
                 let left = piece_bytes
                     .unwrap_or(0)
                     .saturating_sub(message.copied_bytes);
-                let sizes = (REPLICATION_FRAME_BYTES, left);
+                let sizes = (limit!(REPLICATION_FRAME_BYTES), left);
                 message.copied_bytes += core.write_append_with_rows(node, sizes, bytes);
                 message.is_needed |= is_needed;
             } else {
@@ -227,7 +227,7 @@ impl Sender {
     /// Sends a message and passes each reply to its shard. Returns the delay that the peer's rate
     /// limit requires before more rows are copied, or `None` if no backup confirmed the message.
     async fn exchange(&self, message: Bytes) -> Option<Duration> {
-        let is_full = message.len() >= REPLICATION_FRAME_BYTES;
+        let is_full = message.len() >= limit!(REPLICATION_FRAME_BYTES);
         let replies = tokio::select! {
             replies = self.transmit(message) => replies,
             never = self.probe() => never,
@@ -272,11 +272,12 @@ impl Sender {
     async fn transmit(&self, message: Bytes) -> Result<Vec<Reply>, String> {
         let mut answer = Bytes::new();
         // A full message slightly exceeds `REPLICATION_FRAME_BYTES`, so split at twice that.
-        for (piece, number) in message.chunks(2 * REPLICATION_FRAME_BYTES).zip(0..) {
+        for (piece, number) in message.chunks(2 * limit!(REPLICATION_FRAME_BYTES)).zip(0..) {
             if number > 0 {
+                mneme_host::reached("replication in several frames");
                 self.note_alive();
             }
-            let offset = number * 2 * REPLICATION_FRAME_BYTES;
+            let offset = number * 2 * limit!(REPLICATION_FRAME_BYTES);
             let header = header(self.table, APPENDS, offset, message.len());
             let body = vec![header, message.slice_ref(piece)];
             // The TCP path may deliver twice, which is safe only for a whole message.
