@@ -7,7 +7,7 @@ use std::time::Duration;
 use mneme_net::Role;
 
 use crate::files;
-use crate::ledger::{Stage, below};
+use crate::ledger::{Stage, below, happens};
 use crate::machine::{DiskFault, Machine};
 use crate::network::Odds;
 use crate::plan::Fault;
@@ -18,6 +18,12 @@ const APART_MS: u64 = 4000;
 
 /// The longest faults. Some are shorter than a lease, and some outlast every timeout.
 const LASTS_MS: [u64; 3] = [1000, 5000, 14_000];
+
+/// The shortest and the longest time for which a partition is complete. Most outlast a fail-over.
+const PARTITION_MS: [u64; 2] = [2000, 6000];
+
+/// The time after that within which its links heal.
+const HEALING_MS: u64 = 4000;
 
 /// The time within which other copies take over from a node that is dead or sick.
 const TAKEN_OVER: Duration = Duration::from_secs(15);
@@ -35,12 +41,21 @@ pub type Mend = Box<dyn FnOnce(&mut World)>;
 pub fn storm(world: &mut World, length: Duration) -> Result<(), String> {
     let (end, plan) = (world.now + length, world.ledger.plan.clone());
     let (mut next, mut mends) = (world.now, Vec::<(Duration, Mend)>::new());
+    let mut next_partition = world.now + Duration::from_millis(APART_MS / 2);
     let mut next_upgrade = world.now;
     world.network.state().odds = plan.odds;
     while world.now < end {
         let now = world.now;
+        if now >= next_partition && plan.has_partitions {
+            let [least, most] = PARTITION_MS;
+            let until = now + Duration::from_millis(least + below(most - least) + HEALING_MS);
+            next_partition = until + Duration::from_millis(below(APART_MS / 2));
+            mends.push((until, begin(world, Fault::Partition, until)));
+        }
         if now >= next && !plan.faults.is_empty() {
-            next = now + Duration::from_millis(below(APART_MS));
+            // Beside partitions other faults are rarer, so that one side mostly takes pushes.
+            let apart_ms = APART_MS * if plan.has_partitions { 3 } else { 1 };
+            next = now + Duration::from_millis(below(apart_ms));
             let lasts = Duration::from_millis(below(*pick(&LASTS_MS)));
             let until = end.min(now + lasts);
             mends.push((until, begin(world, *pick(&plan.faults), until)));
@@ -90,7 +105,7 @@ fn begin(world: &mut World, fault: Fault, until: Duration) -> Mend {
     let roles: &[Role] = match fault {
         Fault::OneWayCut | Fault::Isolation | Fault::Pause => &[Catalogue, Node, Admin],
         Fault::Restart | Fault::Kill | Fault::PowerCut => &[Catalogue, Node],
-        Fault::LostMember => &[Catalogue],
+        Fault::LostMember | Fault::PowerCutInSnapshot => &[Catalogue],
         _ => &[Node],
     };
     let machine = Rc::clone(pick(&world.machines_of(roles)));
@@ -105,6 +120,9 @@ pub fn strike(world: &mut World, machine: Rc<Machine>, fault: Fault, until: Dura
         Fault::OneWayCut | Fault::Isolation | Fault::CutFromNodes => {
             return cut(world, &machine, fault);
         }
+        Fault::Partition => return partition(world, machine, until),
+        Fault::LaggingView => return lag(machine),
+        Fault::DamagedRecord => return mistake(vec![machine], files::damage_a_record),
         Fault::FlippedBit => return mistake(vec![machine], files::flip_a_bit),
         Fault::BadBlock => return damage(vec![machine], |node| files::flip_a_served_bit(node)),
         Fault::OldDirectory => return mistake(vec![machine], files::use_old_copy),
@@ -124,6 +142,10 @@ pub fn strike(world: &mut World, machine: Rc<Machine>, fault: Fault, until: Dura
         }
         Fault::Restart => machine.stop.borrow().notify_one(),
         Fault::Kill => stop_until(world, &machine, until),
+        Fault::PowerCutInSnapshot => {
+            stop_until(world, &machine, until);
+            machine.fails_in_snapshot.set(true);
+        }
         Fault::LostMember => {
             let members = world.machines_of(&[Role::Catalogue]);
             if members.iter().all(|member| !member.has_lost_disk.get()) {
@@ -131,8 +153,8 @@ pub fn strike(world: &mut World, machine: Rc<Machine>, fault: Fault, until: Dura
                 files::wipe(&machine).expect("files");
             }
         }
-        // The simulated disk does not see a catalogue member's syncs, so cut the power at once.
-        Fault::PowerCut if machine.name.starts_with("member") => machine.lose_power(),
+        // A catalogue member may commit nothing for a long time, so cut the power at once.
+        Fault::PowerCut if machine.is_member() => machine.lose_power(),
         Fault::PowerCut => machine.syncs_until_power_cut.set(Some(below(8) as u32)),
         Fault::PowerCutOfAllNodes => {
             let roles = [Role::Node, Role::Catalogue];
@@ -159,12 +181,55 @@ fn cut(world: &World, machine: &Machine, fault: Fault) -> Mend {
         let (out, back) = ((ip, other.ip, id), (other.ip, ip, id));
         let cuts = &mut world.network.state().cuts;
         if is_whole {
-            cuts.extend([out, back]);
+            cuts.extend([(out, Duration::MAX), (back, Duration::MAX)]);
         } else if below(2) == 0 {
-            cuts.insert(if is_outward { out } else { back });
+            cuts.insert(if is_outward { out } else { back }, Duration::MAX);
         }
     }
-    Box::new(move |world| world.network.state().cuts.retain(|cut| cut.2 != id))
+    Box::new(move |world| heal(world, id))
+}
+
+fn heal(world: &World, id: u64) {
+    world.network.state().cuts.retain(|cut, _| cut.2 != id);
+}
+
+/// Cuts `node`, one user and perhaps further servers off from all other machines. That user keeps
+/// its old maps and reaches `node`, while the others push to new primaries.
+fn partition(world: &World, node: Rc<Machine>, until: Duration) -> Mend {
+    let id = mneme_host::random();
+    let mut users = world.machines_of(&[Role::Admin]);
+    users.truncate(world.ledger.plan.clients.max(1).into());
+    let user = pick(&users).ip;
+    let mut side = vec![node.ip, user];
+    for (role, per_thousand) in [(Role::Catalogue, 500), (Role::Node, 150)] {
+        let servers = world.machines_of(&[role]);
+        if servers.len() > 1 && happens(per_thousand) {
+            side.push(pick(&servers).ip);
+        }
+    }
+    let healing_ms = HEALING_MS.min((until - world.now).as_millis() as u64);
+    let does_user_heal_last = below(2) == 0;
+    let all = world.machines.iter().map(|(_, machine)| machine.ip);
+    for far in all.filter(|ip| !side.contains(ip)) {
+        for &near in &side {
+            let heals = match near == user && does_user_heal_last {
+                true => until,
+                false => until - Duration::from_millis(below(healing_ms + 1)),
+            };
+            let link = [((near, far, id), heals), ((far, near, id), heals)];
+            world.network.state().cuts.extend(link);
+        }
+    }
+    let catch_up = (below(2) == 0).then(|| lag(node));
+    Box::new(move |world| {
+        heal(world, id);
+        catch_up.into_iter().for_each(|mend| mend(world));
+    })
+}
+
+fn lag(node: Rc<Machine>) -> Mend {
+    node.lags.update(|faults| faults + 1);
+    Box::new(move |_| node.lags.update(|faults| faults - 1))
 }
 
 fn spoil(node: Rc<Machine>, fault: DiskFault) -> Mend {

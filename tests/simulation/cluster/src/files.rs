@@ -70,6 +70,14 @@ pub fn flip_a_bit(machine: &Machine) -> io::Result<Undo> {
     flip_in_one_of(files, usize::MAX)
 }
 
+/// Flips a bit in the record of a table's mutable copies.
+pub fn damage_a_record(machine: &Machine) -> io::Result<Undo> {
+    let mut files = Vec::new();
+    files_in(machine.data(), &mut files)?;
+    files.retain(|path| path.ends_with("mutable"));
+    flip_in_one_of(files, usize::MAX)
+}
+
 /// Flips a bit in the rows or the checksum file of a shard on disk, if the machine has one.
 pub fn flip_a_served_bit(machine: &Machine) -> io::Result<Undo> {
     let mut files = Vec::new();
@@ -116,6 +124,7 @@ fn flip_in_one_of(mut files: Vec<PathBuf>, last_bytes: usize) -> io::Result<Undo
             let table = table.and_then(|folder| folder.to_str()?.parse().ok());
             let table = TableId(table.expect("a table's folder"));
             ledger.lost_records.borrow_mut().push(table);
+            ledger.count("a damaged record was replaced");
         }
         Ok(())
     }))

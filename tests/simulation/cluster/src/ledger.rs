@@ -8,8 +8,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mneme_proto::ids::TableId;
+use tokio::sync::broadcast;
 
 use crate::plan::{Fault, Feature, Plan};
+
+/// A reader that is further behind than this many pushes skips some.
+const PUSHES_ANNOUNCED: usize = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
@@ -29,16 +33,18 @@ pub type Counts = BTreeMap<(usize, u64), Count>;
 /// What is known of a counter, to which each push adds one.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Count {
+    /// The pushes that have begun, except those that were reported as not applied.
     pub begun: u32,
     pub acknowledged: u32,
     /// The highest value that anybody has read.
     pub seen: u32,
 }
 
-/// A scenario's request to end a machine's fault, and optionally to begin another.
-pub struct Order {
-    pub machine: String,
-    pub fault: Option<Fault>,
+/// What a scenario asks for a machine. Each order first ends that machine's fault.
+pub enum Order {
+    Mend,
+    Strike(Fault),
+    CopyDirectory,
 }
 
 pub struct Ledger {
@@ -46,6 +52,8 @@ pub struct Ledger {
     /// The folder of snapshots, which all machines share and which has no faults.
     pub repository: PathBuf,
     pub counters: RefCell<Counts>,
+    /// Announces the table and a key of each acknowledged push to counters.
+    pub pushed: broadcast::Sender<(usize, u64)>,
     /// The newest version of the sealed table that a load was begun for.
     pub version: Cell<u32>,
     /// Whether the tenant's grant on the first table of counters has been revoked at all nodes.
@@ -55,7 +63,7 @@ pub struct Ledger {
     /// The tables whose corrupted record a node has overwritten, so that the simulation cannot undo
     /// the corruption.
     pub lost_records: RefCell<Vec<TableId>>,
-    pub order: Cell<Option<Order>>,
+    pub order: Cell<Option<(String, Order)>>,
     /// The users that have not finished their last call.
     pub users: Cell<u32>,
     /// Why the history does not reach its next stage.
@@ -72,6 +80,7 @@ impl Ledger {
             plan,
             repository,
             counters: RefCell::default(),
+            pushed: broadcast::Sender::new(PUSHES_ANNOUNCED),
             version: 0.into(),
             is_revoked: false.into(),
             is_reset_in_doubt: false.into(),
@@ -152,6 +161,11 @@ impl Ledger {
 /// A random number below `end`.
 pub fn below(end: u64) -> u64 {
     mneme_host::random::<u64>() % end
+}
+
+/// Draws whether something happens that does so `per_thousand` times in a thousand.
+pub fn happens(per_thousand: u32) -> bool {
+    per_thousand > 0 && below(1000) < u64::from(per_thousand)
 }
 
 /// Sleeps for a random virtual time of at most `most_ms`.

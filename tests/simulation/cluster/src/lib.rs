@@ -1,9 +1,9 @@
 //! A deterministic simulation of a whole cluster: the real catalogue members, nodes and clients,
-//! with their real QUIC links and files, all on one thread and a virtual clock.
+//! with their real QUIC and TCP links and files, all on one thread and a virtual clock.
 //!
-//! * `machine`, `stacks`, `network`, `disk`: what a process takes from its host.
+//! * `machine`, `stacks`, `network`, `tcp`, `disk`: what a process takes from its host.
 //! * `world`: all machines, and the time that drives them in turn.
-//! * `plan`: the features and faults that a seed switches on.
+//! * `plan`: the features, faults and small limits that a seed switches on.
 //! * `programs`: what members, nodes and clients run. `work` has the users and their checks.
 //! * `faults`: what goes wrong, and when it ends. `files` has the wrong files.
 //! * `ledger`: what users were promised, and the first rule that was broken.
@@ -26,6 +26,7 @@ mod plan;
 mod programs;
 mod scenario;
 mod stacks;
+mod tcp;
 mod work;
 mod world;
 
@@ -37,7 +38,7 @@ use plan::Plan;
 use world::World;
 
 pub use plan::Fault;
-pub use scenario::{Scene, play, play_with_shared_pools};
+pub use scenario::{Scene, play, play_with_limits, play_with_shared_pools};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

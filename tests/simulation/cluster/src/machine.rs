@@ -4,7 +4,7 @@
 use std::cell::{Cell, RefCell, RefMut};
 use std::fs::File;
 use std::io::{self, ErrorKind};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::rc::Rc;
@@ -12,7 +12,7 @@ use std::sync::Once;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use mneme_host::simulated::Host;
+use mneme_host::simulated::{Host, Listener, Stream};
 use mneme_host::{blocking, random};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -20,11 +20,15 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::runtime::{Builder, LocalOptions, LocalRuntime, RngSeed};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
-use tokio::time::{advance, sleep_until};
+use tokio::time::{advance, sleep, sleep_until};
 
 use crate::disk::Disk;
+use crate::ledger::{Ledger, below};
 use crate::network::Network;
 use crate::stacks;
+
+/// A member takes in a Raft snapshot in two commits: it stores the snapshot, and purges its log.
+const SNAPSHOT_COMMITS: u64 = 2;
 
 /// What a process does from its start to its end.
 pub type Program = Box<dyn Fn(Rc<Machine>) -> Pin<Box<dyn Future<Output = ()>>>>;
@@ -52,10 +56,15 @@ pub struct Machine {
     pub disk_fault: Cell<Option<DiskFault>>,
     /// The power fails within the sync that counts this down to zero.
     pub syncs_until_power_cut: Cell<Option<u32>>,
+    /// Whether the power fails while its member stores the next Raft snapshot that it is sent.
+    pub fails_in_snapshot: Cell<bool>,
+    /// The number of faults that keep the catalogue's answers, but for renewals, from its node.
+    pub lags: Cell<u32>,
     /// Asks the process to shut down gracefully.
     pub stop: RefCell<Rc<Notify>>,
     pub disk: RefCell<Disk>,
     network: Network,
+    ledger: Rc<Ledger>,
     program: Program,
     process: RefCell<Option<Process>>,
     /// The runtime's clock and the machine's when the process started.
@@ -125,6 +134,7 @@ impl Machine {
         name: String,
         ip: IpAddr,
         network: Network,
+        ledger: Rc<Ledger>,
         program: Program,
     ) -> Self {
         Self {
@@ -138,8 +148,11 @@ impl Machine {
             has_lost_disk: false.into(),
             disk_fault: None.into(),
             syncs_until_power_cut: None.into(),
+            fails_in_snapshot: false.into(),
+            lags: 0.into(),
             stop: RefCell::default(),
             network,
+            ledger,
             program,
             process: RefCell::default(),
             began: (Instant::now(), Duration::ZERO).into(),
@@ -149,6 +162,10 @@ impl Machine {
 
     pub fn data(&self) -> PathBuf {
         self.disk.borrow().root().to_owned()
+    }
+
+    pub fn is_member(&self) -> bool {
+        self.name.starts_with("member")
     }
 
     pub fn is_running(&self) -> bool {
@@ -229,6 +246,7 @@ impl Machine {
         if !self.has_lost_power.replace(true) {
             tracing::warn!("{} loses power", self.name);
             self.network.close(self.ip);
+            self.network.silence(self.ip);
             let survivors = self.data().with_extension("survivors");
             let (disk, dice) = (
                 &mut self.disk.borrow_mut(),
@@ -246,6 +264,15 @@ impl Machine {
         }
     }
 
+    fn count_sync(&self) {
+        let syncs = self.syncs_until_power_cut.get();
+        self.syncs_until_power_cut
+            .set(syncs.and_then(|syncs| syncs.checked_sub(1)));
+        if syncs == Some(0) {
+            self.lose_power();
+        }
+    }
+
     fn sync(&self, file: &File) -> io::Result<()> {
         if !self.disk.borrow().holds(file, "")? {
             return Ok(());
@@ -253,12 +280,7 @@ impl Machine {
         if stacks::is_in_thread() && self.disk.borrow().may_take_time(file)? {
             self.wait_for_disk();
         }
-        let syncs = self.syncs_until_power_cut.get();
-        self.syncs_until_power_cut
-            .set(syncs.and_then(|syncs| syncs.checked_sub(1)));
-        if syncs == Some(0) {
-            self.lose_power();
-        }
+        self.count_sync();
         let mut disk = self.disk.borrow_mut();
         match self.disk_fault.get() {
             Some(DiskFault::Fails) => Err(io::Error::other("the disk fails")),
@@ -289,6 +311,41 @@ impl Host for Answers {
     fn variable(&self, name: &str) -> Option<String> {
         let is_old = current().is_some_and(|machine| machine.is_old.get());
         (is_old && name == "MNEME_TEST_CLUSTER_VERSION").then(|| "1".into())
+    }
+
+    fn limit(&self, name: &str) -> Option<u64> {
+        current()?.ledger.plan.limits.get(name).copied()
+    }
+
+    fn reached(&self, event: &'static str) {
+        let machine = current().expect("only a process runs that code");
+        machine.ledger.count(event);
+        if event == "a Raft snapshot was sent" && machine.fails_in_snapshot.take() {
+            machine.ledger.count("a power cut in a Raft snapshot");
+            machine
+                .syncs_until_power_cut
+                .set(Some(below(SNAPSHOT_COMMITS) as u32));
+        }
+    }
+
+    fn catalogue_lag(&self) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+        Box::pin(async {
+            while current().is_some_and(|machine| machine.lags.get() > 0) {
+                sleep(Duration::from_millis(50)).await;
+            }
+        })
+    }
+
+    fn listen(&self, addr: SocketAddr) -> Box<dyn Listener> {
+        current()
+            .expect("only a process binds")
+            .network
+            .listen(addr)
+    }
+
+    fn connect(&self, addr: SocketAddr) -> Box<dyn Stream> {
+        let machine = current().expect("only a process connects");
+        machine.network.connect(machine.ip, addr)
     }
 
     fn generator(&self) -> RefMut<'_, StdRng> {
@@ -326,7 +383,16 @@ impl Host for Answers {
     }
 
     fn thread(&self, work: Box<dyn FnOnce()>) -> Pin<Box<dyn Future<Output = ()>>> {
-        Box::pin(stacks::Thread::new(work))
+        let Some(member) = current().filter(|machine| machine.is_member()) else {
+            return Box::pin(stacks::Thread::new(work));
+        };
+        // The disk does not see redb's syncs, but a member makes each commit on a thread of its
+        // own. The wait lets concurrent commits end in any order.
+        Box::pin(stacks::Thread::new(Box::new(move || {
+            member.wait_for_disk();
+            work();
+            member.count_sync();
+        })))
     }
 
     fn is_in_thread(&self) -> bool {

@@ -11,8 +11,9 @@ use std::time::Duration;
 
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
-use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+
+use crate::ledger::{Ledger, below, happens};
+use crate::tcp::Connections;
 
 /// The packets that a socket holds for a process that does not read them.
 const INBOX_PACKETS: usize = 256;
@@ -29,6 +30,10 @@ pub struct Odds {
     pub lost: u32,
     pub late: u32,
     pub twice: u32,
+    /// A TCP segment holds up its connection, while other packets pass.
+    pub stalled: u32,
+    /// A TCP segment ends its connection: both ends are reset, or only the receiver.
+    pub broken: u32,
 }
 
 #[derive(Debug, Clone)]
@@ -47,18 +52,19 @@ struct Inbox {
 }
 
 /// The network between all machines. Clones share it.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Network(Arc<Mutex<State>>);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct State {
     pub odds: Odds,
-    /// Packets from the first address to the second are lost. Each fault adds its own entry.
-    pub cuts: BTreeSet<(IpAddr, IpAddr, u64)>,
+    /// Packets from the first address to the second are lost until the given time. Each fault adds
+    /// its own entry.
+    pub cuts: BTreeMap<(IpAddr, IpAddr, u64), Duration>,
     pub distant: BTreeSet<IpAddr>,
     pub sent: u64,
+    pub tcp: Connections,
     now: Duration,
-    dice: StdRng,
     sockets: u16,
     inboxes: BTreeMap<SocketAddr, Inbox>,
     /// The packets in flight, ordered by arrival time and then by order of sending.
@@ -67,21 +73,6 @@ pub struct State {
 }
 
 impl Network {
-    pub fn new(seed: u64) -> Self {
-        Self(Arc::new(Mutex::new(State {
-            odds: Odds::default(),
-            cuts: BTreeSet::new(),
-            distant: BTreeSet::new(),
-            sent: 0,
-            now: Duration::ZERO,
-            dice: StdRng::seed_from_u64(seed),
-            sockets: 0,
-            inboxes: BTreeMap::new(),
-            flying: BTreeMap::new(),
-            trace: DefaultHasher::new(),
-        })))
-    }
-
     pub fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -106,7 +97,7 @@ impl Network {
         })
     }
 
-    /// Closes all sockets of a machine, so that its process can say nothing more.
+    /// Closes all UDP sockets of a machine, so that its process cannot close its QUIC links.
     pub fn close(&self, ip: IpAddr) {
         let mut state = self.state();
         let all = std::mem::take(&mut state.inboxes).into_iter();
@@ -117,21 +108,17 @@ impl Network {
     }
 
     /// Delivers the packets that have arrived by `now`.
-    pub fn deliver(&self, now: Duration) {
-        let (mut state, mut readers) = (self.state(), Vec::new());
+    pub fn deliver(&self, now: Duration, ledger: &Ledger) {
+        let mut state = self.state();
         state.now = now;
+        let mut readers = state.deliver_segments(now, ledger);
         while let Some(next) = state
             .flying
             .first_entry()
             .filter(|next| next.key().0 <= now)
         {
             let packet = next.remove();
-            let (from, to) = (packet.from.ip(), packet.to.ip());
-            let is_cut = state
-                .cuts
-                .range((from, to, 0)..=(from, to, u64::MAX))
-                .count()
-                > 0;
+            let is_cut = state.is_cut(packet.from.ip(), packet.to.ip());
             if let Some(inbox) = state.inboxes.get_mut(&packet.to)
                 && !is_cut
                 && inbox.packets.len() < INBOX_PACKETS
@@ -151,19 +138,33 @@ impl Network {
 }
 
 impl State {
-    fn send(&mut self, packet: &Packet) {
-        let (from, to, bytes) = (packet.from, packet.to, packet.bytes.len());
+    pub fn is_cut(&self, from: IpAddr, to: IpAddr) -> bool {
+        let mut cuts = self.cuts.range((from, to, 0)..=(from, to, u64::MAX));
+        cuts.any(|(_, until)| self.now < *until)
+    }
+
+    /// Adds a packet to the trace.
+    pub fn record(&mut self, from: SocketAddr, to: SocketAddr, bytes: usize) {
         (self.now, from, to, bytes).hash(&mut self.trace);
         tracing::trace!(%from, %to, bytes, "packet");
-        for _ in 0..=u32::from(self.dice.random_ratio(self.odds.twice, 1000)) {
+    }
+
+    /// Draws the time at which a packet arrives that is sent now.
+    pub fn arrival_from(&self, from: IpAddr) -> Duration {
+        let delay_ms = match happens(self.odds.late) {
+            true => below(LATE_MS),
+            false if self.distant.contains(&from) => DISTANT_MS,
+            false => 0,
+        };
+        self.now + Duration::from_millis(delay_ms)
+    }
+
+    fn send(&mut self, packet: &Packet) {
+        self.record(packet.from, packet.to, packet.bytes.len());
+        for _ in 0..=u32::from(happens(self.odds.twice)) {
             self.sent += 1;
-            let delay_ms = match self.dice.random_ratio(self.odds.late, 1000) {
-                true => self.dice.random_range(0..LATE_MS),
-                false if self.distant.contains(&from.ip()) => DISTANT_MS,
-                false => 0,
-            };
-            if !self.dice.random_ratio(self.odds.lost, 1000) {
-                let arrival = self.now + Duration::from_millis(delay_ms);
+            if !happens(self.odds.lost) {
+                let arrival = self.arrival_from(packet.from.ip());
                 self.flying.insert((arrival, self.sent), packet.clone());
             }
         }

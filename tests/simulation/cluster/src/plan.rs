@@ -1,11 +1,41 @@
 //! What a seed switches on. Each seed takes a random subset of features and faults, because one
 //! that is always on would hide the bugs that occur only without it.
 
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use mneme_client::TcpMode;
 use mneme_net::Role;
+use mneme_server::limits::SESSION_BYTES;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use crate::network::Odds;
+
+/// The constants that the product reads through `mneme_host::limit!`, with their small values. A
+/// seed lowers all constants of a group or none.
+const SMALL_LIMITS: [&[(&str, RangeInclusive<u64>)]; 7] = [
+    &[
+        ("SNAPSHOT_EVERY_ENTRIES", 4..=24),
+        ("ENTRIES_KEPT", 0..=3),
+        ("SNAPSHOT_PIECE_BYTES", 512..=4096),
+    ],
+    &[("EVENTS_KEPT", 2..=32)],
+    &[("SEGMENT_BYTES_MIN", 16 << 10..=32 << 10)],
+    &[
+        ("CHECKPOINT_PIECE_BYTES", 64..=1024),
+        ("COPY_PIECE_BYTES", 256..=4096),
+    ],
+    &[("REPLICATION_FRAME_BYTES", 128..=1024)],
+    &[
+        ("PUSH_FRAME_BYTES", 32..=512),
+        ("TCP_FRAME_ROWS_BYTES", 16..=256),
+    ],
+    &[
+        ("SESSIONS_BYTES_MAX", 2 * SESSION_BYTES..=4 * SESSION_BYTES),
+        ("SESSION_IDLE_MS_MIN", 100..=2000),
+    ],
+];
 
 /// Something that users or the operator do beside pushes and pulls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,6 +67,10 @@ pub enum Feature {
 pub enum Fault {
     OneWayCut,
     Isolation,
+    /// The network splits into two sides, with users on both, and then heals link by link.
+    Partition,
+    /// A node's lease is renewed, but all other answers of the catalogue reach it late.
+    LaggingView,
     /// A node reaches the catalogue and the clients, but no other node.
     CutFromNodes,
     /// All its packets take longer, as if it were in another zone.
@@ -47,11 +81,15 @@ pub enum Fault {
     PowerCut,
     /// A power cut of all nodes, and half of the time of all catalogue members too.
     PowerCutOfAllNodes,
+    /// A member is killed. If it then needs a Raft snapshot, it loses power while it stores that.
+    PowerCutInSnapshot,
     HungDisk,
     FullDisk,
     FailedDisk,
     /// A node runs over a damaged file, until the file is put back.
     FlippedBit,
+    /// Like [`Fault::FlippedBit`], in the record of a table's mutable copies.
+    DamagedRecord,
     /// A bit flips in a file that a running node serves rows from, until the file is put back.
     BadBlock,
     /// A node runs over an earlier copy of its directory, until it gets its own again.
@@ -102,6 +140,11 @@ pub struct Plan {
     pub faults: Vec<Fault>,
     /// A fault that comes alone, instead of a storm, and lasts until other copies have taken over.
     pub lasting: Option<Fault>,
+    /// Whether one partition follows another throughout the storm.
+    pub has_partitions: bool,
+    pub tcp: TcpMode,
+    /// The constants that have smaller values than in production, by name.
+    pub limits: BTreeMap<&'static str, u64>,
     pub odds: Odds,
     /// The largest error of a clock's rate, in thousandths.
     pub drift: u32,
@@ -122,9 +165,15 @@ impl Plan {
             Snapshots, Tenants, Resets,
         ];
         let mut features = subset(features, dice);
-        features.extend(dice.random_ratio(1, 4).then_some(SharedPools));
+        let has_partitions = seed.is_multiple_of(3);
+        let shares_pools = dice.random_ratio(1, if has_partitions { 2 } else { 4 });
+        features.extend(shares_pools.then_some(SharedPools));
+        let limits = subset(SMALL_LIMITS, dice).concat().into_iter();
+        let limits = BTreeMap::from_iter(limits.map(|(name, all)| (name, dice.random_range(all))));
         let passing = [
             OneWayCut,
+            Partition,
+            LaggingView,
             Isolation,
             CutFromNodes,
             Pause,
@@ -147,15 +196,16 @@ impl Plan {
         let members = [1, 3, 3][dice.random_range(0..3)];
         let has_spare_member = members > 1 && !faults.contains(&OldCatalogue);
         faults.extend((has_spare_member && dice.random()).then_some(LostMember));
+        let sends_snapshots = members > 1 && limits.contains_key("SNAPSHOT_EVERY_ENTRIES");
+        faults.extend(sends_snapshots.then_some(PowerCutInSnapshot));
         let counters = (0..2).map(|_| Counters {
             is_dense: dice.random(),
             is_on_disk: !may_be_in_memory || dice.random(),
             shards: 1 << dice.random_range(0..3),
-            replicas: dice.random_range(1..=3),
+            replicas: dice.random_range(1 + u32::from(has_partitions)..=3),
             min_replicas: 1,
         });
         let counters: Vec<_> = counters.collect();
-        // Derived from the seed without a random draw, so seeds named in tests keep their plans.
         if seed % 5 >= 3 && features.contains(&Publishing) && !features.contains(&Upgrade) {
             features.extend((seed % 10 != 4).then_some(DiskTier));
             features.extend((seed % 5 == 4).then_some(PreviousOnDisk));
@@ -163,7 +213,15 @@ impl Plan {
             faults.extend(may_have_wrong_files.then_some(BadBlock));
         }
         let mut odds = |most| u32::from(dice.random::<bool>()) * dice.random_range(0..most);
-        let (lost, late, twice, drift) = (odds(60), odds(60), odds(30), odds(40));
+        let drift = odds(40);
+        let odds = Odds {
+            lost: odds(60),
+            late: odds(60),
+            twice: odds(30),
+            stalled: odds(10),
+            broken: odds(10),
+        };
+        let checkpoint_after = dice.random::<bool>().then_some(64 << 10);
         Self {
             seed,
             members,
@@ -171,11 +229,21 @@ impl Plan {
             clients: 2,
             counters,
             replicas: dice.random_range(1..=2),
-            checkpoint_after: dice.random::<bool>().then_some(64 << 10),
+            checkpoint_after: limits
+                .get("SEGMENT_BYTES_MIN")
+                .copied()
+                .or(checkpoint_after),
             features,
             faults,
             lasting: None,
-            odds: Odds { lost, late, twice },
+            has_partitions,
+            tcp: match dice.random_range(0..5) {
+                0 => TcpMode::Off,
+                1 | 2 => TcpMode::Tls,
+                _ => TcpMode::Clear,
+            },
+            limits,
+            odds,
             drift,
             do_disks_lie: false,
         }
@@ -186,6 +254,8 @@ impl Plan {
         let mut plan = Self::of(seed);
         (plan.faults, plan.lasting, plan.replicas) = (Vec::new(), Some(fault), 2);
         plan.features.retain(|feature| *feature != Feature::Upgrade);
+        // Calls must work at once beside the fault, so none may be refused for lack of a session.
+        plan.limits.remove("SESSIONS_BYTES_MAX");
         if plan.has(Feature::Drain) {
             plan.nodes = 4;
         }
@@ -207,6 +277,8 @@ impl Plan {
             faults: Vec::new(),
             odds: Odds::default(),
             drift: 0,
+            tcp: TcpMode::Tls,
+            limits: BTreeMap::new(),
             ..Self::of(0)
         }
     }

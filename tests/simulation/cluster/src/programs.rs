@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-use mneme_client::{Client, ClientConfig, HostPort, Rdma, TcpMode};
+use mneme_client::{Client, ClientConfig, ClientSettings, HostPort, Rdma};
 use mneme_memory::spec::PoolSpec;
 use mneme_meta::{Catalogue, CatalogueOptions, Clock};
 use mneme_net::cert::issue_in_tenant;
@@ -153,7 +153,7 @@ impl Site {
                 rdma: Rdma::Off,
                 links: LinkOptions::default(),
             });
-            settings.tcp = TcpMode::Off;
+            settings.tcp = site.ledger.plan.tcp;
             let stop = machine.stop.borrow().clone();
             let until_stopped = Box::new(|_| Box::pin(async move { stop.notified().await }) as _);
             if let Err(error) = mneme_server::run_simulated(settings, until_stopped).await {
@@ -171,8 +171,10 @@ impl Site {
             let mut config = ClientConfig::new(site.seeds(), site.identity_of(&machine.name));
             (config.deadline, config.busy_poll_us, config.rdma) = (DEADLINE, 0, Rdma::Off);
             config.devices = Some(site.devices());
+            let mut settings = ClientSettings::from(config);
+            settings.tcp = site.ledger.plan.tcp;
             let client = loop {
-                match Client::connect(config.clone()).await {
+                match Client::connect_with_settings(settings.clone()).await {
                     Ok(client) => break client,
                     Err(_) => pause(500).await,
                 }

@@ -11,7 +11,7 @@ use crate::faults::{self, Mend};
 use crate::ledger::{Ledger, Order, Stage};
 use crate::plan::{Fault, Feature, Plan};
 use crate::world::World;
-use crate::{History, work};
+use crate::{History, files, work};
 
 /// The virtual time within which a script must end.
 const LENGTH_MAX: Duration = Duration::from_secs(900);
@@ -30,17 +30,26 @@ pub struct Scene {
 impl Scene {
     /// Begins a fault of a machine, which lasts until [`Scene::mend`].
     pub async fn strike(&self, machine: &str, fault: Fault) {
-        self.order(machine, Some(fault)).await;
+        self.order(machine, Order::Strike(fault)).await;
     }
 
     /// Ends the fault of a machine. One that was stopped starts again.
     pub async fn mend(&self, machine: &str) {
-        self.order(machine, None).await;
+        self.order(machine, Order::Mend).await;
     }
 
-    async fn order(&self, machine: &str, fault: Option<Fault>) {
-        let machine = machine.into();
-        self.ledger.order.set(Some(Order { machine, fault }));
+    /// Makes the copy of a machine's directory that [`Fault::OldDirectory`] puts back.
+    pub async fn copy_directory(&self, machine: &str) {
+        self.order(machine, Order::CopyDirectory).await;
+    }
+
+    /// Whether the simulation has counted `event`.
+    pub fn has_reached(&self, event: &str) -> bool {
+        self.ledger.counts.borrow().contains_key(event)
+    }
+
+    async fn order(&self, machine: &str, order: Order) {
+        self.ledger.order.set(Some((machine.into(), order)));
         sleep(LOOK_INTERVAL).await;
     }
 
@@ -77,6 +86,18 @@ pub fn play_with_shared_pools(
     play_plan(&plan, script);
 }
 
+/// Like [`play`], with other values for the constants that `limits` names.
+pub fn play_with_limits(
+    members: u8,
+    nodes: u8,
+    limits: &[(&'static str, u64)],
+    script: impl AsyncFn(&Scene) + Copy + Send + 'static,
+) {
+    let mut plan = Plan::calm(members, nodes);
+    plan.limits.extend(limits.iter().copied());
+    play_plan(&plan, script);
+}
+
 fn play_plan(plan: &Plan, script: impl AsyncFn(&Scene) + Copy + Send + 'static) {
     let operator = async move |client: &Client, ledger: &Rc<Ledger>| {
         work::until_alive(client, ledger).await;
@@ -99,18 +120,22 @@ fn follow_orders(mut world: World) -> Result<History, String> {
             return Err(format!("the script has not ended within {LENGTH_MAX:?}"));
         }
         world.tick()?;
-        let Some(Order { machine, fault }) = world.ledger.order.take() else {
+        let Some((machine, order)) = world.ledger.order.take() else {
             continue;
         };
         if let Some(mend) = mends.remove(&machine) {
             mend(&mut world);
             world.starts.remove(&machine);
         }
-        if let Some(fault) = fault {
-            let named = world.machines.iter().find(|(_, one)| one.name == machine);
-            let named = Rc::clone(&named.expect("a machine of this name").1);
-            let mend = faults::strike(&mut world, named, fault, LENGTH_MAX);
-            mends.insert(machine, mend);
+        let named = world.machines.iter().find(|(_, one)| one.name == machine);
+        let named = Rc::clone(&named.expect("a machine of this name").1);
+        match order {
+            Order::Mend => {}
+            Order::CopyDirectory => files::keep_copy(&named).expect("files"),
+            Order::Strike(fault) => {
+                let mend = faults::strike(&mut world, named, fault, LENGTH_MAX);
+                mends.insert(machine, mend);
+            }
         }
     }
     Ok(world.history())

@@ -57,7 +57,7 @@ impl World {
         let folder = Folder::of(plan.seed).expect("a temporary folder");
         let mut world = Self {
             now: Duration::ZERO,
-            network: Network::new(plan.seed),
+            network: Network::default(),
             ledger: Rc::new(Ledger::new(plan.clone(), folder.path.join("repository"))),
             machines: Vec::new(),
             starts: BTreeMap::new(),
@@ -95,7 +95,14 @@ impl World {
     fn add(&mut self, site: &Site, role: Role, name: &str, number: u8, program: Program) {
         let (name, ip) = (format!("{name}{number}"), ip_of(role, number));
         site.issue(role, &name);
-        let mut machine = Machine::new(&site.folder, name, ip, self.network.clone(), program);
+        let mut machine = Machine::new(
+            &site.folder,
+            name,
+            ip,
+            self.network.clone(),
+            Rc::clone(&self.ledger),
+            program,
+        );
         machine.disk.get_mut().lies = self.ledger.plan.do_disks_lie;
         machine.is_old.set(self.ledger.plan.has(Feature::Upgrade));
         let drift = self.ledger.plan.drift;
@@ -115,7 +122,7 @@ impl World {
     pub fn tick(&mut self) -> Result<(), String> {
         let now = self.now;
         NOW.set(now);
-        self.network.deliver(now);
+        self.network.deliver(now, &self.ledger);
         for (_, machine) in &self.machines {
             if !machine.is_running() {
                 let start = self.starts.entry(machine.name.clone());

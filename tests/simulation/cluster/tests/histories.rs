@@ -17,6 +17,22 @@ const SEEDS: u64 = 100;
 /// The open files of a history, with room for the other tests.
 const FILES_PER_THREAD: u64 = 2048;
 
+/// What some of the default seeds must reach.
+const COVERED: [&str; 12] = [
+    "a client's request by TCP with TLS",
+    "a client's request by TCP in the clear",
+    "replication by TCP",
+    "a TCP connection was reset",
+    "a TCP connection was left half-open",
+    "an answer after its request was repeated by QUIC",
+    "a Raft snapshot was sent",
+    "a power cut in a Raft snapshot",
+    "a log segment was reused",
+    "a push session expired to make room",
+    "replication in several frames",
+    "fault Partition",
+];
+
 fn variable<T: FromStr>(name: &str) -> Option<T> {
     let text = std::env::var(name).ok()?;
     let value = text.parse().ok();
@@ -45,7 +61,9 @@ fn no_seed_breaks_a_rule() {
                     let mut counts = counts.lock().expect("no panic");
                     let seconds = ("virtual seconds".into(), history.length.as_secs());
                     for (event, count) in history.counts.into_iter().chain([seconds]) {
-                        *counts.entry(event).or_insert(0) += count;
+                        let (times, seeds) = counts.entry(event).or_insert((0, 0));
+                        *times += count;
+                        *seeds += 1;
                     }
                 }
                 Err(rule) => {
@@ -60,10 +78,14 @@ fn no_seed_breaks_a_rule() {
     let threads = (files / FILES_PER_THREAD).clamp(1, cores);
     std::thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(search))));
     let counts = counts.into_inner().expect("no panic");
-    for (event, count) in &counts {
-        println!("{count:10} {event}");
+    println!("     times  seeds");
+    for (event, (times, seeds)) in &counts {
+        println!("{times:10} {seeds:6} {event}");
     }
     assert_eq!(failed.into_inner().expect("no panic"), [0; 0], "seeds");
+    for event in COVERED.into_iter().filter(|_| tried >= SEEDS) {
+        assert!(counts.contains_key(event), "no seed has reached: {event}");
+    }
     // Each kind of call must succeed sometimes: one that always fails would break no rule.
     let failing = counts
         .keys()
@@ -90,15 +112,6 @@ fn a_seed_is_one_history_in_every_process() {
             "{history:?}\n{again}"
         );
     }
-}
-
-/// I-1: both seeds need `table recover`, after which no push may be missing.
-#[test]
-fn seeds_that_have_broken_a_rule_keep_it() {
-    // The only copy of a shard loses its record, which the node writes anew for other shards.
-    run(831, None).expect("every rule holds");
-    // Both copies of a shard are replaced by earlier ones.
-    run(9980, None).expect("every rule holds");
 }
 
 /// If syncs falsely succeed, power cuts lose acknowledged pushes, and the checks detect the loss.

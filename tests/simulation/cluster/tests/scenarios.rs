@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use mneme_client::{
     ClientError, CreateOptions, Dtype, Initializer, LoadAt, LoadRows, PullOptions, PushMode,
-    PushOptions, RowSchema, Table, TableKind, TableSpec,
+    PushOptions, RowSchema, Table, TableKind, TableSpec, TableState,
 };
-use mneme_cluster_simulation::{Fault, Scene, play, play_with_shared_pools};
+use mneme_cluster_simulation::{Fault, Scene, play, play_with_limits, play_with_shared_pools};
 use mneme_proto::maintenance::Maintenance;
 use mneme_proto::map::ShardEntry;
 use mneme_proto::medium::TierChoice;
@@ -376,5 +376,72 @@ fn a_hung_disk_holds_up_no_rows_in_memory_or_with_another_copy() {
         assert_eq!(two.unwrap(), 1.0);
         scene.mend("node1").await;
         assert_eq!(pull(&single).await.unwrap(), 1.0);
+    });
+}
+
+/// I-1: the only copy of a shard loses its record, which the node writes anew for other shards.
+#[test]
+fn a_last_copy_is_recovered_without_its_record() {
+    play(1, 3, async |scene| {
+        let table = create(scene, "t", 2, 1).await;
+        scene.strike("node2", Fault::Kill).await;
+        assert_eq!(count(&table).await, 2.0);
+        scene.strike("node1", Fault::DamagedRecord).await;
+        sleep(TAKEN_OVER).await;
+        scene.mend("node1").await;
+        scene.mend("node2").await;
+        assert!(scene.has_reached("a damaged record was replaced"));
+        sleep(TAKEN_OVER).await;
+        let tables = scene.client.list_tables().await.unwrap();
+        assert_eq!(tables[0].state, TableState::Lost);
+        table.recover_accepting_loss(None).await.unwrap();
+        assert_eq!(count(&table).await, 3.0);
+        scene
+            .within(60, "all copies", async || has_all_copies(scene).await)
+            .await;
+    });
+}
+
+/// I-1: both copies of a shard go on from earlier directories. The directories that are put back
+/// then lack entries, but no rows.
+#[test]
+fn a_shard_whose_copies_are_both_too_old_is_recovered() {
+    play(1, 2, async |scene| {
+        let table = create(scene, "t", 2, 1).await;
+        for node in &NODES[..2] {
+            scene.copy_directory(node).await;
+            scene.strike(node, Fault::OldDirectory).await;
+        }
+        sleep(TAKEN_OVER).await;
+        for node in &NODES[..2] {
+            scene.mend(node).await;
+        }
+        sleep(Duration::from_secs(60)).await;
+        let moves = scene.client.maintenance_status().await.unwrap().moves;
+        assert!(moves.iter().any(|one| one.waits_for.is_some()), "{moves:?}");
+        assert!(pull(&table).await.is_err());
+        table.recover_accepting_loss(None).await.unwrap();
+        assert_eq!(count(&table).await, 2.0);
+        scene
+            .within(60, "all copies", async || has_all_copies(scene).await)
+            .await;
+    });
+}
+
+/// Each member in turn is needed for a quorum right after its power cut.
+#[test]
+fn a_member_that_loses_power_in_a_raft_snapshot_votes_again() {
+    let limits = [("SNAPSHOT_EVERY_ENTRIES", 2), ("ENTRIES_KEPT", 0)];
+    play_with_limits(3, 1, &limits, async |scene| {
+        for round in 0..15 {
+            let member = format!("member{}", round % 3 + 1);
+            scene.strike(&member, Fault::PowerCutInSnapshot).await;
+            sleep(Duration::from_secs(3)).await;
+            create(scene, "t", 1, 1).await;
+            scene.client.drop_table("t").await.unwrap();
+            scene.mend(&member).await;
+            sleep(Duration::from_secs(5)).await;
+        }
+        assert!(scene.has_reached("a power cut in a Raft snapshot"));
     });
 }

@@ -1,16 +1,24 @@
 //! Mutable tables in which each push adds one to its keys, so that a row counts its pushes.
 
+use std::rc::Rc;
+use std::time::Duration;
+
 use mneme_client::{
     Client, ClientError, CreateOptions, Eviction, PushMode, PushOptions, Retention, Table,
 };
 use mneme_proto::schema::Durability;
+use tokio::task::spawn_local;
+use tokio::time::timeout;
 
 use super::{KEYS, numbers, row, shared_tier, some_keys, spec};
-use crate::ledger::{Count, Counts, Ledger, Stage, below};
+use crate::ledger::{Count, Counts, Ledger, Stage, below, pause};
 use crate::plan::Feature;
 
 /// A table with room for a quarter of its keys.
 pub const EVICTING: &str = "evicting";
+
+/// A pull that follows a push is cancelled after this time.
+const PULL_AFTER_PUSH: Duration = Duration::from_millis(100);
 
 pub fn name(number: usize) -> String {
     format!("counters{number}")
@@ -65,10 +73,43 @@ pub async fn add(
         && below(8) > 0
     {
         ledger.count("resume");
-        crate::ledger::pause(500).await;
+        pause(500).await;
         pushed = table.resume(failure, None).await.map(drop);
     }
-    pushed.inspect(|()| change(ledger, number, keys, |count| count.acknowledged += 1))
+    if let Some(failure) = pushed.as_ref().err().and_then(ClientError::push_failure) {
+        let keys = failure.keys_not_applied();
+        change(ledger, number, &keys, |count| count.begun -= 1);
+    }
+    pushed?;
+    change(ledger, number, keys, |count| count.acknowledged += 1);
+    // The send fails if no user reads.
+    let _ = ledger
+        .pushed
+        .send((number, keys[below(keys.len() as u64) as usize]));
+    Ok(())
+}
+
+/// Pulls a key of each push as soon as that is acknowledged to any client, so that even a copy that
+/// is stale for a moment shows. One key needs one node, which a reader in a partition may reach.
+pub async fn follow_pushes(client: Client, number: usize, ledger: Rc<Ledger>) {
+    let table = loop {
+        match client.table(&name(number)).await {
+            Ok(table) => break table,
+            Err(_) => pause(500).await,
+        }
+    };
+    let mut pushes = ledger.pushed.subscribe();
+    while ledger.stage() == Stage::Working {
+        if let Ok((pushed_to, key)) = pushes.recv().await
+            && pushed_to == number
+        {
+            let (table, ledger) = (table.clone(), Rc::clone(&ledger));
+            spawn_local(timeout(PULL_AFTER_PUSH, async move {
+                let pulled = check(&table, number, &[key], &ledger).await;
+                ledger.called("pull after a push", pulled);
+            }));
+        }
+    }
 }
 
 /// Pulls counters, and checks them.
@@ -97,7 +138,8 @@ pub fn check_between(
     for (key, found) in found {
         let [before, after] = moments.map(|at| at.get(&(number, key)).copied().unwrap_or_default());
         let allowed = before.acknowledged.max(before.seen)..=after.begun;
-        let rule = || format!("key {key} of table {number} counts {found}, not {allowed:?}");
+        let rule =
+            || format!("wrong row: key {key} of table {number} counts {found}, not {allowed:?}");
         ledger.require(allowed.contains(&found), rule);
         change(ledger, number, &[key], |now| now.seen = now.seen.max(found));
     }

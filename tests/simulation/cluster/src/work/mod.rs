@@ -122,6 +122,11 @@ pub async fn user(client: &Client, ledger: &Rc<Ledger>) {
     ledger.reached(Stage::Working).await;
     let user = (client, ledger);
     for number in 0..ledger.plan.counters.len() {
+        spawn_local(counters::follow_pushes(
+            client.clone(),
+            number,
+            Rc::clone(ledger),
+        ));
         repeat_on(
             user,
             counters::name(number),
