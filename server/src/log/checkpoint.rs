@@ -101,8 +101,9 @@ fn copy(
     };
     let mut shard = locked()?;
     let mut head = Vec::new();
+    let durable = journal.queue.durable();
     shard.commit(&mut Work::default());
-    journal.state().begin_checkpoint();
+    journal.state().begin_checkpoint(durable);
     shard.copy_head(&mut head);
     let index = shard.last();
     drop(shard);

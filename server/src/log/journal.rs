@@ -140,8 +140,14 @@ impl State {
         first.is_some_and(|entry| entry.is_replicated && self.pin == Some(entry.start))
     }
 
-    /// Records that a checkpoint of the currently applied state begins.
-    pub(super) fn begin_checkpoint(&mut self) {
+    /// Records that a checkpoint of the currently applied state begins. The shard has tried to
+    /// commit since the log was durable up to `durable`.
+    pub(super) fn begin_checkpoint(&mut self, durable: Position) {
+        // An entry that was ordered before a joiner came waits for other copies too. If its shard
+        // stayed due, the log would stall, and refuse the very message that commits the entry.
+        if let Some(first) = self.waiting.front_mut() {
+            first.is_replicated |= first.end <= durable;
+        }
         self.next_pin = self.waiting.front().map(|appended| appended.start);
     }
 

@@ -75,6 +75,23 @@ fn uncommitted_entries_outlive_restarts_and_checkpoints_until_they_are_replaced(
     assert!(lock(&restarted.shards[0]).is_serving());
 }
 
+/// No checkpoint frees such an entry, so pushes must not wait for one.
+#[test]
+fn an_entry_that_was_ordered_alone_and_waits_for_a_primary_stalls_nobody() {
+    let mut rig = Rig::open(FakeDisk::default(), &[]).unwrap();
+    rig.begin(empty_shard());
+    lock(&rig.shards[0]).open_session(EPOCH, 0, || 1).unwrap();
+    lock(&rig.shards[0]).follow(Epoch(2));
+    rig.writer.turn().unwrap();
+    checkpoint(&rig);
+    assert_eq!(ends(&rig), [(0, 0), (1, 1)]);
+    // Other shards fill the log.
+    let end = 1 << 30;
+    rig.log.queue.state().end = end;
+    let (plan, due) = Checkpointer::new(&rig.log, Some(0)).plan(0);
+    assert!(due.is_empty() && plan.limit > end && plan.floor < end);
+}
+
 /// I-1: `--durability disk` also covers the entries that waited for a backup when it was set.
 #[test]
 fn a_new_journal_takes_the_uncommitted_entries() {
