@@ -142,6 +142,11 @@ pub fn strike(world: &mut World, machine: Rc<Machine>, fault: Fault, until: Dura
         }
         Fault::Restart => machine.stop.borrow().notify_one(),
         Fault::Kill => stop_until(world, &machine, until),
+        Fault::KillBehindReader => {
+            let start = *pick(&[world.now, world.now, until]);
+            stop_until(world, &machine, start);
+            return cut(world, &some_user(world), Fault::Isolation);
+        }
         Fault::PowerCutInSnapshot => {
             stop_until(world, &machine, until);
             machine.fails_in_snapshot.set(true);
@@ -189,6 +194,12 @@ fn cut(world: &World, machine: &Machine, fault: Fault) -> Mend {
     Box::new(move |world| heal(world, id))
 }
 
+/// One of the clients that push and pull, or a scenario's only client.
+fn some_user(world: &World) -> Rc<Machine> {
+    let users = world.ledger.plan.clients.max(1).into();
+    Rc::clone(pick(&world.machines_of(&[Role::Admin])[..users]))
+}
+
 fn heal(world: &World, id: u64) {
     world.network.state().cuts.retain(|cut, _| cut.2 != id);
 }
@@ -197,9 +208,7 @@ fn heal(world: &World, id: u64) {
 /// its old maps and reaches `node`, while the others push to new primaries.
 fn partition(world: &World, node: Rc<Machine>, until: Duration) -> Mend {
     let id = mneme_host::random();
-    let mut users = world.machines_of(&[Role::Admin]);
-    users.truncate(world.ledger.plan.clients.max(1).into());
-    let user = pick(&users).ip;
+    let user = some_user(world).ip;
     let mut side = vec![node.ip, user];
     for (role, per_thousand) in [(Role::Catalogue, 500), (Role::Node, 150)] {
         let servers = world.machines_of(&[role]);
@@ -208,7 +217,7 @@ fn partition(world: &World, node: Rc<Machine>, until: Duration) -> Mend {
         }
     }
     let healing_ms = HEALING_MS.min((until - world.now).as_millis() as u64);
-    let does_user_heal_last = below(2) == 0;
+    let does_user_heal_last = happens(700);
     let all = world.machines.iter().map(|(_, machine)| machine.ip);
     for far in all.filter(|ip| !side.contains(ip)) {
         for &near in &side {
@@ -220,7 +229,7 @@ fn partition(world: &World, node: Rc<Machine>, until: Duration) -> Mend {
             world.network.state().cuts.extend(link);
         }
     }
-    let catch_up = (below(2) == 0).then(|| lag(node));
+    let catch_up = happens(700).then(|| lag(node));
     Box::new(move |world| {
         heal(world, id);
         catch_up.into_iter().for_each(|mend| mend(world));

@@ -23,12 +23,10 @@ use tokio::task::JoinHandle;
 use tokio::time::{advance, sleep, sleep_until};
 
 use crate::disk::Disk;
-use crate::ledger::{Ledger, below};
+use crate::ledger::{Ledger, Stage, happens};
 use crate::network::Network;
+use crate::plan::Fault;
 use crate::stacks;
-
-/// A member takes in a Raft snapshot in two commits: it stores the snapshot, and purges its log.
-const SNAPSHOT_COMMITS: u64 = 2;
 
 /// What a process does from its start to its end.
 pub type Program = Box<dyn Fn(Rc<Machine>) -> Pin<Box<dyn Future<Output = ()>>>>;
@@ -264,6 +262,17 @@ impl Machine {
         }
     }
 
+    /// Perhaps lets the power fail, mostly between the two commits in which a member stores a Raft
+    /// snapshot and purges its log.
+    fn take_in_snapshot(&self) {
+        let may_fail = self.ledger.plan.faults.contains(&Fault::PowerCutInSnapshot)
+            && self.ledger.stage() <= Stage::Working;
+        if self.fails_in_snapshot.take() || may_fail && happens(600) {
+            self.ledger.count("a power cut in a Raft snapshot");
+            self.syncs_until_power_cut.set(Some(happens(250).into()));
+        }
+    }
+
     fn count_sync(&self) {
         let syncs = self.syncs_until_power_cut.get();
         self.syncs_until_power_cut
@@ -320,11 +329,11 @@ impl Host for Answers {
     fn reached(&self, event: &'static str) {
         let machine = current().expect("only a process runs that code");
         machine.ledger.count(event);
-        if event == "a Raft snapshot was sent" && machine.fails_in_snapshot.take() {
-            machine.ledger.count("a power cut in a Raft snapshot");
-            machine
-                .syncs_until_power_cut
-                .set(Some(below(SNAPSHOT_COMMITS) as u32));
+        match event {
+            "a Raft snapshot was sent" => machine.take_in_snapshot(),
+            // The member repairs that, but only earlier releases may cause it.
+            "a member's log has a gap" => machine.ledger.require(false, || event.into()),
+            _ => {}
         }
     }
 

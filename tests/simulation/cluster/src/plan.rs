@@ -78,6 +78,9 @@ pub enum Fault {
     Pause,
     Restart,
     Kill,
+    /// A node is killed, and mostly starts again at once. A user that is cut off meanwhile may go on
+    /// reading the dead process's rows in place.
+    KillBehindReader,
     PowerCut,
     /// A power cut of all nodes, and half of the time of all catalogue members too.
     PowerCutOfAllNodes,
@@ -185,6 +188,10 @@ impl Plan {
         if !may_be_in_memory {
             let endings = [Restart, Kill, PowerCut, PowerCutOfAllNodes, FailedDisk];
             faults.extend(subset(endings, dice));
+            if shares_pools {
+                // Few of these meet a reader's lease, so they are drawn more often than others.
+                faults.extend([KillBehindReader; 3]);
+            }
             features.extend(dice.random_ratio(1, 4).then_some(Upgrade));
             faults.extend(dice.random_ratio(1, 3).then_some(FlippedBit));
             faults.extend(dice.random_ratio(1, 3).then_some(OldDirectory));
