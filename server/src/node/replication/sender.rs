@@ -115,6 +115,7 @@ impl Sender {
         let mut first = 0;
         let mut with_news = false;
         let mut failures = 0;
+        let mut is_retry = false;
         // The earliest time to send joiners more rows, or to poll their progress.
         let mut copy_at = clock::now();
         let mut has_joiner = false;
@@ -152,7 +153,8 @@ impl Sender {
                 .min(JOINER_SILENCE / 3);
             let delays_push = || gives_way && message.copied_bytes > 0 && self.is_awaited();
             let carries_push = delays_push();
-            let confirmed = self.exchange(message.bytes.into()).await;
+            let confirmed = self.exchange(message.bytes.into(), is_retry).await;
+            is_retry = confirmed.is_none();
             self.is_sending.store(false, Ordering::Relaxed);
             if carries_push || delays_push() {
                 pacer.pause(clock::since(began), clock::now());
@@ -226,10 +228,10 @@ impl Sender {
 
     /// Sends a message and passes each reply to its shard. Returns the delay that the peer's rate
     /// limit requires before more rows are copied, or `None` if no backup confirmed the message.
-    async fn exchange(&self, message: Bytes) -> Option<Duration> {
+    async fn exchange(&self, message: Bytes, is_retry: bool) -> Option<Duration> {
         let is_full = message.len() >= limit!(REPLICATION_FRAME_BYTES);
         let replies = tokio::select! {
-            replies = self.transmit(message) => replies,
+            replies = self.transmit(message, is_retry) => replies,
             never = self.probe() => never,
         };
         let replies = replies.inspect_err(|why| {
@@ -239,7 +241,9 @@ impl Sender {
         else {
             return None;
         };
-        if is_full {
+        let is_refusal =
+            |reply: &Reply| matches!(reply.verdict, Verdict::Unready(_) | Verdict::Recovering);
+        if is_full && !replies.iter().all(is_refusal) {
             // The backups of shards that did not fit into the message are busy, not silent.
             let answered: FxHashSet<_> = replies.iter().map(|reply| reply.shard).collect();
             self.each_shard(0, |index, shard| {
@@ -269,11 +273,12 @@ impl Sender {
     }
 
     /// Sends a message in as many frames as it needs.
-    async fn transmit(&self, message: Bytes) -> Result<Vec<Reply>, String> {
+    async fn transmit(&self, message: Bytes, is_retry: bool) -> Result<Vec<Reply>, String> {
         let mut answer = Bytes::new();
         // A full message slightly exceeds `REPLICATION_FRAME_BYTES`, so split at twice that.
         for (piece, number) in message.chunks(2 * limit!(REPLICATION_FRAME_BYTES)).zip(0..) {
-            if number > 0 {
+            // A node that refuses every message still takes its first frames.
+            if number > 0 && !is_retry {
                 mneme_host::reached("replication in several frames");
                 self.note_alive();
             }

@@ -78,8 +78,8 @@ pub enum Fault {
     Pause,
     Restart,
     Kill,
-    /// A node is killed, and mostly starts again at once. A user that is cut off meanwhile may go on
-    /// reading the dead process's rows in place.
+    /// A node is killed, and mostly starts again at once. A user that is cut off meanwhile may go
+    /// on reading the dead process's rows in place.
     KillBehindReader,
     PowerCut,
     /// A power cut of all nodes, and half of the time of all catalogue members too.

@@ -445,3 +445,14 @@ fn a_member_that_loses_power_in_a_raft_snapshot_votes_again() {
         assert!(scene.has_reached("a power cut in a Raft snapshot"));
     });
 }
+
+/// The frames of a message that is refused in the end are no sign that the backup works.
+#[test]
+fn a_backup_that_refuses_large_messages_is_removed_in_time() {
+    play_with_limits(1, 3, &[("REPLICATION_FRAME_BYTES", 64)], async |scene| {
+        let table = create(scene, "t", 3, 1).await;
+        scene.strike("node1", Fault::HungDisk).await;
+        assert_eq!(count(&table).await, 2.0);
+        assert!(scene.has_reached("replication in several frames"));
+    });
+}
