@@ -18,7 +18,7 @@ WITH_C := $(BINARY) $(if $(filter dev,$(PROFILE)),,-p mneme-c --lib)
 DEMO_TABLE := .demo/model.safetensors
 DEMO_TENSOR := embeddings.word_embeddings.weight
 
-.PHONY: help demo build wheel dist release docs debug test test-build test-deploy test-workspace test-python test-torch test-redis test-engines test-serving test-trainers test-guests test-doc test-simulation test-loom test-address test-miri vm bench lint fuzz sim sim-cluster soak soak-upgrade soak-faults soak-s3
+.PHONY: help demo build wheel dist release docs debug test test-build test-deploy test-workspace test-python test-torch test-redis test-engines test-serving test-trainers test-guests test-doc test-simulation test-loom test-address test-miri vm bench lint fuzz sim sim-cluster sim-planted soak soak-upgrade soak-faults soak-s3
 
 help: ## List the targets.
 	@sed -nE 's/^([a-z-]+):[^#]*## (.*)/\1 \2/p' Makefile | while read -r name what; do printf '%-12s %s\n' "$$name" "$$what"; done
@@ -123,6 +123,7 @@ test-guests:
 
 # Histories and scenarios of whole clusters, and histories of one replica set.
 test-simulation:
+	python3 tests/simulation/planted.py --check
 	$(SIMULATION) --test histories --test scenarios --test seeds
 
 # What documentation shows must compile and run.
@@ -174,7 +175,10 @@ sim: ## Simulate the copies of one shard: SEEDS=10000 histories of faults.
 sim-cluster: ## Simulate whole clusters of real members, nodes and clients: SEEDS=10000 histories, which take hours.
 	export MNEME_SIM_SEEDS=$(SEEDS) && $(SIMULATION) --test histories --release no_seed_breaks_a_rule -- --nocapture
 
-soak: vm debug soak-upgrade soak-faults soak-s3 ## Long runs, not in CI: property tests with many cases, deeper loom, process tests repeated, random faults, an upgrade.
+sim-planted: ## Plant faults in a copy of the tree, and count the seeds that find each: PLANTED=--help lists the options.
+	python3 tests/simulation/planted.py --folder $(TARGET)/planted $(PLANTED)
+
+soak: vm debug soak-upgrade soak-faults soak-s3 sim-planted ## Long runs, not in CI: property tests with many cases, deeper loom, process tests repeated, random faults, an upgrade.
 	PROPTEST_CASES=20000 $(CARGO) test --locked --release -p mneme-proto -p mneme-memory -p mneme-net -p mneme-meta -p mneme-server -p mneme-client
 	LOOM_MAX_PREEMPTIONS=5 RUSTFLAGS="--cfg loom -A dead_code -A unused" $(CARGO) test --locked --release -p mneme-memory --lib --target-dir $(TARGET)/loom
 	for round in {1..20}; do $(MAKE) test-workspace || exit 1; done

@@ -1,0 +1,100 @@
+"""The faults that planted.py plants. To add one, add it to the list."""
+
+from typing import NamedTuple
+
+
+class Fault(NamedTuple):
+    """Replaces the text `right`, which the file `path` must have exactly once, by `wrong`."""
+
+    name: str
+    path: str
+    right: str
+    wrong: str
+    # One failing seed finds a fault, unless this many must fail by a wrong row that a client read.
+    wrong_rows_min: int = 0
+
+
+FAULTS = [
+    Fault(
+        "node-lease-never-ends",
+        "server/src/clock.rs",
+        "lease_live: self.is_live(now_ms),",
+        "lease_live: true,",
+        wrong_rows_min=3,
+    ),
+    Fault(
+        "node-keeps-reassigned-shards",
+        "server/src/node/catalogue/lease_renewal.rs",
+        "if revision <= heard.revision {",
+        "if true {",
+        wrong_rows_min=3,
+    ),
+    Fault(
+        "node-grants-beyond-its-lease",
+        "server/src/engine/mod.rs",
+        "self.lease.left_ms(now_ms())",
+        "60_000",
+    ),
+    Fault(
+        "node-commits-without-backups",
+        "server/src/replica/mod.rs",
+        "self.held_by_others().min(self.held_here())",
+        "self.held_here()",
+    ),
+    Fault(
+        "node-does-not-sync-its-log",
+        "server/src/log/segments.rs",
+        "file.sync()?;\n        used.end = end;",
+        "used.end = end;",
+    ),
+    Fault(
+        "node-applies-a-repeated-push",
+        "server/src/shard/mod.rs",
+        "Some(SequenceState::Settled(settled)) => Ok(Some(Ordered::Settled(settled))),",
+        "Some(SequenceState::Settled(_)) => Ok(None),",
+    ),
+    Fault(
+        "catalogue-ends-leases-early",
+        "meta/src/limits.rs",
+        "pub const NODE_LEASE: Duration = Duration::from_millis(2500);",
+        "pub const NODE_LEASE: Duration = Duration::from_millis(1500);",
+    ),
+    Fault(
+        "catalogue-renews-without-quorum",
+        "meta/src/service/rounds.rs",
+        "match raft.ensure_linearizable().await {",
+        "let own = raft.metrics().borrow().clone();\n"
+        "if own.state.is_leader() { return Ok(own.current_term); }\n"
+        "match raft.ensure_linearizable().await {",
+    ),
+    Fault(
+        "catalogue-keeps-the-epoch",
+        "meta/src/state/replica_set.rs",
+        "next.epoch.0 += 1;",
+        "",
+    ),
+    Fault(
+        "catalogue-purges-before-snapshot",
+        "meta/src/log_store/mod.rs",
+        "self.until_covered(log_id).await;",
+        "Ok::<(), AnyError>(());",
+    ),
+    Fault(
+        "client-lease-never-ends",
+        "client/src/paths/lease.rs",
+        "now_ns < self.term(rows).until_ns",
+        "0 < self.term(rows).until_ns",
+    ),
+    Fault(
+        "client-renumbers-a-repeated-push",
+        "client/src/push/dispatcher/receive.rs",
+        "self.part_mut(number).doubt = Some(fault.clone());",
+        "self.part_mut(number).sequence = None;",
+    ),
+    Fault(
+        "client-reports-doubt-as-not-sent",
+        "client/src/push/dispatcher/state.rs",
+        "(Some(doubt), _) => Fate::InDoubt(doubt),",
+        "(Some(doubt), _) => Fate::NotSent(doubt),",
+    ),
+]
