@@ -384,6 +384,7 @@ fn claim(database: &Database, member: MemberId, disk: DiskId) -> Result<Owner, S
             "this member was stopped while it installed a snapshot, and lacks a part of its log: \
              it copies the catalogue from the others, and has no vote until it has caught up"
         );
+        mneme_host::reached("a member's log has a gap");
         empty(&write, &mut owner, disk)?;
     }
     write.open_table(LOG)?;

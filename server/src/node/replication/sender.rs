@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mneme_host::clock;
+use mneme_host::{clock, limit};
 use mneme_net::retry::exponential;
 use mneme_proto::codec;
 use mneme_proto::control::CopyRemoval;
@@ -115,6 +115,7 @@ impl Sender {
         let mut first = 0;
         let mut with_news = false;
         let mut failures = 0;
+        let mut is_retry = false;
         // The earliest time to send joiners more rows, or to poll their progress.
         let mut copy_at = clock::now();
         let mut has_joiner = false;
@@ -152,7 +153,8 @@ impl Sender {
                 .min(JOINER_SILENCE / 3);
             let delays_push = || gives_way && message.copied_bytes > 0 && self.is_awaited();
             let carries_push = delays_push();
-            let confirmed = self.exchange(message.bytes.into()).await;
+            let confirmed = self.exchange(message.bytes.into(), is_retry).await;
+            is_retry = confirmed.is_none();
             self.is_sending.store(false, Ordering::Relaxed);
             if carries_push || delays_push() {
                 pacer.pause(clock::since(began), clock::now());
@@ -207,14 +209,14 @@ impl Sender {
             let bytes = &mut message.bytes;
             let is_needed = core.is_owed_by(node) || has_news && (with_news || !bytes.is_empty());
             let is_due = is_needed || core.copies_to(node) && piece_bytes.is_some();
-            let has_room = bytes.len() < REPLICATION_FRAME_BYTES;
+            let has_room = bytes.len() < limit!(REPLICATION_FRAME_BYTES);
             message.visited += usize::from(has_room);
             message.has_joiner |= core.copies_to(node);
             if is_due && has_room {
                 let left = piece_bytes
                     .unwrap_or(0)
                     .saturating_sub(message.copied_bytes);
-                let sizes = (REPLICATION_FRAME_BYTES, left);
+                let sizes = (limit!(REPLICATION_FRAME_BYTES), left);
                 message.copied_bytes += core.write_append_with_rows(node, sizes, bytes);
                 message.is_needed |= is_needed;
             } else {
@@ -226,10 +228,10 @@ impl Sender {
 
     /// Sends a message and passes each reply to its shard. Returns the delay that the peer's rate
     /// limit requires before more rows are copied, or `None` if no backup confirmed the message.
-    async fn exchange(&self, message: Bytes) -> Option<Duration> {
-        let is_full = message.len() >= REPLICATION_FRAME_BYTES;
+    async fn exchange(&self, message: Bytes, is_retry: bool) -> Option<Duration> {
+        let is_full = message.len() >= limit!(REPLICATION_FRAME_BYTES);
         let replies = tokio::select! {
-            replies = self.transmit(message) => replies,
+            replies = self.transmit(message, is_retry) => replies,
             never = self.probe() => never,
         };
         let replies = replies.inspect_err(|why| {
@@ -239,7 +241,9 @@ impl Sender {
         else {
             return None;
         };
-        if is_full {
+        let is_refusal =
+            |reply: &Reply| matches!(reply.verdict, Verdict::Unready(_) | Verdict::Recovering);
+        if is_full && !replies.iter().all(is_refusal) {
             // The backups of shards that did not fit into the message are busy, not silent.
             let answered: FxHashSet<_> = replies.iter().map(|reply| reply.shard).collect();
             self.each_shard(0, |index, shard| {
@@ -269,14 +273,16 @@ impl Sender {
     }
 
     /// Sends a message in as many frames as it needs.
-    async fn transmit(&self, message: Bytes) -> Result<Vec<Reply>, String> {
+    async fn transmit(&self, message: Bytes, is_retry: bool) -> Result<Vec<Reply>, String> {
         let mut answer = Bytes::new();
         // A full message slightly exceeds `REPLICATION_FRAME_BYTES`, so split at twice that.
-        for (piece, number) in message.chunks(2 * REPLICATION_FRAME_BYTES).zip(0..) {
-            if number > 0 {
+        for (piece, number) in message.chunks(2 * limit!(REPLICATION_FRAME_BYTES)).zip(0..) {
+            // A node that refuses every message still takes its first frames.
+            if number > 0 && !is_retry {
+                mneme_host::reached("replication in several frames");
                 self.note_alive();
             }
-            let offset = number * 2 * REPLICATION_FRAME_BYTES;
+            let offset = number * 2 * limit!(REPLICATION_FRAME_BYTES);
             let header = header(self.table, APPENDS, offset, message.len());
             let body = vec![header, message.slice_ref(piece)];
             // The TCP path may deliver twice, which is safe only for a whole message.
