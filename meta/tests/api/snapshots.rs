@@ -148,10 +148,10 @@ impl Wire for NoNetwork {
     }
 }
 
-async fn follower(disk: impl StorageBackend, id_if_new: DiskId) -> Arc<Member> {
+async fn follower(store: CatalogueStore) -> Arc<Member> {
     let setup = MemberSetup {
         id: 2,
-        store: CatalogueStore::on(disk, 2, id_if_new).unwrap(),
+        store,
         address: String::new(),
         config: config(),
         clock: Clock::boot(),
@@ -159,43 +159,55 @@ async fn follower(disk: impl StorageBackend, id_if_new: DiskId) -> Arc<Member> {
     Member::start(setup, Box::new(NoNetwork)).await.unwrap()
 }
 
+/// Gives a member two committed entries, and an uncommitted one of `last_term`.
+async fn append(member: &Member, last_term: u64) {
+    let mut entries = Vec::from_iter((0..3).map(|index| entry(index, EntryPayload::Blank)));
+    entries[2].log_id.leader_id.term = last_term;
+    let append = AppendEntriesRequest {
+        vote: Vote::new_committed(2, 1),
+        prev_log_id: None,
+        leader_commit: Some(entries[1].log_id),
+        entries,
+    };
+    member.raft().append_entries(append).await.unwrap();
+}
+
+/// Sends a member the snapshot at index 50, and waits until its log ends there.
+async fn catch_up(member: &Member) {
+    let raft = member.raft();
+    let installed = raft.install_full_snapshot(Vote::new_committed(3, 1), snapshot(50));
+    installed.await.unwrap();
+    let wait = raft.wait(Some(crate::site::PATIENCE));
+    wait.log_index(Some(50), "the log's end").await.unwrap();
+}
+
 #[tokio::test]
 async fn a_member_that_is_killed_while_it_installs_a_snapshot_starts_again() {
-    // An uncommitted entry may be of a later term than the snapshot that replaces it.
-    for term_of_last_entry in [1, 2] {
-        let disk = RecordingDisk::default();
-        let copies = disk.copies.clone();
-        let member = follower(disk, DiskId(1)).await;
-        let vote = Vote::new_committed(3, 1);
-        let mut entries = Vec::from_iter((0..3).map(|index| entry(index, EntryPayload::Blank)));
-        entries[2].log_id.leader_id.term = term_of_last_entry;
-        let append = AppendEntriesRequest {
-            vote,
-            prev_log_id: None,
-            leader_commit: Some(entries[1].log_id),
-            entries,
-        };
-        member.raft().append_entries(append).await.unwrap();
-        copies.lock().unwrap().clear();
-        member
-            .raft()
-            .install_full_snapshot(vote, snapshot(50))
-            .await
-            .unwrap();
+    let disk = RecordingDisk::default();
+    let copies = disk.copies.clone();
+    let member = follower(CatalogueStore::on(disk, 2, DiskId(1)).unwrap()).await;
+    append(&member, 1).await;
+    copies.lock().unwrap().clear();
+    catch_up(&member).await;
 
-        let copies = std::mem::take(&mut *copies.lock().unwrap());
-        assert!(copies.len() >= 2, "the snapshot and the purge");
-        for copy in copies {
-            let member = follower(copy, DiskId(2)).await;
-            assert_eq!(member.disk(), DiskId(1), "it has kept its vote");
-            let raft = member.raft();
-            raft.install_full_snapshot(vote, snapshot(50))
-                .await
-                .unwrap();
-            let wait = raft.wait(Some(crate::site::PATIENCE));
-            wait.log_index(Some(50), "the log ends with the snapshot")
-                .await
-                .unwrap();
-        }
+    let copies = std::mem::take(&mut *copies.lock().unwrap());
+    assert!(copies.len() >= 2, "the snapshot and the purge");
+    for copy in copies {
+        let member = follower(CatalogueStore::on(copy, 2, DiskId(2)).unwrap()).await;
+        assert_eq!(member.disk(), DiskId(1), "it has kept its vote");
+        catch_up(&member).await;
     }
+}
+
+/// An uncommitted entry may be of a later term than the snapshot that replaces it.
+#[tokio::test]
+async fn an_interrupted_purge_is_finished_even_if_the_log_ends_in_a_later_term() {
+    let store = CatalogueStore::on(InMemoryBackend::new(), 2, DiskId(1)).unwrap();
+    let member = follower(store.clone()).await;
+    append(&member, 2).await;
+    member.raft().shutdown().await.unwrap();
+    let Snapshot { meta, snapshot } = snapshot(50);
+    let mut machine = StateMachine::open(store.clone()).unwrap();
+    machine.install_snapshot(&meta, snapshot).await.unwrap();
+    catch_up(&*follower(store).await).await;
 }
