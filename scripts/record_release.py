@@ -194,7 +194,10 @@ USE_ON_DISK = [
     "cluster show",
     *READ_SETTINGS,
     *READ_ON_DISK,
-    *[f"table describe {name}" for name in "red/words keyed int8 int4 padded texts".split()],
+    *[
+        f"table describe {name}"
+        for name in ["red/words", "keyed", "int8", "int4", "padded", "texts"]
+    ],
     "table scrub red/words",
     "table rollback red/words",
     "table rollback int8",
