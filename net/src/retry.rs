@@ -138,12 +138,13 @@ pub async fn hedge<T, E, F: Future<Output = T>>(
     // Boxed, so that calls which need no second request do not carry its state.
     let second = Box::pin(second(error));
     tokio::select! {
-            biased;
-            Ok(outcome) = first, if is_late => {
-    mneme_host::reached("an answer after its request was repeated by QUIC");
-    outcome }
-            outcome = second => outcome,
+        biased;
+        Ok(outcome) = first, if is_late => {
+            mneme_host::reached("an answer after its request was repeated by QUIC");
+            outcome
         }
+        outcome = second => outcome,
+    }
 }
 
 #[cfg(test)]

@@ -241,8 +241,7 @@ impl Sender {
         else {
             return None;
         };
-        let is_refusal =
-            |reply: &Reply| matches!(reply.verdict, Verdict::Unready(_) | Verdict::Recovering);
+        let is_refusal = |reply: &Reply| matches!(reply.verdict, Verdict::Unready(_));
         if is_full && !replies.iter().all(is_refusal) {
             // The backups of shards that did not fit into the message are busy, not silent.
             let answered: FxHashSet<_> = replies.iter().map(|reply| reply.shard).collect();
