@@ -41,12 +41,6 @@ pub struct Lineage {
     pub leaders: Vec<Leader>,
     /// The revision at which the history ends.
     pub revision: Revision,
-    /// The cluster version at that revision, which nodes record for a rebuild. It is 0 before
-    /// version 3, and a backup's file does not have it.
-    #[doc(hidden)]
-    #[rkyv(with = crate::tags::LineageVersion)]
-    #[serde(skip)]
-    pub cluster_version: u32,
 }
 
 /// Appends a leader, and forgets the oldest one if there are too many.
@@ -93,7 +87,6 @@ impl Lineage {
         let base = rebuild.map(|at| Self {
             leaders: self.leaders[..at].to_vec(),
             revision: self.leaders[at].from,
-            ..Self::default()
         });
         self.revision.term() > term && base.is_none_or(|base| own.continues(&base))
     }
@@ -137,7 +130,6 @@ mod tests {
             term: id / 100,
         };
         Lineage {
-            cluster_version: 0,
             leaders: leaders.iter().map(leader).collect(),
             revision: Revision(revision),
         }

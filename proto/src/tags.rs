@@ -43,8 +43,6 @@ use crate::version::CATALOGUE_VERSION_TAGGED;
 pub(crate) const UNAVAILABLE_CODES: u16 = 1;
 /// The codes of a [`Refusal::Snapshot`](crate::refusal::Refusal::Snapshot).
 pub(crate) const SNAPSHOT_CODES: u16 = 2;
-/// The cluster version in a [`Lineage`](crate::lineage::Lineage).
-pub type LineageVersion = Tag<3>;
 
 /// Begins a section. No text begins with its first byte.
 const MAGIC: &[u8] = b"\xFFmnemetg";

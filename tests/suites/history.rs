@@ -273,28 +273,25 @@ fn a_backup_fills_an_empty_cluster_and_leaves_the_grants() {
 
 /// At the new catalogue's version, a cluster whose upgrade is unfinished would shut out its nodes.
 #[test]
-fn a_rebuild_keeps_the_cluster_version() {
+fn a_rebuild_does_not_finalize_an_upgrade() {
     let older = "export MNEME_TEST_CLUSTER_VERSION=2";
     let mut fleet = Fleet::start(&[]);
     fleet.meta.kill();
     fleet.wipe_member(1);
     fleet.start_member_after(1, older);
     fleet.add_ready(NodeSetup::with_mib(128));
-    for version in [2, 3] {
-        // A node stores the history before it stores a table.
-        fleet.ok(&format!("table create t{version} {ROW}"));
-        fleet.stop(0);
-        fleet.lose_catalogue();
-        fleet.start_again(0);
-        until_awaited(&fleet, 1);
-        fleet.ok("catalogue rebuild");
-        assert_eq!(fleet.ok("cluster show")["cluster_version"], version);
-        fleet.nodes[0].line("ready");
-        wait_until(SOON, "cluster version 3", || {
-            let finalized = fleet.mneme().run("cluster finalize --json");
-            finalized.code == 0 && finalized.json()["cluster_version"] == 3
-        });
-    }
+    fleet.ok(&format!("table create t {ROW}"));
+    fleet.stop(0);
+    fleet.lose_catalogue();
+    fleet.start_again(0);
+    until_awaited(&fleet, 1);
+    fleet.ok("catalogue rebuild");
+    assert_eq!(fleet.ok("cluster show")["cluster_version"], 2);
+    fleet.nodes[0].line("ready");
+    wait_until(SOON, "cluster version 3", || {
+        let finalized = fleet.mneme().run("cluster finalize --json");
+        finalized.code == 0 && finalized.json()["cluster_version"] == 3
+    });
 }
 
 /// I-1: `n0` has a removed copy, which is all that is left when `n1` burns after a rebuild.

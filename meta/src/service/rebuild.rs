@@ -17,6 +17,7 @@ use mneme_proto::version::{CLUSTER_VERSION_FIRST, CLUSTER_VERSION_SECOND};
 use tokio::time::{sleep, timeout};
 
 use crate::limits::{REMEMBER_PARTS_MAX, REMEMBERED_WITHIN, RETURN_WAIT};
+use crate::log_store::format;
 use crate::service::answer::{Answer, RequestOrigin, unexpected};
 use crate::service::member::Member;
 use crate::state::State;
@@ -152,8 +153,9 @@ fn drop_former_admins(backup: &mut CatalogueBackup, records: &[NodeRecords]) {
     }
 }
 
-/// Returns the rebuild command and its plan. The rebuilt cluster keeps its version. Nodes record
-/// that from version 3 on. In version 2 they record only leaders, and in version 1 neither.
+/// Returns the rebuild command and its plan. The rebuilt cluster has the lowest version that its
+/// records need, which is 2 or more if they name catalogue leaders. A higher one would shut out the
+/// nodes of an unfinished upgrade.
 fn plan_rebuild(
     upkeep: &Upkeep,
     records: &[NodeRecords],
@@ -169,7 +171,7 @@ fn plan_rebuild(
     if upkeep.version == CLUSTER_VERSION_FIRST && !has_history && backup.is_none() {
         return Ok((Command::Rebuild(rebuilt), plan));
     }
-    let version = lineage.cluster_version.max(CLUSTER_VERSION_SECOND);
+    let version = format::cluster_version(&rebuilt).max(CLUSTER_VERSION_SECOND);
     upkeep.check_version("this rebuild", version)?;
     if let Some(backup) = &backup {
         let is_same_term = backup.lineage.revision.term() == lineage.revision.term();

@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 use mneme_proto::ids::{ClusterId, NodeId, ShardIndex};
 use mneme_proto::lineage::{self, Leader, Lineage, Position};
 use mneme_proto::refusal::Refusal;
-use mneme_proto::version::CLUSTER_VERSION_THIRD;
 use serde::{Deserialize, Serialize};
 
 use crate::state::State;
@@ -145,12 +144,7 @@ impl State {
             all => all.to_vec(),
         };
         let revision = self.revision;
-        let version = Some(self.upkeep.version).filter(|v| *v >= CLUSTER_VERSION_THIRD);
-        Lineage {
-            leaders,
-            revision,
-            cluster_version: version.unwrap_or(0),
-        }
+        Lineage { leaders, revision }
     }
 
     pub(super) fn change_history(&mut self, change: HistoryChange) -> Result<Outcome, Refusal> {

@@ -181,7 +181,6 @@ impl Follower {
         let leader = |lineage: &Lineage| lineage.end().map(|end| end.leader);
         if leader(told) == leader(own) {
             own.revision = own.revision.max(told.revision);
-            own.cluster_version = own.cluster_version.max(told.cluster_version);
         } else if sent == own.end() || told.continues(own) {
             own.clone_from(told);
         } else {
