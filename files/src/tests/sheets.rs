@@ -46,11 +46,6 @@ fn refusals_name_their_cause() {
             "id,v\n1,\"[0.5, 1.5]\"\n2,\"[0.5, 1",
             "line 3 opens a quote",
         ),
-        (
-            "Export, Q3\n\nid;e0;e1\n1;0,5;2\n2;1,5;3\n",
-            "the table begins in line 3",
-        ),
-        ("Export,,\nid,e0,e1\n1,0.5,2\n", "looks like a title"),
         ("Vectors\na,0.5,2\nb,1.5,3\n", "looks like a title"),
         ("id,x\n1,0.5\n2,1.5\nTotal,2\n", "line of totals"),
         ("word,x\na,0.5\nb,1.5\nTotal,2\n", "line of totals"),
@@ -193,4 +188,60 @@ fn leading_zeros_make_string_ids_unless_integers_are_wanted() {
     assert_eq!(table(&path, &options).expect("rows").0[0].0, "007");
     options.wanted.key_type = Some(KeyType::U64);
     assert_eq!(table(&path, &options).expect("rows").0[0].0, "7");
+}
+
+#[test]
+fn lines_above_a_clear_header_are_skipped_with_a_warning() {
+    for (text, lines) in [
+        (
+            "Item vectors\n\nid,v0,v1\napple,0.5,2\npear,3.5,6\n",
+            "lines 1 to 2 ",
+        ),
+        (
+            "Exported,2026-01-01,\nid,v0,v1\napple,0.5,2\npear,3.5,6\n",
+            "line 1 ",
+        ),
+        ("sep=;\nid,v0,v1\napple,0.5,2\npear,3.5,6\n", "line 1 "),
+        ("Export,,\nid,v0,v1\napple,0.5,2\npear,3.5,6\n", "line 1 "),
+        (
+            "Export, Q3\n\nid;v0;v1\napple;0,5;2,0\npear;3,5;6\n",
+            "lines 1 to 2 ",
+        ),
+        (
+            "Items\nRows:,2\nid,v0,v1\napple,0.5,2\npear,3.5,6\n",
+            "lines 1 to 2 ",
+        ),
+        ("sep=;\nid;v0;v1\napple;0.5;2\npear;3.5;6\n", "line 1 "),
+        (
+            "\u{feff}\"sep=:\"\r\napple:0.5:2\r\npear:3.5:6\r\n",
+            "line 1 ",
+        ),
+        (
+            "sep=;\nItems\nid;v0;v1\napple;0.5;2\npear;3.5;6\n",
+            "lines 1 to 2 ",
+        ),
+    ] {
+        let (rows, selection) = read("x.csv", text.as_bytes(), false).expect(text);
+        assert_eq!(rows, ["apple [0.5, 2.0]", "pear [3.5, 6.0]"], "{text}");
+        assert!(
+            selection
+                .warnings
+                .iter()
+                .any(|line| line.starts_with(lines)),
+            "{text}"
+        );
+    }
+    let row_above = b"fig,1.5,\nid,v0,v1\napple,0.5,2\npear,3.5,6\n";
+    assert!(read("x.csv", row_above, false).is_err());
+}
+
+#[test]
+fn an_empty_column_without_a_name_is_left_out() {
+    for text in [
+        "id,,v0,v1\napple,,0.5,2\npear,,3.5,6\n",
+        ",id,v0,v1\n,apple,0.5,2\n,pear,3.5,6\n",
+    ] {
+        let (rows, _) = read("x.csv", text.as_bytes(), false).expect(text);
+        assert_eq!(rows, ["apple [0.5, 2.0]", "pear [3.5, 6.0]"], "{text}");
+    }
 }

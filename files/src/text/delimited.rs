@@ -6,7 +6,7 @@ use mneme_proto::limits::ID_BYTES_MAX;
 use mneme_proto::schema::KeyType;
 
 use super::records::{Quoting, Record};
-use super::sheet::{Sheet, table_start};
+use super::sheet::{Sheet, TableStart, table_start};
 use super::{NOT_UTF8, Spool};
 use crate::bad_rows::BadRows;
 use crate::cells::{self, usual_length};
@@ -43,7 +43,14 @@ pub(crate) fn open(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, Fi
         )
     };
     read().map_err(|error| match (&error, table_start(path)) {
-        (FileError::Unsuitable { .. }, Some(line)) => {
+        (
+            FileError::Unsuitable { .. },
+            Some(TableStart {
+                line,
+                has_header: false,
+                ..
+            }),
+        ) => {
             let why = format!(
                 "line 1 looks like a title, and the table begins in line {line}: \
                 delete the lines above it"
@@ -246,6 +253,13 @@ impl Sheet<'_> {
     /// What the user should check about the way in which the file was read.
     fn warnings(&self, choice: &Choice, keys: KeysFrom<'_>) -> Result<Vec<String>, FileError> {
         let mut warnings = Vec::new();
+        match self.skipped_lines {
+            0 => {}
+            1 => warnings.push("line 1 is above the table and was skipped".into()),
+            last => warnings.push(format!(
+                "lines 1 to {last} are above the table and were skipped"
+            )),
+        }
         if self.quoting == Quoting::None {
             warnings
                 .push("the file does not quote its cells: quotation marks are part of them".into());

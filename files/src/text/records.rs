@@ -125,6 +125,14 @@ impl<'a> Records<'a> {
         })
     }
 
+    /// Passes over the first `lines` lines, whatever they hold.
+    pub fn below(mut self, lines: u64) -> Result<Self, FileError> {
+        while self.line < lines && self.read_line()? {
+            self.raw.clear();
+        }
+        Ok(self)
+    }
+
     pub fn next(&mut self) -> Result<Option<Record>, Fault> {
         loop {
             // Python's `csv` module on Windows ends lines with CR CR LF, which is no blank line.

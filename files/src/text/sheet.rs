@@ -16,6 +16,8 @@ pub(super) struct Sheet<'a> {
     pub path: &'a Path,
     pub delimiter: u8,
     pub quoting: Quoting,
+    /// The lines above the table: a title, or `sep=;`.
+    pub skipped_lines: u64,
     pub header: Option<Record>,
     pub fields: Vec<Field>,
     pub surveys: Vec<Survey>,
@@ -110,14 +112,18 @@ fn is_header(first: &Record, second: Option<&Record>) -> bool {
 impl<'a> Sheet<'a> {
     /// Reads the whole file, with the first way of quoting that fits it.
     pub fn open(path: &'a Path) -> Result<Self, FileError> {
-        let delimiter = delimiters(path)?.first().copied().unwrap_or(b',');
-        let fault = match Self::survey(path, delimiter, Quoting::Doubled) {
+        let (delimiter, skipped) = match (table_start(path), named_delimiter(path)) {
+            (Some(start), _) if start.has_header => (start.delimiter, start.line - 1),
+            (_, Some(delimiter)) => (delimiter, 1),
+            _ => (delimiters(path)?.first().copied().unwrap_or(b','), 0),
+        };
+        let fault = match Self::survey(path, delimiter, skipped, Quoting::Doubled) {
             Err(fault @ Fault::Quotes(_)) => fault,
             other => return other.map_err(|fault| fault.about(path)),
         };
         let mut others = [Quoting::Backslash, Quoting::None].into_iter();
         others
-            .find_map(|quoting| Self::survey(path, delimiter, quoting).ok())
+            .find_map(|quoting| Self::survey(path, delimiter, skipped, quoting).ok())
             .ok_or_else(|| fault.about(path))
     }
 
@@ -126,7 +132,8 @@ impl<'a> Sheet<'a> {
         &self,
     ) -> Result<impl Iterator<Item = Result<Record, FileError>> + use<'a>, FileError> {
         let path = self.path;
-        let mut records = Records::open(self.path, self.delimiter, self.quoting)?;
+        let mut records =
+            Records::open(self.path, self.delimiter, self.quoting)?.below(self.skipped_lines)?;
         let all = std::iter::from_fn(move || {
             records
                 .next()
@@ -136,8 +143,13 @@ impl<'a> Sheet<'a> {
         Ok(all.skip(self.header.is_some().into()))
     }
 
-    fn survey(path: &'a Path, delimiter: u8, quoting: Quoting) -> Result<Self, Fault> {
-        let mut records = Records::open(path, delimiter, quoting)?;
+    fn survey(
+        path: &'a Path,
+        delimiter: u8,
+        skipped_lines: u64,
+        quoting: Quoting,
+    ) -> Result<Self, Fault> {
+        let mut records = Records::open(path, delimiter, quoting)?.below(skipped_lines)?;
         let first = records
             .next()?
             .ok_or_else(|| FileError::unsuitable(path, "it is empty"))?;
@@ -192,6 +204,7 @@ impl<'a> Sheet<'a> {
             path,
             delimiter,
             quoting,
+            skipped_lines,
             header,
             fields,
             surveys,
@@ -221,16 +234,46 @@ fn fields(header: Option<&Record>, surveys: &[Survey]) -> Vec<Field> {
     surveys.iter().enumerate().map(field).collect()
 }
 
-/// The line on which the table begins, if there are title lines above it. Only error messages use
-/// it.
-pub(super) fn table_start(path: &Path) -> Option<u64> {
-    let delimiter = delimiters(path).ok()?.pop()?;
-    let mut records = Records::open(path, delimiter, Quoting::Doubled).ok()?;
+/// The delimiter that a first line such as `sep=;` names, as Excel reads it.
+fn named_delimiter(path: &Path) -> Option<u8> {
+    let mut start = Vec::new();
+    reader(path)
+        .ok()?
+        .take(LINE_BYTES_MAX)
+        .read_to_end(&mut start)
+        .ok()?;
+    start.retain(|byte| *byte != b'"');
+    match start.to_ascii_lowercase().strip_prefix(b"sep=")? {
+        [mark, b'\r' | b'\n', rest @ ..] if rest.contains(mark) => Some(*mark),
+        // The file was saved again with another delimiter.
+        [_, b'\r' | b'\n', ..] => delimiters(path).ok()?.pop(),
+        _ => None,
+    }
+}
+
+/// Where a table begins below title lines.
+pub(super) struct TableStart {
+    pub line: u64,
+    delimiter: u8,
+    /// Whether it has a clear header, and no line above that could be a row.
+    pub has_header: bool,
+}
+
+/// Finds the table, if there are title lines above it.
+pub(super) fn table_start(path: &Path) -> Option<TableStart> {
+    let named = named_delimiter(path);
+    let delimiter = named.or(delimiters(path).ok()?.pop())?;
+    let mut records = Records::open(path, delimiter, Quoting::Doubled)
+        .ok()?
+        .below(named.is_some().into())
+        .ok()?;
     let start: Vec<Record> = std::iter::from_fn(|| records.next().ok().flatten())
         .take(TITLE_LINES_MAX)
         .collect();
     let filled = |record: &Record| record.cells().filter(|cell| !cell.is_empty()).count();
-    let is_data = |record: &Record| record.cells().any(has_values);
+    let is_value =
+        |cell: &str| has_values(cell) || delimiter == b';' && is_number(&cell.replace(',', "."));
+    let is_data = |record: &Record| record.cells().any(is_value);
     let (title, rest) = start.split_first()?;
     let header = rest.windows(2).find(|pair| {
         let is_wider =
@@ -243,8 +286,21 @@ pub(super) fn table_start(path: &Path) -> Option<u64> {
     });
     let is_caption = filled(title) == 1 && title.len() != 2 && !is_data(title);
     let without_header = rest.iter().find(|record| is_caption && filled(record) > 1);
-    header
-        .map(|pair| &pair[0])
-        .or(without_header)
-        .map(|record| record.line)
+    let first = header.map(|pair| &pair[0]).or(without_header)?;
+    // A line as wide as the table may be a header with an unnamed index, or a row with a gap.
+    let is_title = |above: &Record| {
+        above.len() != first.len()
+            || filled(above) + 1 < filled(first)
+            || !above.raw(0).is_empty() && !is_data(above)
+    };
+    let mut above = start.iter().take_while(|record| record.line < first.line);
+    let has_names = first
+        .cells()
+        .any(|cell| !cell.is_empty() && !is_number(cell))
+        || first.raw(0).is_empty();
+    Some(TableStart {
+        line: first.line,
+        delimiter,
+        has_header: header.is_some() && has_names && above.all(is_title),
+    })
 }
