@@ -48,8 +48,9 @@ struct IssueArgs {
     /// it, whichever holds one].
     #[arg(long, value_name = "DIR")]
     authority: Option<PathBuf>,
-    /// What the principal may be [default: told by the name: `meta` and `catalogue`, `node` and
-    /// `server`, or `admin`, alone or before a digit, '-', '_' or '.'; else client].
+    /// What the principal may be [default: the role of the certificate that is renewed; else told
+    /// by the name: `meta` and `catalogue`, `node` and `server`, or `admin`, alone or before a
+    /// digit, '-', '_' or '.'; else client].
     #[arg(long, value_enum, value_name = "ROLE")]
     role: Option<RoleWord>,
     /// The tenant that a client belongs to. It creates tables only there, and counts towards that
@@ -64,8 +65,14 @@ struct IssueArgs {
 
 impl IssueArgs {
     fn role(&self) -> Role {
+        let renewed = || {
+            let there = Identity::load(&self.out).ok()?;
+            (there.principal().name == self.name).then(|| there.principal().role)
+        };
         self.role
-            .map_or_else(|| role_of_name(&self.name), Role::from)
+            .map(Role::from)
+            .or_else(renewed)
+            .unwrap_or_else(|| role_of_name(&self.name))
     }
 
     fn authority(&self) -> anyhow::Result<&Path> {
