@@ -96,6 +96,10 @@ fn command_of(program: &Path, namespace: Option<&str>, home: &Path) -> Command {
         command.env(name, home);
     }
     command.env_remove("XDG_RUNTIME_DIR");
+    if cfg!(debug_assertions) {
+        // Tests start thousands of short processes, and each would clear huge pages for its heap.
+        command.env("MIMALLOC_ALLOW_THP", "0");
+    }
     command.stdin(Stdio::null());
     command
 }
