@@ -15,7 +15,7 @@ import harness
 from harness import Cluster, Options, fetch, row, spread, table, timed
 
 ROUTES = ["overview?", "tables?sort=pulled&", "tables?filter=t29&", "history?by=table&"]
-ROUTES += ["tables/1/shards?", "tables/1/settings?", "tables/1/row?key=1&"]
+ROUTES += ["tables/ID/shards?", "tables/ID/settings?", "tables/ID/row?key=1&"]
 
 
 def measure(options: Options, stack: ExitStack) -> None:
@@ -37,9 +37,11 @@ def measure(options: Options, stack: ExitStack) -> None:
     apart_ms = max(later - earlier for earlier, later in zip(times[2:], times[3:]))
     print(f"{nodes} nodes, {tables} tables: at most {apart_ms} ms between two samples")
     table("route", "ms", "KiB")
+    first = json.loads(ask("tables?"))["tables"][0]["id"]
     for route in ROUTES:
-        took_ms = spread((1000 * timed(ask, route) for _ in range(10)), 1)
-        row(f"`{route[:-1]}`", took_ms, len(ask(route)) / 1024)
+        path = route.replace("ID", str(first))
+        took_ms = spread((1000 * timed(ask, path) for _ in range(10)), 1)
+        row(f"`{route[:-1]}`", took_ms, len(ask(path)) / 1024)
 
 
 if __name__ == "__main__":

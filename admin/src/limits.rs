@@ -125,3 +125,6 @@ pub(crate) const BACKUP_BYTES_MAX: u64 = 64 << 20;
 
 /// The most lines printed about access that remains after a revocation. JSON output has all.
 pub(crate) const REMAINING_LISTED_MAX: usize = 10;
+
+/// How often a restore looks for new heartbeats: a fifth of their interval.
+pub(crate) const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(100);

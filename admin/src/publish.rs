@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{CreateOptions, PullOptions};
+use mneme_client::{CreateOptions, PullOptions, check_version_rows};
 use mneme_proto::map::{TableMap, TableState};
 use mneme_proto::numeric::{all_finite, narrow};
 use mneme_proto::quantization::Quantization;
@@ -15,7 +15,9 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Dtype, Optimizer, RowSchema, TableKind, TableSpec, TierChoice};
 use serde::Serialize;
 
-use crate::bulk::{self, Batch, Keys, Load, LoadEnd, PulledRows, Quantizer, RowSink, RowSource};
+use crate::bulk::{
+    self, Batch, Keys, Load, LoadEnd, PulledRows, Quantizer, ReadVersion, RowSink, RowSource,
+};
 use crate::engram::other_rule;
 use crate::error::{check_not_cache, check_same_tier};
 use crate::import::{elements, find};
@@ -36,6 +38,7 @@ pub struct Publish {
     quantize: Option<Quantization>,
     tier: Option<TierChoice>,
     replace_previous: bool,
+    min_rows: u64,
     deadline: Option<Duration>,
 }
 
@@ -105,8 +108,7 @@ struct CastRows<'a> {
     publish: &'a Publish,
     pulled: PulledRows<'a>,
     quantizer: Option<Quantizer>,
-    /// The table's map when the publication began.
-    begun: &'a TableMap,
+    begun: &'a ReadVersion<'a>,
 }
 
 impl RowSource<ImportError> for CastRows<'_> {
@@ -118,7 +120,7 @@ impl RowSource<ImportError> for CastRows<'_> {
         if let Some(quantizer) = &mut self.quantizer {
             return self.pulled.send_to(&mut quantizer.before(sink));
         }
-        let from = &self.begun.spec.schema;
+        let from = &self.begun.map.spec.schema;
         let Some(dtype) = self.publish.cast.filter(|to| from.dtype() != Some(*to)) else {
             return self.pulled.send_to(sink);
         };
@@ -141,6 +143,7 @@ impl Publish {
             quantize: None,
             tier: None,
             replace_previous: false,
+            min_rows: 0,
             deadline: Some(LONG_STEP_DEADLINE),
         }
     }
@@ -157,6 +160,8 @@ impl Publish {
         pub fn tier(impl Into<Option<TierChoice>>);
         /// First releases the version that is kept for a rollback.
         pub fn replace_previous(bool);
+        /// Refuses a version with fewer rows, before anything is changed.
+        pub fn min_rows(u64);
     }
 
     /// The deadline of each step. `None` stands for [`LONG_STEP_DEADLINE`].
@@ -189,7 +194,8 @@ impl Publish {
         let table = client.table(&self.source)?;
         table.check_restored()?;
         check_not_cache(&table, "a sealed version")?;
-        let begun = table.map();
+        let version = ReadVersion::of(&table);
+        let begun = &version.map;
         let mut spec = self.wanted_spec(&begun.spec)?;
         spec.tier = self.tier.unwrap_or(begun.options.tier_of(&begun.spec));
         let quantizer = self.quantizer(&begun.spec)?;
@@ -200,7 +206,7 @@ impl Publish {
         let existing = existing.transpose()?;
         if let Some(target) = &existing {
             check_same_tier(&target.map(), self.tier)?;
-            self.check_target(target, &spec, &begun)?;
+            self.check_target(target, &spec, begun)?;
         }
         let keys = bulk::sorted_keys(&table, self.deadline)?;
         let options = PullOptions {
@@ -211,7 +217,7 @@ impl Publish {
             publish: self,
             pulled: PulledRows::new(&table, &begun.spec, keys.as_ref(), options),
             quantizer,
-            begun: &begun,
+            begun: &version,
         };
         if source.total_rows() == 0 {
             let line = format!("table '{}' has no rows to publish", begun.spec.full_name());
@@ -350,6 +356,7 @@ impl Publish {
         progress: OnProgress<'_>,
     ) -> Result<Published, ImportError> {
         let PulledRows { keys, rows, .. } = source.pulled;
+        let shrinks = check_version_rows(&self.name, rows, target.published_rows(), self.min_rows)?;
         let numbers = keys.iter().flat_map(|keys| &keys.numbers);
         let ids = keys.and_then(|keys| keys.strings.as_deref());
         let incoming = capacity::Incoming::of(target, rows, numbers, ids)?;
@@ -361,9 +368,10 @@ impl Publish {
         let load = Load::begin(target, rows, &incoming.counts, self.deadline)?;
         let generation = load.run(LoadEnd::Publish, |load| {
             bulk::copy(source, &mut |batch| load.put(batch), progress)?;
-            self.check_source(client, source.begun)
+            source.begun.check().map_err(ImportError::Mismatch)?;
+            self.check_source(client, &source.begun.map)
         })?;
-        let warning = other_rule(&target.map(), source.begun.options.pad_ends_text);
+        let warning = other_rule(&target.map(), source.begun.map.options.pad_ends_text);
         Ok(Published {
             table: self.name.clone(),
             from: self.source.clone(),
@@ -373,7 +381,7 @@ impl Publish {
             created: false,
             deleted_rows: source.pulled.not_found,
             quantized: source.quantizer.as_ref().map(Quantizer::report),
-            warnings: Vec::from_iter(warning),
+            warnings: warning.into_iter().chain(shrinks).collect(),
         })
     }
 

@@ -75,7 +75,9 @@ pub(crate) fn listed(items: impl IntoIterator<Item = impl ToString>) -> String {
 }
 
 /// One line for each warning, to be appended to a report's text.
-pub(crate) fn warning_lines(warnings: &[String]) -> String {
+#[doc(hidden)]
+#[must_use]
+pub fn warning_lines(warnings: &[String]) -> String {
     String::from_iter(warnings.iter().map(|why| format!("\nwarning: {why}")))
 }
 

@@ -1,5 +1,7 @@
 //! How a command ends without success: one line on stderr and an exit code.
 
+use mneme_proto::refusal::OPEN_AGAIN;
+
 use crate::output::plain;
 
 /// Exit code of a command that failed.
@@ -19,7 +21,8 @@ pub struct Usage(pub String);
 pub fn line(error: &anyhow::Error) -> String {
     let mut line = String::new();
     for cause in error.chain() {
-        let text = one_line(&cause.to_string());
+        // A command opens its tables anew each time.
+        let text = one_line(&cause.to_string()).replace(OPEN_AGAIN, "");
         if line.is_empty() {
             line = text;
         } else if !line.contains(&text) {

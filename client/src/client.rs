@@ -18,7 +18,7 @@ use crate::cluster::{ClusterLinks, done, unexpected};
 use crate::config::ClientConfig;
 use crate::create_options::CreateOptions;
 use crate::error::ClientError;
-use crate::limits::{LAST_REPORT_WITHIN, made_within};
+use crate::limits::{LAST_REPORT_WITHIN, PROGRESS_POLL_INTERVAL, RESET_WAIT, made_within};
 use crate::options::ChangeReport;
 use crate::push::PushOrder;
 use crate::row_cache::CacheStats;
@@ -246,8 +246,8 @@ impl Client {
         }
     }
 
-    /// Empties a mutable or lost table, and waits until it is served again. The deadline grows with
-    /// the size of a dense table.
+    /// Empties a mutable or lost table, and waits until it is served again. For a dense table
+    /// it waits for as long as the nodes make progress.
     ///
     /// # Errors
     /// [`Refusal::UnknownTable`], [`Refusal::TableState`]; [`ClientError::Catalogue`].
@@ -256,12 +256,46 @@ impl Client {
         let request = CatalogueRequest::ResetTable {
             table: self.named(name),
         };
-        let deadline = self.0.cluster.deadline(None);
-        let map = self.0.cluster.ask_map(request, deadline).await?;
-        let spec = self.0.open(&map)?.spec();
-        self.0
-            .open_served(&map, deadline + initialization_time(&spec))
-            .await
+        let reset = |deadline| async move {
+            let map = self.0.cluster.ask_map(request, deadline).await?;
+            self.0.open_served(&map, deadline).await
+        };
+        match self.table(name).await {
+            Ok(table) if table.spec().kind != TableKind::Hashed => tokio::select! {
+                biased;
+                table = reset(clock::now() + RESET_WAIT) => table,
+                error = self.until_stalled(&table) => Err(error),
+            },
+            // The reset's own refusal names the grant that it needs.
+            Ok(_) | Err(ClientError::Refused(_)) => reset(self.0.cluster.deadline(None)).await,
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns when the nodes have filled no rows of `table` for the time that a creation may take.
+    async fn until_stalled(&self, table: &Table) -> ClientError {
+        let patience = self.config().deadline.max(2 * PROGRESS_POLL_INTERVAL)
+            + initialization_time(&table.spec());
+        let mut progress = 0;
+        let mut since = clock::now();
+        while clock::since(since) < patience {
+            tokio::time::sleep(PROGRESS_POLL_INTERVAL).await;
+            let health = self.health().await.unwrap_or_default();
+            if let Some(notes) = health
+                .of_table(table.id())
+                .filter(|notes| notes.progress != progress)
+            {
+                progress = notes.progress;
+                since = clock::now();
+            }
+        }
+        Refusal::unavailable(format!(
+            "the reset of table '{}' has made no progress for {} s, and may still end: see `mneme \
+             status`",
+            table.name(),
+            patience.as_secs()
+        ))
+        .into()
     }
 
     /// Changes a table's options while pushes continue: the optimizer's `lr`, `min_replicas`,

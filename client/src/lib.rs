@@ -140,7 +140,7 @@ pub use mneme_proto::engram::{
 };
 pub use mneme_proto::frame::{Missing, PushMode, Status};
 pub use mneme_proto::grant::{Grant, Level};
-pub use mneme_proto::health::{ClusterHealth, NodeProblem, TableNotes};
+pub use mneme_proto::health::{ClusterHealth, NodeProblem, StagedVersion, TableNotes};
 pub use mneme_proto::holders::ViewHolder;
 pub use mneme_proto::ids::{NodeId, ShardIndex, TableGeneration, TableId};
 pub use mneme_proto::maintenance::{
@@ -183,6 +183,9 @@ pub use table::recover::{RecoveredShard, RecoveryReport};
 pub use table::scan::{Scan, ScanRows};
 pub use table::scrub::{ScrubReport, ScrubbedNode};
 pub use table::verify::{Verdict, VerifiedCopy, VerifiedShard, VerifyReport};
+pub use versions::PublishReport;
+#[doc(hidden)]
+pub use versions::check_version_rows;
 pub use versions::load::{LoadAt, LoadRows, Loader};
 pub use views::View;
 

@@ -448,3 +448,17 @@ pub const SCAN_MOVE_PAUSE: Duration = Duration::from_millis(50);
 /// The longest pause when a tenant is throttled. A node's share of the rate limit changes twice a
 /// second, so a longer wait that the node asks for may be out of date before it ends.
 pub(crate) const RATE_PAUSE_MAX: Duration = Duration::from_millis(500);
+
+/// How long a pull waits for the new map when a node says that its version was withdrawn. After
+/// that it reads the old version.
+pub(crate) const WITHDRAWN_MAP_WAIT: Duration = Duration::from_secs(1);
+
+/// A process whose timers stand still for this long was frozen, and so was its watch of the
+/// catalogue.
+pub(crate) const FROZEN_AFTER: Duration = Duration::from_secs(1);
+
+/// How often a reset of a dense table asks whether the nodes make progress.
+pub(crate) const PROGRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The longest wait for a reset whose nodes make progress.
+pub(crate) const RESET_WAIT: Duration = Duration::from_secs(86_400);

@@ -7,6 +7,7 @@
 mod copies;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use mneme_net::tcp::TcpMode;
 use mneme_proto::cache;
@@ -159,6 +160,8 @@ pub(crate) struct Router {
     pub(crate) is_replicated: bool,
     /// Whether the table stores the values of a cache.
     pub(crate) is_cache: bool,
+    /// Until when pulls accept this version although it was withdrawn; 0 if they never have.
+    pub(crate) tolerated_until_ns: Arc<AtomicU64>,
     /// The sum of the shards' epochs, which changes with every fail-over.
     pub(crate) epochs: u64,
 }
@@ -213,6 +216,7 @@ impl Router {
             is_on_disk,
             is_replicated: map.options.is_replicated(),
             is_cache: map.options.cache_layout.is_some(),
+            tolerated_until_ns: Arc::default(),
             epochs: shards
                 .iter()
                 .fold(0, |sum, shard| shard.epoch.wrapping_add(sum)),

@@ -2,7 +2,7 @@
 
 import { choose, link } from "./api.js";
 import { h } from "./dom.js";
-import { count, latency, rate } from "./format.js";
+import { count, duration, latency, rate } from "./format.js";
 
 /** A titled box. `aside` stands at the right of the title. */
 export function card(title, aside, ...content) {
@@ -131,9 +131,14 @@ export function tableState(table) {
   if (table.unavailable_shards)
     return badge(`${table.unavailable_shards} of ${table.shards} shards unavailable`, "critical");
   if (table.restoring) return badge("restore incomplete", "critical");
+  if (table.damaged_shards) return badge("damaged", "critical");
   if (table.below_min_shards) return badge("refuses pushes", "critical");
   if (table.under_replicated_shards) return badge("lacks copies", "warning");
   if (table.cache) return badge("cache", "info");
+  if (table.staged_generation) {
+    const age = table.staged_age_s === null ? "" : ` ${duration(table.staged_age_s)} ago`;
+    return badge(`${table.state}, generation ${table.staged_generation} staged${age}`, "info");
+  }
   return badge(table.state, { mutable: "good", sealed: "info" }[table.state]);
 }
 

@@ -32,6 +32,13 @@ groups:
         annotations:
           summary: "Members of the catalogue do not answer its leader: {{ $value }}"
           runbook_url: docs/runbook.md#mnememembermissing
+      - alert: MnemeMemberUnhealthy
+        expr: max by (job) (mneme_catalogue_members_unhealthy) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Members of the catalogue are silent, behind or on a sick disk: {{ $value }}"
+          runbook_url: docs/runbook.md#mnemememberunhealthy
       - alert: MnemeNodeDead
         expr: |
           max by (job) (

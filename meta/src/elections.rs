@@ -159,7 +159,7 @@ impl Elections {
         match &room {
             Ok(()) if full.take().is_some() => tracing::info!("the disk has room again"),
             Err(why) if full.is_none() => {
-                tracing::error!(%why, "this member takes no commands");
+                tracing::error!(%why, "this member takes only drops, releases and fail-overs");
                 *full = Some(Instant::now());
             }
             _ => {}

@@ -8,9 +8,18 @@ use std::time::Duration;
 /// next. Reads of the state need no cache, because the state is in memory.
 pub const STORE_CACHE_BYTES: usize = 16 << 20;
 
-/// A member with less free disk space accepts no commands. The rest is kept for elections and the
-/// store's own maintenance.
+/// A member with less free disk space accepts only commands that free space or keep rows served.
 pub const DISK_FREE_MIN_BYTES: u64 = 16 << 20;
+
+/// A member with less free disk space accepts no commands. The rest is kept for elections and the
+/// store's own maintenance. A node on the same disk leaves more than twice as much free.
+pub(crate) const DISK_FLOOR_BYTES: u64 = 4 << 20;
+
+/// How often a member probes its disk, and the leader asks the members for their health.
+pub(crate) const MEMBER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A member's disk counts as hung when a commit has taken this long.
+pub(crate) const DISK_HUNG_AFTER: Duration = Duration::from_secs(5);
 
 /// How often a snapshot that waits for disk space checks again.
 pub const DISK_FULL_PAUSE: Duration = Duration::from_secs(1);

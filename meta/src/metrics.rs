@@ -84,6 +84,7 @@ fn set_optional(gauge: &OptionalGauge, value: Option<u64>) {
 struct Watched {
     voters: Gauge,
     voters_answering: OptionalGauge,
+    members_unhealthy: OptionalGauge,
     backup_age: OptionalGauge,
     snapshot_ages: PairGauges,
     left_out: PairGauges,
@@ -95,6 +96,8 @@ impl Watched {
         registry.register("voters", "Members that have a vote", own.voters.clone());
         let help = "On the leader, the voters that answer it, including itself";
         registry.register("voters_answering", help, own.voters_answering.clone());
+        let help = "On the leader, the members that are silent, behind, or on a sick disk";
+        registry.register("members_unhealthy", help, own.members_unhealthy.clone());
         let help = "On the leader, the age of the last snapshot of all tables by an admin";
         registry.register("backup_age_seconds", help, own.backup_age.clone());
         let help = "On the leader, the age of the last snapshot of each table that has had one";
@@ -197,6 +200,11 @@ impl Metrics {
             let labels = [("node", node.clone()), ("cause", cause)];
             self.node_problems.get_or_create(&labels).set(1);
         }
+    }
+
+    /// Sets, on the leader, the number of members that have a problem.
+    pub(crate) fn set_unhealthy(&self, members: Option<usize>) {
+        set_optional(&self.watched.members_unhealthy, members.map(|n| n as u64));
     }
 
     /// Sets the number of voters, and on the leader the number of those that answer.

@@ -46,7 +46,7 @@ pub fn place(
     targets: &[Target<'_>],
 ) -> Vec<Vec<NodeId>> {
     let copies = copies as usize;
-    let ranked = ranked(targets, copies);
+    let ranked = ranked(&with_room(spec, copies, expected_rows, targets), copies);
     if ranked.len() < copies {
         return Vec::new();
     }
@@ -127,14 +127,43 @@ pub fn place_again(shards: usize, bytes: u64, targets: &[Target<'_>]) -> Vec<Nod
     share_out(shards, &ranked[..nodes.min(ranked.len())])
 }
 
-/// The numbers of nodes and of shards for a table of `rows` rows.
-fn sized(spec: &TableSpec, rows: u64, ranked: &[Target<'_>]) -> (usize, u32) {
+/// The targets that have room for a shard, or all if too few have or the shard's size is unknown.
+fn with_room<'a>(
+    spec: &TableSpec,
+    copies: usize,
+    expected_rows: Option<u64>,
+    targets: &[Target<'a>],
+) -> Vec<Target<'a>> {
+    let rows = match spec.kind {
+        TableKind::Dense { rows } => Some(rows),
+        TableKind::Hashed => expected_rows,
+    };
+    let bytes = rows.and_then(|rows| table_bytes(spec, rows).checked_div(spec.shards.into()));
+    let fit = Vec::from_iter(
+        targets
+            .iter()
+            .copied()
+            .filter(|target| Some(target.free_bytes) >= bytes),
+    );
+    if fit.len() >= copies {
+        fit
+    } else {
+        targets.to_vec()
+    }
+}
+
+/// An estimate of the memory of one copy of `rows` rows.
+fn table_bytes(spec: &TableSpec, rows: u64) -> u64 {
     let overhead = match spec.kind {
         TableKind::Hashed => HASHED_ROW_OVERHEAD_BYTES,
         TableKind::Dense { .. } => DENSE_ROW_OVERHEAD_BYTES,
     };
-    let row_bytes = u64::from(spec.row_bytes()) + u64::from(spec.state_bytes()) + overhead;
-    let bytes = rows.saturating_mul(row_bytes);
+    rows.saturating_mul(u64::from(spec.row_bytes()) + u64::from(spec.state_bytes()) + overhead)
+}
+
+/// The numbers of nodes and of shards for a table of `rows` rows.
+fn sized(spec: &TableSpec, rows: u64, ranked: &[Target<'_>]) -> (usize, u32) {
+    let bytes = table_bytes(spec, rows);
     let nodes = nodes_for(bytes, ranked);
     let least = if nodes == 1 { 1 } else { SPREAD_SHARDS_MIN };
     let each = bytes / nodes as u64 / PLACED_SHARD_BYTES;

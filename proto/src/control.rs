@@ -9,6 +9,8 @@
 // rkyv's resolver enums repeat the fields of struct variants without their docs.
 #![allow(missing_docs)]
 
+use std::collections::BTreeMap;
+
 use mneme_macros::serializable;
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -114,6 +116,10 @@ pub enum ShardStatus {
     Serving(Descriptor),
     /// The shard could not be created. The message says why, for example a full pool.
     Failed(String),
+    /// The shard's load is to be given up, unless it was published meanwhile. Before cluster
+    /// version 3 nodes report `Failed` instead.
+    #[doc(hidden)]
+    Abandoned(#[serde(serialize_with = "crate::since::needs::<6, _, _>")] ()),
 }
 
 /// A node's report on one shard.
@@ -386,6 +392,15 @@ pub struct SealedVersion {
     pub generation: TableGeneration,
     /// The version's replicas, as `Publish` expects them.
     pub replicas: Vec<SealedReplica>,
+}
+
+impl SealedVersion {
+    /// The number of its rows.
+    #[must_use]
+    pub fn rows(&self) -> u64 {
+        let by_shard = BTreeMap::from_iter(self.replicas.iter().map(|r| (r.shard, r.region.rows)));
+        by_shard.into_values().fold(0, u64::saturating_add)
+    }
 }
 
 /// What changed.

@@ -8,7 +8,7 @@ use std::mem::offset_of;
 use bytes::Bytes;
 
 use crate::cache::CacheRequest;
-use crate::control::{CatalogueRequest, NodeRequest};
+use crate::control::{CatalogueRequest, NodeRequest, ShardStatus};
 use crate::frame::{FrameKind, PUSH_BY_KEY, PushHeader};
 use crate::maintenance::Maintenance;
 use crate::rdma::RdmaRequest;
@@ -97,6 +97,13 @@ fn of_catalogue(request: CatalogueRequest) -> u16 {
             | TenantRequest::Claim { .. } => 3,
             TenantRequest::CheckMemory { .. } => 4,
         },
+        Ask::Report { shards, .. }
+            if shards
+                .iter()
+                .any(|r| r.status == ShardStatus::Abandoned(())) =>
+        {
+            5
+        }
         Ask::Following(call) => of_control(Server::Catalogue, &call.request).max(4),
         Ask::Hello
         | Ask::Register(_)

@@ -20,6 +20,7 @@ use mneme_macros::Word;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
+use crate::ids::Revision;
 use crate::limits::{CONTROL_BODY_BYTES_MAX, FRAME_BODY_BYTES_MAX};
 use crate::string_ids::IdList;
 use crate::version::{WIRE_VERSION, WIRE_VERSION_MIN};
@@ -336,8 +337,27 @@ pub struct PullHeader {
     pub missing: u8,
     /// Any of [`PULL_WITH_STATE`] and [`PULL_WITH_SLOTS`].
     pub flags: u8,
-    /// Reserved, 0.
+    /// Reserved up to wire 4, whose nodes ignore it. From wire 5 on it has the lower 48 bits of the
+    /// revision of the client's map, or 0 if the client accepts a version that was withdrawn.
     pub reserved: [u8; 6],
+}
+
+#[doc(hidden)]
+impl PullHeader {
+    /// A map's revision as the header carries it.
+    #[inline]
+    #[must_use]
+    pub const fn revision_bytes(revision: Revision) -> [u8; 6] {
+        let [lower @ .., _, _] = revision.0.to_le_bytes();
+        lower
+    }
+
+    /// Whether the header names the revision of its map, and that is older than `revision`.
+    #[must_use]
+    pub fn predates(&self, revision: Revision) -> bool {
+        let other = Self::revision_bytes(revision);
+        self.reserved != [0; 6] && self.reserved.iter().rev().lt(other.iter().rev())
+    }
 }
 
 /// The keys of one shard within a pull: the next `keys` of the key section.

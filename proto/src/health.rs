@@ -1,9 +1,12 @@
 //! Health reports: problems of nodes that are still running, and of tables that are still served.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use mneme_macros::serializable;
 use rkyv::{Archive, Deserialize, Serialize};
 
-use crate::ids::{NodeId, TableId};
+use crate::ids::{NodeId, ShardId, TableGeneration, TableId};
+use crate::tags;
 
 /// Why a node that renews its lease cannot do its work.
 #[serializable]
@@ -52,6 +55,38 @@ pub struct NodeHealth {
     pub reached: Vec<NodeId>,
     /// Other things that an operator must see, each as a [`NodeProblem`]'s cause and text.
     pub problems: Vec<(String, String)>,
+    /// The state of its sealed versions.
+    #[doc(hidden)]
+    #[rkyv(with = tags::NodeVersions)]
+    pub versions: VersionHealth,
+    /// A counter that rises while the node fills new dense shards.
+    #[doc(hidden)]
+    #[rkyv(with = tags::NodeProgress)]
+    pub progress: u64,
+}
+
+/// What only a node knows of its sealed versions.
+#[doc(hidden)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct VersionHealth {
+    /// The files that are damaged, and that it could not mend.
+    pub damaged: BTreeSet<(ShardId, TableGeneration)>,
+    /// The shards on disk that it has read and checked since their sets have had too many copies.
+    pub checked: BTreeSet<(ShardId, TableGeneration)>,
+    /// When it stored each staged version, in seconds since 1970.
+    pub staged_at_s: BTreeMap<(TableId, TableGeneration), u64>,
+}
+
+/// A version that is loaded and not published.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[non_exhaustive]
+pub struct StagedVersion {
+    /// The version's number.
+    pub generation: TableGeneration,
+    /// Its rows.
+    pub rows: u64,
+    /// When it was loaded, in seconds since 1970, once a node has reported that.
+    pub loaded_at_s: Option<u64>,
 }
 
 /// Something about a node that an operator must see.
@@ -104,6 +139,16 @@ pub struct TableNotes {
     pub shards_in_one_domain: u32,
     /// Whether the table's tier is `disk`, so that the summary's bytes are file sizes.
     pub is_on_disk: bool,
+    /// The shards on disk that are served only from damaged files or from failing disks.
+    #[rkyv(with = tags::DamagedShards)]
+    pub damaged_shards: u32,
+    /// The version that `publish` would take.
+    #[rkyv(with = tags::Staged)]
+    pub staged: Option<StagedVersion>,
+    /// While the table is being created or reset, a number that changes as its nodes fill shards.
+    #[doc(hidden)]
+    #[rkyv(with = tags::TableProgress)]
+    pub progress: u64,
 }
 
 /// The answer to `CatalogueRequest::Health`.
@@ -114,4 +159,18 @@ pub struct ClusterHealth {
     pub nodes: Vec<NodeProblem>,
     /// The tables that the principal may read and that have anything to note, ordered by id.
     pub tables: Vec<TableNotes>,
+    /// What is wrong with members of the catalogue, by their numbers.
+    #[rkyv(with = tags::MemberProblems)]
+    pub members: BTreeMap<u64, String>,
+}
+
+impl ClusterHealth {
+    /// The notes on a table, if there are any.
+    #[must_use]
+    pub fn of_table(&self, table: TableId) -> Option<&TableNotes> {
+        let at = self
+            .tables
+            .binary_search_by_key(&table, |notes| notes.table);
+        at.ok().map(|at| &self.tables[at])
+    }
 }

@@ -193,7 +193,7 @@ pub struct TableMap {
     pub shards: Vec<ShardEntry>,
     /// The grants of each principal. They are sent only to nodes, which enforce them.
     pub grants: Vec<Grant>,
-    /// The generations that may still be published. They are sent only to nodes, which drop others.
+    /// The generations that may still be published. Nodes drop all others.
     pub loads: Vec<TableGeneration>,
     /// The last generation allocated so far. A loader may name a later one that is not in this map.
     pub allocated: TableGeneration,

@@ -21,6 +21,11 @@ use crate::tenant::{Quota, over_quota_line, split_name};
 #[doc(inline)]
 pub use crate::refusal_code::OUT_OF_SERVICE;
 
+/// Ends the refusals that a handle gets after its table was dropped. A handle names its table by
+/// id, so it never reaches a later table of the same name.
+#[doc(hidden)]
+pub const OPEN_AGAIN: &str = "; a table that was replaced must be opened again";
+
 /// Why a request was refused. A refused request, or refused part of one, changed nothing.
 #[serializable]
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
@@ -41,7 +46,7 @@ pub enum Refusal {
     #[error("{field}: {why}")]
     Schema { field: String, why: String },
     /// No table of this name or id.
-    #[error("no table '{table}': see `mneme table list`")]
+    #[error("no table '{table}': see `mneme table list`{OPEN_AGAIN}")]
     UnknownTable { table: String },
     /// The name is taken.
     #[error("table '{table}' exists already: drop it or choose another name")]
@@ -478,7 +483,7 @@ fn not_permitted_line(principal: &str, table: &str, needs: Level, has: Option<Le
         ),
         None => format!(
             "permission denied: there is no table '{table}' that client '{principal}' may {}; if \
-             there is one, an admin of it can run {command}",
+             there is one, an admin of it can run {command}{OPEN_AGAIN}",
             needs.verb()
         ),
     }

@@ -18,6 +18,8 @@ use crate::tags::{SNAPSHOT_CODES, Tag, UNAVAILABLE_CODES};
 
 /// Part of `why` in the [`Refusal::Unavailable`] of a shard that needs an operator.
 pub const OUT_OF_SERVICE: &str = "out of service";
+/// Part of `why` in the [`Refusal::Unavailable`] of a block on disk that stays bad.
+pub const BLOCK_NOT_REPLACED: &str = "no other copy has replaced it";
 /// All of `why` in the [`Refusal::Unavailable`] of a member that has never been in a Raft group.
 pub const NOT_FOUNDED: &str = "the catalogue is not founded yet";
 /// Part of `why` in a [`Refusal::Snapshot`] whose cause is transient.
@@ -41,12 +43,15 @@ pub enum Code {
     SnapshotTransient = 3,
     /// A file of the snapshot is missing or has changed.
     SnapshotDamaged = 4,
+    /// A block of rows on disk is bad, and no copy could replace it.
+    BadBlock = 5,
 }
 
 /// Each code with the tag of its variant, and a phrase that stands for it.
-const PHRASES: [(Code, u16, &str); 6] = [
+const PHRASES: [(Code, u16, &str); 7] = [
     (Code::OutOfService, UNAVAILABLE_CODES, OUT_OF_SERVICE),
     (Code::NotFounded, UNAVAILABLE_CODES, NOT_FOUNDED),
+    (Code::BadBlock, UNAVAILABLE_CODES, BLOCK_NOT_REPLACED),
     (Code::SnapshotTransient, SNAPSHOT_CODES, TAKE_AGAIN),
     (Code::SnapshotTransient, SNAPSHOT_CODES, PUSHES_WAITED),
     (Code::SnapshotTransient, SNAPSHOT_CODES, LANE_FORGOTTEN),
@@ -149,6 +154,7 @@ mod tests {
         let released = [
             "out of service",
             "the catalogue is not founded yet",
+            "no other copy has replaced it",
             "take the snapshot again",
             "while pushes were waiting for it",
             "the node has restarted, or has not heard of this client for too long",

@@ -43,6 +43,12 @@ use crate::version::CATALOGUE_VERSION_TAGGED;
 pub(crate) const UNAVAILABLE_CODES: u16 = 1;
 /// The codes of a [`Refusal::Snapshot`](crate::refusal::Refusal::Snapshot).
 pub(crate) const SNAPSHOT_CODES: u16 = 2;
+pub(crate) type NodeVersions = Tag<3>;
+pub(crate) type NodeProgress = Tag<4>;
+pub(crate) type DamagedShards = Tag<5>;
+pub(crate) type Staged = Tag<6>;
+pub(crate) type TableProgress = Tag<7>;
+pub(crate) type MemberProblems = Tag<8>;
 
 /// Begins a section. No text begins with its first byte.
 const MAGIC: &[u8] = b"\xFFmnemetg";

@@ -33,6 +33,7 @@ pub struct Options {
     min_replicas: Option<u32>,
     seal: bool,
     no_publish: bool,
+    min_rows: u64,
     on_duplicate: String,
     values: Vec<String>,
     skip_bad_rows: bool,
@@ -136,6 +137,7 @@ pub fn export_file(
     state: bool,
     min_count: u32,
     raw: bool,
+    partial: bool,
     deadline: Option<f64>,
 ) -> PyResult<String> {
     let deadline = deadline_of(py, deadline)?;
@@ -147,6 +149,7 @@ pub fn export_file(
             .state(state)
             .min_count(min_count)
             .raw(raw)
+            .partial(partial)
             .deadline(deadline)
             .run(&table)
     });
@@ -166,6 +169,7 @@ pub fn publish_from(
     quantize: Option<&str>,
     tier: Option<&str>,
     replace_previous: bool,
+    min_rows: u64,
     deadline: Option<f64>,
 ) -> PyResult<String> {
     let cast = cast.map(str::parse::<Dtype>).transpose();
@@ -177,7 +181,8 @@ pub fn publish_from(
         .tier(tier.map_err(|error| errors::plain(py, "InvalidError", error))?)
         .cast(cast)
         .quantize(quantize)
-        .replace_previous(replace_previous);
+        .replace_previous(replace_previous)
+        .min_rows(min_rows);
     let publish = publish.deadline(deadline_of(py, deadline)?);
     report_import(py, link, name, |client| publish.run(client))
 }
@@ -215,6 +220,7 @@ impl Options {
             .min_replicas(self.min_replicas)
             .seal(self.seal)
             .no_publish(self.no_publish)
+            .min_rows(self.min_rows)
             .on_duplicate(self.on_duplicate.parse()?))
     }
 }

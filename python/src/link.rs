@@ -208,8 +208,19 @@ impl Link {
         self.switch(py, name, deadline, blocking::Table::seal)
     }
 
-    fn publish_table(&self, py: Python<'_>, name: &str, deadline: Option<f64>) -> PyResult<u64> {
-        self.switch(py, name, deadline, blocking::Table::publish)
+    /// Returns the version's number, and warnings.
+    fn publish_table(
+        &self,
+        py: Python<'_>,
+        name: &str,
+        min_rows: u64,
+        deadline: Option<f64>,
+    ) -> PyResult<(u64, Vec<String>)> {
+        let deadline = deadline_of(py, deadline)?.or(Some(LONG_STEP_DEADLINE));
+        let report = self.call(py, Some(name), |client| {
+            client.table(name)?.publish_checked(min_rows, deadline)
+        })?;
+        Ok((report.generation.0, report.warnings))
     }
 
     fn rollback_table(&self, py: Python<'_>, name: &str, deadline: Option<f64>) -> PyResult<u64> {

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use mneme_admin::import::elements;
 use mneme_client::{
-    ClientError, PullOptions, PushMode, PushOptions, PushReport, PushSettings, Status, blocking,
+    ClientError, PullOptions, PushMode, PushOptions, PushReport, PushSettings, Refusal, Status,
+    TableId, blocking,
 };
 use mneme_host::sync::lock;
 use mneme_proto::schema::{KeyType, TableKind};
@@ -63,6 +64,7 @@ pub struct Table {
 #[derive(Debug)]
 pub struct Opened {
     pub live: Arc<Live>,
+    id: TableId,
     table: ProcessLocal<blocking::Table>,
     pub rows: RowType,
     pub key_type: KeyType,
@@ -76,6 +78,7 @@ impl Opened {
         let table = found.map_err(|error| errors::of_lookup(py, client, Some(name), &error))?;
         let rows = RowType::new(py, &table.spec())?;
         Ok(Arc::new(Self {
+            id: table.id(),
             key_type: table.spec().key_type,
             table: ProcessLocal::new(table),
             live,
@@ -142,10 +145,17 @@ impl Table {
     pub fn opened(&self, py: Python<'_>) -> PyResult<Arc<Opened>> {
         let link = self.link.get();
         let found = lock(&self.opened).clone();
+        let id = found.as_ref().map(|opened| opened.id);
         if let Some(opened) = found.filter(|opened| link.is_live(&opened.live)) {
             return Ok(opened);
         }
         let made = Opened::new(py, link, &self.name)?;
+        if id.is_some_and(|id| id != made.id) {
+            let replaced = Refusal::UnknownTable {
+                table: self.name.clone(),
+            };
+            return Err(errors::of_client(py, Some(&self.name), &replaced.into()));
+        }
         *lock(&self.opened) = Some(made.clone());
         Ok(made)
     }
@@ -239,6 +249,16 @@ impl Table {
         };
         let opened = Mutex::new(opened);
         Ok(Self { link, name, opened })
+    }
+
+    /// The name for a call that goes by name. Raises if the table that was opened has been dropped,
+    /// because the name may be another table's now.
+    fn _checked_name(&self, py: Python<'_>) -> PyResult<&str> {
+        let opened = self.opened(py)?;
+        let table = opened.table(py)?;
+        let found = py.detach(|| table.versions());
+        found.map_err(|error| errors::of_client(py, Some(&self.name), &error))?;
+        Ok(&self.name)
     }
 
     /// Describes the table from cached state, without contacting the cluster.

@@ -127,6 +127,16 @@ def test_a_step_that_timed_out_is_finished_by_the_next_call(server):
         assert table.pull([1, 2]).ravel().tolist() == [-2, -2]
 
 
+def test_a_checkpoint_reaches_no_later_table_of_the_same_name(cluster, tmp_path):
+    module = mneme.torch.Embedding(cluster.create_table("replaced", dim=1, optimizer="sgd"))
+    mneme.torch.save(module, tmp_path)
+    cluster.drop("replaced")
+    cluster.create_table("replaced", dim=1, optimizer="sgd")
+    for call in mneme.torch.save, mneme.torch.load:
+        with pytest.raises(mneme.NoTableError):
+            call(module, tmp_path)
+
+
 def test_training_goes_on_in_a_new_cluster(cluster, tmp_path):
     first = Trainer(cluster, "saved")
     for steps in (range(2), range(2, 5)):

@@ -98,6 +98,11 @@ impl Probe for NodeProbe {
 
     fn copies(&self) -> Result<(), String> {
         self.health()?;
+        if let copies @ 1.. = self.node.damaged_copies() {
+            return Err(format!(
+                "not ready: {copies} of its copies are damaged: see `mneme status`"
+            ));
+        }
         let tables = self.node.engine().tables.all();
         match tables.iter().map(|t| t.awaited_copies()).sum::<usize>() {
             0 => Ok(()),

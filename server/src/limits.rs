@@ -70,9 +70,17 @@ pub const LOG_STALL: Duration = Duration::from_secs(10);
 /// How often the log's threads poll for changes that nothing signals, such as freed disk space.
 pub const LOG_TICK: Duration = Duration::from_millis(500);
 
-/// The disk space that the log and checkpoints leave free for the manifest and the tables' records.
-/// Without it the log could not be truncated, nor a table dropped.
-pub const DISK_RESERVE_BYTES: u64 = 2 << 20;
+/// The disk space that the log, checkpoints and sealed files leave free: for the manifest, the
+/// tables' records, and the reserve of a catalogue member on the same disk. Without it the log
+/// could not be truncated, nor a table dropped.
+pub const DISK_RESERVE_BYTES: u64 = 10 << 20;
+
+/// How long after a publish or rollback a node serves the withdrawn version without telling its
+/// readers. A running client gets the new map within this time, so its pulls wait for none (I-9).
+pub(crate) const WITHDRAWN_AFTER_MS: u64 = 500;
+
+/// The rows of a new dense shard that count as one step of progress.
+pub(crate) const PROGRESS_ROWS: u64 = 256;
 
 /// Bytes of rows that a checkpoint copies each time it takes a shard's lock. Pulls on the same core
 /// also wait for each copy: four times this size more than doubles their p99 latency.

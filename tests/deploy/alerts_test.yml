@@ -268,6 +268,19 @@ tests:
             exp_annotations:
               summary: "Members of the catalogue do not answer its leader: 1"
               runbook_url: docs/runbook.md#mnememembermissing
+  - name: MnemeMemberUnhealthy
+    interval: 1m
+    input_series:
+      - {series: 'mneme_catalogue_members_unhealthy{job="mneme",instance="m1"}', values: 0x9 1x20}
+    alert_rule_test:
+      - {alertname: MnemeMemberUnhealthy, eval_time: 13m}
+      - alertname: MnemeMemberUnhealthy
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {job: mneme, severity: warning}
+            exp_annotations:
+              summary: "Members of the catalogue are silent, behind or on a sick disk: 1"
+              runbook_url: docs/runbook.md#mnemememberunhealthy
   - name: MnemeBackupOverdue
     interval: 1m
     input_series:

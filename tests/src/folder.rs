@@ -137,6 +137,18 @@ impl ClusterFolder {
         self.client_by(PathChoice::Auto)
     }
 
+    /// A table's folder in the data directory `node`, relative to the cluster's folder.
+    ///
+    /// # Panics
+    /// If there is no such table.
+    #[must_use]
+    pub fn table_folder(&self, node: &str, table: &str) -> String {
+        format!(
+            "{node}/tables/{}",
+            self.client().table(table).expect(table).id()
+        )
+    }
+
     /// A new client with an administrator's certificate that uses this path.
     #[must_use]
     pub fn client_by(&self, path: PathChoice) -> Client {

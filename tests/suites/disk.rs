@@ -14,27 +14,27 @@ use mneme_tests::{Fleet, Process, http, wait_until};
 use serde_json::Value;
 
 /// A row has 1 KiB.
-const DIM: usize = 256;
+pub(crate) const DIM: usize = 256;
 const POOL_MIB: u64 = 8;
 
 /// The rows of a table that is larger than a pool.
 const LARGE: u64 = 9 << 10;
-const SMALL: u64 = 256;
+pub(crate) const SMALL: u64 = 256;
 
-fn values(keys: &[u64], version: u64) -> Vec<f32> {
+pub(crate) fn values(keys: &[u64], version: u64) -> Vec<f32> {
     let rows = keys.iter().map(|key| [(key * 10 + version) as f32; DIM]);
     Vec::from_iter(rows).into_flattened()
 }
 
 /// Publishes a version of the dense table `t`.
-fn import(fleet: &Fleet, rows: u64, version: u64, options: &str) {
+pub(crate) fn import(fleet: &Fleet, rows: u64, version: u64, options: &str) {
     let values = values(&Vec::from_iter(0..rows), version);
     write_f32_npy(&fleet.path("t.npy"), &[rows as usize, DIM], &values);
     fleet.ok(&format!("import t t.npy --seal {options}"));
 }
 
 /// A fleet in which every node has the one shard of `t` on disk.
-fn with_copies(nodes: usize) -> Fleet {
+pub(crate) fn with_copies(nodes: usize) -> Fleet {
     let fleet = Fleet::start(&vec![POOL_MIB; nodes]);
     let options = format!("--create --tier disk --shards 1 --replicas {nodes}");
     import(&fleet, SMALL, 1, &options);
@@ -43,7 +43,7 @@ fn with_copies(nodes: usize) -> Fleet {
 
 /// Checks the last row, and every seventh before it.
 #[track_caller]
-fn check(fleet: &Fleet, name: &str, rows: u64, version: u64) {
+pub(crate) fn check(fleet: &Fleet, name: &str, rows: u64, version: u64) {
     let keys = Vec::from_iter((1..rows).rev().step_by(7));
     let found = Rows::open(&fleet.client(), name).pull(&keys);
     assert!(found == values(&keys, version), "{name}: {}", found[0]);
@@ -55,7 +55,7 @@ fn is_in(fleet: &Fleet, name: &str, tier: &str) -> bool {
     shards.iter().all(|shard| shard["tier"] == tier)
 }
 
-fn sealed_files(fleet: &Fleet, node: &str) -> Vec<PathBuf> {
+pub(crate) fn sealed_files(fleet: &Fleet, node: &str) -> Vec<PathBuf> {
     let mut files = files_below(&fleet.path(node));
     // The extension of a sealed file is its digest.
     files.retain(|file| file.extension().is_some_and(|end| end.len() == 16));
@@ -63,12 +63,12 @@ fn sealed_files(fleet: &Fleet, node: &str) -> Vec<PathBuf> {
 }
 
 /// The newest sealed file of a node that has one shard.
-fn sealed_file(fleet: &Fleet, node: &str) -> PathBuf {
+pub(crate) fn sealed_file(fleet: &Fleet, node: &str) -> PathBuf {
     sealed_files(fleet, node).into_iter().max().unwrap()
 }
 
 /// Flips a bit of the last row.
-fn flip(path: &Path) {
+pub(crate) fn flip(path: &Path) {
     flip_bit(path, fs::metadata(path).unwrap().len() - 1);
 }
 

@@ -109,7 +109,12 @@ fn an_old_catalogue_serves_no_old_rows_however_far_it_has_caught_up() {
     wait_until(SOON, "its return", || {
         fleet.problems() == ["n0 files_aside"]
     });
-    assert!(fleet.path("n0/aside/data/tables/1/table").exists());
+    assert!(
+        fleet
+            .path(&fleet.table_folder("n0/aside/data", "t"))
+            .join("table")
+            .exists()
+    );
     fleet.ok("cluster wait");
     fleet.ok("table verify t");
     fleet.lose(1);
@@ -159,11 +164,10 @@ fn a_rebuild_names_the_tables_of_the_backup_that_do_not_come_back() {
     let mut fleet = pair();
     fleet.ok(&format!("table create gone {ROW}"));
     fleet.ok("catalogue backup file");
+    let folders = ["n0", "n1"].map(|node| fleet.table_folder(node, "gone"));
     fleet.ok("table drop gone");
     wait_until(SOON, "removed files", || {
-        ["n0", "n1"]
-            .iter()
-            .all(|node| !fleet.path(&format!("{node}/tables/2")).exists())
+        folders.iter().all(|folder| !fleet.path(folder).exists())
     });
     swap_catalogue(&mut fleet, None);
     until_awaited(&fleet, 2);
@@ -196,7 +200,8 @@ fn a_rebuild_takes_from_a_backup_what_nodes_do_not_record() {
     fleet.ok(&format!("table create dropped {ROW}"));
     add(&fleet, "dropped");
     fleet.stop(0);
-    copy(&fleet, "n0/tables/1", "dropped");
+    let folder = fleet.table_folder("n0", "dropped");
+    copy(&fleet, &folder, "dropped");
     fleet.start_again(0).line("ready");
     fleet.ok("table drop dropped");
     fleet.ok("tenant create red --max-tables 3 --admin ann --admin bob");
@@ -217,7 +222,7 @@ fn a_rebuild_takes_from_a_backup_what_nodes_do_not_record() {
     fleet.ok("grant red/newer red/ann read");
     // As if the node had missed the drop.
     fleet.stop(0);
-    copy(&fleet, "dropped", "n0/tables/1");
+    copy(&fleet, "dropped", &folder);
 
     swap_catalogue(&mut fleet, None);
     fleet.refused("catalogue backup file", &["another cluster"]);
@@ -325,7 +330,11 @@ fn a_node_keeps_an_old_copy_of_a_shard_that_has_no_live_one() {
     wait_until(SOON, "files aside", || {
         fleet.problems() == ["n0 files_aside"]
     });
-    assert!(fleet.path("n0/aside/1/mutable").exists() && fleet.path("n0/aside/wal").exists());
+    let id = fleet.client().table("t").unwrap().id();
+    assert!(
+        fleet.path(&format!("n0/aside/{id}/mutable")).exists()
+            && fleet.path("n0/aside/wal").exists()
+    );
 }
 
 /// I-1: a paused node that missed the changes also sets its old copies aside. A table may take
@@ -345,9 +354,10 @@ fn a_node_that_was_away_keeps_such_a_copy_too() {
     fleet.lose(1);
     fleet.restart_meta();
     fleet.nodes[0].resume();
+    let [t, u] = ["t", "u"].map(|name| fleet.client().table(name).unwrap().id());
     wait_until(SOON, "both tables aside", || {
         let is_aside = |table| fleet.path(&format!("n0/aside/{table}")).exists();
-        is_aside(1) && is_aside(2) && fleet.problems() == ["n0 files_aside"]
+        is_aside(t) && is_aside(u) && fleet.problems() == ["n0 files_aside"]
     });
     let names = fs::read_dir(fleet.path("n0/aside")).unwrap().flatten();
     let logs = names.filter(|entry| entry.file_name().to_string_lossy().starts_with("wal"));

@@ -20,7 +20,7 @@ pub use quantize::Quantized;
 pub(crate) use quantize::{DecodedRows, Quantizer, quantize_remedy};
 pub(crate) use spool::{Spool, SpooledRows, last_of_each};
 pub(crate) use table::{
-    PulledRows, assign_to, drop_if_unpublished, push_settings, record_bytes, scan_all,
+    PulledRows, ReadVersion, assign_to, drop_if_unpublished, push_settings, record_bytes, scan_all,
     scanned_rows, sorted_keys,
 };
 

@@ -6,7 +6,7 @@ use bytes::BytesMut;
 use mneme_client::blocking::{Client, Scan, Table};
 use mneme_client::{
     ClientError, KeyType, PullOptions, PushMode, PushOptions, PushSettings, Refusal, ScanRows,
-    Status, Values,
+    Status, TableMap, Values,
 };
 use mneme_files::RowKeys;
 use mneme_proto::schema::{TableKind, TableSpec};
@@ -14,6 +14,37 @@ use mneme_snapshot::Row;
 
 use super::{Batch, Keys, RowSink, RowSource, batch_ranges};
 use crate::limits::SCAN_RESTARTS_PER_SHARD;
+
+/// The version that a table had before several calls read it.
+pub(crate) struct ReadVersion<'a> {
+    table: &'a Table,
+    switches: u64,
+    pub(crate) map: TableMap,
+}
+
+impl<'a> ReadVersion<'a> {
+    pub(crate) fn of(table: &'a Table) -> Self {
+        // Counted first, so that a switch before the map is taken shows too.
+        let switches = table.version_switches();
+        Self {
+            table,
+            switches,
+            map: table.map(),
+        }
+    }
+
+    /// Fails if a call since then may have read another version, even one that is rolled back
+    /// (I-8).
+    pub(crate) fn check(&self) -> Result<(), String> {
+        match self.table.version_switches() == self.switches {
+            true => Ok(()),
+            false => Err(format!(
+                "table '{}' got another version while it was read: try again",
+                self.map.spec.full_name()
+            )),
+        }
+    }
+}
 
 /// Rows that are pulled from a table, in the order of their keys.
 pub(crate) struct PulledRows<'a> {

@@ -6,6 +6,7 @@
 
 mod partial;
 
+use std::num::NonZeroU64;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -20,7 +21,8 @@ use mneme_proto::tenant::{TENANT_DEFAULT, listed_name};
 use serde::Serialize;
 
 use crate::bulk::{
-    self, DecodedRows, PulledRows, RowSource, Spool, SpooledRows, last_of_each, record_bytes,
+    self, DecodedRows, PulledRows, ReadVersion, RowSource, Spool, SpooledRows, last_of_each,
+    record_bytes,
 };
 use crate::error::check_not_cache;
 use crate::limits::LONG_STEP_DEADLINE;
@@ -66,6 +68,9 @@ pub struct Exported {
     /// Shards that a partial export left out.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub missing_shards: Vec<u32>,
+    /// Rows in bad blocks on disk that a partial export left out.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lost_rows: Option<NonZeroU64>,
 }
 
 impl Exported {
@@ -86,8 +91,12 @@ impl Exported {
             None if self.state_left_out => "; optimizer state is left out (--state adds it)".into(),
             None => String::new(),
         };
+        let lost = self
+            .lost_rows
+            .map(|rows| format!("; lost in bad blocks: {}", of(rows.get(), "row")))
+            .unwrap_or_default();
         format!(
-            "table '{}': {rows}, {size} in {}{note}",
+            "table '{}': {rows}, {size} in {}{note}{lost}",
             listed_name(&self.tenant, &self.table, TENANT_DEFAULT),
             files.join(", ")
         )
@@ -112,7 +121,8 @@ impl Export {
     setters! {
         /// Writes the optimizer state too, and the seed of the table's initializer.
         pub fn state(bool);
-        /// Skips shards that are out of service, and writes the remaining rows with their keys.
+        /// Skips shards that are out of service and bad blocks on disk, and writes the remaining
+        /// rows with their keys.
         pub fn partial(bool);
         /// Writes the codes, scales and biases of a quantized table instead of its values as f32.
         /// The rows of other tables are always written as they are stored.
@@ -195,30 +205,36 @@ impl Export {
         table.check_restored().map_err(ClientError::Refused)?;
         let missing = missing_shards(table, self.partial)?;
         // The map is taken before the keys are read: keys and rows must be of one version.
-        let begun = table.map();
-        let spec = &begun.spec;
+        let begun = ReadVersion::of(table);
+        let spec = &begun.map.spec;
         // An unknown format is reported before the table is scanned.
         Format::of(&self.file)?;
-        let is_sealed = begun.generation.0 != 0;
+        let is_sealed = begun.map.generation.0 != 0;
         if self.state && is_sealed {
             return Err(ExportError::Options(format!(
                 "table '{}' is sealed: it keeps no optimizer state; leave --state out",
                 spec.full_name()
             )));
         }
-        self.check_min_count(&begun)?;
+        self.check_min_count(&begun.map)?;
         if let Some(line) = missing_line(spec, &missing).filter(|_| !self.partial) {
             return Err(ExportError::MissingShards(line));
         }
         let missing = Vec::from_iter(missing.iter().map(|missing| missing.shard.0));
         let readable = Vec::from_iter((0..spec.shards).filter(|shard| !missing.contains(shard)));
-        let may_lose_rows = begun.options.retention.removes_rows() && !is_sealed;
+        let may_lose_rows = begun.map.options.retention.removes_rows() && !is_sealed;
+        let may_lack_rows = !missing.is_empty() || self.partial && begun.map.options.on_disk;
+        let listed = (may_lack_rows && !may_lose_rows && self.min_count <= 1)
+            .then(|| ShardRows::list(self, table, &readable))
+            .transpose()?;
+        let lost_rows = listed.as_ref().map_or(0, |(source, _)| source.lost_rows);
         let exported = if may_lose_rows || self.min_count > 1 {
             let (mut source, key_column) = self.spool(table, &readable)?;
-            self.write(table, &begun, &mut source, key_column, progress)?
-        } else if !missing.is_empty() {
-            let (mut source, key_column) = ShardRows::list(self, table, &readable)?;
-            self.write(table, &begun, &mut source, key_column, progress)?
+            self.write(&begun, &mut source, key_column, progress)?
+        } else if let Some((mut source, key_column)) =
+            listed.filter(|_| !missing.is_empty() || lost_rows > 0)
+        {
+            self.write(&begun, &mut source, key_column, progress)?
         } else {
             let keys = bulk::sorted_keys(table, self.deadline)?;
             // A key that was deleted since the scan is an error, not a row of zeros.
@@ -228,6 +244,7 @@ impl Export {
         Ok(Exported {
             state_left_out: !self.state && !is_sealed && spec.state_bytes() > 0,
             missing_shards: missing,
+            lost_rows: NonZeroU64::new(lost_rows),
             ..exported
         })
     }
@@ -247,7 +264,13 @@ impl Export {
         table.note_export()?;
         let export = self.clone().state(options.with_state);
         export.through_copy(|export| {
-            export.write_pulled(table, &table.map(), Some(keys), options, progress)
+            export.write_pulled(
+                table,
+                &ReadVersion::of(table),
+                Some(keys),
+                options,
+                progress,
+            )
         })
     }
 
@@ -283,30 +306,30 @@ impl Export {
     fn write_pulled(
         &self,
         table: &Table,
-        begun: &TableMap,
+        begun: &ReadVersion<'_>,
         keys: Option<&RowKeys>,
         mut options: PullOptions,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<Exported, ExportError> {
         options.with_state = self.state;
         options.deadline = self.deadline;
-        let mut source = PulledRows::new(table, &begun.spec, keys, options);
+        let mut source = PulledRows::new(table, &begun.map.spec, keys, options);
         let key_column = keys.map_or(KeyColumn::None, KeyColumn::of);
-        let mut exported = self.write(table, begun, &mut source, key_column, progress)?;
+        let mut exported = self.write(begun, &mut source, key_column, progress)?;
         exported.not_found = Some(source.not_found).filter(|keys| *keys > 0);
         Ok(exported)
     }
 
-    /// Writes the file. `begun` is the table's map from before any of its keys or rows were read.
+    /// Writes the file. `begun` is the table's version from before any of its keys or rows were
+    /// read.
     fn write(
         &self,
-        table: &Table,
-        begun: &TableMap,
+        begun: &ReadVersion<'_>,
         source: &mut dyn RowSource<ExportError>,
         key_column: KeyColumn,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<Exported, ExportError> {
-        let spec = &begun.spec;
+        let spec = &begun.map.spec;
         let (spec, source): (_, &mut dyn RowSource<_>) = match spec.schema.quantization() {
             Some(_) if !self.raw => (
                 &spec.decoded(),
@@ -321,18 +344,13 @@ impl Export {
         let mut seed = None;
         if self.state {
             columns.extend(spec.state_parts().iter().map(Column::from));
-            seed = Some(begun.options.row_seed_of(begun.table, spec));
+            seed = Some(begun.map.options.row_seed_of(begun.map.table, spec));
         }
         let rows = source.total_rows();
         let mut writer = RowWriter::create_seeded(&self.file, &columns, rows, key_column, seed)?;
         bulk::write_file(source, &mut writer, progress)?;
         // A file must hold a single version (I-8).
-        if table.map().generation != begun.generation {
-            return Err(ExportError::Changed(format!(
-                "table '{}' got another version while it was read: try again",
-                spec.full_name()
-            )));
-        }
+        begun.check().map_err(ExportError::Changed)?;
         Ok(Exported {
             table: spec.name.clone(),
             tenant: spec.tenant.clone(),
@@ -341,6 +359,7 @@ impl Export {
             files: writer.finish()?,
             state_left_out: false,
             missing_shards: Vec::new(),
+            lost_rows: None,
             not_found: None,
         })
     }

@@ -1,4 +1,4 @@
-//! The source for an export of a table with missing shards: the rows of the other shards.
+//! The source for an export of a table with missing shards or bad blocks: the other rows.
 
 use std::collections::BTreeSet;
 
@@ -17,6 +17,8 @@ pub(super) struct ShardRows<'a> {
     table: &'a Table,
     /// Each shard with the keys that the first scan has found.
     shards: Vec<(u32, Vec<u64>)>,
+    /// The rows that the first scan has passed over in bad blocks.
+    pub(super) lost_rows: u64,
 }
 
 impl<'a> ShardRows<'a> {
@@ -28,13 +30,16 @@ impl<'a> ShardRows<'a> {
     ) -> Result<(Self, KeyColumn), ExportError> {
         let mut shards = Vec::new();
         let mut id_bytes = 1;
+        let mut lost_rows = 0;
         for &shard in readable {
             let mut keys = Vec::new();
-            for piece in table.scan_shard(shard, export.deadline) {
+            let mut scan = table.scan_shard(shard, export.deadline).skip_bad_blocks();
+            for piece in &mut scan {
                 let piece = piece?;
                 keys.extend(piece.keys);
                 id_bytes = piece.ids.iter().map(String::len).fold(id_bytes, usize::max);
             }
+            lost_rows += scan.lost_rows();
             keys.sort_unstable();
             keys.dedup();
             shards.push((shard, keys));
@@ -47,6 +52,7 @@ impl<'a> ShardRows<'a> {
             export,
             table,
             shards,
+            lost_rows,
         };
         Ok((source, key_column))
     }
@@ -62,7 +68,7 @@ impl RowSource<ExportError> for ShardRows<'_> {
         for (shard, keys) in &self.shards {
             let mut left = BTreeSet::from_iter(keys.iter().copied());
             let scan = self.table.scan_shard(*shard, self.export.deadline);
-            for piece in scan.with_state(self.export.state) {
+            for piece in scan.with_state(self.export.state).skip_bad_blocks() {
                 let piece = piece?;
                 if piece.stride_bytes < stride {
                     let why = "--partial with --state needs nodes of a release after 0.2.0".into();
@@ -72,7 +78,8 @@ impl RowSource<ExportError> for ShardRows<'_> {
                 sink(&Batch::gather(&Vec::from_iter(listed), stride, None))?;
             }
             if !left.is_empty() {
-                let why = format!("rows of shard {shard} were deleted meanwhile: export again");
+                let why =
+                    format!("rows of shard {shard} were deleted or lost meanwhile: export again");
                 return Err(ExportError::Changed(why));
             }
         }

@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{PullOptions, PushMode, Status, Values};
+use mneme_client::{PullOptions, PushMode, Status, Values, check_version_rows};
 use mneme_files::Column;
 use mneme_files::delta::{Changes, DeltaNote, note_of};
 use mneme_proto::control::{NodeRequest, NodeResponse, TableSummary};
@@ -24,7 +24,7 @@ use mneme_snapshot::{Row, RowHashes};
 
 use super::source::elements;
 use super::{Import, Imported};
-use crate::bulk::{self, Batch, Load, RowSink, RowSource};
+use crate::bulk::{self, Batch, Load, ReadVersion, RowSink, RowSource};
 use crate::limits::LONG_STEP_DEADLINE;
 use crate::progress::OnProgress;
 use crate::{ImportError, Removals, capacity, keyed};
@@ -125,6 +125,7 @@ impl Delta {
         progress: OnProgress<'_>,
     ) -> Result<Imported, ImportError> {
         let table = client.table(&import.name)?;
+        let begun = ReadVersion::of(&table);
         let (mut generation, digest) = self.digest(client, &table)?;
         let mut report = Imported::of_delta(import, &self.note, generation.0 != 0);
         if digest == self.note.until.digest {
@@ -135,6 +136,22 @@ impl Delta {
             report.rows = AssignedRows(self).total_rows();
             report.deleted_rows = self.hashes.len() as u64 - report.rows;
             report.bytes = report.rows * self.stride as u64;
+            if generation.0 != 0 {
+                let before = table.published_rows();
+                let known = self
+                    .changes
+                    .previous
+                    .iter()
+                    .filter(|hash| **hash != 0)
+                    .count() as u64;
+                let rows = (before + report.rows).saturating_sub(known);
+                report.warnings.extend(check_version_rows(
+                    &import.name,
+                    rows,
+                    before,
+                    import.min_rows,
+                )?);
+            }
             match (import.dry_run, generation.0) {
                 (true, _) => {}
                 (false, 0) => {
@@ -143,7 +160,7 @@ impl Delta {
                     report.warnings = removals.warnings(&table);
                 }
                 (false, _) => {
-                    generation = self.load(import, client, &table, generation, progress)?;
+                    generation = self.load(import, client, &table, &begun, progress)?;
                 }
             }
         }
@@ -285,7 +302,7 @@ impl Delta {
         import: &Import,
         client: &Client,
         table: &Table,
-        from: TableGeneration,
+        begun: &ReadVersion<'_>,
         progress: OnProgress<'_>,
     ) -> Result<TableGeneration, ImportError> {
         let spec = TableSpec {
@@ -321,7 +338,7 @@ impl Delta {
         load.run(import.load_end(), |load| {
             bulk::copy(&mut source, &mut |batch| load.put(batch), progress)?;
             load.seal()?;
-            if table.versions()?.published == from {
+            if table.versions()?.published == begun.map.generation && begun.check().is_ok() {
                 return Ok(());
             }
             let what = format!("table '{}'", spec.full_name());

@@ -14,8 +14,8 @@ mod target;
 
 use std::ops::ControlFlow;
 
-use mneme_client::TableOptions;
 use mneme_client::blocking::{Client, Table};
+use mneme_client::{TableOptions, check_version_rows};
 use mneme_proto::control::TableSummary;
 use mneme_proto::map::TableState;
 
@@ -24,6 +24,7 @@ pub use report::{Imported, PreviewRow};
 pub use source::elements;
 pub use target::find;
 
+use crate::bulk::RowSource;
 use crate::progress::OnProgress;
 use crate::s3::LocalCopy;
 use crate::text::in_full;
@@ -182,6 +183,18 @@ impl Import {
         target::fits(self, client, existing.as_ref(), &source)?;
         let mut report = Imported::of(self, &source);
         report.replicas = self.replicas.unwrap_or(0);
+        if self.seal {
+            let before = existing
+                .iter()
+                .find(|table| table.generation.0 != 0)
+                .map_or(0, |table| table.rows);
+            report.warnings.extend(check_version_rows(
+                &self.name,
+                source.total_rows(),
+                before,
+                self.min_rows,
+            )?);
+        }
         if self.dry_run {
             report.first_rows = report::preview(&mut source)?;
             bulk::copy(&mut source, &mut |_| Ok(()), progress)?;

@@ -33,6 +33,7 @@ pub struct Import {
     pub(crate) seal: bool,
     pub(crate) no_publish: bool,
     pub(crate) replace_previous: bool,
+    pub(crate) min_rows: u64,
     pub(crate) shards: Option<NonZeroU32>,
     pub(crate) tier: Option<TierChoice>,
     pub(crate) replicas: Option<u32>,
@@ -67,6 +68,7 @@ impl Import {
             seal: false,
             no_publish: false,
             replace_previous: false,
+            min_rows: 0,
             shards: None,
             tier: None,
             replicas: None,
@@ -109,6 +111,8 @@ impl Import {
         pub fn no_publish(bool);
         /// First releases the version that is kept for a rollback. Needs `seal`.
         pub fn replace_previous(bool);
+        /// Refuses a version with fewer rows, before anything is changed. Needs `seal`.
+        pub fn min_rows(u64);
         /// The shards of the new table, a power of two. Needs `create`.
         pub fn shards(impl Into<Option<NonZeroU32>>);
         /// The tier of the new table; `disk` needs `seal`. A later version may repeat it.
@@ -248,6 +252,7 @@ impl Import {
                 self.replace_previous && !self.seal,
                 "--replace-previous needs --seal",
             ),
+            (self.min_rows > 0 && !self.seal, "--min-rows needs --seal"),
             (
                 self.shards.is_some() && !self.create,
                 "--shards needs --create",

@@ -153,6 +153,9 @@ pub struct Verification {
     tenant: String,
     /// Whether the live copies of every shard are equal.
     equal: bool,
+    /// Whether the rows are on disk, so that only their recorded digests were compared.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    on_disk: bool,
     #[serde(flatten)]
     copies: Copies,
     shards: Vec<ShardLine>,
@@ -200,6 +203,7 @@ impl Verification {
             table: table.spec().name.clone(),
             tenant: table.spec().tenant.clone(),
             equal: report.is_equal(),
+            on_disk: table.map().options.on_disk,
             copies: Copies::of(&table.map()),
             shards: report.shards.into_iter().map(Into::into).collect(),
         })
@@ -240,6 +244,10 @@ impl Verification {
             "table '{}': the copies of {equal} of {all} shards are equal",
             listed_name(&self.tenant, &self.table, TENANT_DEFAULT)
         );
+        if self.on_disk {
+            let name = listed_name(&self.tenant, &self.table, TENANT_DEFAULT);
+            text += &format!("\nno rows on disk were read: `mneme table scrub {name}` checks them");
+        }
         if self.copies.replicas == 1 {
             text += "\nit has one copy of each shard, so nothing was compared";
         }

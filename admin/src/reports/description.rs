@@ -20,6 +20,7 @@ use super::maintenance::time;
 use super::outage::Outage;
 use super::retention::RetentionLines;
 use super::tables::{kind_word, rows_of, tier_word};
+use super::versions::VersionNotes;
 use crate::text::{bytes, columns, count, fields, joined, number, plain, shards_text};
 
 /// A table as `describe` prints it.
@@ -79,6 +80,8 @@ pub struct Description {
     pad_ends_text: bool,
     generation: u64,
     previous_generation: u64,
+    #[serde(flatten)]
+    versions: VersionNotes,
     /// Whether the mutable table that a sealed version replaced is kept for a rollback.
     keeps_mutable: bool,
     /// When its last snapshot was begun. It is absent if the cluster does not record that.
@@ -177,10 +180,20 @@ impl Description {
             Err(ClientError::Refused(Refusal::NotPermitted { .. })) => None,
             Err(error) => return Err(error),
         };
-        Ok(Self {
-            last_snapshot: SnapshotAge::of(table.last_snapshot()?),
-            ..Self::new(&report, grants, &table.map())
-        })
+        let mut described = Self::new(&report, grants, &table.map());
+        described.last_snapshot = SnapshotAge::of(table.last_snapshot()?);
+        // Only the catalogue knows of staged versions, damage and failing disks.
+        if table.map().allocated.0 != 0 {
+            described.versions = client
+                .health()?
+                .of_table(table.id())
+                .map(Into::into)
+                .unwrap_or_default();
+            if let Some(copies) = client.list_copies()?.iter().find(|c| c.table == table.id()) {
+                described.copies = copies.into();
+            }
+        }
+        Ok(described)
     }
 
     fn new(report: &TableReport, grants: Option<Vec<Grant>>, map: &TableMap) -> Self {
@@ -244,6 +257,7 @@ impl Description {
             generation: report.generation.0,
             previous_generation: report.previous.0,
             last_snapshot: None,
+            versions: VersionNotes::default(),
             grants: grants.map(|all| all.into_iter().map(|g| (g.principal, g.level)).collect()),
             placement: placement.collect(),
             copies: Copies::of(map),
@@ -290,8 +304,8 @@ impl Description {
         }
     }
 
-    /// The lines about shards that are not served. For each node, only the reason of its first such
-    /// shard is shown.
+    /// The lines about shards and versions that are not served. For each node, only the reason of
+    /// its first such shard is shown.
     fn missing_lines(&self) -> Vec<(&'static str, String)> {
         let mut lines = Vec::from_iter(self.outage.iter().map(|o| ("unavailable", o.nodes_text())));
         if !self.uncounted.is_empty() {
@@ -311,6 +325,12 @@ impl Description {
             let why = plain(&outages[0].why);
             lines.push(("out of service", format!("{shards} on {node}: {why}")));
         }
+        lines.extend(self.versions.damage_text().map(|line| ("damage", line)));
+        lines.extend(
+            self.versions
+                .staged_text()
+                .map(|line| ("not published", line)),
+        );
         if !self.lost_shards.is_empty() {
             let lost = format!("{} of {}", self.lost_shards.len(), self.shards);
             lines.push(("lost shards", lost));

@@ -16,6 +16,7 @@ mod status;
 mod tables;
 mod tenants;
 mod traffic;
+mod versions;
 mod whereabouts;
 
 pub use access::{Access, AccessEntry, AccessReason};
@@ -31,4 +32,6 @@ pub use status::{Status, state_word};
 pub use tables::{TableLine, kind_word, list_text};
 pub use tenants::{TenantLine, tenants_text};
 pub use traffic::{ClientRates, ClientTable, NamedRates, Rates, TableRates, Traffic};
+#[doc(hidden)]
+pub use versions::VersionNotes;
 pub use whereabouts::Whereabouts;

@@ -15,7 +15,7 @@ use serde::Serialize;
 use super::tables::{TableLine, lines, list_text};
 use super::tenants::{TenantLine, tenants_text};
 use super::{NodeProblems, Upkeep};
-use crate::text::{bytes, columns, fields, joined};
+use crate::text::{bytes, columns, fields, joined, plain};
 
 /// The cluster as it is printed.
 #[derive(Debug, Serialize)]
@@ -48,6 +48,8 @@ struct Member {
     id: u64,
     address: String,
     certificate_expires: CertEnd,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    problem: Option<String>,
 }
 
 /// When a certificate expires, in UTC. `None` until the catalogue has seen the certificate.
@@ -152,6 +154,7 @@ impl Status {
         let ends = ends.chain(std::iter::repeat(None));
         let member = |((id, address), end): (&(u64, String), _)| Member {
             id: *id,
+            problem: health.members.get(id).cloned(),
             address: address.clone(),
             certificate_expires: CertEnd::new(end, SystemTime::now()),
         };
@@ -169,11 +172,13 @@ impl Status {
         })
     }
 
-    /// A line for each certificate that ends soon, and for each problem of a node.
+    /// A line for each certificate that ends soon, and for each problem of a member or node.
     fn warnings(&self) -> String {
         let member = |m: &Member| m.certificate_expires.warning(&format!("member {}", m.id));
         let node = |n: &Node| n.certificate_expires.warning(&format!("node {}", n.name));
         let members = self.members.iter().filter_map(member);
+        let sick = |m: &Member| Some(format!("member {}: {}", m.id, plain(m.problem.as_ref()?)));
+        let members = members.chain(self.members.iter().filter_map(sick));
         let lines = members.chain(self.nodes.iter().filter_map(node));
         let problems = self.nodes.iter().map(|node| node.problems.text(&node.name));
         let lines = lines.map(|line| format!("\n\n{line}"));

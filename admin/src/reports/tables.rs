@@ -13,6 +13,7 @@ use serde::Serialize;
 
 use super::copies::Copies;
 use super::outage::Outage;
+use super::versions::VersionNotes;
 use crate::limits::TABLES_COUNTED_MAX;
 use crate::text::{bytes, columns, count};
 
@@ -45,6 +46,8 @@ pub struct TableLine {
     copies: Copies,
     #[serde(flatten)]
     outage: Option<Outage>,
+    #[serde(flatten)]
+    versions: VersionNotes,
 }
 
 impl From<&TableSummary> for TableLine {
@@ -67,6 +70,7 @@ impl From<&TableSummary> for TableLine {
             generation: table.generation.0,
             copies: Copies::default(),
             outage: None,
+            versions: VersionNotes::default(),
         }
     }
 }
@@ -112,6 +116,8 @@ impl TableLine {
             restore,
             self.copies.shortage(self.shards),
             together,
+            self.versions.damage_text(),
+            self.versions.staged_text(),
         ];
         Vec::from_iter(parts.into_iter().flatten()).join(", ")
     }
@@ -125,8 +131,8 @@ impl TableLine {
 
     /// Copies the table's entry in the catalogue's health report into this line.
     fn note(&mut self, health: &ClusterHealth, summary: &TableSummary) {
-        if let Ok(at) = (health.tables).binary_search_by_key(&summary.table, |notes| notes.table) {
-            let notes = &health.tables[at];
+        if let Some(notes) = health.of_table(summary.table) {
+            self.versions = notes.into();
             self.restoring = notes.is_restoring;
             self.on_disk = notes.is_on_disk;
             self.uncounted.clone_from(&notes.uncounted);

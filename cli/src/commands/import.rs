@@ -37,6 +37,9 @@ pub struct ImportCommand {
         conflicts_with = "tensor"
     )]
     values: Vec<String>,
+    /// Refuse a version with fewer rows.
+    #[arg(long, value_name = "N", requires = "seal")]
+    min_rows: Option<u64>,
     /// Store each value in 8 or 4 bits, with a scale and a bias for each row, and print the error.
     /// It needs --seal. All versions of a table have the same quantization.
     #[arg(long, value_name = "int8|int4")]
@@ -187,6 +190,7 @@ pub fn run(command: &ImportCommand, session: &Session) -> anyhow::Result<()> {
     let import = Import::from(&command.args)
         .values(&command.values)
         .quantize(command.quantize)
+        .min_rows(command.min_rows.unwrap_or(0))
         .skip_bad_rows(command.skip_bad_rows)
         .replace(command.replace)
         .replicas(command.copies.replicas)

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use clap::Subcommand;
-use mneme_proto::control::{CatalogueRequest, CatalogueResponse, MemberStatus};
+use mneme_proto::control::{CatalogueRequest, CatalogueResponse, MemberRole, MemberStatus};
 use serde::Serialize;
 
 use super::Session;
@@ -25,7 +25,7 @@ pub enum MembersCommand {
         /// The member's number.
         id: u64,
     },
-    /// List the members and whether they answer.
+    /// List the members, whether they answer, and their problems.
     List,
 }
 
@@ -40,6 +40,8 @@ struct Member {
     address: String,
     role: &'static str,
     answers: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    problem: Option<String>,
 }
 
 impl From<MemberStatus> for Member {
@@ -49,6 +51,7 @@ impl From<MemberStatus> for Member {
             address: member.address,
             role: member.role.word(),
             answers: member.answers,
+            problem: None,
         }
     }
 }
@@ -75,10 +78,18 @@ impl Members {
                 answers.into(),
             ]
         };
-        let members = columns(
+        let mut members = columns(
             &["member", "address", "role", "answers"],
             self.members.iter().map(line),
         );
+        for member in &self.members {
+            members.extend(
+                member
+                    .problem
+                    .iter()
+                    .map(|what| format!("\n\nmember {}: {what}", member.id)),
+            );
+        }
         match self.lacks_majority() {
             Some(why) => format!("{members}\n\n{why}"),
             None => members,
@@ -92,14 +103,27 @@ impl Members {
 /// No member answers, a change is asked for without a majority, or the catalogue refuses the
 /// change.
 pub fn run(command: &MembersCommand, session: &Session) -> anyhow::Result<()> {
-    let members = match ask(session, CatalogueRequest::Members, None) {
-        // There is no leader, or no member runs. Ask any one member which others it can reach.
-        Err(silence) => {
-            let hears = ask(session, CatalogueRequest::Answering, Some(MEMBER_DEADLINE));
-            hears.map_err(|_| silence)?
-        }
-        members => members?,
-    };
+    let members =
+        match ask(session, CatalogueRequest::Members, None) {
+            // There is no leader, or no member runs. Ask any one member which others it can reach.
+            Err(silence) => {
+                let hears = ask(session, CatalogueRequest::Answering, Some(MEMBER_DEADLINE));
+                hears.map_err(|_| silence)?
+            }
+            Ok(mut members) => {
+                // A catalogue of release 0.3.0 or older does not answer this.
+                if let Ok(CatalogueResponse::Health(mut health)) =
+                    session.ask_catalogue(CatalogueRequest::Health, Some(MEMBER_DEADLINE))
+                {
+                    for member in members.members.iter_mut().filter(|member| {
+                        member.answers && member.role != MemberRole::Waiting.word()
+                    }) {
+                        member.problem = health.members.remove(&member.id);
+                    }
+                }
+                members
+            }
+        };
     let change = match command {
         MembersCommand::Add { id } => CatalogueRequest::AddMember { member: *id },
         MembersCommand::Remove { id } => CatalogueRequest::RemoveMember { member: *id },

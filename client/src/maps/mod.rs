@@ -3,6 +3,7 @@
 //!
 //! * [`follow`]: decides when to request a map after a change was announced.
 //! * [`watch`]: receives the catalogue's announcements.
+//! * [`withdrawn`]: follows a publish or rollback that only a node has told of.
 //! * [`confirm`]: waits until the nodes have taken over a change.
 //! * [`fail_over`]: leaves a copy that has failed or is no longer the primary.
 //! * [`distances`]: finds the near copies of a sealed table.
@@ -17,8 +18,9 @@ mod fail_over;
 mod follow;
 pub(crate) mod nodes;
 pub(crate) mod watch;
+mod withdrawn;
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, MutexGuard, Weak};
 use std::time::Instant;
 
@@ -57,6 +59,8 @@ pub(crate) struct CachedMap {
     distances: distances::Schedule,
     /// Notified when `router` was replaced.
     replaced: Notify,
+    /// How often `router` has changed to another version.
+    switches: AtomicU64,
 }
 
 impl CachedMap {
@@ -74,6 +78,7 @@ impl CachedMap {
             preference: preference.into(),
             distances: distances::Schedule::new(),
             replaced: Notify::new(),
+            switches: AtomicU64::new(0),
             refreshing: Mutex::new(()),
             soon: AtomicBool::new(false),
             following: std::sync::Mutex::default(),
@@ -142,6 +147,10 @@ impl CachedMap {
             return Err(Refusal::UnknownTable { table });
         }
         if router.revision >= cached.revision {
+            self.switches.fetch_add(
+                (router.generation != cached.generation).into(),
+                Ordering::SeqCst,
+            );
             self.replace(with_preference(router, &preference));
         }
         Ok(self.router())
@@ -152,6 +161,12 @@ impl CachedMap {
         router.name.clone_from(&self.router.load().name);
         self.router.store(Arc::new(router));
         self.replaced.notify_waiters();
+    }
+
+    /// How often the router has changed to another version.
+    pub(crate) fn switches(&self) -> u64 {
+        let _no_change = self.preference();
+        self.switches.load(Ordering::SeqCst)
     }
 
     fn preference(&self) -> MutexGuard<'_, Preference> {

@@ -120,6 +120,8 @@ struct Retries {
     backoff: Backoff,
     /// The faults of the last try, by node.
     causes: Vec<(u32, NodeFault)>,
+    /// Whether a node has refused the version of an earlier try.
+    was_withdrawn: bool,
 }
 
 impl Puller {
@@ -163,6 +165,7 @@ impl Puller {
             deadline,
             backoff: Backoff::default(),
             causes: Vec::new(),
+            was_withdrawn: false,
         };
         let mut cached = None;
         let mut whole = true;
@@ -281,6 +284,11 @@ impl Puller {
         let retry = retries.limit.retry(router, failed);
         if !retries.backoff.failed(retry) {
             return Ok(None);
+        }
+        if failed.iter().any(is_gone) && !std::mem::replace(&mut retries.was_withdrawn, true) {
+            return Ok(Some(
+                self.map.after_withdrawal(router, retries.deadline).await,
+            ));
         }
         let fresh = self
             .back_off(router, failed, retries.backoff, retries.deadline)

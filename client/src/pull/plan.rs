@@ -251,7 +251,7 @@ impl Plan {
             missing: options.missing as u8,
             flags: u8::from(options.with_state) * PULL_WITH_STATE
                 + u8::from(with_slots) * PULL_WITH_SLOTS,
-            reserved: [0; 6],
+            reserved: PullHeader::revision_bytes(router.named_revision()),
         };
         body.extend_from_slice(header.as_bytes());
         for group in self.groups_of(cut) {

@@ -119,8 +119,12 @@ impl Table {
             return Err(ClientError::Refused(Refusal::table_state(
                 router.spec.full_name(),
                 "sealed",
-                "a version is served whole or not at all; restore its files and restart \
-                         the node, or import it again",
+                format!(
+                    "`mneme table scrub {0}` mends its files from other copies; else restore them \
+                     and restart the node, or import it again. `mneme export {0} FILE --partial` \
+                     saves the rows that can be read",
+                    self.name()
+                ),
             )));
         }
         let nodes = match cached.ask(CatalogueRequest::Status, soon()).await? {

@@ -10,6 +10,7 @@ use mneme_proto::ids::{Incarnation, ShardIndex};
 use mneme_proto::limits::{CURSOR_SLOT_BITS, FRAME_KEYS_MAX};
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::refusal_code::Code;
 use mneme_proto::string_ids::IdList;
 use tokio::time::timeout_at;
 use tracing::Instrument;
@@ -17,7 +18,7 @@ use tracing::Instrument;
 use super::Table;
 use super::missing::MissingShard;
 use crate::error::{ClientError, NodeFault};
-use crate::limits::{SCAN_BYTES, SCAN_MOVE_PAUSE};
+use crate::limits::{SCAN_BYTES, SCAN_MOVE_PAUSE, WITHDRAWN_MAP_WAIT};
 use crate::maps::nodes::unexpected;
 use crate::paths::frames::control::control;
 use crate::retry::{Backoff, Retry, retry_at};
@@ -38,6 +39,8 @@ pub struct Scan {
     missing: Vec<MissingShard>,
     with_state: bool,
     min_count: u32,
+    /// The rows in bad blocks that were passed over; `None` if such a block is an error.
+    lost_rows: Option<u64>,
 }
 
 /// Some rows of one shard.
@@ -72,6 +75,12 @@ impl Table {
             .cluster()
             .deadline(deadline)
             .min(self.cluster().deadline(None));
+        if cached.router().generation.0 != 0 {
+            // The version may have been withdrawn. Without the catalogue, the cached one is read.
+            let _ = cached
+                .fetch(until.min(clock::now() + WITHDRAWN_MAP_WAIT))
+                .await;
+        }
         let router = cached.served(cached.router(), until).await?;
         Ok(self.scan_all(router, deadline))
     }
@@ -88,6 +97,7 @@ impl Table {
             missing: Vec::new(),
             with_state: false,
             min_count: 0,
+            lost_rows: None,
         }
     }
 
@@ -102,7 +112,8 @@ impl Table {
     }
 
     /// Begins a scan of one shard. It works while other shards of the table are lost or out of
-    /// reach. A shard that the table does not have has no rows.
+    /// reach. A shard that the table does not have has no rows. It reads the version of the cached
+    /// map.
     #[must_use]
     pub fn scan_shard(&self, shard: u32, deadline: Option<Duration>) -> Scan {
         let all = self.scan_all(self.cached().router(), deadline);
@@ -125,6 +136,21 @@ impl Scan {
     #[must_use]
     pub fn min_count(self, min_count: u32) -> Self {
         Self { min_count, ..self }
+    }
+
+    /// Passes over the rows on disk whose blocks are bad in every live copy.
+    #[must_use]
+    pub fn skip_bad_blocks(self) -> Self {
+        Self {
+            lost_rows: Some(0),
+            ..self
+        }
+    }
+
+    /// The rows that [`Scan::skip_bad_blocks`] has passed over so far.
+    #[must_use]
+    pub fn lost_rows(&self) -> u64 {
+        self.lost_rows.unwrap_or(0)
     }
 
     /// The shards that a partial scan leaves out.
@@ -196,7 +222,14 @@ impl Scan {
                 continue;
             }
             let span = tracing::debug_span!("scan", table = self.router.spec.name, %shard);
-            let found = self.step(shard, rows_max).instrument(span).await?;
+            let found = match self.lost_rows.is_some() && self.router.generation.0 != 0 {
+                true => {
+                    self.step_around_damage(shard, rows_max)
+                        .instrument(span)
+                        .await?
+                }
+                false => self.step(shard, rows_max).instrument(span).await?,
+            };
             match found.next {
                 Some(cursor) => self.cursor = cursor,
                 None => {
@@ -229,21 +262,81 @@ impl Scan {
         stream::try_unfold(self, step).boxed()
     }
 
-    async fn step(&mut self, shard: ShardIndex, rows_max: u32) -> Result<Step, ClientError> {
-        let cached = self.table.cached().clone();
-        let cluster = &cached.cluster;
+    /// The rows that one step asks for, if the caller takes `rows_max`.
+    fn rows_per_step(&self, rows_max: u32) -> u32 {
         let spec = &self.router.spec;
         let stride = (spec.row_bytes() + spec.state_bytes() + 8) as usize;
-        let fitting = (SCAN_BYTES / stride).clamp(1, FRAME_KEYS_MAX as usize) as u32;
-        let request = NodeRequest::Scan {
+        rows_max.clamp(
+            1,
+            (SCAN_BYTES / stride).clamp(1, FRAME_KEYS_MAX as usize) as u32,
+        )
+    }
+
+    fn request(&self, shard: ShardIndex, rows_max: u32) -> NodeRequest {
+        NodeRequest::Scan {
             table: self.router.table,
             shard,
             generation: self.router.generation,
             cursor: self.cursor,
-            rows_max: rows_max.clamp(1, fitting),
+            rows_max: self.rows_per_step(rows_max),
             with_state: self.with_state,
             min_count: self.min_count,
-        };
+        }
+    }
+
+    /// A step in a sealed shard, whose cursor is a slot. It asks for fewer and fewer rows while
+    /// every copy refuses them for a bad block, and passes over each single row that they refuse.
+    async fn step_around_damage(
+        &mut self,
+        shard: ShardIndex,
+        rows_max: u32,
+    ) -> Result<Step, ClientError> {
+        let mut copies = self.router.live_copies();
+        copies.retain(|(_, shards)| shards.contains(&shard));
+        let mut rows = self.rows_per_step(rows_max);
+        let mut deadline = self.table.cluster().deadline(self.deadline);
+        while !copies.is_empty() {
+            let mut errors = Vec::new();
+            for (route, _) in &copies {
+                match self
+                    .table
+                    .cached()
+                    .ask_node(route, &self.request(shard, rows), deadline)
+                    .await
+                {
+                    Ok(answer) => return Step::of(route, answer),
+                    Err(error) => errors.push(error),
+                }
+            }
+            errors.retain(|error| {
+                !error
+                    .refusal()
+                    .is_some_and(|why| why.has_code(Code::BadBlock))
+            });
+            let is_being_mended = |why: &Refusal| why.is_transient() && !why.is_out_of_service();
+            if errors.is_empty() {
+                self.cursor += u64::from(rows == 1);
+                self.lost_rows = Some(self.lost_rows() + u64::from(rows == 1));
+                rows = rows.div_ceil(2);
+                deadline = self.table.cluster().deadline(self.deadline);
+            } else if errors
+                .iter()
+                .filter_map(ClientError::refusal)
+                .any(is_being_mended)
+                && clock::now() < deadline
+            {
+                tokio::time::sleep(SCAN_MOVE_PAUSE).await;
+            } else {
+                break;
+            }
+        }
+        self.step(shard, rows).await
+    }
+
+    async fn step(&mut self, shard: ShardIndex, rows_max: u32) -> Result<Step, ClientError> {
+        let cached = self.table.cached().clone();
+        let cluster = &cached.cluster;
+        let request = self.request(shard, rows_max);
         cluster.budget.earn();
         let deadline = cluster.deadline(self.deadline);
         if self.router.is_replicated

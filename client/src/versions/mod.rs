@@ -9,6 +9,7 @@ pub(crate) mod load;
 mod replaced;
 pub(crate) mod seal;
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use mneme_proto::control::{
@@ -21,8 +22,66 @@ use crate::cluster::{done, unexpected};
 use crate::error::ClientError;
 use crate::table::Table;
 
+/// The result of [`Table::publish_checked`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PublishReport {
+    /// The version that was published.
+    pub generation: TableGeneration,
+    /// What the user should check.
+    pub warnings: Vec<String>,
+}
+
+/// Checks the size of a new version of the table `name`, whose published one has `before` rows.
+/// Returns a warning if it has no rows, or fewer than half as many.
+///
+/// # Errors
+/// [`Refusal::Schema`] if it has fewer than `min_rows`.
+pub fn check_version_rows(
+    name: &str,
+    rows: u64,
+    before: u64,
+    min_rows: u64,
+) -> Result<Option<String>, Refusal> {
+    let has = format!(
+        "the new version of '{name}' has {rows} row{}",
+        if rows == 1 { "" } else { "s" }
+    );
+    if rows < min_rows {
+        return Err(Refusal::schema(
+            "min-rows",
+            format!("{has}, fewer than {min_rows}: nothing was changed"),
+        ));
+    }
+    let remedy = "check its source; --min-rows refuses such a version";
+    Ok(match before {
+        0 => (rows == 0).then(|| format!("{has}: {remedy}")),
+        _ => (rows < before.div_ceil(2))
+            .then(|| format!("{has}, and the one before has {before}: {remedy}")),
+    })
+}
+
 #[mneme_macros::blocking]
 impl Table {
+    /// How often this client has switched the table to another version. All calls between two equal
+    /// readings have read one version, even if a publish and a rollback happened meanwhile.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn version_switches(&self) -> u64 {
+        self.cached().switches()
+    }
+
+    /// The rows of the published version in the cached map; 0 if there is none.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn published_rows(&self) -> u64 {
+        let map = self.map();
+        let sets = map.shards.iter().filter(|_| map.generation.0 != 0);
+        let regions =
+            sets.filter_map(|set| set.replicas.iter().find_map(|copy| copy.region.as_ref()));
+        regions.map(|region| region.rows).sum()
+    }
+
     /// The table's sealed generations, as the catalogue knows them now.
     ///
     /// # Errors
@@ -46,22 +105,57 @@ impl Table {
     /// ones.
     ///
     /// # Errors
-    /// [`Refusal::Conflict`] if no version is staged, or if one of its replicas changed.
-    #[tracing::instrument(level = "debug", skip_all, fields(table = self.spec().name))]
+    /// [`Refusal::TableState`] if no version is staged, or if it has no good copy of a shard that
+    /// is served; [`Refusal::Conflict`] if one of its replicas changed.
     pub async fn publish(
         &self,
         deadline: Option<Duration>,
     ) -> Result<TableGeneration, ClientError> {
+        let report = self.publish_checked(0, deadline).await?;
+        for warning in &report.warnings {
+            tracing::warn!("{warning}");
+        }
+        Ok(report.generation)
+    }
+
+    /// Like [`Table::publish`], but returns the warnings instead of logging them: of a version that
+    /// is older than the published one, has no rows, or has fewer than half as many.
+    ///
+    /// # Errors
+    /// As [`Table::publish`]; [`Refusal::Schema`] if the version has fewer than `min_rows` rows.
+    #[tracing::instrument(level = "debug", skip_all, fields(table = self.spec().name))]
+    pub async fn publish_checked(
+        &self,
+        min_rows: u64,
+        deadline: Option<Duration>,
+    ) -> Result<PublishReport, ClientError> {
         let until = self.cluster().deadline(deadline);
         let mut staged = self.versions_until(until).await?.staged;
         let newest = staged.pop().ok_or_else(|| {
             self.no_version("to publish: load one and let it wait (`import --seal --no-publish`)")
         })?;
         let generation = newest.generation;
+        let published = self.cached().fetch(until).await?.generation;
+        let name = self.name();
+        let mut warnings = Vec::from_iter(check_version_rows(
+            &name,
+            newest.rows(),
+            self.published_rows(),
+            min_rows,
+        )?);
+        if generation < published {
+            warnings.push(format!(
+                "version {generation} is older than version {published}, which it has replaced: \
+                 `mneme table rollback {name}` goes back"
+            ));
+        }
         self.publish_replicas(generation, newest.replicas, until)
             .await?;
         self.forget_versions(staged).await;
-        Ok(generation)
+        Ok(PublishReport {
+            generation,
+            warnings,
+        })
     }
 
     /// Switches to the version before the published one. A second call switches back.
@@ -70,7 +164,8 @@ impl Table {
     /// one as [`Table::rollback_to_mutable`] does, and returns generation 0.
     ///
     /// # Errors
-    /// [`Refusal::TableState`] if there is none; [`Refusal::Conflict`] if a replica of it changed.
+    /// [`Refusal::TableState`] if there is none, or if it has no good copy of a shard that is
+    /// served; [`Refusal::Conflict`] if a replica of it changed.
     #[tracing::instrument(level = "debug", skip_all, fields(table = self.spec().name))]
     pub async fn rollback(
         &self,
@@ -112,22 +207,35 @@ impl Table {
         done(self.cached().ask(request, until).await?)
     }
 
-    /// Deletes the versions that are loaded and not published, and frees their memory.
+    /// Deletes the versions that are loaded and not published, and frees their memory. It also ends
+    /// unfinished loads, so an import that still runs fails.
     ///
     /// # Errors
     /// [`Refusal::TableState`] if a version is still staged afterwards, because no node accepted
     /// the request; [`ClientError::Catalogue`].
     pub async fn release_staged(&self) -> Result<(), ClientError> {
-        let staged = self.versions().await?.staged;
-        self.forget_versions(staged.clone()).await;
-        let left = self.versions().await?.staged;
-        match left.iter().any(|version| staged.contains(version)) {
+        let loads = self.unpublished().await?;
+        let nodes = self.cached().router().nodes.clone();
+        for generation in &loads {
+            self.abandon(&nodes, *generation).await;
+        }
+        match !self.unpublished().await?.is_disjoint(&loads) {
             true => Err(self.refused(
                 "its staged versions were not released: that takes the grant write, and a node \
                  that answers",
             )),
             false => Ok(()),
         }
+    }
+
+    /// The versions that are staged or being loaded. Catalogues up to 0.4.0 tell only the first.
+    async fn unpublished(&self) -> Result<BTreeSet<TableGeneration>, ClientError> {
+        let staged = self.versions().await?.staged.into_iter();
+        self.cached().fetch(self.cluster().deadline(None)).await?;
+        Ok(staged
+            .map(|version| version.generation)
+            .chain(self.map().loads.clone())
+            .collect())
     }
 
     fn no_version(&self, why: &str) -> ClientError {

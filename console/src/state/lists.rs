@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mneme_admin::reports::{CacheLine, Rates, kind_word, state_word};
+use mneme_admin::reports::{CacheLine, Rates, VersionNotes, kind_word, state_word};
 use mneme_client::{
     ClusterStatus, MaintenanceStatus, MoveCause, NodeStatus, PoolReport, Quota, TableId, TableKind,
     TableState, TableSummary, TenantStatus, Tier,
@@ -202,6 +202,8 @@ pub(crate) struct Table {
     pub(crate) below_min_shards: u32,
     pub(crate) shards_in_one_domain: u32,
     pub(crate) restoring: bool,
+    #[serde(flatten)]
+    pub(crate) versions: VersionNotes,
     /// Whether `bytes` counts files on disk instead of memory.
     pub(crate) on_disk: bool,
     /// The nodes whose current rows are not included in `rows`.
@@ -216,6 +218,7 @@ impl Table {
     pub(crate) fn is_troubled(&self) -> bool {
         self.state == TableState::Lost
             || self.restoring
+            || self.versions.damaged_shards.is_some()
             || self.unavailable_shards + self.under_replicated_shards > 0
     }
 }
@@ -247,6 +250,7 @@ pub(super) fn tables(seen: &Observation, viewer: &Viewer) -> Vec<Table> {
             full_name: spec.full_name(),
             shards_in_one_domain: notes.shards_in_one_domain,
             restoring: notes.is_restoring,
+            versions: (&notes).into(),
             on_disk: notes.is_on_disk,
             uncounted: cache.map_or(notes.uncounted, |cache| cache.unreached.clone()),
             cache: cache.cloned(),

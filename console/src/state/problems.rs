@@ -109,6 +109,16 @@ fn of_catalogue(now: &Overview, seen: &Observation, found: &mut Found) {
              run.",
         );
     }
+    for member in seen.members.iter().filter(|member| member.answers) {
+        if let Some(problem) = seen.health.members.get(&member.member) {
+            let what = format!("Member {}: {problem}.", member.member);
+            found.add(
+                Severity::Warning,
+                what,
+                "Stop no other member until it is well. Its log has the details.",
+            );
+        }
+    }
     for member in seen
         .members
         .iter()
@@ -280,6 +290,18 @@ fn of_caches(now: &Overview, found: &mut Found) {
 }
 
 fn of_notes(now: &Overview, found: &mut Found) {
+    let is_damaged = |table: &Table| table.versions.damaged_shards.is_some();
+    if let Some(damaged) = tables(now, is_damaged) {
+        found.add(
+            Severity::Critical,
+            damaged.says("has damaged rows on disk", "have damaged rows on disk"),
+            format!(
+                "Run `mneme table scrub {0}`. If damage stays, import the table again; `mneme \
+                 export {0} FILE --partial` saves the other rows.",
+                table_argument(now, is_damaged)
+            ),
+        );
+    }
     let is_restoring = |table: &Table| table.restoring;
     if let Some(half) = tables(now, is_restoring) {
         found.add(

@@ -52,7 +52,9 @@ fn table_entry(table: &state::Table) -> Entry<'_> {
         state: match (table.unavailable_shards, table.under_replicated_shards) {
             (1.., _) => "unavailable".into(),
             _ if table.restoring => "restoring".into(),
+            _ if table.versions.damaged_shards.is_some() => "damaged".into(),
             (_, 1..) => "lacks copies".into(),
+            _ if table.versions.staged_text().is_some() => "staged".into(),
             _ if table.cache.is_some() => "cache".into(),
             _ => table.state.word().into(),
         },

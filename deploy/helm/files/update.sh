@@ -55,7 +55,10 @@ meta_is_needed() {
     records '
         field["role"] ~ /^(leader|voter)$/ {
             voters++
-            if (field["answers"] == "true") { answering++; others += field["id"] != id }
+            if (field["answers"] == "true") {
+                answering++
+                others += field["id"] != id && field["problem"] == ""
+            }
         }
         END {
             has_majority = state == "ready" || 2 * answering > voters

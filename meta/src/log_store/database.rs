@@ -34,7 +34,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
-use crate::limits::{DISK_FREE_MIN_BYTES, STORE_CACHE_BYTES};
+use crate::limits::{DISK_FLOOR_BYTES, DISK_FREE_MIN_BYTES, STORE_CACHE_BYTES};
 use crate::log_store::format::{self, FormatError};
 use crate::raft::{DiskId, MemberId, MemberNode};
 
@@ -282,12 +282,29 @@ impl CatalogueStore {
     /// # Errors
     /// A message that gives the directory, its free space and the required minimum.
     pub fn has_room(&self) -> Result<(), String> {
+        self.has_free(DISK_FREE_MIN_BYTES)
+    }
+
+    /// Like `has_room`, for the commands that may use the reserve.
+    pub(crate) fn has_reserve(&self) -> Result<(), String> {
+        self.has_free(DISK_FLOOR_BYTES)
+    }
+
+    /// Commits nothing, which takes a write and an fsync.
+    pub(crate) fn probe(&self) -> Result<(), StoreError> {
+        if self.has_reserve().is_ok() {
+            self.database().begin_write()?.commit()?;
+        }
+        Ok(())
+    }
+
+    fn has_free(&self, bytes: u64) -> Result<(), String> {
         let Some(folder) = &self.file.folder else {
             return Ok(());
         };
         // If the free space cannot be queried, assume that there is enough.
         let free = disk::free_bytes(folder).unwrap_or(u64::MAX);
-        if free >= DISK_FREE_MIN_BYTES {
+        if free >= bytes {
             return Ok(());
         }
         Err(format!(

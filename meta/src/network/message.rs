@@ -45,6 +45,10 @@ pub enum Content {
     Removed,
     /// A pre-vote: asks whether the recipient would vote for the sender, whose log ends at this id.
     Election(Option<LogId<MemberId>>),
+    /// Asks what is wrong with the recipient, which should have applied the log up to this index.
+    /// It is sent only to members that speak cluster version 3.
+    #[doc(hidden)]
+    Health(u64),
 }
 
 /// Part of a snapshot; parts come in order.
@@ -85,4 +89,7 @@ pub enum Reply {
     Leads,
     /// Answers `Election`: whether this member would vote for the sender.
     Votes(bool),
+    /// Answers `Health`.
+    #[doc(hidden)]
+    Health(Option<String>),
 }

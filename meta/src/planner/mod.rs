@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use mneme_proto::control::PoolReport;
 use mneme_proto::health::Sickness;
-use mneme_proto::ids::{Epoch, NodeId, ShardId, TableId};
+use mneme_proto::ids::{Epoch, NodeId, ShardId, TableGeneration, TableId};
 use mneme_proto::maintenance::MoveCause;
 use mneme_proto::map::TableState;
 
@@ -27,6 +27,7 @@ use crate::limits::{
     MOVES_PER_NODE, MOVES_SMALL_BYTES, MOVES_STARTED_MAX, PLANNED_SHARD_BYTES_MIN,
 };
 use crate::state::State;
+use crate::state::copy_health::{Condition, CopyReports};
 use crate::state::moves::{MovePlan, ShardMove};
 use crate::state::record::{ReplicaRecord, ShardRecord, TableRecord};
 use nodes::{Nodes, Store};
@@ -61,6 +62,9 @@ pub struct Observed {
     pub loading: BTreeSet<TableId>,
     /// The shards that are not copied for a while because that keeps failing, with the last reason.
     pub failing: BTreeMap<ShardId, String>,
+    /// What the nodes have reported of their copies.
+    #[doc(hidden)]
+    pub copies: CopyReports,
 }
 
 /// A move that is running or is wanted.
@@ -87,7 +91,7 @@ pub struct Task {
 pub enum TaskState {
     /// It has begun.
     Running,
-    /// The copy's node relocates it to a new region, without a command from the leader.
+    /// Nodes relocate or check their copies, without a command from the leader.
     Local,
     /// The move can begin once its nodes are below their limit of concurrent moves.
     Ready,
@@ -235,10 +239,24 @@ impl<'a> Planner<'a> {
         is_risky.then(|| format!("its primary is on node '{name}': {fault}"))
     }
 
-    /// Why no copy of the shard can be sent at present.
+    fn condition(
+        &self,
+        shard: Shard<'a>,
+        copy: &ReplicaRecord,
+        version: TableGeneration,
+    ) -> Condition {
+        self.observed
+            .copies
+            .of(self.state, shard.table)
+            .condition(shard.id, copy, version)
+    }
+
+    /// Why no copy of the shard can be sent at present. A copy that is not good is still tried,
+    /// because the new copy checks every byte.
     fn lacks_source(&self, shard: Shard<'a>) -> Option<String> {
         let serves = |copy: &ReplicaRecord| {
-            let is_loaded = shard.table.loading || copy.region(shard.table.generation).is_some();
+            let is_loaded = shard.table.loading
+                || self.condition(shard, copy, shard.table.generation) > Condition::Absent;
             is_loaded && self.state.is_live(copy) && self.nodes.is_responsive(copy.node)
         };
         let has_source = match shard.table.takes_pushes() {

@@ -6,10 +6,12 @@ use mneme_proto::health::Sickness;
 use mneme_proto::ids::NodeId;
 use mneme_proto::maintenance::MoveCause;
 use mneme_proto::moves::is_outdated;
+use mneme_proto::version::CLUSTER_VERSION_THIRD;
 
 use super::{Planner, Shard, TaskState};
 use crate::limits::SPREAD_LOAD_MAX;
 use crate::placement::free_bytes;
+use crate::state::copy_health::Condition;
 use crate::state::moves::MovePlan;
 use crate::state::record::ReplicaRecord;
 
@@ -51,7 +53,15 @@ impl<'a> Planner<'a> {
                 !copy.lacks_mutable,
             );
             let is_alone = self.nodes.beside(shard, copy.node, Some(copy.node)) == 0;
-            (is_placed, holds, is_alone, shard.is_led_by(copy.node))
+            let conditions = [shard.table.generation, shard.table.previous]
+                .map(|version| (version.0 > 0).then(|| self.condition(shard, copy, version)));
+            (
+                conditions,
+                is_placed,
+                holds,
+                is_alone,
+                shard.is_led_by(copy.node),
+            )
         };
         // Among equally needed copies, remove the one on the fullest node.
         let load = |copy: &ReplicaRecord| {
@@ -79,7 +89,62 @@ impl<'a> Planner<'a> {
         };
         let is_starting = shard.live(self.state).any(|copy| !is_served(copy));
         let starting = is_starting.then(|| "a node is still loading its copy".into());
-        self.add_unless(shard, plan, starting.or_else(|| self.obstacle(shard)));
+        let obstacle = starting.or_else(|| self.obstacle(shard));
+        let state = obstacle
+            .map(TaskState::Waits)
+            .or_else(|| self.why_needed(shard, leaver));
+        self.add(shard, plan, state.unwrap_or(TaskState::Ready));
+    }
+
+    /// Why the copy on `leaver` must stay: another copy must be good for each of its versions, and
+    /// have been read and checked if it is on disk.
+    fn why_needed(&self, shard: Shard<'a>, leaver: NodeId) -> Option<TaskState> {
+        let table = shard.table;
+        let leaving = shard
+            .set
+            .members()
+            .find(|copy| copy.node == leaver && !copy.gone && !table.loading)?;
+        let previous = Some(table.previous).filter(|g| g.0 > 0 && leaving.contents.contains_key(g));
+        let can_check = |copy: &ReplicaRecord| {
+            self.state
+                .node(copy.node)
+                .is_some_and(|node| node.versions.max >= CLUSTER_VERSION_THIRD)
+        };
+        for version in [table.generation].into_iter().chain(previous) {
+            let is_good = |copy: &&ReplicaRecord| {
+                copy.node != leaver && self.condition(shard, copy, version) == Condition::Good
+            };
+            let is_checked = |copy: &ReplicaRecord| {
+                let node = self.state.node(copy.node);
+                node.zip(copy.region(version))
+                    .is_none_or(|(node, region)| !node.entry.has_on_disk(region))
+                    || self
+                        .observed
+                        .copies
+                        .checked
+                        .contains(&(copy.node, shard.id, version))
+            };
+            return Some(
+                match shard.set.members().filter(is_good).map(is_checked).max() {
+                    Some(true) => continue,
+                    Some(false) if shard.set.members().filter(is_good).any(can_check) => {
+                        TaskState::Local
+                    }
+                    Some(false) => TaskState::Waits(
+                        "the copy that stays cannot be checked: upgrade its node".into(),
+                    ),
+                    None if version == table.generation => {
+                        TaskState::Waits("no other copy is good: see `mneme status`".into())
+                    }
+                    None => TaskState::Waits(format!(
+                        "no other copy of the previous version is good: `mneme table release {} \
+                     --previous` gives it up",
+                        table.spec.full_name()
+                    )),
+                },
+            );
+        }
+        None
     }
 
     /// How much longer repairs wait for an absent or sick node to recover.

@@ -47,10 +47,16 @@ fn map_for(state: &State, table: &TableRecord, peer: &Caller) -> Vec<u8> {
     map.to_bytes().into()
 }
 
-fn list_copies(state: &State, peer: &Caller) -> CatalogueResponse {
+fn list_copies(view: &LeaderView<'_>, peer: &Caller) -> CatalogueResponse {
+    let state = view.state;
+    let reports = view.leases.copy_reports();
     let shown = |t: &&TableRecord| t.is_replicated() && access::may_read(peer, t, state);
     let tables = state.tables().filter(shown);
-    CatalogueResponse::Copies(tables.map(|table| state.copies(table)).collect())
+    CatalogueResponse::Copies(
+        tables
+            .map(|table| reports.of(state, table).copies())
+            .collect(),
+    )
 }
 
 /// The answer to a command that only says that it is done.
@@ -311,7 +317,7 @@ impl Member {
                     .await
             }
             Ask::ListTables => Ok(self.leader.read(|view| view.list_tables(peer))),
-            Ask::ListCopies => Ok(self.view.read(|state| list_copies(state, peer))),
+            Ask::ListCopies => Ok(self.leader.read(|view| list_copies(view, peer))),
             Ask::ListRepositories => Ok(self.view.read(|state| list_repositories(state, peer))),
             Ask::ListReadOnly => Ok(self.view.read(|state| list_read_only(state, peer))),
             Ask::Versions { table } => self.view.read(|state| -> Answer {
@@ -324,7 +330,10 @@ impl Member {
                 self.group.while_leading(changes).await
             }
             Ask::Status => self.status(peer),
-            Ask::Health => Ok(self.leader.read(|view| view.cluster_health(peer))),
+            Ask::Health => {
+                let members = self.member_problems();
+                Ok(self.leader.read(|view| view.cluster_health(peer, members)))
+            }
             Ask::NoteExport { .. } => self.done_without_change(),
             Ask::NoteSnapshot(note) => self.note_snapshot(peer, note).await,
             Ask::LastSnapshot { table } => self.view.read(|state| last_snapshot(state, &table)),
@@ -395,6 +404,12 @@ impl Member {
 
     /// Executes a client's change. It takes effect once, however often it is retried.
     async fn change_table(&self, origin: &RequestOrigin<'_>, request: CatalogueRequest) -> Answer {
+        if self
+            .view
+            .read(|state| state.answered(&origin.recorded, origin.identity).is_none())
+        {
+            self.check_copies(&request).await?;
+        }
         let turn = self.check_growth(&request).await?;
         let command = self.leader.read(|view| view.command_of(request))?;
         let outcome = self.write(origin.once(command)).await?;

@@ -1,11 +1,12 @@
 //! What operators see: the cluster's status, its metrics, and the nodes and tables that need
 //! attention.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mneme_net::EndpointStats;
 use mneme_proto::control::{CatalogueResponse, ClusterStatus, NodeStatus};
-use mneme_proto::health::{ClusterHealth, NodeProblem, Sickness, TableNotes};
+use mneme_proto::health::{ClusterHealth, NodeProblem, Sickness, StagedVersion, TableNotes};
 use mneme_proto::map::TableState;
 use openraft::ServerState;
 
@@ -86,6 +87,7 @@ impl Member {
         let problems = self.view.read(|state| node_problems(state, &leases, now));
         self.metrics
             .set_problems(problems.iter().filter(|_| self.group.leads()));
+        let reports = leases.copy_reports();
         drop(leases);
         self.sample_snapshots();
         let voters = Vec::from_iter(raft.membership_config.voter_ids());
@@ -95,9 +97,12 @@ impl Member {
             .leads()
             .then(|| voters.iter().filter(answers).count());
         self.metrics.set_voters(voters.len(), answering);
+        self.metrics
+            .set_unhealthy(answering.map(|_| self.member_problems().len()));
         let (under_replicated_shards, shards_without_primary) = self.view.read(|state| {
             let replicated = || state.tables().filter(|table| table.is_replicated());
-            let short = replicated().map(|table| state.copies(table).under_replicated_shards);
+            let short =
+                replicated().map(|table| reports.of(state, table).copies().under_replicated_shards);
             let mutable = replicated().filter(|table| table.takes_pushes());
             (short.sum(), mutable.map(|table| table.tally.vacant).sum())
         });
@@ -159,14 +164,20 @@ pub(super) fn node_problems(state: &State, leases: &Leases, now: Duration) -> Ve
 
 impl LeaderView<'_> {
     /// Answers `Health`.
-    pub(super) fn cluster_health(&self, peer: &Caller) -> CatalogueResponse {
+    pub(super) fn cluster_health(
+        &self,
+        peer: &Caller,
+        members: BTreeMap<MemberId, String>,
+    ) -> CatalogueResponse {
         let mut health = ClusterHealth::default();
+        health.members = members;
         let Self { state, leases, now } = *self;
         let is_silent = |node| leases.silent(node, now) > COUNT_CURRENT_FOR;
         health.nodes = node_problems(state, leases, now);
         let readable = state.tables().filter(|t| access::may_read(peer, t, state));
         let nodes = state.node_registry();
         let domains = nodes.domains();
+        let reports = leases.copy_reports();
         let notes = |table: &TableRecord| {
             let mut notes = TableNotes::default();
             notes.is_on_disk = table.options.on_disk;
@@ -175,11 +186,43 @@ impl LeaderView<'_> {
             let sets = table.shards.iter();
             notes.shards_in_one_domain =
                 sets.filter(|set| nodes.shares_domain(set, domains)).count() as u32;
+            notes.staged = self.staged(table);
+            if table.state() == TableState::Creating {
+                let nodes = table
+                    .nodes()
+                    .into_iter()
+                    .filter_map(|node| leases.health_of(node));
+                notes.progress = nodes
+                    .map(|health| health.progress)
+                    .fold(0, u64::wrapping_add);
+            } else if !table.takes_pushes() {
+                notes.damaged_shards = reports.of(state, table).damaged_shards();
+            }
             let has_any = notes != TableNotes::default();
             notes.table = table.id;
             has_any.then_some(notes)
         };
         health.tables = readable.filter_map(notes).collect();
         CatalogueResponse::Health(health)
+    }
+
+    /// A table's newest staged version. It is as old as its oldest copy.
+    fn staged(&self, table: &TableRecord) -> Option<StagedVersion> {
+        table.loads.first()?;
+        let version = self.state.versions(table).staged.pop()?;
+        let nodes = version
+            .replicas
+            .iter()
+            .filter_map(|copy| self.leases.health_of(copy.node));
+        let times = nodes.filter_map(|node| {
+            node.versions
+                .staged_at_s
+                .get(&(table.id, version.generation))
+        });
+        let mut staged = StagedVersion::default();
+        staged.generation = version.generation;
+        staged.rows = version.rows();
+        staged.loaded_at_s = times.min().copied();
+        Some(staged)
     }
 }

@@ -6,6 +6,7 @@ use mneme_host::sync::lock;
 use openraft::{ServerState, Snapshot};
 use tokio::time::timeout;
 
+use super::member::Member;
 use crate::elections::Elections;
 use crate::limits::{ROUND_WAIT, SNAPSHOT_BYTES_MAX};
 use crate::log_store::format::{self, FormatError};
@@ -48,17 +49,17 @@ impl Inbox {
         }
     }
 
-    /// Answers a message.
+    /// Answers a message to `member`.
     ///
     /// # Errors
     /// [`FormatError`]: the bytes are not a message that this release can decode.
-    pub async fn receive(&self, message: &[u8]) -> Result<Vec<u8>, FormatError> {
+    pub async fn receive(&self, member: &Member, message: &[u8]) -> Result<Vec<u8>, FormatError> {
         let message: Message = format::decode("a message", message)?;
-        let reply = self.reply(message).await;
+        let reply = self.reply(member, message).await;
         format::encode("a reply", &reply)
     }
 
-    async fn reply(&self, message: Message) -> Reply {
+    async fn reply(&self, member: &Member, message: Message) -> Reply {
         let (me, node) = self.transport.me();
         if (message.to, message.disk) != (me, node.disk) {
             // This is how a member whose store was emptied finds its group.
@@ -75,9 +76,14 @@ impl Inbox {
         if asks && self.was_removed(message.from, &message.sender).await {
             return Reply::Removed;
         }
+        if let Content::Append(rpc) = &message.content {
+            member.note_committed(rpc.leader_commit.map_or(0, |id| id.index));
+        }
         match message.content {
             // Heartbeats are still answered: a full disk is no reason to depose the leader.
-            Content::Append(rpc) if !rpc.entries.is_empty() && !self.elections.has_room() => {
+            Content::Append(rpc)
+                if !rpc.entries.is_empty() && member.store.has_reserve().is_err() =>
+            {
                 Reply::Stopped("its disk is full".into())
             }
             Content::Append(rpc) => match self.raft.append_entries(rpc).await {
@@ -94,6 +100,7 @@ impl Inbox {
             }
             Content::Snapshot(piece) => self.take_piece(piece).await,
             Content::Ping => Reply::Received,
+            Content::Health(due_index) => Reply::Health(member.own_problem(due_index)),
             Content::Removed => {
                 self.transport.leave();
                 Reply::Received

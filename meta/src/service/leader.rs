@@ -14,6 +14,7 @@ use crate::limits::PROMOTED_HEARD_WITHIN;
 use crate::service::clock::Clock;
 use crate::service::leases::Leases;
 use crate::state::State;
+use crate::state::copy_health::CopyReports;
 use crate::state_machine::StateView;
 
 /// The leases that this member grants while it leads, with their clock.
@@ -85,13 +86,16 @@ impl LeaderState {
         }
     }
 
-    /// Waits for the next heartbeat of every live node, and returns those that send none in time. A
-    /// node that has just been killed is not dead yet, but must not count as holding a spare copy.
-    pub(super) async fn silent_nodes(&self) -> Vec<NodeId> {
+    /// Waits for the next heartbeat of every live node, and counts those that send none in time as
+    /// silent. A node that has just been killed is not dead yet, but its copies are not good.
+    pub(super) async fn fresh_copy_reports(&self) -> CopyReports {
         let asked = self.now();
         let all_renewed = self.wait_for(|view| view.silent_since(asked).next().is_none());
         let _ = timeout(PROMOTED_HEARD_WITHIN, all_renewed).await;
-        self.read(|view| view.silent_since(asked).collect())
+        self.read(|view| CopyReports {
+            silent: view.silent_since(asked).collect(),
+            ..view.leases.copy_reports()
+        })
     }
 }
 

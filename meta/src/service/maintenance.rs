@@ -10,9 +10,10 @@ use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
 use mneme_proto::ids::{NodeId, ShardId, TableId};
 use mneme_proto::maintenance::{Maintenance, MaintenanceStatus, MoveGroup};
 use mneme_proto::moves::{FinishedMove, MoveEnd};
+use mneme_proto::refusal::Refusal;
 use tokio::time::sleep;
 
-use crate::limits::{MOVES_INTERVAL, WRITE_WAIT};
+use crate::limits::{MOVES_INTERVAL, PROMOTED_HEARD_WITHIN, WRITE_WAIT};
 use crate::planner::{self, Task, TaskState};
 use crate::service::access;
 use crate::service::answer::{Answer, RequestOrigin, done};
@@ -45,14 +46,61 @@ impl Member {
     }
 
     pub(super) async fn stop_obstacles(&self, peer: &Caller, node: &str) -> Answer {
-        let silent = self.leader.silent_nodes().await;
+        let reports = self.leader.fresh_copy_reports().await;
         let mut obstacles = self
             .view
-            .read(|state| state.stop_obstacles(node, &silent))?;
+            .read(|state| reports.stop_obstacles(state, node))?;
         for obstacle in &mut obstacles {
             obstacle.table = peer.table_name(&obstacle.table);
         }
         Ok(CatalogueResponse::StopObstacles(obstacles))
+    }
+
+    /// Refuses a request that would give up the last good copy of a shard.
+    pub(super) async fn check_copies(&self, request: &CatalogueRequest) -> Result<(), Refusal> {
+        use CatalogueRequest as Ask;
+        let table = match request {
+            Ask::Publish { table, .. } => &TableRef::Id(*table),
+            Ask::BeginLoad { table, .. } | Ask::RestoreMutable { table } => table,
+            _ => return Ok(()),
+        };
+        // A death matters only if the request relies on some of the copies, and a new leader may
+        // not have heard of damage yet.
+        let needs_heartbeats = self.leader.read(|view| {
+            let table = view.state.table(table)?;
+            let reports = view.leases.copy_reports();
+            let is_in_doubt = view.leases.led_for(view.now) < PROMOTED_HEARD_WITHIN
+                || !reports.failing.is_empty()
+                || reports
+                    .damaged
+                    .iter()
+                    .any(|(_, id, _)| id.table == table.id);
+            Ok::<_, Refusal>(match request {
+                Ask::Publish { replicas, .. } => {
+                    is_in_doubt || replicas.len() < table.tally.replicas as usize
+                }
+                Ask::BeginLoad { .. } => !table
+                    .spare_sick_copies(view.state.node_registry())
+                    .is_empty(),
+                _ => is_in_doubt || table.replicas().any(|copy| copy.lacks_mutable),
+            })
+        })?;
+        let reports = match needs_heartbeats {
+            true => self.leader.fresh_copy_reports().await,
+            false => self.leader.read(|view| view.leases.copy_reports()),
+        };
+        self.view.read(|state| {
+            let health = reports.of(state, state.table(table)?);
+            match request {
+                Ask::Publish {
+                    generation,
+                    replicas,
+                    ..
+                } => health.check_publish(*generation, replicas),
+                Ask::BeginLoad { .. } => health.check_load(),
+                _ => health.check_restore_mutable(),
+            }
+        })
     }
 
     pub(super) fn removed_copies(&self, peer: &Caller, table: &TableRef) -> Answer {

@@ -10,6 +10,7 @@ use openraft::{Config, ServerState};
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
+use super::member_health::Findings;
 use crate::elections::Elections;
 use crate::limits::WRITE_WAIT;
 use crate::log_store::LogStore;
@@ -67,8 +68,9 @@ pub struct Member {
     pub(super) controller: Arc<Notify>,
     /// Wakes the task that begins moves.
     pub(super) mover: Arc<Notify>,
+    pub(super) findings: Mutex<Findings>,
+    pub(super) store: CatalogueStore,
     elections: Arc<Elections>,
-    store: CatalogueStore,
     inbox: Inbox,
     rebuild_records: Mutex<RebuildRecords>,
     rounds: Rounds,
@@ -148,6 +150,7 @@ impl Member {
             mover: Arc::default(),
             leader,
             rebuild_records: Mutex::default(),
+            findings: Mutex::default(),
             raft,
         });
         retire(&member);
@@ -162,7 +165,7 @@ impl Member {
     /// # Errors
     /// [`FormatError`]: the bytes are not a message that this release can decode.
     pub async fn receive(&self, message: &[u8]) -> Result<Vec<u8>, FormatError> {
-        self.inbox.receive(message).await
+        self.inbox.receive(self, message).await
     }
 
     /// The identity of the member's disk.
@@ -211,7 +214,13 @@ impl Member {
 
     /// Like `commit`, but does not first record this leader in the catalogue's history.
     pub(super) async fn propose(&self, command: Command) -> Result<Outcome, Declined> {
-        self.store.has_room().map_err(Refusal::unavailable)?;
+        let room = match command.may_use_reserve() {
+            true => self.store.has_reserve(),
+            false => self.store.has_room().map_err(|full| {
+                format!("{full}: make room, as `mneme table release` and `table drop` do")
+            }),
+        };
+        room.map_err(Refusal::unavailable)?;
         let version = format::cluster_version(&command);
         self.view
             .read(|state| state.upkeep().check_version("this change", version))?;
@@ -254,6 +263,7 @@ impl Member {
     /// The readiness check: fails with the reason if the member cannot serve.
     pub(super) fn health(&self) -> Result<(), String> {
         self.group.liveness()?;
+        self.check_storage()?;
         let (state, leader) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow();
@@ -265,7 +275,6 @@ impl Member {
         if state == ServerState::Leader && !self.group.leads() {
             return Err("it leads, but no majority of the members answers it".into());
         }
-        self.store.has_room()?;
         if self.view.read(|state| state.cluster().is_none()) {
             return Err("the log is not applied yet".into());
         }

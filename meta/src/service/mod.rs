@@ -18,6 +18,7 @@ mod ledger;
 mod links;
 mod maintenance;
 mod member;
+mod member_health;
 mod membership;
 mod mover;
 mod nodes;
@@ -233,6 +234,8 @@ impl Catalogue {
         let mut serving = JoinSet::new();
         serving.spawn(member.group.clone().keep_addresses(options.join.clone()));
         serving.spawn(member.clone().announce_versions(endpoint.clone()));
+        serving.spawn(member.clone().watch_disk());
+        serving.spawn(member.clone().watch_members());
         serving.spawn(links::serve(member.clone(), endpoint.clone()));
         serving.spawn(revocations::enforce(member.view.clone(), endpoint.guard()));
         Ok(Self {

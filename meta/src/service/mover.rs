@@ -123,8 +123,17 @@ impl Leases {
                 .bytes
                 .saturating_mul(1 + u64::from(table.previous.0 > 0)),
         };
+        let nodes = BTreeMap::from_iter(state.nodes().map(facts));
+        let mut copies = self.copy_reports();
+        copies.silent.extend(
+            nodes
+                .iter()
+                .filter(|(_, facts)| !facts.is_responsive)
+                .map(|(id, _)| id),
+        );
         Observed {
-            nodes: state.nodes().map(facts).collect(),
+            nodes,
+            copies,
             table_bytes: state.tables().map(|t| (t.id, bytes(t))).collect(),
             loading,
             failing,
@@ -174,9 +183,19 @@ impl Member {
         if !obsolete.is_empty() {
             self.write(Command::CancelMoves(obsolete)).await?;
         }
-        let (state, observed) = self.observe();
+        let (mut state, mut observed) = self.observe();
         let is_rebalancing = state.upkeep().is_rebalancing;
         let mut tasks = planner::plan(&state, &observed, is_rebalancing);
+        // A removal takes effect at once, so it must not count on a node that has just been killed.
+        if tasks
+            .iter()
+            .any(|t| t.plan.cause == MoveCause::Trim && t.state == TaskState::Ready)
+        {
+            let fresh = self.leader.fresh_copy_reports().await;
+            (state, observed) = self.observe();
+            observed.copies.silent.extend(fresh.silent);
+            tasks = planner::plan(&state, &observed, is_rebalancing);
+        }
         let is_idle = tasks.is_empty() && !is_rebalancing;
         // A new leader knows the sizes of mutable shards once their nodes have sent counts.
         let knows_sizes = {

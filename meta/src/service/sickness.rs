@@ -23,6 +23,7 @@ use crate::limits::{
 use crate::service::leases::Leases;
 use crate::state::State;
 use crate::state::command::Command;
+use crate::state::copy_health::{CopyReports, stops_reads};
 use crate::state::record::{ReplicaRecord, ShardRecord};
 use crate::state::sickness::Diagnosis;
 
@@ -162,6 +163,24 @@ impl Leases {
         watched.incarnation = incarnation;
         watched.health = health;
         watched.assigned = assigned;
+    }
+
+    /// What the nodes have last said of their disks and files.
+    pub(super) fn copy_reports(&self) -> CopyReports {
+        let mut reports = CopyReports::default();
+        for (&node, HealthHistory { health, .. }) in &self.health.nodes {
+            let own = |&(shard, version): &_| (node, shard, version);
+            reports
+                .failing
+                .extend(stops_reads(health.disk).then_some(node));
+            reports
+                .damaged
+                .extend(health.versions.damaged.iter().map(own));
+            reports
+                .checked
+                .extend(health.versions.checked.iter().map(own));
+        }
+        reports
     }
 
     /// What a node has last said of its health.

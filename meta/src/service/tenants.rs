@@ -267,7 +267,7 @@ impl Member {
         if check(&|_| true).is_ok() {
             return Ok(());
         }
-        let silent = self.leader.silent_nodes().await;
+        let silent = self.leader.fresh_copy_reports().await.silent;
         check(&|node| silent.contains(&node))
     }
 

@@ -315,6 +315,38 @@ pub enum Command {
     NoteSnapshot(#[serde(serialize_with = "mneme_proto::since::needs::<5, _, _>")] NotedSnapshot),
 }
 
+impl Command {
+    /// Whether the command may use the reserve of a full disk: it frees space, or keeps rows
+    /// served.
+    pub(crate) fn may_use_reserve(&self) -> bool {
+        match self {
+            Self::Once { command, .. } => command.may_use_reserve(),
+            // A table is dropped only after its protection is lifted.
+            Self::SetTable { .. }
+            | Self::DropTable { .. }
+            | Self::ResetTable { .. }
+            | Self::Publish { .. }
+            | Self::AbandonTable { .. }
+            | Self::ReleasePrevious { .. }
+            | Self::ReleaseMutable { .. }
+            | Self::Register(_)
+            | Self::Announce { .. }
+            | Self::TakeGenerations { .. }
+            | Self::Report { .. }
+            | Self::NodeDied { .. }
+            | Self::NodeReturned { .. }
+            | Self::NodeStopped { .. }
+            | Self::Diagnose(_)
+            | Self::Promote(_)
+            | Self::RemoveCopies { .. }
+            | Self::FinishMoves { .. }
+            | Self::CancelMoves(_)
+            | Self::History(_) => true,
+            _ => false,
+        }
+    }
+}
+
 /// What applying a command answers.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Outcome {

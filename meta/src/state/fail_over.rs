@@ -12,11 +12,12 @@ use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 use serde::{Deserialize, Serialize};
 
+use super::copy_health::CopyReports;
 use crate::state::State;
 use crate::state::command::Outcome;
 use crate::state::history::History;
 use crate::state::node_registry::NodeRegistry;
-use crate::state::record::{MUTABLE, ReplicaRecord, ShardRecord, TableRecord, Vacancy};
+use crate::state::record::{ShardRecord, TableRecord, Vacancy};
 use crate::state::replica_set::SetStep;
 
 /// The controller's choice of a primary for a shard that has none.
@@ -50,13 +51,7 @@ impl State {
     /// Summarises how many live copies the table's shards have.
     #[must_use]
     pub fn copies(&self, table: &TableRecord) -> TableCopies {
-        // A node reports a sealed copy only when it has loaded it.
-        let is_loaded =
-            |r: &ReplicaRecord| table.generation == MUTABLE || r.region(table.generation).is_some();
-        let is_live = |r: &&ReplicaRecord| self.is_live(r) && is_loaded(r);
-        let live = |shard: &ShardRecord| shard.members().filter(is_live).count() as u32;
-        let live = table.shards.iter().map(live);
-        TableCopies::count(table.id, &table.options, table.takes_pushes(), live)
+        CopyReports::default().of(self, table).copies()
     }
 
     /// Carries out the promotions that are still valid, and skips the others.

@@ -10,11 +10,11 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::version::{CLUSTER_VERSION_FIRST, CLUSTER_VERSION_SECOND};
 use serde::{Deserialize, Serialize};
 
+use super::copy_health::CopyReports;
 use crate::limits::TEXT_BYTES_MAX;
 use crate::state::State;
 use crate::state::command::Outcome;
 use crate::state::node_registry::NodeRegistry;
-use crate::state::record::{ReplicaRecord, TableRecord};
 
 /// The cluster's settings and version, and the maintenance that operators have asked for.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -215,38 +215,10 @@ impl State {
         name: &str,
         silent: &[NodeId],
     ) -> Result<Vec<StopObstacle>, Refusal> {
-        let node = self.nodes.existing(name)?.entry.node;
-        let obstacle = |table: &TableRecord| {
-            let stays = |copy: &&ReplicaRecord| {
-                copy.node != node
-                    && !silent.contains(&copy.node)
-                    && self.is_live(copy)
-                    && !(table.takes_pushes() && self.nodes.has_sick_disk(copy.node))
-                    && copy.region(table.generation).is_some()
-            };
-            let least = table.options.min_copies() as usize;
-            let mut unserved_shards = 0;
-            let mut shards_below_min_replicas = 0;
-            for shard in &table.shards {
-                if shard.replica(node).is_some_and(|copy| !copy.gone) {
-                    match shard.members().filter(stays).count() {
-                        0 => unserved_shards += 1,
-                        left if left < least && table.takes_pushes() => {
-                            shards_below_min_replicas += 1;
-                        }
-                        _ => {}
-                    }
-                }
-            }
-            (unserved_shards + shards_below_min_replicas > 0).then(|| StopObstacle {
-                table: table.spec.full_name(),
-                unserved_shards,
-                shards_below_min_replicas,
-            })
+        let reports = CopyReports {
+            silent: silent.iter().copied().collect(),
+            ..CopyReports::default()
         };
-        let with_rows = self
-            .tables()
-            .filter(|table| !table.loading && !table.is_cache());
-        Ok(with_rows.filter_map(obstacle).collect())
+        reports.stop_obstacles(self, name)
     }
 }

@@ -11,15 +11,15 @@ use crate::state::State;
 use crate::state::record::{ReplicaRecord, ShardRecord, TableRecord};
 
 impl State {
-    /// A table's map at the current revision: its nodes, shards and current regions. Its grants and
-    /// open loads are left out; only nodes are told them.
+    /// A table's map at the current revision: its nodes, shards and current regions. Its grants
+    /// are left out; only nodes are told them.
     #[must_use]
     pub fn map(&self, table: &TableRecord) -> TableMap {
         self.map_of(table, None)
     }
 
     /// A table's map for one of its nodes. It has the regions of that node's shards only, and adds
-    /// what clients do not get: the grants, which nodes enforce, and the open loads. It still names
+    /// what clients do not get: the grants, which nodes enforce, and the moves. It still names
     /// the nodes of all other shards, which the node records for rebuilding a lost catalogue.
     #[must_use]
     pub fn map_on(&self, table: &TableRecord, node: NodeId) -> TableMap {
@@ -31,7 +31,6 @@ impl State {
         }
         TableMap {
             grants: self.tenants.enforced_grants(table),
-            loads: table.loads.iter().copied().collect(),
             moves: table.moves_on(node, &self.nodes),
             ..map
         }
@@ -98,7 +97,7 @@ impl State {
             nodes,
             shards,
             grants: Vec::new(),
-            loads: Vec::new(),
+            loads: table.loads.iter().copied().collect(),
             allocated: table.allocated,
             options: table.options.clone(),
             moves: MapMoves::default(),

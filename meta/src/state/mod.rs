@@ -11,6 +11,8 @@ pub mod backup;
 mod caches;
 pub mod command;
 pub mod compact;
+#[doc(hidden)]
+pub mod copy_health;
 mod dead_nodes;
 mod even_placement;
 pub mod events;

@@ -109,11 +109,15 @@ impl TableRecord {
             let life = copy.copy.0..=epoch.0;
             report.epoch == epoch || is_replicated && life.contains(&report.epoch.0)
         };
-        if !shard.replica(node).is_some_and(is_about) || (self.loading && generation == MUTABLE) {
+        let is_late = !is_load && report.status == ShardStatus::Abandoned(());
+        if is_late
+            || !shard.replica(node).is_some_and(is_about)
+            || (self.loading && generation == MUTABLE)
+        {
             return Effect::None;
         }
         if is_replicated
-            && matches!(report.status, ShardStatus::Failed(_))
+            && !matches!(report.status, ShardStatus::Serving(_))
             && let Some(effect) = match generation {
                 MUTABLE if being_made => None,
                 MUTABLE if current == MUTABLE => Some(shard.lose_rows(node)),
@@ -143,7 +147,7 @@ impl TableRecord {
                 }
             }
             // The load now lacks a shard, so publishing it must fail (I-8).
-            ShardStatus::Failed(_) if is_load => {
+            ShardStatus::Failed(_) | ShardStatus::Abandoned(()) if is_load => {
                 self.forget_load(generation);
                 // The other nodes must free their shards of the load.
                 Effect::Map
@@ -156,7 +160,7 @@ impl TableRecord {
                 Effect::Map
             }
             // The generation is neither current, nor previous, nor being loaded.
-            ShardStatus::Serving(_) | ShardStatus::Failed(_) => Effect::None,
+            _ => Effect::None,
         }
     }
 }

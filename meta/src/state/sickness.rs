@@ -89,7 +89,7 @@ impl TableRecord {
     }
 
     /// The copies on sick disks whose data a healthy copy holds too, by shard and node.
-    fn spare_sick_copies(&self, nodes: &NodeRegistry) -> Vec<(ShardIndex, NodeId)> {
+    pub(crate) fn spare_sick_copies(&self, nodes: &NodeRegistry) -> Vec<(ShardIndex, NodeId)> {
         let keeps_mutable = self.options.replaced.is_some();
         let mut leaving = Vec::new();
         for (id, set) in self.replica_sets() {

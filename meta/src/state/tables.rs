@@ -11,8 +11,9 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::retention::{Retention, Tightening};
 use mneme_proto::schema::{Durability, SchemaError, TableSpec, TierChoice};
 use mneme_proto::table_options::TableOptions;
+use mneme_proto::version::CLUSTER_VERSION_THIRD;
 
-use crate::limits::LOADS_OPEN_MAX;
+use crate::limits::{LOADS_OPEN_MAX, TERM_NUMBERS_BITS};
 use crate::state::State;
 use crate::state::command::{Candidate, Move, Outcome};
 use crate::state::even_placement::place_evenly;
@@ -68,8 +69,7 @@ impl State {
         self.tables.check_limits(&spec)?;
 
         self.advance();
-        self.given.table.0 += 1;
-        let id = self.given.table;
+        let id = self.next_table_id();
         let process = |node: &NodeId| (*node, self.nodes[*node].entry.incarnation);
         let shards = placed
             .chunks_exact(copies)
@@ -101,6 +101,18 @@ impl State {
         self.tables.insert(record, creation);
         self.note(Change::Table(id));
         Ok(self.table_outcome(id))
+    }
+
+    /// Frames name a table by its id alone, and a client may outlive its cluster. So the ids of a
+    /// term begin at a random point in its lower half, which the cluster's id decides.
+    fn next_table_id(&mut self) -> TableId {
+        let is_first = self.given.table.0 == self.term << TERM_NUMBERS_BITS;
+        if is_first && self.upkeep.version >= CLUSTER_VERSION_THIRD {
+            self.given.table.0 +=
+                self.cluster.unwrap_or_default().0 % (1 << (TERM_NUMBERS_BITS - 1));
+        }
+        self.given.table.0 += 1;
+        self.given.table
     }
 
     pub(super) fn table_outcome(&self, table: TableId) -> Outcome {

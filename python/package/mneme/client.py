@@ -352,6 +352,7 @@ class Client(Caches):
         quantize: Optional[Literal["int8", "int4"]] = None,
         tier: Optional[Literal["auto", "dram", "cxl", "disk"]] = None,
         replace_previous: bool = False,
+        min_rows: int = 0,
         deadline: Optional[float] = None,
     ) -> int:
         """Publishes the rows of `source` as a new sealed version of the table `name`.
@@ -362,16 +363,16 @@ class Client(Caches):
         `quantize` stores each value in 8 or 4 bits instead, which pulls decode to float32.
         `tier` is that of a new table, by default the source's. A table that exists must have it.
         `replace_previous` first releases the version that is kept for a rollback. `deadline` is
-        that of each step, in seconds.
+        that of each step, in seconds. A version with fewer than `min_rows` rows is refused.
 
         Raises `InvalidError` if the tables or values do not fit, `NoTableError`, `LimitError`, and
         `TableStateError` if `name` is being trained. The table then serves what it served before.
         """
-        origin = source if isinstance(source, str) else source.name
+        origin = source if isinstance(source, str) else source._checked_name()
         dtype = None if cast is None else words.dtype(cast)
         self._pushes.flush(origin, None)
         text = _mneme.publish_from(
-            self._link, name, origin, dtype, quantize, tier, replace_previous, deadline
+            self._link, name, origin, dtype, quantize, tier, replace_previous, min_rows, deadline
         )
         notices.of_new_tenants(self._link)
         report = json.loads(text)
@@ -401,6 +402,7 @@ class Client(Caches):
         create: bool = False,
         seal: bool = False,
         no_publish: bool = False,
+        min_rows: int = 0,
         on_duplicate: Literal["refuse", "first", "last"] = "refuse",
         values: Union[str, Sequence[str], None] = None,
         skip_bad_rows: bool = False,
@@ -431,6 +433,7 @@ class Client(Caches):
         `create` makes the table, hashed where there are keys. `seal` publishes the rows as one new
         version; with `no_publish` it waits for `mneme table publish`. `dtype` says what bytes
         without a type are, `on_duplicate` which row of a key counts: "refuse", "first" or "last".
+        A version with fewer than `min_rows` rows is refused.
         `deadline` is that of each step, in seconds. `replicas` and `min_replicas` are those of
         `create_table`, and need `create`. `tier` is that of a new table, and a later sealed version
         may repeat it; "disk" needs `seal`.
@@ -459,6 +462,7 @@ class Client(Caches):
             "create": create,
             "seal": seal,
             "no_publish": no_publish,
+            "min_rows": min_rows,
             "replicas": None if replicas is None else _copies("replicas", replicas),
             "min_replicas": None if min_replicas is None else _copies("min_replicas", min_replicas),
             "on_duplicate": on_duplicate,

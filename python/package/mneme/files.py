@@ -78,6 +78,10 @@ class Exported:
     state_left_out: bool = False
     #: The table's tenant.
     tenant: str = field(default="default", compare=False)
+    #: The shards that a partial export left out.
+    missing_shards: list[int] = field(default_factory=list)
+    #: The rows in bad blocks that a partial export left out.
+    lost_rows: int = 0
 
 
 def import_file(
@@ -116,7 +120,16 @@ def export_file(
     min_count: int,
     deadline: Optional[float],
     raw: bool = False,
+    partial: bool = False,
 ) -> Exported:
     """See `Table.export_file`."""
-    report = _mneme.export_file(link, name, os.fspath(path), state, min_count, raw, deadline)
-    return Exported(**json.loads(report))
+    report = _mneme.export_file(
+        link, name, os.fspath(path), state, min_count, raw, partial, deadline
+    )
+    exported = Exported(**json.loads(report))
+    if exported.missing_shards or exported.lost_rows:
+        lacks = (
+            f"{len(exported.missing_shards)} shards, and {exported.lost_rows} rows in bad blocks"
+        )
+        warnings.warn(f"the export of '{name}' lacks {lacks}", stacklevel=3)
+    return exported

@@ -114,7 +114,7 @@ def finish_snapshots(link: Optional[_mneme.Link]) -> None:
 
 def _names(tables: Optional[Tables]) -> list[str]:
     listed = [tables] if isinstance(tables, (str, Table)) else tables or ()
-    return [table if isinstance(table, str) else table.name for table in listed]
+    return [table if isinstance(table, str) else table._checked_name() for table in listed]
 
 
 def _group(given: Union[str, int, None]) -> Optional[str]:

@@ -6,6 +6,7 @@ import contextlib
 import datetime
 import json
 import os
+import warnings
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Literal, Optional, Union, overload
 
@@ -241,25 +242,30 @@ class Table(_mneme.Table):
 
         `force` makes the views invalid.
         """
-        return list(json.loads(_mneme.view_holders(self._client._link, self.name, force)))
+        return list(
+            json.loads(_mneme.view_holders(self._client._link, self._checked_name(), force))
+        )
 
     def access(self) -> list[dict[str, Any]]:
         """Each "principal" that has access, with its "level" and the "reason".
 
         These are the entries of `mneme table access --json`. It needs the grant `admin`.
         """
-        return list(json.loads(_mneme.table_access(self._client._link, self.name))["access"])
+        return list(
+            json.loads(_mneme.table_access(self._client._link, self._checked_name()))["access"]
+        )
 
     def where(self, key: Union[int, str]) -> dict[str, Any]:
         """Where a key's row is, and what every path to it costs: as `mneme where --json`."""
         if isinstance(key, str) and self.key_type == "string":
             return {**self.where(_mneme.string_key(key)), "key": key}
+        self._checked_name()
         found: dict[str, Any] = json.loads(self.locate(arrays.key(key)))
         return {**found, "key": int(found["key"])}
 
     def describe(self) -> dict[str, Any]:
         """Everything effective about the table: see `Client.describe`."""
-        return self._client.describe(self.name)
+        return self._client.describe(self._checked_name())
 
     def set(self, **options: Union[float, str, datetime.timedelta, None]) -> list[str]:
         """Changes the learning rate or limits while pushes run: `table.set(lr=0.01)`.
@@ -282,7 +288,7 @@ class Table(_mneme.Table):
         It returns when each node has confirmed the change or has lost its lease, so every later
         push uses it. The result names the nodes that were not reached; usually it is empty.
         """
-        return self._client._link.set_table(self.name, words.table_options(options))
+        return self._client._link.set_table(self._checked_name(), words.table_options(options))
 
     def compact(self, *, wait: bool = False) -> None:
         """Gives back the memory of deleted rows, while pulls and pushes go on.
@@ -300,6 +306,7 @@ class Table(_mneme.Table):
         state: bool = False,
         min_count: int = 0,
         raw: bool = False,
+        partial: bool = False,
         deadline: Optional[float] = None,
     ) -> Exported:
         """Writes the rows to a .safetensors, .npy, .npz or .parquet file, as `mneme export` does.
@@ -307,11 +314,14 @@ class Table(_mneme.Table):
         `Client.import_file` reads it back. A file that is there is replaced once the new one is
         complete. `state` adds the optimizer state. `min_count` leaves out the rows that were pushed
         to fewer times; the table must have `admit_after`, `ttl` or `evict`. A quantized table is
-        written as float32, or with `raw` as its codes, scales and biases.
+        written as float32, or with `raw` as its codes, scales and biases. `partial` leaves out
+        shards that are out of service and rows in bad blocks on disk, with a warning.
 
         `deadline` is that of each step, in seconds. Raises `FileError`.
         """
-        return export_file(self._client._link, self.name, path, state, min_count, deadline, raw)
+        return export_file(
+            self._client._link, self._checked_name(), path, state, min_count, deadline, raw, partial
+        )
 
     def import_dataframe(
         self,
@@ -359,14 +369,21 @@ class Table(_mneme.Table):
         Background pushes are waited for first, as `flush` does.
         """
         self.flush()
-        return self._client._link.seal_table(self.name, deadline)
+        return self._client._link.seal_table(self._checked_name(), deadline)
 
-    def publish(self, *, deadline: Optional[float] = None) -> int:
+    def publish(self, *, min_rows: int = 0, deadline: Optional[float] = None) -> int:
         """Publishes the version that an import with `no_publish` left, at once for all readers.
 
-        Returns its number. Raises `TableStateError` if none waits.
+        Returns its number. Raises `TableStateError` if none waits, and `InvalidError` if it has
+        fewer than `min_rows` rows. Warns if it is older than the published version, has no rows, or
+        has fewer than half as many.
         """
-        return self._client._link.publish_table(self.name, deadline)
+        generation, lines = self._client._link.publish_table(
+            self._checked_name(), min_rows, deadline
+        )
+        for line in lines:
+            warnings.warn(line, stacklevel=2)
+        return generation
 
     def rollback(self, *, deadline: Optional[float] = None, to_mutable: bool = False) -> int:
         """Switches to the version that was published before; a second call switches back.
@@ -378,8 +395,8 @@ class Table(_mneme.Table):
         nothing to go back to.
         """
         if to_mutable:
-            return self._client._link.rollback_to_mutable(self.name, deadline)
-        return self._client._link.rollback_table(self.name, deadline)
+            return self._client._link.rollback_to_mutable(self._checked_name(), deadline)
+        return self._client._link.rollback_table(self._checked_name(), deadline)
 
     def release(
         self, *, mutable: bool = False, previous: bool = False, staged: bool = False
@@ -391,7 +408,7 @@ class Table(_mneme.Table):
         """
         if not (mutable or previous or staged):
             raise ValueError("say what to release: mutable=True, previous=True or staged=True")
-        self._client._link.release(self.name, mutable, previous, staged)
+        self._client._link.release(self._checked_name(), mutable, previous, staged)
 
     def recover(
         self, *, accept_loss: bool = False, deadline: Optional[float] = None
@@ -402,7 +419,7 @@ class Table(_mneme.Table):
         keeps and loses, as `mneme table recover --json`. A sealed table raises `TableStateError`.
         """
         report: dict[str, Any] = json.loads(
-            self._client._link.recover_table(self.name, accept_loss, deadline)
+            self._client._link.recover_table(self._checked_name(), accept_loss, deadline)
         )
         return report
 
@@ -412,7 +429,9 @@ class Table(_mneme.Table):
         Returns what `mneme table verify --json` prints; its "equal" is the result. Copies are
         compared at one log position, so pushes must pause for a moment within `deadline` seconds.
         """
-        report: dict[str, Any] = json.loads(self._client._link.verify_table(self.name, deadline))
+        report: dict[str, Any] = json.loads(
+            self._client._link.verify_table(self._checked_name(), deadline)
+        )
         return report
 
     def scrub(self, *, deadline: Optional[float] = None) -> dict[str, Any]:
@@ -421,11 +440,13 @@ class Table(_mneme.Table):
         Returns what `mneme table scrub --json` prints; its "intact" is the result. The call takes
         as long as the nodes need: `deadline` bounds only the seconds for which one may be silent.
         """
-        report: dict[str, Any] = json.loads(self._client._link.scrub_table(self.name, deadline))
+        report: dict[str, Any] = json.loads(
+            self._client._link.scrub_table(self._checked_name(), deadline)
+        )
         return report
 
     def reset(self) -> None:
         """Removes all rows of a mutable table, or of one that is lost, which can be used again."""
         with contextlib.suppress(MnemeError):  # whatever became of them, their rows go
             self.flush()
-        self._client._link.reset_table(self.name)
+        self._client._link.reset_table(self._checked_name())

@@ -56,9 +56,13 @@ pub struct Pulled {
 /// # Errors
 /// [`Refusal::Limit`] if the answer would not fit a frame, so that the client must split its batch;
 /// [`Refusal::TableState`] if the table is half restored, or the pull asks to create missing rows
-/// in a sealed one.
+/// in a sealed one; [`Refusal::GenerationGone`] if its version was withdrawn.
 pub fn layout(table: &Table, view: &PullView<'_>) -> Result<Layout, Refusal> {
     table.check_restored()?;
+    let asked = TableGeneration(view.header.generation.get());
+    if asked != table.generation && view.header.predates(table.revision) {
+        table.check_not_withdrawn(asked)?;
+    }
     if view.missing == Missing::Init {
         table.check_mutable()?;
     }

@@ -30,3 +30,12 @@ pub(crate) const OFFER_LOCK_WAIT: Duration = Duration::from_millis(300);
 
 /// An offer of files to another node expires after this idle time. A later read recreates it.
 pub(crate) const OFFER_IDLE: Duration = Duration::from_secs(30);
+
+/// How often a node looks for staged versions that it lacks, and for copies that it must check.
+pub(crate) const VERSIONS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The shortest and the longest pause before it asks again whether other nodes have ended a load.
+pub(crate) const STAGED_POLL: [Duration; 2] = [VERSIONS_INTERVAL, Duration::from_secs(10)];
+
+/// The same before it reads files again, unless the replica sets have changed.
+pub(crate) const VERSIONS_RETRY: [Duration; 2] = [VERSIONS_INTERVAL, Duration::from_secs(86_400)];

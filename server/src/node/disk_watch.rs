@@ -3,6 +3,7 @@
 
 use std::io::ErrorKind;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use mneme_host::blocking::spawn_blocking;
 use mneme_host::clock;
@@ -36,6 +37,9 @@ impl Node {
                 probe = Some(spawn_blocking(move || check(&directory, !is_proven)));
             }
             sleep(DISK_LOOK_INTERVAL).await;
+            self.catalogue
+                .health
+                .set_progress(self.storage.progress.load(Ordering::Relaxed));
             if let Some(ended) = probe.take_if(|probe| probe.is_finished()) {
                 probed = ended.await.ok().flatten();
             }

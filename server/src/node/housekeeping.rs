@@ -73,6 +73,11 @@ impl Node {
             self.local_copies.release_unclaimed();
             let tables = self.engine().tables.all();
             block_in_place(|| {
+                for table in &tables {
+                    for region in table.withdrawn_regions() {
+                        self.sharing().rdma().deregister(table.id, region);
+                    }
+                }
                 let engine = self.engine();
                 engine.traffic.tick(|id| engine.tables.get(id).is_some());
                 let counts = tables.iter().filter_map(|table| count(table)).collect();

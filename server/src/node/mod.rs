@@ -227,6 +227,7 @@ impl Node {
         }
         tasks.spawn_on(Arc::clone(&self.scrubber).mend_blocks(), background);
         tasks.spawn_on(Arc::clone(&self.scrubber).close_files(), background);
+        tasks.spawn_on(Arc::clone(&self.scrubber).keep_versions(), background);
         tasks.spawn_on(verify_adopted(Arc::clone(&self.local_copies)), background);
         tasks.spawn_on(Arc::clone(&self.catalogue).maintain_sessions(), background);
         tasks.spawn_on(Arc::clone(self).watch_views(), background);

@@ -37,7 +37,14 @@ impl<B: Background> Service<B> {
         let request = self.decode(body)?;
         let named = self.table_of_control(caller, &request).await?;
         let table = || named.as_ref().expect(NAMED);
+        if let Some(generation) = attached_generation(&request) {
+            table().check_not_withdrawn(generation)?;
+        }
         let renew = |session, applied| {
+            sharing.recall(session, |table| {
+                let table = self.engine.tables.get(table);
+                table.map_or_else(Vec::new, |table| table.withdrawn_regions())
+            });
             let may_read = |table| {
                 let table = self.engine.tables.get(table);
                 table.is_some_and(|table| access::may(peer, &table, Level::Read))
@@ -245,6 +252,16 @@ fn shards_of(request: &NodeRequest) -> Vec<u32> {
         }
         NodeRequest::Snapshot { request, .. } => request.shards(),
         _ => Vec::new(),
+    }
+}
+
+/// The version whose memory a request asks to read without the node.
+const fn attached_generation(request: &NodeRequest) -> Option<TableGeneration> {
+    match request {
+        NodeRequest::Attach { generation, .. }
+        | NodeRequest::PoolAttach { generation, .. }
+        | NodeRequest::Rdma(RdmaRequest::Attach { generation, .. }) => Some(*generation),
+        _ => None,
     }
 }
 

@@ -141,6 +141,31 @@ impl ClientLeases {
         }
     }
 
+    /// Orders a session to detach the regions that `withdrawn` returns for each of its tables.
+    pub(crate) fn recall(
+        &mut self,
+        session: SessionNumber,
+        withdrawn: impl Fn(TableId) -> Vec<RegionId>,
+    ) {
+        let Some(state) = self.sessions.get_mut(&session) else {
+            return;
+        };
+        let order = Detach {
+            revision: self.revision + 1,
+            until_ms: state.until_ms,
+        };
+        let mut tables = Vec::from_iter(state.attached.keys().map(|(table, _)| *table));
+        tables.dedup();
+        for table in tables {
+            for region in withdrawn(table) {
+                if let Some(wanted @ None) = state.attached.get_mut(&(table, region)) {
+                    *wanted = Some(order);
+                    self.revision = order.revision;
+                }
+            }
+        }
+    }
+
     /// Removes the regions that the session was told to detach up to revision `applied`.
     fn detached(&mut self, session: SessionNumber, applied: u64) {
         let Some(state) = self.sessions.get_mut(&session) else {

@@ -175,6 +175,15 @@ impl SharedRegions {
         lock(&self.pool_sessions).resume(peer, session, now_ms())
     }
 
+    /// Has a session's next renewal list the regions that `withdrawn` returns for its tables.
+    pub(crate) fn recall(
+        &self,
+        session: SessionNumber,
+        withdrawn: impl Fn(TableId) -> Vec<RegionId>,
+    ) {
+        lock(&self.regions).leases.recall(session, withdrawn);
+    }
+
     /// Renews a session's lease. `own_ms` is the remaining time of the node's own lease.
     pub fn renew(
         &self,

@@ -7,16 +7,21 @@ use std::sync::{Arc, OnceLock};
 use mneme_memory::SealedShard;
 use mneme_memory::sealed::disk::BadBlock;
 use mneme_proto::control::{ShardReport, ShardStatus};
-use mneme_proto::ids::{Epoch, Generation, Incarnation, ShardIndex, TableGeneration, TableId};
+use mneme_proto::ids::{
+    Epoch, Generation, Incarnation, RegionId, Revision, ShardIndex, TableGeneration, TableId,
+};
 use mneme_proto::map::{LOADING_REMEDY, TableState};
 use mneme_proto::readable::bytes;
 use mneme_proto::refusal::{OUT_OF_SERVICE, POOL_BYTES, Refusal};
+use mneme_proto::refusal_code::BLOCK_NOT_REPLACED;
 use mneme_proto::retention::RetentionReport;
 use mneme_proto::schema::TableSpec;
 
 use super::access::Grants;
 use super::mutable_shard::MutableShard;
 use super::row_limit::Allowance;
+use crate::clock::now_ms;
+use crate::limits::WITHDRAWN_AFTER_MS;
 use crate::log::LogError;
 use crate::replica::{Member, not_serving};
 use crate::shard::rules::TableRules;
@@ -192,6 +197,15 @@ pub struct Table {
     pub is_replicated: bool,
     /// Whether some shard has fewer live copies than it should.
     pub lacks_copies: bool,
+    /// The copies that each shard should have.
+    #[doc(hidden)]
+    pub copies: u32,
+    /// The revision of the map.
+    #[doc(hidden)]
+    pub revision: Revision,
+    /// When this node first heard that `generation` is published.
+    #[doc(hidden)]
+    pub published_ms: u64,
     /// Whether this node has a part in a move of any shard.
     pub is_moving: bool,
     /// Shards whose region generation is lower than this must move to new regions.
@@ -289,6 +303,28 @@ impl Table {
         }
     }
 
+    /// Refuses the previous version once its readers have had time to get the new map.
+    pub(crate) fn check_not_withdrawn(&self, asked: TableGeneration) -> Result<(), Refusal> {
+        let current = self.generation;
+        match asked == self.previous
+            && asked.0 != 0
+            && now_ms() >= self.published_ms + WITHDRAWN_AFTER_MS
+        {
+            true => Err(Refusal::GenerationGone { asked, current }),
+            false => Ok(()),
+        }
+    }
+
+    /// The regions that clients must no longer read in place or by RDMA.
+    pub(crate) fn withdrawn_regions(&self) -> Vec<RegionId> {
+        let set = self
+            .sealed
+            .get(&self.previous)
+            .filter(|_| self.check_not_withdrawn(self.previous).is_err());
+        let shards = set.into_iter().flat_map(|set| set.values());
+        shards.map(|shard| shard.header().region).collect()
+    }
+
     /// The epoch of a shard in the newest map that the node has seen.
     pub(crate) fn epoch_of(&self, shard: ShardIndex) -> Epoch {
         let local = self.places.get(shard.0 as usize);
@@ -381,8 +417,9 @@ impl Table {
         let why = match bad.is_lasting {
             false => format!("shard {shard} of '{name}': {bad}, and is being mended"),
             true => format!(
-                "some rows of shard {shard} of '{name}' are {OUT_OF_SERVICE}: {bad}, and no other \
-                 copy has replaced it: put the node's file back, or import the table again"
+                "some rows of shard {shard} of '{name}' are {OUT_OF_SERVICE}: {bad}, and \
+                 {BLOCK_NOT_REPLACED}: put the node's file back, or import the table again; \
+                 `mneme export {name} FILE --partial` saves the other rows"
             ),
         };
         Refusal::unavailable(why)

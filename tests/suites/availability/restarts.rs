@@ -125,7 +125,8 @@ fn a_table_that_loads_slowly_holds_no_other_up() {
     write_rows(&fleet, "rows", 100, 1, 1.0);
     fleet.ok("import slow rows.npy --create --seal");
     for file in fleet
-        .path("n0/tables/1/sealed/1")
+        .path(&fleet.table_folder("n0", "slow"))
+        .join("sealed/1")
         .read_dir()
         .expect("its files")
         .flatten()

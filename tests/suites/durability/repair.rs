@@ -113,7 +113,8 @@ fn rows_are_recovered_without_their_record() {
     let mut fleet = Fleet::start(&[32]);
     Rows::create(&fleet.client(), hashed("t", 1, sgd(1.0))).assign(&keys(0..50), &[1.0; 50]);
     fleet.stop(0);
-    fs::remove_file(fleet.path("n0/tables/1/mutable")).expect("it is there");
+    fs::remove_file(fleet.path(&fleet.table_folder("n0", "t")).join("mutable"))
+        .expect("it is there");
     let checked = fleet.mneme().run("server check --data n0");
     assert_contains!(checked.stdout, "mutable");
     let listed = (fleet.mneme()).run("--json server check --data n0");

@@ -204,7 +204,8 @@ fn a_node_starts_on_a_disk_that_is_full_to_the_last_byte() {
     // A table in memory gets a new record at every start.
     fleet.ok("table create m --kind hashed --dtype f32 --dim 1 --durability memory");
     let filler = disk.fill();
-    let records = || ["life", "tables/1/table"].map(|name| fs::read(data.join(name)).expect(name));
+    let record = fleet.table_folder(".", "t") + "/table";
+    let records = || ["life", &record].map(|name| fs::read(data.join(name)).expect(name));
     let before = records();
     fleet.restart(0).line("ready");
     assert_rows(&fleet, "t", 1.0);

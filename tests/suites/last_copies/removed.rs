@@ -103,7 +103,9 @@ fn a_full_set_keeps_its_removed_copies_until_a_listed_one_is_live() {
     stop(&mut fleet, 1);
     fleet.ok("table set red/t --replicas 1");
     fleet.start_again(0).line("ready");
-    let folder = fleet.path("n0/tables/1/replaced");
+    let folder = fleet
+        .path(&fleet.table_folder("n0", "red/t"))
+        .join("replaced");
     let files = || std::fs::read_dir(&folder).map_or(0, Iterator::count);
     wait_until(SOON, "files of the removed copies", || files() == 2);
     fleet.start_again(1).line("ready");

@@ -106,7 +106,7 @@ fn the_previous_version_stays_while_the_published_one_is_lost() {
     fleet.ok("import t rows.npy --create --seal");
     fleet.ok("import t rows.npy --seal");
     fleet.stop(0);
-    std::fs::remove_dir_all(fleet.path("n0/tables/1/sealed/2")).unwrap();
+    std::fs::remove_dir_all(fleet.path(&fleet.table_folder("n0", "t")).join("sealed/2")).unwrap();
     fleet.start_again(0).line("ready");
     let table = fleet.client().table("t").unwrap();
     wait_until(SOON, "the previous version", || {

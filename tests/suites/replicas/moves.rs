@@ -76,7 +76,8 @@ fn everything_that_a_rollback_needs_moves_with_a_table() {
         assert_eq!(reader.pull(&keys), [2.0; 64]);
         shards(&fleet) == [0, 2]
     });
-    wait_until(SOON, "no files", || !fleet.path("n0/tables/1").exists());
+    let folder = fleet.path(&fleet.table_folder("n0", "t"));
+    wait_until(SOON, "no files", || !folder.exists());
     fleet.stop(0);
     fleet.restart(1).line("ready");
     fleet.ok("table rollback t");

@@ -13,7 +13,11 @@ use super::{
 
 /// The files in a folder of the only table of a node.
 fn files(fleet: &Fleet, node: usize, folder: &str) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(fleet.path(&format!("n{node}/tables/1/{folder}")));
+    let entries = std::fs::read_dir(
+        fleet
+            .path(&fleet.table_folder(&format!("n{node}"), "t"))
+            .join(folder),
+    );
     let entries = entries.into_iter().flatten();
     entries.map(|entry| entry.unwrap().path()).collect()
 }

@@ -9,19 +9,21 @@ mod all;
 mod fill;
 mod target;
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 use std::ops::ControlFlow;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mneme_client::blocking::Client;
-use mneme_client::{ClientError, Refusal};
+use mneme_client::{ClientError, Refusal, check_version_rows};
 use mneme_proto::schema::{TableSpec, TierChoice};
 use mneme_snapshot::{Manifest, StoredTable};
 
 use super::parallel::Tally;
 use super::{Restored, RestoredTable, SnapshotError, SnapshotRef, Snapshots};
 use crate::Removals;
-use crate::limits::LONG_STEP_DEADLINE;
+use crate::limits::{HEARTBEAT_POLL_INTERVAL, LONG_STEP_DEADLINE};
 use crate::progress::OnProgress;
 use crate::setters::setters;
 use crate::text::{as_listed, in_full};
@@ -136,8 +138,19 @@ impl Restore {
             tally: Tally::new(targets.iter().map(|target| target.stored.rows()).sum()),
             deadline: self.deadline.unwrap_or(LONG_STEP_DEADLINE),
         };
+        let mut room = Room::default();
         let mut restore = |target: &mut Target<'_>| {
+            room.take(client, target.copy_bytes())?;
             let table = target.open(client)?;
+            if target.is_sealed && target.existing.is_some() {
+                let rows = check_version_rows(
+                    &target.name,
+                    target.stored.rows(),
+                    table.published_rows(),
+                    0,
+                );
+                target.warnings.extend(rows.unwrap_or_default());
+            }
             filler.fill(target, &table, progress)?;
             if !target.is_sealed {
                 let uncounted = fill::check_rows(target, &table)?;
@@ -159,7 +172,16 @@ impl Restore {
                 replaced: target.existing.is_some(),
             })
         };
-        let restored: Result<_, SnapshotError> = targets.iter_mut().map(&mut restore).collect();
+        // The largest shards go first, because small ones that are spread evenly leave no room for
+        // them.
+        let mut order = Vec::from_iter(targets.iter_mut().enumerate());
+        order.sort_by_key(|(_, target)| {
+            Reverse(target.copy_bytes() / u64::from(target.spec.shards.max(1)))
+        });
+        let restored: Result<BTreeMap<_, _>, SnapshotError> = order
+            .into_iter()
+            .map(|(at, target)| restore(target).map(|table| (at, table)))
+            .collect();
         let tables = restored.map_err(|error| error.during(target::undo(client, &targets)))?;
         targets
             .iter()
@@ -168,7 +190,7 @@ impl Restore {
         Ok(Restored {
             snapshot,
             name: manifest.name.clone(),
-            tables,
+            tables: tables.into_values().collect(),
             catalogue: has_catalogue,
             warnings,
         })
@@ -266,6 +288,46 @@ impl Restore {
             spec.name, spec.tenant
         );
         Ok((spec.name.clone(), Some(warning)))
+    }
+}
+
+/// Keeps a restore from outrunning the heartbeats, by whose free bytes the catalogue places shards.
+#[derive(Default)]
+struct Room {
+    /// The bytes that even the fullest node takes; `None` before the first table.
+    spare_bytes: Option<u64>,
+}
+
+impl Room {
+    /// Counts a table of `bytes`. If some node might not take it, first waits for new heartbeats.
+    fn take(&mut self, client: &Client, bytes: u64) -> Result<(), ClientError> {
+        let begun = Instant::now();
+        let is_first = self.spare_bytes.is_none();
+        while self.spare_bytes.is_none_or(|spare| spare < bytes) {
+            let waited = begun.elapsed();
+            let mut nodes = client.status()?.nodes;
+            nodes.retain(|node| node.alive);
+            if is_first
+                || nodes
+                    .iter()
+                    .all(|node| u128::from(node.silent_ms) < waited.as_millis())
+            {
+                let memory = nodes
+                    .iter()
+                    .flat_map(|node| &node.pools)
+                    .map(|pool| pool.limit_bytes.saturating_sub(pool.used_bytes));
+                let disks = nodes
+                    .iter()
+                    .flat_map(|node| &node.disk)
+                    .map(|disk| disk.free_bytes);
+                // Half is left for keys, indexes and rounding.
+                self.spare_bytes = memory.chain(disks).min().map(|free| free / 2);
+                break;
+            }
+            std::thread::sleep(HEARTBEAT_POLL_INTERVAL);
+        }
+        self.spare_bytes = self.spare_bytes.map(|spare| spare.saturating_sub(bytes));
+        Ok(())
     }
 }
 

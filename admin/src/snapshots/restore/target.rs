@@ -323,6 +323,12 @@ impl<'a> Target<'a> {
         plan.map(|(more, release)| (more, release.is_some()))
     }
 
+    /// The bytes of one copy of the keys, rows and optimizer state.
+    pub(super) fn copy_bytes(&self) -> u64 {
+        capacity::table_bytes(&self.spec, self.stored.rows(), self.is_sealed, 1)
+            .saturating_add(self.id_bytes())
+    }
+
     /// Creates or empties the table, so that it can take the rows.
     pub(super) fn open(&mut self, client: &Client) -> Result<Table, SnapshotError> {
         let name = &self.name;
@@ -391,11 +397,9 @@ impl<'a> Target<'a> {
 
     /// A lower bound on the additional memory that all copies of the table need.
     fn bytes(&self) -> u64 {
-        let rows = self.stored.rows();
-        let ids = self.id_bytes();
-        let one = capacity::table_bytes(&self.spec, rows, self.is_sealed, 1).saturating_add(ids);
         let copies = if self.is_gone { 1 } else { self.copies };
-        one.saturating_sub(self.reused_bytes)
+        self.copy_bytes()
+            .saturating_sub(self.reused_bytes)
             .saturating_mul(copies.into())
     }
 }

@@ -1,12 +1,13 @@
 //! `mneme table publish`: publishes a staged version, or the rows of another table.
 
 use clap::Args;
+use mneme_admin::text::warning_lines;
 use mneme_admin::{Publish, Published};
 use mneme_proto::quantization::Quantization;
 use mneme_proto::schema::{Dtype, TierChoice};
 use serde::Serialize;
 
-use super::print_outcome;
+use super::Outcome;
 use crate::commands::Session;
 use crate::commands::progress::interruptible;
 use crate::interrupt::Interrupt;
@@ -39,6 +40,9 @@ pub struct PublishArgs {
     /// First release the version that is kept for a rollback, to make room.
     #[arg(long, requires = "from")]
     replace_previous: bool,
+    /// Refuse a version with fewer rows.
+    #[arg(long, value_name = "N")]
+    min_rows: Option<u64>,
 }
 
 #[derive(Serialize)]
@@ -48,16 +52,39 @@ struct Report<'a> {
     published: &'a Published,
 }
 
+#[derive(Serialize)]
+struct StagedReport<'a> {
+    #[serde(flatten)]
+    outcome: Outcome<'a>,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    warnings: &'a [String],
+}
+
 /// Runs the command.
 pub(super) fn run(args: &PublishArgs, session: &Session) -> anyhow::Result<()> {
+    let min_rows = args.min_rows.unwrap_or(0);
     let Some(source) = &args.from else {
         let (client, table) = session.table(&args.name)?;
-        let generation = table.publish(session.step_deadline())?;
+        let report = table.publish_checked(min_rows, session.step_deadline())?;
         client.close();
-        return print_outcome(session, &args.name, "published", Some(generation.0));
+        let generation = report.generation.0;
+        let staged = StagedReport {
+            outcome: Outcome {
+                table: &args.name,
+                did: "published",
+                generation: Some(generation),
+            },
+            warnings: &report.warnings,
+        };
+        let name = session.listed(&args.name)?;
+        let warnings = warning_lines(&report.warnings);
+        return session.print(&staged, || {
+            format!("table '{name}' published, generation {generation}{warnings}")
+        });
     };
     let publish = Publish::new(&args.name, source)
         .cast(args.cast)
+        .min_rows(min_rows)
         .tier(args.tier)
         .quantize(args.quantize)
         .replace_previous(args.replace_previous)

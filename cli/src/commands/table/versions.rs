@@ -31,7 +31,8 @@ pub struct ReleaseArgs {
     /// The version before the published one. It takes memory and disk space.
     #[arg(long, group = "what")]
     previous: bool,
-    /// Versions that are loaded and not published. They take memory and disk space.
+    /// Versions that are not published, even one that is still being loaded. They take memory and
+    /// disk space.
     #[arg(long, group = "what")]
     staged: bool,
 }

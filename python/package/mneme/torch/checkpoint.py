@@ -420,6 +420,8 @@ def _state_of(own: Any) -> Any:
 
 def _client(model: torch.nn.Module) -> Optional[Client]:
     """A client of the mutable tables' cluster. `None` if there is no such table."""
+    for own in places.sources(model).values():
+        own.table._checked_name()  # snapshots go by name
     clients = {own.identity[0]: own.table._client for own in places.sources(model).values()}
     if len(clients) > 1:
         raise InvalidError(f"a checkpoint has the tables of one cluster, not of {list(clients)}")

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use mneme_host::clock;
 use mneme_host::sync::lock;
-use mneme_proto::health::{NodeHealth, Sickness};
+use mneme_proto::health::{NodeHealth, Sickness, VersionHealth};
 use mneme_proto::ids::NodeId;
 use mneme_proto::map::NodeEntry;
 
@@ -25,6 +25,8 @@ struct Board {
     /// When each probed node last answered.
     reached: BTreeMap<NodeId, Instant>,
     problems: BTreeMap<&'static str, String>,
+    versions: VersionHealth,
+    progress: u64,
 }
 
 impl HealthBoard {
@@ -65,6 +67,15 @@ impl HealthBoard {
         };
     }
 
+    /// Reads or changes what is reported of the sealed versions.
+    pub(crate) fn versions<T>(&self, visit: impl FnOnce(&mut VersionHealth) -> T) -> T {
+        visit(&mut lock(&self.0).versions)
+    }
+
+    pub(crate) fn set_progress(&self, progress: u64) {
+        lock(&self.0).progress = progress;
+    }
+
     /// The report for a heartbeat.
     pub(super) fn report(&self, disk: Option<Sickness>) -> NodeHealth {
         let mut board = lock(&self.0);
@@ -74,6 +85,8 @@ impl HealthBoard {
         let problem = |(cause, what): (&&str, &String)| ((*cause).into(), what.clone());
         NodeHealth {
             disk,
+            versions: board.versions.clone(),
+            progress: board.progress,
             unreached: board.unreached.iter().copied().collect(),
             reached: board.reached.keys().copied().collect(),
             problems: board.problems.iter().map(problem).collect(),

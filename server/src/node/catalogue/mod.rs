@@ -26,7 +26,7 @@ use mneme_net::catalogue::CatalogueError;
 use mneme_proto::codec::kind_of;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, CopyRemoval, TableRef};
 use mneme_proto::heartbeat::{Roster, TableCount};
-use mneme_proto::ids::TableId;
+use mneme_proto::ids::{TableGeneration, TableId};
 use mneme_proto::map::TableMap;
 use mneme_proto::moves::FinishedMove;
 use mneme_proto::recovery::CopyPosition;
@@ -249,6 +249,17 @@ impl CatalogueConnection {
         match self.submit(request).await {
             Err(Refusal::UnknownTable { .. }) => Ok(()),
             outcome => outcome,
+        }
+    }
+
+    /// A table's staged versions as of now.
+    pub(super) async fn staged_of(&self, table: TableId) -> Result<Vec<TableGeneration>, Refusal> {
+        let table = TableRef::Id(table);
+        match self.ask(CatalogueRequest::Versions { table }).await? {
+            CatalogueResponse::Versions(all) => {
+                Ok(all.staged.iter().map(|v| v.generation).collect())
+            }
+            other => Err(unexpected(&other)),
         }
     }
 

@@ -10,6 +10,7 @@ use mneme_memory::SealedShard;
 use mneme_proto::control::{NodeResponse, SealedReplica, ShardStatus};
 use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
+use mneme_proto::version::CLUSTER_VERSION_THIRD;
 
 use super::seal::set_sealed;
 use super::{Loads, conflict};
@@ -34,6 +35,12 @@ impl Loads {
             let why = "it was given up while it was being sealed";
             return Err(conflict(generation, why));
         }
+        let unwritten = sealed.values().filter(|shard| shard.disk().is_none());
+        self.local_copies.check_room(
+            unwritten
+                .map(|shard| self.storage.pools.describe_sealed(shard).bytes)
+                .sum(),
+        )?;
         let saved = block_in_place(|| {
             parallel_map(&sealed, |(shard, sealed)| {
                 let digest = sealed.digests().combined;
@@ -92,6 +99,7 @@ impl Loads {
     ) -> Result<NodeResponse, Refusal> {
         let key = (table, generation);
         self.open.give_up(key);
+        self.catalogue.activity.set_loading(self.open.tables());
         let table = self.local_copies.refresh(table).await?;
         let mut held = self.local_copies.lock_table(table.id).await;
         if table.sealed.contains_key(&generation) {
@@ -100,9 +108,27 @@ impl Loads {
         // A report on one shard suffices for the catalogue to abort the load and tell all nodes.
         let first = table.own_shards().next();
         if let Some((shard, _)) = first {
-            let status = ShardStatus::Failed("its load was given up".into());
+            let status = match self.catalogue.cluster_version() {
+                CLUSTER_VERSION_THIRD.. => ShardStatus::Abandoned(()),
+                _ => ShardStatus::Failed("its load was given up".into()),
+            };
             let report = table.report(shard, generation, status);
             self.catalogue.report(vec![report]).await?;
+        }
+        // A publish may have come first, or the report may have named an old epoch.
+        if held.staged.contains(&generation) {
+            let map = self.catalogue.map_of(table.id).await?;
+            let is_stale = |(shard, _): (ShardIndex, _)| {
+                map.shards[shard.0 as usize].epoch != table.epoch_of(shard)
+            };
+            if [map.generation, map.previous].contains(&generation) {
+                held.reported.clear();
+                return Ok(NodeResponse::Done);
+            } else if map.loads.contains(&generation) && first.is_some_and(is_stale) {
+                return Err(Refusal::unavailable(
+                    "the catalogue has not given the load up yet",
+                ));
+            }
         }
         if held.staged.remove(&generation) {
             if let Some(set) = held.sealed.remove(&generation) {

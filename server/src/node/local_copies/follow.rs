@@ -125,6 +125,10 @@ impl LocalCopies {
         let allowance = before.as_ref().map(|table| Arc::clone(&table.allowance));
         let quota = || self.engine.byte_quota(&map.spec.tenant);
         let new_allowance = || Arc::new(Allowance::within(quota()));
+        let unchanged = before
+            .as_ref()
+            .filter(|table| table.generation == map.generation);
+        let published_ms = unchanged.map_or_else(now_ms, |table| table.published_ms);
         let rules = match before {
             Some(table)
                 if *table.spec == map.spec && table.rules.are_those_of(&map.spec, &map.options) =>
@@ -142,11 +146,14 @@ impl LocalCopies {
             generation: map.generation,
             loading: map.state == TableState::Loading,
             previous: map.previous,
+            revision: map.revision,
+            published_ms,
             is_lost: map.state == TableState::Lost,
             is_replicated: map.options.is_replicated(),
             lacks_copies: map.copies().under_replicated_shards > 0,
             is_moving: places.iter().any(|local| local.moving.is_some()),
             regions_from: map.moves.regions_from,
+            copies: map.options.copies(),
             min_copies: map.options.min_copies(),
             places,
             sealed: BTreeMap::new(),

@@ -255,7 +255,11 @@ impl LocalCopies {
                 Err(error) if error.is_damage() => {
                     let node = &source.peer.name;
                     let part = file.part();
-                    let why = format!("node '{node}' has a damaged file of {part}: {error}");
+                    tracing::warn!(%node, %error, "a fetched file is damaged");
+                    let why = format!(
+                        "node '{node}' has a damaged file of {part}: put it back, or import the \
+                         table again"
+                    );
                     fetch.failure = Some(Refusal::unavailable(why));
                 }
                 Err(error) => return Err(error.into()),

@@ -9,6 +9,7 @@ use mneme_memory::sealed::disk::DiskRows;
 use mneme_proto::ids::{ShardId, TableGeneration};
 use tokio::time::sleep;
 
+use super::files::{Kind, OwnFile};
 use super::rewrite::{FROM_A_COPY, FROM_ITS_ROWS, line};
 use super::{Pass, Scrubber};
 use crate::limits::{MEND_PAUSE, SCRUB_BLOCKS_AT_ONCE};
@@ -52,20 +53,22 @@ impl Scrubber {
             for (name, shard) in self.served_from_disk() {
                 let table = shard.id.table;
                 let index = shard.id.shard;
-                let path = self.local_copies.path_of(table, index, shard.file);
+                let file = OwnFile {
+                    shard: index,
+                    kind: Kind::Sealed(shard.file),
+                    path: self.local_copies.path_of(table, index, shard.file),
+                };
                 for block in shard.rows.take_bad_blocks() {
-                    let what = format!("shard {index} of '{name}': {}", path.display());
+                    let what = format!("shard {index} of '{name}': {}", file.path.display());
                     match self.mend_block(&shard, block).await {
                         Ok(None) => shard.rows.forget_failures(),
                         Ok(Some(origin)) => {
-                            // Clear the file's damage mark. Reading another bad block sets it
-                            // again.
-                            self.note(table, &path, false);
+                            // A mark of damage stays until the whole file has been checked.
                             tracing::warn!("{what}: block {block} was mended from {origin}");
                         }
                         Err(why) => {
                             has_failed = true;
-                            if !self.note(table, &path, true) {
+                            if !self.note(table, &file, true) {
                                 self.metrics.found.inc();
                                 tracing::error!("{what}: block {block} is bad, and {why}");
                             }

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use mneme_proto::ids::{ShardId, ShardIndex, TableId};
+use mneme_proto::ids::{ShardId, ShardIndex, TableGeneration, TableId};
 
 use super::{Pass, Scrubber};
 use crate::log::{JournalId, Log, LogError};
@@ -26,6 +26,16 @@ pub(super) enum Kind {
     /// The rows of a copy that was removed from its replica set, or that a rollback is restoring.
     Removed,
     Checkpoint(JournalId),
+}
+
+impl OwnFile {
+    /// The version that the file holds, unless it is missing or holds mutable rows.
+    pub(super) const fn version(&self) -> Option<TableGeneration> {
+        match self.kind {
+            Kind::Sealed(ShardFile::Version { generation, .. }) => Some(generation),
+            _ => None,
+        }
+    }
 }
 
 impl Scrubber {
@@ -57,9 +67,15 @@ impl Scrubber {
                 add(Kind::Missing(part), folder.join(format!("{shard}.*")));
             };
             let versions = versions_of(held, shard);
-            let previous = Part::Version(record.previous);
-            if record.previous.0 != 0 && !versions.iter().any(|file| file.part() == previous) {
-                add_missing(previous, storage.directory.sealed_dir(id, record.previous));
+            let staged = held
+                .staged_elsewhere
+                .iter()
+                .filter(|load| local.mine && held.open_loads.contains(load));
+            for &version in staged.chain([&record.previous]) {
+                let part = Part::Version(version);
+                if version.0 != 0 && !versions.iter().any(|file| file.part() == part) {
+                    add_missing(part, storage.directory.sealed_dir(id, version));
+                }
             }
             let mutable = held.records.get(&shard);
             let replaced = held.replaced.get(&shard);

@@ -2,25 +2,27 @@
 //!
 //! A check sets the file's modification time, and a file is due when that time is older than the
 //! interval. The schedule thus survives restarts, file by file, and a new file waits a whole
-//! interval. `files` lists and checks the files, and `rewrite` replaces the damaged ones.
-//! `blocks` mends the files that rows are served from.
+//! interval. A damaged version's file gets the time 0, so that a restart remembers the damage.
+//! `files` lists and checks the files, and `rewrite` replaces the damaged ones. `blocks` mends the
+//! files that rows are served from. `versions` has the work that cannot wait for the interval.
 
 mod blocks;
 mod files;
 mod rewrite;
+mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use mneme_host::blocking::{self, block_in_place};
 use mneme_host::clock;
 use mneme_host::sync::lock;
 use mneme_proto::control::NodeResponse;
-use mneme_proto::ids::TableId;
+use mneme_proto::ids::{ShardId, TableId};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::scrub::ScrubReport;
 use tokio::task::JoinSet;
@@ -41,7 +43,7 @@ use files::OwnFile;
 pub(super) struct Scrubber {
     local_copies: Arc<LocalCopies>,
     metrics: ScrubMetrics,
-    damaged: Mutex<BTreeMap<TableId, BTreeSet<PathBuf>>>,
+    damaged: Mutex<BTreeMap<TableId, BTreeMap<PathBuf, OwnFile>>>,
     /// Held by the running requested scrub, so that only one runs at a time.
     turn: tokio::sync::Mutex<()>,
     /// A progress counter, incremented for each chunk that is read or written.
@@ -56,7 +58,28 @@ struct Pass {
     bytes_per_s: u64,
 }
 
+impl Pass {
+    /// All files, for somebody who waits.
+    const REQUESTED: Self = Self {
+        interval: Duration::ZERO,
+        bytes_per_s: SCRUB_REQUESTED_BYTES_PER_S,
+    };
+}
+
 impl Node {
+    /// Counts the copies of replicated tables that are served from damaged files.
+    pub(crate) fn damaged_copies(&self) -> usize {
+        let damaged = self
+            .catalogue
+            .health
+            .versions(|health| health.damaged.clone());
+        let is_served = |(id, version): &(ShardId, _)| {
+            let table = self.engine().tables.get(id.table);
+            table.is_some_and(|t| t.copies > 1 && t.rules.on_disk && t.generation == *version)
+        };
+        damaged.into_iter().filter(is_served).count()
+    }
+
     /// Returns a status message that counts the files that could not be repaired, if there are any.
     /// It names no table, so every principal may read it (I-13).
     pub(super) fn damage(&self) -> Option<String> {
@@ -138,11 +161,7 @@ impl Scrubber {
         }
         let repaired = tables.until(id, |table| table.awaited_copies() == 0);
         let _ = timeout(SCRUB_REPAIR_WAIT, repaired).await;
-        let pass = Pass {
-            interval: Duration::ZERO,
-            bytes_per_s: SCRUB_REQUESTED_BYTES_PER_S,
-        };
-        let mut report = self.scrub(id, pass).await?;
+        let mut report = self.scrub(id, Pass::REQUESTED).await?;
         report
             .damaged
             .extend(table().iter().flat_map(|t| unserved(t)));
@@ -153,15 +172,8 @@ impl Scrubber {
     async fn scrub(&self, table: TableId, pass: Pass) -> Result<ScrubReport, LogError> {
         let files = self.files_of(table).await;
         let mut report = ScrubReport::default();
-        let mut known = lock(&self.damaged).get(&table).cloned().unwrap_or_default();
+        let mut known = self.still_damaged(table, &files);
         known.extend(self.unloadable(table).await);
-        known.retain(|path| {
-            let is_listed = files.iter().any(|file| file.path == *path);
-            if !is_listed {
-                self.note(table, path, false);
-            }
-            is_listed
-        });
         for file in &files {
             let found = block_in_place(|| file.path.metadata()).ok();
             let found = found.filter(std::fs::Metadata::is_file);
@@ -171,26 +183,55 @@ impl Scrubber {
             if age.is_some_and(|age| age < pass.interval) && !known.contains(&file.path) {
                 continue;
             }
-            let checked = block_in_place(|| self.check(table, file, pass));
-            self.local_copies.storage.log.check_open()?;
-            self.metrics.files.inc();
             report.files += 1;
             report.bytes += found.map_or(0, |found| found.len());
-            match checked {
-                Ok(()) => {
-                    self.note(table, &file.path, false);
-                    // If this fails, the file is only checked again too early.
-                    let _ = block_in_place(|| File::open(&file.path)?.set_modified(clock::wall()));
-                }
-                // The node itself may have removed the file meanwhile.
-                Err(_) if !self.files_of(table).await.contains(file) => {}
-                Err(error) => {
-                    self.handle_damage(table, file, &error, pass, &mut report)
-                        .await
-                }
-            }
+            self.scrub_file(table, file, pass, &mut report).await?;
         }
         Ok(report)
+    }
+
+    fn has_damage(&self, table: TableId) -> bool {
+        lock(&self.damaged)
+            .get(&table)
+            .is_some_and(|files| !files.is_empty())
+    }
+
+    /// Forgets the damage of files that are not among a table's `files` any more, and returns the
+    /// rest.
+    fn still_damaged(&self, table: TableId, files: &[OwnFile]) -> BTreeSet<PathBuf> {
+        let mut known = lock(&self.damaged).get(&table).cloned().unwrap_or_default();
+        known.retain(|path, damaged| {
+            let is_listed = files.iter().any(|file| file.path == *path);
+            if !is_listed {
+                self.note(table, damaged, false);
+            }
+            is_listed
+        });
+        known.into_keys().collect()
+    }
+
+    /// Checks one file, and writes it again if it is damaged.
+    async fn scrub_file(
+        &self,
+        table: TableId,
+        file: &OwnFile,
+        pass: Pass,
+        report: &mut ScrubReport,
+    ) -> Result<(), LogError> {
+        let checked = block_in_place(|| self.check(table, file, pass));
+        self.local_copies.storage.log.check_open()?;
+        self.metrics.files.inc();
+        match checked {
+            Ok(()) => {
+                self.note(table, file, false);
+                // If this fails, the file is only checked again too early.
+                let _ = block_in_place(|| File::open(&file.path)?.set_modified(clock::wall()));
+            }
+            // The node itself may have removed the file meanwhile.
+            Err(_) if !self.files_of(table).await.contains(file) => {}
+            Err(error) => self.handle_damage(table, file, &error, pass, report).await,
+        }
+        Ok(())
     }
 
     async fn handle_damage(
@@ -204,8 +245,10 @@ impl Scrubber {
         let known = self.local_copies.engine.tables.get(table);
         let name = known.map_or_else(|| format!("#{table}"), |known| known.spec.full_name());
         let what = format!("shard {} of '{name}': {error}", file.shard);
+        // The copy is not good during the repair, which may take long.
+        let is_new = !self.note(table, file, true);
         let rewritten = self.rewrite(table, file, pass).await;
-        let is_new = !self.note(table, &file.path, rewritten.is_err());
+        self.note(table, file, rewritten.is_err());
         self.metrics.found.inc_by(is_new.into());
         match rewritten {
             Ok(origin) => {
@@ -225,16 +268,34 @@ impl Scrubber {
     }
 
     /// Marks a file as damaged or intact. Returns whether it was marked as damaged before.
-    fn note(&self, table: TableId, path: &Path, is_damaged: bool) -> bool {
+    fn note(&self, table: TableId, file: &OwnFile, is_damaged: bool) -> bool {
         if !is_damaged {
-            lock(&self.local_copies.unmovable).remove(path);
+            lock(&self.local_copies.unmovable).remove(&file.path);
+        } else if file.version().is_some() {
+            // If this fails, the next process learns of the damage only from a read.
+            let _ = block_in_place(|| File::open(&file.path)?.set_modified(UNIX_EPOCH));
         }
         let mut damaged = lock(&self.damaged);
+        if let Some(version) = file.version() {
+            let key = (
+                ShardId {
+                    table,
+                    shard: file.shard,
+                },
+                version,
+            );
+            self.local_copies
+                .catalogue
+                .health
+                .versions(|health| match is_damaged {
+                    true => health.damaged.insert(key),
+                    false => health.damaged.remove(&key),
+                });
+        }
+        let files = damaged.entry(table).or_default();
         match is_damaged {
-            true => !damaged.entry(table).or_default().insert(path.to_owned()),
-            false => damaged
-                .get_mut(&table)
-                .is_some_and(|paths| paths.remove(path)),
+            true => files.insert(file.path.clone(), file.clone()).is_some(),
+            false => files.remove(&file.path).is_some(),
         }
     }
 
@@ -250,7 +311,7 @@ impl Scrubber {
     fn remaining(&self) -> usize {
         let mut damaged = lock(&self.damaged);
         damaged.retain(|table, _| self.local_copies.engine.tables.get(*table).is_some());
-        damaged.values().map(BTreeSet::len).sum()
+        damaged.values().map(BTreeMap::len).sum()
     }
 }
 

@@ -42,6 +42,9 @@ pub(crate) struct HeldTable {
     pub(crate) unloaded: BTreeMap<(TableGeneration, ShardIndex), Arc<LogError>>,
     /// Loads that may still be published, as the newest map lists them.
     pub(crate) open_loads: Vec<TableGeneration>,
+    /// Those of `open_loads` that other nodes have completed, so that this one should have them
+    /// too.
+    pub(crate) staged_elsewhere: Vec<TableGeneration>,
     /// Sealed generations in memory, published or not.
     pub(crate) sealed: BTreeMap<TableGeneration, SealedSet>,
     /// Sealed generations that wait to be published.
@@ -180,13 +183,13 @@ impl HeldTable {
     /// left by an earlier process or in memory.
     pub(crate) fn find_staged(&mut self, loads: &[TableGeneration], shards: usize) {
         self.open_loads = loads.to_vec();
-        let files = self.files.iter();
-        let whole = files.filter(|(load, files)| loads.contains(load) && files.len() == shards);
-        self.staged.extend(whole.map(|(load, _)| *load));
-        // A rollback to the mutable table turns the published version into a staged one.
-        let sets = self.sealed.iter();
-        let whole = sets.filter(|(load, set)| loads.contains(load) && set.len() == shards);
-        self.staged.extend(whole.map(|(load, _)| *load));
+        for load in loads {
+            let files = self.files.get(load).map_or(0, BTreeMap::len);
+            // A rollback to the mutable table turns the published version into a staged one.
+            let loaded = self.sealed.get(load).map_or(0, BTreeMap::len);
+            self.staged
+                .extend((files + loaded == shards.max(1)).then_some(load));
+        }
     }
 
     /// Returns the file of a replaced shard, if its copy was created in epoch `began`.

@@ -12,6 +12,7 @@ mod shard_maker;
 mod unverified;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use mneme_host::sync::lock;
@@ -49,6 +50,8 @@ pub(crate) struct Storage {
     pub(super) sharing: Arc<SharedRegions>,
     disk: Arc<SharedDisk>,
     pub(super) unverified: Unverified,
+    /// Rises while new dense shards are filled.
+    pub(super) progress: AtomicU64,
     /// What the catalogue knew of the mutable copies when this process registered.
     pub(super) known_positions: OnceLock<FxHashMap<ShardId, CopyPosition>>,
     /// The catalogue's revision when this process last copied the log to the folder `aside`.
@@ -73,6 +76,7 @@ impl Storage {
             sharing,
             disk,
             unverified,
+            progress: AtomicU64::new(0),
             known_positions: OnceLock::new(),
             log_is_aside: Mutex::default(),
         }

@@ -2,6 +2,7 @@
 //! survived in a pool.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use mneme_memory::mutable::create_filled;
 use mneme_memory::{
@@ -15,6 +16,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableSpec;
 
 use super::Storage;
+use crate::limits::PROGRESS_ROWS;
 use crate::node::catalogue::NumberBlock;
 use crate::node::directory::SealedFile;
 use crate::node::error::internal;
@@ -100,12 +102,15 @@ impl ShardMaker<'_> {
             planes: PlaneLayout::of_schema(&self.spec.schema),
         };
         let mut words = Vec::new();
-        let fill = |local, row: &mut [u8], state: &mut [u8]| {
+        let fill = |local: u64, row: &mut [u8], state: &mut [u8]| {
             let layout = rules
                 .dense
                 .as_ref()
                 .expect("only a dense shard's rows are filled");
             rules.fresh(layout.row_of(shard.0, local), row, state, &mut words);
+            if local.is_multiple_of(PROGRESS_ROWS) {
+                self.storage.progress.fetch_add(1, Ordering::Relaxed);
+            }
         };
         Ok(create_filled(self.mutable_pool(&spec)?, &spec, fill)?.0)
     }

@@ -69,7 +69,7 @@ impl Node {
                 .copy()
                 .map_or(Vec::new(), SimulatedCopy::unreached_backups),
             reached: self.probes.iter().filter(answers).copied().collect(),
-            problems: Vec::new(),
+            ..NodeHealth::default()
         }
     }
 }
