@@ -80,6 +80,25 @@ FAULTS = [
         "Ok::<(), AnyError>(());",
     ),
     Fault(
+        "catalogue-counts-tables-from-one",
+        "meta/src/state/tables.rs",
+        "if is_first &&",
+        "if false && is_first &&",
+        wrong_rows_min=1,
+    ),
+    Fault(
+        "catalogue-publishes-unchecked",
+        "meta/src/service/answer.rs",
+        "self.check_copies(&request).await?;",
+        "",
+    ),
+    Fault(
+        "catalogue-trusts-failing-disks",
+        "meta/src/state/copy_health.rs",
+        "} else if self.has_failing_disk(node) {",
+        "} else if false {",
+    ),
+    Fault(
         "client-lease-never-ends",
         "client/src/paths/lease.rs",
         "now_ns < self.term(rows).until_ns",

@@ -158,6 +158,13 @@ pub fn strike(world: &mut World, machine: Rc<Machine>, fault: Fault, until: Dura
                 files::wipe(&machine).expect("files");
             }
         }
+        Fault::LostCluster => {
+            for server in world.machines_of(&[Role::Catalogue, Role::Node]) {
+                server.kill();
+                files::wipe(&server).expect("files");
+                server.has_lost_disk.set(false);
+            }
+        }
         // A catalogue member may commit nothing for a long time, so cut the power at once.
         Fault::PowerCut if machine.is_member() => machine.lose_power(),
         Fault::PowerCut => machine.syncs_until_power_cut.set(Some(below(8) as u32)),

@@ -6,6 +6,7 @@
 //! * `plan`: the features, faults and small limits that a seed switches on.
 //! * `programs`: what members, nodes and clients run. `work` has the users and their checks.
 //! * `faults`: what goes wrong, and when it ends. `files` has the wrong files.
+//! * `commands`: a script of random commands and faults, which some seeds run instead.
 //! * `ledger`: what users were promised, and the first rule that was broken.
 //! * `scenario`: a script that brings its own tables, faults and checks, in place of a seed's.
 //!
@@ -16,6 +17,7 @@
 #[cfg(not(mneme_simulation))]
 compile_error!("run cargo in tests/simulation, or `make sim`: its configuration has the flags");
 
+mod commands;
 mod disk;
 mod faults;
 mod files;
@@ -55,6 +57,9 @@ const RECOVERY: Duration = Duration::from_secs(90);
 /// Among this many consecutive seeds, each lasting fault gets one seed. The others get storms.
 const LASTING_EVERY: u64 = 32;
 
+/// Among this many seeds, one has random commands. It is none of those that have partitions.
+const COMMANDS_EVERY: u64 = 6;
+
 /// Unoptimized async code needs more stack than a test's thread has.
 const STACK_BYTES: usize = 32 << 20;
 
@@ -76,6 +81,9 @@ pub struct History {
 pub fn run(seed: u64, log: Option<tracing::Level>) -> Result<History, String> {
     let plan = match Fault::LASTING.get((seed % LASTING_EVERY) as usize) {
         Some(fault) => Plan::with_lasting(seed, *fault),
+        None if seed % COMMANDS_EVERY == 1 => {
+            return scenario::run_script(&Plan::for_commands(seed), log, commands::run);
+        }
         None => Plan::of(seed),
     };
     run_plan(&plan, log)

@@ -101,6 +101,8 @@ pub enum Fault {
     OldCatalogue,
     /// One member gets an empty disk, and an operator admits it again.
     LostMember,
+    /// All members and nodes get empty disks, and found a new cluster at the same addresses.
+    LostCluster,
 }
 
 impl Fault {
@@ -287,6 +289,22 @@ impl Plan {
             tcp: TcpMode::Tls,
             limits: BTreeMap::new(),
             ..Self::of(0)
+        }
+    }
+
+    /// The plan of `seed` for an operator who gives random commands, and causes the faults itself.
+    pub fn for_commands(seed: u64) -> Self {
+        let Self {
+            members,
+            tcp,
+            limits,
+            ..
+        } = Self::of(seed);
+        Self {
+            seed,
+            tcp,
+            limits,
+            ..Self::calm(members, 3)
         }
     }
 

@@ -24,7 +24,7 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 pub struct Scene {
     /// The script's client.
     pub client: Client,
-    ledger: Rc<Ledger>,
+    pub(crate) ledger: Rc<Ledger>,
 }
 
 impl Scene {
@@ -99,6 +99,16 @@ pub fn play_with_limits(
 }
 
 fn play_plan(plan: &Plan, script: impl AsyncFn(&Scene) + Copy + Send + 'static) {
+    let log = std::env::var("MNEME_SIM_LOG").ok();
+    let log = log.map(|level| level.parse().expect("a level"));
+    run_script(plan, log, script).unwrap_or_else(|why| panic!("{why}"));
+}
+
+pub(crate) fn run_script(
+    plan: &Plan,
+    log: Option<tracing::Level>,
+    script: impl AsyncFn(&Scene) + Copy + Send + 'static,
+) -> Result<History, String> {
     let operator = async move |client: &Client, ledger: &Rc<Ledger>| {
         work::until_alive(client, ledger).await;
         let (client, ledger) = (client.clone(), Rc::clone(ledger));
@@ -107,10 +117,7 @@ fn play_plan(plan: &Plan, script: impl AsyncFn(&Scene) + Copy + Send + 'static) 
         scene.ledger.enter(Stage::Whole);
     };
     let live = move |plan| follow_orders(World::new(plan, |site| site.client(operator)));
-    let log = std::env::var("MNEME_SIM_LOG").ok();
-    let log = log.map(|level| level.parse().expect("a level"));
-    let played = crate::run_in_thread(plan, log, live);
-    played.unwrap_or_else(|why| panic!("{why}"));
+    crate::run_in_thread(plan, log, live)
 }
 
 fn follow_orders(mut world: World) -> Result<History, String> {

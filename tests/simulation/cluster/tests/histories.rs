@@ -18,7 +18,8 @@ const SEEDS: u64 = 100;
 const FILES_PER_THREAD: u64 = 2048;
 
 /// What some of the default seeds must reach.
-const COVERED: [&str; 12] = [
+const COVERED: [&str; 13] = [
+    "a staged version was fetched",
     "a client's request by TCP with TLS",
     "a client's request by TCP in the clear",
     "replication by TCP",

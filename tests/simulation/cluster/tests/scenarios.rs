@@ -456,3 +456,43 @@ fn a_backup_that_refuses_large_messages_is_removed_in_time() {
         assert!(scene.has_reached("replication in several frames"));
     });
 }
+
+#[test]
+fn a_handle_reaches_no_table_of_a_new_cluster_at_the_same_addresses() {
+    play(1, 1, async |scene| {
+        let old = create(scene, "users", 1, 1).await;
+        scene.strike("member1", Fault::LostCluster).await;
+        sleep(TAKEN_OVER).await;
+        let client = mneme_client::Client::connect(scene.client.config().clone())
+            .await
+            .unwrap();
+        let new = client.create_table(spec("items")).await.unwrap();
+        assert!(pull(&old).await.is_err());
+        assert!(add(&old, TAKEN_OVER).await.is_err());
+        assert_eq!(pull(&new).await.unwrap(), 0.0);
+    });
+}
+
+#[test]
+fn a_release_at_the_moment_of_a_publish_leaves_the_published_version_alone() {
+    play(1, 1, async |scene| {
+        let table = scene.client.create_table_to_load(spec("t")).await.unwrap();
+        let mut published = 0.0;
+        for round in 0..40_u8 {
+            let mut loader = table.load(LoadRows::Keys(&keys()), None).await.unwrap();
+            let rows = f32::from(round).to_le_bytes().repeat(KEYS);
+            loader.put(LoadAt::Keys(&keys()), &rows).await.unwrap();
+            loader.finish().await.unwrap();
+            sleep(Duration::from_secs(1)).await;
+            let publish = async {
+                sleep(Duration::from_millis(2 * u64::from(round))).await;
+                loader.publish().await
+            };
+            if tokio::join!(publish, table.release_staged()).0.is_ok() {
+                published = round.into();
+            }
+            assert_eq!(pull(&table).await.unwrap(), published);
+        }
+        assert!((1.0..39.0).contains(&published), "each has come first");
+    });
+}

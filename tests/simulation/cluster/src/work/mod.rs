@@ -26,7 +26,7 @@ pub use operator::{operator, until_alive};
 pub use tenant::{TENANT, tenant};
 
 /// The number of keys of a table: few, so that concurrent calls collide.
-const KEYS: u64 = 64;
+pub const KEYS: u64 = 64;
 
 type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 
@@ -34,12 +34,12 @@ type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 /// another key.
 type Row = [f32; 4];
 
-fn row(number: u32, key: u64) -> Row {
+pub fn row(number: u32, key: u64) -> Row {
     let (number, marked) = (number as f32, number as f32 * key as f32);
     [number, marked, number, marked]
 }
 
-fn spec(name: &str, is_dense: bool, shards: u32) -> TableSpec {
+pub fn spec(name: &str, is_dense: bool, shards: u32) -> TableSpec {
     let kind = match is_dense {
         true => TableKind::Dense { rows: KEYS },
         false => TableKind::Hashed,
@@ -68,7 +68,11 @@ fn number_in(found: Row, table: &Table, key: u64, ledger: &Ledger) -> u32 {
 }
 
 /// Pulls rows, and returns their numbers.
-async fn numbers(table: &Table, keys: &[u64], ledger: &Ledger) -> Result<Vec<u32>, ClientError> {
+pub async fn numbers(
+    table: &Table,
+    keys: &[u64],
+    ledger: &Ledger,
+) -> Result<Vec<u32>, ClientError> {
     let mut rows = vec![Row::default(); keys.len()];
     let options = PullOptions::default();
     (table.pull_f32(keys, rows.as_flattened_mut(), &options)).await?;

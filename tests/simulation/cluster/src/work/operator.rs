@@ -42,6 +42,10 @@ pub async fn operator(client: &Client, ledger: &Rc<Ledger>) {
                 ledger.called("rollback", table.rollback(None).await);
             }
         });
+        // Beside a lasting fault a publish must work at once, which a release would prevent.
+        if ledger.plan.lasting.is_none() && !ledger.plan.has(Feature::Upgrade) {
+            repeat_on(user, versions::NAME.into(), 4000, versions::handle_staged);
+        }
     }
     for feature in [
         Feature::Drain,

@@ -1,10 +1,10 @@
 //! A sealed table whose versions are published and rolled back. A row holds its version's number.
 
-use mneme_client::{Client, ClientError, CreateOptions, LoadAt, LoadRows, Table};
+use mneme_client::{Client, ClientError, CreateOptions, LoadAt, LoadRows, Loader, Table};
 use mneme_proto::medium::TierChoice;
 
 use super::{KEYS, numbers, row, shared_tier, spec};
-use crate::ledger::{Ledger, below};
+use crate::ledger::{Ledger, below, pause};
 use crate::plan::Feature;
 
 pub const NAME: &str = "versions";
@@ -33,15 +33,36 @@ pub async fn change_tier(client: &Client, ledger: &Ledger) -> Result<(), ClientE
     client.set_table(NAME, &[option]).await
 }
 
+/// Stages a version, or publishes and releases what is staged at the same time.
+pub async fn handle_staged(table: &Table, ledger: &Ledger) {
+    if below(2) == 0 {
+        let stage = async { load(table, ledger).await?.1.stage().await };
+        ledger.called("stage", stage.await);
+    } else {
+        let publish = async {
+            pause(80).await;
+            table.publish(None).await
+        };
+        let (published, released) = tokio::join!(publish, table.release_staged());
+        ledger.called("publish staged", published);
+        ledger.called("release staged", released);
+    }
+}
+
 /// Loads and publishes the next version, and returns its number.
 pub async fn publish(table: &Table, ledger: &Ledger) -> Result<u32, ClientError> {
+    let (version, loader) = load(table, ledger).await?;
+    loader.publish().await.map(|_| version)
+}
+
+async fn load(table: &Table, ledger: &Ledger) -> Result<(u32, Loader), ClientError> {
     let version = ledger.version.get() + 1;
     ledger.version.set(version);
     let values = (0..KEYS).flat_map(|key| row(version, key));
     let rows = Vec::from_iter(values.flat_map(f32::to_le_bytes));
     let mut loader = table.load(LoadRows::Dense, None).await?;
     loader.put(LoadAt::Row(0), &rows).await?;
-    loader.publish().await.map(|_| version)
+    Ok((version, loader))
 }
 
 /// Pulls rows, checks them, and returns the number of their version.
