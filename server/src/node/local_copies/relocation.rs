@@ -16,6 +16,7 @@ use mneme_host::yielding;
 use mneme_memory::plan::mutable_stride;
 use mneme_memory::sealed::disk::checksum_path;
 use mneme_memory::{MutableWriter, Pool, SealedShard};
+use mneme_proto::health::Sickness;
 use mneme_proto::ids::{Generation, ShardIndex, TableGeneration, TableId};
 use mneme_proto::map::TierChoice;
 use mneme_proto::moves::is_outdated;
@@ -319,6 +320,12 @@ impl LocalCopies {
         let SealedMove {
             generation, index, ..
         } = found;
+        // Rows that are served from memory must not come to depend on a disk that does not work.
+        if let Some((Sickness::DiskHung | Sickness::DiskFailed, why)) =
+            self.engine.disk_fault().filter(|_| found.to_disk)
+        {
+            return Err(Refusal::Unavailable { why });
+        }
         let digest = found.digest;
         self.catalogue.skip_numbers_below(table.regions_from).await;
         let cell = self.table_cell(table.id);

@@ -496,3 +496,32 @@ fn a_release_at_the_moment_of_a_publish_leaves_the_published_version_alone() {
         assert!((1.0..39.0).contains(&published), "each has come first");
     });
 }
+
+#[test]
+fn rows_stay_in_memory_until_the_disk_that_they_move_to_works() {
+    play(1, 1, async |scene| {
+        let table = create(scene, "t", 1, 1).await;
+        table.seal(None).await.unwrap();
+        scene.strike("node1", Fault::HungDisk).await;
+        sleep(TAKEN_OVER).await;
+        scene
+            .client
+            .set_table("t", &[("tier".into(), "disk".into())])
+            .await
+            .unwrap();
+        sleep(TAKEN_OVER).await;
+        assert_eq!(pull(&table).await.unwrap(), 1.0);
+        scene.mend("node1").await;
+        scene
+            .within(60, "the move", async || {
+                scene
+                    .client
+                    .maintenance_status()
+                    .await
+                    .unwrap()
+                    .moves
+                    .is_empty()
+            })
+            .await;
+    });
+}
