@@ -26,6 +26,9 @@ from harness import CLIENT_CORES, CORES, ROOT, SERVER_CORES, TARGET
 #: A section's name, the free memory for its full form and its functions of needs.py, and below
 #: them its commands. Of `{a|b}` a full run takes `a` and a quick one `b`.
 SECTIONS = """
+ranking: namespace valkey memcached
+    scripts/install_c "$BUILT/libmneme_c.a" "$OUT"
+    scripts/at_mtu 1500 benches/ranking.py --prefix "$OUT" {|--rounds 1 --ms 200}
 mtu-1500: namespace valkey memcached
     scripts/at_mtu 1500 peers --only network {|--rounds 1 --rows 100000 --seconds 0.2} --out "$OUT"
 mtu-9000: namespace valkey memcached
