@@ -14,6 +14,7 @@
  *           See mneme_callback for jobs. Closing NULL does nothing.
  * Threads   may share all handles. No function may be called from a signal handler, or be left by
  *           longjmp or pthread_cancel.
+ * Stack     Pulls and pushes fit a stack of 64 KiB. Give other calls 256 KiB.
  * fork      A child must connect again. Calls on its parent's handles return MNEME_ERROR_FORKED,
  *           and closing or flushing them does nothing. Views stay readable.
  *

@@ -229,7 +229,11 @@ pub fn start(
             "give `job`, a word or a callback, to learn of the pull's end",
         ));
     }
-    let spawn = table.connection.client.spawner().map_err(no_thread)?;
+    let spawn = table
+        .connection
+        .client
+        .spawner_for(Some(keys.len()))
+        .map_err(no_thread)?;
     let callbacks = table.connection.callbacks()?.queue.clone();
     let permit = table.connection.jobs.acquire(JOBS_MAX);
     let progress = Arc::<Progress>::default();

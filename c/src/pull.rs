@@ -146,7 +146,7 @@ pub unsafe extern "C" fn mneme_pull_many(
                 table,
                 keys,
                 pull,
-                scratch: Scratch::new(),
+                stored: Vec::new(),
             })
         });
         pull_many(parts.collect(), codes)
@@ -158,23 +158,31 @@ struct Part<'a> {
     table: &'a Table,
     keys: &'a [u64],
     pull: Pull,
-    scratch: Scratch,
+    /// Rows as they are stored, before their conversion to f32.
+    stored: Vec<u8>,
 }
 
 fn pull_many(mut parts: Vec<Result<Part<'_>>>, codes: &mut [c_int]) -> Result {
     let first = parts.iter().flatten().next().map(|part| part.table);
-    let pulls = parts.iter_mut().flatten().map(|part| {
+    let mut answers = Vec::with_capacity(parts.len());
+    let mut pulls = Vec::with_capacity(parts.len());
+    for part in parts.iter_mut().flatten() {
         let options = part.pull.options;
-        let (rows, _) = part.pull.buffers(&part.table.format, &mut part.scratch);
-        TablePull::new(&part.table.inner, part.keys, rows).options(options)
-    });
-    let answers = first.map(|table| table.connection.client.pull_many(pulls.collect()));
-    let mut answers = answers.into_iter().flatten();
+        let rows = part.pull.rows(&part.table.format, &mut part.stored);
+        pulls.push(TablePull::new(&part.table.inner, part.keys, rows).options(options));
+    }
+    let statuses = &mut Vec::new();
+    if let Some(table) = first {
+        let pulled = table.connection.client.pull_many_into(pulls, statuses);
+        answers.extend(pulled.map(|own| own.map_err(Error::from)));
+    }
+    let mut answers = answers.into_iter();
     let mut outcome = Ok(());
     for (index, part) in parts.into_iter().enumerate() {
         let result = part.and_then(|mut part| {
-            part.scratch.statuses = answers.next().expect("every pull has an answer")?;
-            part.pull.finish(&part.table.format, &part.scratch, None);
+            let statuses = answers.next().expect("every pull has an answer")?;
+            part.pull
+                .finish(&part.table.format, &part.stored, statuses, None);
             Ok(())
         });
         if let Some(code) = codes.get_mut(index) {
@@ -315,7 +323,7 @@ impl Pull {
             true => partial = Some(table.inner.pull_partial(keys, rows, &options)?),
             false => table.inner.pull_into(keys, rows, statuses, &options)?,
         }
-        self.finish(&table.format, scratch, partial);
+        self.finish(&table.format, &scratch.stored, &scratch.statuses, partial);
         Ok(())
     }
 
@@ -335,7 +343,7 @@ impl Pull {
             true => partial = Some(table.pull_partial(keys, rows, &options).await?),
             false => table.pull_into(keys, rows, statuses, &options).await?,
         }
-        self.finish(format, &scratch, partial);
+        self.finish(format, &scratch.stored, &scratch.statuses, partial);
         Ok(())
     }
 
@@ -353,26 +361,40 @@ impl Pull {
         scratch: &'a mut Scratch,
     ) -> (&'a mut [u8], &'a mut [Status]) {
         scratch.statuses.resize(self.count, Status::Missing);
-        if !self.converts {
-            return (self.outputs().0, &mut scratch.statuses);
-        }
-        scratch.stored.resize(self.count * format.row_bytes, 0);
-        (&mut scratch.stored, &mut scratch.statuses)
+        (
+            self.rows(format, &mut scratch.stored),
+            &mut scratch.statuses,
+        )
     }
 
-    /// Moves the answer from `scratch` to the caller.
     #[inline]
-    fn finish(&mut self, format: &RowFormat, scratch: &Scratch, partial: Option<PartialPull>) {
+    fn rows<'a>(&'a mut self, format: &RowFormat, stored: &'a mut Vec<u8>) -> &'a mut [u8] {
+        if !self.converts {
+            return self.outputs().0;
+        }
+        stored.resize(self.count * format.row_bytes, 0);
+        stored
+    }
+
+    /// Moves the answer to the caller.
+    #[inline]
+    fn finish(
+        &mut self,
+        format: &RowFormat,
+        stored: &[u8],
+        found: &[Status],
+        partial: Option<PartialPull>,
+    ) {
         let Self {
             converts, count, ..
         } = *self;
         let (rows, statuses) = self.outputs();
         if converts {
             let values = <[f32]>::mut_from_bytes(rows).expect("`new` has checked the alignment");
-            format.spec.widen_rows(&scratch.stored, values);
+            format.spec.widen_rows(stored, values);
         }
         let Some(partial) = partial else {
-            return copy_statuses(&scratch.statuses, statuses);
+            return copy_statuses(found, statuses);
         };
         for (index, status) in partial.statuses.into_iter().enumerate() {
             statuses[index] = status.map_or(MNEME_STATUS_UNAVAILABLE, status_code);

@@ -50,7 +50,8 @@ class Cluster:
             self.mneme(f"cert issue {name} --authority ca --role {role} --out {name}")
         self.member = self.start("m", f"meta --id 1 --init --listen {address}")
         node = f"server --catalogue {address} --memory dram:512MiB --threads 1 --busy-poll-us 0"
-        self.nodes = [self.start(name, f"{node} --listen 127.0.0.1:0") for name in "ab"]
+        self.node_line = f"{node} --listen 127.0.0.1:0"
+        self.nodes = [self.start(name, self.node_line) for name in "ab"]
 
     def spawn(self, *command: object, **streams: Any) -> subprocess.Popen[str]:
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}

@@ -5,13 +5,16 @@ from __future__ import annotations
 import contextlib
 import os
 import pathlib
+import shutil
 import signal
 import subprocess
 
 import pytest
-from support import DIM, KEYS, Cluster
+from support import BUILT, DIM, KEYS, Cluster
 
 PATHS = ["local", "tcp", "quic"]
+# Unoptimized code has much larger stack frames.
+STACK = f"STACK_KIB={256 if BUILT.name == 'debug' else 64}"
 
 
 @pytest.mark.parametrize("path", PATHS)
@@ -80,3 +83,31 @@ def test_a_publish_and_a_fail_over(scenarios: pathlib.Path, tmp_path: pathlib.Pa
         assert cluster.pull("words", KEYS).tobytes() == (tmp_path / "next.raw").read_bytes()
         # Each program has added 1 to these rows 20 times.
         assert (cluster.pull("items", KEYS[:48]) == 20 * len(PATHS)).all()
+
+
+def test_threads_get_their_rows_through_publishes_kills_signals_and_cancels(
+    scenarios: pathlib.Path, tmp_path: pathlib.Path
+) -> None:
+    with contextlib.ExitStack() as stack:
+        cluster = Cluster(tmp_path, stack)
+        cluster.publish("words", 1, "--create --shards 4 --replicas 2")
+        cluster.publish("next", 2, "--create")
+        cluster.mneme(f"table create items --kind hashed --dtype f32 --dim {DIM}")
+        cluster.play(
+            *([scenarios, "crowd", path] for path in ("tcp", "auto")),
+            publish=lambda: cluster.mneme("import words next.npy --seal"),
+            rollback=lambda: cluster.mneme("table rollback words"),
+            kill=lambda: cluster.nodes.pop(0).kill(),
+            restart=lambda: cluster.start("a", cluster.node_line),
+        )
+
+
+@pytest.mark.parametrize("path", PATHS)
+def test_calls_fit_a_small_stack(cluster: Cluster, scenarios: pathlib.Path, path: str) -> None:
+    cluster.play([STACK, scenarios.with_name("plain"), "small_stack", path])
+
+
+@pytest.mark.skipif(not shutil.which("valgrind"), reason="needs valgrind")
+def test_under_valgrind(cluster: Cluster, scenarios: pathlib.Path) -> None:
+    valgrind = ["valgrind", "--quiet", "--tool=none"]
+    cluster.play([STACK, *valgrind, scenarios.with_name("plain"), "small_stack", "tcp"])

@@ -1,15 +1,19 @@
 //! Lets the thread that waits in a blocking call cancel that call, for example on Ctrl-C.
 
 use std::fmt;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::Instant;
 
+use mneme_host::clock;
 use tokio::runtime::Runtime;
-use tokio::time::timeout;
+use tokio::time::timeout_at;
 
 use crate::config::ClientConfig;
 use crate::error::ClientError;
 use crate::limits::INTERRUPT_EVERY;
+use crate::signal::Signal;
 
 /// A function that a blocking call polls periodically on the waiting thread. The call is cancelled
 /// when it returns true.
@@ -69,6 +73,7 @@ impl std::panic::UnwindSafe for SharedInterrupt {}
 impl std::panic::RefUnwindSafe for SharedInterrupt {}
 
 /// The interrupts of a configuration.
+#[derive(Default)]
 pub(crate) struct Interrupts(Option<Interrupt>, Option<SharedInterrupt>);
 
 impl Interrupts {
@@ -80,41 +85,55 @@ impl Interrupts {
         self.0.is_some_and(|plain| plain.0()) || self.1.as_ref().is_some_and(|shared| shared.0())
     }
 
-    /// Runs `call` until it ends or an interrupt fires. Interrupts are polled outside the runtime,
-    /// so a signal handler of Python may wait for background calls, or make calls of its own.
+    /// Runs `call` until it ends or an interrupt fires, and drives the runtime while it waits. The
+    /// call and the interrupts are polled outside the runtime, so a signal handler of Python may
+    /// wait for background calls, or make calls of its own. `before_wait` is called before each
+    /// wait.
     ///
     /// # Errors
     /// [`ClientError::Interrupted`], and the call's own.
     pub(crate) fn block_on<T>(
         &self,
         runtime: &Runtime,
+        before_wait: &dyn Fn(),
         call: impl Future<Output = Result<T, ClientError>>,
     ) -> Result<T, ClientError> {
-        if matches!(self, Self(None, None)) {
-            return block_on(runtime, call);
-        }
-        // A call that is dropped may spawn tasks.
+        // A call may spawn tasks, also when it is dropped.
         let _within = runtime.enter();
         let mut call = pin!(call);
+        let signal = Arc::<Signal>::default();
+        let waker = Waker::from(Arc::clone(&signal));
+        let mut due =
+            (self.0.is_some() || self.1.is_some()).then(|| clock::now() + INTERRUPT_EVERY);
         loop {
-            match block_on(runtime, timeout(INTERRUPT_EVERY, call.as_mut())) {
-                Ok(output) => return output,
-                Err(_) if self.shall_end() => return Err(ClientError::Interrupted),
-                Err(_) => {}
+            if let Poll::Ready(output) = call.as_mut().poll(&mut Context::from_waker(&waker)) {
+                return output;
             }
+            before_wait();
+            self.wait(runtime, &signal, &mut due)?;
         }
     }
-}
 
-/// Like [`Runtime::block_on`], but the scheduler is compiled once instead of once for each call.
-pub(crate) fn block_on<T>(runtime: &Runtime, future: impl Future<Output = T>) -> T {
-    let mut output = None;
-    {
-        let running: Pin<&mut dyn Future<Output = ()>> =
-            pin!(async { output = Some(future.await) });
-        runtime.block_on(running);
+    /// It is not generic, so that the scheduler is compiled once instead of once for each call.
+    fn wait(
+        &self,
+        runtime: &Runtime,
+        signal: &Signal,
+        due: &mut Option<Instant>,
+    ) -> Result<(), ClientError> {
+        let Some(due) = due else {
+            runtime.block_on(signal.wait());
+            return Ok(());
+        };
+        let _ = runtime.block_on(timeout_at((*due).into(), signal.wait()));
+        if clock::now() >= *due {
+            if self.shall_end() {
+                return Err(ClientError::Interrupted);
+            }
+            *due = clock::now() + INTERRUPT_EVERY;
+        }
+        Ok(())
     }
-    output.expect("the future has ended")
 }
 
 #[cfg(test)]
@@ -130,8 +149,11 @@ mod tests {
         static ASKED: AtomicU32 = AtomicU32::new(0);
         let third = Interrupt(|| ASKED.fetch_add(1, Ordering::Relaxed) == 2);
         let begun = std::time::Instant::now();
-        let ended =
-            Interrupts(Some(third), None).block_on::<()>(&Runtime::new().unwrap(), pending());
+        let ended = Interrupts(Some(third), None).block_on::<()>(
+            &Runtime::new().unwrap(),
+            &|| (),
+            pending(),
+        );
         assert!(matches!(ended, Err(ClientError::Interrupted)));
         assert!(begun.elapsed() >= 3 * INTERRUPT_EVERY);
     }
@@ -141,8 +163,11 @@ mod tests {
         let asked = Arc::new(AtomicU32::new(0));
         let counted = Arc::clone(&asked);
         let second = SharedInterrupt::new(move || counted.fetch_add(1, Ordering::Relaxed) == 1);
-        let ended =
-            Interrupts(None, Some(second)).block_on::<()>(&Runtime::new().unwrap(), pending());
+        let ended = Interrupts(None, Some(second)).block_on::<()>(
+            &Runtime::new().unwrap(),
+            &|| (),
+            pending(),
+        );
         assert!(matches!(ended, Err(ClientError::Interrupted)));
         assert_eq!(asked.load(Ordering::Relaxed), 2);
     }
@@ -151,8 +176,11 @@ mod tests {
     fn a_call_that_is_done_is_not_asked_about() {
         let never = Interrupt(|| unreachable!("the call is done"));
         for interrupt in [Some(never), None] {
-            let ended =
-                Interrupts(interrupt, None).block_on(&Runtime::new().unwrap(), ready(Ok(5)));
+            let ended = Interrupts(interrupt, None).block_on(
+                &Runtime::new().unwrap(),
+                &|| (),
+                ready(Ok(5)),
+            );
             assert_eq!(ended.ok(), Some(5));
         }
     }

@@ -40,7 +40,7 @@
 //!
 //! * `client`, `table`, `many`, `blocking`, `engram`, `caches`, `views`: the public API. `config`,
 //!   `options`, `error`: its settings, arguments, results and errors.
-//! * `pull`: plans keys by shard and node, lets small pulls share frames, copies answers once.
+//! * `pull`: takes a call's tables through their stages, with one frame for each node.
 //!   `row_cache`: keeps hot rows of sealed tables in the client.
 //! * `push`: merges, orders, numbers and sends, so that each part takes effect once.
 //! * `versions`: versions of sealed tables: loaded, sealed, published, rolled back.
@@ -53,7 +53,7 @@
 //! * `cluster`: links to the catalogue and to nodes.
 //!
 //! Each module imports only those listed below it. The state machines do no I/O: `pull::plan`,
-//! `pull::coalesce`, `push::merge`, `push::dispatcher`, `maps::follow`, `retry`, `paths::choice`,
+//! `pull::stages`, `push::merge`, `push::dispatcher`, `maps::follow`, `retry`, `paths::choice`,
 //! `paths::lease`.
 
 #![forbid(unsafe_code)]
@@ -82,7 +82,6 @@ mod create_options;
 pub mod discovery;
 mod engram;
 mod error;
-mod in_flight;
 mod interrupt;
 pub mod limits;
 mod maintenance;
@@ -102,6 +101,7 @@ mod router;
 mod row_cache;
 mod settings;
 mod shared_map;
+mod signal;
 mod snapshots;
 mod table;
 mod task;
@@ -125,6 +125,8 @@ pub use error::{
     ClientError, Fate, NodeFault, PartFate, PushFailure, Unavailable, UnavailableKeys,
 };
 pub use interrupt::{Interrupt, SharedInterrupt};
+#[doc(hidden)]
+pub use many::pull_many;
 pub use many::{Keys, TablePull, TablePush};
 pub use mneme_net::rdma::{DeviceChoice, Rdma, RdmaError};
 pub use mneme_net::tcp::TcpMode;

@@ -56,13 +56,11 @@ pub const RETRY_FLOOR_PER_S: f64 = 2.0;
 /// would ask again while the node grants no lease. It is far below half of any lease.
 pub const RENEWALS_APART: Duration = Duration::from_millis(50);
 
-/// The timeout of a lease renewal. A renewal happens within a pull, which takes another path if it
-/// times out. A busy node needs far less.
+/// How long a pull waits for the renewal of a lease that has expired, before it takes another path.
 pub const RENEWAL_WITHIN: Duration = Duration::from_millis(200);
 
-/// The timeout for renewing a lease on memory shared with another host. It is generous, because a
-/// fallback request would cross the same network. A later answer would leave little of the lease.
-pub(crate) const POOL_RENEWAL_WITHIN: Duration = Duration::from_secs(1);
+/// The timeout for renewing a lease. A later answer would leave little of it.
+pub(crate) const RENEWAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Mapping a table from shared memory without cache coherence needs a CPU cache flush. Up to this
 /// table size a pull waits for the flush (milliseconds). A larger table is flushed in the
@@ -80,20 +78,15 @@ pub const READ_KEYS: usize = 2048;
 /// if a lease ends or the map changes during the read.
 pub const READS_MAX: u32 = 3;
 
-/// Pulls from mapped memory bypass a blocking client's runtime, so the client runs it this often to
-/// service its connections. It notices a table's new version within about twice this time.
+/// When no call has driven a blocking client's runtime for this long, its background thread does.
+/// The client notices a table's new version within about twice this time.
 pub const TENDED_EVERY: Duration = Duration::from_millis(20);
 
-/// How often a blocking client yields to its runtime after each [`TENDED_EVERY`]. A packet passes
-/// five tasks on its way to the catalogue watch and back, and each yield polls the sockets once.
+/// Unused. It remains for programs that name it.
 pub const TENDED_TURNS: u32 = 16;
 
 /// After background calls have kept their thread busy for this long, another one drives the links.
 pub(crate) const JOB_BURST_MAX: Duration = Duration::from_millis(1);
-
-/// After this long without a call, a blocking client's background thread drives its links. The next
-/// call takes over again at the cost of two wake-ups, which is negligible after such a pause.
-pub(crate) const BACKGROUND_DRIVES_AFTER: Duration = Duration::from_millis(100);
 
 /// The most I/O threads of a client. Each moves a gigabyte a second or more.
 pub(crate) const IO_THREADS_MAX: usize = 64;
@@ -131,6 +124,12 @@ pub(crate) const COPY_SILENT_AFTER: Duration = Duration::from_millis(300);
 pub(crate) const DISTANCE_INTERVALS: [Duration; 2] =
     [Duration::from_millis(500), Duration::from_secs(120)];
 
+/// A node that pulls are unsure of gets this many probes, about one in each [`COPY_SILENT_AFTER`].
+pub(crate) const LIVENESS_PROBES: usize = 16;
+
+/// The first and the longest pause between probes of a copy that reads avoid.
+pub(crate) const COPY_PROBE_PAUSES: [Duration; 2] = [PATH_REST_FIRST, Duration::from_secs(4)];
+
 /// The number of probes that measure the round-trip time to a node. The fastest probe counts.
 pub(crate) const DISTANCE_PROBES: usize = 8;
 
@@ -164,19 +163,26 @@ pub const COALESCE_US_DEFAULT: u64 = 20;
 pub const BUSY_POLL_US_DEFAULT: u64 = 1000;
 
 /// A pull shares a request frame with other pulls only if it has at most this many keys for the
-/// node. Coalescing a larger pull would save little time and cost a copy of all its rows.
+/// node. Coalescing a larger pull would save little time.
 pub const COALESCE_KEYS_MAX: usize = 256;
 
 /// The number of keys at which a coalesced frame takes no further pull.
 pub const COALESCED_FRAME_KEYS: usize = 2048;
 
-/// The most coalesced frames in flight to one node. Further pulls wait until one ends. Values from
-/// one to four gave the same throughput (`small_pulls` in `benches`), but with one a slow frame
-/// would hold up all pulls behind it.
+/// A thread's small pull goes alone while fewer frames than this are in flight to its node. With so
+/// few callers, waking one costs more than a frame. Tasks share frames from the second one on.
 pub const COALESCED_IN_FLIGHT: u32 = 2;
 
-/// Pulls that share a frame start their own deadline timers only once the frame has taken this
-/// long, which is rare. A pull whose deadline is nearer than this starts its timer at once.
+/// The most bytes of rows in a frame that callers share. A larger one would save little more.
+pub(crate) const COALESCED_FRAME_BYTES: u64 = 128 << 10;
+
+/// About the time that a core takes to switch to a thread that polls, and away from it.
+pub(crate) const THREAD_SWITCH: Duration = Duration::from_micros(3);
+
+/// A shared frame waits `coalesce_us` for each frame in flight, up to this many.
+pub(crate) const COALESCE_WAITS_MAX: u32 = 16;
+
+/// Unused. It remains for programs that name it.
 pub const JOINT_SLOW_AFTER: Duration = Duration::from_millis(20);
 
 /// The target size of the rows that one pull frame requests. It amortizes the frame's fixed costs
@@ -193,10 +199,10 @@ pub const REFUSALS_BYTES: usize = 512 << 10;
 /// The most keys of one call, because their positions are 32-bit.
 pub const CALL_KEYS_MAX: usize = u32::MAX as usize;
 
-/// The number of pull plans whose memory is kept for later pulls.
-pub const PLANS_KEPT: usize = 16;
+/// The number of pull plans that a thread keeps for later pulls. A call needs one for each table.
+pub const PLANS_KEPT: usize = 512;
 
-/// A plan that has grown beyond this many keys is freed, not kept.
+/// The most keys that the plans which a thread keeps have room for.
 pub const PLAN_KEYS_KEPT: usize = 1 << 20;
 
 /// How many buffers of Engram lookups are kept for reuse. A step has a few prefetches in flight.
@@ -320,43 +326,30 @@ const _: () = assert!(COALESCED_FRAME_KEYS <= FRAME_KEYS_MAX as usize);
 pub(crate) const TCP_HEDGED_AFTER: Duration = Duration::from_millis(500);
 
 /// A frame sent over TCP is repeated over QUIC no sooner than this multiple of its expected time.
-pub(crate) const TCP_HEDGED_TIMES_USUAL: u32 = 8;
+pub(crate) const TCP_HEDGED_TIMES_USUAL: u32 = 4;
 
-/// An unanswered frame counts as a failure of TCP only if it has waited this long. A frame near its
-/// deadline is repeated over QUIC sooner, even when TCP is healthy.
-pub(crate) const TCP_SLOW_FAILURE: Duration = Duration::from_millis(200);
-
-/// This many pulls use TCP before its speed is compared with QUIC's. By then the slow start of a
-/// new connection no longer affects the moving average of their times.
-pub(crate) const TCP_TRIAL_PULLS: u32 = 32;
-
-/// TCP that was measured as slower than QUIC is measured again after this time.
-pub(crate) const TCP_RETRIED_AFTER: Duration = Duration::from_secs(2);
+/// How often a late frame asks again for the budget to be hedged.
+pub(crate) const HEDGE_RETRIED_EVERY: Duration = Duration::from_millis(20);
 
 /// Bytes of rows that one pull frame asks for over TCP. Each frame has a connection of its own, so
 /// the node gathers one while the client decrypts and scatters another, and each fits a core's
 /// cache.
 pub(crate) const TCP_FRAME_ROWS_BYTES: usize = 256 << 10;
 
-/// A blocking pull bypasses the async runtime only if its rows take at most this many bytes. A
-/// larger pull is split into several frames per node.
-pub(crate) const DIRECT_ROWS_BYTES_MAX: usize = 2 * TCP_FRAME_ROWS_BYTES;
-
-/// How long a blocking pull that bypasses the async runtime waits for its answers. The wait is
-/// short, because the pull cannot notice a new map, a closed link or an interrupt meanwhile.
+/// After this long a blocking pull goes on with the runtime, to notice closed links and interrupts.
 pub(crate) const DIRECT_WAIT: Duration = Duration::from_millis(50);
 
-/// A blocking pull of rows on disk bypasses the async runtime only up to this many keys. Reading
-/// more uncached rows could take longer than `DIRECT_WAIT`.
-pub(crate) const DIRECT_DISK_KEYS_MAX: usize = 64;
+/// A pull starts over when a node has been silent this long, and its hedges have not served it.
+pub(crate) const HEDGES_AWAITED_MAX: Duration = Duration::from_secs(2);
 
-/// A blocking pull bypasses the async runtime only if its deadline is at least this far away. The
-/// bypass may waste `DIRECT_WAIT` and drop its connection, and most time must remain for retries.
-pub(crate) const DIRECT_DEADLINE_MIN: Duration = Duration::from_millis(400);
+/// How often a waiting pull checks for a new map and for silent nodes.
+pub(crate) const PULL_REVIEWED_EVERY: Duration = Duration::from_millis(10);
 
-/// A blocking pull bypasses the async runtime only up to this many keys. They take 16 KiB, which
-/// the kernel accepts in one socket write.
-pub(crate) const DIRECT_KEYS_MAX: usize = 2048;
+/// How late the runtime's timers may fire. A simulated clock stands still while any task yields.
+pub(crate) const TIMER_STEP: Duration = Duration::from_millis(2 * !cfg!(mneme_simulation) as u64);
+
+/// The largest request that is sent without the runtime. The kernel accepts it in one write.
+pub(crate) const DIRECT_REQUEST_BYTES_MAX: usize = 24 << 10;
 
 /// How long the row cache serves a table version after a node last answered a pull of it. This
 /// equals the lease on mapped rows, so revoking a grant stops both kinds of read equally fast.
@@ -424,14 +417,16 @@ pub(crate) const RDMA_ATTACHES_APART: Duration = Duration::from_secs(1);
 /// The default number of slot hints (cached row positions for RDMA) per table: 34 MiB when full.
 pub(crate) const RDMA_HINTS_DEFAULT: usize = 1_500_000;
 
-/// Counter stripes for a table's reads in place or by RDMA. Threads beyond this number share them.
-pub(crate) const READ_COUNT_STRIPES: usize = 16;
+/// Threads beyond this number share their counters and their state of busy polling with others.
+pub(crate) const THREAD_STRIPES: usize = 128;
+
+/// One read in place in this many updates the observed cost, which all threads share.
+pub(crate) const READS_PER_COST_SAMPLE: usize = 256;
 
 /// Reads in place or by RDMA sample one key in this many to estimate the rows read per shard.
 pub(crate) const READ_SAMPLE_KEYS: usize = 32;
 
-/// The timeout for reporting to a node how many rows the client read directly from its memory. It
-/// is generous, because a timeout can make the client drop its link to the node.
+/// The timeout for reporting to a node how many rows the client read directly from its memory.
 pub(crate) const READS_REPORTED_WITHIN: Duration = Duration::from_secs(5);
 
 /// How long a closing client waits for its last report of reads to the nodes.

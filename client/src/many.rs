@@ -1,13 +1,18 @@
 //! Pulls and pushes of several tables in one call.
 
-use mneme_proto::frame::{PushMode, Status};
+use mneme_proto::frame::{Missing, PushMode, Status};
+use zerocopy::IntoBytes;
 
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::options::{PullOptions, PushReport, Values};
 use crate::paths::frames::batch::together;
+use crate::pull::call::Call;
+use crate::pull::widen::Widening;
+use crate::pull::{Outcome, PullArgs};
 use crate::settings::PushSettings;
 use crate::table::Table;
+use crate::table::strings::with_string_ids;
 
 /// The keys of one table in a call.
 #[derive(Debug, Clone, Copy)]
@@ -57,6 +62,10 @@ pub struct TablePull<'a, T = Table> {
     keys: Keys<'a>,
     out: Buffer<'a>,
     options: PullOptions,
+    /// The keys of string ids.
+    hashed: Vec<u64>,
+    /// The rows as they are stored, if they must be converted.
+    stored: Option<Box<(Widening, Vec<u8>)>>,
 }
 
 impl<'a, T> TablePull<'a, T> {
@@ -77,6 +86,8 @@ impl<'a, T> TablePull<'a, T> {
             keys,
             out,
             options,
+            hashed: Vec::new(),
+            stored: None,
         }
     }
 
@@ -84,6 +95,11 @@ impl<'a, T> TablePull<'a, T> {
     pub const fn options(mut self, options: PullOptions) -> Self {
         self.options = options;
         self
+    }
+
+    /// Whether it may create rows with string ids, which takes a push between two pulls.
+    pub(crate) fn pushes(&self) -> bool {
+        self.options.missing == Missing::Init && matches!(self.keys, Keys::Strings(_))
     }
 
     pub(crate) async fn run(self, table: &Table) -> Result<Vec<Status>, ClientError> {
@@ -96,6 +112,80 @@ impl<'a, T> TablePull<'a, T> {
                 table.pull_strings_f32(ids, out, options).await
             }
         }
+    }
+
+    const fn len(&self) -> usize {
+        match self.keys {
+            Keys::Numbers(keys) => keys.len(),
+            Keys::Strings(ids) => ids.len(),
+        }
+    }
+
+    /// Begins the call of all pulls. `handle` returns the async handle of a table.
+    pub(crate) fn call<'p>(
+        all: &'p mut [Self],
+        statuses: &'p mut Vec<Status>,
+        handle: impl Fn(&'a T) -> Result<&'a Table, ClientError>,
+    ) -> Call<'p> {
+        statuses.resize(all.iter().map(Self::len).sum(), Status::Missing);
+        let mut statuses = &mut statuses[..];
+        let mut call = Call::new(all.len());
+        for own in all {
+            let statuses = statuses.split_off_mut(..own.len()).unwrap_or_default();
+            match handle(own.table).and_then(|table| own.args(table, statuses)) {
+                Ok(mut args) => match args.read_in_place() {
+                    Some(result) => call.add_ended(result),
+                    None => call.add(args),
+                },
+                Err(error) => call.add_ended(Err(error)),
+            }
+        }
+        call
+    }
+
+    fn args<'p>(
+        &'p mut self,
+        table: &'a Table,
+        statuses: &'p mut [Status],
+    ) -> Result<PullArgs<'p>, ClientError> {
+        let options = &self.options;
+        let keys = match self.keys {
+            Keys::Numbers(keys) => keys,
+            Keys::Strings(ids) => {
+                self.hashed = table.keys_of(ids)?;
+                &self.hashed
+            }
+        };
+        let rows = match &mut self.out {
+            Buffer::Rows(rows) => rows,
+            Buffer::F32(out) => match table.widening(keys.len(), out.len(), options)? {
+                None => out.as_mut_bytes(),
+                Some(widening) => {
+                    let rows = widening.rows();
+                    &mut self.stored.insert(Box::new((widening, rows))).1
+                }
+            },
+        };
+        Ok(table.pull_args(keys, rows, statuses, options))
+    }
+
+    /// Ends the pulls of a call, and returns the statuses or the error of each.
+    pub(crate) fn finish(
+        all: Vec<Self>,
+        outcomes: Vec<Outcome>,
+        mut statuses: &[Status],
+    ) -> impl Iterator<Item = Result<&[Status], ClientError>> {
+        all.into_iter().zip(outcomes).map(move |(own, outcome)| {
+            let statuses = statuses.split_off(..own.len()).unwrap_or_default();
+            outcome.map_err(|error| match own.keys {
+                Keys::Strings(ids) => with_string_ids(error, ids),
+                Keys::Numbers(_) => error,
+            })?;
+            if let (Some(stored), Buffer::F32(out)) = (own.stored, own.out) {
+                stored.0.widen(&stored.1, out);
+            }
+            Ok(statuses)
+        })
     }
 }
 
@@ -148,6 +238,26 @@ impl<'a, T> TablePush<'a, T> {
     }
 }
 
+/// [`Client::pull_many`] for bindings that have only the tables' handles.
+#[doc(hidden)]
+pub async fn pull_many(mut pulls: Vec<TablePull<'_>>) -> Vec<Result<Vec<Status>, ClientError>> {
+    if pulls.iter().any(TablePull::pushes) {
+        let mut calls = Vec::with_capacity(pulls.len());
+        for pull @ TablePull { table, .. } in pulls {
+            calls.push(pull.run(table));
+        }
+        return together(calls).await;
+    }
+    let mut statuses = Vec::new();
+    let mut call = TablePull::call(&mut pulls, &mut statuses, Ok);
+    call.run().await;
+    let outcomes = Vec::from_iter(call.outcomes());
+    drop(call);
+    tokio::task::coop::consume_budget().await;
+    let results = TablePull::finish(pulls, outcomes, &statuses);
+    results.map(|own| own.map(Vec::from)).collect()
+}
+
 impl Client {
     /// Pulls from several tables at once. Their requests to one node share frames. Returns what
     /// [`Table::pull`] returns for each pull, in order; one that fails does not fail the others.
@@ -156,12 +266,7 @@ impl Client {
         &self,
         pulls: Vec<TablePull<'_>>,
     ) -> Vec<Result<Vec<Status>, ClientError>> {
-        let mut calls = Vec::with_capacity(pulls.len());
-        for pull in pulls {
-            let table = pull.table;
-            calls.push(pull.run(table));
-        }
-        together(calls).await
+        pull_many(pulls).await
     }
 
     /// Pushes to several tables at once. Their requests to one node share frames, and the tables of

@@ -14,7 +14,7 @@ use crate::client::Client;
 use crate::cluster::unexpected;
 use crate::error::ClientError;
 use crate::options::PathChoice;
-use crate::paths::frames::control::control;
+use crate::paths::frames::exchange::control;
 use crate::router::NodeRoute;
 
 #[mneme_macros::blocking]

@@ -231,6 +231,19 @@ pub struct PartialPull {
     pub unavailable: Vec<UnavailableKeys>,
 }
 
+impl PartialPull {
+    pub(crate) fn new(unavailable: Vec<UnavailableKeys>, statuses: Vec<Status>) -> Self {
+        let mut statuses = Vec::from_iter(statuses.into_iter().map(Some));
+        for &position in unavailable.iter().flat_map(|fault| &fault.positions) {
+            statuses[position as usize] = None;
+        }
+        Self {
+            statuses,
+            unavailable,
+        }
+    }
+}
+
 /// Where a key's row is.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]

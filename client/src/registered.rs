@@ -85,7 +85,7 @@ impl Client {
                 "no node of this name is alive: see `mneme status`",
             )));
         };
-        let tested = test_ports(&self.cluster().nodes.to(&found.route)).await;
+        let tested = test_ports(&self.cluster().nodes.to(&found.route).quic).await;
         tested.map_err(|why| ClientError::Node {
             node: node.into(),
             why,

@@ -7,6 +7,7 @@
 //! This module does not wait and reads no clock: time and randomness are passed in.
 
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use mneme_host::sync::lock;
@@ -21,7 +22,11 @@ use crate::limits::{
 
 /// Retries that all calls of a client share, so that an outage does not multiply its load.
 #[derive(Debug)]
-pub(crate) struct Budget(Mutex<TokenBucket>);
+pub(crate) struct Budget {
+    bucket: Mutex<TokenBucket>,
+    /// Calls take no lock while nothing is retried.
+    is_full: AtomicBool,
+}
 
 #[derive(Debug)]
 struct TokenBucket {
@@ -31,21 +36,26 @@ struct TokenBucket {
 
 impl Budget {
     pub(crate) fn new(now: Instant) -> Self {
-        Self(Mutex::new(TokenBucket {
-            tokens: RETRY_RESERVE,
-            seen: now,
-        }))
+        let tokens = RETRY_RESERVE;
+        Self {
+            bucket: Mutex::new(TokenBucket { tokens, seen: now }),
+            is_full: AtomicBool::new(true),
+        }
     }
 
     /// Adds one call's share of a retry to the budget.
     pub(crate) fn earn(&self) {
-        let mut bucket = lock(&self.0);
-        bucket.tokens = (bucket.tokens + RETRY_SHARE).min(RETRY_RESERVE);
+        if !self.is_full.load(Ordering::Relaxed) {
+            let mut bucket = lock(&self.bucket);
+            bucket.tokens = (bucket.tokens + RETRY_SHARE).min(RETRY_RESERVE);
+            (self.is_full).store(bucket.tokens >= RETRY_RESERVE, Ordering::Relaxed);
+        }
     }
 
     /// Whether a retry may be made; takes it from the budget.
     pub(crate) fn spend(&self, now: Instant) -> bool {
-        let mut bucket = lock(&self.0);
+        let mut bucket = lock(&self.bucket);
+        self.is_full.store(false, Ordering::Relaxed);
         let idle_s = now.saturating_duration_since(bucket.seen).as_secs_f64();
         bucket.seen = now;
         bucket.tokens = (bucket.tokens + idle_s * RETRY_FLOOR_PER_S).min(RETRY_RESERVE);
@@ -122,11 +132,12 @@ impl Backoff {
         }
     }
 
-    /// Returns when a try that starts now times out: halfway to `deadline`, so that a silent link
-    /// leaves time to retry. From try `TRIES_MAX` on, a try near the deadline gets all the rest.
+    /// Returns when a try of a scan or a control request times out: halfway to a distant
+    /// `deadline`, so that a silent link leaves time to retry. Pulls and pushes wait until their
+    /// deadline.
     pub(crate) fn timeout(self, now: Instant, deadline: Instant) -> Instant {
         let left = deadline.saturating_duration_since(now);
-        match self.failures + 1 < TRIES_MAX || left > TRY_HALVED_ABOVE {
+        match left > TRY_HALVED_ABOVE {
             true => now + left / 2,
             false => deadline,
         }

@@ -61,6 +61,12 @@ pub(crate) struct NodeRoute {
 }
 
 impl NodeRoute {
+    /// Whether both routes lead to the same process of the same node.
+    #[inline]
+    pub(crate) fn is_process_of(&self, other: &Self) -> bool {
+        (self.id, self.incarnation) == (other.id, other.incarnation)
+    }
+
     /// The route to a node, with the paths that one of its pools offers.
     pub(crate) fn of(node: &NodeEntry, pool: Option<&Medium>, shared: Vec<PoolOffer>) -> Self {
         let path = |kind| pool.and_then(|pool| pool.path(kind));
@@ -154,6 +160,8 @@ pub(crate) struct Router {
     /// The inverse of `by_rank`.
     rank: Vec<u32>,
     pub(crate) nodes: Vec<Arc<NodeRoute>>,
+    /// Whether any node is on this host or has a shared pool. The cached map sets it.
+    pub(crate) is_near: bool,
     /// Whether any node offers RDMA.
     pub(crate) offers_rdma: bool,
     /// Whether a shard may have several copies.
@@ -223,6 +231,7 @@ impl Router {
             shards,
             by_rank,
             rank,
+            is_near: false,
             offers_rdma: nodes.iter().any(|node| node.rdma.is_some()),
             nodes,
             archive: archive.into(),
@@ -296,19 +305,6 @@ impl Router {
             .ok_or_else(|| Refusal::unavailable(format!("shard {shard} has no primary at present")))
     }
 
-    /// The index of the node that holds all of `keys`, if there is one and it is usable.
-    pub(crate) fn node_of_all(&self, keys: &[u64]) -> Option<u32> {
-        let node = |&key: &u64| self.shard(key).ok().map(|shard| self.node_of(shard));
-        let (first, rest) = keys.split_first()?;
-        let found = node(first).filter(|&found| found != NO_NODE)?;
-        if self.is_dead(self.nodes.get(found as usize)?) {
-            return None;
-        }
-        rest.iter()
-            .all(|key| node(key) == Some(found))
-            .then_some(found)
-    }
-
     /// Whether asking a node is pointless. A node that was declared dead has no lease to serve
     /// mutable rows, but still serves sealed rows if it is running.
     #[inline]
@@ -334,9 +330,21 @@ impl Router {
 
     /// Whether the shard is routed to the node process of `route`, which is not known to be dead.
     pub(crate) fn routes_to(&self, shard: u32, route: &NodeRoute) -> bool {
-        self.node(shard).is_some_and(|now| {
-            (now.id, now.incarnation) == (route.id, route.incarnation) && !self.is_dead(now)
-        })
+        self.node(shard)
+            .is_some_and(|now| now.is_process_of(route) && !self.is_dead(now))
+    }
+
+    /// Whether a request about `shard` should no longer wait for the node process of `route`.
+    /// Nothing replaces a dead node that has the only copy, so its answer is worth waiting for.
+    pub(crate) fn has_left(&self, shard: u32, route: &NodeRoute) -> bool {
+        match self.is_replicated {
+            // Sealed shards are also rerouted when another copy recovers.
+            true if self.reads_any_copy() && self.lists_alive(route) => false,
+            true => !self.routes_to(shard, route),
+            false => self
+                .node(shard)
+                .is_some_and(|now| !now.is_process_of(route)),
+        }
     }
 
     /// Whether the map lists the node process of `route` as alive.

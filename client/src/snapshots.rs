@@ -16,7 +16,7 @@ use crate::client::Client;
 use crate::cluster::{ClusterLinks, done, unexpected};
 use crate::error::{ClientError, NodeFault};
 use crate::limits::NODE_CHECKED_EVERY;
-use crate::paths::frames::control::control;
+use crate::paths::frames::exchange::control;
 use crate::retry::Backoff;
 use crate::router::{NodeRoute, Router};
 use crate::table::Table;

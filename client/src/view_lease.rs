@@ -23,7 +23,7 @@ use crate::config::ClientConfig;
 use crate::error::NodeFault;
 use crate::limits::{VIEW_CLOSED_WITHIN, VIEW_RENEWED_EVERY};
 use crate::options::{PathChoice, Transport};
-use crate::paths::frames::control::control;
+use crate::paths::frames::exchange::control;
 use crate::paths::frames::io_threads::IoEndpoint;
 use crate::paths::frames::links::{NodeLink, NodeLinks};
 use crate::router::NodeRoute;

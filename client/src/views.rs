@@ -27,7 +27,7 @@ use crate::error::{ClientError, NodeFault};
 use crate::limits::{HOLDERS_LISTED_WITHIN, TRIES_MAX, VIEWS_REVOKED_WITHIN};
 use crate::maps::nodes::unexpected;
 use crate::options::PathChoice;
-use crate::paths::frames::control::control;
+use crate::paths::frames::exchange::control;
 use crate::paths::frames::links::NodeLink;
 use crate::paths::frames::socket::SocketSession;
 use crate::router::{NodeRoute, Router};
@@ -332,7 +332,8 @@ impl ViewedNode<'_> {
     }
 
     async fn session(&self) -> Result<SocketSession, ClientError> {
-        let opened = SocketSession::open(&self.link, self.table.cluster().deadline(None)).await;
+        let opened =
+            SocketSession::open(&self.link.quic, self.table.cluster().deadline(None)).await;
         opened.map_err(|fault| self.failed(fault))
     }
 
@@ -344,7 +345,7 @@ impl ViewedNode<'_> {
     ) -> Result<(Vec<AttachedShard>, Vec<OwnedFd>), ClientError> {
         let deadline = self.table.cluster().deadline(None);
         let answer = match session {
-            Some(session) => session.control(&self.link, request, deadline).await,
+            Some(session) => session.control(&self.link.quic, request, deadline).await,
             None => {
                 let answer = control(&self.link, PathChoice::Quic, request, deadline).await;
                 answer.map(|answer| (answer, Vec::new()))

@@ -60,9 +60,9 @@ fn blocking_method(method: &mut ImplItemFn) -> syn::Result<TokenStream> {
         signature.output = parse_quote!(-> #output);
     }
     let mut body = match &option {
-        Some(Meta::NameValue(with)) if is("with") => {
-            let hand_written = &with.value;
-            quote!(self.#hand_written(#(#arguments),*))
+        _ if is("same_body") => {
+            let statements = &method.block.stmts;
+            without_awaits(quote!(#(#statements)*))
         }
         Some(run) if is("busy_poll") || is("uninterrupted") => quote!(self.driver.#run(#call)),
         Some(other) if !is("hidden") => return Err(Error::new_spanned(other, "unknown option")),
@@ -77,8 +77,24 @@ fn blocking_method(method: &mut ImplItemFn) -> syn::Result<TokenStream> {
         body = quote!(crate::blocking::IntoBlocking::into_blocking(#body, &self.driver));
     }
     let attributes = shared_attributes(&method.attrs);
+    let inline = is("same_body").then(|| quote!(#[inline]));
     let hidden = is("hidden").then(|| quote!(#[doc(hidden)]));
-    Ok(quote!(#(#attributes)* #hidden pub #signature { #body }))
+    Ok(quote!(#(#attributes)* #hidden #inline pub #signature { #body }))
+}
+
+/// Turns `self.f(..).await` into `self.f(..)`, and any other `self` into `self.inner`.
+fn without_awaits(body: TokenStream) -> TokenStream {
+    let tokens = Vec::from_iter(body);
+    let is = |at: usize, word| matches!(tokens.get(at), Some(TokenTree::Ident(own)) if own == word);
+    let convert = |(at, token): (usize, &TokenTree)| match token {
+        TokenTree::Group(group) => {
+            Group::new(group.delimiter(), without_awaits(group.stream())).into_token_stream()
+        }
+        _ if is(at, "await") || is(at + 1, "await") => TokenStream::new(),
+        _ if is(at, "self") && !is(at + 5, "await") => quote!(#token.inner),
+        _ => token.to_token_stream(),
+    };
+    tokens.iter().enumerate().map(convert).collect()
 }
 
 /// Replaces each of the [`HANDLES`] in a type by its blocking type.

@@ -20,7 +20,7 @@ use syn::{Error, parse_macro_input};
 /// One `#[blocking(OPTION)]` on a method changes that:
 ///
 /// * `busy_poll`, `uninterrupted`: this method of the driver runs the call.
-/// * `with = METHOD`: the body calls this hand-written method of the blocking type.
+/// * `same_body`: it has the same body. Methods that this awaits are those of the blocking type.
 /// * `hidden`: a `pub(crate)` method gets a public blocking form that rustdoc does not show.
 /// * `skip`: nothing is generated.
 #[proc_macro_attribute]

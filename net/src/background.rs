@@ -23,6 +23,14 @@ pub fn boxed<T>(
     Box::pin(future)
 }
 
+/// Makes and boxes a future in a stack frame of its own. Futures take kilobytes, and a caller of
+/// the client may have a small stack.
+#[doc(hidden)]
+#[inline(never)]
+pub fn boxed_from<F: Future>(make: impl FnOnce() -> F) -> Pin<Box<F>> {
+    Box::pin(make())
+}
+
 /// Tracks the tasks of one runtime that must finish even if no caller waits for them. Clones track
 /// the same tasks.
 #[derive(Debug, Clone)]
@@ -62,6 +70,9 @@ impl Background {
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<T> {
+        // Each wrapper would otherwise double the size of the future, and of its copies on the
+        // stack.
+        let work = boxed(work);
         self.unfinished.send_modify(|unfinished| *unfinished += 1);
         let done = TaskGuard(Arc::clone(&self.unfinished));
         self.runtime.spawn(boxed(async move {
@@ -138,7 +149,7 @@ impl<T: Clone + Send + Sync + 'static> SingleFlight<T> {
             return flight.clone();
         }
         let (sender, flight) = watch::channel(None);
-        let work = work();
+        let work = boxed_from(work);
         background.spawn(async move {
             sender.send_replace(Some(work.await));
         });

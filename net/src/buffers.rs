@@ -6,13 +6,47 @@ use std::sync::{Arc, Mutex};
 
 use mneme_host::sync::lock;
 
-use crate::limits::{LOCAL_BUFFER_BYTES_MIN, LOCAL_IDLE_BYTES_MAX};
+use crate::limits::{
+    BUFFER_POOL_BYTES, BUFFER_POOLS, LOCAL_BUFFER_BYTES_MIN, LOCAL_IDLE_BYTES_MAX,
+};
 
-/// The buffer pool of one thread, endpoint or link. The most recently used buffer is reused first,
+/// The buffer pool of one thread, core or link. The most recently used buffer is reused first,
 /// because it is still in the processor's caches.
-#[derive(Debug, Default)]
+#[derive(Debug)]
+#[repr(align(128))]
 pub(crate) struct Buffers {
     idle: Mutex<Vec<Vec<u8>>>,
+    idle_bytes_max: usize,
+}
+
+/// The pools of an endpoint, which many threads may use. Threads on different cores rarely share
+/// one.
+#[derive(Debug)]
+pub(crate) struct BuffersByCore([Arc<Buffers>; BUFFER_POOLS]);
+
+impl Default for Buffers {
+    fn default() -> Self {
+        Self::keeping(LOCAL_IDLE_BYTES_MAX)
+    }
+}
+
+impl Default for BuffersByCore {
+    fn default() -> Self {
+        Self(std::array::from_fn(|_| {
+            Arc::new(Buffers::keeping(BUFFER_POOL_BYTES))
+        }))
+    }
+}
+
+impl BuffersByCore {
+    pub(crate) const fn of(&self, core: u32) -> &Arc<Buffers> {
+        // The sizes of buffers decide those of reads, so a simulation must not depend on its core.
+        &self.0[if cfg!(mneme_simulation) {
+            0
+        } else {
+            core as usize % BUFFER_POOLS
+        }]
+    }
 }
 
 /// One buffer. Dropping it returns it to the pool.
@@ -23,6 +57,13 @@ pub(crate) struct Buffer {
 }
 
 impl Buffers {
+    const fn keeping(idle_bytes_max: usize) -> Self {
+        Self {
+            idle: Mutex::new(Vec::new()),
+            idle_bytes_max,
+        }
+    }
+
     /// Takes a buffer of at least `LOCAL_BUFFER_BYTES_MIN` bytes, with arbitrary contents.
     pub(crate) fn take(self: &Arc<Self>) -> Buffer {
         self.take_at_least(LOCAL_BUFFER_BYTES_MIN)
@@ -47,7 +88,7 @@ impl Buffers {
         let mut idle = lock(&self.idle);
         idle.push(buffer);
         let mut bytes: usize = idle.iter().map(Vec::len).sum();
-        while bytes > LOCAL_IDLE_BYTES_MAX {
+        while bytes > self.idle_bytes_max {
             bytes -= idle.remove(0).len();
         }
     }

@@ -18,8 +18,9 @@ use tokio::sync::Notify;
 
 use crate::limits::{POLLING_PAUSE_FACTOR, POLLING_PAUSE_MAX, YIELD_SLOW};
 
-/// Busy polling for one single-threaded runtime.
+/// Busy polling for one thread, or one single-threaded runtime.
 #[derive(Debug)]
+#[repr(align(128))]
 pub struct BusyPoll {
     waits: Waits,
     begun: Notify,
@@ -75,8 +76,7 @@ impl BusyPoll {
     pub async fn run(self: Arc<Self>) {
         loop {
             self.begun.notified().await;
-            while self.is_polling() {
-                self.yield_core();
+            while self.poll_again(|| 0) {
                 // If no other task is ready, the runtime polls for I/O events without sleeping.
                 tokio::task::yield_now().await;
             }
@@ -84,15 +84,34 @@ impl BusyPoll {
     }
 
     /// Whether the thread should poll again instead of sleeping.
-    pub(crate) fn is_polling(&self) -> bool {
-        self.waits.is_short() && self.waits.is_polling(self.now_ns())
+    #[doc(hidden)]
+    pub fn may_poll(&self) -> bool {
+        self.is_polling(self.now_ns())
     }
 
-    /// Lets other threads run between two polls.
-    pub(crate) fn yield_core(&self) {
+    fn is_polling(&self, now_ns: u64) -> bool {
+        self.waits.is_short() && self.waits.is_polling(now_ns)
+    }
+
+    /// If the thread should poll again instead of sleeping, lets other threads run and returns
+    /// true. `progress` counts the short pieces of work of its peers, whose sum makes neither the
+    /// yield slow nor the wait long.
+    #[doc(hidden)]
+    pub fn poll_again(&self, progress: impl Fn() -> u64) -> bool {
         let began_ns = self.now_ns();
+        if !self.is_polling(began_ns) {
+            return false;
+        }
+        let before = progress();
         std::thread::yield_now();
-        self.waits.note_yield(began_ns, self.now_ns());
+        let now_ns = self.now_ns();
+        let own_ns = (now_ns - began_ns) / (1 + progress() - before);
+        self.waits.note_yield(now_ns - own_ns, now_ns);
+        if let peers_ns @ 1.. = now_ns - began_ns - own_ns {
+            let later = |began: u64| began.checked_add(peers_ns);
+            let _ = (self.waits.began_ns).fetch_update(Ordering::Relaxed, Ordering::Relaxed, later);
+        }
+        true
     }
 
     fn now_ns(&self) -> u64 {
@@ -207,7 +226,7 @@ mod tests {
         let poll = BusyPoll::new(Duration::from_secs(3600));
         let is_woken = || std::pin::pin!(poll.begun.notified()).enable();
         poll.begin_direct();
-        assert!(poll.is_polling() && !is_woken());
+        assert!(poll.is_polling(poll.now_ns()) && !is_woken());
         poll.begin();
         assert!(is_woken());
     }

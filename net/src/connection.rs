@@ -6,6 +6,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use mneme_proto::frame::FrameKind;
 
+use crate::background::boxed_from;
 use crate::error::NetError;
 use crate::link::{Answer, Link};
 use crate::local::LocalLink;
@@ -49,7 +50,7 @@ impl Connection {
         deadline: Instant,
     ) -> Result<Answer, CallError> {
         Ok(match self {
-            Self::Quic(link) => link.call(kind, request, body, deadline).await?,
+            Self::Quic(link) => boxed_from(|| link.call(kind, request, body, deadline)).await?,
             Self::Tcp(tcp) => tcp.call_while_linked(kind, request, body, deadline).await?,
             Self::Local(link) => link.call(kind, request, body, deadline).await?,
             Self::Rdma(pair, wire) => pair.call_in(wire, kind, request, body, deadline).await?,

@@ -19,7 +19,7 @@ use tokio::time::timeout_at;
 
 use crate::background::Background;
 use crate::background::boxed;
-use crate::buffers::Buffers;
+use crate::buffers::{Buffers, BuffersByCore};
 use crate::cert::{CertError, Role};
 use crate::error::{HandshakeFault, NetError};
 use crate::guard::Guard;
@@ -28,6 +28,7 @@ use crate::identity::{Identity, Reload, Reloader};
 use crate::limits::{ACCEPT_QUEUE, MTU_BYTES_MAX, RESETS_APART};
 use crate::link::{CODE_CLOSED, CODE_STALE_SESSION, Link};
 use crate::options::{End, LinkOptions, Transports};
+use crate::rdma::current_cpu;
 use crate::resumption::{KnownPeers, Target};
 use crate::semaphore::FairSemaphore;
 use crate::socket::{self, SocketRuntime};
@@ -61,7 +62,7 @@ struct Inner {
     accepted: Vec<tokio::sync::Mutex<mpsc::Receiver<Link>>>,
     background: Background,
     /// The buffer pool for the TCP connections that accompany this endpoint's QUIC links.
-    buffers: Arc<Buffers>,
+    buffers: BuffersByCore,
     tasks: Mutex<Vec<AbortHandle>>,
 }
 
@@ -196,7 +197,7 @@ impl Endpoint {
             reloads_refused: AtomicU64::new(0),
             accepted: served.accepted,
             background: Background::current(),
-            buffers: Arc::default(),
+            buffers: BuffersByCore::default(),
             tasks: Mutex::new(served.tasks),
         });
         let watching = tokio::spawn(boxed(watch_files(Arc::downgrade(&inner), interval)));
@@ -217,8 +218,12 @@ impl Endpoint {
         &self.0.background
     }
 
-    pub(crate) fn buffers(&self) -> Arc<Buffers> {
-        Arc::clone(&self.0.buffers)
+    pub(crate) fn buffers(&self) -> &Arc<Buffers> {
+        self.0.buffers.of(current_cpu())
+    }
+
+    pub(crate) fn guard_ref(&self) -> &Guard {
+        &self.0.guard
     }
 
     /// Counts a handshake at this server's TCP port in the endpoint's statistics.
@@ -308,11 +313,21 @@ impl Endpoint {
             _ => self.0.to_nodes.towards(addr),
         });
         // The server name is ignored: the verifier checks principals, not host names.
-        let mut connecting = self
-            .0
-            .socket_towards(addr)?
-            .connect_with(config, addr, "mneme")
-            .map_err(|e| other(e.to_string()))?;
+        let socket = self.0.socket_towards(addr)?.clone();
+        let connect = move || {
+            socket
+                .connect_with(config, addr, "mneme")
+                .map_err(|e| e.to_string())
+        };
+        // That takes 45 KiB of stack, and a client's runtime may run on a caller's thread that has
+        // 64.
+        let connecting = match identity.principal().role.may_serve() || cfg!(mneme_simulation) {
+            true => connect(),
+            false => spawn_blocking(connect)
+                .await
+                .unwrap_or_else(|e| Err(e.to_string())),
+        };
+        let mut connecting = connecting.map_err(other)?;
 
         let not_after = identity.not_after();
         let connection = match timeout_at(deadline.into(), &mut connecting).await {

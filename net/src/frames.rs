@@ -1,7 +1,11 @@
 //! Frames on a QUIC stream: header first, limits checked, then the body as it arrives.
 
+use std::time::Instant;
+
 use bytes::{Buf, Bytes, BytesMut};
+use mneme_host::clock;
 use mneme_proto::frame::{FRAME_HEADER_BYTES, FrameError, FrameHeader, FrameKind};
+use mneme_proto::wire4;
 use quinn::{ReadError, RecvStream, SendStream, WriteError};
 use zerocopy::IntoBytes;
 
@@ -173,7 +177,18 @@ pub(crate) fn frame_parts(
     version: u16,
     kind: FrameKind,
     request: u64,
+    body: Vec<Bytes>,
+) -> Result<Vec<Bytes>, NetError> {
+    request_parts(version, kind, request, body, None)
+}
+
+/// Like [`frame_parts`]. A request for rows also tells the node how far away its `deadline` is.
+pub(crate) fn request_parts(
+    version: u16,
+    kind: FrameKind,
+    request: u64,
     mut body: Vec<Bytes>,
+    deadline: Option<Instant>,
 ) -> Result<Vec<Bytes>, NetError> {
     let bytes: u64 = body.iter().map(|part| part.len() as u64).sum();
     let limit = kind.body_bytes_max();
@@ -193,6 +208,11 @@ pub(crate) fn frame_parts(
         FrameHeader::new(kind, request, length)
     };
     header.version = version.into();
+    if let (FrameKind::Pull | FrameKind::Batch, Some(deadline)) = (kind, deadline)
+        && version > wire4::VERSION
+    {
+        header.set_time_left(deadline.saturating_duration_since(clock::now()));
+    }
     let mut parts = Vec::with_capacity(body.len() + 1);
     parts.push(Bytes::copy_from_slice(header.as_bytes()));
     parts.extend(body.into_iter().filter(|part| !part.is_empty()));

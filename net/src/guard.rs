@@ -52,9 +52,18 @@ impl Guard {
             .for_each(|link| link.revoke());
     }
 
-    /// The version of the revocation list. Cached [`Guard::has_revoked`] results expire with it.
-    pub(crate) fn lists(&self) -> u64 {
-        self.lists.load(Ordering::Acquire)
+    /// Like [`Guard::still_accepts`], but takes a lock only if the list of revocations has changed
+    /// since the version in `checked`.
+    pub(crate) fn accepts_cached(
+        &self,
+        certificate: &Certificate,
+        checked: &mut Option<u64>,
+    ) -> bool {
+        let lists = Some(self.lists.load(Ordering::Acquire));
+        if *checked != lists && !self.has_revoked(certificate) {
+            *checked = lists;
+        }
+        *checked == lists && clock::wall() < certificate.ends()
     }
 
     /// Whether a certificate is revoked.

@@ -220,8 +220,24 @@ pub const LOCAL_CONNECTIONS_PER_LINK: usize = 32;
 /// Pause before connecting again when the listener's backlog is full.
 pub const LOCAL_CONNECT_PAUSE: Duration = Duration::from_millis(1);
 
-/// Connections of one TCP link, and thus its concurrent calls. Further calls go over QUIC.
-pub const TCP_CONNECTIONS_PER_LINK: usize = 16;
+/// The most connections of one TCP link, and thus its concurrent calls: twice the serving threads
+/// of a large node. They are opened one at a time, while calls find none idle.
+pub const TCP_CONNECTIONS_PER_LINK: usize = 128;
+
+/// A call that finds all TCP connections busy takes QUIC if none becomes idle for this long.
+pub(crate) const TCP_CONNECTION_WAIT: Duration = Duration::from_millis(20);
+
+/// A TCP connection is closed if it owes the answer to an abandoned call and is silent this long.
+pub(crate) const TCP_DRAIN_SILENCE: Duration = Duration::from_secs(3);
+
+/// A runtime stops watching a socket that this many calls in a row have read without it.
+pub(crate) const TCP_DIRECT_CALLS_WATCHED: u8 = 8;
+
+/// The buffer pools for an endpoint's TCP connections.
+pub(crate) const BUFFER_POOLS: usize = 32;
+
+/// The idle bytes of each of these pools: enough for the frames that one pull has in flight.
+pub(crate) const BUFFER_POOL_BYTES: usize = 4 << 20;
 
 /// Connections that the kernel may hold for a TCP listener until they are accepted.
 pub const TCP_BACKLOG: i32 = 1024;

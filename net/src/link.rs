@@ -20,7 +20,7 @@ use crate::cert::{Certificate, Principal};
 use crate::date::utc;
 use crate::error::NetError;
 use crate::expiry::Dates;
-use crate::frames::{ReadFault, frame_parts, read_frame, write_frame};
+use crate::frames::{ReadFault, read_frame, request_parts, write_frame};
 use crate::limits::STREAMS_WIDENED_AT;
 use crate::request::Request;
 use crate::silence::{Peer, Silence};
@@ -281,7 +281,7 @@ impl Link {
             Ok(body) => body,
             Err(refusal) => return Ok(Answer::refused(request, &refusal)),
         };
-        let mut parts = frame_parts(wire.version, kind, request, body)?;
+        let mut parts = request_parts(wire.version, kind, request, body, Some(deadline))?;
         let mut waiting_for = "a stream slot";
         let exchange = async {
             let streams = self.connected().quic.open_bi().await;

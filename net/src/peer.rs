@@ -14,7 +14,7 @@ use crate::background::{Background, SingleFlight};
 use crate::cert::Role;
 use crate::endpoint::Endpoint;
 use crate::error::{NetError, unanswered};
-use crate::limits::{BUSY_PEER_PAUSE, CONNECT_SILENCE, FAILED_DIAL_KEPT};
+use crate::limits::{BUSY_PEER_PAUSE, CONNECT_SILENCE, FAILED_DIAL_KEPT, TCP_CONNECTION_WAIT};
 use crate::link::Link;
 use crate::retry::{Breaker, jittered};
 use crate::tcp::{TcpConnection, TcpLink, TcpMode};
@@ -181,13 +181,18 @@ impl PeerLink {
         let dial = || Arc::clone(&self.0).dial();
         match self.0.dialling.join(background, deadline, dial).await {
             Some(dialled) => dialled.and_then(|()| self.live().ok_or(NoLink::Closed)),
-            None if clock::since(asked) >= CONNECT_SILENCE => {
-                Err(NoLink::Unreachable(unanswered(&self.0.address)))
-            }
-            None => Err(NoLink::Deadline(match self.0.expected.role {
-                Role::Catalogue => "a connection to the member",
-                _ => "a connection to the node",
-            })),
+            None => Err(self.still_dialling(clock::since(asked))),
+        }
+    }
+
+    /// The error of a call whose deadline has passed after it `waited` this long for the link.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn still_dialling(&self, waited: Duration) -> NoLink {
+        match self.0.expected.role {
+            _ if waited >= CONNECT_SILENCE => NoLink::Unreachable(unanswered(&self.0.address)),
+            Role::Catalogue => NoLink::Deadline("a connection to the member"),
+            _ => NoLink::Deadline("a connection to the node"),
         }
     }
 
@@ -209,7 +214,7 @@ impl PeerLink {
     #[must_use]
     pub fn ready_tcp(&self) -> Option<TcpConnection> {
         let idle = self.idle_tcp();
-        if idle.is_none() && self.0.tcp.may_open() {
+        if idle.is_none() && self.may_open_tcp() {
             drop((self.0.tcp.opening).begin(&self.untracked(), || self.clone().fill_pool()));
         }
         idle
@@ -218,7 +223,60 @@ impl PeerLink {
     /// Reserves an idle TCP connection, if there is one.
     #[must_use]
     pub fn idle_tcp(&self) -> Option<TcpConnection> {
-        self.0.pool.load().as_ref()?.idle()
+        let pool = self.0.pool.load();
+        if pool.as_ref()?.has_failed() {
+            self.tcp_failed();
+            return None;
+        }
+        pool.as_ref()?.idle()
+    }
+
+    /// Like [`PeerLink::ready_tcp`], but waits for a busy connection or a new one for as long as
+    /// connections keep becoming idle. Returns `None` at once if none is open.
+    #[doc(hidden)]
+    pub async fn next_tcp(&self, deadline: Instant) -> Option<TcpConnection> {
+        let left = || deadline.saturating_duration_since(clock::now());
+        let patience = TCP_CONNECTION_WAIT.min(left() / 2);
+        while !left().is_zero() {
+            let idle = self.ready_tcp();
+            if idle.is_some()
+                || !self
+                    .0
+                    .pool
+                    .load_full()?
+                    .wait_for_idle(patience.min(left()))
+                    .await
+            {
+                return idle;
+            }
+        }
+        None
+    }
+
+    /// Whether TCP is neither suspended nor at a limit of connections.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn may_open_tcp(&self) -> bool {
+        let may_grow = |pool: &Arc<TcpLink>| pool.quic().is_closed() || pool.may_grow();
+        self.0.tcp.may_open() && self.0.pool.load().as_ref().is_none_or(may_grow)
+    }
+
+    /// Records that QUIC has answered a request which TCP has not. Calls avoid TCP until it answers
+    /// too. If it does not within seconds, it is suspended.
+    #[doc(hidden)]
+    pub fn suspect_tcp(&self) {
+        self.0.pool.load().iter().for_each(|pool| pool.suspect());
+    }
+
+    /// Whether calls avoid TCP after [`PeerLink::suspect_tcp`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_tcp_suspected(&self) -> bool {
+        self.0
+            .pool
+            .load()
+            .as_ref()
+            .is_some_and(|pool| pool.is_suspected())
     }
 
     /// Adds a TCP connection to the pool and waits until it is open, even if TCP is suspended.

@@ -22,25 +22,35 @@ struct ItemHeader {
 }
 
 /// The kind and body of a frame in a batch. In an answer, `None` stands for a push whose outcome
-/// the node does not know.
+/// the node does not know, or for a pull that would hold up the others and must be sent alone.
 pub type Item<B> = Option<(FrameKind, B)>;
 
 /// The body of a batch frame. The items' bodies are not copied.
 #[must_use]
 pub fn encode(items: Vec<Item<Vec<Bytes>>>) -> Vec<Bytes> {
-    let mut head = (items.len() as u32).to_le_bytes().to_vec();
-    let mut body = vec![Bytes::new()];
+    let bytes = |parts: &[Bytes]| parts.iter().map(Bytes::len).sum();
+    let sizes = items
+        .iter()
+        .map(|item| item.as_ref().map(|(kind, parts)| (*kind, bytes(parts))));
+    let mut body = vec![head(sizes)];
+    body.extend(items.into_iter().flatten().flat_map(|(_, parts)| parts));
+    body
+}
+
+/// The start of a batch's body, for items of these sizes. Their bodies follow it.
+#[doc(hidden)]
+pub fn head(items: impl ExactSizeIterator<Item = Item<usize>>) -> Bytes {
+    let mut head = Vec::with_capacity(size_of::<U32>() + items.len() * size_of::<ItemHeader>());
+    head.extend((items.len() as u32).to_le_bytes());
     for item in items {
-        let (kind, parts) = item.map_or((0, Vec::new()), |(kind, parts)| (kind as u32, parts));
+        let (kind, bytes) = item.map_or((0, 0), |(kind, bytes)| (kind as u32, bytes as u32));
         let header = ItemHeader {
             kind: kind.into(),
-            body_bytes: (parts.iter().map(Bytes::len).sum::<usize>() as u32).into(),
+            body_bytes: bytes.into(),
         };
         head.extend_from_slice(header.as_bytes());
-        body.extend(parts);
     }
-    body[0] = head.into();
-    body
+    head.into()
 }
 
 /// Whether a body from [`encode`] contains a push.

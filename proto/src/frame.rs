@@ -16,6 +16,8 @@
 //! control  = one rkyv archive (see `control`), CRC32C in the frame header
 //! ```
 
+use std::time::Duration;
+
 use mneme_macros::Word;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -94,7 +96,8 @@ pub struct FrameHeader {
     pub version: U16,
     /// A [`FrameKind`].
     pub kind: u8,
-    /// Reserved, 0.
+    /// In a pull or a batch of wire 5 or later, the time that its caller still waits, as an
+    /// exponent and a mantissa of 4 bits each. Otherwise 0.
     pub flags: u8,
     /// The request's number, which the answer echoes.
     pub request: U64,
@@ -199,6 +202,28 @@ impl FrameHeader {
             });
         }
         Ok((header, kind))
+    }
+
+    /// Records how long the caller still waits, rounded down by at most a sixteenth.
+    #[doc(hidden)]
+    pub fn set_time_left(&mut self, left: Duration) {
+        let units = (left.as_micros() / 16).clamp(17, 31 << 15) as u32;
+        let exponent = units.ilog2() - 4;
+        self.flags = (exponent * 16 + (units >> exponent) - 16) as u8;
+    }
+
+    /// How long the caller was still going to wait when it sent the request, if it has said so.
+    /// The largest code stands for any time over 16 s.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn time_left(&self) -> Option<Duration> {
+        match self.flags as u64 {
+            0 => None,
+            255 => Some(Duration::MAX),
+            code => Some(Duration::from_micros(
+                16 * ((16 + code % 16) << (code / 16)),
+            )),
+        }
     }
 
     /// Checks a control or refusal body against the header's CRC.
@@ -563,4 +588,24 @@ pub struct LoadView<'a> {
     pub rows: &'a [u8],
     /// The string id of each key; empty where keys are integers.
     pub ids: IdList<'a>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_time_left_is_rounded_down_by_at_most_a_sixteenth() {
+        let mut header = FrameHeader::new(FrameKind::Pull, 1, 0);
+        assert_eq!(header.time_left(), None);
+        let mut carried = |us| {
+            header.set_time_left(Duration::from_micros(us));
+            header.time_left().expect("it was set").as_micros()
+        };
+        for us in (272..16_000_000).step_by(997) {
+            assert!((us - us / 16..=us).contains(&(carried(us) as u64)), "{us}");
+        }
+        assert_eq!((carried(0), carried(20_000)), (272, 19_456));
+        assert_eq!(carried(17_000_000), Duration::MAX.as_micros());
+    }
 }

@@ -22,6 +22,8 @@ pub const OUT_OF_SERVICE: &str = "out of service";
 pub const BLOCK_NOT_REPLACED: &str = "no other copy has replaced it";
 /// All of `why` in the [`Refusal::Unavailable`] of a member that has never been in a Raft group.
 pub const NOT_FOUNDED: &str = "the catalogue is not founded yet";
+/// All of `why` in the [`Refusal::Unavailable`] of a pull that was dropped at its deadline.
+pub const EXPIRED: &str = "the pull's deadline passed while it waited at the node";
 /// Part of `why` in a [`Refusal::Snapshot`] whose cause is transient.
 pub const TAKE_AGAIN: &str = "take the snapshot again";
 /// As [`TAKE_AGAIN`], for a lane that has held pushes back for too long.
@@ -45,10 +47,12 @@ pub enum Code {
     SnapshotDamaged = 4,
     /// A block of rows on disk is bad, and no copy could replace it.
     BadBlock = 5,
+    /// A pull has waited at the node for about as long as its caller would.
+    Expired = 6,
 }
 
 /// Each code with the tag of its variant, and a phrase that stands for it.
-const PHRASES: [(Code, u16, &str); 7] = [
+const PHRASES: [(Code, u16, &str); 8] = [
     (Code::OutOfService, UNAVAILABLE_CODES, OUT_OF_SERVICE),
     (Code::NotFounded, UNAVAILABLE_CODES, NOT_FOUNDED),
     (Code::BadBlock, UNAVAILABLE_CODES, BLOCK_NOT_REPLACED),
@@ -56,6 +60,7 @@ const PHRASES: [(Code, u16, &str); 7] = [
     (Code::SnapshotTransient, SNAPSHOT_CODES, PUSHES_WAITED),
     (Code::SnapshotTransient, SNAPSHOT_CODES, LANE_FORGOTTEN),
     (Code::SnapshotDamaged, SNAPSHOT_CODES, IS_DAMAGED),
+    (Code::Expired, UNAVAILABLE_CODES, EXPIRED),
 ];
 
 fn codes_in(why: &str, tag: u16) -> impl Iterator<Item = Code> {

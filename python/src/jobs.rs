@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use futures::FutureExt;
 use futures::future::{AbortHandle, Abortable};
 use mneme_client::{
-    ClientError, PullOptions, PushMode, PushReport, PushSettings, Status, Table, Values, together,
+    ClientError, PullOptions, PushMode, PushReport, PushSettings, Status, Table, TablePull, Values,
+    pull_many, together,
 };
 use mneme_host::sync::lock;
 use mneme_proto::schema::Dtype;
@@ -77,45 +78,69 @@ enum CallOutput {
     Report(PushReport),
 }
 
-impl Call {
-    async fn make(self, table: Table) -> Result<CallOutput, ClientError> {
-        match self {
-            Self::Pull { keys, options } => {
-                let mut rows = vec![0; keys.len() * table.pulled_row_bytes(&options)];
-                let statuses = match &keys.strings {
-                    Some(ids) => table.pull_strings(ids, &mut rows, &options).await,
-                    None => table.pull(&keys.numbers, &mut rows, &options).await,
-                }?;
-                Ok(CallOutput::Rows(rows, statuses))
-            }
-            Self::Push {
-                mode,
-                keys,
-                values,
-                settings,
-            } => {
-                let values = values.lend();
-                let settings = &settings;
-                let pushed = match &keys.strings {
-                    Some(ids) => {
-                        table
-                            .push_strings_with_settings(mode, ids, values, settings)
-                            .await
-                    }
-                    None => {
-                        table
-                            .push_with_settings(mode, &keys.numbers, values, settings)
-                            .await
-                    }
-                };
-                pushed.map(CallOutput::Report)
-            }
+/// Makes the calls of one job. Pulls of several tables are one call of the client.
+async fn make_all(calls: Vec<(Table, Call)>) -> Vec<Result<CallOutput, ClientError>> {
+    let mut buffers = vec![Vec::new(); calls.len()];
+    let mut pulls = Vec::new();
+    for ((table, call), rows) in calls.iter().zip(&mut buffers) {
+        if let Call::Pull { keys, options } = call {
+            *rows = vec![0; keys.len() * table.pulled_row_bytes(options)];
+            pulls.push(TablePull::new(table, keys.lend(), rows).options(*options));
         }
+    }
+    if pulls.is_empty() {
+        return together(calls.into_iter().map(|(table, call)| call.push(table))).await;
+    }
+    let pulled = pull_many(pulls).await.into_iter().zip(buffers);
+    pulled
+        .map(|(statuses, rows)| Ok(CallOutput::Rows(rows, statuses?)))
+        .collect()
+}
+
+impl Call {
+    /// The memory that a push's copies take.
+    fn bytes(&self) -> usize {
+        let Self::Push { keys, values, .. } = self else {
+            return 0;
+        };
+        let ids: usize = keys.strings.iter().flatten().map(String::len).sum();
+        ids + keys.len() * size_of::<u64>()
+            + match values {
+                OwnedValues::F32(numbers) => size_of_val(&numbers[..]),
+                OwnedValues::Of(_, bytes) | OwnedValues::Rows(bytes) => bytes.len(),
+                OwnedValues::None => 0,
+            }
+    }
+
+    async fn push(self, table: Table) -> Result<CallOutput, ClientError> {
+        let Self::Push {
+            mode,
+            keys,
+            values,
+            settings,
+        } = &self
+        else {
+            unreachable!("a job has pulls or pushes")
+        };
+        let values = values.lend();
+        let pushed = match &keys.strings {
+            Some(ids) => {
+                table
+                    .push_strings_with_settings(*mode, ids, values, settings)
+                    .await
+            }
+            None => {
+                table
+                    .push_with_settings(*mode, &keys.numbers, values, settings)
+                    .await
+            }
+        };
+        pushed.map(CallOutput::Report)
     }
 }
 
-/// Begins calls on tables of one client, which may share frames. Their jobs end together and in
-/// order, and cancelling one cancels all.
+/// Begins pulls, or pushes, on tables of one client, which may share frames. Their jobs end
+/// together and in order, and cancelling one cancels all.
 ///
 /// # Errors
 /// The operating system cannot start the thread for background calls.
@@ -123,25 +148,33 @@ pub fn begin(py: Python<'_>, calls: Vec<(Arc<Opened>, Call)>) -> PyResult<Vec<Jo
     let Some(live) = calls.first().map(|(opened, _)| Arc::clone(&opened.live)) else {
         return Ok(Vec::new());
     };
-    let spawn = live.own(py)?.spawner().map_err(|error| {
-        let line = format!("no thread for background calls: {error}");
-        errors::plain(py, "UnavailableError", line)
-    })?;
+    let pulled_keys = calls.iter().map(|(_, call)| match call {
+        Call::Pull { keys, .. } => Some(keys.len()),
+        Call::Push { .. } => None,
+    });
+    let spawn = live
+        .own(py)?
+        .spawner_for(pulled_keys.sum())
+        .map_err(|error| {
+            let line = format!("no thread for background calls: {error}");
+            errors::plain(py, "UnavailableError", line)
+        })?;
     let (abort, aborted) = AbortHandle::new_pair();
     let mut jobs = Vec::new();
     let mut guards = Vec::new();
     let mut running = Vec::new();
     for (opened, call) in calls {
         let state = Arc::<State>::default();
-        running.push(call.make(opened.table(py)?.to_async()));
         guards.push(EndGuard(Arc::clone(&state)));
         jobs.push(Job {
             own: ProcessLocal::new((state, abort.clone())),
             origin: opened.origin(),
+            bytes: call.bytes(),
         });
+        running.push((opened.table(py)?.to_async(), call));
     }
     let all = async move {
-        let outcomes = together(running).await;
+        let outcomes = make_all(running).await;
         for (guard, outcome) in guards.iter().zip(outcomes) {
             guard.0.end(Some(outcome));
         }
@@ -196,6 +229,9 @@ impl Drop for EndGuard {
 pub struct Job {
     own: ProcessLocal<(Arc<State>, AbortHandle)>,
     origin: Origin,
+    /// The memory that a push's copies of its arrays take.
+    #[pyo3(get)]
+    bytes: usize,
 }
 
 impl Job {

@@ -61,6 +61,10 @@ impl Link {
         match &*connection {
             // Another thread has connected meanwhile.
             Connection::Made(theirs) if theirs.get().is_some() => Ok(theirs.clone()),
+            Connection::Closed => {
+                drop(connection);
+                self.live(py)
+            }
             _ => {
                 *connection = Connection::Made(made.clone());
                 Ok(made)

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import signal
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 
 import mneme
 import numpy as np
+import pytest
 
 
 def test_a_call_that_waits_holds_nobody_up(own_cluster: mneme.Embedded) -> None:
@@ -81,3 +84,69 @@ def test_threads_share_a_client_with_io_threads() -> None:
         assert table.pull([1]).tolist() == [[200]]
         names = {path.read_text() for path in Path("/proc/self/task").glob("*/comm")}
         assert {"mneme-io-0\n", "mneme-io-1\n"} <= names
+
+
+@pytest.fixture
+def hasty_switches():
+    before = sys.getswitchinterval()
+    sys.setswitchinterval(1e-6)
+    yield
+    sys.setswitchinterval(before)
+
+
+def test_every_flush_reports_its_failed_push(cluster, name, hasty_switches) -> None:
+    def work(number):
+        table = cluster.create_table(f"{name}{number}", "dense", 1, rows=4, durability="memory")
+        for _ in range(60):
+            for row in [9] * 20:
+                table.push_async([row], [[1.0]], mode="add")
+            with pytest.raises(mneme.OutOfRangeError) as failed:
+                table.flush()
+            assert len(failed.value.others) == 19
+
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(work, range(8)))
+
+
+def test_threads_that_wait_for_one_call_all_get_its_rows(cluster, name, hasty_switches) -> None:
+    table = cluster.create_table(name, dim=1, durability="memory")
+    with ThreadPoolExecutor(8) as pool:
+        for _ in range(200):
+            calls = [table.pull_async([1], out=np.ones((1, 1), "f4"))] * 8
+            assert all(rows.shape == (1, 1) for rows in pool.map(mneme.Call.result, calls))
+
+
+def test_background_pushes_wait_at_a_bound_in_bytes(own_cluster, monkeypatch) -> None:
+    monkeypatch.setattr(mneme.calls, "QUEUED_BYTES_MAX", 1 << 20, raising=False)
+    table = own_cluster.create_table("t", dim=256, durability="memory")
+    keys, half_a_mib = np.arange(512), np.ones((512, 256), "f4")
+    own_cluster._process.send_signal(signal.SIGSTOP)
+    try:
+        calls = [table.push_async(keys, half_a_mib, deadline=0.5) for _ in range(3)]
+        assert calls[0].done()
+        with pytest.raises(mneme.MnemeError):
+            table.flush()
+    finally:
+        own_cluster._process.send_signal(signal.SIGCONT)
+
+
+def test_a_flush_fails_if_a_close_gives_up_its_push(own_cluster, monkeypatch) -> None:
+    monkeypatch.setattr(mneme.calls, "QUIET_S", 0.01)
+    table = own_cluster.create_table("t", dim=1, durability="memory")
+    own_cluster._process.send_signal(signal.SIGSTOP)
+    call = table.push_async([1], [[1.0]], deadline=30)
+    job = call._job
+
+    def close_meanwhile(_timeout):
+        call._job = job
+        with pytest.warns(RuntimeWarning):
+            mneme.calls.drain([own_cluster._pushes])
+        job.cancel()
+        job.wait()
+
+    call._job = SimpleNamespace(wait=close_meanwhile)
+    try:
+        with pytest.raises(mneme.MnemeError, match="given up"):
+            table.flush()
+    finally:
+        own_cluster._process.send_signal(signal.SIGCONT)

@@ -2,27 +2,28 @@
 //! thread between calls.
 //!
 //! Some work outlives the call that started it, such as a connection attempt or a prefetch. The
-//! background thread drives that work at once. It also takes over when no call has come for a
+//! background thread drives that work at once. It also takes over when no call has driven it for a
 //! while, so that links survive a slow training step, and stops when the next call comes.
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::thread;
 use std::time::Duration;
 
+use futures::FutureExt;
 use mneme_net::BusyPoll;
 use mneme_net::background::Background;
 use tokio::runtime::Runtime;
 use tokio::sync::{Notify, oneshot};
 
 use super::jobs::Jobs;
-use crate::clock::now_ns;
 use crate::cluster::ClusterLinks;
 use crate::error::ClientError;
-use crate::interrupt::{Interrupts, block_on};
-use crate::limits::{BACKGROUND_DRIVES_AFTER, TENDED_EVERY, TENDED_TURNS};
+use crate::interrupt::Interrupts;
+use crate::limits::{TENDED_EVERY, THREAD_STRIPES};
+use crate::pull::counts::stripe;
 
 /// A runtime on the callers' thread. All handles of a client share it.
 pub(crate) struct Driver {
@@ -32,8 +33,8 @@ pub(crate) struct Driver {
     pub(super) runtime: Arc<Runtime>,
     pub(super) busy: Arc<BusyPoll>,
     pub(super) jobs: Jobs,
-    /// When [`Driver::maintain`] next runs the runtime.
-    maintain_at_ns: AtomicU64,
+    /// Busy polling outside the runtime, for each stripe of threads.
+    polling: Vec<Arc<BusyPoll>>,
     /// Asks the background thread to drive until no task is left. At most one request waits.
     thread: SyncSender<Background>,
     pub(super) pause: Arc<Pause>,
@@ -75,7 +76,8 @@ impl fmt::Debug for Driver {
 
 impl Driver {
     pub(super) fn new(runtime: Runtime, cluster: &ClusterLinks) -> Self {
-        let busy = BusyPoll::new(Duration::from_micros(cluster.config.busy_poll_us));
+        let polling = || BusyPoll::new(Duration::from_micros(cluster.config.busy_poll_us));
+        let busy = polling();
         runtime.spawn(Arc::clone(&busy).run());
         let runtime = Arc::new(runtime);
         let pause = Arc::default();
@@ -84,7 +86,7 @@ impl Driver {
             runtime,
             busy,
             jobs: Jobs::default(),
-            maintain_at_ns: AtomicU64::new(0),
+            polling: (0..THREAD_STRIPES).map(|_| polling()).collect(),
             interrupts: Interrupts::of(&cluster.config),
             background: cluster.endpoint.background().clone(),
             pause,
@@ -99,8 +101,6 @@ impl Driver {
         self.busy.begin();
         let output = self.call(call);
         self.busy.end();
-        // A pull in place, or one that the cache answers, ends before the runtime polls a socket.
-        self.maintain(now_ns());
         output
     }
 
@@ -109,8 +109,8 @@ impl Driver {
         &self,
         call: impl Future<Output = Result<T, ClientError>>,
     ) -> Result<T, ClientError> {
-        self.pause.end();
-        let output = self.interrupts.block_on(&self.runtime, call);
+        let resume = || self.pause.end();
+        let output = self.interrupts.block_on(&self.runtime, &resume, call);
         self.hand_over_tasks();
         output
     }
@@ -122,7 +122,7 @@ impl Driver {
         }
     }
 
-    fn wake_background_thread(&self) {
+    pub(super) fn wake_background_thread(&self) {
         self.pause.end();
         // If the channel is full, the request that waits there covers the new tasks too. If there
         // is no background thread, the work continues during the next call.
@@ -131,7 +131,9 @@ impl Driver {
 
     /// Drives a call to its end, ignoring interrupts.
     pub(crate) fn uninterrupted<T>(&self, call: impl Future<Output = T>) -> T {
-        block_on(&self.runtime, call)
+        let never = Interrupts::default();
+        let output = never.block_on(&self.runtime, &|| self.pause.end(), call.map(Ok));
+        output.expect("nothing interrupts it")
     }
 
     /// Has the background thread drive the runtime until the sender of `channel` is dropped.
@@ -140,27 +142,8 @@ impl Driver {
         self.wake_background_thread();
     }
 
-    /// Records a call that bypassed the runtime and read its TCP socket itself. This keeps the
-    /// background thread from driving the runtime, where each TCP answer would wake that thread.
-    pub(super) fn called_directly(&self) {
-        self.pause.end();
-        self.maintain(now_ns());
-    }
-
-    /// Runs the runtime briefly, at most once per `TENDED_EVERY`. Pulls that need no runtime would
-    /// otherwise starve the links and the catalogue watch until the background thread takes over.
-    pub(super) fn maintain(&self, at_ns: u64) {
-        if at_ns >= self.maintain_at_ns.load(Ordering::Relaxed)
-            && !self.pause.begun.load(Ordering::Relaxed)
-        {
-            let next_ns = at_ns + TENDED_EVERY.as_nanos() as u64;
-            self.maintain_at_ns.store(next_ns, Ordering::Relaxed);
-            self.runtime.block_on(async {
-                for _ in 0..TENDED_TURNS {
-                    tokio::task::yield_now().await;
-                }
-            });
-        }
+    pub(super) fn polling_of_thread(&self) -> &BusyPoll {
+        &self.polling[stripe()]
     }
 }
 
@@ -179,7 +162,7 @@ fn start(runtime: Arc<Runtime>, pause: Arc<Pause>) -> SyncSender<Background> {
 
 fn drive(runtime: &Runtime, work: &Receiver<Background>, pause: &Pause) {
     loop {
-        match work.recv_timeout(BACKGROUND_DRIVES_AFTER) {
+        match work.recv_timeout(TENDED_EVERY) {
             Ok(background) => runtime.block_on(background.idle()),
             Err(RecvTimeoutError::Timeout) if pause.called.swap(false, Ordering::Relaxed) => {}
             Err(RecvTimeoutError::Timeout) => {
@@ -199,6 +182,7 @@ mod tests {
     use std::task::{Context, Wake, Waker};
 
     use super::*;
+    use crate::clock::now_ns;
     use crate::config::ClientConfig;
 
     /// A waker whose channel closes when the future that stores it is freed.
@@ -221,9 +205,33 @@ mod tests {
             runtime,
             busy: BusyPoll::new(Duration::ZERO),
             jobs: Jobs::default(),
-            maintain_at_ns: AtomicU64::new(0),
+            polling: Vec::new(),
             pause,
         }
+    }
+
+    /// A call computes, as the merge of a large push does, until another thread's call has ended.
+    #[test]
+    fn a_call_that_computes_holds_up_no_other() {
+        let driver = Arc::new(driver());
+        let (other, (ended, has_ended)) = (Arc::clone(&driver), mpsc::channel());
+        let computing = driver.call(async {
+            thread::spawn(move || {
+                ended.send(other.call(other.runtime.spawn(async {}).map(Ok)).is_ok())
+            });
+            Ok(has_ended.recv_timeout(Duration::from_secs(10)))
+        });
+        assert_eq!(computing.ok(), Some(Ok(true)));
+    }
+
+    #[test]
+    fn a_job_that_computes_holds_up_no_small_pull() {
+        let driver = Arc::new(driver());
+        let (_computing, computed) = mpsc::channel::<()>();
+        let (ended, has_ended) = mpsc::channel();
+        driver.spawner(false).expect("a thread")(Box::pin(async move { _ = computed.recv() }));
+        driver.spawner(true).expect("a thread")(Box::pin(async move { _ = ended.send(()) }));
+        assert_eq!(has_ended.recv_timeout(Duration::from_secs(10)), Ok(()));
     }
 
     /// Each job keeps its thread busy, as the merge of a large push does, and then waits.
@@ -235,7 +243,7 @@ mod tests {
                 tokio::task::yield_now().await;
             }
         }));
-        let spawn = driver.spawner().expect("a thread");
+        let spawn = driver.spawner(false).expect("a thread");
         let (sender, has_finished) = mpsc::channel();
         for _ in 0..1000 {
             let task = Arc::clone(&task);

@@ -10,7 +10,7 @@ use std::io;
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak, mpsc};
-use std::task::{Context, Poll, Wake, Waker};
+use std::task::{Context, Poll, Waker};
 use std::thread;
 
 use futures::channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded};
@@ -18,18 +18,21 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use mneme_host::clock;
+use mneme_proto::limits::FRAME_KEYS_MAX;
 use tokio::runtime::Runtime;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::oneshot;
 
 use super::{Client, Driver, Table};
 use crate::limits::JOB_BURST_MAX;
+use crate::signal::Signal;
 
 type Job = BoxFuture<'static, ()>;
 
-/// The queue of the thread that polls jobs. The first job starts that thread.
+/// The queues of the threads that poll jobs. The first job of each starts its thread.
 #[derive(Default)]
 pub(super) struct Jobs {
-    queue: OnceLock<UnboundedSender<Job>>,
+    /// Small pulls have the second one, so that no large push makes them miss their deadlines.
+    queues: [OnceLock<UnboundedSender<Job>>; 2],
     /// The number of jobs that have not been polled yet.
     queued: AtomicUsize,
     /// The number of jobs that have been polled and have not ended.
@@ -49,7 +52,13 @@ impl Client {
     /// goes on when the client is dropped.
     #[doc(hidden)]
     pub fn spawner(&self) -> io::Result<impl Fn(Job)> {
-        self.driver.spawner()
+        self.driver.spawner(false)
+    }
+
+    /// Like [`Client::spawner`]. A job that only pulls names its number of keys, and has no order.
+    #[doc(hidden)]
+    pub fn spawner_for(&self, pulled_keys: Option<usize>) -> io::Result<impl Fn(Job)> {
+        (self.driver).spawner(pulled_keys.is_some_and(|keys| keys <= FRAME_KEYS_MAX as usize))
     }
 
     /// Waits until the jobs so far have been polled once, so that a blocking push is ordered after
@@ -67,8 +76,9 @@ impl Client {
 }
 
 impl Driver {
-    pub(super) fn spawner(self: &Arc<Self>) -> io::Result<impl Fn(Job)> {
-        let Jobs { queue, queued, .. } = &self.jobs;
+    pub(super) fn spawner(self: &Arc<Self>, is_small_pull: bool) -> io::Result<impl Fn(Job)> {
+        let Jobs { queues, queued, .. } = &self.jobs;
+        let queue = &queues[usize::from(is_small_pull)];
         let queue = match queue.get() {
             Some(queue) => queue,
             None => {
@@ -103,20 +113,11 @@ fn start(driver: &Arc<Driver>) -> io::Result<UnboundedSender<Job>> {
     Ok(queue)
 }
 
-/// Notified when a job arrives or can make progress.
-struct Woken(Notify);
-
-impl Wake for Woken {
-    fn wake(self: Arc<Self>) {
-        self.0.notify_one();
-    }
-}
-
 /// Polls the jobs outside `block_on`. There a blocking call can take the runtime over, and tokio's
 /// coop budget cannot cut a job's first poll short, which would let a later push overtake it.
 fn poll_jobs(runtime: &Runtime, driver: &Weak<Driver>, mut queue: UnboundedReceiver<Job>) {
     let _within = runtime.enter();
-    let woken = Arc::new(Woken(Notify::new()));
+    let woken = Arc::<Signal>::default();
     let waker = Waker::from(Arc::clone(&woken));
     let cx = &mut Context::from_waker(&waker);
     let mut jobs = FuturesUnordered::new();
@@ -153,11 +154,7 @@ fn poll_jobs(runtime: &Runtime, driver: &Weak<Driver>, mut queue: UnboundedRecei
             background_drives = Some(sender);
         }
         if is_queue_empty {
-            runtime.block_on(async {
-                // Sockets and timers get a turn even if a job is always ready.
-                tokio::task::yield_now().await;
-                woken.0.notified().await;
-            });
+            runtime.block_on(woken.wait());
             busy_since = clock::now();
         }
     }

@@ -19,11 +19,28 @@ impl Client {
         &self,
         pulls: Vec<TablePull<'_, Table>>,
     ) -> Vec<Result<Vec<Status>, ClientError>> {
-        let calls = pulls.into_iter().map(|pull| async move {
-            let table = self.own(pull.table)?;
-            pull.run(table).await
-        });
-        self.wait_for_all(calls)
+        if pulls.iter().any(TablePull::pushes) {
+            return self.wait_for_all(pulls.into_iter().map(|pull| async move {
+                let table = self.own(pull.table)?;
+                pull.run(table).await
+            }));
+        }
+        let statuses = &mut Vec::new();
+        let results = self.pull_many_into(pulls, statuses);
+        results.map(|own| own.map(Vec::from)).collect()
+    }
+
+    /// [`Client::pull_many`] by integer keys, without an allocation for each table. It is for
+    /// bindings.
+    #[doc(hidden)]
+    pub fn pull_many_into<'t, 's>(
+        &self,
+        mut pulls: Vec<TablePull<'t, Table>>,
+        statuses: &'s mut Vec<Status>,
+    ) -> impl Iterator<Item = Result<&'s [Status], ClientError>> + use<'t, 's> {
+        let own = |table| Ok(self.own(table)?);
+        let outcomes = (self.driver).pull(&mut TablePull::call(&mut pulls, statuses, own));
+        TablePull::finish(pulls, outcomes, statuses)
     }
 
     /// Pushes to several tables in shared frames, not atomically, and returns each result in order:

@@ -1,11 +1,10 @@
 //! The blocking client, for callers without an async runtime.
-//!
-//! It owns a current-thread runtime and drives it from within each call, so that a call makes
-//! no hop to another thread or task. A pull of rows that are mapped here does not even enter the
-//! runtime. Between calls a thread of the client keeps its links and maps alive.
+//! A call runs on its caller's thread. Pulls in place and over TCP need nothing else. Other calls
+//! drive the client's runtime while they wait. When none does, a thread of the client keeps its
+//! links and maps alive.
 //!
 //! Create one [`Client`] for all threads of a process, because every client costs each node a link.
-//! If the threads move more rows than one core can decrypt, set [`ClientConfig::io_threads`]. Do
+//! If one call moves more rows than a core can decrypt, set [`ClientConfig::io_threads`]. Do
 //! not use or drop it within an async runtime.
 //!
 //! The methods are those of the async types. A call that waits also fails with
@@ -111,7 +110,7 @@ impl Client {
             .map_err(|e| ConfigError::value("runtime", e))?;
         let interrupts = Interrupts::of(&settings.config);
         let connecting = crate::Client::connect_with_settings(settings);
-        let inner = interrupts.block_on(&runtime, connecting)?;
+        let inner = interrupts.block_on(&runtime, &|| (), connecting)?;
         let driver = Arc::new(Driver::new(runtime, inner.cluster()));
         Ok(Self { inner, driver })
     }

@@ -1,111 +1,80 @@
-//! The bodies of the blocking pulls. They enter the runtime only if neither mapped memory nor an
-//! idle TCP connection can answer on the caller's thread.
+//! The blocking driver of pulls. While a call needs only mapped memory, the row cache and open TCP
+//! connections, the caller's thread does all its work and never enters the runtime.
 
-use mneme_proto::frame::{Missing, Status};
-use zerocopy::IntoBytes;
+use std::sync::Arc;
+use std::task::{Context, Waker};
+
+use futures::FutureExt;
+use mneme_host::clock;
+use mneme_net::tcp::SentCall;
+use tokio::time::timeout;
 
 use super::Table;
-use crate::error::ClientError;
-use crate::options::PullOptions;
-use crate::pull::check_missing;
-use crate::pull::direct::DirectPull;
-use crate::pull::in_place::FastPull;
-use crate::table::strings::with_string_ids;
+use super::driver::Driver;
+use crate::limits::{DIRECT_WAIT, FRAME_ROWS_BYTES};
+use crate::pull::call::Call;
+use crate::pull::{Outcome, PullArgs};
+use crate::signal::Signal;
+
+impl Driver {
+    pub(super) fn pull(&self, call: &mut Call<'_>) -> Vec<Outcome> {
+        let signal = Arc::<Signal>::default();
+        let waker = Waker::from(Arc::clone(&signal));
+        let busy = self.polling_of_thread();
+        let mut _within = None;
+        busy.begin_direct();
+        while call.poll(&mut Context::from_waker(&waker)).is_pending() {
+            let Some(mut wait) = call.direct_wait() else {
+                tracing::debug!("the pull goes on with the runtime");
+                _within = Some(self.runtime.enter());
+                self.pull_with_runtime(call);
+                break;
+            };
+            let spins = || wait.spins_until.is_some_and(|at| clock::now() < at) && busy.may_poll();
+            let polls = || busy.poll_again(|| wait.coalescer.arrivals());
+            if !wait.sockets.is_empty() {
+                SentCall::wait_for_any(&mut wait.sockets, || spins() || polls(), wait.until);
+                continue;
+            }
+            while !signal.is_set() && polls() && clock::now() < wait.until {}
+            signal.sleep(wait.until);
+        }
+        busy.end();
+        if call.abandon_requests() {
+            // Not left to the jobs' thread, which may be busy: other callers wait for a shared
+            // frame.
+            self.wake_background_thread();
+        }
+        call.outcomes().collect()
+    }
+
+    fn pull_with_runtime(&self, call: &mut Call<'_>) {
+        // A small call computes too little to hold others up, and wakes tasks faster from within.
+        if call.bytes <= FRAME_ROWS_BYTES {
+            self.pause.end();
+            self.busy.begin();
+            let ended = self.runtime.block_on(timeout(DIRECT_WAIT, call.run()));
+            self.busy.end();
+            if ended.is_ok() {
+                return self.hand_over_tasks();
+            }
+        }
+        // After an interrupt, the outcomes say so.
+        let _ = self.busy_poll(call.run().map(Ok));
+    }
+
+    fn pull_one(&self, args: PullArgs<'_>) -> Outcome {
+        let mut call = Call::new(1);
+        call.add(args);
+        self.pull(&mut call).swap_remove(0)
+    }
+}
 
 impl Table {
-    #[inline]
-    pub(crate) fn blocking_pull(
-        &self,
-        keys: &[u64],
-        out: &mut [u8],
-        options: &PullOptions,
-    ) -> Result<Vec<Status>, ClientError> {
-        let mut statuses = vec![Status::Missing; keys.len()];
-        self.pull_into(keys, out, &mut statuses, options)?;
-        Ok(statuses)
-    }
-
-    #[inline]
-    pub(crate) fn blocking_pull_into(
-        &self,
-        keys: &[u64],
-        out: &mut [u8],
-        statuses: &mut [Status],
-        options: &PullOptions,
-    ) -> Result<(), ClientError> {
-        let _span = self.inner.pull_span(keys).entered();
-        // Rows that are mapped here need no runtime.
-        let progress = match self.inner.try_pull_mapped(keys, out, statuses, options) {
-            FastPull::Done(result, at_ns) => {
-                self.driver.maintain(at_ns);
-                return result;
-            }
-            FastPull::Partial(progress) => Some(progress),
-            FastPull::Miss => None,
-        };
-        let table = &self.inner;
-        let mut options = *options;
-        if progress.is_none() {
-            match table.pull_direct(keys, out, statuses, &options, &self.driver.busy) {
-                DirectPull::Done => {
-                    self.driver.called_directly();
-                    return check_missing(keys, statuses, options.missing);
-                }
-                DirectPull::Failed(took) => {
-                    options.deadline = Some(table.deadline_of(&options).saturating_sub(took));
-                }
-                DirectPull::Skipped => {}
-            }
-        }
-        self.driver
-            .busy_poll(table.finish_pull(keys, out, statuses, &options, progress))
-    }
-
-    #[inline]
-    pub(crate) fn blocking_pull_f32(
-        &self,
-        keys: &[u64],
-        out: &mut [f32],
-        options: &PullOptions,
-    ) -> Result<Vec<Status>, ClientError> {
-        let Some(widening) = self.inner.widening(keys.len(), out.len(), options)? else {
-            return self.pull(keys, out.as_mut_bytes(), options);
-        };
-        let mut rows = widening.rows();
-        let statuses = self.pull(keys, &mut rows, options)?;
-        widening.widen(&rows, out);
-        Ok(statuses)
-    }
-
-    #[inline]
-    pub(crate) fn blocking_pull_strings(
-        &self,
-        ids: &[impl AsRef<str>],
-        out: &mut [u8],
-        options: &PullOptions,
-    ) -> Result<Vec<Status>, ClientError> {
-        if options.missing == Missing::Init {
-            return self
-                .driver
-                .busy_poll(self.inner.pull_strings(ids, out, options));
-        }
-        let pulled = self.pull(&self.inner.keys_of(ids)?, out, options);
-        pulled.map_err(|error| with_string_ids(error, ids))
-    }
-
-    #[inline]
-    pub(crate) fn blocking_pull_strings_f32(
-        &self,
-        ids: &[impl AsRef<str>],
-        out: &mut [f32],
-        options: &PullOptions,
-    ) -> Result<Vec<Status>, ClientError> {
-        if options.missing == Missing::Init {
-            return self
-                .driver
-                .busy_poll(self.inner.pull_strings_f32(ids, out, options));
-        }
-        let pulled = self.pull_f32(&self.inner.keys_of(ids)?, out, options);
-        pulled.map_err(|error| with_string_ids(error, ids))
+    #[inline(always)]
+    pub(crate) fn run_pull(&self, mut args: PullArgs<'_>) -> Outcome {
+        let _span = self.inner.pull_span(args.keys).entered();
+        args.read_in_place()
+            .unwrap_or_else(|| self.driver.pull_one(args))
     }
 }

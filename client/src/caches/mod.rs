@@ -543,7 +543,7 @@ fn predict_ns(link: &NodeLink, path: Transport, pieces: u64, bytes: u64) -> u64 
         (Transport::Local, Some(cost)) => (cost, &link.local.rows),
         (Transport::Rdma, _) => (&link.rdma.reads.cost, &link.rdma.reads.observed),
         (Transport::Tcp | Transport::TcpClear, _) => (&link.tcp.cost, &link.tcp.observed),
-        _ => (&link.route.cost, &link.observed),
+        _ => (&link.route.cost, &link.quic.observed),
     };
     let [by_socket, by_quic] = link.estimate_frames(0, 0);
     let request = match path == Transport::Local && link.local.offer().is_some() {

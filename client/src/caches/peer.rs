@@ -19,9 +19,9 @@ use super::protocol::{Fault, Peer};
 use crate::error::{ClientError, NodeFault, Unavailable, UnavailableKeys};
 use crate::limits::{CACHE_READ_BYTES, PUSH_FRAME_BYTES};
 use crate::options::PullOptions;
-use crate::paths::frames::control::{control, response};
+use crate::paths::frames::exchange::{control, exchange_within_rate};
 use crate::paths::frames::links::NodeLink;
-use crate::paths::frames::{Outgoing, exchange_within_rate};
+use crate::paths::frames::message::{Outgoing, response};
 use crate::router::Router;
 use crate::table::Table;
 
@@ -134,14 +134,9 @@ impl Peer for NodePeer<'_> {
             reserved: [0; 4],
         };
         let head = [header.as_bytes(), parts.as_bytes()].concat();
-        let send = Outgoing {
-            kind: FrameKind::Fill,
-            want: FrameKind::Control,
-            reads_disk: false,
-            rows: self.geometry.pieces_of(payload.len() as u64),
-            bytes: payload.len() as u64,
-            body: vec![Bytes::from(head), Bytes::from(payload)],
-        };
+        let bytes = payload.len() as u64;
+        let body = vec![Bytes::from(head), Bytes::from(payload)];
+        let send = Outgoing::new(FrameKind::Fill, body, self.geometry.pieces_of(bytes), bytes);
         let path = self.table.cluster().config.path;
         self.answer(response(
             exchange_within_rate(&self.link, path, send, self.deadline).await,

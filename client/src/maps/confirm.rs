@@ -13,7 +13,7 @@ use mneme_proto::refusal::Refusal;
 use super::CachedMap;
 use crate::error::{ClientError, NodeFault, Unavailable, UnavailableKeys};
 use crate::options::{ChangeReport, PathChoice};
-use crate::paths::frames::control::control;
+use crate::paths::frames::exchange::control;
 use crate::retry::{Backoff, Retry, fault_to_report, retry_at};
 use crate::router::NodeRoute;
 

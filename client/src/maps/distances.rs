@@ -37,19 +37,18 @@ impl Schedule {
 }
 
 impl CachedMap {
-    /// Begins a round of measurements in the background if one is due. Returns whether one runs.
-    pub(crate) fn measure_distances(self: &Arc<Self>, router: &Router) -> bool {
+    /// Begins a round of measurements in the background if one is due.
+    pub(crate) fn measure_distances(self: &Arc<Self>, router: &Router) {
         if !router.reads_any_copy() {
-            return false;
+            return;
         }
         let due_ns = &self.distances.due_ns;
         let begin = |due_ns| (due_ns <= now_ns()).then_some(RUNNING);
-        match due_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, begin) {
-            Ok(_) => {
-                (self.cluster.runtime).spawn(boxed(measure(Arc::downgrade(self))));
-                true
-            }
-            Err(due_ns) => due_ns == RUNNING,
+        if due_ns
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, begin)
+            .is_ok()
+        {
+            (self.cluster.runtime).spawn(boxed(measure(Arc::downgrade(self))));
         }
     }
 }
@@ -67,7 +66,7 @@ async fn measure(map: Weak<CachedMap>) -> Option<()> {
         let shares_pool = !route.shared.is_empty() && link.local.load_cost().is_some();
         let distance = match shares_pool || link.local.offer().is_some() {
             true => Some(Duration::ZERO),
-            false => link.distance(interval / 4).await,
+            false => link.probes.distance(&link.quic, interval / 4).await,
         };
         distances.extend(distance.map(|distance| (route.id, distance)));
     }

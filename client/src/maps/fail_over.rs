@@ -11,7 +11,6 @@ use std::sync::{Arc, Weak};
 
 use mneme_host::clock;
 use mneme_net::background::boxed;
-use mneme_net::limits::SUSPENSIONS;
 use mneme_net::retry::{exponential, jittered};
 use mneme_proto::control::NodeRequest;
 use mneme_proto::refusal::Refusal;
@@ -19,8 +18,11 @@ use tokio::time::{sleep, timeout_at};
 
 use super::CachedMap;
 use crate::error::{ClientError, NodeFault};
-use crate::limits::{COPY_SILENT_AFTER, DEATH_ANNOUNCED_WITHIN};
+use crate::limits::{COPY_PROBE_PAUSES, COPY_SILENT_AFTER, DEATH_ANNOUNCED_WITHIN};
 use crate::router::{NodeRoute, Router};
+
+/// Why a request has ended when the map changed.
+pub(crate) const REROUTED: &str = "it has restarted, or another copy takes over";
 
 impl CachedMap {
     /// Waits until `holds` is true of the current router.
@@ -48,52 +50,27 @@ impl CachedMap {
         let Some(route) = shards.first().and_then(|shard| router.node(*shard)) else {
             return Ok(request.await);
         };
-        // Keep waiting for a healthy node: sealed shards are also rerouted when another recovers.
-        let may_answer = |now: &Router| {
-            let process = (route.id, route.incarnation);
-            router.reads_any_copy()
-                && now.lists_alive(route)
-                && !self.preference().avoided.contains(&process)
-        };
-        let has_left = |now: &Router| {
-            !shards.iter().all(|shard| now.routes_to(*shard, route)) && !may_answer(now)
-        };
-        let link = router
-            .reads_any_copy()
-            .then(|| self.cluster.nodes.to(route));
-        let ended = link.as_ref().map(|link| &link.reads_ended);
+        let has_left = |now: &Router| shards.iter().any(|shard| now.has_left(*shard, route));
         let silence = async {
-            let Some(ended) = ended.filter(|_| shards.iter().any(|s| router.has_spare(*s))) else {
+            if !router.reads_any_copy() || !shards.iter().any(|shard| router.has_spare(*shard)) {
                 return pending().await;
-            };
+            }
+            let to = self.cluster.nodes.to(route);
+            sleep(COPY_SILENT_AFTER).await;
+            // Reading many rows may be slow, so wait on while the node answers probes.
             loop {
-                let before = ended.load(Ordering::Relaxed);
+                let before = to.quic.answers.load(Ordering::Relaxed);
+                to.probes.watch(&to.quic);
                 sleep(COPY_SILENT_AFTER).await;
-                if ended.load(Ordering::Relaxed) != before {
-                    continue;
-                }
-                // Disk reads may be slow, so wait on if the node answers a probe. If its disk
-                // hangs, the node refuses the read itself.
-                let probe = NodeRequest::Describe {
-                    table: router.table,
-                };
-                let until = clock::now() + COPY_SILENT_AFTER;
-                if !router.is_on_disk
-                    || Box::pin(self.ask_node(route, &probe, until)).await.is_err()
-                {
+                if to.quic.answers.load(Ordering::Relaxed) == before {
                     return;
                 }
             }
         };
         tokio::select! {
             biased;
-            answer = request => {
-                if let Some(ended) = ended {
-                    ended.fetch_add(1, Ordering::Relaxed);
-                }
-                Ok(answer)
-            }
-            () = self.until(has_left) => Err(NodeFault::Lost("another copy takes over".into())),
+            answer = request => Ok(answer),
+            () = self.until(has_left) => Err(NodeFault::Lost(REROUTED.into())),
             () = silence => Err(NodeFault::Lost("it is silent".into())),
         }
     }
@@ -155,7 +132,7 @@ impl CachedMap {
 async fn probe(map: Weak<CachedMap>, route: Arc<NodeRoute>) {
     let process = (route.id, route.incarnation);
     for failures in 0.. {
-        let pause = exponential(SUSPENSIONS, failures);
+        let pause = exponential(COPY_PROBE_PAUSES, failures);
         sleep(jittered(pause, mneme_host::random())).await;
         let Some(map) = map.upgrade().filter(|map| !map.cluster.is_closed()) else {
             return;

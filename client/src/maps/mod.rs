@@ -14,7 +14,7 @@
 
 mod confirm;
 mod distances;
-mod fail_over;
+pub(crate) mod fail_over;
 mod follow;
 pub(crate) mod nodes;
 pub(crate) mod watch;
@@ -40,7 +40,7 @@ use crate::cluster::ClusterLinks;
 use crate::error::{ClientError, NodeFault};
 use crate::limits::{CONNECT_TIMEOUT, WATCH_WAIT_MS};
 use crate::retry::wants_new_map;
-use crate::router::{Preference, Router};
+use crate::router::{LocalOffer, Preference, Router};
 use follow::{Following, Next};
 
 /// This client's cached map of one table.
@@ -70,8 +70,7 @@ impl CachedMap {
             salt: mneme_host::random(),
             ..Preference::default()
         };
-        let mut router = with_preference(router, &preference);
-        router.name = cluster.table_name(&router.spec.tenant, &router.spec.name);
+        let router = localized(with_preference(router, &preference), &cluster);
         Self {
             cluster,
             router: ArcSwap::from_pointee(router),
@@ -157,9 +156,9 @@ impl CachedMap {
     }
 
     /// Replaces the router. The caller must hold the `preference` lock.
-    fn replace(&self, mut router: Router) {
-        router.name.clone_from(&self.router.load().name);
-        self.router.store(Arc::new(router));
+    fn replace(&self, router: Router) {
+        self.router
+            .store(Arc::new(localized(router, &self.cluster)));
         self.replaced.notify_waiters();
     }
 
@@ -292,6 +291,15 @@ impl CachedMap {
         }
         Ok(())
     }
+}
+
+/// Fills in what depends on the client.
+fn localized(mut router: Router, cluster: &ClusterLinks) -> Router {
+    let is_here = |offer: &LocalOffer| Some(&*offer.host) == cluster.nodes.host();
+    router.is_near =
+        (router.nodes.iter()).any(|node| node.local.iter().any(is_here) || !node.shared.is_empty());
+    router.name = cluster.table_name(&router.spec.tenant, &router.spec.name);
+    router
 }
 
 fn with_preference(router: Router, preference: &Preference) -> Router {

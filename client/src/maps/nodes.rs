@@ -8,7 +8,7 @@ use mneme_proto::control::{NodeRequest, NodeResponse};
 
 use super::CachedMap;
 use crate::error::{ClientError, NodeFault, Unavailable, UnavailableKeys};
-use crate::paths::frames::control::control;
+use crate::paths::frames::exchange::control;
 use crate::retry::Backoff;
 use crate::router::NodeRoute;
 

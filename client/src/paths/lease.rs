@@ -8,6 +8,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use mneme_net::SingleFlight;
+
 use crate::limits::RENEWALS_APART;
 
 /// The kind of rows that a lease covers. The kinds expire separately, because a node cannot lease
@@ -36,9 +38,9 @@ pub(crate) struct LeaseState {
     pub(crate) lease: Lease,
     /// The number of the newest drain list (regions to give back) that the node has sent.
     pub(crate) drained: AtomicU64,
-    /// The number of the newest drain list whose regions are no longer read. Locked during a
-    /// renewal.
-    pub(crate) applied: tokio::sync::Mutex<u64>,
+    /// The number of the newest drain list whose regions are no longer read.
+    pub(crate) applied: AtomicU64,
+    pub(crate) renewing: SingleFlight<()>,
 }
 
 #[derive(Debug, Default)]

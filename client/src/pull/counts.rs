@@ -11,19 +11,20 @@ use mneme_proto::ids::ShardIndex;
 use mneme_proto::limits::LATENCY_BUCKETS;
 use mneme_proto::traffic::{DirectReads, latency_bucket};
 
-use crate::limits::{READ_COUNT_STRIPES, READ_SAMPLE_KEYS};
+use crate::limits::{READ_SAMPLE_KEYS, READS_PER_COST_SAMPLE, THREAD_STRIPES};
 use crate::router::Router;
 
-thread_local! {
-    static STRIPE: usize = {
-        static THREADS: AtomicUsize = AtomicUsize::new(0);
-        THREADS.fetch_add(1, Ordering::Relaxed) % READ_COUNT_STRIPES
-    };
+/// A number below [`THREAD_STRIPES`] that few other threads have.
+#[inline]
+pub(crate) fn stripe() -> usize {
+    static THREADS: AtomicUsize = AtomicUsize::new(0);
+    thread_local!(static STRIPE: usize = THREADS.fetch_add(1, Ordering::Relaxed) % THREAD_STRIPES);
+    STRIPE.with(|stripe| *stripe)
 }
 
 /// The reads of one table on one path since the last report.
-#[derive(Debug, Default)]
-pub(crate) struct ReadCounts([OnceLock<Box<Stripe>>; READ_COUNT_STRIPES]);
+#[derive(Debug)]
+pub(crate) struct ReadCounts([OnceLock<Box<Stripe>>; THREAD_STRIPES]);
 
 #[derive(Debug)]
 #[repr(align(128))]
@@ -42,8 +43,13 @@ fn take(count: &AtomicU64) -> u64 {
 }
 
 impl ReadCounts {
+    pub(crate) const fn new() -> Self {
+        Self([const { OnceLock::new() }; THREAD_STRIPES])
+    }
+
     /// Counts one direct read of `keys` keys. `key_at` returns the key at a position, or `None` if
-    /// that key was not read directly and must be requested from its node.
+    /// that key was not read directly and must be requested from its node. Returns whether it is
+    /// one of the few that are also recorded as the path's cost.
     #[inline]
     pub(crate) fn count(
         &self,
@@ -51,8 +57,8 @@ impl ReadCounts {
         keys: usize,
         key_at: impl Fn(usize) -> Option<u64>,
         took_ns: u64,
-    ) {
-        let own = self.0[STRIPE.with(|stripe| *stripe)].get_or_init(|| {
+    ) -> bool {
+        let own = self.0[stripe()].get_or_init(|| {
             Box::new(Stripe {
                 total_ns: AtomicU64::new(0),
                 latencies: std::array::from_fn(|_| AtomicU64::new(0)),
@@ -70,6 +76,7 @@ impl ReadCounts {
                 rows.fetch_add(run as u64, Ordering::Relaxed);
             }
         }
+        turn == 0 || fraction < (1 << 16) / READS_PER_COST_SAMPLE
     }
 
     /// Takes the counts, as one report for each node, by its index in `router`.

@@ -1,173 +1,96 @@
 //! Reads rows in place from the mapped memory of nodes on this host, without a request to the node.
 //!
 //! A table's shards are mapped once its pulls justify the cost. They are read under a lease, which
-//! the pulls renew.
+//! the pulls have renewed in the background.
 
 use std::sync::Arc;
 use std::time::Instant;
 
-use mneme_proto::frame::{Missing, Status};
-use mneme_proto::refusal::Refusal;
+use mneme_proto::frame::Missing;
 
-use super::plan::FrameOptions;
-use super::{PullProgress, Puller, check_missing};
+use super::{Outcome, PullArgs, check_missing};
 use crate::clock::now_ns;
-use crate::error::ClientError;
-use crate::limits::READS_MAX;
-use crate::options::{Out, PathChoice};
+use crate::options::PathChoice;
 use crate::paths::rows::attach_policy::AttachDecision;
-use crate::paths::rows::mapped::MappedShards;
 use crate::router::Router;
 
-/// The outcome of trying a pull on mapped memory alone.
-pub(crate) enum FastPull {
-    /// The pull is complete. The number is its end time on the lease clock, in ns.
-    Done(Result<(), ClientError>, u64),
-    /// Some rows were read. The others must be requested from their nodes.
-    Partial(PullProgress),
-    /// No row was read validly, and the pull must take the ordinary path.
-    Miss,
-}
+impl PullArgs<'_> {
+    /// Whether mapped memory can answer the pull. It cannot if the pull needs optimizer state,
+    /// which is private to the node, or may create rows, which only a node does.
+    #[inline]
+    pub(super) fn may_read_in_place(&self) -> bool {
+        matches!(self.options.path, PathChoice::Auto | PathChoice::Local)
+            && !self.options.with_state
+            && self.options.missing != Missing::Init
+    }
 
-/// Whether mapped memory can answer a pull. It cannot if the pull needs optimizer state, which is
-/// private to the node, or may create rows, which only a node does.
-#[inline]
-pub(crate) fn can_read(options: FrameOptions) -> bool {
-    matches!(options.path, PathChoice::Auto | PathChoice::Local)
-        && !options.with_state
-        && options.missing != Missing::Init
-}
-
-impl Puller {
-    /// The fast path: reads rows that are already mapped, under a lease that needs no renewal yet.
-    /// It makes no system call or allocation, and involves no other task.
-    pub(crate) fn try_pull_mapped(
-        &self,
-        keys: &[u64],
-        out: &mut [u8],
-        statuses: &mut [Status],
-        options: FrameOptions,
-    ) -> FastPull {
-        if !can_read(options) {
-            return FastPull::Miss;
-        }
-        let mapped = self.mapped.mapped();
-        let Some(mapped) = mapped.as_ref() else {
-            return FastPull::Miss;
-        };
-        let row_bytes = mapped.row_bytes();
-        let fits = out.len() == keys.len() * row_bytes && statuses.len() == keys.len();
+    /// The first stage of every pull: reads the rows that are mapped under a valid lease. Returns
+    /// the result if that was all. Unless a lease is due, it takes no lock and allocates nothing.
+    #[inline]
+    pub(crate) fn read_in_place(&mut self) -> Option<Outcome> {
+        let Self { puller, keys, .. } = *self;
+        let options = self.options;
+        let may_read = puller.mapped.was_mapped() && self.may_read_in_place();
+        let mapped = may_read.then(|| puller.mapped.mapped())?;
+        let mapped = mapped.as_ref()?;
+        let router = &mapped.router;
+        let out = &mut self.out;
+        out.row_bytes = mapped.row_bytes();
+        let fits = out.rows.len() == keys.len() * out.row_bytes && out.statuses.len() == keys.len();
         let begun_ns = now_ns();
-        if !fits || mapped.router.is_restoring || mapped.is_due(begun_ns) {
-            return FastPull::Miss;
+        if !fits || router.is_restoring {
+            return None;
         }
-        let mut out = Out {
-            rows: out,
-            statuses: &mut *statuses,
-            row_bytes,
-        };
-        let Ok(rest) = mapped.read(keys, options.missing, &mut out) else {
-            return FastPull::Miss; // the ordinary path reports the same error
-        };
+        if mapped.is_due(begun_ns) {
+            drop(puller.mapped.renew_leases(mapped));
+        }
+        mapped.is_valid(begun_ns).then_some(())?;
+        // A later stage reports a row that is out of range.
+        let rest = mapped.read(keys, options.missing, out).ok()?;
         // I-7: the rows are valid only if the lease and the map are still valid after the read.
         let ended_ns = now_ns();
-        if !mapped.is_valid(ended_ns) || !self.map.is_current(&mapped.router) {
-            return FastPull::Miss;
+        if !mapped.is_valid(ended_ns) || !puller.map.is_current(router) || rest.len() == keys.len()
+        {
+            return None;
+        }
+        let took_ns = ended_ns - begun_ns;
+        let key_at = |at: usize| rest.binary_search(&(at as u32)).is_err().then(|| keys[at]);
+        if (puller.read_in_place).count(router, keys.len(), key_at, took_ns) {
+            mapped.observe(keys.len(), out.row_bytes, took_ns);
         }
         if rest.is_empty() {
-            mapped.observe(keys.len(), row_bytes, ended_ns - begun_ns);
-            self.count_in_place(&mapped.router, keys, &[], ended_ns - begun_ns);
-            return FastPull::Done(check_missing(keys, statuses, options.missing), ended_ns);
+            return Some(check_missing(keys, out.statuses, options.missing).map(|()| Vec::new()));
         }
-        if mapped.is_partial {
-            return FastPull::Miss; // more of the table may be worth mapping
-        }
-        self.count_in_place(&mapped.router, keys, &rest, ended_ns - begun_ns);
-        FastPull::Partial((mapped.router.clone(), Some(rest)))
+        self.read = Some((router.clone(), rest));
+        None
     }
 
-    /// Counts a read of `keys`, without those at the ascending positions `rest`.
-    #[inline]
-    fn count_in_place(&self, router: &Router, keys: &[u64], rest: &[u32], took_ns: u64) {
-        if rest.len() < keys.len() {
-            let key_at = |at: usize| rest.binary_search(&(at as u32)).is_err().then(|| keys[at]);
-            (self.read_in_place).count(router, keys.len(), key_at, took_ns);
+    /// Begins to map more of the table if that pays off. Returns until when to wait for that.
+    pub(super) fn begin_attach(&self, router: &Arc<Router>, deadline: Instant) -> Option<Instant> {
+        let Self { puller, keys, .. } = self;
+        let mapped = puller.mapped.follow(router);
+        if mapped.is_some_and(|m| !m.is_partial && m.is_open()) {
+            return None;
         }
+        let links = &puller.cluster.nodes;
+        match (puller.mapped).decide_attach(links, router, keys.len(), self.options.path, deadline)
+        {
+            AttachDecision::Skip => {}
+            AttachDecision::InBackground => drop(self.attach(router)),
+            AttachDecision::Wait(until) => return Some(until),
+        }
+        None
     }
 
-    /// Reads the mapped rows of a pull, and first maps the table if that pays off. Returns the
-    /// positions that must be requested from their nodes, or `None` for all positions.
-    ///
-    /// # Errors
-    /// [`Refusal::RowOutOfRange`].
-    pub(super) async fn read(
-        &self,
-        router: &Arc<Router>,
-        keys: &[u64],
-        options: FrameOptions,
-        out: &mut Out<'_>,
-        deadline: Instant,
-    ) -> Result<Option<Vec<u32>>, Refusal> {
-        for _ in 0..READS_MAX {
-            let Some(mapped) = self.ready(router, keys.len(), options.path, deadline).await else {
-                return Ok(None);
-            };
-            let begun_ns = now_ns();
-            let rest = mapped.read(keys, options.missing, out)?;
-            let ended_ns = now_ns();
-            if mapped.is_valid(ended_ns) && self.map.is_current(router) {
-                if rest.len() < keys.len() {
-                    mapped.observe(keys.len(), out.row_bytes, ended_ns - begun_ns);
-                }
-                self.count_in_place(router, keys, &rest, ended_ns - begun_ns);
-                return Ok(Some(rest));
-            }
-        }
-        Ok(None)
-    }
-
-    /// The table's mapped shards under a valid lease, after attaching or renewing if necessary.
-    /// Returns `None` if nothing is mapped or the lease is not valid.
-    async fn ready(
-        &self,
-        router: &Arc<Router>,
-        keys: usize,
-        path: PathChoice,
-        deadline: Instant,
-    ) -> Option<Arc<MappedShards>> {
-        let mut mapped = self.mapped.follow(router);
-        if mapped.as_ref().is_none_or(|m| m.is_partial || !m.is_open()) {
-            let background = self.cluster.endpoint.background();
-            let attach = || {
-                let table = self.mapped.clone();
-                let cluster = self.cluster.clone();
-                let router = router.clone();
-                async move { table.attach(&cluster.nodes, &router, path).await }
-            };
-            match self
-                .mapped
-                .decide_attach(&self.cluster.nodes, router, keys, path, deadline)
-            {
-                AttachDecision::Skip => {}
-                // This pull cannot wait, so attach in the background for later pulls.
-                AttachDecision::InBackground => {
-                    drop(self.mapped.attaching.begin(background, attach))
-                }
-                AttachDecision::Wait(deadline) => {
-                    self.mapped
-                        .attaching
-                        .join(background, deadline, attach)
-                        .await;
-                    mapped = self.mapped.of(router);
-                }
-            }
-        }
-        let found = mapped?;
-        if found.is_due(now_ns()) {
-            self.mapped.renew_leases(found, deadline).await;
-        }
-        // The renewal may have removed regions.
-        let found = self.mapped.of(router)?;
-        found.is_valid(now_ns()).then_some(found)
+    /// Maps the table's shards in the background. The future waits for that, and may be dropped.
+    pub(super) fn attach(&self, router: &Arc<Router>) -> impl Future<Output = ()> + use<> {
+        let table = self.puller.mapped.clone();
+        let cluster = self.puller.cluster.clone();
+        let router = router.clone();
+        let path = self.options.path;
+        let attach = || async move { table.attach(&cluster.nodes, &router, path).await };
+        let background = self.puller.cluster.endpoint.background();
+        let mut attached = self.puller.mapped.attaching.begin(background, attach);
+        async move { drop(attached.wait_for(Option::is_some).await) }
     }
 }

@@ -15,9 +15,9 @@ use mneme_proto::frame::{Missing, Status};
 use mneme_proto::layout::HEADER_PAGE_BYTES;
 use mneme_proto::rdma::Purpose;
 
-use super::plan::{FrameOptions, Group, Plan};
-use super::scatter::{Failed, fill_duplicates};
-use super::{Puller, named};
+use super::Puller;
+use super::plan::{FrameOptions, Group, Plan, PooledPlan};
+use super::scatter::{Failed, fill_duplicates, named};
 use crate::clock::{halfway, now_ns};
 use crate::error::{ClientError, Unavailable};
 use crate::options::{Out, PathChoice};
@@ -79,7 +79,7 @@ impl Puller {
         deadline: Instant,
     ) -> Result<Option<Arc<SlotHints>>, ClientError> {
         let router = &shards.router;
-        let mut plan = self.plans.take();
+        let mut plan = PooledPlan::take();
         plan.group(router, keys, pending.as_deref(), out.row_bytes)
             .map_err(|error| ClientError::Refused(error.into()))?;
         let mut reads = std::mem::take(&mut plan.reads);

@@ -3,11 +3,9 @@
 //! Planning does no I/O. The vectors of a [`Plan`] are reused from call to call, so that grouping
 //! allocates nothing per row. A position is an index into the caller's keys.
 
+use std::cell::RefCell;
 use std::ops::{Deref, DerefMut, Range};
-use std::sync::{Arc, Mutex, MutexGuard};
 
-use bytes::Bytes;
-use mneme_host::sync::lock;
 use mneme_net::rdma::Read;
 use mneme_proto::frame::{Missing, PULL_WITH_SLOTS, PULL_WITH_STATE, PullGroup, PullHeader};
 use mneme_proto::map::TableState;
@@ -36,7 +34,7 @@ impl FrameOptions {
         } else {
             0
         };
-        router.spec.row_bytes() as usize + state as usize
+        router.default_row.len() + state as usize
     }
 }
 
@@ -50,12 +48,18 @@ pub(crate) struct Group {
 }
 
 /// One frame: some keys of some groups of one node.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct FramePlan {
     pub(crate) node: u32,
     /// The range of groups. `keys` may cover only a part of the first and the last one.
     pub(crate) groups: Range<usize>,
     pub(crate) keys: Range<usize>,
+    /// Whether its keys were served, or have failed.
+    pub(crate) is_settled: bool,
+    /// For a hedge, the index of the frame of which it repeats a group at another copy.
+    pub(crate) hedge_of: Option<usize>,
+    /// The number of its own hedges that are not served yet.
+    pub(crate) hedges: usize,
 }
 
 /// A pull's keys in frame order.
@@ -94,8 +98,24 @@ impl Plan {
         row_bytes: usize,
     ) -> Result<(), OutOfRange> {
         let wanted = pending.map_or(keys.len(), <[u32]>::len);
-        let slots = (wanted * 2).next_power_of_two();
         self.duplicates.clear();
+        self.groups.clear();
+        self.keys.clear();
+        self.positions.clear();
+        if let (&[key], None) = (keys, pending) {
+            let shard = router.shard(key)?;
+            let node = router.node_of(shard);
+            self.groups.push(Group {
+                shard,
+                node,
+                keys: 0..1,
+            });
+            self.keys.push(key.into());
+            self.positions.push(0);
+            self.cut(1);
+            return Ok(());
+        }
+        let slots = (wanted * 2).next_power_of_two();
         self.ranks.clear();
         self.ranks.reserve(wanted);
         self.firsts.clear();
@@ -150,7 +170,6 @@ impl Plan {
 
     /// Builds the groups from `counts`, and turns each count into the index for its next key.
     fn lay_groups(&mut self, router: &Router) {
-        self.groups.clear();
         let mut next = 0;
         for (rank, count) in self.counts.iter_mut().enumerate() {
             let keys = next..next + *count as usize;
@@ -165,9 +184,7 @@ impl Plan {
                 });
             }
         }
-        self.keys.clear();
         self.keys.resize(next, U64::ZERO);
-        self.positions.clear();
         self.positions.resize(next, 0);
     }
 
@@ -210,6 +227,7 @@ impl Plan {
                     node,
                     groups: from..group + 1,
                     keys: start..stop,
+                    ..FramePlan::default()
                 });
                 if self.groups[group].keys.end == stop {
                     group += 1;
@@ -231,18 +249,19 @@ impl Plan {
         })
     }
 
-    /// The body of a frame.
-    pub(crate) fn body(
+    /// Appends the body of a frame to `body`, and returns its size.
+    pub(crate) fn encode(
         &self,
         router: &Router,
         cut: &FramePlan,
         options: FrameOptions,
         with_slots: bool,
-    ) -> Bytes {
+        body: &mut Vec<u8>,
+    ) -> usize {
         let groups = cut.groups.len();
         let keys = cut.keys.len();
         let bytes = size_of::<PullHeader>() + groups * size_of::<PullGroup>() + keys * 8;
-        let mut body = Vec::with_capacity(bytes);
+        body.reserve(bytes);
         let header = PullHeader {
             table: router.table.0.into(),
             generation: router.generation.0.into(),
@@ -263,60 +282,58 @@ impl Plan {
             body.extend_from_slice(group.as_bytes());
         }
         body.extend_from_slice(self.keys[cut.keys.clone()].as_bytes());
-        body.into()
+        bytes
     }
 
-    /// Whether the plan's buffers have grown too large to keep for reuse.
-    fn is_oversized(&self) -> bool {
-        self.keys.capacity() > PLAN_KEYS_KEPT || self.firsts.capacity() > 4 * PLAN_KEYS_KEPT
-    }
-}
-
-/// The plans of a client's earlier calls, kept so that later calls reuse their allocations.
-#[derive(Debug, Default)]
-pub(crate) struct PlanPool(Mutex<Vec<Plan>>);
-
-impl PlanPool {
-    /// Takes a plan from the pool, or creates one if the pool is empty.
-    pub(crate) fn take(self: &Arc<Self>) -> PooledPlan {
-        let plan = self.plans().pop().unwrap_or_default();
-        PooledPlan {
-            plan,
-            home: self.clone(),
-        }
-    }
-
-    fn plans(&self) -> MutexGuard<'_, Vec<Plan>> {
-        lock(&self.0)
+    /// The number of keys that the plan has room for.
+    fn room(&self) -> usize {
+        self.keys.capacity().max(self.firsts.capacity() / 4)
     }
 }
 
-/// A plan that goes back to its pool when the call ends.
-pub(crate) struct PooledPlan {
-    plan: Plan,
-    home: Arc<PlanPool>,
+thread_local! {
+    /// The plans of this thread's earlier pulls, and the keys that they have room for.
+    #[expect(clippy::vec_box, reason = "a plan moves with its pull")]
+    static KEPT: RefCell<(Vec<Box<Plan>>, usize)> = const { RefCell::new((Vec::new(), 0)) };
+}
+
+/// A plan whose allocations the thread keeps for its next pull.
+pub(crate) struct PooledPlan(Option<Box<Plan>>);
+
+impl PooledPlan {
+    pub(crate) fn take() -> Self {
+        let kept = KEPT.try_with(|kept| {
+            let (plans, room) = &mut *kept.borrow_mut();
+            plans.pop().inspect(|plan| *room -= plan.room())
+        });
+        Self(Some(kept.ok().flatten().unwrap_or_default()))
+    }
 }
 
 impl Deref for PooledPlan {
     type Target = Plan;
 
     fn deref(&self) -> &Plan {
-        &self.plan
+        self.0.as_ref().expect("it is there until the drop")
     }
 }
 
 impl DerefMut for PooledPlan {
     fn deref_mut(&mut self) -> &mut Plan {
-        &mut self.plan
+        self.0.as_mut().expect("it is there until the drop")
     }
 }
 
 impl Drop for PooledPlan {
     fn drop(&mut self) {
-        let mut kept = self.home.plans();
-        if kept.len() < PLANS_KEPT && !self.plan.is_oversized() {
-            kept.push(std::mem::take(&mut self.plan));
-        }
+        // A thread that is ending keeps nothing.
+        let _ = KEPT.try_with(|kept| {
+            let (plans, room) = &mut *kept.borrow_mut();
+            if plans.len() < PLANS_KEPT && *room + self.room() <= PLAN_KEYS_KEPT {
+                *room += self.room();
+                plans.extend(self.0.take());
+            }
+        });
     }
 }
 

@@ -4,7 +4,6 @@
 use std::ops::Range;
 
 use bytes::Buf;
-use mneme_net::Body;
 use mneme_proto::codec;
 use mneme_proto::frame::{GroupOutcome, PulledHeader, Status};
 use mneme_proto::ids::Generation;
@@ -13,9 +12,10 @@ use mneme_proto::views::pad_to_8;
 use zerocopy::FromBytes;
 
 use super::plan::{FramePlan, Plan};
-use crate::error::NodeFault;
+use crate::error::{NodeFault, UnavailableKeys};
 use crate::options::Out;
 use crate::paths::remote::hints::SlotHints;
+use crate::router::Router;
 
 /// Why an answer does not match the frame that was sent.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -38,30 +38,36 @@ pub(crate) struct RefusedGroup {
     pub(crate) refusal: Refusal,
 }
 
-/// Checks an answer against its frame and copies its rows to `out`. The rows of refused groups stay
-/// unchanged. If `hints` is given, the frame asked for slot hints, which are stored there.
+/// The size of what precedes the rows in the answer to a frame.
+pub(crate) fn head_bytes(cut: &FramePlan) -> usize {
+    let keys = cut.keys.len();
+    size_of::<PulledHeader>() + cut.groups.len() * size_of::<GroupOutcome>() + keys + pad_to_8(keys)
+}
+
+/// Checks an answer, which is split after [`head_bytes`], against its frame and copies its rows to
+/// `out`. The rows of refused groups stay unchanged. If `hints` is given, the frame asked for slot
+/// hints, which are stored there.
 ///
 /// # Errors
 /// [`Malformed`]; some rows may have been written.
 pub(crate) fn scatter(
     plan: &Plan,
     cut: &FramePlan,
-    mut body: Body,
+    (mut head, mut body): (&[u8], impl Buf + Clone),
     hints: Option<&SlotHints>,
     out: &mut Out<'_>,
 ) -> Result<Vec<RefusedGroup>, Malformed> {
     let groups = cut.groups.len();
     let keys = cut.keys.len();
     let hints_bytes = hints.map_or(0, |_| 8 * (groups + keys));
-    let refusals_bytes = check_header(&mut body, groups, keys, out.row_bytes, hints_bytes)?;
+    let refusals_bytes =
+        check_header(&mut head, body.remaining(), cut, out.row_bytes, hints_bytes)?;
     if let Some(hints) = hints {
         let mut tail = body.clone();
-        tail.advance(body.len() - hints_bytes);
+        tail.advance(body.remaining() - hints_bytes);
         take_hints(plan, cut, tail, hints);
     }
-    let mut head = vec![0; groups * size_of::<GroupOutcome>() + keys + pad_to_8(keys)];
-    body.copy_to_slice(&mut head);
-    let (outcomes, rest) = <[GroupOutcome]>::ref_from_prefix_with_elems(&head, groups)
+    let (outcomes, rest) = <[GroupOutcome]>::ref_from_prefix_with_elems(head, groups)
         .map_err(|e| Malformed(e.to_string()))?;
     let statuses = &rest[..keys];
 
@@ -101,7 +107,7 @@ pub(crate) fn scatter(
     Ok(refused)
 }
 
-fn take_hints(plan: &Plan, cut: &FramePlan, mut section: Body, hints: &SlotHints) {
+fn take_hints(plan: &Plan, cut: &FramePlan, mut section: impl Buf, hints: &SlotHints) {
     for group in plan.groups_of(cut) {
         let generation = Generation(section.get_u64_le());
         for key in &plan.keys[group.keys] {
@@ -110,19 +116,20 @@ fn take_hints(plan: &Plan, cut: &FramePlan, mut section: Body, hints: &SlotHints
     }
 }
 
-/// Removes the header from `body` and checks it. Returns the size of the refusals section.
+/// Removes the header from `head` and checks it. Returns the size of the refusals section.
 fn check_header(
-    body: &mut Body,
-    groups: usize,
-    keys: usize,
+    head: &mut &[u8],
+    rest_bytes: usize,
+    cut: &FramePlan,
     row_bytes: usize,
     hints_bytes: usize,
 ) -> Result<usize, Malformed> {
-    let mut bytes = [0; size_of::<PulledHeader>()];
-    if body.try_copy_to_slice(&mut bytes).is_err() {
-        return Err(Malformed(format!("it has {} B", body.len())));
-    }
-    let header = PulledHeader::read_from_bytes(&bytes).expect("the array has the header's size");
+    let groups = cut.groups.len();
+    let keys = cut.keys.len();
+    let bytes = head.len() + rest_bytes;
+    let header;
+    (header, *head) =
+        PulledHeader::ref_from_prefix(head).map_err(|_| Malformed(format!("it has {bytes} B")))?;
     let g = header.groups.get();
     let k = header.keys.get();
     let r = header.row_bytes.get();
@@ -133,14 +140,9 @@ fn check_header(
         return Err(Malformed(why));
     }
     let refusals_bytes = header.refusals_bytes.get() as usize;
-    let sections =
-        groups * size_of::<GroupOutcome>() + keys + pad_to_8(keys) + keys * row_bytes + hints_bytes;
-    if body.len() != sections + refusals_bytes {
-        let why = format!(
-            "its sections take {} B, it has {}",
-            sections + refusals_bytes,
-            body.len()
-        );
+    let sections = head_bytes(cut) + keys * row_bytes + hints_bytes + refusals_bytes;
+    if bytes != sections {
+        let why = format!("its sections take {sections} B, it has {bytes}");
         return Err(Malformed(why));
     }
     Ok(refusals_bytes)
@@ -151,7 +153,7 @@ fn take(
     plan: &Plan,
     keys: Range<usize>,
     statuses: &[u8],
-    body: &mut Body,
+    body: &mut impl Buf,
     out: &mut Out<'_>,
 ) -> Result<(), Malformed> {
     let positions = &plan.positions[keys];
@@ -215,5 +217,15 @@ pub(crate) fn fill_duplicates_but(
     }
     for (at, position) in repeats {
         failed[at].positions.push(position);
+    }
+}
+
+pub(super) fn named(router: &Router, failed: Failed) -> UnavailableKeys {
+    let node = router.nodes.get(failed.node as usize);
+    UnavailableKeys {
+        node: node.map_or("none".into(), |n| n.name.to_string()),
+        address: node.map_or("no address".into(), |n| n.address.to_string()),
+        positions: failed.positions,
+        why: failed.why.of_table(&router.name),
     }
 }

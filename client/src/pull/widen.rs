@@ -8,6 +8,7 @@ use mneme_proto::schema::{Dtype, StatePart, TableSpec};
 use crate::error::ClientError;
 
 /// How pulled rows of one table become f32.
+#[derive(Debug)]
 pub(crate) struct Widening {
     spec: Arc<TableSpec>,
     keys: usize,
@@ -24,7 +25,7 @@ impl Widening {
     /// # Errors
     /// [`mneme_proto::refusal::Refusal::Shape`].
     pub(crate) fn of(
-        spec: Arc<TableSpec>,
+        spec: &Arc<TableSpec>,
         row_bytes: usize,
         keys: usize,
         numbers: usize,
@@ -41,7 +42,7 @@ impl Widening {
             return Err(ClientError::shape("the buffer", found, wanted));
         }
         Ok(Some(Self {
-            spec,
+            spec: spec.clone(),
             keys,
             row_bytes,
             width,

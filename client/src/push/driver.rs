@@ -4,13 +4,13 @@
 //! A push that succeeds thus costs one task for each frame, and frames of different callers are
 //! sent in parallel.
 
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, TryLockError, Weak};
 use std::time::Instant;
 
 use futures::future::{AbortHandle, AbortRegistration, Abortable};
 use mneme_host::clock;
 use mneme_host::sync::lock;
-use mneme_net::background::boxed;
+use mneme_net::background::{boxed, boxed_from};
 use rustc_hash::FxHashMap;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep_until, timeout_at};
@@ -147,12 +147,21 @@ impl Pusher {
         output
     }
 
+    /// A caller holds the lock for long while it orders millions of keys. A task that blocked on it
+    /// would stop the runtime, and with it the calls of other threads.
+    async fn until_unlocked(&self) {
+        while matches!(self.state.try_lock(), Err(TryLockError::WouldBlock)) {
+            tokio::task::yield_now().await;
+        }
+    }
+
     fn spawn_request(self: &Arc<Self>, id: RequestId, request: Request, abort: AbortRegistration) {
         let pusher = self.clone();
         let guard = StopGuard::new(self);
-        let performing = Abortable::new(perform(&self.map, request), abort);
+        let performing = Abortable::new(boxed_from(|| perform(&self.map, request)), abort);
         let task = async move {
             if let Ok(reply) = performing.await {
+                pusher.until_unlocked().await;
                 let is_watched = pusher.step(|state, cx| {
                     state.requests.remove(&id);
                     state.dispatcher.handle_reply(id, reply, cx);
@@ -176,6 +185,7 @@ impl Pusher {
         self.map.cluster.runtime.spawn(boxed(async move {
             let fired = Abortable::new(sleep_until(at.into()), abort).await;
             if let (Ok(()), Some(pusher)) = (fired, guard.disarm().upgrade()) {
+                pusher.until_unlocked().await;
                 pusher.step(|state, _| state.timer.take_if(|(own, _)| *own == at));
             }
         }));

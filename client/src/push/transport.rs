@@ -1,5 +1,6 @@
 //! Makes the requests of a dispatcher: encodes each, sends it once, and decodes its answer.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -20,9 +21,9 @@ use crate::error::{ClientError, NodeFault};
 use crate::maps::CachedMap;
 use crate::options::PathChoice;
 use crate::paths::frames::batch::Sending;
-use crate::paths::frames::control::control;
+use crate::paths::frames::exchange::{Exchange, control};
 use crate::paths::frames::links::NodeLink;
-use crate::paths::frames::{Exchanged, Outgoing};
+use crate::paths::frames::message::{Exchanged, Outgoing};
 use crate::router::Router;
 
 /// Returns a future that sends `request` and decodes the reply. A push frame is encoded before this
@@ -36,15 +37,10 @@ pub(super) fn perform(
         _ => None,
     };
     let map = Arc::clone(map);
-    async move { finish(Call::of(&map, &request), &request.operation, frame).await }
-}
-
-async fn finish(call: Call<'_>, operation: &Operation, frame: Option<Sending>) -> Reply {
-    let reply = match call.router.is_replicated {
-        true => Box::pin(call.make_at_primary(operation, frame)).await,
-        false => call.make(operation, frame).await,
-    };
-    reply.unwrap_or_else(Reply::Failed)
+    async move {
+        let made = Call::of(&map, &request).make_at_primary(&request.operation, frame);
+        made.await.unwrap_or_else(Reply::Failed)
+    }
 }
 
 /// The map and the timeout of one request.
@@ -87,9 +83,8 @@ impl<'a> Call<'a> {
             Operation::Void(part, _) => vec![part.shard()],
             Operation::RefreshMap => Vec::new(),
         };
-        let made = self
-            .map
-            .while_routed(self.router, &shards, self.make(operation, frame));
+        let making = pin!(self.make(operation, frame));
+        let made = self.map.while_routed(self.router, &shards, making);
         (made.await).unwrap_or_else(|fault| Ok(Reply::Unanswered(fault)))
     }
 
@@ -102,7 +97,12 @@ impl<'a> Call<'a> {
         let first = &parts[0].0;
         let node = self.node(first.shard())?;
         let frame = encode(self.router, parts);
-        Ok(Sending::new(node, first.push.path, frame, self.timeout))
+        Ok(Sending::new(Exchange::new(
+            &node,
+            first.push.path,
+            frame,
+            self.timeout,
+        )))
     }
 
     async fn push(
@@ -242,14 +242,8 @@ fn encode(router: &Router, parts: &[(Part, Sequence)]) -> Outgoing {
     if !push.merged.ids.is_empty() {
         body.extend(parts.iter().map(|(part, _)| part.id_bytes()));
     }
-    Outgoing {
-        kind: FrameKind::Push,
-        want: FrameKind::Pushed,
-        reads_disk: false,
-        rows: keys as u64,
-        bytes: body.iter().map(Bytes::len).sum::<usize>() as u64,
-        body,
-    }
+    let bytes: usize = body.iter().map(Bytes::len).sum();
+    Outgoing::new(FrameKind::Push, body, keys as u64, bytes as u64)
 }
 
 /// The result of each part of a frame, or what is wrong with the answer.

@@ -51,24 +51,6 @@ fn shards_of_one_node_stand_together() {
 }
 
 #[test]
-fn keys_of_one_node_are_known_as_such() {
-    let hashed = router(TableKind::Hashed, 4, 4, 2);
-    let node = |key| hashed.node_of(hashed.shard(key).expect("hashed keys have a shard"));
-    let of = |wanted: u32| -> Vec<u64> { (0..1000).filter(|&k| node(k) == wanted).collect() };
-    for wanted in 0..2 {
-        assert_eq!(hashed.node_of_all(&of(wanted)), Some(wanted));
-        assert_eq!(hashed.node_of_all(&of(wanted)[..1]), Some(wanted));
-    }
-    assert_eq!(hashed.node_of_all(&[of(0)[0], of(1)[0]]), None);
-    assert_eq!(hashed.node_of_all(&[]), None);
-    let dense = router(TableKind::Dense { rows: 10 }, 4, 1, 1);
-    assert_eq!(
-        (dense.node_of_all(&[9]), dense.node_of_all(&[9, 10])),
-        (Some(0), None)
-    );
-}
-
-#[test]
 fn a_map_that_contradicts_itself_is_refused() {
     let good = map(spec(TableKind::Hashed, 4, 4), 2);
     let of = |map: &TableMap| Router::new(&map.to_bytes());
@@ -94,6 +76,4 @@ fn a_shard_without_a_replica_has_no_node() {
     let router = Router::new(&bare.to_bytes()).expect("a good map");
     assert_eq!(router.node_of(2), NO_NODE);
     assert!(router.node(2).is_none() && router.node(1).is_some());
-    let lost = (0..).find(|&key| router.shard(key) == Ok(2));
-    assert_eq!(router.node_of_all(&[lost.expect("some key")]), None);
 }

@@ -195,7 +195,7 @@ fn costs(
         ));
     }
     let cost = &node.route.cost;
-    let seen = node.observed.estimate_ns(cost, 1, bytes);
+    let seen = node.quic.observed.estimate_ns(cost, 1, bytes);
     let cost = of_pool(PathKind::Quic).unwrap_or(cost);
     paths.push((Transport::Quic, cost.predict_ns(1, bytes), seen));
     if node.route.tcp.is_some() {
@@ -222,7 +222,7 @@ fn by_rdma(
         PathChoice::Local | PathChoice::Quic | PathChoice::Tcp => {
             Err("the configuration forbids it")
         }
-        _ if node.adapter().is_absent() => Err("this client has no device"),
+        _ if node.quic.adapter().is_absent() => Err("this client has no device"),
         _ if !node.may_take_rdma(path) => Err("dearer"),
         _ if !is_readable => by_frame,
         _ => reads

@@ -21,34 +21,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use mneme_host::clock;
-use mneme_net::BusyPoll;
 use mneme_proto::frame::{Assigned, PushMode, Status};
 use mneme_proto::ids::{Revision, TableGeneration, TableId};
 use mneme_proto::map::{TableMap, TableState};
-use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableSpec;
 use tracing::{Instrument, Span};
 use zerocopy::IntoBytes;
 
 use crate::cluster::ClusterLinks;
-use crate::error::{ClientError, NodeFault, PushFailure, Unavailable, UnavailableKeys};
-use crate::limits::{CALL_KEYS_MAX, NEWER_VERSION_WAIT};
+use crate::error::{ClientError, PushFailure};
 use crate::maps::CachedMap;
 use crate::options::{Out, PartialPull, PullOptions, PushOptions, PushReport, Values};
 use crate::paths::rows::MappedTable;
-use crate::pull::direct::DirectPull;
-use crate::pull::in_place::FastPull;
+use crate::pull::call::Call;
 use crate::pull::plan::FrameOptions;
 use crate::pull::widen::Widening;
-use crate::pull::{PullProgress, RetryLimit, check_missing};
+use crate::pull::{Outcome, PullArgs};
 use crate::push::merge::{Extras, merge};
 use crate::push::{NotPushed, Push, push, resume};
 use crate::settings::PushSettings;
 use open::TableShared;
 
-/// A handle to one table. Clones are cheap and share the cached map, the push sessions and the
-/// coalescer.
+/// A handle to one table. Clones are cheap and share the cached map and the push sessions.
 #[derive(Debug, Clone)]
 pub struct Table(Arc<TableShared>);
 
@@ -138,7 +132,7 @@ impl Table {
     /// [`Missing::Error`](crate::Missing::Error). [`ClientError::Unavailable`] if nodes do not
     /// answer within the deadline. Other refusals of nodes are passed on. After an error, the
     /// contents of `out` are unspecified.
-    #[blocking(with = blocking_pull)]
+    #[blocking(same_body)]
     pub async fn pull(
         &self,
         keys: &[u64],
@@ -155,7 +149,7 @@ impl Table {
     /// # Errors
     /// As [`Table::pull`]. If [`ClientError::Unavailable`] lists positions, the others have their
     /// rows and statuses.
-    #[blocking(with = blocking_pull_into)]
+    #[blocking(same_body)]
     pub async fn pull_into(
         &self,
         keys: &[u64],
@@ -163,19 +157,24 @@ impl Table {
         statuses: &mut [Status],
         options: &PullOptions,
     ) -> Result<(), ClientError> {
-        let span = self.pull_span(keys);
-        let progress = match span.in_scope(|| self.try_pull_mapped(keys, out, statuses, options)) {
-            FastPull::Done(result, _) => {
-                // Yield now and then, so that a task whose pulls never wait does not starve others.
-                tokio::task::coop::consume_budget().await;
-                return result;
+        let args = self.pull_args(keys, out, statuses, options);
+        self.run_pull(args).await.map(drop)
+    }
+
+    async fn run_pull(&self, mut args: PullArgs<'_>) -> Outcome {
+        let span = self.pull_span(args.keys);
+        let outcome = match span.in_scope(|| args.read_in_place()) {
+            Some(result) => result,
+            None => {
+                let mut call = Call::new(1);
+                call.add(args);
+                call.run().instrument(span).await;
+                call.outcomes().next().expect("it has one table")
             }
-            FastPull::Partial(progress) => Some(progress),
-            FastPull::Miss => None,
         };
-        self.finish_pull(keys, out, statuses, options, progress)
-            .instrument(span)
-            .await
+        // Yield now and then, so that a task whose pulls never wait does not starve others.
+        tokio::task::coop::consume_budget().await;
+        outcome
     }
 
     /// The tracing span of a pull. Its fields are computed only if a subscriber wants it.
@@ -184,65 +183,27 @@ impl Table {
         tracing::debug_span!("pull", table = self.spec().name, keys = keys.len())
     }
 
-    /// Tries to pull from mapped memory without a request: see
-    /// [`crate::pull::Puller::try_pull_mapped`].
     #[inline]
-    pub(crate) fn try_pull_mapped(
-        &self,
-        keys: &[u64],
-        out: &mut [u8],
-        statuses: &mut [Status],
+    pub(crate) fn pull_args<'a>(
+        &'a self,
+        keys: &'a [u64],
+        rows: &'a mut [u8],
+        statuses: &'a mut [Status],
         options: &PullOptions,
-    ) -> FastPull {
-        let frame_options = self.frame_options(options);
-        self.0
-            .puller
-            .try_pull_mapped(keys, out, statuses, frame_options)
-    }
-
-    /// Tries to pull over TCP without the runtime: see [`crate::pull::Puller::pull_direct`].
-    pub(crate) fn pull_direct(
-        &self,
-        keys: &[u64],
-        rows: &mut [u8],
-        statuses: &mut [Status],
-        options: &PullOptions,
-        busy: &BusyPoll,
-    ) -> DirectPull {
-        let frame_options = self.frame_options(options);
-        let within = self.deadline_of(options);
-        let row_bytes = rows.len().checked_div(keys.len()).unwrap_or(0);
-        let mut out = Out {
-            rows,
-            statuses,
-            row_bytes,
-        };
-        self.0
-            .puller
-            .pull_direct(keys, frame_options, &mut out, within, busy)
-    }
-
-    /// The timeout of a pull with these options.
-    pub(crate) fn deadline_of(&self, options: &PullOptions) -> Duration {
-        options.deadline.unwrap_or(self.cluster().config.deadline)
-    }
-
-    /// Goes on with a pull that [`Table::try_pull_mapped`] did not finish.
-    pub(crate) async fn finish_pull(
-        &self,
-        keys: &[u64],
-        out: &mut [u8],
-        statuses: &mut [Status],
-        options: &PullOptions,
-        progress: Option<PullProgress>,
-    ) -> Result<(), ClientError> {
-        let faults = self
-            .pull_available(keys, out, statuses, options, progress, true)
-            .await?;
-        if faults.is_empty() {
-            return check_missing(keys, statuses, options.missing);
+    ) -> PullArgs<'a> {
+        PullArgs {
+            puller: &self.0.puller,
+            keys,
+            out: Out {
+                rows,
+                statuses,
+                row_bytes: 0,
+            },
+            options: self.frame_options(options),
+            within: options.deadline.unwrap_or(self.cluster().config.deadline),
+            is_partial: false,
+            read: None,
         }
-        Err(unavailable(self.name(), faults))
     }
 
     /// Like [`Table::pull`], but converts the rows to f32, whatever their dtypes. Each key gets
@@ -252,7 +213,7 @@ impl Table {
     ///
     /// # Errors
     /// As [`Table::pull`].
-    #[blocking(with = blocking_pull_f32)]
+    #[blocking(same_body)]
     pub async fn pull_f32(
         &self,
         keys: &[u64],
@@ -274,7 +235,7 @@ impl Table {
     /// # Errors
     /// As [`Table::pull`], without [`ClientError::Unavailable`]. Keys that were not reached are
     /// not counted as missing.
-    #[blocking(busy_poll)]
+    #[blocking(same_body)]
     pub async fn pull_partial(
         &self,
         keys: &[u64],
@@ -282,20 +243,9 @@ impl Table {
         options: &PullOptions,
     ) -> Result<PartialPull, ClientError> {
         let mut statuses = vec![Status::Found; keys.len()];
-        let unavailable = self
-            .pull_available(keys, out, &mut statuses, options, None, false)
-            .instrument(self.pull_span(keys))
-            .await?;
-        let mut known: Vec<Option<Status>> = statuses.iter().copied().map(Some).collect();
-        for &position in unavailable.iter().flat_map(|fault| &fault.positions) {
-            known[position as usize] = None;
-            statuses[position as usize] = Status::Found; // not known to be missing
-        }
-        check_missing(keys, &statuses, options.missing)?;
-        Ok(PartialPull {
-            statuses: known,
-            unavailable,
-        })
+        let mut args = self.pull_args(keys, out, &mut statuses, options);
+        args.is_partial = true;
+        Ok(PartialPull::new(self.run_pull(args).await?, statuses))
     }
 
     /// The conversion that fills `numbers` f32 from the rows of `keys` keys. `None` if the rows are
@@ -309,7 +259,9 @@ impl Table {
         numbers: usize,
         options: &PullOptions,
     ) -> Result<Option<Widening>, ClientError> {
-        Widening::of(self.spec(), self.pulled_row_bytes(options), keys, numbers)
+        let router = self.0.map.router();
+        let row_bytes = self.frame_options(options).row_bytes(&router);
+        Widening::of(&router.spec, row_bytes, keys, numbers)
     }
 
     fn frame_options(&self, options: &PullOptions) -> FrameOptions {
@@ -318,76 +270,6 @@ impl Table {
             with_state: options.with_state,
             path: options.path.unwrap_or(self.cluster().config.path),
         }
-    }
-
-    fn pull_available<'a>(
-        &'a self,
-        keys: &'a [u64],
-        out: &'a mut [u8],
-        statuses: &'a mut [Status],
-        options: &'a PullOptions,
-        progress: Option<PullProgress>,
-        waits_for_dead: bool,
-    ) -> BoxFuture<'a, Result<Vec<UnavailableKeys>, ClientError>> {
-        Box::pin(async move {
-            let frame_options = self.frame_options(options);
-            let progress = progress.unwrap_or_else(|| (self.0.map.router(), None));
-            let row_bytes = frame_options.row_bytes(&progress.0);
-            let wanted = || format!("{} x {row_bytes} B", keys.len());
-            if keys.len() > CALL_KEYS_MAX || out.len() != keys.len() * row_bytes {
-                return Err(ClientError::shape(
-                    "the buffer",
-                    format!("{} B", out.len()),
-                    wanted(),
-                ));
-            }
-            if statuses.len() != keys.len() {
-                let found = format!("{} statuses", statuses.len());
-                return Err(ClientError::shape(
-                    "the buffer",
-                    found,
-                    format!("{}", keys.len()),
-                ));
-            }
-            if keys.is_empty() {
-                return Ok(Vec::new());
-            }
-            let mut out = Out {
-                rows: out,
-                statuses,
-                row_bytes,
-            };
-            let within = self.deadline_of(options);
-            let puller = &self.0.puller;
-            let seen = Arc::clone(&progress.0);
-            let limit = |within| RetryLimit {
-                within,
-                waits_for_dead,
-            };
-            let pulled = puller
-                .pull(keys, frame_options, &mut out, progress, limit(within))
-                .await;
-            let beyond = matches!(
-                pulled,
-                Err(ClientError::Refused(Refusal::RowOutOfRange { .. }))
-            );
-            if !beyond || seen.state != TableState::Sealed {
-                return pulled;
-            }
-            // The caller may know of a larger version before this client does.
-            let asked = clock::now();
-            let fresh = self
-                .0
-                .map
-                .refresh(&seen, asked + within.min(NEWER_VERSION_WAIT));
-            match Box::pin(fresh).await {
-                Ok(fresh) if fresh.generation != seen.generation => {
-                    let left = limit(within.saturating_sub(clock::since(asked)));
-                    Box::pin(puller.pull(keys, frame_options, &mut out, (fresh, None), left)).await
-                }
-                _ => pulled,
-            }
-        })
     }
 
     /// Pushes `values`, which are in key order. Repeats of a key are merged first, so that they
@@ -530,19 +412,5 @@ fn extras<'a>(settings: &PushSettings, ids: Option<&'a [&'a str]>) -> Extras<'a>
         with_usage: settings.with_usage,
         ids,
         by_key: None,
-    }
-}
-
-/// The error of a pull that failed for some keys. If every failure is a permanent refusal, the
-/// error is the first of these refusals.
-fn unavailable(table: String, faults: Vec<UnavailableKeys>) -> ClientError {
-    let refusal = |fault: &UnavailableKeys| match &fault.why {
-        NodeFault::Refused(refusal) if !refusal.is_transient() => Some(refusal.clone()),
-        _ => None,
-    };
-    let refusals: Option<Vec<Refusal>> = faults.iter().map(refusal).collect();
-    match refusals.and_then(|all| all.into_iter().next()) {
-        Some(refusal) => ClientError::Refused(refusal),
-        None => ClientError::Unavailable(Unavailable::new(table, faults)),
     }
 }

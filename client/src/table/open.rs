@@ -19,7 +19,6 @@ use crate::maps::CachedMap;
 use crate::maps::watch::{Announcement, watch};
 use crate::paths::rows::MappedTables;
 use crate::pull::Puller;
-use crate::pull::plan::PlanPool;
 use crate::push::{Pusher, Pushers};
 use crate::router::Router;
 use crate::shared_map::SharedMap;
@@ -47,7 +46,6 @@ pub(crate) struct Tables {
     pub(crate) pushers: Arc<Pushers>,
     by_id: SharedMap<TableId, Weak<TableShared>>,
     mapped: Arc<MappedTables>,
-    plans: Arc<PlanPool>,
     /// The latest revision that the catalogue has announced.
     announced: AtomicU64,
     watching: Mutex<Option<AbortHandle>>,
@@ -61,7 +59,6 @@ impl Tables {
             pushers: Arc::default(),
             by_id: SharedMap::default(),
             mapped: Arc::default(),
-            plans: Arc::default(),
             announced: AtomicU64::new(0),
             watching: Mutex::default(),
         });
@@ -102,7 +99,7 @@ impl Tables {
         let pusher = (self.pushers.open(&self.cluster, router)).map_err(is_taken)?;
         let map = pusher.map.clone();
         let shared = Arc::new(TableShared {
-            puller: Puller::new(&map, &self.mapped, &self.plans),
+            puller: Puller::new(&map, &self.mapped),
             pusher,
             map,
             all: self.clone(),

@@ -18,7 +18,7 @@ use super::open::Tables;
 use crate::cluster::ClusterLinks;
 use crate::limits::READS_REPORTED_WITHIN;
 use crate::options::PathChoice;
-use crate::paths::frames::control::control;
+use crate::paths::frames::exchange::control;
 use crate::router::NodeRoute;
 
 /// The reports that are due, by node.

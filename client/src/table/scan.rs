@@ -20,7 +20,7 @@ use super::missing::MissingShard;
 use crate::error::{ClientError, NodeFault};
 use crate::limits::{SCAN_BYTES, SCAN_MOVE_PAUSE, WITHDRAWN_MAP_WAIT};
 use crate::maps::nodes::unexpected;
-use crate::paths::frames::control::control;
+use crate::paths::frames::exchange::control;
 use crate::retry::{Backoff, Retry, retry_at};
 use crate::router::{NodeRoute, Router};
 

@@ -59,18 +59,30 @@ impl Table {
     ///
     /// # Errors
     /// As `Table::pull`, with [`ClientError::MissingIds`] for ids without a row.
-    #[blocking(with = blocking_pull_strings)]
+    #[blocking(same_body)]
     pub async fn pull_strings(
         &self,
         ids: &[impl AsRef<str>],
         out: &mut [u8],
         options: &PullOptions,
     ) -> Result<Vec<Status>, ClientError> {
-        let keys = self.keys_of(ids)?;
-        if options.missing != Missing::Init {
-            let pulled = self.pull(&keys, out, options).await;
-            return pulled.map_err(|error| with_string_ids(error, ids));
-        }
+        let keys = &self.keys_of(ids)?;
+        let pulled = match options.missing {
+            Missing::Init => self.pull_creating(ids, keys, out, options).await,
+            _ => self.pull(keys, out, options).await,
+        };
+        pulled.map_err(|error| with_string_ids(error, ids))
+    }
+
+    /// Pulls, and creates the rows that are missing by a push, which stores their ids.
+    #[blocking(hidden)]
+    async fn pull_creating(
+        &self,
+        ids: &[impl AsRef<str>],
+        keys: &[u64],
+        out: &mut [u8],
+        options: &PullOptions,
+    ) -> Result<Vec<Status>, ClientError> {
         let until = self.cluster().deadline(options.deadline);
         let left = || Some(until.saturating_duration_since(clock::now()));
         let plain = || PullOptions {
@@ -78,7 +90,7 @@ impl Table {
             deadline: left(),
             ..*options
         };
-        let statuses = self.pull(&keys, out, &plain()).await?;
+        let statuses = self.pull(keys, out, &plain()).await?;
         let absent = (0..ids.len()).filter(|at| statuses[*at] != Status::Found);
         let absent: Vec<&str> = absent.map(|at| ids[at].as_ref()).collect();
         if absent.is_empty() {
@@ -97,14 +109,14 @@ impl Table {
         };
         self.push_with(PushMode::Assign, &new_keys, Values::None, initial, &push)
             .await?;
-        self.pull(&keys, out, &plain()).await
+        self.pull(keys, out, &plain()).await
     }
 
     /// [`Table::pull_f32`] from a table of [`KeyType::String`].
     ///
     /// # Errors
     /// As [`Table::pull_strings`].
-    #[blocking(with = blocking_pull_strings_f32)]
+    #[blocking(same_body)]
     pub async fn pull_strings_f32(
         &self,
         ids: &[impl AsRef<str>],

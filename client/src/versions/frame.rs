@@ -16,8 +16,8 @@ use zerocopy::little_endian::U64;
 use super::copies::Participants;
 use crate::error::{ClientError, NodeFault};
 use crate::maps::nodes::unexpected;
-use crate::paths::frames::control::response;
-use crate::paths::frames::{Outgoing, exchange_within_rate};
+use crate::paths::frames::exchange::exchange_within_rate;
+use crate::paths::frames::message::{Outgoing, response};
 use crate::retry::Backoff;
 use crate::router::NodeRoute;
 use crate::table::Table;
@@ -53,14 +53,9 @@ impl LoadFrame {
             reserved: [0; 7],
         };
         let head = [header.as_bytes(), self.keys.as_bytes()].concat();
-        let mut frame = Outgoing {
-            kind: FrameKind::Load,
-            want: FrameKind::Control,
-            reads_disk: false,
-            rows: self.count as u64,
-            bytes: self.rows.len() as u64,
-            body: vec![Bytes::from(head), self.rows],
-        };
+        let bytes = self.rows.len() as u64;
+        let body = vec![Bytes::from(head), self.rows];
+        let mut frame = Outgoing::new(FrameKind::Load, body, self.count as u64, bytes);
         if !self.ids.is_empty() {
             frame.body.push(self.ids.into());
         }

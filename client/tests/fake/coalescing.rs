@@ -1,8 +1,6 @@
 //! The coalescer at work: joint frames, cancelled neighbours, stream limits.
 
-use std::collections::HashSet;
-
-use mneme_client::Table;
+use mneme_client::{Table, TablePull, pull_many};
 use mneme_net::LinkOptions;
 use mneme_proto::schema::TableKind;
 
@@ -26,7 +24,6 @@ async fn pull(table: Table, keys: Vec<u64>) {
     assert_eq!(out, expected);
 }
 
-/// A row that several pulls request is fetched once and delivered to each.
 #[tokio::test]
 async fn small_pulls_share_a_frame_while_the_link_is_busy() {
     let cluster = Cluster::start(1).await;
@@ -45,8 +42,27 @@ async fn small_pulls_share_a_frame_while_the_link_is_busy() {
     }
     let pulls = node.pulls();
     assert_eq!(pulls.len(), 2, "{pulls:?}");
-    let unique: HashSet<u64> = pulls[1].iter().copied().collect();
-    assert_eq!((pulls[1].len(), unique.len()), (12, 12));
+    assert_eq!(pulls[1].len(), 30, "each pull's keys travel once");
+}
+
+/// Each call has more pulls than fit a frame beside those of another.
+#[tokio::test]
+async fn sharing_never_splits_the_frame_of_a_call() {
+    let cluster = Cluster::start(1).await;
+    let table = table_of(&cluster, 20).await;
+    for (tables, frames) in [(26, 2), (200, 4)] {
+        let before = cluster.nodes[0].pulls().len();
+        let call = async |key: u64| {
+            let (keys, mut rows) = ([key], vec![[0.0]; tables]);
+            let pulls = rows
+                .iter_mut()
+                .map(|row| TablePull::f32(&table, &keys, row));
+            assert!(pull_many(pulls.collect()).await.iter().all(Result::is_ok));
+            assert_eq!(rows, vec![[key as f32]; tables]);
+        };
+        futures::future::join_all((1..=4).map(call)).await;
+        assert_eq!(cluster.nodes[0].pulls().len() - before, frames);
+    }
 }
 
 #[tokio::test]

@@ -267,3 +267,25 @@ async fn a_handle_does_not_follow_its_id_to_another_table() {
     let error = client.table("other").await.expect_err("its id is in use");
     assert_contains!(error, "'other'", "connect again");
 }
+
+#[tokio::test]
+async fn a_hedge_that_fails_leaves_the_first_request_alive() {
+    let cluster = Cluster::hashed(2, 1).await;
+    cluster.change(|map| {
+        (map.options.replicas, map.generation.0) = (2, 1);
+        map.state = mneme_client::TableState::Sealed;
+        map.shards[0].replicas.extend_from_within(..);
+        map.shards[0].replicas[1].node = 1;
+    });
+    let table = cluster.open(cluster.config()).await;
+    let first = usize::from(table.where_key(1).await.expect("known").node == "n1");
+    let (first, other) = (&cluster.nodes[first], &cluster.nodes[1 - first]);
+    lock(&first.state.held).insert(1);
+    first.hold(true);
+    other.fail([Fault::Refuse(Refusal::permission_denied("c", "read"))]);
+    let release = async {
+        until("the hedge", || other.pulls().len() == 1).await;
+        first.hold(false);
+    };
+    tokio::join!(rows(&table, &[1]), release).0.expect("served");
+}

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
 use mneme_net::{Endpoint, Request};
+use mneme_proto::batch;
 use mneme_proto::codec::{decode, encode_bytes};
 use mneme_proto::control::{NodeRequest, NodeResponse, SealedReplica};
 use mneme_proto::frame::{
@@ -168,7 +169,7 @@ impl State {
             return;
         };
         let body = body.into_contiguous();
-        let data = matches!(kind, FrameKind::Pull | FrameKind::Push);
+        let data = matches!(kind, FrameKind::Pull | FrameKind::Push | FrameKind::Batch);
         self.note(kind, &body);
         let fault = if data {
             lock(&self.faults).pop_front()
@@ -217,6 +218,11 @@ impl State {
         match kind {
             FrameKind::Pull => (FrameKind::Pulled, self.pull(body, refuse)),
             FrameKind::Push => (FrameKind::Pushed, self.push(body, refuse)),
+            FrameKind::Batch => {
+                let items = batch::parse(body).expect("a batch").into_iter().flatten();
+                let answers = items.map(|(kind, body)| Some(self.work(kind, body, refuse.clone())));
+                (FrameKind::Batch, batch::encode(answers.collect()))
+            }
             FrameKind::Load => (FrameKind::Control, vec![self.load(body)]),
             FrameKind::Control => {
                 let response = self.control(decode(body).expect("a request"));
@@ -227,10 +233,18 @@ impl State {
     }
 
     pub fn note(&self, kind: FrameKind, body: &[u8]) {
+        let keys = |body| {
+            PullView::parse(body)
+                .expect("a pull")
+                .keys
+                .iter()
+                .map(|key| key.get())
+        };
         let seen = match kind {
-            FrameKind::Pull => {
-                let view = PullView::parse(body).expect("a pull");
-                Seen::Pull(view.keys.iter().map(|key| key.get()).collect())
+            FrameKind::Pull => Seen::Pull(keys(body).collect()),
+            FrameKind::Batch => {
+                let items = batch::parse(body).expect("a batch").into_iter().flatten();
+                Seen::Pull(items.flat_map(|(_, body)| keys(body)).collect())
             }
             FrameKind::Push => {
                 let view = PushView::parse(body).expect("a push");

@@ -24,7 +24,7 @@ use super::stream::{Fault, FrameStream, Received};
 use crate::buffers::Buffers;
 use crate::cert::Role;
 use crate::error::NetError;
-use crate::frames::frame_parts;
+use crate::frames::{frame_parts, request_parts};
 use crate::limits::{LOCAL_CONNECT_PAUSE, LOCAL_CONNECTIONS_PER_LINK};
 use crate::link::Answer;
 use crate::pieces::Unpaced;
@@ -128,7 +128,7 @@ impl LocalLink {
             Ok(body) => body,
             Err(refusal) => return Ok((Answer::refused(request, &refusal), Vec::new())),
         };
-        let parts = frame_parts(wire.version, kind, request, body)?;
+        let parts = request_parts(wire.version, kind, request, body, Some(deadline))?;
         let exchange = self.exchange(places, request, &parts);
         let called = within(deadline, "the answer", exchange).await;
         if matches!(called, Err(NetError::Local { .. })) {

@@ -25,7 +25,7 @@ use super::nic::{Buffer, Completion, PairSpec, Work};
 use super::pair::{Health, Pair, QueuePair, Unconnected};
 use super::receives::{RECEIVE, Receives};
 use crate::background::boxed;
-use crate::frames::frame_parts;
+use crate::frames::request_parts;
 use crate::limits::{RDMA_CREDITS, RDMA_DRAIN, RDMA_PAIR_CALLS, RDMA_PORT_PAIRS, RDMA_SLOT_BYTES};
 use crate::link::Answer;
 use crate::versions::Wire;
@@ -345,6 +345,7 @@ impl End {
                 *working += 1;
                 serve(IncomingFrame {
                     kind: frame.kind,
+                    time_left: frame.header.time_left(),
                     body: frame.body.into(),
                     request,
                     wire: wire_of(frame.header.version.get()),
@@ -401,7 +402,7 @@ impl FramePair {
             Ok(body) => body,
             Err(refusal) => return Ok(Answer::refused(request, &refusal)),
         };
-        let parts = framed(version, kind, request, body)?;
+        let parts = framed(version, kind, request, body, Some(deadline))?;
         let calling = async {
             let place = self.calls.clone().acquire_owned().await.ok()?;
             let (call, answered) = oneshot::channel();
@@ -475,6 +476,9 @@ pub struct IncomingFrame {
     pub kind: FrameKind,
     /// The request's body.
     pub body: Bytes,
+    /// The time that the request's caller has allowed it, if it has said so.
+    #[doc(hidden)]
+    pub time_left: Option<Duration>,
     request: u64,
     /// The version of the request, and so of its answer.
     wire: Wire,
@@ -494,7 +498,7 @@ impl IncomingFrame {
     pub fn answer(self, kind: FrameKind, body: Vec<Bytes>) {
         let framed = |kind, body| {
             let (kind, body) = self.wire.answer(kind, body);
-            framed(self.wire.version, kind, self.request, body)
+            framed(self.wire.version, kind, self.request, body, None)
         };
         let parts = framed(kind, body).or_else(|error| {
             let refusal = Refusal::internal(error.to_string()).to_bytes();
@@ -519,10 +523,11 @@ fn framed(
     kind: FrameKind,
     request: u64,
     body: Vec<Bytes>,
+    deadline: Option<Instant>,
 ) -> Result<Vec<Bytes>, RdmaError> {
     let asked = body.iter().map(|part| part.len() as u64).sum();
     let limit = kind.body_bytes_max().into();
-    frame_parts(version, kind, request, body).or(Err(RdmaError::Limit {
+    request_parts(version, kind, request, body, deadline).or(Err(RdmaError::Limit {
         what: "bytes in one frame",
         asked,
         limit,

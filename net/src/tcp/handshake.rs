@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, Connection, ServerConnection};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::records::Records;
 use super::socket::TcpStream;
@@ -65,7 +64,7 @@ async fn complete(
     let mut buffer = vec![0; TCP_HANDSHAKE_READ_BYTES];
     flush(socket, &mut tls).await?;
     while tls.is_handshaking() {
-        let received = socket.read(&mut buffer).await?;
+        let (received, _) = socket.read(&mut buffer).await?;
         if received == 0 {
             return Err(io::Error::other("the other end closed the connection"));
         }
@@ -93,5 +92,8 @@ async fn flush(socket: &mut TcpStream, tls: &mut Connection) -> io::Result<()> {
     while tls.wants_write() {
         tls.write_tls(&mut bytes)?;
     }
-    socket.write_all(&bytes).await
+    if bytes.is_empty() {
+        return Ok(());
+    }
+    socket.send(&mut [io::IoSlice::new(&bytes)]).await
 }

@@ -1,33 +1,36 @@
 //! The dialer's side of TCP links: a pool of connections to one node, one for each concurrent call.
 
-use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Instant;
+mod call;
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures::FutureExt;
 use mneme_host::clock;
 use mneme_host::sync::lock;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::FrameKind;
 use mneme_proto::refusal::Refusal;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::timeout_at;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::time::{timeout, timeout_at};
 
-use super::arriving::Received;
 use super::handshake;
 use super::records::RecordError;
 use super::socket::{TcpStream, files_limit_reached};
 use super::stream::{Fault, FrameStream};
-use crate::busy::BusyPoll;
 use crate::cert::Certificate;
 use crate::endpoint::Endpoint;
 use crate::error::{HandshakeFault, NetError};
 use crate::frames::frame_parts;
 use crate::handshake::of_alert;
 use crate::limits::{
-    TCP_CONNECTIONS_PER_LINK, TCP_IDLE_CHECKED_AFTER, TCP_IDLE_KEPT, TCP_LIMIT_PAUSE,
+    TCP_CONNECTIONS_PER_LINK, TCP_DRAIN_SILENCE, TCP_IDLE_CHECKED_AFTER, TCP_IDLE_KEPT,
+    TCP_LIMIT_PAUSE,
 };
 use crate::link::{Answer, Link};
+
+pub use call::SentCall;
 
 /// TCP connections to the node at the other end of a QUIC link. Clones share them.
 ///
@@ -42,7 +45,19 @@ struct Inner {
     quic: Link,
     clear: bool,
     /// Idle connections, the most recently used last.
-    idle: Mutex<Vec<Open>>,
+    #[expect(
+        clippy::vec_box,
+        reason = "a connection moves several times in each call"
+    )]
+    idle: Mutex<Vec<Box<Open>>>,
+    /// Notified and counted when a connection becomes idle.
+    released: Notify,
+    releases: AtomicU64,
+    /// Until when the connections are not used, because QUIC has overtaken one. Any answer clears
+    /// it.
+    suspected_until_ns: AtomicU64,
+    /// Whether that connection has ended without an answer, so that the path is at fault.
+    has_failed: AtomicBool,
     /// One permit for each connection: idle, in use or being opened.
     permits: Arc<Semaphore>,
     /// Each open connection holds a clone, so the reference count tells whether there are any.
@@ -59,6 +74,10 @@ struct Open {
     beside: Arc<Certificate>,
     /// The certificate of the TLS handshake. It may be newer than that of the QUIC link.
     shown: Option<Certificate>,
+    /// The version of the revocation list against which `shown` was last checked.
+    checked: Option<u64>,
+    /// The latest calls in a row that were read without the runtime.
+    direct_calls: u8,
     used: Instant,
     is_in_call: bool,
     _permit: OwnedSemaphorePermit,
@@ -82,16 +101,8 @@ enum NotOpened {
 #[derive(Debug)]
 pub struct TcpConnection {
     link: TcpLink,
-    /// `None` during the call, so that a cancelled call closes the connection.
-    open: Option<Open>,
-}
-
-/// A request that was sent without a runtime. Dropping it closes the connection.
-#[derive(Debug)]
-pub struct SentCall {
-    connection: TcpConnection,
-    open: Open,
-    request: u64,
+    /// `None` only while it is dropped.
+    open: Option<Box<Open>>,
 }
 
 impl TcpLink {
@@ -114,6 +125,10 @@ impl TcpLink {
             quic: quic.clone(),
             clear,
             idle: Mutex::default(),
+            released: Notify::new(),
+            releases: AtomicU64::new(0),
+            suspected_until_ns: AtomicU64::new(0),
+            has_failed: AtomicBool::new(false),
             permits: Arc::new(Semaphore::new(TCP_CONNECTIONS_PER_LINK)),
             opened: Arc::default(),
             limited: Mutex::default(),
@@ -155,28 +170,66 @@ impl TcpLink {
     #[must_use]
     pub fn idle(&self) -> Option<TcpConnection> {
         if self.0.quic.is_closed() {
-            self.0.idle().clear();
+            lock(&self.0.idle).clear();
+            return None;
+        }
+        if self.is_suspected() {
             return None;
         }
         let now = clock::now();
         let certificate = self.0.quic.certificate();
         let is_old = |open: &Open| now - open.used > TCP_IDLE_KEPT;
-        let is_accepted = |shown: &Certificate| self.0.endpoint.guard().still_accepts(shown);
+        let guard = self.0.endpoint.guard_ref();
         loop {
-            let open = {
-                let mut idle = self.0.idle();
+            let mut open = {
+                let mut idle = lock(&self.0.idle);
                 let old = idle.iter().take_while(|open| is_old(open)).count();
                 idle.drain(..old);
                 idle.pop()?
             };
             if Arc::ptr_eq(&open.beside, &certificate)
-                && open.shown.as_ref().is_none_or(is_accepted)
+                && open
+                    .shown
+                    .as_ref()
+                    .is_none_or(|shown| guard.accepts_cached(shown, &mut open.checked))
                 && !open.stream.is_worn()
-                && (now - open.used < TCP_IDLE_CHECKED_AFTER || open.stream.is_quiet())
+                && (now - open.used < TCP_IDLE_CHECKED_AFTER || open.stream.socket.is_quiet())
             {
                 return Some(self.reserved(open));
             }
         }
+    }
+
+    /// Waits until a connection becomes idle. Returns false if none has within `patience`.
+    pub(crate) async fn wait_for_idle(&self, patience: Duration) -> bool {
+        let releases = || self.0.releases.load(Ordering::Relaxed);
+        let before = releases();
+        Arc::strong_count(&self.0.opened) > 1
+            && !self.is_suspected()
+            && !self.0.quic.is_closed()
+            && (timeout(patience, self.0.released.notified()).await.is_ok() || releases() != before)
+    }
+
+    /// Whether another connection may be opened now.
+    pub(crate) fn may_grow(&self) -> bool {
+        self.0.permits.available_permits() > 0
+            && !self.is_suspected()
+            && self.limit_reached().is_none()
+    }
+
+    /// Takes the connections out of use until one answers, or has been silent for too long.
+    pub(crate) fn suspect(&self) {
+        let until_ns = clock::boot_ns() + 2 * TCP_DRAIN_SILENCE.as_nanos() as u64;
+        self.0.suspected_until_ns.store(until_ns, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_suspected(&self) -> bool {
+        let until_ns = self.0.suspected_until_ns.load(Ordering::Relaxed);
+        until_ns != 0 && clock::boot_ns() < until_ns
+    }
+
+    pub(crate) fn has_failed(&self) -> bool {
+        self.0.has_failed.load(Ordering::Relaxed)
     }
 
     /// Opens a connection, which the current runtime then drives. Returns `None` if the link has
@@ -210,15 +263,17 @@ impl TcpLink {
             }
             Err(NotOpened::Failed(why)) => return Err(NetError::Handshake { addr, why }),
         };
-        Ok(Some(self.reserved(Open {
+        Ok(Some(self.reserved(Box::new(Open {
             stream,
             beside,
             shown,
+            checked: None,
+            direct_calls: 0,
             used: clock::now(),
             is_in_call: false,
             _permit: permit,
             _opened: Arc::clone(&self.0.opened),
-        })))
+        }))))
     }
 
     /// Describes the limit on connections or open files, at the node or in this process, that was
@@ -236,7 +291,8 @@ impl TcpLink {
         None
     }
 
-    fn reserved(&self, open: Open) -> TcpConnection {
+    fn reserved(&self, mut open: Box<Open>) -> TcpConnection {
+        open.stream.buffers = Arc::clone(self.0.endpoint.buffers());
         TcpConnection {
             link: self.clone(),
             open: Some(open),
@@ -250,10 +306,6 @@ impl TcpLink {
 }
 
 impl Inner {
-    fn idle(&self) -> MutexGuard<'_, Vec<Open>> {
-        lock(&self.idle)
-    }
-
     /// Connects, authenticates, and waits for the node's greeting.
     async fn open(
         &self,
@@ -262,7 +314,7 @@ impl Inner {
         let socket = TcpStream::connect(self.quic.peer_addr()).await;
         let mut socket = socket.map_err(|error| other(Fault::Io(error)))?;
         check_spare_files(&socket)?;
-        socket.set_nodelay(true).map_err(other)?;
+        socket.set_nodelay().map_err(other)?;
         let (records, shown) = match self.clear {
             true => (None, None),
             false => {
@@ -271,7 +323,7 @@ impl Inner {
                 Some(dialled.map_err(NotOpened::Failed)?).unzip()
             }
         };
-        let mut stream = FrameStream::new(socket, records, self.endpoint.buffers());
+        let mut stream = FrameStream::new(socket, records, Arc::clone(self.endpoint.buffers()));
         if self.clear {
             let ticket = vec![self.ticket(deadline).await?];
             let hello = frame_parts(self.quic.version(), FrameKind::Control, 0, ticket);
@@ -304,121 +356,15 @@ impl Inner {
     }
 }
 
-impl TcpConnection {
-    /// Like [`TcpConnection::call`], but also fails when the QUIC link to the same node closes.
-    ///
-    /// # Errors
-    /// Those of [`TcpConnection::call`], and [`NetError::Closed`] as soon as the QUIC link closes.
-    pub async fn call_while_linked(
-        self,
-        kind: FrameKind,
-        request: u64,
-        body: Vec<Bytes>,
-        deadline: Instant,
-    ) -> Result<Answer, NetError> {
-        let link = self.link.clone();
-        let closed = async {
-            // A link that was renewed outlives its earlier QUIC connection.
-            loop {
-                link.0.quic.closed_for().await;
-                if let Some(why) = link.0.quic.close_reason() {
-                    return why;
-                }
-            }
-        };
-        tokio::select! {
-            biased;
-            answer = self.call(kind, request, body, deadline) => answer,
-            why = closed => Err(link.closed(why)),
-        }
-    }
-
-    /// Sends a request and waits for its answer. Dropping the future closes the connection, and
-    /// disturbs no other call.
-    ///
-    /// # Errors
-    /// [`NetError::TooLarge`] before anything is sent; [`NetError::Deadline`]; [`NetError::Closed`]
-    /// if this connection broke; [`NetError::Frame`] for a malformed or damaged answer. A refusal
-    /// is not an error but an answer of kind `Refused`.
-    pub async fn call(
-        mut self,
-        kind: FrameKind,
-        request: u64,
-        body: Vec<Bytes>,
-        deadline: Instant,
-    ) -> Result<Answer, NetError> {
-        let wire = self.link.0.quic.wire();
-        let body = match wire.request(kind, body) {
-            Ok(body) => body,
-            Err(refusal) => return Ok(Answer::refused(request, &refusal)),
-        };
-        let parts = frame_parts(wire.version, kind, request, body)?;
-        let mut open = self.open.take().expect("a connection makes one call");
-        open.is_in_call = true;
-        let exchange = async {
-            open.stream.send(&parts).await?;
-            open.stream.receive(u32::MAX).await
-        };
-        let waiting_for = "the answer";
-        let received = timeout_at(deadline.into(), exchange).await;
-        let received = received.map_err(|_| NetError::Deadline { waiting_for })?;
-        self.end(open, request, received)
-    }
-
-    /// Sends a small request without blocking or using a runtime. Returns `None` if the send would
-    /// block or fails; use [`TcpConnection::call`] to get the error.
-    #[must_use]
-    pub fn send_now(mut self, kind: FrameKind, request: u64, body: Vec<Bytes>) -> Option<SentCall> {
-        let wire = self.link.0.quic.wire();
-        let parts =
-            frame_parts(wire.version, kind, request, wire.request(kind, body).ok()?).ok()?;
-        let mut open = self.open.take().expect("a connection makes one call");
-        open.is_in_call = true;
-        open.stream.send(&parts).now_or_never()?.ok()?;
-        Some(SentCall {
-            connection: self,
-            open,
-            request,
-        })
-    }
-
-    /// Checks the frame received for a request. If it is the answer, the connection is reused.
-    fn end(
-        mut self,
-        mut open: Open,
-        request: u64,
-        received: Result<Received, Fault>,
-    ) -> Result<Answer, NetError> {
-        let (header, kind, body) = received.map_err(|fault| match fault {
-            Fault::Frame(bad) => bad.error.into(),
-            fault => self.link.closed(fault.to_string()),
-        })?;
-        let body = body.into();
-        let wire = self.link.0.quic.wire();
-        let answer = Answer { header, kind, body }.checked(request, wire)?;
-        open.used = clock::now();
-        open.is_in_call = false;
-        self.open = Some(open);
-        Ok(answer)
-    }
-}
-
-impl SentCall {
-    /// Blocks the thread until the answer arrives or `until` passes, busy-polling while `busy`
-    /// allows. The wait cannot be cancelled, so `until` should be soon.
-    ///
-    /// # Errors
-    /// [`NetError::Closed`] if the connection broke or the answer is late; [`NetError::Frame`].
-    pub fn answer(mut self, busy: &BusyPoll, until: Instant) -> Result<Answer, NetError> {
-        let received = self.open.stream.receive_blocking(busy, until);
-        self.connection.end(self.open, self.request, received)
-    }
-}
-
 impl Drop for TcpConnection {
     fn drop(&mut self) {
-        if let Some(open) = self.open.take() {
-            self.link.0.idle().push(open);
+        let link = &*self.link.0;
+        if let Some(open) = self.open.take().filter(|open| !open.is_in_call) {
+            lock(&link.idle).push(open);
+            link.releases.fetch_add(1, Ordering::Relaxed);
+            link.released.notify_one();
+        } else if self.link.is_suspected() {
+            link.has_failed.store(true, Ordering::Relaxed);
         }
     }
 }

@@ -115,9 +115,9 @@ impl Handshakes {
     }
 
     async fn authenticate(&self, mut socket: TcpStream) -> io::Result<(FrameStream, Certificate)> {
-        socket.set_nodelay(true)?;
+        socket.set_nodelay()?;
         let mut first = [0];
-        let buffers = self.endpoint.buffers();
+        let buffers = Arc::clone(self.endpoint.buffers());
         socket.peek(&mut first).await?;
         if first[0] != FRAME_MAGIC[0] {
             let (records, certificate) = handshake::accept(&mut socket, &self.endpoint).await?;

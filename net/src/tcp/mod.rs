@@ -3,7 +3,7 @@
 //!
 //! A [`TcpLink`] exists beside a QUIC link to the same node, at the same port number, and ends with
 //! it. It is a pool of connections that each carry one request at a time. A small request therefore
-//! never waits behind a large answer, cancelling a call closes only its own connection, and the
+//! never waits behind a large answer, a call that is given up disturbs no other, and the
 //! caller reads its answer itself, without a task that demultiplexes.
 //!
 //! A connection begins in one of two ways, which its first byte tells apart:

@@ -48,6 +48,7 @@ pub struct TcpRequests {
     id: u64,
     /// The wire version of that request, which its answer must use.
     wire: Wire,
+    time_left: Option<Duration>,
     timer: Timer,
 }
 
@@ -81,14 +82,10 @@ impl Timer {
 }
 
 impl Peer {
-    /// Whether the certificate is neither expired nor revoked. It takes a lock only after the list
-    /// of revocations has changed.
+    /// Whether the certificate is neither expired nor revoked.
     fn is_valid(&mut self) -> bool {
-        let lists = Some(self.guard.lists());
-        if self.checked != lists && !self.guard.has_revoked(&self.certificate) {
-            self.checked = lists;
-        }
-        self.checked == lists && clock::wall() < self.certificate.ends()
+        self.guard
+            .accepts_cached(&self.certificate, &mut self.checked)
     }
 }
 
@@ -116,13 +113,15 @@ impl TcpArrival {
     /// [`TcpRequests::greet`] or [`TcpRequests::refuse`].
     ///
     /// # Errors
-    /// The operating system's error if the socket cannot be registered.
+    /// None. A socket that cannot be registered fails its first read.
     pub fn requests(self, buffers: &TcpBuffers) -> io::Result<TcpRequests> {
-        let socket = TcpStream::from_std(self.socket)?;
+        let mut socket = TcpStream::from_std(self.socket);
+        socket.enable_timestamps();
         Ok(TcpRequests {
             stream: FrameStream::new(socket, self.records, Arc::clone(&buffers.0)),
             peer: self.peer,
             id: 0,
+            time_left: None,
             // The greeting has the oldest version that uses TCP, which every dialer reads.
             wire: Wire::of(wire3::VERSION, Role::Node),
             timer: Timer(Box::pin(sleep(TCP_IDLE_TIMEOUT))),
@@ -147,6 +146,22 @@ impl TcpRequests {
     #[must_use]
     pub const fn is_encrypted(&self) -> bool {
         self.stream.is_encrypted()
+    }
+
+    /// The time that the current request's caller has allowed it, if it has said so.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn time_left(&self) -> Option<Duration> {
+        self.time_left
+    }
+
+    /// How long ago the current request reached this host. Under overload, requests queue in the
+    /// kernel.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn queued(&self) -> Duration {
+        let since = |arrived| clock::wall().duration_since(arrived).ok();
+        self.stream.arrived.and_then(since).unwrap_or_default()
     }
 
     /// Tells the dialer that it may send requests.
@@ -190,6 +205,7 @@ impl TcpRequests {
             _ if !self.peer.is_valid() => return Ok(None),
             Ok((header, kind, body)) => {
                 self.id = header.request.get();
+                self.time_left = header.time_left();
                 self.wire.version = header.version.get();
                 match self.wire.request_today(kind, body) {
                     Ok(body) => return Ok(Some((kind, body))),

@@ -1,17 +1,14 @@
-//! The items of `socket.rs` over the streams of a simulation. They are documented there, or in
-//! tokio and rustix.
+//! The items of `socket.rs` over the streams of a simulation. They are documented there.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::task::{Context, Poll, Waker, ready};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use mneme_host::simulated::{self, host};
-use rustix::io::Errno;
-use rustix::net::RecvFlags;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::limits::TCP_PARTS_PER_SEND;
 
 pub(super) type Unregistered = Box<dyn simulated::Stream>;
 
@@ -20,6 +17,8 @@ pub(super) struct Listener(Box<dyn simulated::Listener>);
 
 #[derive(Debug)]
 pub(super) struct TcpStream(Unregistered);
+
+pub(super) type Read = (usize, Option<SystemTime>);
 
 impl Listener {
     pub(super) async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
@@ -35,16 +34,25 @@ impl TcpStream {
         Ok(Self(stream))
     }
 
-    pub(super) fn from_std(stream: Unregistered) -> io::Result<Self> {
-        Ok(Self(stream))
+    pub(super) fn from_std(stream: Unregistered) -> Self {
+        Self(stream)
     }
 
     pub(super) fn into_std(self) -> io::Result<Unregistered> {
         Ok(self.0)
     }
 
-    pub(super) fn set_nodelay(&self, _: bool) -> io::Result<()> {
+    pub(super) fn set_nodelay(&self) -> io::Result<()> {
         Ok(())
+    }
+
+    pub(super) fn enable_timestamps(&mut self) {}
+
+    pub(super) fn unwatch(&mut self) {}
+
+    pub(super) fn is_quiet(&self) -> bool {
+        self.poll_read_ready(&mut Context::from_waker(Waker::noop()))
+            .is_pending()
     }
 
     pub(super) async fn peek(&self, out: &mut [u8]) -> io::Result<usize> {
@@ -54,37 +62,34 @@ impl TcpStream {
     pub(super) fn poll_read_ready(&self, task: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.0.poll_peek(task, &mut [0]).map_ok(drop)
     }
-}
 
-impl AsyncRead for TcpStream {
-    fn poll_read(
-        self: Pin<&mut Self>,
+    pub(super) fn poll_read(
+        &self,
         task: &mut Context<'_>,
-        out: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let bytes = ready!(self.0.poll_peek(task, out.initialize_unfilled()))?;
+        out: &mut [u8],
+    ) -> Poll<io::Result<Read>> {
+        let bytes = ready!(self.0.poll_peek(task, out))?;
         self.0.consume(bytes);
-        out.advance(bytes);
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl AsyncWrite for TcpStream {
-    fn poll_write(
-        self: Pin<&mut Self>,
-        _: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Poll::Ready(self.0.send(bytes))
+        Poll::Ready(Ok((bytes, None)))
     }
 
-    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
+    pub(super) fn try_read(&self, out: &mut [u8]) -> Poll<io::Result<Read>> {
+        self.poll_read(&mut Context::from_waker(Waker::noop()), out)
     }
 
-    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.0.shut_down(false);
-        Poll::Ready(Ok(()))
+    pub(super) async fn read(&self, out: &mut [u8]) -> io::Result<Read> {
+        poll_fn(|task| self.poll_read(task, out)).await
+    }
+
+    pub(super) async fn send(&self, slices: &mut [IoSlice<'_>]) -> io::Result<()> {
+        for slices in slices.chunks(TCP_PARTS_PER_SEND) {
+            let bytes = Vec::from_iter(slices.iter().map(|slice| &**slice)).concat();
+            let mut sent = 0;
+            while sent < bytes.len() {
+                sent += self.0.send(&bytes[sent..])?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -92,32 +97,11 @@ pub(super) fn listen(addr: SocketAddr) -> io::Result<Listener> {
     Ok(Listener(host().listen(addr)))
 }
 
-pub(super) fn recv(
-    socket: &TcpStream,
-    out: &mut [u8],
-    flags: RecvFlags,
-) -> Result<(usize, usize), Errno> {
-    let task = &mut Context::from_waker(Waker::noop());
-    let Poll::Ready(peeked) = socket.0.poll_peek(task, out) else {
-        return Err(Errno::AGAIN);
-    };
-    let bytes = peeked.map_err(|_| Errno::CONNRESET)?;
-    if !flags.contains(RecvFlags::PEEK) {
-        socket.0.consume(bytes);
-    }
-    Ok((bytes, bytes))
-}
-
-pub(super) async fn send(socket: &TcpStream, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-    let parts = Vec::from_iter(slices.iter().map(|slice| &**slice));
-    socket.0.send(&parts.concat())
-}
-
 pub(super) fn shut_down(socket: &TcpStream, discard: bool) {
     socket.0.shut_down(discard);
 }
 
-pub(super) fn sleep_until_readable(_: &TcpStream, _: Duration) {
+pub(super) fn readable<'a>(_: impl Iterator<Item = &'a TcpStream>, _: Duration) -> Vec<bool> {
     unreachable!("blocking clients are not simulated");
 }
 

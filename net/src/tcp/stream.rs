@@ -4,41 +4,36 @@
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Poll, ready};
-use std::time::Instant;
+use std::task::{Context, Poll, ready};
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use crc32c::{crc32c, crc32c_append};
-use mneme_host::clock;
 use mneme_proto::frame::FrameHeader;
-use rustix::io::Errno;
-use rustix::net::RecvFlags;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, ReadBuf};
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::arriving::{Arriving, CHECKED_HEADER_BYTES, Received};
 use super::records::{
     CONTENT_BYTES_MAX, HEADER_BYTES, OVERHEAD_BYTES, RECORD_BYTES_MAX, RecordError, Records,
 };
-use super::socket::{self, TcpStream, recv, sleep_until_readable};
+use super::socket::{self, TcpStream};
 use crate::buffers::Buffers;
-use crate::busy::BusyPoll;
 use crate::frames::BadFrame;
 use crate::limits::{
-    LOCAL_BUFFER_BYTES_MIN, TCP_COPY_BYTES_MAX, TCP_PARTS_PER_SEND, TCP_RECORDS_PER_LARGE_SEND,
-    TCP_RECORDS_PER_SEND,
+    LOCAL_BUFFER_BYTES_MIN, TCP_COPY_BYTES_MAX, TCP_RECORDS_PER_LARGE_SEND, TCP_RECORDS_PER_SEND,
 };
 use crate::pieces::{self, ReadLimit, ReceivePace, Unpaced};
 
 /// One end of a connection. After any error it must be dropped.
 #[derive(Debug)]
 pub(super) struct FrameStream {
-    socket: TcpStream,
+    pub(super) socket: TcpStream,
     /// `None` on a connection in the clear.
     records: Option<Box<Records>>,
-    buffers: Arc<Buffers>,
+    pub(super) buffers: Arc<Buffers>,
+    /// When the first bytes of the latest frame reached this host, if the socket tells that.
+    pub(super) arrived: Option<SystemTime>,
 }
 
 /// Why a frame could not be sent or received.
@@ -70,6 +65,7 @@ impl FrameStream {
             socket,
             records,
             buffers,
+            arrived: None,
         }
     }
 
@@ -86,13 +82,6 @@ impl FrameStream {
         self.records.as_deref().is_some_and(Records::is_half_used)
     }
 
-    /// Whether the peer has neither closed this idle connection nor sent anything on it. This asks
-    /// the kernel, because the runtime may not have run since the last call.
-    pub(super) fn is_quiet(&self) -> bool {
-        let peeked = recv(&self.socket, &mut [0; 1], RecvFlags::PEEK);
-        matches!(peeked, Err(Errno::AGAIN))
-    }
-
     /// Shuts the connection down. A close alone would leave it open while a forked child holds the
     /// descriptor. With `discard`, the later close also drops the kernel's unsent bytes.
     pub(super) fn shut_down(&self, discard: bool) {
@@ -103,7 +92,7 @@ impl FrameStream {
     pub(super) async fn send(&mut self, parts: &[Bytes]) -> Result<(), Fault> {
         let Some(records) = &mut self.records else {
             let header = header_with_crc(parts);
-            return Ok(send_clear(&self.socket, header.as_bytes(), &parts[1..]).await?);
+            return Ok(send_clear(&mut self.socket, header.as_bytes(), &parts[1..]).await?);
         };
         let mut left: usize = parts.iter().map(Bytes::len).sum();
         let mut source = Parts(&[], parts.iter());
@@ -122,7 +111,9 @@ impl FrameStream {
                 filled += record.len();
                 left -= content;
             }
-            self.socket.write_all(&buffer.as_ref()[..filled]).await?;
+            self.socket
+                .send(&mut [IoSlice::new(&buffer.as_ref()[..filled])])
+                .await?;
         }
         Ok(())
     }
@@ -140,7 +131,7 @@ impl FrameStream {
             pace(piece.iter().map(Bytes::len).sum()).await;
             match self.is_encrypted() {
                 true => self.send(&piece).await?,
-                false => send_clear(&self.socket, &piece[0], &piece[1..]).await?,
+                false => send_clear(&mut self.socket, &piece[0], &piece[1..]).await?,
             }
         }
         Ok(())
@@ -152,9 +143,9 @@ impl FrameStream {
         poll_fn(|cx| {
             ready!(self.socket.poll_read_ready(cx))?;
             let mut arriving = Arriving::new(self.buffers.take());
-            let mut free = ReadBuf::new(ReadLimit::FIRST_PIECE.of(arriving.unfilled()));
-            ready!(Pin::new(&mut self.socket).poll_read(cx, &mut free))?;
-            let received = free.filled().len();
+            let free = ReadLimit::FIRST_PIECE.of(arriving.unfilled());
+            let (received, arrived) = ready!(self.socket.poll_read(cx, free))?;
+            self.arrived = arrived;
             Poll::Ready(arriving.add(received).map(|()| arriving))
         })
         .await
@@ -171,7 +162,7 @@ impl FrameStream {
         limit.count(arriving.received());
         while !arriving.advance(self.records.as_deref_mut(), body_max)? {
             limit.renew(pace).await;
-            let received = self.socket.read(limit.of(arriving.unfilled())).await?;
+            let (received, _) = self.socket.read(limit.of(arriving.unfilled())).await?;
             limit.count(received);
             arriving.add(received)?;
         }
@@ -184,36 +175,26 @@ impl FrameStream {
         self.finish(arriving, body_max, &Unpaced).await
     }
 
-    /// Receives a whole frame without a runtime. The thread busy-polls the socket while `busy`
-    /// allows, and then blocks on it. Fails if the deadline `until` passes.
-    pub(super) fn receive_blocking(
+    /// Goes on with the frame in `so_far`, which outlives a cancelled wait. Without a `task` to
+    /// wake, it does not use the runtime.
+    pub(super) fn poll_receive(
         &mut self,
-        busy: &BusyPoll,
-        until: Instant,
-    ) -> Result<Received, Fault> {
-        let mut arriving = Arriving::new(self.buffers.take());
-        let mut is_pending = true;
-        loop {
-            let left = until.saturating_duration_since(clock::now());
-            if is_pending && !left.is_zero() {
-                match busy.is_polling() {
-                    true => busy.yield_core(),
-                    false => sleep_until_readable(&self.socket, left),
-                }
-            }
-            match recv(&self.socket, arriving.unfilled(), RecvFlags::empty()) {
-                Ok((received, _)) => arriving.add(received)?,
-                Err(Errno::AGAIN) if !left.is_zero() => {
-                    is_pending = true;
-                    continue;
-                }
-                Err(error) => return Err(Fault::Io(error.into())),
-            }
-            if arriving.advance(self.records.as_deref_mut(), u32::MAX)? {
-                return Ok(arriving.into_frame(self.is_encrypted())?);
-            }
-            is_pending = false;
+        so_far: &mut Option<Arriving>,
+        mut task: Option<&mut Context<'_>>,
+    ) -> Poll<Result<Received, Fault>> {
+        if let (None, Some(task)) = (&so_far, &mut task) {
+            ready!(self.socket.poll_read_ready(task))?;
         }
+        let arriving = so_far.get_or_insert_with(|| Arriving::new(self.buffers.take()));
+        while !arriving.advance(self.records.as_deref_mut(), u32::MAX)? {
+            let (received, _) = ready!(match &mut task {
+                Some(task) => self.socket.poll_read(task, arriving.unfilled()),
+                None => self.socket.try_read(arriving.unfilled()),
+            })?;
+            arriving.add(received)?;
+        }
+        let whole = so_far.take().expect("it was inserted above");
+        Poll::Ready(Ok(whole.into_frame(self.is_encrypted())?))
     }
 }
 
@@ -228,17 +209,11 @@ fn header_with_crc(parts: &[Bytes]) -> FrameHeader {
 }
 
 /// Sends bytes without copying them.
-async fn send_clear(socket: &TcpStream, first: &[u8], rest: &[Bytes]) -> io::Result<()> {
+async fn send_clear(socket: &mut TcpStream, first: &[u8], rest: &[Bytes]) -> io::Result<()> {
     let mut slices = Vec::with_capacity(1 + rest.len());
     slices.push(IoSlice::new(first));
     slices.extend(rest.iter().map(|part| IoSlice::new(part)));
-    let mut slices = &mut slices[..];
-    while !slices.is_empty() {
-        let next = &slices[..slices.len().min(TCP_PARTS_PER_SEND)];
-        let sent = socket::send(socket, next).await?;
-        IoSlice::advance_slices(&mut slices, sent);
-    }
-    Ok(())
+    socket.send(&mut slices).await
 }
 
 /// The unsent bytes of a frame: the rest of one part, and the parts after it.

@@ -248,7 +248,16 @@ async fn calls_that_wait_or_are_cancelled_hold_no_other_up() {
         let late = link.call(FrameKind::Push, 3, vec![], in_ms(20)).await;
         assert_matches!(late, Err(NetError::Deadline { .. }));
         check(&link, pattern(10)).await;
-        assert!(link.connect(soon()).await.unwrap().is_some());
+        // Only the two connections that stay silent are closed.
+        let (mut looks, until) = (
+            tokio::time::interval(std::time::Duration::from_millis(50)),
+            soon(),
+        );
+        while link.connect(soon()).await.unwrap().is_none() {
+            assert!(looks.tick().await < until.into());
+        }
+        let idle = Vec::from_iter(std::iter::from_fn(|| link.idle()));
+        assert_eq!(idle.len(), TCP_CONNECTIONS_PER_LINK - 1);
     }
 }
 

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import os
+import threading
 import time
 import warnings
+from collections import deque
 from collections.abc import Coroutine, Generator, Iterable
 from typing import Any, Callable, Generic, Optional, TypeVar
 from weakref import WeakKeyDictionary
@@ -19,6 +22,13 @@ T = TypeVar("T")
 #: Calls that nobody has asked about are kept for `flush`. From this many on, and whenever there are
 #: twice as many again, those that went well are forgotten.
 KEPT = 256
+
+#: A background push waits while those to its table that have not ended take this many bytes.
+#: Each thread can exceed that by one push.
+QUEUED_BYTES_MAX = 64 << 20
+
+#: What a background push takes besides its arrays.
+PUSH_BYTES = 4096
 
 #: How long an end waits for the next background push to end, in seconds. With a goodbye to peers
 #: that do not answer it is out within two.
@@ -37,6 +47,7 @@ class Call(Coroutine[Any, Any, T], Generic[T]):
         self._job = job
         self._finish = finish
         self._asked = False
+        self._taking = threading.RLock()
         self._outcome: Optional[Callable[[], T]] = None
         self._steps: Optional[Coroutine[Any, Any, T]] = None
 
@@ -62,12 +73,13 @@ class Call(Coroutine[Any, Any, T], Generic[T]):
 
     def _end(self) -> T:
         self._asked = True
-        if self._outcome is None:
-            try:
-                value = self._finish(self._job.take())
-                self._outcome = lambda: value
-            except Exception as error:
-                self._outcome = _raiser(error)
+        with self._taking:
+            if self._outcome is None:
+                try:
+                    value = self._finish(self._job.take())
+                    self._outcome = lambda: value
+                except Exception as error:
+                    self._outcome = _raiser(error)
         return self._outcome()
 
     async def _wait(self) -> T:
@@ -109,27 +121,49 @@ def _raiser(error: Exception) -> Callable[[], Any]:
 
 
 class Pushes:
-    """The background pushes of a client that `flush` waits for."""
+    """The background pushes of a client that `flush` waits for.
+
+    Threads share it. It changes only by single operations on its containers, because a lock could
+    be held at a fork, or when a signal handler or a finalizer runs.
+    """
 
     def __init__(self) -> None:
-        self._calls: list[tuple[str, Call[_mneme.Pushed]]] = []
+        self._calls: dict[Call[_mneme.Pushed], str] = {}
+        self._queued: dict[str, deque[tuple[_mneme.Job, int]]] = {}
+        """Each table's latest pushes, each with the bytes of all up to it."""
         self._full = KEPT
+
+    def wait_for_room(self, table: str) -> None:
+        """Waits, without the GIL, until another push to the table may begin."""
+        queued = self._queued.get(table)
+        while queued:
+            # Another thread may remove the oldest push first.
+            with contextlib.suppress(IndexError, ValueError):
+                job, total = queued[0]
+                if not job.done() and queued[-1][1] - total + job.bytes < QUEUED_BYTES_MAX:
+                    return
+                job.wait()
+                queued.remove((job, total))
 
     def add(self, table: str, call: Call[_mneme.Pushed]) -> None:
         """A push has begun."""
         if len(self._calls) >= self._full:
             self.is_empty()
             self._full = max(KEPT, 2 * len(self._calls))
-        self._calls.append((table, call))
+        self._calls[call] = table
+        queued, total = self._queued.setdefault(table, deque()), call._job.bytes + PUSH_BYTES
+        with contextlib.suppress(IndexError):
+            total += queued[-1][1]
+        queued.append((call._job, total))
 
     @staticmethod
     def _is_over(call: Call[_mneme.Pushed]) -> bool:
-        return call._asked or not call._job.failed()
+        return not call._job.failed() or call._asked
 
     def flush(self, table: Optional[str], timeout: Optional[float]) -> None:
         """Waits for all (of a table), then raises the first error that nobody was told."""
         until = None if timeout is None else time.monotonic() + timeout
-        mine = [call for name, call in self._calls if table in (None, name)]
+        mine = [call for call, name in self._calls.copy().items() if table in (None, name)]
         # They stay on the list: after a timeout or Ctrl-C the next flush must wait for them too.
         for call in mine:
             call._job.wait(None if until is None else max(0.0, until - time.monotonic()))
@@ -150,11 +184,13 @@ class Pushes:
 
     def forget(self) -> None:
         """They belong to the process that this one was forked from."""
-        self._calls = []
+        self._calls, self._queued = {}, {}
 
     def is_empty(self) -> bool:
         """Forgets what went well. Whether nothing is left to wait for or to tell."""
-        self._calls = [c for c in self._calls if not (c[1].done() and self._is_over(c[1]))]
+        for call in self._calls.copy():
+            if call.done() and self._is_over(call):
+                self._calls.pop(call, None)
         return not self._calls
 
 
@@ -165,8 +201,7 @@ def drain(clients: Iterable[Pushes]) -> bool:
     """
     mine: list[Call[_mneme.Pushed]] = []
     for pushes in clients:
-        mine += [call for _, call in pushes._calls]
-        pushes.forget()
+        mine += [call for call in pushes._calls.copy() if pushes._calls.pop(call, None)]
     waiting = [call for call in mine if not call.done()]
     until = time.monotonic() + QUIET_S
     while waiting and (left := until - time.monotonic()) > 0:

@@ -225,9 +225,12 @@ class Client(Caches):
     ) -> Call[dict[Target, _mneme.Pushed]]:
         """`push_many` in the background: await it, take its `result()`, or `flush` later.
 
-        The arrays are copied first: they may be changed at once.
+        The arrays are copied first: they may be changed at once. It waits for room as
+        `Table.push_async` does.
         """
         wanted = many.pushes(self, pushes, mode, step, lr)
+        for push in wanted:
+            self._pushes.wait_for_room(push[0].name)
         begun = zip(wanted, _mneme.begin_pushes(self._link, wanted, deadline))
         return many.Calls(pushes, [push[0]._pushing(job) for push, job in begun])
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import contextlib
 import os
 import sys
 from typing import TYPE_CHECKING, Optional
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
 clients: WeakSet[Client] = WeakSet()
 
 #: Background pushes of clients that were garbage-collected.
-_left: list[Pushes] = []
+_left: set[Pushes] = set()
 
 #: The worker process that waits for its pushes when it ends.
 _worker: Optional[int] = None
@@ -27,19 +28,27 @@ _worker: Optional[int] = None
 
 def leave(pushes: Pushes) -> None:
     """A client is garbage-collected."""
-    _left[:] = [earlier for earlier in (*_left, pushes) if not earlier.is_empty()]
+    _left.add(pushes)
+    _left.difference_update([earlier for earlier in _left.copy() if earlier.is_empty()])
+
+
+def _open_clients() -> list[Client]:
+    while True:
+        # Another thread may connect or close meanwhile.
+        with contextlib.suppress(RuntimeError):
+            return [*clients]
 
 
 def _drain_all() -> bool:
     finish_snapshots(None)
-    return drain([client._pushes for client in list(clients)] + _left)
+    return drain([client._pushes for client in _open_clients()] + list(_left))
 
 
 @atexit.register
 def _end() -> None:
     """The interpreter ends."""
     answered = _drain_all()
-    for client in list(clients):
+    for client in _open_clients():
         if answered:
             client.close()
         else:
@@ -61,7 +70,7 @@ def watch_worker() -> None:
 
 def _in_child() -> None:
     _mneme.reseed()
-    for client in list(clients):
+    for client in _open_clients():
         client._pushes.forget()
     _left.clear()
 

@@ -199,8 +199,10 @@ class Table(_mneme.Table):
     ) -> Call[_mneme.Pushed]:
         """`push` in the background: await it, take its `result()`, or `flush` later.
 
-        The arrays are copied first: they may be changed at once.
+        The arrays are copied first: they may be changed at once. While 64 MiB of earlier pushes to
+        the table have not ended, it first waits for them, which also holds up an event loop.
         """
+        self._client._pushes.wait_for_room(self.name)
         return self._pushing(self.begin_push(keys, values, mode, step, deadline, lr))
 
     def flush(self, timeout: Optional[float] = None) -> None:

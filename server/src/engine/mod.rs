@@ -7,6 +7,7 @@ pub(crate) mod backups;
 mod caches;
 mod disk_reads;
 mod pieces;
+pub(crate) mod plain_reads;
 pub mod pull;
 pub mod push;
 mod rates;
@@ -207,16 +208,8 @@ impl Engine {
     /// The table of a pull, or `None` if the node must fetch a newer map first.
     #[must_use]
     pub fn table_of_pull(&self, view: &PullView<'_>) -> Option<Arc<Table>> {
-        let generation = TableGeneration(view.header.generation.get());
         let table = self.tables.get(TableId(view.header.table.get()))?;
-        let known = if generation.0 == 0 && !table.is_sealed() {
-            view.groups
-                .iter()
-                .all(|g| table.knows_epoch(g.shard.get(), g.epoch.get()))
-        } else {
-            table.knows_generation(generation)
-        };
-        known.then_some(table)
+        pull::is_known(&table, view).then_some(table)
     }
 
     /// The table of a push, or `None` if the node must fetch a newer map first.

@@ -90,6 +90,26 @@ pub fn layout(table: &Table, view: &PullView<'_>) -> Result<Layout, Refusal> {
     })
 }
 
+/// Whether the node knows the version or the epochs that a pull names.
+pub(super) fn is_known(table: &Table, view: &PullView<'_>) -> bool {
+    let generation = TableGeneration(view.header.generation.get());
+    if generation.0 != 0 || table.is_sealed() {
+        return table.knows_generation(generation);
+    }
+    view.groups
+        .iter()
+        .all(|g| table.knows_epoch(g.shard.get(), g.epoch.get()))
+}
+
+/// Whether the first shard of a pull is served from disk.
+pub(super) fn begins_on_disk(table: &Table, view: &PullView<'_>) -> bool {
+    let set = table
+        .sealed
+        .get(&TableGeneration(view.header.generation.get()));
+    let first = set.and_then(|set| set.get(&ShardIndex(view.groups.first()?.shard.get())));
+    first.is_some_and(|shard| shard.disk().is_some())
+}
+
 /// Returns the pull's policy for missing keys. `Init` becomes `Default` if the table admits a key
 /// only after several pushes, so that pulls create no rows there.
 pub(super) fn missing(rules: &TableRules, view: &PullView<'_>) -> Missing {
@@ -222,7 +242,7 @@ pub(super) fn refuse_group(
 
 /// Prefetches the rows of a sealed dense table. A small pull has few rows in each shard, so reading
 /// shard by shard would wait for one cache miss after the other.
-fn prefetch(table: &Table, view: &PullView<'_>) {
+pub(super) fn prefetch(table: &Table, view: &PullView<'_>) {
     let generation = TableGeneration(view.header.generation.get());
     let (Some(dense), Some(set)) = (table.rules.dense, table.sealed.get(&generation)) else {
         return;

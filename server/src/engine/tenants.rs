@@ -87,10 +87,16 @@ impl Tenant {
     /// Counts a request of `asked` rows and bytes. Returns how long it must be held first.
     ///
     /// # Errors
-    /// [`Refusal::OverQuota`] if it would have to wait longer than [`RATE_HOLD_MAX`].
-    pub(crate) fn admit(&self, asked: [u64; 2]) -> Result<Duration, Refusal> {
+    /// [`Refusal::OverQuota`] if it would have to wait longer than [`RATE_HOLD_MAX`], or than
+    /// half of its `time_left`. A tenant must not pay for requests that expire while they are held.
+    pub(crate) fn admit(
+        &self,
+        asked: [u64; 2],
+        time_left: Option<Duration>,
+    ) -> Result<Duration, Refusal> {
+        let hold_max = time_left.map_or(RATE_HOLD_MAX, |left| RATE_HOLD_MAX.min(left / 2));
         let hold = match self.is_limited.load(Ordering::Relaxed) {
-            true => self.take_tokens(asked, clock::now())?,
+            true => self.take_tokens(asked, hold_max, clock::now())?,
             false => Duration::ZERO,
         };
         self.count(asked);
@@ -108,7 +114,12 @@ impl Tenant {
         self.served[1].inc_by(bytes);
     }
 
-    fn take_tokens(&self, asked: [u64; 2], now: Instant) -> Result<Duration, Refusal> {
+    fn take_tokens(
+        &self,
+        asked: [u64; 2],
+        hold_max: Duration,
+        now: Instant,
+    ) -> Result<Duration, Refusal> {
         let mut rates = lock(&self.rates);
         let buckets = rates.buckets.iter_mut().enumerate();
         let waits = buckets.filter_map(|(at, bucket)| Some((bucket.as_mut()?.wait(now), at)));
@@ -116,7 +127,7 @@ impl Tenant {
         if !wait.is_zero() {
             self.throttled.fetch_add(1, Ordering::Relaxed);
         }
-        if wait <= RATE_HOLD_MAX {
+        if wait <= hold_max {
             rates.take(asked);
             return Ok(wait);
         }
@@ -323,5 +334,19 @@ impl Engine {
             quotas: known.shares.get(&tenant.name).map(|s| (s.limits, s.usage)),
         };
         known.tenants.values().map(figures).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_that_would_expire_while_it_is_held_takes_no_tokens() {
+        let (tenant, now) = (Engine::default().tenant("t"), clock::now());
+        lock(&tenant.rates).buckets[0] = Some(TokenBucket::new(1000.0, now));
+        let take = |ms| tenant.take_tokens([1, 0], Duration::from_millis(ms), now);
+        assert!((0..10_000).filter_map(|_| take(10).ok()).max() <= Some(Duration::from_millis(10)));
+        assert!(take(12).is_ok());
     }
 }

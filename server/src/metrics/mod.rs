@@ -173,6 +173,8 @@ pub struct Metrics {
     pub pulled_bytes: SharedCounter,
     /// Keys pulled that had no row.
     pub pulled_missing: SharedCounter,
+    /// Requests for rows that were dropped because their deadline had passed.
+    pub(crate) expired_pulls: SharedCounter,
     /// Rows that pushes changed.
     pub pushed_rows: SharedCounter,
     /// Bytes of push requests.
@@ -223,6 +225,11 @@ impl Metrics {
             pulled_rows: metric(r, "pulled_rows", "Rows answered by pulls"),
             pulled_bytes: metric(r, "pulled_bytes", "Bytes of pull answers"),
             pulled_missing: metric(r, "pulled_missing", "Pulled keys that had no row"),
+            expired_pulls: metric(
+                r,
+                "expired_pulls",
+                "Pull requests dropped at their deadline",
+            ),
             pushed_rows: metric(r, "pushed_rows", "Rows changed by pushes"),
             pushed_bytes: metric(r, "pushed_bytes", "Bytes of push requests"),
             rejected_nonfinite: metric(

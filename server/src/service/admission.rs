@@ -116,7 +116,8 @@ impl<B: Background> Service<B> {
         asked: [usize; 2],
         cost_bytes: usize,
     ) -> Result<(), Refusal> {
-        let hold = own.tenant.admit(asked.map(|amount| amount as u64))?;
+        let asked = asked.map(|amount| amount as u64);
+        let hold = own.tenant.admit(asked, context.caller.arrival.useful_for)?;
         if hold >= RATE_HOLD_MIN {
             tokio::time::sleep(hold).await;
         }

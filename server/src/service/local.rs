@@ -2,6 +2,7 @@
 //! own task answers it. A ticket identifies the caller.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use mneme_host::blocking::spawn_blocking;
 use mneme_net::local::{LocalArrival, LocalBuffers};
@@ -151,7 +152,7 @@ async fn serve_connection<B: Background>(
             // newer certificate opens a new session.
             () = &mut ended => break,
         };
-        let Some((_, kind, body)) = request else {
+        let Some((header, kind, body)) = request else {
             return Ok(());
         };
         // Yield regularly, so that a client that never pauses cannot starve the others.
@@ -159,7 +160,7 @@ async fn serve_connection<B: Background>(
         let caller = Caller {
             certificate: &peer.certificate,
             local: Some(peer),
-            arrival: Arrival::by(TrafficPath::Local),
+            arrival: Arrival::by(TrafficPath::Local, header.time_left(), Duration::ZERO),
             is_current: false,
         };
         let answer = service.answer(caller, kind, body, incoming.scheduler).await;

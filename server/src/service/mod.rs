@@ -32,6 +32,8 @@ use mneme_proto::frame::{FrameKind, LoadHeader, PullView, PushView};
 use mneme_proto::grant::Level;
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::refusal_code::Code;
+use mneme_proto::traffic::Operation;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use zerocopy::FromBytes;
@@ -200,7 +202,12 @@ impl<B: Background> Service<B> {
     }
 
     fn refuse(&self, refusal: &Refusal) -> Answer {
-        self.engine.metrics.refused(refusal);
+        match refusal.has_code(Code::Expired) {
+            true => {
+                self.engine.metrics.expired_pulls.inc();
+            }
+            false => self.engine.metrics.refused(refusal),
+        }
         Answer::new(FrameKind::Refused, vec![refusal.to_bytes()])
     }
 
@@ -240,11 +247,13 @@ impl<B: Background> Service<B> {
         body: &[u8],
         bytes_left: Option<&Cell<usize>>,
     ) -> Answered {
+        self.check_deadline(context.caller)?;
         let view = PullView::parse(body).map_err(malformed)?;
         let id = TableId(view.header.table.get());
         let known = self.engine.table_of_pull(&view);
         let needs = Level::of_pull(view.missing);
-        let table = self.permitted(context.caller, id, known, needs).await?;
+        let permitted = self.permitted(context.caller, id, known, needs);
+        let table = self.until_deadline(context.caller, permitted).await??;
         let layout = pull::layout(&table, &view)?;
         if let Some(bytes_left) = bytes_left {
             batch::reserve(bytes_left, layout.bytes)?;
@@ -255,19 +264,21 @@ impl<B: Background> Service<B> {
         self.admit(context, &own, [rows, rows * layout.row_bytes], cost_bytes)
             .await?;
         let shards = view.groups.iter().map(|group| group.shard.get());
-        self.engine.until_open(&table, shards).await;
+        let opened = self.engine.until_open(&table, shards);
+        self.until_deadline(context.caller, opened).await?;
         let permit = match own.tenant.replies.try_reserve(layout.bytes) {
             Ok(permit) => permit,
             // Do not wait: this batch may hold the memory. The client retries the pull alone.
             Err(full) if bytes_left.is_some() => return Err(full),
             Err(_) => own.tenant.replies.reserve(layout.bytes).await?,
         };
+        self.check_deadline(context.caller)?;
         let turns = (&*own.tenant, context.scheduler.get());
         let pulling =
             self.engine
                 .pull_scheduled(&table, &view, layout, permit, &self.scratch, turns);
         let body = pulling.await?;
-        self.count_pull(context.caller, &table, &view);
+        self.count_pull(context.caller.served(Operation::Pull, 0), &table, &view);
         Ok(Answer::new(FrameKind::Pulled, body))
     }
 

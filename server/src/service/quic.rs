@@ -4,6 +4,7 @@
 use std::cell::OnceCell;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use mneme_net::{Endpoint, Link, NetError, Party, Request};
@@ -64,12 +65,12 @@ async fn serve_request<B: Background>(
     service: &Service<B>,
     mut request: Request,
 ) -> Result<(), NetError> {
-    let (_, kind, body) = request.read().await?;
+    let (header, kind, body) = request.read().await?;
     let certificate = request.link().certificate();
     let caller = Caller {
         certificate: &certificate,
         local: None,
-        arrival: Arrival::by(TrafficPath::Quic),
+        arrival: Arrival::by(TrafficPath::Quic, header.time_left(), Duration::ZERO),
         is_current: request.link().version() > mneme_proto::wire3::VERSION,
     };
     let body = body.into_contiguous();

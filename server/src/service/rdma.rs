@@ -54,7 +54,7 @@ async fn serve_request<B: Background>(
     let caller = Caller {
         certificate: &certificate,
         local: None,
-        arrival: Arrival::by(TrafficPath::Rdma),
+        arrival: Arrival::by(TrafficPath::Rdma, frame.time_left, Duration::ZERO),
         is_current: false,
     };
     let answering = service.answer(caller, frame.kind, frame.body.clone(), OnceCell::new());

@@ -88,7 +88,7 @@ async fn serve_connection<B: Background>(
         let caller = Caller {
             certificate,
             local: None,
-            arrival: Arrival::by(path),
+            arrival: Arrival::by(path, requests.time_left(), requests.queued()),
             is_current: false,
         };
         let answer = service.answer(caller, kind, body, incoming.scheduler).await;

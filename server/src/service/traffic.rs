@@ -1,7 +1,7 @@
 //! Counts the pulls and pushes that are answered, and answers requests about these counts.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use mneme_host::clock;
 use mneme_net::{Certificate, Principal, Role};
@@ -10,7 +10,9 @@ use mneme_proto::control::NodeResponse;
 use mneme_proto::frame::{PullView, PushView};
 use mneme_proto::grant::Level;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::refusal_code::EXPIRED;
 use mneme_proto::traffic::{Operation, TrafficPath, TrafficRequest};
+use tokio::time::timeout_at;
 
 use super::{Background, Caller, Service};
 use crate::tables::{Table, access};
@@ -21,17 +23,26 @@ use crate::traffic::Served;
 pub(super) struct Arrival {
     path: TrafficPath,
     at: Instant,
+    /// For how long after `at` an answer is still of use, if the caller has said so.
+    pub(super) useful_for: Option<Duration>,
 }
 
 impl Arrival {
-    pub(super) fn by(path: TrafficPath) -> Self {
-        let at = clock::now();
-        Self { path, at }
+    /// `time_left` is what the caller had when it sent the request, which has since been `queued`
+    /// in the kernel. A sixteenth of it is set aside for the answer. Otherwise an overloaded node
+    /// would serve only requests that are about to expire, and all its answers would be late.
+    pub(super) fn by(path: TrafficPath, time_left: Option<Duration>, queued: Duration) -> Self {
+        let useful_for = time_left.map(|left| (left - left / 16).saturating_sub(queued));
+        Self {
+            path,
+            at: clock::now(),
+            useful_for,
+        }
     }
 }
 
 impl<'a> Caller<'a> {
-    fn served(self, operation: Operation, bytes: usize) -> Served<'a> {
+    pub(super) fn served(self, operation: Operation, bytes: usize) -> Served<'a> {
         Served {
             client: self.certificate,
             operation,
@@ -42,9 +53,40 @@ impl<'a> Caller<'a> {
     }
 }
 
+fn expired() -> Refusal {
+    mneme_host::reached("a pull that expired at its node");
+    Refusal::unavailable(EXPIRED)
+}
+
 impl<B: Background> Service<B> {
-    pub(super) fn count_pull(&self, caller: Caller<'_>, table: &Table, view: &PullView<'_>) {
-        let served = caller.served(Operation::Pull, view.keys.len() * table.rules.row_bytes);
+    /// Refuses a pull whose answer would come too late for its caller.
+    pub(super) fn check_deadline(&self, caller: Caller<'_>) -> Result<(), Refusal> {
+        match caller.arrival.useful_for {
+            Some(time) if clock::since(caller.arrival.at) >= time => Err(expired()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Ends a pull's `wait` when the pull expires. Otherwise abandoned pulls of a table that cannot
+    /// be served yet would hold all connections of their client.
+    pub(super) async fn until_deadline<T>(
+        &self,
+        caller: Caller<'_>,
+        wait: impl Future<Output = T>,
+    ) -> Result<T, Refusal> {
+        let Arrival { at, useful_for, .. } = caller.arrival;
+        let Some(deadline) = useful_for.and_then(|time| at.checked_add(time)) else {
+            return Ok(wait.await);
+        };
+        let ended = timeout_at(deadline.into(), wait).await;
+        ended.map_err(|_| expired())
+    }
+
+    pub(super) fn count_pull(&self, served: Served<'_>, table: &Table, view: &PullView<'_>) {
+        let served = Served {
+            bytes: view.keys.len() * table.rules.row_bytes,
+            ..served
+        };
         let groups = view.groups.iter().map(|g| (g.shard.get(), g.keys.get()));
         self.engine.traffic.count(table, served, groups);
     }

@@ -14,7 +14,7 @@ mod table;
 
 use std::sync::Arc;
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, Guard};
 use mneme_proto::ids::TableId;
 use rustc_hash::FxHashMap;
 use tokio::sync::Notify;
@@ -28,10 +28,12 @@ pub use table::{
 #[doc(hidden)]
 pub use table::LocalShard as Place;
 
+pub(crate) type TablesById = FxHashMap<TableId, Arc<Table>>;
+
 /// All tables of a node. Requests load the map once; changes replace it.
 #[derive(Debug, Default)]
 pub struct Tables {
-    map: ArcSwap<FxHashMap<TableId, Arc<Table>>>,
+    map: ArcSwap<TablesById>,
     changed: Notify,
 }
 
@@ -40,6 +42,11 @@ impl Tables {
     #[must_use]
     pub fn get(&self, table: TableId) -> Option<Arc<Table>> {
         self.map.load().get(&table).cloned()
+    }
+
+    /// All tables as they are now. Unlike [`Tables::get`], this writes no word that threads share.
+    pub(crate) fn snapshot(&self) -> Guard<Arc<TablesById>> {
+        self.map.load()
     }
 
     /// Inserts a table, replacing any earlier snapshot of it.

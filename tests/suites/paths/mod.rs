@@ -5,6 +5,7 @@
 
 mod answers;
 mod cache;
+mod callers;
 mod commands;
 mod fences;
 mod tcp;

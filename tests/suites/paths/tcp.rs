@@ -181,7 +181,7 @@ fn warm_pulls_have_their_own_rows_also_after_a_late_answer() {
 }
 
 #[test]
-fn only_small_pulls_with_time_to_spare_skip_the_runtime_and_they_have_spans() {
+fn warm_pulls_skip_the_runtime_whatever_their_deadline_and_they_have_spans() {
     // The node's pool is shared, but not with this host.
     let device = tempfile::NamedTempFile::new().unwrap();
     device.as_file().set_len(64 << 20).unwrap();
@@ -193,7 +193,7 @@ fn only_small_pulls_with_time_to_spare_skip_the_runtime_and_they_have_spans() {
     let is_direct = |keys: usize, deadline_ms: u64| {
         let log = dev.path("spans");
         let subscriber = tracing_subscriber::fmt()
-            .with_env_filter("mneme_client::pull::direct=debug")
+            .with_env_filter("mneme_client=debug")
             .with_span_events(FmtSpan::NEW)
             .with_ansi(false)
             .with_writer(std::fs::File::create(&log).unwrap());
@@ -202,11 +202,14 @@ fn only_small_pulls_with_time_to_spare_skip_the_runtime_and_they_have_spans() {
         // A busy machine may miss the short deadline.
         let _ = (rows.table).pull_f32(&vec![1; keys], &mut vec![0.0; keys], &options);
         let span = format!(r#"pull{{table="t" keys={keys}}}"#);
-        std::fs::read_to_string(log).unwrap().contains(&span)
+        let log = std::fs::read_to_string(log).unwrap();
+        log.contains(&span) && !log.contains("with the runtime")
     };
-    for (keys, deadline_ms) in [(48, 300), (3000, 5000)] {
-        wait_until(SOON, "a pull without the runtime", || is_direct(48, 5000));
-        assert!(!is_direct(keys, deadline_ms));
+    assert!(!is_direct(48, 5000), "the first pull has to connect");
+    for (keys, deadline_ms) in [(48, 20), (3000, 5000)] {
+        wait_until(SOON, "a pull without the runtime", || {
+            is_direct(keys, deadline_ms)
+        });
     }
 }
 

@@ -7,21 +7,21 @@ use std::cell::RefCell;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
-use std::time::Instant;
 
+use bytes::Bytes;
 use futures::future::{join_all, maybe_done};
-use mneme_net::Body;
+use mneme_net::background::boxed_from;
 use mneme_proto::batch;
 use mneme_proto::frame::FrameKind;
 use mneme_proto::limits::BATCH_ITEMS_MAX;
 use tokio::sync::oneshot;
+use tokio::time::timeout_at;
 use tracing::Instrument;
 
-use super::links::NodeLink;
-use super::{Exchanged, Outgoing, classify_body, exchange};
+use super::exchange::Exchange;
+use super::message::{Answers, Exchanged, Outgoing, Reply};
 use crate::error::NodeFault;
-use crate::limits::BATCH_BYTES;
-use crate::options::PathChoice;
+use crate::limits::{BATCH_BYTES, TIMER_STEP};
 
 tokio::task_local! {
     /// The batches that are being filled, one for each node and path.
@@ -53,154 +53,99 @@ pub async fn together<F: Future>(calls: impl IntoIterator<Item = F>) -> Vec<F::O
         .collect()
 }
 
+/// Whether this is the first poll of [`together`].
+pub(crate) fn is_joining() -> bool {
+    OPEN.try_with(|_| ()).is_ok()
+}
+
 /// A frame on its way to a node, alone or in a batch.
 pub(crate) struct Sending {
-    to: Arc<NodeLink>,
-    path: PathChoice,
-    frame: Outgoing,
-    deadline: Instant,
+    exchange: Exchange,
     /// The outcome in the batch. It is `None` if the frame has to go alone after all.
     batched: Option<oneshot::Receiver<Option<Exchanged>>>,
 }
 
 impl Sending {
     /// Puts the frame into a batch if this is called within [`together`].
-    pub(crate) fn new(
-        to: Arc<NodeLink>,
-        path: PathChoice,
-        frame: Outgoing,
-        deadline: Instant,
-    ) -> Self {
-        let mut sending = Self {
-            to,
-            path,
-            frame,
-            deadline,
-            batched: None,
-        };
-        let entered = OPEN.try_with(|open| sending.enter(&mut open.borrow_mut()));
-        sending.batched = entered.ok().flatten();
-        sending
-    }
-
-    fn enter(&self, open: &mut Vec<FrameBatch>) -> Option<oneshot::Receiver<Option<Exchanged>>> {
-        // A frame over RDMA has too small a fixed cost to be worth a batch.
-        if self.frame.bytes > BATCH_BYTES / 2 || self.to.may_take_rdma(self.path) {
-            return None;
-        }
-        let is_own =
-            |batch: &FrameBatch| Arc::ptr_eq(&batch.to, &self.to) && batch.path == self.path;
-        let mut found = open.iter().position(is_own).map(|at| open.swap_remove(at));
-        if let Some(full) = found.take_if(|batch| !batch.accepts(&self.frame)) {
-            full.send();
-        }
-        let mut batch = found.unwrap_or_else(|| FrameBatch {
-            to: Arc::clone(&self.to),
-            path: self.path,
-            deadline: self.deadline,
-            bytes: 0,
-            frames: Vec::new(),
-        });
-        let (sender, receiver) = oneshot::channel();
-        batch.deadline = batch.deadline.min(self.deadline);
-        batch.bytes += self.frame.bytes;
-        batch.frames.push((self.frame.clone(), sender));
-        open.push(batch);
-        Some(receiver)
-    }
-
-    /// Waits for the frame's answer, as [`exchange`] does.
-    pub(crate) async fn outcome(self) -> Exchanged {
-        if let Some(batched) = self.batched {
-            match batched.await {
-                Ok(Some(exchanged)) => return exchanged,
-                Ok(None) => {}
-                Err(_) => {
-                    return Exchanged::InDoubt(NodeFault::Lost("the client has ended".into()));
-                }
+    pub(crate) fn new(exchange: Exchange) -> Self {
+        let Exchange { to, path, send, .. } = &exchange;
+        let enter = |open: &RefCell<Vec<FrameBatch>>| {
+            let open = &mut *open.borrow_mut();
+            let is_own = |own: &Exchange| Arc::ptr_eq(&own.to, to) && own.path == *path;
+            let found = open.iter().position(|batch| is_own(&batch.frames[0].0));
+            let mut batch = found.map(|at| open.swap_remove(at)).unwrap_or_default();
+            if batch.bytes + send.bytes > BATCH_BYTES
+                || batch.frames.len() == BATCH_ITEMS_MAX as usize
+            {
+                std::mem::take(&mut batch).send();
             }
+            let (sender, receiver) = oneshot::channel();
+            batch.bytes += send.bytes;
+            batch.frames.push((exchange.clone(), sender));
+            open.push(batch);
+            receiver
+        };
+        // A frame over RDMA has too small a fixed cost to be worth a batch.
+        let fits = send.kind != FrameKind::Batch && send.bytes <= BATCH_BYTES / 2;
+        let batched = (fits && is_joining() && !to.may_take_rdma(*path)).then(|| OPEN.with(enter));
+        Self { exchange, batched }
+    }
+
+    /// Waits for the frame's answer, as [`Exchange::run`] does.
+    pub(crate) async fn outcome(self) -> Exchanged {
+        // The batch's own timeout tells more, so it comes first if it is due at about this time.
+        let until = self.exchange.deadline + TIMER_STEP;
+        let batched = match self.batched {
+            Some(batched) => timeout_at(until.into(), batched).await,
+            None => Ok(Ok(None)),
+        };
+        match batched {
+            Ok(Ok(Some(exchanged))) => exchanged,
+            Ok(Ok(None)) => self.exchange.run().await,
+            Ok(Err(_)) => Exchanged::InDoubt(NodeFault::Lost("the client has ended".into())),
+            Err(_) => Exchanged::InDoubt(NodeFault::Deadline("the answer")),
         }
-        exchange(&self.to, self.path, self.frame, self.deadline).await
     }
 }
 
+/// Frames for one node and path.
+#[derive(Default)]
 struct FrameBatch {
-    to: Arc<NodeLink>,
-    path: PathChoice,
-    /// The earliest deadline of its frames.
-    deadline: Instant,
     bytes: u64,
-    frames: Vec<(Outgoing, oneshot::Sender<Option<Exchanged>>)>,
+    frames: Vec<(Exchange, oneshot::Sender<Option<Exchanged>>)>,
 }
 
 impl FrameBatch {
-    fn accepts(&self, frame: &Outgoing) -> bool {
-        self.bytes + frame.bytes <= BATCH_BYTES && self.frames.len() < BATCH_ITEMS_MAX as usize
-    }
-
     /// Sends the batch from a task of its own, so that no frame depends on another's caller.
-    fn send(self) {
-        let (frames, callers): (Vec<_>, Vec<_>) = self.frames.into_iter().unzip();
-        if frames.len() == 1 {
-            return callers
-                .into_iter()
-                .for_each(|caller| drop(caller.send(None)));
+    fn send(mut self) {
+        if self.frames.len() == 1 {
+            return drop(self.frames.remove(0).1.send(None));
         }
-        let wanted: Vec<FrameKind> = frames.iter().map(|frame| frame.want).collect();
-        let joined = Outgoing {
-            kind: FrameKind::Batch,
-            want: FrameKind::Batch,
-            reads_disk: frames.iter().any(|frame| frame.reads_disk),
-            rows: frames.iter().map(|frame| frame.rows).sum(),
-            bytes: self.bytes,
-            body: batch::encode(frames.into_iter().map(|f| Some((f.kind, f.body))).collect()),
-        };
-        let to = Arc::clone(&self.to);
-        let path = self.path;
-        let deadline = self.deadline;
+        let item = |(own, _): &(Exchange, _)| Some((own.send.kind, own.send.body.clone()));
+        let body = batch::encode(self.frames.iter().map(item).collect());
+        let mut joined = self.frames[0].0.clone();
+        joined.send = Outgoing::new(FrameKind::Batch, body, 0, self.bytes);
+        for (own, _) in &self.frames {
+            joined.send.rows += own.send.rows;
+            joined.send.reads_disk |= own.send.reads_disk;
+            joined.deadline = joined.deadline.max(own.deadline);
+        }
+        let quic = Arc::clone(&joined.to.quic);
         let task = async move {
-            let outcomes = split(exchange(&to, path, joined, deadline).await, &wanted);
-            for (caller, outcome) in callers.into_iter().zip(outcomes) {
+            let answers = Answers::new(boxed_from(|| joined.run()).await, self.frames.len());
+            for (at, (own, caller)) in self.frames.into_iter().enumerate() {
                 // The caller may have gone.
-                drop(caller.send(outcome));
+                drop(caller.send(match answers.get(at, own.send.kind) {
+                    Reply::Item(rows) => {
+                        Some(Exchanged::Answered(Bytes::copy_from_slice(rows).into()))
+                    }
+                    Reply::Frame(exchanged) => Some(exchanged),
+                    Reply::Unanswered => None,
+                }));
             }
         };
-        self.to.background().spawn(task.in_current_span());
+        quic.background().spawn(task.in_current_span());
     }
-}
-
-/// Splits a batch's answer into one outcome per frame. `None` means that the frame must be resent
-/// alone, as when a node of an earlier release refuses the whole batch.
-fn split(exchanged: Exchanged, wanted: &[FrameKind]) -> Vec<Option<Exchanged>> {
-    let all = |outcome: &dyn Fn() -> Option<Exchanged>| wanted.iter().map(|_| outcome()).collect();
-    let fault = match exchanged {
-        Exchanged::Answered(body) => match answers(body, wanted) {
-            Ok(answers) => return answers,
-            Err(why) => NodeFault::Malformed(why),
-        },
-        Exchanged::Refused(_) => return all(&|| None),
-        Exchanged::NotSent(fault) => return all(&|| Some(Exchanged::NotSent(fault.clone()))),
-        Exchanged::InDoubt(fault) => fault,
-    };
-    all(&|| Some(Exchanged::InDoubt(fault.clone())))
-}
-
-fn answers(body: Body, wanted: &[FrameKind]) -> Result<Vec<Option<Exchanged>>, String> {
-    let body = body.into_contiguous();
-    let items = batch::parse(&body).map_err(|error| error.to_string())?;
-    if items.len() != wanted.len() {
-        return Err("it answered another number of requests than the batch has".into());
-    }
-    let answer = |(item, want): (batch::Item<&[u8]>, &FrameKind)| match item {
-        Some((kind, own)) => classify_body(kind, body.slice_ref(own).into(), *want),
-        None => Exchanged::InDoubt(NodeFault::Lost("the node does not know the outcome".into())),
-    };
-    Ok(items
-        .into_iter()
-        .zip(wanted)
-        .map(answer)
-        .map(Some)
-        .collect())
 }
 
 #[cfg(test)]

@@ -6,15 +6,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use arc_swap::ArcSwapOption;
-use mneme_net::SingleFlight;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::map::PathCost;
 use mneme_proto::refusal::Refusal;
 
-use super::control::control;
-use super::links::NodeLink;
+use super::quic::QuicNode;
 use crate::error::NodeFault;
-use crate::options::PathChoice;
 use crate::paths::lease::LeaseState;
 
 /// The state of access to one node process through its shared pools.
@@ -30,7 +27,6 @@ pub(crate) struct PoolNode {
 pub(crate) struct PoolSession {
     pub(crate) number: u64,
     pub(crate) holder: LeaseState,
-    pub(crate) renewing: SingleFlight<()>,
     closed: AtomicBool,
 }
 
@@ -38,14 +34,15 @@ impl PoolSession {
     /// Returns the open session with a node, or opens one. Concurrent callers may each open their
     /// own.
     pub(crate) async fn open(
-        to: &Arc<NodeLink>,
+        pool: &PoolNode,
+        to: &Arc<QuicNode>,
         deadline: Instant,
     ) -> Result<Arc<Self>, NodeFault> {
-        let current = &to.local.pool.session;
+        let current = &pool.session;
         if let Some(session) = current.load_full().filter(|session| session.is_open()) {
             return Ok(session);
         }
-        let answer = control(to, PathChoice::Quic, &NodeRequest::PoolAccess, deadline).await?;
+        let answer = to.control(&NodeRequest::PoolAccess, deadline).await?;
         let NodeResponse::PoolSession { session: number } = answer else {
             let why = "it answered something else than was asked".into();
             return Err(NodeFault::Malformed(why));
@@ -66,11 +63,11 @@ impl PoolSession {
     /// no longer knows it. Its lease stays valid until it expires.
     pub(crate) async fn control(
         &self,
-        to: &Arc<NodeLink>,
+        to: &Arc<QuicNode>,
         request: &NodeRequest,
         deadline: Instant,
     ) -> Result<NodeResponse, NodeFault> {
-        let answer = control(to, PathChoice::Quic, request, deadline).await;
+        let answer = to.control(request, deadline).await;
         let is_over = |fault: &NodeFault| match fault {
             NodeFault::Refused(refusal) => matches!(refusal, Refusal::Mode { .. }),
             _ => true,

@@ -3,24 +3,43 @@
 //! With the path `auto`, a frame takes the cheapest path that is ready. If a cheaper one is not, it
 //! is set up in the background for later frames. Only the local socket is waited for. With any
 //! other choice a frame waits for that path. It takes QUIC if TCP or RDMA has worked and now fails.
+//!
+//! QUIC ranks last whatever was observed. A frame costs the node twice as much there, and the times
+//! on the path in use include queueing, which those on an unused path do not.
 
 use std::sync::Arc;
 use std::time::Instant;
 
 use mneme_host::clock;
 use mneme_host::sync::lock;
-use mneme_net::Connection;
+use mneme_net::rdma::FramePair;
+use mneme_net::tcp::TcpMode;
+use mneme_net::{Connection, PeerLink};
 use mneme_proto::frame::FrameKind;
 use mneme_proto::rdma::Purpose;
 
-use super::chosen::{ChosenPath, Reserved};
 use super::links::NodeLink;
+use super::message::Outgoing;
 use super::rdma_path::Call;
-use super::{Outgoing, socket};
+use super::rdma_session::RdmaSession;
+use super::socket::{open_session, start};
 use crate::clock::now_ns;
+use crate::error::NodeFault;
 use crate::options::{PathChoice, Transport};
 use crate::paths::choice::PathEstimate;
 use crate::paths::cost::SOCKET_COST;
+
+/// The path of a reserved connection.
+pub(super) enum ChosenPath {
+    /// The Unix socket, and whether its session is new, so that the call's time is not typical.
+    Local(bool),
+    Rdma(Arc<RdmaSession<FramePair>>, Arc<FramePair>),
+    /// TCP, from the endpoint with this index.
+    Tcp(usize),
+}
+
+/// A connection for one frame, or `None` if the frame should take another path.
+type Reserved = Result<Option<(Connection, ChosenPath)>, NodeFault>;
 
 impl NodeLink {
     /// Whether the node is on this host, and its socket has not failed.
@@ -28,10 +47,99 @@ impl NodeLink {
         self.local.offer().is_some() && !self.local.breaker.has_failed()
     }
 
+    /// Whether a frame with this path choice should consider TCP at all.
+    pub(crate) fn may_take_tcp(&self, path: PathChoice) -> bool {
+        match path {
+            PathChoice::Auto => self.tcp.path.mode() != TcpMode::Off && !self.is_local(),
+            PathChoice::Tcp => true,
+            PathChoice::Local | PathChoice::Quic | PathChoice::Rdma => false,
+        }
+    }
+
+    /// Checks whether a pull of one row would take TCP now, and says why or why not.
+    pub(crate) fn tcp_verdict(
+        &self,
+        path: PathChoice,
+        bytes: u64,
+    ) -> Result<(Transport, &'static str), &'static str> {
+        let tcp = &self.tcp.path;
+        let transport = self.tcp.transport();
+        let is_limited = || {
+            self.quic
+                .links
+                .iter()
+                .any(|l| l.tcp_limit_reached().is_some())
+        };
+        match path {
+            _ if tcp.mode() == TcpMode::Off => Err("the configuration forbids it"),
+            PathChoice::Local | PathChoice::Quic | PathChoice::Rdma => {
+                Err("the configuration asks for another path")
+            }
+            PathChoice::Auto if self.is_local() => Err("dearer"),
+            _ if !tcp.is_open() && is_limited() => {
+                Err("a limit on connections or open files was reached")
+            }
+            _ if tcp.breaker().has_failed()
+                || self.quic.links.iter().any(PeerLink::is_tcp_suspected) =>
+            {
+                Err("it failed: is the node's port open for TCP?")
+            }
+            PathChoice::Tcp => Ok((transport, "the configuration says so")),
+            _ if !tcp.is_open() => Err("not worth its set-up yet"),
+            _ if self.best_for_frames(1, bytes) != Some(Transport::Tcp) => Err("dearer"),
+            _ => Ok((transport, "cheaper than quic")),
+        }
+    }
+
+    /// Whether a call with this path choice should consider RDMA at all.
+    pub(crate) fn may_take_rdma(&self, path: PathChoice) -> bool {
+        match path {
+            PathChoice::Auto => {
+                self.route.rdma.is_some() && !self.quic.adapter().is_absent() && !self.is_local()
+            }
+            PathChoice::Rdma => true,
+            PathChoice::Local | PathChoice::Quic | PathChoice::Tcp => false,
+        }
+    }
+
+    /// Estimates a pull's cost by RDMA READs, and by a request over the cheapest path. For many
+    /// small rows, one request may be cheaper than one READ per row.
+    fn estimate_reads(&self, rows: u64, bytes: u64) -> [Option<PathEstimate>; 2] {
+        let frames = &self.rdma.frames;
+        let now_ns = now_ns();
+        let by_rdma = frames.estimate(rows, bytes, now_ns);
+        let by_rdma = by_rdma.filter(|_| !frames.set_up.has_failed());
+        let frames_ns = by_rdma.map_or(u64::MAX, |way| way.call_ns);
+        let frames_ns = frames_ns.min(self.network_ns(rows, bytes));
+        [
+            self.rdma.reads.estimate(rows, bytes, now_ns),
+            Some(PathEstimate::ready(Transport::Quic, frames_ns)),
+        ]
+    }
+
+    /// Returns whether READs are cheapest for this pull, counting their amortized set-up cost.
+    pub(crate) fn chooses_reads(&self, rows: u64, bytes: u64) -> bool {
+        let ways = self.estimate_reads(rows, bytes);
+        lock(&self.rdma.chooser).choose(&ways) == Some(Transport::Rdma)
+    }
+
+    /// Like [`NodeLink::chooses_reads`] for one row, without changing any state.
+    pub(crate) fn prefers_reads(&self, bytes: u64) -> bool {
+        let ways = self.estimate_reads(1, bytes);
+        lock(&self.rdma.chooser).best(&ways) == Some(Transport::Rdma)
+    }
+
+    /// Whether frames with this path choice take TCP, because it works and has no rival.
+    pub(crate) fn takes_tcp(&self, path: PathChoice) -> bool {
+        let has_rival = self.local.offer().is_some() || self.may_take_rdma(path);
+        self.tcp.path.is_open()
+            && (path == PathChoice::Tcp || path == PathChoice::Auto && !has_rival)
+    }
+
     /// Estimates the cost of a frame of this size over the local socket and over QUIC.
     pub(crate) fn estimate_frames(&self, rows: u64, bytes: u64) -> [PathEstimate; 2] {
         let us = |us: u32| u64::from(us) * 1000;
-        let dial_ns = match self.is_connected() {
+        let dial_ns = match self.quic.is_connected() {
             true => 0,
             false => us(self.route.cost.setup_us),
         };
@@ -55,7 +163,7 @@ impl NodeLink {
     }
 
     fn quic_ns(&self, rows: u64, bytes: u64) -> u64 {
-        self.observed.expect_ns(&self.route.cost, rows, bytes)
+        self.quic.observed.expect_ns(&self.route.cost, rows, bytes)
     }
 
     /// The expected time of a frame over QUIC, or over TCP if that is open and faster.
@@ -71,7 +179,7 @@ impl NodeLink {
     /// requests never use RDMA or TCP, which may lack encryption and may deliver a frame twice.
     fn estimate(&self, is_control: bool, rows: u64, bytes: u64) -> [Option<PathEstimate>; 4] {
         let now_ns = now_ns();
-        let (local, quic) = match self.local.offer() {
+        let (local, mut quic) = match self.local.offer() {
             Some(_) if !self.local.breaker.is_suspended(now_ns) => {
                 let [local, quic] = self.estimate_frames(rows, bytes);
                 (Some(local), quic)
@@ -87,7 +195,9 @@ impl NodeLink {
         let rdma = (are_allowed && self.may_take_rdma(PathChoice::Auto))
             .then(|| self.rdma.frames.estimate(rows, bytes, now_ns));
         let tcp = (are_allowed && self.may_take_tcp(PathChoice::Auto))
-            .then(|| self.tcp.estimate(rows, bytes, quic.call_ns, now_ns));
+            .then(|| self.tcp.estimate(rows, bytes, now_ns));
+        let preferred_ns = local.or(tcp.flatten()).map_or(0, |way| way.call_ns);
+        quic.call_ns = quic.call_ns.max(preferred_ns * 3 / 2);
         [local, rdma.flatten(), tcp.flatten(), Some(quic)]
     }
 
@@ -102,26 +212,29 @@ impl NodeLink {
     /// # Errors
     /// The caller has asked for a path that cannot be used, or the deadline has passed.
     pub(super) async fn reserve(
-        self: &Arc<Self>,
+        &self,
         path: PathChoice,
         send: &Outgoing,
         deadline: Instant,
     ) -> Reserved {
         let is_control = send.kind == FrameKind::Control;
         match path {
+            PathChoice::Auto if !is_control && self.takes_tcp(path) => {
+                self.reserve_tcp(false, deadline).await
+            }
             PathChoice::Auto => self.reserve_cheapest(is_control, send, deadline).await,
             // A shared pool carries no frames.
             PathChoice::Local if self.local.pool.offer.get().is_none() => {
-                socket::reserve(self, deadline).await
+                self.reserve_socket(deadline).await
             }
             PathChoice::Rdma if !is_control => self.reserve_rdma(true, send, deadline).await,
-            PathChoice::Tcp if !is_control => self.require_tcp(deadline).await,
+            PathChoice::Tcp if !is_control => self.reserve_tcp(true, deadline).await,
             _ => Ok(None),
         }
     }
 
     async fn reserve_cheapest(
-        self: &Arc<Self>,
+        &self,
         is_control: bool,
         send: &Outgoing,
         deadline: Instant,
@@ -137,10 +250,10 @@ impl NodeLink {
                 (Some(Transport::Local), [Some(local), .., Some(quic)]) => {
                     let left = deadline.saturating_duration_since(clock::now());
                     let waits = local.setup_ns == 0 || local.is_worth_waiting(left, quic);
-                    socket::reserve_if_usable(self, waits, deadline).await?
+                    self.reserve_socket_if_usable(waits, deadline).await?
                 }
                 (Some(Transport::Rdma), _) => self.reserve_rdma(false, send, deadline).await?,
-                (Some(Transport::Tcp), _) => self.ready_tcp(),
+                (Some(Transport::Tcp), _) => self.reserve_tcp(false, deadline).await?,
                 _ => return Ok(None),
             };
             if reserved.is_some() {
@@ -151,8 +264,46 @@ impl NodeLink {
         }
     }
 
+    async fn reserve_tcp(&self, is_required: bool, deadline: Instant) -> Reserved {
+        let endpoint = self.quic.choose_endpoint();
+        let link = &self.quic.links[endpoint];
+        let connection = match link.idle_tcp() {
+            None if is_required => Box::pin(self.tcp.require(&self.route, link, deadline)).await?,
+            None => Box::pin(link.next_tcp(deadline)).await,
+            idle => idle,
+        };
+        Ok(connection.map(|own| (Connection::Tcp(own), ChosenPath::Tcp(endpoint))))
+    }
+
+    /// Reserves the node's socket for a frame, and opens a session if there is none.
+    async fn reserve_socket(&self, deadline: Instant) -> Reserved {
+        let is_new = !self.local.is_connected();
+        let session = open_session(&self.local, &self.quic, deadline).await?;
+        let connection = Connection::Local(session.link.clone());
+        Ok(Some((connection, ChosenPath::Local(is_new))))
+    }
+
+    /// Like `reserve_socket`, but returns `None` if the socket is unusable, so that the frame takes
+    /// another path. If `waits` is false, it opens the session in the background and returns at
+    /// once.
+    async fn reserve_socket_if_usable(&self, waits: bool, deadline: Instant) -> Reserved {
+        if !waits {
+            let start = || start(self.local.clone(), self.quic.clone());
+            drop(self.local.opening.begin(self.quic.background(), start));
+            return Ok(None);
+        }
+        self.local.breaker.probe(now_ns());
+        match self.reserve_socket(deadline).await {
+            Err(why) if !why.is_deadline() => {
+                tracing::debug!(node = %self.route.name, %why, "no session at the local socket");
+                Ok(None)
+            }
+            reserved => reserved,
+        }
+    }
+
     async fn reserve_rdma(
-        self: &Arc<Self>,
+        &self,
         is_required: bool,
         send: &Outgoing,
         deadline: Instant,
@@ -164,7 +315,7 @@ impl NodeLink {
             bytes: send.bytes,
             deadline,
         };
-        let session = self.rdma.frames.session(self, call).await?;
+        let session = self.rdma.frames.session(&self.quic, call).await?;
         Ok(session.map(|session| {
             let pair = Arc::clone(session.pair(send.bytes));
             let connection = Connection::Rdma(Arc::clone(&pair), session.ports.wire_version);

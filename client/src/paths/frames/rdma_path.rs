@@ -11,24 +11,23 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
 use mneme_host::clock;
-use mneme_host::sync::lock;
 use mneme_net::background::boxed;
 use mneme_net::rdma::{FramePair, Pair, ReadPair};
 use mneme_net::{Breaker, SingleFlight};
 use mneme_proto::map::PathCost;
 use mneme_proto::rdma::Purpose;
 
-use super::links::NodeLink;
+use super::quic::QuicNode;
 use super::rdma_rail::{MakePairs, soon};
-use super::rdma_routes::{FailedRoutes, outdated};
-use super::rdma_session::RdmaSession;
+use super::rdma_routes::FailedRoutes;
+use super::rdma_session::{RdmaSession, outdated};
 use crate::clock::{halfway, now_ns};
 use crate::error::NodeFault;
 use crate::limits::{
     PATH_REST_MAX, RDMA_GIVEN_UP_AFTER, RDMA_PORTS_COMPARED_EVERY, RDMA_RENEWED_EVERY,
     RDMA_RETRIED_AFTER, RDMA_SLOW_FAILURE, RDMA_UNUSED_MAX,
 };
-use crate::options::{PathChoice, Transport};
+use crate::options::Transport;
 use crate::paths::adapter::Adapter;
 use crate::paths::choice::{Chooser, PathEstimate};
 use crate::paths::cost::{Observed, RDMA_FRAME_COST};
@@ -41,67 +40,35 @@ pub(crate) struct RdmaNode {
     pub(crate) reads: Arc<RdmaPath<ReadPair>>,
     pub(crate) frames: Arc<RdmaPath<FramePair>>,
     /// The choice between READs and frames.
-    chooser: Mutex<Chooser>,
-    has_worked: AtomicBool,
-    pub(super) failed_routes: FailedRoutes,
+    pub(super) chooser: Mutex<Chooser>,
+}
+
+/// What both uses of RDMA have learned about a node.
+#[derive(Debug, Clone)]
+struct History {
+    has_worked: Arc<AtomicBool>,
+    failed_routes: Arc<FailedRoutes>,
 }
 
 impl RdmaNode {
     /// `earlier` is the state for the node's previous incarnation, if any.
     pub(super) fn new(route: &NodeRoute, earlier: Option<&Self>) -> Self {
+        let history = History {
+            has_worked: Arc::new(earlier.is_some_and(Self::has_worked).into()),
+            failed_routes: Arc::default(),
+        };
+        let read_cost = route.rdma.unwrap_or(RDMA_FRAME_COST);
         Self {
-            reads: RdmaPath::new(Adapter::read_pairs, route.rdma.unwrap_or(RDMA_FRAME_COST)),
-            frames: RdmaPath::new(Adapter::frame_pairs, RDMA_FRAME_COST),
+            reads: RdmaPath::new(Adapter::read_pairs, read_cost, history.clone()),
+            frames: RdmaPath::new(Adapter::frame_pairs, RDMA_FRAME_COST, history),
             chooser: Mutex::default(),
-            has_worked: earlier.is_some_and(Self::has_worked).into(),
-            failed_routes: FailedRoutes::default(),
         }
     }
 
     /// Whether RDMA has ever worked to this node. Until then, calls that require RDMA do not fall
     /// back.
     pub(crate) fn has_worked(&self) -> bool {
-        self.has_worked.load(Ordering::Relaxed)
-    }
-}
-
-impl NodeLink {
-    /// Whether a call with this path choice should consider RDMA at all.
-    pub(crate) fn may_take_rdma(&self, path: PathChoice) -> bool {
-        match path {
-            PathChoice::Auto => {
-                self.route.rdma.is_some() && !self.adapter().is_absent() && !self.is_local()
-            }
-            PathChoice::Rdma => true,
-            PathChoice::Local | PathChoice::Quic | PathChoice::Tcp => false,
-        }
-    }
-
-    /// Estimates a pull's cost by RDMA READs, and by a request over the cheapest path. For many
-    /// small rows, one request may be cheaper than one READ per row.
-    fn estimate_reads(&self, rows: u64, bytes: u64) -> [Option<PathEstimate>; 2] {
-        let frames = &self.rdma.frames;
-        let now_ns = now_ns();
-        let by_rdma = frames.estimate(rows, bytes, now_ns);
-        let by_rdma = by_rdma.filter(|_| !frames.set_up.has_failed());
-        let frames_ns = by_rdma.map_or(u64::MAX, |way| way.call_ns);
-        let frames_ns = frames_ns.min(self.network_ns(rows, bytes));
-        [
-            self.rdma.reads.estimate(rows, bytes, now_ns),
-            Some(PathEstimate::ready(Transport::Quic, frames_ns)),
-        ]
-    }
-
-    /// Returns whether READs are cheapest for this pull, counting their amortized set-up cost.
-    pub(crate) fn chooses_reads(&self, rows: u64, bytes: u64) -> bool {
-        let ways = self.estimate_reads(rows, bytes);
-        lock(&self.rdma.chooser).choose(&ways) == Some(Transport::Rdma)
-    }
-
-    /// Like [`NodeLink::chooses_reads`] for one row, without changing any state.
-    pub(crate) fn prefers_reads(&self, bytes: u64) -> bool {
-        let ways = self.estimate_reads(1, bytes);
-        lock(&self.rdma.chooser).best(&ways) == Some(Transport::Rdma)
+        self.reads.history.has_worked.load(Ordering::Relaxed)
     }
 }
 
@@ -120,10 +87,11 @@ pub(crate) struct Call {
 #[derive(Debug)]
 pub(crate) struct RdmaPath<P> {
     make: MakePairs<P>,
+    history: History,
     session: ArcSwapOption<RdmaSession<P>>,
     opening: SingleFlight<Result<(), NodeFault>>,
     /// The circuit breaker for sessions that do not open.
-    set_up: Breaker,
+    pub(super) set_up: Breaker,
     /// The circuit breaker for sessions that open but then stall calls, for example on a fabric
     /// that drops large packets.
     flapping: Breaker,
@@ -135,9 +103,10 @@ pub(crate) struct RdmaPath<P> {
 }
 
 impl<P: Pair> RdmaPath<P> {
-    fn new(make: MakePairs<P>, cost: PathCost) -> Arc<Self> {
+    fn new(make: MakePairs<P>, cost: PathCost, history: History) -> Arc<Self> {
         Arc::new(Self {
             make,
+            history,
             session: ArcSwapOption::empty(),
             opening: SingleFlight::default(),
             set_up: Breaker::default(),
@@ -209,7 +178,7 @@ impl<P: Pair> RdmaPath<P> {
     /// If the call requires RDMA, RDMA has never worked to this node, and no session can be opened.
     pub(crate) async fn session(
         self: &Arc<Self>,
-        to: &Arc<NodeLink>,
+        to: &Arc<QuicNode>,
         call: Call,
     ) -> Result<Option<Arc<RdmaSession<P>>>, NodeFault> {
         let live = self.live();
@@ -226,7 +195,7 @@ impl<P: Pair> RdmaPath<P> {
         }
         let background = to.background();
         let open = || Box::pin(self.clone().open(to.clone(), call));
-        if call.is_required && !to.rdma.has_worked() {
+        if call.is_required && !self.history.has_worked.load(Ordering::Relaxed) {
             let opened = self.opening.join(background, call.deadline, open).await;
             opened.unwrap_or(Err(NodeFault::Deadline("an RDMA session")))?;
         } else if call.is_required && !self.set_up.has_failed() {
@@ -239,14 +208,15 @@ impl<P: Pair> RdmaPath<P> {
         Ok(self.live())
     }
 
-    async fn open(self: Arc<Self>, to: Arc<NodeLink>, call: Call) -> Result<(), NodeFault> {
+    async fn open(self: Arc<Self>, to: Arc<QuicNode>, call: Call) -> Result<(), NodeFault> {
         if self.live().is_some() {
             return Ok(()); // another call has opened one meanwhile
         }
-        let opened = RdmaSession::open(&to, self.make, call.purpose).await;
+        let opened =
+            RdmaSession::open(&to, &self.history.failed_routes, self.make, call.purpose).await;
         let opened = opened.inspect_err(|why| {
             self.set_up.failed(now_ns());
-            let is_told = call.is_required && !to.rdma.has_worked();
+            let is_told = call.is_required && !self.history.has_worked.load(Ordering::Relaxed);
             if why.is_final() && !is_told {
                 to.adapter().setup_failed(&to.route.name, why);
             }
@@ -259,7 +229,7 @@ impl<P: Pair> RdmaPath<P> {
         self.set_up.worked();
         self.observed.forget();
         self.session.store(Some(session.clone()));
-        to.rdma.has_worked.store(true, Ordering::Relaxed);
+        self.history.has_worked.store(true, Ordering::Relaxed);
         tokio::spawn(boxed(self.keep(Arc::downgrade(&to), session, call.purpose)));
         Ok(())
     }
@@ -268,7 +238,7 @@ impl<P: Pair> RdmaPath<P> {
     /// when it has failed or is unused, or when it is [`outdated`].
     async fn keep(
         self: Arc<Self>,
-        node: Weak<NodeLink>,
+        node: Weak<QuicNode>,
         session: Arc<RdmaSession<P>>,
         purpose: Purpose,
     ) {
@@ -277,6 +247,7 @@ impl<P: Pair> RdmaPath<P> {
         let review = tokio::spawn(boxed(outdated(
             node.clone(),
             Arc::downgrade(&session),
+            Arc::clone(&self.history.failed_routes),
             self.make,
             purpose,
         )));
@@ -316,7 +287,7 @@ impl<P: Pair> RdmaPath<P> {
     }
 
     /// Ends the session, if there is one.
-    pub(super) async fn close(&self, to: &Arc<NodeLink>, deadline: Instant) {
+    pub(super) async fn close(&self, to: &Arc<QuicNode>, deadline: Instant) {
         if let Some(session) = self.live() {
             session.close(to, deadline).await;
         }

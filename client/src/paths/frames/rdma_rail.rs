@@ -14,9 +14,7 @@ use mneme_proto::limits::RDMA_SESSION_PAIRS_MAX;
 use mneme_proto::rdma::{PairAddress, Purpose, RdmaRequest, RdmaResponse, Window};
 use tokio::time::timeout;
 
-use super::control::response;
-use super::links::NodeLink;
-use super::{Outgoing, quic};
+use super::quic::QuicNode;
 use crate::error::NodeFault;
 use crate::limits::{CONNECT_TIMEOUT, RDMA_PAIRS_PER_THREAD_MAX, RDMA_READS_UNDER_WAY};
 use crate::options::Transport;
@@ -49,12 +47,11 @@ pub(crate) fn no_path(why: impl ToString) -> NodeFault {
 
 /// Sends an RDMA control request over QUIC.
 pub(crate) async fn ask(
-    to: &Arc<NodeLink>,
+    to: &Arc<QuicNode>,
     request: RdmaRequest,
     deadline: Instant,
 ) -> Result<RdmaResponse, NodeFault> {
-    let send = Outgoing::control(&NodeRequest::Rdma(request));
-    match response(quic::exchange(to, send, deadline).await)? {
+    match to.control(&NodeRequest::Rdma(request), deadline).await? {
         NodeResponse::Rdma(response) => Ok(response),
         _ => Err(unexpected()),
     }
@@ -118,7 +115,7 @@ fn pairs_per_thread(route: &Route, threads: usize) -> usize {
 impl<P: Pair> Rail<P> {
     /// Opens a rail. A node that is short of queue pairs refuses one that `is_spare`.
     pub(super) async fn open(
-        to: &Arc<NodeLink>,
+        to: &Arc<QuicNode>,
         make: MakePairs<P>,
         purpose: Purpose,
         route: Route,
@@ -187,7 +184,7 @@ impl<P: Pair> Rail<P> {
     }
 
     /// Closes the pairs, and tells the node.
-    pub(super) async fn close(self, to: &Arc<NodeLink>) {
+    pub(super) async fn close(self, to: &Arc<QuicNode>) {
         let session = self.id;
         // If the task does not run, the pairs are dropped all the same.
         let _ = spawn_blocking(move || drop(self)).await;

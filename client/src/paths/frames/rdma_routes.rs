@@ -1,7 +1,7 @@
 //! Finds the routes to a node (pairs of a local and a remote RDMA port) that work, and remembers
 //! those that do not. A *rail* is the queue pairs that are opened on one route.
 
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use futures::future::join_all;
@@ -11,11 +11,10 @@ use mneme_net::rdma::{Device, Pair, Route, current_cpu, next_routes, routes};
 use mneme_proto::rdma::{PortOffer, Purpose, RdmaRequest, RdmaResponse};
 use rustc_hash::FxHashMap;
 
-use super::links::NodeLink;
+use super::quic::QuicNode;
 use super::rdma_rail::{MakePairs, Rail, ask, in_device, no_path, soon, unexpected};
-use super::rdma_session::RdmaSession;
 use crate::error::NodeFault;
-use crate::limits::{RDMA_FAILED_ROUTE_KEPT, RDMA_PORTS_COMPARED_EVERY, RDMA_ROUTE_ROUNDS};
+use crate::limits::{RDMA_FAILED_ROUTE_KEPT, RDMA_ROUTE_ROUNDS};
 
 /// The first version of the wire in which a node lists its ports.
 const WIRE_WITH_PORTS: u16 = 3;
@@ -32,9 +31,9 @@ pub(super) struct Ports {
 
 /// When each route to a node has last failed, by the names of its ports.
 #[derive(Debug, Default)]
-pub(super) struct FailedRoutes(Mutex<FxHashMap<(String, String), Instant>>);
+pub(super) struct FailedRoutes(pub(super) Mutex<FxHashMap<(String, String), Instant>>);
 
-fn names(route: &Route) -> (String, String) {
+pub(super) fn names(route: &Route) -> (String, String) {
     let (own, theirs) = route.names();
     (own.into(), theirs.into())
 }
@@ -48,7 +47,7 @@ impl FailedRoutes {
 }
 
 impl Ports {
-    pub(super) async fn of(to: &Arc<NodeLink>) -> Result<Self, NodeFault> {
+    pub(super) async fn of(to: &Arc<QuicNode>) -> Result<Self, NodeFault> {
         let adapter = to.adapter().clone();
         let own = in_device(move || adapter.usable()).await?;
         let wire_version = to.link(to.choose_endpoint(), soon()).await?.version();
@@ -70,7 +69,7 @@ impl Ports {
     }
 
     /// All routes that may work, the best first.
-    pub(super) async fn routes(&self, to: &NodeLink) -> Result<Vec<Route>, NodeFault> {
+    pub(super) async fn routes(&self, to: &QuicNode) -> Result<Vec<Route>, NodeFault> {
         let own = self.own.clone();
         let offers = self.offers.clone();
         let cpu = current_cpu();
@@ -82,12 +81,12 @@ impl Ports {
     /// frames and the devices cannot receive any.
     pub(super) async fn open_rails<P: Pair>(
         &self,
-        to: &Arc<NodeLink>,
+        to: &Arc<QuicNode>,
+        failed_routes: &FailedRoutes,
         make: MakePairs<P>,
         purpose: Purpose,
     ) -> Result<Vec<Rail<P>>, NodeFault> {
         let mut routes = self.routes(to).await?;
-        let failed_routes = &to.rdma.failed_routes;
         let mut fault = None;
         if routes.is_empty() {
             let why = "no port of this host has the link layer and IP version of one of the node's";
@@ -131,47 +130,5 @@ impl Ports {
             }
         }
         fault.map_or(Ok(Vec::new()), Err)
-    }
-}
-
-/// Returns when a session should be reopened: the ports of either end have changed, or a failed
-/// route that would be chosen works again. It keeps the session alive only during a check.
-pub(super) async fn outdated<P: Pair>(
-    node: Weak<NodeLink>,
-    session: Weak<RdmaSession<P>>,
-    make: MakePairs<P>,
-    purpose: Purpose,
-) {
-    let mut pause = RDMA_PORTS_COMPARED_EVERY;
-    let mut probed = clock::now();
-    loop {
-        tokio::time::sleep(RDMA_PORTS_COMPARED_EVERY).await;
-        let Some((to, session)) = node.upgrade().zip(session.upgrade()) else {
-            return;
-        };
-        let failed_routes = &to.rdma.failed_routes;
-        let first = &session.rails[0].route;
-        if Ports::of(&to)
-            .await
-            .is_ok_and(|ports| ports != session.ports)
-        {
-            return lock(&failed_routes.0).clear();
-        }
-        if lock(&failed_routes.0).is_empty() || clock::since(probed) < pause {
-            continue;
-        }
-        let mut missed = session.ports.routes(&to).await.unwrap_or_default();
-        missed.retain(|route| {
-            route.is_as_good_as(first) && lock(&failed_routes.0).contains_key(&names(route))
-        });
-        for route in missed.into_iter().take(RDMA_ROUTE_ROUNDS) {
-            let names = names(&route);
-            if let Ok(rail) = Rail::open(&to, make, purpose, route, true).await {
-                lock(&failed_routes.0).remove(&names);
-                return rail.close(&to).await;
-            }
-        }
-        pause = RDMA_FAILED_ROUTE_KEPT.min(2 * pause);
-        probed = clock::now();
     }
 }

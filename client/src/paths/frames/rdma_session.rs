@@ -3,21 +3,25 @@
 //! ends as soon as one of its pairs fails.
 
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use mneme_host::blocking::spawn_blocking;
+use mneme_host::clock;
+use mneme_host::sync::lock;
 use mneme_net::rdma::{Pair, current_cpu};
 use mneme_proto::rdma::{Purpose, RdmaRequest, RdmaResponse};
 
-use super::links::NodeLink;
+use super::quic::QuicNode;
 use super::rdma_rail::{MakePairs, Rail, ask};
-use super::rdma_routes::Ports;
+use super::rdma_routes::{FailedRoutes, Ports, names};
 use crate::clock::now_ns;
 use crate::error::NodeFault;
-use crate::limits::RDMA_STRIPED_BYTES;
+use crate::limits::{
+    RDMA_FAILED_ROUTE_KEPT, RDMA_PORTS_COMPARED_EVERY, RDMA_ROUTE_ROUNDS, RDMA_STRIPED_BYTES,
+};
 use crate::paths::lease::Lease;
 
 #[derive(Debug)]
@@ -37,12 +41,13 @@ pub(crate) struct RdmaSession<P> {
 impl<P: Pair> RdmaSession<P> {
     /// Opens a session. `None` if it is for frames, and the devices cannot receive any.
     pub(super) async fn open(
-        to: &Arc<NodeLink>,
+        to: &Arc<QuicNode>,
+        failed_routes: &FailedRoutes,
         make: MakePairs<P>,
         purpose: Purpose,
     ) -> Result<Option<Self>, NodeFault> {
         let ports = Ports::of(to).await?;
-        let rails = ports.open_rails(to, make, purpose).await?;
+        let rails = ports.open_rails(to, failed_routes, make, purpose).await?;
         Ok((!rails.is_empty()).then(|| Self {
             ports,
             rails,
@@ -90,7 +95,7 @@ impl<P: Pair> RdmaSession<P> {
     }
 
     /// Renews the session and its lease at the node. Returns whether that succeeded.
-    pub(crate) async fn renew(self: &Arc<Self>, to: &Arc<NodeLink>, deadline: Instant) -> bool {
+    pub(crate) async fn renew(self: &Arc<Self>, to: &Arc<QuicNode>, deadline: Instant) -> bool {
         let renew = |rail: &Rail<P>| ask(to, RdmaRequest::Renew { session: rail.id }, deadline);
         let sent_ns = now_ns();
         let mut shortest = [u32::MAX; 2];
@@ -115,7 +120,7 @@ impl<P: Pair> RdmaSession<P> {
     }
 
     /// Closes the session's queue pairs, and tells the node.
-    pub(super) async fn close(self: &Arc<Self>, to: &Arc<NodeLink>, deadline: Instant) {
+    pub(super) async fn close(self: &Arc<Self>, to: &Arc<QuicNode>, deadline: Instant) {
         self.close_pairs().await;
         let close = |rail: &Rail<P>| ask(to, RdmaRequest::Close { session: rail.id }, deadline);
         // If a request is lost, the node drops the session once it is not renewed.
@@ -126,5 +131,47 @@ impl<P: Pair> RdmaSession<P> {
         let session = self.clone();
         // If the task does not run, the pairs are closed when they are dropped.
         let _ = spawn_blocking(move || session.pairs().for_each(P::close)).await;
+    }
+}
+
+/// Returns when a session should be reopened: the ports of either end have changed, or a failed
+/// route that would be chosen works again. It keeps the session alive only during a check.
+pub(super) async fn outdated<P: Pair>(
+    node: Weak<QuicNode>,
+    session: Weak<RdmaSession<P>>,
+    failed_routes: Arc<FailedRoutes>,
+    make: MakePairs<P>,
+    purpose: Purpose,
+) {
+    let mut pause = RDMA_PORTS_COMPARED_EVERY;
+    let mut probed = clock::now();
+    loop {
+        tokio::time::sleep(RDMA_PORTS_COMPARED_EVERY).await;
+        let Some((to, session)) = node.upgrade().zip(session.upgrade()) else {
+            return;
+        };
+        let first = &session.rails[0].route;
+        if Ports::of(&to)
+            .await
+            .is_ok_and(|ports| ports != session.ports)
+        {
+            return lock(&failed_routes.0).clear();
+        }
+        if lock(&failed_routes.0).is_empty() || clock::since(probed) < pause {
+            continue;
+        }
+        let mut missed = session.ports.routes(&to).await.unwrap_or_default();
+        missed.retain(|route| {
+            route.is_as_good_as(first) && lock(&failed_routes.0).contains_key(&names(route))
+        });
+        for route in missed.into_iter().take(RDMA_ROUTE_ROUNDS) {
+            let names = names(&route);
+            if let Ok(rail) = Rail::open(&to, make, purpose, route, true).await {
+                lock(&failed_routes.0).remove(&names);
+                return rail.close(&to).await;
+            }
+        }
+        pause = RDMA_FAILED_ROUTE_KEPT.min(2 * pause);
+        probed = clock::now();
     }
 }

@@ -9,7 +9,7 @@ use mneme_net::rdma::{Destination, Device, Read, ReadPair, Reader, Route};
 use mneme_proto::limits::RDMA_TEST_BYTES;
 use mneme_proto::rdma::Purpose;
 
-use super::links::NodeLink;
+use super::quic::QuicNode;
 use super::rdma_rail::{Rail, in_device, no_path, soon, unexpected};
 use super::rdma_routes::Ports;
 use crate::error::NodeFault;
@@ -48,7 +48,7 @@ pub struct RdmaPortTest {
 }
 
 /// Tests every port of this host, also those that are down.
-pub(crate) async fn test_ports(to: &Arc<NodeLink>) -> Result<Vec<RdmaPortTest>, NodeFault> {
+pub(crate) async fn test_ports(to: &Arc<QuicNode>) -> Result<Vec<RdmaPortTest>, NodeFault> {
     let ports = Ports::of(to).await?;
     let adapter = to.adapter().clone();
     if ports.offers.is_none() {
@@ -109,7 +109,7 @@ fn reason(fault: &NodeFault) -> String {
 }
 
 async fn with_rail<T>(
-    to: &Arc<NodeLink>,
+    to: &Arc<QuicNode>,
     route: &Route,
     work: impl AsyncFnOnce(&Rail<ReadPair>) -> T,
 ) -> Result<T, NodeFault> {

@@ -3,7 +3,7 @@
 use mneme_proto::batch;
 use mneme_proto::frame::{FrameKind, PushedView};
 
-use super::Exchanged;
+use super::message::Exchanged;
 use crate::error::NodeFault;
 
 /// Returns the outcome of a frame that failed with `lost` and was resent with the result

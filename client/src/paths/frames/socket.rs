@@ -7,15 +7,13 @@ use std::time::Instant;
 use arc_swap::ArcSwapOption;
 use mneme_host::clock;
 use mneme_net::local::{HeldLink, LocalLink};
-use mneme_net::{Breaker, Connection, SingleFlight};
+use mneme_net::{Breaker, SingleFlight};
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::map::PathCost;
 
-use super::chosen::{ChosenPath, Reserved};
-use super::control::response;
-use super::links::NodeLink;
+use super::message::{Outgoing, classify, response};
 use super::pool::PoolNode;
-use super::{Outgoing, classify, quic};
+use super::quic::QuicNode;
 use crate::clock::now_ns;
 use crate::error::NodeFault;
 use crate::limits::CONNECT_TIMEOUT;
@@ -30,7 +28,7 @@ pub(crate) struct LocalNode {
     /// The cost of reading the node's mapped rows. Unset for a node on another host.
     offer: OnceLock<PathCost>,
     session: ArcSwapOption<SocketSession>,
-    opening: SingleFlight<Result<(), NodeFault>>,
+    pub(super) opening: SingleFlight<Result<(), NodeFault>>,
     pub(crate) breaker: Breaker,
     /// The observed cost of pulls over the socket.
     pub(crate) frames: Observed,
@@ -76,33 +74,29 @@ impl LocalNode {
 /// An authenticated session on a node's Unix socket.
 #[derive(Debug)]
 pub(crate) struct SocketSession {
-    link: LocalLink,
+    pub(super) link: LocalLink,
     pub(crate) holder: LeaseState,
 }
 
 /// Returns the open session with a node, or opens one. Concurrent callers share one attempt, which
 /// continues for later callers if they all time out.
 pub(crate) async fn open_session(
-    to: &Arc<NodeLink>,
+    local: &Arc<LocalNode>,
+    to: &Arc<QuicNode>,
     deadline: Instant,
 ) -> Result<Arc<SocketSession>, NodeFault> {
-    if let Some(session) = to.local.live() {
+    if let Some(session) = local.live() {
         return Ok(session);
     }
-    if to.local.offer().is_none() {
+    if local.offer().is_none() {
         return Err(no_path(
             "the node is on another host, or does not offer it; a shared pool must be among \
              `devices`, and of a coherence that allows this table",
         ));
     }
-    match to
-        .local
-        .opening
-        .join(to.background(), deadline, || start(to.clone()))
-        .await
-    {
-        Some(Ok(())) => to
-            .local
+    let start = || start(local.clone(), to.clone());
+    match local.opening.join(to.background(), deadline, start).await {
+        Some(Ok(())) => local
             .live()
             .ok_or_else(|| NodeFault::Lost("it closed the session at once".into())),
         Some(Err(why)) => Err(why),
@@ -110,14 +104,14 @@ pub(crate) async fn open_session(
     }
 }
 
-async fn start(to: Arc<NodeLink>) -> Result<(), NodeFault> {
+pub(super) async fn start(local: Arc<LocalNode>, to: Arc<QuicNode>) -> Result<(), NodeFault> {
     match SocketSession::open(&to, clock::now() + CONNECT_TIMEOUT).await {
         Ok(session) => {
-            to.local.session.store(Some(Arc::new(session)));
+            local.session.store(Some(Arc::new(session)));
             Ok(())
         }
         Err(why) => {
-            to.local.breaker.failed(now_ns());
+            local.breaker.failed(now_ns());
             Err(why)
         }
     }
@@ -132,9 +126,8 @@ fn no_path(why: impl Into<String>) -> NodeFault {
 
 /// Connects to the node's socket. A Unix socket has no certificates, so the client authenticates
 /// with a ticket that it first requests over QUIC.
-async fn open(to: &Arc<NodeLink>, until: Instant) -> Result<LocalLink, NodeFault> {
-    let ask = Outgoing::control(&NodeRequest::LocalAccess);
-    match response(quic::exchange(to, ask, until).await) {
+async fn open(to: &Arc<QuicNode>, until: Instant) -> Result<LocalLink, NodeFault> {
+    match to.control(&NodeRequest::LocalAccess, until).await {
         Ok(NodeResponse::LocalAccess { socket, ticket }) => {
             let connected = LocalLink::connect(&socket, ticket, until).await;
             connected.map_err(|e| no_path(format!("the node's socket cannot be used: {e}")))
@@ -147,7 +140,7 @@ async fn open(to: &Arc<NodeLink>, until: Instant) -> Result<LocalLink, NodeFault
 
 impl SocketSession {
     /// Opens a session that no other caller shares.
-    pub(crate) async fn open(to: &Arc<NodeLink>, until: Instant) -> Result<Self, NodeFault> {
+    pub(crate) async fn open(to: &Arc<QuicNode>, until: Instant) -> Result<Self, NodeFault> {
         let link = open(to, until).await?;
         let holder = LeaseState::default();
         Ok(Self { link, holder })
@@ -166,7 +159,7 @@ impl SocketSession {
     /// Sends a control request whose answer may carry file descriptors.
     pub(crate) async fn control(
         &self,
-        to: &NodeLink,
+        to: &QuicNode,
         request: &NodeRequest,
         deadline: Instant,
     ) -> Result<(NodeResponse, Vec<std::os::fd::OwnedFd>), NodeFault> {
@@ -176,42 +169,11 @@ impl SocketSession {
             .link
             .call_with_files(send.kind, number, send.body, deadline);
         match called.await {
-            Ok((answer, files)) => Ok((response(classify(answer, send.want))?, files)),
+            Ok((answer, files)) => Ok((
+                response(classify(send.kind, answer.kind, answer.body))?,
+                files,
+            )),
             Err(error) => Err(NodeFault::Lost(error.to_string())),
         }
     }
-}
-
-/// Reserves the node's socket for a frame, and opens a session if there is none.
-pub(super) async fn reserve(to: &Arc<NodeLink>, deadline: Instant) -> Reserved {
-    let (session, is_new) = match to.local.live() {
-        Some(session) => (session, false),
-        None => (Box::pin(open_session(to, deadline)).await?, true),
-    };
-    let connection = Connection::Local(session.link.clone());
-    Ok(Some((connection, ChosenPath::Local { is_new })))
-}
-
-/// Like [`reserve`], but returns `None` if the socket is unusable, so that the frame takes another
-/// path. If `waits` is false, it opens the session in the background and returns `None` at once.
-pub(super) async fn reserve_if_usable(
-    to: &Arc<NodeLink>,
-    waits: bool,
-    deadline: Instant,
-) -> Reserved {
-    if !waits {
-        drop((to.local.opening).begin(to.background(), || start(to.clone())));
-        return Ok(None);
-    }
-    if to.local.breaker.has_failed() {
-        to.local.breaker.probe(now_ns());
-    }
-    reserve(to, deadline).await.or_else(|why| {
-        tracing::debug!(node = %to.route.name, %why, "no session at the local socket");
-        if why.is_deadline() {
-            Err(why)
-        } else {
-            Ok(None)
-        }
-    })
 }

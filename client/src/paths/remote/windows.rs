@@ -81,7 +81,7 @@ impl NodeWindows {
         if !call.is_required && !to.chooses_reads(call.rows, call.bytes) {
             return None;
         }
-        let session = to.rdma.reads.session(to, call).await.ok()??;
+        let session = to.rdma.reads.session(&to.quic, call).await.ok()??;
         let attached = || {
             self.attached
                 .load_full()
@@ -92,14 +92,14 @@ impl NodeWindows {
             if call.is_required {
                 let attach = || Box::pin(self.clone().attach(session.clone(), true));
                 self.attaching
-                    .join(to.background(), halfway(call.deadline), attach)
+                    .join(to.quic.background(), halfway(call.deadline), attach)
                     .await;
             } else {
                 self.refresh(&session);
             }
         }
         if call.is_required && !is_leased() {
-            Box::pin(session.renew(to, halfway(call.deadline))).await;
+            Box::pin(session.renew(&to.quic, halfway(call.deadline))).await;
         }
         let attached = attached().filter(|_| is_leased())?;
         Some((session, attached))
@@ -115,7 +115,7 @@ impl NodeWindows {
     pub(crate) fn refresh(self: &Arc<Self>, session: &RdmaReadSession) {
         if now_ns() >= self.next_ns.load(Ordering::Relaxed) {
             let attach = || self.clone().attach(session.clone(), false);
-            drop(self.attaching.begin(self.link.background(), attach));
+            drop(self.attaching.begin(self.link.quic.background(), attach));
         }
     }
 
@@ -127,7 +127,10 @@ impl NodeWindows {
             if let Some(why) = &attached.fault
                 && (has_windows || !is_required)
             {
-                self.link.adapter().setup_failed(&self.link.route.name, why);
+                self.link
+                    .quic
+                    .adapter()
+                    .setup_failed(&self.link.route.name, why);
             }
             attached.fault.take_if(|_| has_windows);
             self.attached.store(Some(Arc::new(attached)));
@@ -160,7 +163,7 @@ impl NodeWindows {
                 generation: router.generation,
                 shards: shards.to_vec(),
             };
-            let answer = ask(&self.link, request, clock::now() + RDMA_ATTACH_WITHIN).await;
+            let answer = ask(&self.link.quic, request, clock::now() + RDMA_ATTACH_WITHIN).await;
             let Ok(RdmaResponse::Attached { shards, fault }) = answer else {
                 // The pull falls back to frames, and gets the error there.
                 tracing::debug!(node = %self.link.route.name, ?answer, "it gave no windows");

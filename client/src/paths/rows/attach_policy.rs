@@ -56,13 +56,6 @@ impl MappedTable {
         here
     }
 
-    /// Whether this host has a device of the map's shared pools, or no pull has looked yet.
-    pub(crate) fn may_share_pools(&self, router: &Arc<Router>) -> bool {
-        let here = self.here.load();
-        let here = here.as_ref().filter(|here| Arc::ptr_eq(&here.map, router));
-        here.is_none_or(|here| here.flush_bytes.is_some())
-    }
-
     /// Decides whether a pull maps shards in memory pools shared with other hosts, and waits for
     /// that. Such pools exist to be read directly, so the first pull waits. No pull waits for later
     /// attempts, because they follow a failure and the node may be unresponsive.
@@ -137,7 +130,8 @@ impl MappedTable {
         let ways = [
             PathEstimate {
                 path: Transport::Local,
-                call_ns: node.local.rows.expect_ns(cost, rows, bytes),
+                // Not the observed time: one slow read must not keep the client from coming back.
+                call_ns: cost.predict_ns(rows, bytes),
                 setup_ns: setup_ns.max(1), // never 0, because shards are missing
             },
             PathEstimate {

@@ -115,6 +115,11 @@ impl MappedShards {
         self.nodes.is_empty() || self.nodes.iter().any(due)
     }
 
+    /// Whether a lease has expired, and may be renewed now.
+    pub(crate) fn awaits_lease(&self, now_ns: u64) -> bool {
+        !self.nodes.is_empty() && self.is_open() && self.is_due(now_ns) && !self.is_valid(now_ns)
+    }
+
     /// Whether a shard is mapped.
     pub(crate) fn has(&self, shard: u32) -> bool {
         self.shards[shard as usize].is_some()
@@ -126,7 +131,7 @@ impl MappedShards {
         self.router.default_row.len()
     }
 
-    /// Records that a pull of `keys` keys took `took_ns`.
+    /// Records that a pull of `keys` keys took `took_ns`. All threads share the result.
     #[inline]
     pub(crate) fn observe(&self, keys: usize, row_bytes: usize, took_ns: u64) {
         let rows = keys as u64;

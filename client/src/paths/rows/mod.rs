@@ -19,7 +19,7 @@ mod renewal;
 mod session;
 
 use std::path::PathBuf;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 use arc_swap::{ArcSwapOption, Guard};
@@ -65,6 +65,8 @@ impl MappedTables {
 #[derive(Debug)]
 pub(crate) struct MappedTable {
     mapped: ArcSwapOption<MappedShards>,
+    /// Whether `mapped` was ever set. Pulls of other tables read only this.
+    was_mapped: AtomicBool,
     /// Earlier sets of mappings that readers may still use. Locked while `mapped` is replaced.
     replaced: Mutex<Vec<Weak<MappedShards>>>,
     pub(crate) attaching: SingleFlight<()>,
@@ -84,6 +86,7 @@ impl MappedTable {
     pub(crate) fn new(all: &Arc<MappedTables>, device_paths: Option<Vec<PathBuf>>) -> Arc<Self> {
         let made = Arc::new(Self {
             mapped: ArcSwapOption::empty(),
+            was_mapped: AtomicBool::new(false),
             replaced: Mutex::default(),
             attaching: SingleFlight::default(),
             chooser: Mutex::default(),
@@ -94,6 +97,11 @@ impl MappedTable {
         });
         all.tables().push(Arc::downgrade(&made));
         made
+    }
+
+    #[inline]
+    pub(crate) fn was_mapped(&self) -> bool {
+        self.was_mapped.load(Ordering::Relaxed)
     }
 
     /// The current set of mappings, for a pull that does not await while it holds the guard.
@@ -119,18 +127,16 @@ impl MappedTable {
                 // Drop nodes that are no longer routed to, so that their leases cannot block reads.
                 let mut nodes = current.nodes.clone();
                 let routes = router.routes();
-                nodes.retain(|(node, _)| routes.iter().any(|route| route.id == node.route.id));
+                nodes.retain(|(node, _)| {
+                    routes.iter().any(|route| route.is_process_of(&node.route))
+                });
                 let mut made = MappedShards::empty(router.clone(), nodes);
                 made.keep(current);
-                let count = |set: &MappedShards| set.shards.iter().flatten().count();
-                // With shared pools, want all shards: a restarted node reports its pools late.
-                let has_pools = router.nodes.iter().any(|node| !node.shared.is_empty());
-                let wanted = if has_pools {
-                    made.shards.len()
-                } else {
-                    count(current)
-                };
-                made.is_partial = current.is_partial || router.is_on_disk || count(&made) < wanted;
+                // Any other shard may have come within reach. Attaching finds that out.
+                made.is_partial = made.shards.iter().any(Option::is_none);
+                if current.router.nodes != router.nodes {
+                    self.breaker.worked();
+                }
                 Some(made)
             });
         }
@@ -155,6 +161,7 @@ impl MappedTable {
         let current = self.mapped.load_full();
         if let Some(made) = change(current.as_deref()) {
             self.mapped.store(Some(Arc::new(made)));
+            self.was_mapped.store(true, Ordering::Relaxed);
             replaced.extend(current.as_ref().map(Arc::downgrade));
         }
     }

@@ -33,8 +33,12 @@ impl ReadSession {
     /// Returns the open session with the node, or opens one.
     pub(super) async fn open(to: &Arc<NodeLink>, deadline: Instant) -> Result<Self, NodeFault> {
         match to.local.offer() {
-            Some(_) => open_session(to, deadline).await.map(Self::Socket),
-            None => PoolSession::open(to, deadline).await.map(Self::Pool),
+            Some(_) => open_session(&to.local, &to.quic, deadline)
+                .await
+                .map(Self::Socket),
+            None => PoolSession::open(&to.local.pool, &to.quic, deadline)
+                .await
+                .map(Self::Pool),
         }
     }
 
@@ -61,13 +65,17 @@ impl ReadSession {
     ) -> Result<NodeResponse, NodeFault> {
         match self {
             Self::Socket(socket) => Ok(socket
-                .control(to, &NodeRequest::Renew { applied }, deadline)
+                .control(&to.quic, &NodeRequest::Renew { applied }, deadline)
                 .await?
                 .0),
             Self::Pool(pool) => {
                 let session = pool.number;
-                pool.control(to, &NodeRequest::PoolRenew { session, applied }, deadline)
-                    .await
+                pool.control(
+                    &to.quic,
+                    &NodeRequest::PoolRenew { session, applied },
+                    deadline,
+                )
+                .await
             }
         }
     }
@@ -88,7 +96,7 @@ impl ReadSession {
                     generation,
                     shards,
                 };
-                socket.control(to, &request, deadline).await
+                socket.control(&to.quic, &request, deadline).await
             }
             Self::Pool(pool) => {
                 let request = NodeRequest::PoolAttach {
@@ -97,7 +105,10 @@ impl ReadSession {
                     generation,
                     shards,
                 };
-                Ok((pool.control(to, &request, deadline).await?, Vec::new()))
+                Ok((
+                    pool.control(&to.quic, &request, deadline).await?,
+                    Vec::new(),
+                ))
             }
         }
     }

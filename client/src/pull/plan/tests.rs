@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, HashSet};
 
 use bytes::Bytes;
-use mneme_net::Body;
 use mneme_proto::codec;
 use mneme_proto::frame::{GroupOutcome, PullView, PulledHeader, Status};
 use mneme_proto::ids::ShardIndex;
@@ -16,7 +15,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::error::NodeFault;
 use crate::options::Out;
-use crate::pull::scatter::{Failed, Malformed, fill_duplicates_but, scatter};
+use crate::pull::scatter::{Failed, Malformed, fill_duplicates_but, head_bytes, scatter};
 use crate::testing::router;
 
 const ASK: FrameOptions = FrameOptions {
@@ -100,8 +99,15 @@ fn round(
         row_bytes,
     };
     for cut in &plan.cuts {
-        let answered = answer(&plan.body(router, cut, ASK, false), row_bytes, refuse);
-        for group in scatter(&plan, cut, Body::from(answered), None, &mut out).expect("well formed")
+        let answered = answer(&body(&plan, router, cut), row_bytes, refuse);
+        for group in scatter(
+            &plan,
+            cut,
+            answered.split_at(head_bytes(cut)),
+            None,
+            &mut out,
+        )
+        .expect("well formed")
         {
             failed.push(Failed {
                 node: cut.node,
@@ -168,7 +174,7 @@ proptest! {
         };
         let mut seen = BTreeMap::new();
         for cut in &plan.cuts {
-            let body = plan.body(&router, cut, ASK, false);
+            let body = body(&plan, &router, cut);
             let view = PullView::parse(&body).expect("a good frame");
             prop_assert!(view.keys.len() <= pull_frame_keys(row_bytes));
             let shards: HashSet<u32> = view.groups.iter().map(|g| g.shard.get()).collect();
@@ -247,7 +253,7 @@ fn answers_that_are_none_are_refused() {
     let mut plan = Plan::default();
     plan.group(&router, &keys, None, 8).expect("hashed");
     let cut = plan.cuts[0].clone();
-    let good = answer(&plan.body(&router, &cut, ASK, false), 8, &[]);
+    let good = answer(&body(&plan, &router, &cut), 8, &[]);
     let try_with = |bytes: Vec<u8>| {
         let (mut rows, mut statuses) = (vec![0; 24], vec![Status::Missing; 3]);
         let mut out = Out {
@@ -255,7 +261,8 @@ fn answers_that_are_none_are_refused() {
             statuses: &mut statuses,
             row_bytes: 8,
         };
-        scatter(&plan, &cut, Body::from(Bytes::from(bytes)), None, &mut out)
+        let parts = bytes.split_at(head_bytes(&cut).min(bytes.len()));
+        scatter(&plan, &cut, parts, None, &mut out)
     };
     assert_eq!(try_with(good.to_vec()), Ok(vec![]));
     for length in 0..good.len() {
@@ -269,4 +276,10 @@ fn answers_that_are_none_are_refused() {
     let mut status = good.to_vec();
     status[size_of::<PulledHeader>() + 8 * cut.groups.len()] = 9;
     assert!(try_with(status).is_err());
+}
+
+fn body(plan: &Plan, router: &Router, cut: &FramePlan) -> Vec<u8> {
+    let mut body = Vec::new();
+    assert_eq!(plan.encode(router, cut, ASK, false, &mut body), body.len());
+    body
 }

@@ -21,7 +21,7 @@ use crate::push::request::{Operation, Request};
 #[derive(Debug)]
 struct Frame {
     id: RequestId,
-    /// The latest timeout that one of its parts allows.
+    /// The latest deadline of its parts.
     timeout: Instant,
     numbers: Vec<u64>,
     parts: Vec<(Part, Sequence)>,
@@ -97,7 +97,7 @@ impl Dispatcher {
             let subject = Subject::Parts(frame.numbers);
             self.send(frame.id, node, frame.timeout, operation, subject);
         }
-        self.open_sessions(node, &batch.sessionless, cx);
+        self.open_sessions(node, &batch.sessionless);
     }
 
     /// Fails if the map shows that no node serves the shard, or that a reset has not ended.
@@ -125,7 +125,7 @@ impl Dispatcher {
         }
         let fits = |frame: &Frame| !state.is_voiding && frame.accepts(&state.part);
         if let Some(frame) = batch.frames.iter_mut().find(|frame| fits(frame)) {
-            self.fill(frame, number, cx);
+            self.fill(frame, number);
             return Admission::Sent;
         }
         if batch.allowed == 0 {
@@ -145,26 +145,26 @@ impl Dispatcher {
             keys: 0,
             dependents: FrameDependents::default(),
         };
-        self.fill(&mut frame, number, cx);
+        self.fill(&mut frame, number);
         batch.frames.push(frame);
         Admission::Sent
     }
 
     /// Adds a part to a frame, and behind it the blocked parts that wait for this frame alone.
-    fn fill(&mut self, frame: &mut Frame, first: u64, cx: &Context<'_>) {
-        let mut followers = self.add(frame, first, cx);
+    fn fill(&mut self, frame: &mut Frame, first: u64) {
+        let mut followers = self.add(frame, first);
         while let Some(number) = followers.pop() {
             if self.is_at(number, Stage::Blocked)
                 && frame.accepts(&self.parts[&number].part)
                 && self.can_have_sequence(number)
             {
-                followers.extend(self.add(frame, number, cx));
+                followers.extend(self.add(frame, number));
             }
         }
     }
 
     /// Adds one part to a frame. Returns the parts that may follow it.
-    fn add(&mut self, frame: &mut Frame, number: u64, cx: &Context<'_>) -> Vec<u64> {
+    fn add(&mut self, frame: &mut Frame, number: u64) -> Vec<u64> {
         let state = self.parts.get_mut(&number).expect("the part is unfinished");
         let sequence = *state.sequence.get_or_insert_with(|| {
             let shard = self.shards.get_mut(&state.part.shard());
@@ -174,8 +174,7 @@ impl Dispatcher {
             Sequence { session, number }
         });
         state.stage = Stage::InFlight(frame.id);
-        let timeout = state.backoff.timeout(cx.now, state.deadline);
-        frame.timeout = frame.timeout.max(timeout);
+        frame.timeout = frame.timeout.max(state.deadline);
         frame.bytes += state.part.frame_bytes();
         frame.keys += state.part.keys();
         frame.numbers.push(number);
@@ -202,10 +201,9 @@ impl Dispatcher {
     }
 
     /// Opens sessions for these parts, which are of different shards of one node.
-    fn open_sessions(&mut self, node: Option<NodeId>, numbers: &[u64], cx: &Context<'_>) {
+    fn open_sessions(&mut self, node: Option<NodeId>, numbers: &[u64]) {
         let parts = numbers.iter().map(|number| &self.parts[number]);
-        let timeouts = parts.clone().map(|p| p.backoff.timeout(cx.now, p.deadline));
-        let Some(timeout) = timeouts.max() else {
+        let Some(timeout) = parts.clone().map(|part| part.deadline).max() else {
             return;
         };
         let path = self.parts[&numbers[0]].part.push.path;

@@ -1,0 +1,268 @@
+//! Lets the small pulls of several callers to one node share a frame. It does no I/O and reads no
+//! clock.
+//!
+//! Pulls that find the node idle are sent at once. Others collect in the open frame until it is
+//! full, the node is idle, or the frame has waited `coalesce_us` for each frame in flight. Frames
+//! thus grow with the load, and none waits for the end of a slow one.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::task::{Poll, Waker};
+use std::time::{Duration, Instant};
+
+use mneme_host::sync::lock;
+use mneme_proto::limits::BATCH_ITEMS_MAX;
+
+use super::message::{Answers, Exchanged, Pulls, Reply};
+use crate::error::NodeFault;
+use crate::limits::{COALESCE_WAITS_MAX, COALESCED_FRAME_BYTES, COALESCED_FRAME_KEYS};
+
+/// The small pulls to one node.
+#[derive(Debug, Default)]
+pub(crate) struct Coalescer {
+    frames: Mutex<Frames>,
+    arrivals: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+struct Frames {
+    /// The frames that have not ended, the open one included.
+    count: u32,
+    /// The open frame, with its pulls, rows and bytes so far.
+    open: Option<(Arc<SharedFrame>, [u64; 3])>,
+}
+
+#[derive(Debug, Default)]
+struct SharedFrame {
+    state: Mutex<State>,
+    answers: OnceLock<Answers>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// `None` for a caller that has given up.
+    callers: Vec<Option<Caller>>,
+    is_closed: bool,
+    sender: Option<Waker>,
+}
+
+#[derive(Debug)]
+struct Caller {
+    pulls: Pulls,
+    deadline: Instant,
+    waker: Waker,
+    /// The index of its first pull in the frame that was sent.
+    first: usize,
+}
+
+/// How a caller's pulls travel.
+pub(crate) enum Admission {
+    Alone(Pulls, InFlight),
+    /// The caller that opens a frame must also see to it that the frame is sent.
+    Shared(Share, Option<Sender>),
+}
+
+/// Counts a frame until it is dropped.
+pub(crate) struct InFlight(Arc<Coalescer>);
+
+/// A caller's part in a shared frame. Dropping it withdraws pulls that have not been sent.
+pub(crate) struct Share {
+    frame: Arc<SharedFrame>,
+    caller: usize,
+}
+
+/// The duty to send a shared frame. Dropping it wakes the callers.
+pub(crate) struct Sender {
+    frame: Arc<SharedFrame>,
+    /// When the frame stops waiting for further pulls.
+    pub(crate) due: Instant,
+    in_flight: Option<InFlight>,
+}
+
+impl Coalescer {
+    /// The number of callers that have entered so far.
+    pub(crate) fn arrivals(&self) -> u64 {
+        self.arrivals.load(Ordering::Relaxed)
+    }
+
+    /// Admits a caller's pulls. They go alone while fewer than `alone_max` frames are in flight.
+    pub(crate) fn enter(
+        self: &Arc<Self>,
+        pulls: Pulls,
+        [now, deadline]: [Instant; 2],
+        (alone_max, wait): (u32, Duration),
+        waker: &Waker,
+    ) -> Admission {
+        let most = [
+            BATCH_ITEMS_MAX as u64,
+            COALESCED_FRAME_KEYS as u64,
+            COALESCED_FRAME_BYTES,
+        ];
+        let size = [pulls.sizes.len() as u64, pulls.rows, pulls.bytes];
+        let mut frames = lock(&self.frames);
+        self.arrivals.fetch_add(1, Ordering::Relaxed);
+        if frames.open.is_none() && frames.count < alone_max {
+            frames.count += 1;
+            return Admission::Alone(pulls, InFlight(Arc::clone(self)));
+        }
+        let Frames { count, open } = &mut *frames;
+        let full = open.take_if(|(_, used)| (0..3).any(|at| used[at] + size[at] > most[at]));
+        let mut sender = None;
+        let (frame, used) = open.get_or_insert_with(|| {
+            let frame = Arc::default();
+            let due = now + wait * COALESCE_WAITS_MAX.min(*count);
+            let in_flight = Some(InFlight(Arc::clone(self)));
+            *count += 1;
+            sender = Some(Sender {
+                frame: Arc::clone(&frame),
+                due,
+                in_flight,
+            });
+            (frame, [0; 3])
+        });
+        *used = [0, 1, 2].map(|at| used[at] + size[at]);
+        let frame = Arc::clone(frame);
+        let mut state = lock(&frame.state);
+        let caller = state.callers.len();
+        state.callers.push(Some(Caller {
+            pulls,
+            deadline,
+            waker: waker.clone(),
+            first: 0,
+        }));
+        drop((state, frames));
+        full.inspect(|(full, _)| full.close());
+        Admission::Shared(Share { frame, caller }, sender)
+    }
+}
+
+impl SharedFrame {
+    /// Has the frame sent now. A woken thread may take the core, so no lock may be held.
+    fn close(&self) {
+        let mut state = lock(&self.state);
+        state.is_closed = true;
+        let sender = state.sender.take();
+        drop(state);
+        sender.into_iter().for_each(Waker::wake);
+    }
+}
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        let mut frames = lock(&self.0.frames);
+        frames.count -= 1;
+        if frames.count == 1
+            && let Some((open, _)) = frames.open.take()
+        {
+            drop(frames);
+            open.close();
+        }
+    }
+}
+
+impl Share {
+    /// Returns the frame's answers, and the index of this caller's first one.
+    pub(crate) fn poll(&self, waker: &Waker) -> Poll<(&Answers, usize)> {
+        let mut state = lock(&self.frame.state);
+        let caller = state.callers[self.caller].as_mut().expect("it waits");
+        let Some(answers) = self.frame.answers.get() else {
+            caller.waker.clone_from(waker);
+            return Poll::Pending;
+        };
+        Poll::Ready((answers, caller.first))
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        let mut state = lock(&self.frame.state);
+        state.callers[self.caller] = None;
+        if self.frame.answers.get().is_none() && state.callers.iter().all(Option::is_none) {
+            drop(state);
+            self.frame.close();
+        }
+    }
+}
+
+impl Sender {
+    /// Whether any caller still waits. `waker` is woken if that changes, or the frame is due.
+    pub(super) fn is_wanted(&self, waker: &Waker) -> bool {
+        let mut state = lock(&self.frame.state);
+        state.sender = Some(waker.clone());
+        state.callers.iter().any(Option::is_some) || {
+            drop(state);
+            // A caller may join until the frame has stopped admitting.
+            self.stop_admitting();
+            lock(&self.frame.state).callers.iter().any(Option::is_some)
+        }
+    }
+
+    /// Once the frame is due, returns the pulls that are still wanted and their latest deadline.
+    pub(super) fn take(&self, now: Instant) -> Option<(Pulls, Instant)> {
+        if now < self.due && !lock(&self.frame.state).is_closed {
+            return None;
+        }
+        self.stop_admitting();
+        let callers = &mut lock(&self.frame.state).callers;
+        let mut pulls = Pulls::with_capacity(callers.len());
+        let mut deadline = now;
+        for caller in callers.iter_mut().flatten() {
+            caller.first = pulls.sizes.len();
+            pulls.append(&caller.pulls);
+            deadline = deadline.max(caller.deadline);
+        }
+        Some((pulls, deadline))
+    }
+
+    /// The number of the frame's callers, if no other frame is under way.
+    pub(super) fn sole_callers(&self) -> Option<u32> {
+        let is_sole = lock(&self.in_flight.as_ref()?.0.frames).count == 1;
+        is_sole.then(|| lock(&self.frame.state).callers.len() as u32)
+    }
+
+    pub(super) fn deliver(&self, answers: Answers) {
+        self.frame.answers.get_or_init(|| answers);
+    }
+
+    fn stop_admitting(&self) {
+        if let Some(InFlight(coalescer)) = &self.in_flight {
+            (lock(&coalescer.frames).open).take_if(|(open, _)| Arc::ptr_eq(open, &self.frame));
+        }
+    }
+}
+
+impl Drop for Sender {
+    fn drop(&mut self) {
+        self.stop_admitting();
+        let lost = || Exchanged::InDoubt(NodeFault::Lost("the client is shutting down".into()));
+        self.frame
+            .answers
+            .get_or_init(|| Answers::All(Reply::Frame(lost())));
+        // The next frame is sent before these callers run.
+        self.in_flight = None;
+        let take =
+            |caller: &mut Caller| std::mem::replace(&mut caller.waker, Waker::noop().clone());
+        let mut state = lock(&self.frame.state);
+        let wakers = Vec::from_iter(state.callers.iter_mut().flatten().map(take));
+        drop(state);
+        wakers.into_iter().for_each(Waker::wake);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nobody_joins_a_frame_that_its_sender_has_given_up() {
+        let coalescer = Arc::<Coalescer>::default();
+        let (now, waker) = ([Instant::now(); 2], Waker::noop());
+        let enter = || coalescer.enter(Pulls::default(), now, (0, Duration::ZERO), waker);
+        let Admission::Shared(share, Some(sender)) = enter() else {
+            panic!("the first opens a frame")
+        };
+        drop(share);
+        assert!(!sender.is_wanted(waker));
+        assert!(matches!(enter(), Admission::Shared(_, Some(_))));
+    }
+}

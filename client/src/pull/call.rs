@@ -1,0 +1,459 @@
+//! A call: the pulls of some tables, whose frames for one node travel as one request.
+//!
+//! Each table goes through its stages and retries by itself, and has its own deadline. A node has
+//! at most [`FRAMES_IN_FLIGHT`] requests of a call, so a slow node holds back only its own.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::ops::Range;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use mneme_host::clock;
+use mneme_net::background::boxed_from;
+use mneme_net::tcp::SentCall;
+use mneme_proto::frame::FrameKind;
+use mneme_proto::limits::BATCH_ITEMS_MAX;
+use mneme_proto::refusal::Refusal;
+use tokio::time::sleep_until;
+
+use super::stages::{Pull, Stage, Step, Wait};
+use super::{Outcome, PullArgs};
+use crate::cluster::ClusterLinks;
+use crate::error::{ClientError, NodeFault};
+use crate::limits::{
+    BATCH_BYTES, COALESCE_KEYS_MAX, COALESCED_FRAME_BYTES, COALESCED_IN_FLIGHT, DIRECT_WAIT,
+    FRAMES_IN_FLIGHT,
+};
+use crate::options::PathChoice;
+use crate::paths::frames::batch::is_joining;
+use crate::paths::frames::coalescer::{Admission, Coalescer, InFlight, Share};
+use crate::paths::frames::flight::{Flight, SharedFlight};
+use crate::paths::frames::links::NodeLink;
+use crate::paths::frames::message::{Answers, Pulls, Reply};
+
+/// Dropping a call cancels it. Nothing writes to its buffers afterwards.
+pub(crate) struct Call<'a> {
+    tables: Vec<Slot<'a>>,
+    /// The size of the keys and rows of all tables.
+    pub(crate) bytes: usize,
+    nodes: Vec<Node<'a>>,
+    /// The index of the node that was used last. The next frame is usually for it or the next one.
+    latest: usize,
+    /// The shared frames that this call has opened, while it is direct.
+    shared: Vec<SharedFlight>,
+    /// Whether the caller's thread does the I/O itself, without the runtime.
+    is_direct: bool,
+    begun: Instant,
+    review_at: Option<Instant>,
+    /// Whether it has dropped a request that was unanswered.
+    has_abandoned: bool,
+}
+
+enum Slot<'a> {
+    Running(Pull<'a>),
+    Waiting(BoxFuture<'a, Pull<'a>>),
+    Done(Outcome),
+}
+
+/// The call's requests to one node.
+struct Node<'a> {
+    cluster: &'a ClusterLinks,
+    to: Arc<NodeLink>,
+    path: PathChoice,
+    queued: VecDeque<Request>,
+    sent: Vec<(Vec<Item>, Way)>,
+    /// The node's count of answers, and when it was last seen to change.
+    heard: (u64, Instant),
+}
+
+struct Request {
+    items: Vec<Item>,
+    /// The bytes of its rows. One that must go alone counts as full.
+    bytes: u64,
+}
+
+/// A frame of one attempt of one table's pull.
+#[derive(Clone, Copy)]
+struct Item {
+    table: usize,
+    attempt: u32,
+    frame: usize,
+}
+
+enum Way {
+    Alone(Box<(Flight, Option<InFlight>)>),
+    Shared(Share),
+}
+
+/// What the thread of a direct call has to wait for, besides its waker.
+pub(crate) struct DirectWait<'c> {
+    pub(crate) sockets: Vec<&'c mut SentCall>,
+    pub(crate) until: Instant,
+    /// Until then it should not yield its core: see [`SharedFlight::spins_until`].
+    pub(crate) spins_until: Option<Instant>,
+    /// That of one of its nodes.
+    pub(crate) coalescer: &'c Coalescer,
+}
+
+impl<'a> Call<'a> {
+    pub(crate) fn new(tables: usize) -> Self {
+        Self {
+            tables: Vec::with_capacity(tables),
+            bytes: 0,
+            nodes: Vec::new(),
+            latest: 0,
+            shared: Vec::new(),
+            is_direct: true,
+            begun: clock::now(),
+            review_at: None,
+            has_abandoned: false,
+        }
+    }
+
+    /// Adds a table that [`PullArgs::read_in_place`] has not finished.
+    pub(crate) fn add(&mut self, args: PullArgs<'a>) {
+        self.bytes += size_of_val(args.keys) + args.out.rows.len();
+        self.tables.push(Slot::Running(Pull::new(args, self.begun)));
+    }
+
+    pub(crate) fn add_ended(&mut self, outcome: Outcome) {
+        self.tables.push(Slot::Done(outcome));
+    }
+
+    /// The outcome of each table. One that has not ended counts as interrupted.
+    pub(crate) fn outcomes(&mut self) -> impl Iterator<Item = Outcome> {
+        self.tables.drain(..).map(|slot| match slot {
+            Slot::Done(outcome) => outcome,
+            _ => Err(ClientError::Interrupted),
+        })
+    }
+
+    /// The async driver. It also takes over from a direct call.
+    pub(crate) async fn run(&mut self) {
+        self.is_direct = false;
+        self.shared.drain(..).for_each(SharedFlight::spawn);
+        let mut timer = pin!(sleep_until(self.begun.into()));
+        let running = poll_fn(|cx| {
+            while self.poll(cx).is_pending() {
+                let Some(at) = self.review_at else {
+                    return Poll::Pending;
+                };
+                if timer.deadline() != at.into() {
+                    timer.as_mut().reset(at.into());
+                }
+                ready!(timer.as_mut().poll(cx));
+            }
+            Poll::Ready(())
+        });
+        running.await;
+    }
+
+    /// Does all that can be done without waiting.
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        loop {
+            let now = clock::now();
+            let unfinished = (0..self.tables.len()).filter(|at| !self.advance(*at, now, cx));
+            if unfinished.count() == 0 {
+                return Poll::Ready(());
+            }
+            (0..self.nodes.len()).for_each(|node| self.send(node, now, cx));
+            self.shared
+                .retain_mut(|shared| shared.poll(cx, true).is_pending());
+            let mut has_answers = false;
+            for node in &mut self.nodes {
+                has_answers |= node.receive(&mut self.tables, cx, self.is_direct);
+            }
+            if self.review_at.take_if(|at| *at <= now).is_some() {
+                self.review(now);
+            } else if !has_answers {
+                return Poll::Pending;
+            }
+        }
+    }
+
+    /// What a direct call waits for next. `None` if it must go on with [`Call::run`].
+    pub(crate) fn direct_wait(&mut self) -> Option<DirectWait<'_>> {
+        let mut until = self.review_at?;
+        let mut late = self.begun + DIRECT_WAIT;
+        let mut sockets = Vec::new();
+        let mut coalescer = None;
+        let spins_until = self.shared.iter().filter_map(|own| own.spins_until).max();
+        for node in &mut self.nodes {
+            coalescer = Some(&*node.to.coalescers[node.path as usize]);
+            for (_, way) in &mut node.sent {
+                if let Way::Alone(own) = way {
+                    sockets.push(own.0.socket(&mut late)?);
+                }
+            }
+        }
+        for shared in &mut self.shared {
+            match &mut shared.flight {
+                Some(flight) => sockets.push(flight.socket(&mut late)?),
+                None => until = until.min(shared.sender.due),
+            }
+        }
+        let waits = (self.tables.iter()).any(|slot| matches!(slot, Slot::Waiting(_)));
+        let until = until.min(late);
+        (!waits && clock::now() < late).then_some(DirectWait {
+            sockets,
+            until,
+            spins_until,
+            coalescer: coalescer?,
+        })
+    }
+
+    /// Leaves unanswered requests to the runtime. Returns whether there have been any.
+    pub(crate) fn abandon_requests(&mut self) -> bool {
+        let has_any =
+            !self.shared.is_empty() || self.nodes.iter().any(|node| !node.sent.is_empty());
+        self.nodes.clear();
+        self.shared.drain(..).for_each(SharedFlight::spawn);
+        has_any || self.has_abandoned
+    }
+
+    /// Takes a table through its stages as far as possible. Returns whether it has ended.
+    fn advance(&mut self, table: usize, mut now: Instant, cx: &mut Context<'_>) -> bool {
+        loop {
+            let slot = &mut self.tables[table];
+            match slot {
+                Slot::Done(_) => return true,
+                Slot::Waiting(_) if self.is_direct => return false,
+                Slot::Waiting(waiting) => {
+                    let Poll::Ready(pull) = waiting.poll_unpin(cx) else {
+                        return false;
+                    };
+                    *slot = Slot::Running(pull);
+                    now = clock::now();
+                }
+                Slot::Running(pull) if pull.unsettled > 0 => return false,
+                Slot::Running(pull) => match pull.step(now) {
+                    Step::Send => {
+                        let frames = pull.begin_frames();
+                        self.queue(table, frames, now);
+                    }
+                    Step::Wait(wait) => slot.wait(wait),
+                    Step::Done(outcome) => *slot = Slot::Done(outcome),
+                },
+            }
+        }
+    }
+
+    /// Puts frames of a table into the requests for their nodes, and schedules its next review.
+    fn queue(&mut self, table: usize, frames: Range<usize>, now: Instant) {
+        let tables = self.tables.len();
+        let Slot::Running(pull) = &mut self.tables[table] else {
+            return;
+        };
+        let due = pull.next_review(now);
+        self.review_at = Some(self.review_at.map_or(due, |at| at.min(due)));
+        let cluster = &*pull.args.puller.cluster;
+        let path = pull.args.options.path;
+        for frame in frames {
+            let cut = &pull.plan.cuts[frame];
+            let Some(route) = pull.router.nodes.get(cut.node as usize) else {
+                let why = Refusal::unavailable("its shard has no primary at present");
+                pull.fail(frame, NodeFault::Refused(why));
+                continue;
+            };
+            let is_own = |node: &Node<'_>| {
+                node.to.route.is_process_of(route)
+                    && node.path == path
+                    && std::ptr::eq(node.cluster, cluster)
+            };
+            let mut known = (self.latest..self.nodes.len()).chain(0..self.latest);
+            let found = known.find(|at| is_own(&self.nodes[*at]));
+            self.latest = found.unwrap_or_else(|| {
+                self.nodes.push(Node {
+                    cluster,
+                    to: cluster.nodes.to(route),
+                    path,
+                    queued: VecDeque::new(),
+                    sent: Vec::new(),
+                    heard: (0, now),
+                });
+                self.nodes.len() - 1
+            });
+            let node = &mut self.nodes[self.latest];
+            if route.dead && pull.wants(frame) && pull.skips(&pull.router, &node.to) {
+                pull.fail(frame, NodeFault::Dead);
+                continue;
+            }
+            let item = Item {
+                table,
+                attempt: pull.attempt,
+                frame,
+            };
+            let bytes = (cut.keys.len() * pull.args.out.row_bytes) as u64;
+            match node.queued.back_mut() {
+                // The frames of one table were cut apart on purpose.
+                Some(last)
+                    if last.bytes + bytes <= BATCH_BYTES
+                        && last.items.len() < BATCH_ITEMS_MAX as usize
+                        && (cut.hedge_of.is_some()
+                            || last.items[last.items.len() - 1].table != table) =>
+                {
+                    last.items.push(item);
+                    last.bytes += bytes;
+                }
+                _ => {
+                    let mut items = Vec::with_capacity(tables - table);
+                    items.push(item);
+                    node.queued.push_back(Request { items, bytes });
+                }
+            }
+        }
+    }
+
+    /// Encodes and sends the queued requests of a node, without the frames that were given up.
+    fn send(&mut self, node: usize, now: Instant, cx: &Context<'_>) {
+        let node = &mut self.nodes[node];
+        let Node { to, path, sent, .. } = node;
+        while sent.len() < FRAMES_IN_FLIGHT
+            && let Some(Request { mut items, bytes }) = node.queued.pop_front()
+        {
+            let wait = Duration::from_micros(node.cluster.config.coalesce_us);
+            let mut may_share = bytes <= COALESCED_FRAME_BYTES / 2 && !wait.is_zero();
+            let mut pulls = Pulls::with_capacity(items.len());
+            let mut deadline = now;
+            items.retain(|item| {
+                let Some(pull) = item.pull(&mut self.tables) else {
+                    return false;
+                };
+                pull.encode(item.frame, &mut pulls);
+                may_share &= pull.may_share();
+                deadline = deadline.max(pull.deadline);
+                true
+            });
+            if items.is_empty() {
+                continue;
+            }
+            if sent.is_empty() {
+                node.heard = (to.quic.answers.load(Ordering::Relaxed), now);
+            }
+            let start = |pulls| Flight::start(to, *path, pulls, deadline, self.is_direct);
+            let alone = |pulls, counted| Way::Alone(Box::new((start(pulls), counted)));
+            may_share &= pulls.rows <= COALESCE_KEYS_MAX as u64 && !is_joining();
+            if !may_share || !to.quic.takes_shared_frames() {
+                sent.push((items, alone(pulls, None)));
+                continue;
+            }
+            let alone_max = match self.is_direct {
+                true => COALESCED_IN_FLIGHT,
+                false => 1,
+            };
+            let coalescer = &to.coalescers[*path as usize];
+            let way = match coalescer.enter(pulls, [now, deadline], (alone_max, wait), cx.waker()) {
+                Admission::Alone(pulls, counted) => alone(pulls, Some(counted)),
+                Admission::Shared(share, sender) => {
+                    match sender.map(|sender| SharedFlight::new(to, *path, sender)) {
+                        Some(opened) if !self.is_direct => opened.spawn(),
+                        opened => self.shared.extend(opened),
+                    }
+                    Way::Shared(share)
+                }
+            };
+            sent.push((items, way));
+        }
+    }
+
+    /// Lets each table look at its unanswered frames, and drops the requests that none wants.
+    #[cold]
+    fn review(&mut self, now: Instant) {
+        let frames = |slot: &Slot<'_>| match slot {
+            Slot::Running(pull) => pull.plan.cuts.len(),
+            _ => 0,
+        };
+        let before = Vec::from_iter(self.tables.iter().map(frames));
+        for node in &mut self.nodes {
+            let answers = node.to.quic.answers.load(Ordering::Relaxed);
+            if answers != node.heard.0 {
+                node.heard = (answers, now);
+            }
+            let queued = node.queued.iter().flat_map(|request| &request.items);
+            for item in node.sent.iter().flat_map(|(items, _)| items).chain(queued) {
+                if let Some(pull) = item.pull(&mut self.tables) {
+                    pull.review(item.frame, &node.to, now - node.heard.1, now);
+                }
+            }
+            let mut is_wanted = |item: &Item| item.pull(&mut self.tables).is_some();
+            let unwanted = (node.sent).extract_if(.., |sent| !sent.0.iter().any(&mut is_wanted));
+            self.has_abandoned |= unwanted.count() > 0;
+        }
+        for (table, before) in before.into_iter().enumerate() {
+            self.queue(table, before..frames(&self.tables[table]), now);
+        }
+    }
+}
+
+impl Drop for Call<'_> {
+    fn drop(&mut self) {
+        self.abandon_requests();
+    }
+}
+
+impl Slot<'_> {
+    fn wait(&mut self, wait: Wait) {
+        if let Self::Running(mut pull) = std::mem::replace(self, Self::Done(Ok(Vec::new()))) {
+            *self = Self::Waiting(boxed_from(|| async move {
+                if let Err(error) = pull.wait(wait).await {
+                    pull.stage = Stage::Failed(error.into());
+                }
+                pull
+            }));
+        }
+    }
+}
+
+impl Node<'_> {
+    /// Hands the answers that have come to their tables. Returns whether there were any.
+    fn receive(&mut self, tables: &mut [Slot<'_>], cx: &mut Context<'_>, is_direct: bool) -> bool {
+        let before = self.sent.len();
+        let mut deliver = |item: &Item, reply: Reply<'_>| match (item.pull(tables), reply) {
+            (Some(_), Reply::Unanswered) => self.queued.push_back(Request {
+                items: vec![*item],
+                bytes: BATCH_BYTES,
+            }),
+            (Some(pull), reply) => pull.receive(item.frame, reply),
+            (None, _) => {}
+        };
+        let mut poll = |items: &[Item], way: &mut Way| {
+            let own;
+            let (answers, first) = match way {
+                Way::Shared(share) => ready!(share.poll(cx.waker())),
+                Way::Alone(alone) => match ready!(alone.0.poll(cx, is_direct)) {
+                    Answers::All(reply) if items.len() == 1 => {
+                        deliver(&items[0], reply);
+                        return Poll::Ready(());
+                    }
+                    answers => {
+                        own = answers;
+                        (&own, 0)
+                    }
+                },
+            };
+            for (item, at) in items.iter().zip(first..) {
+                deliver(item, answers.get(at, FrameKind::Pull));
+            }
+            Poll::Ready(())
+        };
+        self.sent
+            .retain_mut(|(items, way)| poll(items, way).is_pending());
+        self.sent.len() < before
+    }
+}
+
+impl Item {
+    /// The item's pull, if that still wants the answer.
+    fn pull<'t, 'a>(&self, tables: &'t mut [Slot<'a>]) -> Option<&'t mut Pull<'a>> {
+        let Slot::Running(pull) = &mut tables[self.table] else {
+            return None;
+        };
+        (pull.attempt == self.attempt && pull.wants(self.frame)).then_some(pull)
+    }
+}

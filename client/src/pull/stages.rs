@@ -1,0 +1,408 @@
+//! The state machine of one table's pull. It touches no socket and never waits: [`Pull::step`] says
+//! what its driver has to do next.
+//!
+//! ```text
+//! Map --> Attach --> InPlace --> Cache --> Frames --> Answers --> done
+//!  ^                                                     |
+//!  +------------------ after a back-off -----------------+
+//! ```
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use mneme_proto::frame::{Missing, Status};
+use mneme_proto::map::TableState;
+use mneme_proto::refusal::Refusal;
+
+use super::plan::PooledPlan;
+use super::scatter::{Failed, fill_duplicates_but, named};
+use super::{Outcome, PullArgs, check_missing};
+use crate::clock::now_ns;
+use crate::error::{ClientError, NodeFault, Unavailable, UnavailableKeys};
+use crate::limits::{CALL_KEYS_MAX, COPY_SILENT_AFTER, READS_MAX, RENEWAL_WITHIN};
+use crate::paths::remote::RemoteShards;
+use crate::paths::remote::hints::SlotHints;
+use crate::retry::{Backoff, Retry, fault_to_report};
+use crate::router::Router;
+use crate::row_cache::Lookup;
+
+/// One table's pull that mapped memory alone has not answered.
+pub(super) struct Pull<'a> {
+    pub(super) args: PullArgs<'a>,
+    pub(super) router: Arc<Router>,
+    pub(super) deadline: Instant,
+    pub(super) stage: Stage,
+    /// The positions that have no row yet; `None` for all.
+    pub(super) pending: Option<Vec<u32>>,
+    cached: Option<Box<Lookup>>,
+    /// Where to record the keys' slots, if later pulls will use RDMA READ.
+    pub(super) hints: Option<Arc<SlotHints>>,
+    /// The number of attempts by frames so far.
+    pub(super) attempt: u32,
+    /// The frames of this attempt, how many of them are not settled, and the keys that have failed.
+    pub(super) plan: PooledPlan,
+    pub(super) unsettled: usize,
+    pub(super) failed: Vec<Failed>,
+    pub(super) backoff: Backoff,
+    /// The faults of the attempt before, by node.
+    causes: Vec<(u32, NodeFault)>,
+    /// Whether a node has refused the version of an earlier attempt.
+    was_withdrawn: bool,
+    was_out_of_range: bool,
+}
+
+pub(super) enum Stage {
+    Map,
+    Attach,
+    /// It has the number of reads that were not valid.
+    InPlace(u32),
+    Cache,
+    Frames,
+    Answers,
+    GivenUp,
+    Failed(Box<ClientError>),
+}
+
+/// What the driver has to do before the next step.
+pub(super) enum Step {
+    /// Send the frames of the plan, and pass their answers in until none is unsettled.
+    Send,
+    Wait(Wait),
+    Done(Outcome),
+}
+
+pub(super) enum Wait {
+    /// For a map by which the table is served.
+    Map,
+    Attach(Instant),
+    Lease(Instant),
+    Reads(Arc<RemoteShards>),
+    /// For the map after a version was withdrawn.
+    Successor,
+    /// For a version that has a row which is out of range in this one.
+    NewerVersion,
+    BackOff,
+}
+
+impl<'a> Pull<'a> {
+    pub(super) fn new(mut args: PullArgs<'a>, now: Instant) -> Self {
+        let (router, pending) = args.read.take().unzip();
+        let router = router.unwrap_or_else(|| args.puller.map.router());
+        args.puller.map.measure_distances(&router);
+        args.puller.cluster.budget.earn();
+        Self {
+            deadline: now + args.within,
+            args,
+            router,
+            stage: Stage::Map,
+            pending,
+            cached: None,
+            hints: None,
+            attempt: 0,
+            plan: PooledPlan::take(),
+            unsettled: 0,
+            failed: Vec::new(),
+            backoff: Backoff::default(),
+            causes: Vec::new(),
+            was_withdrawn: false,
+            was_out_of_range: false,
+        }
+    }
+
+    pub(super) fn step(&mut self, now: Instant) -> Step {
+        self.run_stages(now).unwrap_or_else(|error| {
+            let is_beyond = matches!(error, ClientError::Refused(Refusal::RowOutOfRange { .. }));
+            if !is_beyond || self.router.state != TableState::Sealed || self.was_out_of_range {
+                return Step::Done(Err(error));
+            }
+            // The caller may know of a larger version before this client does.
+            self.was_out_of_range = true;
+            self.stage = Stage::Failed(error.into());
+            Step::Wait(Wait::NewerVersion)
+        })
+    }
+
+    fn run_stages(&mut self, now: Instant) -> Result<Step, ClientError> {
+        loop {
+            let wait = match std::mem::replace(&mut self.stage, Stage::Cache) {
+                Stage::Map => {
+                    self.check_buffers()?;
+                    if self.args.keys.is_empty() {
+                        return Ok(Step::Done(Ok(Vec::new())));
+                    }
+                    self.stage = Stage::Attach;
+                    let is_unserved = self.attempt == 0 && self.router.check_served().is_err();
+                    (is_unserved || self.router.is_restoring).then_some(Wait::Map)
+                }
+                Stage::Attach => self.attach(now),
+                Stage::InPlace(reads) => match self.args.read_in_place() {
+                    Some(result) => return Ok(Step::Done(result)),
+                    None => self.after_read(reads, now),
+                },
+                Stage::Cache => self.read_cached(),
+                Stage::Frames if self.pending.as_ref().is_some_and(Vec::is_empty) => {
+                    return self.complete(false);
+                }
+                Stage::Frames => {
+                    let PullArgs { keys, out, .. } = &self.args;
+                    let planned = (self.plan).group(
+                        &self.router,
+                        keys,
+                        self.pending.as_deref(),
+                        out.row_bytes,
+                    );
+                    planned.map_err(Refusal::from)?;
+                    self.attempt += 1;
+                    self.stage = Stage::Answers;
+                    return Ok(Step::Send);
+                }
+                Stage::Answers => {
+                    fill_duplicates_but(
+                        &self.plan.duplicates,
+                        &mut self.failed,
+                        &mut self.args.out,
+                    );
+                    if self.failed.is_empty() {
+                        return self.complete(true);
+                    }
+                    self.after_failure(now)?
+                }
+                Stage::GivenUp => return Ok(Step::Done(self.give_up())),
+                Stage::Failed(error) => return Err(*error),
+            };
+            if let Some(wait) = wait {
+                return Ok(Step::Wait(wait));
+            }
+        }
+    }
+
+    /// Checks the buffers against the map. A table that was sealed since the caller has sized them
+    /// has no optimizer state, so its rows are shorter.
+    fn check_buffers(&mut self) -> Result<(), ClientError> {
+        let out = &mut self.args.out;
+        let keys = self.args.keys.len();
+        out.row_bytes = self.args.options.row_bytes(&self.router);
+        let (found, wanted) = if keys > CALL_KEYS_MAX || out.rows.len() != keys * out.row_bytes {
+            let change =
+                (self.attempt > 0).then(|| format!(": it is {} now", self.router.state.word()));
+            let wanted = format!("{keys} x {} B{}", out.row_bytes, change.unwrap_or_default());
+            (format!("{} B", out.rows.len()), wanted)
+        } else if out.statuses.len() != keys {
+            (format!("{} statuses", out.statuses.len()), keys.to_string())
+        } else {
+            return Ok(());
+        };
+        Err(ClientError::shape("the buffer", found, wanted))
+    }
+
+    fn attach(&mut self, now: Instant) -> Option<Wait> {
+        let may_map = self.router.is_near || self.args.puller.mapped.was_mapped();
+        let is_first = self.attempt == 0 || self.pending.is_none();
+        if !(may_map && is_first && self.args.may_read_in_place()) {
+            return None;
+        }
+        let until = self.args.begin_attach(&self.router, self.set_up_until(now));
+        if until.is_some() || self.pending.is_none() {
+            self.pending = None;
+            self.stage = Stage::InPlace(0);
+        }
+        until.map(Wait::Attach)
+    }
+
+    /// Decides whether to read in place again, after a read that has not ended the pull.
+    fn after_read(&mut self, reads: u32, now: Instant) -> Option<Wait> {
+        if let Some((router, rest)) = self.args.read.take() {
+            self.router = router;
+            self.pending = Some(rest);
+            return None;
+        }
+        let mapped = self.args.puller.mapped.of(&self.router)?;
+        let until = self.set_up_until(now).min(now + RENEWAL_WITHIN);
+        (reads + 1 < READS_MAX && mapped.awaits_lease(now_ns())).then(|| {
+            self.stage = Stage::InPlace(reads + 1);
+            Wait::Lease(until)
+        })
+    }
+
+    /// Until when the pull waits to read in place. That leaves time for frames and hedges.
+    fn set_up_until(&self, now: Instant) -> Instant {
+        let half = self.deadline.saturating_duration_since(now) / 2;
+        match self.router.reads_any_copy() {
+            _ if self.args.is_partial && self.router.nodes.iter().any(|node| node.dead) => now,
+            true => now + half.min(COPY_SILENT_AFTER),
+            false => now + half,
+        }
+    }
+
+    /// Reads the rows that the row cache has, and then asks for READs if they may serve others.
+    fn read_cached(&mut self) -> Option<Wait> {
+        let Self { args, router, .. } = self;
+        let pending = &mut self.pending;
+        let puller = args.puller;
+        // A sealed table refuses `init`, whether or not it has the rows.
+        if self.cached.is_none()
+            && puller.cluster.row_caches.is_on()
+            && args.options.missing != Missing::Init
+        {
+            let is_current = puller.map.is_current(router);
+            let cached = (puller.row_cache).read(
+                router,
+                is_current,
+                args.keys,
+                pending,
+                &mut args.out,
+                now_ns,
+            );
+            self.cached = cached.map(Box::new);
+            // The nodes of a partial pull's misses may never answer, and so not confirm its hits.
+            if let (Some(cached), Some(pending), true) =
+                (&mut self.cached, &mut *pending, args.is_partial)
+            {
+                pending.extend(cached.take_expired_hits());
+            }
+        }
+        self.stage = Stage::Frames;
+        self.hints = None;
+        let may_read = self.cached.as_ref().is_none_or(|own| !own.must_confirm);
+        let shards = puller.remote_shards(router, args.options);
+        shards.filter(|_| may_read).map(Wait::Reads)
+    }
+
+    /// Ends a pull that has all its rows, and caches them. `by_node` says if a node answered.
+    fn complete(&self, by_node: bool) -> Result<Step, ClientError> {
+        let PullArgs { keys, out, .. } = &self.args;
+        if let Some(cached) = &self.cached {
+            cached.complete(keys, out, by_node);
+        }
+        check_missing(keys, out.statuses, self.args.options.missing)?;
+        Ok(Step::Done(Ok(Vec::new())))
+    }
+
+    /// Decides about a retry. Unless a wait ends with [`Pull::retry`], the pull gives up.
+    #[cold]
+    fn after_failure(&mut self, now: Instant) -> Result<Option<Wait>, Refusal> {
+        self.stage = Stage::GivenUp;
+        if let Some(refusal) = self.failed.iter().find_map(|failed| permanent(&failed.why)) {
+            return Err(refusal.clone().of_table(&self.router.name));
+        }
+        let failed: usize = self.failed.iter().map(|f| f.positions.len()).sum();
+        if let Some(cached) = &self.cached
+            && failed < self.plan.keys.len() + self.plan.duplicates.len()
+        {
+            cached.confirm();
+        }
+        if self.args.puller.cluster.is_closed() {
+            (self.failed.iter_mut()).for_each(|failed| failed.why = NodeFault::ClientClosed);
+            return Ok(None);
+        }
+        keep_causes(&mut self.causes, &mut self.failed);
+        if now >= self.deadline || !self.backoff.failed(self.patience()) {
+            return Ok(None);
+        }
+        let is_withdrawn =
+            self.failed.iter().any(is_gone) && !std::mem::replace(&mut self.was_withdrawn, true);
+        Ok(Some(match is_withdrawn {
+            true => Wait::Successor,
+            false => Wait::BackOff,
+        }))
+    }
+
+    /// How long the keys that have failed are retried.
+    pub(super) fn patience(&self) -> Retry {
+        let router = &self.router;
+        let retries = self.failed.iter().map(|failed| {
+            let is_dead = (router.nodes.get(failed.node as usize)).is_some_and(|node| node.dead);
+            let has_spare = router.has_spare_for(failed.node);
+            match self.args.is_partial && !has_spare && (is_dead || failed.why == NodeFault::Dead) {
+                true => Retry::Never,
+                false => Retry::of_copy(&failed.why, has_spare),
+            }
+        });
+        // A partial pull retries while any failure is retryable, a full pull only while all are.
+        match self.args.is_partial {
+            true => retries.max().unwrap_or(Retry::Never),
+            false => retries.min().unwrap_or(Retry::Never),
+        }
+    }
+
+    /// Tries the keys that have failed again with the map `fresh`, or all keys of another version.
+    pub(super) fn retry(&mut self, fresh: Arc<Router>) {
+        let failed = std::mem::take(&mut self.failed);
+        if failed.is_empty()
+            || fresh.generation != self.router.generation
+            || failed.iter().any(is_gone)
+        {
+            self.pending = None;
+            self.cached = None;
+        } else {
+            let positions = failed.into_iter().flat_map(|failed| failed.positions);
+            self.pending.insert(positions.collect()).sort_unstable();
+        }
+        if self.router.is_replicated && fresh.epochs != self.router.epochs {
+            self.backoff = Backoff::after_fail_over();
+        }
+        self.router = fresh;
+        self.stage = Stage::Map;
+    }
+
+    /// Lists the keys that the pull could not deliver, including expired hits of the row cache.
+    #[cold]
+    fn give_up(&mut self) -> Outcome {
+        let Self { args, failed, .. } = self;
+        let router = &self.router;
+        let throttled: Option<Vec<_>> = failed.iter().map(|f| f.why.throttled()).collect();
+        if let Some(refusals) = throttled.filter(|_| !args.is_partial) {
+            return Err(refusals[0].clone().into());
+        }
+        if let Some(cached) = &mut self.cached {
+            failed[0].positions.extend(cached.take_expired_hits());
+        }
+        let faults = Vec::from_iter(failed.drain(..).map(|failed| named(router, failed)));
+        if !args.is_partial {
+            return Err(unavailable(router.name.clone(), faults));
+        }
+        for &position in faults.iter().flat_map(|fault| &fault.positions) {
+            args.out.statuses[position as usize] = Status::Found; // not known to be missing
+        }
+        check_missing(args.keys, args.out.statuses, args.options.missing).map(|()| faults)
+    }
+}
+
+/// The error of a pull that failed for some keys. If every failure is a permanent refusal, the
+/// error is the first of these refusals.
+fn unavailable(table: String, faults: Vec<UnavailableKeys>) -> ClientError {
+    let refusal = |fault: &UnavailableKeys| match &fault.why {
+        NodeFault::Refused(refusal) if !refusal.is_transient() => Some(refusal.clone()),
+        _ => None,
+    };
+    let refusals: Option<Vec<Refusal>> = faults.iter().map(refusal).collect();
+    match refusals.and_then(|all| all.into_iter().next()) {
+        Some(refusal) => ClientError::Refused(refusal),
+        None => ClientError::Unavailable(Unavailable::new(table, faults)),
+    }
+}
+
+/// Replaces each timeout in `failed` by a more specific fault from the previous try at that node,
+/// if `causes` has one. Then stores this try's faults in `causes`.
+fn keep_causes(causes: &mut Vec<(u32, NodeFault)>, failed: &mut [Failed]) {
+    for failed in &mut *failed {
+        let cause = causes.iter().find(|(node, _)| *node == failed.node);
+        failed.why = fault_to_report(cause.map(|(_, why)| why.clone()), failed.why.clone());
+    }
+    *causes = failed.iter().map(|f| (f.node, f.why.clone())).collect();
+}
+
+fn is_gone(failed: &Failed) -> bool {
+    matches!(
+        failed.why,
+        NodeFault::Refused(Refusal::GenerationGone { .. })
+    )
+}
+
+/// Returns the refusal if neither a retry nor a newer map can resolve it.
+pub(super) fn permanent(fault: &NodeFault) -> Option<&Refusal> {
+    match fault {
+        NodeFault::Refused(r) if !r.wants_new_map() && !r.is_transient() => Some(r),
+        _ => None,
+    }
+}
