@@ -18,7 +18,10 @@ const SEEDS: u64 = 100;
 const FILES_PER_THREAD: u64 = 2048;
 
 /// What some of the default seeds must reach.
-const COVERED: [&str; 13] = [
+const COVERED: [&str; 16] = [
+    "a frame that callers share",
+    "a frame that its hedges have settled",
+    "an abandoned answer that was drained",
     "a staged version was fetched",
     "a client's request by TCP with TLS",
     "a client's request by TCP in the clear",

@@ -525,3 +525,114 @@ fn rows_stay_in_memory_until_the_disk_that_they_move_to_works() {
             .await;
     });
 }
+
+/// Makes 16 pulls at once, and returns how many have succeeded. None may overrun its deadline.
+async fn served_within(table: &Table, within: Duration) -> usize {
+    let options = PullOptions {
+        deadline: Some(within),
+        ..PullOptions::default()
+    };
+    let call = async |_| {
+        let (keys, mut counts) = (keys(), [0.0; KEYS]);
+        let pulling = table.pull_f32(&keys, &mut counts, &options);
+        let pulled = timeout(within + Duration::from_millis(2), pulling).await;
+        usize::from(pulled.expect("it ends in time").is_ok() && counts == [1.0; KEYS])
+    };
+    futures::future::join_all((0..16).map(call))
+        .await
+        .iter()
+        .sum()
+}
+
+#[test]
+fn answers_count_until_the_deadline_also_beside_their_hedges() {
+    play(1, 2, async |scene| {
+        let (mutable, sealed) = (
+            create(scene, "m", 1, 1).await,
+            create(scene, "s", 2, 1).await,
+        );
+        sealed.seal(None).await.unwrap();
+        for _ in 0..50 {
+            assert_eq!(served_within(&sealed, TAKEN_OVER).await, 16);
+        }
+        for node in &NODES[..2] {
+            scene.strike(node, Fault::Distance).await;
+        }
+        let begun = tokio::time::Instant::now();
+        pull(&mutable).await.unwrap();
+        let round_trip = begun.elapsed();
+        for table in [&mutable, &sealed].repeat(3) {
+            assert_eq!(served_within(table, round_trip * 3 / 2).await, 16);
+            assert_eq!(served_within(table, round_trip / 2).await, 0);
+            sleep(round_trip).await;
+        }
+        add(&mutable, round_trip * 3 / 2).await.unwrap();
+    });
+}
+
+#[test]
+fn a_frozen_copy_fails_no_pull_with_a_short_deadline() {
+    play(1, 2, async |scene| {
+        let table = create(scene, "t", 2, 1).await;
+        table.seal(None).await.unwrap();
+        assert_eq!(served_within(&table, TAKEN_OVER).await, 16);
+        let node = table.where_key(0).await.unwrap().node;
+        scene.strike(&node, Fault::Pause).await;
+        assert_eq!(served_within(&table, Duration::from_millis(60)).await, 16);
+    });
+}
+
+#[test]
+fn a_partial_pull_does_not_wait_for_a_dead_node() {
+    play(1, 2, async |scene| {
+        let tables = [
+            create(scene, "m", 1, 1).await,
+            create(scene, "s", 1, 1).await,
+        ];
+        tables[1].seal(None).await.unwrap();
+        scene.strike("node1", Fault::Isolation).await;
+        for table in tables {
+            let is_dead = async || table.map().nodes.iter().any(|node| node.dead);
+            scene.within(15, "its death", is_dead).await;
+            let (keys, mut out, options) = (keys(), [0; 4 * KEYS], PullOptions::default());
+            let pulling = table.pull_partial(&keys, &mut out, &options);
+            let pulled = timeout(Duration::from_millis(30), pulling)
+                .await
+                .expect("at once")
+                .unwrap();
+            assert_eq!(
+                Vec::from_iter(pulled.unavailable.iter().map(|own| &own.node)),
+                ["node1"]
+            );
+        }
+    });
+}
+
+#[test]
+fn a_slow_node_is_waited_for_if_some_of_its_shards_have_no_other_copy() {
+    play(1, 3, async |scene| {
+        let table = create(scene, "t", 2, 1).await;
+        table.seal(None).await.unwrap();
+        scene.strike("node3", Fault::Isolation).await;
+        let is_dead = async || table.map().nodes.iter().any(|node| node.dead);
+        scene.within(15, "its death", is_dead).await;
+        for node in &NODES[..2] {
+            scene.strike(node, Fault::Distance).await;
+        }
+        for _ in 0..20 {
+            served_within(&table, TAKEN_OVER).await;
+        }
+        let begun = tokio::time::Instant::now();
+        pull(&table).await.unwrap();
+        assert_eq!(served_within(&table, begun.elapsed() * 5 / 4).await, 16);
+    });
+}
+
+#[test]
+fn a_pull_that_waits_for_a_silent_catalogue_ends_at_its_deadline() {
+    play(1, 1, async |scene| {
+        let table = scene.client.create_table_to_load(spec("t")).await.unwrap();
+        scene.strike("member1", Fault::Pause).await;
+        assert_eq!(served_within(&table, Duration::from_millis(20)).await, 0);
+    });
+}

@@ -3,6 +3,7 @@
 mod cache;
 mod counters;
 mod operator;
+mod ranking;
 mod resets;
 mod snapshots;
 mod tenant;
@@ -154,6 +155,10 @@ pub async fn user(client: &Client, ledger: &Rc<Ledger>) {
             },
         );
     }
+    let mut tables = Vec::new();
+    repeat(user, 6000, async move |client, ledger| {
+        ranking::serve(client, &mut tables, ledger).await
+    });
     if ledger.plan.has(Feature::Eviction) {
         repeat_on(user, counters::EVICTING.into(), 500, counters::crowd);
     }
