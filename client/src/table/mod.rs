@@ -40,6 +40,8 @@ use crate::pull::{Outcome, PullArgs};
 use crate::push::merge::{Extras, merge};
 use crate::push::{NotPushed, Push, push, resume};
 use crate::settings::PushSettings;
+#[cfg(doc)]
+use crate::{NodeFault, Refusal};
 use open::TableShared;
 
 /// A handle to one table. Clones are cheap and share the cached map and the push sessions.
