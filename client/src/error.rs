@@ -319,15 +319,20 @@ impl Unavailable {
 impl fmt::Display for Unavailable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "table '{}':", self.table)?;
-        for (at, fault) in self.faults.iter().enumerate().take(ERROR_KEYS_NAMED_MAX) {
+        let mut rest = Vec::from_iter(&self.faults);
+        for at in 0..ERROR_KEYS_NAMED_MAX {
+            let Some(&fault) = rest.first() else { break };
             if fault.why == NodeFault::ClientClosed {
                 // All keys of the call have this cause, and no node is at fault.
                 return write!(f, " {}", fault.why);
             }
             let comma = if at == 0 { "" } else { ";" };
             write!(f, "{comma} node '{}' ({})", fault.node, fault.address)?;
-            if !fault.positions.is_empty() {
-                write!(f, ", {} keys", fault.positions.len())?;
+            let same = rest.extract_if(.., |it| it.node == fault.node && it.why == fault.why);
+            match same.map(|it| it.positions.len()).sum::<usize>() {
+                0 => {}
+                1 => write!(f, ", 1 key")?,
+                keys => write!(f, ", {keys} keys")?,
             }
             write!(f, ": {}", fault.why)?;
         }

@@ -1,10 +1,14 @@
 """`mneme.feast` under Feast's own `FeatureStore`, beside its SQLite store."""
 
+import contextlib
 import datetime
 import importlib.util
 import json
 import os
+import threading
 import warnings
+from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import mneme
 import pytest
@@ -19,6 +23,7 @@ with warnings.catch_warnings():
     import feast
     import pandas as pd
     from feast import types
+    from mneme.feast import MnemeOnlineStore
 
 NOW = datetime.datetime.now(datetime.timezone.utc).replace(microsecond=0)
 HOUR = datetime.timedelta(hours=1)
@@ -138,3 +143,17 @@ def test_versions_have_their_own_features_and_config_is_relative(cluster, name, 
     apply(store, file, ["rate"])
     apply(store, file, ["trips"])
     assert feature("stats:trips") != 11
+
+
+def test_threads_share_one_client(monkeypatch):
+    both = threading.Barrier(2)
+
+    def connect(_):
+        with contextlib.suppress(threading.BrokenBarrierError):
+            both.wait(0.5)
+        return object()
+
+    monkeypatch.setattr("mneme.feast.connect", connect)
+    with ThreadPoolExecutor(2) as pool:
+        first, second = pool.map(MnemeOnlineStore()._connect, [mock.Mock(repo_path=None)] * 2)
+    assert first is second

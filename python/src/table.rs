@@ -199,7 +199,10 @@ pub fn deadline_of(py: Python<'_>, seconds: Option<f64>) -> PyResult<Option<Dura
     if seconds > 0.0 && seconds <= DEADLINE_MAX_S {
         return Ok(Some(Duration::from_secs_f64(seconds)));
     }
-    let line = format!("deadline: {seconds} is not within 0 and {DEADLINE_MAX_S} seconds");
+    let line = format!(
+        "deadline: {seconds} is out of range: give more than 0 and at most {DEADLINE_MAX_S} \
+         seconds, or None for the default"
+    );
     Err(errors::plain(py, "InvalidError", line))
 }
 

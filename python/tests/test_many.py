@@ -67,10 +67,17 @@ def test_slips_are_refused_before_anything_is_sent(cluster: mneme.Embedded, name
             (lambda: cluster.pull_many_async({a: [1], b: [1]}, out={a: out, b: out}), "overlap"),
             (lambda: a.push(*good, lr=-1), "lr"),
             (lambda: a.push(*good, mode="add", lr=0.1), "for gradients"),
+            (lambda: cluster.pull_many({a: [1]}, deadline=0), "^deadline: 0 .* give more than 0"),
         ]:
             with pytest.raises(mneme.InvalidError, match=said):
                 call()
     assert len(a) == len(b) == 0
+
+
+@pytest.mark.parametrize("call", ["pull_many", "pull_many_async", "push_many", "push_many_async"])
+def test_a_key_that_is_no_table_is_named(cluster: mneme.Embedded, call: str) -> None:
+    with pytest.raises(TypeError, match="key 1 is no table: give a Table or its name"):
+        getattr(cluster, call)({1: [7]})
 
 
 def test_any_tensor_with_dlpack_is_taken(cluster: mneme.Embedded, name: str) -> None:

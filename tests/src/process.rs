@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use crate::http;
 use crate::limits::{READY, SOON};
-use crate::wait::{wait_for, wait_until};
+use crate::wait::{in_guest, wait_for, wait_until};
 
 /// The `mneme` binary of this build. It is found next to a benchmark's binary, or next to the
 /// folder of the test binaries.
@@ -96,8 +96,9 @@ fn command_of(program: &Path, namespace: Option<&str>, home: &Path) -> Command {
         command.env(name, home);
     }
     command.env_remove("XDG_RUNTIME_DIR");
-    if cfg!(debug_assertions) {
+    if cfg!(debug_assertions) && !in_guest() {
         // Tests start thousands of short processes, and each would clear huge pages for its heap.
+        // This turns off all huge pages of the process, and the DAX device of a guest needs them.
         command.env("MIMALLOC_ALLOW_THP", "0");
     }
     command.stdin(Stdio::null());

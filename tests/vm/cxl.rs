@@ -41,6 +41,24 @@ fn a_device_survives_kills() {
     });
 }
 
+/// Without huge pages a node refuses the device, and a client gets its rows in frames.
+#[test]
+fn a_process_without_huge_pages_does_not_touch_a_device() {
+    const MNEME: &str = "MIMALLOC_ALLOW_THP=0 mneme";
+    const POOL: &str = "dax:/dev/dax0.0,trust=shared";
+    Guest::new().cxl(256).run(|| {
+        let said = shell(&format!("! {MNEME} dev --data /tmp/d --memory {POOL} 2>&1"));
+        assert!(said.contains("no huge page of the device"), "{said}");
+        let mut dev = Dev::start_with(&["--memory", POOL]);
+        import(&dev, "dense", 1);
+        let config = dev.config().display();
+        shell(&format!(
+            "{MNEME} bench pull dense --config {config} --batch 1 --seconds 2"
+        ));
+        assert!(metric(&mut dev, "pulls_total") > 0);
+    });
+}
+
 /// I-5, I-8: another host maps the shared device, though its configuration names no path or device.
 #[test]
 fn another_host_reads_a_shared_device_by_load() {

@@ -325,7 +325,14 @@ fn killed_clients_leave_nothing(dev: &mut Fleet) {
         assert!(count("qp") >= 10, "{}", shell("rdma resource show qp"));
     }
     let killed = Instant::now();
-    wait_until(SOON, "the baseline", || held() == baseline);
+    let mut last = baseline;
+    wait_until(SOON, &format!("the baseline {baseline:?}"), || {
+        if std::mem::replace(&mut last, held()) != last {
+            println!("pairs, regions and descriptors: {last:?}");
+        }
+        // The baseline may count the file of the mutable rows, which is closed soon after the seal.
+        (last.0, last.1) == (baseline.0, baseline.1) && last.2 <= baseline.2
+    });
     println!("back at {baseline:?} after {:?}", killed.elapsed());
     assert!(killed.elapsed() < Duration::from_secs(15));
 }

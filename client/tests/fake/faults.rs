@@ -151,6 +151,17 @@ async fn a_node_that_is_down_takes_only_its_own_keys() {
         panic!("{error}")
     };
     assert_eq!(all.faults[0].positions, [2]);
+    // A node is named once for each of its faults, however many frames have failed.
+    let (mut more, line) = (all.clone(), all.to_string());
+    assert!(line.contains(", 1 key: "), "{line}");
+    more.faults.resize(12, all.faults[0].clone());
+    more.faults[1].node = "n2".into();
+    let said = more.to_string();
+    assert!(
+        said.starts_with(&line.replace("1 key", "11 keys")),
+        "{said}"
+    );
+    assert_eq!(said.matches("; node '").count(), 1, "{said}");
     // A push to the live node succeeds. A push to the node that is down fails without being sent.
     let to_live = add_within(&table, &here[..1], &[1.0], 700).await;
     to_live.expect("applied");

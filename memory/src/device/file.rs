@@ -103,6 +103,13 @@ impl MappedDirectory {
         let extents = extents_of(&bytes);
         let bytes = bytes_of(extents.start)..bytes_of(extents.end);
         let map = Mapping::of_file(file, bytes.start, bytes.end - bytes.start, access)?;
+        // A DAX device has only pages as large as its alignment, which is 2 MiB by default.
+        if file.metadata()?.file_type().is_char_device() && map.would_fault() {
+            return Err(io::Error::other(
+                "the kernel gives this process no huge page of the device: start it without \
+                 MIMALLOC_ALLOW_THP=0 or PR_SET_THP_DISABLE (see THP_enabled in /proc/PID/status)",
+            ));
+        }
         Ok(Self { map, bytes, access })
     }
 

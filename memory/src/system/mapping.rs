@@ -161,6 +161,13 @@ impl Mapping {
         self.bytes = bytes;
     }
 
+    /// Whether reading the first byte would raise SIGBUS.
+    pub(crate) fn would_fault(&self) -> bool {
+        // SAFETY: a page of this mapping; populating changes no byte of it.
+        let populated = unsafe { madvise(self.base.cast(), 1, Advice::LinuxPopulateRead) };
+        populated == Err(rustix::io::Errno::FAULT)
+    }
+
     /// The address of the first byte.
     pub(crate) const fn base(&self) -> *mut u8 {
         self.base

@@ -16,6 +16,7 @@ import hashlib
 import os
 import re
 import struct
+import threading
 import warnings
 from collections.abc import Iterable, Sequence
 from typing import Any, Callable, Literal, NamedTuple, Optional, TypeVar
@@ -216,15 +217,18 @@ class MnemeOnlineStore(OnlineStore):
     def __init__(self) -> None:
         self._client: Optional[Client] = None
         self._tables: dict[str, Table] = {}
+        # A lock for each process, because one that is held at a fork stays held in the child.
+        self._connecting: dict[int, threading.Lock] = {}
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Workers that get a copy connect by themselves."""
         return type(self), ()
 
     def _connect(self, config: Any) -> Client:
-        if self._client is None:
-            self._client = connect(_config_file(config))
-        return self._client
+        with self._connecting.setdefault(os.getpid(), threading.Lock()):
+            if self._client is None:
+                self._client = connect(_config_file(config))
+            return self._client
 
     def _on_table(self, config: Any, view: Any, call: Callable[[Table], T]) -> T:
         """Calls with the view's table. Another process may have dropped it and made a new one."""

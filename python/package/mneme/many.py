@@ -60,6 +60,9 @@ def pushes(
 def _tables(client: Client, given: Mapping[Any, Any]) -> list[Table]:
     if not isinstance(given, Mapping):
         raise TypeError(f"{type(given).__name__} is no dict with an entry for each table")
+    for table in given:
+        if not isinstance(table, (str, Table)):
+            raise TypeError(f"the dict's key {table!r} is no table: give a Table or its name")
     return [client.table(table) if isinstance(table, str) else table for table in given]
 
 
