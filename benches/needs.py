@@ -95,6 +95,10 @@ def redis_py() -> None:
     _pip("redis~=8.0")
 
 
+def valkey_py() -> None:
+    _pip("valkey~=6.1")
+
+
 def rocksdict() -> None:
     _pip("rocksdict==0.3.29")
 

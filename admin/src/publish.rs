@@ -191,7 +191,7 @@ impl Publish {
         client: &Client,
         progress: OnProgress<'_>,
     ) -> Result<Published, ImportError> {
-        let table = client.table(&self.source)?;
+        let table = client.table(&self.source)?.without_staleness();
         table.check_restored()?;
         check_not_cache(&table, "a sealed version")?;
         let version = ReadVersion::of(&table);

@@ -159,6 +159,13 @@ typedef struct mneme_plane_info {
 /* Opens the table "NAME" of the client's tenant, or "TENANT/NAME". */
 int mneme_table_open(const mneme_client *client, const char *name, mneme_table **table);
 
+/* Opens another handle to `table`, whose pulls of mutable rows any copy may answer. They see
+ * every push that was acknowledged more than `max_staleness_us` before, and may miss later ones.
+ * It is 1 to 30 seconds, or 0 for pulls that see all pushes whatever the client's configuration
+ * says. */
+int mneme_table_with_max_staleness(const mneme_table *table, uint64_t max_staleness_us,
+                                   mneme_table **other);
+
 /* Closes the handle. Its jobs and background pushes go on. */
 void mneme_table_close(mneme_table *table);
 

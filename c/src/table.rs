@@ -3,6 +3,7 @@
 
 use std::ffi::{CString, c_char, c_int};
 use std::sync::Arc;
+use std::time::Duration;
 
 use ::mneme_client::{Dtype, TableKind, TableSpec, TableState, blocking, string_key};
 
@@ -77,6 +78,26 @@ pub unsafe extern "C" fn mneme_table_open(
                 return Err(Error::invalid(message));
             }
             Ok(Arc::new(Table::new(opened, connection)))
+        })
+    }
+}
+
+/// Opens another handle to `table`, whose pulls of mutable rows any copy may answer. They see every
+/// push that was acknowledged more than `max_staleness_us` before, and may miss later ones. It is 1
+/// to 30 seconds, or 0 for pulls that see all pushes whatever the client's configuration says.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn mneme_table_with_max_staleness(
+    table: *const mneme_table,
+    max_staleness_us: u64,
+    other: *mut *mut mneme_table,
+) -> c_int {
+    // SAFETY: the conventions.
+    unsafe {
+        handle::open("other", other, || {
+            let table = handle::get("table", table)?;
+            let bound = Some(Duration::from_micros(max_staleness_us));
+            let opened = table.inner.with_max_staleness(bound)?;
+            Ok(Arc::new(Table::new(opened, &table.connection)))
         })
     }
 }

@@ -39,7 +39,18 @@ static void pull_quantized(void) {
     mneme_table_close(small);
 }
 
+static void pull_from_any_copy(void) {
+    mneme_table *any;
+    uint8_t rows[BYTES];
+    CHECK(mneme_table_with_max_staleness(words, 10, &any) == MNEME_ERROR_INVALID);
+    OK(mneme_table_with_max_staleness(words, 10000000, &any));
+    OK(mneme_pull(any, keys, KEYS, rows, BYTES, NULL, NULL));
+    CHECK(equals("words.raw", rows, BYTES));
+    mneme_table_close(any);
+}
+
 void pulls(void) {
+    pull_from_any_copy();
     pull_quantized();
     for (int i = 0; i < 3; i++) pull_words("words.raw", "words.f32");
     OK(mneme_pull_f32(words, NULL, 0, NULL, 0, NULL, NULL));

@@ -16,7 +16,7 @@ use mneme_client::{ClientConfig, ClientSettings};
 use mneme_proto::repository::check_local;
 
 /// Keys of the file that configure clients rather than stand for an option.
-const CLIENT_KEYS: [&str; 15] = [
+const CLIENT_KEYS: [&str; 16] = [
     "catalogue",
     "identity",
     "tenant",
@@ -32,6 +32,7 @@ const CLIENT_KEYS: [&str; 15] = [
     "devices",
     "tcp",
     "cache_bytes",
+    "max_staleness",
 ];
 
 /// A parsed TOML file.
@@ -319,7 +320,10 @@ mod tests {
     fn every_key_of_a_client_is_known() {
         let error = toml::from_str::<ClientConfig>("other = 1").unwrap_err();
         let taken: Vec<_> = error.message().split('`').skip(3).step_by(2).collect();
-        assert_eq!([&taken[..], &["tcp", "cache_bytes"]].concat(), CLIENT_KEYS);
+        assert_eq!(
+            [&taken[..], &["tcp", "cache_bytes", "max_staleness"]].concat(),
+            CLIENT_KEYS
+        );
     }
 
     #[test]

@@ -21,7 +21,7 @@ use tokio::time::timeout_at;
 use crate::clock::halfway;
 use crate::config::{ClientConfig, TENANT_DEFAULT};
 use crate::error::ClientError;
-use crate::limits::LAST_WORD;
+use crate::limits::{HEDGE_SHARE, LAST_WORD};
 use crate::paths::frames::io_threads::IoEndpoint;
 use crate::paths::frames::links::NodeLinks;
 use crate::retry::{Backoff, Budget};
@@ -37,6 +37,10 @@ pub(crate) struct ClusterLinks {
     pub(crate) nodes: NodeLinks,
     pub(crate) row_caches: Arc<RowCaches>,
     pub(crate) budget: Budget,
+    /// The budget for asking other copies beside a late one.
+    pub(crate) hedges: Budget,
+    /// That of new handles to tables.
+    pub(crate) max_staleness: Option<Duration>,
     /// The runtime for tasks that outlive a call.
     pub(crate) runtime: Handle,
     /// See [`ClientSettings::full_names`].
@@ -68,6 +72,8 @@ impl ClusterLinks {
             nodes: NodeLinks::new(endpoints, endpoint.background().clone(), &settings),
             row_caches: RowCaches::new(settings.cache_bytes),
             budget: Budget::new(clock::now()),
+            hedges: Budget::with_share(HEDGE_SHARE, clock::now()),
+            max_staleness: settings.max_staleness,
             runtime: Handle::current(),
             full_names: settings.full_names,
             used_tenants: Mutex::default(),

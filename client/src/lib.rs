@@ -83,6 +83,7 @@ pub mod discovery;
 mod engram;
 mod error;
 mod interrupt;
+mod lateness;
 pub mod limits;
 mod maintenance;
 mod many;

@@ -115,9 +115,34 @@ pub(crate) const RETRY_TIME_MIN: Duration = Duration::from_millis(100);
 /// time, which leaves time for a retry.
 pub(crate) const TRY_HALVED_ABOVE: Duration = Duration::from_secs(2);
 
-/// A read of sealed rows switches to another replica when its node has been silent for this long.
+/// A scan of sealed rows switches to another replica when its node has been silent for this long.
 /// That is much longer than a normal request, and longer than a packet retransmission.
 pub(crate) const COPY_SILENT_AFTER: Duration = Duration::from_millis(300);
+
+/// No frame is late before this time, or before a third of its deadline. Schedulers and timers
+/// cause shorter delays, which another copy would not avoid.
+pub(crate) const LATE_AFTER_MIN: Duration = Duration::from_millis(2);
+
+/// When a table's first frame of some size is late. It leaves time for a handshake.
+pub(crate) const LATE_AFTER_UNKNOWN: Duration = Duration::from_millis(20);
+
+/// Each frame adds this many hedges at other copies to the client's budget for them.
+pub(crate) const HEDGE_SHARE: f64 = 0.01;
+
+/// Reads avoid a node that has this many strikes for late frames.
+pub(crate) const STRIKES_TO_AVOID: u32 = 3;
+
+/// Each further strike doubles the time for which a node is avoided, up to this many strikes.
+pub(crate) const STRIKES_MAX: u64 = 7;
+
+/// This many answers take one strike away, so a node is avoided if it is late more often.
+pub(crate) const ANSWERS_PER_STRIKE: u64 = 100;
+
+/// Reads return to a node after this many probes in a row that were not late.
+pub(crate) const RECOVERY_PROBES: u32 = 4;
+
+/// The jittered time between those probes, so that a node that stalls now and then fails one.
+pub(crate) const RECOVERY_PROBES_APART: Duration = Duration::from_millis(60);
 
 /// The first and the longest interval between measurements of the round-trip times to a table's
 /// copies. A command that pulls only once exits before the first measurement.

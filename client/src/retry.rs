@@ -26,6 +26,8 @@ pub(crate) struct Budget {
     bucket: Mutex<TokenBucket>,
     /// Calls take no lock while nothing is retried.
     is_full: AtomicBool,
+    /// What each call adds.
+    share: f64,
 }
 
 #[derive(Debug)]
@@ -36,10 +38,15 @@ struct TokenBucket {
 
 impl Budget {
     pub(crate) fn new(now: Instant) -> Self {
+        Self::with_share(RETRY_SHARE, now)
+    }
+
+    pub(crate) fn with_share(share: f64, now: Instant) -> Self {
         let tokens = RETRY_RESERVE;
         Self {
             bucket: Mutex::new(TokenBucket { tokens, seen: now }),
             is_full: AtomicBool::new(true),
+            share,
         }
     }
 
@@ -47,7 +54,7 @@ impl Budget {
     pub(crate) fn earn(&self) {
         if !self.is_full.load(Ordering::Relaxed) {
             let mut bucket = lock(&self.bucket);
-            bucket.tokens = (bucket.tokens + RETRY_SHARE).min(RETRY_RESERVE);
+            bucket.tokens = (bucket.tokens + self.share).min(RETRY_RESERVE);
             (self.is_full).store(bucket.tokens >= RETRY_RESERVE, Ordering::Relaxed);
         }
     }

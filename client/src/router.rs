@@ -25,7 +25,7 @@ use mneme_proto::mix64::mix64;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableSpec;
 
-pub(crate) use copies::Preference;
+pub(crate) use copies::{Avoided, Preference};
 
 /// Why bytes are not a usable map.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -109,13 +109,15 @@ pub(crate) struct LocalOffer {
 }
 
 /// Where a shard is.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 struct ShardRoute {
     /// Index into `nodes`, or [`NO_NODE`].
     node: u32,
     epoch: u64,
     /// Whether another copy could take over from that node.
     has_spare: bool,
+    /// The other live nodes that may answer its reads, the best first.
+    others: Box<[u32]>,
 }
 
 /// The node index of a shard that has no primary at present.
@@ -134,7 +136,7 @@ const COST_UNKNOWN: PathCost = PathCost {
 #[derive(Debug)]
 pub(crate) struct Router {
     /// The archived map as it was received, which is smaller than its decoded form.
-    archive: Box<[u8]>,
+    archive: Arc<[u8]>,
     pub(crate) cluster: ClusterId,
     pub(crate) table: TableId,
     pub(crate) revision: Revision,
@@ -172,6 +174,10 @@ pub(crate) struct Router {
     pub(crate) tolerated_until_ns: Arc<AtomicU64>,
     /// The sum of the shards' epochs, which changes with every fail-over.
     pub(crate) epochs: u64,
+    /// Whether only primaries answer by these routes.
+    needs_primaries: bool,
+    /// The routes of pulls with `max_staleness`, if the table is mutable and has such a handle.
+    pub(crate) any_copy: Option<Box<Router>>,
 }
 
 impl Router {
@@ -179,21 +185,32 @@ impl Router {
     pub(crate) fn new(archive: &[u8]) -> Result<Self, MapError> {
         let map = TableMap::from_bytes(archive)?;
         check(&map)?;
-        Ok(Self::of(map, archive, &Preference::default()))
+        Ok(Self::of(map, archive.into(), &Preference::default(), false))
     }
 
     /// Whether shards are read from any of their copies, so that a [`Preference`] matters.
     pub(crate) fn reads_any_copy(&self) -> bool {
-        self.is_replicated && self.generation != TableGeneration(0)
+        self.is_replicated && !self.needs_primaries
     }
 
-    /// The router of the same map with another choice among sealed copies.
+    /// The routes that follow a [`Preference`], if any do.
+    pub(crate) fn preferred(&self) -> Option<&Self> {
+        Some(self.any_copy.as_deref().unwrap_or(self)).filter(|routes| routes.reads_any_copy())
+    }
+
+    /// The router of the same map with another choice among its copies.
     pub(crate) fn preferring(&self, preference: &Preference) -> Self {
-        Self::of(self.map(), &self.archive, preference)
+        let routes = |is_stale| Self::of(self.map(), self.archive.clone(), preference, is_stale);
+        let has_both = preference.has_staleness && self.needs_primaries;
+        Self {
+            any_copy: has_both.then(|| routes(true).into()),
+            ..routes(false)
+        }
     }
 
-    fn of(map: TableMap, archive: &[u8], preference: &Preference) -> Self {
-        let shards = copies::routes(&map, preference);
+    fn of(map: TableMap, archive: Arc<[u8]>, preference: &Preference, is_stale: bool) -> Self {
+        let needs_primaries = map.generation.0 == 0 && !is_stale;
+        let shards = copies::routes(&map, preference, !needs_primaries);
         let nodes = nodes_of(&map);
         let mut replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
         let is_on_disk = map.options.on_disk
@@ -234,8 +251,15 @@ impl Router {
             is_near: false,
             offers_rdma: nodes.iter().any(|node| node.rdma.is_some()),
             nodes,
-            archive: archive.into(),
+            archive,
+            needs_primaries,
+            any_copy: None,
         }
+    }
+
+    /// Whether both routers stem from the same answer of the catalogue.
+    pub(crate) fn has_map_of(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.archive, &other.archive)
     }
 
     /// Decodes the full map.
@@ -305,11 +329,11 @@ impl Router {
             .ok_or_else(|| Refusal::unavailable(format!("shard {shard} has no primary at present")))
     }
 
-    /// Whether asking a node is pointless. A node that was declared dead has no lease to serve
-    /// mutable rows, but still serves sealed rows if it is running.
+    /// Whether asking a node is pointless. A node that was declared dead has no lease to serve as a
+    /// primary, but still answers other reads if it is running.
     #[inline]
     pub(crate) fn is_dead(&self, node: &NodeRoute) -> bool {
-        node.dead && self.generation == TableGeneration(0)
+        node.dead && self.needs_primaries
     }
 
     /// The shard's epoch (I-3).
@@ -321,6 +345,11 @@ impl Router {
     /// Whether another copy of the shard could take over from the one that it is routed to.
     pub(crate) fn has_spare(&self, shard: u32) -> bool {
         self.shards[shard as usize].has_spare
+    }
+
+    /// The nodes that are asked in turn if the one that the shard is routed to fails or is late.
+    pub(crate) fn others(&self, shard: u32) -> &[u32] {
+        &self.shards[shard as usize].others
     }
 
     /// Whether any shard that is routed to this node has a spare copy.

@@ -7,8 +7,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use mneme_net::tcp::TcpMode;
+use mneme_proto::limits::MAX_STALENESS;
 
-use crate::config::{self, ClientConfig, ConfigError};
+use crate::config::{self, ClientConfig, ConfigError, Span};
 use crate::options::PushOptions;
 
 /// All settings of a client, for [`crate::Client::connect_with_settings`]. In TOML they are the
@@ -17,6 +18,7 @@ use crate::options::PushOptions;
 /// ```toml
 /// tcp = "tls"                      # or "off"; "clear": no encryption, if a node allows it too
 /// cache_bytes = 0                  # memory for hot rows of sealed tables, such as "1GiB"
+/// max_staleness = "0s"             # or 1s to 30s: any copy may answer for mutable rows
 /// ```
 #[derive(Debug, Clone)]
 #[non_exhaustive]
@@ -27,6 +29,8 @@ pub struct ClientSettings {
     pub tcp: TcpMode,
     /// Memory for hot rows of sealed tables, all tables together. 0 turns the cache off.
     pub cache_bytes: u64,
+    /// The bound with which tables are opened: see [`crate::Table::with_max_staleness`].
+    pub max_staleness: Option<Duration>,
     /// Whether errors name the client's own tables as `TENANT/TABLE` too, so that the commands
     /// which they suggest mean the same table to everybody. [`Client::stop_obstacles`] then names
     /// all tables in that form. It cannot be set in TOML.
@@ -44,6 +48,7 @@ impl From<ClientConfig> for ClientSettings {
             config,
             tcp: TcpMode::default(),
             cache_bytes: 0,
+            max_staleness: None,
             full_names: false,
             connect_deadline: None,
         }
@@ -89,9 +94,11 @@ impl ClientSettings {
         let mut keys: toml::Table = text.parse().map_err(invalid)?;
         let tcp = keys.remove("tcp");
         let cache_bytes = keys.remove("cache_bytes");
+        let max_staleness = keys.remove("max_staleness");
         let settings = Self {
             tcp: tcp.map_or(Ok(TcpMode::default()), parse_tcp)?,
             cache_bytes: cache_bytes.map_or(Ok(0), parse_cache_bytes)?,
+            max_staleness: max_staleness.map(parse_staleness).transpose()?,
             ..Self::from(keys.try_into::<ClientConfig>().map_err(invalid)?)
         };
         settings.validate()?;
@@ -111,11 +118,16 @@ impl ClientSettings {
         if self.cache_bytes > 0 {
             text += &format!("cache_bytes = {}\n", self.cache_bytes);
         }
+        if let Some(bound) = self.max_staleness {
+            text += &format!("max_staleness = \"{}\"\n", Span(bound));
+        }
         Ok(text)
     }
 
     pub(crate) fn validate(&self) -> Result<(), ConfigError> {
         self.config.validate()?;
+        check_staleness(self.max_staleness)
+            .map_err(|why| ConfigError::value("max_staleness", why))?;
         match (self.cache_bytes > 0).then(host_memory_bytes).flatten() {
             Some(memory) if self.cache_bytes > memory => Err(ConfigError::Value {
                 field: "cache_bytes",
@@ -147,6 +159,23 @@ fn parse_cache_bytes(value: toml::Value) -> Result<u64, ConfigError> {
         field: "cache_bytes",
         why: format!("{value} is no size: give a number of bytes, or a size such as \"1GiB\""),
     })
+}
+
+fn parse_staleness(value: toml::Value) -> Result<Duration, ConfigError> {
+    let span = value.as_str().and_then(|text| text.parse::<Span>().ok());
+    let why = || format!("{value} is no time: give one such as \"10s\"");
+    span.map(|span| span.0)
+        .ok_or_else(|| ConfigError::value("max_staleness", why()))
+}
+
+pub(crate) fn check_staleness(bound: Option<Duration>) -> Result<(), String> {
+    let Some(wrong) = bound.filter(|own| !own.is_zero() && !MAX_STALENESS.contains(own)) else {
+        return Ok(());
+    };
+    let [wrong, least, most] = [wrong, *MAX_STALENESS.start(), *MAX_STALENESS.end()].map(Span);
+    Err(format!(
+        "{wrong} is not within {least} and {most}; 10s covers a fail-over, and 0s turns it off"
+    ))
 }
 
 fn host_memory_bytes() -> Option<u64> {

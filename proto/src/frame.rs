@@ -23,7 +23,7 @@ use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::ids::Revision;
-use crate::limits::{CONTROL_BODY_BYTES_MAX, FRAME_BODY_BYTES_MAX};
+use crate::limits::{CONTROL_BODY_BYTES_MAX, FRAME_BODY_BYTES_MAX, MAX_STALENESS};
 use crate::string_ids::IdList;
 use crate::version::{WIRE_VERSION, WIRE_VERSION_MIN};
 
@@ -342,6 +342,10 @@ pub const PULL_WITH_STATE: u8 = 1;
 /// Set in [`PullHeader::flags`]: the answer ends with slot hints, all u64. For each group they are
 /// the generation of its region, then the slot of each of its keys or [`NO_SLOT`].
 pub const PULL_WITH_SLOTS: u8 = 2;
+/// Set in [`PullHeader::flags`] of a pull of mutable rows: any copy that is recent enough may
+/// answer. Nodes up to wire 4 ignore it, and answer only as primaries.
+#[doc(hidden)]
+pub const PULL_FROM_ANY_COPY: u8 = 4;
 
 /// The slot hint for a key without a row, for a dense row, and for the keys of a refused group.
 pub const NO_SLOT: u64 = u64::MAX;
@@ -360,10 +364,11 @@ pub struct PullHeader {
     pub keys: U32,
     /// A [`Missing`].
     pub missing: u8,
-    /// Any of [`PULL_WITH_STATE`] and [`PULL_WITH_SLOTS`].
+    /// Any of [`PULL_WITH_STATE`], [`PULL_WITH_SLOTS`] and `PULL_FROM_ANY_COPY`.
     pub flags: u8,
     /// Reserved up to wire 4, whose nodes ignore it. From wire 5 on it has the lower 48 bits of the
     /// revision of the client's map, or 0 if the client accepts a version that was withdrawn.
+    /// With `PULL_FROM_ANY_COPY` its first two bytes are the bound of staleness in milliseconds.
     pub reserved: [u8; 6],
 }
 
@@ -375,6 +380,24 @@ impl PullHeader {
     pub const fn revision_bytes(revision: Revision) -> [u8; 6] {
         let [lower @ .., _, _] = revision.0.to_le_bytes();
         lower
+    }
+
+    /// Lets any copy of mutable rows answer that lags by at most `bound_ms`.
+    pub const fn set_max_staleness(&mut self, bound_ms: u16) {
+        let [low, high] = bound_ms.to_le_bytes();
+        self.flags |= PULL_FROM_ANY_COPY;
+        self.reserved = [low, high, 0, 0, 0, 0];
+    }
+
+    /// The bound of staleness that a node applies. Only a plain read of mutable rows has one.
+    #[inline]
+    #[must_use]
+    pub fn max_staleness_ms(&self) -> Option<u64> {
+        let applies = self.flags == PULL_FROM_ANY_COPY
+            && self.generation == 0
+            && self.missing != Missing::Init as u8;
+        let asked_ms = u16::from_le_bytes([self.reserved[0], self.reserved[1]]);
+        applies.then(|| u64::from(asked_ms).min(MAX_STALENESS.end().as_millis() as u64))
     }
 
     /// Whether the header names the revision of its map, and that is older than `revision`.

@@ -185,3 +185,9 @@ const _: () = assert!((FRAME_KEYS_MAX as u64) * 8 < FRAME_BODY_BYTES_MAX as u64)
 const _: () = assert!(SHARDS_MAX.is_power_of_two());
 const _: () = assert!((i64::MAX as u64 / ENGRAM_VOCAB_MAX) / 2 > 1 << 32);
 const _: () = assert!(CACHE_VALUE_PIECES_MAX <= CACHE_LOCATED_PIECES_MAX);
+
+/// The values of `max_staleness`. A copy learns twice a second that it is still in its replica set,
+/// so it could not keep a lower bound. The highest one limits for how long a node that is cut off
+/// serves mutable rows by old grants.
+pub const MAX_STALENESS: std::ops::RangeInclusive<std::time::Duration> =
+    std::time::Duration::from_secs(1)..=std::time::Duration::from_secs(30);

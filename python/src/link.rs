@@ -24,7 +24,7 @@ use crate::table::deadline_of;
 #[pyclass(frozen, module = "mneme._mneme")]
 #[derive(Debug)]
 pub struct Link {
-    settings: ClientSettings,
+    pub settings: ClientSettings,
     /// Locked only while the GIL is held, and never across its release, so a fork finds it
     /// unlocked.
     live: Mutex<Connection>,

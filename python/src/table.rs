@@ -58,6 +58,7 @@ pub struct Table {
     /// `None` until the first call of an unpickled table. Locked only under the GIL, as
     /// `Link::live`.
     opened: Mutex<Option<Arc<Opened>>>,
+    max_staleness: Option<Duration>,
 }
 
 /// The table as this process has opened it.
@@ -71,11 +72,20 @@ pub struct Opened {
 }
 
 impl Opened {
-    fn new(py: Python<'_>, link: &Link, name: &str) -> PyResult<Arc<Self>> {
+    fn new(
+        py: Python<'_>,
+        link: &Link,
+        name: &str,
+        bound: Option<Duration>,
+    ) -> PyResult<Arc<Self>> {
         let live = link.live(py)?;
         let client = live.own(py)?;
-        let found = py.detach(|| client.table(name));
+        let found = py.detach(|| client.table(name)?.with_max_staleness(bound));
         let table = found.map_err(|error| errors::of_lookup(py, client, Some(name), &error))?;
+        Self::of(py, live, table)
+    }
+
+    fn of(py: Python<'_>, live: Arc<Live>, table: blocking::Table) -> PyResult<Arc<Self>> {
         let rows = RowType::new(py, &table.spec())?;
         Ok(Arc::new(Self {
             id: table.id(),
@@ -149,7 +159,7 @@ impl Table {
         if let Some(opened) = found.filter(|opened| link.is_live(&opened.live)) {
             return Ok(opened);
         }
-        let made = Opened::new(py, link, &self.name)?;
+        let made = Opened::new(py, link, &self.name, self.max_staleness)?;
         if id.is_some_and(|id| id != made.id) {
             let replaced = Refusal::UnknownTable {
                 table: self.name.clone(),
@@ -243,15 +253,48 @@ pub fn push_mode(py: Python<'_>, mode: Option<&str>) -> PyResult<PushMode> {
 
 #[pymethods]
 impl Table {
-    /// Opens the table now, or with its first call.
+    /// Opens the table now, or with its first call. `like` is a handle that has opened it already.
     #[new]
-    fn new(py: Python<'_>, link: Py<Link>, name: String, now: bool) -> PyResult<Self> {
-        let opened = match now {
-            true => Some(Opened::new(py, link.get(), &name)?),
-            false => None,
+    fn new(
+        py: Python<'_>,
+        link: Py<Link>,
+        name: String,
+        now: bool,
+        max_staleness: Option<f64>,
+        like: Option<&Self>,
+    ) -> PyResult<Self> {
+        let bound = max_staleness.map(|seconds| {
+            Duration::try_from_secs_f64(seconds).map_err(|_| {
+                let line = format!("max_staleness: {seconds} is not within 1 and 30 seconds");
+                errors::plain(py, "InvalidError", line)
+            })
+        });
+        let max_staleness = bound.transpose()?.or(link.get().settings.max_staleness);
+        let opened = match like {
+            Some(like) => {
+                let opened = like.opened(py)?;
+                let table = opened.table(py)?.with_max_staleness(max_staleness);
+                let table = table.map_err(|error| like.error(py, &error))?;
+                Some(Opened::of(py, opened.live.clone(), table)?)
+            }
+            None if now => Some(Opened::new(py, link.get(), &name, max_staleness)?),
+            None => None,
         };
         let opened = Mutex::new(opened);
-        Ok(Self { link, name, opened })
+        Ok(Self {
+            link,
+            name,
+            opened,
+            max_staleness,
+        })
+    }
+
+    /// The seconds by which its pulls of mutable rows may lag, or `None`: see `with_max_staleness`.
+    #[getter]
+    fn max_staleness(&self) -> Option<f64> {
+        self.max_staleness
+            .filter(|bound| !bound.is_zero())
+            .map(|bound| bound.as_secs_f64())
     }
 
     /// The name for a call that goes by name. Raises if the table that was opened has been dropped,

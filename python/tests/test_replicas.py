@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import pathlib
+import pickle
+import subprocess
 
 import mneme
 import numpy as np
 import pytest
+from nodes import MNEME, Nodes
 
 
 def test_copies_are_made_compared_and_sealed(tmp_path: pathlib.Path) -> None:
@@ -31,3 +34,29 @@ def test_copies_are_made_compared_and_sealed(tmp_path: pathlib.Path) -> None:
         report = client.table("s").scrub()
         assert report["intact"]
         assert [node["files"] > 0 for node in report["nodes"]] == [True, True]
+
+
+def test_max_staleness_serves_without_a_primary_or_a_catalogue(tmp_path: pathlib.Path) -> None:
+    with Nodes(tmp_path, 2) as nodes:
+        client = mneme.connect(nodes.config, max_staleness=30, path="tcp")
+        table = client.create_table("t", dim=1, shards=8, key_type="string", replicas=2)
+        keys = [str(key) for key in range(64)]
+        for _ in range(2):  # the second push tells the backups that the first is committed
+            table.push(keys, np.ones((64, 1), np.float32), mode="assign")
+        current = table.with_max_staleness(None)
+        handles = pickle.loads(pickle.dumps([table, current, table.with_max_staleness(1.5)]))
+        assert [own.max_staleness for own in handles] == [30, None, 1.5]
+        for wrong in 0.5, 31, -1, float("nan"):
+            with pytest.raises(mneme.InvalidError, match=r"max_staleness.* is not within 1"):
+                table.with_max_staleness(wrong)
+
+        nodes.kill("n0")
+        line = f"pull t --keys {','.join(keys)} --max-staleness 30s --deadline 1s --config"
+        subprocess.run([*MNEME, *line.split(), nodes.config], check=True, capture_output=True)
+        nodes.kill("meta")
+        with pytest.raises(mneme.UnavailableError):
+            while True:
+                current.pull(keys, deadline=0.2)
+        assert table.pull(keys).all() and table.pull_async(keys).result().all()
+        with pytest.raises(mneme.UnavailableError):
+            table.pull(keys, missing="init", deadline=0.2)

@@ -121,3 +121,9 @@ def test_a_copy_of_a_module_compiles_without_its_original(served):
 def test_a_lookup_that_trains_is_no_part_of_a_full_graph(served):
     with pytest.raises(torch._dynamo.exc.Unsupported, match=r"eval\(\) mode"):
         torch.compile(served.train(), fullgraph=True, backend="eager")(batch(2))
+
+
+def test_only_lookups_that_do_not_train_may_be_stale(create):
+    module = mneme.torch.Embedding(create(dim=4).with_max_staleness(10))
+    (source,) = module.sources
+    assert [source.use(trains).table.max_staleness for trains in (False, True)] == [10, None]

@@ -57,6 +57,12 @@ impl Lease {
         self.until_ms.fetch_max(until, Ordering::Release);
     }
 
+    /// When the latest renewal that has taken effect was sent; 0 before the first.
+    pub(crate) fn renewed_ms(&self) -> u64 {
+        let until_ms = self.until_ms.load(Ordering::Acquire);
+        until_ms.saturating_sub(NODE_LEASE_HELD.as_millis() as u64)
+    }
+
     /// The current time, and whether the lease is valid.
     #[must_use]
     pub fn moment(&self) -> Moment {
@@ -64,6 +70,7 @@ impl Lease {
         Moment {
             now_ms,
             lease_live: self.is_live(now_ms),
+            renewed_ms: self.renewed_ms(),
         }
     }
 
@@ -92,6 +99,9 @@ pub struct Moment {
     pub now_ms: u64,
     /// Whether mutable shards may be served.
     pub lease_live: bool,
+    /// When the latest renewal of the lease was sent; 0 before the first.
+    #[doc(hidden)]
+    pub renewed_ms: u64,
 }
 
 impl Moment {

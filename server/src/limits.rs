@@ -350,6 +350,9 @@ pub(crate) const COPY_PAUSE_FACTOR: u32 = 3;
 /// The longest pause of copying, so that one slow target does not stop the node's other moves.
 pub(crate) const COPY_PAUSE_MAX: Duration = Duration::from_millis(50);
 
+/// A new copy goes on without a turn after this time, so that a large shard does not stop others.
+pub(crate) const COPY_TURN_WAIT: Duration = Duration::from_millis(500);
+
 /// A pull of up to this many bytes prefetches its rows from all its shards. This much fits the
 /// processor's L1 cache.
 pub(crate) const PREFETCHED_PULL_BYTES_MAX: usize = 32 << 10;
@@ -361,6 +364,16 @@ pub const HAND_OVER_WAIT: Duration = Duration::from_millis(300);
 /// How long a stopping node waits for the catalogue to take its primaries away. With the other
 /// steps, the process ends within 5 s.
 pub const STOP_ANNOUNCE_WAIT: Duration = Duration::from_millis(1500);
+
+/// How long a stopping node serves on while it reaches no leader. Its lease lasts no longer.
+pub(crate) const STOP_LEADER_WAIT: Duration = NODE_LEASE_HELD;
+
+/// The time between a stopping node's two requests to the leader. A leader answers within it.
+pub(crate) const STOP_LEADER_PROBES_APART: Duration = Duration::from_millis(100);
+
+/// How long a node answers pulls that need no primary after it has given a sealed copy away, or has
+/// announced its stop. Clients get the new map within that time.
+pub(crate) const GIVEN_AWAY_SERVED: Duration = Duration::from_millis(WITHDRAWN_AFTER_MS);
 
 /// How long a primary tries to connect to a backup's node.
 pub const BACKUP_DIAL: Duration = Duration::from_secs(3);

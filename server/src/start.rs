@@ -425,7 +425,7 @@ impl NodeHandle {
 
     /// Hands the node's primaries over to other copies, so that their clients need not wait for its
     /// lease to end. The node serves no mutable rows afterwards: call [`NodeHandle::shutdown`]
-    /// next. It takes two seconds at most, and does nothing without replicated tables.
+    /// next. It takes five seconds at most, and does nothing without replicated tables.
     pub async fn hand_over(&self) {
         if let Some((background, _)) = &self.background {
             let node = Arc::clone(&self.node);

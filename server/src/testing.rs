@@ -21,7 +21,6 @@ use mneme_proto::map::TableState;
 use mneme_proto::records::TableRecord;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Dtype, Initializer, Optimizer, RowSchema, TableKind, TableSpec};
-
 use zerocopy::little_endian::U64;
 
 use crate::engine::Engine;
@@ -177,6 +176,7 @@ pub fn table(id: u64, spec: TableSpec) -> Table {
         lacks_copies: false,
         revision: 0.into(),
         published_ms: 0,
+        lapsed_ms: Arc::new(u64::MAX.into()),
         copies: 1,
         is_moving: false,
         regions_from: Generation(0),

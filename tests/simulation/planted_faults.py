@@ -23,6 +23,13 @@ FAULTS = [
         wrong_rows_min=3,
     ),
     Fault(
+        "copy-outlives-its-bound-of-staleness",
+        "server/src/clock.rs",
+        "renewed_ms: self.renewed_ms(),",
+        "renewed_ms: now_ms,",
+        wrong_rows_min=1,
+    ),
+    Fault(
         "node-keeps-reassigned-shards",
         "server/src/node/catalogue/lease_renewal.rs",
         "if revision <= heard.revision {",

@@ -126,7 +126,10 @@ pub(crate) fn missing(table: &Table, keys: &[u64]) -> Result<Vec<u64>, ClientErr
     let mut out = vec![0; piece_keys * row_bytes];
     let mut missing = Vec::new();
     for keys in keys.chunks(piece_keys) {
-        let statuses = table.pull(keys, &mut out[..keys.len() * row_bytes], &options)?;
+        let statuses =
+            table
+                .without_staleness()
+                .pull(keys, &mut out[..keys.len() * row_bytes], &options)?;
         let absent = keys
             .iter()
             .zip(statuses)

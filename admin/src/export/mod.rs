@@ -239,7 +239,13 @@ impl Export {
             let keys = bulk::sorted_keys(table, self.deadline)?;
             // A key that was deleted since the scan is an error, not a row of zeros.
             let options = PullOptions::missing(Missing::Error);
-            self.write_pulled(table, &begun, keys.as_ref(), options, progress)?
+            self.write_pulled(
+                &table.without_staleness(),
+                &begun,
+                keys.as_ref(),
+                options,
+                progress,
+            )?
         };
         Ok(Exported {
             state_left_out: !self.state && !is_sealed && spec.state_bytes() > 0,

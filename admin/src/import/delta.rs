@@ -215,7 +215,7 @@ impl Delta {
             let positions = batch.filter(exists);
             let own = keys.select(positions.clone());
             records.resize(own.numbers.len() * self.stride, 0);
-            let statuses = keyed::pull(table, &own, &mut records, &options)?;
+            let statuses = keyed::pull(&table.without_staleness(), &own, &mut records, &options)?;
             for ((at, status), record) in positions.zip(statuses).zip(records.chunks(self.stride)) {
                 if status == Status::Found {
                     hashes[at] = self.hash(keys.numbers[at], record);

@@ -7,6 +7,7 @@ use mneme_admin::{Awaited, Views};
 use mneme_client::blocking::Client;
 use mneme_client::{Grant, Level};
 use mneme_proto::grantee::Grantee;
+use mneme_proto::limits::MAX_STALENESS;
 use mneme_proto::tenant::split_name;
 use serde::Serialize;
 
@@ -16,8 +17,9 @@ use super::{Session, holders, moves, unreached};
 ///
 /// Admins of the table, its creator among them, admins of its tenant, and principals with the
 /// certificate role admin may do this. The command ends when each node of the table has confirmed
-/// the change or has lost its lease, and names the nodes that were not reached. It says what other
-/// access remains. `table access` lists all of it.
+/// the change or has lost its lease, and names the nodes that were not reached. These may answer
+/// pulls with `max_staleness` by the old grants for 30 s more. It says what other access remains.
+/// `table access` lists all of it.
 #[derive(Debug, Args)]
 pub struct GrantArgs {
     /// The table; TENANT/TABLE for one of another tenant.
@@ -117,6 +119,12 @@ pub fn run(args: &GrantArgs, session: &Session) -> anyhow::Result<()> {
         );
     }
     text += &unreached::note(&report);
+    if !report.unreached.is_empty() {
+        text += &format!(
+            "; if it still runs, such a node may answer pulls with max_staleness by the old grants for {:?}",
+            MAX_STALENESS.end()
+        );
+    }
     session.print(&granted, || text + &granted.remaining.text())
 }
 

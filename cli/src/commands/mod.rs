@@ -28,6 +28,7 @@ pub mod resp;
 pub mod revoke;
 pub mod serve;
 pub mod snapshot;
+mod staleness;
 pub mod status;
 pub mod table;
 pub mod tenant;

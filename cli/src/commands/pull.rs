@@ -5,13 +5,14 @@ use std::path::PathBuf;
 use anyhow::bail;
 use clap::Args;
 use mneme_admin::{Export, keyed};
-use mneme_client::PullOptions;
+use mneme_client::{PullOptions, blocking};
 use mneme_proto::frame::Status;
 use mneme_proto::map::TableState;
 use mneme_proto::schema::TableSpec;
 use serde::{Serialize, Serializer};
 
 use super::progress::with_progress;
+use super::staleness::StalenessArgs;
 use super::{MissingPolicy, Session, keys};
 use crate::output::columns;
 use crate::values::{RowValues, StateValues};
@@ -47,6 +48,8 @@ pub struct PullArgs {
     /// Give the codes, scale and bias of a quantized row instead of its values.
     #[arg(long)]
     raw: bool,
+    #[command(flatten)]
+    staleness: StalenessArgs,
 }
 
 #[derive(Serialize)]
@@ -79,7 +82,8 @@ impl Serialize for State<'_> {
 /// The keys are invalid, `--state` is given for a sealed table, the pull fails, or the output file
 /// cannot be written.
 pub fn run(args: &PullArgs, session: &Session) -> anyhow::Result<()> {
-    let (client, table) = session.table(&args.name)?;
+    let client = blocking::Client::connect_with_settings(args.staleness.client_settings(session)?)?;
+    let table = client.table(&args.name)?;
     let options = PullOptions {
         missing: args.missing.into(),
         with_state: args.state,
@@ -201,6 +205,7 @@ mod tests {
             state: true,
             bits: false,
             raw: false,
+            staleness: StalenessArgs::default(),
         };
         let json = |args: &PullArgs| {
             let row = pulled_row(&spec, u64::MAX.to_string(), Status::Found, &bytes, args);

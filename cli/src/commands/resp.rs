@@ -10,6 +10,7 @@ use mneme_gateway::{Gateway, GatewayOptions, Mapping};
 use mneme_net::HostPort;
 
 use super::serve::{Ready, socket_addr, terminated};
+use super::staleness::StalenessArgs;
 use super::{Session, runtime};
 
 /// The address of a gateway that is given none.
@@ -47,6 +48,8 @@ pub struct RespArgs {
     /// while others wait for it [default: 256MiB].
     #[arg(long, value_name = "SIZE", value_parser = mneme_memory::parse_size)]
     max_buffer_bytes: Option<u64>,
+    #[command(flatten)]
+    staleness: StalenessArgs,
 }
 
 /// Which keys of Redis clients are which rows.
@@ -107,7 +110,7 @@ impl DevGatewayArgs {
 /// # Errors
 /// [`mneme_gateway::GatewayError`], or no cluster is configured.
 pub fn run(args: RespArgs, session: &Session) -> anyhow::Result<()> {
-    let settings = session.client_settings()?;
+    let settings = args.staleness.client_settings(session)?;
     runtime()?.block_on(async {
         let mut options = args.keys.options(socket_addr(&args.listen).await?);
         options.password_file = args.password_file;

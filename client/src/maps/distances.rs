@@ -1,4 +1,4 @@
-//! Measures how far away the copies of a sealed table are, so that its reads go to near ones.
+//! Measures how far away the copies of a table are, so that its reads go to near ones.
 //!
 //! A node's distance is the shortest of a few round trips. The times of pulls would not do: they
 //! grow with the node's load, so all clients would leave a node together and come back together.
@@ -76,7 +76,11 @@ async fn measure(map: Weak<CachedMap>) -> Option<()> {
     let router = map.router();
     let nearer = router.preferring(&preference);
     // Replace the router only if a route changes, because that restarts the reads in flight.
-    if (0..router.shards()).any(|shard| nearer.node_of(shard) != router.node_of(shard)) {
+    if let Some((old, new)) = router.preferred().zip(nearer.preferred())
+        && (0..old.shards()).any(|shard| {
+            new.node_of(shard) != old.node_of(shard) || new.others(shard) != old.others(shard)
+        })
+    {
         tracing::debug!(table = %router.name, ?preference.distances, "reads go to other copies");
         map.replace(nearer);
     }

@@ -1,24 +1,19 @@
 //! Routes requests away from a copy that has failed or is no longer the primary.
 //!
 //! A node that was killed or cut off closes no link, so a request to it would wait for its timeout.
-//! Such a request ends as soon as the map routes its shard elsewhere. Sealed rows need no word from
-//! the catalogue: the client avoids a node that failed until it answers a probe.
+//! Such a request ends as soon as the map routes its shard elsewhere. Reads from any copy need no word
+//! from the catalogue: see [`super::avoid`].
 
 use std::future::pending;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Weak};
 
 use mneme_host::clock;
-use mneme_net::background::boxed;
-use mneme_net::retry::{exponential, jittered};
-use mneme_proto::control::NodeRequest;
-use mneme_proto::refusal::Refusal;
 use tokio::time::{sleep, timeout_at};
 
 use super::CachedMap;
 use crate::error::{ClientError, NodeFault};
-use crate::limits::{COPY_PROBE_PAUSES, COPY_SILENT_AFTER, DEATH_ANNOUNCED_WITHIN};
+use crate::limits::{COPY_SILENT_AFTER, DEATH_ANNOUNCED_WITHIN};
 use crate::router::{NodeRoute, Router};
 
 /// Why a request has ended when the map changed.
@@ -104,54 +99,5 @@ impl CachedMap {
             _ => (self.fetch(until).await).is_ok_and(|now| !now.lists_alive(route)),
         };
         if has_ended { Ok(None) } else { Err(error) }
-    }
-
-    /// Routes sealed shards away from a node whose read failed in this way, until it answers again.
-    pub(crate) fn avoid(self: &Arc<Self>, route: &Arc<NodeRoute>, fault: &NodeFault) {
-        // Every copy would refuse a version that was replaced.
-        if matches!(fault, NodeFault::Refused(Refusal::GenerationGone { .. })) {
-            return;
-        }
-        let mut preference = self.preference();
-        let router = self.router();
-        let process = (route.id, route.incarnation);
-        let is_routed = (0..router.shards()).any(|shard| router.routes_to(shard, route));
-        if !router.reads_any_copy() || !is_routed || preference.avoided.contains(&process) {
-            return;
-        }
-        tracing::debug!(node = %route.name, %fault, "reads go to other copies");
-        preference.avoided.push(process);
-        self.replace(router.preferring(&preference));
-        let probing = probe(Arc::downgrade(self), route.clone());
-        self.cluster.runtime.spawn(boxed(probing));
-    }
-}
-
-/// Probes a failed node, with back-off, until it serves the table again or is replaced. Reads avoid
-/// the node meanwhile, so none of them has to test whether it is back.
-async fn probe(map: Weak<CachedMap>, route: Arc<NodeRoute>) {
-    let process = (route.id, route.incarnation);
-    for failures in 0.. {
-        let pause = exponential(COPY_PROBE_PAUSES, failures);
-        sleep(jittered(pause, mneme_host::random())).await;
-        let Some(map) = map.upgrade().filter(|map| !map.cluster.is_closed()) else {
-            return;
-        };
-        let router = map.router();
-        let request = NodeRequest::Describe {
-            table: router.table,
-        };
-        let deadline = clock::now() + COPY_SILENT_AFTER;
-        let is_listed = (router.nodes.iter()).any(|node| (node.id, node.incarnation) == process);
-        if is_listed && map.ask_node(&route, &request, deadline).await.is_err() {
-            continue;
-        }
-        let mut preference = map.preference();
-        let router = map.router();
-        preference.avoided.retain(|avoided| *avoided != process);
-        if router.reads_any_copy() {
-            map.replace(router.preferring(&preference));
-        }
-        return;
     }
 }

@@ -6,12 +6,14 @@
 //! * [`withdrawn`]: follows a publish or rollback that only a node has told of.
 //! * [`confirm`]: waits until the nodes have taken over a change.
 //! * [`fail_over`]: leaves a copy that has failed or is no longer the primary.
-//! * [`distances`]: finds the near copies of a sealed table.
+//! * [`avoid`]: reads other copies while one fails or is often late.
+//! * [`distances`]: finds the near copies of a table.
 //! * [`nodes`]: control requests to the nodes of a table.
 //!
 //! A node's answer takes precedence over the map: calls use the cached map, and a node's refusal
 //! triggers a refresh (I-9).
 
+mod avoid;
 mod confirm;
 mod distances;
 pub(crate) mod fail_over;
@@ -54,7 +56,7 @@ pub(crate) struct CachedMap {
     soon: AtomicBool,
     /// The announced revision that the map must still reach.
     following: std::sync::Mutex<Following>,
-    /// Which sealed copies are read. It is locked while `router` is replaced.
+    /// Which copies are read. It is locked while `router` is replaced.
     preference: std::sync::Mutex<Preference>,
     distances: distances::Schedule,
     /// Notified when `router` was replaced.
@@ -104,7 +106,7 @@ impl CachedMap {
         Box::pin(async move {
             let held = timeout_at(deadline.into(), self.refreshing.lock()).await;
             let current = self.router();
-            if !Arc::ptr_eq(&current, seen) {
+            if !current.has_map_of(seen) {
                 return Ok(current);
             }
             let _held = held.map_err(|_| self.cluster.silent_catalogue("another call's map"))?;
@@ -303,7 +305,7 @@ fn localized(mut router: Router, cluster: &ClusterLinks) -> Router {
 }
 
 fn with_preference(router: Router, preference: &Preference) -> Router {
-    match router.reads_any_copy() {
+    match router.reads_any_copy() || preference.has_staleness {
         true => router.preferring(preference),
         false => router,
     }
@@ -322,7 +324,11 @@ async fn follow(map: Weak<CachedMap>) {
             }
             Next::Ask => {
                 let deadline = clock::now() + CONNECT_TIMEOUT;
-                let asked = map.refresh(&seen, deadline).await;
+                let asked = match map.refresh(&seen, deadline).await {
+                    // That may have been the answer to a request from before the change.
+                    Ok(same) if same.revision == seen.revision => map.fetch(deadline).await,
+                    asked => asked,
+                };
                 let mut following = lock(&map.following);
                 match asked {
                     Ok(fresh) if fresh.revision > seen.revision => {}

@@ -22,20 +22,21 @@ use mneme_proto::limits::BATCH_ITEMS_MAX;
 use mneme_proto::refusal::Refusal;
 use tokio::time::sleep_until;
 
+use super::frames::Sent;
 use super::stages::{Pull, Stage, Step, Wait};
 use super::{Outcome, PullArgs};
 use crate::cluster::ClusterLinks;
 use crate::error::{ClientError, NodeFault};
 use crate::limits::{
     BATCH_BYTES, COALESCE_KEYS_MAX, COALESCED_FRAME_BYTES, COALESCED_IN_FLIGHT, DIRECT_WAIT,
-    FRAMES_IN_FLIGHT,
+    FRAMES_IN_FLIGHT, PULL_REVIEWED_EVERY,
 };
 use crate::options::PathChoice;
 use crate::paths::frames::batch::is_joining;
 use crate::paths::frames::coalescer::{Admission, Coalescer, InFlight, Share};
 use crate::paths::frames::flight::{Flight, SharedFlight};
 use crate::paths::frames::links::NodeLink;
-use crate::paths::frames::message::{Answers, Pulls, Reply};
+use crate::paths::frames::message::{Answers, Exchanged, Pulls, Reply};
 
 /// Dropping a call cancels it. Nothing writes to its buffers afterwards.
 pub(crate) struct Call<'a> {
@@ -67,7 +68,7 @@ struct Node<'a> {
     to: Arc<NodeLink>,
     path: PathChoice,
     queued: VecDeque<Request>,
-    sent: Vec<(Vec<Item>, Way)>,
+    sent: Vec<(Vec<Item>, Sent, Way)>,
     /// The node's count of answers, and when it was last seen to change.
     heard: (u64, Instant),
 }
@@ -186,7 +187,7 @@ impl<'a> Call<'a> {
         let spins_until = self.shared.iter().filter_map(|own| own.spins_until).max();
         for node in &mut self.nodes {
             coalescer = Some(&*node.to.coalescers[node.path as usize]);
-            for (_, way) in &mut node.sent {
+            for (.., way) in &mut node.sent {
                 if let Way::Alone(own) = way {
                     sockets.push(own.0.socket(&mut late)?);
                 }
@@ -231,12 +232,14 @@ impl<'a> Call<'a> {
                     *slot = Slot::Running(pull);
                     now = clock::now();
                 }
-                Slot::Running(pull) if pull.unsettled > 0 => return false,
-                Slot::Running(pull) => match pull.step(now) {
-                    Step::Send => {
-                        let frames = pull.begin_frames();
-                        self.queue(table, frames, now);
+                Slot::Running(pull) if pull.unsettled > 0 => {
+                    match pull.queued..pull.plan.cuts.len() {
+                        frames if frames.is_empty() => return false,
+                        frames => self.queue(table, frames, now),
                     }
+                }
+                Slot::Running(pull) => match pull.step(now) {
+                    Step::Send => pull.begin_frames(),
                     Step::Wait(wait) => slot.wait(wait),
                     Step::Done(outcome) => *slot = Slot::Done(outcome),
                 },
@@ -250,8 +253,11 @@ impl<'a> Call<'a> {
         let Slot::Running(pull) = &mut self.tables[table] else {
             return;
         };
-        let due = pull.next_review(now);
-        self.review_at = Some(self.review_at.map_or(due, |at| at.min(due)));
+        pull.queued = frames.end;
+        advance_to(
+            &mut self.review_at,
+            pull.deadline.min(now + PULL_REVIEWED_EVERY),
+        );
         let cluster = &*pull.args.puller.cluster;
         let path = pull.args.options.path;
         for frame in frames {
@@ -295,8 +301,7 @@ impl<'a> Call<'a> {
                 Some(last)
                     if last.bytes + bytes <= BATCH_BYTES
                         && last.items.len() < BATCH_ITEMS_MAX as usize
-                        && (cut.hedge_of.is_some()
-                            || last.items[last.items.len() - 1].table != table) =>
+                        && (cut.copy > 0 || last.items[last.items.len() - 1].table != table) =>
                 {
                     last.items.push(item);
                     last.bytes += bytes;
@@ -321,26 +326,34 @@ impl<'a> Call<'a> {
             let mut may_share = bytes <= COALESCED_FRAME_BYTES / 2 && !wait.is_zero();
             let mut pulls = Pulls::with_capacity(items.len());
             let mut deadline = now;
+            let mut late = None;
             items.retain(|item| {
                 let Some(pull) = item.pull(&mut self.tables) else {
                     return false;
                 };
                 pull.encode(item.frame, &mut pulls);
                 may_share &= pull.may_share();
+                late = late.into_iter().chain(pull.late_after(bytes)).min();
                 deadline = deadline.max(pull.deadline);
                 true
             });
             if items.is_empty() {
                 continue;
             }
+            if let Some(late) = late {
+                node.cluster.hedges.earn();
+                advance_to(&mut self.review_at, now + late);
+            }
+            let when = Sent { at: now, bytes };
             if sent.is_empty() {
                 node.heard = (to.quic.answers.load(Ordering::Relaxed), now);
             }
             let start = |pulls| Flight::start(to, *path, pulls, deadline, self.is_direct);
             let alone = |pulls, counted| Way::Alone(Box::new((start(pulls), counted)));
             may_share &= pulls.rows <= COALESCE_KEYS_MAX as u64 && !is_joining();
-            if !may_share || !to.quic.takes_shared_frames() {
-                sent.push((items, alone(pulls, None)));
+            // At an older node, one pull of a batch that waits holds up all.
+            if !may_share || to.quic.is_older() {
+                sent.push((items, when, alone(pulls, None)));
                 continue;
             }
             let alone_max = match self.is_direct {
@@ -358,37 +371,47 @@ impl<'a> Call<'a> {
                     Way::Shared(share)
                 }
             };
-            sent.push((items, way));
+            sent.push((items, when, way));
         }
     }
 
     /// Lets each table look at its unanswered frames, and drops the requests that none wants.
     #[cold]
     fn review(&mut self, now: Instant) {
-        let frames = |slot: &Slot<'_>| match slot {
-            Slot::Running(pull) => pull.plan.cuts.len(),
-            _ => 0,
-        };
-        let before = Vec::from_iter(self.tables.iter().map(frames));
         for node in &mut self.nodes {
             let answers = node.to.quic.answers.load(Ordering::Relaxed);
             if answers != node.heard.0 {
                 node.heard = (answers, now);
             }
-            let queued = node.queued.iter().flat_map(|request| &request.items);
-            for item in node.sent.iter().flat_map(|(items, _)| items).chain(queued) {
-                if let Some(pull) = item.pull(&mut self.tables) {
-                    pull.review(item.frame, &node.to, now - node.heard.1, now);
+            // A request that waits behind others is late only if these make no progress.
+            let at = node.heard.1;
+            let queued = node.queued.iter().map(|own| {
+                (
+                    &own.items,
+                    Sent {
+                        at,
+                        bytes: own.bytes,
+                    },
+                )
+            });
+            for (items, sent) in node.sent.iter().map(|own| (&own.0, own.1)).chain(queued) {
+                for item in items {
+                    let Some(pull) = item.pull(&mut self.tables) else {
+                        continue;
+                    };
+                    pull.review(item.frame, &node.to, sent, now - at, now);
+                    advance_to(&mut self.review_at, pull.next_review(sent, now));
                 }
             }
             let mut is_wanted = |item: &Item| item.pull(&mut self.tables).is_some();
             let unwanted = (node.sent).extract_if(.., |sent| !sent.0.iter().any(&mut is_wanted));
             self.has_abandoned |= unwanted.count() > 0;
         }
-        for (table, before) in before.into_iter().enumerate() {
-            self.queue(table, before..frames(&self.tables[table]), now);
-        }
     }
+}
+
+fn advance_to(time: &mut Option<Instant>, due: Instant) {
+    *time = Some(time.map_or(due, |at| at.min(due)));
 }
 
 impl Drop for Call<'_> {
@@ -414,21 +437,26 @@ impl Node<'_> {
     /// Hands the answers that have come to their tables. Returns whether there were any.
     fn receive(&mut self, tables: &mut [Slot<'_>], cx: &mut Context<'_>, is_direct: bool) -> bool {
         let before = self.sent.len();
-        let mut deliver = |item: &Item, reply: Reply<'_>| match (item.pull(tables), reply) {
+        let mut deliver = |item: &Item, sent, reply: Reply<'_>| match (item.pull(tables), reply) {
             (Some(_), Reply::Unanswered) => self.queued.push_back(Request {
                 items: vec![*item],
                 bytes: BATCH_BYTES,
             }),
-            (Some(pull), reply) => pull.receive(item.frame, reply),
+            (Some(pull), reply) => {
+                if matches!(reply, Reply::Item(_) | Reply::Frame(Exchanged::Answered(_))) {
+                    pull.record_latency(sent, clock::now);
+                }
+                pull.receive(item.frame, reply);
+            }
             (None, _) => {}
         };
-        let mut poll = |items: &[Item], way: &mut Way| {
+        let mut poll = |items: &[Item], sent: Sent, way: &mut Way| {
             let own;
             let (answers, first) = match way {
                 Way::Shared(share) => ready!(share.poll(cx.waker())),
                 Way::Alone(alone) => match ready!(alone.0.poll(cx, is_direct)) {
                     Answers::All(reply) if items.len() == 1 => {
-                        deliver(&items[0], reply);
+                        deliver(&items[0], sent, reply);
                         return Poll::Ready(());
                     }
                     answers => {
@@ -438,12 +466,12 @@ impl Node<'_> {
                 },
             };
             for (item, at) in items.iter().zip(first..) {
-                deliver(item, answers.get(at, FrameKind::Pull));
+                deliver(item, sent, answers.get(at, FrameKind::Pull));
             }
             Poll::Ready(())
         };
         self.sent
-            .retain_mut(|(items, way)| poll(items, way).is_pending());
+            .retain_mut(|(items, sent, way)| poll(items, *sent, way).is_pending());
         self.sent.len() < before
     }
 }

@@ -1,31 +1,42 @@
 //! The frames of one attempt of a pull: their answers, and what is done while they are late.
 //!
-//! A request stays alive until the pull's deadline. If its node is silent and its sealed rows have
-//! other copies, *hedges* ask these beside it, and whichever side is complete first settles it.
+//! A request stays alive until the pull's deadline. If it is late and other copies may answer,
+//! *hedges* ask these beside it, and whichever side is complete first settles it. If it fails, the
+//! next copies are asked in its place. An attempt asks the copies of a shard in the order of its map.
 
 use std::ops::Range;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Buf;
+use mneme_host::sync::lock;
 use mneme_proto::frame::Missing;
+use mneme_proto::refusal::Refusal;
 
 use super::plan::FramePlan;
 use super::scatter::{Failed, head_bytes, scatter};
 use super::stages::{Pull, permanent};
 use crate::error::NodeFault;
 use crate::limits::{
-    COALESCED_FRAME_KEYS, COPY_SILENT_AFTER, HEDGES_AWAITED_MAX, PULL_REVIEWED_EVERY,
-    TCP_FRAME_ROWS_BYTES,
+    COALESCED_FRAME_KEYS, COPY_SILENT_AFTER, HEDGES_AWAITED_MAX, LATE_AFTER_MIN,
+    LATE_AFTER_UNKNOWN, PULL_REVIEWED_EVERY, STRIKES_TO_AVOID, TCP_FRAME_ROWS_BYTES,
 };
 use crate::maps::fail_over::REROUTED;
 use crate::paths::frames::links::NodeLink;
 use crate::paths::frames::message::{Exchanged, Pulls, Reply};
-use crate::retry::Retry;
-use crate::router::Router;
+use crate::retry::{Retry, wants_new_map};
+use crate::router::{Avoided, Router};
+
+/// When the request of a frame was sent, and the size of the rows of all its frames.
+#[derive(Clone, Copy)]
+pub(super) struct Sent {
+    pub(super) at: Instant,
+    pub(super) bytes: u64,
+}
 
 impl Pull<'_> {
-    /// Begins an attempt, and returns the indices of its frames.
-    pub(super) fn begin_frames(&mut self) -> Range<usize> {
+    /// Begins an attempt.
+    pub(super) fn begin_frames(&mut self) {
         let row_bytes = self.args.out.row_bytes;
         let bytes_max = mneme_host::limit!(TCP_FRAME_ROWS_BYTES);
         // Over TCP, smaller frames overlap the work of both ends. But cutting a frame only in two
@@ -43,7 +54,7 @@ impl Pull<'_> {
             self.plan.cut(keys.div_ceil(frames));
         }
         self.unsettled = self.plan.cuts.len();
-        0..self.unsettled
+        self.queued = 0;
     }
 
     pub(super) fn encode(&self, frame: usize, pulls: &mut Pulls) {
@@ -62,6 +73,7 @@ impl Pull<'_> {
         pulls.rows += cut.keys.len() as u64;
         pulls.bytes += (cut.keys.len() * args.out.row_bytes) as u64;
         pulls.reads_disk |= router.is_on_disk;
+        pulls.needs_node |= !self.has_others(frame);
     }
 
     /// Whether other callers may share its frames. It must not make them wait, here or at the node.
@@ -80,7 +92,8 @@ impl Pull<'_> {
         let mut dead = router.nodes.iter().filter(|node| node.dead);
         let listed = dead.find(|node| node.is_process_of(&to.route));
         listed.is_some_and(|node| {
-            router.is_dead(node) || self.args.is_partial && !to.probes.watch(&to.quic)
+            self.args.options.routes(router).is_dead(node)
+                || self.args.is_partial && !to.probes.watch(&to.quic)
         })
     }
 
@@ -117,13 +130,15 @@ impl Pull<'_> {
             Reply::Unanswered => unreachable!("the call sends such a pull again"),
         };
         match scattered {
-            Ok(refused) if refused.is_empty() || cut.hedge_of.is_none() => {
+            Ok(refused) => {
                 for group in refused {
-                    self.fail_keys(frame, group.keys, NodeFault::Refused(group.refusal));
+                    if self.unsettled > 0 {
+                        self.fail_keys(frame, group.keys, NodeFault::Refused(group.refusal));
+                    }
                 }
                 self.settle(frame);
             }
-            Ok(mut refused) => self.fail(frame, NodeFault::Refused(refused.remove(0).refusal)),
+
             Err(error) => {
                 let node = &self.router.nodes[cut.node as usize].name;
                 tracing::warn!(%node, %error, "a pull was answered with something else");
@@ -132,36 +147,86 @@ impl Pull<'_> {
         }
     }
 
-    /// Fails all keys of a wanted frame. If it is a hedge, the first request goes on.
+    /// Fails all keys of a wanted frame.
     #[cold]
     pub(super) fn fail(&mut self, frame: usize, why: NodeFault) {
-        let cut = &self.plan.cuts[frame];
-        if cut.hedge_of.is_some() {
-            self.avoid(cut.node, &why);
-            self.plan.cuts[frame].is_settled = true;
-            return;
-        }
-        self.fail_keys(frame, cut.keys.clone(), why);
+        self.fail_keys(frame, self.plan.cuts[frame].keys.clone(), why);
         self.settle(frame);
     }
 
-    /// Routes later reads of sealed rows away from a node, unless it is only busy.
-    pub(super) fn avoid(&self, node: u32, why: &NodeFault) {
+    /// Asks the next copies for some keys of a frame, and fails those that have none. A node that is
+    /// only busy keeps its reads.
+    fn fail_keys(&mut self, frame: usize, keys: Range<usize>, why: NodeFault) {
+        let cut = FramePlan {
+            keys,
+            ..self.plan.cuts[frame].clone()
+        };
+        let is_final = permanent(&why).is_some();
+        let is_gone = matches!(why, NodeFault::Refused(Refusal::GenerationGone { .. }));
         let is_busy = why.throttled().is_some() || why.is_deadline();
-        if let Some(route) = self.router.nodes.get(node as usize).filter(|_| !is_busy) {
-            self.args.puller.map.avoid(route, why);
+        let goes_on = self.routes().reads_any_copy() && !(is_final || is_gone || is_busy);
+        if let Some(route) = self.router.nodes.get(cut.node as usize).filter(|_| goes_on) {
+            let map = &self.args.puller.map;
+            map.avoid(route, &why);
+            if wants_new_map(&why) {
+                map.refresh_soon(&self.router);
+            }
+        }
+        let positions = match goes_on {
+            true => self.ask_next_copies(&cut, cut.hedge_of),
+            false => self.plan.positions[cut.keys].to_vec(),
+        };
+        match cut.hedge_of {
+            _ if positions.is_empty() => {}
+            // These keys are never served by a hedge, so the first request has to go on.
+            Some(first) => self.plan.cuts[first].hedges += 1,
+            None => {
+                self.failed.push(Failed {
+                    node: cut.node,
+                    positions,
+                    why,
+                });
+                if is_final {
+                    self.unsettled = 0;
+                }
+            }
         }
     }
 
-    fn fail_keys(&mut self, frame: usize, keys: Range<usize>, why: NodeFault) {
-        if permanent(&why).is_some() {
-            self.unsettled = 0;
+    /// Adds a frame for each shard of `cut`, to its next copy. Returns the positions that have none.
+    fn ask_next_copies(&mut self, cut: &FramePlan, hedge_of: Option<usize>) -> Vec<u32> {
+        let mut left = Vec::new();
+        let groups = Vec::from_iter(cut.groups.clone().zip(self.plan.groups_of(cut)));
+        for (at, group) in groups.into_iter().filter(|(_, own)| !own.keys.is_empty()) {
+            let Some(&node) = self.routes().others(group.shard).get(cut.copy) else {
+                left.extend(&self.plan.positions[group.keys]);
+                continue;
+            };
+            match hedge_of {
+                Some(first) => self.plan.cuts[first].hedges += 1,
+                None => self.unsettled += 1,
+            }
+            self.plan.cuts.push(FramePlan {
+                node,
+                groups: at..at + 1,
+                keys: group.keys,
+                hedge_of,
+                copy: cut.copy + 1,
+                ..FramePlan::default()
+            });
         }
-        self.failed.push(Failed {
-            node: self.plan.cuts[frame].node,
-            positions: self.plan.positions[keys].to_vec(),
-            why,
-        });
+        left
+    }
+
+    /// Whether all shards of a frame have a further copy to ask.
+    fn has_others(&self, frame: usize) -> bool {
+        let cut = &self.plan.cuts[frame];
+        let routes = self.routes();
+        routes.reads_any_copy()
+            && self
+                .plan
+                .groups_of(cut)
+                .all(|group| routes.others(group.shard).len() > cut.copy)
     }
 
     fn settle(&mut self, frame: usize) {
@@ -177,82 +242,121 @@ impl Pull<'_> {
         }
     }
 
-    /// When the frames that are unanswered `now` are next reviewed.
-    pub(super) fn next_review(&self, now: Instant) -> Instant {
-        let pause = match self.router.reads_any_copy() {
-            true => PULL_REVIEWED_EVERY.min(self.args.within / 5),
-            false => PULL_REVIEWED_EVERY,
-        };
-        self.deadline.min(now + pause)
+    /// Records how long a request has taken, or has been waited for in vain. In an overload that
+    /// raises the time after which frames are hedged.
+    pub(super) fn record_latency(&self, sent: Sent, now: impl FnOnce() -> Instant) {
+        if self.routes().reads_any_copy() {
+            self.args
+                .puller
+                .latencies
+                .record(sent.bytes, now() - sent.at);
+        }
     }
 
-    /// Reviews a wanted frame whose node has been `silent` for some time. It may add hedges.
-    pub(super) fn review(&mut self, frame: usize, to: &NodeLink, silent: Duration, now: Instant) {
+    /// After how long a request for this many bytes is late, if other copies may answer.
+    pub(super) fn late_after(&self, bytes: u64) -> Option<Duration> {
+        self.routes().reads_any_copy().then(|| {
+            let third = self.args.within / 3;
+            let seen = self.args.puller.latencies.late_after(bytes);
+            seen.unwrap_or(third.min(LATE_AFTER_UNKNOWN))
+                .max(third.min(LATE_AFTER_MIN))
+        })
+    }
+
+    /// When a frame that is unanswered `now` is next reviewed.
+    pub(super) fn next_review(&self, sent: Sent, now: Instant) -> Instant {
+        let pause = self.late_after(sent.bytes).map(|late| {
+            late.checked_sub(now - sent.at)
+                .filter(|left| !left.is_zero())
+                .unwrap_or(late)
+        });
+        self.deadline
+            .min(now + pause.unwrap_or(Duration::MAX).min(PULL_REVIEWED_EVERY))
+    }
+
+    /// Reviews a wanted frame whose node has been `silent` for some time. It may add frames.
+    pub(super) fn review(
+        &mut self,
+        frame: usize,
+        to: &NodeLink,
+        sent: Sent,
+        silent: Duration,
+        now: Instant,
+    ) {
         let current = self.args.puller.map.router();
+        let current = self.args.options.routes(&current);
         let cut = &self.plan.cuts[frame];
         let shards = || self.plan.groups_of(cut).map(|group| group.shard);
-        let has_other = |shard| current.has_spare(shard) || !current.routes_to(shard, &to.route);
-        let patience = COPY_SILENT_AFTER.min(self.args.within / 3);
+        // Disk reads may be slow, so a node that answers probes is not silent. If its disk hangs, it
+        // refuses the read itself.
+        if self.router.is_on_disk && self.router.is_replicated && silent >= COPY_SILENT_AFTER {
+            to.probes.watch(&to.quic);
+        }
+        // The keys that can be served elsewhere must get their turn in time.
+        let holds_others_up = self.args.is_partial
+            && cut.hedges == 0
+            && silent >= COPY_SILENT_AFTER.min(self.args.within / 3);
         let why = if now >= self.deadline {
+            self.record_latency(sent, || now);
+            // The deadline is over for the other copies too.
+            self.plan.cuts[frame].copy = usize::MAX;
             to.quic.why_late(silent)
         } else if shards().any(|shard| current.has_left(shard, &to.route)) {
             NodeFault::Lost(REROUTED.into())
-        } else if self.args.is_partial && self.skips(&current, to) {
+        } else if self.args.is_partial && self.skips(current, to) {
             NodeFault::Dead
-        } else if cut.hedges > 0 && silent > HEDGES_AWAITED_MAX {
-            NodeFault::Lost("it is silent".into())
-        } else if silent < patience || cut.hedges > 0 {
-            return;
-        } else if self.router.reads_any_copy()
-            && (shards().all(has_other) || self.args.is_partial && shards().any(has_other))
+        } else if cut.hedges + cut.copy > 0 && silent > HEDGES_AWAITED_MAX
+            || holds_others_up
+                && !self.has_others(frame)
+                && shards().any(|shard| self.routes().others(shard).len() > cut.copy)
         {
-            // Disk reads may be slow, so wait on if the node answers probes. If its disk hangs, the
-            // node refuses the read itself.
-            if self.router.is_on_disk {
-                to.probes.watch(&to.quic);
-            }
-            if self.router.is_on_disk && silent < 2 * patience || self.hedge(frame, to) {
-                return;
-            }
             NodeFault::Lost("it is silent".into())
-        } else if self.args.is_partial
+        } else if holds_others_up
             && silent >= COPY_SILENT_AFTER
             && self.attempt == 1
             && self.patience() != Retry::Never
         {
-            // The keys that have failed at other nodes must get their retry in time.
             NodeFault::Deadline("the answer")
         } else {
-            return;
+            return self.hedge_if_late(frame, to, sent, silent, now);
         };
         self.fail(frame, why);
     }
 
-    /// Avoids the silent node of a frame, and asks other copies. Returns false if they cannot stand
-    /// in for the whole frame. No budget is needed, because later pulls do not go to that node.
-    fn hedge(&mut self, frame: usize, to: &NodeLink) -> bool {
-        let map = &self.args.puller.map;
-        map.avoid(&to.route, &NodeFault::Lost("it is silent".into()));
-        let fresh = map.router();
-        let cut = self.plan.cuts[frame].clone();
-        let hedges = cut.groups.clone().zip(self.plan.groups_of(&cut));
-        let hedges = hedges.map(|(at, group)| {
-            let other = (fresh.node(group.shard)).filter(|own| !own.is_process_of(&to.route))?;
-            let node = (self.router.nodes.iter()).position(|own| own.is_process_of(other))?;
-            Some(FramePlan {
-                node: node as u32,
-                groups: at..at + 1,
-                keys: group.keys,
-                hedge_of: Some(frame),
-                ..FramePlan::default()
-            })
-        });
-        let hedges: Option<Vec<_>> = hedges.collect();
-        let Some(hedges) = hedges.filter(|_| fresh.generation == self.router.generation) else {
-            return false;
+    /// Counts a strike against the node of a late frame, and asks other copies if the budget allows.
+    fn hedge_if_late(
+        &mut self,
+        frame: usize,
+        to: &NodeLink,
+        sent: Sent,
+        silent: Duration,
+        now: Instant,
+    ) {
+        let Some(late) = self
+            .late_after(sent.bytes)
+            .filter(|late| sent.at + *late <= now)
+        else {
+            return;
         };
-        self.plan.cuts[frame].hedges = hedges.len();
-        self.plan.cuts.extend(hedges);
-        true
+        let cut = self.plan.cuts[frame].clone();
+        if cut.hedges > 0 {
+            return;
+        }
+        let puller = self.args.puller;
+        let answers = to.quic.answers.load(Ordering::Relaxed);
+        let strikes = lock(&to.strikes).add(now, late, answers);
+        if let Some(relapses) = strikes.checked_sub(STRIKES_TO_AVOID) {
+            puller.map.avoid_as(&to.route, Avoided::Late, relapses);
+        }
+        // No budget is needed if the node has stopped, or if later pulls go elsewhere anyway.
+        let has_stopped = silent >= late * STRIKES_TO_AVOID;
+        let current = puller.map.router();
+        let current = self.args.options.routes(&current);
+        let has_moved = cut.copy == 0
+            && (self.plan.groups_of(&cut)).all(|own| !current.routes_to(own.shard, &to.route));
+        if self.has_others(frame) && (has_stopped || has_moved || puller.cluster.hedges.spend(now))
+        {
+            self.ask_next_copies(&cut, Some(frame));
+        }
     }
 }

@@ -27,6 +27,7 @@ mod waits;
 pub(crate) mod widen;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use mneme_proto::frame::{Missing, Status};
@@ -36,6 +37,7 @@ use rustc_hash::FxHashSet;
 
 use crate::cluster::ClusterLinks;
 use crate::error::{ClientError, UnavailableKeys};
+use crate::lateness::Latencies;
 use crate::maps::CachedMap;
 use crate::options::Out;
 use crate::paths::remote::RemoteTable;
@@ -57,6 +59,9 @@ pub(crate) struct Puller {
     pub(crate) read_in_place: ReadCounts,
     pub(crate) read_by_rdma: ReadCounts,
     row_cache: TableCache,
+    latencies: Latencies,
+    /// Whether a pull has waited for shards to be mapped.
+    has_awaited_attach: AtomicBool,
 }
 
 /// One table's part of a call.
@@ -87,6 +92,8 @@ impl Puller {
             read_in_place: ReadCounts::new(),
             read_by_rdma: ReadCounts::new(),
             row_cache: TableCache::new(&map.cluster.row_caches),
+            latencies: Latencies::default(),
+            has_awaited_attach: false.into(),
         }
     }
 }

@@ -41,7 +41,8 @@ struct ReadableNode<'a> {
 
 impl Puller {
     /// The table's shards, if this pull may READ any. It may not if it needs optimizer state, which
-    /// is private to the node, or may create rows, which only a node can authorise.
+    /// is private to the node, or may create rows, which only a node can authorise. A pull of mutable
+    /// rows with `max_staleness` must not wait for a primary's card.
     pub(super) fn remote_shards(
         &self,
         router: &Arc<Router>,
@@ -50,6 +51,7 @@ impl Puller {
         let links = &self.cluster.nodes;
         let config = &self.cluster.config;
         if !RemoteTable::is_readable(router, config)
+            || options.max_staleness_ms.is_some() && router.any_copy.is_some()
             || options.with_state
             || options.missing == Missing::Init
         {

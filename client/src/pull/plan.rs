@@ -4,6 +4,7 @@
 //! allocates nothing per row. A position is an index into the caller's keys.
 
 use std::cell::RefCell;
+use std::num::NonZeroU16;
 use std::ops::{Deref, DerefMut, Range};
 
 use mneme_net::rdma::Read;
@@ -22,11 +23,19 @@ use crate::router::{OutOfRange, Router};
 pub(crate) struct FrameOptions {
     pub(crate) missing: Missing,
     pub(crate) with_state: bool,
+    pub(crate) max_staleness_ms: Option<NonZeroU16>,
     /// The path that the frames take.
     pub(crate) path: PathChoice,
 }
 
 impl FrameOptions {
+    /// The routes that frames with these options take by the map of `router`.
+    #[inline]
+    pub(crate) fn routes(self, router: &Router) -> &Router {
+        let any_copy = self.max_staleness_ms.and(router.any_copy.as_deref());
+        any_copy.unwrap_or(router)
+    }
+
     /// Bytes of a row as answered: a sealed table has no optimizer state.
     pub(crate) fn row_bytes(self, router: &Router) -> usize {
         let state = if self.with_state && router.state != TableState::Sealed {
@@ -60,6 +69,8 @@ pub(crate) struct FramePlan {
     pub(crate) hedge_of: Option<usize>,
     /// The number of its own hedges that are not served yet.
     pub(crate) hedges: usize,
+    /// How many other copies were asked for its keys before.
+    pub(crate) copy: usize,
 }
 
 /// A pull's keys in frame order.
@@ -262,7 +273,7 @@ impl Plan {
         let keys = cut.keys.len();
         let bytes = size_of::<PullHeader>() + groups * size_of::<PullGroup>() + keys * 8;
         body.reserve(bytes);
-        let header = PullHeader {
+        let mut header = PullHeader {
             table: router.table.0.into(),
             generation: router.generation.0.into(),
             groups: (groups as u32).into(),
@@ -272,6 +283,12 @@ impl Plan {
                 + u8::from(with_slots) * PULL_WITH_SLOTS,
             reserved: PullHeader::revision_bytes(router.named_revision()),
         };
+        if let Some(bound_ms) = options
+            .max_staleness_ms
+            .filter(|_| router.generation.0 == 0)
+        {
+            header.set_max_staleness(bound_ms.get());
+        }
         body.extend_from_slice(header.as_bytes());
         for group in self.groups_of(cut) {
             let group = PullGroup {

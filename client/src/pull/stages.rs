@@ -8,6 +8,7 @@
 //! ```
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use mneme_proto::frame::{Missing, Status};
@@ -19,7 +20,7 @@ use super::scatter::{Failed, fill_duplicates_but, named};
 use super::{Outcome, PullArgs, check_missing};
 use crate::clock::now_ns;
 use crate::error::{ClientError, NodeFault, Unavailable, UnavailableKeys};
-use crate::limits::{CALL_KEYS_MAX, COPY_SILENT_AFTER, READS_MAX, RENEWAL_WITHIN};
+use crate::limits::{CALL_KEYS_MAX, LATE_AFTER_UNKNOWN, READS_MAX, RENEWAL_WITHIN};
 use crate::paths::remote::RemoteShards;
 use crate::paths::remote::hints::SlotHints;
 use crate::retry::{Backoff, Retry, fault_to_report};
@@ -42,6 +43,8 @@ pub(super) struct Pull<'a> {
     /// The frames of this attempt, how many of them are not settled, and the keys that have failed.
     pub(super) plan: PooledPlan,
     pub(super) unsettled: usize,
+    /// How many of the frames the call has taken over.
+    pub(super) queued: usize,
     pub(super) failed: Vec<Failed>,
     pub(super) backoff: Backoff,
     /// The faults of the attempt before, by node.
@@ -88,7 +91,9 @@ impl<'a> Pull<'a> {
     pub(super) fn new(mut args: PullArgs<'a>, now: Instant) -> Self {
         let (router, pending) = args.read.take().unzip();
         let router = router.unwrap_or_else(|| args.puller.map.router());
-        args.puller.map.measure_distances(&router);
+        args.puller
+            .map
+            .measure_distances(args.options.routes(&router));
         args.puller.cluster.budget.earn();
         Self {
             deadline: now + args.within,
@@ -101,12 +106,18 @@ impl<'a> Pull<'a> {
             attempt: 0,
             plan: PooledPlan::take(),
             unsettled: 0,
+            queued: 0,
             failed: Vec::new(),
             backoff: Backoff::default(),
             causes: Vec::new(),
             was_withdrawn: false,
             was_out_of_range: false,
         }
+    }
+
+    /// The routes of its frames.
+    pub(super) fn routes(&self) -> &Router {
+        self.args.options.routes(&self.router)
     }
 
     pub(super) fn step(&mut self, now: Instant) -> Step {
@@ -146,7 +157,7 @@ impl<'a> Pull<'a> {
                 Stage::Frames => {
                     let PullArgs { keys, out, .. } = &self.args;
                     let planned = (self.plan).group(
-                        &self.router,
+                        self.args.options.routes(&self.router),
                         keys,
                         self.pending.as_deref(),
                         out.row_bytes,
@@ -201,7 +212,14 @@ impl<'a> Pull<'a> {
         if !(may_map && is_first && self.args.may_read_in_place()) {
             return None;
         }
-        let until = self.args.begin_attach(&self.router, self.set_up_until(now));
+        let mut until = self.args.begin_attach(&self.router, self.set_up_until(now));
+        // Later attaches of a replicated table follow faults, and their nodes may never answer.
+        let has_waited = &self.args.puller.has_awaited_attach;
+        if until.is_some() && self.router.is_replicated && has_waited.swap(true, Ordering::Relaxed)
+        {
+            drop(self.args.attach(&self.router));
+            until = None;
+        }
         if until.is_some() || self.pending.is_none() {
             self.pending = None;
             self.stage = Stage::InPlace(0);
@@ -218,7 +236,8 @@ impl<'a> Pull<'a> {
         }
         let mapped = self.args.puller.mapped.of(&self.router)?;
         let until = self.set_up_until(now).min(now + RENEWAL_WITHIN);
-        (reads + 1 < READS_MAX && mapped.awaits_lease(now_ns())).then(|| {
+        let waits = reads + 1 < READS_MAX && !self.routes().reads_any_copy();
+        (waits && mapped.awaits_lease(now_ns())).then(|| {
             self.stage = Stage::InPlace(reads + 1);
             Wait::Lease(until)
         })
@@ -227,9 +246,9 @@ impl<'a> Pull<'a> {
     /// Until when the pull waits to read in place. That leaves time for frames and hedges.
     fn set_up_until(&self, now: Instant) -> Instant {
         let half = self.deadline.saturating_duration_since(now) / 2;
-        match self.router.reads_any_copy() {
+        match self.routes().reads_any_copy() {
             _ if self.args.is_partial && self.router.nodes.iter().any(|node| node.dead) => now,
-            true => now + half.min(COPY_SILENT_AFTER),
+            true => now + half.min(LATE_AFTER_UNKNOWN),
             false => now + half,
         }
     }
@@ -309,7 +328,7 @@ impl<'a> Pull<'a> {
 
     /// How long the keys that have failed are retried.
     pub(super) fn patience(&self) -> Retry {
-        let router = &self.router;
+        let router = self.routes();
         let retries = self.failed.iter().map(|failed| {
             let is_dead = (router.nodes.get(failed.node as usize)).is_some_and(|node| node.dead);
             let has_spare = router.has_spare_for(failed.node);
@@ -338,7 +357,7 @@ impl<'a> Pull<'a> {
             let positions = failed.into_iter().flat_map(|failed| failed.positions);
             self.pending.insert(positions.collect()).sort_unstable();
         }
-        if self.router.is_replicated && fresh.epochs != self.router.epochs {
+        if fresh.epochs != self.router.epochs {
             self.backoff = Backoff::after_fail_over();
         }
         self.router = fresh;

@@ -89,9 +89,7 @@ impl Pull<'_> {
             }
             return Ok(at < deadline);
         }
-        if self.tries_other_copies() {
-            return Ok(true);
-        }
+
         let pause = |is_paid| self.backoff.pause(is_paid, mneme_host::random());
         let mut at = retry_at(now, pause(true), deadline);
         if at < deadline && !budget.spend(now) {
@@ -101,22 +99,8 @@ impl Pull<'_> {
         if at < deadline && !failed.iter().all(|failed| failed.why.is_deadline()) {
             map.after_faults(router, faults, halfway(deadline)).await?;
         }
-        let has_failed_over = |now: &Router| now.is_replicated && now.epochs != router.epochs;
+        let has_failed_over = |now: &Router| now.epochs != router.epochs;
         let _ = timeout_at(at.into(), map.until(has_failed_over)).await;
         Ok(true)
-    }
-
-    /// Routes reads of a replicated sealed table away from the nodes that have failed. Returns
-    /// whether any of their shards now goes to a healthy replica, so that the retry need not wait.
-    fn tries_other_copies(&self) -> bool {
-        let Self { router, failed, .. } = self;
-        failed.iter().for_each(|own| self.avoid(own.node, &own.why));
-        let fresh = self.args.puller.map.router();
-        let has_moved = |shard| {
-            router.has_spare(shard)
-                && failed.iter().any(|own| own.node == router.node_of(shard))
-                && (router.node(shard)).is_some_and(|route| !fresh.routes_to(shard, route))
-        };
-        router.reads_any_copy() && (0..router.shards()).any(has_moved)
     }
 }

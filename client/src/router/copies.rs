@@ -1,11 +1,12 @@
 //! Chooses the copy that each shard is routed to.
 //!
-//! A mutable shard is routed to its primary. A sealed one is routed to a copy that works, on this
+//! A mutable shard is routed to its primary. A sealed one, or one that is read with
+//! `max_staleness`, is routed to a copy that works, on this
 //! host if there is one, and else to a near one. Until distances are measured, those in the failure
 //! domain of this host count as near. Among equal copies a hash decides, which spreads the shards
 //! of one client and the clients of one shard, and moves no other shard when a node fails.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mneme_proto::ids::{Incarnation, NodeId};
@@ -15,22 +16,34 @@ use mneme_proto::mix64::mix64;
 use super::{NO_NODE, ShardRoute};
 use crate::limits::DISTANCE_EQUAL_FACTOR;
 
-/// What one client knows about the sealed copies that it could read.
+/// What one client knows about the copies that it could read.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Preference {
     /// The boot id of the client's host.
     pub(crate) host: Option<String>,
     /// A random number that makes clients choose differently.
     pub(crate) salt: u64,
-    /// The processes that have failed a read and have not answered since.
-    pub(crate) avoided: Vec<(NodeId, Incarnation)>,
+    /// The processes that reads have left, until they answer probes in time.
+    pub(crate) avoided: BTreeMap<(NodeId, Incarnation), Avoided>,
+    /// Whether a handle has `max_staleness`, so that mutable shards need routes to any copy too.
+    pub(crate) has_staleness: bool,
+    /// The processes of earlier releases, which answer for mutable rows only as primaries.
+    pub(crate) primaries_only: BTreeSet<(NodeId, Incarnation)>,
     /// The round-trip times of the nodes that were measured. Rows that are read in place have 0.
     pub(crate) distances: BTreeMap<NodeId, Duration>,
 }
 
+/// Why reads avoid a node. If they avoid all copies of a shard, they prefer them in this order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Avoided {
+    Late,
+    Refusing,
+    Silent,
+}
+
 impl Preference {
-    fn avoids(&self, node: &NodeEntry) -> bool {
-        self.avoided.contains(&(node.node, node.incarnation))
+    fn avoids(&self, node: &NodeEntry) -> Option<Avoided> {
+        self.avoided.get(&(node.node, node.incarnation)).copied()
     }
 
     fn is_on_host(&self, node: &NodeEntry) -> bool {
@@ -38,13 +51,13 @@ impl Preference {
         offers.any(|offer| Some(&offer.locator) == self.host.as_ref())
     }
 
-    /// The copy from which the sealed shard `index` is read. `domain` is that of this host.
-    fn choose<'m>(
+    /// The copies from which the shard `index` is read, the best first. `domain` is that of this host.
+    fn rank<'m>(
         &self,
         map: &'m TableMap,
         index: u64,
         domain: Option<&str>,
-    ) -> Option<&'m ReplicaEntry> {
+    ) -> Vec<&'m ReplicaEntry> {
         let node_of = |copy: &ReplicaEntry| &map.nodes[copy.node as usize];
         let faults = |copy: &ReplicaEntry| {
             let node = node_of(copy);
@@ -55,32 +68,44 @@ impl Preference {
                 copy.region.is_none(),
             )
         };
-        let copies = map.shards[index as usize].replicas.iter();
-        let fewest = copies.clone().map(faults).min()?;
-        let usable = copies.filter(|copy| faults(copy) == fewest);
+        let shard = &map.shards[index as usize];
+        let mut copies = Vec::from_iter(shard.replicas.iter().filter(|copy| {
+            let process = (node_of(copy).node, node_of(copy).incarnation);
+            map.generation.0 != 0
+                || shard.primary() == Some(copy)
+                || !self.primaries_only.contains(&process)
+        }));
+        let fewest = copies.iter().copied().map(faults).min();
+        let usable = copies
+            .iter()
+            .copied()
+            .filter(|copy| Some(faults(copy)) == fewest);
         let distance = |copy: &ReplicaEntry| self.distances.get(&node_of(copy).node).copied();
-        let nearest = usable.clone().filter_map(distance).min();
-        usable.min_by_key(|copy| {
+        let nearest = usable.filter_map(distance).min();
+        copies.sort_by_key(|copy| {
             let node = node_of(copy);
             let is_far = match distance(copy).zip(nearest) {
                 Some((own, nearest)) => own > nearest * DISTANCE_EQUAL_FACTOR,
                 None => domain.is_some_and(|domain| domain != node.domain),
             };
             let draw = mix64(mix64(self.salt ^ index) ^ node.node.0);
-            (!self.is_on_host(node), is_far, draw)
-        })
+            (faults(copy), !self.is_on_host(node), is_far, draw)
+        });
+        copies
     }
 }
 
-/// The route of each shard.
-pub(super) fn routes(map: &TableMap, preference: &Preference) -> Vec<ShardRoute> {
-    let reads_any = map.options.is_replicated() && map.generation.0 != 0;
+/// The route of each shard. `any_copy` says whether reads need no primary.
+pub(super) fn routes(map: &TableMap, preference: &Preference, any_copy: bool) -> Vec<ShardRoute> {
+    let reads_any = map.options.is_replicated() && any_copy;
     let on_host = map.nodes.iter().find(|node| preference.is_on_host(node));
     let domain = on_host.map(|node| node.domain.as_str());
     let route = |(shard, index): (&ShardEntry, u64)| {
         let node_of = |copy: &ReplicaEntry| &map.nodes[copy.node as usize];
+        let ranked = reads_any.then(|| preference.rank(map, index, domain));
+        let mut ranked = ranked.into_iter().flatten();
         let chosen = match reads_any {
-            true => preference.choose(map, index, domain),
+            true => ranked.next(),
             // If no copy can be promoted, errors name a node that has to come back.
             false if map.live_copies(shard).next().is_none() => {
                 shard.replicas.iter().min_by_key(|copy| copy.lost)
@@ -88,10 +113,15 @@ pub(super) fn routes(map: &TableMap, preference: &Preference) -> Vec<ShardRoute>
             false => shard.primary(),
         };
         let node = chosen.map_or(NO_NODE, |copy| copy.node);
-        let is_spare = |copy: &ReplicaEntry| copy.node != node && !preference.avoids(node_of(copy));
+        let is_spare = |copy: &ReplicaEntry| {
+            copy.node != node
+                && (!reads_any || preference.avoids(node_of(copy)) <= Some(Avoided::Late))
+        };
+        let others = ranked.filter(|copy| !copy.lost && !node_of(copy).dead);
         ShardRoute {
             node,
             epoch: shard.epoch.0,
+            others: others.map(|copy| copy.node).collect(),
             has_spare: map.live_copies(shard).any(is_spare),
         }
     };
@@ -114,7 +144,10 @@ mod tests {
     }
 
     fn nodes(map: &TableMap, preference: &Preference) -> Vec<u32> {
-        routes(map, preference).iter().map(|r| r.node).collect()
+        routes(map, preference, map.generation.0 != 0)
+            .iter()
+            .map(|r| r.node)
+            .collect()
     }
 
     #[test]
@@ -129,12 +162,21 @@ mod tests {
             ..Preference::default()
         };
         assert_ne!(nodes(&map, &other), before);
-        preference.avoided = vec![(map.nodes[0].node, map.nodes[0].incarnation)];
+        preference.avoided = [(
+            (map.nodes[0].node, map.nodes[0].incarnation),
+            Avoided::Silent,
+        )]
+        .into();
         for (before, after) in before.into_iter().zip(nodes(&map, &preference)) {
             assert!(after != 0 && (before == 0 || after == before));
         }
         // Shard 0 is on nodes 0 and 1, shard 1 on nodes 1 and 2.
-        let routes = routes(&map, &preference);
+        let routes = routes(&map, &preference, true);
+        assert_eq!(
+            *routes[0].others,
+            [0],
+            "an avoided copy is still the last resort"
+        );
         assert!(!routes[0].has_spare && routes[1].has_spare);
     }
 
@@ -165,7 +207,11 @@ mod tests {
         for (before, after) in spread.into_iter().zip(nodes(&map, &preference)) {
             assert!(after != 2 && (before == 2 || after == before));
         }
-        preference.avoided = vec![(map.nodes[1].node, map.nodes[1].incarnation)];
+        preference.avoided = [(
+            (map.nodes[1].node, map.nodes[1].incarnation),
+            Avoided::Silent,
+        )]
+        .into();
         assert_eq!(nodes(&map, &preference)[..3], [0, 2, 0]);
     }
 
@@ -188,6 +234,20 @@ mod tests {
         }
         map.nodes[1].dead = true;
         assert!(!nodes(&map, &here).contains(&1));
+    }
+
+    #[test]
+    fn a_bound_of_staleness_reaches_backups_unless_their_release_is_older() {
+        let map = replicated_map(spec(TableKind::Hashed, 1, 1), 3, 2);
+        let process = |at: usize| (map.nodes[at].node, map.nodes[at].incarnation);
+        let mut preference = Preference {
+            avoided: [(process(0), Avoided::Silent), (process(1), Avoided::Late)].into(),
+            ..Preference::default()
+        };
+        assert_eq!(routes(&map, &preference, true)[0].node, 1);
+        preference.primaries_only = [process(0), process(1)].into();
+        let route = &routes(&map, &preference, true)[0];
+        assert_eq!((route.node, route.others.len()), (0, 0));
     }
 
     /// I-3: a backup is never asked in place of a primary.

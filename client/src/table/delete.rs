@@ -69,7 +69,7 @@ impl Table {
             ..Extras::default()
         };
         let mode = PushMode::Delete;
-        let own = &self.0;
+        let own = &self.shared;
         let prepared = Push {
             merged: merge(&own.map.router(), mode, keys, Values::None, extras)?,
             mode,

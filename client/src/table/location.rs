@@ -93,10 +93,10 @@ impl Table {
         node: &NodeLink,
     ) -> Vec<PathReport> {
         let bytes = u64::from(router.spec.row_bytes());
-        let mapped = self.0.puller.mapped.of(router);
+        let mapped = self.shared.puller.mapped.of(router);
         let reads = mapped.is_some_and(|mapped| mapped.has(shard) && mapped.is_open());
         let forced = self.cluster().config.path;
-        let attached = self.0.puller.remote.attached(router, shard);
+        let attached = self.shared.puller.remote.attached(router, shard);
         let windows = attached
             .as_ref()
             .and_then(|attached| attached.rails[0].get(&shard));

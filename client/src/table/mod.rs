@@ -17,17 +17,21 @@ pub(crate) mod scrub;
 pub(crate) mod strings;
 pub(crate) mod verify;
 
+use std::num::NonZeroU16;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use mneme_proto::frame::{Assigned, PushMode, Status};
+use mneme_proto::frame::{Assigned, Missing, PushMode, Status};
 use mneme_proto::ids::{Revision, TableGeneration, TableId};
 use mneme_proto::map::{TableMap, TableState};
+use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableSpec;
 use tracing::{Instrument, Span};
 use zerocopy::IntoBytes;
 
+#[cfg(doc)]
+use crate::NodeFault;
 use crate::cluster::ClusterLinks;
 use crate::error::{ClientError, PushFailure};
 use crate::maps::CachedMap;
@@ -39,55 +43,100 @@ use crate::pull::widen::Widening;
 use crate::pull::{Outcome, PullArgs};
 use crate::push::merge::{Extras, merge};
 use crate::push::{NotPushed, Push, push, resume};
-use crate::settings::PushSettings;
-#[cfg(doc)]
-use crate::{NodeFault, Refusal};
+use crate::settings::{PushSettings, check_staleness};
 use open::TableShared;
 
 /// A handle to one table. Clones are cheap and share the cached map and the push sessions.
 #[derive(Debug, Clone)]
-pub struct Table(Arc<TableShared>);
+pub struct Table {
+    shared: Arc<TableShared>,
+    max_staleness_ms: Option<NonZeroU16>,
+}
 
 #[mneme_macros::blocking]
 impl Table {
-    pub(crate) fn new(shared: Arc<TableShared>) -> Self {
-        Self(shared)
+    pub(crate) fn new(shared: Arc<TableShared>, max_staleness: Option<Duration>) -> Self {
+        // The reader of a cache relies on the pieces that its node has just named.
+        let bound = max_staleness.filter(|_| !shared.map.router().is_cache);
+        let max_staleness_ms = bound.and_then(|bound| NonZeroU16::new(bound.as_millis() as u16));
+        if max_staleness_ms.is_some() {
+            shared.map.route_to_any_copy();
+        }
+        Self {
+            shared,
+            max_staleness_ms,
+        }
+    }
+
+    /// Returns a handle whose pulls of mutable rows any copy may answer, also during a fail-over or
+    /// a short outage of the catalogue. `None` or zero turns that off.
+    ///
+    /// Such a pull sees every push that was acknowledged more than `bound` before it began. It may
+    /// miss later ones, even those of this client, and return older rows than an earlier pull did.
+    /// Scans, and pulls that create rows or ask for optimizer state, ignore the bound.
+    ///
+    /// ```no_run
+    /// # fn serve(table: &mneme_client::Table) -> Result<(), mneme_client::ClientError> {
+    /// let serving = table.with_max_staleness(Some(std::time::Duration::from_secs(10)))?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Refusal::Schema`] unless the bound is within 1 and 30 seconds.
+    pub fn with_max_staleness(&self, bound: Option<Duration>) -> Result<Table, ClientError> {
+        let field = "max_staleness".into();
+        check_staleness(bound).map_err(|why| Refusal::Schema { field, why })?;
+        Ok(Self::new(self.shared.clone(), bound))
+    }
+
+    /// Returns a handle whose pulls see every acknowledged push, whatever the client's settings.
+    #[must_use]
+    pub fn without_staleness(&self) -> Table {
+        Self::new(self.shared.clone(), None)
+    }
+
+    /// The bound of [`Table::with_max_staleness`], or else that of the client's settings.
+    #[must_use]
+    pub fn max_staleness(&self) -> Option<Duration> {
+        self.max_staleness_ms
+            .map(|ms| Duration::from_millis(ms.get().into()))
     }
 
     /// The map that all handles to the table share.
     pub(crate) fn cached(&self) -> &Arc<CachedMap> {
-        &self.0.map
+        &self.shared.map
     }
 
     pub(crate) fn mapped(&self) -> &MappedTable {
-        &self.0.puller.mapped
+        &self.shared.puller.mapped
     }
 
     pub(crate) fn cluster(&self) -> &ClusterLinks {
-        &self.0.puller.cluster
+        &self.shared.puller.cluster
     }
 
     /// The table's spec, according to the cached map.
     #[must_use]
     pub fn spec(&self) -> Arc<TableSpec> {
-        self.0.map.router().spec.clone()
+        self.shared.map.router().spec.clone()
     }
 
     /// The table's name in errors.
     pub(crate) fn name(&self) -> String {
-        self.0.map.router().name.clone()
+        self.shared.map.router().name.clone()
     }
 
     /// The table's id.
     #[must_use]
     pub fn id(&self) -> TableId {
-        self.0.map.router().table
+        self.shared.map.router().table
     }
 
     /// The table's state, according to the cached map.
     #[must_use]
     pub fn state(&self) -> TableState {
-        self.0.map.router().state
+        self.shared.map.router().state
     }
 
     /// Whether the table is [padded](crate::TableOptions::padded), without copying the map. It is
@@ -96,13 +145,13 @@ impl Table {
     #[must_use]
     #[blocking(skip)]
     pub fn is_padded(&self) -> bool {
-        self.0.map.router().is_padded
+        self.shared.map.router().is_padded
     }
 
     /// The whole cached map.
     #[must_use]
     pub fn map(&self) -> TableMap {
-        self.0.map.router().map()
+        self.shared.map.router().map()
     }
 
     /// Returns the revision and generation of [`Table::map`] without copying the map. Language
@@ -110,14 +159,15 @@ impl Table {
     #[doc(hidden)]
     #[must_use]
     pub fn cached_version(&self) -> (Revision, TableGeneration) {
-        let router = self.0.map.router();
+        let router = self.shared.map.router();
         (router.revision, router.generation)
     }
 
     /// Bytes of one row in a pull with these options.
     #[must_use]
     pub fn pulled_row_bytes(&self, options: &PullOptions) -> usize {
-        self.frame_options(options).row_bytes(&self.0.map.router())
+        self.frame_options(options)
+            .row_bytes(&self.shared.map.router())
     }
 
     /// Pulls the rows of `keys` into `out`, in request order, and returns one status per key. A
@@ -131,7 +181,7 @@ impl Table {
     /// # Errors
     /// [`Refusal::Shape`] if the buffer has the wrong size. [`Refusal::RowOutOfRange`] if a row id
     /// is out of range. [`Refusal::MissingKeys`] if keys are missing and the options say
-    /// [`Missing::Error`](crate::Missing::Error). [`ClientError::Unavailable`] if nodes do not
+    /// [`Missing::Error`]. [`ClientError::Unavailable`] if nodes do not
     /// answer within the deadline. Other refusals of nodes are passed on. After an error, the
     /// contents of `out` are unspecified.
     #[blocking(same_body)]
@@ -194,7 +244,7 @@ impl Table {
         options: &PullOptions,
     ) -> PullArgs<'a> {
         PullArgs {
-            puller: &self.0.puller,
+            puller: &self.shared.puller,
             keys,
             out: Out {
                 rows,
@@ -261,13 +311,15 @@ impl Table {
         numbers: usize,
         options: &PullOptions,
     ) -> Result<Option<Widening>, ClientError> {
-        let router = self.0.map.router();
+        let router = self.shared.map.router();
         let row_bytes = self.frame_options(options).row_bytes(&router);
         Widening::of(&router.spec, row_bytes, keys, numbers)
     }
 
     fn frame_options(&self, options: &PullOptions) -> FrameOptions {
+        let needs_primary = options.with_state || options.missing == Missing::Init;
         FrameOptions {
+            max_staleness_ms: self.max_staleness_ms.filter(|_| !needs_primary),
             missing: options.missing,
             with_state: options.with_state,
             path: options.path.unwrap_or(self.cluster().config.path),
@@ -356,7 +408,7 @@ impl Table {
         deadline: Option<Duration>,
     ) -> Result<PushReport, ClientError> {
         let deadline = self.cluster().deadline(deadline);
-        resume(failure, Some(&self.0.map.router()), deadline).await
+        resume(failure, Some(&self.shared.map.router()), deadline).await
     }
 
     fn push_with<'a>(
@@ -369,7 +421,7 @@ impl Table {
     ) -> BoxFuture<'a, Result<PushReport, ClientError>> {
         Box::pin(async move {
             let deadline = self.cluster().deadline(options.deadline);
-            let merged = merge(&self.0.map.router(), mode, keys, values, extras)?;
+            let merged = merge(&self.shared.map.router(), mode, keys, values, extras)?;
             if merged.parts.is_empty() {
                 return Ok(PushReport::default());
             }
@@ -383,8 +435,8 @@ impl Table {
             let span =
                 tracing::debug_span!("push", table = self.spec().name, %mode, keys = keys.len());
             let pushing = push(
-                &self.0.all.pushers,
-                &self.0.pusher,
+                &self.shared.all.pushers,
+                &self.shared.pusher,
                 prepared,
                 deadline,
                 None,

@@ -94,7 +94,7 @@ impl Tables {
         if let Some(shared) = entry.upgrade() {
             drop(entry);
             shared.map.store(router).map_err(is_taken)?;
-            return Ok(Table::new(shared));
+            return Ok(Table::new(shared, self.cluster.max_staleness));
         }
         let pusher = (self.pushers.open(&self.cluster, router)).map_err(is_taken)?;
         let map = pusher.map.clone();
@@ -109,7 +109,7 @@ impl Tables {
         // A change may have been announced while this map was in flight.
         let announced = self.announced.load(Ordering::SeqCst);
         shared.map.follow(Revision(announced));
-        Ok(Table::new(shared))
+        Ok(Table::new(shared, self.cluster.max_staleness))
     }
 
     /// Opens the table of this map, and waits until its nodes serve it.

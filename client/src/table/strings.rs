@@ -90,7 +90,8 @@ impl Table {
             deadline: left(),
             ..*options
         };
-        let statuses = self.pull(keys, out, &plain()).await?;
+        let current = self.without_staleness();
+        let statuses = current.pull(keys, out, &plain()).await?;
         let absent = (0..ids.len()).filter(|at| statuses[*at] != Status::Found);
         let absent: Vec<&str> = absent.map(|at| ids[at].as_ref()).collect();
         if absent.is_empty() {
@@ -109,7 +110,7 @@ impl Table {
         };
         self.push_with(PushMode::Assign, &new_keys, Values::None, initial, &push)
             .await?;
-        self.pull(keys, out, &plain()).await
+        current.pull(keys, out, &plain()).await
     }
 
     /// [`Table::pull_f32`] from a table of [`KeyType::String`].

@@ -46,7 +46,8 @@ def connect(config: Union[str, os.PathLike[str], None] = None, **options: Any) -
     of sealed tables), `rdma` ("auto", "off" or a device), `rdma_hints`, `coalesce_us`,
     `busy_poll_us`, `segmentation_offload`, and `io_threads`: threads that carry the connections to
     nodes, where one core is too slow for all rows of a process.
-    `devices` lists where shared CXL pools are sought, if not on all DAX devices.
+    `devices` lists where shared CXL pools are sought, if not on all DAX devices. `max_staleness`
+    is that of all tables: see `Table.with_max_staleness`.
 
     Raises `ConfigError` for what cannot be used, by name; `UnavailableError` if no member of the
     catalogue answers.
@@ -61,7 +62,7 @@ def _configuration(config: Union[str, os.PathLike[str], None], options: Mapping[
 
 def _toml(name: str, value: Any) -> str:
     value = words.number(value)
-    if name in ("deadline", "connect_timeout") and isinstance(value, (int, float)):
+    if name in ("deadline", "connect_timeout", "max_staleness") and isinstance(value, (int, float)):
         return json.dumps(f"{round(value * 1e6)}us")
     if isinstance(value, os.PathLike):
         value = os.fspath(value)

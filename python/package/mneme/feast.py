@@ -177,6 +177,7 @@ def _config_file(config: Any) -> Optional[str]:
 
 
 def _write(table: Table, config: Any, view: Any, data: Sequence[Any]) -> None:
+    table = table._without_staleness()
     keys, digests, found = _pull(table, config, view, (entity for entity, *_ in data))
     known = _by_hash(view, {name for _, values, *_ in data for name in values})
     rows, changed = dict(zip(keys, found)), {}

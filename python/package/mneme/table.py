@@ -56,14 +56,22 @@ class Table(_mneme.Table):
     """
 
     _client: Client
+    _current: Optional[Table] = None
 
-    def __new__(cls, client: Client, name: str, now: bool = True) -> Table:
-        table: Table = super().__new__(cls, client._link, name, now)
+    def __new__(
+        cls,
+        client: Client,
+        name: str,
+        now: bool = True,
+        _max_staleness: Optional[float] = None,
+        _like: Optional[Table] = None,
+    ) -> Table:
+        table: Table = super().__new__(cls, client._link, name, now, _max_staleness, _like)
         table._client = client
         return table
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self._client, self.name, False)
+        return type(self), (self._client, self.name, False, self.max_staleness or 0)
 
     def __dir__(self) -> list[str]:
         return [name for name in super().__dir__() if name not in _INNER]
@@ -87,6 +95,21 @@ class Table(_mneme.Table):
         except OutOfRangeError:
             return False
         return bool(status[0] == Status.FOUND)
+
+    def with_max_staleness(self, seconds: Optional[float]) -> Table:
+        """Another handle, whose pulls of mutable rows any copy may answer.
+
+        They go on through a fail-over and a short outage of the catalogue. They see every push that
+        was acknowledged more than `seconds` (1 to 30) before, and may miss later ones, even those
+        of this client. `None` turns that off. Lookups that train, `missing="init"`, scans, exports
+        and checkpoints ignore it.
+        """
+        return Table(self._client, self.name, True, 0 if seconds is None else seconds, self)
+
+    def _without_staleness(self) -> Table:
+        if self._current is None and self.max_staleness is not None:
+            self._current = self.with_max_staleness(None)
+        return self._current or self
 
     def delete(self, keys: npt.ArrayLike, deadline: Optional[float] = None) -> _mneme.Pushed:
         """Deletes rows and their optimizer state. Keys without a row are fine."""

@@ -16,6 +16,7 @@ use zerocopy::little_endian::U64;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::{Engine, Scratch};
+use crate::clock::now_ms;
 use crate::limits::REPLICATION_PIECES_KEPT;
 use crate::log::Flush;
 use crate::replica::{Append, Reply, Verdict};
@@ -139,8 +140,13 @@ impl Engine {
             let shard = backup_for(table, is_fetching, sender, append)?;
             let unready = |refusal: &Refusal| Verdict::Unready(refusal.to_string());
             admitted.as_ref().map_err(unready)?;
+            // The primary removes this copy now. Once the node has gone, its host may stop the leader.
+            if self.lease.has_ended() && !append.entries.is_empty() {
+                return Err(Verdict::Unready("its node is stopping".into()));
+            }
             Ok(shard.change(|core| {
                 let verdict = core.accept(append, &mut scratch.borrow_mut().work);
+                core.note_arrivals(now_ms());
                 let flushes = flush.take().into_iter().chain(core.flush());
                 flush = flushes.reduce(Flush::max);
                 verdict

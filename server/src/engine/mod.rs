@@ -42,6 +42,7 @@ use crate::metrics::Metrics;
 use crate::shard::session::{Outcome, Settled};
 use crate::shard::work::Work;
 use crate::snapshots::Lanes;
+use crate::tables::given_away::GivenAway;
 use crate::tables::row_limit::keys_by_shard;
 use crate::tables::{Commit, InDoubt, Outage, Table, Tables};
 use pull::{Layout, PullContext, Pulled};
@@ -75,6 +76,7 @@ pub(crate) enum Sent {
 pub struct Engine {
     /// The tables.
     pub tables: Tables,
+    pub(crate) given_away: Arc<GivenAway>,
     /// The memory budget for replies in flight to the tenant `default`.
     pub replies: Arc<Replies>,
     /// Counters.
@@ -208,8 +210,9 @@ impl Engine {
     /// The table of a pull, or `None` if the node must fetch a newer map first.
     #[must_use]
     pub fn table_of_pull(&self, view: &PullView<'_>) -> Option<Arc<Table>> {
-        let table = self.tables.get(TableId(view.header.table.get()))?;
-        pull::is_known(&table, view).then_some(table)
+        let former = self.given_away.table_of(view);
+        let table = former.or_else(|| self.tables.get(TableId(view.header.table.get())))?;
+        pull::is_known(&table, view, &self.lease).then_some(table)
     }
 
     /// The table of a push, or `None` if the node must fetch a newer map first.

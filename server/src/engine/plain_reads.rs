@@ -16,6 +16,7 @@ use mneme_proto::limits::BATCH_PULLED_BYTES_MAX;
 use super::pull::{self, Layout, PullContext};
 use super::replies::ReplyPermit;
 use super::{Engine, Scratch};
+use crate::clock::Lease;
 use crate::gate::RequestScheduler;
 use crate::limits::{GATHER_COST_PART, GATHER_PIECE_BYTES};
 use crate::tables::{Table, TablesById, access};
@@ -31,6 +32,7 @@ pub(crate) struct PlainRead<'a> {
 /// answered. An entry is `None` if its pull must be sent alone.
 pub(crate) fn plain_reads<'a>(
     tables: &'a TablesById,
+    lease: &Lease,
     client: &Certificate,
     requests: &[Item<&'a [u8]>],
 ) -> Option<Vec<Option<PlainRead<'a>>>> {
@@ -44,7 +46,7 @@ pub(crate) fn plain_reads<'a>(
         }
         let table = tables.get(&TableId(view.header.table.get()));
         let table = table.filter(|table| {
-            pull::is_known(table, &view) && access::may(client, table, Level::Read)
+            pull::is_known(table, &view, lease) && access::may(client, table, Level::Read)
         });
         let read = table.and_then(|table| {
             Some(PlainRead {

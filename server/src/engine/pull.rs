@@ -19,6 +19,7 @@ use mneme_proto::views::pad_to_8;
 use zerocopy::little_endian::U64;
 use zerocopy::{FromBytes, IntoBytes};
 
+use crate::clock::Lease;
 use crate::limits::PREFETCHED_PULL_BYTES_MAX;
 use crate::shard::rows::Rows;
 use crate::shard::rules::TableRules;
@@ -91,14 +92,16 @@ pub fn layout(table: &Table, view: &PullView<'_>) -> Result<Layout, Refusal> {
 }
 
 /// Whether the node knows the version or the epochs that a pull names.
-pub(super) fn is_known(table: &Table, view: &PullView<'_>) -> bool {
+pub(super) fn is_known(table: &Table, view: &PullView<'_>, lease: &Lease) -> bool {
     let generation = TableGeneration(view.header.generation.get());
     if generation.0 != 0 || table.is_sealed() {
         return table.knows_generation(generation);
     }
-    view.groups
-        .iter()
-        .all(|g| table.knows_epoch(g.shard.get(), g.epoch.get()))
+    let needs_map = view.header.max_staleness_ms().is_some() && table.has_lapsed();
+    view.groups.iter().all(|group| {
+        table.knows_epoch(group.shard.get(), group.epoch.get()) && !needs_map
+            || table.recent_copy(view, group, || lease.moment()).is_some()
+    })
 }
 
 /// Whether the first shard of a pull is served from disk.
@@ -316,6 +319,24 @@ struct GroupReply<'a> {
     on_disk: &'a mut Option<Box<RowReads>>,
 }
 
+/// The rows that a group reads. Mutable ones need the primary's lease (I-3), or a bound (I-15).
+#[inline]
+fn source_of<'t>(ask: PullContext<'t>, group: &PullGroup) -> Result<Source<'t>, Refusal> {
+    let PullContext { table, view, .. } = ask;
+    if view.header.max_staleness_ms().is_some() {
+        if let Some(copy) = table.recent_copy(view, group, || ask.moment) {
+            return Ok(Source::Mutable(copy));
+        }
+        table.check_not_stale(group, ask.moment)?;
+    }
+    let generation = TableGeneration(view.header.generation.get());
+    let source = table.source(generation, group.shard.get(), Epoch(group.epoch.get()))?;
+    if matches!(source, Source::Mutable(_)) {
+        ask.moment.check_lease()?;
+    }
+    Ok(source)
+}
+
 fn read_group(
     ask: PullContext<'_>,
     group: &PullGroup,
@@ -324,9 +345,8 @@ fn read_group(
 ) -> Result<BatchOutcome, Refusal> {
     let PullContext { table, view, .. } = ask;
     let shard = group.shard.get();
-    let epoch = Epoch(group.epoch.get());
     let generation = TableGeneration(view.header.generation.get());
-    let source = table.source(generation, shard, epoch)?;
+    let source = source_of(ask, group)?;
     let rules = &*table.rules;
     let local_keys = match (&source, rules.dense) {
         (Source::Sealed(sealed), Some(layout)) if generation != table.generation => {
@@ -346,7 +366,6 @@ fn read_group(
         }
         .map_err(|error| read_refused(&error, shard))?,
         Source::Mutable(mutable) => {
-            ask.moment.check_lease()?;
             if part.row_bytes > rules.row_bytes {
                 read_with_state(rules, mutable, &mut part, &mut scratch.slots, local_keys)
             } else {

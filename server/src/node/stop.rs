@@ -1,15 +1,21 @@
 //! A planned stop. The node ends its own lease and fences the readers of its memory, so the
-//! catalogue can promote other copies at once (I-3).
+//! catalogue can promote other copies at once (I-3). It does that only when it has reached a leader, and it
+//! stays until its successors are known, because its host may stop that leader next.
 //!
 //! Its copies stay in their replica sets. A primary removes one only when a push waits for it, so a
 //! table that takes no pushes during a restart is not copied again.
 
+use std::time::Duration;
+
 use mneme_host::clock;
 use mneme_proto::control::CatalogueRequest;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::Node;
-use crate::limits::{HAND_OVER_WAIT, STOP_ANNOUNCE_WAIT};
+use crate::limits::{
+    GIVEN_AWAY_SERVED, HAND_OVER_WAIT, HEARTBEAT_INTERVAL, STOP_ANNOUNCE_WAIT,
+    STOP_LEADER_PROBES_APART, STOP_LEADER_WAIT,
+};
 use crate::log::Primary;
 use crate::shard::work::Work;
 
@@ -22,6 +28,7 @@ impl Node {
         if !is_replicated || !registration.is_registered() {
             return;
         }
+        let has_leader = timeout(STOP_LEADER_WAIT, self.await_leader()).await.is_ok();
         // End the lease first, so that no client can attach a shard that starts serving later.
         engine.lease.end();
         let tables = engine.tables.all();
@@ -55,15 +62,32 @@ impl Node {
             node: registration.node,
             incarnation: registration.incarnation(),
         };
-        let deadline = clock::now() + STOP_ANNOUNCE_WAIT;
-        match timeout(
-            STOP_ANNOUNCE_WAIT,
-            self.catalogue.ask_until(deadline, stops),
-        )
-        .await
-        {
-            Ok(Ok(_)) => tracing::info!("the node's primaries are handed over"),
-            _ => tracing::warn!("the catalogue did not answer: clients wait for the lease to end"),
+        let wait = if has_leader {
+            STOP_ANNOUNCE_WAIT
+        } else {
+            STOP_LEADER_PROBES_APART
+        };
+        let announcing = self.catalogue.ask_until(clock::now() + wait, stops);
+        if !matches!(timeout(wait, announcing).await, Ok(Ok(_))) {
+            return tracing::warn!(
+                "the catalogue did not answer: clients wait for the lease to end"
+            );
+        }
+        tracing::info!("the node's primaries are handed over");
+        sleep(GIVEN_AWAY_SERVED).await;
+    }
+
+    /// Waits until the catalogue has a leader that the other nodes have found too: only such nodes
+    /// are promoted. It asks twice, since the leader may have been told to stop with this node.
+    async fn await_leader(&self) {
+        for pause in [Duration::ZERO, STOP_LEADER_PROBES_APART] {
+            sleep(pause).await;
+            let asked = clock::now();
+            self.catalogue.renew_lease().await;
+            if clock::since(asked) > STOP_LEADER_PROBES_APART {
+                // There was an election. The other nodes need a heartbeat to find its winner.
+                return sleep(HEARTBEAT_INTERVAL).await;
+            }
         }
     }
 }

@@ -15,6 +15,7 @@
 //! `primary` has the primary's side, `backup` the backup's, and `progress` what a primary knows of
 //! one backup. `moves` fills joiners (new copies) and hands over, and `pace` limits the bandwidth
 //! of that. `retention` removes rows that are too old or too many.
+//! `staleness` says how far the rows of a copy may lag.
 
 mod backup;
 mod message;
@@ -23,6 +24,7 @@ mod pace;
 mod primary;
 mod progress;
 mod retention;
+mod staleness;
 
 use std::convert::Infallible;
 use std::ops::Deref;
@@ -106,6 +108,8 @@ pub struct Replica<R, S = Infallible> {
     moving: Option<Box<Move>>,
     /// Whether the copy's process is about to end.
     has_stopped: bool,
+    /// For each message that has brought unapplied entries, its last entry and when it arrived.
+    arrivals: Vec<(LogIndex, u64)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -168,6 +172,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             stage: Stage::Complete,
             moving: None,
             has_stopped: false,
+            arrivals: Vec::new(),
         }
     }
 
@@ -211,6 +216,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     /// it is given its role.
     pub fn await_role(&mut self) {
         self.is_starting = true;
+        // These entries may have been acknowledged at any time.
+        self.note_arrivals(0);
         if self.shard.has_uncommitted() {
             self.demote();
         }

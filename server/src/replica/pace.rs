@@ -7,8 +7,10 @@ use std::time::{Duration, Instant};
 use mneme_host::limit;
 use mneme_host::sync::lock;
 use mneme_proto::maintenance::ClusterSettings;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::timeout;
 
-use crate::limits::{COPY_PAUSE_FACTOR, COPY_PAUSE_MAX, COPY_PIECE_BYTES};
+use crate::limits::{COPY_PAUSE_FACTOR, COPY_PAUSE_MAX, COPY_PIECE_BYTES, COPY_TURN_WAIT};
 
 /// Spaces out the pieces that a node sends and receives. All its copies share it.
 #[derive(Debug)]
@@ -19,6 +21,8 @@ pub struct Pacer {
     /// When the pause for pushes ends.
     paused_until: Mutex<Option<Instant>>,
     received_bytes: AtomicU64,
+    /// One permit for each serving thread: see [`Pacer::turn`].
+    pub(crate) turns: Semaphore,
 }
 
 impl Default for Pacer {
@@ -28,11 +32,21 @@ impl Default for Pacer {
             paid_at: Mutex::default(),
             paused_until: Mutex::default(),
             received_bytes: AtomicU64::new(0),
+            turns: Semaphore::new(0),
         }
     }
 }
 
 impl Pacer {
+    /// Waits for a turn to begin, check or load a new copy. Dozens of small moves begin
+    /// together, and their threads would leave the serving threads a small share of the cores.
+    pub(crate) async fn turn(&self) -> Option<SemaphorePermit<'_>> {
+        timeout(COPY_TURN_WAIT, self.turns.acquire())
+            .await
+            .ok()?
+            .ok()
+    }
+
     /// Sets the limit.
     pub fn set_rate(&self, bytes_per_s: u64) {
         let bytes_per_s = bytes_per_s.max(ClusterSettings::COPY_BYTES_PER_S_MIN);

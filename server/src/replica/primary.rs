@@ -264,8 +264,9 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     pub fn check_backup(&mut self, node: NodeId, now_ms: u64, is_awaited: bool) -> Option<Removal> {
         let is_owed = self.is_owed_by(node);
         let is_starting = self.is_starting;
-        // A move cannot end while entries wait, so it counts as a request.
-        let is_awaited = is_awaited || self.is_moving();
+        // A move cannot end while entries wait, so it counts as a request. Pulls with
+        // `max_staleness` wait for nothing, but need a new primary to open before their bound is over.
+        let is_awaited = is_awaited || self.is_moving() || self.lags_until_open();
         let backup = self.backup_mut(node)?;
         match is_owed {
             true => backup.check_silence(now_ms, is_awaited, is_starting),

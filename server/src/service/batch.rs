@@ -22,7 +22,12 @@ impl<B: Background> Service<B> {
         // A client that names its deadline also sends a pull again that was left unanswered.
         if context.caller.arrival.useful_for.is_some() {
             let tables = self.engine.tables.snapshot();
-            if let Some(reads) = plain_reads(&tables, context.caller.certificate, &requests) {
+            if let Some(reads) = plain_reads(
+                &tables,
+                &self.engine.lease,
+                context.caller.certificate,
+                &requests,
+            ) {
                 return self.read_all(context, &reads).await;
             }
         }

@@ -152,6 +152,7 @@ type Answered = Result<Answer, Refusal>;
 
 /// Serves all transports until the endpoint is closed. Must run within a `LocalSet`.
 async fn serve<B: Background>(listeners: Listeners, resources: Resources<B>) {
+    resources.engine.pacer.turns.add_permits(1);
     let busy = BusyPoll::new(listeners.busy_poll);
     tokio::task::spawn_local(Arc::clone(&busy).run());
     let service = Rc::new(Service {
@@ -250,9 +251,9 @@ impl<B: Background> Service<B> {
         self.check_deadline(context.caller)?;
         let view = PullView::parse(body).map_err(malformed)?;
         let id = TableId(view.header.table.get());
-        let known = self.engine.table_of_pull(&view);
+        let known = || self.engine.table_of_pull(&view);
         let needs = Level::of_pull(view.missing);
-        let permitted = self.permitted(context.caller, id, known, needs);
+        let permitted = self.permitted_once(context.caller, id, known, needs);
         let table = self.until_deadline(context.caller, permitted).await??;
         let layout = pull::layout(&table, &view)?;
         if let Some(bytes_left) = bytes_left {
@@ -263,7 +264,16 @@ impl<B: Background> Service<B> {
         let cost_bytes = layout.bytes.min(GATHER_PIECE_BYTES) / GATHER_COST_PART;
         self.admit(context, &own, [rows, rows * layout.row_bytes], cost_bytes)
             .await?;
-        let shards = view.groups.iter().map(|group| group.shard.get());
+        let needs_primary = |group: &&_| {
+            table
+                .recent_copy(&view, group, || self.engine.moment())
+                .is_none()
+        };
+        let shards = view
+            .groups
+            .iter()
+            .filter(needs_primary)
+            .map(|group| group.shard.get());
         let opened = self.engine.until_open(&table, shards);
         self.until_deadline(context.caller, opened).await?;
         let permit = match own.tenant.replies.try_reserve(layout.bytes) {
@@ -290,9 +300,9 @@ impl<B: Background> Service<B> {
     ) -> Result<Option<Answer>, Refusal> {
         let view = PushView::parse(body).map_err(malformed)?;
         let id = TableId(view.header.table.get());
-        let known = self.engine.table_of_push(&view);
+        let known = || self.engine.table_of_push(&view);
         let table = self
-            .permitted(context.caller, id, known, Level::Write)
+            .permitted_once(context.caller, id, known, Level::Write)
             .await?;
         let own = self.tenant_of(context.caller.certificate);
         let _in_log = self.share_of_log(&own.tenant, &table, body.len()).await?;
@@ -351,6 +361,26 @@ impl<B: Background> Service<B> {
             *principal = self.background.grantee_of(peer);
         }
         found
+    }
+
+    /// Like [`Service::permitted`], but goes on once `known` has a table. After a hand-over the
+    /// node's watch often brings the map before this request may ask for it.
+    async fn permitted_once(
+        &self,
+        caller: Caller<'_>,
+        id: TableId,
+        known: impl Fn() -> Option<Arc<Table>>,
+        needs: Level,
+    ) -> Result<Arc<Table>, Refusal> {
+        let usable = || known().filter(|table| access::may(caller.certificate, table, needs));
+        if let Some(table) = usable() {
+            return Ok(table);
+        }
+        tokio::select! {
+            biased;
+            table = self.engine.tables.until_some(usable) => Ok(table),
+            fetched = self.permitted(caller, id, None, needs) => fetched,
+        }
     }
 
     /// Refreshes the table from the catalogue, because the request may be based on a newer map.

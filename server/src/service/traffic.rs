@@ -1,8 +1,10 @@
 //! Counts the pulls and pushes that are answered, and answers requests about these counts.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::future::poll_immediate;
 use mneme_host::clock;
 use mneme_net::{Certificate, Principal, Role};
 use mneme_proto::cache::{Fetched, FillPart, FillView, ShardAt};
@@ -74,6 +76,11 @@ impl<B: Background> Service<B> {
         caller: Caller<'_>,
         wait: impl Future<Output = T>,
     ) -> Result<T, Refusal> {
+        // Most pulls wait for nothing, and need no timer.
+        let mut wait = pin!(wait);
+        if let Some(output) = poll_immediate(&mut wait).await {
+            return Ok(output);
+        }
         let Arrival { at, useful_for, .. } = caller.arrival;
         let Some(deadline) = useful_for.and_then(|time| at.checked_add(time)) else {
             return Ok(wait.await);

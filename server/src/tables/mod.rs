@@ -4,8 +4,10 @@
 //! a new one and swaps it in. A request keeps using the snapshot that it loaded.
 
 pub mod access;
+mod any_copy;
 mod commit;
 pub(crate) mod eviction;
+pub(crate) mod given_away;
 mod mutable_shard;
 mod new_rows;
 pub(crate) mod quota;
@@ -83,10 +85,16 @@ impl Tables {
 
     /// Waits until `condition` holds for a table, or the table is removed.
     pub(crate) async fn until(&self, id: TableId, condition: fn(&Table) -> bool) {
+        let holds = || self.get(id).is_none_or(|table| condition(&table));
+        self.until_some(|| holds().then_some(())).await;
+    }
+
+    /// Calls `find` now and after each change of any table, until it returns something.
+    pub(crate) async fn until_some<T>(&self, find: impl Fn() -> Option<T>) -> T {
         loop {
             let changed = self.changed.notified();
-            if self.get(id).is_none_or(|table| condition(&table)) {
-                return;
+            if let Some(found) = find() {
+                return found;
             }
             changed.await;
         }

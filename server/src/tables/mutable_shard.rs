@@ -1,6 +1,6 @@
 //! A mutable shard on this node: its *core* (the replica state machine) behind a lock, and readers.
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use mneme_memory::{MutableReader, MutableWriter};
@@ -38,12 +38,16 @@ pub struct MutableShard {
 struct Signals {
     /// The core's `is_serving`, for reads that do not lock it.
     is_serving: AtomicBool,
+    /// The core's `current_until_ms`, likewise.
+    current_until_ms: AtomicU64,
     /// Notified when the core has committed entries, heard from a backup or changed its role.
     changed: Notify,
     /// The number of requests that wait for the core.
     waiting: AtomicUsize,
     /// Wakes the task that sends to each backup.
     senders: Mutex<Vec<Arc<Notify>>>,
+    /// Wakes the tasks that have dead backups removed.
+    removers: Mutex<Vec<Arc<Notify>>>,
 }
 
 /// Counts a request as waiting for a shard, until it is dropped. A primary has a silent backup
@@ -137,6 +141,12 @@ impl MutableShard {
         self.signals.is_serving.load(Ordering::Acquire)
     }
 
+    /// See [`crate::replica::Replica::current_until_ms`]. Read the node's lease first: a renewal
+    /// takes effect only after the copies that were removed are closed (I-15).
+    pub(crate) fn current_until_ms(&self) -> u64 {
+        self.signals.current_until_ms.load(Ordering::Acquire)
+    }
+
     /// Calls `change` with the locked core, and wakes the requests that wait for it.
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Primary) -> T) -> T {
         let mut core = self.core();
@@ -148,7 +158,13 @@ impl MutableShard {
     }
 
     fn publish_role(&self, core: &Primary) {
-        // Every pull reads this cache line, so it is written only when the role has changed.
+        // Every pull reads this cache line, so it is written only after a change.
+        let until_ms = core.current_until_ms();
+        if self.current_until_ms() != until_ms {
+            self.signals
+                .current_until_ms
+                .store(until_ms, Ordering::Release);
+        }
         if self.is_serving() != core.is_serving() {
             let flag = &self.signals.is_serving;
             flag.store(core.is_serving(), Ordering::Release);
@@ -167,8 +183,9 @@ impl MutableShard {
         }
     }
 
-    /// Sets how the tasks that send to the shard's backups are woken.
-    pub(crate) fn set_senders(&self, senders: Vec<Arc<Notify>>) {
+    /// Sets how the tasks that send to the shard's backups are woken, and those that remove them.
+    pub(crate) fn set_senders(&self, senders: Vec<Arc<Notify>>, removers: Vec<Arc<Notify>>) {
+        *crate::contention::lock(&self.signals.removers) = removers;
         *crate::contention::lock(&self.signals.senders) = senders;
     }
 
@@ -182,6 +199,8 @@ impl MutableShard {
     pub(crate) fn awaited(&self) -> Awaited<'_> {
         self.signals.waiting.fetch_add(1, Ordering::Relaxed);
         self.wake_senders();
+        let removers = crate::contention::lock(&self.signals.removers);
+        removers.iter().for_each(|remover| remover.notify_one());
         Awaited(&self.signals)
     }
 

@@ -2,6 +2,7 @@
 //! changes. It says which rows a request reads, and refuses those that it cannot serve.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 
 use mneme_memory::SealedShard;
@@ -206,6 +207,9 @@ pub struct Table {
     /// When this node first heard that `generation` is published.
     #[doc(hidden)]
     pub published_ms: u64,
+    /// The last renewal before the node's lease has run out; `u64::MAX` if it has not since this map.
+    #[doc(hidden)]
+    pub lapsed_ms: Arc<AtomicU64>,
     /// Whether this node has a part in a move of any shard.
     pub is_moving: bool,
     /// Shards whose region generation is lower than this must move to new regions.
@@ -258,7 +262,8 @@ impl Table {
     pub fn knows_epoch(&self, shard: u32, epoch: u64) -> bool {
         self.places.get(shard as usize).is_none_or(|p| {
             let is_recovering = matches!(p.outage, Some(Outage::Recovering));
-            p.mine && epoch <= p.epoch.0 && !p.is_ahead_of_map && !is_recovering
+            let is_known = epoch < p.epoch.0 || p.mine && epoch == p.epoch.0;
+            is_known && !p.is_ahead_of_map && !is_recovering
         })
     }
 
@@ -290,17 +295,17 @@ impl Table {
         if asked.0 == 0 || !self.is_sealed() || (set.is_none() && asked != current) {
             return Err(Refusal::GenerationGone { asked, current });
         }
-        let local = self.local_shard(shard)?;
-        match set.and_then(|set| set.get(&ShardIndex(shard))) {
-            Some(sealed) => Ok(Source::Sealed(sealed)),
-            None if local.outage.is_some() && asked == current => {
-                Err(self.unavailable(shard, local))
-            }
-            None if local.lost && (!self.is_replicated || self.is_lost) => Err(self.lost()),
-            None => Err(Refusal::NotServed {
-                shard: ShardIndex(shard),
-            }),
+        // Sealed rows stay right after their copy has left the replica set.
+        if let Some(sealed) = set.and_then(|set| set.get(&ShardIndex(shard))) {
+            return Ok(Source::Sealed(sealed));
         }
+        Err(match self.local_shard(shard)? {
+            local if local.outage.is_some() && asked == current => self.unavailable(shard, local),
+            local if local.lost && (!self.is_replicated || self.is_lost) => self.lost(),
+            _ => Refusal::NotServed {
+                shard: ShardIndex(shard),
+            },
+        })
     }
 
     /// Refuses the previous version once its readers have had time to get the new map.

@@ -15,6 +15,7 @@ use mneme_proto::schema::TableKind;
 use serde::Serialize;
 
 use super::Session;
+use super::staleness::StalenessArgs;
 use crate::limits::{BENCH_BATCH_MAX, BENCH_KEYS_MAX, BENCH_NEW_KEYS, BENCH_THREADS_MAX};
 use crate::output::{bytes, count, fields, of};
 pub use draw::Distribution;
@@ -31,7 +32,12 @@ pub struct BenchArgs {
 #[derive(Debug, Subcommand)]
 enum BenchCommand {
     /// Pull rows.
-    Pull(Workload),
+    Pull {
+        #[command(flatten)]
+        load: Workload,
+        #[command(flatten)]
+        staleness: StalenessArgs,
+    },
     /// Push rows: this CHANGES the table, so use one made for it.
     ///
     /// Pushes small gradients, or assigns zeros where the table has no optimizer.
@@ -165,9 +171,11 @@ impl Figures {
 /// If the table cannot be opened or is an empty dense table, a client cannot connect, any call
 /// failed, or no call finished in time.
 pub fn run(args: &BenchArgs, session: &Session) -> anyhow::Result<()> {
-    let (load, pushes) = match &args.command {
-        BenchCommand::Pull(load) => (load, false),
-        BenchCommand::Push(load) => (load, true),
+    let (load, mut settings, pushes) = match &args.command {
+        BenchCommand::Pull { load, staleness } => {
+            (load, staleness.client_settings(session)?, false)
+        }
+        BenchCommand::Push(load) => (load, session.client_settings()?, true),
         BenchCommand::Connect(args) => return connect::run(args, session),
     };
     let (client, table) = session.table(&load.name)?;
@@ -190,7 +198,7 @@ pub fn run(args: &BenchArgs, session: &Session) -> anyhow::Result<()> {
         }
     };
     client.close();
-    let mut settings = session.client_settings()?;
+
     settings.config.path = load.path.map_or(settings.config.path, PathChoice::from);
     let job = Job {
         settings,

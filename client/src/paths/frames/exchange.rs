@@ -163,6 +163,8 @@ impl Begun {
         self.failed(&error, hedged_at);
         let is_local = matches!(self.chosen, ChosenPath::Local(_));
         let repeats = !is_local || *path == PathChoice::Auto && send.only_pulls();
+        let is_rdma = matches!(self.chosen, ChosenPath::Rdma(..));
+        let repeats = repeats && (is_rdma || !send.has_others || !first.is_terminated());
         let lost = match Exchanged::failed(error) {
             Exchanged::InDoubt(why) if repeats && clock::now() < deadline => why,
             failed => return failed,

@@ -16,6 +16,7 @@ use super::quic::{Dialer, QuicNode};
 use super::rdma_path::RdmaNode;
 use super::socket::LocalNode;
 use super::tcp::TcpNode;
+use crate::lateness::Strikes;
 use crate::options::PathChoice;
 use crate::paths::adapter::Adapter;
 use crate::paths::choice::Chooser;
@@ -40,6 +41,7 @@ pub(crate) struct NodeLink {
     /// The choice among all paths for frames.
     pub(super) chooser: Mutex<Chooser>,
     pub(crate) probes: Probes,
+    pub(crate) strikes: Mutex<Strikes>,
     pub(crate) quic: Arc<QuicNode>,
     /// The state of the `local` path: the node's Unix socket and its mapped memory.
     pub(crate) local: Arc<LocalNode>,
@@ -147,6 +149,7 @@ impl NodeLinks {
             coalescers: Default::default(),
             chooser: Mutex::default(),
             probes: Probes::default(),
+            strikes: Mutex::default(),
             quic,
             local: Arc::default(),
             rdma: RdmaNode::new(route, earlier.as_ref().map(|link| &link.rdma)),

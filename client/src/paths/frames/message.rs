@@ -23,6 +23,8 @@ pub(crate) struct Outgoing {
     pub(crate) bytes: u64,
     /// Whether the node may read them from disk. The call's time then says nothing of its path.
     pub(crate) reads_disk: bool,
+    /// Whether other copies can answer all of it. After a reset they are asked, instead of QUIC.
+    pub(crate) has_others: bool,
 }
 
 /// The outcome of an exchange.
@@ -60,6 +62,7 @@ impl Outgoing {
             rows,
             bytes,
             reads_disk: false,
+            has_others: false,
         }
     }
 }
@@ -131,6 +134,8 @@ pub(crate) struct Pulls {
     pub(crate) rows: u64,
     pub(crate) bytes: u64,
     pub(crate) reads_disk: bool,
+    /// Whether any of them has no other copy to ask.
+    pub(crate) needs_node: bool,
 }
 
 /// What became of a frame of one or more requests.
@@ -167,6 +172,7 @@ impl Pulls {
         self.sizes.extend_from_slice(&other.sizes);
         self.rows += other.rows;
         self.bytes += other.bytes;
+        self.needs_node |= other.needs_node;
     }
 
     pub(super) fn into_frame(self) -> Outgoing {
@@ -178,6 +184,7 @@ impl Pulls {
         };
         let mut frame = Outgoing::new(kind, body, self.rows, self.bytes);
         frame.reads_disk = self.reads_disk;
+        frame.has_others = !self.needs_node;
         frame
     }
 }

@@ -126,9 +126,9 @@ impl QuicNode {
         }
     }
 
-    /// Whether callers may share a batch. At an older node, one pull that waits holds up all.
-    pub(crate) fn takes_shared_frames(&self) -> bool {
-        (self.links[0].last()).is_none_or(|link| link.version() > wire4::VERSION)
+    /// Whether the node is known to be of a release with wire 4 or an earlier one.
+    pub(crate) fn is_older(&self) -> bool {
+        (self.links[0].last()).is_some_and(|link| link.version() <= wire4::VERSION)
     }
 
     /// The fault of a request whose deadline has passed after it has `waited` this long.

@@ -19,6 +19,7 @@ use crate::pull::scatter::{Failed, Malformed, fill_duplicates_but, head_bytes, s
 use crate::testing::router;
 
 const ASK: FrameOptions = FrameOptions {
+    max_staleness_ms: None,
     missing: Missing::Default,
     with_state: false,
     path: PathChoice::Auto,

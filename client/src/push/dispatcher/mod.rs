@@ -244,7 +244,7 @@ impl Dispatcher {
             return;
         }
         let before = std::mem::replace(&mut self.router, router);
-        if self.router.is_replicated && self.router.epochs != before.epochs {
+        if self.router.epochs != before.epochs {
             self.fail_over(&before);
         }
         let queues = self.nodes.values_mut();

@@ -170,7 +170,8 @@ class Source:
         if self.padding is not None:
             padding = [own for own in (self.padding, self.negative_padding) if own is not None]
             row = None if self.pulls_padding else self.padding_row.numpy()
-        return Use(self.table, self.dim, padding, row, changes and self.rows is None, is_trained)
+        table = self.table._without_staleness() if changes else self.table
+        return Use(table, self.dim, padding, row, changes and self.rows is None, is_trained)
 
     def collect(self, sums: SparseRows) -> None:
         """Takes the gradient of a lookup after a backward pass."""

@@ -342,7 +342,7 @@ def _differences(
         if int(own) < len(embeddings) and (int(own) != source.padding or not has_padding_idx):
             yield f"neither keeps nor trains the row of its padding_key {own}: make it padding_idx"
     stored = torch.empty(len(keys), source.dim, dtype=torch.float32, device="cpu")
-    source.table.pull(keys, out=stored)
+    source.table._without_staleness().pull(keys, out=stored)
     if not torch.equal(stored.double(), embeddings[keys].to("cpu", torch.float64)):
         yield f"has rounded these {embeddings.dtype} rows: f32 is the widest dtype of a table"
     if not module.freeze and source.rows is None and before["rows"] and before["state_bytes"]:

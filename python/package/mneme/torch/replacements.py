@@ -117,7 +117,7 @@ def replacement(old: torch.nn.Module, table: Table, users: Sequence[Any]) -> Tab
         source = new.sources[0]
         # After a restart only the table has the row of the first weights.
         with contextlib.suppress(TableStateError):  # a lost table gets it from its checkpoint
-            table.pull([old.padding_idx], out=source.padding_row[None])
+            table._without_staleness().pull([old.padding_idx], out=source.padding_row[None])
         is_trained = any(user.padding_idx != old.padding_idx for user in users)
         source.pulls_padding = is_trained and isinstance(new, Embedding)
     new.train(old.training)

@@ -75,7 +75,16 @@ impl CatalogueConnection {
         Ok(answer)
     }
 
-    async fn renew_lease(&self) {
+    fn extend_lease(&self, sent_ms: u64) {
+        let before_ms = self.engine.lease.renewed_ms();
+        if now_ms() >= before_ms + NODE_LEASE_HELD.as_millis() as u64 {
+            let tables = self.engine.tables.all();
+            tables.iter().for_each(|table| table.note_lapse(before_ms));
+        }
+        self.engine.lease.renewed(sent_ms);
+    }
+
+    pub(crate) async fn renew_lease(&self) {
         let sent_ms = now_ms();
         let assigned = self.assigned.revision();
         match self.beat(assigned).await {
@@ -102,7 +111,7 @@ impl CatalogueConnection {
                     tracing::info!(version, "the cluster version has risen");
                 }
                 self.release_reassigned(revision, assignments);
-                self.engine.lease.renewed(sent_ms);
+                self.extend_lease(sent_ms);
                 self.record_term(term);
                 self.follow_revocations(revoked).await;
                 roster

@@ -45,6 +45,9 @@ impl LocalCopies {
                 .ok_or(Refusal::UnknownTable { table });
         }
         let mut table = self.table_of(&map)?;
+        self.engine
+            .given_away
+            .follow(self.engine.tables.get(table.id), &table);
         let is_here = |local: &LocalShard| local.mine || local.joins() || local.kept.is_some();
         let may_be_last = loses_rows(&map, &table, &held);
         if !table.places.iter().any(is_here) {
@@ -148,6 +151,7 @@ impl LocalCopies {
             previous: map.previous,
             revision: map.revision,
             published_ms,
+            lapsed_ms: Arc::new(u64::MAX.into()),
             is_lost: map.state == TableState::Lost,
             is_replicated: map.options.is_replicated(),
             lacks_copies: map.copies().under_replicated_shards > 0,

@@ -88,7 +88,9 @@ impl LocalCopies {
         checked.map_err(Refusal::unavailable)?;
         let mut numbers = self.catalogue.numbers(2).await?;
         let maker = self.storage.shard_maker(&table.spec, &table.rules);
+        let turn = self.engine.pacer.turn().await;
         let made = block_in_place(|| maker.mutable(index, epoch, epoch, &mut numbers));
+        drop(turn);
         let shard = made.map_err(|error| refusal_of(&error))?;
         shard.change(Primary::begin_joining);
         let cell = self.table_cell(table.id);

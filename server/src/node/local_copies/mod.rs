@@ -147,6 +147,7 @@ impl LocalCopies {
     pub(crate) async fn forget(&self, table: TableId, missed: Revision) {
         let mut held = self.lock_table(table).await;
         if held.revision <= missed {
+            self.engine.given_away.forget(table);
             block_in_place(|| self.drop_held(table, &mut held, missed, false));
         }
     }

@@ -378,6 +378,11 @@ impl LocalCopies {
         let mut written = block_in_place(|| private::create(path)).map_err(failed)?;
         let mut offset = 0;
         while offset < bytes && bytes != MISSING_BYTES {
+            // The bandwidth limit delays only later pieces.
+            let turn = match offset {
+                0 => self.engine.pacer.turn().await,
+                _ => None,
+            };
             let asked = clock::now();
             let answer = self.ask_source(source, Some((file, offset))).await?;
             let piece = answer.split_first_chunk();
@@ -385,6 +390,7 @@ impl LocalCopies {
                 break;
             };
             block_in_place(|| written.write_all(piece)).map_err(failed)?;
+            drop(turn);
             offset += piece.len() as u64;
             progress(offset);
             let own = self.engine.pacer.receive(piece.len(), asked);
@@ -428,6 +434,7 @@ impl LocalCopies {
         file: ShardFile,
         Temporary(path): &Temporary,
     ) -> Result<Result<Option<Arc<SealedShard>>, LogError>, Refusal> {
+        let _turn = self.engine.pacer.turn().await;
         let ShardFile::Version { generation, digest } = file else {
             let checked = block_in_place(|| Log::scrub_standalone(path, &mut |_| Ok(())));
             return Ok(checked.map(|()| None));

@@ -130,8 +130,11 @@ impl Replication {
             tasks.senders.insert(node, kept.unwrap_or_else(start));
         }
         for (index, shard) in table.primaries() {
-            let senders = peers_of(table, index).map(|peer| &tasks.senders[&peer.member.node].0);
-            shard.set_senders(senders.map(|sender| sender.waker()).collect());
+            let sender = |peer: &Peer| &tasks.senders[&peer.member.node].0;
+            let senders = peers_of(table, index).map(|peer| sender(peer).waker());
+            let dead = peers_of(table, index).filter(|peer| peer.member.is_dead);
+            let removers = dead.map(|peer| Arc::clone(&sender(peer).removal_due));
+            shard.set_senders(senders.collect(), removers.collect());
         }
         tasks.senders.values().for_each(|(sender, _)| sender.wake());
         let has_move = |local: &LocalShard| local.is_primary() && local.moving.is_some();

@@ -36,6 +36,8 @@ pub(super) struct Sender {
     woken: Arc<Notify>,
     /// Notified when a backup may have new entries to acknowledge, or the map has changed.
     owed: Notify,
+    /// Notified when a request begins to wait for a dead backup, or the map has changed.
+    pub(super) removal_due: Arc<Notify>,
     /// Whether a message is in flight. Entries that are ordered meanwhile wait behind it.
     is_sending: AtomicBool,
 }
@@ -70,6 +72,7 @@ impl Sender {
             shards,
             woken: Arc::default(),
             owed: Notify::new(),
+            removal_due: Arc::default(),
             is_sending: false.into(),
         }
     }
@@ -86,6 +89,7 @@ impl Sender {
     /// Makes the sender look at all its shards.
     pub(super) fn wake(&self) {
         self.woken.notify_one();
+        self.removal_due.notify_one();
         self.owed.notify_one();
     }
 
@@ -315,7 +319,7 @@ impl Sender {
             let now_ms = now_ms();
             let mut removals = Vec::new();
             let mut is_owed = false;
-            let mut is_idle = false;
+
             let catalogue = &self.shared.catalogue;
             let mut unreached = Vec::new();
             let can_be_deposed = catalogue.has_second_version();
@@ -342,10 +346,11 @@ impl Sender {
                 let why = why.to_string();
                 self.remove(removals.into_iter().map(|r| r.0).collect(), &why)
                     .await;
-            } else {
-                is_idle = !is_owed && !self.is_sending.load(Ordering::Relaxed);
+                sleep(BACKUP_LOOK_INTERVAL).await;
+                continue;
             }
-            sleep(BACKUP_LOOK_INTERVAL).await;
+            let is_idle = !is_owed && !self.is_sending.load(Ordering::Relaxed);
+            let _ = timeout(BACKUP_LOOK_INTERVAL, self.removal_due.notified()).await;
             if is_idle {
                 self.owed.notified().await;
             }

@@ -223,3 +223,63 @@ fn a_backup_that_has_applied_its_whole_log_serves_without_removing_anybody() {
         Some(crate::limits::BACKUP_START_SILENCE.as_millis())
     );
 }
+
+/// Delivers the primary's next message at `now_ms`, and loses the reply.
+fn deliver(primary: &mut Logged, backup: &mut Logged, now_ms: u64) -> u64 {
+    let mut bytes = Vec::new();
+    primary.write_append(OTHER, usize::MAX, &mut bytes);
+    backup.accept(&Append::parse_all(&bytes).unwrap()[0], &mut Work::default());
+    backup.note_arrivals(now_ms);
+    backup.current_until_ms()
+}
+
+/// I-15
+#[test]
+fn a_copy_is_as_old_as_the_first_arrival_of_its_oldest_unapplied_push() {
+    let (mut primary, mut backup) = pair(1, None);
+    assert_eq!(deliver(&mut primary, &mut backup, 50), u64::MAX);
+    add_one(&mut primary, 2);
+    assert_eq!(deliver(&mut primary, &mut backup, 100), 100);
+    assert_eq!(deliver(&mut primary, &mut backup, 200), 100);
+    exchange(&mut primary, &mut backup);
+    add_one(&mut primary, 3);
+    assert_eq!(deliver(&mut primary, &mut backup, 300), 300);
+
+    let dead = Member {
+        is_dead: true,
+        ..MEMBER
+    };
+    backup.lead(Epoch(2), &[dead], 1, 400);
+    assert_eq!(backup.current_until_ms(), 300);
+    assert_eq!(
+        patience(&mut backup, false, |_| ()),
+        Some(0),
+        "it opens unasked"
+    );
+    backup.lead(Epoch(3), &[], 1, 500);
+    assert_eq!(
+        (value(&backup), backup.current_until_ms()),
+        (Some(3.0), u64::MAX)
+    );
+    backup.close(Epoch(4));
+    assert_eq!(backup.current_until_ms(), 0);
+}
+
+/// I-15
+#[test]
+fn a_joiner_has_no_age_and_neither_have_entries_from_disk() {
+    let (mut primary, mut backup) = pair(1, None);
+    add_one(&mut primary, 2);
+    let mut bytes = Vec::new();
+    primary.write_append(OTHER, usize::MAX, &mut bytes);
+    backup.accept(&Append::parse_all(&bytes).unwrap()[0], &mut Work::default());
+    backup.await_role();
+    assert_eq!(deliver(&mut primary, &mut backup, 100), 0);
+    exchange(&mut primary, &mut backup);
+    assert_eq!(deliver(&mut primary, &mut backup, 200), u64::MAX);
+    backup.await_role();
+    assert_eq!(backup.current_until_ms(), 0, "its files may be old ones");
+    let mut joiner = copy(None);
+    joiner.begin_joining();
+    assert_eq!(joiner.current_until_ms(), 0);
+}

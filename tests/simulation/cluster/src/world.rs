@@ -37,8 +37,8 @@ const FILE_BYTES: u64 = 512 << 20;
 const PATH_BYTES: usize = 64;
 
 thread_local! {
-    /// The true time, for the log.
-    static NOW: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+    /// The true time, at the start of this tick.
+pub static NOW: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
 pub struct World {

@@ -18,9 +18,10 @@ const SEEDS: u64 = 100;
 const FILES_PER_THREAD: u64 = 2048;
 
 /// What some of the default seeds must reach.
-const COVERED: [&str; 16] = [
+const COVERED: [&str; 17] = [
     "a frame that callers share",
     "a frame that its hedges have settled",
+    "pull from any copy: done",
     "an abandoned answer that was drained",
     "a staged version was fetched",
     "a client's request by TCP with TLS",

@@ -636,3 +636,149 @@ fn a_pull_that_waits_for_a_silent_catalogue_ends_at_its_deadline() {
         assert_eq!(served_within(&table, Duration::from_millis(20)).await, 0);
     });
 }
+
+/// A pull that asks a second copy takes a few round trips of 8 ms, and may need a handshake.
+const UNDISTURBED: Duration = Duration::from_millis(120);
+
+/// Makes a call every 20 ms while `event` runs, and returns their times, the longest first.
+async fn times_during(event: impl Future, call: impl AsyncFn()) -> Vec<Duration> {
+    let is_over = std::cell::Cell::new(false);
+    let calls = async {
+        let mut times = Vec::new();
+        while !is_over.get() {
+            let begun = tokio::time::Instant::now();
+            call().await;
+            times.push(begun.elapsed());
+            sleep(Duration::from_millis(20)).await;
+        }
+        times.sort_by(|a, b| b.cmp(a));
+        times
+    };
+    let event = async {
+        event.await;
+        is_over.set(true);
+    };
+    tokio::join!(calls, event).0
+}
+
+async fn pulls_during(table: &Table, event: impl Future) -> Vec<Duration> {
+    let call = async || assert_eq!(served_within(table, TAKEN_OVER).await, 16);
+    times_during(sleep(Duration::from_secs(2)), call).await;
+    times_during(event, call).await
+}
+
+fn within_seconds(table: &Table, bound: u64) -> Table {
+    table
+        .with_max_staleness(Some(Duration::from_secs(bound)))
+        .unwrap()
+}
+
+#[test]
+fn no_fault_of_one_machine_holds_up_a_reader_of_any_copy() {
+    play(1, 3, async |scene| {
+        let sealed = create(scene, "s", 2, 1).await;
+        sealed.seal(None).await.unwrap();
+        let mutable = within_seconds(&create(scene, "m", 2, 1).await, 10);
+        let faults = async {
+            for (machine, fault, seconds) in [
+                ("node1", Fault::Kill, 12),
+                ("node2", Fault::Pause, 4),
+                ("member1", Fault::Kill, 6),
+            ] {
+                // The fault comes before the backups learn that this push is committed.
+                add(&mutable, TAKEN_OVER).await.unwrap();
+                scene.strike(machine, fault).await;
+                sleep(Duration::from_secs(seconds)).await;
+                scene.mend(machine).await;
+                sleep(Duration::from_secs(5)).await;
+                scene
+                    .within(60, "a repair", async || has_all_copies(scene).await)
+                    .await;
+            }
+        };
+        let both = async {
+            let longest = pulls_during(&mutable, faults).await[0];
+            assert!(longest < UNDISTURBED, "{longest:?}");
+        };
+        let longest = pulls_during(&sealed, both).await[0];
+        assert!(longest < UNDISTURBED, "{longest:?}");
+    });
+}
+
+#[test]
+fn a_node_that_stalls_is_avoided_until_it_has_recovered() {
+    play(1, 2, async |scene| {
+        let table = create(scene, "t", 2, 1).await;
+        table.seal(None).await.unwrap();
+        let first = async || table.where_key(0).await.unwrap().node;
+        let node = first().await;
+        let stalls = async {
+            for _ in 0..40 {
+                scene.strike(&node, Fault::Pause).await;
+                sleep(Duration::from_millis(80)).await;
+                scene.mend(&node).await;
+            }
+        };
+        let times = pulls_during(&table, stalls).await;
+        assert!(
+            times[10] <= times[times.len() / 2] * 3 / 2,
+            "{:?}",
+            &times[..20]
+        );
+        scene
+            .within(10, "its return", async || first().await == node)
+            .await;
+    });
+}
+
+/// I-15
+#[test]
+fn copies_that_hear_of_no_catalogue_answer_for_as_long_as_each_pull_allows() {
+    play(1, 2, async |scene| {
+        let table = create(scene, "t", 2, 1).await;
+        let [short, long] = [3, 30].map(|bound| within_seconds(&table, bound));
+        scene.strike("member1", Fault::Isolation).await;
+        sleep(Duration::from_secs(3)).await;
+        // All but the first share a frame.
+        let (_, short, long, current) =
+            tokio::join!(pull(&long), pull(&short), pull(&long), pull(&table));
+        let refusal = short.unwrap_err().to_string();
+        assert!(refusal.contains("older than max_staleness"), "{refusal}");
+        assert_eq!((long.ok(), current.ok()), (Some(1.0), None));
+    });
+}
+
+#[test]
+fn a_drain_is_not_felt_by_the_readers_of_a_sealed_table_with_one_copy() {
+    play(1, 2, async |scene| {
+        let table = create(scene, "t", 1, 1).await;
+        table.seal(None).await.unwrap();
+        let drain = async {
+            let drain = Maintenance::Drain {
+                node: "node1".into(),
+                drains: true,
+            };
+            scene.client.maintain(drain).await.unwrap();
+            scene
+                .within(60, "the drain", async || table.map().nodes.len() == 1)
+                .await;
+        };
+        let times = pulls_during(&table, drain).await;
+        assert!(times[0] < 3 * times[times.len() / 2], "{:?}", times[0]);
+    });
+}
+
+#[test]
+fn a_stopping_node_serves_until_it_has_reached_a_leader() {
+    play(3, 3, async |scene| {
+        let table = create(scene, "t", 2, 1).await;
+        sleep(Duration::from_secs(5)).await;
+        let stop = async {
+            scene.strike("member1", Fault::Restart).await;
+            scene.strike("node1", Fault::Restart).await;
+            sleep(Duration::from_secs(5)).await;
+        };
+        let longest = times_during(stop, async || _ = count(&table).await).await[0];
+        assert!(longest < Duration::from_millis(450), "{longest:?}");
+    });
+}

@@ -8,11 +8,12 @@ use mneme_client::{
 };
 use mneme_proto::schema::Durability;
 use tokio::task::spawn_local;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::{KEYS, numbers, row, shared_tier, some_keys, spec};
 use crate::ledger::{Count, Counts, Ledger, Stage, below, pause};
 use crate::plan::Feature;
+use crate::world::NOW;
 
 /// A table with room for a quarter of its keys.
 pub const EVICTING: &str = "evicting";
@@ -104,11 +105,44 @@ pub async fn follow_pushes(client: Client, number: usize, ledger: Rc<Ledger>) {
             && pushed_to == number
         {
             let (table, ledger) = (table.clone(), Rc::clone(&ledger));
+            spawn_local(check_after_bound(
+                table.clone(),
+                number,
+                key,
+                Rc::clone(&ledger),
+            ));
             spawn_local(timeout(PULL_AFTER_PUSH, async move {
                 let pulled = check(&table, number, &[key], &ledger).await;
                 ledger.called("pull after a push", pulled);
             }));
         }
+    }
+}
+
+/// I-15: pulls a key from any copy as soon as its push is older than the bound, by the true time.
+/// One bound ends within a node's lease, and the other after a fail-over.
+async fn check_after_bound(table: Table, number: usize, key: u64, ledger: Rc<Ledger>) {
+    let bound = Duration::from_secs([1, 4][below(2) as usize]);
+    let table = table
+        .with_max_staleness(Some(bound))
+        .expect("a legal bound");
+    let before = ledger.counters.borrow().clone();
+    let due = NOW.get() + bound;
+    while let Some(left) = due.checked_sub(NOW.get()) {
+        sleep(left / 2 + Duration::from_millis(1)).await;
+    }
+    let pulled = timeout(3 * PULL_AFTER_PUSH, numbers(&table, &[key], &ledger)).await;
+    if let Some(found) = pulled
+        .ok()
+        .and_then(|own| ledger.called("pull from any copy", own))
+    {
+        let after = ledger.counters.borrow().clone();
+        check_between(
+            [&before, &after],
+            number,
+            [(key, found[0])].into_iter(),
+            &ledger,
+        );
     }
 }
 
