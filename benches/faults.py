@@ -9,10 +9,8 @@ mutable table meanwhile.
 from __future__ import annotations
 
 import gc
-import json
 import multiprocessing
 import os
-import re
 import select
 import signal
 import statistics
@@ -23,13 +21,11 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from multiprocessing.connection import Connection
-from pathlib import Path
 from typing import Any, NamedTuple
-
-import numpy as np
 
 import harness
 import mneme
+import numpy as np
 from harness import Options, Process, row, spread, table
 
 ROWS, DIM, BATCH = 48_000, 66, 48
@@ -95,48 +91,17 @@ def observe(callers: dict[Any, Callable[[], Call]], event: Callable[[], object])
     return seen
 
 
-class Hosts:
+class Hosts(harness.Servers):
     """A cluster whose first host has the catalogue's leader."""
 
     def __init__(self, stack: ExitStack, options: Options) -> None:
-        self.stack, self.mneme = stack, str(options.mneme.resolve())
-        self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        addresses = [f"127.0.0.1:{port}" for port in harness.free_ports(6)]
-        seeds, self.pages = ",".join(addresses[:3]), addresses[3:]
-        self.config = self.folder / "client.toml"
-        self.config.write_text(f"catalogue = {addresses[:3]}\nidentity = 'admin'\n")
-        self.run("cert init ca")
-        self.run("cert issue admin --authority ca --role admin --out admin")
-        meta = f"meta --bootstrap --join {seeds} --id"
-        self.members = [
-            self.serve(f"m{n}", "catalogue", f"{meta} {n + 1} --listen {addresses[n]}")
-            for n in range(3)
-        ]
-        server = f"server --catalogue {seeds} --listen 127.0.0.1:0 --memory dram:256MiB"
-        self.nodes = [
-            self.serve(f"n{n}", "node", f"{server} --busy-poll-us 0 --http {self.pages[n]}")
-            for n in range(3)
-        ]
-        for process in self.members + self.nodes:
-            json.loads(process.stdout.readline())
+        super().__init__(stack, options.mneme, nodes=3)
         shape = f"--kind dense --rows {ROWS} --dtype f32 --dim {DIM} --shards 8 --replicas 2"
         for name, flags in TABLES.items():
             self.run(f"table create {name} {shape} {flags}")
         for line in "table seal sealed", "table seal disk", "table set disk --tier disk":
             self.run(line)
         self.run("cluster wait")
-
-    def start(self, line: str) -> Process:
-        command = [self.mneme, *line.split(), "--json", "--log=off"]
-        popen = {"cwd": self.folder, "env": {}, "stdout": subprocess.PIPE}
-        return harness.start(self.stack, command, harness.SERVER_CORES, **popen)
-
-    def run(self, line: str) -> Any:
-        return harness.report(self.start(f"{line} --config client.toml"))
-
-    def serve(self, name: str, role: str, line: str) -> Process:
-        self.run(f"cert issue {name} --authority ca --role {role} --out certs/{name}")
-        return self.start(f"{line} --cert certs/{name} --data {name}")
 
     def open(self, name: str, path: str) -> mneme.Table:
         # Processes that share a core would take it from each other by polling.
@@ -153,8 +118,7 @@ class Hosts:
         return partial(self.open("mutable", "tcp").push, values=np.ones((BATCH, DIM), np.float32))
 
     def served_rows(self) -> float:
-        text = "".join(harness.fetch(f"http://{page}/metrics").decode() for page in self.pages)
-        return sum(map(float, re.findall(r"^mneme_pulled_rows_total (\S+)", text, re.M)))
+        return self.metric(self.nodes, "pulled_rows_total ")
 
 
 def sleeper() -> Call:

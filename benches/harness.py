@@ -210,6 +210,55 @@ class Cluster:
         return [float(n) for n in re.findall(rf"^mneme_{re.escape(name)}\S* (\S+)", text, re.M)]
 
 
+class Servers:
+    """Three members and some nodes, as processes on the servers' cores. The first member leads."""
+
+    def __init__(self, stack: ExitStack, mneme: Path, nodes: int) -> None:
+        self.stack, self.mneme = stack, str(mneme.resolve())
+        self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        self.pages: dict[Process, str] = {}
+        addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
+        self.seeds = ",".join(addresses)
+        self.config = self.folder / "client.toml"
+        self.config.write_text(f"catalogue = {addresses}\nidentity = 'admin'\n")
+        self.run("cert init ca")
+        self.run("cert issue admin --authority ca --role admin --out admin")
+        meta = f"meta --bootstrap --join {self.seeds} --id"
+        self.members = [
+            self.serve(f"m{n}", "catalogue", f"{meta} {n + 1} --listen {addresses[n]}")
+            for n in range(3)
+        ]
+        self.nodes = [self.start_node(n) for n in range(nodes)]
+        for process in self.members + self.nodes:
+            json.loads(process.stdout.readline())
+
+    def start(self, line: str) -> Process:
+        command = [self.mneme, *line.split(), "--json", "--log=off"]
+        popen = {"cwd": self.folder, "env": {}, "stdout": subprocess.PIPE}
+        return start(self.stack, command, SERVER_CORES, **popen)
+
+    def run(self, line: str) -> Any:
+        return report(self.start(f"{line} --config client.toml"))
+
+    def serve(self, name: str, role: str, line: str) -> Process:
+        if not (self.folder / name).exists():
+            self.run(f"cert issue {name} --authority ca --role {role} --out certs/{name}")
+        page = f"127.0.0.1:{free_ports(1)[0]}"
+        process = self.start(f"{line} --cert certs/{name} --data {name} --http {page}")
+        self.pages[process] = page
+        return process
+
+    def start_node(self, number: int) -> Process:
+        flags = "--listen 127.0.0.1:0 --memory dram:256MiB --busy-poll-us 0"
+        return self.serve(f"n{number}", "node", f"server --catalogue {self.seeds} {flags}")
+
+    def metric(self, processes: Iterable[Process], pattern: str) -> float:
+        """The sum of the series whose lines match `mneme_PATTERN`."""
+        text = "".join(fetch(f"http://{self.pages[own]}/metrics").decode() for own in processes)
+        lines = re.findall(rf"^mneme_{pattern}.*", text, re.M)
+        return sum(float(line.split()[-1]) for line in lines)
+
+
 class Valkey:
     """An empty Valkey on the servers' cores, which stores nothing on disk."""
 

@@ -31,6 +31,8 @@ ranking: namespace valkey memcached
     scripts/at_mtu 1500 benches/ranking.py --prefix "$OUT" {|--rounds 1 --ms 200}
 faults: valkey valkey_py
     benches/faults.py {|--trials 1}
+fleet: 8GiB
+    benches/fleet.py {|--clients 20 --tables 20}
 mtu-1500: namespace valkey memcached
     scripts/at_mtu 1500 peers --only network {|--rounds 1 --rows 100000 --seconds 0.2} --out "$OUT"
 mtu-9000: namespace valkey memcached

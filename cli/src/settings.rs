@@ -227,7 +227,8 @@ pub fn with_file(command: Command, file: &ConfigFile) -> anyhow::Result<Command>
             bail!("'{}': '{key}' {what}", file.path.display());
         };
         // The file's `tenant` is for looking up names; it must not set `cert issue --tenant`.
-        if key != "tenant" {
+        // The client reads `max_staleness` itself, and names the file if it is wrong.
+        if key != "tenant" && key != "max_staleness" {
             values.push((key.clone(), words));
         }
     }

@@ -11,6 +11,7 @@ use futures::future::BoxFuture;
 use futures::future::join_all;
 use mneme_host::clock;
 use mneme_host::sync::lock;
+use mneme_net::catalogue::MapFetcher;
 use mneme_net::{CatalogueError, CatalogueLink, Endpoint, Identity, LinkOptions};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
 use mneme_proto::refusal::Refusal;
@@ -34,6 +35,7 @@ pub(crate) struct ClusterLinks {
     pub(crate) config: ClientConfig,
     pub(crate) endpoint: Endpoint,
     pub(crate) catalogue: CatalogueLink,
+    pub(crate) maps: MapFetcher,
     pub(crate) nodes: NodeLinks,
     pub(crate) row_caches: Arc<RowCaches>,
     pub(crate) budget: Budget,
@@ -69,6 +71,7 @@ impl ClusterLinks {
         let endpoints = IoEndpoint::all(&config, &endpoint, &options)?;
         Ok(Self {
             catalogue: CatalogueLink::new(endpoint.clone(), config.catalogue.clone()),
+            maps: MapFetcher::default(),
             nodes: NodeLinks::new(endpoints, endpoint.background().clone(), &settings),
             row_caches: RowCaches::new(settings.cache_bytes),
             budget: Budget::new(clock::now()),

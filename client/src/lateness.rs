@@ -54,6 +54,11 @@ pub(crate) struct Strikes {
 }
 
 impl Strikes {
+    /// Whether the node had a late frame in the last two periods `late`.
+    pub(crate) fn is_late(&self, now: Instant, late: Duration) -> bool {
+        self.latest.is_some_and(|at| now < at + 2 * late)
+    }
+
     /// Counts a late frame, at most one in each period `late`: a short pause delays the frames of
     /// all callers. `answers` is the number of the node's answers so far. Returns its strikes.
     pub(crate) fn add(&mut self, now: Instant, late: Duration, answers: u64) -> u32 {

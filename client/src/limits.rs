@@ -240,6 +240,18 @@ pub const PREFETCH_BYTES_KEPT: usize = 8 << 20;
 /// How long one watch request waits. The catalogue answers earlier if something changes.
 pub const WATCH_WAIT_MS: u32 = 10_000;
 
+/// The same for the watch of the open tables, which an idle client keeps renewing.
+pub(crate) const IDLE_WATCH_WAIT: Duration = Duration::from_secs(30);
+
+/// That watch begins again when a table is opened, but not before this age. The age doubles from
+/// the first value to the second until an answer comes, so that a slow one gets through.
+pub(crate) const WATCH_RESTARTS_APART: [Duration; 2] =
+    [Duration::from_millis(5), Duration::from_secs(1)];
+
+/// After how long a call that waits for a map has the watch check its member: first, and at most.
+pub(crate) const WATCH_HURRIED_AFTER: [Duration; 2] =
+    [Duration::from_millis(300), Duration::from_secs(5)];
+
 /// The pause after a failed watch. Once the catalogue is back, clients recover within this time.
 pub const WATCH_PAUSE: Duration = Duration::from_millis(500);
 

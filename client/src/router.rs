@@ -136,7 +136,7 @@ const COST_UNKNOWN: PathCost = PathCost {
 #[derive(Debug)]
 pub(crate) struct Router {
     /// The archived map as it was received, which is smaller than its decoded form.
-    archive: Arc<[u8]>,
+    pub(crate) archive: Arc<[u8]>,
     pub(crate) cluster: ClusterId,
     pub(crate) table: TableId,
     pub(crate) revision: Revision,

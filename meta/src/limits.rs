@@ -261,6 +261,18 @@ pub const MAPS_BYTES: usize = MESSAGE_BYTES_MAX / 4;
 /// long, because the link detects a dead watcher.
 pub const WATCH_WAIT: Duration = Duration::from_secs(30);
 
+/// Clients whose watches are answered at once. Their next requests are some milliseconds of work.
+pub(crate) const ANNOUNCEMENTS_BURST: usize = 32;
+
+/// The most threads that serve clients. One socket receives for all of them.
+pub(crate) const CLIENT_THREADS_MAX: usize = 8;
+
+/// The shards of the maps that are kept ready for clients, which then take about 50 MB.
+pub(crate) const PREPARED_SHARDS_MAX: usize = 1 << 17;
+
+/// Requests for the removal of copies in one entry of the log. Even the largest fit a message.
+pub(crate) const REMOVALS_PER_ENTRY: usize = 32;
+
 /// How long a creation or reset waits for the nodes before it reports how many shards are missing.
 /// It is shorter than a call's default deadline, and the request may be repeated.
 pub const SERVE_WAIT: Duration = Duration::from_secs(4);

@@ -8,7 +8,7 @@
 //! that these share its load after a fail-over.
 
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 pub use mneme_proto::capacity::{check_tier, free_bytes, too_few_nodes};
 use mneme_proto::ids::NodeId;
@@ -214,11 +214,21 @@ fn ranked<'a>(targets: &[Target<'a>], needed: usize) -> Vec<Target<'a>> {
 /// Returns a node for each shard, in proportion to free memory. D'Hondt's method minimises the
 /// largest fraction of free memory that any node has to give.
 fn share_out(shards: usize, targets: &[Target<'_>]) -> Vec<NodeId> {
-    let mut given: Vec<_> = targets.iter().map(|target| (target, 0)).collect();
+    // The lightest node is the last, and of equal ones the first of `targets`.
+    let order = |a: &(usize, u32), b: &(usize, u32)| {
+        by_load((&targets[b.0], b.1), (&targets[a.0], a.1)).then(b.0.cmp(&a.0))
+    };
+    let mut given = Vec::from_iter((0..targets.len()).map(|at| (at, 0)));
+    given.sort_by(order);
+    let mut given = VecDeque::from(given);
     let next = |_| {
-        let (target, shards) = given.iter_mut().min_by(|a, b| by_load(**a, **b))?;
-        *shards += 1;
-        Some(target.node)
+        let (at, shards) = given.pop_back()?;
+        let heavier = (at, shards + 1);
+        given.insert(
+            given.partition_point(|other| order(other, &heavier).is_lt()),
+            heavier,
+        );
+        Some(targets[at].node)
     };
     (0..shards).filter_map(next).collect()
 }

@@ -185,8 +185,8 @@ impl Endpoint {
             sockets,
             local_addr,
             aside: OnceLock::new(),
-            to_nodes: Transports::new(&options, End::Dialer, Role::Node),
-            to_catalogue: Transports::new(&options, End::Dialer, Role::Catalogue),
+            to_nodes: Transports::new(&options, End::Dialer),
+            to_catalogue: Transports::to_catalogue(&options, identity.principal().role),
             peers: KnownPeers::default(),
             options,
             identity: RwLock::new(identity),
@@ -231,6 +231,15 @@ impl Endpoint {
         if let Some(serving) = &self.0.serving {
             let HandshakeCounts { done, failed, .. } = &serving.counts;
             (if is_done { done } else { failed }).fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Runs the handshakes and the links of clients on `runtime` from now on, so that those of
+    /// nodes and members do not queue behind them.
+    #[doc(hidden)]
+    pub fn serve_clients_on(&self, runtime: Handle) {
+        if let Some(serving) = &self.0.serving {
+            serving.client_runtime.get_or_init(|| runtime);
         }
     }
 
@@ -312,6 +321,9 @@ impl Endpoint {
             Role::Catalogue => self.0.to_catalogue.towards(addr),
             _ => self.0.to_nodes.towards(addr),
         });
+        if identity.principal().role.may_serve() {
+            config.initial_dst_cid_provider(Arc::new(accept::id_with_hint));
+        }
         // The server name is ignored: the verifier checks principals, not host names.
         let socket = self.0.socket_towards(addr)?.clone();
         let connect = move || {

@@ -38,6 +38,8 @@
 pub mod addr;
 pub mod advertise;
 pub mod background;
+#[doc(hidden)]
+pub mod batcher;
 pub mod body;
 mod buffers;
 pub mod busy;
@@ -60,6 +62,8 @@ pub mod limits;
 pub mod link;
 pub mod local;
 pub mod options;
+#[doc(hidden)]
+pub mod pacer;
 pub mod peer;
 mod pieces;
 pub mod private;

@@ -96,11 +96,16 @@ pub(crate) const SILENT_CHECKS_MAX: u32 = 4;
 #[doc(hidden)]
 pub const SILENT_LOOKS_MAX: u32 = SILENT_CHECKS_MAX;
 
-/// [`KEEP_ALIVE`] for links to the catalogue. It is short, so that a watcher notices a lost leader.
+/// [`KEEP_ALIVE`] for the links of nodes and members to the catalogue, which must always be ready.
 pub const CATALOGUE_KEEP_ALIVE: Duration = Duration::from_secs(1);
 
-/// [`IDLE_TIMEOUT`] for links to the catalogue: several keep-alives, about two node leases.
+/// [`IDLE_TIMEOUT`] for those links: several keep-alives, about two node leases. Members up to
+/// release 0.4.0 apply it to clients too.
 pub const CATALOGUE_IDLE_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// [`KEEP_ALIVE`] for a client's link to the catalogue. It is most of what an idle client costs a
+/// member, and most of the time in which such a client notices a lost leader.
+pub(crate) const CATALOGUE_CLIENT_KEEP_ALIVE: Duration = Duration::from_secs(10);
 
 /// Peers whose TLS sessions a dialer caches, at a few kilobytes each: enough for a large cluster.
 pub const RESUMED_PEERS_MAX: usize = 4096;
@@ -117,6 +122,26 @@ pub const HANDSHAKES_MAX: usize = 256;
 /// Dialers that may wait for a handshake permit. It is below [`INCOMING_MAX`], so that dialers of
 /// another host can still arrive when this queue is full.
 pub const HANDSHAKES_WAITING_MAX: usize = 3072;
+
+/// The same for dialers that say they are nodes or members, which have a queue of their own.
+pub(crate) const SERVER_HANDSHAKES_WAITING_MAX: usize = 448;
+
+/// Handshakes that begin at once: some milliseconds of work. One host gets all but one of them.
+pub(crate) const HANDSHAKES_BURST: usize = 9;
+
+/// A dialer that has waited this long for its handshake is refused as busy. Soon after, it would
+/// turn to another member, and the signatures would be wasted.
+pub(crate) const HANDSHAKE_WAIT: Duration = Duration::from_millis(500);
+
+/// The least time between two bursts of paced work: one tick of tokio's timers.
+pub(crate) const PACE_STEP: Duration = Duration::from_millis(1);
+
+/// Paced work pauses for this many times the delay of a timer, so that the runtime is behind for a
+/// third of the time at most.
+pub(crate) const PACE_DELAY_FACTOR: u32 = 2;
+
+/// The longest such pause, since a stopped process has delays of any length.
+pub(crate) const PACE_PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// Above this many running handshakes, a client must first prove its address (QUIC Retry), so that
 /// forged source addresses cannot hold the handshake permits.
@@ -185,7 +210,9 @@ const _: () = assert!(KEEP_ALIVE.as_secs() * 2 < IDLE_TIMEOUT.as_secs());
 const _: () =
     assert!((ACK_AFTER_PACKETS as u64 + 1) * (MTU_BYTES_MAX as u64) < INITIAL_WINDOW_BYTES);
 const _: () = assert!(HANDSHAKES_BEFORE_RETRY < HANDSHAKES_MAX);
-const _: () = assert!(HANDSHAKES_MAX + HANDSHAKES_WAITING_MAX < INCOMING_MAX);
+const _: () = assert!(
+    2 * HANDSHAKES_MAX + HANDSHAKES_WAITING_MAX + SERVER_HANDSHAKES_WAITING_MAX < INCOMING_MAX
+);
 const _: () = assert!(STREAM_WINDOW_BYTES > FRAME_BODY_BYTES_MAX);
 
 /// Smallest buffer on a Unix or TCP socket. A request of a few hundred keys fits, so it is read
@@ -318,6 +345,11 @@ pub const CATALOGUE_BACKOFF_MAX: Duration = Duration::from_millis(250);
 /// needs it sooner. Two thousand handshakes take about this long.
 pub const CATALOGUE_SPREAD: Duration = Duration::from_secs(3);
 
+/// The first and the longest pause of a client whose dial has found the catalogue overloaded, and
+/// of a watch that keeps failing.
+pub(crate) const CATALOGUE_PAUSES: [Duration; 2] =
+    [Duration::from_millis(500), Duration::from_secs(8)];
+
 /// Minimum gap between one process's retries at the catalogue, however many callers are waiting.
 pub const CATALOGUE_RETRY_GAP: Duration = Duration::from_millis(10);
 
@@ -333,8 +365,21 @@ pub(crate) const FAILED_DIAL_KEPT: Duration = Duration::from_millis(50);
 /// The first value is long compared with a call, and short compared with a node's restart.
 pub const SUSPENSIONS: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(30)];
 
-/// The longest pause before redialling a peer that refused a connection as busy.
-pub(crate) const BUSY_PEER_PAUSE: Duration = Duration::from_millis(250);
+/// The first and the longest pause before redialling a peer that refused a connection as busy.
+pub(crate) const BUSY_PEER_PAUSES: [Duration; 2] =
+    [Duration::from_millis(250), Duration::from_secs(2)];
+
+/// More items than this without a lull are a flood, as when a node of thousands of tables restarts.
+pub(crate) const BATCH_FLOOD_ITEMS: usize = 256;
+
+/// The time without a shared request that ends a flood.
+pub(crate) const BATCH_LULL: Duration = Duration::from_secs(1);
+
+/// In a flood, a shared request waits this long for each further item of the one before.
+pub(crate) const BATCH_PAUSE_PER_ITEM: Duration = Duration::from_millis(10);
+
+/// The longest such pause.
+pub(crate) const BATCH_PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// Timeout for one round of dials to the catalogue's members. Then all are dialled again.
 pub const CATALOGUE_DIAL: Duration = Duration::from_secs(2);
@@ -349,7 +394,7 @@ pub const CATALOGUE_DOUBT: Duration = Duration::from_millis(500);
 /// Silence after which a catalogue member is probed with `Hello`: many round trips.
 pub const CATALOGUE_QUIET: Duration = Duration::from_millis(200);
 
-/// A catalogue member counts as lost if it does not answer the `Hello` probe within this time. With
+/// A catalogue member counts as lost if no packet follows the `Hello` probe within this time. With
 /// `CATALOGUE_QUIET`, this detects a lost leader about when its successor is elected.
 pub const CATALOGUE_SILENCE: Duration = Duration::from_millis(400);
 

@@ -159,15 +159,25 @@ impl Link {
     }
 
     /// Closes the link if the peer has stopped responding, and pings a quiet node while calls are
-    /// waiting. Does nothing on links to the catalogue, which rely on keep-alives.
+    /// waiting. Of the links to the catalogue, it checks only a client's end.
     pub(crate) fn check_silence(&self) {
-        if self.0.wire.server != Server::Node || self.is_closed() {
+        let connected = self.connected();
+        let is_to_node = self.0.wire.server == Server::Node;
+        let is_client = connected
+            .own
+            .as_ref()
+            .is_some_and(|own| !own.principal.role.may_serve());
+        if !(is_to_node || is_client) || self.is_closed() {
             return;
         }
-        let connected = self.connected();
+        if !is_to_node && self.version() <= mneme_proto::wire4::VERSION {
+            // Such a member would close the link between two keep-alives.
+            return ping(&connected.quic);
+        }
         let stats = connected.quic.stats();
         let mut silence = lock(&self.0.silence);
-        let calls_wait = connected.own.is_some() && self.0.open.load(Ordering::Relaxed) > 0;
+        let calls_wait =
+            is_to_node && connected.own.is_some() && self.0.open.load(Ordering::Relaxed) > 0;
         match silence.check(stats.udp_tx.datagrams, stats.udp_rx.datagrams) {
             Peer::Gone => {
                 self.0.fell_silent.store(true, Ordering::Relaxed);

@@ -12,10 +12,11 @@ use socket2::{Domain, Protocol, Type};
 use crate::cert::Role;
 use crate::congestion::Congestion;
 use crate::limits::{
-    ACK_AFTER_PACKETS, ACK_DELAY, CATALOGUE_IDLE_TIMEOUT, CATALOGUE_KEEP_ALIVE, IDLE_TIMEOUT,
-    INITIAL_RTT, KEEP_ALIVE, LINK_WINDOW_BYTES, LOOPBACK_MTU_BYTES, MTU_BYTES_MAX, MTU_BYTES_MIN,
-    MTU_SEARCH_AGAIN, MTU_SEARCH_INTERVAL, RELOAD_INTERVAL, SEND_WINDOW_BYTES, SOCKET_BUFFER_BYTES,
-    STREAM_WINDOW_BYTES, STREAMS_AT_FIRST, STREAMS_DEFAULT,
+    ACK_AFTER_PACKETS, ACK_DELAY, CATALOGUE_CLIENT_KEEP_ALIVE, CATALOGUE_IDLE_TIMEOUT,
+    CATALOGUE_KEEP_ALIVE, IDLE_TIMEOUT, INITIAL_RTT, KEEP_ALIVE, LINK_WINDOW_BYTES,
+    LOOPBACK_MTU_BYTES, MTU_BYTES_MAX, MTU_BYTES_MIN, MTU_SEARCH_AGAIN, MTU_SEARCH_INTERVAL,
+    RELOAD_INTERVAL, SEND_WINDOW_BYTES, SOCKET_BUFFER_BYTES, STREAM_WINDOW_BYTES, STREAMS_AT_FIRST,
+    STREAMS_DEFAULT,
 };
 
 /// Options of an endpoint's links.
@@ -27,11 +28,11 @@ pub struct LinkOptions {
     pub segmentation_offload: bool,
     /// Largest UDP payload tried; clamped to 1200..=6500.
     pub mtu_bytes_max: u16,
-    /// A dialer's keep-alive interval on an idle link. Links to the catalogue use at most
-    /// [`CATALOGUE_KEEP_ALIVE`].
+    /// A dialer's keep-alive interval on an idle link. Links to the catalogue use at most 10 s,
+    /// and those of nodes and members [`CATALOGUE_KEEP_ALIVE`].
     pub keep_alive: Duration,
-    /// Silence after which an idle link is closed. Links to the catalogue use at most
-    /// [`CATALOGUE_IDLE_TIMEOUT`].
+    /// Silence after which an idle link is closed. The links of nodes and members to the catalogue
+    /// use at most [`CATALOGUE_IDLE_TIMEOUT`].
     pub idle_timeout: Duration,
     /// Requested size of the kernel's send buffer and of its receive buffer.
     pub socket_buffer_bytes: usize,
@@ -68,13 +69,19 @@ pub(crate) struct Transports {
 }
 
 impl Transports {
-    /// Builds the parameters for links whose accepting end has the role `server`.
-    pub(crate) fn new(options: &LinkOptions, end: End, server: Role) -> Self {
-        let options = &mut options.clone();
-        if server == Role::Catalogue {
+    /// The parameters with which a principal of the role `dialer` dials the catalogue. A link has
+    /// the shorter idle timeout of its two ends.
+    pub(crate) fn to_catalogue(options: &LinkOptions, dialer: Role) -> Self {
+        let mut options = options.clone();
+        options.keep_alive = options.keep_alive.min(CATALOGUE_CLIENT_KEEP_ALIVE);
+        if dialer.may_serve() {
             options.keep_alive = options.keep_alive.min(CATALOGUE_KEEP_ALIVE);
             options.idle_timeout = options.idle_timeout.min(CATALOGUE_IDLE_TIMEOUT);
         }
+        Self::new(&options, End::Dialer)
+    }
+
+    pub(crate) fn new(options: &LinkOptions, end: End) -> Self {
         let mtu_max = options.mtu_bytes_max.clamp(MTU_BYTES_MIN, MTU_BYTES_MAX);
         let near_start = if loopback_mtu_bytes() >= LOOPBACK_MTU_BYTES {
             mtu_max

@@ -14,9 +14,11 @@ use crate::background::{Background, SingleFlight};
 use crate::cert::Role;
 use crate::endpoint::Endpoint;
 use crate::error::{NetError, unanswered};
-use crate::limits::{BUSY_PEER_PAUSE, CONNECT_SILENCE, FAILED_DIAL_KEPT, TCP_CONNECTION_WAIT};
+use crate::limits::{
+    BUSY_PEER_PAUSES, CONNECT_SILENCE, FAILED_DIAL_KEPT, HANDSHAKE_WAIT, TCP_CONNECTION_WAIT,
+};
 use crate::link::Link;
-use crate::retry::{Breaker, jittered};
+use crate::retry::{Breaker, exponential, jittered};
 use crate::tcp::{TcpConnection, TcpLink, TcpMode};
 use crate::tls::Expected;
 
@@ -401,14 +403,17 @@ impl Inner {
         let until = clock::now() + self.timeout;
         let target = self.address.parse::<HostPort>();
         let target = target.map_err(|error| NoLink::Unreachable(error.to_string()))?;
+        let mut refusals = 0;
         loop {
             let expected = self.expected.clone();
+            let dialled = clock::now();
             let error = match self.endpoint.connect_host(&target, expected, until).await {
                 Ok(link) => return Ok(link),
                 Err(error) => error,
             };
-            // A peer that is stopping may be back soon.
-            let pause = jittered(BUSY_PEER_PAUSE, random());
+            // A peer that is stopping may be back soon. One that sheds handshakes needs longer.
+            let pause = jittered(exponential(BUSY_PEER_PAUSES, refusals), random());
+            refusals += u32::from(clock::since(dialled) >= HANDSHAKE_WAIT);
             if !error.is_busy() || clock::now() + pause >= until {
                 return Err(match error {
                     NetError::Deadline { waiting_for } => NoLink::Deadline(waiting_for),

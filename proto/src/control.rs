@@ -25,6 +25,7 @@ use crate::ids::{
 use crate::lineage::{Lineage, NodeCall, NodeReply, Position};
 use crate::maintenance::{ClusterSettings, Maintenance, MaintenanceStatus, StopObstacle, Versions};
 use crate::map::{Descriptor, Medium};
+use crate::map_update::MapUpdate;
 use crate::moves::{FinishedMove, RemovedCopy};
 use crate::records::{NodeRecords, RebuildPlan};
 use crate::recovery::{CopyPosition, NodeState};
@@ -370,6 +371,14 @@ pub enum CatalogueRequest {
     NoteSnapshot(SnapshotNote),
     /// When the table's newest snapshot was begun.
     LastSnapshot { table: TableRef },
+    /// Like `Watch`, for the changes of these tables and of their nodes.
+    WatchTables {
+        from: Revision,
+        wait_ms: u32,
+        tables: Vec<TableId>,
+    },
+    /// Asks for the maps of tables, each with the revision of the map that the caller has, or 0.
+    UpdateMaps(Vec<(TableId, Revision)>),
 }
 
 /// A table's sealed generations.
@@ -536,4 +545,6 @@ pub enum CatalogueResponse {
     ReadOnly(Vec<String>),
     /// The answer to `LastSnapshot`.
     LastSnapshot(LastSnapshot),
+    /// The answer to `UpdateMaps`, for as many of the first tables as fit, and at least for one.
+    MapUpdates(Vec<MapUpdate>),
 }

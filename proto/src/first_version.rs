@@ -164,6 +164,7 @@ fn of_catalogue(request: CatalogueRequest) -> u16 {
         | Ask::ListReadOnly
         | Ask::NoteSnapshot(_)
         | Ask::LastSnapshot { .. } => 4,
+        Ask::WatchTables { .. } | Ask::UpdateMaps(_) => 5,
     }
 }
 

@@ -35,6 +35,8 @@ pub mod limits;
 pub mod lineage;
 pub mod maintenance;
 pub mod map;
+#[doc(hidden)]
+pub mod map_update;
 pub mod medium;
 pub mod member;
 pub mod mix64;

@@ -336,7 +336,7 @@ pub(crate) mod tests {
     pub(crate) type AddedField = Tag<60_001>;
 
     /// The messages of a golden file, as release 0.4.0 has encoded them.
-    fn released<T: Message>(mut file: &[u8]) -> Vec<T> {
+    pub(crate) fn released<T: Message>(mut file: &[u8]) -> Vec<T> {
         let mut messages = Vec::new();
         while let Some((length, rest)) = file.split_first_chunk() {
             let bytes;

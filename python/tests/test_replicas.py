@@ -46,9 +46,15 @@ def test_max_staleness_serves_without_a_primary_or_a_catalogue(tmp_path: pathlib
         current = table.with_max_staleness(None)
         handles = pickle.loads(pickle.dumps([table, current, table.with_max_staleness(1.5)]))
         assert [own.max_staleness for own in handles] == [30, None, 1.5]
+        assert mneme.connect(nodes.config, max_staleness=None).table("t").max_staleness is None
         for wrong in 0.5, 31, -1, float("nan"):
             with pytest.raises(mneme.InvalidError, match=r"max_staleness.* is not within 1"):
                 table.with_max_staleness(wrong)
+
+        bad = pathlib.Path(nodes.config).with_name("bad.toml")
+        bad.write_text("max_staleness = 10\n" + pathlib.Path(nodes.config).read_text())
+        command = [*MNEME, "pull", "t", "--keys", "1", "--config", bad]
+        assert b"bad.toml" in subprocess.run(command, check=False, capture_output=True).stderr
 
         nodes.kill("n0")
         line = f"pull t --keys {','.join(keys)} --max-staleness 30s --deadline 1s --config"

@@ -428,8 +428,11 @@ impl Cluster {
         let watch = CatalogueRequest::Watch { from, wait_ms: 0 };
         let told = codec::encode_bytes(&self.ask(&self.admin, watch).await?).len();
         line("one change reaches a client: the notice", Some(told), took);
+        let update = CatalogueRequest::UpdateMaps(vec![(table.map().table, from)]);
+        let delta = self.ask(&self.admin, update).await?.to_bytes().len();
+        line("and the delta that it then asks for", Some(delta), took);
         line(
-            "and the map that it then asks for",
+            "or, for a released client, the map",
             Some(self.map(0).await?.len()),
             took,
         );

@@ -8,6 +8,7 @@ use mneme_client::blocking::Client;
 use mneme_client::{Grant, Level};
 use mneme_proto::grantee::Grantee;
 use mneme_proto::limits::MAX_STALENESS;
+use mneme_proto::map::TableMap;
 use mneme_proto::tenant::split_name;
 use serde::Serialize;
 
@@ -17,8 +18,9 @@ use super::{Session, holders, moves, unreached};
 ///
 /// Admins of the table, its creator among them, admins of its tenant, and principals with the
 /// certificate role admin may do this. The command ends when each node of the table has confirmed
-/// the change or has lost its lease, and names the nodes that were not reached. These may answer
-/// pulls with `max_staleness` by the old grants for 30 s more. It says what other access remains.
+/// the change or has lost its lease, and names the nodes that were not reached. A node that is cut
+/// off may answer pulls with `max_staleness` by the old grants for 30 s more; it is not named if
+/// its copies have left their replica sets. The command says what other access remains.
 /// `table access` lists all of it.
 #[derive(Debug, Args)]
 pub struct GrantArgs {
@@ -108,6 +110,11 @@ pub fn run(args: &GrantArgs, session: &Session) -> anyhow::Result<()> {
         also_removed: others.map(|grant| (*grant).clone()).collect(),
         remaining: Remaining::on_table(&client, &args.table, &args.principal, level),
     };
+    let lacks_copies = |map: TableMap| map.copies().under_replicated_shards > 0;
+    let may_be_cut_off = !report.unreached.is_empty()
+        || client
+            .table(&args.table)
+            .is_ok_and(|table| lacks_copies(table.map()));
     client.close();
     let on = format!("table '{}'", session.listed(&args.table)?);
     let had_none = before.is_some() && replaced.is_empty();
@@ -119,9 +126,10 @@ pub fn run(args: &GrantArgs, session: &Session) -> anyhow::Result<()> {
         );
     }
     text += &unreached::note(&report);
-    if !report.unreached.is_empty() {
+    if may_be_cut_off {
         text += &format!(
-            "; if it still runs, such a node may answer pulls with max_staleness by the old grants for {:?}",
+            "; a node that is cut off may answer pulls with max_staleness by the old grants \
+             for {:?}",
             MAX_STALENESS.end()
         );
     }

@@ -19,7 +19,8 @@ use crate::router::NodeRoute;
 
 impl CachedMap {
     /// Waits until each node has applied all earlier changes to the table, or is declared dead. A
-    /// dead node cannot miss them: it needs a newer map before it serves mutable rows again.
+    /// dead node needs a newer map before it serves mutable rows again, except within a pull's
+    /// `max_staleness`.
     ///
     /// # Errors
     /// [`ClientError::Unavailable`] with the nodes that did neither by `deadline`.

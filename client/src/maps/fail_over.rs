@@ -1,33 +1,39 @@
 //! Routes requests away from a copy that has failed or is no longer the primary.
 //!
 //! A node that was killed or cut off closes no link, so a request to it would wait for its timeout.
-//! Such a request ends as soon as the map routes its shard elsewhere. Reads from any copy need no word
-//! from the catalogue: see [`super::avoid`].
+//! Such a request ends as soon as the map routes its shard elsewhere. Reads from any copy need no
+//! word from the catalogue: see [`super::avoid`].
 
 use std::future::pending;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
 
 use mneme_host::clock;
+use mneme_net::retry::exponential;
 use tokio::time::{sleep, timeout_at};
 
 use super::CachedMap;
 use crate::error::{ClientError, NodeFault};
-use crate::limits::{COPY_SILENT_AFTER, DEATH_ANNOUNCED_WITHIN};
+use crate::limits::{COPY_SILENT_AFTER, DEATH_ANNOUNCED_WITHIN, WATCH_HURRIED_AFTER};
 use crate::router::{NodeRoute, Router};
 
 /// Why a request has ended when the map changed.
-pub(crate) const REROUTED: &str = "it has restarted, or another copy takes over";
+pub(crate) const REROUTED: &str = "it has died, restarted or given the shard away";
 
 impl CachedMap {
     /// Waits until `holds` is true of the current router.
     pub(crate) async fn until(&self, holds: impl Fn(&Router) -> bool) {
+        let mut waits = 0;
         loop {
             let replaced = self.replaced.notified();
             if holds(&self.router()) {
                 return;
             }
-            replaced.await;
+            let patience = exponential(WATCH_HURRIED_AFTER, waits);
+            if tokio::time::timeout(patience, replaced).await.is_err() {
+                waits += 1;
+                self.cluster.catalogue.hurry();
+            }
         }
     }
 

@@ -31,7 +31,7 @@ use futures::future::BoxFuture;
 use mneme_host::clock;
 use mneme_host::sync::lock;
 use mneme_net::background::boxed;
-use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
+use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::ids::Revision;
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
@@ -40,7 +40,7 @@ use tokio::time::timeout_at;
 
 use crate::cluster::ClusterLinks;
 use crate::error::{ClientError, NodeFault};
-use crate::limits::{CONNECT_TIMEOUT, WATCH_WAIT_MS};
+use crate::limits::{CONNECT_TIMEOUT, LAST_WORD, WATCH_WAIT_MS};
 use crate::retry::wants_new_map;
 use crate::router::{LocalOffer, Preference, Router};
 use follow::{Following, Next};
@@ -126,11 +126,15 @@ impl CachedMap {
 
     async fn fetch_locked(&self, deadline: Instant) -> Result<Arc<Router>, ClientError> {
         let seen = self.router();
-        let table = TableRef::Id(seen.table);
-        let map = self
-            .cluster
-            .ask_map(CatalogueRequest::GetMap { table }, deadline)
+        let cluster = &self.cluster;
+        let known = Some((seen.revision, &seen.archive[..]));
+        let ask = |request| cluster.ask(request, deadline);
+        let fetch = cluster
+            .maps
+            .fetch(&cluster.catalogue, seen.table, known, ask);
+        let map = timeout_at((deadline + LAST_WORD).into(), fetch)
             .await
+            .map_err(|_| cluster.silent_catalogue("another call's map"))?
             .map_err(|error| error.of_table(&seen.name))?;
         Ok(self.store(Router::new(&map)?)?)
     }

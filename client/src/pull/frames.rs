@@ -1,8 +1,9 @@
 //! The frames of one attempt of a pull: their answers, and what is done while they are late.
 //!
-//! A request stays alive until the pull's deadline. If it is late and other copies may answer,
-//! *hedges* ask these beside it, and whichever side is complete first settles it. If it fails, the
-//! next copies are asked in its place. An attempt asks the copies of a shard in the order of its map.
+//! A request to a shard's only copy stays alive until the pull's deadline. If a request is late and
+//! other copies may answer, *hedges* ask these beside it, and whichever side is complete first
+//! settles it. If it fails, the next copies are asked in its place. An attempt asks the copies of a
+//! shard in the order of its map, and ends if all are silent for seconds.
 
 use std::ops::Range;
 use std::sync::atomic::Ordering;
@@ -154,8 +155,8 @@ impl Pull<'_> {
         self.settle(frame);
     }
 
-    /// Asks the next copies for some keys of a frame, and fails those that have none. A node that is
-    /// only busy keeps its reads.
+    /// Asks the next copies for some keys of a frame, and fails those that have none. A node that
+    /// is only busy keeps its reads.
     fn fail_keys(&mut self, frame: usize, keys: Range<usize>, why: NodeFault) {
         let cut = FramePlan {
             keys,
@@ -179,7 +180,10 @@ impl Pull<'_> {
         match cut.hedge_of {
             _ if positions.is_empty() => {}
             // These keys are never served by a hedge, so the first request has to go on.
-            Some(first) => self.plan.cuts[first].hedges += 1,
+            Some(first) => {
+                self.plan.cuts[first].hedges += 1;
+                self.plan.cuts[first].has_failed_hedge = true;
+            }
             None => {
                 self.failed.push(Failed {
                     node: cut.node,
@@ -193,7 +197,8 @@ impl Pull<'_> {
         }
     }
 
-    /// Adds a frame for each shard of `cut`, to its next copy. Returns the positions that have none.
+    /// Adds a frame for each shard of `cut`, to its next copy. Returns the positions that have
+    /// none.
     fn ask_next_copies(&mut self, cut: &FramePlan, hedge_of: Option<usize>) -> Vec<u32> {
         let mut left = Vec::new();
         let groups = Vec::from_iter(cut.groups.clone().zip(self.plan.groups_of(cut)));
@@ -259,7 +264,7 @@ impl Pull<'_> {
             let third = self.args.within / 3;
             let seen = self.args.puller.latencies.late_after(bytes);
             seen.unwrap_or(third.min(LATE_AFTER_UNKNOWN))
-                .max(third.min(LATE_AFTER_MIN))
+                .clamp(third.min(LATE_AFTER_MIN), self.args.within / 2)
         })
     }
 
@@ -287,8 +292,11 @@ impl Pull<'_> {
         let current = self.args.options.routes(&current);
         let cut = &self.plan.cuts[frame];
         let shards = || self.plan.groups_of(cut).map(|group| group.shard);
-        // Disk reads may be slow, so a node that answers probes is not silent. If its disk hangs, it
-        // refuses the read itself.
+        if silent >= COPY_SILENT_AFTER.min(self.args.within / 2) {
+            self.args.puller.cluster.catalogue.hurry();
+        }
+        // Disk reads may be slow, so a node that answers probes is not silent. If its disk hangs,
+        // it refuses the read itself.
         if self.router.is_on_disk && self.router.is_replicated && silent >= COPY_SILENT_AFTER {
             to.probes.watch(&to.quic);
         }
@@ -306,6 +314,7 @@ impl Pull<'_> {
         } else if self.args.is_partial && self.skips(current, to) {
             NodeFault::Dead
         } else if cut.hedges + cut.copy > 0 && silent > HEDGES_AWAITED_MAX
+            || cut.has_failed_hedge && self.attempt == 1 && silent >= COPY_SILENT_AFTER
             || holds_others_up
                 && !self.has_others(frame)
                 && shards().any(|shard| self.routes().others(shard).len() > cut.copy)
@@ -323,7 +332,8 @@ impl Pull<'_> {
         self.fail(frame, why);
     }
 
-    /// Counts a strike against the node of a late frame, and asks other copies if the budget allows.
+    /// Counts a strike against the node of a late frame, and asks other copies if the budget
+    /// allows.
     fn hedge_if_late(
         &mut self,
         frame: usize,
@@ -348,14 +358,22 @@ impl Pull<'_> {
         if let Some(relapses) = strikes.checked_sub(STRIKES_TO_AVOID) {
             puller.map.avoid_as(&to.route, Avoided::Late, relapses);
         }
-        // No budget is needed if the node has stopped, or if later pulls go elsewhere anyway.
+        // No budget is needed if the node has stopped, or if later pulls go elsewhere anyway. That
+        // does not hold if the next copies are late too, as they are in an overload.
         let has_stopped = silent >= late * STRIKES_TO_AVOID;
         let current = puller.map.router();
         let current = self.args.options.routes(&current);
         let has_moved = cut.copy == 0
             && (self.plan.groups_of(&cut)).all(|own| !current.routes_to(own.shard, &to.route));
-        if self.has_others(frame) && (has_stopped || has_moved || puller.cluster.hedges.spend(now))
-        {
+        let is_next_late = |shard| {
+            let next = &self.router.nodes[self.routes().others(shard)[cut.copy] as usize];
+            lock(&puller.cluster.nodes.to(next).strikes).is_late(now, late)
+        };
+        let is_free = || {
+            (has_stopped || has_moved)
+                && !self.plan.groups_of(&cut).any(|own| is_next_late(own.shard))
+        };
+        if self.has_others(frame) && (is_free() || puller.cluster.hedges.spend(now)) {
             self.ask_next_copies(&cut, Some(frame));
         }
     }

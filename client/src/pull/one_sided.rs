@@ -41,8 +41,8 @@ struct ReadableNode<'a> {
 
 impl Puller {
     /// The table's shards, if this pull may READ any. It may not if it needs optimizer state, which
-    /// is private to the node, or may create rows, which only a node can authorise. A pull of mutable
-    /// rows with `max_staleness` must not wait for a primary's card.
+    /// is private to the node, or may create rows, which only a node can authorise. A pull of
+    /// mutable rows with `max_staleness` must not wait for a primary's card.
     pub(super) fn remote_shards(
         &self,
         router: &Arc<Router>,

@@ -51,7 +51,8 @@ impl Preference {
         offers.any(|offer| Some(&offer.locator) == self.host.as_ref())
     }
 
-    /// The copies from which the shard `index` is read, the best first. `domain` is that of this host.
+    /// The copies from which the shard `index` is read, the best first. `domain` is that of this
+    /// host.
     fn rank<'m>(
         &self,
         map: &'m TableMap,

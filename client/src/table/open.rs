@@ -1,7 +1,6 @@
 //! A client's open tables. All handles to one table share its map, puller and pusher, and the maps
 //! are refreshed when the catalogue announces a change.
 
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Instant;
 
@@ -16,7 +15,7 @@ use super::reports::keep_reporting;
 use crate::cluster::ClusterLinks;
 use crate::error::ClientError;
 use crate::maps::CachedMap;
-use crate::maps::watch::{Announcement, watch};
+use crate::maps::watch::{Announcement, Opened, watch};
 use crate::paths::rows::MappedTables;
 use crate::pull::Puller;
 use crate::push::{Pusher, Pushers};
@@ -46,8 +45,7 @@ pub(crate) struct Tables {
     pub(crate) pushers: Arc<Pushers>,
     by_id: SharedMap<TableId, Weak<TableShared>>,
     mapped: Arc<MappedTables>,
-    /// The latest revision that the catalogue has announced.
-    announced: AtomicU64,
+    opened: Arc<Opened>,
     watching: Mutex<Option<AbortHandle>>,
 }
 
@@ -59,7 +57,7 @@ impl Tables {
             pushers: Arc::default(),
             by_id: SharedMap::default(),
             mapped: Arc::default(),
-            announced: AtomicU64::new(0),
+            opened: Arc::default(),
             watching: Mutex::default(),
         });
         let told = Arc::downgrade(&tables);
@@ -68,7 +66,16 @@ impl Tables {
                 tables.announce(announcement);
             }
         };
-        let watching = watch(tables.cluster.catalogue.clone(), revision, announce);
+        let listed = Arc::downgrade(&tables);
+        let open = move || {
+            let in_use = listed
+                .upgrade()
+                .into_iter()
+                .flat_map(|tables| tables.in_use());
+            in_use.map(|table| table.map.router().table).collect()
+        };
+        let catalogue = tables.cluster.catalogue.clone();
+        let watching = watch(catalogue, revision, tables.opened.clone(), open, announce);
         let watching = tables.cluster.runtime.spawn(boxed(watching));
         *lock(&tables.watching) = Some(watching.abort_handle());
         let reporting = keep_reporting(Arc::downgrade(&tables));
@@ -106,9 +113,7 @@ impl Tables {
         });
         *entry = Arc::downgrade(&shared);
         drop(entry);
-        // A change may have been announced while this map was in flight.
-        let announced = self.announced.load(Ordering::SeqCst);
-        shared.map.follow(Revision(announced));
+        self.opened.add(shared.map.router().revision);
         Ok(Table::new(shared, self.cluster.max_staleness))
     }
 
@@ -128,8 +133,7 @@ impl Tables {
     /// Refreshes the maps of the open tables that the announcement concerns.
     fn announce(&self, announcement: &Announcement) {
         let revision = announcement.revision;
-        // Store the revision first, so that a table that is being opened concurrently sees it.
-        self.announced.fetch_max(revision.0, Ordering::SeqCst);
+
         for table in self.in_use() {
             if announcement.concerns(&table.map.router()) {
                 table.map.follow(revision);

@@ -14,6 +14,7 @@ use mneme_proto::control::{CatalogueRequest, CatalogueResponse, Change, TableRef
 use mneme_proto::frame::FrameKind;
 use mneme_proto::ids::{ClusterId, Epoch, Incarnation, Revision, TableGeneration, TableId};
 use mneme_proto::map::{TableMap, TableState};
+use mneme_proto::map_update::MapUpdate;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{TableKind, TableSpec};
 use tempfile::TempDir;
@@ -110,7 +111,17 @@ impl World {
                     None => unknown(&table),
                 }
             }
-            CatalogueRequest::Watch { from, wait_ms } => {
+            CatalogueRequest::UpdateMaps(tables) => {
+                let table = TableRef::Id(tables[0].0);
+                match Box::pin(self.answer(CatalogueRequest::GetMap { table })).await {
+                    CatalogueResponse::Map(map) => {
+                        CatalogueResponse::MapUpdates(vec![MapUpdate::Whole(map)])
+                    }
+                    refused => refused,
+                }
+            }
+            CatalogueRequest::Watch { from, wait_ms }
+            | CatalogueRequest::WatchTables { from, wait_ms, .. } => {
                 let changed = self.changed.notified();
                 if revision() <= from {
                     let wait = Duration::from_millis(wait_ms.into());

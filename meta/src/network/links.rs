@@ -1,8 +1,8 @@
 //! The QUIC transport between members: one link to each.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
 use mneme_host::clock;
@@ -14,12 +14,12 @@ use mneme_proto::frame::FrameKind;
 use crate::limits::MEMBER_DIAL;
 use crate::network::{CertEnds, Sent, Wire};
 
-/// Links to other members, by address.
-#[derive(Debug)]
+/// Links to other members, by address. Clones share them.
+#[derive(Debug, Clone)]
 pub struct Links {
     endpoint: Endpoint,
-    peers: Mutex<BTreeMap<String, PeerLink>>,
-    messages: AtomicU64,
+    peers: Arc<Mutex<BTreeMap<String, PeerLink>>>,
+    messages: Arc<AtomicU64>,
 }
 
 impl Links {
@@ -28,9 +28,17 @@ impl Links {
     pub fn new(endpoint: Endpoint) -> Self {
         Self {
             endpoint,
-            peers: Mutex::default(),
-            messages: AtomicU64::new(1),
+            peers: Arc::default(),
+            messages: Arc::new(1.into()),
         }
+    }
+
+    pub(crate) fn to(&self, address: &str) -> PeerLink {
+        let new = || PeerLink::new(&self.endpoint, address, Role::Catalogue.into(), MEMBER_DIAL);
+        lock(&self.peers)
+            .entry(address.into())
+            .or_insert_with(new)
+            .clone()
     }
 }
 
@@ -38,8 +46,7 @@ impl Wire for Links {
     fn send(&self, address: &str, message: Vec<u8>, within: Duration) -> Sent {
         let deadline = clock::now() + within;
         let number = self.messages.fetch_add(1, Ordering::Relaxed);
-        let new = || PeerLink::new(&self.endpoint, address, Role::Catalogue.into(), MEMBER_DIAL);
-        let peer = (lock(&self.peers).entry(address.into()).or_insert_with(new)).clone();
+        let peer = self.to(address);
         Box::pin(async move {
             let link = peer.get(deadline).await.map_err(|why| why.to_string())?;
             let answer = link.call(FrameKind::Member, number, vec![message.into()], deadline);

@@ -11,6 +11,7 @@ use mneme_net::{Principal, Role};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
 use mneme_proto::ids::TableId;
 use mneme_proto::lineage::Lineage;
+use mneme_proto::map_update::MapUpdate;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::refusal_code::NOT_FOUNDED;
 use ring::digest::{Context, SHA256};
@@ -35,16 +36,6 @@ pub(super) type Answer = Result<CatalogueResponse, Declined>;
 /// The internal error for an outcome that the command cannot have.
 pub(super) fn unexpected(outcome: &Outcome) -> Declined {
     Refusal::internal(format!("the catalogue answered {outcome:?}")).into()
-}
-
-/// The encoded map of a table, in the form that `peer` receives.
-fn map_for(state: &State, table: &TableRecord, peer: &Caller) -> Vec<u8> {
-    let mut nodes = state.nodes().filter(|_| peer.role == Role::Node);
-    let map = match nodes.find(|node| node.entry.name == peer.name) {
-        Some(node) => state.map_on(table, node.entry.node),
-        None => state.map(table),
-    };
-    map.to_bytes().into()
 }
 
 fn list_copies(view: &LeaderView<'_>, peer: &Caller) -> CatalogueResponse {
@@ -133,6 +124,12 @@ impl Member {
                     Err(error) => Err(Refusal::malformed(error.to_string()).into()),
                 }
             }
+            // A watch only says which maps to ask for, so an idle client costs no quorum round.
+            CatalogueRequest::WatchTables { from, .. }
+                if self.group.leads() && from <= self.view.revision() =>
+            {
+                self.answer_confirmed(peer, number, request).await
+            }
             request => match self.linearizable().await {
                 Ok(()) => self.answer_confirmed(peer, number, request).await,
                 Err(declined) => Err(declined),
@@ -149,11 +146,16 @@ impl Member {
         number: u64,
         request: CatalogueRequest,
     ) -> Bytes {
-        if !matches!(request, CatalogueRequest::GetMap { .. }) {
-            return self.answer_caller(peer, number, request).await.to_bytes();
-        }
         let word = access::word(&request);
-        let map = self.shared_map(peer, request).await;
+        let CatalogueRequest::GetMap { table } = request else {
+            return self.answer_caller(peer, number, request).await.to_bytes();
+        };
+        let answer = |()| {
+            Ok(self
+                .view
+                .read(|state| self.maps.answer(state, table, peer))?)
+        };
+        let map = self.linearizable().await.and_then(answer);
         self.count_request(word, map.as_ref().err());
         map.unwrap_or_else(|declined| self.response(declined).to_bytes())
     }
@@ -165,35 +167,6 @@ impl Member {
             Some(Declined::NotLeader(_)) => "not_leader",
         };
         self.metrics.count_request(request, outcome);
-    }
-
-    async fn shared_map(
-        &self,
-        peer: &Caller,
-        mut request: CatalogueRequest,
-    ) -> Result<Bytes, Declined> {
-        self.linearizable().await?;
-        self.view
-            .read(|state| access::check(peer, &mut request, state))?;
-        let CatalogueRequest::GetMap { table } = request else {
-            return Err(Refusal::internal("no map was asked for").into());
-        };
-        let map = self.view.read(|state| {
-            let record = state.table(&table)?;
-            peer.check_can_decode(&record.spec)?;
-            let map = || map_for(state, record, peer);
-            let encode = || CatalogueResponse::Map(map()).to_bytes();
-            Ok::<_, Refusal>(match peer.role {
-                // Each node gets a map with its own shards, which cannot be shared.
-                Role::Node => encode(),
-                _ => {
-                    let nodes = state.node_registry();
-                    state.history().check_undisputed(record, nodes)?;
-                    self.maps.get(state.revision(), record.id, encode)
-                }
-            })
-        })?;
-        Ok(map)
     }
 
     async fn answering_list(&self, peer: &Caller) -> Answer {
@@ -326,8 +299,26 @@ impl Member {
             }),
             Ask::GetMap { table } => Ok(CatalogueResponse::Map(self.encoded_map(peer, &table)?)),
             Ask::Watch { from, wait_ms } => {
-                let changes = self.watch(peer, from, wait_ms);
+                let changes = self.watch(peer, from, wait_ms, None);
                 self.group.while_leading(changes).await
+            }
+            Ask::WatchTables {
+                from,
+                wait_ms,
+                tables,
+            } => {
+                let changes = self.watch(peer, from, wait_ms, Some(tables));
+                self.group.while_leading(changes).await
+            }
+            Ask::UpdateMaps(tables) => {
+                let updates = self.maps.updates(&self.view, &tables, peer).await;
+                if updates
+                    .iter()
+                    .any(|update| matches!(update, MapUpdate::Refused(_)))
+                {
+                    self.check_no_rebuild_pending()?;
+                }
+                Ok(CatalogueResponse::MapUpdates(updates))
             }
             Ask::Status => self.status(peer),
             Ask::Health => {
@@ -468,7 +459,7 @@ impl Member {
     fn encoded_map(&self, peer: &Caller, table: &TableRef) -> Result<Vec<u8>, Refusal> {
         self.view.read(|state| {
             let record = state.table(table)?;
-            Ok(map_for(state, record, peer))
+            Ok(self.maps.whole(state, record, peer))
         })
     }
 }

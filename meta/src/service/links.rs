@@ -3,23 +3,65 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use mneme_net::limits::CATALOGUE_KEEP_ALIVE;
 use mneme_net::{Endpoint, FairPermit, FairSemaphore, Link, Party, Request, Role};
 use mneme_proto::control::CatalogueRequest;
 use mneme_proto::frame::FrameKind;
 use mneme_proto::limits::CONTROL_BODY_BYTES_MAX;
 use mneme_proto::refusal::Refusal;
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinSet;
 
-use crate::limits::{AUDITED_AFTER_LINK_MAX, CLIENT_LINKS_MAX, SERVER_LINKS_MAX};
+use crate::limits::{
+    AUDITED_AFTER_LINK_MAX, CLIENT_LINKS_MAX, CLIENT_THREADS_MAX, SERVER_LINKS_MAX,
+};
+use crate::network::links::Links;
 use crate::service::audit;
 use crate::service::caller::Caller;
 use crate::service::member::Member;
 
-/// Serves links until the endpoint is closed. Dropping the future aborts all its tasks. The link
+/// The threads that serve clients. Raft and the nodes' leases stay on the member's own runtime,
+/// whose queue is short however many clients there are.
+pub(super) struct ClientThreads(Option<Runtime>);
+
+impl ClientThreads {
+    pub(super) fn start() -> std::io::Result<Self> {
+        let start = || {
+            Builder::new_multi_thread()
+                .worker_threads((mneme_host::blocking::cores() - 1).clamp(1, CLIENT_THREADS_MAX))
+                .thread_name("mneme-clients")
+                .enable_time()
+                .build()
+        };
+        (!cfg!(mneme_simulation)).then(start).transpose().map(Self)
+    }
+
+    fn handle(&self) -> Handle {
+        self.0
+            .as_ref()
+            .map_or_else(Handle::current, |runtime| runtime.handle().clone())
+    }
+}
+
+impl Drop for ClientThreads {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+/// Serves links until the future is dropped, which aborts all its tasks. The link
 /// limit is shared fairly among hosts and principals (I-13). Nodes and members have a separate
 /// limit, which clients cannot exhaust.
-pub(super) async fn serve(member: Arc<Member>, endpoint: Endpoint) {
+pub(super) async fn serve(member: Arc<Member>, endpoint: Endpoint, threads: ClientThreads) {
     let mut links = JoinSet::new();
+    endpoint.serve_clients_on(threads.handle());
+    let watched = member.clone();
+    links.spawn_on(
+        async move { watched.watches.wake(&watched.view).await },
+        &threads.handle(),
+    );
     let servers = FairSemaphore::new(SERVER_LINKS_MAX, 0);
     let clients = FairSemaphore::new(CLIENT_LINKS_MAX, 0);
     loop {
@@ -27,23 +69,42 @@ pub(super) async fn serve(member: Arc<Member>, endpoint: Endpoint) {
             link = endpoint.accept() => match link {
                 Some(link) => {
                     let peer = link.certificate().qualified();
-                    let permits = match peer.role {
-                        Role::Node | Role::Catalogue => &servers,
-                        Role::Client | Role::Admin => &clients,
+                    let (permits, runtime) = match peer.role {
+                        Role::Node | Role::Catalogue => (&servers, Handle::current()),
+                        Role::Client | Role::Admin => (&clients, threads.handle()),
                     };
                     let host = Party::at(link.peer_addr().ip());
                     match permits.try_take(vec![host, Party::Principal(peer)]) {
-                        Some(permit) => drop(links.spawn(serve_link(member.clone(), link, permit))),
+                        Some(permit) => {
+                            links.spawn_on(serve_link(member.clone(), link, permit), &runtime);
+                        }
                         None => link.close(
                             "the catalogue serves as many links of this client as it may: try \
                              again later",
                         ),
                     }
                 }
-                None => break,
+                // The clients' threads have yet to tell them that their links are closed.
+                None => std::future::pending().await,
             },
             Some(_) = links.join_next() => {}
         }
+    }
+}
+
+/// Keeps a link open to every other member, so that an election needs no handshake.
+pub(super) async fn keep(member: Arc<Member>, links: Links) {
+    loop {
+        tokio::time::sleep(CATALOGUE_KEEP_ALIVE).await;
+        let others = member
+            .group
+            .members()
+            .into_iter()
+            .filter(|(id, _)| *id != member.id);
+        let peers = others.map(|(_, address)| links.to(&address));
+        peers
+            .filter(|peer| peer.live().is_none())
+            .for_each(|peer| peer.begin_dial());
     }
 }
 
@@ -91,8 +152,20 @@ async fn serve_request(member: Arc<Member>, mut request: Request) {
     // recognised by its request number, or finds the change already made. A request that is
     // audited goes on, so that its line is written.
     let is_audited = audit::is_wanted(&asked);
+    let is_watch = matches!(
+        asked,
+        CatalogueRequest::Watch { .. } | CatalogueRequest::WatchTables { .. }
+    );
+    let host = request.link().peer_addr().ip();
+    let answer = async {
+        let response = member.answer_encoded(&peer, number, asked).await;
+        if is_watch && !peer.role.may_serve() {
+            member.announcements.turn(host, &Handle::current()).await;
+        }
+        response
+    };
     let response = tokio::select! {
-        response = member.answer_encoded(&peer, number, asked) => response,
+        response = answer => response,
         () = given_up, if !is_audited => return,
     };
     send(request, within_limit(response)).await;

@@ -3,6 +3,8 @@
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use mneme_host::sync::lock;
+use mneme_net::batcher::Batcher;
+use mneme_net::pacer::Pacer;
 use mneme_proto::control::CatalogueResponse;
 use mneme_proto::refusal::Refusal;
 use openraft::error::{ClientWriteError, RaftError};
@@ -10,9 +12,8 @@ use openraft::{Config, ServerState};
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
-use super::member_health::Findings;
 use crate::elections::Elections;
-use crate::limits::WRITE_WAIT;
+use crate::limits::{ANNOUNCEMENTS_BURST, CLIENT_LINKS_MAX, REMOVALS_PER_ENTRY, WRITE_WAIT};
 use crate::log_store::LogStore;
 use crate::log_store::database::CatalogueStore;
 use crate::log_store::format::{self, FormatError};
@@ -24,11 +25,13 @@ use crate::service::clock::Clock;
 use crate::service::controller::control;
 use crate::service::inbox::Inbox;
 use crate::service::leader::LeaderState;
+use crate::service::member_health::Findings;
 use crate::service::membership::{RaftGroup, maintain_membership};
 use crate::service::mover::move_copies;
 use crate::service::rebuild::RebuildRecords;
 use crate::service::rounds::Rounds;
 use crate::service::shared_maps::SharedMaps;
+use crate::service::watches::Watches;
 use crate::state::command::{Command, Outcome};
 use crate::state_machine::{StateMachine, StateView};
 
@@ -56,6 +59,11 @@ pub struct Member {
     pub(super) transport: Transport,
     pub(super) metrics: Metrics,
     pub(super) maps: SharedMaps,
+    pub(super) watches: Watches,
+    /// Paces the answers to clients' watches, each of which brings further requests.
+    pub(super) announcements: Pacer,
+    /// The removals of copies that wait for the next entry of the log.
+    pub(super) removals: Batcher<Command, Outcome>,
     pub(super) group: Arc<RaftGroup>,
     pub(super) leader: LeaderState,
     /// Serialises table creation, so that each placement takes the previous table into account.
@@ -143,6 +151,9 @@ impl Member {
             transport,
             metrics: Metrics::default(),
             maps: SharedMaps::default(),
+            watches: Watches::default(),
+            announcements: Pacer::new(ANNOUNCEMENTS_BURST, 2 * CLIENT_LINKS_MAX),
+            removals: Batcher::new(REMOVALS_PER_ENTRY),
             placing: tokio::sync::Mutex::default(),
             recording: tokio::sync::Mutex::default(),
             removed: watch::Sender::new(false),

@@ -35,6 +35,7 @@ mod tenants;
 #[cfg(test)]
 mod tests;
 mod wait;
+mod watches;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -199,8 +200,11 @@ impl Catalogue {
             config: config(),
             clock: options.clock,
         };
-        let wire = Box::new(Links::new(endpoint.clone()));
-        let member = Member::start(setup, wire).await.map_err(failed)?;
+        let threads = links::ClientThreads::start().map_err(|error| failed(error.to_string()))?;
+        let wire = Links::new(endpoint.clone());
+        let member = Member::start(setup, Box::new(wire.clone()))
+            .await
+            .map_err(failed)?;
         let started = async {
             let belongs = member.found(options.init).await.map_err(failed)?;
             let may_join = !options.join.is_empty() || member.was_emptied();
@@ -236,7 +240,8 @@ impl Catalogue {
         serving.spawn(member.clone().announce_versions(endpoint.clone()));
         serving.spawn(member.clone().watch_disk());
         serving.spawn(member.clone().watch_members());
-        serving.spawn(links::serve(member.clone(), endpoint.clone()));
+        serving.spawn(links::serve(member.clone(), endpoint.clone(), threads));
+        serving.spawn(links::keep(member.clone(), wire));
         serving.spawn(revocations::enforce(member.view.clone(), endpoint.guard()));
         Ok(Self {
             member,

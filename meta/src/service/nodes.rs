@@ -5,7 +5,9 @@ use mneme_proto::control::{
 };
 use mneme_proto::heartbeat::Vitals;
 use mneme_proto::ids::{Incarnation, NodeId, TableId};
+use mneme_proto::limits::SHARDS_MAX;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::version::CLUSTER_VERSION_THIRD;
 
 use crate::limits::MAPS_BYTES;
 use crate::service::answer::{Answer, done, unexpected};
@@ -170,8 +172,21 @@ impl Member {
             return Err(Refusal::conflict("the removal of copies", why).into());
         }
         let by = (node, incarnation);
-        self.write_report(Command::RemoveCopies { by, table, copies })
-            .await
+        let fits_batch = copies.len() <= SHARDS_MAX as usize;
+        let removal = Command::RemoveCopies { by, table, copies };
+        if !fits_batch || self.view.read(|state| state.upkeep().version) < CLUSTER_VERSION_THIRD {
+            return self.write_report(removal).await;
+        }
+        let write = |removals| async {
+            match self.write(Command::Batch(removals)).await? {
+                Outcome::Batch(outcomes) => Ok(outcomes),
+                other => Err(unexpected(&other)),
+            }
+        };
+        match self.removals.run(removal, write).await? {
+            Outcome::Refused(refusal) => Err(refusal.into()),
+            outcome => done(outcome),
+        }
     }
 
     /// Commits a node's report on its copies. A repeat changes nothing.

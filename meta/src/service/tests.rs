@@ -165,3 +165,48 @@ async fn a_gap_in_the_changes_is_told() {
     };
     assert_eq!(changes.len(), 1);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_hears_only_of_its_own_tables_and_gets_only_what_has_changed() {
+    let folder = tempfile::tempdir().unwrap();
+    let catalogue = catalogue(&folder).await;
+    let member = catalogue.member();
+    let answer =
+        async |request| CatalogueResponse::from_bytes(&ask(member, "c", request).await).unwrap();
+    let (node, _) = register_after(member, None).await;
+    let own = create(member, node, 1, 4096).await;
+    let table = TableRef::Id(own);
+    answer(CatalogueRequest::GetMap {
+        table: table.clone(),
+    })
+    .await;
+    let from = catalogue.revision();
+    let watch = CatalogueRequest::WatchTables {
+        from,
+        wait_ms: 20_000,
+        tables: vec![own],
+    };
+    let change = async {
+        create(member, node, 2, 1).await;
+        member
+            .write(Command::Register(registration("n2", vec![])))
+            .await
+            .unwrap();
+        let options = vec![("max-rows".into(), "7".into())];
+        member
+            .write(Command::SetTable { table, options })
+            .await
+            .unwrap();
+    };
+    let (heard, ()) = tokio::join!(answer(watch), change);
+    let (revision, changes) = (catalogue.revision(), vec![Change::Table(own)]);
+    assert_eq!(heard, CatalogueResponse::Changes { revision, changes });
+    let update = |known| {
+        ask(
+            member,
+            "c",
+            CatalogueRequest::UpdateMaps(vec![(own, known)]),
+        )
+    };
+    assert!(update(from).await.len() < 2000 && update(Revision(0)).await.len() > 40_000);
+}

@@ -1,22 +1,16 @@
-//! Requests that block: until a table's shards serve, or until the state changes (watches).
+//! Requests that wait until a table's shards serve.
 
-use std::time::Duration;
-
-use mneme_net::Role;
-use mneme_proto::control::{CatalogueResponse, TableRef};
-use mneme_proto::ids::{Revision, TableId};
+use mneme_proto::control::TableRef;
+use mneme_proto::ids::TableId;
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 use tokio::time::{Instant, timeout_at};
 
-use crate::limits::{SERVE_WAIT, WATCH_WAIT};
+use crate::limits::SERVE_WAIT;
 use crate::placement::too_few_nodes;
-use crate::service::access;
-use crate::service::caller::Caller;
 use crate::service::member::{Declined, Member};
 use crate::state::State;
 use crate::state::command::Command;
-use crate::state::events::Since;
 
 /// The progress of a table's creation.
 enum CreationProgress {
@@ -101,45 +95,6 @@ impl Member {
                 self.write(Command::AbandonTable { table }).await?;
             }
             return Err(failure.into());
-        }
-    }
-
-    /// Returns the changes after `from` that `peer` may read. If there are none, waits for one for
-    /// up to `wait_ms`. Call it within `while_leading`.
-    pub(super) async fn watch(
-        &self,
-        peer: &Caller,
-        mut from: Revision,
-        wait_ms: u32,
-    ) -> CatalogueResponse {
-        let mut revisions = self.view.revisions();
-        let wait = Duration::from_millis(wait_ms.into()).min(WATCH_WAIT);
-        let deadline = Instant::now() + wait;
-        let named = |state: &State| Some(state.node_named(&peer.name)?.entry.node);
-        let node = (peer.role == Role::Node)
-            .then(|| self.view.read(named))
-            .flatten();
-        loop {
-            revisions.borrow_and_update();
-            let (since, revision) = self.view.read(|state| {
-                let mut since =
-                    node.map_or_else(|| state.since(from), |node| state.since_on(node, from));
-                if let Since::Changes(changes) = &mut since {
-                    changes.retain(|change| access::may_watch(peer, change, state));
-                }
-                (since, state.revision())
-            });
-            match since {
-                Since::Compacted => return CatalogueResponse::Compacted { revision },
-                Since::Changes(changes) => {
-                    let waited = changes.is_empty()
-                        && timeout_at(deadline, revisions.changed()).await.is_ok();
-                    if !waited {
-                        return CatalogueResponse::Changes { revision, changes };
-                    }
-                    from = revision;
-                }
-            }
         }
     }
 }

@@ -313,6 +313,8 @@ pub enum Command {
     ),
     /// Records the time of a snapshot.
     NoteSnapshot(#[serde(serialize_with = "mneme_proto::since::needs::<5, _, _>")] NotedSnapshot),
+    /// Applies commands in order. Each takes effect or is refused by itself.
+    Batch(#[serde(serialize_with = "mneme_proto::since::needs::<6, _, _>")] Vec<Command>),
 }
 
 impl Command {
@@ -321,6 +323,7 @@ impl Command {
     pub(crate) fn may_use_reserve(&self) -> bool {
         match self {
             Self::Once { command, .. } => command.may_use_reserve(),
+            Self::Batch(commands) => commands.iter().all(Self::may_use_reserve),
             // A table is dropped only after its protection is lifted.
             Self::SetTable { .. }
             | Self::DropTable { .. }
@@ -388,6 +391,8 @@ pub enum Outcome {
     },
     /// The command was refused, and the state is unchanged.
     Refused(Refusal),
+    /// The outcome of each command of a batch.
+    Batch(#[serde(serialize_with = "mneme_proto::since::needs::<6, _, _>")] Vec<Outcome>),
 }
 
 /// The region generations `first..first + count`, with which one node numbers its memory regions.

@@ -8,12 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mneme_proto::control::Change;
 use mneme_proto::heartbeat::{AssignedShard, Assignments, Roster};
-use mneme_proto::ids::{NodeId, Revision};
+use mneme_proto::ids::{NodeId, Revision, TableId};
 use mneme_proto::mix64::mix64;
 
 use crate::state::State;
 use crate::state::events::{Events, Since};
-use crate::state::record::{ShardRecord, TableRecord};
+use crate::state::record::ShardRecord;
 use crate::state::table_registry::TableRegistry;
 
 /// One feed for each node.
@@ -89,16 +89,31 @@ impl State {
         let (complete, tables): (_, BTreeSet<_>) = match self.since_on(node, from) {
             Since::Changes(changes) => (false, changes.into_iter().filter_map(table_of).collect()),
             Since::Compacted => {
-                let here = self.tables().filter(|table| table.is_on(node));
+                let here = self
+                    .tables()
+                    .filter(|table| self.has_replica(table.id, node));
                 (true, here.map(|table| table.id).collect())
             }
         };
         let assigned = |id| {
-            let shards = self.tables.get(id).map(|table| table.assigned(node));
-            (id, shards.unwrap_or_default())
+            let shards = self
+                .tables
+                .shards_on(id, node)
+                .map(|(shard, set)| AssignedShard {
+                    shard,
+                    epoch: set.epoch,
+                    began: set.began(Some(node)),
+                    is_primary: set.is_led_by(node),
+                });
+            (id, shards.collect())
         };
         let tables = tables.into_iter().map(assigned).collect();
         Assignments { complete, tables }
+    }
+
+    /// Whether a replica of `table` is on `node`.
+    pub(crate) fn has_replica(&self, table: TableId, node: NodeId) -> bool {
+        self.tables.shards_on(table, node).next().is_some()
     }
 
     /// Returns the list of all nodes, or `None` if its digest equals `known`.
@@ -114,20 +129,5 @@ impl State {
                 .map(|n| (n.name.clone(), n.address.clone()))
                 .collect(),
         })
-    }
-}
-
-impl TableRecord {
-    fn assigned(&self, node: NodeId) -> Vec<AssignedShard> {
-        let here = self
-            .replica_sets()
-            .filter(|(_, s)| s.replica(node).is_some());
-        here.map(|(id, shard)| AssignedShard {
-            shard: id.shard,
-            epoch: shard.epoch,
-            began: shard.began(Some(node)),
-            is_primary: shard.is_led_by(node),
-        })
-        .collect()
     }
 }

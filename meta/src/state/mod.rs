@@ -20,6 +20,7 @@ pub mod fail_over;
 mod feeds;
 mod grants;
 pub mod history;
+mod indexed_table;
 pub mod maintenance;
 mod maps;
 pub mod moves;
@@ -245,6 +246,9 @@ impl State {
             }
             Command::RemoveNode { name } => self.remove_node(&name),
             Command::Diagnose(diagnosis) => self.diagnose(diagnosis),
+            Command::Batch(all) => Ok(Outcome::Batch(
+                all.into_iter().map(|one| self.apply(one)).collect(),
+            )),
         }
     }
 

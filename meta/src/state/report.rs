@@ -48,14 +48,16 @@ impl State {
         let mut effects = BTreeMap::new();
         for report in shards {
             let id = report.shard.table;
-            if let Some(table) = self.tables.get_mut(id) {
+            if let Some(table) = self.tables.contents_mut(id) {
                 let effect = table.accept(node, report, &self.nodes);
                 let total = effects.entry(id).or_insert(effect);
                 *total = effect.max(*total);
             }
         }
         for table in effects.keys() {
-            self.tables[*table].note_made();
+            if let Some(table) = self.tables.contents_mut(*table) {
+                table.note_made();
+            }
         }
         if effects.values().any(|e| *e != Effect::None) {
             self.advance();

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Index, IndexMut};
 
 use mneme_proto::control::TableRef;
-use mneme_proto::ids::{ShardId, TableId};
+use mneme_proto::ids::{NodeId, ShardId, ShardIndex, TableId};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableSpec;
 use serde::{Deserialize, Serialize};
 
 use crate::limits::{CREATES_KEPT, SHARDS_TOTAL_MAX, TABLES_MAX};
 use crate::state::check_limit;
-use crate::state::compact::Shared;
+use crate::state::indexed_table::IndexedTable;
 use crate::state::record::{ShardRecord, TableRecord};
 
 /// A table's tenant and name.
@@ -32,7 +32,7 @@ pub(super) struct Creation {
 /// The tables. A record and its name are added and removed together.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct TableRegistry {
-    records: BTreeMap<TableId, Shared<TableRecord>>,
+    records: BTreeMap<TableId, IndexedTable>,
     names: BTreeMap<TableName, TableId>,
     /// At most [`CREATES_KEPT`] creations, oldest first.
     creations: VecDeque<(Creation, TableId)>,
@@ -49,6 +49,24 @@ impl TableRegistry {
 
     pub(super) fn get(&self, id: TableId) -> Option<&TableRecord> {
         self.records.get(&id).map(|table| &**table)
+    }
+
+    /// The record, for a change that neither adds nor removes a replica.
+    pub(super) fn contents_mut(&mut self, id: TableId) -> Option<&mut TableRecord> {
+        self.records.get_mut(&id).map(IndexedTable::contents_mut)
+    }
+
+    /// The shards of a table that have a replica on `node`, in order.
+    pub(super) fn shards_on(
+        &self,
+        id: TableId,
+        node: NodeId,
+    ) -> impl Iterator<Item = (ShardIndex, &ShardRecord)> {
+        self.records.get(&id).into_iter().flat_map(move |table| {
+            table
+                .shards_on(node)
+                .map(|shard| (shard, &table.shards[shard.0 as usize]))
+        })
     }
 
     pub(super) fn get_mut(&mut self, id: TableId) -> Option<&mut TableRecord> {

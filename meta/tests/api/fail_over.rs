@@ -159,11 +159,13 @@ impl Set {
             epoch,
             node: self.nodes[*node].node,
         };
-        self.apply(Command::RemoveCopies {
+        let remove = |table| Command::RemoveCopies {
             by: self.nodes[by].id(),
-            table: self.table,
+            table,
             copies: nodes.iter().map(removal).collect(),
-        });
+        };
+        // A command that is refused does not affect the others of its batch.
+        self.apply(Command::Batch(vec![remove(0.into()), remove(self.table)]));
     }
 
     fn position(&self, index: u64) -> CopyPosition {

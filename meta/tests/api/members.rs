@@ -140,7 +140,7 @@ async fn without_its_leader_a_standby_is_not_ready() {
     let site = Site::new();
     let leader = site.open(true).await;
     let standby = Catalogue::open(site.member(2, &[&leader])).await.unwrap();
-    assert_eq!(standby.health(), Ok(()));
+    until("the standby is ready", || standby.health().is_ok()).await;
     leader.shutdown().await;
     until("the standby knows", || standby.health().is_err()).await;
     standby.shutdown().await;

@@ -3,14 +3,17 @@
 //! Both nodes and clients use this module. It must stay off the data path: no pull or push calls it
 //! while its map is current (I-9).
 
+mod maps;
+mod members;
 mod route;
 
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use mneme_host::sync::lock;
 use mneme_host::{clock, random};
 use mneme_proto::codec::CodecError;
@@ -18,21 +21,25 @@ use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::frame::{FrameError, FrameKind};
 use mneme_proto::ids::ClusterId;
 use mneme_proto::refusal::Refusal;
+use tokio::sync::Notify;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::timeout_at;
 
 use crate::addr::HostPort;
 use crate::background::SingleFlight;
-use crate::cert::Role;
 use crate::endpoint::Endpoint;
 use crate::error::{HandshakeFault, NetError, unanswered};
 use crate::limits::{
     CATALOGUE_BACKOFF, CATALOGUE_BACKOFF_MAX, CATALOGUE_DIAL, CATALOGUE_DOUBT,
-    CATALOGUE_KEEP_ALIVE, CATALOGUE_QUIET, CATALOGUE_SILENCE, CATALOGUE_SPREAD, CONNECT_SILENCE,
+    CATALOGUE_KEEP_ALIVE, CATALOGUE_PAUSES, CATALOGUE_QUIET, CATALOGUE_SILENCE, CATALOGUE_SPREAD,
+    CONNECT_SILENCE, HANDSHAKE_WAIT,
 };
 use crate::link::{Answer, Link};
 use crate::retry::{exponential, jittered};
 use route::Route;
+
+#[doc(hidden)]
+pub use maps::MapFetcher;
 
 /// Why a request to the catalogue failed.
 #[derive(Debug, thiserror::Error)]
@@ -56,6 +63,9 @@ pub enum CatalogueError {
     Codec(#[from] CodecError),
 }
 
+const OVERLOADED: &str =
+    "too many clients connect at once: allow a longer connect_timeout or deadline";
+
 /// A connection to the catalogue that follows its leader. Cheap to clone; clones share one link.
 #[derive(Debug, Clone)]
 pub struct CatalogueLink {
@@ -64,7 +74,7 @@ pub struct CatalogueLink {
 
 #[derive(Debug)]
 struct Inner {
-    endpoint: Endpoint,
+    members: members::Members,
     seeds: Vec<HostPort>,
     /// The cluster that this link is bound to. Members of other clusters are ignored.
     cluster: OnceLock<ClusterId>,
@@ -74,6 +84,10 @@ struct Inner {
     link: Mutex<Option<MemberLink>>,
     dialling: SingleFlight<Result<(), DialError>>,
     route: Mutex<Route>,
+    /// Wakes the callers that can wait: see [`CatalogueLink::hurry`].
+    hurried: Notify,
+    /// Whether the member that was reached last speaks wire 4 or an earlier one.
+    is_older: AtomicBool,
 }
 
 /// An open link to a catalogue member.
@@ -91,7 +105,9 @@ impl CatalogueLink {
     pub fn new(endpoint: Endpoint, seeds: Vec<HostPort>) -> Self {
         Self {
             inner: Arc::new(Inner {
-                endpoint,
+                members: members::Members::new(endpoint),
+                hurried: Notify::new(),
+                is_older: AtomicBool::new(false),
                 route: Mutex::new(Route::new(seeds.clone())),
                 seeds,
                 cluster: OnceLock::new(),
@@ -106,7 +122,10 @@ impl CatalogueLink {
     /// catalogue of any cluster. It keeps the highest term seen.
     #[must_use]
     pub fn afresh(&self) -> Self {
-        let afresh = Self::new(self.inner.endpoint.clone(), self.inner.seeds.clone());
+        let afresh = Self::new(
+            self.inner.members.endpoint.clone(),
+            self.inner.seeds.clone(),
+        );
         *lock(&afresh.inner.newest) = *lock(&self.inner.newest);
         afresh
     }
@@ -126,6 +145,34 @@ impl CatalogueLink {
     /// change while a link is open.
     pub fn learn(&self, members: &[String]) {
         lock(&self.inner.route).reached(members);
+    }
+
+    /// Keeps a link open to every member, until the future is dropped.
+    #[doc(hidden)]
+    pub async fn keep_links(self) {
+        let members = &self.inner.members;
+        loop {
+            tokio::time::sleep(CATALOGUE_KEEP_ALIVE).await;
+            let mut missing = lock(&self.inner.route).several_members();
+            missing.retain(|member| members.open(member).is_none());
+            let deadline = clock::now() + CATALOGUE_DIAL;
+            join_all(missing.iter().map(|member| members.greet(member, deadline))).await;
+        }
+    }
+
+    /// Says that a call is waiting for news from the catalogue. The callers of
+    /// [`CatalogueLink::ask_at_leisure`] then end their pauses, and check that their member is
+    /// alive.
+    #[doc(hidden)]
+    pub fn hurry(&self) {
+        self.inner.hurried.notify_waiters();
+    }
+
+    /// Whether the member in use lacks the requests of wire 5.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_older(&self) -> bool {
+        self.inner.is_older.load(Ordering::Relaxed)
     }
 
     /// The seeds, as given.
@@ -151,6 +198,7 @@ impl CatalogueLink {
 
     /// Like [`CatalogueLink::ask`], for callers that can wait. After a lost connection it retries
     /// at a random time within [`CATALOGUE_SPREAD`], so that clients do not all reconnect at once.
+    /// Further pauses grow. Only keep-alives tell it that its member is lost.
     ///
     /// # Errors
     /// As [`CatalogueLink::ask`].
@@ -174,12 +222,12 @@ impl CatalogueLink {
             let mut failures = 0;
             let mut last = String::from("the deadline passed");
             while clock::now() < deadline {
-                let tried = self.try_once(number, body.clone(), deadline).await;
+                let tried = self.try_once(pace, number, body.clone(), deadline).await;
                 let lost = matches!(tried, Err(AttemptError::Net(_) | AttemptError::Member(_)));
                 match tried {
                     Ok(CatalogueResponse::NotLeader { leader: Some(_) }) => {
                         // The leader is known, so reset the backoff.
-                        failures = 0;
+                        failures *= u32::from(pace == Pace::Spread);
                         last = String::from("it changes its leader");
                     }
                     Ok(CatalogueResponse::NotLeader { leader: None }) => {
@@ -202,15 +250,7 @@ impl CatalogueLink {
                     Err(AttemptError::Member(why)) => last = why,
                     Err(AttemptError::Codec(error)) => return Err(error.into()),
                 }
-                let now = clock::now();
-                let backoff = exponential([CATALOGUE_BACKOFF, CATALOGUE_BACKOFF_MAX], failures);
-                let turn = match pace {
-                    Pace::Spread if lost => now + CATALOGUE_SPREAD.mul_f64(random::<f64>()),
-                    Pace::Spread | Pace::Soon => {
-                        lock(&self.inner.route).turn(now, jittered(backoff, random()))
-                    }
-                };
-                tokio::time::sleep_until(turn.min(deadline).into()).await;
+                let _ = timeout_at(deadline.into(), self.pause(pace, failures, lost)).await;
                 failures += 1;
             }
             Err(CatalogueError::Unreachable {
@@ -220,6 +260,31 @@ impl CatalogueLink {
         })
     }
 
+    /// Waits until the next attempt is due.
+    async fn pause(&self, pace: Pace, failures: u32, lost: bool) {
+        // The first failure is mostly a redirection to the leader.
+        if pace == Pace::Spread
+            && if lost {
+                self.live().is_none()
+            } else {
+                failures > 0
+            }
+        {
+            let least = if lost {
+                CATALOGUE_SPREAD
+            } else {
+                Duration::ZERO
+            };
+            let pause = exponential(CATALOGUE_PAUSES, failures / 2)
+                .max(least)
+                .mul_f64(random());
+            let _ = tokio::time::timeout(pause, self.inner.hurried.notified()).await;
+        }
+        let backoff = exponential([CATALOGUE_BACKOFF, CATALOGUE_BACKOFF_MAX], failures);
+        let turn = lock(&self.inner.route).turn(clock::now(), jittered(backoff, random()));
+        tokio::time::sleep_until(turn.into()).await;
+    }
+
     fn seeds_text(&self) -> String {
         let seeds: Vec<String> = self.inner.seeds.iter().map(ToString::to_string).collect();
         seeds.join(",")
@@ -227,6 +292,7 @@ impl CatalogueLink {
 
     async fn try_once(
         &self,
+        pace: Pace,
         number: u64,
         body: Bytes,
         deadline: Instant,
@@ -234,9 +300,11 @@ impl CatalogueLink {
         let link = self.link(deadline).await?;
         let answer = tokio::select! {
             answer = link.call(FrameKind::Control, number, vec![body], deadline) => answer,
-            () = self.silence(&link) => {
-                // Closing the link also fails the other calls that wait on it.
-                link.close("nothing was heard from it");
+            () = self.silence(pace, &link) => {
+                // A client keeps the link, since a member that is only slow needs no handshakes.
+                if self.inner.members.is_server {
+                    link.close("nothing was heard from it");
+                }
                 self.forget(&link);
                 return Err(AttemptError::Member(format!("{} fell silent", link.peer_addr())));
             }
@@ -259,6 +327,12 @@ impl CatalogueLink {
             if leave {
                 self.forget(&link);
             }
+        } else if !matches!(
+            answer,
+            CatalogueResponse::Hello { .. } | CatalogueResponse::Members(_)
+        ) && self.live().is_some_and(|current| current.is_same(&link))
+        {
+            self.inner.members.keep_only(&link);
         }
         Ok(answer)
     }
@@ -269,11 +343,14 @@ impl CatalogueLink {
         if let Some(link) = self.live() {
             return Ok(link);
         }
+        if lock(&self.inner.route).backs_off(clock::now()) {
+            return Err(AttemptError::Member(OVERLOADED.into()));
+        }
         let dial = || {
             let this = self.clone();
             async move { this.dial().await.map_err(DialError::from) }
         };
-        let background = self.inner.endpoint.background();
+        let background = self.inner.members.endpoint.background();
         let asked = clock::now();
         match self.inner.dialling.join(background, deadline, dial).await {
             Some(Ok(())) => self
@@ -305,12 +382,23 @@ impl CatalogueLink {
         let dial_by = clock::now() + CATALOGUE_DIAL;
         let mut dialling = JoinSet::new();
         for (target, delay) in candidates {
-            let endpoint = self.inner.endpoint.clone();
+            let inner = Arc::clone(&self.inner);
             // Dials are staggered, so a healthy member answers before the next is dialled.
             let start = clock::now() + delay;
             dialling.spawn(async move {
                 tokio::time::sleep_until(start.into()).await;
-                greet(&endpoint, &target, dial_by).await
+                match inner.members.greet(&target, dial_by).await {
+                    // A member that stops also refuses as busy, but at once.
+                    Err(AttemptError::Net(error))
+                        if error.is_busy()
+                            && !inner.members.is_server
+                            && clock::since(start) >= HANDSHAKE_WAIT / 2 =>
+                    {
+                        lock(&inner.route).overloaded(target, clock::now(), random());
+                        Err(AttemptError::Member(OVERLOADED.into()))
+                    }
+                    greeted => greeted,
+                }
             });
         }
         let mut fault = AttemptError::Member("no time was left to dial".into());
@@ -330,6 +418,8 @@ impl CatalogueLink {
                     self.reached(known, None);
                     return Ok(());
                 }
+                // The other members would only send this client back.
+                Err(error) if lock(&self.inner.route).backs_off(clock::now()) => return Err(error),
                 // Report a rejected identity in preference to other errors, such as silence.
                 Err(error) if !fault.is_rejection() => fault = error,
                 Err(_) => {}
@@ -347,7 +437,10 @@ impl CatalogueLink {
 
     fn reached(&self, (link, hello): (Link, Hello), until: Option<Instant>) {
         lock(&self.inner.route).reached(&hello.members);
+        let is_older = link.version() <= mneme_proto::wire4::VERSION;
+        self.inner.is_older.store(is_older, Ordering::Relaxed);
         *lock(&self.inner.link) = Some(MemberLink { link, until });
+        self.hurry();
     }
 
     /// Whether to wait for the other seeds before trusting this member. It may have lost its disk
@@ -400,26 +493,29 @@ impl CatalogueLink {
     }
 
     /// Resolves when the member stops answering although its link looks open: it was killed,
-    /// stopped or partitioned. Never resolves if there is no other member to ask.
-    async fn silence(&self, link: &Link) {
-        if !lock(&self.inner.route).has_choice() {
-            return std::future::pending().await;
-        }
+    /// stopped or partitioned. Never resolves if there is no other member to ask, but its probes
+    /// make a restarted member reset the link.
+    async fn silence(&self, pace: Pace, link: &Link) {
         let mut heard = link.stats().received_bytes;
         let mut window = CATALOGUE_QUIET;
         loop {
+            if pace == Pace::Spread {
+                self.inner.hurried.notified().await;
+                heard = link.stats().received_bytes;
+                window = CATALOGUE_QUIET;
+            }
             tokio::time::sleep(window).await;
             if link.stats().received_bytes == heard {
                 let hello = vec![CatalogueRequest::Hello.to_bytes()];
                 let deadline = clock::now() + CATALOGUE_SILENCE;
-                let greeted = link.call(FrameKind::Control, 0, hello, deadline).await;
-                if greeted.is_err() {
+                // Its acknowledgement is enough.
+                let _ = link.call(FrameKind::Control, 0, hello, deadline).await;
+                if link.stats().received_bytes == heard && lock(&self.inner.route).has_choice() {
                     return;
                 }
             }
             heard = link.stats().received_bytes;
-            // Cap the window, since the member may fail right after it was heard. During long
-            // waits, keep-alives show that it is alive.
+            // Cap the window, since the member may fail right after it was heard.
             window = (window * 2).min(CATALOGUE_KEEP_ALIVE + CATALOGUE_QUIET);
         }
     }
@@ -437,7 +533,7 @@ impl CatalogueLink {
 }
 
 /// How soon to retry after a lost connection.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Pace {
     Soon,
     Spread,
@@ -518,14 +614,12 @@ struct Hello {
     young: bool,
 }
 
-/// Dials a member and sends it `Hello`.
+/// Sends `Hello` on a link to `target`.
 async fn greet(
-    endpoint: &Endpoint,
+    link: Link,
     target: &HostPort,
     deadline: Instant,
 ) -> Result<(Link, Hello), AttemptError> {
-    let link = endpoint.connect_host(target, Role::Catalogue, deadline);
-    let link = link.await?;
     let hello = vec![CatalogueRequest::Hello.to_bytes()];
     let answer = link.call(FrameKind::Control, 0, hello, deadline).await?;
     match read_answer(answer)? {

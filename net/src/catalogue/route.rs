@@ -4,8 +4,10 @@ use std::time::{Duration, Instant};
 
 use crate::addr::HostPort;
 use crate::limits::{
-    CATALOGUE_ELECTION, CATALOGUE_LEADER_START, CATALOGUE_RETRY_GAP, CATALOGUE_STAGGER,
+    CATALOGUE_ELECTION, CATALOGUE_LEADER_START, CATALOGUE_PAUSES, CATALOGUE_RETRY_GAP,
+    CATALOGUE_STAGGER,
 };
+use crate::retry::{exponential, jittered};
 
 /// The known members and the last reported leader.
 #[derive(Debug)]
@@ -20,6 +22,8 @@ pub(super) struct Route {
     /// Since when the connected member has reported that it knows no leader.
     leaderless: Option<Instant>,
     last_retry: Option<Instant>,
+    /// How many dials in a row a member has shed, and when the next one may begin.
+    overloads: Option<(u32, Instant)>,
 }
 
 impl Route {
@@ -31,6 +35,7 @@ impl Route {
             next: 0,
             leaderless: None,
             last_retry: None,
+            overloads: None,
         }
     }
 
@@ -59,6 +64,29 @@ impl Route {
         candidates.into_iter().zip(delays).collect()
     }
 
+    /// The members, unless there is only one.
+    pub(super) fn several_members(&self) -> Vec<HostPort> {
+        if self.members.len() > 1 {
+            self.members.clone()
+        } else {
+            Vec::new()
+        }
+    }
+
+    /// Records that `member` has shed a dial. It gets the next one too, after a growing pause.
+    /// `chance` is uniform in `[0, 1)`.
+    pub(super) fn overloaded(&mut self, member: HostPort, now: Instant, chance: f64) {
+        let before = self.overloads.map_or(0, |(count, _)| count);
+        let pause = jittered(exponential(CATALOGUE_PAUSES, before), chance);
+        self.overloads = Some((before + 1, now + pause));
+        self.leader = Some(member);
+    }
+
+    /// Whether that pause still lasts.
+    pub(super) fn backs_off(&self, now: Instant) -> bool {
+        self.overloads.is_some_and(|(_, until)| now < until)
+    }
+
     /// Whether more than one member or seed is known.
     pub(super) fn has_choice(&self) -> bool {
         self.seeds.len().max(self.members.len()) > 1
@@ -68,6 +96,7 @@ impl Route {
     pub(super) fn reached(&mut self, members: &[String]) {
         self.members = members.iter().filter_map(|m| m.parse().ok()).collect();
         self.leaderless = None;
+        self.overloads = None;
     }
 
     /// Records a member's `NotLeader` answer. Returns whether to switch to another member: yes if
@@ -94,6 +123,19 @@ impl Route {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_overloaded_member_is_dialled_again_after_growing_pauses() {
+        let seeds = ["a:1", "b:1"].map(|seed| seed.parse::<HostPort>().unwrap());
+        let (mut route, now) = (Route::new(seeds.to_vec()), Instant::now());
+        for pause in [500, 1000, 2000, 4000, 8000, 8000].map(Duration::from_millis) {
+            route.overloaded(seeds[1].clone(), now, 1.0);
+            assert!(route.backs_off(now + pause / 2) && !route.backs_off(now + pause));
+            assert_eq!(route.candidates()[0].0, seeds[1]);
+        }
+        route.reached(&[]);
+        assert!(!route.backs_off(now));
+    }
 
     fn at(port: u16) -> HostPort {
         format!("m:{port}").parse().unwrap()

@@ -3,14 +3,18 @@
 //! A socket's thread answers a dialer's first packet, because quinn does that under the socket's
 //! lock. The rest of the handshake, including the certificate and signature checks, runs on the
 //! endpoint's own runtime.
+//!
+//! Handshakes are [paced](crate::pacer), and one that has waited too long is refused before any
+//! signature is made. Nodes and members put a hint into their first connection id. Anybody could,
+//! so it only chooses between two queues, of which neither can starve the other.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, RwLock};
+use std::sync::{Arc, OnceLock, RwLock};
 
 use mneme_host::sync::{read_lock, write_lock};
 use quinn::crypto::rustls::QuicServerConfig;
-use quinn::{Connecting, Incoming, ServerConfig};
+use quinn::{Connecting, ConnectionId, Incoming, ServerConfig};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -21,16 +25,44 @@ use crate::guard::Guard;
 use crate::handshake::greet;
 use crate::identity::Identity;
 use crate::limits::{
-    HANDSHAKE_TIMEOUT, HANDSHAKES_BEFORE_RETRY, HANDSHAKES_MAX, HANDSHAKES_WAITING_MAX,
-    INCOMING_BUFFER_BYTES, INCOMING_BUFFER_BYTES_TOTAL, INCOMING_MAX,
+    HANDSHAKE_TIMEOUT, HANDSHAKE_WAIT, HANDSHAKES_BEFORE_RETRY, HANDSHAKES_BURST, HANDSHAKES_MAX,
+    HANDSHAKES_WAITING_MAX, INCOMING_BUFFER_BYTES, INCOMING_BUFFER_BYTES_TOTAL, INCOMING_MAX,
+    SERVER_HANDSHAKES_WAITING_MAX,
 };
 use crate::link::Link;
 use crate::options::{End, LinkOptions, Transports};
+use crate::pacer::Pacer;
 use crate::resumption::ResumptionTicketer;
 use crate::semaphore::{FairSemaphore, Party};
 use crate::socket::{Driver, with_driver};
 use crate::steering::{Steering, redirect};
 use crate::tls;
+
+/// The end of the first connection id of a dialer that says it is a node or a member.
+const SERVER_HINT: &[u8] = b"server";
+
+pub(super) fn id_with_hint() -> ConnectionId {
+    ConnectionId::new(&[&mneme_host::random::<[u8; 14]>(), SERVER_HINT].concat())
+}
+
+fn has_hint(incoming: &Incoming) -> bool {
+    incoming.orig_dst_cid().ends_with(SERVER_HINT)
+}
+
+/// Dialers that wait for their handshakes.
+struct Queue {
+    handshakes: FairSemaphore,
+    pacer: Pacer,
+}
+
+impl Queue {
+    fn new(waiting: usize) -> Self {
+        Self {
+            handshakes: FairSemaphore::new(HANDSHAKES_MAX, waiting),
+            pacer: Pacer::new(mneme_host::limit!(HANDSHAKES_BURST), INCOMING_MAX),
+        }
+    }
+}
 
 /// The state that all sockets of an endpoint share to accept connections.
 pub(super) struct Serving {
@@ -42,7 +74,10 @@ pub(super) struct Serving {
     guard: Arc<Guard>,
     /// The runtime that runs handshakes.
     runtime: Handle,
-    handshakes: FairSemaphore,
+    /// The runtime for the handshakes and links of clients, if they have their own.
+    pub(super) client_runtime: OnceLock<Handle>,
+    clients: Queue,
+    servers: Queue,
     /// The permits that the endpoint's owner takes for links. Here they are only checked.
     links: Option<FairSemaphore>,
     /// Count of connection attempts, for assigning them to threads round-robin.
@@ -79,11 +114,13 @@ impl Serving {
         Ok(Self {
             role,
             streams_max: options.streams_max,
-            transports: Transports::new(options, End::Server, role),
+            transports: Transports::new(options, End::Server),
             config: RwLock::new(config),
             guard,
             runtime: Handle::current(),
-            handshakes: FairSemaphore::new(HANDSHAKES_MAX, HANDSHAKES_WAITING_MAX),
+            client_runtime: OnceLock::new(),
+            clients: Queue::new(HANDSHAKES_WAITING_MAX),
+            servers: Queue::new(SERVER_HANDSHAKES_WAITING_MAX),
             links,
             dialers: AtomicUsize::new(0),
             counts,
@@ -121,7 +158,8 @@ impl Serving {
             if incoming.may_retry() {
                 let turn = self.dialers.fetch_add(1, Ordering::Relaxed);
                 let thread = (turn % usize::from(steering.threads)) as u16;
-                let is_doubted = self.handshakes.taken() > HANDSHAKES_BEFORE_RETRY
+                let is_doubted = self.queue_of(&incoming).0.handshakes.taken()
+                    > HANDSHAKES_BEFORE_RETRY
                     && !incoming.remote_address_validated();
                 if thread != steering.thread || is_doubted {
                     redirect(incoming, thread);
@@ -132,34 +170,58 @@ impl Serving {
         }
     }
 
+    /// A dialer's queue, and the runtime for its handshake.
+    fn queue_of(&self, incoming: &Incoming) -> (&Queue, &Handle) {
+        match has_hint(incoming) {
+            true => (&self.servers, &self.runtime),
+            false => (
+                &self.clients,
+                self.client_runtime.get().unwrap_or(&self.runtime),
+            ),
+        }
+    }
+
     /// Waits for a handshake permit and runs the handshake. Permits are shared fairly among hosts:
     /// dialers of other hosts overtake those of a host that has used up its share (I-13).
     async fn admit(self: Arc<Self>, incoming: Incoming, accepted: mpsc::Sender<Link>) {
         let addr = incoming.remote_address();
-        let place = self.handshakes.clone().take(vec![Party::at(addr.ip())]);
-        let Some(_place) = place.await else {
-            incoming.refuse();
-            return self.failed(addr, "its host has as many under way as it may");
+        let (queue, runtime) = self.queue_of(&incoming);
+        let turn = async {
+            let permit = queue
+                .handshakes
+                .clone()
+                .take(vec![Party::at(addr.ip())])
+                .await?;
+            queue.pacer.turn(addr.ip(), runtime).await.map(|()| permit)
         };
-        match self.handshake(incoming).await {
+        let Ok(Some(_permit)) = timeout(HANDSHAKE_WAIT, turn).await else {
+            incoming.refuse();
+            return self.failed(addr, "too many handshakes wait");
+        };
+        mneme_host::reached("a handshake");
+        match self.handshake(incoming, runtime).await {
             // A closed queue means that the endpoint is gone, and the link with it.
             Ok(link) => drop(accepted.send(link).await),
             Err(why) => self.failed(addr, &why),
         }
     }
 
-    async fn handshake(self: &Arc<Self>, incoming: Incoming) -> Result<Link, String> {
+    async fn handshake(
+        self: &Arc<Self>,
+        incoming: Incoming,
+        runtime: &Handle,
+    ) -> Result<Link, String> {
         let mut config = self.config();
         config.transport_config(self.transports.towards(incoming.remote_address()));
         let (connecting, driver) = with_driver(|| incoming.accept_with(Arc::new(config)));
         let connecting = connecting.map_err(|e| e.to_string())?;
         let driver = driver.ok_or("its connection has no driver")?;
         let finishing = self.clone().finish(connecting, driver, Handle::current());
-        let finished = self.runtime.spawn(boxed(finishing)).await;
+        let finished = runtime.spawn(boxed(finishing)).await;
         finished.map_err(|e| e.to_string())?
     }
 
-    /// Drives a connection through its handshake, then moves its driver to the socket's runtime.
+    /// Drives a connection through its handshake, then moves its driver to the link's runtime.
     async fn finish(
         self: Arc<Self>,
         connecting: Connecting,
@@ -176,6 +238,12 @@ impl Serving {
             self.counts.done.fetch_add(1, Ordering::Relaxed);
             self.guard.watch(link);
         }
+        let is_server = matches!(&greeted, Ok(Ok(link)) if link.peer().role.may_serve());
+        let home = self
+            .client_runtime
+            .get()
+            .filter(|_| !is_server)
+            .unwrap_or(&home);
         // The driver must also run after a failure, to send the close to the dialer.
         home.spawn(driver);
         greeted.map_err(|_| "it took too long")?

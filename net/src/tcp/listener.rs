@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use mneme_host::clock;
 use mneme_proto::frame::{FRAME_MAGIC, FrameKind};
 use mneme_proto::refusal::Refusal;
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -20,9 +21,10 @@ use crate::background::boxed;
 use crate::cert::Certificate;
 use crate::endpoint::Endpoint;
 use crate::limits::{
-    HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, HTTP_ACCEPT_PAUSE, LOCAL_HELLO_BYTES_MAX,
+    HANDSHAKE_TIMEOUT, HANDSHAKES_BURST, HANDSHAKES_MAX, HTTP_ACCEPT_PAUSE, LOCAL_HELLO_BYTES_MAX,
     TCP_HANDSHAKES_WAITING_MAX,
 };
+use crate::pacer::Pacer;
 use crate::semaphore::{FairSemaphore, Party};
 
 /// A bound TCP port.
@@ -37,6 +39,7 @@ struct Handshakes {
     endpoint: Endpoint,
     tickets: Option<Arc<TcpTickets>>,
     permits: FairSemaphore,
+    pacer: Pacer,
     threads: Vec<mpsc::Sender<TcpArrival>>,
     /// Count of authenticated connections, for assigning them to threads round-robin.
     arrivals: AtomicUsize,
@@ -69,6 +72,7 @@ impl TcpListener {
             endpoint,
             tickets: self.tickets,
             permits: FairSemaphore::new(HANDSHAKES_MAX, TCP_HANDSHAKES_WAITING_MAX),
+            pacer: Pacer::new(HANDSHAKES_BURST, TCP_HANDSHAKES_WAITING_MAX),
             threads,
             arrivals: AtomicUsize::new(0),
         });
@@ -97,6 +101,7 @@ impl Handshakes {
         let admitting = async {
             let permit = self.permits.clone().take(vec![Party::at(addr.ip())]).await;
             let permit = permit.ok_or_else(|| io::Error::other("its host has too many"))?;
+            self.pacer.turn(addr.ip(), &Handle::current()).await;
             let (stream, certificate) = self.authenticate(socket).await?;
             let arrival = TcpArrival::new(stream, certificate, addr, self.endpoint.guard())?;
             io::Result::Ok((arrival, permit))

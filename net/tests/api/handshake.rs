@@ -263,7 +263,7 @@ async fn silence_is_reported_at_the_deadline() {
     );
 }
 
-/// All dialers connect, even if there are more at once than handshake permits.
+/// All dialers connect, even if there are more at once than handshake permits, and some are shed.
 #[tokio::test]
 async fn a_storm_of_dialers_all_link() {
     let authority = Authority::new();
@@ -271,8 +271,12 @@ async fn a_storm_of_dialers_all_link() {
     echo(&node);
     let dialer = authority.dialer();
     let dials = (0..400).map(|_| {
-        let (dialer, addr) = (dialer.clone(), node.local_addr());
-        tokio::spawn(async move { dialer.connect(addr, Role::Node, soon()).await.map(drop) })
+        let (addr, timeout) = (
+            node.local_addr().to_string(),
+            std::time::Duration::from_secs(20),
+        );
+        let peer = mneme_net::PeerLink::new(&dialer, &addr, Role::Node.into(), timeout);
+        tokio::spawn(async move { peer.get(soon()).await.map(drop) })
     });
     for dial in dials.collect::<Vec<_>>() {
         dial.await.unwrap().expect("a link");

@@ -64,6 +64,7 @@ frozen! {
         Today::RejoinNode { .. } | Today::RememberWithLineage(_) => None,
         Today::Backup | Today::RebuildFrom { .. } | Today::Health => None,
         Today::NoteExport { .. } | Today::NoteSnapshot(_) | Today::LastSnapshot { .. } => None,
+        Today::WatchTables { .. } | Today::UpdateMaps(_) => None,
         Today::SetReadOnly { .. } | Today::ListReadOnly => None,
     }
 
@@ -101,7 +102,7 @@ frozen! {
         Today::Maintenance(_) | Today::StopObstacles(_) | Today::RemovedCopies(_) => None,
         Today::Tenants(_) | Today::Claimed { .. } => None,
         Today::Followed(_) | Today::Rejoins(_) | Today::Backup(_) | Today::Health(_) => None,
-        Today::ReadOnly(_) | Today::LastSnapshot(_) => None,
+        Today::ReadOnly(_) | Today::LastSnapshot(_) | Today::MapUpdates(_) => None,
     }
 
     enum TableRef = control::TableRef {

@@ -61,7 +61,7 @@ def _configuration(config: Union[str, os.PathLike[str], None], options: Mapping[
 
 
 def _toml(name: str, value: Any) -> str:
-    value = words.number(value)
+    value = 0 if name == "max_staleness" and value is None else words.number(value)
     if name in ("deadline", "connect_timeout", "max_staleness") and isinstance(value, (int, float)):
         return json.dumps(f"{round(value * 1e6)}us")
     if isinstance(value, os.PathLike):

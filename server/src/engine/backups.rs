@@ -140,7 +140,8 @@ impl Engine {
             let shard = backup_for(table, is_fetching, sender, append)?;
             let unready = |refusal: &Refusal| Verdict::Unready(refusal.to_string());
             admitted.as_ref().map_err(unready)?;
-            // The primary removes this copy now. Once the node has gone, its host may stop the leader.
+            // The primary removes this copy now. Once the node has gone, its host may stop the
+            // leader.
             if self.lease.has_ended() && !append.entries.is_empty() {
                 return Err(Verdict::Unready("its node is stopping".into()));
             }

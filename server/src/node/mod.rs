@@ -202,6 +202,7 @@ impl Node {
         }
         let of_registered: [Pin<Box<dyn Future<Output = ()> + Send>>; _] = [
             Box::pin(Arc::clone(&self.catalogue).heartbeats()),
+            Box::pin(self.catalogue.follower.link.clone().keep_links()),
             Box::pin(Arc::clone(&self.catalogue).deliver_reports()),
             Box::pin(Arc::clone(&self.catalogue).deliver_claims()),
             Box::pin(Arc::clone(self).watch()),

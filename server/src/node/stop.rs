@@ -1,6 +1,6 @@
 //! A planned stop. The node ends its own lease and fences the readers of its memory, so the
-//! catalogue can promote other copies at once (I-3). It does that only when it has reached a leader, and it
-//! stays until its successors are known, because its host may stop that leader next.
+//! catalogue can promote other copies at once (I-3). It does that only when it has reached a
+//! leader, and it stays until its successors are known, because its host may stop that leader next.
 //!
 //! Its copies stay in their replica sets. A primary removes one only when a push waits for it, so a
 //! table that takes no pushes during a restart is not copied again.
@@ -28,7 +28,8 @@ impl Node {
         if !is_replicated || !registration.is_registered() {
             return;
         }
-        let has_leader = timeout(STOP_LEADER_WAIT, self.await_leader()).await.is_ok();
+        let _ = timeout(STOP_LEADER_WAIT, self.await_leader()).await;
+        let has_leader = engine.moment().lease_live;
         // End the lease first, so that no client can attach a shard that starts serving later.
         engine.lease.end();
         let tables = engine.tables.all();

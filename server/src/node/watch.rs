@@ -5,12 +5,17 @@
 //! delays no other.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures::FutureExt;
+use futures::future::join_all;
 use mneme_host::clock;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, Change};
 use mneme_proto::ids::{Revision, TableId};
 use mneme_proto::map::TableMap;
+use mneme_proto::map_update::MAPS_PER_REQUEST;
 use mneme_proto::refusal::Refusal;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::{JoinSet, yield_now};
@@ -25,20 +30,20 @@ use crate::limits::{CATALOGUE_DEADLINE, CHANGE_WAIT, TABLES_AT_ONCE, WATCH_WAIT}
 /// Archived maps of all tables with a replica here.
 type Maps = BTreeMap<TableId, Vec<u8>>;
 
+type Fetched = (TableId, Result<TableMap, Refusal>);
+
+fn decode((table, map): (TableId, Vec<u8>)) -> Fetched {
+    (table, TableMap::from_bytes(&map).map_err(internal))
+}
+
 impl Node {
     /// Follows all tables, then every change, until it is dropped.
     pub(crate) async fn watch(self: Arc<Self>) {
         let mut tasks = JoinSet::new();
         loop {
-            let (mut from, maps) = until_done("fetching all maps", || self.all_maps()).await;
+            let (from, maps) = until_done("fetching all maps", || self.all_maps()).await;
             tasks.spawn(Arc::clone(&self).follow_all(from, maps));
-            while let Some((revision, changes)) =
-                until_done("watching the catalogue", || self.changes(from)).await
-            {
-                while tasks.try_join_next().is_some() {}
-                self.follow_changes(revision, changes, &mut tasks).await;
-                from = revision;
-            }
+            self.follow_changes(from, &mut tasks).await;
         }
     }
 
@@ -61,7 +66,7 @@ impl Node {
                 return Ok((first, all));
             }
             for map in maps {
-                let table = TableMap::from_bytes(&map).map_err(internal)?.table;
+                let table = self.catalogue.decode_map(map.clone().into())?.table;
                 all.insert(table, map);
                 yield_now().await;
             }
@@ -77,32 +82,47 @@ impl Node {
                 self.local_copies.forget(table, revision).await;
             }
         }
+        let maps = maps.into_iter().map(decode);
+        Arc::clone(&self).follow_each(maps, Duration::MAX).await;
+        self.local_copies.all_followed();
+    }
+
+    /// Applies some maps at a time, not counting those that take longer than `patience`. Where that
+    /// fails, the table's map is fetched again.
+    async fn follow_each(
+        self: Arc<Self>,
+        maps: impl IntoIterator<Item = Fetched>,
+        patience: Duration,
+    ) {
         let mut tasks = JoinSet::new();
         let permits = Arc::new(Semaphore::new(TABLES_AT_ONCE));
         for (table, map) in maps {
             let node = Arc::clone(&self);
             let turn = Arc::clone(&permits).acquire_owned().await;
             tasks.spawn(async move {
-                let follow = async {
-                    node.local_copies
-                        .follow(TableMap::from_bytes(&map).map_err(internal)?)
-                        .await
-                };
-                let failed = follow.await.is_err();
+                let mut follow = pin!(async { node.local_copies.follow(map?).await.map(drop) });
+                let in_time = timeout(patience, &mut follow).await;
                 drop(turn);
-                if failed {
+                let followed = match in_time {
+                    Ok(followed) => followed,
+                    Err(_) => follow.await,
+                };
+                if followed.is_err() {
                     node.local_copies.follow_table(table).await;
                 }
             });
         }
         while tasks.join_next().await.is_some() {}
-        self.local_copies.all_followed();
     }
 
     /// Returns the next changes after `from`, or `None` if all tables must be followed again.
-    async fn changes(&self, from: Revision) -> Result<Option<(Revision, Vec<Change>)>, Refusal> {
-        let wait_ms = WATCH_WAIT.as_millis() as u32;
-        let deadline = clock::now() + WATCH_WAIT + CATALOGUE_DEADLINE;
+    async fn changes(
+        &self,
+        from: Revision,
+        wait: Duration,
+    ) -> Result<Option<(Revision, Vec<Change>)>, Refusal> {
+        let wait_ms = wait.as_millis() as u32;
+        let deadline = clock::now() + wait + CATALOGUE_DEADLINE;
         let watch = CatalogueRequest::Watch { from, wait_ms };
         match self.catalogue.ask_until(deadline, watch).await? {
             CatalogueResponse::Changes { revision, changes } => Ok(Some((revision, changes))),
@@ -111,32 +131,68 @@ impl Node {
         }
     }
 
-    /// Applies changes in order, because a new table may need the memory of a dropped one. A slow
-    /// change continues in the background.
-    async fn follow_changes(
-        self: &Arc<Self>,
-        revision: Revision,
-        changes: Vec<Change>,
-        tasks: &mut JoinSet<()>,
-    ) {
-        let mut seen = BTreeSet::new();
-        for change in changes {
-            let (table, dropped) = match change {
-                Change::Table(table) if seen.insert(table) => (table, false),
-                Change::Dropped(table) => (table, true),
-                Change::Table(_) | Change::Node(_) => continue,
+    /// Follows the changes after `from`, until all tables must be followed again. A slow change
+    /// continues in the background.
+    async fn follow_changes(self: &Arc<Self>, mut from: Revision, tasks: &mut JoinSet<()>) {
+        let mut due = BTreeSet::new();
+        loop {
+            let ask = |wait| until_done("watching the catalogue", move || self.changes(from, wait));
+            let wait = if due.is_empty() {
+                WATCH_WAIT
+            } else {
+                Duration::ZERO
             };
-            self.local_copies.forget_lookup(table);
-            let node = Arc::clone(self);
-            let (running, ended) = oneshot::channel::<()>();
-            tasks.spawn(async move {
-                match dropped {
-                    true => node.local_copies.forget(table, revision).await,
-                    false => node.local_copies.follow_table(table).await,
+            let changes = tokio::select! {
+                biased;
+                () = self.catalogue.lapsed.notified() => {
+                    let mut tables = self.engine().tables.all();
+                    tables.retain(|table| table.is_mutable() && table.has_lapsed());
+                    due.extend(tables.iter().map(|table| table.id));
+                    ask(Duration::ZERO).await
                 }
-                drop(running);
-            });
-            let _ = timeout(CHANGE_WAIT, ended).await;
+                changes = ask(wait) => changes,
+            };
+            let Some((revision, changes)) = changes else {
+                return;
+            };
+            from = revision;
+            while tasks.try_join_next().is_some() {}
+            for change in changes {
+                match change {
+                    Change::Table(table) => {
+                        self.local_copies.forget_lookup(table);
+                        due.insert(table);
+                    }
+                    // Drops go first, because a new table may need their memory.
+                    Change::Dropped(table) => {
+                        self.local_copies.forget_lookup(table);
+                        due.remove(&table);
+                        let copies = Arc::clone(&self.local_copies);
+                        begin(tasks, async move { copies.forget(table, revision).await }).await;
+                    }
+                    Change::Node(_) => {}
+                }
+            }
+            let mut next = Vec::from_iter(due.iter().copied());
+            next.sort_by_cached_key(|table| !self.is_awaited(*table));
+            next.truncate(MAPS_PER_REQUEST);
+            next.retain(|table| due.remove(table));
+            let fetch = |table| self.catalogue.map_of(table).map(move |map| (table, map));
+            let maps = join_all(next.into_iter().map(fetch)).await;
+            begin(tasks, Arc::clone(self).follow_each(maps, CHANGE_WAIT)).await;
         }
     }
+
+    /// Whether a request waits for one of the table's shards, perhaps for the removal of a backup.
+    fn is_awaited(&self, table: TableId) -> bool {
+        let table = self.engine().tables.get(table);
+        table.is_some_and(|table| table.shards().any(|(_, shard)| shard.is_awaited()))
+    }
+}
+
+/// Spawns `work`, and waits a limited time for its end.
+async fn begin(tasks: &mut JoinSet<()>, work: impl Future<Output = ()> + Send + 'static) {
+    let (running, ended) = oneshot::channel::<()>();
+    tasks.spawn(work.map(|()| drop(running)));
+    let _ = timeout(CHANGE_WAIT, ended).await;
 }

@@ -265,7 +265,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         let is_owed = self.is_owed_by(node);
         let is_starting = self.is_starting;
         // A move cannot end while entries wait, so it counts as a request. Pulls with
-        // `max_staleness` wait for nothing, but need a new primary to open before their bound is over.
+        // `max_staleness` wait for nothing, but need a new primary to open before their bound is
+        // over.
         let is_awaited = is_awaited || self.is_moving() || self.lags_until_open();
         let backup = self.backup_mut(node)?;
         match is_owed {
@@ -282,7 +283,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         if is_awaited && backup.absence.is_none() && backup.silence.unreached_for().is_some() {
             self.ask_idle_backups();
         }
-        let removal = removal?;
+        // When all nodes stop at once, a backup that was a little faster must stay in its set.
+        let removal = removal.filter(|_| !self.has_stopped)?;
         // A joiner cannot be completed while entries wait for the backup that it replaces.
         let is_replaced = self.backups.iter().any(|backup| backup.is_joiner);
         let may_return = !removal.is_final() && !is_too_long && !is_replaced;

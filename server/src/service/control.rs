@@ -274,7 +274,9 @@ fn knows_map(table: &Table, request: &NodeRequest) -> bool {
             let read = request.generation_read();
             let shards = request.shards();
             read.is_none_or(|generation| table.knows_generation(generation))
-                && shards.iter().all(|shard| table.knows_epoch(*shard, 0))
+                && shards
+                    .iter()
+                    .all(|shard| table.owns((*shard).into()) && table.knows_epoch(*shard, 0))
                 && knows_roles()
         }
         NodeRequest::OpenSessions { shards, .. } => shards

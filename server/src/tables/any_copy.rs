@@ -33,8 +33,8 @@ impl Table {
         (current_ms > 0 && moment.now_ms < current_ms + bound_ms / 10 * 9).then_some(copy)
     }
 
-    /// Notes that the lease which was renewed at `renewed_ms` has run out. No change of grants waits
-    /// for such a node, so later renewals keep its copies recent only once it has a new map.
+    /// Notes that the lease which was renewed at `renewed_ms` has run out. No change of grants
+    /// waits for such a node, so later renewals keep its copies recent only once it has a new map.
     pub(crate) fn note_lapse(&self, renewed_ms: u64) {
         self.lapsed_ms.fetch_min(renewed_ms, Ordering::Relaxed);
     }
@@ -44,8 +44,8 @@ impl Table {
         self.lapsed_ms.load(Ordering::Relaxed) < u64::MAX
     }
 
-    /// Refuses a pull with a bound for which [`Table::recent_copy`] has none, unless the node is the
-    /// shard's primary and has its lease, or has another reason to refuse.
+    /// Refuses a pull with a bound for which [`Table::recent_copy`] has none, unless the node is
+    /// the shard's primary and has its lease, or has another reason to refuse.
     pub(crate) fn check_not_stale(&self, group: &PullGroup, moment: Moment) -> Result<(), Refusal> {
         let shard = group.shard.get();
         let local = self.places.get(shard as usize);
@@ -57,7 +57,7 @@ impl Table {
             };
         let name = self.spec.full_name();
         Err(Refusal::unavailable(format!(
-            "its copy of shard {shard} of '{name}' may be older than max_staleness: {why}"
+            "its rows of '{name}' may be older than max_staleness: {why}"
         )))
     }
 }

@@ -207,7 +207,8 @@ pub struct Table {
     /// When this node first heard that `generation` is published.
     #[doc(hidden)]
     pub published_ms: u64,
-    /// The last renewal before the node's lease has run out; `u64::MAX` if it has not since this map.
+    /// The last renewal before the node's lease has run out; `u64::MAX` if it has not since this
+    /// map.
     #[doc(hidden)]
     pub lapsed_ms: Arc<AtomicU64>,
     /// Whether this node has a part in a move of any shard.

@@ -13,6 +13,7 @@ use mneme_proto::control::{
 };
 use mneme_proto::frame::FrameKind;
 use mneme_proto::ids::TableId;
+use mneme_proto::map_update::MapUpdate;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableSpec;
 use mneme_tests::rows::{Rows, hashed, sgd};
@@ -31,6 +32,9 @@ fn tells_nothing(request: &CatalogueRequest, answer: &CatalogueResponse, of: &Ta
         }
         CatalogueResponse::Refused(refusal) => denies(refusal),
         CatalogueResponse::Hello { .. } => true,
+        CatalogueResponse::MapUpdates(all) => {
+            matches!(&all[..], [MapUpdate::Refused(why)] if denies(why))
+        }
         CatalogueResponse::Done { .. } => matches!(request, CatalogueRequest::NoteSnapshot(_)),
         CatalogueResponse::Maintenance(status) => status.moves.is_empty(),
         CatalogueResponse::Repositories(all) => all.is_empty(),

@@ -129,6 +129,12 @@ every!(catalogue_requests(of: &Target) -> CatalogueRequest {
     CatalogueRequest::ListTables => CatalogueRequest::ListTables,
     CatalogueRequest::GetMap { .. } => CatalogueRequest::GetMap { table: of.table.clone() },
     CatalogueRequest::Watch { .. } => CatalogueRequest::Watch { from: Revision(0), wait_ms: 1 },
+    CatalogueRequest::WatchTables { .. } => CatalogueRequest::WatchTables {
+        from: Revision(0),
+        wait_ms: 1,
+        tables: vec![of.id],
+    },
+    CatalogueRequest::UpdateMaps(_) => CatalogueRequest::UpdateMaps(vec![(of.id, Revision(0))]),
     CatalogueRequest::Status => CatalogueRequest::Status,
     CatalogueRequest::Versions { .. } => CatalogueRequest::Versions { table: of.table.clone() },
     CatalogueRequest::SetTable { .. } => CatalogueRequest::SetTable {

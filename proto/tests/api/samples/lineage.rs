@@ -4,6 +4,7 @@ use mneme_proto::backup::{BackupStage, LastSnapshot, SnapshotNote};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::health::{ClusterHealth, NodeHealth};
 use mneme_proto::lineage::{Lineage, NodeCall, NodeReply, Position};
+use mneme_proto::map_update::MapUpdate;
 
 use super::{REVISION, TABLE, records};
 
@@ -47,6 +48,12 @@ pub(super) fn requests() -> Vec<CatalogueRequest> {
         CatalogueRequest::LastSnapshot {
             table: super::by_name(),
         },
+        CatalogueRequest::WatchTables {
+            from: 97.into(),
+            wait_ms: 98,
+            tables: vec![TABLE],
+        },
+        CatalogueRequest::UpdateMaps(vec![(TABLE, 99.into())]),
     ]
 }
 
@@ -65,5 +72,6 @@ pub(super) fn responses() -> Vec<CatalogueResponse> {
             begun_ms: 95,
             age_ms: 96,
         }),
+        CatalogueResponse::MapUpdates(vec![MapUpdate::Whole(vec![100])]),
     ]
 }

@@ -75,11 +75,10 @@ impl CatalogueConnection {
         Ok(answer)
     }
 
-    fn extend_lease(&self, sent_ms: u64) {
+    fn extend_lease(&self, sent_ms: u64, revision: Revision) {
         let before_ms = self.engine.lease.renewed_ms();
         if now_ms() >= before_ms + NODE_LEASE_HELD.as_millis() as u64 {
-            let tables = self.engine.tables.all();
-            tables.iter().for_each(|table| table.note_lapse(before_ms));
+            self.note_lapse(before_ms, revision);
         }
         self.engine.lease.renewed(sent_ms);
     }
@@ -111,7 +110,7 @@ impl CatalogueConnection {
                     tracing::info!(version, "the cluster version has risen");
                 }
                 self.release_reassigned(revision, assignments);
-                self.extend_lease(sent_ms);
+                self.extend_lease(sent_ms, revision);
                 self.record_term(term);
                 self.follow_revocations(revoked).await;
                 roster

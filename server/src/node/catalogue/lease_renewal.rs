@@ -29,6 +29,8 @@ struct KnownAssignments {
     tables: FxHashMap<TableId, (Revision, Vec<AssignedShard>)>,
     /// The revision of the map by which each table is served.
     served: FxHashMap<TableId, Revision>,
+    /// The last renewal before the lease last ran out, and the revision of the next one.
+    lapse: (u64, Revision),
 }
 
 impl KnownAssignments {
@@ -136,13 +138,33 @@ impl CatalogueConnection {
         }
     }
 
+    /// Marks all tables with [`Table::note_lapse`], also those whose older maps are being applied.
+    pub(super) fn note_lapse(&self, renewed_ms: u64, revision: Revision) {
+        let mut heard = lock(&self.assigned.0);
+        // Before its first renewal, the catalogue counts on the lease of the registration.
+        if renewed_ms > 0 {
+            heard.lapse = (renewed_ms, revision);
+        }
+        for table in self.engine.tables.all() {
+            table.note_lapse(renewed_ms);
+        }
+        self.lapsed.notify_one();
+    }
+
     /// Starts serving a table built from the map of `revision`, without the shards that were
     /// reassigned while it was being built.
     pub(crate) fn serve(&self, table: Arc<Table>, revision: Revision) -> Arc<Table> {
         let mut heard = lock(&self.assigned.0);
         heard.served.insert(table.id, revision);
         let table = heard.cut(&table).unwrap_or(table);
+        let (renewed_ms, lapsed_until) = heard.lapse;
+        if revision < lapsed_until {
+            table.note_lapse(renewed_ms);
+        }
         self.engine.tables.put(Arc::clone(&table));
+        if table.is_mutable() && table.has_lapsed() {
+            self.lapsed.notify_one();
+        }
         table
     }
 }

@@ -16,17 +16,20 @@ mod placement;
 mod registration;
 mod remembered;
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use bytes::Bytes;
 use mneme_host::clock;
+use mneme_host::sync::lock;
 use mneme_net::Certificate;
-use mneme_net::catalogue::CatalogueError;
+use mneme_net::catalogue::{CatalogueError, MapFetcher};
 use mneme_proto::codec::kind_of;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, CopyRemoval, TableRef};
 use mneme_proto::heartbeat::{Roster, TableCount};
-use mneme_proto::ids::{TableGeneration, TableId};
+use mneme_proto::ids::{Revision, TableGeneration, TableId};
 use mneme_proto::map::TableMap;
 use mneme_proto::moves::FinishedMove;
 use mneme_proto::recovery::CopyPosition;
@@ -71,6 +74,11 @@ pub(crate) struct CatalogueConnection {
     numbers: tokio::sync::Mutex<NumberBlock>,
     assigned: Assigned,
     outbox: Outbox,
+    fetcher: MapFetcher,
+    /// The archived map that was fetched last of each table, to which deltas are applied.
+    maps: Mutex<BTreeMap<TableId, (Revision, Bytes)>>,
+    /// Notified when tables need new maps because the lease had run out.
+    pub(super) lapsed: tokio::sync::Notify,
     /// The list of the cluster's nodes, as stored in the data directory.
     pub(super) roster: tokio::sync::Mutex<Roster>,
     /// The row counts for the next heartbeat.
@@ -108,6 +116,9 @@ impl CatalogueConnection {
             numbers: registered.numbers.into(),
             assigned,
             outbox: Outbox::default(),
+            fetcher: MapFetcher::default(),
+            maps: Mutex::default(),
+            lapsed: tokio::sync::Notify::new(),
             // If the stored roster cannot be read, the first heartbeat replaces it.
             roster: directory.roster().unwrap_or_default().into(),
             counts: Mutex::default(),
@@ -265,11 +276,33 @@ impl CatalogueConnection {
 
     /// A table's map as of now.
     pub(super) async fn map_of(&self, table: TableId) -> Result<TableMap, Refusal> {
-        let table = TableRef::Id(table);
-        match self.ask(CatalogueRequest::GetMap { table }).await? {
-            CatalogueResponse::Map(map) => TableMap::from_bytes(&map).map_err(internal),
-            other => Err(unexpected(&other)),
+        let known = lock(&self.maps).get(&table).cloned();
+        let known = known.as_ref().map(|(revision, map)| (*revision, &map[..]));
+        let deadline = clock::now() + CATALOGUE_DEADLINE;
+        let ask = |request| self.ask_until(deadline, request);
+        self.decode_map(
+            self.fetcher
+                .fetch(&self.follower.link, table, known, ask)
+                .await?,
+        )
+    }
+
+    /// Decodes a map that the catalogue has sent, and keeps its archive.
+    pub(super) fn decode_map(&self, archive: Bytes) -> Result<TableMap, Refusal> {
+        let map = TableMap::from_bytes(&archive).map_err(internal)?;
+        if map
+            .nodes
+            .iter()
+            .any(|entry| entry.node == self.registration.node)
+        {
+            lock(&self.maps).insert(map.table, (map.revision, archive));
         }
+        Ok(map)
+    }
+
+    /// Forgets the archived map of a table that has left this node.
+    pub(super) fn forget_map(&self, table: TableId) {
+        lock(&self.maps).remove(&table);
     }
 }
 

@@ -165,6 +165,7 @@ impl LocalCopies {
     ) {
         self.engine.tables.remove(table);
         self.replication.forget(table);
+        self.catalogue.forget_map(table);
         self.open_loads.forget_table(table);
         let is_ours = |node: &NodeEntry| node.node == self.catalogue.registration.node;
         let keep_files = held.record.as_ref().map_or(revision.term() > 0, |record| {

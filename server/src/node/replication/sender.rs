@@ -12,7 +12,7 @@ use mneme_net::retry::exponential;
 use mneme_proto::codec;
 use mneme_proto::control::CopyRemoval;
 use mneme_proto::ids::{NodeId, ShardIndex, TableId};
-use rustc_hash::FxHashSet;
+use rustc_hash::{FxHashMap, FxHashSet};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
@@ -314,6 +314,8 @@ impl Sender {
 
     /// Monitors outstanding acknowledgements, and asks the catalogue to remove overdue backups.
     async fn watch(&self) {
+        // The removals that were just asked for. The map that shows them is on its way.
+        let mut asked = FxHashMap::default();
         loop {
             let node = self.node();
             let now_ms = now_ms();
@@ -342,14 +344,18 @@ impl Sender {
             if !unreached.is_empty() {
                 catalogue.health.note_unreached(unreached);
             }
+            asked.retain(|_, at| clock::since(*at) < BACKUP_LOOK_INTERVAL);
+            let awaits_map = !removals.is_empty();
+            removals.retain(|(copy, _)| !asked.contains_key(&(copy.shard, copy.epoch)));
             if let Some((_, why)) = removals.first() {
                 let why = why.to_string();
+                let sets =
+                    Vec::from_iter(removals.iter().map(|(copy, _)| (copy.shard, copy.epoch)));
                 self.remove(removals.into_iter().map(|r| r.0).collect(), &why)
                     .await;
-                sleep(BACKUP_LOOK_INTERVAL).await;
-                continue;
+                asked.extend(sets.into_iter().map(|set| (set, clock::now())));
             }
-            let is_idle = !is_owed && !self.is_sending.load(Ordering::Relaxed);
+            let is_idle = !awaits_map && !is_owed && !self.is_sending.load(Ordering::Relaxed);
             let _ = timeout(BACKUP_LOOK_INTERVAL, self.removal_due.notified()).await;
             if is_idle {
                 self.owed.notified().await;

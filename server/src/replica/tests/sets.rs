@@ -283,3 +283,17 @@ fn a_joiner_has_no_age_and_neither_have_entries_from_disk() {
     joiner.begin_joining();
     assert_eq!(joiner.current_until_ms(), 0);
 }
+
+#[test]
+fn a_stopping_primary_keeps_a_backup_that_has_stopped_before_it() {
+    let (mut primary, _) = pair(1, None);
+    add_one(&mut primary, 2);
+    let dead = Member {
+        is_dead: true,
+        ..MEMBER
+    };
+    primary.lead(Epoch(1), &[dead], 1, 0);
+    assert!(primary.check_backup(OTHER, 100, true).is_some());
+    primary.stop_for_good();
+    assert!(primary.check_backup(OTHER, 200, true).is_none());
+}

@@ -6,14 +6,13 @@ use std::time::{Duration, Instant};
 
 use mneme_net::Link;
 use mneme_proto::codec::{decode, encode, encode_bytes};
-use mneme_proto::control::{
-    CatalogueRequest, CatalogueResponse, Change, HeldShard, ShardReport, TableRef,
-};
+use mneme_proto::control::{CatalogueRequest, CatalogueResponse, Change, HeldShard, ShardReport};
 use mneme_proto::frame::FrameKind;
 use mneme_proto::heartbeat::{AssignedShard, Assignments};
 use mneme_proto::ids::{Generation, Incarnation, NodeId, Revision, ShardIndex, TableId};
 use mneme_proto::lineage::{Lineage, NodeReply};
 use mneme_proto::map::{Medium, TableMap};
+use mneme_proto::map_update::MapUpdate;
 use mneme_proto::recovery::NodeState;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::tenant::{Claim, TenantRequest, TenantShares};
@@ -193,14 +192,15 @@ impl Script {
                     maps: rest.map(|map| encode(map).to_vec()).collect(),
                 }
             }
-            Ask::GetMap {
-                table: TableRef::Id(table),
-            } => match self.maps.get(&table) {
-                Some(map) => CatalogueResponse::Map(encode(map).to_vec()),
-                None => CatalogueResponse::Refused(Refusal::UnknownTable {
-                    table: table.to_string(),
-                }),
-            },
+            Ask::UpdateMaps(tables) => {
+                let update = |(table, _)| match self.maps.get(&table) {
+                    Some(map) => MapUpdate::Whole(encode(map).to_vec()),
+                    None => MapUpdate::Refused(Refusal::UnknownTable {
+                        table: format!("{table}"),
+                    }),
+                };
+                CatalogueResponse::MapUpdates(tables.into_iter().map(update).collect())
+            }
             Ask::Watch { from, .. } if from.0 < self.compacted => {
                 CatalogueResponse::Compacted { revision }
             }

@@ -136,6 +136,10 @@ pub fn strike(world: &mut World, machine: Rc<Machine>, fault: Fault, until: Dura
             world.network.state().distant.insert(machine.ip);
             return Box::new(move |world| _ = world.network.state().distant.remove(&machine.ip));
         }
+        Fault::SlowProcessor => {
+            machine.busy_for.set(Some(Duration::ZERO));
+            return Box::new(move |_| machine.busy_for.set(None));
+        }
         Fault::Pause => {
             machine.is_paused.set(true);
             return Box::new(move |_| machine.is_paused.set(false));

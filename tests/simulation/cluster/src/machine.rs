@@ -28,6 +28,10 @@ use crate::network::Network;
 use crate::plan::Fault;
 use crate::stacks;
 
+/// What a tenth of a core takes to receive a packet and act on it, and for a handshake.
+pub const PACKET_TIME: Duration = Duration::from_micros(400);
+const HANDSHAKE_TIME: Duration = Duration::from_millis(10);
+
 /// What a process does from its start to its end.
 pub type Program = Box<dyn Fn(Rc<Machine>) -> Pin<Box<dyn Future<Output = ()>>>>;
 
@@ -45,6 +49,8 @@ pub struct Machine {
     /// How many milliseconds its clock counts in a second.
     pub rate: u32,
     pub is_paused: Cell<bool>,
+    /// With a finite processor, how long the process stands still for the work that it has done.
+    pub busy_for: Cell<Option<Duration>>,
     /// Whether its process speaks only cluster version 1.
     pub is_old: Cell<bool>,
     /// Whether its directory is a wrong one or has a damaged file.
@@ -141,6 +147,7 @@ impl Machine {
             ip,
             rate: 1000,
             is_paused: false.into(),
+            busy_for: None.into(),
             is_old: false.into(),
             has_wrong_files: false.into(),
             has_lost_disk: false.into(),
@@ -202,8 +209,28 @@ impl Machine {
         self.process.replace(Some(Process { runtime, main }));
     }
 
+    /// Charges work to a finite processor.
+    pub fn spend(&self, time: Duration) {
+        self.busy_for.update(|busy| Some(busy? + time));
+    }
+
     /// Runs the process from the true time `from` to `to`.
-    pub fn run(self: &Rc<Self>, from: Duration, to: Duration) {
+    pub fn run(self: &Rc<Self>, mut from: Duration, to: Duration) {
+        let step = self
+            .busy_for
+            .get()
+            .map_or(to - from, |_| Duration::from_millis(1));
+        while from < to {
+            if self.busy_for.get() < Some(step) {
+                self.drive(from, from + step);
+            }
+            self.busy_for
+                .update(|busy| Some(busy?.saturating_sub(step)));
+            from += step;
+        }
+    }
+
+    fn drive(self: &Rc<Self>, from: Duration, to: Duration) {
         let process = self.process.borrow();
         let Some(running) = process.as_ref().filter(|_| !self.is_paused.get()) else {
             return;
@@ -330,6 +357,7 @@ impl Host for Answers {
         let machine = current().expect("only a process runs that code");
         machine.ledger.count(event);
         match event {
+            "a handshake" => machine.spend(HANDSHAKE_TIME),
             "a Raft snapshot was sent" => machine.take_in_snapshot(),
             // The member repairs that, but only earlier releases may cause it.
             "a member's log has a gap" => machine.ledger.require(false, || event.into()),

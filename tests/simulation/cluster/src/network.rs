@@ -13,6 +13,7 @@ use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 
 use crate::ledger::{Ledger, below, happens};
+use crate::machine;
 use crate::tcp::Connections;
 
 /// The packets that a socket holds for a process that does not read them.
@@ -223,6 +224,7 @@ impl AsyncUdpSocket for Socket {
             inbox.reader = Some(task.waker().clone());
             return Poll::Pending;
         };
+        machine::current().inspect(|reader| reader.spend(machine::PACKET_TIME));
         let bytes = packet.bytes.len();
         buffers[0][..bytes].copy_from_slice(&packet.bytes);
         about[0] = RecvMeta::default();

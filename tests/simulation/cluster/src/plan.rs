@@ -75,6 +75,8 @@ pub enum Fault {
     CutFromNodes,
     /// All its packets take longer, as if it were in another zone.
     Distance,
+    /// Its process has a tenth of a core, so that packets and handshakes take time.
+    SlowProcessor,
     Pause,
     Restart,
     Kill,

@@ -18,7 +18,8 @@ const SEEDS: u64 = 100;
 const FILES_PER_THREAD: u64 = 2048;
 
 /// What some of the default seeds must reach.
-const COVERED: [&str; 17] = [
+const COVERED: [&str; 18] = [
+    "a map from a delta",
     "a frame that callers share",
     "a frame that its hedges have settled",
     "pull from any copy: done",

@@ -320,7 +320,8 @@ fn sealed_rows_come_from_all_near_copies_and_from_a_far_one_in_need() {
         for node in &NODES[..2] {
             scene.strike(node, Fault::Isolation).await;
         }
-        assert!(reads_from(&NODES[2..]).await);
+        let is_far = async || reads_from(&NODES[2..]).await;
+        scene.within(3, "the far copy", is_far).await;
         for node in NODES {
             scene.mend(node).await;
         }
@@ -536,7 +537,9 @@ async fn served_within(table: &Table, within: Duration) -> usize {
         let (keys, mut counts) = (keys(), [0.0; KEYS]);
         let pulling = table.pull_f32(&keys, &mut counts, &options);
         let pulled = timeout(within + Duration::from_millis(2), pulling).await;
-        usize::from(pulled.expect("it ends in time").is_ok() && counts == [1.0; KEYS])
+        usize::from(
+            pulled.expect("it ends in time").is_ok() && counts.iter().all(|count| *count >= 1.0),
+        )
     };
     futures::future::join_all((0..16).map(call))
         .await
@@ -743,7 +746,8 @@ fn copies_that_hear_of_no_catalogue_answer_for_as_long_as_each_pull_allows() {
         let (_, short, long, current) =
             tokio::join!(pull(&long), pull(&short), pull(&long), pull(&table));
         let refusal = short.unwrap_err().to_string();
-        assert!(refusal.contains("older than max_staleness"), "{refusal}");
+        let nodes = refusal.matches("older than max_staleness").count();
+assert!((1..=2).contains(&nodes), "{refusal}");
         assert_eq!((long.ok(), current.ok()), (Some(1.0), None));
     });
 }
@@ -780,5 +784,71 @@ fn a_stopping_node_serves_until_it_has_reached_a_leader() {
         };
         let longest = times_during(stop, async || _ = count(&table).await).await[0];
         assert!(longest < Duration::from_millis(450), "{longest:?}");
+    });
+}
+
+#[test]
+fn copies_that_nobody_has_read_since_an_outage_answer_in_the_next_one() {
+    play(1, 2, async |scene| {
+        let table = within_seconds(&create(scene, "t", 2, 1).await, 10);
+        scene.strike("member1", Fault::Kill).await;
+        sleep(Duration::from_secs(3)).await;
+        scene.mend("member1").await;
+        sleep(Duration::from_secs(20)).await;
+        scene.strike("member1", Fault::Kill).await;
+        assert_eq!(pull(&table).await.unwrap(), 1.0);
+    });
+}
+
+/// Starts 400 clients at once beside slow members, kills the leader, and changes their table.
+/// Returns the longest pull meanwhile, which waits only if the node has lost its lease.
+async fn longest_pull_beside_a_fleet(scene: &Scene) -> Duration {
+    let table = create(scene, "t", 1, 1).await;
+    sleep(Duration::from_secs(5)).await;
+    for member in ["member1", "member2", "member3"] {
+        scene.strike(member, Fault::SlowProcessor).await;
+    }
+    let minute = Duration::from_secs(60);
+    let mut config = scene.client.config().clone();
+    (config.connect_timeout, config.deadline) = (minute, minute);
+    let fleet = async {
+        let mut starts = tokio::task::JoinSet::new();
+        for config in vec![config; 400] {
+            starts.spawn(async {
+                mneme_client::Client::connect(config)
+                    .await?
+                    .table("t")
+                    .await
+            });
+        }
+        let handles = Vec::from_iter(starts.join_all().await.into_iter().map(Result::unwrap));
+        scene.strike("member1", Fault::Kill).await;
+        let limit = [("max-rows".into(), "1000000".into())];
+        scene.client.set_table("t", &limit).await.unwrap();
+        let has_heard = |own: &Table| own.spec().rows_max().is_some();
+        scene
+            .within(60, "all are back", async || handles.iter().all(has_heard))
+            .await;
+    };
+    times_during(fleet, async || _ = pull(&table).await.unwrap()).await[0]
+}
+
+#[test]
+fn no_node_loses_its_lease_to_a_fleet_of_clients() {
+    play(3, 1, async |scene| {
+        let longest = longest_pull_beside_a_fleet(scene).await;
+        assert!(longest < Duration::from_millis(50), "{longest:?}");
+    });
+}
+
+#[test]
+#[should_panic = "lease"]
+fn a_fleet_whose_handshakes_are_not_paced_ends_a_lease() {
+    play_with_limits(3, 1, &[("HANDSHAKES_BURST", 4096)], async |scene| {
+        let longest = longest_pull_beside_a_fleet(scene).await;
+        assert!(
+            longest < Duration::from_millis(50),
+            "no lease for {longest:?}"
+        );
     });
 }

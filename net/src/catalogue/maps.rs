@@ -1,0 +1,64 @@
+//! Fetches the maps of tables. Concurrent callers share a request, and get what has changed.
+
+use bytes::Bytes;
+use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
+use mneme_proto::ids::{Revision, TableId};
+use mneme_proto::map_update::{MAPS_PER_REQUEST, MapUpdate};
+use mneme_proto::refusal::Refusal;
+
+use crate::batcher::Batcher;
+
+/// The fetches of one client or node.
+#[derive(Debug)]
+pub struct MapFetcher(Batcher<(TableId, Revision), MapUpdate>);
+
+impl Default for MapFetcher {
+    fn default() -> Self {
+        Self(Batcher::new(MAPS_PER_REQUEST))
+    }
+}
+
+impl MapFetcher {
+    /// Returns a table's archived map as of now. `known` is an earlier one, with its revision. The
+    /// caller may have to wait for the `ask` of another, and so needs a timeout of its own.
+    ///
+    /// # Errors
+    /// That of `ask`, or the catalogue's refusal.
+    pub async fn fetch<E: From<Refusal>, F>(
+        &self,
+        catalogue: &super::CatalogueLink,
+        table: TableId,
+        known: Option<(Revision, &[u8])>,
+        ask: impl Fn(CatalogueRequest) -> F,
+    ) -> Result<Bytes, E>
+    where
+        F: Future<Output = Result<CatalogueResponse, E>>,
+    {
+        let unexpected = || Refusal::internal("the catalogue has sent no map").into();
+        let send = |tables| async {
+            match ask(CatalogueRequest::UpdateMaps(tables)).await? {
+                CatalogueResponse::MapUpdates(updates) if !updates.is_empty() => Ok(updates),
+                _ => Err(unexpected()),
+            }
+        };
+        if !catalogue.is_older() {
+            let (revision, base) = known.unwrap_or_default();
+            match self.0.run((table, revision), send).await {
+                Ok(MapUpdate::Whole(map)) => return Ok(map.into()),
+                Ok(MapUpdate::Delta(delta)) if let Some(map) = delta.apply(base) => {
+                    mneme_host::reached("a map from a delta");
+                    return Ok(map);
+                }
+                Ok(MapUpdate::Delta(_)) => mneme_host::reached("a delta that does not fit"),
+                Ok(MapUpdate::Refused(refusal)) => return Err(refusal.into()),
+                Err(_) if catalogue.is_older() => {}
+                Err(error) => return Err(error),
+            }
+        }
+        let table = TableRef::Id(table);
+        match ask(CatalogueRequest::GetMap { table }).await? {
+            CatalogueResponse::Map(map) => Ok(map.into()),
+            _ => Err(unexpected()),
+        }
+    }
+}
