@@ -11,6 +11,7 @@ use futures::future::BoxFuture;
 use futures::future::join_all;
 use mneme_host::clock;
 use mneme_host::sync::lock;
+use mneme_net::catalogue::MapFetcher;
 use mneme_net::{CatalogueError, CatalogueLink, Endpoint, Identity, LinkOptions};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
 use mneme_proto::refusal::Refusal;
@@ -21,7 +22,7 @@ use tokio::time::timeout_at;
 use crate::clock::halfway;
 use crate::config::{ClientConfig, TENANT_DEFAULT};
 use crate::error::ClientError;
-use crate::limits::LAST_WORD;
+use crate::limits::{HEDGE_SHARE, LAST_WORD};
 use crate::paths::frames::io_threads::IoEndpoint;
 use crate::paths::frames::links::NodeLinks;
 use crate::retry::{Backoff, Budget};
@@ -34,9 +35,14 @@ pub(crate) struct ClusterLinks {
     pub(crate) config: ClientConfig,
     pub(crate) endpoint: Endpoint,
     pub(crate) catalogue: CatalogueLink,
+    pub(crate) maps: MapFetcher,
     pub(crate) nodes: NodeLinks,
     pub(crate) row_caches: Arc<RowCaches>,
     pub(crate) budget: Budget,
+    /// The budget for asking other copies beside a late one.
+    pub(crate) hedges: Budget,
+    /// That of new handles to tables.
+    pub(crate) max_staleness: Option<Duration>,
     /// The runtime for tasks that outlive a call.
     pub(crate) runtime: Handle,
     /// See [`ClientSettings::full_names`].
@@ -65,9 +71,12 @@ impl ClusterLinks {
         let endpoints = IoEndpoint::all(&config, &endpoint, &options)?;
         Ok(Self {
             catalogue: CatalogueLink::new(endpoint.clone(), config.catalogue.clone()),
+            maps: MapFetcher::default(),
             nodes: NodeLinks::new(endpoints, endpoint.background().clone(), &settings),
             row_caches: RowCaches::new(settings.cache_bytes),
             budget: Budget::new(clock::now()),
+            hedges: Budget::with_share(HEDGE_SHARE, clock::now()),
+            max_staleness: settings.max_staleness,
             runtime: Handle::current(),
             full_names: settings.full_names,
             used_tenants: Mutex::default(),

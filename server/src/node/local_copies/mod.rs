@@ -147,6 +147,7 @@ impl LocalCopies {
     pub(crate) async fn forget(&self, table: TableId, missed: Revision) {
         let mut held = self.lock_table(table).await;
         if held.revision <= missed {
+            self.engine.given_away.forget(table);
             block_in_place(|| self.drop_held(table, &mut held, missed, false));
         }
     }
@@ -164,6 +165,7 @@ impl LocalCopies {
     ) {
         self.engine.tables.remove(table);
         self.replication.forget(table);
+        self.catalogue.forget_map(table);
         self.open_loads.forget_table(table);
         let is_ours = |node: &NodeEntry| node.node == self.catalogue.registration.node;
         let keep_files = held.record.as_ref().map_or(revision.term() > 0, |record| {

@@ -12,7 +12,7 @@ use mneme_net::retry::exponential;
 use mneme_proto::codec;
 use mneme_proto::control::CopyRemoval;
 use mneme_proto::ids::{NodeId, ShardIndex, TableId};
-use rustc_hash::FxHashSet;
+use rustc_hash::{FxHashMap, FxHashSet};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
@@ -36,6 +36,8 @@ pub(super) struct Sender {
     woken: Arc<Notify>,
     /// Notified when a backup may have new entries to acknowledge, or the map has changed.
     owed: Notify,
+    /// Notified when a request begins to wait for a dead backup, or the map has changed.
+    pub(super) removal_due: Arc<Notify>,
     /// Whether a message is in flight. Entries that are ordered meanwhile wait behind it.
     is_sending: AtomicBool,
 }
@@ -70,6 +72,7 @@ impl Sender {
             shards,
             woken: Arc::default(),
             owed: Notify::new(),
+            removal_due: Arc::default(),
             is_sending: false.into(),
         }
     }
@@ -86,6 +89,7 @@ impl Sender {
     /// Makes the sender look at all its shards.
     pub(super) fn wake(&self) {
         self.woken.notify_one();
+        self.removal_due.notify_one();
         self.owed.notify_one();
     }
 
@@ -310,12 +314,14 @@ impl Sender {
 
     /// Monitors outstanding acknowledgements, and asks the catalogue to remove overdue backups.
     async fn watch(&self) {
+        // The removals that were just asked for. The map that shows them is on its way.
+        let mut asked = FxHashMap::default();
         loop {
             let node = self.node();
             let now_ms = now_ms();
             let mut removals = Vec::new();
             let mut is_owed = false;
-            let mut is_idle = false;
+
             let catalogue = &self.shared.catalogue;
             let mut unreached = Vec::new();
             let can_be_deposed = catalogue.has_second_version();
@@ -338,14 +344,19 @@ impl Sender {
             if !unreached.is_empty() {
                 catalogue.health.note_unreached(unreached);
             }
+            asked.retain(|_, at| clock::since(*at) < BACKUP_LOOK_INTERVAL);
+            let awaits_map = !removals.is_empty();
+            removals.retain(|(copy, _)| !asked.contains_key(&(copy.shard, copy.epoch)));
             if let Some((_, why)) = removals.first() {
                 let why = why.to_string();
+                let sets =
+                    Vec::from_iter(removals.iter().map(|(copy, _)| (copy.shard, copy.epoch)));
                 self.remove(removals.into_iter().map(|r| r.0).collect(), &why)
                     .await;
-            } else {
-                is_idle = !is_owed && !self.is_sending.load(Ordering::Relaxed);
+                asked.extend(sets.into_iter().map(|set| (set, clock::now())));
             }
-            sleep(BACKUP_LOOK_INTERVAL).await;
+            let is_idle = !awaits_map && !is_owed && !self.is_sending.load(Ordering::Relaxed);
+            let _ = timeout(BACKUP_LOOK_INTERVAL, self.removal_due.notified()).await;
             if is_idle {
                 self.owed.notified().await;
             }
