@@ -16,16 +16,16 @@ import os
 import re
 import subprocess
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 
 import harness
 import numpy as np
 import rocksdict
 from harness import Cluster, Options, ratio, row, spread, table
-from needs import own_memory_cgroup
+from limits import Limits, join
 
 ROW_BYTES = 264
 BLOCK_BYTES = 4096
@@ -34,49 +34,9 @@ KEYS_DRAWN = 1 << 18  # `mneme bench` repeats its keys after as many
 PEERS = ("numpy.memmap", "numpy.memmap, MADV_RANDOM", "RocksDB MultiGet")
 
 
-def join(group: Path) -> None:
-    (group / "cgroup.procs").write_text(str(os.getpid()))
-
-
-class Limits:
-    """Memory cgroups below this process's own. They are removed when `stack` is closed."""
-
-    def __init__(self, stack: ExitStack, mib: int) -> None:
-        self.parent, is_v2 = own_memory_cgroup()
-        self.home = self.parent
-
-        def make(name: str) -> Path:
-            group = self.parent / f"mneme-disk-{os.getpid()}-{name}"
-            group.mkdir()
-            stack.callback(group.rmdir)
-            return group
-
-        control = self.parent / "cgroup.subtree_control"
-        if is_v2 and "memory" not in control.read_text():
-            # Only a group without processes can give its children a controller.
-            self.home = make("driver")
-            join(self.home)
-            stack.callback(join, self.parent)
-            control.write_text("+memory")
-            stack.callback(control.write_text, "-memory")
-        self.node = make("node")
-        self.peer = make("peer")
-        for group in (self.node, self.peer):
-            (group / ("memory.max" if is_v2 else "memory.limit_in_bytes")).write_text(f"{mib}M")
-
-    @contextmanager
-    def inside(self, group: Path) -> Iterator[None]:
-        """Processes that are started meanwhile stay in `group`."""
-        join(group)
-        try:
-            yield
-        finally:
-            join(self.home)
-
-
 def limited_cluster(options: Options, stack: ExitStack) -> tuple[Cluster, Limits]:
-    limits = Limits(stack, options.mib // 4)
-    with limits.inside(limits.node):
+    limits = Limits(stack, options.mib // 4, "node", "peer")
+    with limits.inside("node"):
         return Cluster(stack, options.mneme, "--no-console"), limits
 
 
@@ -187,7 +147,7 @@ def fio(folder: Path, limits: Limits, depth: int, seconds: int) -> float:
         f" --direct=1 --ioengine=libaio --iodepth={depth} --randrepeat=0 --norandommap --time_based"
         f" --ramp_time={harness.WARM_UP_S} --runtime={seconds} --output-format=json"
     )
-    with ExitStack() as stack, limits.inside(limits.peer):
+    with ExitStack() as stack, limits.inside("peer"):
         popen = {"cwd": folder, "stdout": subprocess.PIPE}
         process = harness.start(stack, line.split(), harness.SERVER_CORES, **popen)
         return harness.report(process)["jobs"][0]["read"]["iops"]
@@ -207,7 +167,9 @@ def cold(options: Options, stack: ExitStack) -> None:
             return [fio(folder, limits, depth, options.seconds), 1]
         if name in PEERS:
             with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as child:
-                return child.submit(run_peer, name, keys, folder, limits.peer, options).result()
+                return child.submit(
+                    run_peer, name, keys, folder, limits.groups["peer"], options
+                ).result()
         bytes_before = io_bytes(cluster.node.pid)
         rows_before = sum(cluster.metric("pulled_rows_total"))
         rate = cluster.bench(f"pull t --path tcp --keys {keys}", options.seconds)["rows_per_s"]
@@ -249,7 +211,7 @@ def cached(options: Options, stack: ExitStack) -> None:
     def measure(name: str, batch: int) -> float:
         return cluster.bench(f"pull {name} --path tcp --batch {batch}", 1)["rows_per_s"]
 
-    table("rows of a pull by `tcp`", "page cache, rows/s", "memory, rows/s", "ratio")
+    table("rows of a pull by `tcp`", "hot rows on disk, rows/s", "memory, rows/s", "ratio")
     for batch in (1, 48, BATCH):
         disk, dram = harness.alternate(options.rounds, ("disk", "dram"), measure, batch).values()
         row(batch, spread(disk, 0), spread(dram, 0), ratio(disk, dram))
@@ -264,7 +226,7 @@ def restart(options: Options, stack: ExitStack) -> None:
         first_row_s = []
         for _ in range(options.rounds):
             evict(cluster.folder)
-            with limits.inside(limits.node):
+            with limits.inside("node"):
                 first_row_s.append(cluster.time_restart("t")[1])
         row(mib, *loaded, spread(first_row_s))
         stack.close()

@@ -217,6 +217,7 @@ class Servers:
         self.stack, self.mneme = stack, str(mneme.resolve())
         self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         self.pages: dict[Process, str] = {}
+        self.environment: dict[str, str] = {}
         addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
         self.seeds = ",".join(addresses)
         self.config = self.folder / "client.toml"
@@ -232,10 +233,10 @@ class Servers:
         for process in self.members + self.nodes:
             json.loads(process.stdout.readline())
 
-    def start(self, line: str) -> Process:
+    def start(self, line: str, cores: Sequence[int] = SERVER_CORES) -> Process:
         command = [self.mneme, *line.split(), "--json", "--log=off"]
-        popen = {"cwd": self.folder, "env": {}, "stdout": subprocess.PIPE}
-        return start(self.stack, command, SERVER_CORES, **popen)
+        popen = {"cwd": self.folder, "env": self.environment, "stdout": subprocess.PIPE}
+        return start(self.stack, command, cores, **popen)
 
     def run(self, line: str) -> Any:
         return report(self.start(f"{line} --config client.toml"))
@@ -248,8 +249,8 @@ class Servers:
         self.pages[process] = page
         return process
 
-    def start_node(self, number: int) -> Process:
-        flags = "--listen 127.0.0.1:0 --memory dram:256MiB --busy-poll-us 0"
+    def start_node(self, number: int, mib: int = 256, flags: str = "") -> Process:
+        flags += f" --listen 127.0.0.1:0 --memory dram:{mib}MiB --busy-poll-us 0"
         return self.serve(f"n{number}", "node", f"server --catalogue {self.seeds} {flags}")
 
     def metric(self, processes: Iterable[Process], pattern: str) -> float:

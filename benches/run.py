@@ -53,6 +53,8 @@ rdma: guest
     tests/vm/guest/boot --rdma --folder . --folder "$BUILT" -- benches/rdma.py {|--rounds 1}
 scaling: cgroups
     benches/scaling.py {--seconds 2 --rows 500000|--seconds 1 --rows 50000}
+life: memory_cgroups 18GiB
+    benches/life.py {|--mib 16 --seconds 3}
 tenants: 6GiB
     benches/tenants.py {|--seconds 1 --import-mib 128}
 eviction: numpy valkey

@@ -6,9 +6,9 @@ use std::time::Duration;
 /// counts from heartbeats, which are up to three seconds old.
 pub const TABLES_COUNTED_MAX: usize = 32;
 
-/// Deadline of one step of an import, export or seal when none is given: a step may copy or
-/// sync gigabytes.
-pub const LONG_STEP_DEADLINE: Duration = Duration::from_secs(600);
+/// The deadline of one step of an import, export or seal when none is given. It moves on while the
+/// nodes make progress.
+pub const LONG_STEP_DEADLINE: Duration = mneme_client::limits::LONG_STEP_DEADLINE;
 
 /// How long an import waits for memory that is being freed. A table that was just dropped returns
 /// its regions within moments.
@@ -36,8 +36,7 @@ pub const PREVIEW_ROWS: u64 = 5;
 /// The number of values per row in a dry run's text output. Its JSON has all of them.
 pub const PREVIEW_VALUES: usize = 8;
 
-/// The default deadline for comparing a table's replicas. Nodes must read all their rows within it.
-/// It also ends a comparison that constant pushes keep from finishing.
+/// Unused. It remains for programs that name it.
 pub const VERIFY_DEADLINE: Duration = Duration::from_secs(60);
 
 /// The concurrent requests of a snapshot, restore or verification, per node or local directory.

@@ -14,22 +14,22 @@ use crate::output::bytes;
 const TMPFS_MAGIC: u64 = 0x0102_1994;
 
 /// Shrinks `pools` to fit the cgroup's memory limit, and logs one warning if it does. The process
-/// runs `nodes` nodes, each with its own set of these pools.
-pub fn fit(pools: &mut [PoolSpec], nodes: usize) {
+/// runs `nodes` nodes, each with its own set of these pools. Returns the bytes that the limit
+/// leaves each node beside them.
+pub fn fit(pools: &mut [PoolSpec], nodes: usize) -> Option<u64> {
     let read = |path| read_to_string(path).unwrap_or_default();
     let mounts = read("/proc/self/mountinfo");
     let limit = limit_bytes(&read("/proc/self/cgroup"), &mounts);
     let machine = machine_bytes().unwrap_or(u64::MAX);
-    let Some(limit) = limit.filter(|limit| *limit < machine) else {
-        return;
-    };
+    let limit = limit.filter(|limit| *limit < machine)?;
     // A pool that is larger than the machine is a mistake, and is refused when it is opened.
     let counts = |pool: &&mut PoolSpec| is_charged(pool, &mounts) && pool.limit_bytes <= machine;
     let charged: Vec<_> = pools.iter_mut().filter(counts).collect();
     let asked = charged.iter().map(|pool| pool.limit_bytes).sum::<u64>() * nodes as u64;
     let allowed = for_pools(limit);
+    let beside = (limit - asked.min(allowed)) / nodes.max(1) as u64;
     if asked <= allowed {
-        return;
+        return Some(beside);
     }
     for pool in charged {
         let share = u128::from(pool.limit_bytes) * u128::from(allowed) / u128::from(asked);
@@ -42,6 +42,7 @@ pub fn fit(pools: &mut [PoolSpec], nodes: usize) {
         "--memory asks for {asked}, and the cgroup allows this process {limit}: the pools are cut \
          to {allowed}; raise the cgroup's limit, or lower --memory"
     );
+    Some(beside)
 }
 
 /// How much of a cgroup's limit the pools may use. The rest is for links, buffers and page tables.

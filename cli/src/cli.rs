@@ -167,7 +167,7 @@ fn start_log(cli: &Cli) -> Result<(), String> {
     let filter = match (&cli.log, quiet) {
         (Some(filter), _) => filter.as_str(),
         // Raft logs every attempt to reach an absent member, whereas the catalogue logs it once.
-        (None, true) => "warn,openraft=off,mneme::recovery=info",
+        (None, true) => "warn,openraft=off,mneme::recovery=info,mneme::progress=info",
         (None, false) => "info,openraft=off",
     };
     log::start(filter)

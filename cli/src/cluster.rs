@@ -118,7 +118,7 @@ impl Cluster {
         if let Some(pool) = device.filter(|_| names.len() > 1) {
             bail!("pool '{pool}': a device has one owner: give --nodes 1");
         }
-        crate::cgroup::fit(&mut options.memory, names.len());
+        let bytes_beside_pools = crate::cgroup::fit(&mut options.memory, names.len());
         let config = dir.join("client.toml");
         let settings = read_client_config(&config)?;
         let certs = Certificates::new(dir)?;
@@ -143,8 +143,9 @@ impl Cluster {
         let share = NodeOptions::threads_among(names.len());
         let mut starting = JoinSet::new();
         for name in names {
-            let node =
+            let mut node =
                 options.of_node(certs.identity(Role::Node, &name)?, addresses.clone(), share);
+            node.bytes_beside_pools = bytes_beside_pools;
             starting
                 .spawn_blocking(move || Node::start_with_settings(node).map(|node| (name, node)));
         }

@@ -18,7 +18,7 @@ use crate::cluster::{ClusterLinks, done, unexpected};
 use crate::config::ClientConfig;
 use crate::create_options::CreateOptions;
 use crate::error::ClientError;
-use crate::limits::{LAST_REPORT_WITHIN, PROGRESS_POLL_INTERVAL, RESET_WAIT, made_within};
+use crate::limits::{LAST_REPORT_WITHIN, LONG_WORK_MAX, PROGRESS_POLL_INTERVAL, made_within};
 use crate::options::ChangeReport;
 use crate::push::PushOrder;
 use crate::row_cache::CacheStats;
@@ -263,7 +263,7 @@ impl Client {
         match self.table(name).await {
             Ok(table) if table.spec().kind != TableKind::Hashed => tokio::select! {
                 biased;
-                table = reset(clock::now() + RESET_WAIT) => table,
+                table = reset(clock::now() + LONG_WORK_MAX) => table,
                 error = self.until_stalled(&table) => Err(error),
             },
             // The reset's own refusal names the grant that it needs.
@@ -472,6 +472,7 @@ impl Client {
     #[blocking(uninterrupted)]
     pub async fn close(self) {
         self.0.stop_watching();
+        self.0.pushers.close_sessions().await;
         (self.0.report_reads(clock::now() + LAST_REPORT_WITHIN)).await;
         let deadline = clock::now() + Duration::from_secs(1);
         self.0.cluster.close(deadline).await;

@@ -174,9 +174,6 @@ pub(crate) const RETRIES_AFTER_FAIL_OVER: u32 = 6;
 /// The pause before `Table::verify` again compares copies that were at different log positions.
 pub(crate) const VERIFY_PAUSE: Duration = Duration::from_millis(100);
 
-/// The longest that a node may take to scrub one table.
-pub(crate) const SCRUB_WAIT: Duration = Duration::from_secs(86_400);
-
 /// The pause between liveness probes of a node that is scrubbing.
 pub(crate) const SCRUB_PROBE_PAUSE: Duration = Duration::from_secs(1);
 
@@ -392,20 +389,6 @@ pub(crate) const DIRECT_REQUEST_BYTES_MAX: usize = 24 << 10;
 /// equals the lease on mapped rows, so revoking a grant stops both kinds of read equally fast.
 pub(crate) const ROW_CACHE_LEASE: Duration = Duration::from_secs(2);
 
-/// How many keys the row cache prefetches together: first their associative sets, then their rows.
-pub(crate) const ROW_CACHE_KEYS_PREFETCHED: usize = 32;
-
-/// A full associative set of the row cache admits one new row in this many. Most missed keys never
-/// come again, and a hot one soon gets another chance.
-pub(crate) const ROW_CACHE_ADMITTED_EVERY: u64 = 4;
-
-/// A cached row's hit counter saturates at this value. Rows with low counts are evicted first.
-pub(crate) const ROW_CACHE_USES_MAX: u8 = 8;
-
-/// On one miss in this many, the row cache decrements a use count in the key's associative set.
-/// This slow ageing lets a hot row survive a scan of dozens of times the cache's size.
-pub(crate) const ROW_CACHE_AGED_EVERY: u64 = 8;
-
 /// The RDMA READs that a thread can have in flight to one port. An Engram decoding step needs 48.
 pub(crate) const RDMA_READS_UNDER_WAY: usize = 64;
 
@@ -489,8 +472,25 @@ pub(crate) const WITHDRAWN_MAP_WAIT: Duration = Duration::from_secs(1);
 /// catalogue.
 pub(crate) const FROZEN_AFTER: Duration = Duration::from_secs(1);
 
-/// How often a reset of a dense table asks whether the nodes make progress.
+/// How often long work asks whether the nodes make progress.
 pub(crate) const PROGRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The longest wait for a reset whose nodes make progress.
-pub(crate) const RESET_WAIT: Duration = Duration::from_secs(86_400);
+/// The longest wait for nodes that make progress.
+pub(crate) const LONG_WORK_MAX: Duration = Duration::from_secs(30 * 86_400);
+
+/// The default deadline of a step of the administrative tools. The nanosecond tells it from a
+/// caller's own ten minutes, which are not extended.
+#[doc(hidden)]
+pub const LONG_STEP_DEADLINE: Duration = Duration::new(600, 1);
+
+/// Work that is past its default deadline fails when no node has made progress for this long.
+pub(crate) const PROGRESS_STALL: Duration = Duration::from_secs(60);
+
+/// How often a client logs that a node is still at work.
+pub(crate) const PROGRESS_LOGGED_EVERY: Duration = Duration::from_secs(30);
+
+/// The rounds in which copies are compared by default. Two suffice unless shards move.
+pub(crate) const VERIFY_ROUNDS_MAX: u32 = 50;
+
+/// How long a client tries to end its push sessions. Nodes expire the others.
+pub(crate) const SESSIONS_CLOSED_WITHIN: Duration = Duration::from_millis(250);

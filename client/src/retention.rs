@@ -1,5 +1,7 @@
 //! Refuses a change of a table's options that would remove rows, unless the caller confirms it.
 
+use std::time::Duration;
+
 use futures::future::try_join_all;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::refusal::Refusal;
@@ -9,6 +11,7 @@ use mneme_proto::schema::SchemaError;
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::maps::nodes::unexpected;
+use crate::maps::patience::Patience;
 use crate::table::Table;
 
 impl Client {
@@ -97,14 +100,17 @@ impl Table {
 
     async fn count_idle_rows(&self, ms: u64) -> Result<u64, ClientError> {
         let cached = self.cached();
-        let deadline = self.cluster().deadline(None);
+        let patience = &Patience::new(self.cluster(), None, Duration::ZERO);
         let request = &NodeRequest::CountIdleRows {
             table: self.id(),
             ms,
         };
         let nodes = cached.router().shards_by_node();
         let counts = nodes.iter().map(|(route, _)| async move {
-            match cached.ask_node(route, request, deadline).await? {
+            match cached
+                .ask_node_patiently(route, request, false, patience)
+                .await?
+            {
                 NodeResponse::IdleRows(rows) => Ok(rows),
                 other => Err(unexpected(route, &other)),
             }

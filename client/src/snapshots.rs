@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use mneme_host::clock;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, NodeRequest, NodeResponse};
 use mneme_proto::ids::ShardIndex;
 use mneme_proto::map::TableMap;
@@ -16,6 +15,7 @@ use crate::client::Client;
 use crate::cluster::{ClusterLinks, done, unexpected};
 use crate::error::{ClientError, NodeFault};
 use crate::limits::NODE_CHECKED_EVERY;
+use crate::maps::patience::Patience;
 use crate::paths::frames::exchange::control;
 use crate::retry::Backoff;
 use crate::router::{NodeRoute, Router};
@@ -214,8 +214,9 @@ impl Node {
         let mut retried_until = None;
         cluster.budget.earn();
         loop {
-            let until = clock::now() + timeout;
-            let refusal = match control(&link, cluster.config.path, request, until).await {
+            let patience = Patience::new(cluster, Some(timeout), Duration::ZERO);
+            let ask = |until| control(&link, cluster.config.path, request, until);
+            let refusal = match patience.run(std::slice::from_ref(&self.route), ask).await? {
                 Ok(answer) => return Ok(answer),
                 Err(NodeFault::Refused(refusal)) => refusal,
                 Err(fault) => return Err(fault),

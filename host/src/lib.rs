@@ -30,6 +30,8 @@ macro_rules! if_simulated {
 pub mod blocking;
 pub mod clock;
 pub mod disk;
+#[doc(hidden)]
+pub mod progress;
 pub mod random;
 #[cfg(mneme_simulation)]
 pub mod simulated;

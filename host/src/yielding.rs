@@ -17,6 +17,7 @@ const YIELDED_NS_PER_BYTE: i64 = 2;
 
 thread_local! {
     static IS_IN_SCOPE: Cell<bool> = const { Cell::new(false) };
+    static SHARES_CORE: Cell<bool> = const { Cell::new(false) };
     static BUDGET: Cell<Budget> = const { Cell::new(Budget { bytes: 0, left_ns: 0 }) };
 }
 
@@ -50,6 +51,24 @@ pub fn scope<T>(work: impl FnOnce() -> T) -> T {
     let done = work();
     IS_IN_SCOPE.set(outer);
     done
+}
+
+/// Like [`scope`]. `shares_core` says that requests have no other core to go to, so that work which
+/// cannot yield should be left for later.
+#[doc(hidden)]
+pub fn scope_sharing<T>(shares_core: bool, work: impl FnOnce() -> T) -> T {
+    if_simulated!(|_host| work());
+    let outer = SHARES_CORE.replace(shares_core);
+    let done = scope(work);
+    SHARES_CORE.set(outer);
+    done
+}
+
+/// See [`scope_sharing`].
+#[doc(hidden)]
+#[must_use]
+pub fn shares_core() -> bool {
+    SHARES_CORE.get()
 }
 
 /// Counts bytes that were worked on. It does nothing outside a [`scope`].

@@ -64,13 +64,14 @@ impl StringIds {
         self.ids.iter().all(|(key, id)| string_key(id) == *key)
     }
 
-    /// All ids as a list, in the order of their keys.
-    pub(crate) fn list_all(&self) -> Vec<u8> {
-        let mut list = Vec::new();
-        self.ids
-            .values()
-            .for_each(|id| string_ids::append(&mut list, id));
-        list
+    /// The length of the list of all ids, in which two bytes precede each.
+    pub(crate) fn list_bytes(&self) -> u64 {
+        self.used_bytes - self.ids.len() as u64 * (ID_OVERHEAD_BYTES - 2)
+    }
+
+    /// The keys from `first` on, in order, with their ids.
+    pub(crate) fn iter_from(&self, first: u64) -> impl Iterator<Item = (u64, &str)> {
+        self.ids.range(first..).map(|(key, id)| (*key, &**id))
     }
 
     /// Reserves pool memory for further ids whose total cost is `bytes`.

@@ -49,6 +49,8 @@ mod mapped {
     pub use crate::pool::huge::SmallPages;
     pub use crate::pool::region;
     pub use crate::pool::{Pool, PoolError, PoolUsage};
+    #[doc(hidden)]
+    pub use crate::row_cache::RowCache;
     pub use crate::sealed::file::{FileImage, LoadAs, SealedFileError};
     pub use crate::sealed::{Digests, SealError, SealedBuilder, SealedShard, SealedSpec};
     pub use crate::spec::{PoolSpec, PoolSpecError, parse_size};
@@ -73,6 +75,8 @@ mod keys;
 pub mod mutable;
 #[cfg(not(loom))]
 pub mod pool;
+#[cfg(not(loom))]
+mod row_cache;
 #[cfg(not(loom))]
 pub mod sealed;
 #[cfg(not(loom))]

@@ -170,3 +170,17 @@ pub(crate) const BAD_BLOCKS_MAX: usize = 256;
 /// The index of a shard on disk is split into hash ranges of this many keys on average. A lookup
 /// searches one range.
 pub(crate) const KEYS_PER_RANGE: usize = 4;
+
+/// How many keys the row cache prefetches together: first their associative sets, then their rows.
+pub(crate) const ROW_CACHE_KEYS_PREFETCHED: usize = 32;
+
+/// A full associative set of the row cache admits one new row in this many. Most missed keys never
+/// come again, and a hot one soon gets another chance.
+pub(crate) const ROW_CACHE_ADMITTED_EVERY: u64 = 4;
+
+/// A cached row's hit counter saturates at this value. Rows with low counts are evicted first.
+pub(crate) const ROW_CACHE_USES_MAX: u8 = 8;
+
+/// On one miss in this many, the row cache decrements a use count in the key's associative set.
+/// This slow ageing lets a hot row survive a scan of dozens of times the cache's size.
+pub(crate) const ROW_CACHE_AGED_EVERY: u64 = 8;

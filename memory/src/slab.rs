@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicPtr, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use mneme_host::sync::lock;
+use mneme_host::yielding;
 
 use crate::layout::header::{LiveHeader, RegionHeader};
 use crate::layout::plan::state_header_bytes;
@@ -287,8 +288,8 @@ impl Slab {
 }
 
 /// Populates the segments up to the region's byte `bytes`; a failure undoes the whole call. With
-/// `at_once`, huge pages are used from the start. Otherwise extents are collapsed later, when they
-/// are full, so that no push waits for that.
+/// `at_once`, huge pages are used from the start, unless pulls share the core. Otherwise extents
+/// are collapsed later, when they are full, so that no push waits for that.
 fn populate(segments: &mut [Segment], bytes: u64, at_once: bool) -> Result<(), PoolError> {
     let mut done: Vec<(usize, u64)> = Vec::new();
     for at in 0..segments.len() {
@@ -299,7 +300,10 @@ fn populate(segments: &mut [Segment], bytes: u64, at_once: bool) -> Result<(), P
         if from >= to {
             continue;
         }
-        let populated = if at_once {
+        let is_deferred = yielding::shares_core() && segment.span.has_small_pages();
+        let populated = if is_deferred {
+            segment.span.populate_in_pieces(from - offset, to - offset)
+        } else if at_once {
             segment.span.populate_at_once(from - offset, to - offset)
         } else {
             segment.span.populate(from - offset, to - offset)
@@ -317,7 +321,7 @@ fn populate(segments: &mut [Segment], bytes: u64, at_once: bool) -> Result<(), P
             return Err(error);
         }
         segment.populated_to = to;
-        if at_once {
+        if at_once && !is_deferred {
             segment.gathered = CollapseCursor::up_to(to - offset);
         }
         done.push((at, from));

@@ -324,7 +324,7 @@ pub const MOVES_STARTED_MAX: usize = 4096;
 pub const MOVES_PER_NODE: std::ops::RangeInclusive<usize> = 2..=32;
 
 /// A node's moves count as small for `MOVES_PER_NODE` while their total size is below this.
-pub const MOVES_SMALL_BYTES: u64 = 128 << 20;
+pub const MOVES_SMALL_BYTES: u64 = 32 << 20;
 
 /// The memory that a joiner takes beyond its rows while it is filled.
 pub const JOINER_RESERVE_BYTES: u64 = 2 << 20;

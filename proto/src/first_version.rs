@@ -251,5 +251,6 @@ fn of_node(request: NodeRequest) -> u16 {
         | Ask::RenewView { .. }
         | Ask::CloseView { .. }
         | Ask::TimeDisk { .. } => 4,
+        Ask::CloseSessions { .. } | Ask::Progress(()) => 5,
     }
 }

@@ -79,6 +79,7 @@ impl NodeRequest {
             | Self::LeaseView { table, .. }
             | Self::PoolAttach { table, .. } => (table, Level::Read),
             Self::OpenSessions { table, .. }
+            | Self::CloseSessions { table, .. }
             | Self::VoidSequence { table, .. }
             | Self::ResolveSequence { table, .. }
             | Self::BeginLoad { table, .. }
@@ -121,6 +122,7 @@ impl NodeRequest {
             Self::Traffic(_) => return None,
             Self::LocalAccess | Self::LocalHello { .. } | Self::Renew { .. } => return None,
             Self::PoolAccess | Self::PoolRenew { .. } | Self::TcpTicket => return None,
+            Self::Progress(()) => return None,
         };
         Some((*table, level))
     }

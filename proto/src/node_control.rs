@@ -181,6 +181,15 @@ pub enum NodeRequest {
     CloseView { lease: u64 },
     /// Measure the read of one block of a shard that is served from disk.
     TimeDisk { table: TableId, shard: ShardIndex },
+    /// End push sessions whose outcomes the client will never ask for.
+    #[doc(hidden)]
+    CloseSessions {
+        table: TableId,
+        sessions: Vec<(ShardIndex, SessionId)>,
+    },
+    /// Ask whether the node's long work goes on.
+    #[doc(hidden)]
+    Progress(()),
 }
 
 /// A response from a node.
@@ -264,4 +273,7 @@ pub enum NodeResponse {
     Clients(Vec<ClientTraffic>),
     /// The answer to `TimeDisk`: the median read from the disk, and from the page cache.
     DiskTimes { read_ns: u64, cached_read_ns: u64 },
+    /// The answer to `Progress`: a number that grows while the node reads or writes rows in bulk.
+    #[doc(hidden)]
+    Progress(u64),
 }

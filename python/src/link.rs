@@ -280,7 +280,7 @@ impl Link {
 
     /// As `mneme table verify --json`.
     fn verify_table(&self, py: Python<'_>, name: &str, deadline: Option<f64>) -> PyResult<String> {
-        let deadline = deadline_of(py, deadline)?.unwrap_or(mneme_admin::limits::VERIFY_DEADLINE);
+        let deadline = deadline_of(py, deadline)?.unwrap_or(LONG_STEP_DEADLINE);
         self.call(py, Some(name), |client| {
             json(&Verification::run(&client.table(name)?, Some(deadline))?)
         })

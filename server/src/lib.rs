@@ -57,6 +57,7 @@ pub mod log;
 pub mod metrics;
 pub mod node;
 pub mod optimizer;
+mod parallel;
 pub mod pools;
 pub mod replica;
 mod resources;

@@ -3,7 +3,9 @@
 mod disk;
 mod gate;
 mod health;
+mod memory;
 mod rdma;
+mod recovery;
 mod scrub;
 mod snapshots;
 
@@ -12,8 +14,10 @@ use std::time::Duration;
 pub(crate) use disk::*;
 pub(crate) use gate::*;
 pub use health::*;
+pub(crate) use memory::*;
 use mneme_proto::limits::{CONTROL_BODY_BYTES_MAX, FRAME_BODY_BYTES_MAX, FRAME_KEYS_MAX};
 pub use rdma::*;
+pub(crate) use recovery::*;
 pub use scrub::*;
 pub use snapshots::*;
 
@@ -103,15 +107,16 @@ pub const RECOVERY_WAIT: Duration = Duration::from_secs(15);
 /// How often a recovery logs its progress.
 pub const RECOVERY_PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
-/// How long one request waits for the first checkpoints of a table.
+/// Unused. It remains for programs that name it.
 pub const PERSIST_WAIT: Duration = Duration::from_secs(3600);
 
 /// A push session must be idle for this long before it is expired to make room for a new one. The
 /// time exceeds the deadline of any push, including its retries.
 pub const SESSION_IDLE_MS_MIN: u64 = 30_000;
 
-/// Bytes of replies in flight, over all links (I-12). They are accounted separately from the pools,
-/// so that slow readers never take memory from rows. Active tenants share them by weight.
+/// The most bytes of replies in flight, over all links (I-12). They are accounted separately from
+/// the pools, so that slow readers never take memory from rows. Active tenants share them by
+/// weight.
 pub const REPLY_BYTES_MAX: usize = 512 << 20;
 
 /// Reply memory is accounted in multiples of this size.
@@ -345,7 +350,7 @@ pub const MOVE_LOOK_INTERVAL: Duration = Duration::from_millis(10);
 pub const COPY_PIECE_BYTES: u64 = 1 << 20;
 
 /// After copied rows have delayed a push, copying pauses for this multiple of the time they took.
-pub(crate) const COPY_PAUSE_FACTOR: u32 = 3;
+pub(crate) const COPY_PAUSE_FACTOR: u32 = 5;
 
 /// The longest pause of copying, so that one slow target does not stop the node's other moves.
 pub(crate) const COPY_PAUSE_MAX: Duration = Duration::from_millis(50);

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mneme_host::blocking::{Thread, cores};
+use mneme_memory::pool::machine_bytes;
 use mneme_memory::{Pool, PoolSpec};
 use mneme_net::advertise::advertised;
 use mneme_net::catalogue::CatalogueLink;
@@ -27,7 +28,7 @@ use tokio::time::timeout;
 
 use crate::http::{NodeProbe, StartupProbe};
 use crate::limits::{
-    BACKGROUND_THREADS, CLOSE_WAIT, SCRUB_INTERVAL_DEFAULT, SERVING_THREADS_MAX,
+    BACKGROUND_THREADS, Budget, CLOSE_WAIT, SCRUB_INTERVAL_DEFAULT, SERVING_THREADS_MAX,
     SERVING_THREADS_PER_SENDING_THREAD,
 };
 use crate::node::directory::DataDir;
@@ -90,6 +91,9 @@ pub struct NodeSettings {
     pub socket_dir: Option<PathBuf>,
     /// The time between two checks of each sealed file and checkpoint. The default is a week.
     pub scrub_interval: Duration,
+    /// The bytes that the node may use beside its pools, if the process has a limit.
+    #[doc(hidden)]
+    pub bytes_beside_pools: Option<u64>,
 }
 
 impl From<NodeOptions> for NodeSettings {
@@ -100,6 +104,7 @@ impl From<NodeOptions> for NodeSettings {
             fair_service: true,
             socket_dir: None,
             scrub_interval: SCRUB_INTERVAL_DEFAULT,
+            bytes_beside_pools: None,
         }
     }
 }
@@ -126,6 +131,15 @@ impl NodeSettings {
             revoked: directory.revocations()?,
         };
         Ok((pools, directory, listen))
+    }
+
+    /// Without a limit, a node takes a sixteenth of a large host's memory at most.
+    fn budget(&self) -> Budget {
+        let of_host = || (machine_bytes().unwrap_or(0) / 16).max(Budget::default().bytes);
+        Budget {
+            bytes: self.bytes_beside_pools.unwrap_or_else(of_host),
+            serving_threads: self.options.threads,
+        }
     }
 
     /// The TCP mode, or `Off` if the HTTP service has been given the node's own port number.
@@ -195,6 +209,7 @@ impl Node {
     /// As [`Node::start`].
     pub fn start_with_settings(settings: NodeSettings) -> Result<NodeHandle, NodeError> {
         let (pools, directory, listen) = settings.open()?;
+        let budget = settings.budget();
         let options = settings.options;
         let background = Builder::new_multi_thread()
             .worker_threads(
@@ -209,7 +224,7 @@ impl Node {
         background.spawn({
             let bound = bound.clone();
             async move {
-                let started = enter(options, pools, directory, &bound).await;
+                let started = enter(budget, options, pools, directory, &bound).await;
                 // The send fails only if the thread that waits below has ended.
                 let _ = done.send(started);
             }
@@ -256,7 +271,14 @@ pub fn run_simulated(
     Box::pin(async move {
         let (pools, directory, listen) = settings.open()?;
         let (bound, serve) = crate::service::on_this_thread(&listen).map_err(NodeError::from)?;
-        let (node, _) = enter(settings.options, pools, directory, &bound).await?;
+        let (node, _) = enter(
+            settings.budget(),
+            settings.options,
+            pools,
+            directory,
+            &bound,
+        )
+        .await?;
         let _tasks = node.spawn_tasks(&Handle::current(), settings.scrub_interval);
         let stop = async {
             started(Arc::clone(&node)).await;
@@ -286,6 +308,7 @@ fn resources(node: &Arc<Node>, background: &Handle) -> Resources<Node> {
 
 /// Registers the node, if its catalogue is there, and starts its HTTP service.
 async fn enter(
+    budget: Budget,
     options: NodeOptions,
     pools: Vec<Arc<Pool>>,
     directory: DataDir,
@@ -313,6 +336,7 @@ async fn enter(
         pools,
         directory,
         checkpoint_after: options.checkpoint_after,
+        budget,
         catalogue: CatalogueLink::new(dialer.clone(), options.catalogue),
         dialer,
         guards,

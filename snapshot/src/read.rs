@@ -65,6 +65,7 @@ impl Files for Store {
     }
 
     fn read(&self, file: &StoredFile, offset: u64, bytes: u64) -> Result<Option<Vec<u8>>, Error> {
+        mneme_host::progress::note();
         self.read_named(&name_of(file)?, offset, bytes)
     }
 }

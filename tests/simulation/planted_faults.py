@@ -49,6 +49,12 @@ FAULTS = [
         "self.held_here()",
     ),
     Fault(
+        "catch-up-misses-changed-rows",
+        "server/src/shard/changes.rs",
+        "|= 1 << (slot % 64),",
+        "= 1 << (slot % 64),",
+    ),
+    Fault(
         "node-does-not-sync-its-log",
         "server/src/log/segments.rs",
         "file.sync()?;\n        used.end = end;",

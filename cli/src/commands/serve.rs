@@ -322,7 +322,7 @@ pub fn server(mut args: ServerArgs, session: &Session) -> anyhow::Result<()> {
     let (Some(listen), Some(data), Some(cert)) = (args.listen, args.data, args.cert) else {
         bail!("which node? give --listen, --data and --cert");
     };
-    crate::cgroup::fit(&mut args.memory, 1);
+    let bytes_beside_pools = crate::cgroup::fit(&mut args.memory, 1);
     let runtime = runtime()?;
     let ended = runtime.block_on(async {
         let identity = Identity::load(&cert)?;
@@ -350,6 +350,7 @@ pub fn server(mut args: ServerArgs, session: &Session) -> anyhow::Result<()> {
         loop {
             let mut settings = NodeSettings::from(options.clone());
             settings.tcp = args.tcp;
+            settings.bytes_beside_pools = bytes_beside_pools;
             settings.fair_service = !args.no_fair_service;
             settings.socket_dir.clone_from(&args.socket_dir);
             settings.scrub_interval = args.scrub_interval.map_or(settings.scrub_interval, |s| s.0);

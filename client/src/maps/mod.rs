@@ -19,6 +19,7 @@ mod distances;
 pub(crate) mod fail_over;
 mod follow;
 pub(crate) mod nodes;
+pub(crate) mod patience;
 pub(crate) mod watch;
 mod withdrawn;
 

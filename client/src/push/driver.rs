@@ -7,19 +7,20 @@
 use std::sync::{Arc, Mutex, TryLockError, Weak};
 use std::time::Instant;
 
+use futures::FutureExt;
 use futures::future::{AbortHandle, AbortRegistration, Abortable};
 use mneme_host::clock;
 use mneme_host::sync::lock;
 use mneme_net::background::{boxed, boxed_from};
 use rustc_hash::FxHashMap;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{sleep_until, timeout_at};
 use tracing::Instrument;
 
 use super::dispatcher::{Action, Context, Dispatcher, PushId, RequestId};
 use super::part::{Outcome, Push};
 use super::request::Request;
-use super::transport::perform;
+use super::transport::{close_sessions, perform};
 use crate::maps::CachedMap;
 
 /// Receives the outcomes of a push's parts. It is closed if the client's runtime ends first.
@@ -32,6 +33,8 @@ pub(crate) struct Pusher {
     state: Mutex<State>,
     /// Notified after an input when somebody waits for voids.
     progress: Notify,
+    /// The process whose sessions these are. A forked child must not end them.
+    process: u32,
 }
 
 #[derive(Debug)]
@@ -68,12 +71,25 @@ impl Pusher {
             map,
             state: Mutex::new(state),
             progress: Notify::new(),
+            process: std::process::id(),
         }
     }
 
     /// Whether no part of any push is unfinished.
     pub(super) fn is_idle(&self) -> bool {
         lock(&self.state).dispatcher.is_idle()
+    }
+
+    /// Ends the sessions that are not needed, in the background. `running` is dropped after that.
+    pub(super) fn close_sessions(&self, running: watch::Receiver<()>) {
+        if self.process != std::process::id() {
+            return;
+        }
+        let sessions = lock(&self.state).dispatcher.take_idle_sessions();
+        if !sessions.is_empty() && !self.map.cluster.is_closed() {
+            let closing = close_sessions(Arc::clone(&self.map), sessions).map(|()| drop(running));
+            self.map.cluster.endpoint.background().spawn(closing);
+        }
     }
 
     /// Passes an input to the dispatcher.

@@ -5,9 +5,12 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
+use tokio::sync::watch;
+use tokio::time::timeout;
 
 use super::driver::Pusher;
 use crate::cluster::ClusterLinks;
+use crate::limits::SESSIONS_CLOSED_WITHIN;
 use crate::maps::CachedMap;
 use crate::router::Router;
 use crate::shared_map::SharedMap;
@@ -18,6 +21,8 @@ pub(crate) struct Pushers {
     by_table: SharedMap<TableId, Arc<Pusher>>,
     /// The pushers of a second client, where a binding presents both clients as one.
     peer: OnceLock<Weak<Self>>,
+    /// Has a receiver for each task that ends sessions.
+    closing: watch::Sender<()>,
 }
 
 /// Names the pushes of a client for [`Client::share_push_order`](crate::Client::share_push_order).
@@ -48,7 +53,18 @@ impl Pushers {
     pub(crate) fn close(&self, table: TableId) {
         // The handle that is being dropped still holds one reference.
         let is_unused = |_: &_, pusher: &Arc<_>| is_unused(pusher, 2);
-        self.by_table.remove_if(&table, is_unused);
+        if let Some((_, pusher)) = self.by_table.remove_if(&table, is_unused) {
+            pusher.close_sessions(self.closing.subscribe());
+        }
+    }
+
+    /// Ends the sessions of all tables, apart from those with parts that are unfinished or in
+    /// doubt.
+    pub(crate) async fn close_sessions(&self) {
+        self.by_table
+            .iter()
+            .for_each(|pusher| pusher.close_sessions(self.closing.subscribe()));
+        let _ = timeout(SESSIONS_CLOSED_WITHIN, self.closing.closed()).await;
     }
 
     /// Drops the pushers that [`Pushers::close`] had to keep, if they have finished since.

@@ -1,23 +1,27 @@
 //! Makes the requests of a dispatcher: encodes each, sends it once, and decodes its answer.
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use futures::future::{BoxFuture, join_all};
+use mneme_host::clock;
 use mneme_net::Body;
 use mneme_proto::codec;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::{
     FrameKind, PUSH_BY_KEY, PUSH_WITH_LR, PartOutcome, PushHeader, PushPart, PushedView,
 };
-use mneme_proto::ids::{Epoch, ShardIndex};
+use mneme_proto::ids::{Epoch, SessionId, ShardIndex};
 use mneme_proto::refusal::Refusal;
 use zerocopy::IntoBytes;
 
 use super::part::{Applied, Part, Sequence};
 use super::request::{Operation, Reply, Request};
 use crate::error::{ClientError, NodeFault};
+use crate::limits::SESSIONS_CLOSED_WITHIN;
 use crate::maps::CachedMap;
 use crate::options::PathChoice;
 use crate::paths::frames::batch::Sending;
@@ -41,6 +45,39 @@ pub(super) fn perform(
         let made = Call::of(&map, &request).make_at_primary(&request.operation, frame);
         made.await.unwrap_or_else(Reply::Failed)
     }
+}
+
+/// Asks each node once to end its sessions. Those that remain expire.
+pub(super) fn close_sessions(
+    map: Arc<CachedMap>,
+    sessions: Vec<(u32, SessionId)>,
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let router = map.router();
+        let mut by_node = BTreeMap::new();
+        for (shard, session) in sessions {
+            if let Some(route) = router
+                .node(shard)
+                .filter(|route| !route.dead && router.generation.0 == 0)
+            {
+                let (_, own) = by_node
+                    .entry(route.id)
+                    .or_insert_with(|| (route, Vec::new()));
+                own.push((ShardIndex(shard), session));
+            }
+        }
+        let until = clock::now() + SESSIONS_CLOSED_WITHIN;
+        let map = &map;
+        let mut asking = Vec::new();
+        for (route, sessions) in by_node.into_values() {
+            let request = NodeRequest::CloseSessions {
+                table: router.table,
+                sessions,
+            };
+            asking.push(async move { map.ask_node(route, &request, until).await });
+        }
+        join_all(asking).await;
+    })
 }
 
 /// The map and the timeout of one request.

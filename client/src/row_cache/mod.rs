@@ -8,14 +8,14 @@
 //! The tables of a client share its `cache_bytes` equally, except that a small dense table takes
 //! only what it needs.
 
-mod rows;
-
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
 use arc_swap::ArcSwapOption;
 use mneme_host::sync::lock;
+use mneme_memory::RowCache;
+use mneme_proto::frame::Status;
 use mneme_proto::ids::TableGeneration;
 use mneme_proto::map::TableState;
 use mneme_proto::schema::TableKind;
@@ -23,7 +23,6 @@ use mneme_proto::schema::TableKind;
 use crate::limits::ROW_CACHE_LEASE;
 use crate::options::Out;
 use crate::router::Router;
-use rows::RowCache;
 
 /// Statistics of a client's row cache.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize)]
@@ -137,6 +136,9 @@ impl RowCaches {
             rows: RowCache::new(share.min(wanted), row_bytes),
             valid_until_ns: AtomicU64::new(0),
         });
+        if made.rows.bytes() == 0 && share.min(wanted) >= RowCache::bytes_for(1, row_bytes) {
+            tracing::warn!("no memory for the row cache: lower `cache_bytes`");
+        }
         slot.store(Some(made.clone()));
         made
     }
@@ -181,7 +183,10 @@ impl TableCache {
         let version = self.version(router, is_current)?;
         let asked = pending.take();
         let asked = asked.unwrap_or_else(|| (0..keys.len() as u32).collect());
-        let mut misses = version.rows.read(keys, &asked, out);
+        let place = |at| (keys[at as usize], at as usize);
+        let mut misses = version.rows.read(&asked, place, out.rows, |at| {
+            out.statuses[at] = Status::Found
+        });
         let read_ns = clock();
         let half_ns = ROW_CACHE_LEASE.as_nanos() as u64 / 2;
         let must_confirm = read_ns + half_ns >= version.valid_until_ns.load(Ordering::Relaxed);
@@ -228,7 +233,14 @@ impl Lookup {
         if by_node {
             self.confirm();
         }
-        self.version.rows.insert(keys, &self.misses, out);
+        let found = self
+            .misses
+            .iter()
+            .map(|at| *at as usize)
+            .filter(|at| out.statuses[*at] == Status::Found);
+        self.version
+            .rows
+            .insert(found.map(|at| (keys[at], &out.rows[at * out.row_bytes..][..out.row_bytes])));
     }
 
     /// Renews the lease, because a node has answered some of the pull's keys.

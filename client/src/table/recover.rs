@@ -19,6 +19,7 @@ use tokio::time::timeout_at;
 use super::Table;
 use crate::error::ClientError;
 use crate::maps::nodes::unexpected;
+use crate::maps::patience::Patience;
 use crate::router::{NodeRoute, Router};
 
 /// What a recovery keeps and loses.
@@ -75,7 +76,8 @@ impl RecoveredShard {
 #[mneme_macros::blocking]
 impl Table {
     /// Says what [`Table::recover_accepting_loss`] would keep and lose, and changes nothing. Nodes
-    /// read the files of the shards concerned for that, so give a `deadline` that allows for it.
+    /// read the files of the shards concerned for that. Without a `deadline`, the call waits while
+    /// they make progress.
     ///
     /// # Errors
     /// As [`Table::recover_accepting_loss`].
@@ -112,8 +114,8 @@ impl Table {
     ) -> Result<RecoveryReport, ClientError> {
         let cached = self.cached();
         let table = self.id();
-        let until = self.cluster().deadline(deadline);
-        let soon = || until.min(self.cluster().deadline(None));
+        let patience = &Patience::new(self.cluster(), deadline, Duration::ZERO);
+        let soon = || patience.until().min(self.cluster().deadline(None));
         let mut router = cached.refresh(&cached.router(), soon()).await?;
         if router.generation.0 != 0 {
             return Err(ClientError::Refused(Refusal::table_state(
@@ -133,13 +135,13 @@ impl Table {
         };
         let is_listed = |name: &str| nodes.iter().any(|node| node.entry.name == name);
         let removed = match router.is_replicated {
-            true => self.list_removed(until).await?,
+            true => self.list_removed(patience.until()).await?,
             false => Vec::new(),
         };
         let dead_copies = dead_copies(&router, &removed, is_listed);
-        let removed = self.read_removed(removed, until).await?;
+        let removed = self.read_removed(removed, patience).await?;
         let restored = self
-            .use_removed_copies(&router, removed, is_listed, apply, until)
+            .use_removed_copies(&router, removed, is_listed, apply, patience)
             .await?;
         let is_restored = |shard: ShardIndex| restored.iter().any(|found| found.shard == shard);
         let mut report = on_dead_nodes(&router, is_listed);
@@ -156,20 +158,20 @@ impl Table {
             only.retain(|shard| !is_restored(*shard));
         }
         if router.is_replicated {
-            let planned = self.salvage_on(&nodes, false, until).await?;
+            let planned = self.salvage_on(&nodes, false, patience).await?;
             let best = best_copies(planned);
             for (route, only) in &mut nodes {
                 let own = best.iter().filter(|shard| *shard.node == *route.name);
                 *only = Some(own.map(|shard| shard.shard).collect());
             }
             report.shards.extend(match apply {
-                true => self.salvage_on(&nodes, true, until).await?,
+                true => self.salvage_on(&nodes, true, patience).await?,
                 false => best,
             });
         } else {
             report
                 .shards
-                .extend(self.salvage_on(&nodes, apply, until).await?);
+                .extend(self.salvage_on(&nodes, apply, patience).await?);
         }
         report.shards.extend(restored);
         report.shards.sort_by_key(|shard| shard.shard);
@@ -188,12 +190,14 @@ impl Table {
         mut removed: Vec<(RecoveredShard, CopyRemoval)>,
         is_listed: impl Fn(&str) -> bool,
         apply: bool,
-        until: Instant,
+        patience: &Patience<'_>,
     ) -> Result<Vec<RecoveredShard>, ClientError> {
         if removed.is_empty() {
             return Ok(Vec::new());
         }
-        let mut listed = self.salvage_on(&candidates(router), false, until).await?;
+        let mut listed = self
+            .salvage_on(&candidates(router), false, patience)
+            .await?;
         listed.extend(on_dead_nodes(router, is_listed).shards);
         let listed = best_copies(listed);
         removed.retain(|(copy, _)| {
@@ -208,14 +212,19 @@ impl Table {
             let table = TableRef::Id(self.id());
             let cached = self.cached();
             let request = CatalogueRequest::RestoreRemovedCopies { table, copies };
-            cached.ask(request, until).await?;
-            cached.fetch(until).await?;
+            cached.ask(request, patience.until()).await?;
+            let nodes = cached.fetch(patience.until()).await?.nodes.clone();
             let has_primary =
                 |now: &Router, copy: &RecoveredShard| now.node(copy.shard.0).is_some();
             let served = cached.until(|now| restored.iter().all(|copy| has_primary(now, copy)));
             let why = "a node is still reading a removed copy: see `mneme status`";
-            let served = timeout_at(until.into(), served).await;
-            served.map_err(|_| Refusal::unavailable(why))?;
+            let served = patience
+                .run(&nodes, |until| timeout_at(until.into(), served))
+                .await;
+            served
+                .ok()
+                .and_then(Result::ok)
+                .ok_or_else(|| Refusal::unavailable(why))?;
         }
         Ok(restored)
     }
@@ -238,7 +247,7 @@ impl Table {
     async fn read_removed(
         &self,
         mut all: Vec<RemovedCopy>,
-        until: Instant,
+        patience: &Patience<'_>,
     ) -> Result<Vec<(RecoveredShard, CopyRemoval)>, ClientError> {
         let table = self.id();
         let cached = self.cached();
@@ -248,7 +257,10 @@ impl Table {
         for copies in all.chunk_by(|a, b| a.node.node == b.node.node) {
             let route = Arc::new(NodeRoute::of(&copies[0].node, None, Vec::new()));
             let request = NodeRequest::RemovedRows { table };
-            let kept = match cached.ask_node(&route, &request, until).await? {
+            let kept = match cached
+                .ask_node_patiently(&route, &request, false, patience)
+                .await?
+            {
                 NodeResponse::RemovedRows(kept) => kept,
                 answer => return Err(unexpected(&route, &answer)),
             };
@@ -281,7 +293,7 @@ impl Table {
         &self,
         nodes: &[Candidate],
         apply: bool,
-        until: Instant,
+        patience: &Patience<'_>,
     ) -> Result<Vec<RecoveredShard>, ClientError> {
         let mut asking = Vec::new();
         for (route, only) in nodes.iter().filter(|(_, only)| *only != Some(Vec::new())) {
@@ -289,7 +301,11 @@ impl Table {
             let only = only.clone();
             asking.push(async move {
                 let request = NodeRequest::Salvage { table, apply, only };
-                match self.cached().ask_node(route, &request, until).await? {
+                match self
+                    .cached()
+                    .ask_node_patiently(route, &request, false, patience)
+                    .await?
+                {
                     NodeResponse::Salvaged(shards) => {
                         let shards = shards.into_iter();
                         Ok(shards.map(|s| RecoveredShard::of(route, s)).collect())

@@ -10,7 +10,7 @@ use mneme_proto::refusal::Refusal;
 
 use super::Table;
 use crate::error::ClientError;
-use crate::limits::{SCRUB_PROBE_PAUSE, SCRUB_WAIT};
+use crate::limits::{LONG_WORK_MAX, SCRUB_PROBE_PAUSE};
 use crate::maps::nodes::unexpected;
 use crate::router::NodeRoute;
 
@@ -97,7 +97,7 @@ impl Table {
         let request = NodeRequest::Scrub { table: self.id() };
         let scrubbing = async {
             self.probe(route, deadline).await?;
-            let until = clock::now() + SCRUB_WAIT;
+            let until = clock::now() + LONG_WORK_MAX;
             self.cached().ask_node(route, &request, until).await
         };
         let probing = async {

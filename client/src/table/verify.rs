@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::future::try_join_all;
 use mneme_host::clock;
@@ -13,8 +13,9 @@ use mneme_proto::recovery::{CopyDigest, LogPosition};
 
 use super::Table;
 use crate::error::ClientError;
-use crate::limits::VERIFY_PAUSE;
+use crate::limits::{VERIFY_PAUSE, VERIFY_ROUNDS_MAX};
 use crate::maps::nodes::unexpected;
+use crate::maps::patience::Patience;
 use crate::router::{NodeRoute, Router};
 
 /// The result of [`Table::verify`].
@@ -47,8 +48,8 @@ pub struct VerifiedCopy {
     pub index: u64,
     /// The number of its rows.
     pub rows: u64,
-    /// The digest of its keys, rows, optimizer state and string ids. `None` if the copy changed
-    /// while it was read, or its node does not serve it.
+    /// The digest of its keys, rows, optimizer state and string ids. `None` if the copy moved while
+    /// it was read, or its node does not serve it.
     pub digest: Option<u64>,
 }
 
@@ -103,9 +104,10 @@ impl Table {
     /// Compares the live copies of each shard: keys, rows, optimizer state and string ids.
     ///
     /// Nodes read all their mutable rows for this. Copies can be compared only at the same log
-    /// position, so the call repeats until that was so for each shard, or until `deadline`. A shard
-    /// that takes pushes all the time stays [`Verdict::Undecided`]. Sealed copies are compared by
-    /// the digests that their nodes checked when they loaded them.
+    /// position, so the call repeats until that was so for each shard, or until `deadline`. Nodes
+    /// keep their digests current for a while, so that works during pushes too. Without a deadline,
+    /// the call waits while the nodes make progress. Sealed copies are compared by the digests that
+    /// their nodes checked when they loaded them.
     ///
     /// # Errors
     /// [`Refusal::TableLost`](crate::Refusal::TableLost); [`ClientError::Unavailable`] if a node
@@ -113,9 +115,9 @@ impl Table {
     #[tracing::instrument(level = "debug", skip_all, fields(table = self.spec().name))]
     pub async fn verify(&self, deadline: Option<Duration>) -> Result<VerifyReport, ClientError> {
         let cached = self.cached();
-        let until = self.cluster().deadline(deadline);
+        let patience = &Patience::new(self.cluster(), deadline, Duration::ZERO);
         let mut router = cached
-            .fetch(until.min(self.cluster().deadline(None)))
+            .fetch(patience.until().min(self.cluster().deadline(None)))
             .await?;
         let undecided = |shard| VerifiedShard {
             shard: ShardIndex(shard),
@@ -123,10 +125,12 @@ impl Table {
             copies: Vec::new(),
         };
         let mut shards: Vec<_> = (0..router.shards()).map(undecided).collect();
+        let mut rounds = 0;
         loop {
+            rounds += 1;
             router.check_served()?;
             let began = clock::now();
-            let mut found = self.read_copies(&router, until).await?;
+            let mut found = self.read_copies(&router, patience).await?;
             for shard in shards
                 .iter_mut()
                 .filter(|s| s.verdict == Verdict::Undecided)
@@ -137,7 +141,11 @@ impl Table {
             let is_open =
                 |s: &VerifiedShard| s.verdict == Verdict::Undecided && !s.copies.is_empty();
             // Another round needs about as long as this one took.
-            let is_late = clock::now() + VERIFY_PAUSE + 2 * clock::since(began) >= until;
+            let is_late = clock::now() + VERIFY_PAUSE + 2 * clock::since(began) >= patience.until();
+            let is_late = match patience.is_default {
+                true => rounds == VERIFY_ROUNDS_MAX || is_late && rounds > 2,
+                false => is_late,
+            };
             if is_late || !shards.iter().any(is_open) {
                 return Ok(VerifyReport { shards });
             }
@@ -150,7 +158,7 @@ impl Table {
     async fn read_copies(
         &self,
         router: &Router,
-        until: Instant,
+        patience: &Patience<'_>,
     ) -> Result<BTreeMap<ShardIndex, Vec<VerifiedCopy>>, ClientError> {
         let is_sealed = router.generation.0 != 0;
         let mut nodes = router.copies_by_node(|node, copy| {
@@ -160,13 +168,22 @@ impl Table {
         let sealed = is_sealed.then(|| router.map());
         let mut asking = Vec::new();
         for (route, _) in &nodes {
-            let digests = self.digests(route, sealed.as_ref(), until);
+            let digests = self.digests(route, sealed.as_ref(), patience);
             asking.push(self.cached().while_alive(route, digests));
         }
         let mut copies = BTreeMap::<_, Vec<_>>::new();
-        for ((route, shards), digests) in nodes.iter().zip(try_join_all(asking).await?) {
-            let digests = digests.into_iter().flatten();
-            let digests: BTreeMap<_, _> = digests.map(|copy| (copy.shard, copy)).collect();
+        let answers = try_join_all(asking).await?;
+        // A node may list several positions of a shard. Take the last of those that most copies
+        // have.
+        let mut counts = BTreeMap::<_, u32>::new();
+        for copy in answers.iter().flatten().flatten() {
+            *counts.entry((copy.shard, copy.position.index)).or_default() += 1;
+        }
+        for ((route, shards), digests) in nodes.iter().zip(answers) {
+            let mut digests = digests.unwrap_or_default();
+            digests.sort_by_key(|copy| counts[&(copy.shard, copy.position.index)]);
+            let digests: BTreeMap<_, _> =
+                digests.into_iter().map(|copy| (copy.shard, copy)).collect();
             for shard in shards {
                 let found = digests.get(shard);
                 copies.entry(*shard).or_default().push(VerifiedCopy {
@@ -185,10 +202,14 @@ impl Table {
         &self,
         route: &Arc<NodeRoute>,
         sealed: Option<&TableMap>,
-        until: Instant,
+        patience: &Patience<'_>,
     ) -> Result<Vec<CopyDigest>, ClientError> {
         if let Some(map) = sealed {
-            let served = self.inspect(route, until).await?.served.into_iter();
+            let served = self
+                .inspect(route, patience.until())
+                .await?
+                .served
+                .into_iter();
             // Around a publish or a rollback, a node may serve another version than the map's.
             let served = served.filter(|(shard, region)| {
                 let sets = map.shards.get(shard.0 as usize).into_iter();
@@ -205,7 +226,11 @@ impl Table {
             })));
         }
         let request = NodeRequest::Digests { table: self.id() };
-        match self.cached().ask_node(route, &request, until).await? {
+        match self
+            .cached()
+            .ask_node_patiently(route, &request, false, patience)
+            .await?
+        {
             NodeResponse::Digests(digests) => Ok(digests),
             other => Err(unexpected(route, &other)),
         }

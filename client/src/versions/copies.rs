@@ -5,7 +5,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
 
 use futures::future::join_all;
 use mneme_proto::control::{NodeRequest, NodeResponse};
@@ -13,6 +12,7 @@ use mneme_proto::ids::ShardIndex;
 
 use crate::error::{ClientError, NodeFault};
 use crate::maps::CachedMap;
+use crate::maps::patience::Patience;
 use crate::router::NodeRoute;
 
 /// The nodes that make a version.
@@ -97,9 +97,11 @@ impl Participants {
         &self,
         node: &Participant,
         request: NodeRequest,
-        until: Instant,
+        patience: &Patience<'_>,
     ) -> Result<Vec<(Arc<NodeRoute>, NodeResponse)>, ClientError> {
-        let asked = self.map.ask_node_with_retries(&node.route, &request, until);
+        let asked = self
+            .map
+            .ask_node_patiently(&node.route, &request, true, patience);
         let answer = self.run(node, asked).await?;
         Ok(Vec::from_iter(answer.map(|own| (node.route.clone(), own))))
     }
@@ -108,11 +110,11 @@ impl Participants {
     pub(super) async fn ask_all(
         &self,
         request: impl Fn(&Participant) -> NodeRequest,
-        until: Instant,
+        patience: &Patience<'_>,
     ) -> Result<Vec<(Arc<NodeRoute>, NodeResponse)>, ClientError> {
         let mut asking = Vec::new();
         for node in self.all() {
-            asking.push(self.ask(node, request(node), until));
+            asking.push(self.ask(node, request(node), patience));
         }
         let answers: Result<Vec<_>, _> = join_all(asking).await.into_iter().collect();
         Ok(answers?.concat())

@@ -1,6 +1,7 @@
 //! Loads a new generation (table version) beside the one that is served. Readers see none of it
 //! until it is published as a whole (I-8), which [`super::seal`] does.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,6 +14,7 @@ use mneme_proto::ids::{ShardIndex, TableGeneration};
 use mneme_proto::limits::FRAME_KEYS_MAX;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{TableKind, TableSpec};
+use mneme_proto::snapshot::SnapshotRequest;
 use mneme_proto::string_ids;
 use tokio::task::JoinSet;
 
@@ -20,7 +22,8 @@ use super::copies::{Participant, Participants};
 use super::frame::LoadFrame;
 use super::seal::sealed_of;
 use crate::error::ClientError;
-use crate::limits::{FRAMES_IN_FLIGHT, PUSH_FRAME_BYTES, made_within};
+use crate::limits::{FRAMES_IN_FLIGHT, PUSH_FRAME_BYTES, SEAL_RENEWED_EVERY, made_within};
+use crate::maps::patience::Patience;
 use crate::router::Router;
 use crate::snapshots::Node;
 use crate::table::Table;
@@ -56,8 +59,8 @@ pub struct Loader {
     generation: TableGeneration,
     /// The layout of the new version, if the table is dense.
     dense: Option<DenseLayout>,
-    deadline: Duration,
-    /// The timeout of the steps that process all rows.
+    deadline: Option<Duration>,
+    /// The extra time of the steps that process all rows.
     whole: Duration,
     /// The number of rows put so far, per shard. For a hashed shard it is the next row's slot.
     put: Vec<u64>,
@@ -86,7 +89,8 @@ impl Table {
     }
 
     /// Begins to load a new generation. `deadline` applies to each step, and `None` means the
-    /// client's default. Steps that process all rows get extra time according to their size.
+    /// client's default. Steps that process all rows get extra time according to their size, and by
+    /// default go on while the nodes make progress.
     ///
     /// # Errors
     /// [`Refusal::Limit`] if a node has no room; [`Refusal::TableState`]; [`Refusal::Shape`] for
@@ -128,8 +132,10 @@ impl Table {
         deadline: Option<Duration>,
     ) -> Result<Loader, ClientError> {
         let counts = self.load_counts(rows, dense)?;
-        let step = deadline.unwrap_or(self.cluster().config.deadline);
-        let (generation, router) = self.begin_generation(true, clock::now() + step).await?;
+
+        let (generation, router) = self
+            .begin_generation(true, self.cluster().deadline(deadline))
+            .await?;
         // A live node stands in for a shard whose nodes are all dead. A lost copy is recreated.
         let nodes = router.copies_by_node(|node, _| !node.dead);
         let put = vec![0; router.shards() as usize];
@@ -140,8 +146,8 @@ impl Table {
             nodes: Arc::new(Participants::new(self.cached(), nodes)),
             generation,
             dense,
-            deadline: step,
-            whole: step + made_within(counts.iter().sum::<u64>().saturating_mul(row_bytes)),
+            deadline,
+            whole: made_within(counts.iter().sum::<u64>().saturating_mul(row_bytes)),
             put,
             sending: JoinSet::new(),
             replicas: Vec::new(),
@@ -153,8 +159,12 @@ impl Table {
             generation,
             shards: node.shards.iter().map(rows).collect(),
         };
-        let until = clock::now() + loader.whole;
-        let begun = loader.nodes.ask_all(begin, until).await;
+        let patience = &Patience::new(self.cluster(), deadline, loader.whole);
+        let begun = tokio::select! {
+            biased;
+            begun = loader.nodes.ask_all(begin, patience) => begun,
+            never = Box::pin(loader.keep_open()) => match never {},
+        };
         match begun {
             Ok(_) => Ok(loader),
             Err(error) => {
@@ -323,8 +333,8 @@ impl Loader {
         let table = self.router.table;
         let generation = self.generation;
         let finish = |_: &Participant| NodeRequest::FinishLoad { table, generation };
-        let until = clock::now() + self.whole;
-        let answers = self.nodes.ask_all(finish, until).await?;
+        let patience = &Patience::new(self.table.cluster(), self.deadline, self.whole);
+        let answers = self.nodes.ask_all(finish, patience).await?;
         self.replicas = sealed_of(answers)?;
         Ok(&self.replicas)
     }
@@ -392,7 +402,27 @@ impl Loader {
     }
 
     fn until(&self) -> Instant {
-        clock::now() + self.deadline
+        self.table.cluster().deadline(self.deadline)
+    }
+
+    /// Keeps the nodes that have begun the load from dropping it while others still allocate.
+    async fn keep_open(&self) -> Infallible {
+        let request = SnapshotRequest::RenewLoad {
+            generation: self.generation,
+        };
+        let request = NodeRequest::Snapshot {
+            table: self.table.id(),
+            request,
+        };
+        loop {
+            tokio::time::sleep(SEAL_RENEWED_EVERY).await;
+            let until = clock::now() + SEAL_RENEWED_EVERY;
+            let _ = self
+                .table
+                .cached()
+                .ask_nodes(&self.nodes.routes(), &request, until)
+                .await;
+        }
     }
 
     /// Cuts consecutive dense rows into frames: blocks stay together on their shard.

@@ -179,7 +179,10 @@ impl Table {
         }
         if previous.is_none()
             && self.map().previous.0 == 0
-            && let Some(rows @ 1..) = self.replaced_rows(until).await.map_err(without_version)?
+            && let Some(rows @ 1..) = self
+                .replaced_rows(deadline)
+                .await
+                .map_err(without_version)?
         {
             self.restore_mutable(rows, deadline).await?;
             return Ok(TableGeneration(0));

@@ -2,7 +2,7 @@
 //! disk until a rollback restores them or they are released.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mneme_host::clock;
 use mneme_proto::control::{CatalogueRequest, NodeRequest, NodeResponse, TableRef};
@@ -15,6 +15,7 @@ use crate::cluster::done;
 use crate::error::ClientError;
 use crate::limits::{REPLACED_POLL_INTERVAL, made_within};
 use crate::maps;
+use crate::maps::patience::Patience;
 use crate::table::Table;
 
 #[mneme_macros::blocking]
@@ -34,8 +35,7 @@ impl Table {
         &self,
         deadline: Option<Duration>,
     ) -> Result<u64, ClientError> {
-        let until = self.cluster().deadline(deadline);
-        let rows = self.replaced_rows(until).await?.ok_or_else(|| {
+        let rows = self.replaced_rows(deadline).await?.ok_or_else(|| {
             self.refused("it has no mutable rows to go back to: it had none, or they were released")
         })?;
         self.restore_mutable(rows, deadline).await?;
@@ -56,9 +56,13 @@ impl Table {
 
     /// Waits until the nodes have saved the replaced mutable table to disk, and returns its row
     /// count. Returns `None` if no such table is kept.
-    pub(super) async fn replaced_rows(&self, until: Instant) -> Result<Option<u64>, ClientError> {
+    pub(super) async fn replaced_rows(
+        &self,
+        deadline: Option<Duration>,
+    ) -> Result<Option<u64>, ClientError> {
         let cached = self.cached();
-        cached.fetch(until).await?;
+        let patience = &Patience::new(self.cluster(), deadline, Duration::ZERO);
+        cached.fetch(patience.until()).await?;
         let router = cached.router();
         if self.map().options.replaced.is_none() {
             return Ok(None);
@@ -66,48 +70,54 @@ impl Table {
         let table = self.id();
         let nodes = Participants::new(cached, router.live_copies());
         let request = |_: &Participant| NodeRequest::Replaced { table };
-        loop {
-            // One kept copy of each shard suffices. Missing copies are detected after the rollback.
-            let mut kept = BTreeMap::new();
-            let mut missing = BTreeMap::new();
-            let mut is_written = true;
-            for (node, answer) in nodes.ask_all(request, until).await? {
-                let NodeResponse::Replaced(shards) = answer else {
-                    return Err(maps::nodes::unexpected(&node, &answer));
-                };
-                for (shard, state) in shards {
-                    match state {
-                        ReplacedShard::Kept(rows) => {
-                            // A backup does not count rows that it holds as uncommitted entries.
-                            let most: &mut u64 = kept.entry(shard).or_default();
-                            *most = rows.max(*most);
-                        }
-                        ReplacedShard::Writing => {
-                            is_written = false;
-                            kept.entry(shard).or_insert(0);
-                        }
-                        ReplacedShard::Missing(why) => {
-                            missing.insert(shard, (node.name.clone(), why));
+        let written = async {
+            loop {
+                // One kept copy of each shard suffices. Missing copies are detected after the
+                // rollback.
+                let mut kept = BTreeMap::new();
+                let mut missing = BTreeMap::new();
+                let mut is_written = true;
+                for (node, answer) in nodes.ask_all(request, patience).await? {
+                    let NodeResponse::Replaced(shards) = answer else {
+                        return Err(maps::nodes::unexpected(&node, &answer));
+                    };
+                    for (shard, state) in shards {
+                        match state {
+                            ReplacedShard::Kept(rows) => {
+                                // A backup does not count rows that it holds as uncommitted
+                                // entries.
+                                let most: &mut u64 = kept.entry(shard).or_default();
+                                *most = rows.max(*most);
+                            }
+                            ReplacedShard::Writing => {
+                                is_written = false;
+                                kept.entry(shard).or_insert(0);
+                            }
+                            ReplacedShard::Missing(why) => {
+                                missing.insert(shard, (node.name.clone(), why));
+                            }
                         }
                     }
                 }
-            }
-            if let Some((shard, (node, why))) = missing.iter().find(|(s, _)| !kept.contains_key(s))
-            {
-                return Err(self.refused(&format!(
+                if let Some((shard, (node, why))) =
+                    missing.iter().find(|(s, _)| !kept.contains_key(s))
+                {
+                    return Err(self.refused(&format!(
                     "shard {shard} of its mutable rows on node '{node}' cannot be restored: {why}"
                 )));
+                }
+                if is_written {
+                    return Ok(Some(kept.values().sum()));
+                }
+                if clock::now() + 2 * REPLACED_POLL_INTERVAL >= patience.until() {
+                    return Err(self.refused(
+                        "its nodes are still writing its mutable rows to disk: try again later",
+                    ));
+                }
+                tokio::time::sleep(REPLACED_POLL_INTERVAL).await;
             }
-            if is_written {
-                return Ok(Some(kept.values().sum()));
-            }
-            if clock::now() + 2 * REPLACED_POLL_INTERVAL >= until {
-                return Err(self.refused(
-                    "its nodes are still writing its mutable rows to disk: try again later",
-                ));
-            }
-            tokio::time::sleep(REPLACED_POLL_INTERVAL).await;
-        }
+        };
+        patience.watching(&nodes.routes(), written).await
     }
 
     /// Has the catalogue restore the mutable table, and waits until all its shards are served.
@@ -120,32 +130,36 @@ impl Table {
         let spec = self.spec();
         let bytes = rows.saturating_mul(u64::from(spec.row_bytes() + spec.state_bytes()));
         // The nodes read all rows, and write them again as checkpoints.
-        let until = self.cluster().deadline(deadline) + 4 * made_within(bytes);
+        let patience = &Patience::new(self.cluster(), deadline, 4 * made_within(bytes));
         let table = TableRef::Id(self.id());
         cached
-            .ask(CatalogueRequest::RestoreMutable { table }, until)
+            .ask(CatalogueRequest::RestoreMutable { table }, patience.until())
             .await?;
-        loop {
-            cached.fetch(until).await?;
-            let map = self.map();
-            let is_served = |s: &ShardEntry| s.primary().is_some_and(|r| r.region.is_some());
-            if map.state != TableState::Mutable || map.shards.iter().all(is_served) {
-                return Ok(cached.router().check_served()?);
-            }
-            // A node that is still reading its shards may not answer in time.
-            if let Some(missing) = self.missing_shards().await.unwrap_or_default().first() {
-                return Err(self.refused(&format!(
+        let served = async {
+            loop {
+                let until = patience.until();
+                cached.fetch(until).await?;
+                let map = self.map();
+                let is_served = |s: &ShardEntry| s.primary().is_some_and(|r| r.region.is_some());
+                if map.state != TableState::Mutable || map.shards.iter().all(is_served) {
+                    return Ok(cached.router().check_served()?);
+                }
+                // A node that is still reading its shards may not answer in time.
+                if let Some(missing) = self.missing_shards().await.unwrap_or_default().first() {
+                    return Err(self.refused(&format!(
                     "shard {} was not restored, and `mneme table publish` undoes the rollback: {}",
                     missing.shard, missing.why
                 )));
+                }
+                if clock::now() + 2 * REPLACED_POLL_INTERVAL >= until {
+                    return Err(
+                        self.refused("its nodes are still reading its rows: see `mneme status`")
+                    );
+                }
+                tokio::time::sleep(REPLACED_POLL_INTERVAL).await;
             }
-            if clock::now() + 2 * REPLACED_POLL_INTERVAL >= until {
-                return Err(
-                    self.refused("its nodes are still reading its rows: see `mneme status`")
-                );
-            }
-            tokio::time::sleep(REPLACED_POLL_INTERVAL).await;
-        }
+        };
+        patience.watching(&cached.router().nodes, served).await
     }
 
     pub(super) fn refused(&self, remedy: &str) -> ClientError {

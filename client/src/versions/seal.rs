@@ -18,6 +18,7 @@ use crate::cluster::{done, unexpected};
 use crate::error::ClientError;
 use crate::limits::{SEAL_RENEWED_EVERY, made_within};
 use crate::maps;
+use crate::maps::patience::Patience;
 use crate::router::{NodeRoute, Router};
 use crate::table::Table;
 
@@ -40,18 +41,24 @@ impl Table {
     #[tracing::instrument(level = "debug", skip_all, fields(table = self.spec().name))]
     pub async fn seal(&self, deadline: Option<Duration>) -> Result<TableGeneration, ClientError> {
         self.check_restored()?;
-        let mut until = self.cluster().deadline(deadline);
+
         // Sealing copies all rows, so extend the deadline according to the table's size.
-        until += made_within(self.describe().await?.bytes);
-        let (generation, router) = self.begin_generation(false, until).await?;
+        let patience = &Patience::new(
+            self.cluster(),
+            deadline,
+            made_within(self.describe().await?.bytes),
+        );
+        let (generation, router) = self.begin_generation(false, patience.until()).await?;
         let table = router.table;
         let nodes = Participants::new(self.cached(), router.live_copies());
         let request = NodeRequest::SealShards { table, generation };
-        let sealed = self.seal_on(&nodes, &request, until).await;
+        let sealed = self.seal_on(&nodes, &request, patience).await;
         let (published, forget) = match sealed {
             Ok(answers) => {
                 let replicas = sealed_of(answers)?;
-                let published = self.publish_replicas(generation, replicas, until).await;
+                let published = self
+                    .publish_replicas(generation, replicas, patience.until())
+                    .await;
                 // Unless the catalogue refused, the generation may be published: keep it.
                 let refused = matches!(published, Err(ClientError::Refused(_)));
                 (published, refused)
@@ -70,13 +77,14 @@ impl Table {
         &self,
         nodes: &Participants,
         request: &NodeRequest,
-        until: Instant,
+        patience: &Patience<'_>,
     ) -> Result<Vec<(Arc<NodeRoute>, NodeResponse)>, ClientError> {
         let cached = self.cached();
-        let renew = |node| async move { cached.ask_nodes(&[node], request, until).await };
+        let renew =
+            |node| async move { cached.ask_nodes(&[node], request, patience.until()).await };
         let mut sealing = FuturesUnordered::new();
         for node in nodes.all() {
-            sealing.push(nodes.ask(node, request.clone(), until));
+            sealing.push(nodes.ask(node, request.clone(), patience));
         }
         let mut renewing = FuturesUnordered::new();
         let mut answers = Vec::new();

@@ -10,6 +10,7 @@ mod machine;
 pub mod region;
 pub(crate) mod span;
 
+use std::fmt::Debug;
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -46,6 +47,8 @@ pub struct Pool {
     /// Whether sealed regions stay in the folder or on the device when they are dropped.
     left: AtomicBool,
     damaged_regions: AtomicU32,
+    /// Free memory that is in use elsewhere, and the value that frees it when it is dropped.
+    loan: Mutex<Option<(u64, Box<dyn Debug + Send>)>>,
 }
 
 /// The memory usage of a pool.
@@ -175,6 +178,7 @@ impl Pool {
             spec,
             used_bytes: AtomicU64::new(folder.as_ref().map_or(0, Folder::kept_bytes)),
             regions: Mutex::default(),
+            loan: Mutex::default(),
             damaged_regions: AtomicU32::new(
                 folder.as_ref().map_or(0, |f| f.damaged().len() as u32),
             ),
@@ -339,7 +343,27 @@ impl Pool {
         self.used_bytes
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, more)
             .map_err(|used| PoolError::Full { asked, used, limit })?;
+        lock(&self.loan).take_if(|(bytes, _)| *bytes > self.free_bytes());
         Ok(self.counted(asked))
+    }
+
+    /// Whether the pool's free bytes are ordinary memory, which could serve another purpose.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn is_ordinary(&self) -> bool {
+        self.spec.folder.is_none() && self.spec.device.is_none() && !self.spec.huge
+    }
+
+    /// Lends half of the free bytes, up to `most`, unless half as many are lent already. They still
+    /// count as free: the result of `borrow` is dropped before anything else takes them.
+    #[doc(hidden)]
+    pub fn lend<T: Debug + Send + 'static>(&self, most: u64, borrow: impl FnOnce(u64) -> T) {
+        let mut loan = lock(&self.loan);
+        let bytes = most.min(self.free_bytes() / 2);
+        if bytes > 2 * loan.as_ref().map_or(0, |(lent, _)| *lent) {
+            *loan = None;
+            *loan = Some((bytes, Box::new(borrow(bytes))));
+        }
     }
 
     pub(crate) fn register(&self, region: &Arc<Region>) {

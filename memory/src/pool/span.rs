@@ -86,6 +86,18 @@ impl Span {
         self.populate(from, to)
     }
 
+    /// Like [`Span::populate`], and yields the core between small pieces.
+    pub(crate) fn populate_in_pieces(&self, from: u64, to: u64) -> Result<(), PoolError> {
+        // The first touch of memory takes longer than a copy.
+        let step = yielding::PIECE_BYTES / 2;
+        (from..to).step_by(step).try_for_each(|at| {
+            yielding::count(yielding::PIECE_BYTES);
+            mneme_host::progress::note();
+            self.populate(at, to.min(at + step as u64))
+                .inspect_err(|_| drop(self.give_back(from, at)))
+        })
+    }
+
     /// Populates the page-aligned range `[from, to)` of the span, so that no later access faults.
     /// The caller has already counted the bytes against the pool.
     pub(crate) fn populate(&self, from: u64, to: u64) -> Result<(), PoolError> {
@@ -214,6 +226,7 @@ impl Span {
                 return;
             }
             self.collapse(extent, extent + EXTENT_BYTES);
+            mneme_host::progress::note();
             yielding::count(EXTENT_BYTES as usize);
         }
     }

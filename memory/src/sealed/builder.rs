@@ -209,6 +209,7 @@ impl SealedBuilder {
             fill(0, &mut content[first as usize * stride..][..count * stride]);
         }
         self.written.add(first..end);
+        mneme_host::progress::note();
         Ok(())
     }
 
@@ -327,6 +328,9 @@ fn build_index(inner: &Inner, mut table: Table) -> Result<Table, SealError> {
 fn enter_all(inner: &Inner, table: &Table) -> Result<bool, SealError> {
     for slot in 0..inner.rows {
         yielding::count(inner.row_bytes);
+        if slot.is_multiple_of(yielding::PIECE_BYTES as u64) {
+            mneme_host::progress::note();
+        }
         let ahead = slot + PREFETCH_ROWS as u64;
         if ahead < inner.rows {
             table.prefetch(&table.candidates(inner.key(ahead)));

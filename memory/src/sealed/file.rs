@@ -23,12 +23,13 @@ use std::io::{self, Read, Write};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
+use mneme_host::sync::lock;
 use mneme_host::{disk, yielding};
 use mneme_proto::ids::{ClusterId, Generation, RegionId, ShardId};
 use mneme_proto::limits::{DIGEST_CHUNK_BYTES, ROW_BYTES_MAX};
-use mneme_proto::string_ids::IdList;
+use mneme_proto::string_ids::{self, IdList, string_key};
 use rustix::fs::Advice;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -40,7 +41,7 @@ use super::{Digests, HEAD_BYTES, SealedBuilder, SealedShard, SealedSpec, content
 use crate::ids::StringIds;
 use crate::layout::header::{LayoutKind, PlaneLayout, RegionHeader};
 use crate::layout::plan;
-use crate::limits::{HEADER_PAGE_BYTES, SLOTS_MAX, WRITE_BACK_BYTES};
+use crate::limits::{CHECKED_BYTES_AT_ONCE, HEADER_PAGE_BYTES, SLOTS_MAX, WRITE_BACK_BYTES};
 use crate::pool::Pool;
 
 const MAGIC: u64 = u64::from_le_bytes(*b"mnemesea");
@@ -121,20 +122,59 @@ fn head_crc(mut head: Head, chunks: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(head.as_bytes()), chunks)
 }
 
-/// The parts of a shard's file other than the slab: its metadata and string ids. Together with the
-/// shard's rows they give the file's bytes.
+/// Gives the bytes of a shard's file from the shard's rows and string ids, a piece at a time.
 #[derive(Debug)]
 pub struct FileImage {
     head: Vec<u8>,
     slab_bytes: u64,
-    ids: Vec<u8>,
+    ids_bytes: u64,
+    ids: Mutex<IdWindow>,
+    /// The chunk that was checked last, and whether it is intact.
+    checked: Mutex<Option<(u64, bool)>>,
+}
+
+/// A part of the list of string ids. The last part ends with the list's CRC32C.
+#[derive(Debug, Default)]
+struct IdWindow {
+    offset: u64,
+    bytes: Vec<u8>,
+    next_key: u64,
+    crc: u32,
+    /// Whether an id up to here does not hash to its key.
+    is_damaged: bool,
+}
+
+impl IdWindow {
+    /// Returns bytes from `offset` on, which must be within the list.
+    fn at(&mut self, ids: &StringIds, offset: u64) -> &[u8] {
+        if offset < self.offset {
+            *self = Self::default();
+        }
+        while offset >= self.offset + self.bytes.len() as u64 {
+            self.offset += self.bytes.len() as u64;
+            self.bytes.clear();
+            let mut left = ids.iter_from(self.next_key);
+            while self.bytes.len() < CHECKED_BYTES_AT_ONCE as usize
+                && let Some((key, id)) = left.next()
+            {
+                self.is_damaged |= string_key(id) != key;
+                string_ids::append(&mut self.bytes, id);
+            }
+            self.crc = crc32c::crc32c_append(self.crc, &self.bytes);
+            match left.next() {
+                Some((key, _)) => self.next_key = key,
+                None => self.bytes.extend(self.crc.to_le_bytes()),
+            }
+        }
+        &self.bytes[(offset - self.offset) as usize..]
+    }
 }
 
 impl FileImage {
     /// The length of the file.
     #[must_use]
     pub const fn bytes(&self) -> u64 {
-        self.head.len() as u64 + self.slab_bytes + self.ids.len() as u64
+        self.head.len() as u64 + self.slab_bytes + self.ids_bytes
     }
 
     /// Up to `bytes_max` bytes of the file from `offset` on. `shard` is the one that this image was
@@ -153,9 +193,40 @@ impl FileImage {
             Some(at) if at < self.slab_bytes => {
                 return shard.slab_bytes(at..self.slab_bytes.min(at + bytes_max as u64));
             }
-            Some(at) => &self.ids[self.ids.len().min((at - self.slab_bytes) as usize)..],
+            Some(at) if offset < self.bytes() => {
+                let mut window = lock(&self.ids);
+                let rest = window.at(shard.ids(), at - self.slab_bytes);
+                return Ok(rest[..bytes_max.min(rest.len())].to_vec().into());
+            }
+            Some(_) => &[],
         };
         Ok(rest[..bytes_max.min(rest.len())].into())
+    }
+
+    /// Whether the memory is intact from which [`FileImage::piece`] has just given `bytes` at
+    /// `offset`. The first piece of a chunk has the whole chunk checked.
+    #[doc(hidden)]
+    pub fn is_intact(&self, shard: &SealedShard, offset: u64, bytes: usize) -> bool {
+        let at = match offset.checked_sub(self.head.len() as u64) {
+            Some(at) if at >= self.slab_bytes => return !lock(&self.ids).is_damaged,
+            Some(at) if shard.disk().is_none() => at,
+            _ => return true,
+        };
+        let mut checked = lock(&self.checked);
+        let check = |chunk| {
+            let content = shard
+                .inner
+                .content()
+                .chunks(DIGEST_CHUNK_BYTES as usize)
+                .nth(chunk);
+            content.map(crc32c::crc32c) == Some(shard.digests().chunks[chunk])
+        };
+        (at / DIGEST_CHUNK_BYTES..(at + bytes as u64).div_ceil(DIGEST_CHUNK_BYTES)).all(|chunk| {
+            checked.take_if(|(last, _)| *last != chunk);
+            checked
+                .get_or_insert_with(|| (chunk, check(chunk as usize)))
+                .1
+        })
     }
 
     /// Calls `write` with consecutive slices of the file. Its second argument is true once per
@@ -166,15 +237,24 @@ impl FileImage {
     pub fn each_piece(
         &self,
         shard: &SealedShard,
+        write: impl FnMut(&[u8], bool) -> io::Result<()>,
+    ) -> io::Result<()> {
+        self.each_piece_from(0, shard, write)
+    }
+
+    fn each_piece_from(
+        &self,
+        mut offset: u64,
+        shard: &SealedShard,
         mut write: impl FnMut(&[u8], bool) -> io::Result<()>,
     ) -> io::Result<()> {
-        let mut offset = 0;
         while offset < self.bytes() {
             let piece = self.piece(shard, offset, yielding::PIECE_BYTES);
             let piece = piece.map_err(io::Error::other)?;
             offset += piece.len() as u64;
             write(&piece, offset as usize % WRITE_BACK_BYTES < piece.len())?;
             yielding::count(piece.len());
+            mneme_host::progress::note();
         }
         Ok(())
     }
@@ -198,7 +278,10 @@ impl SealedShard {
         (are_rows_intact && self.inner.ids.are_intact()).then(|| self.image())
     }
 
-    fn image(&self) -> FileImage {
+    /// The image of the shard's file. Nothing is verified.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn image(&self) -> FileImage {
         let inner = &*self.inner;
         let digests: Vec<U32> = inner
             .digests
@@ -206,10 +289,10 @@ impl SealedShard {
             .iter()
             .map(|crc| U32::new(*crc))
             .collect();
-        let mut ids = inner.ids.list_all();
-        if !ids.is_empty() {
-            ids.extend(crc32c::crc32c(&ids).to_le_bytes());
-        }
+        let ids_bytes = match inner.ids.list_bytes() {
+            0 => 0,
+            list => list + 4,
+        };
         let slab_bytes = self.rows() * inner.stride as u64;
         let mut head = Head {
             magic: MAGIC.into(),
@@ -221,7 +304,7 @@ impl SealedShard {
             content_bytes: slab_bytes.into(),
             combined: inner.digests.combined.into(),
             chunks: (digests.len() as u64).into(),
-            ids_bytes: (ids.len() as u64).into(),
+            ids_bytes: ids_bytes.into(),
         };
         head.crc = head_crc(head, digests.as_bytes()).into();
         let page = self.header().encode();
@@ -230,7 +313,9 @@ impl SealedShard {
         FileImage {
             head,
             slab_bytes,
-            ids,
+            ids_bytes,
+            ids: Mutex::default(),
+            checked: Mutex::default(),
         }
     }
 
@@ -264,9 +349,16 @@ impl SealedShard {
 
     fn save_through(&self, partial: &Path, path: &Path) -> Result<(), SealedFileError> {
         if let Some(rows) = self.disk() {
-            let FileImage { head, ids, .. } = self.image();
-            rows.save(&head, &ids, path)
-                .map_err(io_at("writing", path))?;
+            let image = self.image();
+            let complete = |file: &File| {
+                disk::write_at(file, 0, &[&image.head])?;
+                let mut end = image.bytes() - image.ids_bytes;
+                image.each_piece_from(end, self, |piece, _| {
+                    end += piece.len() as u64;
+                    disk::write_at(file, end - piece.len() as u64, &[piece])
+                })
+            };
+            rows.save(complete, path).map_err(io_at("writing", path))?;
         } else {
             let mut options = File::options();
             options.write(true).create(true).truncate(true).mode(0o600);
@@ -305,9 +397,13 @@ impl SealedShard {
             .content_mut()
             .chunks_mut(DIGEST_CHUNK_BYTES as usize);
         for (chunk, bytes) in chunks.enumerate() {
-            file.read_exact(bytes).map_err(io_at("reading", path))?;
-            info.digests
-                .check_chunk(path, chunk, crc32c::crc32c(bytes))?;
+            let mut crc = 0;
+            for piece in bytes.chunks_mut(yielding::PIECE_BYTES) {
+                file.read_exact(piece).map_err(io_at("reading", path))?;
+                crc = crc32c::crc32c_append(crc, piece);
+                yielding::count(piece.len());
+            }
+            info.digests.check_chunk(path, chunk, crc)?;
         }
         builder.finish().map_err(|source| SealedFileError::Seal {
             path: path.to_owned(),
@@ -369,22 +465,35 @@ impl SealedInfo {
         }
     }
 
-    /// Reads and checks the string ids. Their size was checked against the file's length (I-12).
+    /// Reads and checks the string ids.
     pub(super) fn read_ids(
         &self,
         file: &File,
         path: &Path,
         pool: &Arc<Pool>,
     ) -> Result<StringIds, SealedFileError> {
-        let mut bytes = vec![0; (self.ids.end - self.ids.start) as usize];
-        file.read_exact_at(&mut bytes, self.ids.start)
-            .map_err(io_at("reading", path))?;
         let mut ids = StringIds::new(pool);
-        if let Some((list, crc)) = bytes.split_last_chunk() {
-            if crc32c::crc32c(list) != u32::from_le_bytes(*crc) {
+        let mut bytes = Vec::new();
+        let mut crc = 0;
+        let mut offset = self.ids.start;
+        while offset < self.ids.end {
+            let left = self.ids.end - offset;
+            bytes.resize(left.min(CHECKED_BYTES_AT_ONCE) as usize, 0);
+            file.read_exact_at(&mut bytes, offset)
+                .map_err(io_at("reading", path))?;
+            if bytes == u32::to_le_bytes(crc) {
+                break;
+            }
+            // The next read begins with the id that is cut off, or with the checksum.
+            let list = IdList(&bytes[..bytes.len().saturating_sub(4)]);
+            let mut rest = list;
+            if rest.by_ref().count() == 0 {
                 return Err(damaged(path, "its string ids are damaged"));
             }
-            ids.add(IdList(list))?;
+            ids.add(list)?;
+            let whole = &bytes[..list.0.len() - rest.0.len()];
+            crc = crc32c::crc32c_append(crc, whole);
+            offset += whole.len() as u64;
         }
         Ok(ids)
     }

@@ -91,6 +91,7 @@ impl Digests {
         let chunks = content.chunks(DIGEST_CHUNK_BYTES as usize);
         let append = |crc, piece: &[u8]| {
             yielding::count(piece.len());
+            mneme_host::progress::note();
             crc32c::crc32c_append(crc, piece)
         };
         let crcs = chunks.map(|chunk| chunk.chunks(yielding::PIECE_BYTES).fold(0, append));
@@ -255,6 +256,13 @@ impl SealedShard {
     #[must_use]
     pub fn pool(&self) -> &Arc<Pool> {
         &self.inner.pool
+    }
+
+    /// Returns up to `most` bytes of rows that have no huge pages yet, each part only once.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn small_pages(&self, most: u64) -> Option<crate::SmallPages> {
+        self.inner.slab.small_pages(most)
     }
 
     /// Flushes the shard from the CPU caches, so that the next reads measure the memory itself.

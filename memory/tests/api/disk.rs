@@ -185,15 +185,50 @@ fn rows_may_be_overwritten_after_their_checksums_were_made() {
 #[test]
 fn string_ids_are_kept() {
     let store = Store::new();
-    let key = mneme_proto::string_ids::string_key("apple");
-    let mut builder = store.builder(1, 8, true);
-    builder.put(0, &[key], &[1; 8]).unwrap();
-    builder.ids_mut().reserve(1024).unwrap();
-    builder.ids_mut().set(key, "apple");
+    // They are written and read in several pieces.
+    let ids = Vec::from_iter((0..15_000).map(|number| format!("{number:0199}")));
+    let keys = Vec::from_iter(ids.iter().map(|id| mneme_proto::string_ids::string_key(id)));
+    let mut builder = store.builder(15_000, 1, true);
+    builder.put(0, &keys, &[1; 15_000]).unwrap();
+    builder.ids_mut().reserve(8 << 20).unwrap();
+    keys.iter()
+        .zip(&ids)
+        .for_each(|(key, id)| builder.ids_mut().set(*key, id));
     builder.finish().unwrap().save(&store.path).unwrap();
     for shard in [store.open().unwrap(), store.load()] {
-        assert_eq!(shard.ids().get(key), Some("apple"));
+        assert!(
+            keys.iter()
+                .zip(&ids)
+                .all(|(key, id)| shard.ids().get(*key) == Some(id))
+        );
     }
+}
+
+/// I-8.
+#[test]
+fn a_hot_row_is_found_only_by_its_own_shard() {
+    let (store, shared) = (Store::filled(), shared());
+    shared.keep_hot_rows(1 << 20);
+    let open = || SealedShard::open_on_disk(&store.path, &store.pool, &load_as(), &shared).unwrap();
+    let (first, second, mut row) = (open(), open(), [0; ROW_BYTES as usize]);
+    pull(&first, 5..6).unwrap();
+    assert_eq!(
+        second.disk().unwrap().read_hot(&[(5, 0)], &mut row),
+        [(5, 0)]
+    );
+    assert_eq!(first.disk().unwrap().read_hot(&[(5, 0)], &mut row), []);
+    assert_eq!(row[..], row_of(key_of(5), row.len()));
+}
+
+/// I-12.
+#[test]
+fn lent_memory_comes_back_when_rows_need_it() {
+    let (store, borrower) = (Store::filled(), Arc::new(()));
+    store.pool.lend(u64::MAX, |_| Arc::clone(&borrower));
+    let _few = store.load();
+    assert_eq!(Arc::strong_count(&borrower), 2);
+    let _many = Vec::from_iter((0..70).map(|_| store.load()));
+    assert_eq!(Arc::strong_count(&borrower), 1);
 }
 
 #[test]

@@ -22,6 +22,8 @@ use mneme_proto::health::Sickness;
 use mneme_proto::ids::{Epoch, NodeId, ShardId, TableGeneration, TableId};
 use mneme_proto::maintenance::MoveCause;
 use mneme_proto::map::TableState;
+use mneme_proto::schema::Durability;
+use mneme_proto::version::CLUSTER_VERSION_THIRD;
 
 use crate::limits::{
     MOVES_PER_NODE, MOVES_SMALL_BYTES, MOVES_STARTED_MAX, PLANNED_SHARD_BYTES_MIN,
@@ -65,6 +67,9 @@ pub struct Observed {
     /// What the nodes have reported of their copies.
     #[doc(hidden)]
     pub copies: CopyReports,
+    /// The shards whose copying has failed more than once.
+    #[doc(hidden)]
+    pub retried: BTreeSet<ShardId>,
 }
 
 /// A move that is running or is wanted.
@@ -107,6 +112,9 @@ struct Shard<'a> {
     set: &'a ShardRecord,
     /// The size of one copy, with its previous version.
     bytes: u64,
+    /// Whether a removed copy is expected to catch up. If it cannot and its node is full, moves
+    /// fail.
+    may_catch_up: bool,
 }
 
 impl<'a> Shard<'a> {
@@ -166,11 +174,15 @@ pub fn plan(state: &State, observed: &Observed, rebalances: bool) -> Vec<Task> {
         made.flat_map(|table| {
             let bytes = observed.table_bytes.get(&table.id).copied().unwrap_or(0);
             let bytes = (bytes / table.shards.len().max(1) as u64).max(PLANNED_SHARD_BYTES_MIN);
+            let is_logged = table.takes_pushes()
+                && table.spec.durability == Durability::Disk
+                && state.upkeep().version >= CLUSTER_VERSION_THIRD;
             table.replica_sets().map(move |(id, set)| Shard {
                 table,
                 id,
                 set,
                 bytes,
+                may_catch_up: is_logged && !observed.retried.contains(&id),
             })
         })
     };

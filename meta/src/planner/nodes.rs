@@ -71,7 +71,14 @@ impl Node<'_> {
     pub(super) fn takes(&self, shard: Shard<'_>) -> bool {
         let bytes = shard.stored_bytes();
         // A tenth more, because the shard may grow while it is copied.
-        let has_room = |free| free >= bytes + bytes / 10 + JOINER_RESERVE_BYTES;
+        let needed = bytes + bytes / 10 + JOINER_RESERVE_BYTES;
+        // A removed copy waits in its node's memory to catch up.
+        let has_it = shard.may_catch_up
+            && shard
+                .table
+                .removed_from(shard.id.shard)
+                .any(|node| node == self.record.entry.node);
+        let has_room = |free| has_it || free >= needed;
         self.is_fit()
             && !self.facts.has_failed_joiner
             && !self.holds(shard)

@@ -131,7 +131,13 @@ impl Leases {
                 .filter(|(_, facts)| !facts.is_responsive)
                 .map(|(id, _)| id),
         );
+        let retried = self
+            .moves
+            .failed_shards
+            .iter()
+            .filter(|(_, failures)| failures.count > 1);
         Observed {
+            retried: retried.map(|(shard, _)| *shard).collect(),
             nodes,
             copies,
             table_bytes: state.tables().map(|t| (t.id, bytes(t))).collect(),

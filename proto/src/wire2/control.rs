@@ -202,6 +202,7 @@ frozen! {
         Today::Cache { .. } | Today::View { .. } | Today::Holders { .. } => None,
         Today::LeaseView { .. } | Today::RenewView { .. } | Today::CloseView { .. } => None,
         Today::TcpTicket | Today::Scrub { .. } | Today::TimeDisk { .. } => None,
+        Today::CloseSessions { .. } | Today::Progress(()) => None,
         Today::Snapshot { .. } | Today::Repository { .. } => None,
     }
 
@@ -226,6 +227,7 @@ frozen! {
         Today::Cache(_) | Today::Holders(_) | Today::ViewLease { .. } => None,
         Today::TcpTicket { .. } | Today::Scrubbed(_) | Today::Clients(_) => None,
         Today::Snapshot(_) | Today::Repository(_) | Today::DiskTimes { .. } => None,
+        Today::Progress(_) => None,
     }
     struct AttachedShard = control::AttachedShard {
         shard: ShardIndex,

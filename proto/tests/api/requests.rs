@@ -17,7 +17,7 @@ fn who(request: &NodeRequest) -> String {
         return format!("grant `{level}`");
     }
     let who = match request {
-        NodeRequest::LocalAccess => "`client`, `admin`",
+        NodeRequest::LocalAccess | NodeRequest::Progress(()) => "`client`, `admin`",
         NodeRequest::LocalHello { .. } => "whoever shows a ticket or a session of the local socket",
         NodeRequest::Renew { .. } => "a session of the local socket",
         NodeRequest::PoolAccess | NodeRequest::TcpTicket => "`client`, `admin`",

@@ -4,7 +4,7 @@
 //! answered with one [`Reply`] for each. A message that is too large travels in several frames, of
 //! which only the last is answered with replies.
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use mneme_host::clock;
@@ -131,8 +131,18 @@ impl Engine {
         let arrived = clock::now();
         // A node without a lease may never get the map.
         let is_fetching = is_fetching && self.moment().lease_live;
+        let bytes = |append: &Append<'_>| {
+            append
+                .entries
+                .iter()
+                .map(|entry| entry.len())
+                .sum::<usize>()
+        };
         let admitted = match table {
-            Some(table) => self.room_in_log(table).await,
+            Some(table) => {
+                self.room_in_log(table, appends.iter().map(bytes).sum())
+                    .await
+            }
             None => Ok(()),
         };
         let mut flush = None;
@@ -177,12 +187,12 @@ fn is_backup_of(role: &ShardRole, sender: &str) -> bool {
 }
 
 /// Returns the local copy for `append`, if `sender` is its primary in the append's epoch (I-3).
-fn backup_for<'t>(
-    table: Option<&'t Table>,
+fn backup_for(
+    table: Option<&Table>,
     is_fetching: bool,
     sender: &str,
     append: &Append<'_>,
-) -> Result<&'t MutableShard, Verdict> {
+) -> Result<Arc<MutableShard>, Verdict> {
     let shard = append.shard.0;
     let epoch = append.epoch;
     let local = table.and_then(|table| table.places.get(shard as usize));
@@ -204,7 +214,9 @@ fn backup_for<'t>(
         None => {
             let joiner = local.joiner.as_ref().and_then(|slot| slot.get());
             let copy = local.mutable.as_ref().or(joiner);
-            copy.map(|copy| &**copy).ok_or_else(no_backup)
+            copy.cloned()
+                .or_else(|| local.returning.as_ref()?.get()?.upgrade())
+                .ok_or_else(no_backup)
         }
     }
 }

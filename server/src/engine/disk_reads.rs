@@ -16,8 +16,11 @@ use tokio::time::timeout;
 use super::replies::Reply;
 use super::tenants::Tenant;
 use crate::clock::now_ms;
-use crate::limits::{DISK_READ_STALL, INLINE_BLOCKS_MAX, INLINE_PAUSE_MS};
+use crate::limits::{
+    Budget, DISK_READ_STALL, HOT_ROWS_BYTES_MAX, INLINE_BLOCKS_MAX, INLINE_PAUSE_MS,
+};
 use crate::metrics::disk::DiskMetrics;
+use crate::pools::Pools;
 
 /// The disk threads of a node, and what its shards on disk share.
 #[derive(Debug)]
@@ -33,20 +36,48 @@ pub(crate) struct DiskReads {
     inline_from_ms: Arc<AtomicU64>,
 }
 
+/// Shrinks the hot rows to these bytes when it is dropped.
+#[derive(Debug)]
+struct Loan(Arc<SharedDisk>, u64);
+
+impl Drop for Loan {
+    fn drop(&mut self) {
+        self.0.keep_hot_rows(self.1);
+    }
+}
+
 impl Default for DiskReads {
     fn default() -> Self {
+        Self::within(Budget::default())
+    }
+}
+
+impl DiskReads {
+    pub(super) fn within(budget: Budget) -> Self {
         let (due, work_due) = watch::channel(());
+        let shared = Arc::new(SharedDisk::new(move || due.send_replace(())));
+        shared.keep_hot_rows(budget.hot_rows());
         Self {
-            shared: Arc::new(SharedDisk::new(move || due.send_replace(()))),
+            shared,
             work_due,
             metrics: DiskMetrics::new(),
             threads: OnceLock::new(),
             inline_from_ms: Arc::default(),
         }
     }
-}
 
-impl DiskReads {
+    /// Lets hot rows use a pool's free memory too. A node that serves from disk may leave it all
+    /// unused.
+    pub(crate) fn borrow_from(&self, pools: &Pools, budget: Budget) {
+        let own = budget.hot_rows();
+        if let Some(pool) = pools.iter().find(|pool| pool.is_ordinary()) {
+            pool.lend(HOT_ROWS_BYTES_MAX - own, |lent| {
+                self.shared.keep_hot_rows(own + lent);
+                Loan(Arc::clone(&self.shared), own)
+            });
+        }
+    }
+
     /// Reads the rows into `reply`. Returns it with the bad blocks that [`RowReads::read`] found.
     ///
     /// # Errors

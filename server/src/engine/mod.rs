@@ -4,6 +4,7 @@
 //! buffers, and sends what the engine returns.
 
 pub(crate) mod backups;
+mod bulk;
 mod caches;
 mod disk_reads;
 mod pieces;
@@ -19,7 +20,8 @@ mod slots;
 pub(crate) mod tenants;
 
 use std::cell::RefCell;
-use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use mneme_memory::Slot;
@@ -36,7 +38,7 @@ use zerocopy::FromBytes;
 use crate::clock::{Lease, Moment, now_ms};
 use crate::disk_health::DiskHealth;
 use crate::gate::RequestScheduler;
-use crate::limits::{DISK_RESERVE_BYTES, OPENING_WAIT, ROOM_TRIES};
+use crate::limits::{Budget, DISK_RESERVE_BYTES, OPENING_WAIT, ROOM_TRIES};
 use crate::log::Log;
 use crate::metrics::Metrics;
 use crate::shard::session::{Outcome, Settled};
@@ -56,6 +58,15 @@ pub struct Scratch {
     pub(crate) local_keys: Vec<u64>,
     pub(crate) slots: Vec<Option<Slot>>,
     pub(crate) work: Work,
+}
+
+impl Scratch {
+    pub(crate) fn within(budget: Budget) -> Self {
+        Self {
+            replies: ReplyBuffers::within(budget).into(),
+            ..Self::default()
+        }
+    }
 }
 
 impl AsMut<Work> for Scratch {
@@ -99,15 +110,28 @@ pub struct Engine {
     pub(crate) eviction_due: Notify,
     /// What the node has found out about its disk.
     pub(crate) disk_health: watch::Sender<DiskHealth>,
+    pub(crate) budget: Budget,
+    bulk_pace: Mutex<bulk::BulkPace>,
+    /// The memory of all push sessions, and the last period in which old ones were expired.
+    session_bytes: Mutex<sessions::BytesByTenant>,
+    sessions_expired: AtomicU64,
 }
 
 impl Engine {
     /// Creates an engine with this lease and log, and no tables.
     #[must_use]
     pub fn under(lease: Lease, log: Arc<Log>) -> Self {
+        Self::within(Budget::default(), lease, log)
+    }
+
+    pub(crate) fn within(budget: Budget, lease: Lease, log: Arc<Log>) -> Self {
+        log.set_backlog_max(budget.log_backlog());
         Self {
             lease: Arc::new(lease),
             log: Some(log),
+            budget,
+            lanes: Lanes::within(budget),
+            disk_reads: disk_reads::DiskReads::within(budget),
             ..Self::default()
         }
     }
@@ -172,10 +196,10 @@ impl Engine {
         self.log.as_deref().filter(|_| is_logged)
     }
 
-    /// Waits until the write-ahead log accepts more entries of a table (back-pressure).
-    async fn room_in_log(&self, table: &Table) -> Result<(), Refusal> {
+    /// Waits until the write-ahead log accepts `bytes` more of a table (back-pressure).
+    async fn room_in_log(&self, table: &Table, bytes: usize) -> Result<(), Refusal> {
         match self.log_of(table) {
-            Some(log) => log.admit().await,
+            Some(log) => log.admit_bytes(bytes).await,
             None => Ok(()),
         }
     }
@@ -320,7 +344,7 @@ impl Engine {
         loop {
             let groups = view.groups.iter().map(|g| (g.shard.get(), g.keys.get()));
             let keys = keys_by_shard(groups, view.keys);
-            let may_insert = match self.room_in_log(table).await {
+            let may_insert = match self.room_in_log(table, reply.len()).await {
                 Ok(()) => {
                     self.admitted(table, || {
                         table.allowance.admit(table, PushMode::Assign, keys.clone())
@@ -394,7 +418,10 @@ impl Engine {
         scratch: &RefCell<Scratch>,
     ) -> Option<Vec<Bytes>> {
         self.lanes.until_room(table.id).await;
-        let settled = match self.room_in_log(table).await {
+        let settled = match self
+            .room_in_log(table, push::logged_bytes(table, view))
+            .await
+        {
             Ok(()) if retention::overfills(table, view) => {
                 Box::pin(self.push_part_by_part(sent, scheduler, table, view, scratch))
                     .await
@@ -479,7 +506,7 @@ impl Engine {
         table: &Table,
         shards: &[(ShardIndex, Epoch)],
     ) -> Result<Vec<SessionId>, Refusal> {
-        self.room_in_log(table).await?;
+        self.room_in_log(table, 0).await?;
         let moment = self.moment();
         moment.check_lease()?;
         table.check_mutable()?;
@@ -487,7 +514,7 @@ impl Engine {
             let mut core = table.mutable(shard.0, *epoch)?.core();
             core.check_session(*epoch, moment.now_ms)?;
         }
-        sessions::admit(table, shards.len())?;
+        self.admit_sessions(table, shards.len())?;
         let mut commit = Commit::default();
         let open = |(shard, epoch): &(ShardIndex, Epoch)| {
             commit.order(table.mutable(shard.0, *epoch)?, |core| {

@@ -388,7 +388,7 @@ fn read_group(
     Ok(read)
 }
 
-/// Sets the status of each key of a shard on disk, and notes the rows that are to be read.
+/// Sets the status of each key of a shard on disk, copies the hot rows, and notes the others.
 fn locate_on_disk(
     rules: &TableRules,
     disk: &Arc<DiskRows>,
@@ -404,10 +404,17 @@ fn locate_on_disk(
         let slot = disk.locate(locals.map_or(key.get(), |locals| locals[at]))?;
         part.statuses[at] = Status::Found as u8;
         found += 1;
-        Some((slot, part.offset + at * part.row_bytes))
+        Some((slot, at))
     });
-    let reads = part.on_disk.get_or_insert_default();
-    reads.add(disk, part.number, rows);
+    let cold = disk.read_hot(&Vec::from_iter(rows), part.rows);
+    if !cold.is_empty() {
+        let rows = cold
+            .into_iter()
+            .map(|(slot, at)| (slot, part.offset + at * part.row_bytes));
+        part.on_disk
+            .get_or_insert_default()
+            .add(disk, part.number, rows);
+    }
     let missing = part.keys.len() - found;
     BatchOutcome { found, missing }
 }

@@ -199,3 +199,12 @@ pub fn refusals_archive(refusals: &Vec<Refusal>) -> bytes::Bytes {
         codec::encode_bytes(refusals)
     }
 }
+
+/// About the bytes that a push adds to the log.
+pub(super) fn logged_bytes(table: &Table, view: &PushView<'_>) -> usize {
+    let row_bytes = match view.payload.is_empty() {
+        true => 0,
+        false => table.rules.row_bytes + table.rules.state_bytes,
+    };
+    view.keys.len() * (size_of::<u64>() + row_bytes)
+}

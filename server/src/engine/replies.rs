@@ -15,9 +15,7 @@ use mneme_host::sync::lock;
 use mneme_proto::refusal::Refusal;
 use tokio::sync::Notify;
 
-use crate::limits::{
-    REPLY_BYTES_MAX, REPLY_IDLE_BYTES_MAX, REPLY_OFFSET_BYTES, REPLY_UNIT_BYTES, REPLY_WAIT,
-};
+use crate::limits::{Budget, REPLY_BYTES_MAX, REPLY_OFFSET_BYTES, REPLY_UNIT_BYTES, REPLY_WAIT};
 
 /// A memory budget for replies in flight.
 #[derive(Debug)]
@@ -39,6 +37,7 @@ struct Waiting<'a>(&'a AtomicUsize);
 #[derive(Debug, Default)]
 pub struct ReplyBuffers {
     idle: Mutex<Idle>,
+    budget: Budget,
 }
 
 #[derive(Debug, Default)]
@@ -184,6 +183,13 @@ impl Drop for ReplyPermit {
 }
 
 impl ReplyBuffers {
+    pub(super) fn within(budget: Budget) -> Self {
+        Self {
+            budget,
+            ..Self::default()
+        }
+    }
+
     /// Returns a buffer of the reserved length, with arbitrary contents.
     #[must_use]
     pub fn take(self: &Arc<Self>, permit: ReplyPermit) -> Reply {
@@ -223,7 +229,7 @@ impl Drop for Reply {
         let buffer = std::mem::take(&mut self.buffer);
         let class = buffer.len() - REPLY_OFFSET_BYTES;
         let mut idle = lock(&self.home.idle);
-        if idle.bytes + class <= REPLY_IDLE_BYTES_MAX {
+        if idle.bytes + class <= self.home.budget.idle_replies() {
             idle.bytes += class;
             idle.by_size.entry(class).or_default().push(buffer);
         }

@@ -22,7 +22,8 @@ impl Engine {
         scratch: &RefCell<Scratch>,
     ) -> Result<(), Refusal> {
         self.lanes.until_room(table.id).await;
-        self.room_in_log(table).await?;
+        self.room_in_log(table, super::push::logged_bytes(table, view))
+            .await?;
         let settled = self
             .order_and_commit(Sent::Alone, None, table, view, scratch)
             .await?;

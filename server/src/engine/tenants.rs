@@ -23,7 +23,7 @@ use super::replies::Replies;
 use crate::contention::{Striped, lock};
 use crate::gate::Share;
 use crate::limits::{
-    DISK_THREADS_PER_TENANT, LOG_SHARED_BYTES, RATE_HOLD_MAX, REPLY_BYTES_MAX, TENANT_ACTIVE,
+    Budget, DISK_THREADS_PER_TENANT, LOG_SHARED_BYTES, RATE_HOLD_MAX, TENANT_ACTIVE,
     TENANT_REPORTS_APART,
 };
 use crate::metrics::TenantFigures;
@@ -40,6 +40,8 @@ pub(crate) struct Tenant {
     pub(crate) log: Arc<Replies>,
     /// Permits for disk threads, per tenant so that its pulls wait for no other tenant's (I-13).
     pub(crate) disk_threads: Arc<Semaphore>,
+    /// Permits for pages of scans, which are held until the page is sent.
+    pub(crate) scans: Arc<Semaphore>,
     /// Whether another tenant is active on the node.
     pub(crate) has_neighbours: AtomicBool,
     /// Rows and bytes that were admitted.
@@ -197,8 +199,8 @@ impl Rates {
 }
 
 impl Known {
-    /// Looks up or creates a tenant. The tenant `default` uses `replies` as its reply budget.
-    fn tenant(&mut self, name: &str, replies: &Arc<Replies>, now: Instant) -> Arc<Tenant> {
+    /// Looks up or creates a tenant. The tenant `default` uses the engine's reply budget.
+    fn tenant(&mut self, name: &str, engine: &Engine, now: Instant) -> Arc<Tenant> {
         if let Some(tenant) = self.tenants.get(name) {
             return Arc::clone(tenant);
         }
@@ -206,10 +208,11 @@ impl Known {
             name: name.into(),
             share: Arc::default(),
             replies: match name {
-                TENANT_DEFAULT => Arc::clone(replies),
+                TENANT_DEFAULT => Arc::clone(&engine.replies),
                 _ => Arc::default(),
             },
             log: Arc::default(),
+            scans: Arc::new(Semaphore::new(engine.budget.scans())),
             disk_threads: Arc::new(Semaphore::new(DISK_THREADS_PER_TENANT)),
             has_neighbours: AtomicBool::new(false),
             served: Default::default(),
@@ -224,7 +227,7 @@ impl Known {
 
     /// Divides the node's budgets among the active tenants. An inactive tenant has the share that
     /// it would get by becoming active, so its first request waits for nobody.
-    fn share_budgets(&self, now: Instant) {
+    fn share_budgets(&self, budget: Budget, now: Instant) {
         let weight = |tenant: &Tenant| tenant.share.weight.load(Ordering::Relaxed) as usize;
         let active_weight = |tenant: &Tenant| {
             let active_at = lock(&tenant.rates).active_at;
@@ -235,7 +238,7 @@ impl Known {
             let own = weight(tenant);
             let others = all - active_weight(tenant);
             let part = |bytes: usize| bytes * own / (own + others);
-            tenant.replies.set_limit(part(REPLY_BYTES_MAX));
+            tenant.replies.set_limit(part(budget.replies()));
             tenant.log.set_limit(part(LOG_SHARED_BYTES));
             tenant.has_neighbours.store(others > 0, Ordering::Relaxed);
         }
@@ -247,8 +250,8 @@ impl Engine {
     pub(crate) fn tenant(&self, name: &str) -> Arc<Tenant> {
         let mut known = lock(&self.tenants.known);
         let now = clock::now();
-        let tenant = known.tenant(name, &self.replies, now);
-        known.share_budgets(now);
+        let tenant = known.tenant(name, self, now);
+        known.share_budgets(self.budget, now);
         tenant
     }
 
@@ -272,7 +275,7 @@ impl Engine {
             let used = reports.filter(|(_, traffic)| *traffic != Traffic::default());
             known.traffic = used.collect();
             known.reported_at = Some(now);
-            known.share_budgets(now);
+            known.share_budgets(self.budget, now);
         }
         let applied = known.applied;
         let traffic = known.traffic.clone();
@@ -296,7 +299,7 @@ impl Engine {
         }
         known.applied = shares.revision;
         for share in &shares.tenants {
-            known.tenant(&share.name, &self.replies, now);
+            known.tenant(&share.name, self, now);
         }
         let by_name = shares.tenants.into_iter().map(|s| (s.name.clone(), s));
         known.shares = by_name.collect();
@@ -307,7 +310,7 @@ impl Engine {
         for (name, tenant) in &known.tenants {
             tenant.follow(known.shares.get(name), now);
         }
-        known.share_budgets(now);
+        known.share_budgets(self.budget, now);
         drop(known);
         for (count, spare_rows) in shares.spare_rows {
             if let Some(table) = self.tables.get(count.table) {

@@ -39,3 +39,9 @@ pub(crate) const STAGED_POLL: [Duration; 2] = [VERSIONS_INTERVAL, Duration::from
 
 /// The same before it reads files again, unless the replica sets have changed.
 pub(crate) const VERSIONS_RETRY: [Duration; 2] = [VERSIONS_INTERVAL, Duration::from_secs(86_400)];
+
+/// The log positions of all shards of a table whose digests a node keeps. They fit a control frame.
+pub(crate) const DIGEST_POINTS_MAX: usize = 1 << 16;
+
+/// A digest follows the pushes for this long after its request, plus twice the request's time.
+pub(crate) const DIGEST_KEPT_MS: u64 = 2000;

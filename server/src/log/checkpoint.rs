@@ -9,8 +9,8 @@
 use std::sync::{Mutex, MutexGuard};
 
 use crc32c::crc32c;
-use mneme_host::limit;
 use mneme_host::sync::lock;
+use mneme_host::{clock, limit};
 use mneme_memory::MutableWriter;
 use mneme_proto::ids::LogIndex;
 use mneme_proto::limits::FRAME_KEYS_MAX;
@@ -21,13 +21,14 @@ use super::disk::{Disk, DiskFile, Result};
 use super::journal::Journal;
 use super::primary::Primary;
 use super::{JournalId, LOG_VERSION, LogError};
-use crate::limits::{CHECKPOINT_PIECE_BYTES, CHECKPOINT_SYNC_BYTES};
+use crate::limits::{CHECKPOINT_PIECE_BYTES, CHECKPOINT_SYNC_BYTES, CHECKPOINT_SYNCS_MERGED};
 use crate::shard::copy::index_of_head;
 use crate::shard::entry::Body;
 use crate::shard::work::Work;
 use crate::shard::{Shard, Unfit};
 
 const SUFFIX: &str = ".checkpoint";
+/// The end of the name of a checkpoint that is being written.
 pub(super) const TEMPORARY: &str = "checkpoint.tmp";
 const MAGIC: [u8; 8] = *b"mnemeckp";
 
@@ -69,16 +70,18 @@ pub(super) type Between<'a> = dyn FnMut(u64) -> Result<()> + 'a;
 /// Replaces a journal's checkpoint: write, fsync, rename, fsync of the folder.
 pub(super) fn write(
     disk: &dyn Disk,
+    temporary: &str,
     journal: &Journal,
     shard: &Mutex<Primary>,
     between: &mut Between<'_>,
 ) -> Result<()> {
     let expected_bytes = journal.state().shard_bytes;
     disk.check_room(expected_bytes)?;
-    let written = copy(&*disk.create(TEMPORARY)?, journal, shard, between);
-    // A leftover temporary file is overwritten by the next checkpoint.
-    let (index, bytes) = written.inspect_err(|_| drop(disk.remove(TEMPORARY)))?;
-    disk.rename(TEMPORARY, &name(journal.id))?;
+
+    let written = copy(&*disk.create(temporary)?, journal, shard, between);
+    // A leftover temporary file is removed at the next start.
+    let (index, bytes) = written.inspect_err(|_| drop(disk.remove(temporary)))?;
+    disk.rename(temporary, &name(journal.id))?;
     disk.sync()?;
     journal.state().end_checkpoint(index, bytes);
     Ok(())
@@ -92,12 +95,19 @@ fn copy(
     between: &mut Between<'_>,
 ) -> Result<(LogIndex, u64)> {
     // Stop if the shard has left this journal: rows changed since then must not reach its
-    // checkpoint. Stop too if it has moved to another region, where rows have other slots.
+    // checkpoint. Stop too if it has moved to another region, where rows have other slots, or has
+    // begun a catch-up.
     let region = |shard: &Primary| shard.rows().header().generation;
     let first_region = region(&lock(shard));
+    let caught_up = journal.state().caught_up;
     let locked = || {
-        let shard = Some(lock(shard)).filter(|s| s.writes_to(journal) && region(s) == first_region);
-        shard.ok_or(LogError::Interrupted)
+        let shard = lock(shard);
+        let is_exact =
+            journal.state().caught_up == caught_up && caught_up <= journal.queue.durable();
+        let is_same = shard.writes_to(journal) && region(&shard) == first_region;
+        (is_exact && is_same && !shard.is_mixed())
+            .then_some(shard)
+            .ok_or(LogError::Interrupted)
     };
     let mut shard = locked()?;
     let mut head = Vec::new();
@@ -132,14 +142,19 @@ pub(super) fn write_copy<'a>(
         (limit!(CHECKPOINT_PIECE_BYTES) / row_bytes.max(1)).clamp(1, FRAME_KEYS_MAX.into());
     let mut offset = size_of::<Header>() as u64;
     let mut synced = 0;
+    let mut sync_due = clock::now();
     let mut cursor = (rows > 0).then_some(0);
     let mut rows = 0;
     loop {
         let length = (record.len() as u32).to_le_bytes();
         file.write(offset, &[&length, &record])?;
         offset += (length.len() + record.len()) as u64;
-        if offset - synced >= CHECKPOINT_SYNC_BYTES {
+        // Where syncs are slow, fewer are made, so that they do not take all the time.
+        let syncs_owed = (offset - synced) / CHECKPOINT_SYNC_BYTES;
+        let now = clock::now();
+        if syncs_owed > 0 && now >= sync_due || syncs_owed >= CHECKPOINT_SYNCS_MERGED {
             file.sync()?;
+            sync_due = clock::now() + clock::since(now);
             file.evict();
             synced = offset;
         }
@@ -205,6 +220,16 @@ pub(super) fn read(
     }
     file.evict();
     Ok(seen)
+}
+
+/// The index in the head of a journal's checkpoint.
+pub(super) fn index(disk: &dyn Disk, journal: JournalId) -> Result<LogIndex> {
+    let file = disk.expect(&name(journal))?;
+    let mut reader = Reader::new(&*file)?;
+    let mut head = Vec::new();
+    reader.header(journal)?;
+    reader.next(&mut head)?;
+    index_of_head(&head).map_err(|e| reader.damaged(e))
 }
 
 /// Checks every byte of a checkpoint on the disk, and returns the index of its head.
@@ -348,6 +373,7 @@ impl<'a> Reader<'a> {
 
     fn next(&mut self, record: &mut Vec<u8>) -> Result<()> {
         self.start = self.offset;
+        mneme_host::progress::note();
         let mut length = U32::ZERO;
         self.fill(length.as_mut_bytes())?;
         self.check_left(length.get() as usize)?;

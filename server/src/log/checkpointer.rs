@@ -1,25 +1,28 @@
-//! The checkpointer: writes the checkpoints that the schedule asks for, one at a time, and tells
+//! The checkpointer: writes the checkpoints that the schedule asks for, and tells
 //! the log writer how far the log may be truncated. It also deletes files, which can take longer
 //! than a push should wait.
 
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
 use mneme_host::{blocking, clock};
 
-use super::checkpoint::{self, Between};
+use super::checkpoint::{self, Between, TEMPORARY};
 use super::disk::Result;
 use super::journal::Journal;
 use super::schedule::{JournalUsage, Plan, Schedule};
 use super::segments::Cut;
-use super::{Log, LogError};
+use super::{Log, LogError, Position};
 use crate::clock::now_ms;
-use crate::limits::LOG_TICK;
+use crate::limits::{CHECKPOINT_COST_BYTES_MIN, LOG_TICK};
+use crate::parallel::map_on_threads;
 
 #[derive(Debug)]
 pub(super) struct Checkpointer {
     log: Arc<Log>,
     schedule: Schedule,
+    /// Held by the thread whose temporary file has the plain name.
+    plain_name: Mutex<()>,
 }
 
 impl Checkpointer {
@@ -27,6 +30,7 @@ impl Checkpointer {
         Self {
             log: Arc::clone(log),
             schedule: Schedule::new(budget_bytes),
+            plain_name: Mutex::new(()),
         }
     }
 
@@ -63,7 +67,8 @@ impl Checkpointer {
         for journal in &journals {
             let state = journal.state();
             let lacks_base = state.checkpointed < journal.base || state.is_rewrite_due;
-            let can_advance = lacks_base || !state.is_pinned_by_uncommitted();
+            let is_exact = state.caught_up <= log.queue.durable();
+            let can_advance = is_exact && (lacks_base || !state.is_pinned_by_uncommitted());
             usages.push(JournalUsage {
                 pin: state.pin,
                 shard_bytes: state.shard_bytes,
@@ -87,8 +92,15 @@ impl Checkpointer {
             kept_bytes: plan.kept_bytes,
             segment_bytes: plan.segment_bytes,
         };
-        log.queue
-            .announce(|state| (state.cut, state.limit) = (Some(cut), plan.limit));
+        log.queue.announce(|state| {
+            state.cut = Some(cut);
+            state.limit = match state.limit {
+                Position::MAX => plan.limit,
+                raised => raised.max(plan.limit),
+            };
+            // A push that was let through may have been refused for another reason.
+            state.promised = 0;
+        });
         log.queue.writer.ring();
         let due = plan.due.iter().map(|at| Arc::clone(&journals[*at]));
         let due = due.collect();
@@ -109,19 +121,39 @@ impl Checkpointer {
         let queue = &self.log.queue;
         let began = clock::now();
         let start = queue.state().end;
-        let mut written = 0;
-        let mut pace = |bytes| {
-            written += bytes;
-            let end = queue.state().end;
-            blocking::sleep(plan.pause(written, clock::since(began), start, end));
+        let written = AtomicU64::new(0);
+        let make_room = |bytes| {
+            queue.announce(|state| {
+                state.raise_limit(plan.room_from(bytes), plan.limit_max, now_ms())
+            })
+        };
+        let largest = due.iter().map(|journal| journal.state().shard_bytes).max();
+        let free = self.log.counters.free_bytes.load(Ordering::Relaxed);
+        let in_time = due.iter().take_while(|_| clock::since(began) < LOG_TICK);
+        let make = |journal: &Arc<Journal>| {
+            // Somebody waits for a first checkpoint, so it is not paced.
+            let is_paced = self.log.is_based(journal.id);
+            self.make(journal, &mut |bytes| {
+                make_room(bytes);
+                if is_paced {
+                    let written = written.fetch_add(bytes, Ordering::Relaxed) + bytes;
+                    let end = queue.state().end;
+                    blocking::sleep(plan.pause(written, clock::since(began), start, end));
+                } else {
+                    mneme_host::progress::note();
+                }
+                Ok(())
+            })?;
+            let bytes = journal.state().shard_bytes;
+            make_room(CHECKPOINT_COST_BYTES_MIN.saturating_sub(bytes));
             Ok(())
         };
-        let mut in_time = due.iter().take_while(|_| clock::since(began) < LOG_TICK);
-        // Somebody waits for a first checkpoint, so it is not paced.
-        in_time.try_for_each(|journal| match self.log.is_based(journal.id) {
-            true => self.make(journal, &mut pace),
-            false => self.make(journal, &mut |_| Ok(())),
-        })
+        map_on_threads(
+            plan.threads(start, largest.unwrap_or(0), free),
+            in_time,
+            make,
+        )
+        .map(drop)
     }
 
     /// Writes one checkpoint. Gives up without an error if the shard is dropped meanwhile.
@@ -135,7 +167,12 @@ impl Checkpointer {
             pieces.fetch_add(1, Ordering::Relaxed);
             between(bytes)
         };
-        match checkpoint::write(&*self.log.disk, journal, &shard, &mut between) {
+        let plain_name = self.plain_name.try_lock();
+        let temporary = match plain_name {
+            Ok(_) => TEMPORARY.to_owned(),
+            Err(_) => format!("{:016x}.{TEMPORARY}", journal.id.0),
+        };
+        match checkpoint::write(&*self.log.disk, &temporary, journal, &shard, &mut between) {
             Ok(()) => {
                 let made = &self.log.counters.checkpoints;
                 made.fetch_add(1, Ordering::Relaxed);

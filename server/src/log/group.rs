@@ -15,8 +15,9 @@ use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::JournalId;
+use crate::shard::copy::index_of_head;
 use crate::shard::entry::Entry;
-use crate::shard::record::PREFIX_BYTES;
+use crate::shard::record::{FormatError, PREFIX_BYTES};
 
 /// Groups begin at multiples of this.
 pub(super) const PAGE_BYTES: u64 = 4096;
@@ -45,13 +46,30 @@ pub(super) struct Header {
 struct RecordHead {
     journal: U64,
     index: U64,
+    /// The highest byte is the [`Kind`].
     rows: U64,
     entry_bytes: U64,
+}
+
+const KIND_SHIFT: u32 = 56;
+
+/// What a record holds. All kinds but the first belong to the catch-up of a removed copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// An entry, or nothing if the record begins a journal.
+    Entry,
+    /// The index of the last entry that the copy keeps, and the head of its primary's shard.
+    Begin,
+    /// An entry, or changed rows.
+    Change,
+    /// Nothing. The records since `Begin` count only if this one follows.
+    End,
 }
 
 /// A record within its group.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Record<'a> {
+    pub(super) kind: Kind,
     pub(super) journal: JournalId,
     pub(super) index: LogIndex,
     /// The number of rows that the shard needs memory for once this entry is applied.
@@ -62,22 +80,37 @@ pub(super) struct Record<'a> {
     pub(super) entry: &'a [u8],
 }
 
-/// Encodes a record. A record without an entry marks that a journal begins after `index`.
+impl<'a> Record<'a> {
+    /// The contents of a record of kind `Begin`.
+    pub(super) fn base_and_head(&self) -> Option<(LogIndex, &'a [u8])> {
+        let (base, head) = self.entry.split_first_chunk()?;
+        (self.kind == Kind::Begin).then_some((LogIndex(u64::from_le_bytes(*base)), head))
+    }
+
+    /// Checks the contents, and decodes them into `entry` if they are one.
+    pub(super) fn decode(&self, entry: &mut Entry) -> Result<(), FormatError> {
+        match self.base_and_head() {
+            Some((_, head)) => index_of_head(head).map(drop),
+            None => entry.decode(self.entry),
+        }
+    }
+}
+
+/// Encodes a record, whose contents `encode` appends.
 pub(super) fn record(
     journal: JournalId,
+    kind: Kind,
     index: LogIndex,
     rows: u64,
-    entry: Option<&Entry>,
+    encode: impl FnOnce(&mut Vec<u8>),
 ) -> Vec<u8> {
     let mut bytes = vec![0; size_of::<RecordHead>()];
-    if let Some(entry) = entry {
-        entry.encode(&mut bytes);
-    }
+    encode(&mut bytes);
     let (head_bytes, entry) = bytes.split_at_mut(size_of::<RecordHead>());
     let head = RecordHead {
         journal: journal.0.into(),
         index: index.0.into(),
-        rows: rows.into(),
+        rows: (rows | (kind as u64) << KIND_SHIFT).into(),
         entry_bytes: (entry.len() as u64).into(),
     };
     head_bytes.copy_from_slice(head.as_bytes());
@@ -116,7 +149,7 @@ impl Header {
         Self::parse_any(bytes).filter(|header| header.log == log)
     }
 
-    /// Like `parse`, but accepts any log's id. Use it only at the start of a segment, where no row
+    /// Like `parse`, but accepts any log's id. Use it only where a group must begin, so that no row
     /// can pose as a header.
     pub(super) fn parse_any(bytes: &[u8]) -> Option<Self> {
         let (header, _) = Self::read_from_prefix(bytes).ok()?;
@@ -134,10 +167,12 @@ impl Header {
             let (head, behind) = RecordHead::ref_from_prefix(left).ok()?;
             let (entry, rest) = behind.split_at_checked(head.entry_bytes.get().try_into().ok()?)?;
             crc = sum(crc, &left[..left.len() - rest.len()]);
+            let kinds = [Kind::Entry, Kind::Begin, Kind::Change, Kind::End];
             records.push(Record {
+                kind: *kinds.get((head.rows.get() >> KIND_SHIFT) as usize)?,
                 journal: JournalId(head.journal.get()),
                 index: LogIndex(head.index.get()),
-                rows: head.rows.get(),
+                rows: head.rows.get() % (1 << KIND_SHIFT),
                 offset: (end - behind.len()) as u64,
                 entry,
             });

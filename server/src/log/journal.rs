@@ -8,9 +8,11 @@ use mneme_host::sync::lock;
 use mneme_proto::ids::LogIndex;
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::group::Kind;
 use super::primary::Primary;
 use super::queue::Queue;
 use super::{Position, group};
+use crate::replica::CatchUp;
 use crate::shard::entry::Entry;
 
 /// A journal's id. It is random, so that records which a shard wrote before a reset, or before a
@@ -56,6 +58,9 @@ pub(super) struct State {
     pub(super) is_rewrite_due: bool,
     /// The approximate size that a new checkpoint would have.
     pub(super) shard_bytes: u64,
+    /// The end of the last catch-up's records, or the highest position while one is under way. No
+    /// checkpoint is written until the log is durable that far.
+    pub(super) caught_up: Position,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -85,13 +90,12 @@ impl Journal {
     /// bound on the shard's rows once it is applied.
     pub(super) fn append(&self, entry: &Entry, rows: u64) {
         let index = entry.index;
-        let record = group::record(self.id, index, rows, Some(entry));
-        let bytes = record.len() as u64;
-        // Hold the lock while appending: a thread that reads the queue's end and then the pin must
-        // find the record covered by one of them.
-        let mut state = self.state();
-        let end = self.queue.append(record);
-        let start = end - bytes;
+        let kind = match self.state().caught_up {
+            Position::MAX => Kind::Change,
+            _ => Kind::Entry,
+        };
+        let record = group::record(self.id, kind, index, rows, |out| entry.encode(out));
+        let (mut state, start, end) = self.enqueue(record);
         let kept = state.waiting.partition_point(|entry| entry.index < index);
         state.waiting.truncate(kept);
         state.waiting.push_back(Appended {
@@ -100,8 +104,40 @@ impl Journal {
             end,
             is_replicated: entry.committed.is_some(),
         });
+    }
+
+    /// Queues a step of a catch-up, which is at the entry `index`.
+    pub(super) fn catch_up(&self, step: CatchUp<'_>, index: LogIndex, rows: u64) {
+        let enqueue = |kind, encode: &dyn Fn(&mut Vec<u8>)| {
+            self.enqueue(group::record(self.id, kind, index, rows, encode))
+        };
+        match step {
+            CatchUp::Begin { base, head } => {
+                let contents = [&base.0.to_le_bytes(), head].concat();
+                let (mut state, ..) = enqueue(Kind::Begin, &|out| out.extend(&contents));
+                state.waiting.clear();
+                state.caught_up = Position::MAX;
+            }
+            CatchUp::Rows(piece) => drop(enqueue(Kind::Change, &|out| piece.encode(out))),
+            CatchUp::End => {
+                let (mut state, _, end) = enqueue(Kind::End, &|_| {});
+                state.caught_up = end;
+            }
+        }
+        self.queue.writer.ring();
+    }
+
+    /// Queues a record. Returns the locked state, and where the record starts and ends.
+    fn enqueue(&self, record: Vec<u8>) -> (MutexGuard<'_, State>, Position, Position) {
+        let bytes = record.len() as u64;
+        // Hold the lock while appending: a thread that reads the queue's end and then the pin must
+        // find the record covered by one of them.
+        let mut state = self.state();
+        let end = self.queue.append(record);
+        let start = end - bytes;
         state.pin.get_or_insert(start);
         state.next_pin.get_or_insert(start);
+        (state, start, end)
     }
 }
 
@@ -123,14 +159,16 @@ impl State {
         self.waiting.drain(..count);
     }
 
-    /// Records an entry that a recovery has found at `start` and left uncommitted.
-    pub(super) fn found_uncommitted(&mut self, index: LogIndex, start: Position) {
-        self.waiting.push_back(Appended {
+    /// Records the entries that a recovery has left uncommitted, with their positions.
+    pub(super) fn recovered(&mut self, uncommitted: impl Iterator<Item = (LogIndex, Position)>) {
+        let appended = |(index, start)| Appended {
             index,
             start,
             end: start,
             is_replicated: true,
-        });
+        };
+        self.waiting = uncommitted.map(appended).collect();
+        self.caught_up = 0;
     }
 
     /// Whether a checkpoint would free no log, because the oldest entry that the journal needs

@@ -19,6 +19,7 @@ mod checkpoint_scrub;
 mod checkpointer;
 mod disk;
 mod error;
+mod found;
 pub mod fuzz;
 mod group;
 mod journal;
@@ -26,6 +27,7 @@ mod manifest;
 mod primary;
 mod queue;
 mod recovery;
+mod runs;
 mod salvage;
 mod scan;
 mod schedule;
@@ -48,16 +50,18 @@ use rustc_hash::FxHashMap;
 use crate::limits::SEGMENT_BYTES_MIN;
 use checkpointer::Checkpointer;
 use disk::{Disk, Folder};
+use found::Found;
 use journal::Journal;
 use manifest::{Manifest, SegmentFile};
 use queue::Queue;
-use recovery::Found;
 use unclaimed::Unclaimed;
 use writer::Writer;
 
 pub use error::LogError;
 pub use journal::{JournalId, JournalRecord};
 pub use primary::{Flush, JournalStore, Primary};
+pub(crate) use recovery::Targets;
+pub(crate) use standalone::NO_JOURNAL;
 
 /// The version of manifest, segments and checkpoint files. Entries and copies have their own.
 pub const LOG_VERSION: u32 = 1;
@@ -208,10 +212,11 @@ impl Log {
         let is_own = |name: &String| {
             SegmentFile::id_in(name).is_some() || checkpoint::journal_in(name).is_some()
         };
-        if files.contains_key(checkpoint::TEMPORARY) {
-            // The checkpointer removes this leftover file before it writes a checkpoint.
-            queue.state().garbage.push(checkpoint::TEMPORARY.into());
-        }
+        // The checkpointer removes these leftover files before it writes a checkpoint.
+        let leftovers = files
+            .keys()
+            .filter(|name| name.ends_with(checkpoint::TEMPORARY));
+        queue.state().garbage.extend(leftovers.cloned());
         let unclaimed = Unclaimed {
             files: files.into_keys().filter(is_own).collect(),
             checkpoints: checkpointed.into_iter().collect(),
@@ -272,7 +277,8 @@ impl Log {
         journal.state().shard = Arc::downgrade(shard);
         lock(&self.journals).insert(id, Arc::clone(&journal));
         // This record tells a recovery that no earlier gap in the log concerns this journal.
-        self.queue.append(group::record(id, base, 0, None));
+        self.queue
+            .append(group::record(id, group::Kind::Entry, base, 0, |_| {}));
         primary.attach(&journal);
         self.queue.writer.ring();
         record
@@ -325,7 +331,24 @@ impl Log {
     /// # Errors
     /// [`Refusal::Unavailable`]: the disk is full, has failed, or stays behind.
     pub async fn admit(&self) -> Result<(), Refusal> {
-        self.queue.admit().await
+        self.admit_bytes(0).await
+    }
+
+    /// Like [`Log::admit`], for a request that adds about `bytes`.
+    pub(crate) async fn admit_bytes(&self, bytes: usize) -> Result<(), Refusal> {
+        self.queue.admit(bytes as u64).await
+    }
+
+    /// Whether the log takes two thirds of its room, which only a journal without checkpoints
+    /// causes.
+    pub(crate) fn is_filling_disk(&self) -> bool {
+        let free = self.counters.free_bytes.load(Ordering::Relaxed);
+        (1..self.counters.log_bytes.load(Ordering::Relaxed) / 2).contains(&free)
+    }
+
+    /// Sets the most bytes that may wait for the disk.
+    pub(crate) fn set_backlog_max(&self, bytes: u64) {
+        self.queue.backlog_bytes_max.store(bytes, Ordering::Relaxed);
     }
 
     /// Why pushes are refused, if they are.

@@ -9,7 +9,7 @@ use mneme_proto::ids::LogIndex;
 use super::journal::Journal;
 use super::queue::Queue;
 use super::{JournalId, LogError, Position};
-use crate::replica::{LogStore, Replica};
+use crate::replica::{CatchUp, LogStore, Replica};
 use crate::shard::Shard;
 use crate::shard::entry::Entry;
 
@@ -24,6 +24,11 @@ impl LogStore<MutableWriter> for JournalStore {
     fn append(&mut self, entry: &Entry, shard: &Shard<MutableWriter>) {
         let rows = shard.rows().len() + shard.rows_promised();
         self.0.append(entry, rows);
+    }
+
+    fn catch_up(&mut self, step: CatchUp<'_>, shard: &Shard<MutableWriter>) {
+        let rows = shard.rows().len() + shard.rows_promised();
+        self.0.catch_up(step, shard.last(), rows);
     }
 
     fn take_durable(&mut self) -> Option<LogIndex> {

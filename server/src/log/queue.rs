@@ -8,11 +8,17 @@ use std::sync::{Mutex, MutexGuard};
 use mneme_host::blocking::Wakeup;
 use mneme_host::sync::lock;
 use mneme_proto::refusal::Refusal;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::timeout;
 
+use super::group::PAGE_BYTES;
+use super::manifest::Manifest;
 use super::segments::Cut;
 use super::{LogError, Position};
-use crate::limits::{LOG_BACKLOG_BYTES_MAX, LOG_STALL};
+use crate::clock::now_ms;
+use crate::limits::{
+    LOG_BACKLOG_BYTES_MAX, LOG_ROOM_RESERVED_MS, LOG_SHARED_BYTES, LOG_STALL, SMALL_PUSH_BYTES,
+};
 
 /// A record that waits for the writer.
 #[derive(Debug)]
@@ -30,6 +36,14 @@ pub(super) struct State {
     pub(super) last_record_end: Position,
     /// The log position from which pushes wait until checkpoints have caught up.
     pub(super) limit: Position,
+    /// Where the log ends once the pushes that were let through the limit have added their entries,
+    /// and when the last of them passed.
+    pub(super) promised: Position,
+    promised_ms: u64,
+    /// The bytes that small pushes may add beyond the limit, so that they wait for no large ones.
+    small_bytes: u64,
+    /// Those who wait in [`Queue::segments_from`].
+    pub(super) asked_segments: Vec<(Position, oneshot::Sender<(Manifest, u64)>)>,
     /// The next truncation for the writer to carry out.
     pub(super) cut: Option<Cut>,
     /// Files for the checkpointer to remove.
@@ -47,13 +61,33 @@ pub(super) struct State {
 pub(super) struct Queue {
     state: Mutex<State>,
     durable: AtomicU64,
+    /// The most bytes that may wait for the writer.
+    pub(super) backlog_bytes_max: AtomicU64,
     /// Notifies tasks of a change in `state` or `durable`.
     changed: Notify,
+    /// Held by the first of the pushes that wait for room.
+    first: tokio::sync::Mutex<()>,
     pub(super) writer: Wakeup,
     pub(super) checkpointer: Wakeup,
 }
 
 impl State {
+    /// Lets pushes add `bytes` more, up to the position `most`.
+    pub(super) fn raise_limit(&mut self, bytes: u64, most: Position, now_ms: u64) {
+        // Repeated and refused pushes add less than they have announced.
+        if now_ms >= self.promised_ms + LOG_ROOM_RESERVED_MS {
+            self.promised = 0;
+        }
+        let raised = self.limit.saturating_add(bytes);
+        // Room that is saved up long before the limit would be missing when pushes wait.
+        if self.limit < self.end + LOG_BACKLOG_BYTES_MAX / 2 {
+            self.limit = self.limit.max(raised.min(most));
+        }
+        if self.limit < most {
+            self.small_bytes = (self.small_bytes + bytes / 2).min(LOG_SHARED_BYTES as u64 / 4);
+        }
+    }
+
     /// The reason why pushes are refused, if they are.
     pub(super) fn fault(&self) -> Option<String> {
         if let Some(error) = &self.failed {
@@ -77,7 +111,9 @@ impl Queue {
                 ..State::default()
             }),
             durable: end.into(),
+            backlog_bytes_max: LOG_BACKLOG_BYTES_MAX.into(),
             changed: Notify::new(),
+            first: Default::default(),
             writer: Wakeup::default(),
             checkpointer: Wakeup::default(),
         }
@@ -134,20 +170,58 @@ impl Queue {
         self.until(flushed).await
     }
 
-    /// Back-pressure: waits while the writer or the checkpointer is too far behind (I-12).
-    pub(super) async fn admit(&self) -> Result<(), Refusal> {
-        let check = || {
-            let state = self.state();
-            let limit = state.limit.min(self.durable() + LOG_BACKLOG_BYTES_MAX);
-            let room = (state.end < limit).then_some(Ok(()));
-            state.fault().map(Err).or(room)
+    /// Asks the writer for the segments from `position` on, and the number of their next group.
+    pub(super) async fn segments_from(
+        &self,
+        position: Position,
+    ) -> Result<(Manifest, u64), LogError> {
+        let (answer, answered) = oneshot::channel();
+        self.state().asked_segments.push((position, answer));
+        self.writer.ring();
+        tokio::select! {
+            segments = answered => segments.map_err(|_| LogError::Interrupted),
+            error = self.until(|| self.state().failed.clone()) => Err(error),
+        }
+    }
+
+    /// Back-pressure: waits while the writer or the checkpointer is too far behind (I-12). Requests
+    /// then pass in the order of their arrival, as checkpoints make room for their bytes.
+    pub(super) async fn admit(&self, bytes: u64) -> Result<(), Refusal> {
+        let check = |has_room: &(dyn Fn(&mut State) -> bool + Sync)| {
+            let mut state = self.state();
+            let keeps_up =
+                state.end < self.durable() + self.backlog_bytes_max.load(Ordering::Relaxed);
+            state
+                .fault()
+                .map(Err)
+                .or_else(|| (keeps_up && has_room(&mut state)).then_some(Ok(())))
         };
-        let mut admitted = check();
+        let mut admitted = check(&|state| {
+            state.end.max(state.promised) + bytes < state.limit && self.first.try_lock().is_ok()
+        });
         if admitted.is_none() {
             self.checkpointer.ring();
-            admitted = tokio::time::timeout(LOG_STALL, self.until(check))
-                .await
-                .ok();
+            let in_turn = |state: &mut State| {
+                let end = state.end.max(state.promised);
+                (end < state.limit)
+                    .then(|| (state.promised, state.promised_ms) = (end + bytes, now_ms()))
+                    .is_some()
+            };
+            let as_small = |state: &mut State| {
+                let left = state.small_bytes.checked_sub(bytes + PAGE_BYTES);
+                left.inspect(|left| state.small_bytes = *left).is_some()
+            };
+            let queued = async {
+                let _first = self.first.lock().await;
+                self.until(|| check(&in_turn)).await
+            };
+            admitted = tokio::select! {
+                biased;
+                passed = timeout(LOG_STALL, queued) => passed.ok(),
+                passed = self.until(|| check(&as_small)), if bytes <= SMALL_PUSH_BYTES => {
+                    Some(passed)
+                }
+            };
         }
         let behind = || Err("the node's disk does not keep up with the pushes".into());
         let admitted = admitted.unwrap_or_else(behind);

@@ -1,70 +1,69 @@
-//! Recovery of one shard from its *journal*: its checkpoint, then its log entries. It restores all
+//! Recovery of shards from their *journals*: the checkpoints, then the log entries. It restores all
 //! that was acknowledged, or fails naming file and record; never an older state (I-1).
 //!
 //! Recovery reserves its memory up front, so that no index has to grow, and takes no more than the
 //! shard had before. The rows of a full pool therefore fit again.
 
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use mneme_host::blocking::block_in_place;
 use mneme_host::sync::lock;
 use mneme_proto::ids::LogIndex;
-use rustc_hash::FxHashMap;
 
 use super::checkpoint;
 use super::disk::Result;
-use super::manifest::{Manifest, SegmentFile};
+use super::found::{Found, Reader, Stored};
+use super::journal::Journal;
 use super::primary::Primary;
-use super::scan::{Gap, Located, Scan};
+use super::runs::{Location, Runs};
+use super::scan::scan;
 use super::{JournalId, Log, LogError, Position};
+use crate::limits::CHECKPOINT_PIECE_BYTES;
 use crate::shard::Unfit;
+use crate::shard::entry::Body;
 use crate::shard::work::Work;
 
-/// The log as found at start. It is not truncated until every journal is recovered or discarded.
-#[derive(Debug)]
-pub(super) struct Found {
-    pub(super) segments: Vec<SegmentFile>,
-    /// The position of each segment's first byte.
-    pub(super) starts: Vec<Position>,
-    gap: Option<Gap>,
-    /// The records of the journals that are neither recovered nor discarded.
-    pub(super) records: Mutex<FxHashMap<JournalId, Arc<[Located]>>>,
+/// Journals, each with the new shard that it is read into.
+pub(crate) type Targets<'a> = Vec<(JournalId, &'a Arc<Mutex<Primary>>)>;
+
+/// A shard that has its checkpoint, and takes its records.
+struct Replay<'a> {
+    journal: Arc<Journal>,
+    shard: &'a Arc<Mutex<Primary>>,
+    /// The last entry that all rows of the checkpoint reflect, and the last that any of them does.
+    checkpointed: LogIndex,
+    seen: LogIndex,
+    removes_rows: bool,
+    /// The first record after the checkpoint.
+    first: Option<Location>,
+    uncommitted: VecDeque<(LogIndex, Location)>,
 }
 
-impl Found {
-    /// Assigns positions so that the scanned log ends at the write queue's first position.
-    pub(super) fn new(manifest: &Manifest, scan: &mut Scan) -> Self {
-        let sizes = manifest.segments.iter().map(|segment| segment.bytes);
-        let used = sizes.clone().take(scan.end.segment).sum::<u64>() + scan.end.offset;
-        let mut next = manifest.bytes_of_segments().saturating_sub(used);
-        let starts = sizes.map(|bytes| {
-            next += bytes;
-            next - bytes
-        });
-        Self {
-            segments: manifest.segments.clone(),
-            starts: starts.collect(),
-            gap: scan.gap.clone(),
-            records: Mutex::new(scan.records.drain().map(|(id, r)| (id, r.into())).collect()),
-        }
-    }
-
-    pub(super) fn records_of(&self, id: JournalId) -> Arc<[Located]> {
-        lock(&self.records).get(&id).cloned().unwrap_or_default()
-    }
-
-    /// Checks that `records` include all entries after `last`. A gap in the log has lost none of
-    /// them if the journal continues after the gap with consecutive indexes.
-    pub(super) fn check(&self, records: &[Located], last: u64) -> Result<()> {
-        let Some(gap) = &self.gap else {
-            return Ok(());
+impl Replay<'_> {
+    fn take(&mut self, stored: &Stored<'_>, work: &mut Work) -> Result<()> {
+        stored.decode(work)?;
+        let mut primary = lock(self.shard);
+        let core = primary.unlogged();
+        let taken = match stored.record.base_and_head() {
+            Some((base, head)) => core.skip_ahead(base, head),
+            None if work.entry.body == Body::Rows => core.take_changes(work),
+            None => {
+                self.uncommitted
+                    .push_back((work.entry.index, stored.location));
+                core.replay(work, self.seen)
+            }
         };
-        let goes_on = records.last().is_some_and(|last| last.location >= gap.end);
-        let needed = records.iter().filter(|record| record.index.0 > last);
-        match goes_on && needed.zip(last + 1..).all(|(r, next)| r.index.0 == next) {
-            true => Ok(()),
-            false => Err(gap.error.clone()),
-        }
+        self.first.get_or_insert(stored.location);
+        let committed = self
+            .uncommitted
+            .partition_point(|(index, _)| *index <= core.last());
+        self.uncommitted.drain(..committed);
+        taken.map_err(|unfit| match unfit {
+            Unfit::Room(refusal) => LogError::Memory(refusal),
+            other => stored.damaged(other),
+        })
     }
 }
 
@@ -78,9 +77,22 @@ impl Log {
     /// Bytes that the recovery of a journal goes through.
     #[must_use]
     pub fn bytes_to_recover(&self, id: JournalId) -> u64 {
-        let records = self.found.get().map(|found| found.records_of(id));
-        let logged: u64 = records.unwrap_or_default().iter().map(|r| r.bytes).sum();
+        let runs = self
+            .found
+            .get()
+            .map(|found| found.runs_of(id))
+            .unwrap_or_default();
+        let logged: u64 = runs
+            .after(runs.checkpointed)
+            .iter()
+            .map(|run| run.bytes)
+            .sum();
         logged + self.journal(id).map_or(0, |j| j.state().checkpoint_bytes)
+    }
+
+    /// The most bytes of the log that one call of [`Log::recover_all`] reads.
+    pub(crate) fn scanned_bytes(&self) -> u64 {
+        self.found.get().map_or(0, Found::bytes)
     }
 
     /// Recovers a journal's checkpoint and entries into a new shard, which then continues with that
@@ -95,25 +107,117 @@ impl Log {
         shard: &Arc<Mutex<Primary>>,
         progress: &AtomicU64,
     ) -> Result<()> {
-        let (Some(journal), Some(found)) = (self.journal(id), self.found.get()) else {
-            return Err(self.failure().unwrap_or(LogError::Interrupted));
+        self.recover_all(vec![(id, shard)], progress).remove(0)
+    }
+
+    /// Like [`Log::recover`] for many journals, which share their passes over the log.
+    pub(crate) fn recover_all(
+        &self,
+        targets: Targets<'_>,
+        progress: &AtomicU64,
+    ) -> Vec<Result<()>> {
+        let Some(found) = self.found.get() else {
+            return vec![Err(self.failure().unwrap_or(LogError::Interrupted)); targets.len()];
         };
+        self.replay(found, targets, progress, |at| {
+            at.map(|at| found.starts[at.segment] + at.offset)
+        })
+    }
+
+    /// Recovers journals that this process has written to, after their shards were dropped.
+    pub(crate) async fn recover_again(&self, targets: Targets<'_>) -> Result<Vec<Result<()>>> {
+        let pins = targets
+            .iter()
+            .filter_map(|(id, _)| self.journal(*id)?.state().pin);
+        let pin = pins.min().ok_or(LogError::Interrupted)?;
+        let (manifest, next_group) = self.queue.segments_from(pin).await?;
+        block_in_place(|| {
+            let found = Found::new(&manifest, &mut scan(self, &manifest, next_group)?);
+            Ok(self.replay(&found, targets, &AtomicU64::new(0), |_| Some(pin)))
+        })
+    }
+
+    /// `position` returns a log position that is not after the record at a location, if there is
+    /// one.
+    fn replay(
+        &self,
+        found: &Found,
+        targets: Targets<'_>,
+        progress: &AtomicU64,
+        position: impl Fn(Option<Location>) -> Option<Position>,
+    ) -> Vec<Result<()>> {
+        let mut readers = found.readers(targets, |id, shard, runs| {
+            let replay = self.read_checkpoint(id, shard, runs, progress)?;
+            found.check(runs, replay.checkpointed).map(|()| replay)
+        });
+        // Without removals, a checkpoint has no rows that never existed together.
+        let fuzzy = |replay: &Replay<'_>| match replay.removes_rows {
+            true => (replay.checkpointed, replay.seen),
+            false => Default::default(),
+        };
+        found.pass(&*self.disk, &mut readers, fuzzy, |replay, stored, work| {
+            stored.decode(work)?;
+            lock(replay.shard).unlogged().clear_for(work);
+            self.check_open()
+        });
+        let needed = |replay: &Replay<'_>| (replay.checkpointed, LogIndex(u64::MAX));
+        found.pass(&*self.disk, &mut readers, needed, |replay, stored, work| {
+            replay.take(stored, work)?;
+            let bytes = stored.record.entry.len() as u64;
+            // The check takes locks that all shards share, so few records make it.
+            match progress.fetch_add(bytes, Ordering::Relaxed) % CHECKPOINT_PIECE_BYTES <= bytes {
+                true => self.check_wanted(&replay.journal),
+                false => Ok(()),
+            }
+        });
+        let finish = |Reader { id, state, .. }| {
+            let replay: Replay<'_> = state?;
+            let mut primary = lock(replay.shard);
+            if primary.last() < replay.seen {
+                return Err(self.unfit(
+                    id,
+                    format!("it needs entry {}, which the log lacks", replay.seen),
+                ));
+            }
+            self.check_acknowledged(id, primary.held().index)?;
+            primary.reattach(&replay.journal);
+            lock(&found.records).remove(&id);
+            let mut state = replay.journal.state();
+            state.pin = position(replay.first);
+            state.checkpointed = replay.checkpointed;
+            state.recovered(
+                replay
+                    .uncommitted
+                    .iter()
+                    .filter_map(|(index, at)| Some((*index, position(Some(*at))?))),
+            );
+            state.shard = Arc::downgrade(replay.shard);
+            Ok(())
+        };
+        readers.into_iter().map(finish).collect()
+    }
+
+    fn read_checkpoint<'a>(
+        &self,
+        id: JournalId,
+        shard: &'a Arc<Mutex<Primary>>,
+        runs: &Runs,
+        progress: &AtomicU64,
+    ) -> Result<Replay<'a>> {
+        let journal = self.journal(id).ok_or(LogError::Interrupted)?;
         let mut between = |bytes| {
             progress.fetch_add(bytes, Ordering::Relaxed);
             self.check_wanted(&journal)
         };
-        let records = found.records_of(id);
         let least = journal.state().checkpointed.max(journal.base);
-        let mut primary = lock(shard);
-        let name = checkpoint::name(id);
-        let after = |index: LogIndex| records.partition_point(|record| record.index <= index);
         let rows_after = |index| {
-            records[after(index)..]
+            runs.after(index)
                 .iter()
-                .fold(0, |most, r| r.rows.max(most))
+                .fold(0, |most, run| run.rows.max(most))
         };
+        let mut primary = lock(shard);
         let core = primary.unlogged();
-        let seen = match self.disk.open(&name)? {
+        let seen = match self.disk.open(&checkpoint::name(id))? {
             Some(file) => checkpoint::read(&*file, id, core, rows_after, &mut between)?,
             None => {
                 core.reserve(rows_after(core.last()))
@@ -121,41 +225,24 @@ impl Log {
                 core.last()
             }
         };
-        let unfit = |why| Err(LogError::damaged(&self.disk.path().join(&name), 0, why));
         let checkpointed = core.last();
         if checkpointed < least {
-            return unfit(format!("the checkpoint of entry {least} is missing"));
+            return Err(self.unfit(id, format!("the checkpoint of entry {least} is missing")));
         }
-        found.check(&records, checkpointed.0)?;
-        let (held, needed) = records.split_at(after(checkpointed));
-        between(held.iter().map(|record| record.bytes).sum())?;
-        let fuzzy = &records[held.len()..after(seen)];
-        self.each_entry(
-            found,
-            fuzzy,
-            |_| between(0),
-            |work| {
-                core.clear_for(work);
-                Ok(())
-            },
-        )?;
-        self.each_entry(found, needed, between, |work| core.replay(work, seen))?;
-        if primary.last() < seen {
-            return unfit(format!("it needs entry {seen}, which the log lacks"));
-        }
-        self.check_acknowledged(id, primary.held().index)?;
-        primary.reattach(&journal);
-        lock(&found.records).remove(&id);
-        let position =
-            |record: &Located| found.starts[record.location.segment] + record.location.offset;
-        let mut state = journal.state();
-        state.pin = needed.first().map(position);
-        state.checkpointed = checkpointed;
-        for record in &records[after(primary.last())..] {
-            state.found_uncommitted(record.index, position(record));
-        }
-        state.shard = Arc::downgrade(shard);
-        Ok(())
+        Ok(Replay {
+            journal,
+            shard,
+            checkpointed,
+            seen,
+            removes_rows: runs.after(checkpointed).iter().any(|run| run.removes_rows),
+            first: None,
+            uncommitted: VecDeque::new(),
+        })
+    }
+
+    /// The error of a checkpoint that does not fit the log.
+    pub(super) fn unfit(&self, id: JournalId, why: String) -> LogError {
+        LogError::damaged(&self.disk.path().join(checkpoint::name(id)), 0, why)
     }
 
     /// Checks that a journal that ends at `last` has all entries that were acknowledged.
@@ -169,31 +256,5 @@ impl Log {
              and entry {acknowledged} was acknowledged"
         );
         Err(LogError::invalid(self.disk.path(), why))
-    }
-
-    /// Reads the entries of `records`, and hands each to `take`.
-    fn each_entry(
-        &self,
-        found: &Found,
-        records: &[Located],
-        between: impl Fn(u64) -> Result<()>,
-        mut take: impl FnMut(&mut Work) -> std::result::Result<(), Unfit>,
-    ) -> Result<()> {
-        let mut work = Work::default();
-        let mut bytes = Vec::new();
-        for records in records.chunk_by(|a, b| a.location.segment == b.location.segment) {
-            let segment = found.segments[records[0].location.segment];
-            let file = self.disk.expect(&segment.name())?;
-            for record in records {
-                let damaged = |why| LogError::damaged(file.path(), record.location.offset, why);
-                record.read(&*file, &mut bytes, &mut work)?;
-                take(&mut work).map_err(|unfit| match unfit {
-                    Unfit::Room(refusal) => LogError::Memory(refusal),
-                    other => damaged(other.to_string()),
-                })?;
-                between(record.bytes)?;
-            }
-        }
-        Ok(())
     }
 }

@@ -12,10 +12,14 @@ use mneme_proto::ids::LogIndex;
 
 use super::checkpoint::{self, Readable};
 use super::disk::{Folder, Result};
-use super::recovery::Found;
-use super::scan::{Located, scan};
+use super::found::{Found, Reader};
+use super::group::Kind;
+use super::runs::Runs;
+use super::scan::scan;
 use super::{JournalId, JournalRecord, Log, LogError, Primary};
+use crate::parallel::parallel_map;
 use crate::shard::Unfit;
+use crate::shard::entry::Body;
 use crate::shard::work::Work;
 
 /// A salvaged shard's log index jumps ahead by this much. If old files of the shard are put back
@@ -23,7 +27,18 @@ use crate::shard::work::Work;
 /// they have entries that were never reported.
 const ENTRIES_SKIPPED: u64 = 1 << 32;
 
-type Take<'a> = dyn FnMut(&mut Work) -> Result<()> + 'a;
+/// A journal with its last acknowledged entry, and the new shard that takes its rows, if any.
+pub(crate) type Source<'a> = (JournalId, (LogIndex, Option<&'a Mutex<Primary>>));
+
+/// A journal whose intact parts are being read.
+struct Salvage<'a> {
+    shard: Option<&'a Mutex<Primary>>,
+    /// The last entry that all rows of the checkpoint reflect.
+    index: LogIndex,
+    /// The number of later entries that were read.
+    intact: u64,
+    losses: Losses,
+}
 
 /// The entries and rows that a shard's damaged journal has lost.
 #[derive(Debug, Default)]
@@ -50,43 +65,20 @@ pub(crate) struct LogCheck {
 impl Log {
     /// Whether an unrecovered journal has any log record or a checkpoint file to salvage.
     pub(crate) fn has_remains(&self, id: JournalId) -> bool {
-        let logged = self.found.get().map(|found| found.records_of(id).len());
+        let logged = self.found.get().map(|found| found.runs_of(id).all.len());
         logged > Some(0) || matches!(self.disk.open(&checkpoint::name(id)), Ok(Some(_)))
     }
 
-    /// Puts all readable rows of a journal into a shard that has not had any entry yet. If `id` is
-    /// `None`, the shard stays empty. `acknowledged` is the last entry that the catalogue knows of.
-    /// No file is changed, so the shard needs a new journal afterwards.
+    /// Puts all readable rows of some journals into their shards. No file is changed, so the shards
+    /// need new journals afterwards.
     ///
     /// # Errors
     /// [`LogError::Memory`] if the rows do not fit; [`LogError::File`] if a file cannot be opened.
-    pub(crate) fn salvage(
-        &self,
-        id: Option<JournalId>,
-        acknowledged: LogIndex,
-        shard: &Mutex<Primary>,
-    ) -> Result<Losses> {
+    pub(crate) fn salvage(&self, sources: Vec<Source<'_>>) -> Result<Vec<Losses>> {
         let Some(found) = self.found.get() else {
             return Err(self.failure().unwrap_or(LogError::Interrupted));
         };
-        let mut primary = lock(shard);
-        let core = primary.unlogged();
-        let mut take = |work: &mut Work| match core.take_effects(work) {
-            _ if self.is_closed() => Err(LogError::Interrupted),
-            Ok(()) => Ok(()),
-            Err(Unfit::Room(refusal)) => Err(LogError::Memory(refusal)),
-            Err(other) => Err(LogError::invalid(self.disk.path(), other)),
-        };
-        let losses = match id {
-            Some(id) => self.read_intact(found, id, acknowledged, Some(&mut take))?,
-            None => Losses {
-                checkpoint: true,
-                last: acknowledged,
-                ..Losses::default()
-            },
-        };
-        core.skip_to(LogIndex(losses.last.0 + ENTRIES_SKIPPED));
-        Ok(losses)
+        self.read_intact(found, sources)
     }
 
     /// Checks the log in `folder` against the journals that the data directory records, and their
@@ -101,97 +93,135 @@ impl Log {
     ) -> Result<LogCheck> {
         let (log, opened) = Self::read(Arc::new(Folder::read_only(folder)?), journals)?;
         log.set_acknowledged(acknowledged.into_iter().collect());
-        let mut scanned = scan(&*log.disk, &opened.manifest, || true)?;
+        let mut scanned = scan(&log, &opened.manifest, u64::MAX)?;
         let found = Found::new(&opened.manifest, &mut scanned);
-        let mut check = LogCheck {
+        let source = |j: &JournalRecord| (j.id, (j.base.max(log.acknowledged(j.id)), None));
+        let losses = log.read_intact(&found, journals.iter().map(source).collect())?;
+        let damaged = journals
+            .iter()
+            .zip(losses)
+            .filter_map(|(j, losses)| Some((j.id, losses.damage?)));
+        Ok(LogCheck {
             manifest: opened.manifest_fault,
-            damaged: Vec::new(),
-        };
-        for journal in journals {
-            let last = journal.base.max(log.acknowledged(journal.id));
-            let losses = log.read_intact(&found, journal.id, last, None)?;
-            check
-                .damaged
-                .extend(losses.damage.map(|damage| (journal.id, damage)));
-        }
-        Ok(check)
+            damaged: damaged.collect(),
+        })
     }
 
-    /// Hands all intact rows of a journal to `take`, older ones first.
-    fn read_intact(
+    /// Gives each shard all intact rows of its journal, older ones first.
+    fn read_intact(&self, found: &Found, sources: Vec<Source<'_>>) -> Result<Vec<Losses>> {
+        let mut readers = found.readers(sources, |id, (acknowledged, shard), runs| {
+            let (index, losses) = self.assess(found, id, runs, acknowledged)?;
+            Ok(Salvage {
+                shard,
+                index,
+                intact: 0,
+                losses,
+            })
+        });
+        // The entries that a damaged checkpoint has replaced may still hold some of its lost rows.
+        let older = |salvage: &Salvage<'_>| match salvage.losses.checkpoint {
+            true => (LogIndex(0), salvage.index),
+            false => Default::default(),
+        };
+        found.pass(
+            &*self.disk,
+            &mut readers,
+            older,
+            |salvage, stored, work| match stored.decode(work) {
+                Ok(()) if stored.record.kind != Kind::Begin => self.keep(salvage, work),
+                _ => Ok(()),
+            },
+        );
+        parallel_map(&readers, |reader| {
+            let salvage = reader.state.as_ref().map_err(Clone::clone)?;
+            let read = |_| self.read_pieces(reader.id, &mut |work| self.keep(salvage, work));
+            salvage.shard.map(read).transpose()
+        })?;
+        let newer = |salvage: &Salvage<'_>| (salvage.index, LogIndex(u64::MAX));
+        found.pass(&*self.disk, &mut readers, newer, |salvage, stored, work| {
+            match (stored.decode(work), stored.record.base_and_head()) {
+                (Err(error), _) => _ = salvage.losses.damage.get_or_insert(error),
+                (Ok(()), Some((base, _))) => salvage.intact += stored.record.index.0 - base.0,
+                (Ok(()), None) => {
+                    salvage.intact += u64::from(work.entry.body != Body::Rows);
+                    self.keep(salvage, work)?;
+                }
+            }
+            Ok(())
+        });
+        let finish = |reader: Reader<Salvage<'_>>| {
+            let Salvage {
+                shard,
+                index,
+                intact,
+                mut losses,
+            } = reader.state?;
+            let missing = (losses.last.0 - index.0).saturating_sub(intact);
+            if missing > 0 && losses.damage.is_none() {
+                let why = format!("the log lacks {missing} acknowledged entries of the shard");
+                losses.damage = Some(LogError::invalid(self.disk.path(), why));
+            }
+            losses.entries = (missing < ENTRIES_SKIPPED).then_some(missing);
+            if let Some(shard) = shard {
+                lock(shard)
+                    .unlogged()
+                    .skip_to(LogIndex(losses.last.0 + ENTRIES_SKIPPED));
+            }
+            Ok(losses)
+        };
+        readers.into_iter().map(finish).collect()
+    }
+
+    /// Returns the index of a journal's checkpoint, and the losses that show without its records.
+    fn assess(
         &self,
         found: &Found,
         id: JournalId,
+        runs: &Runs,
         acknowledged: LogIndex,
-        mut take: Option<&mut Take<'_>>,
-    ) -> Result<Losses> {
-        let name = checkpoint::name(id);
-        let file = self.disk.open(&name)?;
-        let read = |take: &mut Take<'_>| match &file {
-            Some(file) => checkpoint::read_intact(&**file, id, take),
-            None => Ok(Readable::default()),
-        };
+    ) -> Result<(LogIndex, Losses)> {
         let Readable {
             index,
             seen,
             damage,
-        } = read(&mut |_| Ok(()))?;
-        let least = self.journal(id).map(|j| j.state().checkpointed.max(j.base));
-        let least = least.unwrap_or_default();
-        let absent = |why| LogError::damaged(&self.disk.path().join(&name), 0, why);
-        let is_old = || absent(format!("the checkpoint of entry {least} is missing"));
+        } = self.read_pieces(id, &mut |_| Ok(()))?;
+        let least = self
+            .journal(id)
+            .map(|j| j.state().checkpointed.max(j.base))
+            .unwrap_or_default();
+        let is_old = || self.unfit(id, format!("the checkpoint of entry {least} is missing"));
         let damage = damage.or_else(|| (index < least).then(is_old));
-        let all = found.records_of(id);
-        let (older, newer) = all.split_at(all.partition_point(|record| record.index <= index));
-        let checkpoint = damage.is_some();
-        if let Some(take) = &mut take {
-            // If the checkpoint is damaged, the older entries that it replaced may still hold some
-            // of its lost rows.
-            self.intact_entries(found, if checkpoint { older } else { &[] }, take)?;
-            read(take)?;
-        }
-        let (intact, first) = match take {
-            Some(take) => self.intact_entries(found, newer, take)?,
-            None => self.intact_entries(found, newer, &mut |_| Ok(()))?,
+        let losses = Losses {
+            entries: None,
+            checkpoint: damage.is_some(),
+            last: [index, seen, least, acknowledged]
+                .into_iter()
+                .fold(runs.last(), LogIndex::max),
+            damage: damage.or(found.check(runs, index).err()),
         };
-        let logged = newer.last().map_or(index, |record| record.index);
-        let last = logged.max(seen).max(least).max(acknowledged);
-        let missing = last.0 - index.0 - intact;
-        let lacks = || {
-            let why = format!("the log lacks {missing} acknowledged entries of the shard");
-            LogError::invalid(self.disk.path(), why)
-        };
-        let damage = damage.or(found.check(&all, index.0).err()).or(first);
-        Ok(Losses {
-            entries: (missing < ENTRIES_SKIPPED).then_some(missing),
-            damage: damage.or_else(|| (missing > 0).then(lacks)),
-            checkpoint,
-            last,
-        })
+        Ok((index, losses))
     }
 
-    /// Passes the readable entries of `records` to `take`. Returns their number, and the error of
-    /// the first unreadable entry.
-    fn intact_entries(
+    fn read_pieces(
         &self,
-        found: &Found,
-        records: &[Located],
-        take: &mut Take<'_>,
-    ) -> Result<(u64, Option<LogError>)> {
-        let mut work = Work::default();
-        let mut bytes = Vec::new();
-        let mut intact = 0;
-        let mut damage = None;
-        for records in records.chunk_by(|a, b| a.location.segment == b.location.segment) {
-            let segment = found.segments[records[0].location.segment];
-            let file = self.disk.expect(&segment.name())?;
-            for record in records.iter().filter(|record| record.bytes > 0) {
-                match record.read(&*file, &mut bytes, &mut work) {
-                    Ok(()) => intact += take(&mut work).map(|()| 1)?,
-                    Err(error) => damage = damage.or(Some(error)),
-                }
-            }
+        id: JournalId,
+        take: &mut dyn FnMut(&mut Work) -> Result<()>,
+    ) -> Result<Readable> {
+        match self.disk.open(&checkpoint::name(id))? {
+            Some(file) => checkpoint::read_intact(&*file, id, take),
+            None => Ok(Readable::default()),
         }
-        Ok((intact, damage))
+    }
+
+    /// Stores the rows of `work.entry`.
+    fn keep(&self, salvage: &Salvage<'_>, work: &mut Work) -> Result<()> {
+        match salvage
+            .shard
+            .map(|shard| lock(shard).unlogged().take_effects(work))
+        {
+            None | Some(Ok(())) => self.check_open(),
+            Some(Err(Unfit::Room(refusal))) => Err(LogError::Memory(refusal)),
+            Some(Err(other)) => Err(LogError::invalid(self.disk.path(), other)),
+        }
     }
 }

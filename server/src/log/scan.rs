@@ -1,46 +1,42 @@
 //! Scans the log at start-up to find where it ends, where the entries of each shard's journal are,
 //! and whether durable groups (the records of one fsync) are missing. It changes no file.
 
-use mneme_proto::ids::LogIndex;
 use rustc_hash::FxHashMap;
 
 use super::disk::{Disk, DiskFile, Result};
 use super::group::{HEADER_BYTES, Header, PAGE_BYTES, RESTART_STEP, Record, span};
 use super::manifest::Manifest;
-use super::{JournalId, LogError};
+use super::runs::{Location, Runs};
+use super::{JournalId, Log, LogError, checkpoint};
+use crate::limits::REPLAY_BYTES;
 use crate::shard::entry::Entry;
-use crate::shard::work::Work;
 
-/// The location of a byte in the log's files.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Location {
-    /// Index into the manifest's segments.
-    pub(super) segment: usize,
-    pub(super) offset: u64,
-}
-
-/// The location of an entry.
+/// Intact groups that follow each other in one segment. A replay reads them at once.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Located {
-    pub(super) index: LogIndex,
-    pub(super) rows: u64,
-    pub(super) location: Location,
-    /// The entry's size. It is 0 for the record that begins a journal.
-    pub(super) bytes: u64,
+pub(super) struct Extent {
+    pub(super) start: Location,
+    pub(super) end: Location,
 }
 
-impl Located {
-    /// Reads the entry from its segment into `work.entry`.
-    pub(super) fn read(
-        &self,
-        file: &dyn DiskFile,
-        bytes: &mut Vec<u8>,
-        work: &mut Work,
-    ) -> Result<()> {
-        bytes.resize(self.bytes as usize, 0);
-        file.read(self.location.offset, bytes)?;
-        let decoded = work.entry.decode(bytes);
-        decoded.map_err(|error| LogError::damaged(file.path(), self.location.offset, error))
+/// Reads a segment from front to back, a part at a time.
+struct Window<'a> {
+    file: &'a dyn DiskFile,
+    file_bytes: u64,
+    offset: u64,
+    buffer: &'a mut Vec<u8>,
+}
+
+impl Window<'_> {
+    /// Returns `bytes` from `offset` on, or fewer at the end of the file.
+    fn get(&mut self, offset: u64, bytes: u64) -> Result<&[u8]> {
+        let end = self.file_bytes.min(offset + bytes);
+        if offset < self.offset || end > self.offset + self.buffer.len() as u64 {
+            let ahead = bytes.max(REPLAY_BYTES).min(self.file_bytes - offset);
+            self.buffer.resize(ahead as usize, 0);
+            self.file.read(offset, self.buffer)?;
+            self.offset = offset;
+        }
+        Ok(&self.buffer[(offset - self.offset) as usize..(end - self.offset) as usize])
     }
 }
 
@@ -55,8 +51,8 @@ pub(super) struct Gap {
 /// The records and gaps that were found by reading the log's segments.
 #[derive(Debug, Default)]
 pub(super) struct Scan {
-    /// The records of each journal, in their order.
-    pub(super) records: FxHashMap<JournalId, Vec<Located>>,
+    pub(super) records: FxHashMap<JournalId, Runs>,
+    pub(super) extents: Vec<Extent>,
     /// The last gap.
     pub(super) gap: Option<Gap>,
     /// Whether that gap is at the log's end, so that no journal can be recovered.
@@ -64,7 +60,7 @@ pub(super) struct Scan {
     /// Where the next group goes, and its number.
     pub(super) end: Location,
     pub(super) next_group: u64,
-    /// The location and span of the last group, which may exist only in the page cache.
+    /// The location and span of the last group, if it may exist only in the page cache.
     pub(super) tail: Option<(Location, u64)>,
     /// The number of each segment's first group.
     pub(super) first_groups: Vec<u64>,
@@ -76,6 +72,7 @@ struct Scanner<'a> {
     disk: &'a dyn Disk,
     manifest: &'a Manifest,
     scan: Scan,
+    last_group: u64,
     /// Whether the groups so far end with an end mark, so that any later group is in another
     /// segment.
     marked: bool,
@@ -83,14 +80,11 @@ struct Scanner<'a> {
     short: Option<LogError>,
 }
 
-/// Reads all segments. It calls `goes_on` before each segment, and stops if that returns false.
-pub(super) fn scan(
-    disk: &dyn Disk,
-    manifest: &Manifest,
-    goes_on: impl Fn() -> bool,
-) -> Result<Scan> {
+/// Reads all segments up to the group `last_group`, beyond which the writer may be at work.
+pub(super) fn scan(log: &Log, manifest: &Manifest, last_group: u64) -> Result<Scan> {
     let mut scanner = Scanner {
-        disk,
+        disk: &*log.disk,
+        last_group,
         manifest,
         scan: Scan {
             next_group: manifest.first_group,
@@ -101,9 +95,7 @@ pub(super) fn scan(
     };
     let mut buffer = Vec::new();
     for segment in 0..manifest.segments.len() {
-        if !goes_on() {
-            return Err(LogError::Interrupted);
-        }
+        log.check_open()?;
         scanner.read(segment, &mut buffer)?;
     }
     let mut scan = scanner.scan;
@@ -128,9 +120,14 @@ impl Scanner<'_> {
             let mut first = [0; HEADER_BYTES];
             file.read(0, &mut first[..HEADER_BYTES.min(bytes as usize)])?;
             if is_near || self.header(&first).is_some() {
-                buffer.resize(bytes as usize, 0);
-                file.read(0, buffer)?;
-                self.walk(segment, buffer);
+                buffer.clear();
+                let window = Window {
+                    file: &*file,
+                    file_bytes: bytes,
+                    offset: 0,
+                    buffer,
+                };
+                self.walk(segment, window)?;
             }
         }
         if bytes < listed.bytes {
@@ -151,30 +148,32 @@ impl Scanner<'_> {
     /// Parses a header, ignoring leftovers from the segment's previous use.
     fn header(&self, bytes: &[u8]) -> Option<Header> {
         let header = Header::parse(self.manifest.log, bytes)?;
-        (header.number.get() >= self.scan.next_group).then_some(header)
+        let expected = self.scan.next_group..=self.last_group;
+        expected.contains(&header.number.get()).then_some(header)
     }
 
-    fn walk(&mut self, segment: usize, bytes: &[u8]) {
-        let from = |offset: u64| bytes.get(offset as usize..).unwrap_or_default();
+    fn walk(&mut self, segment: usize, mut window: Window<'_>) -> Result<()> {
         let mut offset = 0;
-        while !from(offset).is_empty() {
+        while offset < window.file_bytes {
             let here = Location { segment, offset };
             offset += PAGE_BYTES;
-            let Some(header) = self.header(from(here.offset)) else {
+            let Some(header) = self.header(window.get(here.offset, PAGE_BYTES)?) else {
                 continue;
             };
             self.reach(here, &header);
-            let Some(records) = header.records(from(here.offset)).filter(|_| !self.marked) else {
+            let span = span(header.bytes.get().min(window.file_bytes));
+            let bytes = window.get(here.offset, span + PAGE_BYTES)?;
+            let Some(records) = header.records(bytes).filter(|_| !self.marked) else {
                 continue;
             };
-            let behind = here.offset + span(header.bytes.get());
-            let next = self.header(from(behind));
+            let next = self.header(bytes.get(span as usize..).unwrap_or_default());
             let was_durable = next.is_some_and(|next| next.number > header.number);
             if was_durable || records.iter().all(is_whole) {
-                self.take(here, behind, &records);
-                offset = behind;
+                offset = here.offset + span;
+                self.take(here, offset, &records);
             }
         }
+        Ok(())
     }
 
     /// Records that the log extends at least to this header.
@@ -194,26 +193,32 @@ impl Scanner<'_> {
         self.scan.end = here;
         self.scan.next_group = header.number.get();
         self.marked = header.bytes == 0;
+        // An end mark is written only after the fsync of the group before it.
+        self.scan.tail.take_if(|_| self.marked);
     }
 
     fn take(&mut self, group: Location, behind: u64, records: &[Record<'_>]) {
+        let gap = self.scan.gap.as_ref().map(|gap| gap.end);
         for record in records {
-            let located = self.scan.records.entry(record.journal).or_default();
-            // A later entry replaces the entries from its index on. They are uncommitted ones of an
-            // earlier primary, or come from a file that was put back after the shard went on.
-            while located
-                .last()
-                .is_some_and(|last| last.index >= record.index)
-            {
-                located.pop();
-            }
-            let offset = group.offset + record.offset;
-            located.push(Located {
-                index: record.index,
-                rows: record.rows,
-                location: Location { offset, ..group },
-                bytes: record.entry.len() as u64,
+            let runs = self.scan.records.entry(record.journal).or_insert_with(|| {
+                let mut runs = Runs::default();
+                // Recovery reports a checkpoint that cannot be read.
+                runs.checkpointed =
+                    checkpoint::index(self.disk, record.journal).unwrap_or_default();
+                runs
             });
+            let offset = group.offset + record.offset;
+            runs.add(Location { offset, ..group }, record, gap);
+        }
+        let end = Location {
+            offset: behind,
+            ..group
+        };
+        match self.scan.extents.last_mut() {
+            Some(last) if last.end == group && behind - last.start.offset <= REPLAY_BYTES => {
+                last.end = end
+            }
+            _ => self.scan.extents.push(Extent { start: group, end }),
         }
         self.scan.tail = Some((group, behind - group.offset));
         self.scan.end.offset = behind;
@@ -227,5 +232,5 @@ impl Scanner<'_> {
 }
 
 fn is_whole(record: &Record<'_>) -> bool {
-    record.entry.is_empty() || Entry::default().decode(record.entry).is_ok()
+    record.entry.is_empty() || record.decode(&mut Entry::default()).is_ok()
 }

@@ -5,7 +5,8 @@
 //! checkpoint when the log has grown by a *budget* beyond its pin. The budget is the total size of
 //! all checkpoints, so checkpoints cost about as much disk traffic as the log, and a recovery reads
 //! about as much log as checkpoints. Checkpoints are paced to finish before another half budget is
-//! written. At two budgets, pushes wait.
+//! written. From there on, each piece of a checkpoint makes room for some pushes, so that the log
+//! stays within two budgets.
 
 use std::time::Duration;
 
@@ -13,8 +14,8 @@ use mneme_host::limit;
 
 use super::Position;
 use crate::limits::{
-    CHECKPOINT_BYTES_PER_S, CHECKPOINT_IDLE_MS, CHECKPOINT_PIECE_BYTES, LOG_BUDGET_BYTES_MIN,
-    SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN,
+    CHECKPOINT_BYTES_PER_S, CHECKPOINT_COST_BYTES_MIN, CHECKPOINT_IDLE_MS, CHECKPOINTS_AT_ONCE,
+    DISK_RESERVE_BYTES, LOG_BUDGET_BYTES_MIN, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN,
 };
 
 /// What the schedule needs to know about one shard's journal.
@@ -46,6 +47,8 @@ pub(super) struct Plan {
     pub(super) floor: Position,
     /// The log position at which pushes must wait.
     pub(super) limit: Position,
+    /// How far the pieces of checkpoints may raise that limit.
+    pub(super) limit_max: Position,
     /// The disk space that the log's files may occupy, spare files included.
     pub(super) kept_bytes: u64,
     pub(super) segment_bytes: u64,
@@ -76,7 +79,7 @@ impl Schedule {
         let live = || journals.iter().filter(|journal| journal.is_live);
         // Count a minimum size for each checkpoint, because even a small one needs fsyncs.
         let cost = |journal: &JournalUsage| match journal.pin {
-            Some(_) => journal.shard_bytes.max(4 * CHECKPOINT_PIECE_BYTES),
+            Some(_) => journal.shard_bytes.max(CHECKPOINT_COST_BYTES_MIN),
             None => journal.shard_bytes,
         };
         let all_bytes: u64 = live().map(cost).sum();
@@ -85,7 +88,7 @@ impl Schedule {
         let budget = budget.max(limit!(SEGMENT_BYTES_MIN));
         // The limit never decreases: dropping a large table must not stall the others.
         let oldest = live().filter_map(|journal| journal.pin).min();
-        self.limit = self.limit.max(oldest.unwrap_or(end) + 2 * budget);
+        self.limit = self.limit.max(oldest.unwrap_or(end) + budget + budget / 2);
         let age = if is_idle { budget / 4 } else { budget };
         let is_due = |at: &usize| {
             let journal = &journals[*at];
@@ -99,6 +102,7 @@ impl Schedule {
             due,
             floor: pins.fold(end, Position::min),
             limit: self.limit,
+            limit_max: self.limit + budget / 2,
             kept_bytes: if is_idle { 0 } else { 2 * budget },
             segment_bytes: (budget / 4).clamp(limit!(SEGMENT_BYTES_MIN), SEGMENT_BYTES_MAX),
             ratio: 2.0 * all_bytes as f64 / budget as f64,
@@ -107,6 +111,19 @@ impl Schedule {
 }
 
 impl Plan {
+    /// How many checkpoints of up to `bytes` are written at once: several when pushes are about to
+    /// wait, if the disk has ample room for them.
+    pub(super) fn threads(&self, end: Position, bytes: u64, free_bytes: u64) -> usize {
+        let is_behind = end + (self.limit_max - self.limit) / 2 >= self.limit;
+        let fitting = free_bytes / (4 * bytes + DISK_RESERVE_BYTES);
+        (u64::from(is_behind) * fitting).clamp(1, CHECKPOINTS_AT_ONCE) as usize
+    }
+
+    /// The bytes of pushes for which `written` bytes of checkpoints make room.
+    pub(super) fn room_from(&self, written: u64) -> u64 {
+        (written as f64 / self.ratio).min(self.limit_max as f64) as u64
+    }
+
     /// How long the checkpointer must pause after writing `written` bytes in the time `taken`,
     /// during which the log grew from `start` to `end`.
     pub(super) fn pause(
@@ -146,9 +163,12 @@ mod tests {
         assert!(schedule.plan(&shards, 2 * GB - 1, ROOM, 0).due.is_empty());
         assert_eq!(schedule.plan(&shards, 2 * GB, ROOM, 0).due, [1]);
         let plan = schedule.plan(&shards, 3 * GB, ROOM, 0);
-        assert_eq!((plan.due, plan.floor, plan.limit), (vec![1, 0], 0, 4 * GB));
+        assert_eq!(
+            (plan.due, plan.floor, plan.limit_max),
+            (vec![1, 0], 0, 4 * GB)
+        );
         let dropped = schedule.plan(&shards[1..], 3 * GB, ROOM, 0);
-        assert_eq!(dropped.limit, 4 * GB, "pushes do not wait for a drop");
+        assert_eq!(dropped.limit, 3 * GB, "pushes do not wait for a drop");
     }
 
     #[test]
@@ -166,7 +186,10 @@ mod tests {
         let mut shards = [shard(0), shard(9 * GB)];
         shards[0].is_live = false;
         let plan = Schedule::new(None).plan(&shards, 9 * GB, ROOM, 0);
-        assert_eq!((plan.due.len(), plan.floor, plan.limit), (0, 0, 11 * GB));
+        assert_eq!(
+            (plan.due.len(), plan.floor, plan.limit_max),
+            (0, 0, 11 * GB)
+        );
     }
 
     #[test]

@@ -14,7 +14,8 @@ use zerocopy::IntoBytes;
 use super::disk::{Disk, DiskFile, Result};
 use super::group::{HEADER_BYTES, Header, PAGE_BYTES, RESTART_STEP, span};
 use super::manifest::{Manifest, SegmentFile};
-use super::scan::{Location, Scan};
+use super::runs::Location;
+use super::scan::Scan;
 use super::{JournalId, LogError, Opened, Position};
 use crate::limits::SEGMENT_BYTES_MIN;
 
@@ -67,6 +68,8 @@ pub(super) struct Segments {
     offset: u64,
     next_group: u64,
     next_id: u64,
+    /// A new segment that the manifest does not list yet.
+    unlisted: Option<SegmentFile>,
     segment_bytes: u64,
 }
 
@@ -93,6 +96,7 @@ impl Segments {
             short_segments: scan.short_segments.clone(),
             used: used.collect(),
             file: None,
+            unlisted: None,
             offset: scan.end.offset,
             next_group: scan.next_group,
             next_id: ids.fold(opened.last_segment_id, u64::max) + 1,
@@ -138,6 +142,21 @@ impl Segments {
         self.offset = self.manifest.segments.last().map_or(0, |last| last.bytes);
         self.next_id = self.next_id.max(self.next_group / RESTART_STEP + 1);
         self.next_group = self.next_id * RESTART_STEP;
+    }
+
+    /// The segments that have records from `position` on, and the number of the next group.
+    pub(super) fn from(&self, position: Position) -> (Manifest, u64) {
+        let first = self.used.partition_point(|used| used.end <= position);
+        let manifest = Manifest {
+            log: self.manifest.log,
+            first_group: self
+                .used
+                .get(first)
+                .map_or(self.next_group, |used| used.first_group),
+            segments: self.manifest.segments[first..self.used.len()].to_vec(),
+            checkpoints: Vec::new(),
+        };
+        (manifest, self.next_group)
     }
 
     /// Bytes of all files.
@@ -199,11 +218,16 @@ impl Segments {
         Ok(())
     }
 
-    /// Ensures that the next segment exists and has space for at least `record_bytes`.
-    pub(super) fn provide(&mut self, record_bytes: u64) -> std::result::Result<(), WriteFailure> {
+    /// Makes the file of a next segment with space for at least `record_bytes`, if there is none.
+    pub(super) fn prepare(&mut self, record_bytes: u64) -> std::result::Result<(), WriteFailure> {
         let needed = span(record_bytes) + PAGE_BYTES;
         let spare = self.manifest.segments.get(self.used.len());
-        if spare.is_some_and(|spare| spare.bytes >= needed) {
+        if self
+            .unlisted
+            .as_ref()
+            .or(spare)
+            .is_some_and(|spare| spare.bytes >= needed)
+        {
             return Ok(());
         }
         // Sizes double, so that a node with few pushes takes little of its disk.
@@ -214,10 +238,22 @@ impl Segments {
             id: self.next_id,
             bytes: grown.max(needed).next_multiple_of(PAGE_BYTES),
         };
+        let made = self
+            .make(segment)
+            .inspect_err(|_| drop(self.disk.remove(&segment.name())));
+        self.unlisted = made.is_ok().then_some(segment);
+        made.map_err(WriteFailure::Transient)
+    }
+
+    /// Ensures that the next segment exists and has space for at least `record_bytes`.
+    pub(super) fn provide(&mut self, record_bytes: u64) -> std::result::Result<(), WriteFailure> {
+        self.prepare(record_bytes)?;
+        let Some(segment) = self.unlisted.take() else {
+            return Ok(());
+        };
         let mut manifest = self.manifest.clone();
         manifest.segments.insert(self.used.len(), segment);
-        let made = self.make(segment).map_err(WriteFailure::Transient);
-        let listed = made.and_then(|()| self.replace(manifest));
+        let listed = self.replace(manifest);
         if let Err(WriteFailure::Transient(_)) = listed {
             // A leftover file is removed at the next start.
             let _ = self.disk.remove(&segment.name());

@@ -10,8 +10,8 @@ use mneme_proto::ids::LogIndex;
 use super::disk::{Disk, Folder, Result};
 use super::{JournalId, Log, Primary, checkpoint};
 
-/// The journal that the header of a standalone checkpoint names.
-pub(super) const NO_JOURNAL: JournalId = JournalId(0);
+/// An id that no journal has. The header of a standalone checkpoint names it.
+pub(crate) const NO_JOURNAL: JournalId = JournalId(0);
 
 impl Log {
     /// Writes a shard's rows and optimizer state to the file `name` in `folder`, whole or not at
@@ -39,7 +39,10 @@ impl Log {
         let tail = Vec::from_iter(tail);
         drop(closed);
         let temporary = format!("{name}.tmp");
-        let mut between = |_| self.check_open();
+        let mut between = |_| {
+            mneme_host::progress::note();
+            self.check_open()
+        };
         let file = disk.create(&temporary)?;
         let locked = || Ok(lock(shard));
         checkpoint::write_copy(&*file, NO_JOURNAL, head, tail, locked, &mut between)

@@ -9,10 +9,10 @@ use mneme_proto::ids::LogIndex;
 use rustc_hash::FxHashMap;
 
 use super::disk::Result;
+use super::found::Found;
 use super::group::PAGE_BYTES;
 use super::journal::Journal;
 use super::queue::Queued;
-use super::recovery::Found;
 use super::scan::scan;
 use super::segments::{Segments, WriteFailure};
 use super::{JournalId, Log, Opened};
@@ -61,13 +61,13 @@ impl Writer {
 
     /// Scans the log, makes its last group durable, and then hands the records to recovery.
     pub(super) fn start(log: &Arc<Log>, opened: Opened) -> Result<Self> {
-        let mut scan = scan(&*log.disk, &opened.manifest, || !log.is_closed())?;
+        let mut scan = scan(log, &opened.manifest, u64::MAX)?;
         let last_entry = |journal: Arc<Journal>| {
-            let logged = scan.records.get(&journal.id).and_then(|all| all.last());
+            let logged = scan.records.get(&journal.id);
             let checkpointed = journal.state().checkpointed.max(journal.base);
             (
                 journal.id,
-                logged.map_or(checkpointed, |r| r.index.max(checkpointed)),
+                logged.map_or(checkpointed, |runs| runs.last().max(checkpointed)),
             )
         };
         let end = LogEnd {
@@ -117,24 +117,23 @@ impl Writer {
     /// Does all pending work. An error stops the log.
     pub(super) fn turn(&mut self) -> Result<()> {
         let log = Arc::clone(&self.log);
-        let cut = {
-            let mut state = log.queue.state();
-            // Advance the position by a page, the most that the group's padding can take.
-            state.end += PAGE_BYTES * u64::from(!state.records.is_empty());
-            self.backlog.extend(state.records.drain(..));
-            state.cut.take()
-        };
+        let cut = log.queue.state().cut.take();
+        self.take_queued();
         if !self.decide()? {
             return Ok(());
         }
+        let asked = std::mem::take(&mut log.queue.state().asked_segments);
         let written = split_fatal(self.write_backlog())?;
+        for (position, answer) in asked {
+            let _ = answer.send(self.segments.from(position));
+        }
         // A truncation that fails for lack of space is planned again.
         if let Some(cut) = cut
             && let Ok(unlisted) = split_fatal(self.segments.cut(log.sparing_unclaimed(cut)))?
         {
             log.queue.state().garbage.extend(unlisted);
         }
-        let no_segment = written.and(split_fatal(self.segments.provide(0))?).err();
+        let no_segment = written.and(split_fatal(self.provide_spare())?).err();
         let bytes = self.segments.bytes();
         log.counters.log_bytes.store(bytes, Ordering::Relaxed);
         let was_full = log.queue.state().no_segment.is_some();
@@ -148,7 +147,25 @@ impl Writer {
         Ok(())
     }
 
+    /// Makes a spare segment if there is none. A truncation and each step here take two syncs, so
+    /// the records that gather meanwhile are written in between.
+    fn provide_spare(&mut self) -> std::result::Result<(), WriteFailure> {
+        self.write_backlog()?;
+        self.segments.prepare(0)?;
+        self.write_backlog()?;
+        self.segments.provide(0)
+    }
+
+    fn take_queued(&mut self) {
+        let mut state = self.log.queue.state();
+        // Advance the position by a page, the most that the group's padding can take.
+        state.end += PAGE_BYTES * u64::from(!state.records.is_empty());
+        self.backlog.extend(state.records.drain(..));
+    }
+
     fn write_backlog(&mut self) -> std::result::Result<(), WriteFailure> {
+        self.take_queued();
+        let mut is_first_segment = true;
         while let Some(first) = self.backlog.front() {
             let room = self.segments.free_bytes();
             let mut bytes = 0;
@@ -162,6 +179,9 @@ impl Writer {
             if count == 0 {
                 self.segments.advance(first.bytes.len() as u64)?;
                 self.log.queue.checkpointer.ring();
+                if std::mem::take(&mut is_first_segment) {
+                    self.take_queued();
+                }
                 continue;
             }
             let end = self.backlog[count - 1].end;

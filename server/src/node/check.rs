@@ -14,9 +14,9 @@ use rustc_hash::FxHashMap;
 use super::catalogue::Ownership;
 use super::directory::{DataDir, DataError, IncarnationRecord, StoredTable};
 use super::error::NodeError;
-use super::parallel::parallel_map;
 use super::storage::check_version;
 use crate::log::Log;
+use crate::parallel::parallel_map;
 
 /// What [`check_directory`] found.
 #[derive(Debug, Clone, Default)]

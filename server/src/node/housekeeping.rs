@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use mneme_host::blocking::block_in_place;
-use mneme_memory::PoolError;
+use mneme_memory::{PoolError, SmallPages};
 use mneme_proto::heartbeat::TableCount;
 use rustc_hash::FxHashSet;
 use tokio::time::MissedTickBehavior;
@@ -11,7 +11,10 @@ use tokio::time::MissedTickBehavior;
 use super::Node;
 use crate::clock::now_ms;
 use crate::engine::sessions;
-use crate::limits::{CLAIM_INTERVAL, GATHERED_BYTES_AT_ONCE, INDEX_STEPS_AT_ONCE, TICK_INTERVAL};
+use crate::limits::{
+    CLAIM_INTERVAL, GATHERED_BYTES_AT_ONCE, GATHERED_BYTES_BESIDE_PULLS, INDEX_STEPS_AT_ONCE,
+    TICK_INTERVAL,
+};
 use crate::tables::Table;
 
 impl Node {
@@ -30,10 +33,13 @@ impl Node {
     /// `housekeeping`.
     pub(crate) async fn free_memory(self: Arc<Self>) {
         let mut failing = FxHashSet::default();
+        let mut removed_since_ms = now_ms();
         loop {
             tokio::time::sleep(TICK_INTERVAL).await;
+            self.local_copies
+                .review_removed(&mut removed_since_ms)
+                .await;
             for table in self.engine().tables.all() {
-                self.local_copies.put_removed_away(table.id).await;
                 let freed = match table.is_sealed() {
                     true => self.local_copies.move_replaced_to_disk(table.id).await,
                     false => self.local_copies.release_empty_shards(&table).await,
@@ -79,6 +85,8 @@ impl Node {
                     }
                 }
                 let engine = self.engine();
+                gather_sealed(&tables, engine.has_pulls());
+                engine.disk_reads.borrow_from(self.pools(), engine.budget);
                 engine.traffic.tick(|id| engine.tables.get(id).is_some());
                 let counts = tables.iter().filter_map(|table| count(table)).collect();
                 *self.catalogue.counts() = Some(counts);
@@ -86,6 +94,7 @@ impl Node {
                     .iter()
                     .for_each(|table| table.allowance.review(table));
                 sessions::review(&tables, now_ms());
+                engine.review_sessions(&tables, now_ms());
                 tables.iter().for_each(|table| maintain_memory(table));
             });
             for table in tables {
@@ -111,6 +120,21 @@ fn count(table: &Table) -> Option<TableCount> {
     })
 }
 
+/// Gives huge pages to some of the sealed rows that were loaded without them.
+fn gather_sealed(tables: &[Arc<Table>], has_pulls: bool) {
+    let sets = tables
+        .iter()
+        .filter_map(|table| table.sealed.get(&table.generation));
+    let (bytes, shards) = match has_pulls {
+        true => (GATHERED_BYTES_BESIDE_PULLS, 1),
+        false => (GATHERED_BYTES_AT_ONCE, 4),
+    };
+    let small = sets
+        .flat_map(|set| set.values())
+        .filter_map(|shard| shard.small_pages(bytes));
+    small.take(shards).for_each(SmallPages::gather);
+}
+
 /// Finishes index resizes that no push is advancing, since the old and the new index would both
 /// stay allocated until the next push. Then converts some newly grown memory to huge pages.
 fn maintain_memory(table: &Table) {
@@ -118,6 +142,7 @@ fn maintain_memory(table: &Table) {
         let maintain = || {
             // Commit the entries that no request waits for, such as those of cancelled requests.
             mutable.commit();
+            mutable.core().unlogged().expire_digest(now_ms());
             while mutable
                 .core()
                 .unlogged()

@@ -20,7 +20,6 @@ mod error;
 mod housekeeping;
 mod loads;
 mod local_copies;
-mod parallel;
 mod positions;
 mod rebuild;
 mod recovery;
@@ -50,6 +49,7 @@ use tokio::task::JoinSet;
 
 use crate::clock::{Lease, now_ms};
 use crate::engine::Engine;
+use crate::limits::Budget;
 use crate::log::{Log, LogThreads};
 use crate::pools::Pools;
 use crate::sharing::SharedRegions;
@@ -103,6 +103,7 @@ pub(crate) struct Process {
     pub(crate) rdma: RdmaSharing,
     pub(crate) pools: Vec<Arc<Pool>>,
     pub(crate) directory: DataDir,
+    pub(crate) budget: Budget,
     /// The bytes of log between two checkpoints of a shard, if an operator has set them.
     pub(crate) checkpoint_after: Option<u64>,
     pub(crate) catalogue: CatalogueLink,
@@ -167,7 +168,7 @@ impl Node {
             Arc::clone(&registered.pools),
             process.rdma,
         ));
-        let engine = Arc::new(Engine::under(lease, Arc::clone(&log)));
+        let engine = Arc::new(Engine::within(process.budget, lease, Arc::clone(&log)));
         let catalogue =
             CatalogueConnection::new(registered, revoked, link, &engine, &sharing, &directory);
         let catalogue = Arc::new(catalogue);

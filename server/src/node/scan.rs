@@ -10,7 +10,7 @@ use mneme_proto::snapshot::RowBatch;
 
 use super::Node;
 use crate::clock::now_ms;
-use crate::limits::SCAN_BYTES_MAX;
+use crate::limits::SCAN_PAGE_BYTES;
 use crate::shard::rules::TableRules;
 use crate::shard::walk::{StoredRow, visit_batch};
 use crate::tables::{MutableShard, Source};
@@ -30,6 +30,7 @@ impl Node {
             while let Some(from) = cursor {
                 let (more, next) = shard.core().unlogged().count_idle(from, ms, now_ms());
                 rows += more;
+                mneme_host::progress::note();
                 cursor = next;
             }
             rows
@@ -66,9 +67,10 @@ impl Node {
         };
         let stride = rules.row_bytes + state_bytes;
         let bytes = stride + size_of::<u64>() + rules.id_bytes_max();
-        let rows_max = (rows_max as usize).clamp(1, (SCAN_BYTES_MAX / bytes).max(1));
+        let rows_max = (rows_max as usize).clamp(1, (SCAN_PAGE_BYTES / bytes).max(1));
         let moment = self.engine().moment();
         let mut page = RowBatch::default();
+        page.records.reserve(rows_max * stride);
         let mut add = |local_key, row: &[u8], state: &[u8], id: Option<&str>| {
             let key = rules.key_of(shard.0, local_key);
             page.push(key, row, &state[..state_bytes], id);

@@ -84,6 +84,7 @@ impl Node {
         }
         let maps = maps.into_iter().map(decode);
         Arc::clone(&self).follow_each(maps, Duration::MAX).await;
+        self.local_copies.load_other_versions().await;
         self.local_copies.all_followed();
     }
 

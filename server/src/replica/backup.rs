@@ -1,10 +1,12 @@
 //! A backup's side of replication: it takes the entries of its epoch's primary, and commits as far
-//! as that primary says. A *joiner* is a new backup, which gets the rows in the same messages.
+//! as that primary says. A *joiner* is a new backup, which gets the rows in the same messages. A
+//! joiner that has a store from the start is a removed copy, and gets only the rows that have
+//! changed.
 
 use mneme_proto::ids::{Epoch, LogIndex};
 use mneme_proto::refusal::Refusal;
 
-use super::{Append, CopyPart, LogStore, Replica, Role, Stage, Verdict};
+use super::{Append, CatchUp, CopyPart, LogStore, Replica, Role, Stage, Verdict};
 use crate::limits::BACKUP_ROOM_ROWS_MAX;
 use crate::shard::entry::EntryId;
 use crate::shard::rows::{Capacity, Rows};
@@ -27,6 +29,36 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     pub fn begin_joining(&mut self) {
         self.demote();
         self.stage = Stage::Empty;
+    }
+
+    /// Makes a removed copy the joiner of `epoch`. Returns false if it cannot catch up.
+    #[doc(hidden)]
+    pub fn begin_return(&mut self, epoch: Epoch) -> bool {
+        if !self.is_logged() || self.is_outdated() || self.is_mixed() || self.is_turned_down {
+            return false;
+        }
+        self.begin_joining();
+        self.role = Role::Backup(self.shard.last());
+        self.shard.reopen();
+        self.shard.enter(epoch);
+        true
+    }
+
+    /// Whether a removed copy must make way for an empty joiner.
+    #[doc(hidden)]
+    pub const fn is_turned_down(&self) -> bool {
+        self.is_turned_down
+    }
+
+    /// Keeps a removed copy from catching up, because it is about to be put away.
+    pub(crate) const fn turn_down(&mut self) {
+        self.is_turned_down = true;
+    }
+
+    /// Whether a joiner has some of its primary's rows, but not all.
+    #[doc(hidden)]
+    pub const fn is_mixed(&self) -> bool {
+        matches!(self.stage, Stage::Rows(_))
     }
 
     /// How much of its shard the copy has.
@@ -97,6 +129,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     /// Starts an empty joiner's log at its primary's position. A repeated head changes nothing.
     fn take_head(&mut self, part: CopyPart<'_>) -> Result<(), Verdict> {
         match (self.stage, part) {
+            (Stage::Empty, _) if self.is_logged() => self.resume(part),
             (Stage::Empty, CopyPart::Head(head)) => {
                 let taken = self.shard.take_head(head);
                 taken.map_err(|error| Verdict::Unready(error.to_string()))?;
@@ -105,8 +138,33 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
                 Ok(())
             }
             (Stage::Empty, _) => Err(Verdict::Empty),
-            (_, CopyPart::Probe) => Err(Verdict::Unready("its copy has begun".into())),
+            (_, CopyPart::Probe | CopyPart::StartOver) => {
+                Err(Verdict::Unready("its copy has begun".into()))
+            }
             _ => Ok(()),
+        }
+    }
+
+    /// Begins the catch-up of a removed copy, or tells the primary which entries it holds.
+    fn resume(&mut self, part: CopyPart<'_>) -> Result<(), Verdict> {
+        self.is_turned_down |= part == CopyPart::StartOver;
+        let CopyPart::Resume(base, head) = part else {
+            return Err(Verdict::Kept(self.shard.recent_entries().collect()));
+        };
+        let skipped = self.shard.skip_ahead(base, head);
+        skipped.map_err(|unfit| Verdict::Unready(unfit.to_string()))?;
+        self.durable = self.shard.last();
+        self.role = Role::Backup(self.shard.last());
+        self.stage = Stage::Rows(0);
+        self.store_step(CatchUp::Begin { base, head });
+        mneme_host::reached("a catch-up has begun");
+        Ok(())
+    }
+
+    fn store_step(&mut self, step: CatchUp<'_>) {
+        if let Some(store) = &mut self.store {
+            store.catch_up(step, &self.shard);
+            store.applied(&self.shard);
         }
     }
 
@@ -122,9 +180,15 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         let decoded = work.entry.decode(piece);
         decoded.map_err(|error| Verdict::Unready(error.to_string()))?;
         if work.entry.index == self.shard.last() {
-            let taken = self.shard.take_rows(work);
-            taken.map_err(|unfit| Verdict::Unfit(unfit.to_string()))?;
+            if let Err(unfit) = self.shard.take_changes(work) {
+                self.role = Role::Outdated;
+                return Err(Verdict::Unfit(unfit.to_string()));
+            }
             self.stage = next.map_or(Stage::Filled, Stage::Rows);
+            self.store_step(CatchUp::Rows(&work.entry));
+            if next.is_none() {
+                self.store_step(CatchUp::End);
+            }
         }
         Ok(())
     }

@@ -41,6 +41,13 @@ pub enum CopyPart<'a> {
     Probe,
     /// Everything but the rows, as of the sender's commit point.
     Head(&'a [u8]),
+    /// Like `Head`, for a removed copy that keeps its entries up to this index. Only the rows that
+    /// have changed since then follow.
+    #[doc(hidden)]
+    Resume(LogIndex, &'a [u8]),
+    /// Like `Probe`, and tells a removed copy that it cannot catch up.
+    #[doc(hidden)]
+    StartOver,
     /// Rows as of the sender's commit point.
     Rows {
         /// The cursor of the first row.
@@ -89,7 +96,7 @@ struct Head {
     commit: U64,
     wanted_rows: U64,
     wanted_id_bytes: U64,
-    /// 0 none, 1 probe, 2 head, 3 rows, 4 the last rows.
+    /// 0 none, 1 probe, 2 head, 3 rows, 4 the last rows, 5 resume, 6 start over.
     part: U64,
     part_bytes: U64,
     from: U64,
@@ -111,6 +118,8 @@ impl<'a> Append<'a> {
             CopyPart::None => (0, &[][..], 0, None),
             CopyPart::Probe => (1, &[][..], 0, None),
             CopyPart::Head(head) => (2, head, 0, None),
+            CopyPart::Resume(base, head) => (5, head, base.0, None),
+            CopyPart::StartOver => (6, &[][..], 0, None),
             CopyPart::Rows { from, next, piece } => {
                 (3 + u64::from(next.is_none()), piece, from, next)
             }
@@ -164,6 +173,8 @@ impl<'a> Append<'a> {
                     let next = next.filter(|_| kind == 3);
                     CopyPart::Rows { from, next, piece }
                 }
+                5 => CopyPart::Resume(LogIndex(from), piece),
+                6 => CopyPart::StartOver,
                 _ => return None,
             };
             // The list grows with the bytes that are there, not with the claimed count (I-12).
@@ -247,4 +258,7 @@ pub enum Verdict {
     Unfit(String),
     /// The backup has committed entries that the primary lacks.
     Ahead,
+    /// The joiner is a removed copy. These are its last applied entry and the uncommitted ones.
+    #[doc(hidden)]
+    Kept(Vec<EntryId>),
 }

@@ -29,13 +29,11 @@ mod staleness;
 use std::convert::Infallible;
 use std::ops::Deref;
 
-use mneme_host::limit;
 use mneme_proto::frame::PushPart;
 use mneme_proto::ids::{Epoch, LogIndex, SessionId, ShardIndex, TableGeneration};
 use mneme_proto::refusal::Refusal;
 use zerocopy::little_endian::U64;
 
-use crate::limits::SESSION_IDLE_MS_MIN;
 use crate::shard::entry::Entry;
 use crate::shard::rows::{Capacity, Rows};
 use crate::shard::session::{Outcome, Settled};
@@ -63,6 +61,26 @@ pub trait LogStore<R> {
 
     /// Asks the store to write what is queued, although no request waits for it.
     fn write_soon(&mut self) {}
+
+    /// Queues a step of a catch-up. Only the store of a copy that calls [`Replica::begin_return`]
+    /// needs this.
+    #[doc(hidden)]
+    fn catch_up(&mut self, _step: CatchUp<'_>, _shard: &Shard<R>) {}
+}
+
+/// A step by which a removed copy catches up. A recovery ignores all steps, and the entries between
+/// them, unless it finds the last.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy)]
+pub enum CatchUp<'a> {
+    /// See [`Shard::skip_ahead`].
+    Begin {
+        base: LogIndex,
+        head: &'a [u8],
+    },
+    /// See [`Shard::take_changes`].
+    Rows(&'a Entry),
+    End,
 }
 
 /// The store of a replica that never has one.
@@ -104,6 +122,8 @@ pub struct Replica<R, S = Infallible> {
     is_starting: bool,
     /// How much of the shard this copy has. Only a joiner has less than all.
     stage: Stage,
+    /// Whether the copy was removed and cannot catch up.
+    is_turned_down: bool,
     /// The move of the current epoch, while this copy is the primary.
     moving: Option<Box<Move>>,
     /// Whether the copy's process is about to end.
@@ -170,6 +190,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             demotions: 0,
             is_starting: false,
             stage: Stage::Complete,
+            is_turned_down: false,
             moving: None,
             has_stopped: false,
             arrivals: Vec::new(),
@@ -336,6 +357,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             self.role = Role::Backup(self.shard.last());
             self.demotions += 1;
             self.backups.clear();
+            self.shard.keep_changes(|_| false);
             self.moving = None;
             self.shard.set_served(false);
         }
@@ -446,10 +468,18 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         }
     }
 
-    /// Ends the sessions that have been idle for long enough to make room, if there are any.
-    pub(crate) fn expire_idle_sessions(&mut self, now_ms: u64) {
-        if self.shard.has_idle_session(now_ms) {
-            self.expire_sessions(limit!(SESSION_IDLE_MS_MIN), now_ms);
+    /// Like [`Replica::expire_sessions`], but adds no entry if there is no such session.
+    pub(crate) fn expire_idle_sessions(&mut self, idle_ms: u64, now_ms: u64) {
+        if self.shard.has_idle_session(idle_ms, now_ms) {
+            self.expire_sessions(idle_ms, now_ms);
+        }
+    }
+
+    /// Ends a session, if the copy serves.
+    pub(crate) fn close_session(&mut self, session: SessionId, now_ms: u64) {
+        let work = &mut Work::default();
+        if self.prepare(work).is_ok() && self.shard.order_close(session, now_ms, work) {
+            self.propose(work);
         }
     }
 

@@ -24,6 +24,7 @@ pub(super) struct Move {
     joiner: Option<NodeId>,
     hands_over: bool,
     phase: Phase,
+    source: Source,
     /// How far the joiner has confirmed the copy.
     stage: Stage,
     /// When the joiner last answered.
@@ -47,6 +48,16 @@ enum Phase {
     Ended(MoveEnd),
 }
 
+/// What a joiner gets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Source {
+    AllRows,
+    /// All rows, once its node has put the removed copy away that it offers.
+    AllRowsAgain,
+    /// The changes since this entry.
+    Changes(LogIndex),
+}
+
 impl Move {
     /// Whether `node` is the joiner and has more of the copy to take or to confirm.
     fn copies_to(&self, node: NodeId) -> bool {
@@ -65,15 +76,32 @@ impl Move {
             return CopyPart::None;
         }
         self.bytes.clear();
+        let Phase::Copying(held) = self.phase else {
+            return match self.source {
+                Source::AllRowsAgain => CopyPart::StartOver,
+                _ => CopyPart::Probe,
+            };
+        };
         match self.stage {
-            _ if self.phase == Phase::Probing => CopyPart::Probe,
             // The head cannot change, because nothing commits until the joiner has confirmed it.
             Stage::Empty => {
                 shard.copy_head(&mut self.bytes);
-                CopyPart::Head(&self.bytes)
+                match self.source {
+                    Source::Changes(base) => CopyPart::Resume(base, &self.bytes),
+                    _ => CopyPart::Head(&self.bytes),
+                }
             }
             Stage::Rows(from) if bytes_max > 0 => {
-                let next = shard.copy_rows(from, shard.rows_in(bytes_max), &mut self.work);
+                let most = shard.rows_in(bytes_max);
+                let next = match self.source {
+                    // A replay applies the entries up to `held` at once, so no older rows may
+                    // follow them.
+                    Source::Changes(_) if shard.last() < held || !shard.has_changes_for(node) => {
+                        return CopyPart::None;
+                    }
+                    Source::Changes(_) => shard.copy_changes(node, from, most, &mut self.work),
+                    _ => shard.copy_rows(from, most, &mut self.work),
+                };
                 self.rows.1 = self.work.entry.effects.len() as u64;
                 self.work.entry.encode(&mut self.bytes);
                 let piece = &self.bytes;
@@ -98,6 +126,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
                 joiner,
                 hands_over,
                 phase: Phase::Probing,
+                source: Source::AllRows,
                 stage: Stage::Empty,
                 heard_ms: now_ms,
                 rows: (0, 0),
@@ -142,11 +171,24 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
                 moving.phase = Phase::Copying(held);
                 self.backups.push(Progress::of_joiner(node));
             }
+            Verdict::Kept(entries)
+                if moving.phase == Phase::Probing
+                    && moving.source == Source::AllRows
+                    && is_serving =>
+            {
+                let Some(base) = self.shard.begin_catch_up(node, entries) else {
+                    moving.source = Source::AllRowsAgain;
+                    return;
+                };
+                moving.source = Source::Changes(base);
+                self.confirm_joiner(node, &Verdict::Empty, now_ms);
+            }
             // Fail the move: a joiner that is short of memory would make the primary refuse pushes.
+            // A copy that returns may be as full as it was.
             Verdict::Holds {
                 shortage: Some(refusal),
                 ..
-            } => self.give_up(refusal.to_string()),
+            } if !matches!(moving.source, Source::Changes(_)) => self.give_up(refusal.to_string()),
             Verdict::Holds { stage, .. } if *stage > moving.stage => {
                 moving.stage = *stage;
                 moving.rows = (moving.rows.0 + moving.rows.1, 0);
@@ -173,7 +215,15 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         let moving = self.moving.as_ref()?;
         let joiner = self.backups.iter().find(|backup| backup.is_joiner);
         let is_silent = now_ms >= moving.heard_ms + JOINER_SILENCE.as_millis() as u64;
-        if let Some(removal) = joiner.and_then(|joiner| joiner.removal.as_ref()) {
+        let needs_changes =
+            matches!(moving.source, Source::Changes(_)) && moving.stage < Stage::Filled;
+        if needs_changes
+            && !moving
+                .joiner
+                .is_some_and(|node| self.shard.has_changes_for(node))
+        {
+            self.give_up("it has missed too much to catch up".into());
+        } else if let Some(removal) = joiner.and_then(|joiner| joiner.removal.as_ref()) {
             self.give_up(removal.to_string());
         } else if is_silent && moving.joiner.is_some_and(|node| moving.copies_to(node)) {
             self.give_up("it does not answer".into());

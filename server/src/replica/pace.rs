@@ -85,6 +85,11 @@ impl Pacer {
         *until = (*until).max(Some(now + COPY_PAUSE_MAX.min(took * COPY_PAUSE_FACTOR)));
     }
 
+    /// Whether pushes have met pieces a moment ago.
+    pub(crate) fn has_paused(&self, now: Instant) -> bool {
+        lock(&self.paused_until).is_some_and(|until| now < until + COPY_PAUSE_MAX)
+    }
+
     /// When a piece that is due `at` may be sent. Pauses add at most twice `COPY_PAUSE_MAX`.
     pub(crate) fn after_pause(&self, at: Instant) -> Instant {
         let until = lock(&self.paused_until);
@@ -107,7 +112,10 @@ mod tests {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         pacer.pause(Duration::from_millis(2), start);
-        assert_eq!([0, 9].map(|ms| pacer.after_pause(at(ms))), [at(6), at(9)]);
+        assert_eq!(
+            [0, 19].map(|ms| pacer.after_pause(at(ms))),
+            [at(10), at(19)]
+        );
         pacer.pause(Duration::from_secs(1), at(10));
         assert_eq!(pacer.after_pause(start), at(60));
         pacer.pause(Duration::from_millis(9), at(99));

@@ -89,6 +89,14 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             };
             self.backups.push(backup);
         }
+        for removed in before
+            .iter()
+            .filter(|backup| may_return && !backup.is_joiner)
+        {
+            self.shard.note_changes_for(removed.node);
+        }
+        self.shard
+            .keep_changes(|node| may_return && members.iter().all(|member| member.node != node));
         before.retain(|backup| backup.is_joiner && !is_new_epoch);
         self.backups.append(&mut before);
     }
@@ -220,7 +228,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
                 }
                 backup.acquit();
             }
-            Verdict::Empty => {}
+            Verdict::Empty | Verdict::Kept(_) => {}
             Verdict::Busy => {
                 backup.silence.note_alive();
                 backup.silence.is_busy = true;

@@ -3,12 +3,16 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use mneme_proto::control::{NodeRequest, NodeResponse};
+use mneme_proto::frame::FrameKind;
 use mneme_proto::grant::Level;
 use mneme_proto::ids::{Epoch, ShardIndex, TableGeneration, TableId};
 use mneme_proto::rdma::RdmaRequest;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::snapshot::{SnapshotRequest, SnapshotResponse};
+use mneme_proto::version::CLUSTER_VERSION_THIRD;
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::caches::check_not_cache;
 use super::{
@@ -19,6 +23,18 @@ use crate::tables::{Table, access};
 
 /// The `expect` message for the table of a request that must name one.
 const NAMED: &str = "`NodeRequest::needs` names the request's table";
+
+/// An encoded answer with rows, which counts against its tenant's scans until it is sent.
+struct Page {
+    bytes: Bytes,
+    _permit: Option<OwnedSemaphorePermit>,
+}
+
+impl AsRef<[u8]> for Page {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
 
 impl<B: Background> Service<B> {
     /// Decodes a request, unless it has a field that must wait for a later cluster version.
@@ -134,6 +150,14 @@ impl<B: Background> Service<B> {
             NodeRequest::Rdma(request) => {
                 NodeResponse::Rdma(self.answer_rdma(caller, request, named).await?)
             }
+            NodeRequest::CloseSessions { sessions, .. } => {
+                // Earlier releases cannot read the entry.
+                if self.background.cluster_version() >= CLUSTER_VERSION_THIRD {
+                    self.engine.close_sessions(table(), &sessions);
+                }
+                NodeResponse::Done
+            }
+            NodeRequest::Progress(()) => NodeResponse::Progress(mneme_host::progress::steps()),
             NodeRequest::TcpTicket => self.tcp_ticket(caller)?,
             NodeRequest::Traffic(asked) => self.answer_traffic(peer, asked).await?,
             NodeRequest::LocalHello { .. } => {
@@ -145,7 +169,7 @@ impl<B: Background> Service<B> {
             | NodeRequest::Snapshot {
                 request: SnapshotRequest::Read { .. },
                 ..
-            } => self.read_in_background(context, request).await?,
+            } => return self.read_in_background(context, request).await,
             _ if named.is_some() || matches!(request, NodeRequest::Repository { .. }) => {
                 self.control_in_background(caller, request).await?
             }
@@ -191,23 +215,39 @@ impl<B: Background> Service<B> {
         &self,
         context: &RequestContext<'_>,
         request: NodeRequest,
-    ) -> Result<NodeResponse, Refusal> {
+    ) -> Answered {
         let own = self.tenant_of(context.caller.certificate);
         // Skip the rate limit if the snapshot's buffer is full, since that blocks pushes.
         let is_full = |table: &TableId| self.engine.lanes.is_full(*table);
         if !matches!(&request, NodeRequest::Snapshot { table, .. } if is_full(table)) {
             self.admit(context, &own, [0, 0], 0).await?;
         }
-        let answer = self.control_in_background(context.caller, request).await?;
-        let taken = match &answer {
-            NodeResponse::Rows { keys, rows, .. } => [keys.len(), rows.len()],
-            NodeResponse::Snapshot(SnapshotResponse::Piece(Some(piece))) => {
-                [piece.rows.keys.len(), piece.rows.bytes()]
-            }
-            _ => [0, 0],
+        let permit = match request {
+            NodeRequest::Scan { .. } => Arc::clone(&own.tenant.scans).acquire_owned().await.ok(),
+            _ => None,
         };
-        own.tenant.charge(taken.map(|amount| amount as u64));
-        Ok(answer)
+        let background = Arc::clone(&self.background);
+        let peer = context.caller.certificate.clone();
+        let tenant = Arc::clone(&own.tenant);
+        let reading = async move {
+            let answer = background.control(&peer, request).await?;
+            let taken = match &answer {
+                NodeResponse::Rows { keys, rows, .. } => [keys.len(), rows.len()],
+                NodeResponse::Snapshot(SnapshotResponse::Piece(Some(piece))) => {
+                    [piece.rows.keys.len(), piece.rows.bytes()]
+                }
+                _ => [0, 0],
+            };
+            tenant.charge(taken.map(|amount| amount as u64));
+            Ok(Bytes::from_owner(Page {
+                bytes: answer.to_bytes(),
+                _permit: permit,
+            }))
+        };
+        Ok(Answer::new(
+            FrameKind::Control,
+            vec![self.in_background(reading).await?],
+        ))
     }
 
     async fn attach(

@@ -158,12 +158,13 @@ async fn serve<B: Background>(listeners: Listeners, resources: Resources<B>) {
     let service = Rc::new(Service {
         metrics: resources.engine.metrics.of_thread(listeners.thread),
         limits: listeners.limits,
+        scratch: Scratch::within(resources.engine.budget).into(),
         tcp_tickets: listeners.tcp_tickets,
         engine: resources.engine,
         sharing: resources.sharing,
         background: resources.background,
         runtime: resources.runtime,
-        scratch: RefCell::default(),
+
         admissions: Admissions::start(listeners.fair_service),
         busy,
     });

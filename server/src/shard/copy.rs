@@ -12,6 +12,7 @@ use mneme_proto::ids::{Epoch, LogIndex, TableGeneration};
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
+use super::effects::Effects;
 use super::entry::Body;
 use super::record::{self, FormatError, Prefix};
 use super::refused::Refused;
@@ -228,21 +229,33 @@ impl<R: Rows> Shard<R> {
     /// Fills `work.entry` with the next piece of a copy: up to `most` rows from `cursor`, which
     /// starts at 0. Returns the next cursor, or `None` after the last row.
     pub fn copy_rows(&self, cursor: u64, most: usize, work: &mut Work) -> Option<u64> {
+        let effects = self.begin_piece(work);
+        let next = self.add_rows(cursor, most, effects);
+        self.add_usages(effects);
+        next
+    }
+
+    pub(super) fn begin_piece<'w>(&self, work: &'w mut Work) -> &'w mut Effects {
         work.begin(&self.rules);
         let entry = &mut work.entry;
         entry.epoch = self.applied.epoch;
         entry.index = self.applied.index;
         entry.time_ms = self.applied.time_ms;
         entry.body = Body::Rows;
-        let effects = &mut entry.effects;
-        let next = self
-            .rows
+        &mut entry.effects
+    }
+
+    pub(super) fn add_rows(&self, cursor: u64, most: usize, effects: &mut Effects) -> Option<u64> {
+        self.rows
             .each_from(cursor, most, &mut |local_key, row, state| {
                 effects.push(local_key, row, state);
                 if let Some(id) = self.rows.ids().get(local_key) {
                     effects.push_id(id);
                 }
-            });
+            })
+    }
+
+    pub(super) fn add_usages(&self, effects: &mut Effects) {
         if self.rows.usage_bytes() > 0 {
             let mut slots = Vec::new();
             self.rows.locate_each(&effects.local_keys, &mut slots);
@@ -250,7 +263,6 @@ impl<R: Rows> Shard<R> {
                 .usages
                 .extend(slots.iter().flatten().map(|slot| self.rows.usage(*slot)));
         }
-        next
     }
 
     /// Creates a shard from a copy's head. `rows` must be empty, or hold a dense shard's initial

@@ -20,7 +20,10 @@ use crate::limits::REFUSED_TEXT_BYTES_MAX;
 
 /// The newest version of an entry's bytes. A change of them raises it, and what was written before
 /// stays readable.
-pub const ENTRY_VERSION: u16 = 3;
+pub const ENTRY_VERSION: u16 = 4;
+
+/// The version of entries that use admission, expiry or eviction.
+const VERSION_WITH_RETENTION: u16 = 3;
 
 /// The version of entries without a commit point, which shards with one copy write.
 const VERSION_WITHOUT_COMMIT: u16 = 1;
@@ -32,7 +35,9 @@ const WHAT: &str = "log entry";
 
 /// The id of an entry. Two copies of a shard that hold an entry with the same id have the same log
 /// up to it.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize,
+)]
 pub struct EntryId {
     /// The epoch in which the entry was ordered.
     pub epoch: Epoch,
@@ -99,6 +104,9 @@ pub enum Body {
         /// The stamp from which ages count; 0 if the shard has no rows.
         since: u64,
     },
+    /// Ends a session.
+    #[doc(hidden)]
+    Close(SessionId),
 }
 
 impl Body {
@@ -154,8 +162,9 @@ impl Entry {
             Body::ExpireRows | Body::EvictRows | Body::ResetAges { .. }
         );
         match self.committed {
-            _ if is_retention || !effects.usages.is_empty() => ENTRY_VERSION,
-            _ if effects.admitted > 0 || effects.refused > 0 => ENTRY_VERSION,
+            _ if matches!(self.body, Body::Close(_)) => ENTRY_VERSION,
+            _ if is_retention || !effects.usages.is_empty() => VERSION_WITH_RETENTION,
+            _ if effects.admitted > 0 || effects.refused > 0 => VERSION_WITH_RETENTION,
             Some(_) => VERSION_WITH_COMMIT,
             None => VERSION_WITHOUT_COMMIT,
         }
@@ -167,6 +176,11 @@ impl Entry {
         let epoch = self.epoch;
         let index = self.index;
         EntryId { epoch, index }
+    }
+
+    /// Whether an encoded entry says that it removes rows. Its checksum is not verified.
+    pub(crate) fn may_remove(bytes: &[u8]) -> bool {
+        Head::ref_from_prefix(bytes).is_ok_and(|(head, _)| head.removes != 0)
     }
 
     /// Appends the encoded entry to `out`.
@@ -302,6 +316,7 @@ impl Head {
             Body::Seal(load) => (5, load.0),
             Body::Reopen(load) => (6, load.0),
             Body::Rows => (7, 0),
+            Body::Close(session) => (11, session.0),
             Body::ExpireRows => (8, 0),
             Body::EvictRows => (9, 0),
             Body::ResetAges { resets, since } => {
@@ -350,6 +365,7 @@ impl Head {
                 resets: self.sequence.get().try_into().ok()?,
                 since: subject,
             },
+            11 => Body::Close(SessionId(subject)),
             _ => return None,
         })
     }

@@ -81,8 +81,11 @@ impl Shard<MutableWriter> {
     /// If the stores differ in their number of rows.
     pub fn exchange_rows(&mut self, mut rows: MutableWriter) -> MutableWriter {
         assert_eq!(self.rows.len(), rows.len(), "rows would be lost");
-        // Fail running snapshots: they track rows by slot, and the slots change here (I-11).
+        // Fail snapshots, digests and catch-ups: they track rows by slot, and the slots change here
+        // (I-11).
         self.captures.clear();
+        self.changes.clear();
+        self.digest = None;
         let since = self.rows.header().primary_since;
         rows.set_served(Some(since).filter(|since| since.0 > 0));
         self.rows.set_state(RegionState::Dead);
@@ -165,6 +168,10 @@ impl Rows for MutableWriter {
                 give(key, self.usage(slot));
             }
         }
+    }
+
+    fn is_used(&self, slot: u64) -> bool {
+        self.key_in(Slot::hint(slot)).is_some()
     }
 
     fn charge(&self, bytes: u64) -> Result<Charge, Refusal> {

@@ -12,7 +12,9 @@
 //! sessions, so all replicas that commit the same log have bit-identical rows and sessions.
 
 pub(crate) mod capture;
+mod changes;
 pub mod copy;
+mod digest;
 pub mod effects;
 pub mod entry;
 pub mod fuzz;
@@ -36,15 +38,14 @@ pub mod work;
 pub use memory_rows::refusal_of;
 pub use plain_rows::PlainRows;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-
-use mneme_proto::frame::PushPart;
-use mneme_proto::ids::{Epoch, LogIndex, SessionId, ShardIndex, TableGeneration};
-use mneme_proto::refusal::Refusal;
-use zerocopy::little_endian::U64;
 
 use capture::Capture;
 use entry::{Body, Entry};
+use mneme_proto::frame::PushPart;
+use mneme_proto::ids::{Epoch, LogIndex, NodeId, SessionId, ShardIndex, TableGeneration};
+use mneme_proto::refusal::Refusal;
 use narrow::Salt;
 use retention::{PrimaryRetention, Retained};
 use rows::Rows;
@@ -53,6 +54,7 @@ use session::{Outcome, SequenceState, Sessions, Settled};
 use time::ShardTime;
 use waiting::Waiting;
 use work::{PartData, ShardView, Work};
+use zerocopy::little_endian::U64;
 
 /// The result of ordering a push sequence, that is, of giving it a position in the log (I-2).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -127,6 +129,9 @@ pub struct Shard<R> {
     waiting: Waiting,
     /// The snapshots that have yet to take some rows.
     captures: Vec<Capture>,
+    digest: Option<Box<digest::RunningDigest>>,
+    /// What the copies that this primary has removed have missed.
+    changes: BTreeMap<NodeId, changes::Changes>,
     rows: R,
     relocation: relocation::Relocation<R>,
 }
@@ -144,6 +149,8 @@ impl<R: Rows> Shard<R> {
             applied: Applied::default(),
             waiting: Waiting::default(),
             captures: Vec::new(),
+            digest: None,
+            changes: BTreeMap::new(),
             relocation: None,
             rows,
         }
@@ -184,6 +191,13 @@ impl<R: Rows> Shard<R> {
     /// means that the shard was dropped or sealed.
     pub fn replace(&mut self, current: Epoch) {
         self.replaced = Some(current);
+        self.digest = None;
+    }
+
+    /// Undoes [`Shard::replace`].
+    pub(crate) fn reopen(&mut self) {
+        self.replaced = None;
+        self.digest = None;
     }
 
     /// Returns whether [`Shard::replace`] was called.
@@ -342,6 +356,12 @@ impl<R: Rows> Shard<R> {
         self.order(work, now_ms, Body::Expire { until_ms });
     }
 
+    /// Orders the end of a session. Returns false if it is unknown.
+    pub(crate) fn order_close(&mut self, session: SessionId, now_ms: u64, work: &mut Work) -> bool {
+        self.order(work, now_ms, Body::Close(session));
+        self.applied.sessions.contains(session)
+    }
+
     /// Orders the opening of a session. Its id is the first number from `draw`, a random source,
     /// that is neither 0 nor in use. A log that starts over after a reset or a restart thus never
     /// mistakes a session of the former log for one of its own.
@@ -437,14 +457,23 @@ impl<R: Rows> Shard<R> {
                 settled,
             } => sessions.settle(*session, *sequence, settled, entry.time_ms),
             Body::Open(session) => sessions.open(*session, entry.time_ms),
+            Body::Close(session) => sessions.close(*session),
             Body::Expire { until_ms } => sessions.expire(*until_ms),
             Body::Seal(load) if seals.contains(load) => {}
             Body::Seal(load) => seals.push(*load),
             Body::Reopen(load) => seals.retain(|sealed| sealed != load),
         }
+        let keys = &entry.effects.local_keys;
+        let digested = self.digest.is_some().then(|| self.digest_of(keys));
         match self.captures.is_empty() {
             true => entry.effects.apply(&mut self.rows),
             false => self.apply_captured(&entry.effects),
+        }
+        if let Some(before) = digested {
+            self.correct_digest(keys, before);
+        }
+        if !self.changes.is_empty() {
+            self.note_changes(&entry.effects);
         }
         if let Some(target) = &mut self.relocation {
             relocation::apply_to(target, &entry.effects);

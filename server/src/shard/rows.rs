@@ -124,6 +124,16 @@ pub trait Rows {
     /// random, or of all rows if the store has at most that many.
     fn sample(&self, rows: u64, seed: u64, give: impl FnMut(u64, Usage));
 
+    /// Whether a slot has a row.
+    #[doc(hidden)]
+    fn is_used(&self, slot: u64) -> bool {
+        let mut keys = Vec::new();
+        let mut slots = Vec::new();
+        self.each_from(slot, 1, &mut |key, _, _| keys.push(key));
+        self.locate_each(&keys, &mut slots);
+        slots.iter().flatten().any(|found| found.number() == slot)
+    }
+
     /// Counts `bytes` of ordinary memory against the store's pool.
     ///
     /// # Errors

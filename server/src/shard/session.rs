@@ -179,11 +179,9 @@ pub struct Sessions {
 }
 
 impl<R: Rows> Shard<R> {
-    /// Whether any session has been idle for long enough to expire.
-    pub(crate) fn has_idle_session(&mut self, now_ms: u64) -> bool {
-        let since_ms = self
-            .time_at(now_ms)
-            .checked_sub(limit!(SESSION_IDLE_MS_MIN));
+    /// Whether any session has been idle for `idle_ms`.
+    pub(crate) fn has_idle_session(&mut self, idle_ms: u64, now_ms: u64) -> bool {
+        let since_ms = self.time_at(now_ms).checked_sub(idle_ms);
         let mut sessions = self.applied.sessions.by_id.values();
         sessions.any(|session| Some(session.used_ms) <= since_ms)
     }
@@ -292,6 +290,13 @@ impl Sessions {
             ..Session::default()
         };
         self.by_id.insert(session.0, opened);
+    }
+
+    /// Applies the entry that ended `session`.
+    pub(super) fn close(&mut self, session: SessionId) {
+        self.by_id.remove(&session.0);
+        self.by_id.shrink_to(2 * self.by_id.len());
+        self.forget((session.0, 0)..=(session.0, u64::MAX));
     }
 
     /// Applies the entry that expires the sessions last used at or before `until_ms`.

@@ -20,7 +20,7 @@ use crate::clock::now_ms;
 use crate::contention::lock;
 use crate::limits::{
     LANE_FULL_MAX_MS, LANE_IDLE_MS, LANE_MEMORY_PAUSE, LANE_POLL_WAIT, LANE_SAVED_BYTES_MAX,
-    LANE_SAVED_BYTES_MIN, SAVED_BYTES_MAX,
+    LANE_SAVED_BYTES_MIN,
 };
 use crate::shard::capture::SavedRows;
 use crate::shard::work::Work;
@@ -36,6 +36,10 @@ pub(crate) struct Lane {
     pub(crate) rows: u64,
     taken_rows: AtomicU64,
     saved: Arc<SavedRows>,
+    /// The most bytes that all lanes of the node may save.
+    saved_bytes_max: usize,
+    /// The bytes that were walked since the lane's last pause.
+    walked_bytes: AtomicUsize,
     /// The shards that are not completely streamed yet. The first one is being walked.
     points: Mutex<VecDeque<Point>>,
     status: Mutex<Status>,
@@ -73,6 +77,7 @@ impl Lane {
         with_usage: bool,
         shards: &[ShardIndex],
         node_saved_bytes: &Arc<AtomicUsize>,
+        saved_bytes_max: usize,
     ) -> Result<Self, Refusal> {
         if !shards.is_sorted_by(|a, b| a < b) {
             let why = "the shards of a lane must ascend strictly";
@@ -87,6 +92,8 @@ impl Lane {
             taken_rows: AtomicU64::new(0),
             saved: SavedRows::new(with_usage, node_saved_bytes).into(),
             points: Mutex::default(),
+            saved_bytes_max,
+            walked_bytes: AtomicUsize::new(0),
             status: Mutex::default(),
             changed: Notify::new(),
         };
@@ -161,10 +168,7 @@ impl Lane {
             return Ok(None);
         };
         let piece = |shard, rows, kind| Ok(Some(Piece { shard, rows, kind }));
-        let own = self.saved.bytes();
-        let all = self.saved.node_bytes();
-        let is_crowded = all >= SAVED_BYTES_MAX / 2 && own >= LANE_SAVED_BYTES_MIN / 2;
-        let saved = match own >= LANE_SAVED_BYTES_MAX / 4 || is_crowded {
+        let saved = match self.has_saved_due() {
             true => self.saved.take(None),
             false if point.is_walked => self.saved.take(Some(point.shard.0)),
             false => None,
@@ -184,6 +188,7 @@ impl Lane {
                      was dropped, reset or replaced: {TAKE_AGAIN}"
                 )
             })??;
+            self.walked_bytes.fetch_add(rows.bytes(), Ordering::Relaxed);
             return piece(shard, rows, PieceKind::Walked);
         }
         let end = PieceKind::End {
@@ -281,10 +286,21 @@ impl Lane {
         now_ms.saturating_sub(lock(&self.status).heard_ms) > LANE_IDLE_MS
     }
 
+    pub(crate) fn take_walked_bytes(&self) -> usize {
+        self.walked_bytes.swap(0, Ordering::Relaxed)
+    }
+
+    /// Whether the saved rows are so many that they come before the walk.
+    pub(crate) fn has_saved_due(&self) -> bool {
+        let own = self.saved.bytes();
+        let is_crowded = self.saved.node_bytes() >= self.saved_bytes_max / 2;
+        own >= LANE_SAVED_BYTES_MAX / 4 || is_crowded && own >= LANE_SAVED_BYTES_MIN / 2
+    }
+
     pub(super) fn is_full(&self) -> bool {
         let own = self.saved.bytes();
         let all = self.saved.node_bytes();
-        own >= LANE_SAVED_BYTES_MAX || all >= SAVED_BYTES_MAX && own >= LANE_SAVED_BYTES_MIN
+        own >= LANE_SAVED_BYTES_MAX || all >= self.saved_bytes_max && own >= LANE_SAVED_BYTES_MIN
     }
 
     /// Returns how many more milliseconds a push may wait for this lane to drain its saved rows.

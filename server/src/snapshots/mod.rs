@@ -16,7 +16,7 @@ use mneme_proto::snapshot::LANE_FORGOTTEN;
 use rustc_hash::FxHashMap;
 
 use crate::contention::lock;
-use crate::limits::{LANES_MAX, LANES_PER_TABLE_MAX};
+use crate::limits::{Budget, LANES_MAX, LANES_PER_TABLE_MAX};
 use crate::tables::Table;
 
 pub(crate) use lane::Lane;
@@ -31,9 +31,17 @@ pub(crate) struct Lanes {
     /// The length of `open`, which lets a push skip the lock.
     count: AtomicUsize,
     saved_bytes: Arc<AtomicUsize>,
+    budget: Budget,
 }
 
 impl Lanes {
+    pub(crate) fn within(budget: Budget) -> Self {
+        Self {
+            budget,
+            ..Self::default()
+        }
+    }
+
     /// Begins a lane that captures these shards as they are now, unless it has begun already.
     ///
     /// # Errors
@@ -57,6 +65,7 @@ impl Lanes {
             with_usage,
             shards,
             &self.saved_bytes,
+            self.budget.saved_rows(),
         )?);
         let mut open = lock(&self.open);
         let of_table = open.keys().filter(|(of, ..)| *of == table.id).count();

@@ -79,6 +79,22 @@ impl MutableShard {
         }
     }
 
+    /// The same rows as the copy that was created in the epoch `began`.
+    pub(crate) fn renamed(self: Arc<Self>, began: Epoch) -> Arc<Self> {
+        if began == self.began {
+            return self;
+        }
+        Arc::new(Self {
+            began,
+            reader: self.core().rows().reader(),
+            generation: self.generation,
+            core: Arc::clone(&self.core),
+            touched: self.is_touched().into(),
+            directory: Mutex::default(),
+            signals: Arc::clone(&self.signals),
+        })
+    }
+
     /// Locks the core, to order and apply entries.
     pub fn core(&self) -> MutexGuard<'_, Primary> {
         // Poisoning is ignored: a panic under the lock leaves an entry unapplied and its caller
@@ -95,6 +111,7 @@ impl MutableShard {
     ) -> bool {
         let mut cursor = Some(0);
         while let Some(from) = cursor {
+            mneme_host::progress::note();
             let core = self.core();
             if !is_valid(&core) {
                 return false;

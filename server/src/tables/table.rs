@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use mneme_memory::SealedShard;
 use mneme_memory::sealed::disk::BadBlock;
@@ -51,8 +51,14 @@ pub struct LocalShard {
     pub moving: Option<Arc<MoveRole>>,
     /// The new copy that a move is filling on this node, once it is created.
     pub joiner: Option<JoinerSlot>,
+    /// The removed copy that takes the joiner's messages until that slot is filled.
+    #[doc(hidden)]
+    pub returning: Option<Arc<OnceLock<Weak<MutableShard>>>>,
     /// The id of a removed copy that this node keeps until the replica set is complete.
     pub kept: Option<Epoch>,
+    /// Whether that copy has no live one to catch up with.
+    #[doc(hidden)]
+    pub is_kept_alone: bool,
 }
 
 /// The role of a copy in its replica set, as the catalogue has assigned it.

@@ -86,6 +86,10 @@ fn frames(client: &Client, session: SessionId) -> Vec<(Level, &'static str, Resu
         control(NodeRequest::RemovedRows { table }),
         control(NodeRequest::CountIdleRows { table, ms: 1 }),
         control(NodeRequest::Scrub { table }),
+        control(NodeRequest::CloseSessions {
+            table,
+            sessions: Vec::new(),
+        }),
         control(NodeRequest::TimeDisk {
             table,
             shard: SHARD,
@@ -140,6 +144,8 @@ const fn name_of(request: &NodeRequest) -> &'static str {
         NodeRequest::Holders { .. } => "ask for the holders of views",
         NodeRequest::CountIdleRows { .. } => "count idle rows",
         NodeRequest::Scrub { .. } => "scrub",
+        NodeRequest::CloseSessions { .. } => "close sessions",
+        NodeRequest::Progress(()) => "ask for progress",
         NodeRequest::TimeDisk { .. } => "time the disk",
         NodeRequest::Salvage { .. } => "salvage",
         NodeRequest::Traffic(_) => "report or ask for traffic",

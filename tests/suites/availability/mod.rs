@@ -3,6 +3,7 @@
 
 mod capacity;
 mod dead_nodes;
+mod large;
 mod paused_nodes;
 mod resources;
 mod restarts;

@@ -71,7 +71,8 @@ fn a_nodes_death_and_restart_cost_other_nodes_no_map() {
 
     // Counts come with heartbeats, and are void after a reset.
     let rows = || fleet.ok("table list")["tables"][0]["rows"].clone();
-    fleet.ok("push t0 --mode assign --keys 1,2,3 --values [[1],[2],[3]]");
+    let open = Rows::open(&fleet.client(), "t0");
+    open.assign(&[1, 2, 3], &[1.0, 2.0, 3.0]);
     wait_until(SOON, "counted rows", || rows() == 3);
     assert_eq!(fleet.ok("status")["revision"], revision);
     let sessions = |node: &Process| http::total(&node.metrics(), "mneme_push_sessions_bytes");

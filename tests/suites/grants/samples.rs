@@ -364,6 +364,10 @@ every!(node_requests(of: &Target) -> NodeRequest {
     NodeRequest::CountIdleRows { .. } => NodeRequest::CountIdleRows { table: of.id, ms: 1 },
     NodeRequest::Scrub { .. } => NodeRequest::Scrub { table: of.id },
     NodeRequest::TimeDisk { .. } => NodeRequest::TimeDisk { table: of.id, shard: 0.into() },
+    NodeRequest::CloseSessions { .. } => {
+        NodeRequest::CloseSessions { table: of.id, sessions: Vec::new() }
+    },
+    NodeRequest::Progress(()) => NodeRequest::Progress(()),
     NodeRequest::LocalAccess => NodeRequest::LocalAccess,
     NodeRequest::LocalHello { .. } => NodeRequest::LocalHello { ticket: [7; 32] },
     NodeRequest::Renew { .. } => NodeRequest::Renew { applied: 0 },

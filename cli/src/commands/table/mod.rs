@@ -13,7 +13,6 @@ mod views;
 use anyhow::bail;
 use clap::{ArgGroup, Args, Subcommand};
 use mneme_admin::Awaited;
-use mneme_admin::limits::VERIFY_DEADLINE;
 use mneme_admin::reports::{Access, Description, Scrub, TableLine, Verification, list_text};
 use mneme_client::ChangeReport;
 use mneme_memory::parse_size;
@@ -270,8 +269,8 @@ fn scrub(name: &str, session: &Session) -> anyhow::Result<()> {
 
 fn verify(name: &str, session: &Session) -> anyhow::Result<()> {
     let (client, table) = session.table(name)?;
-    let deadline = session.deadline.unwrap_or(VERIFY_DEADLINE);
-    let verification = Verification::run(&table, Some(deadline))?;
+
+    let verification = Verification::run(&table, session.step_deadline())?;
     client.close();
     session.print(&verification, || verification.text())?;
     verification.failure().map_or(Ok(()), |why| bail!(why))

@@ -32,7 +32,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use mneme_proto::ids::NodeId;
+use mneme_proto::ids::{NodeId, SessionId};
 use rustc_hash::FxHashMap;
 
 use super::order::Order;
@@ -300,6 +300,21 @@ impl Dispatcher {
         let deadline = self.deadlines.first().map(|(at, _)| *at);
         let delay = self.delayed.first().map(|(at, _)| *at);
         deadline.into_iter().chain(delay).chain(self.map_due).min()
+    }
+
+    /// Forgets the sessions that no unfinished or doubtful part may still need, and returns them.
+    pub(super) fn take_idle_sessions(&mut self) -> Vec<(u32, SessionId)> {
+        let slots = self.pushes.values().flat_map(|push| &push.slots);
+        let doubts = slots.filter(|slot| slot.outcome.as_ref().is_some_and(Outcome::is_in_doubt));
+        let doubts = BTreeSet::from_iter(doubts.filter_map(|slot| Some(slot.sequence?.session)));
+        let busy = BTreeSet::from_iter(self.parts.values().map(|state| state.part.shard()));
+        let idle = self.shards.iter_mut().filter_map(|(shard, state)| {
+            let (id, _) = state
+                .session
+                .take_if(|(id, _)| !busy.contains(shard) && !doubts.contains(id))?;
+            Some((*shard, id))
+        });
+        idle.collect()
     }
 
     /// Whether no part is unfinished.

@@ -235,6 +235,19 @@ fn a_push_outlasts_a_long_pause_of_its_node() {
 }
 
 /// I-2: however long a node is silent, a frame that it has buffered cannot follow a later push.
+/// I-2.
+#[test]
+fn a_session_with_a_part_in_doubt_is_not_ended() {
+    for (silence, ended) in [(Duration::ZERO, 1), (10 * VOID_WITHIN, 0)] {
+        let mut world = World::new(1, 1, 1);
+        world.push(1, &[7], SECOND);
+        world.answer(0);
+        world.silence(silence);
+        world.heal();
+        assert_eq!(world.dispatcher.take_idle_sessions().len(), ended);
+    }
+}
+
 #[test]
 fn a_part_in_doubt_holds_its_keys_until_it_is_voided() {
     let mut world = World::new(1, 1, 1);

@@ -21,7 +21,7 @@ use std::ops::{Deref, Range};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 
 use arc_swap::ArcSwap;
 use mneme_host::disk;
@@ -33,6 +33,7 @@ use zerocopy::FromZeros;
 
 use super::error::{SealedFileError, io_at};
 use super::{KEY_BYTES, SealedSpec, content_offset};
+use crate::RowCache;
 use crate::layout::plan;
 use crate::limits::{BAD_BLOCKS_MAX, BLOCK_BYTES, CACHED_CHECKSUM_PAGES};
 use crate::system::zeroed::ZeroedSlice;
@@ -48,6 +49,11 @@ pub struct SharedDisk {
     checksums: ZeroedSlice<CachedPage>,
     /// The number that the first page of the next checksum file gets.
     next_page: AtomicU64,
+    /// The caches of hot rows by their row sizes, and the memory that they share equally.
+    hot_rows: Mutex<Vec<(usize, Weak<ArcSwap<RowCache>>)>>,
+    hot_bytes: AtomicU64,
+    /// The key that the first row of the next shard has in its cache. No key is given twice (I-8).
+    next_key: AtomicU64,
     /// The files of dropped shards and loads.
     unclosed: Mutex<Vec<File>>,
     wake: Box<dyn Fn() + Send + Sync>,
@@ -71,8 +77,41 @@ impl SharedDisk {
             checksums: ZeroedSlice::new(CACHED_CHECKSUM_PAGES).unwrap_or_default(),
             next_page: AtomicU64::new(1),
             unclosed: Mutex::default(),
+            hot_rows: Mutex::default(),
+            hot_bytes: AtomicU64::new(0),
+            next_key: AtomicU64::new(0),
             wake: Box::new(wake),
         }
+    }
+
+    /// Keeps up to `bytes` of the rows that were read and checked. Those kept so far are dropped.
+    #[doc(hidden)]
+    pub fn keep_hot_rows(&self, bytes: u64) {
+        self.hot_bytes.store(bytes, Ordering::Relaxed);
+        self.divide(&mut lock(&self.hot_rows));
+    }
+
+    fn divide(&self, caches: &mut Vec<(usize, Weak<ArcSwap<RowCache>>)>) {
+        caches.retain(|(_, cache)| cache.strong_count() > 0);
+        for (row_bytes, cache) in &*caches {
+            let share = self.hot_bytes.load(Ordering::Relaxed) / caches.len() as u64;
+            cache
+                .upgrade()
+                .inspect(|cache| cache.store(RowCache::new(share, *row_bytes).into()));
+        }
+    }
+
+    /// The cache for rows of this size. A new one empties the others, which shrink for it.
+    fn cache_for(&self, row_bytes: usize) -> Arc<ArcSwap<RowCache>> {
+        let mut caches = lock(&self.hot_rows);
+        let known = caches.iter().find(|(size, _)| *size == row_bytes);
+        if let Some(cache) = known.and_then(|(_, cache)| cache.upgrade()) {
+            return cache;
+        }
+        let cache = Arc::new(ArcSwap::from_pointee(RowCache::new(0, row_bytes)));
+        caches.push((row_bytes, Arc::downgrade(&cache)));
+        self.divide(&mut caches);
+        cache
     }
 
     /// Closes the files of the shards that were dropped.
@@ -241,6 +280,9 @@ pub struct DiskRows {
     shared: Arc<SharedDisk>,
     /// The number of the checksum file's first page in the shared cache.
     first_page: u64,
+    /// The cache of hot rows, and the key of the first slot in it.
+    hot_rows: Arc<ArcSwap<RowCache>>,
+    first_key: u64,
     /// The names of a load's checksum file and sealed file, until the shard is saved.
     unsaved: Mutex<Vec<TemporaryName>>,
     /// The blocks that reads have found bad, and that wait to be mended.
@@ -271,6 +313,8 @@ impl DiskRows {
             shared: Arc::clone(shared),
             first_page: shared.next_page.fetch_add(pages, Ordering::Relaxed),
             unsaved: Mutex::default(),
+            hot_rows: shared.cache_for(shape.row_bytes),
+            first_key: shared.next_key.fetch_add(shape.rows, Ordering::Relaxed),
             bad_blocks: Mutex::default(),
             bad_chunks: Mutex::default(),
         }
@@ -395,16 +439,19 @@ impl DiskRows {
         Ok(buffer)
     }
 
-    /// Completes the sealed file of a load with its `head` and its string `ids`, makes it durable,
+    /// Has `complete` write the head and the string ids of a load's sealed file, makes it durable,
     /// and gives both files their names. The caller syncs the directory.
-    pub(super) fn save(&self, head: &[u8], ids: &[u8], path: &Path) -> io::Result<()> {
+    pub(super) fn save(
+        &self,
+        complete: impl FnOnce(&File) -> io::Result<()>,
+        path: &Path,
+    ) -> io::Result<()> {
         let unsaved = std::mem::take(&mut *lock(&self.unsaved));
         let [checksums, sealed] = &unsaved[..] else {
             return Err(io::Error::other("the shard has its file already"));
         };
         let file = self.file.load();
-        disk::write_at(&file, 0, &[head])?;
-        disk::write_at(&file, self.shape.in_file(0..self.blocks()).end, &[ids])?;
+        complete(&file)?;
         disk::sync_all(&file)?;
         advise(&file, 0..0, Advice::DontNeed);
         fs::rename(&checksums.0, checksum_path(path))?;

@@ -137,18 +137,37 @@ impl RowReads {
         read.map(|()| self.copy_rows(run, out)).is_ok()
     }
 
-    /// Copies the rows of a run from the buffer that holds its blocks.
+    /// Copies the rows of a run from the buffer that holds its blocks, and offers them to the
+    /// cache.
     fn copy_rows(&self, run: &Run, out: &mut [u8]) {
-        let shape = self.shards[run.shard].0.shape;
-        for &(slot, offset) in &self.rows[run.rows.clone()] {
+        let disk = &self.shards[run.shard].0;
+        let shape = disk.shape;
+        let rows = self.rows[run.rows.clone()].iter().map(|&(slot, offset)| {
             let at = (slot * shape.stride - run.blocks.start * BLOCK_BYTES) as usize;
-            let row = &self.buffer[at + shape.key_bytes..][..shape.row_bytes];
+            (
+                slot,
+                offset,
+                &self.buffer[at + shape.key_bytes..][..shape.row_bytes],
+            )
+        });
+        for (_, offset, row) in rows.clone() {
             out[offset..][..shape.row_bytes].copy_from_slice(row);
         }
+        disk.hot_rows
+            .load()
+            .insert(rows.map(|(slot, _, row)| (disk.first_key + slot, row)));
     }
 }
 
 impl DiskRows {
+    /// Copies the hot ones of some rows, each a slot and a row number in `out`. Returns the others.
+    #[doc(hidden)]
+    pub fn read_hot(&self, rows: &[(u64, usize)], out: &mut [u8]) -> Vec<(u64, usize)> {
+        self.hot_rows
+            .load()
+            .read(rows, |(slot, at)| (self.first_key + slot, at), out, |_| {})
+    }
+
     /// Measures the read of one random block: from the disk, and then from the page cache.
     ///
     /// # Errors

@@ -29,6 +29,11 @@ pub fn node_requests() -> Vec<NodeRequest> {
             table: TABLE,
             shard: SHARD,
         },
+        NodeRequest::CloseSessions {
+            table: TABLE,
+            sessions: vec![(SHARD, 86.into())],
+        },
+        NodeRequest::Progress(()),
     ];
     [requests_of_wire_3(), later].concat()
 }
@@ -212,6 +217,7 @@ pub fn node_responses() -> Vec<NodeResponse> {
             read_ns: 84,
             cached_read_ns: 85,
         },
+        NodeResponse::Progress(87),
     ]
 }
 

@@ -1,7 +1,9 @@
 //! The log under crashes, failing calls, damage and a full disk.
 
 mod backups;
+mod catch_up;
 mod fake_disk;
+mod large;
 mod put_back;
 mod rig;
 

@@ -109,7 +109,10 @@ fn salvage_keeps_the_rows_around_a_damaged_piece_of_a_checkpoint() {
     let last = LogIndex(before.acknowledged()[0]);
     let salvage = |log: &Log| {
         let salvaged = empty_shard();
-        let losses = log.salvage(Some(record.id), last, &salvaged).unwrap();
+        let losses = log
+            .salvage(vec![(record.id, (last, Some(&salvaged)))])
+            .unwrap()
+            .remove(0);
         assert!(lock(&salvaged).last() > last);
         let rows = lock(&salvaged).rows().len();
         (rows, losses.entries, losses.checkpoint)

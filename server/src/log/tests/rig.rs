@@ -9,6 +9,7 @@ use mneme_host::sync::lock;
 use mneme_memory::{Pool, PoolSpec};
 use mneme_proto::frame::PushMode;
 use mneme_proto::ids::TableId;
+use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Dtype, Optimizer, RowSchema, TableSpec};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -31,7 +32,7 @@ const DIM: usize = 16;
 const SESSION: u64 = 9;
 
 /// A shard's head, and row and state of each key.
-type Contents = (Vec<u8>, BTreeMap<u64, Vec<u8>>);
+pub(super) type Contents = (Vec<u8>, BTreeMap<u64, Vec<u8>>);
 
 pub(super) fn empty_shard() -> Arc<Mutex<Primary>> {
     let spec = TableSpec {
@@ -45,7 +46,7 @@ pub(super) fn empty_shard() -> Arc<Mutex<Primary>> {
     Arc::new(Mutex::new(Primary::new(Shard::new(rules, 0, EPOCH, rows))))
 }
 
-fn contents(shard: &Primary) -> Contents {
+pub(super) fn contents(shard: &Primary) -> Contents {
     let (mut head, mut rows) = Contents::default();
     shard.copy_head(&mut head);
     shard
@@ -58,9 +59,16 @@ fn contents(shard: &Primary) -> Contents {
 
 /// Orders entry `index` of the one history that all shards have: a session, then pushes.
 pub(super) fn order(shard: &mut Primary, index: u64) -> Option<Outcome> {
+    try_order(shard, index).expect("it is in the window")
+}
+
+pub(super) fn try_order(
+    shard: &mut Primary,
+    index: u64,
+) -> std::result::Result<Option<Outcome>, Refusal> {
     if index == 1 {
         shard.open_session(EPOCH, 0, || SESSION).expect("room");
-        return None;
+        return Ok(None);
     }
     // A hash, not a generator: the files in `golden/` hold this history.
     let draw = |what: u64| mneme_proto::mix64::mix64(index << 32 | what);
@@ -71,11 +79,11 @@ pub(super) fn order(shard: &mut Primary, index: u64) -> Option<Outcome> {
         _ => (PushMode::Gradient, (keys.len() * DIM) as u64),
     };
     let values: Vec<f32> = (0..lanes).map(|lane| draw(lane) as i8 as f32).collect();
-    let part = testing::push_part(EPOCH, SESSION.into(), index - 1, keys.len());
+    let part = testing::push_part(shard.epoch(), SESSION.into(), index - 1, keys.len());
     let payload = testing::bytes(&values);
     let data = testing::part_data(mode, &keys, &payload);
     let pushed = shard.push(&part, Ok(()), data, 0, &mut Work::default());
-    Some(pushed.expect("it is in the window"))
+    pushed.map(Some)
 }
 
 /// The contents of a shard in memory alone, after each entry of the test history.
@@ -177,7 +185,10 @@ impl Rig {
                 self.push(rng.random_range(0..self.shards.len()));
             }
             let mut written = Ok(());
-            if let Some(journal) = checkpointer.plan(0).1.first() {
+            let (plan, due) = checkpointer.plan(0);
+            // These pushes ignore the back-pressure, so they get all the room that it can give.
+            self.log.queue.state().limit = plan.limit_max;
+            if let Some(journal) = due.first() {
                 // A checkpoint that fails is due again; a writer that fails is never called again.
                 let _ = checkpointer.make(journal, &mut |_| {
                     if written.is_ok() && rng.random_bool(0.4) {

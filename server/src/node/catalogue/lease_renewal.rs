@@ -10,9 +10,11 @@ use std::sync::{Arc, Mutex};
 use mneme_host::sync::lock;
 use mneme_proto::heartbeat::{AssignedShard, Assignments};
 use mneme_proto::ids::{Revision, TableId};
+use mneme_proto::map::TableMap;
 use rustc_hash::FxHashMap;
 
 use super::CatalogueConnection;
+use crate::tables::access::Grants;
 use crate::tables::{ShardRole, Table};
 
 /// The assignments from lease renewals, which may be newer than the maps that the node has applied.
@@ -29,6 +31,8 @@ struct KnownAssignments {
     tables: FxHashMap<TableId, (Revision, Vec<AssignedShard>)>,
     /// The revision of the map by which each table is served.
     served: FxHashMap<TableId, Revision>,
+    /// The grants of maps that wait to be applied.
+    grants: FxHashMap<TableId, (Revision, Arc<Grants>)>,
     /// The last renewal before the lease last ran out, and the revision of the next one.
     lapse: (u64, Revision),
 }
@@ -151,12 +155,35 @@ impl CatalogueConnection {
         self.lapsed.notify_one();
     }
 
+    /// Applies the grants of a map ahead of the rest of it.
+    pub(crate) fn apply_grants(&self, map: &TableMap) {
+        let mut heard = lock(&self.assigned.0);
+        let early = heard.grants.get(&map.table).map(|(revision, _)| revision);
+        let is_newer = early.or(heard.served.get(&map.table)) < Some(&map.revision);
+        if let Some(table) = self.engine.tables.get(map.table).filter(|_| is_newer) {
+            let grants = Arc::new(Grants::new(&map.grants));
+            heard
+                .grants
+                .insert(map.table, (map.revision, Arc::clone(&grants)));
+            self.engine.tables.replace(&[Arc::new(Table {
+                grants,
+                ..Table::clone(&table)
+            })]);
+        }
+    }
+
     /// Starts serving a table built from the map of `revision`, without the shards that were
     /// reassigned while it was being built.
     pub(crate) fn serve(&self, table: Arc<Table>, revision: Revision) -> Arc<Table> {
         let mut heard = lock(&self.assigned.0);
         heard.served.insert(table.id, revision);
-        let table = heard.cut(&table).unwrap_or(table);
+        let mut table = heard.cut(&table).unwrap_or(table);
+        match heard.grants.get(&table.id) {
+            Some((newer, grants)) if *newer > revision => {
+                Arc::make_mut(&mut table).grants = Arc::clone(grants)
+            }
+            _ => drop(heard.grants.remove(&table.id)),
+        }
         let (renewed_ms, lapsed_until) = heard.lapse;
         if revision < lapsed_until {
             table.note_lapse(renewed_ms);

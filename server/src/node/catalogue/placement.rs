@@ -49,6 +49,10 @@ impl Registration {
         for (shard, copy) in map.moves.kept.iter().filter(|_| map.generation.0 == 0) {
             if let Some(local) = places.get_mut(shard.0 as usize) {
                 local.kept = Some(Epoch(copy.0));
+                local.is_kept_alone = map
+                    .live_copies(&map.shards[shard.0 as usize])
+                    .next()
+                    .is_none();
             }
         }
         Ok(places)

@@ -16,7 +16,6 @@ use mneme_proto::refusal::Refusal;
 use super::{FINISHED, Loads, conflict, seal_refused};
 use crate::engine::load_of;
 use crate::node::local_copies::OpenLoad;
-use crate::node::parallel::parallel_map;
 use crate::shard::refusal_of;
 use crate::shard::rows::Capacity;
 use crate::tables::Table;
@@ -37,7 +36,8 @@ impl Loads {
         self.local_copies.refresh(table).await?;
         self.local_copies.move_versions_to_disk(table).await;
         let table = self.local_copies.table(table).await?;
-        self.check_resources(shards.len() * (1 + usize::from(table.rules.on_disk)))?;
+        let _promised =
+            self.check_resources(shards.len() * (1 + usize::from(table.rules.on_disk)))?;
         self.check_load(&table, generation).await?;
         if self.finished_replicas(&table, generation).await.is_some() {
             return Err(conflict(generation, FINISHED));
@@ -65,10 +65,10 @@ impl Loads {
         };
         // Clearing pages takes most of a load's time, so shards are built in parallel. With several
         // pools or on disk they are built serially, because each depends on the space left.
-        let shards = block_in_place(|| match maker.choice.count() {
-            1 if !table.rules.on_disk => parallel_map(specs, build),
-            _ => specs.map(build).collect(),
-        })?;
+        let shards = match maker.choice.count() {
+            1 if !table.rules.on_disk => self.local_copies.engine.in_bulk(specs, build),
+            _ => block_in_place(|| specs.map(build).collect()),
+        }?;
         let shards = shards.into_iter().collect();
         let load = OpenLoad::new(table.rules.row_bytes as u32, shards, permit);
         *load.claimed.lock().await = capacity;
@@ -83,10 +83,10 @@ impl Loads {
         Ok(NodeResponse::Done)
     }
 
-    /// Checks that there are enough file descriptors for `shards` shards, and that the disk is not
-    /// full.
-    pub(super) fn check_resources(&self, shards: usize) -> Result<(), Refusal> {
-        let checked = self.storage.check_resources(shards as u64);
+    /// Checks that there are enough files and mappings for `shards` shards, and that the disk is
+    /// not full.
+    pub(super) fn check_resources(&self, shards: usize) -> Result<Arc<u64>, Refusal> {
+        let checked = self.local_copies.check_resources(shards as u64);
         checked.map_err(|why| Refusal::Unavailable {
             why: format!("node '{}': {why}", self.catalogue.registration.name),
         })
@@ -173,11 +173,13 @@ impl Loads {
         complete.map_err(|error| seal_refused(&error))?;
         let (load, _finishing) = self.open.finish(key)?;
         let finish = |(shard, builder): (ShardIndex, SealedBuilder)| {
-            let sealed = yielding::scope(|| builder.finish());
-            let sealed = sealed.map_err(|error| seal_refused(&error))?;
+            let sealed = builder.finish().map_err(|error| seal_refused(&error))?;
             Ok::<_, Refusal>((shard, Arc::new(sealed)))
         };
-        let sealed = block_in_place(|| parallel_map(load.take_shards(), finish))?;
+        let sealed = self
+            .local_copies
+            .engine
+            .in_bulk(load.take_shards(), finish)?;
         let sealed = sealed.into_iter().collect();
         self.stage(&table, generation, sealed).await
     }

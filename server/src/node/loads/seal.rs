@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use mneme_host::blocking::block_in_place;
+use mneme_host::yielding;
 use mneme_memory::SealedBuilder;
 use mneme_proto::control::NodeResponse;
 use mneme_proto::ids::{TableGeneration, TableId};
@@ -19,7 +20,6 @@ use super::{FINISHED, Loads, conflict, seal_refused};
 use crate::clock::now_ms;
 use crate::limits::{ROWS_PER_COPY, SEAL_ENTRY_WAIT};
 use crate::log::Primary;
-use crate::node::parallel::parallel_map;
 use crate::shard::refusal_of;
 use crate::shard::rows::Capacity;
 use crate::shard::walk::visit_batch;
@@ -61,7 +61,7 @@ impl Loads {
                 return Err(table.lost());
             }
         }
-        self.check_resources(table.shards().count())?;
+        let _promised = self.check_resources(table.shards().count())?;
         (table.allowance)
             .claim_version(&table, generation, capacity_of_rows(&table))
             .await?;
@@ -88,10 +88,9 @@ impl Loads {
             let sealed = builder.finish().map_err(|error| seal_refused(&error))?;
             Ok((index, Arc::new(sealed)))
         };
-        let sealed = block_in_place(|| {
-            let begun: Vec<_> = table.shards().map(begin).collect::<Result<_, Refusal>>()?;
-            parallel_map(begun, copy)
-        });
+        let begun: Result<Vec<_>, Refusal> =
+            block_in_place(|| yielding::scope(|| table.shards().map(begin).collect()));
+        let sealed = begun.and_then(|begun| self.local_copies.engine.in_bulk(begun, copy));
         let staged = match sealed {
             Ok(sealed) => {
                 self.stage(&table, generation, sealed.into_iter().collect())

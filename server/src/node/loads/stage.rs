@@ -2,21 +2,21 @@
 //! or aborted.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use mneme_host::blocking::block_in_place;
-use mneme_host::yielding;
 use mneme_memory::SealedShard;
 use mneme_proto::control::{NodeResponse, SealedReplica, ShardStatus};
 use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::version::CLUSTER_VERSION_THIRD;
+use tokio::sync::OwnedMutexGuard;
 
 use super::seal::set_sealed;
 use super::{Loads, conflict};
 use crate::clock::now_ms;
 use crate::node::error::internal;
-use crate::node::parallel::parallel_map;
 use crate::tables::{SealedSet, Table};
 
 impl Loads {
@@ -28,8 +28,8 @@ impl Loads {
         generation: TableGeneration,
         sealed: BTreeMap<ShardIndex, Arc<SealedShard>>,
     ) -> Result<NodeResponse, Refusal> {
-        let mut held = self.local_copies.lock_table(table.id).await;
-        // An abort after this check waits for the table's lock, and then finds the staged
+        let _staging = self.lock_staging(table.id).await;
+        // An abort after this check waits for that lock, and then finds the staged
         // generation.
         if self.open.was_given_up((table.id, generation)) {
             let why = "it was given up while it was being sealed";
@@ -41,22 +41,37 @@ impl Loads {
                 .map(|shard| self.storage.pools.describe_sealed(shard).bytes)
                 .sum(),
         )?;
-        let saved = block_in_place(|| {
-            parallel_map(&sealed, |(shard, sealed)| {
-                let digest = sealed.digests().combined;
-                let path = self
-                    .storage
-                    .directory
-                    .sealed_path(table.id, generation, *shard, digest);
-                yielding::scope(|| sealed.save(&path.map_err(internal)?).map_err(internal))
-            })
-        });
+        let unknown = || Refusal::UnknownTable {
+            table: table.spec.name.clone(),
+        };
+        let directory = &self.storage.directory;
+        // The table's lock keeps its folder from being made again after a drop.
+        let held = self.local_copies.lock_table(table.id).await;
+        held.record.as_ref().ok_or_else(unknown)?;
+        let path = |(shard, rows): (&ShardIndex, &Arc<SealedShard>)| {
+            directory.sealed_path(table.id, generation, *shard, rows.digests().combined)
+        };
+        let paths: Vec<_> = block_in_place(|| sealed.iter().map(path).collect::<Result<_, _>>())
+            .map_err(internal)?;
+        let revision = held.revision;
+        drop(held);
+        let save = |(rows, path): (&Arc<SealedShard>, PathBuf)| rows.save(&path).map_err(internal);
+        let saved = self
+            .local_copies
+            .engine
+            .in_bulk(sealed.values().zip(paths), save);
+        let mut held = self.local_copies.lock_table(table.id).await;
+        let saved = held.record.as_ref().ok_or_else(unknown).and(saved);
         if let Err(refusal) = saved {
-            self.storage.drop_sealed_files(table.id, generation);
+            if !held.sealed.contains_key(&generation) {
+                self.storage.drop_sealed_files(table.id, generation);
+            }
             return Err(refusal);
         }
         held.staged.insert(generation);
-        held.sealed.insert(generation, sealed);
+        // If it was published without this node, a repair may have brought some shards meanwhile.
+        let own = held.sealed.entry(generation).or_default();
+        *own = sealed.into_iter().chain(std::mem::take(own)).collect();
         block_in_place(|| self.storage.record_pools(table.id, &mut held));
         let replicas = self.replicas(&held.sealed[&generation]);
         let report = |replica: &SealedReplica| {
@@ -64,8 +79,20 @@ impl Loads {
             table.report(replica.shard, generation, status)
         };
         let reports = replicas.iter().map(report).collect();
-        self.catalogue.report(reports).await?;
+        let reported = self.catalogue.report(reports).await;
+        if held.revision != revision {
+            // One of the maps that came meanwhile may have ended the load.
+            drop(held);
+            self.local_copies.follow_table(table.id).await;
+        }
+        reported?;
         Ok(NodeResponse::Sealed(replicas))
+    }
+
+    /// Waits until no version of the table is being written. Maps are followed meanwhile.
+    async fn lock_staging(&self, table: TableId) -> OwnedMutexGuard<()> {
+        let staging = Arc::clone(&self.local_copies.lock_table(table).await.staging);
+        staging.lock_owned().await
     }
 
     /// The replicas of an already finished generation, so that a retry gets the same answer.
@@ -74,6 +101,7 @@ impl Loads {
         table: &Table,
         generation: TableGeneration,
     ) -> Option<Vec<SealedReplica>> {
+        let _staging = self.lock_staging(table.id).await;
         let held = self.local_copies.lock_table(table.id).await;
         held.sealed.get(&generation).map(|set| self.replicas(set))
     }
@@ -100,6 +128,7 @@ impl Loads {
         let key = (table, generation);
         self.open.give_up(key);
         self.catalogue.activity.set_loading(self.open.tables());
+        let staging = self.lock_staging(table).await;
         let table = self.local_copies.refresh(table).await?;
         let mut held = self.local_copies.lock_table(table.id).await;
         if table.sealed.contains_key(&generation) {
@@ -140,7 +169,7 @@ impl Loads {
         }
         let was_sealing = self.open.end_seal(key);
         // Release the table's lock first, because a full disk may keep the log waiting.
-        drop(held);
+        drop((held, staging));
         if table.is_replicated {
             // The seal may still succeed on the other replicas. Pushes may resume only once a map
             // no longer lists the seal, or the published version would miss those pushes (I-1).

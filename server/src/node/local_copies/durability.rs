@@ -5,10 +5,8 @@ use mneme_host::blocking::block_in_place;
 use mneme_proto::control::NodeResponse;
 use mneme_proto::ids::{ShardIndex, TableId};
 use mneme_proto::refusal::Refusal;
-use tokio::time::timeout;
 
 use super::LocalCopies;
-use crate::limits::PERSIST_WAIT;
 use crate::log::Primary;
 use crate::node::error::internal;
 use crate::tables::Table;
@@ -64,15 +62,9 @@ impl LocalCopies {
         self.refresh(table).await?.check_in_service()?;
         self.storage.log.failure().map_or(Ok(()), Err)?;
         let journals = self.lock_table(table).await.journals();
-        let based = async {
-            for (_, journal) in journals {
-                self.storage.log.based(journal.id).await?;
-            }
-            Ok(NodeResponse::Done)
-        };
-        timeout(PERSIST_WAIT, based).await.unwrap_or_else(|_| {
-            let why = "the table's first checkpoints are being written";
-            Err(Refusal::unavailable(why))
-        })
+        for (_, journal) in journals {
+            self.storage.log.based(journal.id).await?;
+        }
+        Ok(NodeResponse::Done)
     }
 }

@@ -35,6 +35,11 @@ impl LocalCopies {
     /// # Errors
     /// [`Refusal`]; the table stays as it was, and the map may be followed again.
     pub(crate) async fn follow(&self, map: TableMap) -> Result<Arc<Table>, Refusal> {
+        if self.table_cell(map.table).try_lock().is_err() {
+            // The lock's holder may be reading all rows, which a revocation must not wait for
+            // (I-13).
+            self.catalogue.apply_grants(&map);
+        }
         let mut held = self.lock_table(map.table).await;
         if map.revision < held.revision {
             let table = map.spec.name;
@@ -70,12 +75,11 @@ impl LocalCopies {
             .numbers(numbers_needed(&table, &held))
             .await?;
         let begins = begins(&table, &held);
-        if begins
-            && map.state == TableState::Creating
-            && let Err(why) = self.can_make(&table, &held)
-        {
-            return Err(self.report_unmade(&table, why).await);
-        }
+        let is_new = begins && map.state == TableState::Creating;
+        let _promised = match is_new.then(|| self.can_make(&table, &held)).transpose() {
+            Ok(promised) => promised,
+            Err(why) => return Err(self.report_unmade(&table, why).await),
+        };
         block_in_place(|| self.put_record(&map, &table, &mut held))?;
         let share = table.spec.rows_max().map(|max| share(&table, max));
         table.allowance.set(share.unwrap_or(u64::MAX)).await;
@@ -164,12 +168,12 @@ impl LocalCopies {
         })
     }
 
-    /// Checks that there are enough disk space and file descriptors for a new table.
-    fn can_make(&self, table: &Table, held: &HeldTable) -> Result<(), String> {
+    /// Checks that there are enough disk space, files and mappings for a new table.
+    fn can_make(&self, table: &Table, held: &HeldTable) -> Result<Arc<u64>, String> {
         let shards = table.own_shards().count();
         let regions = 1 + u64::from(table.rules.state_bytes > 0);
         let new_shards = shards.saturating_sub(held.copies.loaded().count()) as u64;
-        self.storage.check_resources(new_shards * regions)
+        self.check_resources(new_shards * regions)
     }
 
     /// Logs how many shards the catalogue expects here that the data directory lacks.

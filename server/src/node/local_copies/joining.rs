@@ -2,8 +2,9 @@
 //!
 //! One task makes each. A mutable joiner makes an empty shard and is filled by its primary. It gets
 //! its journal in the write-ahead log after the last piece, and tells the primary that it is
-//! complete only when its first checkpoint and its record are on disk (I-1). `sealed_copies` has
-//! the sealed joiner.
+//! complete only when its first checkpoint and its record are on disk (I-1). A removed copy that is
+//! still in memory catches up instead, in the journal that it has. `sealed_copies` has the sealed
+//! joiner.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,11 +42,14 @@ impl LocalCopies {
             let join = held.joins.entry(index).or_insert_with(|| Join {
                 epoch: local.epoch,
                 mutable: Arc::default(),
+                kept: None,
+                returning: Arc::default(),
                 sealed: Vec::new(),
                 task: tokio::spawn(Arc::clone(&this).join(Arc::clone(&described), index))
                     .abort_handle(),
             });
             local.joiner = Some(Arc::clone(&join.mutable));
+            local.returning = Some(Arc::clone(&join.returning));
         }
     }
 
@@ -82,9 +86,13 @@ impl LocalCopies {
         index: ShardIndex,
         epoch: Epoch,
     ) -> Result<(), Refusal> {
-        // An earlier, removed copy of this shard may still occupy the shard's record on disk.
-        self.put_removed_away(table.id).await;
-        let checked = self.storage.check_resources(2);
+        if self.catch_up(table, index, epoch).await? {
+            return Ok(());
+        }
+        // The removed copy occupies the shard's record on disk, and memory that the new one needs.
+        self.put_removed_away(table.id, |removed| removed == index)
+            .await;
+        let checked = self.check_resources(2);
         checked.map_err(Refusal::unavailable)?;
         let mut numbers = self.catalogue.numbers(2).await?;
         let maker = self.storage.shard_maker(&table.spec, &table.rules);
@@ -100,8 +108,65 @@ impl LocalCopies {
         let is_filled = |core: &mut Primary| (core.stage() == Stage::Filled).then_some(());
         shard.until(is_filled).await?;
         self.make_durable(table, index, &shard).await?;
+        mneme_host::reached("a copy was made whole");
         shard.change(Primary::finish_joining);
         Ok(())
+    }
+
+    /// Brings the shard's removed copy up to date. Returns false if it must be copied whole.
+    async fn catch_up(
+        &self,
+        table: &Table,
+        index: ShardIndex,
+        epoch: Epoch,
+    ) -> Result<bool, Refusal> {
+        self.read_interrupted(table.id).await;
+        let log = &self.storage.log;
+        let cell = self.table_cell(table.id);
+        let mut held = cell.lock().await;
+        held.join(index, epoch)?;
+        let may_return = |rows: &MutableShard| {
+            let journal = rows.core().journal_id();
+            self.may_catch_up(table)
+                && journal.is_some_and(|id| log.is_based(id))
+                && rows.change(|core| core.begin_return(epoch))
+        };
+        let Some(shard) = held.copies.take_removed(index, may_return) else {
+            return Ok(false);
+        };
+        shard.core().unlogged().set_rules(Arc::clone(&table.rules));
+        let join = held.join(index, epoch)?;
+        join.returning.get_or_init(|| Arc::downgrade(&shard));
+        join.kept = Some(Arc::clone(&shard));
+        drop(held);
+
+        let has_ended = |core: &mut Primary| match core.stage() {
+            Stage::Filled => Some(true),
+            _ => core.is_turned_down().then_some(false),
+        };
+        if !shard.until(has_ended).await? {
+            let mut held = cell.lock().await;
+            held.join(index, epoch)?.kept = None;
+            held.end_catch_up(index, shard, epoch);
+            return Ok(false);
+        }
+        log.admit().await?;
+        log.flush().await?;
+        let mut held = cell.lock().await;
+        held.join(index, epoch)?;
+        held.records
+            .entry(index)
+            .and_modify(|record| record.began = epoch);
+        block_in_place(|| self.storage.directory.put_mutable(table.id, &held.records))
+            .map_err(internal)?;
+        held.recorded = held.records.clone();
+        shard.change(Primary::finish_joining);
+        mneme_host::reached("a removed copy caught up");
+        tracing::info!(
+            "the copy of shard {index} of '{}' has caught up",
+            table.spec.full_name()
+        );
+        Ok(true)
     }
 
     /// Records a filled joiner, so that a restart finds it if it has entered the replica set.
@@ -121,7 +186,14 @@ impl LocalCopies {
             touched: true,
             journal: on_disk.then(|| log.begin(shard.primary())),
         };
-        held.records.insert(index, record);
+        // A removed copy that could not be read again still has its journal.
+        if let Some(old) = held
+            .records
+            .insert(index, record)
+            .and_then(|old| old.journal)
+        {
+            log.discard(old.id);
+        }
         let directory = &self.storage.directory;
         block_in_place(|| directory.put_mutable(table.id, &held.records)).map_err(internal)?;
         held.recorded = held.records.clone();

@@ -9,6 +9,7 @@ mod joining;
 mod offers;
 mod on_record;
 mod open_loads;
+mod other_versions;
 mod recovering;
 mod refresh;
 mod relocation;
@@ -36,12 +37,14 @@ use super::catalogue::CatalogueConnection;
 use super::replication::Replication;
 use super::storage::{HeldTable, Storage};
 use crate::engine::Engine;
+use crate::limits::MAPPINGS_PER_REGION;
+use crate::resources::{check_disk, check_files, check_mappings};
 use crate::tables::Table;
 use offers::Offers;
 use refresh::Lookups;
 
 pub(crate) use open_loads::{OpenLoad, OpenLoads};
-pub(crate) use recovering::RecoveringTables;
+pub(crate) use recovering::{Recovered, RecoveringTables, note_results, targets};
 pub(crate) use sealed_copies::{Part, ShardFile, Temporary};
 
 type TableCell = Arc<tokio::sync::Mutex<HeldTable>>;
@@ -58,6 +61,8 @@ pub(crate) struct LocalCopies {
     pub(super) open_loads: Arc<OpenLoads>,
     pub(super) recovering: RecoveringTables,
     lookups: Lookups,
+    /// The numbers of regions that have passed [`LocalCopies::check_resources`] and are being made.
+    promised: Mutex<Vec<Weak<u64>>>,
     pub(super) offers: Offers,
     /// Locked while the file of a replaced shard is written. It holds the tables whose last such
     /// write failed, with the reason.
@@ -107,6 +112,7 @@ impl LocalCopies {
             open_loads: Arc::default(),
             recovering,
             lookups: Lookups::default(),
+            promised: Mutex::default(),
             offers: Offers::default(),
             writing_replaced: tokio::sync::Mutex::default(),
             writing_removed: tokio::sync::Mutex::default(),
@@ -131,6 +137,31 @@ impl LocalCopies {
 
     pub(super) fn table_ids(&self) -> Vec<TableId> {
         lock(&self.tables).keys().copied().collect()
+    }
+
+    /// Checks that the disk is not full, and that the process has the files and mappings for more
+    /// `regions`. Other checks count these until the result is dropped.
+    pub(super) fn check_resources(&self, regions: u64) -> Result<Arc<u64>, String> {
+        check_disk(self.storage.directory.root())?;
+        check_files(regions)?;
+        // A hashed shard is mapped with its first row.
+        let unmapped = |table: &Arc<Table>| {
+            let empty = table.shards().filter(|(_, shard)| shard.reader.rows() == 0);
+            empty.count() as u64 * (1 + u64::from(table.rules.state_bytes > 0))
+        };
+        let mut promised = lock(&self.promised);
+        promised.retain(|regions| regions.strong_count() > 0);
+        let making = promised
+            .iter()
+            .filter_map(Weak::upgrade)
+            .map(|regions| *regions);
+        let later: u64 = making
+            .chain(self.engine.tables.all().iter().map(unmapped))
+            .sum();
+        check_mappings(MAPPINGS_PER_REGION * regions, MAPPINGS_PER_REGION * later)?;
+        let own = Arc::new(regions);
+        promised.push(Arc::downgrade(&own));
+        Ok(own)
     }
 
     /// Notes that all maps were applied, and frees the leftover regions that no table adopted.

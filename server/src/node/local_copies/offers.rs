@@ -1,9 +1,9 @@
 //! Serves the files of a sealed shard to a joiner (a new copy being filled) or to another replica.
 //!
-//! Versions are served from memory, after their digests were checked. The node neither writes to
-//! its disk for this nor follows a map, so a disk that is damaged, full, failed or hung does not
-//! keep them from being copied. Only the replaced mutable rows, and a version that is not in
-//! memory, must be read from their files.
+//! Versions are served from memory, and checked chunk by chunk as they are sent. A damaged chunk
+//! comes from the file instead. The node neither writes to its disk for this nor follows a map, so
+//! a disk that is damaged, full, failed or hung does not keep them from being copied. Only the
+//! replaced mutable rows, and a version that is not in memory, must be read from their files.
 
 use std::fs::File;
 use std::io;
@@ -45,18 +45,18 @@ type Versions = Vec<(TableGeneration, u64, Option<Arc<SealedShard>>)>;
 enum Origin {
     /// Rows that the node serves, which are checked before they are sent.
     /// The reference is weak, so that an offer keeps no dropped version in memory.
-    Served(Weak<SealedShard>, FileImage),
+    Served(Weak<SealedShard>, FileImage, PathBuf),
     Disk(PathBuf),
 }
 
 impl Origin {
     fn is_there(&self) -> bool {
-        !matches!(self, Self::Served(rows, _) if rows.strong_count() == 0)
+        !matches!(self, Self::Served(rows, ..) if rows.strong_count() == 0)
     }
 
     fn bytes(&self) -> Result<u64, Refusal> {
         let bytes = match self {
-            Self::Served(_, image) => Some(image.bytes()),
+            Self::Served(_, image, _) => Some(image.bytes()),
             Self::Disk(path) => unless_damaged(path, path.metadata())?.map(|found| found.len()),
         };
         Ok(bytes.unwrap_or(MISSING_BYTES))
@@ -66,15 +66,19 @@ impl Origin {
     /// `None` if the version has been dropped from memory.
     fn read(&self, offset: u64, bytes_max: usize) -> Result<Option<Vec<u8>>, Refusal> {
         match self {
-            Self::Served(rows, image) => {
-                let piece = |rows: Arc<_>| image.piece(&rows, offset, bytes_max).map(Vec::from);
-                match rows.upgrade().map(piece) {
+            Self::Served(rows, image, path) => {
+                let Some(rows) = rows.upgrade() else {
+                    return Ok(None);
+                };
+                match image.piece(&rows, offset, bytes_max) {
                     // The joiner must try again, and not go on without this version.
-                    Some(Err(bad)) if !bad.is_lasting => {
-                        let why = format!("{bad}, and is being mended");
-                        Err(Refusal::Unavailable { why })
+                    Err(bad) if !bad.is_lasting => {
+                        Err(Refusal::unavailable(format!("{bad}, and is being mended")))
                     }
-                    piece => Ok(piece.map(Result::unwrap_or_default)),
+                    Ok(piece) if !image.is_intact(&rows, offset, piece.len()) => {
+                        Self::Disk(path.clone()).read(offset, piece.len())
+                    }
+                    piece => Ok(Some(piece.map(Vec::from).unwrap_or_default())),
                 }
             }
             Self::Disk(path) => {
@@ -195,9 +199,13 @@ impl LocalCopies {
             // and may need a block next to one that is bad here.
             let rows = rows.filter(|rows| is_joiner || rows.disk().is_none());
             let served = |rows: Arc<SealedShard>| {
-                Some(Origin::Served(Arc::downgrade(&rows), rows.checked_image()?))
+                Origin::Served(
+                    Arc::downgrade(&rows),
+                    rows.image(),
+                    self.path_of(id, shard, file),
+                )
             };
-            (file, rows.and_then(served).unwrap_or_else(|| on_disk(file)))
+            (file, rows.map_or_else(|| on_disk(file), served))
         };
         let replaced = replaced.and_then(|(_, file)| file);
         let replaced = replaced.map(|file| (file, on_disk(file)));

@@ -13,9 +13,16 @@ use crate::node::storage::Failures;
 use crate::tables::Table;
 
 impl LocalCopies {
-    /// Loads all sealed tables that are on record.
+    /// Loads all sealed tables that are on record, their published versions first.
     pub(crate) async fn follow_records(&self) {
         for table in self.table_ids() {
+            self.follow_record(table).await;
+            yield_now().await;
+        }
+        for table in self.table_ids() {
+            let mut held = self.lock_table(table).await;
+            held.defers_versions &= self.catalogue.registration.is_registered();
+            drop(held);
             self.follow_record(table).await;
             yield_now().await;
         }

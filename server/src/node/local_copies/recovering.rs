@@ -1,13 +1,23 @@
-//! The tables that are still being recovered after a start. Requests for them wait here.
+//! The tables that are still being recovered after a start. Requests for them wait here, and their
+//! copies are made and put in place here.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use mneme_proto::ids::TableId;
+use mneme_host::blocking::block_in_place;
+use mneme_proto::ids::{ShardIndex, TableId};
+use mneme_proto::refusal::Refusal;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
+use super::LocalCopies;
 use crate::limits::RECOVERY_WAIT;
-use crate::node::storage::HeldTable;
+use crate::log::{JournalId, LogError, Targets};
+use crate::node::storage::{CopyState, HeldTable};
+use crate::parallel::parallel_map;
+use crate::shard::refusal_of;
+use crate::shard::rules::TableRules;
+use crate::tables::{MutableShard, Outage};
 
 /// Tables that have shards on disk and are not served yet.
 #[derive(Debug)]
@@ -52,5 +62,105 @@ impl RecoveringTables {
         let mut left = self.left.subscribe();
         let served = left.wait_for(|left| !left.contains(&table));
         let _ = timeout_at(self.began + RECOVERY_WAIT, served).await;
+    }
+}
+
+/// A copy that is read from its journal, or why that has failed.
+pub(crate) type Recovered = (ShardIndex, JournalId, Result<Arc<MutableShard>, LogError>);
+
+/// The journals to read into those `copies` that have not failed.
+pub(crate) fn targets<'a>(copies: impl IntoIterator<Item = &'a Recovered>) -> Targets<'a> {
+    let target =
+        |(_, journal, rows): &'a Recovered| Some((*journal, rows.as_ref().ok()?.primary()));
+    copies.into_iter().filter_map(target).collect()
+}
+
+/// Notes the result for each of the [`targets`].
+pub(crate) fn note_results<'a>(
+    copies: impl IntoIterator<Item = &'a mut Recovered>,
+    results: impl IntoIterator<Item = Result<(), LogError>>,
+) {
+    for ((.., rows), result) in copies
+        .into_iter()
+        .filter(|(.., rows)| rows.is_ok())
+        .zip(results)
+    {
+        if let Err(error) = result {
+            *rows = Err(error);
+        }
+    }
+}
+
+impl LocalCopies {
+    /// Makes an empty shard for each wanted copy of a table that is only on disk.
+    ///
+    /// # Errors
+    /// The catalogue does not answer.
+    pub(crate) async fn empty_copies(
+        &self,
+        table: TableId,
+        is_wanted: impl Fn(ShardIndex) -> bool,
+    ) -> Result<Vec<Recovered>, Refusal> {
+        let cell = self.table_cell(table);
+        if cell.lock().await.record.is_none() {
+            // The record is missing or damaged; the map supplies it.
+            self.follow_change(table).await?;
+        }
+        let held = cell.lock().await;
+        let Some(record) = &held.record else {
+            return Ok(Vec::new());
+        };
+        let mut spec = record.spec.clone();
+        let options = record.options.clone();
+        // The journals of a sealed table are those of the mutable table that it replaced.
+        spec.kind = options.replaced.map_or(spec.kind, |replaced| replaced.kind);
+        let wanted = Vec::from_iter(held.copies.out().filter_map(|index| {
+            let record = held.records.get(&index).filter(|_| is_wanted(index))?;
+            Some((index, record.began, record.journal?.id))
+        }));
+        let pools = held.pools.clone();
+        drop(held);
+        let mut numbers = self.catalogue.numbers(2 * wanted.len() as u64).await?;
+        let rules = Arc::new(TableRules::with_options(table, &spec, &options));
+        let maker = self.storage.shard_maker(&spec, &rules).by_record(&pools);
+        let shards = wanted.into_iter().map(|shard| (shard, numbers.split(2)));
+        block_in_place(|| {
+            parallel_map(shards, |((index, began, journal), mut numbers)| {
+                let made = maker.mutable(index, began, began, &mut numbers);
+                Ok((
+                    index,
+                    journal,
+                    made.map_err(|error| LogError::Memory(refusal_of(&error))),
+                ))
+            })
+        })
+    }
+
+    /// Stores the recovered copies that are still wanted. They serve once the next map is applied.
+    pub(crate) fn hold_recovered(&self, held: &mut HeldTable, recovered: Vec<Recovered>) {
+        for (index, journal, shard) in recovered {
+            match shard {
+                _ if !self.storage.log.holds(journal) => {}
+                Err(LogError::Interrupted) => {}
+                Ok(shard) => {
+                    let began = held
+                        .records
+                        .get(&index)
+                        .map_or(shard.began, |record| record.began);
+                    held.copies
+                        .set(index, CopyState::Loaded(shard.renamed(began)));
+                }
+                Err(error) => {
+                    let outage = Outage::Failed(error.into());
+                    let name = held.record.as_ref().map(|record| record.spec.full_name());
+                    let name = &name.unwrap_or_default();
+                    tracing::error!(
+                        "shard {index} of '{name}' is {}",
+                        outage.explain(name, false)
+                    );
+                    held.copies.set(index, CopyState::Out(outage));
+                }
+            }
+        }
     }
 }

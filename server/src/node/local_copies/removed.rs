@@ -1,33 +1,126 @@
-//! Mutable copies that were removed from their replica sets. Each is written to a file, which frees
-//! its memory and its journal (its part of the write-ahead log). The file stays until the set has
-//! all its replicas again, so that `table recover` can fall back on it.
+//! Mutable copies that were removed from their replica sets. Each waits in memory for a while, so
+//! that it can catch up. Then it is written to a file, which frees its memory and its journal (its
+//! part of the write-ahead log). The file stays until the set has all its replicas again, so that
+//! `table recover` can fall back on it.
 
 use std::sync::Arc;
 
 use mneme_host::blocking::block_in_place;
+use mneme_host::limit;
 use mneme_proto::control::NodeResponse;
 use mneme_proto::ids::{ShardIndex, TableId};
 use mneme_proto::moves::RemovedRows;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::Durability;
+use mneme_proto::version::CLUSTER_VERSION_THIRD;
 
 use super::LocalCopies;
+use super::recovering::{note_results, targets};
+use crate::clock::now_ms;
+use crate::limits::REMOVED_KEPT_MS;
 use crate::log::Log;
 use crate::node::error::internal;
+use crate::node::retry::until_done;
+use crate::tables::{LocalShard, Table};
 
 impl LocalCopies {
-    /// Writes the table's removed copies to their files. The table is not locked meanwhile. A copy
-    /// that cannot be written is discarded, because its journal would fill the disk further.
-    pub(crate) async fn put_removed_away(&self, table: TableId) {
+    /// Whether the table's removed copies may catch up. Earlier releases lack the formats for it.
+    pub(super) fn may_catch_up(&self, table: &Table) -> bool {
+        table.spec.durability == Durability::Disk
+            && self.catalogue.cluster_version() >= CLUSTER_VERSION_THIRD
+    }
+
+    /// Puts the removed copies away that are not about to catch up. `waiting_ms` is the time since
+    /// which they have waited in vain, and is kept between calls.
+    pub(crate) async fn review_removed(&self, waiting_ms: &mut u64) {
+        if self.catalogue.cluster_version() == 0 {
+            return;
+        }
+        let tables = self.engine.tables.all();
+        let places = || tables.iter().flat_map(|table| &table.places);
+        let is_busy = places().any(LocalShard::joins) || !self.recovering.is_empty();
+        if is_busy || !self.engine.moment().lease_live || places().all(|local| local.kept.is_none())
+        {
+            *waiting_ms = now_ms();
+        }
+        let is_over = now_ms() >= *waiting_ms + limit!(REMOVED_KEPT_MS);
+        // The uncommitted entries of a removed copy keep the log from being cut.
+        let is_urgent = self.engine.disk_fault().is_some() || self.storage.log.is_filling_disk();
+        let due_in = |table: &Arc<Table>| {
+            let are_all_due = is_over || is_urgent || !self.may_catch_up(table);
+            let alone = (0..)
+                .zip(&table.places)
+                .filter(|(_, local)| local.is_kept_alone);
+            (
+                table.id,
+                are_all_due,
+                Vec::from_iter(alone.map(|(shard, _)| ShardIndex(shard))),
+            )
+        };
+        let due = Vec::from_iter(tables.iter().map(due_in));
+        drop(tables);
+        for (table, are_all_due, alone) in due {
+            self.put_removed_away(table, |shard| are_all_due || alone.contains(&shard))
+                .await;
+        }
+        if is_over {
+            *waiting_ms = now_ms();
+        }
+    }
+
+    /// Reads the copies whose catch-up was interrupted from the disk, as they were before it.
+    pub(super) async fn read_interrupted(&self, table: TableId) {
+        let cell = self.table_cell(table);
+        while !cell.lock().await.interrupted.is_empty() {
+            let _alone = self.writing_removed.lock().await;
+            let shards = cell.lock().await.interrupted.clone();
+            self.storage.sharing.until_drained().await;
+            let make = || self.empty_copies(table, |shard| shards.contains(&shard));
+            let mut copies = until_done("reading removed copies", make).await;
+            match self.storage.log.recover_again(targets(&copies)).await {
+                Ok(results) => note_results(&mut copies, results),
+                Err(error) => note_results(&mut copies, std::iter::repeat(Err(error))),
+            }
+            let mut held = cell.lock().await;
+            self.hold_recovered(&mut held, copies);
+            for shard in shards {
+                if held.interrupted.remove(&shard)
+                    && let Some(rows) = held.copies.rows(shard).cloned()
+                {
+                    let epoch = rows.began;
+                    held.end_catch_up(shard, rows, epoch);
+                }
+            }
+        }
+    }
+
+    /// Writes the table's removed copies that are due to their files. The table is not locked
+    /// meanwhile. A copy that cannot be written is discarded, because its journal would fill the
+    /// disk further.
+    pub(crate) async fn put_removed_away(
+        &self,
+        table: TableId,
+        is_due: impl Fn(ShardIndex) -> bool,
+    ) {
         let Some(cell) = self.known_cell(table) else {
             return;
         };
-        while cell.lock().await.copies.removed().next().is_some() {
+        self.read_interrupted(table).await;
+        while cell
+            .lock()
+            .await
+            .copies
+            .removed()
+            .any(|(index, _)| is_due(index))
+        {
             let _alone = self.writing_removed.lock().await;
             let held = cell.lock().await;
-            let Some((index, shard)) = held.copies.removed().next() else {
+            let Some((index, shard)) = held.copies.removed().find(|(index, _)| is_due(*index))
+            else {
                 return;
             };
             let shard = Arc::clone(shard);
+            shard.core().turn_down();
             let writing = self.writing_replaced.lock().await;
             drop(held);
             let written = self.write_closed(table, index, &shard).await;
@@ -60,7 +153,7 @@ impl LocalCopies {
     pub(crate) async fn removed_rows(&self, id: TableId) -> Result<NodeResponse, Refusal> {
         self.recovering.emptied().await;
         let table = self.refresh(id).await?;
-        self.put_removed_away(id).await;
+        self.put_removed_away(id, |_| true).await;
         let files = self.lock_table(id).await.replaced.clone();
         let folder = self.storage.directory.replaced_path(id);
         let places = (0..).map(ShardIndex).zip(&table.places);

@@ -416,7 +416,7 @@ impl LocalCopies {
     /// Returns the folder for a joiner's files, if the disk has room for `bytes` more.
     async fn joining_folder(&self, source: RemoteCopy<'_>, bytes: u64) -> Result<PathBuf, Refusal> {
         let ShardId { table, shard } = source.id;
-        let checked = self.storage.check_resources(2);
+        let checked = self.check_resources(2);
         checked.map_err(Refusal::unavailable)?;
         self.check_room(bytes)?;
         // The table's lock keeps the folder from being made again after a drop.

@@ -30,7 +30,9 @@ pub(super) fn loses_rows(map: &TableMap, table: &Table, held: &HeldTable) -> boo
     let loses_mutable = journals.chain(files).any(|(shard, began)| {
         is_lost(shard, &|local| {
             local.mine && has_mutable && local.began == began
-                || local.kept == Some(began)
+                || local
+                    .kept
+                    .is_some_and(|kept| kept == began || held.succeeds(*shard, kept))
                 || local.joins() && local.epoch == began
         })
     });

@@ -1,6 +1,7 @@
-//! Recovers the tables of durability `disk` after a start. The smallest table comes first, and the
-//! shards of a table are read in parallel. No table is locked meanwhile, so the node keeps updating
-//! and serving all other tables. A *journal* is a shard's checkpoint and log entries.
+//! Recovers the tables of durability `disk` after a start. Small tables come first. Several tables
+//! share a pass over the log, and their shards are read in parallel. No table is locked meanwhile,
+//! so the node keeps updating and serving all other tables. A *journal* is a shard's checkpoint and
+//! log entries.
 
 mod progress;
 mod salvage;
@@ -8,7 +9,7 @@ mod salvage;
 use std::sync::Arc;
 
 use mneme_host::blocking::block_in_place;
-use mneme_proto::ids::{ShardIndex, TableId};
+use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
 use rustc_hash::FxHashMap;
 use tokio::sync::Mutex;
@@ -16,20 +17,12 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::local_copies::LocalCopies;
-use super::parallel::parallel_map;
+use super::local_copies::{LocalCopies, Recovered, note_results, targets};
 use super::retry::until_done;
-use super::storage::{CopyState, Storage};
+use super::storage::Storage;
 use crate::clock::now_ms;
-use crate::limits::TABLES_AT_ONCE;
-use crate::log::{JournalId, LogError};
-use crate::shard::refusal_of;
-use crate::shard::rules::TableRules;
-use crate::tables::{MutableShard, Outage};
+use crate::limits::{EARLY_TABLES_PART, TABLES_AT_ONCE};
 use progress::Progress;
-
-/// The result of recovery for each shard of a table.
-type Recovered = Vec<(ShardIndex, JournalId, Result<Arc<MutableShard>, LogError>)>;
 
 /// Reads mutable shards from their checkpoints and the log, and puts them into service.
 pub(crate) struct Recovery {
@@ -58,16 +51,32 @@ impl Recovery {
         tasks.spawn(async move { this.progress.log(&this.local_copies.recovering).await });
         tasks.spawn(Arc::clone(&self).serve_recovered(recovered));
         until_done("fetching log positions", || self.fetch_positions()).await;
-        for table in self.tables_to_recover().await {
-            let shards = until_done("the recovery of a table", || self.recover(table)).await;
-            // The receiver ends only with the node.
-            let _ = done.send((table, shards));
+        for tables in self.tables_to_recover().await {
+            let mut copies = Vec::new();
+            for table in &tables {
+                let make = || self.local_copies.empty_copies(*table, |_| true);
+                copies.push(until_done("the recovery of a table", make).await);
+            }
+            let targets = targets(copies.iter().flatten());
+            let results = block_in_place(|| {
+                self.storage
+                    .log
+                    .recover_all(targets, &self.progress.done_bytes)
+            });
+            note_results(copies.iter_mut().flatten(), results);
+            for recovered in tables.into_iter().zip(copies) {
+                // The receiver ends only with the node.
+                let _ = done.send(recovered);
+            }
         }
         drop(done);
         while tasks.join_next().await.is_some() {}
     }
 
-    async fn serve_recovered(self: Arc<Self>, mut tables: UnboundedReceiver<(TableId, Recovered)>) {
+    async fn serve_recovered(
+        self: Arc<Self>,
+        mut tables: UnboundedReceiver<(TableId, Vec<Recovered>)>,
+    ) {
         let mut serving = JoinSet::new();
         while let Some((table, shards)) = tables.recv().await {
             self.hold_recovered(table, shards).await;
@@ -107,8 +116,8 @@ impl Recovery {
         Ok(())
     }
 
-    /// Waits until the log has been scanned. Returns the tables to recover, the smallest first.
-    async fn tables_to_recover(&self) -> Vec<TableId> {
+    /// Waits until the log has been scanned. Returns the tables to recover in each pass.
+    async fn tables_to_recover(&self) -> Vec<Vec<TableId>> {
         self.storage.log.scanned().await;
         let tables = self.local_copies.recovering.ids();
         let mut sized = Vec::new();
@@ -121,85 +130,57 @@ impl Recovery {
         }
         let all = sized.iter().map(|(bytes, _)| bytes).sum();
         self.progress.set_total(all);
-        sized.sort_unstable();
-        sized.into_iter().map(|(_, table)| table).collect()
+        passes(sized, self.storage.log.scanned_bytes())
     }
 
-    /// Reads a table's shards into memory.
-    ///
-    /// # Errors
-    /// The catalogue gave out no numbers for the shards' regions. Recovery has not started.
-    async fn recover(&self, table: TableId) -> Result<Recovered, Refusal> {
-        let cell = self.local_copies.table_cell(table);
-        if cell.lock().await.record.is_none() {
-            // The record is missing or damaged; the map supplies it.
-            self.local_copies.follow_change(table).await?;
-        }
-        let held = cell.lock().await;
-        let Some(record) = &held.record else {
-            return Ok(Vec::new());
-        };
-        let mut spec = record.spec.clone();
-        let options = record.options.clone();
-        // The journals of a sealed table are those of the mutable table that it replaced.
-        spec.kind = options.replaced.map_or(spec.kind, |replaced| replaced.kind);
-        let wanted = held.copies.out().filter_map(|index| {
-            let record = held.records.get(&index)?;
-            Some((index, record.began, record.journal?.id))
-        });
-        let wanted = Vec::from_iter(wanted);
-        let pools = held.pools.clone();
-        drop(held);
-        let mut numbers = self
-            .local_copies
-            .catalogue
-            .numbers(2 * wanted.len() as u64)
-            .await?;
-        let rules = Arc::new(TableRules::with_options(table, &spec, &options));
-        let maker = self.storage.shard_maker(&spec, &rules).by_record(&pools);
-        let shards = wanted.into_iter().map(|shard| (shard, numbers.split(2)));
-        block_in_place(|| {
-            parallel_map(shards, |((index, began, journal), mut numbers)| {
-                let made = maker.mutable(index, began, began, &mut numbers);
-                let made = made.map_err(|error| LogError::Memory(refusal_of(&error)));
-                let recovered = made.and_then(|shard| {
-                    let done = &self.progress.done_bytes;
-                    self.storage.log.recover(journal, shard.primary(), done)?;
-                    Ok(shard)
-                });
-                Ok((index, journal, recovered))
-            })
-        })
-    }
-
-    /// Stores the recovered shards that are still wanted. They serve once the next map is applied.
-    async fn hold_recovered(&self, table: TableId, recovered: Recovered) {
+    async fn hold_recovered(&self, table: TableId, recovered: Vec<Recovered>) {
         // Wait until clients can no longer be reading the previous process's rows in place (I-3).
         sleep(self.local_copies.engine.lease.begins_in(now_ms())).await;
         let mut held = self.local_copies.lock_table(table).await;
-        for (index, journal, shard) in recovered {
-            match shard {
-                _ if !self.storage.log.holds(journal) => {}
-                Err(LogError::Interrupted) => {}
-                Ok(shard) => {
-                    // The client of an interrupted seal got no answer, so start the seal's idle
-                    // timeout.
-                    for seal in shard.core().seals() {
-                        drop(self.local_copies.open_loads.copying((table, *seal)));
-                    }
-                    held.copies.set(index, CopyState::Loaded(shard));
-                }
-                Err(error) => {
-                    let outage = Outage::Failed(error.into());
-                    let name = held.record.as_ref().map(|record| record.spec.full_name());
-                    let name = &name.unwrap_or_default();
-                    tracing::error!(
-                        "shard {index} of '{name}' is {}",
-                        outage.explain(name, false)
-                    );
-                    held.copies.set(index, CopyState::Out(outage));
-                }
+        self.local_copies.hold_recovered(&mut held, recovered);
+        // The client of an interrupted seal got no answer, so start the seal's idle timeout.
+        for (_, shard) in held.copies.loaded() {
+            for seal in shard.core().seals() {
+                drop(self.local_copies.open_loads.copying((table, *seal)));
             }
         }
+    }
+}
+
+/// Divides tables, which come with their bytes, among passes over a log of `log_bytes`. The
+/// smallest have a pass of their own. Each further pass but the last recovers more than the log
+/// costs to read.
+fn passes(mut sized: Vec<(u64, TableId)>, log_bytes: u64) -> Vec<Vec<TableId>> {
+    sized.sort_unstable();
+    let early_bytes = sized.iter().map(|(bytes, _)| bytes).sum::<u64>() / EARLY_TABLES_PART;
+    let mut passes = Vec::<Vec<_>>::new();
+    let mut done = 0;
+    let mut pass_start = 0;
+    for (bytes, table) in sized {
+        let is_first_large = (done..done + bytes).contains(&early_bytes);
+        match passes.last_mut() {
+            Some(pass) if !is_first_large && done - pass_start <= log_bytes => pass.push(table),
+            _ => {
+                passes.push(vec![table]);
+                pass_start = done;
+            }
+        }
+        done += bytes;
+    }
+    passes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_tables_come_first_and_a_long_log_is_not_read_for_each_table() {
+        let sizes = |log_bytes| {
+            let tables = [900, 1, 800, 2, 700].map(|bytes| (bytes, TableId(bytes)));
+            Vec::from_iter(passes(tables.to_vec(), log_bytes).iter().map(Vec::len))
+        };
+        assert_eq!(sizes(2000), [2, 3]);
+        assert_eq!(sizes(10), [2, 1, 1, 1]);
     }
 }

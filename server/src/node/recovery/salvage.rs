@@ -16,13 +16,13 @@ use tokio::time::sleep;
 
 use super::Recovery;
 use crate::clock::now_ms;
-use crate::log::{JournalId, JournalRecord, LogError};
+use crate::log::{JournalId, JournalRecord, LogError, NO_JOURNAL};
 use crate::node::catalogue::NumberBlock;
 use crate::node::directory::MutableRecord;
 use crate::node::error::internal;
-use crate::node::parallel::parallel_map;
 use crate::node::positions::position_of;
 use crate::node::storage::{CopyState, ShardMaker};
+use crate::parallel::parallel_map;
 use crate::shard::refusal_of;
 use crate::tables::{MutableShard, Outage, Table};
 
@@ -65,17 +65,9 @@ impl Recovery {
         let mut numbers = catalogue.numbers(2 * wanted.len() as u64).await?;
         let maker = self.storage.shard_maker(&table.spec, &table.rules);
         let wanted = wanted.into_iter().map(|shard| (shard, numbers.split(2)));
-        let read = block_in_place(|| {
-            parallel_map(wanted, |(wanted, mut numbers)| {
-                let (salvaged, rows) = self.read(&table, &maker, wanted, &mut numbers)?;
-                let kept = apply.then_some((salvaged.shard, rows));
-                Ok::<_, Refusal>((salvaged, kept))
-            })
-        })?;
-        let (salvaged, shards): (Vec<_>, Vec<_>) = read.into_iter().unzip();
+        let (salvaged, shards) = block_in_place(|| self.read(&table, &maker, wanted.collect()))?;
         if apply {
-            self.serve(&table, shards.into_iter().flatten().collect())
-                .await?;
+            self.serve(&table, shards).await?;
         }
         Ok(salvaged)
     }
@@ -148,29 +140,41 @@ impl Recovery {
         &self,
         table: &Table,
         maker: &ShardMaker<'_>,
-        wanted: Wanted,
-        numbers: &mut NumberBlock,
-    ) -> Result<(Salvaged, Arc<MutableShard>), Refusal> {
-        let local = &table.places[wanted.shard.0 as usize];
-        let rows = maker.mutable(wanted.shard, local.epoch, local.began, numbers);
-        let rows = rows.map_err(|error| refusal_of(&error))?;
-        let losses = self
-            .storage
-            .log
-            .salvage(wanted.source, wanted.known.index, rows.primary());
+        wanted: Vec<(Wanted, NumberBlock)>,
+    ) -> Result<(Vec<Salvaged>, Shards), Refusal> {
+        let made = parallel_map(wanted, |(wanted, mut numbers)| {
+            let local = &table.places[wanted.shard.0 as usize];
+            let rows = maker.mutable(wanted.shard, local.epoch, local.began, &mut numbers);
+            rows.map(|rows| (wanted, rows))
+                .map_err(|error| refusal_of(&error))
+        })?;
+        let sources = made.iter().map(|(wanted, rows)| {
+            (
+                wanted.source.unwrap_or(NO_JOURNAL),
+                (wanted.known.index, Some(&**rows.primary())),
+            )
+        });
+        let losses = self.storage.log.salvage(sources.collect());
         let losses = losses.map_err(|error| match error {
             LogError::Memory(refusal) => refusal,
             other => other.into(),
         })?;
-        let salvaged = Salvaged {
-            shard: wanted.shard,
-            why: wanted.why,
-            rows: rows.reader.rows(),
-            has_files: wanted.source.is_some(),
-            entries_lost: losses.entries,
-            checkpoint_damaged: losses.checkpoint,
-        };
-        Ok((salvaged, rows))
+        let read = made
+            .into_iter()
+            .zip(losses)
+            .map(|((wanted, rows), losses)| {
+                let has_files = wanted.source.is_some();
+                let salvaged = Salvaged {
+                    shard: wanted.shard,
+                    why: wanted.why,
+                    rows: rows.reader.rows(),
+                    has_files,
+                    entries_lost: losses.entries.filter(|_| has_files),
+                    checkpoint_damaged: losses.checkpoint || !has_files,
+                };
+                (salvaged, (wanted.shard, rows))
+            });
+        Ok(read.unzip())
     }
 
     /// Makes salvaged shards durable, and puts them into service.

@@ -20,8 +20,8 @@ use super::{Shared, header};
 use crate::clock::now_ms;
 use crate::engine::backups::APPENDS;
 use crate::limits::{
-    BACKUP_LOOK_INTERVAL, BACKUP_PROBE_AFTER, COMMIT_NEWS_DELAY, JOINER_SILENCE,
-    MOVE_LOOK_INTERVAL, REPLICATION_FRAME_BYTES, RETRY_PAUSE,
+    BACKUP_LOOK_INTERVAL, BACKUP_PROBE_AFTER, COMMIT_NEWS_DELAY, COPY_PIECE_BYTES_BESIDE_PUSHES,
+    JOINER_SILENCE, MOVE_LOOK_INTERVAL, REPLICATION_FRAME_BYTES, RETRY_PAUSE,
 };
 use crate::replica::{Reply, Verdict};
 use crate::tables::{MutableShard, Peer};
@@ -133,7 +133,10 @@ impl Sender {
                 true => pacer.after_pause(copy_at),
                 false => copy_at,
             };
-            let piece_bytes = (began >= due).then(|| pacer.piece_bytes());
+            let piece_bytes = (began >= due).then(|| match gives_way && pacer.has_paused(began) {
+                true => pacer.piece_bytes().min(COPY_PIECE_BYTES_BESIDE_PUSHES),
+                false => pacer.piece_bytes(),
+            });
             let message = self.next_message(first, std::mem::take(&mut with_news), piece_bytes);
             has_joiner = message.has_joiner;
             // Start the next message at the first shard that did not fit, so that none starves.
@@ -262,7 +265,10 @@ impl Sender {
             let Some(shard) = local.and_then(|local| local.mutable.as_ref()) else {
                 continue;
             };
-            if matches!(reply.verdict, Verdict::Holds { .. } | Verdict::Empty) {
+            if matches!(
+                reply.verdict,
+                Verdict::Holds { .. } | Verdict::Empty | Verdict::Kept(_)
+            ) {
                 let pause = Duration::from_micros(reply.pause_us).min(JOINER_SILENCE / 3);
                 confirmed = confirmed.max(Some(pause));
             }

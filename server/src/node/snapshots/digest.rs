@@ -6,7 +6,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::snapshot::{row_hash, state_hash};
 
 use crate::limits::SCAN_BYTES_MAX;
-use crate::node::parallel::parallel_map;
+use crate::parallel::parallel_map;
 use crate::tables::{Source, Table};
 
 /// Sums the row hashes of `shards`. A mutable shard's lock is released between batches of rows.
@@ -31,6 +31,7 @@ pub(super) fn of_shards(
                 let mut cursor = Some(0);
                 while let Some(from) = cursor {
                     let each = |local_key, row: &[u8]| add(&mut sum, local_key, row, &[]);
+                    mneme_host::progress::note();
                     let walked = sealed.each_from(from, rows_max, each);
                     cursor = walked.map_err(|bad| table.bad_block(shard.0, &bad))?;
                 }

@@ -50,14 +50,15 @@ impl Memory {
         let [least, most] = SNAPSHOT_SHARE_BYTES;
         let all: u64 = pools.iter().map(|pool| pool.limit_bytes()).sum();
         let share_bytes = (all / SNAPSHOT_SHARE_PART).clamp(least, most);
-        let is_ordinary = |pool: &&Arc<Pool>| {
-            let spec = pool.spec();
-            spec.folder.is_none() && spec.device.is_none() && !spec.huge
-        };
+
         Self {
             buffers: Buffers::new(share_bytes as u32, folder),
             share_bytes,
-            lenders: pools.iter().filter(is_ordinary).cloned().collect(),
+            lenders: pools
+                .iter()
+                .filter(|pool| pool.is_ordinary())
+                .cloned()
+                .collect(),
             hashes: Mutex::default(),
         }
     }

@@ -98,6 +98,7 @@ impl Snapshots {
             }
             SnapshotRequest::Read { lane } => {
                 let lane = engine.lanes.get(&table, &owner, lane)?;
+                engine.pace_lane(&lane).await;
                 block_in_place(|| lane.next(&engine.tables)).map(SnapshotResponse::Piece)
             }
             SnapshotRequest::Write {

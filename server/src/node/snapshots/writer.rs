@@ -66,6 +66,7 @@ impl Writer {
                 self.read_base(shard, to).await?;
             }
             while self.lane.walked_shard() == Some(shard) {
+                self.engine.pace_lane(&self.lane).await;
                 self.with_permit(|| self.step(to, true)).await?;
             }
         }

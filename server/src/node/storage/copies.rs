@@ -75,6 +75,20 @@ impl Copies {
         })
     }
 
+    /// Takes a removed copy out, if `is_wanted` accepts it.
+    pub(crate) fn take_removed(
+        &mut self,
+        shard: ShardIndex,
+        is_wanted: impl FnOnce(&MutableShard) -> bool,
+    ) -> Option<Arc<MutableShard>> {
+        match self.0.get(&shard)? {
+            CopyState::Removed(rows) if is_wanted(rows) => {
+                self.0.remove(&shard)?.in_memory().cloned()
+            }
+            _ => None,
+        }
+    }
+
     /// The shards whose copies are only on disk.
     pub(crate) fn out(&self) -> impl Iterator<Item = ShardIndex> {
         let shards = self.0.keys().copied();

@@ -2,7 +2,7 @@
 //! Only background tasks change this state, and they make one change to a table at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 
 use mneme_memory::SealedShard;
 use mneme_proto::control::{Held as HeldContents, HeldShard, ShardReport};
@@ -34,6 +34,8 @@ pub(crate) struct HeldTable {
     pub(crate) copies: Copies,
     /// The new copies that moves are filling on this node (*joiners*), by shard.
     pub(crate) joins: BTreeMap<ShardIndex, Join>,
+    /// The removed copies that are only on disk, because their catch-up was interrupted.
+    pub(crate) interrupted: BTreeSet<ShardIndex>,
     /// The files of its removed copies, and of its mutable shards that a sealed version replaced.
     pub(crate) replaced: BTreeMap<ShardIndex, ReplacedFile>,
     /// Sealed files found at start that are not in memory yet.
@@ -49,6 +51,10 @@ pub(crate) struct HeldTable {
     pub(crate) sealed: BTreeMap<TableGeneration, SealedSet>,
     /// Sealed generations that wait to be published.
     pub(crate) staged: BTreeSet<TableGeneration>,
+    /// Locked while the files of a version are written, and before the table.
+    pub(crate) staging: Arc<tokio::sync::Mutex<()>>,
+    /// Whether only the published version is read, because the node has just started.
+    pub(crate) defers_versions: bool,
     /// The value of `revision` when the table's files were last copied to the folder `aside`.
     pub(crate) aside_after: Option<Revision>,
     /// The last report that the catalogue acknowledged.
@@ -62,6 +68,9 @@ pub(crate) struct Join {
     pub(crate) epoch: Epoch,
     /// The mutable shard.
     pub(crate) mutable: JoinerSlot,
+    /// The removed copy that catches up, and the engine's reference to it.
+    pub(crate) kept: Option<Arc<MutableShard>>,
+    pub(crate) returning: Arc<OnceLock<Weak<MutableShard>>>,
     /// The sealed versions that are in memory and in their files.
     pub(crate) sealed: Vec<(TableGeneration, Arc<SealedShard>)>,
     /// The task that makes the copy.
@@ -84,6 +93,14 @@ impl HeldTable {
         for (index, join) in ended {
             join.task.abort();
             let recorded = self.records.get(&index).map(|record| record.began);
+            if let Some(rows) = join.kept {
+                if recorded == Some(join.epoch) {
+                    self.copies
+                        .set(index, CopyState::Loaded(rows.renamed(join.epoch)));
+                } else {
+                    unfinished.extend(self.end_catch_up(index, rows, join.epoch));
+                }
+            }
             match join.mutable.get().cloned() {
                 Some(rows) if recorded == Some(rows.began) => {
                     self.copies.set(index, CopyState::Loaded(rows));
@@ -95,6 +112,35 @@ impl HeldTable {
             }
         }
         unfinished
+    }
+
+    /// Makes a joiner a removed copy again. Returns its rows if they are partly changed, and must
+    /// be read from the disk again.
+    pub(crate) fn end_catch_up(
+        &mut self,
+        index: ShardIndex,
+        rows: Arc<MutableShard>,
+        epoch: Epoch,
+    ) -> Option<Arc<MutableShard>> {
+        rows.replace(epoch);
+        if !rows.core().is_mixed() {
+            self.copies.set(index, CopyState::Removed(rows));
+            return None;
+        }
+        mneme_host::reached("a catch-up was interrupted");
+        self.interrupted.insert(index);
+        self.copies.set(index, CopyState::Out(Outage::Recovering));
+        Some(rows)
+    }
+
+    /// Whether the shard's record is that of a removed copy which has caught up and got a new id,
+    /// but was never listed. It takes the place of the copy `kept`.
+    pub(crate) fn succeeds(&self, index: ShardIndex, kept: Epoch) -> bool {
+        let record = self
+            .records
+            .get(&index)
+            .filter(|record| record.journal.is_some());
+        record.is_some_and(|record| record.began > kept) && !self.replaced.contains_key(&index)
     }
 
     /// The join of a shard, unless the move of `epoch` has ended.
@@ -126,6 +172,7 @@ impl HeldTable {
             pools: found.pools,
             copies,
             files: found.sealed,
+            defers_versions: true,
             replaced: found.replaced,
             ..Self::default()
         }

@@ -43,6 +43,23 @@ impl Storage {
         for index in foreign {
             let kept = local(&index).kept.filter(|_| table.is_mutable());
             let joiner = held.joins.get(&index).map(|join| join.epoch);
+            if held
+                .joins
+                .get(&index)
+                .is_some_and(|join| join.kept.is_some())
+            {
+                continue;
+            }
+            if let Some(kept) = kept.filter(|kept| joiner.is_none() && held.succeeds(index, *kept))
+            {
+                held.records
+                    .entry(index)
+                    .and_modify(|record| record.began = kept);
+                if let Some(rows) = held.copies.rows(index).cloned() {
+                    held.copies
+                        .set(index, CopyState::Loaded(rows.renamed(kept)));
+                }
+            }
             for step in steps(Wanted::Unlisted { kept, joiner }, self.found(held, index)) {
                 self.take_step(table, held, index, step);
             }

@@ -27,7 +27,6 @@ use super::directory::{DataDir, DataError};
 use super::error::internal;
 use crate::log::Log;
 use crate::pools::Pools;
-use crate::resources::{check_disk, check_files};
 use crate::sharing::SharedRegions;
 use crate::tables::Table;
 
@@ -113,11 +112,6 @@ impl Storage {
         }
     }
 
-    /// Checks that the disk is not full and that the process may open `regions` more files.
-    pub(super) fn check_resources(&self, regions: u64) -> Result<(), String> {
-        check_disk(self.directory.root()).and_then(|()| check_files(regions))
-    }
-
     /// Records each shard's pool for the next start. Without the record, shards choose their pools
     /// again, so a failed write is only logged.
     pub(crate) fn record_pools(&self, table: TableId, held: &mut HeldTable) {
@@ -130,9 +124,12 @@ impl Storage {
         let mutable: Vec<_> = mutable.collect();
         let mut shards = self.pools.recorded(&held.pools);
         // Shards that are on disk but not in memory keep the pools that they had.
-        shards.retain(|key @ (generation, shard), _| match generation.0 {
+        shards.retain(|(generation, shard), _| match generation.0 {
             0 => held.copies.outage(*shard).is_some(),
-            _ => held.unloaded.contains_key(key),
+            _ => held
+                .files
+                .get(generation)
+                .is_some_and(|files| files.contains_key(shard)),
         });
         shards.extend(mutable.iter().map(|(shard, pool)| (*shard, pool)));
         for (generation, set) in &held.sealed {

@@ -167,6 +167,8 @@ impl Storage {
                     ShardRole::Primary(backups) => {
                         let members = Vec::from_iter(backups.iter().map(|peer| peer.member));
                         core.lead(local.epoch, &members, table.min_copies, now_ms());
+                        core.unlogged()
+                            .keep_changes(|_| 1 + members.len() < table.copies as usize);
                         if let Some(MoveRole::Member { joiner, hands_over }) =
                             local.moving.as_deref()
                         {
@@ -273,6 +275,7 @@ impl Storage {
     /// Forgets a copy that the catalogue no longer lists, with its record and its journal.
     pub(super) fn drop_record(&self, held: &mut HeldTable, shard: ShardIndex) {
         held.copies.0.remove(&shard);
+        held.interrupted.remove(&shard);
         if let Some(journal) = held.records.remove(&shard).and_then(|r| r.journal) {
             self.log.discard(journal.id);
         }

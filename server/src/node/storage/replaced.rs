@@ -28,7 +28,10 @@ impl Storage {
             return Ok(None);
         }
         let began = shard.began;
-        let rows = shard.core().rows().len();
+        // The file has the uncommitted entries too.
+        let core = shard.core();
+        let rows = core.rows().len() + core.rows_promised();
+        drop(core);
         let file = ReplacedFile { began, rows };
         let folder = self.directory.replaced_folder(table).map_err(internal)?;
         self.log

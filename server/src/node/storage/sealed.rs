@@ -11,7 +11,7 @@ use mneme_proto::ids::{ClusterId, ShardId, TableGeneration, TableId};
 use super::{Failures, HeldTable, Storage, UnverifiedShard};
 use crate::log::LogError;
 use crate::node::catalogue::NumberBlock;
-use crate::node::parallel::parallel_map;
+use crate::parallel::parallel_map;
 use crate::shard::refusal_of;
 use crate::sharing::Dropped;
 use crate::tables::{Outage, SealedSet, Table};
@@ -72,7 +72,9 @@ impl Storage {
             }
             let adopted = (!on_disk).then(|| maker.adopt(shard, &file, numbers));
             let Some(sealed) = adopted.flatten() else {
-                unread.push((shard, file, numbers.split(2)));
+                if generation == table.generation || on_disk || !held.defers_versions {
+                    unread.push((shard, file, numbers.split(2)));
+                }
                 continue;
             };
             let kept = UnverifiedShard::new(table.id, generation, shard, file, &sealed);

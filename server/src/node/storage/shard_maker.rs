@@ -110,6 +110,7 @@ impl ShardMaker<'_> {
             rules.fresh(layout.row_of(shard.0, local), row, state, &mut words);
             if local.is_multiple_of(PROGRESS_ROWS) {
                 self.storage.progress.fetch_add(1, Ordering::Relaxed);
+                mneme_host::progress::note();
             }
         };
         Ok(create_filled(self.mutable_pool(&spec)?, &spec, fill)?.0)

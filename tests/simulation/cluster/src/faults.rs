@@ -43,6 +43,7 @@ pub fn storm(world: &mut World, length: Duration) -> Result<(), String> {
     let (mut next, mut mends) = (world.now, Vec::<(Duration, Mend)>::new());
     let mut next_partition = world.now + Duration::from_millis(APART_MS / 2);
     let mut next_upgrade = world.now;
+    let mut catch_ups = None;
     world.network.state().odds = plan.odds;
     while world.now < end {
         let now = world.now;
@@ -59,6 +60,34 @@ pub fn storm(world: &mut World, length: Duration) -> Result<(), String> {
             let lasts = Duration::from_millis(below(*pick(&LASTS_MS)));
             let until = end.min(now + lasts);
             mends.push((until, begin(world, *pick(&plan.faults), until)));
+        }
+        // A catch-up takes a few ticks, which faults at random times would hardly meet.
+        let begun = world
+            .ledger
+            .counts
+            .borrow()
+            .get("a catch-up has begun")
+            .copied();
+        if std::mem::replace(&mut catch_ups, begun) != begun && happens(400) {
+            let mut faults = vec![
+                Fault::Isolation,
+                Fault::Pause,
+                Fault::Kill,
+                Fault::PowerCut,
+                Fault::PowerCutOfAllNodes,
+            ];
+            faults.retain(|fault| plan.faults.contains(fault));
+            if !faults.is_empty() {
+                let (fault, node) = (
+                    *pick(&faults),
+                    Rc::clone(pick(&world.machines_of(&[Role::Node]))),
+                );
+                let until = end.min(now + Duration::from_millis(below(LASTS_MS[1])));
+                world
+                    .ledger
+                    .count(format_args!("fault {fault:?} in a catch-up"));
+                mends.push((until, strike(world, node, fault, until)));
+            }
         }
         if now >= next_upgrade {
             next_upgrade = now + Duration::from_millis(below(APART_MS));

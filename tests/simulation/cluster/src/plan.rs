@@ -20,7 +20,11 @@ const SMALL_LIMITS: [&[(&str, RangeInclusive<u64>)]; 7] = [
         ("ENTRIES_KEPT", 0..=3),
         ("SNAPSHOT_PIECE_BYTES", 512..=4096),
     ],
-    &[("EVENTS_KEPT", 2..=32)],
+    &[
+        ("EVENTS_KEPT", 2..=32),
+        ("NOTED_DELETIONS_MIN", 4..=256),
+        ("REMOVED_KEPT_MS", 0..=8000),
+    ],
     &[("SEGMENT_BYTES_MIN", 16 << 10..=32 << 10)],
     &[
         ("CHECKPOINT_PIECE_BYTES", 64..=1024),

@@ -18,7 +18,11 @@ const SEEDS: u64 = 100;
 const FILES_PER_THREAD: u64 = 2048;
 
 /// What some of the default seeds must reach.
-const COVERED: [&str; 18] = [
+const COVERED: [&str; 22] = [
+    "a removed copy caught up",
+    "a catch-up was interrupted",
+    "a catch-up with deletions",
+    "fault PowerCut in a catch-up",
     "a map from a delta",
     "a frame that callers share",
     "a frame that its hedges have settled",

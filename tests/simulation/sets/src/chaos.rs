@@ -5,6 +5,7 @@ use mneme_proto::schema::Durability;
 use rand::Rng;
 
 use super::network::Host;
+use super::node::Node;
 use super::{History, STORM_MS};
 
 /// How long the prepared faults of [`History::play_scene`] take, in virtual milliseconds.
@@ -33,6 +34,9 @@ impl History {
             .copy()
             .is_some_and(|c| c.is_primary() && !c.is_serving());
         let is_due = is_due || is_opening && network.rng.random_bool(0.05);
+        let is_mixed =
+            |node: &Node| node.files.is_some() && node.copy().is_some_and(|c| c.is_mixed());
+        let is_due = is_due || self.nodes.iter().any(is_mixed) && network.rng.random_bool(0.2);
         if repeats {
             network.repeat_to(other);
         }

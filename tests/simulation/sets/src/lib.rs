@@ -30,17 +30,16 @@ mod sickness;
 use std::sync::Arc;
 use std::time::Duration;
 
+use catalogue::Catalogue;
+use client::Client;
 use mneme_proto::ids::{Epoch, NodeId, TableId};
 use mneme_proto::retention::{Eviction, Retention};
 use mneme_proto::schema::{Dtype, Durability, RowSchema, TableKind, TableSpec};
 use mneme_proto::table_options::TableOptions;
 use mneme_server::shard::rules::TableRules;
-use rand::Rng;
-
-use catalogue::Catalogue;
-use client::Client;
 use network::{Host, Message, Network};
 use node::Node;
+use rand::Rng;
 use rules::Rules;
 use sickness::Plague;
 
@@ -79,6 +78,10 @@ pub struct Summary {
     pub joins: u64,
     /// New copies that took log entries while their rows were being copied.
     pub joins_with_pushes: u64,
+    /// Removed copies that caught up.
+    pub catch_ups: u64,
+    /// Catch-ups whose move ended halfway.
+    pub interrupted_catch_ups: u64,
     /// Primaries that handed over in a move.
     pub hand_overs: u64,
     /// Sick primaries that were deposed.
@@ -97,6 +100,8 @@ impl std::ops::AddAssign for Summary {
         self.truncations += other.truncations;
         self.removals += other.removals;
         self.joins += other.joins;
+        self.catch_ups += other.catch_ups;
+        self.interrupted_catch_ups += other.interrupted_catch_ups;
         self.joins_with_pushes += other.joins_with_pushes;
         self.hand_overs += other.hand_overs;
         self.depositions += other.depositions;

@@ -14,8 +14,8 @@ use rand::Rng;
 
 use super::files::Files;
 use super::network::{Host, Message};
-use super::node::{Node, SimulatedCopy};
-use super::{Loose, TABLE, World};
+use super::node::{Node, Process, SimulatedCopy};
+use super::{Loose, TABLE, World, loose};
 
 /// The joiner of the move in a map.
 pub(super) fn joiner_in(map: &TableMap) -> Option<NodeId> {
@@ -31,7 +31,8 @@ pub(super) fn begin(world: &World, copy: &mut SimulatedCopy, map: &TableMap) {
 }
 
 impl Node {
-    /// Applies a map whose replica set lacks this node. The copy is kept only if it is the joiner.
+    /// Applies a map whose replica set lacks this node. The copy is kept only if it is the joiner,
+    /// or may catch up.
     pub(super) fn join_or_leave(&mut self, world: &mut World, map: &TableMap) {
         let (epoch, own) = (map.shards[0].epoch, (self.id, self.incarnation()));
         let Some(process) = &mut self.process else {
@@ -42,21 +43,61 @@ impl Node {
         if joins && process.is_joiner && self.began == epoch {
             return;
         }
-        (process.copy, self.files, process.is_joiner) = (None, None, joins);
+        process.is_joiner = joins;
         process.forget_files();
+        match (&mut process.copy, &self.files) {
+            (Some(copy), Some(files)) if !map.moves.kept.is_empty() => {
+                files.crash(files.records());
+                if copy.is_mixed() {
+                    *copy = loose::recover(world, files);
+                    world.summary.interrupted_catch_ups += 1;
+                }
+                copy.follow(copy.epoch());
+                copy.close(epoch);
+            }
+            _ => (process.copy, self.files) = (None, None),
+        }
         if joins {
-            let shard = Shard::new(Arc::clone(&world.table), 0, epoch, PlainRows::default());
-            process.copy.insert(Replica::new(shard)).begin_joining();
             world.rules.joiners.insert(epoch, own);
             (self.began, process.has_met_pushes) = (epoch, false);
+            process.is_returning = true;
+            if !process
+                .copy
+                .as_mut()
+                .is_some_and(|copy| copy.begin_return(epoch))
+            {
+                self.join_empty(world);
+            }
         }
+    }
+
+    fn join_empty(&mut self, world: &World) {
+        let process = self.process.as_mut().expect("it runs");
+        let shard = Shard::new(
+            Arc::clone(&world.table),
+            0,
+            self.began,
+            PlainRows::default(),
+        );
+        process.copy.insert(Replica::new(shard)).begin_joining();
+        process.forget_files();
+        (self.files, process.is_returning) = (None, false);
     }
 
     /// Writes a fully copied joiner's checkpoint, and finishes the join once that is synced.
     pub(super) fn settle_joiner(&mut self, world: &mut World) {
-        let Some(copy) = self.process.as_mut().and_then(|p| p.copy.as_mut()) else {
+        let Some(Process {
+            copy: Some(copy),
+            is_joiner,
+            is_returning,
+            ..
+        }) = &mut self.process
+        else {
             return;
         };
+        if *is_joiner && copy.is_turned_down() {
+            return self.join_empty(world);
+        }
         let is_early = world.is(Loose::JoinerCountsBeforeItsCheckpoint);
         let needs_files = world.durability == Durability::Disk && self.files.is_none();
         if copy.stage() >= Stage::Filled && needs_files && world.network.rng.random_bool(0.2) {
@@ -64,6 +105,7 @@ impl Node {
             copy.set_store(files.clone());
             files.write_checkpoint(copy);
         } else if is_early || !needs_files && self.files.as_ref().is_none_or(Files::is_synced) {
+            world.summary.catch_ups += u64::from(*is_returning && copy.stage() == Stage::Filled);
             copy.finish_joining();
         }
     }

@@ -79,6 +79,8 @@ pub(super) struct Process {
     is_syncing: bool,
     /// Whether the followed map shows the copy as a joiner: a new copy that a move is filling.
     pub(super) is_joiner: bool,
+    /// Whether the joiner is a removed copy that catches up.
+    pub(super) is_returning: bool,
     /// Whether the joiner has taken log entries while its rows were being copied.
     pub(super) has_met_pushes: bool,
 }
@@ -194,7 +196,11 @@ impl Node {
             let report = Message::Report((process.incarnation, set.epoch), process.copy.is_some());
             world.network.send(host, Host::Catalogue, report);
         }
-        let Some(copy) = &mut process.copy else {
+        let Some(copy) = process
+            .copy
+            .as_mut()
+            .filter(|_| own.is_some() || process.is_joiner)
+        else {
             return;
         };
         let primary = set.primary().map(|primary| node_of(primary.node).node);
@@ -257,6 +263,7 @@ impl Node {
         }
         if let (Some(files), Some(copy)) = (&self.files, &process.copy)
             && network.rng.random_bool(0.03)
+            && copy.stage() == Stage::Complete
         {
             loose::write_checkpoint(world, files, copy);
         }
@@ -362,7 +369,10 @@ impl Node {
             }
             (Host::Node(backup), Message::Reply(reply)) => {
                 if let Some(copy) = process.copy.as_mut().filter(|_| process.followed.0 > 0) {
-                    if matches!(reply.verdict, Verdict::Holds { .. } | Verdict::Empty) {
+                    if matches!(
+                        reply.verdict,
+                        Verdict::Holds { .. } | Verdict::Empty | Verdict::Kept(_)
+                    ) {
                         process.in_flight.remove(&backup);
                     }
                     loose::confirm(world, copy, backup, reply);

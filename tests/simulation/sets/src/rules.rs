@@ -84,8 +84,12 @@ impl History {
                 continue;
             };
             // Skip a former joiner that restarted from disk: it may apply entries that its primary
-            // has lost. It was never listed, and deletes its copy when it gets a map.
+            // has lost. It was never listed, and cannot catch up.
             let counts = process.is_joiner || world.rules.listed.get(&node.id) == Some(&node.began);
+            // A removed copy must have the rows of its last entry, also after an interrupted
+            // catch-up.
+            let known = world.rules.committed.get(&copy.last());
+            let counts = counts || known.is_some_and(|(entry, _)| *entry == copy.applied());
             if counts && copy.stage() >= Stage::Filled {
                 world.rules.check_applied(node.id, copy)?;
             }

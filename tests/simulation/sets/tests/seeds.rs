@@ -67,6 +67,7 @@ fn no_seed_breaks_a_rule() {
     assert!(all.fail_overs_with_uncommitted > 0 && all.truncations > 0);
     assert!(all.joins_with_pushes > 0 && all.hand_overs > 0);
     assert!(all.depositions > 0);
+    assert!(all.catch_ups > 0 && all.interrupted_catch_ups > 0);
     assert!(all.expired > 0 && all.evicted > 0);
 }
 

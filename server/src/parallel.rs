@@ -22,6 +22,18 @@ where
     E: Send,
 {
     let items = items.into_iter();
+    // Counting the cores reads files.
+    let is_small = matches!(items.size_hint(), (_, Some(0 | 1)));
+    map_on_threads(if is_small { 1 } else { cores() }, items, work)
+}
+
+/// Like [`parallel_map`], on at most `threads` threads.
+pub(crate) fn map_on_threads<I, A: Send, E: Send>(
+    threads: usize,
+    items: impl IntoIterator<Item = I, IntoIter: Send>,
+    work: impl Fn(I) -> Result<A, E> + Sync,
+) -> Result<Vec<A>, E> {
+    let items = items.into_iter();
     let most = items.size_hint().1.unwrap_or(usize::MAX);
     let next = Mutex::new(items.enumerate());
     let failed = AtomicBool::new(false);
@@ -38,12 +50,11 @@ where
         }
         done
     };
-    let threads = match most {
-        0 | 1 => 1,
-        _ => cores().min(most),
-    };
+
     let mut done = thread::scope(|scope| {
-        let others: Vec<_> = (1..threads).map(|_| scope.spawn(run)).collect();
+        // If the system refuses a thread, the others do its work.
+        let spawn = |_| thread::Builder::new().spawn_scoped(scope, run).ok();
+        let others: Vec<_> = (1..threads.min(most)).map_while(spawn).collect();
         let mut done = run();
         for other in others {
             match other.join() {

@@ -14,21 +14,19 @@
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicU8, AtomicU64, fence};
 
-use mneme_memory::{ZeroedSlice, words};
-use mneme_proto::frame::Status;
 use mneme_proto::mix64::mix64;
 use zerocopy::FromZeros;
 
 use crate::limits::{
     ROW_CACHE_ADMITTED_EVERY, ROW_CACHE_AGED_EVERY, ROW_CACHE_KEYS_PREFETCHED, ROW_CACHE_USES_MAX,
 };
-use crate::options::Out;
+use crate::{ZeroedSlice, words};
 
 /// Rows in one set: as many keys and counts as fit a cache line.
 const WAYS: usize = 6;
 
 /// The cache.
-pub(super) struct RowCache {
+pub struct RowCache {
     sets: ZeroedSlice<Set>,
     /// The row of way `w` in set `s` is row `s * WAYS + w`. Rows are padded to whole words.
     rows: ZeroedSlice<AtomicU64>,
@@ -56,7 +54,14 @@ struct Hit {
     sequence: u64,
 }
 
+impl std::fmt::Debug for RowCache {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "a cache of {} B", self.bytes())
+    }
+}
+
 impl Set {
+    #[inline]
     fn way_of(&self, key: u64) -> Option<usize> {
         // Compare without branches, because the processor could not predict them.
         let matches = |(way, k): (usize, &AtomicU64)| u32::from(k.load(Relaxed) == key) << way;
@@ -86,21 +91,18 @@ impl Set {
 
 impl RowCache {
     /// The memory that holds `rows` rows.
-    pub(super) const fn bytes_for(rows: u64, row_bytes: usize) -> u64 {
+    pub const fn bytes_for(rows: u64, row_bytes: usize) -> u64 {
         let set_bytes = (size_of::<Set>() + WAYS * words::padded(row_bytes)) as u64;
         rows.div_ceil(WAYS as u64).saturating_mul(set_bytes)
     }
 
     /// Creates an empty cache within `bytes`. Its memory is not touched until rows arrive.
     /// If the system refuses that much memory, the cache holds no rows.
-    pub(super) fn new(bytes: u64, row_bytes: usize) -> Self {
+    pub fn new(bytes: u64, row_bytes: usize) -> Self {
         let count = (bytes / Self::bytes_for(1, row_bytes)) as usize;
         let rows = ZeroedSlice::new(count * WAYS * row_bytes.div_ceil(8));
         let both = rows.and_then(|rows| Ok((rows, ZeroedSlice::new(count)?)));
-        let (rows, sets) = both.unwrap_or_else(|error| {
-            tracing::warn!(%error, "no memory for a cache of {bytes} B: lower `cache_bytes`");
-            Default::default()
-        });
+        let (rows, sets) = both.unwrap_or_default();
         Self {
             sets,
             rows,
@@ -110,20 +112,28 @@ impl RowCache {
     }
 
     /// The memory that the cache takes when it is full.
-    pub(super) fn bytes(&self) -> u64 {
+    pub fn bytes(&self) -> u64 {
         self.sets.len() as u64 * Self::bytes_for(1, self.row_bytes)
     }
 
-    /// Copies the cached rows of the keys at `positions` to `out`. Returns the other positions in
-    /// their order, whose rows in `out` may have been overwritten.
-    pub(super) fn read(&self, keys: &[u64], positions: &[u32], out: &mut Out<'_>) -> Vec<u32> {
+    /// Copies cached rows to `out`. `place` gives the key and the row number of each of
+    /// `positions`. Returns the other positions in their order, whose rows in `out` may have been
+    /// overwritten.
+    #[inline]
+    pub fn read<P: Copy>(
+        &self,
+        positions: &[P],
+        place: impl Fn(P) -> (u64, usize),
+        out: &mut [u8],
+        mut on_hit: impl FnMut(usize),
+    ) -> Vec<P> {
         if self.sets.is_empty() {
             return positions.to_vec();
         }
         let mut misses = Vec::with_capacity(positions.len());
         let mut hits = [None; ROW_CACHE_KEYS_PREFETCHED];
         for positions in positions.chunks(ROW_CACHE_KEYS_PREFETCHED) {
-            let keys = positions.iter().map(|at| keys[*at as usize]);
+            let keys = positions.iter().map(|at| place(*at).0);
             for key in keys.clone() {
                 words::prefetch((&raw const self.sets[self.set_of(key)]).cast(), 1);
             }
@@ -131,10 +141,10 @@ impl RowCache {
                 *hit = self.find(key);
             }
             for (&position, hit) in positions.iter().zip(&hits) {
-                let at = position as usize;
-                let row = &mut out.rows[at * self.row_bytes..][..self.row_bytes];
+                let at = place(position).1;
+                let row = &mut out[at * self.row_bytes..][..self.row_bytes];
                 match hit.is_some_and(|hit| self.copy(hit, row)) {
-                    true => out.statuses[at] = Status::Found,
+                    true => on_hit(at),
                     false => misses.push(position),
                 }
             }
@@ -142,32 +152,32 @@ impl RowCache {
         misses
     }
 
-    /// Tries to cache the found rows at `positions` of `out`. A full set may reject a row.
-    pub(super) fn insert(&self, keys: &[u64], positions: &[u32], out: &Out<'_>) {
-        if self.sets.is_empty() || positions.is_empty() {
+    /// Tries to cache rows by their keys. A full set may reject a row.
+    pub fn insert<'a>(&self, rows: impl Iterator<Item = (u64, &'a [u8])>) {
+        let count = rows.size_hint().1.unwrap_or(1) as u64;
+        if self.sets.is_empty() || count == 0 {
             return;
         }
-        let first = self.offered.fetch_add(positions.len() as u64, Relaxed);
-        for (at, number) in positions.iter().map(|at| *at as usize).zip(first..) {
-            if out.statuses[at] == Status::Found {
-                let row = &out.rows[at * self.row_bytes..][..self.row_bytes];
-                self.offer(keys[at], row, mix64(number));
-            }
+        for ((key, row), number) in rows.zip(self.offered.fetch_add(count, Relaxed)..) {
+            self.offer(key, row, mix64(number));
         }
     }
 
+    #[inline]
     fn set_of(&self, key: u64) -> usize {
         // Avoid the hash's upper bits: they choose the shard, and only remote shards are cached.
         let bits = mix64(key).rotate_left(32);
         ((u128::from(bits) * self.sets.len() as u128) >> 64) as usize
     }
 
+    #[inline]
     fn row(&self, set: usize, way: usize) -> &[AtomicU64] {
         let words = self.row_bytes.div_ceil(8);
         &self.rows[(set * WAYS + way) * words..][..words]
     }
 
     /// Looks for `key`, and prefetches its row.
+    #[inline]
     fn find(&self, key: u64) -> Option<Hit> {
         let set = self.set_of(key);
         let sequence = self.sets[set].sequence.load(Acquire);
@@ -178,6 +188,7 @@ impl RowCache {
     }
 
     /// Copies a row to `out`. Returns false if its set has changed since it was found (I-5).
+    #[inline]
     fn copy(&self, hit: Hit, out: &mut [u8]) -> bool {
         let set = &self.sets[hit.set];
         let row = self.row(hit.set, hit.way);

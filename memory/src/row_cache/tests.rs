@@ -14,22 +14,18 @@ fn pull(cache: &RowCache, keys: impl IntoIterator<Item = u64>) -> usize {
             .take(row_bytes)
     };
     let rows: Vec<u8> = keys.iter().flat_map(row).collect();
-    let all: Vec<u32> = (0..keys.len() as u32).collect();
-    let mut out = Out {
-        rows: &mut vec![0xff; rows.len()],
-        statuses: &mut vec![Status::Missing; keys.len()],
-        row_bytes,
-    };
-    let misses = cache.read(&keys, &all, &mut out);
-    for at in misses.iter().map(|at| *at as usize) {
-        let place = at * row_bytes..(at + 1) * row_bytes;
-        out.rows[place.clone()].copy_from_slice(&rows[place]);
-        out.statuses[at] = Status::Found;
-    }
-    cache.insert(&keys, &misses, &out);
-    assert!(out.rows == rows, "a hit is another row");
-    assert!(out.statuses.iter().all(|status| *status == Status::Found));
-    keys.len() - misses.len()
+    let all = Vec::from_iter(0..keys.len());
+    let mut out = vec![0xff; rows.len()];
+    let mut hits = 0;
+    let misses = cache.read(&all, |at| (keys[at], at), &mut out, |_| hits += 1);
+    let place = |at: &usize| at * row_bytes..(at + 1) * row_bytes;
+    misses
+        .iter()
+        .for_each(|at| out[place(at)].copy_from_slice(&rows[place(at)]));
+    cache.insert(misses.iter().map(|at| (keys[*at], &out[place(at)])));
+    assert!(out == rows, "a hit is another row");
+    assert_eq!(hits + misses.len(), keys.len());
+    hits
 }
 
 /// I-5: a hit is the asked key's row, whatever was replaced meanwhile and however small the cache

@@ -1,0 +1,91 @@
+//! Removed copies that return.
+
+use super::*;
+
+const CAUGHT_UP: &str = "a removed copy caught up";
+
+/// One row in each piece, so that a catch-up takes a while.
+const SLOW: [(&str, u64); 1] = [("COPY_PIECE_BYTES", 1)];
+
+async fn heal(scene: &Scene, table: &Table) {
+    scene
+        .within(90, "all copies", async || has_all_copies(scene).await)
+        .await;
+    assert!(sets(table).await.iter().all(|set| set.len() == 2));
+}
+
+/// Returns while `node2` catches up with the second push.
+async fn halfway(scene: &Scene, fault: Fault) -> Table {
+    let table = create(scene, "t", 2, 1).await;
+    scene.strike("node2", fault).await;
+    assert_eq!(count(&table).await, 2.0);
+    let more = Vec::from_iter(1000..5000);
+    table
+        .push(PushMode::Add, &more, &[1.0; 4000], &PushOptions::default())
+        .await
+        .unwrap();
+    scene.mend("node2").await;
+    scene
+        .within(30, "a catch-up", async || {
+            scene.has_reached("a catch-up has begun")
+        })
+        .await;
+    sleep(Duration::from_secs(1)).await;
+    assert!(!scene.has_reached(CAUGHT_UP));
+    table
+}
+
+/// I-1: a copy that has caught up has every push on its disk.
+#[test]
+fn a_copy_catches_up_and_is_then_enough_alone() {
+    for fault in [Fault::Kill, Fault::Isolation] {
+        play(1, 2, async move |scene| {
+            let table = create(scene, "t", 2, 1).await;
+            scene.strike("node2", fault).await;
+            assert_eq!(count(&table).await, 2.0);
+            scene.mend("node2").await;
+            heal(scene, &table).await;
+            assert!(scene.has_reached(CAUGHT_UP) && !scene.has_reached("a copy was made whole"));
+            scene.strike("node1", Fault::Kill).await;
+            scene.strike("node2", Fault::Kill).await;
+            scene.mend("node2").await;
+            sleep(TAKEN_OVER).await;
+            assert_eq!(count(&table).await, 3.0);
+        });
+    }
+}
+
+#[test]
+fn a_copy_is_made_whole_after_its_primary_has_restarted() {
+    play_with_limits(1, 2, &SLOW, async |scene| {
+        let table = halfway(scene, Fault::Kill).await;
+        scene.strike("node1", Fault::Kill).await;
+        scene.mend("node1").await;
+        heal(scene, &table).await;
+        assert!(scene.has_reached("a copy was made whole"));
+        assert_eq!(count(&table).await, 3.0);
+    });
+}
+
+/// The old rows are in the log of an earlier process, or of the one that runs.
+#[test]
+fn an_interrupted_catch_up_leaves_the_old_rows_to_a_recovery() {
+    for fault in [Fault::Kill, Fault::Isolation] {
+        play_with_limits(1, 2, &SLOW, async move |scene| {
+            let table = halfway(scene, fault).await;
+            scene.strike("node1", Fault::Kill).await;
+            sleep(TAKEN_OVER).await;
+            assert!(scene.has_reached("a catch-up was interrupted"));
+            scene.client.remove_node("node1").await.unwrap();
+            let report = table
+                .recover_accepting_loss(Some(TAKEN_OVER))
+                .await
+                .unwrap();
+            assert_eq!(
+                report.shards.iter().map(|shard| shard.rows).sum::<u64>(),
+                KEYS as u64
+            );
+            assert_eq!(count(&table).await, 2.0);
+        });
+    }
+}
