@@ -84,8 +84,7 @@ impl Table {
                     for (shard, state) in shards {
                         match state {
                             ReplacedShard::Kept(rows) => {
-                                // A backup does not count rows that it holds as uncommitted
-                                // entries.
+                                // Backups up to release 0.4.0 do not count uncommitted rows.
                                 let most: &mut u64 = kept.entry(shard).or_default();
                                 *most = rows.max(*most);
                             }
