@@ -101,7 +101,14 @@ fn differences(at: &str, then: &Value, now: &Value, found: &mut Vec<String>) {
     // A later release speaks later cluster versions.
     let is_version = key == "finalizable_version" || at.ends_with(".processes.max");
     let is_new_cluster = at.starts_with("rebuilt.json") && key == "cluster";
-    let varies = VARYING.contains(&key) || is_new_cluster || is_version || of_demo || of_shared;
+    // A new table is placed by free memory, and a heartbeat may not have told of the last drop yet.
+    let is_new_place = at.contains(": table create ") && at.ends_with(".placement.node");
+    let varies = VARYING.contains(&key)
+        || is_new_place
+        || is_new_cluster
+        || is_version
+        || of_demo
+        || of_shared;
     // The same rows may take less memory than they did.
     let is_memory = MEMORY.contains(&key) && (at.contains(": table ") || at.contains(": status"));
     match (then, now) {

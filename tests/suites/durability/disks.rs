@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use mneme_client::{ClientError, PushOptions};
+use mneme_client::PushOptions;
 use mneme_proto::frame::PushMode;
 use mneme_tests::hosts::SmallDisk;
 use mneme_tests::rows::{Rows, adagrad, hashed, in_memory, sgd, with_shards};
@@ -45,10 +45,12 @@ fn a_full_disk_refuses_pushes_and_loses_nothing() {
         "the disk is full"
     );
     for _ in 0..3 {
-        // A push waits for room until its deadline.
-        let error = push_within(Some(Duration::from_secs(1))).expect_err("it stays full");
-        assert_matches!(error, ClientError::Refused(_));
-        assert_contains!(error, "wal is full");
+        // A push waits for room until its deadline. A part whose last try was then in flight holds
+        // up the next push to its shard, which is thus not refused as a whole.
+        wait_until(limits::SOON, "an error that names the cause", || {
+            let error = push_within(Some(Duration::from_secs(1))).expect_err("it stays full");
+            error.to_string().contains("wal is full")
+        });
     }
     wait_for_fault(&dev, "wal is full");
     other.assign(&[1], &[2.0]);
