@@ -18,7 +18,7 @@ WITH_C := $(BINARY) $(if $(filter dev,$(PROFILE)),,-p mneme-c --lib)
 DEMO_TABLE := .demo/model.safetensors
 DEMO_TENSOR := embeddings.word_embeddings.weight
 
-.PHONY: help demo build wheel dist release docs debug test test-all test-released test-build test-deploy test-workspace test-python test-torch test-redis test-engines test-serving test-trainers test-guests test-doc test-simulation test-loom test-address test-miri vm bench lint fuzz sim sim-cluster sim-planted soak soak-upgrade soak-faults soak-s3
+.PHONY: help demo build wheel dist release docs debug test test-all test-released test-build test-deploy test-workspace test-python test-torch test-redis test-engines test-serving test-trainers test-bulk test-guests test-doc test-simulation test-loom test-address test-miri vm bench lint fuzz sim sim-cluster sim-planted soak soak-upgrade soak-faults soak-s3
 
 help: ## List the targets.
 	@sed -nE 's/^([a-z-]+):[^#]*## (.*)/\1 \2/p' Makefile | while read -r name what; do printf '%-14s %s\n' "$$name" "$$what"; done
@@ -111,6 +111,9 @@ test-serving: debug ## Test a real vLLM server with LMCache and mneme (installs 
 
 test-trainers: debug ## Test mneme.torch with Lightning, accelerate, transformers and TorchRec (installs them into the user's cache; not in CI).
 	scripts/test_trainers $(TARGET)
+
+test-bulk: debug ## Test mneme.spark and mneme.ray with those engines and 10 million rows (installs them into the user's cache; not in CI).
+	PYTHONPATH=$$(scripts/python_site $(TARGET)) scripts/bulk_python -m pytest -c python/pyproject.toml -W ignore python/bulk_tests
 
 test-deploy: debug ## Test the console in Chromium, the Helm chart, compose, alerts and packages (as root; not in CI).
 	scripts/test_deploy $(TARGET)

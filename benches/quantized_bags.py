@@ -36,6 +36,7 @@ def compare(options: Options, stack: ExitStack) -> None:
     np.save(cluster.folder / "rows.npy", weights.numpy())
     cluster.run("import f32 rows.npy --create --seal --shards 1")
     cluster.run("import int8 rows.npy --create --seal --shards 1 --quantize int8")
+    cluster.run("import spread rows.npy --create --seal --quantize int8")
     client = stack.enter_context(mneme.connect(cluster.config, path="local"))
     packed = torch.from_dlpack(stack.enter_context(client.table("int8").view()))
 
@@ -44,9 +45,13 @@ def compare(options: Options, stack: ExitStack) -> None:
         return pool(packed, ids, offsets, include_last_offset=True)
 
     lookups = {PEER: torch_bag(weights), "torch's operator over a view, int8": over_view}
-    for name in ("int8", "f32"):
+    for name, words in {
+        "int8": "int8",
+        "spread": "int8 in the default shards",
+        "f32": "f32",
+    }.items():
         bag = mneme.torch.EmbeddingBag(client.table(name), mode="sum", include_last_offset=True)
-        lookups[f"`mneme.torch.EmbeddingBag`, {name}"] = bag
+        lookups[f"`mneme.torch.EmbeddingBag`, {words}"] = bag
 
     def p50_us(name: str, bags: int, size: int) -> float:
         batches = torch.randint(options.rows, (options.calls, bags * size))

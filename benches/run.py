@@ -100,6 +100,8 @@ restart: 6GiB
     benches/commands.py --only restart {|--mib 16}
 import: 6GiB
     peers --only import --rounds {3|1} --out "$OUT"
+bulk: namespace 16GiB
+    scripts/bulk_python benches/bulk.py {|--rows 10000 --rounds 1}
 connections:
     benches/commands.py --only connections {|--clients 10}
 python: redis redis_py

@@ -58,10 +58,13 @@ pub enum ImportError {
         /// The client's error.
         cause: Box<ClientError>,
     },
+    /// The repository through which a version is published has failed, or a node that reads it.
+    #[error(transparent)]
+    Staging(Box<dyn std::error::Error + Send + Sync>),
     /// The caller's progress function stopped the import.
     #[error(
         "interrupted before all rows were stored: run it again, because a mutable table that it \
-         was filling or replacing may be incomplete"
+         was filling or replacing may be incomplete; no version was published"
     )]
     Interrupted,
 }

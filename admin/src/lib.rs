@@ -16,7 +16,8 @@
 //! * [`import`] and [`export`] move rows between files and tables. [`capacity`] checks that they
 //!   fit.
 //! * [`EngramImport`] loads the n-gram rows of a model's checkpoint.
-//! * [`Publish`] makes a sealed version from the rows of another table.
+//! * [`Publish`] makes a sealed version from the rows of another table, and a [`VersionJob`] from
+//!   the rows that many processes write.
 //! * [`snapshots`] takes, restores and deletes snapshots, and writes the delta between two.
 //! * [`backup`] writes and reads backups of the catalogue.
 //! * [`reports`] describes the cluster, its tables and the place of a row. [`text`] formats them.
@@ -58,5 +59,5 @@ pub use import::{Import, Imported};
 pub use mneme_files::{FileError, OnDuplicate};
 pub use moves::{Awaited, MoveWait};
 pub use progress::Progress;
-pub use publish::{Publish, Published};
+pub use publish::{JobOptions, Publish, Published, Receipt, TaskWriter, VersionJob};
 pub use removals::Removals;

@@ -127,3 +127,6 @@ pub(crate) const REMAINING_LISTED_MAX: usize = 10;
 
 /// How often a restore looks for new heartbeats: a fifth of their interval.
 pub(crate) const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The memory in which a task fills the parts of its uploads to S3. As much again is being sent.
+pub(crate) const TASK_UPLOAD_BYTES: u32 = 64 << 20;

@@ -183,7 +183,7 @@ pub use table::Table;
 pub use table::describe::{ShardReport, TableReport};
 pub use table::missing::MissingShard;
 pub use table::recover::{RecoveredShard, RecoveryReport};
-pub use table::scan::{Scan, ScanRows};
+pub use table::scan::{Partition, Scan, ScanRows};
 pub use table::scrub::{ScrubReport, ScrubbedNode};
 pub use table::verify::{Verdict, VerifiedCopy, VerifiedShard, VerifyReport};
 pub use versions::PublishReport;

@@ -280,6 +280,10 @@ pub const PART_BYTES_MAX: usize = FRAME_BODY_BYTES_MAX as usize - (64 << 10);
 /// amortize the frame's fixed costs, and small enough not to delay later pushes of the same keys.
 pub const PUSH_FRAME_BYTES: usize = 1 << 20;
 
+/// The rows that are read in place before they are pooled. They stay in the cache, and are many
+/// more than are prefetched.
+pub(crate) const IN_PLACE_PIECE_BYTES: usize = 64 << 10;
+
 /// The shards of a cache have at least this size by default, so that one holds values of 128 MiB.
 pub(crate) const CACHE_SHARD_BYTES: u64 = 1 << 30;
 

@@ -6,8 +6,11 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use mneme_proto::string_ids::KeyType;
+
 use super::element::Element;
-use super::{FileError, RowKeys, listed};
+use super::{FileError, listed};
+use crate::Spool;
 use crate::limits::{CLAIM_FREE_BYTES, CLAIM_RATIO_MAX, STRING_KEY_BYTES};
 
 /// Bytes that a pass over a whole array reads at once.
@@ -82,14 +85,14 @@ impl InputFile {
         &self,
         offset: u64,
         bytes: u64,
-        mut each: impl FnMut(&[u8]),
+        mut each: impl FnMut(&[u8]) -> Result<(), FileError>,
     ) -> Result<(), FileError> {
         let mut piece = vec![0; PIECE_BYTES];
         let mut done = 0;
         while done < bytes {
             let count = (bytes - done).min(PIECE_BYTES as u64) as usize;
             self.read(&mut piece[..count], offset + done)?;
-            each(&piece[..count]);
+            each(&piece[..count])?;
             done += count as u64;
         }
         Ok(())
@@ -154,11 +157,9 @@ impl Array {
     ///
     /// # Errors
     /// [`FileError::Unsuitable`] if the array does not hold 1-D integers or valid strings.
-    pub fn read_keys(&self) -> Result<RowKeys, FileError> {
+    pub fn read_keys(&self) -> Result<Spool, FileError> {
         if let (&[count], Element::Text { bytes, wide }) = (&self.shape[..], self.element) {
-            return self
-                .read_strings(count, bytes.into(), wide)
-                .map(RowKeys::of_strings);
+            return self.read_strings(count, bytes.into(), wide);
         }
         let path = &self.source.path;
         let (&[count], Some((bytes, signed))) = (&self.shape[..], self.element.integer()) else {
@@ -170,20 +171,17 @@ impl Array {
             );
             return Err(FileError::unsuitable(path, why));
         };
-        // The file has these bytes: its length was checked against its header.
-        let rows = usize::try_from(count)
-            .map_err(|_| FileError::unsuitable(path, "more keys than this machine can address"))?;
         self.check_key_memory(count.saturating_mul(8))?;
-        let mut keys = Vec::with_capacity(rows);
+        let mut keys = Spool::new(KeyType::U64);
         self.source
             .for_each_piece(self.offset, count * u64::from(bytes), |piece| {
-                let words = piece.chunks_exact(bytes as usize);
-                keys.extend(words.map(|word| widen(word, signed, self.swap)));
+                let mut words = piece.chunks_exact(bytes as usize);
+                words.try_for_each(|word| keys.push(widen(word, signed, self.swap)))
             })?;
-        Ok(keys.into())
+        Ok(keys)
     }
 
-    fn read_strings(&self, count: u64, bytes: u64, wide: bool) -> Result<Vec<String>, FileError> {
+    fn read_strings(&self, count: u64, bytes: u64, wide: bool) -> Result<Spool, FileError> {
         if bytes > crate::limits::LINE_BYTES_MAX {
             let why = format!(
                 "'{}' has strings of {bytes} B, longer than any id",
@@ -191,7 +189,7 @@ impl Array {
             );
             return Err(FileError::unsuitable(&self.source.path, why));
         }
-        let mut ids = Vec::new();
+        let mut ids = Spool::new(KeyType::String);
         let mut piece = Vec::new();
         let at_once = (PIECE_BYTES as u64 / bytes).max(1);
         let letter = |word: &[u8]| char::from_u32(widen(word, false, self.swap) as u32);
@@ -209,14 +207,14 @@ impl Array {
                     let why = format!(
                         "string {} of '{}' is not Unicode: name other keys by --keys, or say \
                          --no-keys",
-                        ids.len(),
+                        ids.count(),
                         self.name
                     );
                     return Err(FileError::unsuitable(&self.source.path, why));
                 };
                 let id = id.trim_end_matches('\0');
                 memory_bytes += id.len() as u64;
-                ids.push(id.to_owned());
+                ids.push(id)?;
             }
         }
         Ok(ids)

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use mneme_proto::numeric::widen;
 use mneme_proto::schema::Dtype;
+use mneme_proto::string_ids::KeyType;
 
 use super::array::{self, Array, Part};
 use super::bad_rows::BadRows;
@@ -15,6 +16,7 @@ use super::limits::FILE_CHUNK_BYTES;
 use super::options::PlaneColumn;
 use super::rows::{Body, Decoder, KeySource, Keys, Selection, VALUES, width_of};
 use super::{Column, FileError, Form, KeysFrom, ReadOptions, RowFile, state};
+use crate::Spool;
 
 /// An array as a column of a table of `rows` rows.
 pub(crate) fn field(array: &Array, rows: u64) -> Field {
@@ -259,7 +261,7 @@ pub(crate) fn keys(
         )
     };
     let part = [Part::of(array, 1, bytes)];
-    let mut keys = Vec::new();
+    let mut keys = Spool::new(KeyType::U64);
     let mut bad = BadRows::new(options);
     array.check_key_memory(rows.saturating_mul(8))?;
     let piece_rows = FILE_CHUNK_BYTES / 8;
@@ -277,12 +279,12 @@ pub(crate) fn keys(
                     "column '{name}' has {value}, and keys are integers that were not rounded"
                 )));
             }
-            keys.push(key.unwrap_or(0).cast_unsigned());
+            keys.push(key.unwrap_or(0).cast_unsigned())?;
         }
     }
     bad.report(selection);
     Ok(Keys {
-        source: KeySource::Read(keys.into()),
+        source: KeySource::Read(keys),
         column: Some(name.clone()),
     })
 }

@@ -5,7 +5,7 @@
 //! placeholders, so that no other row changes its id.
 
 use crate::rows::{Body, Decoder, KeySource, Selection};
-use crate::{FileError, KeysFrom, ReadOptions, RowFile, RowKeys};
+use crate::{FileError, KeysFrom, ReadOptions, RowFile, RowKeys, Spool};
 
 /// The bad rows that a reader has met.
 #[derive(Debug, Clone, Default)]
@@ -58,6 +58,20 @@ impl BadRows {
 }
 
 impl Selection {
+    /// As [`Selection::without_skipped`], for a spool.
+    #[doc(hidden)]
+    pub fn kept_keys(&self, keys: Spool) -> Result<Spool, FileError> {
+        if self.skipped_rows.is_empty() {
+            return Ok(keys);
+        }
+        let mut kept = keys.sibling();
+        keys.for_each(|at, entry| match self.skipped_rows.binary_search(&at) {
+            Ok(_) => Ok(()),
+            Err(_) => kept.push(entry),
+        })?;
+        Ok(kept)
+    }
+
     /// Drops the keys of skipped rows from `keys`, which has one key for each row of the file.
     #[must_use]
     pub fn without_skipped(&self, keys: RowKeys) -> RowKeys {
@@ -83,8 +97,8 @@ impl RowFile {
                 format!("none of its rows can be read: {first}"),
             ));
         }
-        if let Some(keys) = self.take_keys()? {
-            self.keys.source = KeySource::Read(self.selection.without_skipped(keys));
+        if let Some(keys) = self.take_spooled_keys()? {
+            self.keys.source = KeySource::Read(self.selection.kept_keys(keys)?);
         }
         let kept_before = skipped
             .iter()

@@ -71,7 +71,7 @@ impl Checkpoint {
     /// # Errors
     /// [`FileError`] if the tensor is missing or of another kind, or if its file is damaged.
     pub fn integers(&mut self, name: &str) -> Result<Vec<u64>, FileError> {
-        Ok(self.array(name)?.read_keys()?.numbers)
+        Ok(self.array(name)?.read_keys()?.into_keys()?.numbers)
     }
 
     fn array(&mut self, name: &str) -> Result<Array, FileError> {

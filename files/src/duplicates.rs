@@ -3,9 +3,11 @@
 use std::str::FromStr;
 
 use mneme_proto::refusal::Refusal;
+use mneme_proto::string_ids::KeyType;
 
 use super::RowKeys;
 use crate::limits::NAMES_LISTED_MAX;
+use crate::{Entry, FileError, Order, Sorter, Spool};
 
 /// What an import does when a key occurs in its file more than once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -82,48 +84,138 @@ impl DuplicateKeys {
 /// # Errors
 /// [`DuplicateKeys`] if `policy` is to refuse and a key occurs more than once.
 pub fn keep_mask(all: &RowKeys, policy: OnDuplicate) -> Result<Option<Vec<bool>>, KeysError> {
-    let keys = &all.numbers;
-    let mut order: Vec<usize> = (0..keys.len()).collect();
-    order.sort_unstable_by_key(|&at| (keys[at], at));
-    let runs = || {
-        order
-            .chunk_by(|&a, &b| keys[a] == keys[b])
-            .filter(|run| run.len() > 1)
-    };
-    if let Some(ids) = &all.strings
-        && let Some(pair) = runs()
-            .flat_map(|run| run.windows(2))
-            .find(|at| ids[at[0]] != ids[at[1]])
+    let mut sorted = Vec::from_iter(all.entries().zip(0..));
+    sorted.sort_by_key(|(entry, _)| entry.key);
+    let mut search = Search::new(policy, all.key_type());
+    let mut keep = None;
+    for dropped in sorted
+        .into_iter()
+        .filter_map(|(entry, at)| search.next(entry, at))
     {
-        let stored = all.text(pair[0]);
-        let pushed = all.text(pair[1]);
-        return Err(KeysError::Collision(Refusal::IdCollision {
-            stored,
-            pushed,
-        }));
+        keep.get_or_insert_with(|| vec![true; all.numbers.len()])[dropped as usize] = false;
     }
-    let total = runs().count();
-    if total == 0 {
-        return Ok(None);
+    search.finish().map(|()| keep)
+}
+
+/// The rows of duplicate keys that an import leaves out, by their positions in ascending order.
+#[derive(Debug)]
+pub struct Dropped(Spool);
+
+impl Default for Dropped {
+    fn default() -> Self {
+        Self(Spool::new(KeyType::U64))
     }
-    if policy == OnDuplicate::Refuse {
-        let named = runs()
-            .take(NAMES_LISTED_MAX)
-            .map(|run| (all.text(run[0]), run[0], run[1]))
-            .collect();
-        return Err(KeysError::Duplicates(DuplicateKeys { named, total }));
+}
+
+impl Dropped {
+    /// The number of these rows.
+    #[must_use]
+    pub const fn count(&self) -> u64 {
+        self.0.count()
     }
-    let mut keep = vec![true; keys.len()];
-    for run in runs() {
-        let dropped = match policy {
-            OnDuplicate::Last => &run[..run.len() - 1],
-            _ => &run[1..],
-        };
-        for &at in dropped {
-            keep[at] = false;
+
+    /// Returns a function that says whether the row at a position is kept. Positions must ascend.
+    pub fn keeps(&self) -> impl FnMut(u64) -> Result<bool, FileError> {
+        let mut reader = self.0.reader();
+        let mut next = None;
+        move |at| {
+            while next < Some(at) {
+                next = Some(reader.advance()?.map_or(u64::MAX, |entry| entry.key));
+            }
+            Ok(next != Some(at))
         }
     }
-    Ok(Some(keep))
+}
+
+/// As [`keep_mask`], for any number of keys.
+///
+/// # Errors
+/// The outer error is that of a temporary file.
+pub fn find_duplicates(
+    all: &Spool,
+    policy: OnDuplicate,
+) -> Result<Result<Dropped, KeysError>, FileError> {
+    let mut sorter = Sorter::new(Order::Keys, all.sibling());
+    all.for_each(|at, entry| sorter.push(entry.with(&at.to_le_bytes())))?;
+    let mut search = Search::new(policy, all.key_type());
+    let mut dropped = Sorter::new(Order::Keys, Spool::new(KeyType::U64));
+    sorter.for_each(|entry| {
+        let at = u64::from_le_bytes(entry.payload.try_into().expect("it is a position"));
+        search.next(entry, at).map_or(Ok(()), |at| dropped.push(at))
+    })?;
+    let dropped = Dropped(dropped.last_of_each()?);
+    Ok(search.finish().map(|()| dropped))
+}
+
+/// Looks for duplicates among keys that arrive sorted.
+struct Search {
+    policy: OnDuplicate,
+    key_type: KeyType,
+    /// The previous key with its position, its string id, and how often it has been repeated.
+    last: Option<(u64, u64)>,
+    last_id: String,
+    repeats: u64,
+    found: DuplicateKeys,
+    collision: Option<Refusal>,
+}
+
+impl Search {
+    const fn new(policy: OnDuplicate, key_type: KeyType) -> Self {
+        let found = DuplicateKeys {
+            named: Vec::new(),
+            total: 0,
+        };
+        Self {
+            policy,
+            key_type,
+            last: None,
+            last_id: String::new(),
+            repeats: 0,
+            found,
+            collision: None,
+        }
+    }
+
+    /// Takes the key at the position `at`. Returns the position of a row to leave out.
+    fn next(&mut self, entry: Entry<'_>, at: u64) -> Option<u64> {
+        let last = self.last.replace((entry.key, at));
+        let Some((_, before)) = last.filter(|(key, _)| *key == entry.key) else {
+            entry.id.clone_into(&mut self.last_id);
+            self.repeats = 0;
+            return None;
+        };
+        if self.key_type == KeyType::String && self.last_id != entry.id {
+            let mut ids = [(before, self.last_id.clone()), (at, entry.id.to_owned())];
+            ids.sort();
+            let [(_, stored), (_, pushed)] = ids;
+            self.collision
+                .get_or_insert(Refusal::IdCollision { stored, pushed });
+        }
+        self.repeats += 1;
+        self.found.total += usize::from(self.repeats == 1);
+        if self.repeats == 1 && self.found.total <= NAMES_LISTED_MAX {
+            let text = match self.key_type {
+                KeyType::U64 => entry.key.to_string(),
+                KeyType::String => entry.id.to_owned(),
+            };
+            self.found.named.push((text, before as usize, at as usize));
+        }
+        match self.policy {
+            OnDuplicate::Refuse => None,
+            OnDuplicate::First => Some(at),
+            OnDuplicate::Last => Some(before),
+        }
+    }
+
+    fn finish(self) -> Result<(), KeysError> {
+        match self.collision {
+            Some(collision) => Err(KeysError::Collision(collision)),
+            None if self.policy == OnDuplicate::Refuse && self.found.total > 0 => {
+                Err(KeysError::Duplicates(self.found))
+            }
+            None => Ok(()),
+        }
+    }
 }
 
 #[cfg(test)]

@@ -17,8 +17,8 @@
 //! A file is checked as a whole (header,
 //! shapes, dtypes, sizes, overlaps, holes, checksums) when it is opened, before anybody has stored
 //! a row of it; after that its rows are streamed. This crate knows nothing of clusters:
-//! `mneme_admin` and the command line call this crate. The crate holds the keys and one chunk of
-//! rows in memory.
+//! `mneme_admin` and the command line call this crate. One chunk of rows is in memory. Keys go to a
+//! `spool`, and through the `sorter` where their order or their duplicates matter.
 
 #![forbid(unsafe_code)]
 
@@ -54,6 +54,8 @@ mod row_keys;
 mod rows;
 mod safetensors;
 mod sharded;
+mod sorter;
+mod spool;
 mod state;
 mod tensors;
 mod text;
@@ -75,6 +77,12 @@ pub use read_ahead::read_ahead;
 pub use row_keys::{KeyColumn, RowKeys};
 pub use rows::{RowFile, Selection};
 pub use write::RowWriter;
+#[doc(hidden)]
+pub use {
+    duplicates::{Dropped, find_duplicates},
+    sorter::{Order, Sorter},
+    spool::{Entry, Spool, SpoolReader},
+};
 
 use array::InputFile;
 
@@ -353,7 +361,9 @@ fn open_npz(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, FileError
     let seed = arrays
         .iter()
         .position(|array| array.name == rows::ROW_SEED && array.shape == [2]);
-    let seed = seed.map(|at| arrays.remove(at).read_keys()).transpose()?;
+    let seed = seed
+        .map(|at| arrays.remove(at).read_keys()?.into_keys())
+        .transpose()?;
     let mut rows = match array_columns::open(path, &arrays, options)? {
         Some(rows) => rows,
         None => RowFile::of_arrays(path, &arrays, options, true)?,
@@ -371,6 +381,12 @@ fn open_npz(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, FileError
 /// # Errors
 /// [`FileError`] when the file is damaged or has no keys.
 pub fn keys_of(path: &Path) -> Result<RowKeys, FileError> {
+    spooled_keys_of(path)?.into_keys()
+}
+
+/// As [`keys_of`], without holding the keys in memory.
+#[doc(hidden)]
+pub fn spooled_keys_of(path: &Path) -> Result<Spool, FileError> {
     if !path.is_dir() && Format::of(path).is_err() {
         return text::keys(path);
     }
@@ -387,20 +403,20 @@ pub fn keys_of(path: &Path) -> Result<RowKeys, FileError> {
         Format::Parquet => parquet_keys(&file),
         Format::Words => text::keys(path).map(Some),
         Format::Delimited => text::delimited::keys(path),
-        Format::Parts | Format::WordsBinary => open(path, &Wanted::default())?.take_keys(),
-        Format::HugeCtr => hugectr::open(&file)?.take_keys(),
-        Format::Manifest => raw::open(&file)?.take_keys(),
+        Format::Parts | Format::WordsBinary => open(path, &Wanted::default())?.take_spooled_keys(),
+        Format::HugeCtr => hugectr::open(&file)?.take_spooled_keys(),
+        Format::Manifest => raw::open(&file)?.take_spooled_keys(),
     };
     keys?.ok_or_else(|| FileError::unsuitable(path, "it has no `keys`"))
 }
 
 #[cfg(feature = "parquet")]
-fn parquet_keys(path: &Path) -> Result<Option<RowKeys>, FileError> {
+fn parquet_keys(path: &Path) -> Result<Option<Spool>, FileError> {
     parquet::keys_of(path)
 }
 
 #[cfg(not(feature = "parquet"))]
-fn parquet_keys(path: &Path) -> Result<Option<RowKeys>, FileError> {
+fn parquet_keys(path: &Path) -> Result<Option<Spool>, FileError> {
     Err(no_parquet(path))
 }
 
@@ -455,7 +471,10 @@ pub fn read_keys(path: &Path) -> Result<Vec<u64>, FileError> {
     if Format::of(path)? != Format::Npy {
         return Err(FileError::unsuitable(path, "keys come as FILE.npy"));
     }
-    let keys = npy_array(path)?.read_keys()?.into_type(KeyType::U64);
+    let keys = npy_array(path)?
+        .read_keys()?
+        .into_keys()?
+        .into_type(KeyType::U64);
     keys.map(|keys| keys.numbers)
         .map_err(|_| FileError::unsuitable(path, "it holds strings, and integers are wanted"))
 }

@@ -4,6 +4,27 @@
 /// many shards, and small compared with the table.
 pub const FILE_CHUNK_BYTES: usize = 8 << 20;
 
+/// The rows of `stride` bytes in one chunk. Few enough that the keys of small rows take little
+/// memory too.
+#[doc(hidden)]
+#[must_use]
+pub fn chunk_rows(stride: usize) -> usize {
+    (FILE_CHUNK_BYTES / stride).clamp(1, 1 << 15)
+}
+
+/// What a spool holds in memory. A small import thus needs no temporary file.
+pub(crate) const SPOOL_WRITE_BYTES: usize = if cfg!(test) { 1000 } else { 1 << 20 };
+
+/// The memory in which entries are sorted. It stays in the processor's cache.
+pub(crate) const SORT_RUN_BYTES: usize = if cfg!(test) { 2000 } else { 4 << 20 };
+
+/// The runs that are merged at once: one round sorts about 400 MB, two 50 GB, and three 6 TB.
+pub(crate) const SORT_RUNS_MERGED: usize = if cfg!(test) { 8 } else { 128 };
+
+/// The size of a read from a spool, so that a merge takes no more memory than a run. A reader's
+/// buffer grows to twice this.
+pub(crate) const SPOOL_READ_BYTES: u64 = (SORT_RUN_BYTES / SORT_RUNS_MERGED / 2) as u64;
+
 /// The longest header of a `.npy` file that is read. NumPy itself refuses to parse more than
 /// 10,000 bytes; some writers pad generously.
 pub const NPY_HEADER_BYTES_MAX: u32 = 64 << 10;
@@ -26,7 +47,7 @@ pub const DEFLATE_RATIO_MAX: u64 = 1032;
 /// The most bytes of rows that are decoded from a parquet file at once.
 pub const PARQUET_PIECE_BYTES: usize = 1 << 20;
 
-/// Bytes of a row group of an exported parquet file, before encoding; held in memory.
+/// Bytes of a row group of an exported parquet file, before encoding.
 pub const PARQUET_GROUP_BYTES: usize = 64 << 20;
 
 /// The longest line of a text file: the largest row, with 64 characters for each of its bytes.
@@ -71,7 +92,7 @@ pub const TEXT_DECODED_RATIO_MAX: u64 = 1000;
 /// How deep nested subfolders are searched for parts. The bound ends a loop of symbolic links.
 pub const FOLDER_DEPTH_MAX: usize = 16;
 
-/// The keys of a compressed file may take at most this many times the file's size in memory, and so
+/// The keys of a compressed file may take at most this many times the file's size, and so
 /// may its unpacked parquet pages. Without a bound, dictionary or run-length encoding could expand
 /// a few bytes to any number of values.
 pub const CLAIM_RATIO_MAX: u64 = 100;

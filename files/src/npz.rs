@@ -40,7 +40,10 @@ fn array(source: &Arc<InputFile>, member: &ZipMember, name: &str) -> Result<Arra
     let mut crc = crc32fast::Hasher::new();
     let (placed, offset) = match member.method {
         Method::Stored => {
-            source.for_each_piece(member.span.start, member.bytes, |piece| crc.update(piece))?;
+            source.for_each_piece(member.span.start, member.bytes, |piece| {
+                crc.update(piece);
+                Ok(())
+            })?;
             (Arc::clone(source), member.span.start)
         }
         Method::Deflated => (unpack(source, member, &mut crc)?, 0),

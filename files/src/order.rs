@@ -16,6 +16,20 @@ impl RowFile {
     /// # Errors
     /// [`FileError::Io`], of the file or of the temporary one.
     pub fn order(&mut self, ids: &[u64], keep: Option<&[bool]>) -> Result<(), FileError> {
+        self.order_by(|at| {
+            Ok(keep
+                .is_none_or(|keep| keep[at as usize])
+                .then(|| ids[at as usize]))
+        })
+    }
+
+    /// As [`RowFile::order`]. `id_of` gets each position in turn, and returns `None` to leave its
+    /// row out.
+    #[doc(hidden)]
+    pub fn order_by(
+        &mut self,
+        mut id_of: impl FnMut(u64) -> Result<Option<u64>, FileError>,
+    ) -> Result<(), FileError> {
         let stride = self.row_bytes();
         let path = self.path.clone();
         let failed = |error: io::Error| {
@@ -24,9 +38,11 @@ impl RowFile {
         };
         let ordered = tempfile::tempfile().map_err(failed)?;
         read_ahead(self, |first, rows| {
-            let at = first as usize..first as usize + rows.len() / stride;
-            let keep = keep.map(|keep| &keep[at.clone()]);
-            write(&ordered, &ids[at], keep, &rows, stride).map_err(failed)
+            let ids: Result<Vec<_>, _> = (first..)
+                .take(rows.len() / stride)
+                .map(&mut id_of)
+                .collect();
+            write(&ordered, &ids?, &rows, stride).map_err(failed)
         })?;
         let source = InputFile::of(&path, ordered)?;
         self.rows = source.bytes / stride as u64;
@@ -40,24 +56,12 @@ impl RowFile {
 }
 
 /// Writes rows at the offsets of their ids, with one write for each run of consecutive ids.
-fn write(
-    to: &File,
-    ids: &[u64],
-    keep: Option<&[bool]>,
-    rows: &[u8],
-    stride: usize,
-) -> io::Result<()> {
-    let is_kept = |at: usize| keep.is_none_or(|keep| keep[at]);
-    let mut first = 0;
-    while first < ids.len() {
-        let follows = |at: &usize| is_kept(*at) && ids[*at] == ids[*at - 1].wrapping_add(1);
-        let end = first + 1 + (first + 1..ids.len()).take_while(follows).count();
-        if is_kept(first) {
-            let piece = &rows[first * stride..end * stride];
-            to.write_all_at(piece, ids[first] * stride as u64)?;
-            first = end;
-        } else {
-            first += 1;
+fn write(to: &File, ids: &[Option<u64>], mut rows: &[u8], stride: usize) -> io::Result<()> {
+    for run in ids.chunk_by(|a, b| a.map(|id| id.wrapping_add(1)) == *b) {
+        let piece;
+        (piece, rows) = rows.split_at(run.len() * stride);
+        if let Some(first) = run[0] {
+            to.write_all_at(piece, first * stride as u64)?;
         }
     }
     Ok(())

@@ -108,7 +108,7 @@ fn create_unnamed(folder: &Path) -> Option<(File, PathBuf)> {
     link.exists().then_some((file, link))
 }
 
-fn folder_of(path: &Path) -> &Path {
+pub(crate) fn folder_of(path: &Path) -> &Path {
     match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
         _ => Path::new("."),
@@ -116,7 +116,7 @@ fn folder_of(path: &Path) -> &Path {
 }
 
 /// Follows symbolic links from `path` to the final target, which need not exist.
-fn behind_links(path: &Path) -> std::io::Result<PathBuf> {
+pub(crate) fn behind_links(path: &Path) -> std::io::Result<PathBuf> {
     // Let the kernel follow the path first: it refuses links that others planted in /tmp.
     match std::fs::metadata(path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),

@@ -179,7 +179,8 @@ fn beside(
         };
         let mut crc = 0;
         source.for_each_piece(0, source.bytes, |piece| {
-            crc = crc32c::crc32c_append(crc, piece)
+            crc = crc32c::crc32c_append(crc, piece);
+            Ok(())
         })?;
         if crc != want {
             let why = format!("'{name}' has the crc32c {crc:08x}, not {want:08x}: it is damaged");

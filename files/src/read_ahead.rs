@@ -4,7 +4,7 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread;
 
 use super::{FileError, RowFile};
-use crate::limits::{FILE_CHUNK_BYTES, PIECES_AHEAD};
+use crate::limits::{PIECES_AHEAD, chunk_rows};
 
 /// Reads all rows on another thread, and calls `take(first_row, bytes)` for each chunk in order.
 ///
@@ -28,7 +28,7 @@ pub fn read_ahead<E: From<FileError>>(
 /// Reads and sends chunks until the file ends, a read fails or the receiver is dropped.
 fn read_all(file: &mut RowFile, pieces: &SyncSender<Result<(u64, Vec<u8>), FileError>>) {
     let stride = file.row_bytes();
-    let piece_rows = (FILE_CHUNK_BYTES / stride).max(1) as u64;
+    let piece_rows = chunk_rows(stride) as u64;
     let mut first = 0;
     while first < file.rows() {
         let count = piece_rows.min(file.rows() - first);

@@ -3,6 +3,8 @@
 use mneme_proto::limits::ID_BYTES_MAX;
 use mneme_proto::string_ids::{KeyType, string_key};
 
+use crate::Entry;
+
 /// A key for each of some rows.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RowKeys {
@@ -48,6 +50,15 @@ impl RowKeys {
         }
     }
 
+    /// The keys as entries of a spool.
+    #[doc(hidden)]
+    pub fn entries(&self) -> impl Iterator<Item = Entry<'_>> {
+        self.numbers.iter().enumerate().map(|(at, key)| Entry {
+            id: self.strings.as_ref().map_or("", |ids| &ids[at]),
+            ..(*key).into()
+        })
+    }
+
     /// The keys at these positions.
     #[must_use]
     pub fn select(&self, positions: impl Iterator<Item = usize> + Clone) -> Self {
@@ -58,6 +69,14 @@ impl RowKeys {
                 .as_ref()
                 .map(|ids| positions.map(|at| ids[at].clone()).collect()),
         }
+    }
+
+    /// Parses an id as an integer key.
+    #[doc(hidden)]
+    pub fn integer_of(id: &str) -> Result<u64, String> {
+        integer(id).ok_or_else(|| {
+            format!("id '{id:.40}' is no integer: make the table with --key-type string")
+        })
     }
 
     /// Converts the keys to the `wanted` type. Integers and their decimal strings convert to each
@@ -71,19 +90,11 @@ impl RowKeys {
             (None, KeyType::String) => Ok(Self::of_strings(
                 self.numbers.iter().map(u64::to_string).collect(),
             )),
-            (Some(ids), KeyType::U64) => {
-                let key = |id: &String| {
-                    integer(id).ok_or_else(|| {
-                        format!(
-                            "id '{id:.40}' is no integer: make the table with --key-type string"
-                        )
-                    })
-                };
-                ids.iter()
-                    .map(key)
-                    .collect::<Result<Vec<_>, _>>()
-                    .map(Self::from)
-            }
+            (Some(ids), KeyType::U64) => ids
+                .iter()
+                .map(|id| Self::integer_of(id))
+                .collect::<Result<Vec<_>, _>>()
+                .map(Self::from),
             (Some(ids), KeyType::String) => match ids.iter().position(|id| id.len() > ID_BYTES_MAX)
             {
                 Some(at) => Err(format!(

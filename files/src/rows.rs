@@ -9,6 +9,7 @@ use mneme_proto::table_options::RowSeed;
 use super::array::{Array, Part};
 use super::columns::{Choice, Field, KeysFrom};
 use super::{Column, FileError, RowKeys, Wanted};
+use crate::Spool;
 
 /// The name under which an export notes the seed of its table's initializer.
 pub(crate) const ROW_SEED: &str = "mneme.row_seed";
@@ -91,7 +92,7 @@ pub(crate) enum KeySource {
     /// The keys are in this array of the file.
     At(Array),
     /// The keys have already been read.
-    Read(RowKeys),
+    Read(Spool),
 }
 
 impl Keys {
@@ -146,6 +147,12 @@ impl RowFile {
     /// # Errors
     /// [`FileError::Io`].
     pub fn take_keys(&mut self) -> Result<Option<RowKeys>, FileError> {
+        self.take_spooled_keys()?.map(Spool::into_keys).transpose()
+    }
+
+    /// As [`RowFile::take_keys`], without holding the keys in memory.
+    #[doc(hidden)]
+    pub fn take_spooled_keys(&mut self) -> Result<Option<Spool>, FileError> {
         match std::mem::take(&mut self.keys.source) {
             KeySource::None => Ok(None),
             KeySource::At(array) => array.read_keys().map(Some),

@@ -75,6 +75,9 @@ pub const GROWTH_INSERTS_PER_EXTENT: u64 = GROWTH_INSERTS_PER_PIECE * (EXTENT_BY
 /// While a sealed file is saved, write-back to the disk is started after every this many bytes.
 pub(crate) const WRITE_BACK_BYTES: usize = 4 << 20;
 
+/// A load in memory stops writing its file as rows arrive if one write takes longer than this.
+pub(crate) const EARLY_WRITE_MAX: std::time::Duration = std::time::Duration::from_millis(500);
+
 /// The number of rows that a batch read prefetches ahead of its copies: the measured optimum.
 pub const PREFETCH_ROWS: usize = 8;
 

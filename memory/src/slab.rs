@@ -157,6 +157,25 @@ impl Slab {
         slots: u64,
         taken: Reservation,
     ) -> Result<(), PoolError> {
+        self.grow_partly(region, slots, taken, u64::MAX)
+    }
+
+    /// Populates the extents of the first `slots` slots of a fixed slab.
+    pub(crate) fn populate_slots(&self, slots: u64) -> Result<(), PoolError> {
+        let mut grown = lock(&self.grown);
+        let taken = grown.taken.as_ref().map_or(0, Reservation::bytes);
+        let to = (self.header_bytes + slots * self.stride).next_multiple_of(EXTENT_BYTES);
+        populate(&mut grown.segments, to.min(taken), true)
+    }
+
+    /// As [`Slab::grow`], but leaves what is beyond `populated_bytes` to [`Slab::populate_slots`].
+    pub(crate) fn grow_partly(
+        &self,
+        region: &Arc<Region>,
+        slots: u64,
+        taken: Reservation,
+        populated_bytes: u64,
+    ) -> Result<(), PoolError> {
         let mut grown = lock(&self.grown);
         let grown = &mut *grown;
         if slots <= grown.slots {
@@ -181,7 +200,7 @@ impl Slab {
         } else {
             bytes
         };
-        if let Err(error) = populate(&mut grown.segments, to, !self.grows) {
+        if let Err(error) = populate(&mut grown.segments, to.min(populated_bytes), !self.grows) {
             // Return the bytes that could not be populated to the pool.
             drop(grown.taken.as_mut().map(|taken| taken.split(asked)));
             return Err(error);
@@ -321,7 +340,12 @@ fn populate(segments: &mut [Segment], bytes: u64, at_once: bool) -> Result<(), P
             return Err(error);
         }
         segment.populated_to = to;
-        if at_once && !is_deferred {
+        // The cursor must not pass extents that were left to be collapsed later.
+        if at_once
+            && !is_deferred
+            && (from == segment.populated_from
+                || segment.gathered == CollapseCursor::up_to(from - offset))
+        {
             segment.gathered = CollapseCursor::up_to(to - offset);
         }
         done.push((at, from));

@@ -55,6 +55,13 @@ impl DenseLayout {
         Some((shard, local))
     }
 
+    /// The shard that has `row`, if the table has that many rows.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn shard_of(&self, row: u64) -> u32 {
+        (row >> self.block_shift) as u32 & (self.shards - 1)
+    }
+
     /// The row id of `local` in `shard`; the inverse of [`DenseLayout::locate`].
     #[inline]
     #[must_use]

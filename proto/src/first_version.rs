@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use crate::cache::CacheRequest;
 use crate::control::{CatalogueRequest, NodeRequest, ShardStatus};
-use crate::frame::{FrameKind, PUSH_BY_KEY, PushHeader};
+use crate::frame::{FrameKind, LoadHeader, PUSH_BY_KEY, PushHeader};
 use crate::maintenance::Maintenance;
 use crate::rdma::RdmaRequest;
 use crate::refusal::Refusal;
@@ -34,6 +34,10 @@ pub fn check_request(
     let is_later = match kind {
         _ if version == WIRE_VERSION => false,
         FrameKind::Control => of_control(server, &body.concat()) > version.max(3),
+        FrameKind::Load => body
+            .first()
+            .and_then(|start| LoadHeader::several(start))
+            .is_some(),
         FrameKind::Push if version < 4 => body.first().is_some_and(|start| is_by_key(start)),
         FrameKind::Batch if version < 4 => batch::parse(&body.concat()).is_ok_and(|items| {
             let mut items = items.into_iter().flatten();
@@ -194,6 +198,10 @@ fn of_node(request: NodeRequest) -> u16 {
                 file: StoredFile::Catalogue(_),
                 ..
             } => 4,
+            PlaceRequest::Read {
+                file: StoredFile::Part(_),
+                ..
+            } => 5,
             PlaceRequest::Check
             | PlaceRequest::List
             | PlaceRequest::Read { .. }
@@ -206,6 +214,7 @@ fn of_node(request: NodeRequest) -> u16 {
             PlaceRequest::Share { .. }
             | PlaceRequest::Probe(_)
             | PlaceRequest::WriteCatalogue { .. } => 4,
+            PlaceRequest::WritePart { .. } | PlaceRequest::Survey(_) => 5,
         },
         Ask::Cache { request, .. } => match request {
             CacheRequest::Reserve(_)

@@ -537,9 +537,23 @@ pub struct LoadHeader {
     /// Rows that follow.
     pub rows: U32,
     /// 1: a key section of `rows` u64 comes before the rows (hashed); 0: rows only (dense).
+    /// [`LoadHeader::SEVERAL`]: the bodies of other load frames follow, as a [batch](crate::batch).
     pub keyed: u8,
     /// Reserved, 0.
     pub reserved: [u8; 7],
+}
+
+impl LoadHeader {
+    /// Marks a frame that holds the frames of several shards. `rows` is the sum of theirs.
+    pub const SEVERAL: u8 = 2;
+
+    /// Returns what follows the header, if `body` begins a frame of several shards.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn several(body: &[u8]) -> Option<&[u8]> {
+        let (header, rest) = Self::ref_from_prefix(body).ok()?;
+        (header.keyed == Self::SEVERAL).then_some(rest)
+    }
 }
 
 /// A parsed pull request: views into the body.

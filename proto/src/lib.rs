@@ -14,6 +14,8 @@ pub mod cache;
 pub mod capacity;
 pub mod codec;
 pub mod control;
+#[doc(hidden)]
+pub mod conversion;
 pub mod dense;
 pub mod dtype;
 mod durability;

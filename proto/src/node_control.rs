@@ -70,6 +70,9 @@ pub enum NodeRequest {
         rows_max: u32,
         with_state: bool,
         min_count: u32,
+        /// Whether the answer may leave the rows out.
+        #[rkyv(with = crate::tags::KeysOnly)]
+        keys_only: bool,
     },
     /// Rows and bytes of the table's shards on this node, now.
     Describe { table: TableId },

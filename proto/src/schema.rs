@@ -100,6 +100,39 @@ impl RowSchema {
         self.planes.iter().map(word).collect::<Vec<_>>().join(" ")
     }
 
+    pub(crate) fn validate(&self) -> Result<(), SchemaError> {
+        let planes = &self.planes;
+        if planes.is_empty() || planes.len() > PLANES_MAX {
+            let why = format!("{} planes; 1 to {PLANES_MAX} are allowed", planes.len());
+            return Err(SchemaError::new("plane", why));
+        }
+        for (i, plane) in planes.iter().enumerate() {
+            // The codes of quantized rows have a name that is refused for any other plane.
+            if self.quantization().is_none() {
+                validate_name("plane", &plane.name)?;
+            }
+            if plane.width == 0 {
+                let why = format!("plane '{}' has width 0", plane.name);
+                return Err(SchemaError::new("dim", why));
+            }
+            if planes[..i].iter().any(|p| p.name == plane.name) {
+                return Err(SchemaError::new(
+                    "plane",
+                    format!("'{}' appears twice", plane.name),
+                ));
+            }
+        }
+        let bytes: u64 = planes
+            .iter()
+            .map(|p| u64::from(p.dtype.bytes()) * u64::from(p.width))
+            .sum();
+        if bytes > u64::from(ROW_BYTES_MAX) {
+            let why = format!("a row of {bytes} B is over the limit of {ROW_BYTES_MAX} B");
+            return Err(SchemaError::new("dim", why));
+        }
+        Ok(())
+    }
+
     /// Converts a row's bytes to f32, exactly, with the planes concatenated. A quantized row is
     /// decoded.
     ///
@@ -335,35 +368,7 @@ impl TableSpec {
     }
 
     fn validate_schema(&self) -> Result<(), SchemaError> {
-        let planes = &self.schema.planes;
-        if planes.is_empty() || planes.len() > PLANES_MAX {
-            let why = format!("{} planes; 1 to {PLANES_MAX} are allowed", planes.len());
-            return Err(SchemaError::new("plane", why));
-        }
-        for (i, plane) in planes.iter().enumerate() {
-            // The codes of quantized rows have a name that is refused for any other plane.
-            if self.schema.quantization().is_none() {
-                validate_name("plane", &plane.name)?;
-            }
-            if plane.width == 0 {
-                let why = format!("plane '{}' has width 0", plane.name);
-                return Err(SchemaError::new("dim", why));
-            }
-            if planes[..i].iter().any(|p| p.name == plane.name) {
-                return Err(SchemaError::new(
-                    "plane",
-                    format!("'{}' appears twice", plane.name),
-                ));
-            }
-        }
-        let bytes: u64 = planes
-            .iter()
-            .map(|p| u64::from(p.dtype.bytes()) * u64::from(p.width))
-            .sum();
-        if bytes > u64::from(ROW_BYTES_MAX) {
-            let why = format!("a row of {bytes} B is over the limit of {ROW_BYTES_MAX} B");
-            return Err(SchemaError::new("dim", why));
-        }
+        self.schema.validate()?;
         match self.kind {
             TableKind::Dense { rows } if rows > DENSE_ROWS_MAX => {
                 let why = format!("{rows} is over the limit of {DENSE_ROWS_MAX}");

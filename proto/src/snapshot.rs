@@ -14,12 +14,13 @@ use mneme_macros::serializable;
 use rkyv::{Archive, Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use crate::conversion::Errors;
 use crate::grant::Level;
 use crate::ids::{LogIndex, ShardIndex, TableGeneration};
 use crate::limits::{FRAME_KEYS_MAX, SNAPSHOT_CHUNK_BYTES};
 use crate::retention::{AgeClock, Usage};
-use crate::schema::{KeyType, TableSpec};
-use crate::string_ids;
+use crate::schema::{KeyType, RowSchema, TableSpec};
+use crate::{string_ids, tags};
 
 #[doc(inline)]
 pub use crate::refusal_code::{LANE_FORGOTTEN, PUSHES_WAITED, TAKE_AGAIN};
@@ -303,6 +304,9 @@ pub enum SnapshotRequest {
         first_chunk: u64,
         generation: TableGeneration,
         targets: Vec<(ShardIndex, u64)>,
+        /// The schema of the snapshot's rows, if they are to be converted for the sealed version.
+        #[rkyv(with = tags::ConvertedFrom)]
+        converted_from: Option<Box<RowSchema>>,
     },
     /// Keep this node's idle load of a sealed version from expiring while other nodes restore rows.
     RenewLoad { generation: TableGeneration },
@@ -358,6 +362,9 @@ pub enum SnapshotResponse {
     Restored {
         rows: Vec<u64>,
         next_chunk: Option<u64>,
+        /// The errors of the rows that this step has quantized.
+        #[rkyv(with = tags::ConversionErrors)]
+        errors: Errors,
     },
     Digest(u64),
 }
@@ -371,6 +378,8 @@ pub enum StoredFile {
     Index(FileId),
     /// The backup of the catalogue that belongs to this snapshot.
     Catalogue(SnapshotId),
+    /// A small file that belongs to this snapshot, such as a part of a large manifest.
+    Part(FileId),
 }
 
 /// A request about the snapshots in one place. A node executes it for a repository, and a client
@@ -410,6 +419,21 @@ pub enum PlaceRequest {
     Probe(Probe),
     /// Write the backup of the catalogue for a snapshot that the caller has begun.
     WriteCatalogue { id: SnapshotId, backup: Vec<u8> },
+    /// Write a [`StoredFile::Part`] of a snapshot that the caller has begun.
+    WritePart { file: FileId, bytes: Vec<u8> },
+    /// Read one shard before it is restored. The answer is `Counts`.
+    Survey(Box<Survey>),
+}
+
+/// What a restore must know of a shard beforehand.
+#[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Survey {
+    pub shard: StoredShard,
+    pub shape: RowShape,
+    /// Count the keys in each of this many shards of a hashed table.
+    pub shards: u32,
+    /// Also read the rows, and check that they can be converted from one schema to the other.
+    pub schemas: Option<(RowSchema, RowSchema)>,
 }
 
 /// A step of the test of a new repository.
@@ -460,6 +484,8 @@ impl PlaceRequest {
     pub const fn needs(&self) -> Level {
         match self {
             Self::Check | Self::List | Self::Read { .. } | Self::Verify { .. } => Level::Read,
+            Self::Survey(_) => Level::Read,
+            Self::WritePart { .. } => Level::Write,
             Self::Begin { .. } | Self::Commit { .. } | Self::Abandon { .. } => Level::Write,
             Self::Delete { .. } | Self::Prune { .. } | Self::Share { .. } => Level::Admin,
             Self::Probe(_) | Self::WriteCatalogue { .. } => Level::Admin,
@@ -482,4 +508,6 @@ pub enum PlaceResponse {
     Bytes(Option<Vec<u8>>),
     Removed(Removed),
     Probed(Probed),
+    /// The shards that have keys, and how many.
+    Counts(Vec<(u32, u64)>),
 }

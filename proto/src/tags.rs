@@ -49,6 +49,9 @@ pub(crate) type DamagedShards = Tag<5>;
 pub(crate) type Staged = Tag<6>;
 pub(crate) type TableProgress = Tag<7>;
 pub(crate) type MemberProblems = Tag<8>;
+pub(crate) type KeysOnly = Tag<9>;
+pub(crate) type ConvertedFrom = Tag<10, 3>;
+pub(crate) type ConversionErrors = Tag<11>;
 
 /// Begins a section. No text begins with its first byte.
 const MAGIC: &[u8] = b"\xFFmnemetg";

@@ -7,6 +7,8 @@
 
 use std::ops::Range;
 
+use mneme_proto::schema::TableSpec;
+
 use crate::limits::SPAN_PER_ID_MAX;
 
 /// Returns the sorted distinct ids, and for each input id its index in that list. Padding ids are
@@ -84,6 +86,17 @@ impl Rows {
     fn row(&self, position: usize) -> &[f32] {
         &self.values[position * self.dim..][..self.dim]
     }
+}
+
+/// Some rows of one table in a batch, as they are stored.
+pub struct Stored<'a> {
+    pub spec: &'a TableSpec,
+    /// The ids of all the table's features, and those that are padding.
+    pub ids: &'a [u64],
+    pub padding: &'a [u64],
+    /// The position in `ids` of the first of `rows`.
+    pub first: usize,
+    pub rows: &'a [u8],
 }
 
 /// The bags of one feature.
@@ -211,6 +224,59 @@ impl Bags {
                         out.iter_mut().for_each(|sum| *sum /= divisor);
                     }
                 }
+            }
+        }
+    }
+
+    /// Pools one piece of a table's stored rows into `out`, which begins as zeros. All pieces, in
+    /// their order, give the same bits as [`Bags::pool`].
+    /// It is not for [`Mode::Max`], or for [`Mode::Select`] with padding.
+    pub fn pool_stored(&self, piece: &Stored<'_>, out: &mut [f32]) {
+        let Stored {
+            spec,
+            ids,
+            padding,
+            first,
+            rows,
+        } = *piece;
+        let dim = spec.schema.dim() as usize;
+        let row_bytes = spec.row_bytes() as usize;
+        let ids = &ids[self.ids.clone()];
+        let own = |at: usize| at.saturating_sub(self.ids.start).min(ids.len());
+        let held = own(first)..own(first + rows.len() / row_bytes);
+        let rows = |of: Range<usize>| {
+            &rows[(self.ids.start + of.start - first) * row_bytes..][..of.len() * row_bytes]
+        };
+        if held.is_empty() {
+            return;
+        } else if self.mode == Mode::Select {
+            return spec.widen_rows(
+                rows(held.clone()),
+                &mut out[held.start * dim..held.end * dim],
+            );
+        }
+        let mut add_rows = spec.row_adder();
+        let mut row = vec![0.0; dim];
+        let is_member = |id: &usize| !padding.contains(&ids[*id]);
+        let begun = self.bounds.partition_point(|start| *start <= held.start) - 1;
+        for bag in (begun..self.count()).take_while(|bag| self.bounds[*bag] < held.end) {
+            let all = self.bounds[bag]..self.bounds[bag + 1];
+            let here = all.start.max(held.start)..all.end.min(held.end);
+            let sum = &mut out[bag * dim..][..dim];
+            if self.weights.is_some() {
+                for id in here.filter(is_member) {
+                    spec.widen_rows(rows(id..id + 1), &mut row);
+                    self.add(sum, &row, id);
+                }
+            } else if padding.is_empty() {
+                add_rows(rows(here), sum);
+            } else {
+                here.filter(is_member)
+                    .for_each(|id| add_rows(rows(id..id + 1), sum));
+            }
+            if self.mode == Mode::Mean && all.end <= held.end {
+                let divisor = all.filter(is_member).count().max(1) as f32;
+                sum.iter_mut().for_each(|sum| *sum /= divisor);
             }
         }
     }

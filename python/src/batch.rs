@@ -18,7 +18,7 @@ use pyo3::prelude::*;
 use zerocopy::IntoBytes;
 
 use crate::arrays::read_keys;
-use crate::bags::{Bags, Mode, Rows, distinct, distinct_numbers};
+use crate::bags::{Bags, Mode, Rows, Stored, distinct, distinct_numbers};
 use crate::errors;
 use crate::keys::Keys;
 use crate::table::{Opened, Table};
@@ -69,7 +69,7 @@ struct Output {
 
 /// What the backward pass of a lookup needs.
 #[pyclass(frozen, module = "mneme._mneme")]
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Batch {
     parts: Vec<Part>,
     outputs: Vec<Output>,
@@ -80,12 +80,19 @@ fn misfit(py: Python<'_>, what: &str) -> PyErr {
     errors::plain(py, "InvalidError", format!("{what} do not fit the lookup"))
 }
 
-impl Part {
-    fn new(given: &Use<'_>, key_type: KeyType, ids: &Keys) -> PyResult<Self> {
+impl Use<'_> {
+    fn padding_keys(&self, key_type: KeyType) -> PyResult<Keys> {
         let mut padding = Keys::NONE;
-        if let Some(ids) = &given.padding {
+        if let Some(ids) = &self.padding {
             padding.read(ids, key_type)?;
         }
+        Ok(padding)
+    }
+}
+
+impl Part {
+    fn new(given: &Use<'_>, key_type: KeyType, ids: &Keys) -> PyResult<Self> {
+        let padding = given.padding_keys(key_type)?;
         let pulled = usize::from(given.padding_row.is_none());
         let mut keys = Keys::NONE;
         let (count, index) = if key_type == KeyType::String {
@@ -185,14 +192,21 @@ impl Output {
     }
 }
 
-impl Batch {
-    /// Checks the input and finds each table's distinct keys. Returns the open tables too.
+/// The checked input of a lookup.
+struct Input {
+    opened: Vec<Arc<Opened>>,
+    /// The ids of each table.
+    ids: Vec<Keys>,
+    outputs: Vec<Output>,
+}
+
+impl Input {
     fn new(
         py: Python<'_>,
         tables: &[Use<'_>],
         features: &[Feature<'_>],
         weights: &[Weights<'_>],
-    ) -> PyResult<(Self, Vec<Arc<Opened>>)> {
+    ) -> PyResult<Self> {
         let opened = tables.iter().map(|own| own.table.get().opened(py));
         let opened = opened.collect::<PyResult<Vec<_>>>()?;
         let is_known = |feature: &Feature<'_>| feature.source < tables.len();
@@ -207,6 +221,79 @@ impl Batch {
             let ids = &mut ids[feature.source];
             outputs.push(Output::new(feature, weights, key_type, ids)?);
         }
+        Ok(Self {
+            opened,
+            ids,
+            outputs,
+        })
+    }
+
+    /// Pools the rows as they are read in place, which needs neither distinct keys nor a matrix of
+    /// f32. Returns false if the lookup trains, or if a row needs a request.
+    fn pool_in_place(
+        &self,
+        py: Python<'_>,
+        tables: &[Use<'_>],
+        outs: &mut [&mut [f32]],
+    ) -> PyResult<bool> {
+        let is_plain = |output: &Output| {
+            let table = &tables[output.part];
+            let needs_all = match output.bags.mode {
+                Mode::Select => table.padding.is_some(),
+                mode => mode == Mode::Max,
+            };
+            !(needs_all || output.trains_weights || table.is_trained || table.inserts)
+                && self.opened[output.part].key_type == KeyType::U64
+        };
+        if !self.outputs.iter().all(is_plain) {
+            return Ok(false);
+        }
+        for (at, given) in tables.iter().enumerate() {
+            let table = self.opened[at].table(py)?;
+            let spec = &table.spec();
+            let ids = &self.ids[at].numbers;
+            let padding = &given.padding_keys(self.opened[at].key_type)?.numbers;
+            let mut own = Vec::from_iter(
+                self.outputs
+                    .iter()
+                    .zip(&mut *outs)
+                    .filter(|(output, _)| output.part == at),
+            );
+            let pool = |first, rows: &[u8]| {
+                for (output, out) in &mut own {
+                    if first == 0 {
+                        out.fill(0.0);
+                    }
+                    output.bags.pool_stored(
+                        &Stored {
+                            spec,
+                            ids,
+                            padding,
+                            first,
+                            rows,
+                        },
+                        out,
+                    );
+                }
+            };
+            if spec.schema.dim() as usize != given.dim
+                || !py.detach(|| table.read_in_place(ids, pool))
+            {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
+impl Batch {
+    /// Finds each table's distinct keys. Returns the open tables too.
+    fn new(input: Input, tables: &[Use<'_>]) -> PyResult<(Self, Vec<Arc<Opened>>)> {
+        let Input {
+            opened,
+            ids,
+            outputs,
+        } = input;
         let parts = tables.iter().zip(&opened).zip(&ids);
         let parts = parts.map(|((given, opened), ids)| Part::new(given, opened.key_type, ids));
         let parts = parts.collect::<PyResult<_>>()?;
@@ -357,10 +444,20 @@ pub fn look_up<'py>(
     mut outs: Vec<PyReadwriteArray2<'py, f32>>,
     pulled: Option<Vec<PyReadonlyArray2<'py, f32>>>,
 ) -> PyResult<Batch> {
-    let (mut batch, opened) = Batch::new(py, &tables, &features, &weights)?;
-    if !batch.shapes().eq(outs.iter().map(|out| out.shape())) {
+    let input = Input::new(py, &tables, &features, &weights)?;
+    let shapes = input
+        .outputs
+        .iter()
+        .map(|own| [own.bags.count(), tables[own.part].dim]);
+    if !shapes.eq(outs.iter().map(|out| out.shape())) {
         return Err(misfit(py, "the outputs"));
     }
+    let outs = outs.iter_mut().map(|out| out.as_slice_mut());
+    let mut outs: Vec<_> = outs.collect::<Result<_, _>>()?;
+    if pulled.is_none() && input.pool_in_place(py, &tables, &mut outs)? {
+        return Ok(Batch::default());
+    }
+    let (mut batch, opened) = Batch::new(input, &tables)?;
     for (part, given) in batch.parts.iter_mut().zip(&tables) {
         part.allocate(given)?;
     }
@@ -368,8 +465,7 @@ pub fn look_up<'py>(
         Some(pulled) => batch.take(py, &pulled)?,
         None => batch.pull(py, &tables, &opened)?,
     }
-    let outs = outs.iter_mut().map(|out| out.as_slice_mut());
-    let outs = outs.collect::<Result<_, _>>()?;
+
     py.detach(|| batch.pool(outs));
     Ok(batch)
 }
@@ -381,7 +477,7 @@ pub fn keys_to_pull<'py>(
     tables: Vec<Use<'py>>,
     features: Vec<Feature<'py>>,
 ) -> PyResult<Vec<Any<'py>>> {
-    let (batch, _) = Batch::new(py, &tables, &features, &[])?;
+    let (batch, _) = Batch::new(Input::new(py, &tables, &features, &[])?, &tables)?;
     let keys = |part: &Part| part.key_array(py, part.keys.len());
     batch.parts.iter().map(keys).collect()
 }

@@ -165,6 +165,7 @@ pub fn publish_from(
     link: &Link,
     name: &str,
     source: &str,
+    through: Option<String>,
     cast: Option<&str>,
     quantize: Option<&str>,
     tier: Option<&str>,
@@ -178,6 +179,7 @@ pub fn publish_from(
     let quantize = quantize.map_err(|error| errors::plain(py, "InvalidError", error))?;
     let tier = tier.map(str::parse::<TierChoice>).transpose();
     let publish = Publish::new(name, source)
+        .through(through)
         .tier(tier.map_err(|error| errors::plain(py, "InvalidError", error))?)
         .cast(cast)
         .quantize(quantize)
@@ -229,13 +231,17 @@ pub fn json(py: Python<'_>, report: &impl serde::Serialize) -> PyResult<String> 
     serde_json::to_string(report).map_err(|error| errors::plain(py, "InvalidError", error))
 }
 
+pub fn from_json<T: serde::de::DeserializeOwned>(py: Python<'_>, text: &str) -> PyResult<T> {
+    serde_json::from_str(text).map_err(|error| errors::plain(py, "InvalidError", error))
+}
+
 /// The message of an error, with terminal control characters escaped.
 pub fn line(error: &impl ToString) -> String {
     mneme_admin::text::plain(&error.to_string()).into_owned()
 }
 
 /// Runs an import into `table` without the GIL, and returns its report as JSON.
-fn report_import<T: serde::Serialize + Send>(
+pub fn report_import<T: serde::Serialize + Send>(
     py: Python<'_>,
     link: &Link,
     table: &str,
@@ -245,13 +251,14 @@ fn report_import<T: serde::Serialize + Send>(
     json(py, &report.map_err(|error| import_error(py, table, error))?)
 }
 
-fn import_error(py: Python<'_>, table: &str, error: ImportError) -> PyErr {
+pub fn import_error(py: Python<'_>, table: &str, error: ImportError) -> PyErr {
     let line = line(&error);
     match error {
         ImportError::Client { cause, .. } => errors::with_message(py, Some(table), &cause, line),
         ImportError::Refused(refused) => {
             errors::with_message(py, Some(table), &refused.refusal.into(), line)
         }
+        ImportError::Staging(_) => errors::plain(py, "SnapshotError", line),
         ImportError::File(FileError::Io { .. }) => errors::plain(py, "FileError", line),
         _ => errors::plain(py, "InvalidError", line),
     }

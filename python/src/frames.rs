@@ -31,7 +31,8 @@ pub struct ColumnHints {
     keys: Option<String>,
     no_keys: bool,
     values: Vec<String>,
-    strings: bool,
+    /// `None`, and no planes, for a table that is yet to be created.
+    strings: Option<bool>,
     /// The names and widths of the table's planes.
     planes: Vec<(String, u32)>,
 }
@@ -71,14 +72,16 @@ pub fn choose_columns(
         None if wanted.no_keys => KeysFrom::Position,
         None => KeysFrom::Name,
     };
-    request.key_type = Some(if wanted.strings {
-        KeyType::String
-    } else {
-        KeyType::U64
+    request.key_type = wanted.strings.map(|strings| {
+        if strings {
+            KeyType::String
+        } else {
+            KeyType::U64
+        }
     });
     request.values = &wanted.values;
     request.planes = if planes.len() > 1 { &planes } else { &[] };
-    request.dim = Some(planes.iter().map(|plane| plane.width).sum());
+    request.dim = Some(planes.iter().map(|plane| plane.width).sum()).filter(|dim| *dim > 0);
     match choose(&fields, &request) {
         Ok(choice) => Ok((choice.key, choice.values, choice.left_out, choice.warnings)),
         Err(why) => Err(errors::plain(

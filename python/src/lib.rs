@@ -7,7 +7,7 @@
 //! * `jobs`, `notifier`: background calls, and notifying an event loop of their end.
 //! * `engram`: row lookup by tokens. `files`: import and export. `snapshots`: also repositories.
 //! * `errors`: the client's errors as the package's exceptions. `resume`: failed pushes.
-//! * `spec`: the specs of new tables.
+//! * `spec`: the specs of new tables. `versions`: versions that many processes write.
 //! * `caches`: values by name. `views`: sealed rows without a copy.
 //!
 //! The Python package (`package/mneme`) holds everything that is not on the data path: types,
@@ -45,6 +45,7 @@ mod snapshots;
 mod spec;
 mod table;
 mod tenants;
+mod versions;
 mod views;
 
 use std::ffi::OsString;
@@ -81,6 +82,7 @@ mod _mneme {
         },
         table::{Pushed, Table},
         tenants::TenantLink,
+        versions::{TaskWriter, VersionJob, begin_version},
         views::{Mapping, create_to_load, load_sealed, view_holders, viewable, wait_for_views},
     };
 

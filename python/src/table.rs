@@ -17,6 +17,7 @@ use pyo3::types::PyList;
 
 use crate::arrays::{Plain, Shape, read_keys, status_array};
 use crate::errors;
+use crate::files::{from_json, json};
 use crate::fork::ProcessLocal;
 use crate::jobs::{Call, Job, begin};
 use crate::keys::Keys;
@@ -546,15 +547,33 @@ impl Table {
         Ok(begin(py, vec![(opened, call)])?.remove(0))
     }
 
+    /// The table's partitions, each as JSON.
+    fn _partitions(&self, py: Python<'_>) -> PyResult<Vec<String>> {
+        let opened = self.opened(py)?;
+        let table = opened.table(py)?;
+        let all = py
+            .detach(|| table.partitions())
+            .map_err(|error| self.error(py, &error))?;
+        all.iter().map(|partition| json(py, partition)).collect()
+    }
+
     /// Begins a scan.
-    #[pyo3(signature = (deadline, partial = false))]
-    fn begin_scan(&self, py: Python<'_>, deadline: Option<f64>, partial: bool) -> PyResult<Scan> {
+    #[pyo3(signature = (deadline, partial = false, partition = None))]
+    fn begin_scan(
+        &self,
+        py: Python<'_>,
+        deadline: Option<f64>,
+        partial: bool,
+        partition: Option<&str>,
+    ) -> PyResult<Scan> {
+        let partition = partition.map(|text| from_json(py, text)).transpose()?;
         let opened = self.opened(py)?;
         let table = opened.table(py)?;
         let deadline = deadline_of(py, deadline)?;
-        let scan = py.detach(|| match partial {
-            true => table.scan_partial(deadline),
-            false => table.scan(deadline),
+        let scan = py.detach(|| match &partition {
+            Some(partition) => table.scan_partition(partition, deadline),
+            None if partial => table.scan_partial(deadline),
+            None => table.scan(deadline),
         });
         let scan = scan.map_err(|error| self.error(py, &error))?;
         Ok(Scan::new(scan, self.name.clone(), opened.rows.row_bytes))

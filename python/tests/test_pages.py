@@ -54,7 +54,7 @@ def test_a_newcomer_can_follow(terminal: Terminal, page: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "page", ["tables", "retention", "engram", "snapshots", "caches", "views", "tenants"]
+    "page", ["tables", "retention", "engram", "snapshots", "caches", "views", "tenants", "bulk"]
 )
 def test_the_examples_of_a_guide_run_in_order(terminal: Terminal, page: str) -> None:
     page = f"docs/{page}.md"

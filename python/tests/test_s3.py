@@ -17,6 +17,7 @@ from typing import Any, Optional
 
 import mneme
 import numpy as np
+import pyarrow as pa
 import pytest
 from moto.server import create_backend_app
 from werkzeug.serving import make_server
@@ -370,3 +371,12 @@ def test_import_and_export_take_urls(s3: tuple[Server, mneme.Embedded], name: st
         cluster.import_file(name, "s3://bucket/none.npy")
     with pytest.raises(mneme.SnapshotError, match="was not added"):
         cluster.repositories.add("other", "s3://no-such-bucket")
+
+
+def test_tasks_write_a_version_into_a_bucket(s3: tuple[Server, mneme.Embedded], name: str):
+    cluster, frame = s3[1], pa.table({"id": [1, 2], "embedding": [[1.0, 2.0], [3.0, 4.0]]})
+    cluster.repositories.add(name, f"s3://bucket/{name}")
+    job = cluster.begin_version(name, through=name, like=frame)
+    job.commit([job.write(frame, shards=range(job.shards))])
+    assert cluster.table(name).pull([2]).tolist() == [[3, 4]]
+    assert not cluster.snapshots(name).list()

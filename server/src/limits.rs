@@ -349,6 +349,10 @@ pub const MOVE_LOOK_INTERVAL: Duration = Duration::from_millis(10);
 /// The most bytes of rows in one message to a new copy. A push to the shard may wait behind one.
 pub const COPY_PIECE_BYTES: u64 = 1 << 20;
 
+/// From this size on, a shard of a load writes its file while its rows arrive. A smaller one would
+/// gain too little for the open file.
+pub(crate) const WRITTEN_EARLY_BYTES_MIN: u64 = 8 << 20;
+
 /// After copied rows have delayed a push, copying pauses for this multiple of the time they took.
 pub(crate) const COPY_PAUSE_FACTOR: u32 = 5;
 

@@ -2,10 +2,11 @@
 
 use std::io;
 
+use mneme_proto::conversion::Conversion;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::refusal_code::IS_DAMAGED;
 
-use crate::FORMAT_VERSION_QUANTIZED;
+use crate::FORMAT_VERSION_PARTS;
 
 /// Why a snapshot's files cannot be written or read. Each error displays as one line.
 #[derive(Debug, thiserror::Error)]
@@ -30,7 +31,7 @@ pub enum Error {
     /// A file has a format that this release does not know.
     #[error(
         "{file} was made by a newer release: it has format {found}, and this release reads up to \
-         {FORMAT_VERSION_QUANTIZED}"
+         {FORMAT_VERSION_PARTS}"
     )]
     Newer {
         /// The file.
@@ -41,6 +42,9 @@ pub enum Error {
     /// The request conflicts with the stored snapshots: for example, a name is taken or unknown.
     #[error("{0}")]
     Refused(String),
+    /// A row cannot be cast or quantized.
+    #[error("{0}")]
+    Unfit(String),
 }
 
 impl Error {
@@ -52,7 +56,11 @@ impl Error {
 
 impl From<Error> for Refusal {
     fn from(error: Error) -> Self {
-        let why = error.to_string();
-        Self::Snapshot { why }
+        match error {
+            Error::Unfit(why) => Self::schema(Conversion::FIELD, why),
+            other => Self::Snapshot {
+                why: other.to_string(),
+            },
+        }
     }
 }

@@ -7,6 +7,7 @@
 //! PLACE/data/ID.LANE.rows    chunks of keys, rows, optimizer state and string ids
 //! PLACE/data/ID.LANE.index   for each shard, the hashes of its rows and the chunks that hold them
 //! PLACE/data/ID.0.catalogue  the backup of the catalogue, in an admin's snapshot of all tables
+//! PLACE/data/ID.N.part       some tables of a large manifest, or an attempt to publish staged rows
 //! ```
 //!
 //! * `store` reads and writes files, in a directory or in S3.
@@ -46,12 +47,19 @@ pub use read::{Files, Row, read_rows, runs};
 pub use series::{Coverage, surplus};
 pub use store::{Buffers, Mirror, Store, make_directory};
 pub use write::LaneWriter;
+#[doc(hidden)]
+pub use {
+    place::{STAGING, kept_unfinished},
+    read::survey,
+};
 
-/// The version of chunks, and of manifests without a quantized table.
+/// The version of chunks, and of manifests in one file without a quantized table.
 pub const FORMAT_VERSION: u16 = 1;
 
 /// The version of a manifest with a quantized table, which earlier releases must not restore.
 const FORMAT_VERSION_QUANTIZED: u16 = 2;
+/// The version of a manifest whose tables are in files of their own.
+const FORMAT_VERSION_PARTS: u16 = 3;
 
 #[cfg(test)]
 mod tests;

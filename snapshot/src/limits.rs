@@ -7,8 +7,14 @@ use mneme_proto::limits::{CONTROL_BODY_BYTES_MAX, PUSH_VALUE_BYTES_MAX, SNAPSHOT
 /// The most bytes that one `Read` request returns. They must fit a control message.
 pub const READ_BYTES_MAX: u32 = CONTROL_BODY_BYTES_MAX / 2;
 
-/// The largest manifest. It travels in one control message, and this is enough for 30,000 shards.
+/// The largest file of a manifest. It travels in one control message, and holds 30,000 shards.
 pub const MANIFEST_BYTES_MAX: usize = CONTROL_BODY_BYTES_MAX as usize - (64 << 10);
+
+/// A part of a larger manifest ends with the table that fills this size. A table takes up to 2 MB.
+pub(crate) const MANIFEST_PART_BYTES: usize = MANIFEST_BYTES_MAX / 2;
+
+/// The most parts of a manifest. They hold the million shards that a cluster may have.
+pub(crate) const MANIFEST_PARTS_MAX: usize = 128;
 
 /// The largest chunk of rows or hashes. A writer ends a chunk with the row that fills it.
 pub const ROWS_CHUNK_BYTES_MAX: u32 = 4 << 20;
@@ -43,6 +49,9 @@ pub const EARLIER_FILES_MAX: usize = 32;
 
 /// The age at which `prune` assumes that the writer of an unfinished snapshot has died.
 pub const UNFINISHED_KEPT: Duration = Duration::from_secs(24 * 3600);
+
+/// The same for the files of a job that publishes a version, which may run for days.
+pub(crate) const STAGING_KEPT: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// The threads with which `prune` reads a snapshot that it keeps. Several let reading and hashing
 /// overlap.

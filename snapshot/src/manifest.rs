@@ -7,16 +7,16 @@ use mneme_proto::map::TableMap;
 use mneme_proto::retention::Retention;
 use mneme_proto::schema::{Optimizer, TableKind, TableSpec, validate_name};
 use mneme_proto::snapshot::{
-    RowShape, SnapshotId, SnapshotInfo, SnapshotState, StoredFile, StoredShard,
+    FileId, RowShape, SnapshotId, SnapshotInfo, SnapshotState, StoredFile, StoredShard,
 };
 use mneme_proto::table_options::RowSeed;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use crate::limits::{MANIFEST_BYTES_MAX, ROWS_MAX};
+use crate::limits::{MANIFEST_BYTES_MAX, MANIFEST_PART_BYTES, MANIFEST_PARTS_MAX, ROWS_MAX};
 use crate::read::Files;
 use crate::series::Coverage;
-use crate::{Error, FORMAT_VERSION, FORMAT_VERSION_QUANTIZED};
+use crate::{Error, FORMAT_VERSION, FORMAT_VERSION_PARTS, FORMAT_VERSION_QUANTIZED};
 
 /// The description of a complete snapshot.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -85,6 +85,9 @@ struct Envelope<'a> {
     checksum: u32,
     #[serde(borrow)]
     snapshot: &'a RawValue,
+    /// The CRC32C of each file that holds tables, if `snapshot` has none itself.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    parts: Vec<u32>,
 }
 
 impl StoredTable {
@@ -197,30 +200,68 @@ impl Manifest {
     /// # Errors
     /// [`Error::Refused`] if the snapshot has too many shards.
     pub fn encode(&self) -> Result<Vec<u8>, Error> {
+        self.encode_with(Vec::new())
+    }
+
+    /// As [`Manifest::encode`], for a manifest that is too large for one file. `write` must store
+    /// each part.
+    #[doc(hidden)]
+    pub fn encode_in_parts<E: From<Error>>(
+        &self,
+        mut write: impl FnMut(FileId, Vec<u8>) -> Result<(), E>,
+    ) -> Result<Vec<u8>, E> {
+        let mut parts = Vec::new();
+        let mut part = Vec::new();
+        for (table, count) in self.tables.iter().zip(1..) {
+            serde_json::to_writer(&mut part, table).expect("a table holds only plain values");
+            if part.len() >= MANIFEST_PART_BYTES || count == self.tables.len() {
+                let file = FileId {
+                    snapshot: self.id,
+                    lane: parts.len() as u32,
+                };
+                parts.push(crc32c::crc32c(&part));
+                write(file, std::mem::take(&mut part))?;
+            }
+        }
+        Ok(Self {
+            tables: Vec::new(),
+            ..self.clone()
+        }
+        .encode_with(parts)?)
+    }
+
+    fn encode_with(&self, parts: Vec<u32>) -> Result<Vec<u8>, Error> {
         let plain = "a manifest holds only plain values";
         let snapshot = serde_json::value::to_raw_value(self).expect(plain);
         let is_quantized = |table: &StoredTable| table.spec.schema.quantization().is_some();
         let envelope = Envelope {
             format: match self.tables.iter().any(is_quantized) {
+                _ if !parts.is_empty() => FORMAT_VERSION_PARTS,
                 true => FORMAT_VERSION_QUANTIZED,
                 false => FORMAT_VERSION,
             },
             checksum: crc32c::crc32c(snapshot.get().as_bytes()),
             snapshot: &snapshot,
+            parts,
         };
         let bytes = serde_json::to_vec(&envelope).expect(plain);
-        if bytes.len() > MANIFEST_BYTES_MAX {
+        if bytes.len() > MANIFEST_BYTES_MAX || envelope.parts.len() > MANIFEST_PARTS_MAX {
             let why = "the tables have too many shards for one snapshot: take several";
             return Err(Error::Refused(why.into()));
         }
         Ok(bytes)
     }
 
-    /// Checks and decodes the contents of a file. `file` names it in errors.
+    /// Checks and decodes the contents of a file. `file` names it in errors. Tables that are in
+    /// files of their own are left out.
     ///
     /// # Errors
     /// [`Error::Damaged`], [`Error::Newer`].
     pub fn decode(file: &str, bytes: &[u8]) -> Result<Self, Error> {
+        Ok(Self::decode_with_parts(file, bytes)?.0)
+    }
+
+    fn decode_with_parts(file: &str, bytes: &[u8]) -> Result<(Self, Vec<u32>), Error> {
         #[derive(Deserialize)]
         struct Version {
             format: u16,
@@ -228,7 +269,7 @@ impl Manifest {
         let damaged = |why: String| Error::damaged(file.to_owned(), why);
         let malformed = |error: serde_json::Error| damaged(error.to_string());
         let Version { format } = serde_json::from_slice(bytes).map_err(malformed)?;
-        if format > FORMAT_VERSION_QUANTIZED {
+        if format > FORMAT_VERSION_PARTS {
             let file = file.to_owned();
             let found = format;
             return Err(Error::Newer { file, found });
@@ -240,13 +281,21 @@ impl Manifest {
         }
         let mut manifest: Self = serde_json::from_str(text).map_err(malformed)?;
         validate_name("name", &manifest.name).map_err(|error| damaged(error.to_string()))?;
-        for table in &mut manifest.tables {
-            table.complete().map_err(damaged)?;
+        if (format == FORMAT_VERSION_PARTS) == envelope.parts.is_empty()
+            || envelope.parts.len() > MANIFEST_PARTS_MAX
+        {
+            return Err(damaged("its list of parts is wrong".into()));
         }
-        if manifest.info().rows > ROWS_MAX {
-            return Err(damaged(format!("it counts more than {ROWS_MAX} rows")));
+        manifest.complete().map_err(damaged)?;
+        Ok((manifest, envelope.parts))
+    }
+
+    fn complete(&mut self) -> Result<(), String> {
+        self.tables.iter_mut().try_for_each(StoredTable::complete)?;
+        match self.info().rows {
+            ..=ROWS_MAX => Ok(()),
+            _ => Err(format!("it counts more than {ROWS_MAX} rows")),
         }
-        Ok(manifest)
     }
 
     /// Reads the manifest of the snapshot with this name, if there is one.
@@ -258,10 +307,45 @@ impl Manifest {
         let Some(bytes) = files.read(&file, 0, MANIFEST_BYTES_MAX as u64)? else {
             return Ok(None);
         };
-        let manifest = Self::decode(&files.path(&file), &bytes)?;
+        let manifest = match Self::decode_whole(files, &files.path(&file), &bytes) {
+            // The snapshot was deleted meanwhile, with its parts.
+            Err(_) if matches!(files.read(&file, 0, 1), Ok(None)) => return Ok(None),
+            decoded => decoded?,
+        };
         // The file may have been renamed, which renames the snapshot.
         let name = name.to_owned();
         Ok(Some(Self { name, ..manifest }))
+    }
+
+    /// As [`Manifest::decode`], with the tables in its parts.
+    pub(crate) fn decode_whole<F: Files + ?Sized>(
+        files: &F,
+        file: &str,
+        bytes: &[u8],
+    ) -> Result<Self, F::Error> {
+        let (mut manifest, parts) = Self::decode_with_parts(file, bytes)?;
+        for (checksum, lane) in parts.into_iter().zip(0..) {
+            let part = StoredFile::Part(FileId {
+                snapshot: manifest.id,
+                lane,
+            });
+            let damaged = |why: String| Error::damaged(files.path(&part), why);
+            let bytes = match files.read(&part, 0, MANIFEST_BYTES_MAX as u64)? {
+                Some(bytes) if crc32c::crc32c(&bytes) == checksum => bytes,
+                Some(_) => return Err(damaged("it fails its checksum".into()).into()),
+
+                None => return Err(damaged("it is missing".into()).into()),
+            };
+            for table in serde_json::Deserializer::from_slice(&bytes).into_iter() {
+                manifest
+                    .tables
+                    .push(table.map_err(|error| damaged(error.to_string()))?);
+            }
+        }
+        manifest
+            .complete()
+            .map_err(|why| Error::damaged(file.into(), why))?;
+        Ok(manifest)
     }
 
     /// The table of this name.

@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::thread;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 use mneme_proto::schema::validate_name;
 use mneme_proto::snapshot::{
@@ -24,13 +24,28 @@ use mneme_proto::snapshot::{
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
-use crate::limits::{PRUNE_THREADS, READ_BYTES_MAX, UNFINISHED_KEPT};
+use crate::limits::{
+    MANIFEST_BYTES_MAX, PRUNE_THREADS, READ_BYTES_MAX, STAGING_KEPT, UNFINISHED_KEPT,
+};
 use crate::manifest::Manifest;
 use crate::read::{Files, verify};
 use crate::store::{ANNOUNCEMENT_END, DATA, MANIFEST_END, Store, name_of};
 
 /// Stands for the newest complete snapshot, so no snapshot may have this name.
 pub const LATEST: &str = "latest";
+
+/// Begins the name of an unfinished snapshot that carries the rows of a version.
+pub const STAGING: &str = "staging-";
+
+/// The age at which a prune removes the unfinished snapshot of this name.
+#[must_use]
+pub fn kept_unfinished(name: &str) -> Duration {
+    if name.starts_with(STAGING) {
+        STAGING_KEPT
+    } else {
+        UNFINISHED_KEPT
+    }
+}
 
 /// The contents of `ID.unfinished`.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -58,7 +73,7 @@ fn now_ms() -> u64 {
     since.unwrap_or_default().as_millis() as u64
 }
 
-fn announcement_of(id: SnapshotId) -> String {
+pub(crate) fn announcement_of(id: SnapshotId) -> String {
     format!("{id}{ANNOUNCEMENT_END}")
 }
 
@@ -69,7 +84,8 @@ fn owner_of(file: &str) -> Option<(SnapshotId, bool)> {
     let ([id, lane, kind] | [id, lane, kind, _, "tmp"]) = parts[..] else {
         return None;
     };
-    let is_data = lane.parse::<u32>().is_ok() && ["rows", "index", "catalogue"].contains(&kind);
+    let is_data =
+        lane.parse::<u32>().is_ok() && ["rows", "index", "catalogue", "part"].contains(&kind);
     let id = SnapshotId::parse(id).filter(|_| is_data)?;
     Some((id, kind == "rows" && parts.len() == 3))
 }
@@ -98,6 +114,13 @@ impl Store {
             PlaceRequest::Share { group } => self.share(&group)?,
             PlaceRequest::Probe(step) => return self.probe(step).map(PlaceResponse::Probed),
             PlaceRequest::WriteCatalogue { id, backup } => self.write_catalogue(id, &backup)?,
+            PlaceRequest::WritePart { file, bytes } => {
+                self.check_caller(caller, &self.announced(file.snapshot)?)?;
+                self.put(&name_of(&StoredFile::Part(file))?, &bytes, true)?;
+            }
+            PlaceRequest::Survey(asked) => {
+                return crate::survey(self, *asked).map(PlaceResponse::Counts);
+            }
             PlaceRequest::Delete { names } => {
                 return self.delete(names).map(PlaceResponse::Removed);
             }
@@ -183,8 +206,12 @@ impl Store {
             needs: needs.copied().collect(),
         };
         let bytes = serde_json::to_vec(&announcement).expect("it holds only plain values");
-        // Not synced, because `begin` must be quick, and a crash ends the snapshot anyway.
-        self.put(&announcement_of(id), &bytes, false)?;
+        // `begin` must be quick, and a crash ends any snapshot but that of a job.
+        self.put(
+            &announcement_of(id),
+            &bytes,
+            announcement.name.starts_with(STAGING),
+        )?;
         match base {
             Some(base) if read(&base.name)?.id != base.id => {
                 Err(Self::unknown(self.place(), &base.name))
@@ -194,7 +221,7 @@ impl Store {
     }
 
     fn commit(&self, caller: &str, bytes: &[u8]) -> Result<(), Error> {
-        let manifest = Manifest::decode("the manifest that was sent", bytes)?;
+        let manifest = Manifest::decode_whole(self, "the manifest that was sent", bytes)?;
         let announced = self.announced(manifest.id)?;
         self.check_caller(caller, &announced)?;
         if manifest.name != announced.name || !manifest.needs.is_subset(&announced.needs) {
@@ -236,7 +263,7 @@ impl Store {
 
     /// Lists again to confirm that a manifest or announcement that was not found is really deleted.
     /// A starting server may answer "not found" by mistake, which must not free a snapshot's data.
-    fn check_gone(&self, file: &str) -> Result<(), Error> {
+    pub(crate) fn check_gone(&self, file: &str) -> Result<(), Error> {
         if self.list("")?.iter().all(|(other, _)| other != file) {
             return Ok(());
         }
@@ -248,6 +275,24 @@ impl Store {
     }
 
     pub(crate) fn contents(&self) -> Result<Contents, Error> {
+        self.contents_by(|name| Manifest::read(self, name))
+    }
+
+    /// As [`Store::contents`], without the tables of large manifests, which take much memory.
+    fn outline(&self) -> Result<Contents, Error> {
+        self.contents_by(|name| {
+            let file = StoredFile::Manifest(name.into());
+            let bytes = self.read(&file, 0, MANIFEST_BYTES_MAX as u64)?;
+            bytes
+                .map(|bytes| Manifest::decode(&self.path(&file), &bytes))
+                .transpose()
+        })
+    }
+
+    fn contents_by(
+        &self,
+        read: impl Fn(&str) -> Result<Option<Manifest>, Error>,
+    ) -> Result<Contents, Error> {
         let mut contents = Contents::default();
         for (file, _) in self.list("")? {
             let id = file.strip_suffix(ANNOUNCEMENT_END);
@@ -265,7 +310,7 @@ impl Store {
             let Some(name) = name.filter(|name| validate_name("name", name).is_ok()) else {
                 continue;
             };
-            match Manifest::read(self, name) {
+            match read(name) {
                 Ok(Some(manifest)) => contents.complete.push(manifest),
                 Ok(None) => self.check_gone(&file)?,
                 Err(error @ Error::Io { .. }) => return Err(error),
@@ -320,7 +365,7 @@ impl Store {
         }
         let (surplus, warning) = self.surplus(&contents.complete, keep as usize)?;
         // Verifying may have taken long, so check that no snapshot was deleted meanwhile.
-        let left = BTreeSet::from_iter(self.contents()?.complete.iter().map(|found| found.id));
+        let left = BTreeSet::from_iter(self.outline()?.complete.iter().map(|found| found.id));
         if let Some(gone) = contents
             .complete
             .iter()
@@ -335,9 +380,11 @@ impl Store {
         let old = Vec::from_iter(surplus.iter().map(|manifest| manifest.name.clone()));
         let mut stale = Vec::from_iter(surplus.iter().map(|manifest| manifest.id));
         let mut names = old.clone();
-        let until_ms = now_ms().saturating_sub(UNFINISHED_KEPT.as_millis() as u64);
+
         for (id, announced) in contents.really_unfinished() {
-            if announced.created_ms < until_ms {
+            if announced.created_ms
+                < now_ms().saturating_sub(kept_unfinished(&announced.name).as_millis() as u64)
+            {
                 names.push(announced.name.clone());
                 stale.push(*id);
             }
@@ -430,7 +477,7 @@ impl Store {
     /// Deletes the data files that nothing needs: those of the snapshot `only`, or else all.
     fn free(&self, only: Option<SnapshotId>, removed: &mut Removed) -> Result<(), Error> {
         let files = self.list(DATA)?;
-        let readings = [self.contents()?, self.contents()?];
+        let readings = [self.outline()?, self.outline()?];
         if let Some((name, _)) = readings.iter().find_map(|found| found.damaged.first()) {
             removed.warning = Some(format!(
                 "no space was freed, because it is unknown which files snapshot '{name}' needs: \

@@ -2,9 +2,12 @@
 
 use std::ops::Range;
 
+use mneme_proto::conversion::Conversion;
 use mneme_proto::dense::DenseLayout;
+use mneme_proto::limits::SHARDS_MAX;
+use mneme_proto::mix64::shard_of_key;
 use mneme_proto::retention::{AgeClock, Usage};
-use mneme_proto::snapshot::{ChunkRef, RowShape, StoredFile, StoredShard};
+use mneme_proto::snapshot::{ChunkRef, RowShape, StoredFile, StoredShard, Survey};
 use mneme_proto::string_ids::IdList;
 use zerocopy::FromBytes;
 use zerocopy::little_endian::U64;
@@ -82,6 +85,16 @@ pub struct Row<'a> {
 }
 
 impl Row<'_> {
+    /// Converts the row, without what follows it in its record. The error names the key.
+    #[doc(hidden)]
+    pub fn converted<'c>(&self, conversion: &'c mut Conversion) -> Result<&'c [u8], String> {
+        let row = &self.record[..conversion.from.row_bytes() as usize];
+        conversion.convert(row).map_err(|why| match self.id {
+            Some(id) => format!("key '{id}' {why}"),
+            None => format!("key {} {why}", self.key),
+        })
+    }
+
     /// Appends the record to an assign push. `clock` is the shard's, if records carry a row's age.
     pub fn append_to(&self, payload: &mut Vec<u8>, clock: Option<AgeClock>) {
         payload.extend_from_slice(self.record);
@@ -236,4 +249,39 @@ pub(crate) fn verify(store: &Store, shard: &StoredShard, shape: RowShape) -> Res
         found.try_for_each(|hashes| expect(Some(hashes)))
     })?;
     expect(None)
+}
+
+/// Answers a [`Survey`].
+///
+/// # Errors
+/// [`Error::Damaged`], the error of `files`, or [`Error::Unfit`] for a row that does not fit.
+pub fn survey<F: Files>(files: &F, asked: Survey) -> Result<Vec<(u32, u64)>, F::Error> {
+    let Survey {
+        shard,
+        shape,
+        shards,
+        schemas,
+    } = asked;
+    if !shards.is_power_of_two() || shards > SHARDS_MAX {
+        return Err(Error::Refused(format!("no table has {shards} shards")).into());
+    }
+    let index = Index::read(files, &shard)?;
+    if let Some((from, to)) = schemas {
+        let is_needed = !from.is_stored_like(&to);
+        let mut conversion = Conversion::checked(from, to, shape.row_bytes)
+            .map_err(|why| Error::Refused(why.to_string()))?;
+        read_rows(files, &index, shape, 0..index.chunks(), |rows| {
+            for row in rows.iter().filter(|_| is_needed) {
+                row.converted(&mut conversion).map_err(Error::Unfit)?;
+            }
+            Ok(())
+        })?;
+    }
+    let mut counts = vec![0; shards as usize];
+    for some in index.hashes(files, &shard, shape) {
+        for row in some? {
+            counts[shard_of_key(row.key, shards) as usize] += 1;
+        }
+    }
+    Ok((0..).zip(counts).filter(|(_, rows)| *rows > 0).collect())
 }

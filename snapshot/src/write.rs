@@ -18,6 +18,7 @@ use crate::Error;
 use crate::chunk::{ChunkWriter, Kind};
 use crate::index::{Index, Layer, RowHashes, RowsChunk};
 use crate::limits::{BASE_BYTES_PER_ROW, CURRENT_ROWS_ONE_IN, EARLIER_FILES_MAX, HASHES_PER_CHUNK};
+use crate::place::announcement_of;
 use crate::store::Store;
 
 /// The files of a lane that is being written. They are removed if it is dropped unfinished.
@@ -331,10 +332,21 @@ impl<'a> LaneWriter<'a> {
     /// Makes both files durable.
     ///
     /// # Errors
-    /// [`Error::Io`].
+    /// [`Error::Io`]; [`Error::Refused`] if the snapshot was abandoned meanwhile.
     pub fn finish(self) -> Result<Written, Error> {
+        let bytes = self.to.rows.finish()? + self.to.indexes.finish()?;
+        // Whoever has abandoned the snapshot may have listed its files before these appeared.
+        if let Err(gone @ Error::Refused(_)) = self.store.announced(self.file.snapshot)
+            && self
+                .store
+                .check_gone(&announcement_of(self.file.snapshot))
+                .is_ok()
+        {
+            self.store.discard(self.file);
+            return Err(gone);
+        }
         Ok(Written {
-            bytes: self.to.rows.finish()? + self.to.indexes.finish()?,
+            bytes,
             shards: self.ended,
             needs: self.needs.into_iter().collect(),
         })

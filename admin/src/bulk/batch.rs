@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 use mneme_files::RowKeys;
-use mneme_files::limits::FILE_CHUNK_BYTES;
+use mneme_files::limits::chunk_rows;
 use mneme_proto::retention::AgeClock;
 use mneme_proto::schema::TableSpec;
 use mneme_snapshot::{Row, runs};
@@ -101,7 +101,7 @@ pub(crate) fn gather_for_version<E>(
 
 /// Splits the positions of `rows` rows of `stride` bytes into ranges that fill one batch each.
 pub(crate) fn batch_ranges(rows: usize, stride: usize) -> impl Iterator<Item = Range<usize>> {
-    let batch_rows = (FILE_CHUNK_BYTES / stride).max(1);
+    let batch_rows = chunk_rows(stride);
     let starts = (0..rows).step_by(batch_rows);
     starts.map(move |first| first..rows.min(first + batch_rows))
 }

@@ -5,8 +5,8 @@
 //! a sealed version, and [`write_file`].
 
 mod batch;
+mod convert;
 mod load;
-mod quantize;
 mod spool;
 mod table;
 
@@ -15,13 +15,13 @@ use mneme_files::{FileError, RowFile, RowKeys, RowWriter, read_ahead};
 use crate::progress::{OnProgress, report};
 use crate::{ImportError, Progress};
 pub(crate) use batch::{Batch, Keys, batch_ranges, gather_for_version};
+pub use convert::Quantized;
+pub(crate) use convert::{Converter, DecodedRows, quantize_remedy};
 pub(crate) use load::{Load, LoadEnd};
-pub use quantize::Quantized;
-pub(crate) use quantize::{DecodedRows, Quantizer, quantize_remedy};
-pub(crate) use spool::{Spool, SpooledRows, last_of_each};
+pub(crate) use spool::SpooledRows;
 pub(crate) use table::{
     PulledRows, ReadVersion, assign_to, drop_if_unpublished, push_settings, record_bytes, scan_all,
-    scanned_rows, sorted_keys,
+    scanned_entries, scanned_rows, sorted_keys,
 };
 
 /// Takes the batches of a source. An error ends the copy.

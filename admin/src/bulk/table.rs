@@ -5,10 +5,10 @@ use std::time::Duration;
 use bytes::BytesMut;
 use mneme_client::blocking::{Client, Scan, Table};
 use mneme_client::{
-    ClientError, KeyType, PullOptions, PushMode, PushOptions, PushSettings, Refusal, ScanRows,
-    Status, TableMap, Values,
+    ClientError, PullOptions, PushMode, PushOptions, PushSettings, Refusal, ScanRows, Status,
+    TableMap, Values,
 };
-use mneme_files::RowKeys;
+use mneme_files::{Entry, FileError, Order, Sorter, Spool};
 use mneme_proto::schema::{TableKind, TableSpec};
 use mneme_snapshot::Row;
 
@@ -50,7 +50,7 @@ impl<'a> ReadVersion<'a> {
 pub(crate) struct PulledRows<'a> {
     table: &'a Table,
     /// `None` for all rows of a dense table.
-    pub(crate) keys: Option<&'a RowKeys>,
+    pub(crate) keys: Option<&'a Spool>,
     pub(crate) rows: u64,
     /// How many keys had no row when the rows were last read.
     pub(crate) not_found: u64,
@@ -64,14 +64,14 @@ impl<'a> PulledRows<'a> {
     pub(crate) fn new(
         table: &'a Table,
         spec: &TableSpec,
-        keys: Option<&'a RowKeys>,
+        keys: Option<&'a Spool>,
         options: PullOptions,
     ) -> Self {
         let dense_rows = spec.dense_layout().map_or(0, |layout| layout.rows());
         Self {
             table,
             keys,
-            rows: keys.map_or(dense_rows, |keys| keys.numbers.len() as u64),
+            rows: keys.map_or(dense_rows, Spool::count),
             not_found: 0,
             stride: record_bytes(spec, options.with_state),
             options,
@@ -79,7 +79,7 @@ impl<'a> PulledRows<'a> {
     }
 }
 
-impl<E: From<ClientError>> RowSource<E> for PulledRows<'_> {
+impl<E: From<ClientError> + From<FileError>> RowSource<E> for PulledRows<'_> {
     fn total_rows(&self) -> u64 {
         self.rows
     }
@@ -88,10 +88,15 @@ impl<E: From<ClientError>> RowSource<E> for PulledRows<'_> {
         let Self { table, options, .. } = self;
         let mut rows = BytesMut::new();
         self.not_found = 0;
+        let mut reader = self.keys.map(Spool::reader);
         for range in batch_ranges(self.rows as usize, self.stride) {
             rows.resize(range.len() * self.stride, 0);
-            let keys = match self.keys {
-                Some(keys) => Keys::select(keys, range),
+            let listed = reader
+                .as_mut()
+                .map(|keys| keys.take(range.len()))
+                .transpose()?;
+            let keys = match &listed {
+                Some((keys, _)) => Keys::select(keys, 0..range.len()),
                 None => Keys::Range(range.start as u64..range.end as u64),
             };
             let statuses = match &keys {
@@ -124,6 +129,15 @@ pub(crate) fn scanned_rows(piece: &ScanRows) -> impl Iterator<Item = Row<'_>> {
     })
 }
 
+/// The keys of one step of a scan, each with the first `stride` bytes of its record.
+pub(crate) fn scanned_entries(piece: &ScanRows, stride: usize) -> impl Iterator<Item = Entry<'_>> {
+    piece.keys.iter().enumerate().map(move |(at, &key)| Entry {
+        key,
+        id: piece.ids.get(at).map_or("", String::as_str),
+        payload: &piece.rows[at * piece.stride_bytes..][..stride],
+    })
+}
+
 /// Calls `take` with all rows of a scan of `shards` shards. A shard that moves in the middle is
 /// scanned again, so a key may come twice.
 pub(crate) fn scan_all<E: From<ClientError>>(
@@ -144,33 +158,22 @@ pub(crate) fn scan_all<E: From<ClientError>>(
     }
 }
 
-/// All keys of a hashed table, ascending. `None` for a dense table.
-pub(crate) fn sorted_keys(
+/// All keys of a hashed table, ascending, in a sibling of `spool`. `None` for a dense table.
+pub(crate) fn sorted_keys<E: From<ClientError> + From<FileError>>(
     table: &Table,
+    spool: Spool,
     deadline: Option<Duration>,
-) -> Result<Option<RowKeys>, ClientError> {
+) -> Result<Option<Spool>, E> {
     let spec = table.spec();
     if spec.kind != TableKind::Hashed {
         return Ok(None);
     }
-    let mut keys = Vec::new();
-    let mut ids = Vec::new();
-    scan_all::<ClientError>(table.scan(deadline)?, spec.shards, |piece| {
-        keys.extend(piece.keys);
-        ids.extend(piece.ids);
-        Ok(())
+    let mut keys = Sorter::new(Order::ascending(spec.key_type), spool);
+    scan_all::<E>(table.scan(deadline)?.keys_only(), spec.shards, |piece| {
+        Ok(scanned_entries(&piece, 0).try_for_each(|entry| keys.push(entry))?)
     })?;
-    Ok(Some(match spec.key_type {
-        KeyType::U64 => sorted_once(keys).into(),
-        KeyType::String => RowKeys::of_strings(sorted_once(ids)),
-    }))
-}
-
-/// Sorts and deduplicates keys. A scan may see a key twice if it was deleted and inserted again.
-fn sorted_once<T: Ord>(mut keys: Vec<T>) -> Vec<T> {
-    keys.sort_unstable();
-    keys.dedup();
-    keys
+    // A scan sees a key twice if it was deleted and inserted again.
+    Ok(Some(keys.last_of_each()?))
 }
 
 /// The settings of a push whose rows are, or are not, followed by their optimizer state.

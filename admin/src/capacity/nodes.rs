@@ -1,10 +1,11 @@
 //! Checks that each of a table's nodes has memory for its rows, before the first row is sent. Free
 //! memory in the cluster is not enough, because each key belongs to one particular node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientError, TableReport};
+use mneme_files::{FileError, Spool};
 use mneme_memory::plan::{
     disk_bytes, disk_index_bytes, index_bytes, mutable_bytes_on, sealed_bytes_on,
 };
@@ -12,8 +13,10 @@ use mneme_proto::capacity::MemoryNeed;
 use mneme_proto::control::{ClusterStatus, SealedVersion};
 use mneme_proto::ids::NodeId;
 use mneme_proto::map::{NodeEntry, TableMap, TableState};
+use mneme_proto::mix64::shard_of_key;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Durability, TableSpec, TierChoice};
+use mneme_proto::string_ids::KeyType;
 
 use super::free_memory::{await_heartbeats, check_needs, shortage};
 use super::quota::{mean_id_bytes, missing, quota_cost, with_ids, within_limits};
@@ -36,28 +39,19 @@ pub(crate) struct Incoming {
 }
 
 impl Incoming {
-    /// Counts how many of `keys` fall into each shard, if the table is hashed. `ids` is a sample of
-    /// the string ids, from which their mean size is estimated.
-    pub(crate) fn of<'k>(
-        table: &Table,
-        rows: u64,
-        keys: impl Iterator<Item = &'k u64>,
-        ids: Option<&[String]>,
-    ) -> Result<Self, ClientError> {
-        let counts = match table.spec().dense_layout() {
-            Some(_) => Vec::new(),
-            None => table.rows_per_shard(keys)?,
-        };
-        Ok(Self::counted(rows, counts, ids))
-    }
-
-    /// As [`Incoming::of`], given the rows of each shard.
-    pub(crate) fn counted(rows: u64, counts: Vec<u64>, ids: Option<&[String]>) -> Self {
-        Self {
+    /// Counts how many of `keys` fall into each shard, if the table is hashed.
+    pub(crate) fn of(spec: &TableSpec, rows: u64, keys: Option<&Spool>) -> Result<Self, FileError> {
+        let mut counts = vec![0; spec.shards as usize];
+        if let Some(mut keys) = keys.map(Spool::reader) {
+            while let Some(entry) = keys.advance()? {
+                counts[shard_of_key(entry.key, spec.shards) as usize] += 1;
+            }
+        }
+        Ok(Self {
             rows,
             counts,
-            id_bytes: mean_id_bytes(ids),
-        }
+            id_bytes: mean_id_bytes(keys),
+        })
     }
 }
 
@@ -114,6 +108,16 @@ impl Growth {
 /// [`ImportError::Refused`], which names the node, the bytes that it needs and the bytes that it
 /// has free.
 pub fn for_keys(client: &Client, table: &Table, keys: &[u64]) -> Result<(), ImportError> {
+    let distinct = BTreeSet::from_iter(keys.iter().copied());
+    for_spooled_keys(client, table, &Spool::of(KeyType::U64, distinct)?)
+}
+
+/// As [`for_keys`], for keys that are distinct.
+pub(crate) fn for_spooled_keys(
+    client: &Client,
+    table: &Table,
+    keys: &Spool,
+) -> Result<(), ImportError> {
     let spec = table.spec();
     let report = table.describe()?;
     if let Some(node) = report.dead.first() {
@@ -128,8 +132,8 @@ pub fn for_keys(client: &Client, table: &Table, keys: &[u64]) -> Result<(), Impo
     }
     report.check_counted()?;
     let map = table.map();
-    let wanted = |keys: &[u64]| {
-        let new = table.rows_per_shard(keys)?;
+    let wanted = |keys: &Spool| {
+        let new = Incoming::of(&spec, keys.count(), Some(keys))?.counts;
         let mut wanted = Growth::default();
         for shard in &report.shards {
             let rows = shard.region.rows + new[shard.shard.0 as usize];
@@ -168,7 +172,15 @@ pub fn for_version<'k>(
     keys: impl Iterator<Item = &'k u64>,
     replace_previous: bool,
 ) -> Result<(), ImportError> {
-    let incoming = Incoming::of(table, rows, keys, None)?;
+    let counts = match table.spec().dense_layout() {
+        Some(_) => Vec::new(),
+        None => table.rows_per_shard(keys)?,
+    };
+    let incoming = Incoming {
+        rows,
+        counts,
+        id_bytes: 0,
+    };
     ensure_version_fits(client, table, &incoming, replace_previous)
 }
 
@@ -321,7 +333,7 @@ fn check_release(
         .into());
     }
     check_disks(&map, &client.status()?)?;
-    within_limits(client, &map.spec, &[], incoming.rows, true)?;
+    within_limits(client, &map.spec, incoming.rows, None)?;
     let rows = with_ids(&map.spec, incoming.rows, incoming.id_bytes, true);
     let cost = quota_cost(&map, true);
     let more = rows.saturating_sub(cost.rows_of_version(&map.spec, previous));

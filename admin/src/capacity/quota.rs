@@ -1,9 +1,8 @@
 //! Checks new rows against a table's limits and its tenant's quota, before the first row is sent.
 
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{ClientError, PullOptions, TableKind, TableState, TableSummary};
-use mneme_files::RowKeys;
-use mneme_files::limits::FILE_CHUNK_BYTES;
+use mneme_client::{PullOptions, TableKind, TableState, TableSummary};
+use mneme_files::Spool;
 use mneme_memory::StringIds;
 use mneme_proto::frame::Status;
 use mneme_proto::map::TableMap;
@@ -12,8 +11,9 @@ use mneme_proto::schema::TableSpec;
 use mneme_proto::string_ids::KeyType;
 
 use crate::ImportError;
+use crate::bulk::batch_ranges;
 
-/// Checks that `rows` rows with these keys stay within a hashed table's limit. With `replaces` they
+/// Checks that `rows` rows stay within a hashed table's limit. Without `added`, their keys, they
 /// replace all existing rows. Otherwise keys that have no row yet add to the existing ones, unless
 /// the table evicts rows.
 ///
@@ -22,16 +22,15 @@ use crate::ImportError;
 pub(crate) fn within_limits(
     client: &Client,
     spec: &TableSpec,
-    keys: &[u64],
     rows: u64,
-    replaces: bool,
+    added: Option<&Spool>,
 ) -> Result<(), ImportError> {
     let Some(max) = spec.rows_max() else {
         return Ok(());
     };
     let mut there = 0;
     let mut new = rows;
-    if !replaces {
+    if let Some(keys) = added {
         let table = client.table(&spec.full_name())?;
         if table.map().options.retention.evict.is_none() {
             let report = table.describe()?;
@@ -39,7 +38,7 @@ pub(crate) fn within_limits(
             there = report.rows;
         }
         if there > 0 && there.saturating_add(new) > max.rows {
-            new = missing(&table, keys)?.len() as u64;
+            new = missing(&table, keys)?.count();
         }
     }
     if there.saturating_add(new) <= max.rows {
@@ -85,10 +84,14 @@ pub(crate) fn with_ids(spec: &TableSpec, rows: u64, id_bytes: u64, is_sealed: bo
 }
 
 /// The memory that one of these string ids takes on average.
-pub(crate) fn mean_id_bytes(ids: Option<&[String]>) -> u64 {
-    let ids = ids.unwrap_or_default();
-    let all: u64 = ids.iter().map(|id| StringIds::cost(id)).sum();
-    all.div_ceil(ids.len().max(1) as u64)
+pub(crate) fn mean_id_bytes(keys: Option<&Spool>) -> u64 {
+    let ids = keys.filter(|keys| keys.key_type() == KeyType::String);
+    ids.map_or(0, |ids| mean_id_cost(ids.id_bytes(), ids.count()))
+}
+
+/// The mean memory of `count` string ids whose lengths add up to `bytes`.
+pub(crate) fn mean_id_cost(bytes: u64, count: u64) -> u64 {
+    (bytes + count * StringIds::cost("")).div_ceil(count.max(1))
 }
 
 /// Checks that the keys which are new to a mutable hashed table fit its tenant's quota.
@@ -98,43 +101,39 @@ pub(crate) fn mean_id_bytes(ids: Option<&[String]>) -> u64 {
 pub(crate) fn keys_within_quota(
     client: &Client,
     table: &Table,
-    keys: &RowKeys,
-) -> Result<(), ClientError> {
+    keys: &Spool,
+) -> Result<(), ImportError> {
     let map = table.map();
-    let id_bytes = mean_id_bytes(keys.strings.as_deref());
-    let check = |rows: usize| match with_ids(&map.spec, rows as u64, id_bytes, false) {
+    let id_bytes = mean_id_bytes(Some(keys));
+    let check = |rows: u64| match with_ids(&map.spec, rows, id_bytes, false) {
         0 => Ok(()),
         rows => {
             let bytes = rows.saturating_mul(quota_cost(&map, false).row_bytes);
             client.check_quota(&map.spec.full_name(), bytes)
         }
     };
-    match check(keys.numbers.len()) {
-        Err(error) if error.over_quota().is_some() => check(missing(table, &keys.numbers)?.len()),
+    Ok(match check(keys.count()) {
+        Err(error) if error.over_quota().is_some() => check(missing(table, keys)?.count()),
         checked => checked,
-    }
+    }?)
 }
 
-/// The keys that have no row in the table, without duplicates.
-pub(crate) fn missing(table: &Table, keys: &[u64]) -> Result<Vec<u64>, ClientError> {
-    let mut keys = keys.to_vec();
-    keys.sort_unstable();
-    keys.dedup();
+/// Those of the distinct `keys` that have no row in the table.
+pub(crate) fn missing(table: &Table, keys: &Spool) -> Result<Spool, ImportError> {
     let options = PullOptions::default();
     let row_bytes = table.pulled_row_bytes(&options);
-    let piece_keys = (FILE_CHUNK_BYTES / row_bytes).clamp(1, keys.len().max(1));
-    let mut out = vec![0; piece_keys * row_bytes];
-    let mut missing = Vec::new();
-    for keys in keys.chunks(piece_keys) {
-        let statuses =
-            table
-                .without_staleness()
-                .pull(keys, &mut out[..keys.len() * row_bytes], &options)?;
-        let absent = keys
+    let mut out = Vec::new();
+    let mut missing = Spool::new(KeyType::U64);
+    let mut reader = keys.reader();
+    for range in batch_ranges(keys.count() as usize, row_bytes) {
+        let keys = &reader.take(range.len())?.0.numbers;
+        out.resize(keys.len() * row_bytes, 0);
+        let statuses = table.without_staleness().pull(keys, &mut out, &options)?;
+        let mut absent = keys
             .iter()
             .zip(statuses)
             .filter(|(_, status)| *status != Status::Found);
-        missing.extend(absent.map(|(key, _)| *key));
+        absent.try_for_each(|(key, _)| missing.push(*key))?;
     }
     Ok(missing)
 }

@@ -11,8 +11,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mneme_client::blocking::Table;
-use mneme_client::{ClientError, KeyType, Plane, PullOptions};
-use mneme_files::{Column, Form, Format, KeyColumn, RowKeys, RowWriter};
+use mneme_client::{ClientError, Plane, PullOptions};
+use mneme_files::{Column, Form, Format, KeyColumn, Order, RowKeys, RowWriter, Sorter, Spool};
 use mneme_proto::frame::Missing;
 use mneme_proto::map::TableMap;
 use mneme_proto::retention::Usage;
@@ -21,8 +21,7 @@ use mneme_proto::tenant::{TENANT_DEFAULT, listed_name};
 use serde::Serialize;
 
 use crate::bulk::{
-    self, DecodedRows, PulledRows, ReadVersion, RowSource, Spool, SpooledRows, last_of_each,
-    record_bytes,
+    self, DecodedRows, PulledRows, ReadVersion, RowSource, SpooledRows, record_bytes,
 };
 use crate::error::check_not_cache;
 use crate::limits::LONG_STEP_DEADLINE;
@@ -224,11 +223,14 @@ impl Export {
         let readable = Vec::from_iter((0..spec.shards).filter(|shard| !missing.contains(shard)));
         let may_lose_rows = begun.map.options.retention.removes_rows() && !is_sealed;
         let may_lack_rows = !missing.is_empty() || self.partial && begun.map.options.on_disk;
-        let listed = (may_lack_rows && !may_lose_rows && self.min_count <= 1)
+        // The rows of a mutable hashed shard have other slots after a fail-over.
+        let has_fixed_slots = is_sealed || spec.dense_layout().is_some();
+        let is_spooled = may_lose_rows || self.min_count > 1 || may_lack_rows && !has_fixed_slots;
+        let listed = (may_lack_rows && !is_spooled)
             .then(|| ShardRows::list(self, table, &readable))
             .transpose()?;
         let lost_rows = listed.as_ref().map_or(0, |(source, _)| source.lost_rows);
-        let exported = if may_lose_rows || self.min_count > 1 {
+        let exported = if is_spooled {
             let (mut source, key_column) = self.spool(table, &readable)?;
             self.write(&begun, &mut source, key_column, progress)?
         } else if let Some((mut source, key_column)) =
@@ -236,7 +238,11 @@ impl Export {
         {
             self.write(&begun, &mut source, key_column, progress)?
         } else {
-            let keys = bulk::sorted_keys(table, self.deadline)?;
+            let keys = bulk::sorted_keys::<ExportError>(
+                table,
+                Spool::beside(&self.file, spec.key_type),
+                self.deadline,
+            )?;
             // A key that was deleted since the scan is an error, not a row of zeros.
             let options = PullOptions::missing(Missing::Error);
             self.write_pulled(
@@ -270,10 +276,12 @@ impl Export {
         table.note_export()?;
         let export = self.clone().state(options.with_state);
         export.through_copy(|export| {
+            let mut listed = Spool::beside(&export.file, keys.key_type());
+            keys.entries().try_for_each(|entry| listed.push(entry))?;
             export.write_pulled(
                 table,
                 &ReadVersion::of(table),
-                Some(keys),
+                Some(&listed),
                 options,
                 progress,
             )
@@ -287,25 +295,31 @@ impl Export {
         table: &Table,
         shards: &[u32],
     ) -> Result<(SpooledRows, KeyColumn), ExportError> {
-        let mut spool = Spool::new(&self.file)?;
-        let mut numbers = Vec::new();
-        let mut ids = Vec::new();
+        let spec = table.spec();
+        let stride = record_bytes(&spec, self.state);
+        let mut rows = Sorter::new(
+            Order::ascending(spec.key_type),
+            Spool::beside(&self.file, spec.key_type),
+        );
         for &shard in shards {
             let scan = table.scan_shard(shard, self.deadline);
             let scan = scan.with_state(self.state).min_count(self.min_count);
             bulk::scan_all(scan, 1, |piece| {
-                numbers.extend(piece.keys);
-                ids.extend(piece.ids);
-                spool.append(&piece.rows).map_err(ExportError::File)
+                if piece.stride_bytes < stride {
+                    return Err(ExportError::Changed(format!(
+                        "table '{}' gave no state: it is sealed now, or its nodes are of 0.2.0",
+                        spec.full_name()
+                    )));
+                }
+                let mut entries = bulk::scanned_entries(&piece, stride);
+                entries
+                    .try_for_each(|entry| rows.push(entry))
+                    .map_err(ExportError::File)
             })?;
         }
-        let (order, keys) = match table.spec().key_type {
-            KeyType::U64 => (last_of_each(&numbers), RowKeys::from(numbers)),
-            KeyType::String => (last_of_each(&ids), RowKeys::of_strings(ids)),
-        };
-        let key_column = KeyColumn::of(&keys);
-        let stride = record_bytes(&table.spec(), self.state);
-        Ok((spool.into_source(keys, order, stride), key_column))
+        let rows = rows.last_of_each()?;
+        let key_column = rows.key_column();
+        Ok((SpooledRows { rows, stride }, key_column))
     }
 
     /// Pulls the rows of `keys` into the file. `None` stands for all rows of a dense table.
@@ -313,14 +327,14 @@ impl Export {
         &self,
         table: &Table,
         begun: &ReadVersion<'_>,
-        keys: Option<&RowKeys>,
+        keys: Option<&Spool>,
         mut options: PullOptions,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<Exported, ExportError> {
         options.with_state = self.state;
         options.deadline = self.deadline;
         let mut source = PulledRows::new(table, &begun.map.spec, keys, options);
-        let key_column = keys.map_or(KeyColumn::None, KeyColumn::of);
+        let key_column = keys.map_or(KeyColumn::None, Spool::key_column);
         let mut exported = self.write(begun, &mut source, key_column, progress)?;
         exported.not_found = Some(source.not_found).filter(|keys| *keys > 0);
         Ok(exported)

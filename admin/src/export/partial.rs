@@ -1,22 +1,20 @@
 //! The source for an export of a table with missing shards or bad blocks: the other rows.
 
-use std::collections::BTreeSet;
-
-use mneme_client::KeyType;
 use mneme_client::blocking::Table;
-use mneme_files::KeyColumn;
+use mneme_files::{KeyColumn, Spool};
 
 use super::Export;
 use crate::ExportError;
-use crate::bulk::{Batch, RowSink, RowSource, record_bytes, scanned_rows};
+use crate::bulk::{Batch, RowSink, RowSource, record_bytes, scanned_entries, scanned_rows};
 
-/// The rows of the readable shards. Each shard is scanned twice, for its keys and then its rows, so
-/// the export needs no disk space for a temporary copy.
+/// The rows of the readable shards of a sealed or dense table. Each is scanned twice, for its keys
+/// and then its rows, so the export needs no disk space for a copy of the rows.
 pub(super) struct ShardRows<'a> {
     export: &'a Export,
     table: &'a Table,
-    /// Each shard with the keys that the first scan has found.
-    shards: Vec<(u32, Vec<u64>)>,
+    shards: Vec<u32>,
+    /// The keys that the first scan has found, in its order.
+    keys: Spool,
     /// The rows that the first scan has passed over in bad blocks.
     pub(super) lost_rows: u64,
 }
@@ -28,30 +26,24 @@ impl<'a> ShardRows<'a> {
         table: &'a Table,
         readable: &[u32],
     ) -> Result<(Self, KeyColumn), ExportError> {
-        let mut shards = Vec::new();
-        let mut id_bytes = 1;
+        let mut keys = Spool::beside(&export.file, table.spec().key_type);
         let mut lost_rows = 0;
         for &shard in readable {
-            let mut keys = Vec::new();
-            let mut scan = table.scan_shard(shard, export.deadline).skip_bad_blocks();
+            let mut scan = table
+                .scan_shard(shard, export.deadline)
+                .skip_bad_blocks()
+                .keys_only();
             for piece in &mut scan {
-                let piece = piece?;
-                keys.extend(piece.keys);
-                id_bytes = piece.ids.iter().map(String::len).fold(id_bytes, usize::max);
+                scanned_entries(&piece?, 0).try_for_each(|entry| keys.push(entry))?;
             }
             lost_rows += scan.lost_rows();
-            keys.sort_unstable();
-            keys.dedup();
-            shards.push((shard, keys));
         }
-        let key_column = match table.spec().key_type {
-            KeyType::U64 => KeyColumn::Integers,
-            KeyType::String => KeyColumn::Strings(id_bytes),
-        };
+        let key_column = keys.key_column();
         let source = Self {
             export,
             table,
-            shards,
+            shards: readable.to_vec(),
+            keys,
             lost_rows,
         };
         Ok((source, key_column))
@@ -60,13 +52,14 @@ impl<'a> ShardRows<'a> {
 
 impl RowSource<ExportError> for ShardRows<'_> {
     fn total_rows(&self) -> u64 {
-        self.shards.iter().map(|(_, keys)| keys.len() as u64).sum()
+        self.keys.count()
     }
 
     fn send_to(&mut self, sink: RowSink<'_, ExportError>) -> Result<(), ExportError> {
         let stride = record_bytes(&self.table.spec(), self.export.state);
-        for (shard, keys) in &self.shards {
-            let mut left = BTreeSet::from_iter(keys.iter().copied());
+        let mut keys = self.keys.reader();
+        let mut next = keys.advance()?.map(|entry| entry.key);
+        for shard in &self.shards {
             let scan = self.table.scan_shard(*shard, self.export.deadline);
             for piece in scan.with_state(self.export.state).skip_bad_blocks() {
                 let piece = piece?;
@@ -74,14 +67,20 @@ impl RowSource<ExportError> for ShardRows<'_> {
                     let why = "--partial with --state needs nodes of a release after 0.2.0".into();
                     return Err(ExportError::Options(why));
                 }
-                let listed = scanned_rows(&piece).filter(|row| left.remove(&row.key));
-                sink(&Batch::gather(&Vec::from_iter(listed), stride, None))?;
+                // Any other row than the next listed one is of a block that was repaired meanwhile.
+                let mut listed = Vec::new();
+                for row in scanned_rows(&piece) {
+                    if next == Some(row.key) {
+                        listed.push(row);
+                        next = keys.advance()?.map(|entry| entry.key);
+                    }
+                }
+                sink(&Batch::gather(&listed, stride, None))?;
             }
-            if !left.is_empty() {
-                let why =
-                    format!("rows of shard {shard} were deleted or lost meanwhile: export again");
-                return Err(ExportError::Changed(why));
-            }
+        }
+        if next.is_some() {
+            let why = "rows were lost meanwhile: export again";
+            return Err(ExportError::Changed(why.into()));
         }
         Ok(())
     }

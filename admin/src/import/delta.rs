@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{PullOptions, PushMode, Status, Values, check_version_rows};
-use mneme_files::Column;
 use mneme_files::delta::{Changes, DeltaNote, note_of};
+use mneme_files::{Column, Spool};
 use mneme_proto::control::{NodeRequest, NodeResponse, TableSummary};
 use mneme_proto::ids::TableGeneration;
 use mneme_proto::limits::DENSE_ROWS_MAX;
@@ -270,10 +270,10 @@ impl Delta {
         let is_new = |at: &usize| self.changes.previous[*at] == 0;
         let surplus = (0..count).filter(is_new).skip(deleted_rows);
         let surplus = keys.select(surplus);
-        let numbers = &surplus.numbers;
-        capacity::for_keys(client, table, numbers)?;
-        if table.spec().kind == TableKind::Hashed && !numbers.is_empty() {
-            capacity::within_limits(client, &table.spec(), numbers, numbers.len() as u64, false)?;
+        let surplus = Spool::of(surplus.key_type(), surplus.entries())?;
+        capacity::for_spooled_keys(client, table, &surplus)?;
+        if table.spec().kind == TableKind::Hashed && surplus.count() > 0 {
+            capacity::within_limits(client, &table.spec(), surplus.count(), Some(&surplus))?;
             capacity::keys_within_quota(client, table, &surplus)?;
         }
         let settings = |with_state| bulk::push_settings(with_state, Some(self.deadline));
@@ -324,8 +324,14 @@ impl Delta {
         let rows = spec
             .dense_layout()
             .map_or(counts.iter().sum(), |layout| layout.rows());
-        let ids = self.changes.keys.strings.as_deref();
-        let incoming = capacity::Incoming::counted(rows, counts, ids);
+        let ids = self.changes.keys.strings.as_deref().unwrap_or_default();
+        let id_bytes =
+            capacity::mean_id_cost(ids.iter().map(|id| id.len() as u64).sum(), ids.len() as u64);
+        let incoming = capacity::Incoming {
+            rows,
+            counts,
+            id_bytes,
+        };
         capacity::ensure_version_fits(client, table, &incoming, import.replace_previous)?;
         let load = Load::begin(table, rows, &incoming.counts, Some(self.deadline))?;
         let mut source = PatchedRows {

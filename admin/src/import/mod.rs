@@ -22,6 +22,7 @@ use mneme_proto::map::TableState;
 pub use options::Import;
 pub use report::{Imported, PreviewRow};
 pub use source::elements;
+pub(crate) use store::not_begun;
 pub use target::find;
 
 use crate::bulk::RowSource;

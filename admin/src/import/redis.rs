@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use mneme_files::{Column, FileError, Form, KeyColumn, RowKeys, RowWriter};
+use mneme_files::{Column, Entry, FileError, Form, Order, RowWriter, Sorter, Spool};
 use mneme_proto::limits::ID_BYTES_MAX;
 use mneme_proto::schema::{Dtype, KeyType, TableSpec};
 use mneme_proto::table_options::TableOptions;
@@ -12,7 +12,7 @@ use redis::{Connection, ConnectionInfo, IntoConnectionInfo, RedisError, RedisRes
 
 use super::Import;
 use crate::ImportError;
-use crate::bulk::{Spool, last_of_each, write_file};
+use crate::bulk::{SpooledRows, write_file};
 use crate::error::io_error;
 use crate::export::columns_of;
 use crate::limits::{REDIS_CONNECT_WITHIN, REDIS_KEYS_AT_ONCE, REDIS_VALUE_BYTES_MAX};
@@ -53,8 +53,9 @@ struct Download<'a> {
     key_type: Option<KeyType>,
     /// The size of a row, taken from the existing table or else from the first value.
     row_bytes: Option<usize>,
-    spool: Spool,
-    ids: Vec<String>,
+    rows: Sorter,
+    /// Whether all ids so far are taken as integers.
+    has_integers: bool,
     skipped: Skipped,
 }
 
@@ -133,8 +134,8 @@ impl Import {
                 Some(dtype) => (spec.schema.dim() * dtype.bytes()) as usize,
                 None => spec.row_bytes() as usize,
             }),
-            spool: Spool::new(&copy.path)?,
-            ids: Vec::new(),
+            rows: Sorter::new(Order::Ids, Spool::new(KeyType::String)),
+            has_integers: true,
             skipped: Skipped::default(),
         };
         let connection = connect(info, self.deadline).map_err(|error| download.failed(&error))?;
@@ -222,8 +223,13 @@ impl Download<'_> {
         };
         match self.id_of(key).and_then(|id| Ok((id, self.row_of(value)?))) {
             Ok((id, row)) => {
-                self.ids.push(id.to_owned());
-                Ok(self.spool.append(&row)?)
+                // A new table gets integer keys only if every id is an integer in canonical form.
+                self.has_integers &= match self.key_type {
+                    Some(KeyType::String) => false,
+                    Some(KeyType::U64) => decimal(id).is_some(),
+                    None => decimal(id).is_some_and(|key| key.to_string() == id),
+                };
+                Ok(self.rows.push(Entry::from(id).with(&row))?)
             }
             Err(why) => self.reject(key, &why),
         }
@@ -321,7 +327,7 @@ impl Download<'_> {
         spec: Option<&TableSpec>,
         pattern: &str,
     ) -> Result<Skipped, ImportError> {
-        let (Some(row_bytes), false) = (self.row_bytes, self.ids.is_empty()) else {
+        let (Some(row_bytes), false) = (self.row_bytes, self.rows.count() == 0) else {
             let why = match (&self.skipped.first_bad, self.skipped.others) {
                 (Some(first), _) => format!("all keys that match are bad: {first}"),
                 (None, 0) => format!("no key matches {pattern:?}"),
@@ -343,18 +349,19 @@ impl Download<'_> {
                 }]
             }
         };
-        let order = last_of_each(&self.ids);
-        // A new table gets integer keys only if every id is an integer in canonical form.
-        let number = |id: &String| match self.key_type {
-            Some(KeyType::String) => None,
-            Some(KeyType::U64) => decimal(id),
-            None => decimal(id).filter(|key| key.to_string() == *id),
+        let mut rows = self.rows.last_of_each()?;
+        if self.has_integers {
+            let by_id = std::mem::replace(&mut rows, Spool::new(KeyType::U64));
+            by_id.for_each(|_, row| {
+                let key = decimal(row.id).expect("`add` has checked it");
+                rows.push(Entry::from(key).with(row.payload))
+            })?;
+        }
+        let mut writer = RowWriter::create(file, &columns, rows.count(), rows.key_column())?;
+        let mut source = SpooledRows {
+            rows,
+            stride: row_bytes,
         };
-        let numbers: Option<Vec<u64>> = self.ids.iter().map(number).collect();
-        let keys = numbers.map_or_else(|| RowKeys::of_strings(self.ids), RowKeys::from);
-        let mut writer =
-            RowWriter::create(file, &columns, order.len() as u64, KeyColumn::of(&keys))?;
-        let mut source = self.spool.into_source(keys, order, row_bytes);
         write_file::<FileError>(&mut source, &mut writer, &mut |_| ())?;
         writer.finish()?;
         Ok(self.skipped)

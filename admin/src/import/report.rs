@@ -8,7 +8,7 @@ use serde::{Serialize, Serializer};
 
 use super::Import;
 use super::source::{FileRows, elements};
-use crate::bulk::Quantizer;
+use crate::bulk::Converter;
 use crate::limits::{PREVIEW_ROWS, PREVIEW_VALUES};
 use crate::text::{
     as_listed, bytes, columns, fields, in_full, joined, listed, number, of, special, warning_lines,
@@ -140,27 +140,34 @@ fn as_numbers<S: Serializer>(values: &[f32], to: S) -> Result<S::Ok, S::Error> {
 
 /// Reads the first rows that would be stored.
 pub(super) fn preview(source: &mut FileRows) -> Result<Vec<PreviewRow>, ImportError> {
-    let is_kept = |at: &u64| source.keep.as_ref().is_none_or(|keep| keep[*at as usize]);
-    let first: Vec<u64> = (0..source.file.rows())
-        .filter(is_kept)
-        .take(PREVIEW_ROWS as usize)
-        .collect();
+    let count = source.rows().min(PREVIEW_ROWS) as usize;
+    let keys = source
+        .keys
+        .as_ref()
+        .map(|keys| keys.reader().take(count))
+        .transpose()?;
+    let mut keeps = source.dropped.keeps();
     let mut rows = Vec::new();
     let mut bytes = vec![0; source.file.row_bytes()];
     let schema = source.file_schema();
-    for at in first {
+    for at in 0.. {
+        if rows.len() == count {
+            break;
+        } else if !keeps(at)? {
+            continue;
+        }
         source.file.read(at, &mut bytes)?;
         let mut values = vec![0.0; schema.dim() as usize];
         schema.widen_row(&bytes[..schema.row_bytes() as usize], &mut values);
-        if let Some(Quantizer { schema, .. }) = &source.quantizer {
+        if let Some(schema) = source.quantizer.as_ref().map(|own| &own.conversion.to) {
             let mut stored = vec![0; schema.row_bytes() as usize];
             schema.narrow_row(&values, &mut stored);
             schema.widen_row(&stored, &mut values);
         }
-        let key = source
-            .keys
-            .as_ref()
-            .map_or_else(|| at.to_string(), |keys| source.key_text(keys, at as usize));
+        let key = match &keys {
+            Some((keys, _)) => source.key_text(keys, rows.len()),
+            None => at.to_string(),
+        };
         rows.push(PreviewRow { key, values });
     }
     Ok(rows)
@@ -252,7 +259,7 @@ impl Imported {
     /// Adds the warning about non-finite values and the quantization error. Call it after reading.
     pub(super) fn note_values(&mut self, source: &FileRows) {
         self.warnings.extend(source.non_finite_warning());
-        self.quantized = source.quantizer.as_ref().map(Quantizer::report);
+        self.quantized = source.quantizer.as_ref().and_then(Converter::report);
     }
 
     /// Creates the report on a delta, still without its counts.

@@ -5,15 +5,16 @@ use std::path::{Path, PathBuf};
 use std::thread;
 
 use mneme_files::{
-    self as files, Column, FileError, KeysError, KeysFrom, ReadOptions, RowFile, RowKeys, Wanted,
-    keep_mask,
+    self as files, Column, Dropped, FileError, KeyColumn, KeysError, KeysFrom, ReadOptions,
+    RowFile, RowKeys, Spool, Wanted, find_duplicates,
 };
+use mneme_proto::limits::ID_BYTES_MAX;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{KeyType, Optimizer, Plane, RowSchema, TableKind, TableSpec};
 
 use super::Import;
 use super::finite::non_finite_rows;
-use crate::bulk::{Batch, Keys, Quantizer, RowSink, RowSource, quantize_remedy};
+use crate::bulk::{Batch, Converter, Keys, RowSink, RowSource, quantize_remedy};
 use crate::text::of;
 use crate::{ImportError, Refused};
 
@@ -30,16 +31,17 @@ macro_rules! refuse {
 /// The rows of a file with their keys, ready to be sent.
 pub(super) struct FileRows {
     pub file: RowFile,
-    /// A key for each row, or a row id for an existing dense table. With `None` rows count from 0.
-    pub keys: Option<RowKeys>,
-    /// For each row, whether it is imported. `None` unless some keys are duplicates.
-    pub keep: Option<Vec<bool>>,
-    /// The rows that `keep` leaves out.
+    /// The key of each row that is sent, or its row id in an existing dense table. With `None` rows
+    /// count from 0.
+    pub keys: Option<Spool>,
+    /// The rows of the file that are not sent.
+    pub dropped: Dropped,
+    /// The rows that are left out because another row has their key.
     pub duplicate_rows: u64,
     /// The rows with a NaN or an infinity that were sent.
     non_finite_rows: u64,
     /// Present if the rows are quantized while they are sent.
-    pub quantizer: Option<Quantizer>,
+    pub quantizer: Option<Converter>,
     /// The file of the keys, if they have one of their own.
     pub key_file: Option<PathBuf>,
     /// Whether the keys were written as signed integers.
@@ -60,12 +62,12 @@ impl FileRows {
                 Some(keys_of_file(path, &file, import)?),
                 files::has_signed_keys(path),
             ),
-            None => (file.take_keys()?, file.selection().signed_keys),
+            None => (file.take_spooled_keys()?, file.selection().signed_keys),
         };
         let mut source = Self {
             file,
             keys: None,
-            keep: None,
+            dropped: Dropped::default(),
             duplicate_rows: 0,
             non_finite_rows: 0,
             quantizer: None,
@@ -76,7 +78,7 @@ impl FileRows {
         source.check_not_bare_codes(import)?;
         if let Some(to) = import.quantize {
             let origin = import.file.display().to_string();
-            source.quantizer = Some(Quantizer::new(to, source.file_schema(), origin)?);
+            source.quantizer = Some(Converter::quantizing(to, source.file_schema(), origin)?);
         }
         match keys {
             Some(keys) => source.set_keys(import, keys, key_type)?,
@@ -112,27 +114,18 @@ impl FileRows {
     fn set_keys(
         &mut self,
         import: &Import,
-        mut keys: RowKeys,
+        keys: Spool,
         key_type: Option<KeyType>,
     ) -> Result<(), ImportError> {
         let mut origin = self.key_origin(import);
         let key_type = key_type.unwrap_or(keys.key_type());
-        match &keys.strings {
-            Some(ids) => self.is_signed = ids.iter().any(|id| id.starts_with('-')),
-            None if key_type == KeyType::String => {
-                keys = RowKeys::of_strings(
-                    keys.numbers.iter().map(|key| self.as_given(*key)).collect(),
-                );
-            }
-            None => (),
-        }
-        let keys = keys
-            .into_type(key_type)
-            .map_err(|why| ImportError::Mismatch(format!("{origin}: {why}")))?;
-        self.keep = keep_mask(&keys, import.on_duplicate).map_err(|mut cause| {
+        let keys = self.converted(keys, key_type, &origin)?;
+        self.dropped = find_duplicates(&keys, import.on_duplicate)?.map_err(|mut cause| {
             if let KeysError::Duplicates(duplicates) = &mut cause {
                 for (text, first, second) in &mut duplicates.named {
-                    *text = self.key_text(&keys, *first);
+                    if let (KeyType::U64, Ok(key)) = (key_type, text.parse()) {
+                        *text = self.as_given(key);
+                    }
                     *first = self.position(*first);
                     *second = self.position(*second);
                 }
@@ -142,9 +135,62 @@ impl FileRows {
             }
             ImportError::Keys { origin, cause }
         })?;
-        self.keys = Some(keys);
-        self.duplicate_rows = self.file.rows() - self.rows();
-        Ok(())
+        self.duplicate_rows = self.dropped.count();
+        if self.duplicate_rows == 0 {
+            self.keys = Some(keys);
+            return Ok(());
+        }
+        let kept = self.keys.insert(keys.sibling());
+        let mut keeps = self.dropped.keeps();
+        Ok(keys.for_each(|at, entry| if keeps(at)? { kept.push(entry) } else { Ok(()) })?)
+    }
+
+    /// Converts integers and their decimal strings to each other, and refuses an id that is too
+    /// long.
+    fn converted(&mut self, keys: Spool, to: KeyType, origin: &str) -> Result<Spool, ImportError> {
+        let mut converted = Spool::new(to);
+        match (keys.key_column(), to) {
+            (KeyColumn::Strings(..=ID_BYTES_MAX), KeyType::String) => return Ok(keys),
+            (KeyColumn::Strings(_), KeyType::String) => keys.for_each(|at, entry| {
+                if entry.id.len() > ID_BYTES_MAX {
+                    refuse!(
+                        Mismatch,
+                        "{origin}: the id at position {at} is longer than {ID_BYTES_MAX} B"
+                    );
+                }
+                Ok(())
+            })?,
+            (KeyColumn::Strings(_), KeyType::U64) => keys.for_each(|_, entry| {
+                self.is_signed |= entry.id.starts_with('-');
+                match RowKeys::integer_of(entry.id) {
+                    Ok(key) => Ok(converted.push(key)?),
+                    Err(why) => refuse!(Mismatch, "{origin}: {why}"),
+                }
+            })?,
+            (_, KeyType::String) => {
+                keys.for_each(|_, entry| converted.push(&*self.as_given(entry.key)))?
+            }
+            (_, KeyType::U64) => return Ok(keys),
+        }
+        Ok(converted)
+    }
+
+    /// Calls `each` with the key of every row that is sent, and with the row's index in `file`.
+    fn for_each_key(
+        &self,
+        mut each: impl FnMut(u64, u64) -> Result<(), ImportError>,
+    ) -> Result<(), ImportError> {
+        let Some(keys) = &self.keys else {
+            return Ok(());
+        };
+        let mut keeps = self.dropped.keeps();
+        let mut dropped = 0;
+        keys.for_each(|at, entry| {
+            while !keeps(at + dropped)? {
+                dropped += 1;
+            }
+            each(entry.key, at + dropped)
+        })
     }
 
     /// If rows were skipped, gives each remaining row its position in the file as its key, so that
@@ -169,7 +215,7 @@ impl FileRows {
             );
         }
         self.keys =
-            Some(selection.without_skipped(Vec::from_iter(0..self.file.rows() + skipped).into()));
+            Some(selection.kept_keys(Spool::of(KeyType::U64, 0..self.file.rows() + skipped)?)?);
         if spec.is_none() {
             self.warnings.push(
                 "the table is hashed, so that each row keeps its position in the file as its key"
@@ -202,13 +248,6 @@ impl FileRows {
             .map_or_else(|| self.as_given(keys.numbers[at]), |ids| ids[at].clone())
     }
 
-    /// The keys of the rows that will be sent.
-    pub fn kept_keys(&self) -> impl Iterator<Item = &u64> {
-        let keys = self.keys.iter().flat_map(|keys| &keys.numbers).enumerate();
-        keys.filter(|(at, _)| self.keep.as_ref().is_none_or(|keep| keep[*at]))
-            .map(|(_, key)| key)
-    }
-
     /// Where the keys come from, for error lines.
     fn key_origin(&self, import: &Import) -> String {
         let file = import.file.display();
@@ -226,10 +265,7 @@ impl FileRows {
 
     /// Rows that will be sent.
     pub fn rows(&self) -> u64 {
-        match &self.keep {
-            Some(keep) => keep.iter().filter(|kept| **kept).count() as u64,
-            None => self.file.rows(),
-        }
+        self.file.rows() - self.dropped.count()
     }
 
     /// The warning about the rows with a NaN or an infinity, once all rows have been sent.
@@ -241,7 +277,7 @@ impl FileRows {
     /// The schema of the rows that are sent.
     pub fn schema(&self) -> RowSchema {
         match &self.quantizer {
-            Some(quantizer) => quantizer.schema.clone(),
+            Some(quantizer) => quantizer.conversion.to.clone(),
             None => self.file_schema(),
         }
     }
@@ -291,6 +327,23 @@ impl FileRows {
                 spec.full_name()
             );
         }
+        let given = self.schema().planes;
+        for plane in spec.schema.planes.iter().filter(|_| given.len() > 1) {
+            if let Some(own) = given
+                .iter()
+                .find(|own| own.name == plane.name && own.width != plane.width)
+            {
+                refuse!(
+                    Mismatch,
+                    "{}: '{}' has {} values, and that plane of table '{}' has {}",
+                    import.file.display(),
+                    own.name,
+                    own.width,
+                    spec.full_name(),
+                    plane.width
+                );
+            }
+        }
         if import.replace && self.rows() == 0 {
             let file = import.file.display();
             let name = &spec.full_name();
@@ -313,7 +366,7 @@ impl FileRows {
                 )
             }
             (TableKind::Hashed, None) if import.no_keys => {
-                self.keys = Some(Vec::from_iter(0..self.file.rows()).into());
+                self.keys = Some(Spool::of(KeyType::U64, 0..self.file.rows())?);
                 Ok(())
             }
             (TableKind::Hashed, None) => {
@@ -341,23 +394,24 @@ impl FileRows {
         spec: &TableSpec,
         rows: u64,
     ) -> Result<(), ImportError> {
-        let Some(RowKeys { numbers: keys, .. }) = &self.keys else {
-            return Ok(());
-        };
         let name = &spec.full_name();
-        if let Some(at) = keys.iter().position(|id| *id >= rows) {
-            let id = keys[at];
+        let mut is_in_order = self.file.rows() == rows && self.rows() == rows;
+        self.for_each_key(|id, at| {
+            is_in_order &= id == at;
+            if id < rows {
+                return Ok(());
+            }
             let given = self.as_given(id);
-            let at = self.position(at);
+            let at = self.position(at as usize);
             let named = self.key_origin(import);
             let line = format!(
                 "{named}: key {given} at position {at} is no row of table '{name}', which is \
                  dense and has {}",
                 of(rows, "row")
             );
-            return Err(Refused::new(line, Refusal::RowOutOfRange { row: id, rows }).into());
-        }
-        if self.keep.is_none() && (0..rows).eq(keys.iter().copied()) {
+            Err(Refused::new(line, Refusal::RowOutOfRange { row: id, rows }).into())
+        })?;
+        if is_in_order {
             self.keys = None;
         }
         Ok(())
@@ -375,31 +429,37 @@ impl FileRows {
                 "{file} has no rows, and a new version would replace all of table '{name}'"
             );
         }
-        let Some(RowKeys { numbers: keys, .. }) = self.keys.take() else {
-            return Ok(());
-        };
-        if let Some(at) = keys
-            .iter()
-            .position(|id| self.is_signed && id.cast_signed() < 0)
-        {
-            let key = self.as_given(keys[at]);
-            let at = self.position(at);
-            refuse!(
-                Mismatch,
-                "{file}: key {key} at position {at} is no row of table '{name}', which is dense"
-            );
-        }
-        if let Some(last) = keys.iter().max().filter(|last| **last >= found) {
+        let mut last = None;
+        let mut is_in_order = self.file.rows() == found;
+        self.for_each_key(|id, at| {
+            last = last.max(Some(id));
+            is_in_order &= id == at;
+            if self.is_signed && id.cast_signed() < 0 {
+                let key = self.as_given(id);
+                let at = self.position(at as usize);
+                refuse!(
+                    Mismatch,
+                    "{file}: key {key} at position {at} is no row of table '{name}', which is dense"
+                );
+            }
+            Ok(())
+        })?;
+        if let Some(last) = last.filter(|last| *last >= found) {
             refuse!(
                 Mismatch,
                 "{file} has {found} of the {} rows from 0 to {last}, and a new version of table \
                  '{name}' needs all of them",
-                u128::from(*last) + 1
+                u128::from(last) + 1
             );
         }
-        let keep = self.keep.take();
-        if keep.is_some() || !keys.is_sorted() {
-            self.file.order(&keys, keep.as_deref())?;
+        let dropped = std::mem::take(&mut self.dropped);
+        if let Some(ids) = self.keys.take().filter(|_| !is_in_order) {
+            let mut ids = ids.reader();
+            let mut keeps = dropped.keeps();
+            self.file.order_by(|at| match keeps(at)? {
+                true => Ok(ids.advance()?.map(|entry| entry.key)),
+                false => Ok(None),
+            })?;
         }
         Ok(())
     }
@@ -430,18 +490,25 @@ impl RowSource<ImportError> for FileRows {
         let Some(keys) = &self.keys else {
             return self.file.send_to(&mut send);
         };
-        let mut end = 0;
+        let mut keys = keys.reader();
+        let mut keeps = self.dropped.keeps();
+        let mut positions = 0..;
         self.file.send_to(&mut |read| {
-            let first = end;
-            end += read.keys.len();
-            let Some(keep) = &self.keep else {
-                let keys = Keys::select(keys, first..end);
-                return send(&Batch::new(keys, read.rows.clone()));
-            };
-            let kept = (first..end).filter(|at| keep[*at]);
-            let row = |at: usize| &read.rows[(at - first) * stride..][..stride];
-            let rows = Vec::from_iter(kept.clone().map(row)).concat();
-            send(&Batch::new(Keys::select(keys, kept), rows))
+            let mut rows = read.rows.clone();
+            if self.dropped.count() > 0 {
+                let mut kept = Vec::new();
+                for (row, at) in rows.chunks_exact(stride).zip(&mut positions) {
+                    if keeps(at)? {
+                        kept.extend_from_slice(row);
+                    }
+                }
+                rows = kept.into();
+            }
+            let count = rows.len() / stride;
+            send(&Batch::new(
+                Keys::select(&keys.take(count)?.0, 0..count),
+                rows,
+            ))
         })
     }
 }
@@ -486,10 +553,10 @@ fn open_file(
 }
 
 /// Reads the keys from a separate key file, and leaves out the keys of skipped rows.
-fn keys_of_file(path: &Path, rows: &RowFile, import: &Import) -> Result<RowKeys, ImportError> {
-    let keys = files::keys_of(path)?;
+fn keys_of_file(path: &Path, rows: &RowFile, import: &Import) -> Result<Spool, ImportError> {
+    let keys = files::spooled_keys_of(path)?;
     let selection = rows.selection();
-    let found = keys.numbers.len() as u64;
+    let found = keys.count();
     let wanted = rows.rows() + selection.skipped_rows.len() as u64;
     if found != wanted {
         let keys = of(found, "key");
@@ -501,7 +568,7 @@ fn keys_of_file(path: &Path, rows: &RowFile, import: &Import) -> Result<RowKeys,
             import.file.display()
         );
     }
-    Ok(selection.without_skipped(keys))
+    Ok(selection.kept_keys(keys)?)
 }
 
 /// Whether a file of this name exists. A file takes precedence over a column of the same name.

@@ -40,7 +40,7 @@ impl Import {
 
 /// Converts the error of a load that could not begin, and explains a missing `admin` grant. A load
 /// needs only `write`, but the first version needs `admin`, because it makes the table read-only.
-fn not_begun(error: ClientError, name: &str) -> ImportError {
+pub(crate) fn not_begun(error: ClientError, name: &str) -> ImportError {
     let ends_pushes = matches!(
         error.refusal(),
         Some(Refusal::NotPermitted {

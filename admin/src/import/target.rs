@@ -2,7 +2,7 @@
 
 use mneme_client::ClientError;
 use mneme_client::blocking::{Client, Table};
-use mneme_files::RowKeys;
+use mneme_files::{FileError, Spool};
 use mneme_proto::control::TableSummary;
 use mneme_proto::map::TableState;
 use mneme_proto::quota::QuotaCost;
@@ -49,9 +49,8 @@ pub(super) fn fits(
         capacity::within_limits(
             client,
             &found.spec,
-            &keys.numbers,
             rows,
-            import.seal || empties(import, found),
+            Some(keys).filter(|_| !import.seal && !empties(import, found)),
         )
         .map_err(|error| error.about(&file))?;
     }
@@ -73,17 +72,13 @@ pub(super) fn fits(
     fits.map_err(|error| error.about(&file))
 }
 
-fn ids(source: &FileRows) -> Option<&[String]> {
-    source.keys.as_ref()?.strings.as_deref()
-}
-
-fn incoming(table: &Table, source: &FileRows) -> Result<Incoming, ClientError> {
-    Incoming::of(table, source.rows(), source.kept_keys(), ids(source))
+fn incoming(table: &Table, source: &FileRows) -> Result<Incoming, FileError> {
+    Incoming::of(&table.spec(), source.rows(), source.keys.as_ref())
 }
 
 /// Returns the source's row count plus the extra rows that a quota charges for its string ids.
 fn counted_rows(import: &Import, spec: &TableSpec, source: &FileRows) -> u64 {
-    let id_bytes = capacity::mean_id_bytes(ids(source));
+    let id_bytes = capacity::mean_id_bytes(source.keys.as_ref());
     capacity::with_ids(spec, source.rows(), id_bytes, import.seal)
 }
 
@@ -110,10 +105,10 @@ fn fits_quota(
     client: &Client,
     found: &TableSummary,
     source: &FileRows,
-) -> Result<(), ClientError> {
+) -> Result<(), ImportError> {
     let table = client.table(&import.name)?;
     let rows = counted_rows(import, &found.spec, source);
-    let is_claimed_at_once = !import.dry_run && ids(source).is_none();
+    let is_claimed_at_once = !import.dry_run && found.spec.key_type == KeyType::U64;
     let bytes = match &source.keys {
         // Nodes check the quota when the load begins; with `replace_previous`, `plan_version` does.
         _ if import.seal && (is_claimed_at_once || import.replace_previous) => return Ok(()),
@@ -124,7 +119,7 @@ fn fits_quota(
         }
         _ => return Ok(()),
     };
-    client.check_quota(&import.name, bytes)
+    Ok(client.check_quota(&import.name, bytes)?)
 }
 
 /// Whether the import resets the table: on request, or to push to a lost or loading table.
@@ -171,8 +166,11 @@ pub(super) fn fits_nodes(
     if let Some(keys) = source.keys.as_ref().filter(|_| import.create) {
         capacity::keys_within_quota(client, table, keys)?;
     }
-    let keys = source.keys.as_ref().map_or(&[][..], |keys| &keys.numbers);
-    capacity::retry_if_emptied(import.replace, || capacity::for_keys(client, table, keys))?;
+    let none = Spool::new(KeyType::U64);
+    let keys = source.keys.as_ref().unwrap_or(&none);
+    capacity::retry_if_emptied(import.replace, || {
+        capacity::for_spooled_keys(client, table, keys)
+    })?;
     Ok(Vec::new())
 }
 
@@ -275,7 +273,7 @@ fn new_spec(import: &Import, client: &Client, source: &FileRows) -> TableSpec {
         None => TableKind::Dense { rows },
     };
     TableSpec {
-        key_type: source.keys.as_ref().map_or(KeyType::U64, RowKeys::key_type),
+        key_type: source.keys.as_ref().map_or(KeyType::U64, Spool::key_type),
         ..import.new_spec(client, kind, source.schema())
     }
 }

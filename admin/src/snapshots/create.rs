@@ -332,11 +332,19 @@ impl Job {
         for table in &mut manifest.tables {
             table.shards.sort_by_key(|shard| shard.shard);
         }
-        let manifest = manifest.encode()?;
         if self.snapshots.executors() > 1 {
             // Find a live node first, because the commit cannot be retried at another node.
             self.snapshots.execute(PlaceRequest::Check)?;
         }
+        let write = |file, bytes| {
+            self.snapshots
+                .execute(PlaceRequest::WritePart { file, bytes })
+                .map(drop)
+        };
+        let manifest = match manifest.encode() {
+            Err(_) if self.snapshots.takes_parts()? => manifest.encode_in_parts(write)?,
+            whole => whole?,
+        };
         let Err(error) = self.snapshots.execute(PlaceRequest::Commit { manifest }) else {
             return Ok(());
         };
@@ -352,13 +360,11 @@ impl Job {
     /// Ends the lanes and removes the files. If that fails, the snapshot stays unfinished.
     fn abandon(&mut self) {
         self.lanes.end();
-        let id = self.manifest.id;
-        // The first node may be the one whose failure has ended the snapshot.
-        let snapshots = self.snapshots.clone().deadline(Some(ABANDON_WAIT));
-        let abandon = || snapshots.execute(PlaceRequest::Abandon { id });
-        if abandon().is_err_and(|error| error.is_node_gone()) {
-            let _ = abandon();
-        }
+        let _ = self
+            .snapshots
+            .clone()
+            .deadline(Some(ABANDON_WAIT))
+            .abandon(self.manifest.id);
     }
 }
 

@@ -4,6 +4,7 @@ use std::fmt::Display;
 
 use mneme_client::{ClientError, NodeFault};
 use mneme_files::FileError;
+use mneme_proto::conversion::Conversion;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::refusal_code::Code;
 
@@ -137,6 +138,22 @@ impl From<ImportError> for SnapshotError {
             ImportError::Refused(refused) => Self::Refused(refused),
             ImportError::Client { cause, .. } => Self::Client(cause),
             other => Self::Options(other.to_string()),
+        }
+    }
+}
+
+/// Converts the errors of a version that is published through a repository.
+impl From<SnapshotError> for ImportError {
+    fn from(error: SnapshotError) -> Self {
+        match (error.refusal().cloned(), error) {
+            (_, SnapshotError::Options(why)) => Self::Options(why),
+            (_, SnapshotError::Client(cause)) => (*cause).into(),
+            (_, SnapshotError::Interrupted) => Self::Interrupted,
+            (Some(Refusal::Schema { field, why }), _) if field == Conversion::FIELD => {
+                Self::Mismatch(why)
+            }
+            (Some(Refusal::Snapshot { .. }) | None, error) => Self::Staging(error.into()),
+            (Some(refusal), error) => Refused::new(error.to_string(), refusal).into(),
         }
     }
 }

@@ -45,6 +45,7 @@ pub use repositories::{
     AddedRepository, ListedRepository, NewRepository, add_repository, list_repositories,
 };
 pub use restore::Restore;
+pub(crate) use restore::staging::{Earlier, StagedRows, Staging};
 pub use stored::Snapshots;
 
 /// The name of the threads that work for a snapshot or a restore.

@@ -5,8 +5,7 @@ use std::num::NonZeroU32;
 use std::time::{Duration, UNIX_EPOCH};
 
 use mneme_proto::snapshot::{Removed, SnapshotInfo, SnapshotState};
-use mneme_snapshot::limits::UNFINISHED_KEPT;
-use mneme_snapshot::{Coverage, Error, Files, Manifest, surplus};
+use mneme_snapshot::{Coverage, Error, Files, Manifest, kept_unfinished, surplus};
 
 use super::{SnapshotError, Snapshots};
 use crate::progress::OnProgress;
@@ -120,7 +119,9 @@ impl Snapshots {
         let is_stale = |info: &&SnapshotInfo| {
             let begun = UNIX_EPOCH + Duration::from_millis(info.created_ms);
             info.state == SnapshotState::Unfinished
-                && begun.elapsed().is_ok_and(|age| age > UNFINISHED_KEPT)
+                && begun
+                    .elapsed()
+                    .is_ok_and(|age| age > kept_unfinished(&info.name))
         };
         // List again: during the verification, snapshots may have been deleted and names reused.
         let now = self.list()?;

@@ -15,6 +15,7 @@ use mneme_proto::snapshot::{
     PlaceRequest, PlaceResponse, Removed, SnapshotId, SnapshotInfo, SnapshotState, StoredFile,
 };
 use mneme_proto::tenant::split_name;
+use mneme_proto::version::CLUSTER_VERSION_THIRD;
 use mneme_snapshot::limits::READ_BYTES_MAX;
 use mneme_snapshot::{Files, Manifest, Store, StoredTable};
 
@@ -43,6 +44,11 @@ enum Access {
     /// The live nodes, in random order, and whether each has failed since. Requests go to the first
     /// node that has not failed.
     Repository(Client, Arc<[(Node, AtomicBool)]>),
+}
+
+/// Whether all nodes know manifests in parts, and can convert the rows that they restore.
+pub(super) fn has_parts(client: &Client) -> Result<bool, SnapshotError> {
+    Ok(client.maintenance_status()?.version >= CLUSTER_VERSION_THIRD)
 }
 
 /// Sends one request to a node.
@@ -401,6 +407,24 @@ impl Snapshots {
             tables.iter().all(is_held)
         };
         all.into_iter().rfind(fits).map(|info| info.name)
+    }
+
+    /// Removes the files of an unfinished snapshot that the caller has begun.
+    pub(super) fn abandon(&self, id: SnapshotId) -> Result<(), SnapshotError> {
+        let abandon = || self.execute(PlaceRequest::Abandon { id }).map(drop);
+        match abandon() {
+            // The first node may be the one whose failure has ended the snapshot.
+            Err(error) if error.is_node_gone() => abandon(),
+            ended => ended,
+        }
+    }
+
+    /// Whether all that read this place know manifests in parts.
+    pub(super) fn takes_parts(&self) -> Result<bool, SnapshotError> {
+        match &self.access {
+            Access::Directory(_) => Ok(true),
+            Access::Repository(client, _) => has_parts(client),
+        }
     }
 
     /// Protects a snapshot's files from deletion until the guard is dropped, by beginning an

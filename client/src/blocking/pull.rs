@@ -11,10 +11,11 @@ use tokio::time::timeout;
 
 use super::Table;
 use super::driver::Driver;
-use crate::limits::{DIRECT_WAIT, FRAME_ROWS_BYTES};
+use crate::limits::{DIRECT_WAIT, FRAME_ROWS_BYTES, IN_PLACE_PIECE_BYTES};
 use crate::pull::call::Call;
 use crate::pull::{Outcome, PullArgs};
 use crate::signal::Signal;
+use crate::{PullOptions, Status};
 
 impl Driver {
     pub(super) fn pull(&self, call: &mut Call<'_>) -> Vec<Outcome> {
@@ -71,6 +72,21 @@ impl Driver {
 }
 
 impl Table {
+    /// Reads rows in place, and gives them to `take` in pieces that stay in the processor's cache,
+    /// each with its first position. Unless it returns true, the caller must discard them all, and
+    /// pull.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn read_in_place(&self, keys: &[u64], take: impl FnMut(usize, &[u8])) -> bool {
+        let row_bytes = self.spec().row_bytes() as usize;
+        let count = (IN_PLACE_PIECE_BYTES / row_bytes).min(keys.len()).max(1);
+        let mut rows = vec![0; count * row_bytes];
+        let mut statuses = vec![Status::Found; count];
+        self.inner
+            .pull_args(keys, &mut rows, &mut statuses, &PullOptions::default())
+            .read_pieces(take)
+    }
+
     #[inline(always)]
     pub(crate) fn run_pull(&self, mut args: PullArgs<'_>) -> Outcome {
         let _span = self.inner.pull_span(args.keys).entered();

@@ -10,8 +10,9 @@ use mneme_proto::frame::Missing;
 
 use super::{Outcome, PullArgs, check_missing};
 use crate::clock::now_ns;
-use crate::options::PathChoice;
+use crate::options::{Out, PathChoice};
 use crate::paths::rows::attach_policy::AttachDecision;
+use crate::paths::rows::mapped::MappedShards;
 use crate::router::Router;
 
 impl PullArgs<'_> {
@@ -28,25 +29,71 @@ impl PullArgs<'_> {
     /// the result if that was all. Unless a lease is due, it takes no lock and allocates nothing.
     #[inline]
     pub(crate) fn read_in_place(&mut self) -> Option<Outcome> {
+        let keys = self.keys;
+        let missing = self.options.missing;
+        self.checked_read(|mapped, out| {
+            let fits =
+                out.rows.len() == keys.len() * out.row_bytes && out.statuses.len() == keys.len();
+            // A later stage reports a row that is out of range.
+            fits.then(|| mapped.read(keys, missing, out).ok())?
+        })?;
+        Some(check_missing(keys, self.out.statuses, missing).map(|()| Vec::new()))
+    }
+
+    /// Reads all rows in place, as many at a time as the buffers take, and gives each piece to
+    /// `take` with its first position. Unless it returns true, what `take` got is incomplete or
+    /// invalid.
+    pub(crate) fn read_pieces(&mut self, mut take: impl FnMut(usize, &[u8])) -> bool {
+        let keys = self.keys;
+        let read = self.checked_read(
+            |mapped,
+             Out {
+                 rows,
+                 statuses,
+                 row_bytes,
+             }| {
+                let step = statuses.len();
+                for (number, keys) in keys.chunks(step).enumerate() {
+                    let mut piece = Out {
+                        rows: rows.get_mut(..keys.len() * *row_bytes)?,
+                        statuses: &mut statuses[..keys.len()],
+                        row_bytes: *row_bytes,
+                    };
+                    mapped
+                        .read(keys, Missing::Default, &mut piece)
+                        .ok()
+                        .filter(Vec::is_empty)?;
+                    take(number * step, piece.rows);
+                }
+                Some(Vec::new())
+            },
+        );
+        read.is_some()
+    }
+
+    /// Runs `read` under a valid lease and map. That returns the positions which it could not read.
+    /// Succeeds if there are none.
+    #[inline(always)]
+    fn checked_read(
+        &mut self,
+        read: impl FnOnce(&MappedShards, &mut Out<'_>) -> Option<Vec<u32>>,
+    ) -> Option<()> {
         let Self { puller, keys, .. } = *self;
-        let options = self.options;
         let may_read = puller.mapped.was_mapped() && self.may_read_in_place();
         let mapped = may_read.then(|| puller.mapped.mapped())?;
         let mapped = mapped.as_ref()?;
         let router = &mapped.router;
         let out = &mut self.out;
         out.row_bytes = mapped.row_bytes();
-        let fits = out.rows.len() == keys.len() * out.row_bytes && out.statuses.len() == keys.len();
         let begun_ns = now_ns();
-        if !fits || router.is_restoring {
+        if router.is_restoring {
             return None;
         }
         if mapped.is_due(begun_ns) {
             drop(puller.mapped.renew_leases(mapped));
         }
         mapped.is_valid(begun_ns).then_some(())?;
-        // A later stage reports a row that is out of range.
-        let rest = mapped.read(keys, options.missing, out).ok()?;
+        let rest = read(mapped, out)?;
         // I-7: the rows are valid only if the lease and the map are still valid after the read.
         let ended_ns = now_ns();
         if !mapped.is_valid(ended_ns) || !puller.map.is_current(router) || rest.len() == keys.len()
@@ -59,7 +106,7 @@ impl PullArgs<'_> {
             mapped.observe(keys.len(), out.row_bytes, took_ns);
         }
         if rest.is_empty() {
-            return Some(check_missing(keys, out.statuses, options.missing).map(|()| Vec::new()));
+            return Some(());
         }
         self.read = Some((router.clone(), rest));
         None

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use futures::stream::{self, BoxStream, StreamExt};
 use mneme_host::clock;
 use mneme_proto::control::{NodeRequest, NodeResponse};
-use mneme_proto::ids::{Incarnation, ShardIndex};
+use mneme_proto::ids::{Incarnation, ShardIndex, TableGeneration, TableId};
 use mneme_proto::limits::{CURSOR_SLOT_BITS, FRAME_KEYS_MAX};
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
@@ -39,8 +39,17 @@ pub struct Scan {
     missing: Vec<MissingShard>,
     with_state: bool,
     min_count: u32,
+    keys_only: bool,
     /// The rows in bad blocks that were passed over; `None` if such a block is an error.
     lost_rows: Option<u64>,
+}
+
+/// One shard of one version of a table, which any process can scan: see [`Table::partitions`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Partition {
+    table: TableId,
+    generation: TableGeneration,
+    shard: u32,
 }
 
 /// Some rows of one shard.
@@ -97,8 +106,66 @@ impl Table {
             missing: Vec::new(),
             with_state: false,
             min_count: 0,
+            keys_only: false,
             lost_rows: None,
         }
+    }
+
+    /// Splits the table into parts for [`Table::scan_partition`]. All parts of a sealed table read
+    /// the version that is published now, or fail (I-8).
+    ///
+    /// # Errors
+    /// As [`Table::scan`]; [`Refusal::TableState`] if a restore has left the table incomplete.
+    pub async fn partitions(&self) -> Result<Vec<Partition>, ClientError> {
+        let router = self.current_router().await?;
+        let Router {
+            table, generation, ..
+        } = *router;
+        Ok((0..router.shards())
+            .map(|shard| Partition {
+                table,
+                generation,
+                shard,
+            })
+            .collect())
+    }
+
+    /// Begins the scan of a partition. `deadline` applies to each step.
+    ///
+    /// # Errors
+    /// As [`Table::partitions`]; [`Refusal::Conflict`] if the table has another version by now, or
+    /// is not the one that was split.
+    pub async fn scan_partition(
+        &self,
+        partition: &Partition,
+        deadline: Option<Duration>,
+    ) -> Result<Scan, ClientError> {
+        let router = self.current_router().await?;
+        let Partition {
+            table,
+            generation,
+            shard,
+        } = *partition;
+        if (table, generation) != (router.table, router.generation) {
+            let what = format!("partition {shard} of '{}'", router.spec.full_name());
+            let why =
+                "the table was replaced or got another version since it was split: read it again";
+            return Err(Refusal::conflict(what, why).into());
+        }
+        let end = router.shards().min(shard.saturating_add(1));
+        Ok(Scan {
+            shard,
+            end,
+            ..self.scan_all(router, deadline)
+        })
+    }
+
+    async fn current_router(&self) -> Result<Arc<Router>, ClientError> {
+        let cached = self.cached();
+        let until = self.cluster().deadline(None);
+        let router = cached.served(cached.fetch(until).await?, until).await?;
+        router.check_restored()?;
+        Ok(router)
     }
 
     /// Begins a scan of all shards that can be read. [`Scan::missing`] names the others.
@@ -136,6 +203,16 @@ impl Scan {
     #[must_use]
     pub fn min_count(self, min_count: u32) -> Self {
         Self { min_count, ..self }
+    }
+
+    /// Lets the nodes leave the rows out.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn keys_only(self) -> Self {
+        Self {
+            keys_only: true,
+            ..self
+        }
     }
 
     /// Passes over the rows on disk whose blocks are bad in every live copy.
@@ -281,6 +358,7 @@ impl Scan {
             rows_max: self.rows_per_step(rows_max),
             with_state: self.with_state,
             min_count: self.min_count,
+            keys_only: self.keys_only,
         }
     }
 

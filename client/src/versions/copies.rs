@@ -68,8 +68,17 @@ impl Participants {
 
     /// Those of [`Participants::all`] that have a copy of `shard`.
     pub(super) fn of_shard(&self, shard: u32) -> impl Iterator<Item = &Participant> {
-        let copies = self.by_shard[shard as usize].iter();
-        copies.map(|at| &self.nodes[*at]).filter(|n| n.takes_part())
+        self.positions(shard).map(|at| self.at(at))
+    }
+
+    /// The positions of [`Participants::of_shard`], for [`Participants::at`].
+    pub(super) fn positions(&self, shard: u32) -> impl Iterator<Item = usize> {
+        let copies = self.by_shard[shard as usize].iter().copied();
+        copies.filter(|at| self.nodes[*at].takes_part())
+    }
+
+    pub(super) fn at(&self, position: usize) -> &Participant {
+        &self.nodes[position]
     }
 
     /// Runs a request to one node. Returns `None` if the node is left out instead.

@@ -1,20 +1,24 @@
-//! One frame of a load. All copies of its shard get the same frame, so they have the same slots and
-//! the same digest (I-8).
+//! The frames of a load. All copies of a shard get the same frames, so they have the same slots and
+//! the same digest (I-8). Small frames for one node travel together.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use futures::future::try_join_all;
-use mneme_host::clock;
+use mneme_host::{clock, limit};
+use mneme_proto::batch;
 use mneme_proto::control::NodeResponse;
 use mneme_proto::frame::{FrameKind, LoadHeader};
-use mneme_proto::ids::TableGeneration;
-use zerocopy::IntoBytes;
+use mneme_proto::ids::{TableGeneration, TableId};
+use mneme_proto::limits::BATCH_ITEMS_MAX;
+use mneme_proto::refusal::Refusal;
 use zerocopy::little_endian::U64;
+use zerocopy::{FromBytes, IntoBytes};
 
 use super::copies::Participants;
 use crate::error::{ClientError, NodeFault};
+use crate::limits::PUSH_FRAME_BYTES;
 use crate::maps::nodes::unexpected;
 use crate::paths::frames::exchange::exchange_within_rate;
 use crate::paths::frames::message::{Outgoing, response};
@@ -35,16 +39,9 @@ pub(super) struct LoadFrame {
 }
 
 impl LoadFrame {
-    /// Sends the frame to every copy of its shard.
-    pub(super) async fn send(
-        self,
-        table: Table,
-        nodes: Arc<Participants>,
-        generation: TableGeneration,
-        until: Instant,
-    ) -> Result<(), ClientError> {
+    fn encode(self, table: TableId, generation: TableGeneration) -> Outgoing {
         let header = LoadHeader {
-            table: table.id().0.into(),
+            table: table.0.into(),
             generation: generation.0.into(),
             first: self.first.into(),
             shard: self.shard.into(),
@@ -59,12 +56,71 @@ impl LoadFrame {
         if !self.ids.is_empty() {
             frame.body.push(self.ids.into());
         }
-        let mut sending = Vec::new();
-        for node in nodes.of_shard(self.shard) {
-            sending.push(nodes.run(node, send_to(&table, &node.route, &frame, until)));
-        }
-        try_join_all(sending).await.map(drop)
+        frame
     }
+}
+
+/// Groups frames into requests, each with the position of its node in `nodes`.
+pub(super) fn requests(
+    frames: Vec<LoadFrame>,
+    nodes: &Participants,
+    table: TableId,
+    generation: TableGeneration,
+) -> Vec<(usize, Vec<Outgoing>)> {
+    let mut requests = Vec::new();
+    let mut open = BTreeMap::<usize, (usize, Vec<Outgoing>)>::new();
+    for frame in frames {
+        let copies = nodes.positions(frame.shard);
+        let frame = frame.encode(table, generation);
+        for node in copies {
+            let (bytes, own) = open.entry(node).or_default();
+            *bytes += frame.body.iter().map(Bytes::len).sum::<usize>();
+            own.push(frame.clone());
+            if *bytes >= limit!(PUSH_FRAME_BYTES) / 2 || own.len() == BATCH_ITEMS_MAX as usize {
+                requests.extend(open.remove(&node).map(|(_, own)| (node, own)));
+            }
+        }
+    }
+    requests.extend(open.into_iter().map(|(node, (_, own))| (node, own)));
+    requests
+}
+
+/// Sends the frames of one request: as one, or in turn to a node of an earlier release.
+pub(super) async fn send(
+    table: &Table,
+    route: &Arc<NodeRoute>,
+    frames: &[Outgoing],
+    until: Instant,
+) -> Result<(), ClientError> {
+    if frames.len() > 1 {
+        match send_to(table, route, &joined(frames), until).await {
+            Err(error) if matches!(error.refusal(), Some(Refusal::Version { .. })) => {}
+            sent => return sent,
+        }
+    }
+    for frame in frames {
+        send_to(table, route, frame, until).await?;
+    }
+    Ok(())
+}
+
+fn joined(frames: &[Outgoing]) -> Outgoing {
+    let (mut header, _) =
+        LoadHeader::read_from_prefix(&frames[0].body[0]).expect("a frame begins with it");
+    let rows = frames.iter().map(|frame| frame.rows).sum();
+    header.rows = (rows as u32).into();
+    header.keyed = LoadHeader::SEVERAL;
+    let items = frames
+        .iter()
+        .map(|frame| Some((frame.kind, frame.body.clone())));
+    let mut body = vec![Bytes::copy_from_slice(header.as_bytes())];
+    body.extend(batch::encode(items.collect()));
+    Outgoing::new(
+        FrameKind::Load,
+        body,
+        rows,
+        frames.iter().map(|frame| frame.bytes).sum(),
+    )
 }
 
 /// Sends a frame to one node; a repeat rewrites the same rows.

@@ -19,7 +19,7 @@ use mneme_proto::string_ids;
 use tokio::task::JoinSet;
 
 use super::copies::{Participant, Participants};
-use super::frame::LoadFrame;
+use super::frame::{self, LoadFrame};
 use super::seal::sealed_of;
 use crate::error::ClientError;
 use crate::limits::{FRAMES_IN_FLIGHT, PUSH_FRAME_BYTES, SEAL_RENEWED_EVERY, made_within};
@@ -287,13 +287,29 @@ impl Loader {
             (LoadAt::Row(_), None) => return Err(kind_error("row ids", "keys: it is hashed")),
             (LoadAt::Keys(_), Some(_)) => return Err(kind_error("keys", "row ids: it is dense")),
         };
-        for frame in frames {
-            while self.sending.len() >= FRAMES_IN_FLIGHT {
+        // The copies of a shard share the memory of its frames, and keyed rows go to all nodes at
+        // once.
+        let spread = if self.dense.is_none() {
+            2 * self.nodes.all().count()
+        } else {
+            0
+        };
+        let window = spread.max(FRAMES_IN_FLIGHT * self.nodes.of_shard(0).count().max(1));
+        for (node, frames) in frame::requests(frames, &self.nodes, self.table.id(), self.generation)
+        {
+            while self.sending.len() >= window {
                 self.sent().await?;
             }
             let table = self.table.clone();
             let nodes = Arc::clone(&self.nodes);
-            let send = frame.send(table, nodes, self.generation, self.until());
+            let until = self.until();
+            let send = async move {
+                let node = nodes.at(node);
+                nodes
+                    .run(node, frame::send(&table, &node.route, &frames, until))
+                    .await
+                    .map(drop)
+            };
             self.sending
                 .spawn_on(boxed(send), &self.table.cluster().runtime);
         }

@@ -231,6 +231,16 @@ impl Table {
         }
     }
 
+    /// Tells the nodes to discard a load, unless it is published.
+    #[doc(hidden)]
+    pub async fn abandon_load(&self, generation: TableGeneration) -> Result<(), ClientError> {
+        if self.unpublished().await?.contains(&generation) {
+            self.abandon(&self.cached().router().nodes.clone(), generation)
+                .await;
+        }
+        Ok(())
+    }
+
     /// The versions that are staged or being loaded. Catalogues up to 0.4.0 tell only the first.
     async fn unpublished(&self) -> Result<BTreeSet<TableGeneration>, ClientError> {
         let staged = self.versions().await?.staged.into_iter();

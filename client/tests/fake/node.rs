@@ -9,8 +9,8 @@ use mneme_proto::batch;
 use mneme_proto::codec::{decode, encode_bytes};
 use mneme_proto::control::{NodeRequest, NodeResponse, SealedReplica};
 use mneme_proto::frame::{
-    FrameKind, GroupOutcome, LoadView, Missing, PartOutcome, PullView, PulledHeader, PushMode,
-    PushView, PushedHeader, Status,
+    FrameKind, GroupOutcome, LoadHeader, LoadView, Missing, PartOutcome, PullView, PulledHeader,
+    PushMode, PushView, PushedHeader, Status,
 };
 use mneme_proto::ids::{Epoch, Generation, Incarnation, NodeId, RegionId, SessionId};
 use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
@@ -76,6 +76,7 @@ pub struct State {
     next_session: Mutex<u64>,
     pub faults: Mutex<VecDeque<Fault>>,
     pub seen: Mutex<Vec<Seen>>,
+    pub load_frames: Mutex<usize>,
     /// Epochs as the node knows them, where they differ from the map's.
     pub epochs: Mutex<HashMap<u32, u64>>,
     /// While true, pulls and pushes wait before they are answered.
@@ -223,7 +224,10 @@ impl State {
                 let answers = items.map(|(kind, body)| Some(self.work(kind, body, refuse.clone())));
                 (FrameKind::Batch, batch::encode(answers.collect()))
             }
-            FrameKind::Load => (FrameKind::Control, vec![self.load(body)]),
+            FrameKind::Load => {
+                *lock(&self.load_frames) += 1;
+                (FrameKind::Control, vec![self.load(body)])
+            }
             FrameKind::Control => {
                 let response = self.control(decode(body).expect("a request"));
                 (FrameKind::Control, vec![encode_bytes(&response)])
@@ -436,6 +440,16 @@ impl State {
     }
 
     fn load(&self, body: &[u8]) -> Bytes {
+        if let Some(several) = LoadHeader::several(body) {
+            for (_, own) in mneme_proto::batch::parse(several)
+                .expect("frames")
+                .into_iter()
+                .flatten()
+            {
+                self.load(own);
+            }
+            return encode_bytes(&NodeResponse::Done);
+        }
         let table = self.table(u64::from_le_bytes(body[..8].try_into().expect("8 B")));
         let row_bytes = table.spec.row_bytes();
         let view = LoadView::parse(body, row_bytes).expect("a load");

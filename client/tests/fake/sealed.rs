@@ -55,7 +55,7 @@ async fn a_dense_table_is_loaded_and_read() {
 
 #[tokio::test]
 async fn a_hashed_table_is_loaded_and_sealed() {
-    let (_cluster, table) = Cluster::with_table(2, 4).await;
+    let (cluster, table) = Cluster::with_table(2, 4).await;
     add(&table, &[1, 2], &[1.0, 2.0]).await.expect("ok");
     let sealed = table.seal(None).await.expect("sealed");
     let out = rows(&table, &[2, 1, 3]).await.expect("pulled");
@@ -79,6 +79,11 @@ async fn a_hashed_table_is_loaded_and_sealed() {
         .await
         .expect("sent");
     assert!(loader.publish().await.expect("published") > sealed);
+    assert_eq!(
+        *cluster.nodes[0].state.load_frames.lock().unwrap(),
+        2,
+        "one for each put, not for each shard"
+    );
     let out = rows(&table, &keys).await.expect("pulled");
     assert!(keys.iter().zip(&out).all(|(&key, &row)| row == key as f32));
 }

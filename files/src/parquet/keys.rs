@@ -2,6 +2,7 @@
 //! text.
 
 use mneme_proto::limits::ID_BYTES_MAX;
+use mneme_proto::string_ids::KeyType;
 
 use super::footer::ParquetFile;
 use super::leaf::{Leaf, LeafReader, Scalar, Value};
@@ -10,11 +11,11 @@ use super::slot::Fault;
 use crate::bad_rows::BadRows;
 use crate::cells::float_key;
 use crate::limits::{PARQUET_BATCH_ROWS, STRING_KEY_BYTES};
-use crate::{FileError, RowKeys};
+use crate::{FileError, Spool};
 
 const REMEDY: &str = "name another column by --keys, or say --no-keys";
 
-/// The error for a file whose keys would take more than `budget` bytes of memory.
+/// The error for a file whose keys would take more than `budget` bytes.
 pub(super) fn too_many(file: &ParquetFile, budget: u64) -> FileError {
     let rows = file.rows;
     let bytes = file.source.bytes;
@@ -24,13 +25,13 @@ pub(super) fn too_many(file: &ParquetFile, budget: u64) -> FileError {
     FileError::unsuitable(&file.source.path, why)
 }
 
-/// Reads all keys, within `budget` bytes of memory. A bad row gets a placeholder.
+/// Reads all keys, within `budget` bytes. A bad row gets a placeholder.
 pub(super) fn read(
     file: &ParquetFile,
     leaf: &Leaf,
     budget: u64,
     bad: &mut BadRows,
-) -> Result<RowKeys, FileError> {
+) -> Result<Spool, FileError> {
     let path = &file.source.path;
     let name = &leaf.path[0];
     let is_text = matches!(leaf.scalar, Scalar::Text | Scalar::Uuid | Scalar::Bytes(_));
@@ -44,8 +45,11 @@ pub(super) fn read(
     };
     let batch_rows = if is_text { 1 } else { PARQUET_BATCH_ROWS };
     let mut reader = LeafReader::new(leaf, limits, batch_rows);
-    let mut numbers = Vec::new();
-    let mut strings = Vec::new();
+    let mut keys = Spool::new(if is_text {
+        KeyType::String
+    } else {
+        KeyType::U64
+    });
     for row in 0..file.rows {
         let damaged = |why| FileError::malformed(path, "parquet", format!("column '{name}' {why}"));
         let value = reader
@@ -56,7 +60,7 @@ pub(super) fn read(
             let id = value
                 .ok_or(Fault::Null)
                 .and_then(|value| string(value, leaf.scalar));
-            strings.push(id.as_ref().cloned().unwrap_or_default());
+            keys.push(id.as_deref().unwrap_or_default())?;
             left = left
                 .checked_sub(id.as_ref().map_or(0, |id| id.len() as u64))
                 .ok_or_else(|| too_many(file, budget))?;
@@ -65,7 +69,7 @@ pub(super) fn read(
             let key = value
                 .ok_or(Fault::Null)
                 .and_then(|value| integer(value, leaf));
-            numbers.push(*key.as_ref().unwrap_or(&0));
+            keys.push(*key.as_ref().unwrap_or(&0))?;
             key.err()
         };
         if let Some(fault) = fault {
@@ -78,11 +82,7 @@ pub(super) fn read(
             })?;
         }
     }
-    Ok(if is_text {
-        RowKeys::of_strings(strings)
-    } else {
-        numbers.into()
-    })
+    Ok(keys)
 }
 
 fn string(value: Value<'_>, scalar: Scalar) -> Result<String, Fault> {

@@ -69,8 +69,8 @@ impl Range {
     }
 
     /// The range's values as keys.
-    pub(super) fn keys(&self) -> Vec<u64> {
+    pub(super) fn keys(&self) -> impl Iterator<Item = u64> {
         let key = |row: u64| (self.start as u64).wrapping_add(row.wrapping_mul(self.step as u64));
-        (0..self.len().unwrap_or(0)).map(key).collect()
+        (0..self.len().unwrap_or(0)).map(key)
     }
 }

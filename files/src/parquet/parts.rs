@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use super::read::{Context, open_part};
 use crate::folder::Listing;
 use crate::rows::{Body, Decoder, KeySource};
-use crate::{FileError, ReadOptions, RowFile, RowKeys, listed};
+use crate::{FileError, ReadOptions, RowFile, listed};
 
 /// Opens all parts. Each must have the key column and the value columns of the first, by name.
 pub(crate) fn open(
@@ -28,13 +28,19 @@ pub(crate) fn open(
         let Some(opened) = open_part(&part.path, options, &context)? else {
             continue;
         };
-        let opened = opened.converted(options.cast)?;
+        let mut opened = opened.converted(options.cast)?;
         if let Some(why) = parts.first().and_then(|first| difference(first, &opened)) {
             let why = format!(
                 "its columns are not those of {}: {why}",
                 parts[0].path.display()
             );
             return Err(FileError::unsuitable(&part.path, why));
+        }
+        // The first part collects all keys, so that many parts need only one spool.
+        if let Some(KeySource::Read(all)) = parts.first_mut().map(|first| &mut first.keys.source)
+            && let Some(own) = opened.take_spooled_keys()?
+        {
+            own.for_each(|_, entry| all.push(entry))?;
         }
         parts.push(opened);
     }
@@ -118,18 +124,11 @@ fn join(folder: &Path, mut parts: Vec<RowFile>) -> Result<RowFile, FileError> {
     let mut selection = first.selection.clone();
     selection.skipped_rows = Vec::new();
     selection.first_skipped = None;
-    let mut all = None::<RowKeys>;
+
     let mut starts = Vec::new();
     let mut rows = 0;
     let mut left_out: HashSet<String> = selection.left_out.iter().cloned().collect();
     for part in &mut parts {
-        if let Some(keys) = part.take_keys()? {
-            let all = all.get_or_insert_default();
-            all.numbers.extend(keys.numbers);
-            if let Some(ids) = keys.strings {
-                all.strings.get_or_insert_default().extend(ids);
-            }
-        }
         let own = std::mem::take(&mut part.selection);
         selection.files.push(part.path.clone());
         selection.signed_keys |= own.signed_keys;
@@ -148,8 +147,7 @@ fn join(folder: &Path, mut parts: Vec<RowFile>) -> Result<RowFile, FileError> {
         starts.push(rows);
         rows += part.rows;
     }
-    let mut keys = std::mem::take(&mut parts[0].keys);
-    keys.source = all.map_or(KeySource::None, KeySource::Read);
+    let keys = std::mem::take(&mut parts[0].keys);
     Ok(RowFile {
         path: folder.to_owned(),
         rows,

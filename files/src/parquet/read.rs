@@ -1,10 +1,12 @@
 //! Opens a parquet file for its rows: chooses the columns, sizes them, and decodes all of it once.
 
 use std::collections::HashMap;
+use std::iter::repeat_n;
 use std::path::Path;
 
 use mneme_proto::limits::ROW_BYTES_MAX;
 use mneme_proto::schema::Dtype;
+use mneme_proto::string_ids::KeyType;
 
 use super::cursor::Cursor;
 use super::footer::ParquetFile;
@@ -26,7 +28,7 @@ use crate::limits::{
 use crate::options::PlaneColumn;
 use crate::row_keys::integer;
 use crate::rows::{Body, KeySource, Keys, ROW_SEED, Selection, VALUES, width_of};
-use crate::{Column, FileError, Form, ReadOptions, RowFile, RowKeys, state};
+use crate::{Column, FileError, Form, ReadOptions, RowFile, Spool, state};
 
 /// What a parquet file inherits from the folder that it is a part of.
 #[derive(Default)]
@@ -61,7 +63,7 @@ pub(super) fn open_part(
 }
 
 /// Reads the keys of a file, if it has a column of them, whatever the others hold.
-pub(crate) fn keys_of(path: &Path) -> Result<Option<RowKeys>, FileError> {
+pub(crate) fn keys_of(path: &Path) -> Result<Option<Spool>, FileError> {
     guarded(path, || {
         let options = ReadOptions::default();
         let table = Table::new(ParquetFile::open(path)?, &options, &Context::default());
@@ -243,7 +245,7 @@ impl<'a> Table<'a> {
     }
 
     /// The keys in a column, and whether they are signed numbers.
-    fn keys(&self, at: usize, bad: &mut BadRows) -> Result<(RowKeys, bool), FileError> {
+    fn keys(&self, at: usize, bad: &mut BadRows) -> Result<(Spool, bool), FileError> {
         let name = &self.fields[at].name;
         let rows = self.file.rows;
         let fits = |each: u64| match rows.saturating_mul(each) <= self.budget {
@@ -261,17 +263,19 @@ impl<'a> Table<'a> {
                     is_signed && !matches!(leaves[0].scalar, Scalar::Decimal { .. }),
                 ))
             }
-            (Shape::Range, Some(range)) => fits(8).map(|_| (range.keys().into(), true)),
+            (Shape::Range, Some(range)) => {
+                fits(8).and_then(|_| Ok((Spool::of(KeyType::U64, range.keys())?, true)))
+            }
             (Shape::Partition(value), _) if value != "__HIVE_DEFAULT_PARTITION__" => {
                 match integer(value).filter(|_| cells::is_integer(value)) {
-                    Some(key) => Ok((vec![key; fits(8)?].into(), value.starts_with('-'))),
-                    None => Ok((
-                        RowKeys::of_strings(vec![
-                            value.clone();
-                            fits(STRING_KEY_BYTES + value.len() as u64)?
-                        ]),
-                        false,
+                    Some(key) => Ok((
+                        Spool::of(KeyType::U64, repeat_n(key, fits(8)?))?,
+                        value.starts_with('-'),
                     )),
+                    None => {
+                        let ids = repeat_n(&**value, fits(STRING_KEY_BYTES + value.len() as u64)?);
+                        Ok((Spool::of(KeyType::String, ids)?, false))
+                    }
                 }
             }
             _ => Err(self.unsuitable(format!(

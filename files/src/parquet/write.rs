@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mneme_proto::schema::Dtype;
+use mneme_proto::string_ids::KeyType;
 use parquet::basic::{Compression, LogicalType, Repetition, Type as Physical};
 use parquet::data_type::{
     ByteArray, ByteArrayType, DataType, FixedLenByteArray, FixedLenByteArrayType, FloatType,
@@ -14,26 +15,26 @@ use parquet::data_type::{
 };
 use parquet::errors::{ParquetError, Result as Encoded};
 use parquet::file::metadata::KeyValue;
-use parquet::file::properties::{EnabledStatistics, WriterProperties};
-use parquet::file::writer::{SerializedFileWriter, SerializedRowGroupWriter};
+use parquet::file::properties::{DEFAULT_WRITE_BATCH_SIZE, EnabledStatistics, WriterProperties};
+use parquet::file::writer::{
+    SerializedColumnWriter, SerializedFileWriter, SerializedRowGroupWriter,
+};
 use parquet::schema::types::{Type, TypePtr};
 
 use super::{PLANES, PlaneNote};
-use crate::limits::PARQUET_GROUP_BYTES;
+use crate::limits::{FILE_CHUNK_BYTES, PARQUET_GROUP_BYTES};
 use crate::pending::Pending;
 use crate::rows::KEYS;
-use crate::{Column, FileError, Form, KeyColumn, RowKeys};
+use crate::{Column, FileError, Form, KeyColumn, RowKeys, Spool};
 
-/// A file being written. Rows gather until a row group of them is full.
+/// A file being written. Rows gather in a spool until a row group of them is full.
 pub(crate) struct Writer {
     pending: Pending,
     file: SerializedFileWriter<File>,
     columns: Vec<Column>,
     keyed: KeyColumn,
     stride: usize,
-    keys: Vec<u64>,
-    ids: Vec<ByteArray>,
-    rows: Vec<u8>,
+    group: Spool,
 }
 
 impl std::fmt::Debug for Writer {
@@ -151,9 +152,13 @@ impl Writer {
             columns: columns.to_vec(),
             keyed,
             stride: columns.iter().map(Column::bytes).sum(),
-            keys: Vec::new(),
-            ids: Vec::new(),
-            rows: Vec::new(),
+            group: Spool::beside(
+                path,
+                match keyed {
+                    KeyColumn::Strings(_) => KeyType::String,
+                    _ => KeyType::U64,
+                },
+            ),
         })
     }
 
@@ -171,52 +176,51 @@ impl Writer {
             keyed,
             "a key for every row that has one"
         );
-        self.keys.extend_from_slice(&keys.numbers);
-        self.ids.extend(
-            keys.strings
-                .iter()
-                .flatten()
-                .map(|id| ByteArray::from(id.as_str())),
-        );
-        self.rows.extend_from_slice(rows);
-        if self.rows.len() < PARQUET_GROUP_BYTES {
-            return Ok(());
+        let chunk_rows = (FILE_CHUNK_BYTES / self.stride).max(1);
+        let group_rows = PARQUET_GROUP_BYTES
+            .div_ceil(self.stride)
+            .next_multiple_of(chunk_rows);
+        let entries = keys.entries().chain(std::iter::repeat(0.into()));
+        for (entry, row) in entries.zip(rows.chunks_exact(self.stride)) {
+            self.group.push(entry.with(row))?;
+            if self.group.count() == group_rows as u64 {
+                self.write_group()?;
+            }
         }
-        self.write_group()
+        Ok(())
     }
 
     fn write_group(&mut self) -> Result<(), FileError> {
-        let Self {
-            file, keys, rows, ..
-        } = self;
         let mut write = || {
-            let mut group = file.next_row_group()?;
-            if let KeyColumn::Strings(_) = self.keyed {
-                write_column::<ByteArrayType>(&mut group, &self.ids, None)?;
-            } else if self.keyed == KeyColumn::Integers {
-                let keys: Vec<i64> = keys.iter().map(|key| key.cast_signed()).collect();
-                write_column::<Int64Type>(&mut group, &keys, None)?;
+            let mut group = self.file.next_row_group()?;
+            if self.keyed != KeyColumn::None {
+                write_column(&mut group, &self.group, 1, |to, keys, _| {
+                    write_keys(to, keys)
+                })?;
             }
             let mut at = 0;
             for column in &self.columns {
-                let parts = rows
-                    .chunks_exact(self.stride)
-                    .map(|row| &row[at..at + column.bytes()]);
-                write_plane(&mut group, column, parts)?;
+                let width = if is_binary(column.dtype) {
+                    1
+                } else {
+                    column.width as usize
+                };
+                write_column(&mut group, &self.group, width, |to, _, rows| {
+                    let rows = rows.chunks_exact(self.stride);
+                    write_plane(to, column, rows.map(|row| &row[at..at + column.bytes()]))
+                })?;
                 at += column.bytes();
             }
             group.close().map(|_| ())
         };
         write().map_err(failed(self.pending.path()))?;
-        self.keys.clear();
-        self.ids.clear();
-        self.rows.clear();
+        self.group = self.group.sibling();
         Ok(())
     }
 
     /// Writes what is left and makes the file durable.
     pub fn finish(mut self) -> Result<Vec<PathBuf>, FileError> {
-        if !self.rows.is_empty() {
+        if self.group.count() > 0 {
             self.write_group()?;
         }
         self.file.close().map_err(failed(self.pending.path()))?;
@@ -224,45 +228,73 @@ impl Writer {
     }
 }
 
-/// Writes one plane of the rows of a group.
-fn write_plane<'r>(
+/// Writes the next column, which has `width` values in each row. `write` gets as many rows at a
+/// time as the encoder takes in one step, so that pages end where they would in a single call.
+fn write_column(
     group: &mut SerializedRowGroupWriter<'_, File>,
+    rows: &Spool,
+    width: usize,
+    write: impl Fn(&mut SerializedColumnWriter<'_>, RowKeys, &[u8]) -> Encoded<()>,
+) -> Encoded<()> {
+    let column = group.next_column()?;
+    let mut column = column.ok_or_else(|| ParquetError::General("a column too many".into()))?;
+    let step = DEFAULT_WRITE_BATCH_SIZE.div_ceil(width);
+    let mut reader = rows.reader();
+    for _ in (0..rows.count()).step_by(step) {
+        let (keys, rows) = reader.take(step).map_err(io::Error::other)?;
+        write(&mut column, keys, &rows)?;
+    }
+    column.close()
+}
+
+fn write_keys(to: &mut SerializedColumnWriter<'_>, keys: RowKeys) -> Encoded<()> {
+    if let Some(ids) = keys.strings {
+        let ids = Vec::from_iter(ids.into_iter().map(|id| ByteArray::from(id.into_bytes())));
+        return write_values::<ByteArrayType>(to, &ids, None);
+    }
+    let keys = Vec::from_iter(keys.numbers.into_iter().map(u64::cast_signed));
+    write_values::<Int64Type>(to, &keys, None)
+}
+
+/// Writes one plane of some rows.
+fn write_plane<'r>(
+    to: &mut SerializedColumnWriter<'_>,
     column: &Column,
     parts: impl Iterator<Item = &'r [u8]>,
 ) -> Encoded<()> {
     let width = column.width as usize;
     if is_binary(column.dtype) {
         let values: Vec<FixedLenByteArray> = parts.map(binary).collect();
-        return write_column::<FixedLenByteArrayType>(group, &values, None);
+        return write_values::<FixedLenByteArrayType>(to, &values, None);
     }
     match column.dtype {
         _ if column.form == Form::Count => {
             let words = parts.flat_map(|part| part.as_chunks::<4>().0);
             let values: Vec<i32> = words.map(|word| i32::from_le_bytes(*word)).collect();
-            write_column::<Int32Type>(group, &values, Some(width))
+            write_values::<Int32Type>(to, &values, Some(width))
         }
         Dtype::F32 => {
             let words = parts.flat_map(|part| part.as_chunks::<4>().0);
             let values: Vec<f32> = words.map(|word| f32::from_le_bytes(*word)).collect();
-            write_column::<FloatType>(group, &values, Some(width))
+            write_values::<FloatType>(to, &values, Some(width))
         }
         Dtype::F16 => {
             let values: Vec<FixedLenByteArray> = parts
                 .flat_map(|part| part.chunks_exact(2))
                 .map(binary)
                 .collect();
-            write_column::<FixedLenByteArrayType>(group, &values, Some(width))
+            write_values::<FixedLenByteArrayType>(to, &values, Some(width))
         }
         Dtype::I8 => {
             let values: Vec<i32> = parts
                 .flatten()
                 .map(|&byte| i32::from(byte.cast_signed()))
                 .collect();
-            write_column::<Int32Type>(group, &values, Some(width))
+            write_values::<Int32Type>(to, &values, Some(width))
         }
         _ => {
             let values: Vec<i32> = parts.flatten().map(|&byte| i32::from(byte)).collect();
-            write_column::<Int32Type>(group, &values, Some(width))
+            write_values::<Int32Type>(to, &values, Some(width))
         }
     }
 }
@@ -271,15 +303,13 @@ fn binary(bytes: &[u8]) -> FixedLenByteArray {
     FixedLenByteArray::from(ByteArray::from(Bytes::copy_from_slice(bytes)))
 }
 
-/// Writes the next column: values in lists of `list`, or one per row.
-fn write_column<T: DataType>(
-    group: &mut SerializedRowGroupWriter<'_, File>,
+/// Writes values in lists of `list`, or one per row.
+fn write_values<T: DataType>(
+    to: &mut SerializedColumnWriter<'_>,
     values: &[T::T],
     list: Option<usize>,
 ) -> Encoded<()> {
-    let column = group.next_column()?;
-    let mut column = column.ok_or_else(|| ParquetError::General("a column too many".into()))?;
-    let typed = column.typed::<T>();
+    let typed = to.typed::<T>();
     match list {
         None => typed.write_batch(values, None, None)?,
         Some(width) => {
@@ -290,5 +320,5 @@ fn write_column<T: DataType>(
             typed.write_batch(values, Some(&defs), Some(&reps))?
         }
     };
-    column.close()
+    Ok(())
 }

@@ -7,14 +7,14 @@ use mneme_proto::schema::KeyType;
 
 use super::records::{Quoting, Record};
 use super::sheet::{Sheet, TableStart, table_start};
-use super::{NOT_UTF8, Spool};
+use super::{NOT_UTF8, ParsedRows};
 use crate::bad_rows::BadRows;
 use crate::cells::{self, usual_length};
 use crate::columns::{self, Choice, Kind, Origin, Request, names};
 use crate::limits::SAMPLE_ROWS;
 use crate::row_keys::integer;
 use crate::rows::{KeySource, Keys, Selection};
-use crate::{FileError, KeysFrom, ReadOptions, RowFile, RowKeys};
+use crate::{FileError, KeysFrom, ReadOptions, RowFile, Spool};
 
 /// The first words of a line that sums up a table.
 const TOTALS: [&str; 10] = [
@@ -64,11 +64,9 @@ pub(crate) fn open(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, Fi
 /// The keys that have been read from a column.
 struct KeyColumn {
     at: usize,
-    key_type: KeyType,
     /// Whether `7.0` stands for the id `7`.
     from_floats: bool,
-    numbers: Vec<u64>,
-    strings: Vec<String>,
+    keys: Spool,
     is_signed: bool,
 }
 
@@ -93,35 +91,33 @@ impl KeyColumn {
         let key_type = options.key_type.unwrap_or(found);
         Ok(Self {
             at,
-            key_type,
             from_floats,
-            numbers: Vec::new(),
-            strings: Vec::new(),
+            keys: Spool::new(key_type),
             is_signed: false,
         })
     }
 
-    /// Appends the key of a record, or a placeholder if it has none.
-    fn push(&mut self, record: &Record) -> Result<(), String> {
+    /// Appends the key of a record, or a placeholder if it has none. The inner error says why.
+    fn push(&mut self, record: &Record) -> Result<Result<(), String>, FileError> {
         let cell = if self.at < record.len() {
             record.raw(self.at)
         } else {
             ""
         };
         let whole = || cells::whole_number(cell.trim());
-        let fault = if self.key_type == KeyType::String {
+        let fault = if self.keys.key_type() == KeyType::String {
             let digits = self
                 .from_floats
                 .then(whole)
                 .flatten()
                 .map(|key| key.to_string());
             let fits = cell.len() <= ID_BYTES_MAX;
-            self.strings
-                .push(digits.unwrap_or_else(|| if fits { cell.into() } else { String::new() }));
+            self.keys
+                .push(digits.as_deref().unwrap_or(if fits { cell } else { "" }))?;
             (!fits).then(|| format!("has an id that is longer than {ID_BYTES_MAX} B"))
         } else {
             let key = integer(cell).or_else(|| whole().map(i64::cast_unsigned));
-            self.numbers.push(key.unwrap_or(0));
+            self.keys.push(key.unwrap_or(0))?;
             self.is_signed |= cell.trim_start().starts_with('-');
             key.is_none().then(|| {
                 format!(
@@ -130,18 +126,11 @@ impl KeyColumn {
                 )
             })
         };
-        match fault {
+        Ok(match fault {
             _ if cell.is_empty() => Err("has no key".into()),
             Some(why) => Err(why),
             None => Ok(()),
-        }
-    }
-
-    fn finish(self) -> RowKeys {
-        match self.key_type {
-            KeyType::String => RowKeys::of_strings(self.strings),
-            KeyType::U64 => self.numbers.into(),
-        }
+        })
     }
 }
 
@@ -325,7 +314,7 @@ fn read(
     let mut key = key.transpose().map_err(unsuitable)?;
     let dim = sheet.dim(&choice.values)?;
     let mut selection = Selection::of(&sheet.fields, &choice);
-    let mut spool = Spool::new(sheet.path, dim.max(1))?;
+    let mut spool = ParsedRows::new(sheet.path, dim.max(1))?;
     let mut bad = BadRows::new(options);
     let mut row = Vec::new();
     let mut sums = vec![0.0; dim];
@@ -339,10 +328,12 @@ fn read(
                 spool.push_placeholder()?;
             }
         }
-        let keyed = key.as_mut().map_or(Ok(()), |key| {
-            key.push(&record)
-                .map_err(|why| sheet.field_error(&record, key.at, &why))
-        });
+        let keyed = match &mut key {
+            Some(key) => key
+                .push(&record)?
+                .map_err(|why| sheet.field_error(&record, key.at, &why)),
+            None => Ok(()),
+        };
         let is_total = number + 1 == sheet.rows && has_total_label(&record);
         let line = record.line;
         let parsed = sheet
@@ -381,13 +372,13 @@ fn read(
     selection.signed_keys = key.as_ref().is_some_and(|key| key.is_signed);
     let keys = key.map(|key| Keys {
         column: Some(sheet.fields[key.at].name.clone()),
-        source: KeySource::Read(key.finish()),
+        source: KeySource::Read(key.keys),
     });
     spool.finish(keys.unwrap_or_default(), selection)
 }
 
 /// The keys of a file, whatever else it holds. A single column needs no header.
-pub(crate) fn keys(path: &Path) -> Result<Option<RowKeys>, FileError> {
+pub(crate) fn keys(path: &Path) -> Result<Option<Spool>, FileError> {
     let unsuitable = |why: String| FileError::unsuitable(path, why);
     let sheet = Sheet::open(path)?;
     if matches!(&sheet.fields[..], [only] if !names::may_hold_keys(&only.name)) {
@@ -412,8 +403,8 @@ pub(crate) fn keys(path: &Path) -> Result<Option<RowKeys>, FileError> {
         sheet
             .parse(&record, &[], &mut Vec::new())
             .map_err(unsuitable)?;
-        key.push(&record)
+        key.push(&record)?
             .map_err(|why| unsuitable(sheet.field_error(&record, at, &why)))?;
     }
-    Ok(Some(key.finish()))
+    Ok(Some(key.keys))
 }

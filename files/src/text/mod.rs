@@ -13,11 +13,13 @@ use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::path::Path;
 
 use mneme_proto::schema::Dtype;
+use mneme_proto::string_ids::KeyType;
 use zerocopy::IntoBytes;
 
 use super::array::{InputFile, Part};
 use super::rows::{Body, Keys, Selection, VALUES, width_of};
-use super::{Column, FileError, Form, RowFile, RowKeys};
+use super::{Column, FileError, Form, RowFile};
+use crate::Spool;
 use crate::limits::{CLAIM_FREE_BYTES, LINE_BYTES_MAX, TEXT_DECODED_RATIO_MAX};
 
 /// The bytes of a file, unpacked and without a byte order mark.
@@ -99,17 +101,17 @@ impl<'a> Lines<'a> {
 const NOT_UTF8: &str = "is not UTF-8: save the file as UTF-8";
 
 /// The keys of a file that has one on each line.
-pub(super) fn keys(path: &Path) -> Result<RowKeys, FileError> {
+pub(super) fn keys(path: &Path) -> Result<Spool, FileError> {
     let mut lines = Lines::open(path)?;
-    let mut ids = Vec::new();
+    let mut ids = Spool::new(KeyType::String);
     while let Some(line) = lines.next()? {
-        ids.push(line);
+        ids.push(&*line)?;
     }
-    Ok(RowKeys::of_strings(ids))
+    Ok(ids)
 }
 
 /// Writes parsed rows to the temporary file.
-struct Spool<'a> {
+struct ParsedRows<'a> {
     path: &'a Path,
     file: BufWriter<File>,
     dim: usize,
@@ -118,7 +120,7 @@ struct Spool<'a> {
     limit_bytes: u64,
 }
 
-impl<'a> Spool<'a> {
+impl<'a> ParsedRows<'a> {
     fn new(path: &'a Path, dim: usize) -> Result<Self, FileError> {
         let file = BufWriter::new(tempfile::tempfile().map_err(Self::failed(path))?);
         let text_bytes = path.metadata().map_err(FileError::io(path))?.len();

@@ -5,12 +5,13 @@ use std::io::{BufRead, Read};
 use std::path::Path;
 
 use mneme_proto::limits::{ID_BYTES_MAX, ROW_BYTES_MAX};
+use mneme_proto::string_ids::KeyType;
 use zerocopy::IntoBytes;
 
-use super::{Lines, Spool};
+use super::{Lines, ParsedRows};
 use crate::bad_rows::BadRows;
 use crate::rows::{KeySource, Keys, Selection};
-use crate::{FileError, KeysFrom, ReadOptions, RowFile, RowKeys, cells};
+use crate::{FileError, KeysFrom, ReadOptions, RowFile, Spool, cells};
 
 const FORMAT: &str = "word2vec";
 
@@ -60,9 +61,9 @@ fn split<'l>(
     Ok(line[..numbers[0].as_ptr().addr() - line.as_ptr().addr()].trim_matches([' ', '\t']))
 }
 
-fn finish(spool: Spool<'_>, words: Vec<String>, bad: BadRows) -> Result<RowFile, FileError> {
+fn finish(spool: ParsedRows<'_>, words: Spool, bad: BadRows) -> Result<RowFile, FileError> {
     let keys = Keys {
-        source: KeySource::Read(RowKeys::of_strings(words)),
+        source: KeySource::Read(words),
         column: Some("word".into()),
     };
     let mut selection = Selection::default();
@@ -94,10 +95,12 @@ pub(crate) fn text(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, Fi
     if dim > ROW_BYTES_MAX as usize {
         return Err(lines.refuse("has more numbers than a row may have"));
     }
-    let mut spool = Spool::new(path, dim)?;
-    let mut words = Vec::new();
+    let mut spool = ParsedRows::new(path, dim)?;
+    let mut words = Spool::new(KeyType::String);
     let mut row = Vec::new();
     let mut bad = BadRows::new(options);
+    let mut are_numbers = true;
+    let mut has_fraction = false;
     let mut next = if header.is_some() {
         lines.next_bytes()?
     } else {
@@ -107,13 +110,16 @@ pub(crate) fn text(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, Fi
         let line = str::from_utf8(&line).map_err(|_| format!("has a word that {WORD_NOT_UTF8}"));
         match line.and_then(|line| split(line, dim, worded, &mut row)) {
             Ok(word) => {
-                words.push(word.to_owned());
+                are_numbers = are_numbers && is_number(word);
+                has_fraction |= word.contains('.');
+                words.push(word)?;
                 spool.push(&row)?;
             }
             Err(why) => {
                 let noted = bad.note(spool.rows, format!("line {} {why}", lines.number));
                 noted.map_err(|why| FileError::unsuitable(path, why))?;
-                words.push(String::new());
+                are_numbers = false;
+                words.push("")?;
                 spool.push_placeholder()?;
             }
         }
@@ -123,8 +129,7 @@ pub(crate) fn text(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, Fi
         let why = format!("its first line says {rows} rows, {} follow", spool.rows);
         return Err(FileError::malformed(path, FORMAT, why));
     }
-    let fractions = words.iter().all(|w| is_number(w)) && words.iter().any(|w| w.contains('.'));
-    if header.is_none() && fractions {
+    if header.is_none() && are_numbers && has_fraction {
         let why = "its lines have numbers and no words: say --no-keys, or --keys FILE";
         return Err(FileError::unsuitable(path, why));
     }
@@ -147,8 +152,8 @@ pub(crate) fn binary(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, 
     }
     let mut lines = Lines::open(path)?;
     lines.next()?;
-    let mut spool = Spool::new(path, dim)?;
-    let mut words = Vec::new();
+    let mut spool = ParsedRows::new(path, dim)?;
+    let mut words = Spool::new(KeyType::String);
     let mut row = vec![0f32; dim];
     let mut bad = BadRows::new(options);
     for at in 0..rows {
@@ -168,7 +173,7 @@ pub(crate) fn binary(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, 
             let noted = bad.note(at, format!("the word of row {at} {WORD_NOT_UTF8}"));
             noted.map_err(|why| FileError::unsuitable(path, why))?;
         }
-        words.push(word.unwrap_or_default().to_owned());
+        words.push(word.unwrap_or_default())?;
         spool.push(&row)?;
     }
     if !matches!(lines.next(), Ok(None)) {

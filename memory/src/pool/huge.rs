@@ -35,7 +35,7 @@ impl SmallPages {
 }
 
 /// The offset in a span up to which extents were handed out to be collapsed into huge pages.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct CollapseCursor(u64);
 
 impl CollapseCursor {

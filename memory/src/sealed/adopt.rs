@@ -92,6 +92,7 @@ impl SealedShard {
             digests: info.digests,
             ids,
             disk: None,
+            early_file: None.into(),
             header: LiveHeader::new(header),
         };
         // Rewrite the header page, so that readers with an old mapping see a new generation (I-6).

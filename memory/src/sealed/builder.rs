@@ -9,6 +9,7 @@ use mneme_proto::mix64::mix64;
 
 use super::disk::{DiskRows, DiskWriter, SharedDisk};
 use super::error::{SealError, SealedFileError};
+use super::intake::Intake;
 use super::written::WrittenRows;
 use super::{Digests, Inner, KEY_BYTES, SealedShard, SealedSpec};
 use crate::ids::StringIds;
@@ -17,13 +18,15 @@ use crate::keys::KeySource;
 use crate::layout::buckets::Probe;
 use crate::layout::header::{LayoutKind, LiveHeader, RegionHeader, RegionState};
 use crate::layout::plan;
-use crate::limits::{DISPLACEMENTS_MAX, LOAD_BUFFER_BYTES, PREFETCH_ROWS, SLOTS_MAX};
+use crate::limits::{
+    DISPLACEMENTS_MAX, EXTENT_BYTES, LOAD_BUFFER_BYTES, PREFETCH_ROWS, SLOTS_MAX, WRITE_BACK_BYTES,
+};
 use crate::pool::region::Region;
 use crate::pool::span::Piece;
 use crate::pool::{Pool, PoolError};
 use crate::slab::Slab;
 
-/// A shard being loaded. All its memory is already allocated, and it has no readers yet.
+/// A shard being loaded. All its memory is reserved, and it has no readers yet.
 #[derive(Debug)]
 pub struct SealedBuilder {
     inner: Inner,
@@ -34,6 +37,7 @@ pub struct SealedBuilder {
     file: Option<DiskWriter>,
     rows: u64,
     written: WrittenRows,
+    intake: Intake,
 }
 
 impl SealedBuilder {
@@ -45,6 +49,34 @@ impl SealedBuilder {
     /// # Panics
     /// If `spec.row_bytes` is 0, which schema validation rules out.
     pub fn new(pool: &Arc<Pool>, spec: &SealedSpec) -> Result<Self, PoolError> {
+        Self::with_pages(pool, spec, u64::MAX)
+    }
+
+    /// As [`SealedBuilder::new`], but ordinary memory is populated only as rows arrive. Files,
+    /// devices and reserved huge pages can run out, so they are populated at once.
+    #[doc(hidden)]
+    pub fn reserving(pool: &Arc<Pool>, spec: &SealedSpec) -> Result<Self, PoolError> {
+        let is_ordinary =
+            pool.folder().is_none() && pool.device().is_none() && pool.page_bytes() < EXTENT_BYTES;
+        Self::with_pages(
+            pool,
+            spec,
+            if is_ordinary { EXTENT_BYTES } else { u64::MAX },
+        )
+    }
+
+    /// Has the rows written to a file with the temporary name `path` as they arrive, if the disk
+    /// allows it. [`SealedShard::save`] completes and renames the file.
+    #[doc(hidden)]
+    pub fn write_early(&mut self, path: &Path, shared: &Arc<SharedDisk>) {
+        self.intake = Intake::with_file(self.inner.content(), path, shared);
+    }
+
+    fn with_pages(
+        pool: &Arc<Pool>,
+        spec: &SealedSpec,
+        populated_bytes: u64,
+    ) -> Result<Self, PoolError> {
         assert!(spec.row_bytes > 0, "a row has at least one byte");
         if spec.rows > SLOTS_MAX {
             return Err(PoolError::TooLarge {
@@ -66,7 +98,7 @@ impl SealedBuilder {
             let name = format!("mneme sealed {} region {}", spec.shard, spec.region);
             let region = Region::create(pool, &name)?;
             region.reserve(0, taken.bytes())?;
-            slab.grow(&region, spec.rows, taken.split(slab_bytes))?;
+            slab.grow_partly(&region, spec.rows, taken.split(slab_bytes), populated_bytes)?;
             if spec.keyed {
                 let mut piece = Piece::map(&region, slab_bytes, taken)?;
                 piece.populate_step(u64::MAX)?;
@@ -85,6 +117,7 @@ impl SealedBuilder {
             index_bytes,
             ids: StringIds::new(pool),
             disk: None,
+            early_file: None.into(),
             digests: Digests::of(&[], 0, stride, spec.keyed),
         };
         inner.update_header(|_| {});
@@ -95,6 +128,7 @@ impl SealedBuilder {
             file: None,
             rows: spec.rows,
             written: WrittenRows::default(),
+            intake: Intake::default(),
         })
     }
 
@@ -205,10 +239,23 @@ impl SealedBuilder {
                 file.write(first + from as u64, slots)?;
             }
         } else {
-            let content = self.inner.content_mut();
-            fill(0, &mut content[first as usize * stride..][..count * stride]);
+            let populated = self.inner.slab.populate_slots(end);
+            populated.map_err(|error| SealError::Memory(error.to_string()))?;
+            let offset = first as usize * stride;
+            let slots = &mut self.inner.content_mut()[offset..][..count * stride];
+            // A retry rewrites the same bytes.
+            let summed =
+                slots[..self.intake.bytes.saturating_sub(offset).min(slots.len())].to_vec();
+            fill(0, slots);
+            if !slots.starts_with(&summed) {
+                self.intake.rewind(offset);
+            }
         }
         self.written.add(first..end);
+        // The rows behind a gap that has just closed are taken in by several calls.
+        let ready = (self.written.first_missing() as usize * stride)
+            .min(self.intake.bytes + count * stride + WRITE_BACK_BYTES);
+        self.intake.advance(self.inner.content(), ready);
         mneme_host::progress::note();
         Ok(())
     }
@@ -256,8 +303,14 @@ impl SealedBuilder {
         }
         let seed = self.inner.index.as_ref().map_or(0, |table| table.seed());
         let inner = &mut self.inner;
-        let content = inner.content();
-        inner.digests = Digests::of(content, inner.rows, inner.stride as u64, inner.keyed);
+        self.intake.advance(inner.content(), usize::MAX);
+        inner.early_file = self.intake.file.into();
+        inner.digests = Digests::of_chunks(
+            self.intake.chunks,
+            inner.rows,
+            inner.stride as u64,
+            inner.keyed,
+        );
         if inner.pool.device().is_some() {
             // Other hosts read the device, not this host's caches (I-8).
             inner.flush();

@@ -55,6 +55,9 @@ pub enum SealError {
     /// The file of a shard on disk cannot be written.
     #[error("the node's disk does not take the rows: {0}")]
     Disk(String),
+    /// The system has refused pages that the pool had reserved.
+    #[error("the node's memory does not take the rows: {0}")]
+    Memory(String),
 }
 
 impl From<io::Error> for SealError {

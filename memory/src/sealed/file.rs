@@ -37,6 +37,7 @@ use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligne
 use super::disk::{BadBlock, advise, with_suffix};
 pub use super::error::SealedFileError;
 use super::error::{damaged, io_at};
+use super::intake::EarlyFile;
 use super::{Digests, HEAD_BYTES, SealedBuilder, SealedShard, SealedSpec, content_offset};
 use crate::ids::StringIds;
 use crate::layout::header::{LayoutKind, PlaneLayout, RegionHeader};
@@ -348,17 +349,32 @@ impl SealedShard {
     }
 
     fn save_through(&self, partial: &Path, path: &Path) -> Result<(), SealedFileError> {
+        let image = self.image();
+        // Writes the head, and all that follows the first `written` bytes of the slab.
+        let complete = |file: &File, written: u64| {
+            disk::write_at(file, 0, &[&image.head])?;
+            let mut end = image.head.len() as u64 + written;
+            image.each_piece_from(end, self, |piece, is_due| {
+                if is_due {
+                    evict(file);
+                }
+                end += piece.len() as u64;
+                disk::write_at(file, end - piece.len() as u64, &[piece])
+            })
+        };
+        let early = lock(&self.inner.early_file).take();
         if let Some(rows) = self.disk() {
-            let image = self.image();
-            let complete = |file: &File| {
-                disk::write_at(file, 0, &[&image.head])?;
-                let mut end = image.bytes() - image.ids_bytes;
-                image.each_piece_from(end, self, |piece, _| {
-                    end += piece.len() as u64;
-                    disk::write_at(file, end - piece.len() as u64, &[piece])
-                })
-            };
-            rows.save(complete, path).map_err(io_at("writing", path))?;
+            rows.save(|file| complete(file, image.slab_bytes), path)
+                .map_err(io_at("writing", path))?;
+        } else if let Some(EarlyFile {
+            name, file, bytes, ..
+        }) = early.filter(|early| early.name.0.exists())
+        {
+            complete(&file, bytes as u64)
+                .and_then(|()| disk::sync_all(&file))
+                .map_err(io_at("writing", path))?;
+            evict(&file);
+            fs::rename(&name.0, path).map_err(io_at("renaming to", path))?;
         } else {
             let mut options = File::options();
             options.write(true).create(true).truncate(true).mode(0o600);

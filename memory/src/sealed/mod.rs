@@ -1,7 +1,7 @@
 //! The sealed store of one shard: loaded once, verified, then read and never written (I-8).
 //!
 //! A dense shard holds bare rows at a fixed stride. A hashed shard holds a key before each row, and
-//! an index. [`SealedBuilder`] allocates all memory first and is filled in any order. Its `finish`
+//! an index. [`SealedBuilder`] reserves all memory first and is filled in any order. Its `finish`
 //! checks that no row is missing and no key is repeated, and returns a [`SealedShard`]. The
 //! [`mod@file`] module saves and loads sealed shards, and [`disk`] serves them from their files.
 
@@ -11,6 +11,7 @@ mod check;
 pub mod disk;
 mod error;
 pub mod file;
+mod intake;
 mod on_disk;
 mod written;
 
@@ -18,8 +19,9 @@ use std::borrow::Cow;
 use std::io;
 use std::ops::Range;
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
+use mneme_host::sync::lock;
 use mneme_host::yielding;
 use mneme_proto::ids::{ClusterId, Generation, RegionId, ShardId};
 use mneme_proto::limits::DIGEST_CHUNK_BYTES;
@@ -130,6 +132,8 @@ struct Inner {
     digests: Digests,
     ids: StringIds,
     disk: Option<Arc<DiskRows>>,
+    /// The file that was written during the load, until the shard is saved.
+    early_file: Mutex<Option<intake::EarlyFile>>,
 }
 
 impl Inner {
@@ -153,7 +157,7 @@ impl Inner {
         }
         let bytes = self.rows as usize * self.stride;
         // SAFETY: a fixed slab is one segment, so `rows` slots of `stride` bytes are contiguous and
-        // populated for as long as `self` lives. Only the builder writes, through `&mut Inner`;
+        // mapped for as long as `self` lives. Only the builder writes, through `&mut Inner`;
         // after sealing nobody does (I-8).
         unsafe { std::slice::from_raw_parts(self.slab.address(0), bytes) }
     }
@@ -220,6 +224,13 @@ impl SealedShard {
     #[must_use]
     pub fn disk(&self) -> Option<&Arc<DiskRows>> {
         self.inner.disk.as_ref()
+    }
+
+    /// Whether the rows have their room on the disk already, before the shard is saved.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_file(&self) -> bool {
+        self.disk().is_some() || lock(&self.inner.early_file).is_some()
     }
 
     /// Bytes of a row.

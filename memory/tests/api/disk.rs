@@ -342,3 +342,31 @@ fn a_load_reserves_the_room_of_both_files() {
     let bytes = files.map(|file| file.unwrap().metadata().unwrap().len());
     assert!(bytes.sum::<u64>() > 100_000 * (16 + 12));
 }
+
+/// I-8: rows that come late, twice or changed give the same shard and file as a plain load.
+#[test]
+fn a_file_that_is_written_during_the_load_has_the_final_rows() {
+    const MANY: u64 = 30_000;
+    let store = Store::new();
+    let spec = spec(MANY, ROW_BYTES, true);
+    let begin = || {
+        let mut builder = SealedBuilder::reserving(&store.pool, &spec).unwrap();
+        builder.write_early(&store.folder.path().join("load"), &shared());
+        builder
+    };
+    drop(begin());
+    assert_eq!(store.files(), 0);
+    let mut builder = begin();
+    put(&mut builder, 1..10_000, ROW_BYTES, true);
+    builder.put(0, &[7], &[9; ROW_BYTES as usize]).unwrap();
+    for slots in [20_000..MANY, 500..900, 10_000..20_000, 0..1] {
+        put(&mut builder, slots, ROW_BYTES, true);
+    }
+    let shard = builder.finish().unwrap();
+    assert!(shard.verify() && shard.has_file());
+    shard.save(&store.path).unwrap();
+    let mut plain = Vec::new();
+    shard.write_to(&mut plain).unwrap();
+    assert!(fs::read(&store.path).unwrap() == plain);
+    assert_eq!(store.files(), 1);
+}

@@ -61,6 +61,15 @@ impl Quantization {
         dispatch!(Level::new(), _ => encode(self, values, row));
     }
 
+    /// Adds the decoded rows to `sum`, in their order.
+    pub(crate) fn add(self, rows: &[u8], sum: &mut [f32]) {
+        // Each arm is compiled for its own constant.
+        dispatch!(Level::new(), _ => match self {
+            Self::Int8 => add(Self::Int8, rows, sum),
+            Self::Int4 => add(Self::Int4, rows, sum),
+        });
+    }
+
     /// Decodes rows of `dim` values each.
     pub(crate) fn decode(self, dim: usize, rows: &[u8], to: &mut [f32]) {
         assert_eq!(rows.len() * dim, to.len() * self.row_bytes(dim), "elements");
@@ -122,23 +131,42 @@ fn encode(quantization: Quantization, values: &[f32], row: &mut [u8]) {
 fn decode(quantization: Quantization, dim: usize, rows: &[u8], to: &mut [f32]) {
     let rows = rows.chunks_exact(quantization.row_bytes(dim));
     for (row, to) in rows.zip(to.chunks_exact_mut(dim)) {
-        match quantization {
-            Quantization::Int8 => {
-                let (codes, [scale, bias]) = split(Quantization::Int8, row);
-                for (to, &code) in to.iter_mut().zip(codes) {
-                    // `mul_add` rounds once on every processor; without FMA it is emulated.
-                    *to = f32::from(code).mul_add(scale, bias);
-                }
-            }
-            Quantization::Int4 => {
-                let (codes, [scale, bias]) = split(Quantization::Int4, row);
-                for ([low, high], &byte) in to.as_chunks_mut().0.iter_mut().zip(codes) {
-                    // The product of 4 bits and an f16 is exact, so this too rounds once.
-                    *low = f32::from(byte & 0xF) * scale + bias;
-                    *high = f32::from(byte >> 4) * scale + bias;
-                }
+        let (codes, tail) = split(quantization, row);
+        decode_codes(quantization, codes, tail, to, |to, value| *to = value);
+    }
+}
+
+/// Calls `store` with each element of `to` and its decoded value.
+#[inline(always)]
+fn decode_codes(
+    quantization: Quantization,
+    codes: &[u8],
+    [scale, bias]: [f32; 2],
+    to: &mut [f32],
+    store: impl Fn(&mut f32, f32),
+) {
+    match quantization {
+        Quantization::Int8 => {
+            for (to, &code) in to.iter_mut().zip(codes) {
+                // `mul_add` rounds once on every processor; without FMA it is emulated.
+                store(to, f32::from(code).mul_add(scale, bias));
             }
         }
+        Quantization::Int4 => {
+            for ([low, high], &byte) in to.as_chunks_mut().0.iter_mut().zip(codes) {
+                // The product of 4 bits and an f16 is exact, so this too rounds once.
+                store(low, f32::from(byte & 0xF) * scale + bias);
+                store(high, f32::from(byte >> 4) * scale + bias);
+            }
+        }
+    }
+}
+
+#[inline(always)]
+fn add(quantization: Quantization, rows: &[u8], sum: &mut [f32]) {
+    for row in rows.chunks_exact(quantization.row_bytes(sum.len())) {
+        let (codes, tail) = split(quantization, row);
+        decode_codes(quantization, codes, tail, sum, |sum, value| *sum += value);
     }
 }
 

@@ -216,7 +216,7 @@ frozen! {
             cursor: u64,
             rows_max: u32;
             with_state: false,
-            min_count: 0,
+            min_count: 0, keys_only: false,
         },
         Describe { table: TableId },
         LocalAccess,

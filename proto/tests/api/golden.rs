@@ -163,6 +163,22 @@ fn version_3_is_not_asked_for_its_clients() {
     assert!(wire3::check_request(Server::Node, FrameKind::Control, &body).is_err());
 }
 
+#[test]
+fn version_4_is_sent_no_load_frame_of_several_shards() {
+    use mneme_proto::frame::LoadHeader;
+    for keyed in [1, LoadHeader::SEVERAL] {
+        let mut load = vec![0; size_of::<LoadHeader>()];
+        load[std::mem::offset_of!(LoadHeader, keyed)] = keyed;
+        let sent = mneme_proto::first_version::check_request(
+            4,
+            Server::Node,
+            FrameKind::Load,
+            &[load.into()],
+        );
+        assert_eq!(sent.is_ok(), keyed == 1);
+    }
+}
+
 /// A version 3 node would reject `PUSH_BY_KEY`, and a version 3 catalogue would drop `padded`.
 #[test]
 fn version_3_is_sent_no_delete_by_key_and_no_padded_table() {

@@ -13,6 +13,7 @@ class tells shapes and errors. Rows of Engram tables by the tokens of a text: `m
 from mneme import engram
 from mneme._mneme import Pushed, Registration, string_key
 from mneme._mneme import __version__ as __version__
+from mneme.arrow import Partition
 from mneme.caches import Cache
 from mneme.calls import Call
 from mneme.client import Client, connect
@@ -42,6 +43,7 @@ from mneme.snapshots import Created, PendingSnapshot, Repositories, Snapshots
 from mneme.status import Status
 from mneme.table import Table
 from mneme.tenants import Tenants
+from mneme.versions import Receipt, VersionJob
 from mneme.views import View
 
 __all__ = [
@@ -64,10 +66,12 @@ __all__ = [
     "NotFiniteError",
     "NotPermittedError",
     "OutOfRangeError",
+    "Partition",
     "PendingSnapshot",
     "PushError",
     "Pushed",
     "QuotaError",
+    "Receipt",
     "Registration",
     "Repositories",
     "SnapshotError",
@@ -78,6 +82,7 @@ __all__ = [
     "TableStateError",
     "Tenants",
     "UnavailableError",
+    "VersionJob",
     "View",
     "connect",
     "dev",

@@ -13,7 +13,7 @@ from typing import Any, Literal, Optional, TypeVar, Union
 
 import numpy.typing as npt
 
-from mneme import _mneme, many, notices, shutdown, views, words
+from mneme import _mneme, many, notices, shutdown, versions, views, words
 from mneme.caches import Caches
 from mneme.calls import Call, Pushes, drain
 from mneme.cluster import Cluster
@@ -352,6 +352,7 @@ class Client(Caches):
         name: str,
         *,
         source: Union[Table, str],
+        through: Optional[str] = None,
         cast: Optional[object] = None,
         quantize: Optional[Literal["int8", "int4"]] = None,
         tier: Optional[Literal["auto", "dram", "cxl", "disk"]] = None,
@@ -365,6 +366,7 @@ class Client(Caches):
         number. The table is created if it does not exist. `source` takes pushes meanwhile, and each
         row has the value that it had when it was read. `cast` rounds the rows to a float dtype.
         `quantize` stores each value in 8 or 4 bits instead, which pulls decode to float32.
+        With `through`, the name of a repository, no row passes through this process.
         `tier` is that of a new table, by default the source's. A table that exists must have it.
         `replace_previous` first releases the version that is kept for a rollback. `deadline` is
         that of each step, in seconds. A version with fewer than `min_rows` rows is refused.
@@ -376,7 +378,16 @@ class Client(Caches):
         dtype = None if cast is None else words.dtype(cast)
         self._pushes.flush(origin, None)
         text = _mneme.publish_from(
-            self._link, name, origin, dtype, quantize, tier, replace_previous, min_rows, deadline
+            self._link,
+            name,
+            origin,
+            through,
+            dtype,
+            quantize,
+            tier,
+            replace_previous,
+            min_rows,
+            deadline,
         )
         notices.of_new_tenants(self._link)
         report = json.loads(text)
@@ -388,6 +399,54 @@ class Client(Caches):
         for line in report.get("warnings", ()):
             warnings.warn(line, stacklevel=2)
         return int(report["generation"])
+
+    def begin_version(
+        self,
+        name: str,
+        *,
+        through: str,
+        like: Any = None,
+        keys: Optional[str] = None,
+        values: Union[str, Sequence[str], None] = None,
+        cast: Optional[object] = None,
+        quantize: Optional[Literal["int8", "int4"]] = None,
+        key_type: Optional[Literal["u64", "string"]] = None,
+        dense: bool = False,
+        shards: Optional[int] = None,
+        replicas: Optional[int] = None,
+        tier: Optional[Literal["auto", "dram", "cxl", "disk"]] = None,
+        replace_previous: bool = False,
+        min_rows: int = 0,
+        deadline: Optional[float] = None,
+    ) -> versions.VersionJob:
+        """Begins a sealed version that many processes write into the repository `through`.
+
+        If the table does not exist, the commit creates it for rows like those of the frame `like`.
+        `cast`, `quantize`, `key_type`, `replicas` and `tier` are as in `import_file`, and with
+        `dense` the keys are the row ids from 0 on. A table that exists must agree with these.
+        `keys` and `values` name columns, where the rule of `import_file` would take others.
+
+        `shards` is the number of shards of the job and of a new table, a power of two. By default
+        the job has as many as the table, or 16 for each node. `replace_previous`, `min_rows` and
+        `deadline` are those of `publish`, and apply to the commit.
+
+        Raises `InvalidError`, `NoTableError`, `NotPermittedError`, and `TableStateError` if the
+        table is protected or is being trained.
+        """
+        options = {
+            "through": through,
+            "cast": None if cast is None else words.dtype(cast),
+            "quantize": quantize,
+            "key_type": key_type,
+            "dense": dense,
+            "shards": shards,
+            "replicas": None if replicas is None else _copies("replicas", replicas),
+            "tier": tier,
+            "replace_previous": replace_previous,
+            "min_rows": min_rows,
+            "deadline": deadline,
+        }
+        return versions.begin(self, name, like, keys, values, options)
 
     def import_file(
         self,

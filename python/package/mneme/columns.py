@@ -1,4 +1,4 @@
-"""The columns of a pandas or polars DataFrame: what each holds, and its cells as keys or values."""
+"""The columns of a pandas, polars or Arrow frame: what each holds, and its keys or values."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any, Optional
 import numpy as np
 import numpy.typing as npt
 
-from mneme import _mneme, arrays
+from mneme import _mneme, arrays, arrow
 
 Array = npt.NDArray[Any]
 
@@ -22,11 +22,11 @@ SAMPLE_ROWS = 64
 #: The most numbers in a row.
 ROW_NUMBERS_MAX = 65536
 
-_OTHER_KEYS = "name another column by keys, or say no_keys"
-
 
 class Faults:
     """The rows with a null or an unreadable cell. The first is refused, unless they are skipped."""
+
+    other_keys = "name another column by keys, or say no_keys"
 
     def __init__(self, rows: int, skip: bool, table: str) -> None:
         self.is_bad = np.zeros(rows, dtype=bool)
@@ -51,14 +51,8 @@ class Column:
 
     def __init__(self, name: str, series: Any, is_index: bool = False) -> None:
         self.name, self.is_index = name, is_index
-        is_pandas = hasattr(series, "isna")
-        self._is_null = np.asarray(series.isna() if is_pandas else series.is_null(), dtype=bool)
-        # Without its nulls, a column of integers does not turn into floats.
-        if self._is_null.any():
-            series = series.dropna() if is_pandas else series.drop_nulls()
-        self._series = series.array if is_pandas else series
-        is_struct = not is_pandas and hasattr(series.dtype, "fields")
-        self._cells: Array = np.fromiter(series, object) if is_struct else series.to_numpy()
+        read = arrow.cells_of if type(series).__module__.startswith("pyarrow") else _cells_of
+        self._is_null, self._cells, self._series = read(series)
         self.kind = _kind(self._cells) if len(self._cells) or not len(self._is_null) else "empty"
 
     def _spread(self, present: Array, faults: Faults) -> Array:
@@ -78,17 +72,17 @@ class Column:
             try:
                 cells = np.array([_key(cell, strings, bits) for cell in cells.tolist()], object)
             except ValueError as error:
-                line = f"the data frame: column '{self.name}' {error}: {_OTHER_KEYS}"
+                line = f"the data frame: column '{self.name}' {error}: {faults.other_keys}"
                 raise arrays.invalid(line, faults.table) from None
         return self._spread(cells, faults)
 
-    def matrix(self, faults: Faults) -> Array:
-        """The cells as rows of numbers. A bad row holds zeros."""
+    def matrix(self, faults: Faults, width: Optional[int] = None) -> Array:
+        """The cells as rows of `width` numbers, or as many as most have. A bad row holds zeros."""
         cells, rows = self._cells, np.flatnonzero(~self._is_null)
         if cells.dtype.kind in "iuf" and cells.ndim < 3:
             found = cells[:, None] if cells.ndim == 1 else cells
         else:
-            found = self._stack(rows, faults)
+            found = self._stack(rows, faults, width)
         if found.dtype.kind == "f" and self.kind in ("vector", "list"):
             # NumPy has no null, so one inside a list arrives as NaN.
             for at in np.flatnonzero(np.isnan(found).any(axis=1)).tolist():
@@ -97,19 +91,19 @@ class Column:
                     faults.note(self.name, [rows[at]], "has a null")
         return self._spread(found, faults)
 
-    def _stack(self, rows: Array, faults: Faults) -> Array:
+    def _stack(self, rows: Array, faults: Faults, width: Optional[int]) -> Array:
         vectors, bad = {}, []
         for at, cell in enumerate(self._cells):
             try:
                 vectors[at] = _vector(cell)
             except ValueError as error:
                 bad.append((at, str(error)))
-        if not vectors and len(self._is_null):
+        if not (vectors or width) and len(self._is_null):
             why = bad[0][1] if bad else "holds nothing but nulls"
             line = f"the data frame: column '{self.name}' {why}; values names the columns of rows"
             raise arrays.invalid(line, faults.table)
         lengths = collections.Counter(len(vector) for vector in vectors.values())
-        width = lengths.most_common(1)[0][0] if lengths else 1
+        width = width or (lengths.most_common(1)[0][0] if lengths else 1)
         others = [(at, len(vector)) for at, vector in vectors.items() if len(vector) != width]
         bad += [(at, f"has {length} numbers, the other rows {width}") for at, length in others]
         dtype = np.result_type(np.uint8, *{vector.dtype for vector in vectors.values()})
@@ -119,12 +113,27 @@ class Column:
         return np.array([vectors[at] for at in range(len(rows))], dtype).reshape(-1, width)
 
 
+def _cells_of(series: Any) -> tuple[Array, Array, Any]:
+    """As `arrow.cells_of`, for a series of pandas or polars."""
+    is_pandas = hasattr(series, "isna")
+    is_null = np.asarray(series.isna() if is_pandas else series.is_null(), dtype=bool)
+    # Without its nulls, a column of integers does not turn into floats.
+    if is_null.any():
+        series = series.dropna() if is_pandas else series.drop_nulls()
+    is_struct = not is_pandas and hasattr(series.dtype, "fields")
+    cells = np.fromiter(series, object) if is_struct else series.to_numpy()
+    return is_null, cells, series.array if is_pandas else series
+
+
 def columns_of(frame: Any) -> list[Column]:
     """All columns, and the index of pandas unless it only numbers the rows."""
     if hasattr(frame, "get_columns"):
         return [Column(series.name, series) for series in frame.get_columns()]
+    if type(frame).__module__.startswith("pyarrow") and hasattr(frame, "num_columns"):
+        frame = arrow.library().table(frame)
+        return [Column(*named) for named in zip(frame.column_names, frame.columns)]
     if not hasattr(frame, "columns") or not hasattr(frame, "iloc"):
-        wanted = "a DataFrame of pandas or polars is wanted"
+        wanted = "a DataFrame of pandas or polars is wanted, or an Arrow table"
         raise TypeError(f"frame is {type(frame).__name__}: {wanted}")
     columns = [Column(str(name), series) for name, series in frame.items()]
     index = frame.index
@@ -214,7 +223,9 @@ def _vector(cell: Any) -> Array:
         raise ValueError("has a null")
     if vector.dtype.kind == "O" and all(isinstance(x, numbers.Number) for x in vector.flat):
         vector = vector.astype(np.float64)
-    if vector.dtype.kind not in "iuf" or vector.ndim > 1 or vector.size == 0:
+    if vector.ndim > 1:
+        raise ValueError(f"has the shape {vector.shape}, which is no list of numbers")
+    if vector.dtype.kind not in "iuf" or vector.size == 0:
         raise ValueError(f"has {cell!r:.40}, which is no list of numbers")
     return vector.reshape(-1)
 

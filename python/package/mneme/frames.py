@@ -57,7 +57,7 @@ def import_dataframe(
         raise arrays.invalid(line, table.name)
     if skipped:
         ids, parts = ids[~faults.is_bad], [part[~faults.is_bad] for part in parts]
-    rows = _rows(table, chosen, parts, planes) if len(ids) else np.empty(0)
+    rows = rows_of(table.name, table.dtype, chosen, parts, planes) if len(ids) else np.empty(0)
     _check_keys(ids, described)
     keys = ids if strings else arrays.keys(ids)
     count = max(1, PUSH_BYTES // described["row_bytes"])
@@ -99,7 +99,13 @@ def _positions(rows: int, described: dict[str, Any], no_keys: bool) -> Array:
     return np.arange(rows, dtype=np.uint64)
 
 
-def _rows(table: Table, columns: list[Column], parts: list[Array], planes: dict[str, int]) -> Array:
+def rows_of(
+    table: str,
+    dtype: np.dtype[Any],
+    columns: list[Column],
+    parts: list[Array],
+    planes: dict[str, int],
+) -> Array:
     """The rows that the numbers of these columns make up."""
     widths, dim = [part.shape[1] for part in parts], sum(planes.values())
     names = ", ".join(column.name for column in columns[:10])
@@ -107,17 +113,16 @@ def _rows(table: Table, columns: list[Column], parts: list[Array], planes: dict[
         has = f"no column of vectors, and {len(parts)} of numbers"
         has = has if max(widths) == 1 else f"{sum(widths)} numbers a row in {names}"
         line = f"the data frame has {has}; a row has {dim}: name them by values"
-        raise arrays.invalid(line, table.name)
-    if (len(parts) == len(planes) or table.dtype.fields) and widths != [*planes.values()]:
+        raise arrays.invalid(line, table)
+    if (len(parts) == len(planes) or dtype.fields) and widths != [*planes.values()]:
         line = f"the columns {names} have {widths} numbers a row, the table's planes {planes}"
-        raise arrays.invalid(f"{line}: name a column for each plane by values", table.name)
-    dtype = table.dtype
+        raise arrays.invalid(f"{line}: name a column for each plane by values", table)
     if dtype.fields is None:
         whole = parts[0] if len(parts) == 1 else np.concatenate(parts, axis=1)
-        return arrays.numbers(whole, dtype, table.name)
+        return arrays.numbers(whole, dtype, table)
     rows = np.zeros(len(parts[0]), dtype)
     for name, part in zip(planes, parts):
-        rows[name] = arrays.numbers(part, dtype[name].base, table.name)
+        rows[name] = arrays.numbers(part, dtype[name].base, table)
     return rows
 
 

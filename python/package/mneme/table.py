@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Literal, Optional, Union, overload
 import numpy as np
 import numpy.typing as npt
 
-from mneme import _mneme, arrays, words
+from mneme import _mneme, arrays, arrow, words
 from mneme.calls import Call
 from mneme.errors import MnemeError, OutOfRangeError, UnavailableError
 from mneme.files import Exported, Imported, export_file
@@ -244,7 +244,10 @@ class Table(_mneme.Table):
         comes. `deadline` is that of each piece, in seconds. With `partial` it leaves out the shards
         that are lost, out of service or on dead nodes; `describe` shows these.
         """
-        scan, dtype = self.begin_scan(deadline, partial), self.dtype
+        yield from self._pieces(self.begin_scan(deadline, partial), rows_max)
+
+    def _pieces(self, scan: _mneme.Scan, rows_max: int) -> Iterator[tuple[Array, Array]]:
+        dtype = self.dtype
         decoder = self._decoder()
         while (piece := scan.next(rows_max)) is not None:
             keys, ids, rows = piece
@@ -252,6 +255,23 @@ class Table(_mneme.Table):
                 rows = decoder.decode(rows)
             shape = (len(keys),) if dtype.fields is not None else (len(keys), self.dim)
             yield np.array(ids, dtype=object) if ids else keys, rows.view(dtype).reshape(shape)
+
+    def partitions(self) -> list[arrow.Partition]:
+        """A part for each shard, which other processes can read side by side. It needs pyarrow.
+
+        All parts of a sealed table read the version that is published now, or fail. Their columns
+        are those of `export_dataframe`. The table itself is an Arrow stream with these columns, so
+        `polars.DataFrame(table)` and DuckDB read it directly.
+        """
+        schema = arrow.schema_of(self)
+        return [arrow.Partition(at, schema, self, own) for at, own in enumerate(self._partitions())]
+
+    def __arrow_c_stream__(self, requested_schema: object = None) -> object:
+        self._partitions()  # refuses a table that is half restored
+        schema = arrow.schema_of(self)
+        batches = arrow.batches(schema, self.scan(arrow.BATCH_ROWS))
+        reader = arrow.library().RecordBatchReader.from_batches(schema, batches)
+        return reader.__arrow_c_stream__(requested_schema)
 
     def view(self, *, partial: bool = False) -> View:
         """The published version of a sealed dense table, read-only and without a copy.
@@ -359,7 +379,7 @@ class Table(_mneme.Table):
         dry_run: bool = False,
         deadline: Optional[float] = None,
     ) -> Imported:
-        """Assigns the rows of a pandas or polars DataFrame.
+        """Assigns the rows of a pandas or polars DataFrame, or of an Arrow table.
 
         Keys and values are found as `Client.import_file` finds them. `keys` and `values` name
         other columns; with `no_keys` the position of a row is its id. A named index of pandas is a

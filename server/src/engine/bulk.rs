@@ -59,6 +59,11 @@ impl Engine {
         ) > 0.0
     }
 
+    /// Whether pulls have no other core than those of bulk work.
+    pub(crate) fn shares_core(&self) -> bool {
+        self.has_pulls() && cores() < BULK_CORES_PART
+    }
+
     /// Applies `work` to many shards in parallel, on few cores if the node serves pulls.
     pub(crate) fn in_bulk<I, A: Send, E: Send>(
         &self,
@@ -66,7 +71,7 @@ impl Engine {
         work: impl Fn(I) -> Result<A, E> + Sync,
     ) -> Result<Vec<A>, E> {
         let has_pulls = self.has_pulls();
-        let shares_core = has_pulls && cores() < BULK_CORES_PART;
+        let shares_core = self.shares_core();
         let threads = match has_pulls {
             true => cores().div_ceil(BULK_CORES_PART),
             false => cores(),

@@ -47,7 +47,11 @@ fn in_repository(request: &PlaceRequest) -> Option<String> {
             format!(
                 "wrote snapshot {} of {} into",
                 manifest.name,
-                tables.join(", ")
+                if tables.is_empty() {
+                    "all its tables".into()
+                } else {
+                    tables.join(", ")
+                }
             )
         }
         PlaceRequest::Read {
@@ -60,6 +64,10 @@ fn in_repository(request: &PlaceRequest) -> Option<String> {
             offset: 0,
             ..
         } => format!("read the catalogue's backup {id} in"),
+        PlaceRequest::WritePart { file, .. } => format!(
+            "wrote part {} of snapshot {} into",
+            file.lane, file.snapshot
+        ),
         PlaceRequest::Delete { .. } => "deleted snapshots in".into(),
         PlaceRequest::Prune { dry_run: false, .. } => "pruned snapshots in".into(),
         PlaceRequest::Share { group } => format!("shared with group {group} the files of"),

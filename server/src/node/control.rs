@@ -80,11 +80,17 @@ impl Node {
                 rows_max,
                 with_state,
                 min_count,
+                keys_only,
             } => {
-                self.scan(
-                    table, shard, generation, cursor, rows_max, with_state, min_count,
-                )
-                .await
+                let mut answer = self
+                    .scan(
+                        table, shard, generation, cursor, rows_max, with_state, min_count,
+                    )
+                    .await?;
+                if keys_only && let NodeResponse::Rows { rows, .. } = &mut answer {
+                    *rows = Vec::new();
+                }
+                Ok(answer)
             }
             NodeRequest::Describe { table } => self.describe(table).await,
             NodeRequest::Replaced { table } => self.local_copies.describe_replaced(table).await,

@@ -10,7 +10,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::string_ids::{self, KeyType, string_key};
 use mneme_proto::tenant::{TenantLimits, TenantShare};
 use mneme_server::NodeHandle;
-use zerocopy::IntoBytes;
+use zerocopy::{FromZeros, IntoBytes};
 
 use crate::support::{Client, TABLE, World, bytes, metric, sgd, spec, until};
 
@@ -74,6 +74,26 @@ fn a_repeated_load_frame_is_charged_once() {
         client.call(FrameKind::Load, body).unwrap();
         (claimed_rows(), used(&node))
     };
+    // I-13: a frame of several shards cannot carry the rows of another table.
+    let mut outer = LoadHeader::new_zeroed();
+    let inner = vec![Some((
+        FrameKind::Load,
+        vec![outer.as_bytes().to_vec().into()],
+    ))];
+    outer.table = TABLE.0.into();
+    outer.keyed = LoadHeader::SEVERAL;
+    let body = [
+        outer.as_bytes(),
+        &mneme_proto::batch::encode(inner).concat(),
+    ]
+    .concat();
+    assert!(
+        client
+            .call(FrameKind::Load, body)
+            .unwrap_err()
+            .to_string()
+            .contains("one load only")
+    );
     let first = charged_after(0);
     assert_eq!(charged_after(0), first);
     let second = charged_after(1);

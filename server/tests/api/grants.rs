@@ -79,6 +79,7 @@ fn frames(client: &Client, session: SessionId) -> Vec<(Level, &'static str, Resu
             rows_max: 1,
             with_state: false,
             min_count: 0,
+            keys_only: false,
         }),
         control(NodeRequest::Describe { table }),
         control(NodeRequest::Inspect { table }),

@@ -92,6 +92,7 @@ fn pushes_are_applied_once_and_pulled() {
             rows_max,
             with_state: false,
             min_count: 0,
+            keys_only: false,
         });
         match answer {
             Ok(NodeResponse::Rows {

@@ -86,6 +86,7 @@ pub(crate) fn name_of(file: &StoredFile) -> Result<String, Error> {
         }
         StoredFile::Rows(file) => format!("{DATA}/{}.{}.rows", file.snapshot, file.lane),
         StoredFile::Index(file) => format!("{DATA}/{}.{}.index", file.snapshot, file.lane),
+        StoredFile::Part(file) => format!("{DATA}/{}.{}.part", file.snapshot, file.lane),
         StoredFile::Catalogue(id) => format!("{DATA}/{id}.0.catalogue"),
     })
 }

@@ -164,6 +164,7 @@ fn is_file_of_place(name: &str) -> bool {
         ".rows",
         ".index",
         ".catalogue",
+        ".part",
     ];
     ends.iter().any(|end| name.ends_with(end))
 }

@@ -156,11 +156,11 @@ fn any_flipped_bit_and_a_missing_last_byte_are_found() {
 fn a_newer_manifest_is_refused_by_name_and_keeps_all_files() {
     let (folder, store) = place();
     take(&store, 1, None, &changed()).unwrap();
-    let newer = r#"{"format": 3, "anything": []}"#;
+    let newer = r#"{"format": 4, "anything": []}"#;
     fs::write(folder.path().join("s2.snapshot"), newer).unwrap();
     assert!(matches!(
         read(&store, 2),
-        Err(Error::Newer { found: 3, .. })
+        Err(Error::Newer { found: 4, .. })
     ));
     let refused = prune(&store, 1).unwrap_err().to_string();
     assert!(refused.contains("nothing was deleted") && refused.contains("newer release"));

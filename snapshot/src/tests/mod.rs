@@ -374,3 +374,63 @@ fn the_files_of_format_1_are_read() {
     assert_eq!(read(&store, 1).unwrap(), rows(0..40, 1));
     assert_eq!(read(&store, 2).unwrap(), changed());
 }
+
+#[test]
+fn a_manifest_that_is_too_large_for_one_file_has_parts() {
+    let folder = TempDir::new().unwrap();
+    let store = Store::directory(folder.path());
+    let mut manifest = write(&store, 1, None, &rows(0..10, 0)).unwrap();
+    let table = &mut manifest.tables[0];
+    table.spec.shards = 4096;
+    table.shards.resize(4096, table.shards[0].clone());
+    (0..)
+        .zip(&mut table.shards)
+        .for_each(|(at, own)| own.shard = ShardIndex(at));
+    let tables = if std::env::var_os("MNEME_SOAK").is_some() {
+        256
+    } else {
+        12
+    };
+    manifest.tables = vec![table.clone(); tables];
+    assert!(manifest.encode().is_err());
+    let partless = manifest.encode_in_parts(|_, _| Ok::<_, Error>(())).unwrap();
+    assert!(
+        store
+            .execute("ann", PlaceRequest::Commit { manifest: partless })
+            .is_err()
+    );
+    let put = |file, bytes| {
+        store
+            .execute("ann", PlaceRequest::WritePart { file, bytes })
+            .map(drop)
+    };
+    let commit = PlaceRequest::Commit {
+        manifest: manifest.encode_in_parts(put).unwrap(),
+    };
+    store.execute("ann", commit).unwrap();
+    assert!(Manifest::read(&store, "s1").unwrap() == Some(manifest));
+    let data = folder.path().join("data");
+    std::fs::write(data.join("0000000000000001.1.part"), "").unwrap();
+    let error = Manifest::read(&store, "s1").unwrap_err().to_string();
+    assert!(error.contains("1.1.part"), "{error}");
+    let names = vec!["s1".into()];
+    store
+        .execute("ann", PlaceRequest::Delete { names })
+        .unwrap();
+    assert_eq!(std::fs::read_dir(data).unwrap().count(), 0);
+}
+
+#[test]
+fn a_lane_that_outlives_its_snapshot_leaves_no_files() {
+    let (folder, store) = place();
+    let snapshot = write(&store, 1, None, &rows(0..1, 0)).unwrap().id;
+    let late = LaneWriter::new(
+        &store,
+        FileId { snapshot, lane: 1 },
+        (table().shape(), 0),
+        Vec::new(),
+    );
+    std::fs::remove_file(folder.path().join(format!("{snapshot}.unfinished"))).unwrap();
+    assert!(late.unwrap().finish().is_err());
+    assert_eq!(data_files(&store), 2, "only those of the first lane");
+}

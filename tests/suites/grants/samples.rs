@@ -319,7 +319,7 @@ every!(node_requests(of: &Target) -> NodeRequest {
         cursor: 0,
         rows_max: 10,
         with_state: false,
-        min_count: 0,
+        min_count: 0, keys_only: false,
     },
     NodeRequest::Describe { .. } => NodeRequest::Describe { table: of.id },
     NodeRequest::Inspect { .. } => NodeRequest::Inspect { table: of.id },

@@ -5,17 +5,19 @@ use std::sync::mpsc::{RecvTimeoutError, SendError, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use mneme_client::blocking::Client;
+use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientError, NodeFault};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::refusal_code::{Code, TAKE_AGAIN};
+use mneme_snapshot::StoredTable;
 
 use super::{PendingSnapshot, Snapshot};
 use crate::Progress;
-use crate::limits::{BEGIN_WAIT, PROGRESS_EVERY, SNAPSHOT_PAUSES};
+use crate::limits::{BEGIN_WAIT, PROGRESS_EVERY, SNAPSHOT_PAUSES, SNAPSHOT_REQUESTS_PER_NODE};
 use crate::progress::{OnProgress, report};
-use crate::snapshots::parallel::no_thread;
-use crate::snapshots::{Created, SnapshotError, THREAD_NAME};
+use crate::snapshots::lanes::RemoteLanes;
+use crate::snapshots::parallel::{Tally, no_thread};
+use crate::snapshots::{Created, SnapshotError, StagedRows, Staging, THREAD_NAME};
 
 const NO_ROWS: Progress = Progress::new(0, 0);
 
@@ -41,28 +43,9 @@ impl Snapshot {
         client: &Client,
         progress: OnProgress<'_>,
     ) -> Result<Created, SnapshotError> {
-        let mut warnings = Vec::new();
-        let mut pauses = SNAPSHOT_PAUSES.into_iter();
-        loop {
-            let error = match self.attempt(client, progress) {
-                Ok(mut created) => {
-                    created.warnings.append(&mut warnings);
-                    return Ok(created);
-                }
-                Err(error) => error,
-            };
-            let is_repeated = !warnings.is_empty();
-            let Some(pause) = pauses.next().filter(|_| is_transient(&error, is_repeated)) else {
-                let attempts = format!("attempt {} has failed too", warnings.len() + 1);
-                return Err(if is_repeated {
-                    error.during(attempts)
-                } else {
-                    error
-                });
-            };
-            warnings.push(warning(&error));
-            wait(pause, progress)?;
-        }
+        let (mut created, warnings) = repeat(progress, |progress| self.attempt(client, progress))?;
+        created.warnings.extend(warnings);
+        Ok(created)
     }
 
     /// Makes one attempt. It begins on a thread, so the caller can cancel even if storage hangs.
@@ -84,6 +67,70 @@ impl Snapshot {
                 Err(_) => return Err(SnapshotError::Interrupted),
             }
         }
+    }
+}
+
+impl<'a> StagedRows<'a> {
+    /// Has the nodes write a table into a repository. Also returns a warning for each failed
+    /// attempt.
+    pub(crate) fn take(
+        client: &'a Client,
+        table: &Table,
+        repository: &str,
+        deadline: Option<Duration>,
+        progress: OnProgress<'_>,
+    ) -> Result<(Self, Vec<String>), SnapshotError> {
+        repeat(progress, |progress| {
+            let (map, nodes) = table.serving_nodes()?;
+            table.check_restored()?;
+            let staging = Staging::begin(client, repository, deadline)?;
+            let mut lanes = RemoteLanes::new(client, staging.id, deadline);
+            lanes.add(0, &map, nodes, SNAPSHOT_REQUESTS_PER_NODE, &[]);
+            let written = lanes.begin().and_then(|rows| {
+                let tally = Tally::new(rows);
+                tally.run(&[()], 1, tally.shown(progress), |()| {
+                    lanes.write(&staging.snapshots, &tally)
+                })
+            });
+            lanes.end();
+            let written = written.inspect_err(|_| drop(staging.remove()))?.concat();
+            let shards = written
+                .into_iter()
+                .flat_map(|(_, lane)| lane.shards)
+                .collect();
+            Ok(Self {
+                staging,
+                shape: StoredTable::of(&map).shape(),
+                spec: map.spec,
+                shards,
+            })
+        })
+    }
+}
+
+/// Repeats `attempt` after transient failures, and returns its result with a warning for each.
+fn repeat<T>(
+    progress: OnProgress<'_>,
+    mut attempt: impl FnMut(OnProgress<'_>) -> Result<T, SnapshotError>,
+) -> Result<(T, Vec<String>), SnapshotError> {
+    let mut warnings = Vec::new();
+    let mut pauses = SNAPSHOT_PAUSES.into_iter();
+    loop {
+        let error = match attempt(progress) {
+            Ok(taken) => return Ok((taken, warnings)),
+            Err(error) => error,
+        };
+        let is_repeated = !warnings.is_empty();
+        let Some(pause) = pauses.next().filter(|_| is_transient(&error, is_repeated)) else {
+            let attempts = format!("attempt {} has failed too", warnings.len() + 1);
+            return Err(if is_repeated {
+                error.during(attempts)
+            } else {
+                error
+            });
+        };
+        warnings.push(warning(&error));
+        wait(pause, progress)?;
     }
 }
 

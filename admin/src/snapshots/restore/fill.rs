@@ -10,12 +10,14 @@ use std::time::Duration;
 use mneme_client::ClientError;
 use mneme_client::blocking::{Client, Node, Table};
 use mneme_proto::control::{NodeRequest, NodeResponse};
+use mneme_proto::conversion::Errors;
 use mneme_proto::ids::{ShardIndex, TableGeneration};
-use mneme_proto::mix64::shard_of_key;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::TableKind;
-use mneme_proto::snapshot::{SnapshotRequest, SnapshotResponse, StoredShard};
-use mneme_snapshot::{Files, Index, Row, group_of, read_rows};
+use mneme_proto::schema::{TableKind, TableSpec};
+use mneme_proto::snapshot::{
+    PlaceRequest, PlaceResponse, RowShape, SnapshotRequest, SnapshotResponse, StoredShard, Survey,
+};
+use mneme_snapshot::{Files, Index, Row, StoredTable, group_of, read_rows};
 
 use super::target::Target;
 use crate::bulk::{self, Batch, Load, LoadEnd};
@@ -31,11 +33,40 @@ pub(super) struct Filler<'a> {
     pub(super) snapshots: &'a Snapshots,
     pub(super) tally: Tally,
     pub(super) deadline: Duration,
+    /// The errors of the rows that the nodes have quantized.
+    pub(super) errors: Mutex<Errors>,
+}
+
+/// Rows in the files of a snapshot. Shards without rows may be missing.
+#[derive(Clone, Copy)]
+pub(super) struct Source<'a> {
+    pub(super) spec: &'a TableSpec,
+    pub(super) shape: RowShape,
+    pub(super) shards: &'a [StoredShard],
+}
+
+impl<'a> From<&'a StoredTable> for Source<'a> {
+    fn from(stored: &'a StoredTable) -> Self {
+        Self {
+            spec: &stored.spec,
+            shape: stored.shape(),
+            shards: &stored.shards,
+        }
+    }
+}
+
+/// Shards of two tables share keys exactly if this gives them the same number. A dense table takes
+/// its shard from some bits of the row id, and which they are depends on the size of its rows.
+fn group(own: &TableSpec, shard: u32, other: &TableSpec) -> u64 {
+    match own.dense_layout().zip(other.dense_layout()) {
+        Some((own, layout)) => own.row_of(shard, 0) & layout.row_of(other.shards - 1, 0),
+        None => group_of(own, shard, other.shards).into(),
+    }
 }
 
 /// The shards of one node that take their rows from the same shards of the snapshot.
 struct Task<'a> {
-    target: &'a Target<'a>,
+    source: Source<'a>,
     table: &'a Table,
     /// The version that is being loaded, or 0 for a mutable table.
     generation: TableGeneration,
@@ -57,7 +88,13 @@ impl Filler<'_> {
         }
         if self.snapshots.directory().is_none() {
             let (_, nodes) = table.serving_nodes()?;
-            return self.read_at_nodes(target, table, TableGeneration(0), &nodes, progress);
+            return self.read_at_nodes(
+                target.stored.into(),
+                table,
+                TableGeneration(0),
+                &nodes,
+                progress,
+            );
         }
         let shape = target.stored.shape();
         let with_state = shape.record_bytes() > table.spec().row_bytes() as usize;
@@ -76,7 +113,7 @@ impl Filler<'_> {
         table: &Table,
         progress: OnProgress<'_>,
     ) -> Result<(), SnapshotError> {
-        let load = self.begin_load(target, table)?;
+        let load = self.begin_load(target, table, progress)?;
         let mut keep_alive = load.keep_alive(self.client);
         let progress = &mut |done| {
             keep_alive();
@@ -86,7 +123,13 @@ impl Filler<'_> {
             if self.snapshots.directory().is_none() {
                 let generation = load.loader.generation();
                 let nodes = load.loader.nodes();
-                return self.read_at_nodes(target, table, generation, &nodes, progress);
+                return self.read_at_nodes(
+                    target.stored.into(),
+                    table,
+                    generation,
+                    &nodes,
+                    progress,
+                );
             }
             let load = Mutex::new(load);
             self.read_here(target, progress, |_, rows| {
@@ -97,25 +140,80 @@ impl Filler<'_> {
         published.map(drop)
     }
 
-    fn begin_load(&self, target: &Target<'_>, table: &Table) -> Result<Load, SnapshotError> {
+    fn begin_load(
+        &self,
+        target: &Target<'_>,
+        table: &Table,
+        progress: OnProgress<'_>,
+    ) -> Result<Load, SnapshotError> {
         let stored = target.stored;
-        let shards = target.spec.shards;
+
         let deadline = Some(self.deadline);
         if let TableKind::Dense { rows } = target.spec.kind {
             return Ok(Load::begin(table, rows, &[], deadline)?);
         }
-        let mut counts = target.rows_per_shard();
-        if shards > stored.spec.shards {
-            // A load needs exact counts, and only the keys tell how a shard splits.
-            counts.fill(0);
-            for shard in &stored.shards {
-                let index = Index::read(self.snapshots, shard)?;
-                for row in index.read_hashes(self.snapshots, shard, stored.shape())? {
-                    counts[shard_of_key(row.key, shards) as usize] += 1;
-                }
-            }
-        }
+        let counts = self.rows_per_shard(stored.into(), &target.spec, progress)?;
         Ok(Load::begin(table, stored.rows(), &counts, deadline)?)
+    }
+
+    /// The exact number of rows that each shard of a hashed table gets.
+    pub(super) fn rows_per_shard(
+        &self,
+        source: Source<'_>,
+        to: &TableSpec,
+        progress: OnProgress<'_>,
+    ) -> Result<Vec<u64>, SnapshotError> {
+        if to.shards > source.spec.shards {
+            // Only the keys tell how a shard splits.
+            return self.survey(source, to, false, progress);
+        }
+        let mut counts = vec![0; to.shards as usize];
+        for shard in source.shards {
+            counts[group_of(source.spec, shard.shard.0, to.shards) as usize] += shard.rows;
+        }
+        Ok(counts)
+    }
+
+    /// Has the keys counted where the files are. `with_rows` also checks that all rows are intact
+    /// and fit.
+    pub(super) fn survey(
+        &self,
+        source: Source<'_>,
+        to: &TableSpec,
+        with_rows: bool,
+        progress: OnProgress<'_>,
+    ) -> Result<Vec<u64>, SnapshotError> {
+        let threads =
+            (self.snapshots.executors() * SNAPSHOT_REQUESTS_PER_NODE).min(SNAPSHOT_THREADS_MAX);
+        let found = self.tally.run(
+            source.shards,
+            threads,
+            self.tally.shown(progress),
+            |shard| {
+                let asked = Survey {
+                    shard: shard.clone(),
+                    shape: source.shape,
+                    shards: to.dense_layout().map_or(to.shards, |_| 1),
+                    schemas: with_rows.then(|| (source.spec.schema.clone(), to.schema.clone())),
+                };
+                match self.snapshots.execute_at(
+                    shard.shard.0 as usize,
+                    PlaceRequest::Survey(asked.clone().into()),
+                ) {
+                    Ok(PlaceResponse::Counts(counts)) => Ok(counts),
+                    Ok(_) => Err(SnapshotError::unexpected(self.snapshots.place())),
+                    Err(error) if matches!(error.refusal(), Some(Refusal::Version { .. })) => {
+                        mneme_snapshot::survey(self.snapshots, asked)
+                    }
+                    Err(error) => Err(error),
+                }
+            },
+        )?;
+        let mut counts = vec![0; to.shards as usize];
+        for (shard, rows) in found.concat() {
+            counts[shard as usize] += rows;
+        }
+        Ok(counts)
     }
 
     fn read_here(
@@ -138,35 +236,35 @@ impl Filler<'_> {
         read.map(drop)
     }
 
-    fn read_at_nodes(
+    pub(super) fn read_at_nodes(
         &self,
-        target: &Target<'_>,
+        source: Source<'_>,
         table: &Table,
         generation: TableGeneration,
         nodes: &[Node],
         progress: OnProgress<'_>,
     ) -> Result<(), SnapshotError> {
-        let from = &target.stored.spec;
-        let to = &target.spec;
-        let mut sources = BTreeMap::<u32, Vec<&StoredShard>>::new();
-        for shard in &target.stored.shards {
-            let group = group_of(from, shard.shard.0, to.shards);
+        let from = source.spec;
+        let to = &table.spec();
+        let mut sources = BTreeMap::<u64, Vec<&StoredShard>>::new();
+        for shard in source.shards {
+            let group = group(from, shard.shard.0, to);
             sources.entry(group).or_default().push(shard);
         }
         let mut tasks = Vec::new();
         for node in nodes {
-            let mut groups = BTreeMap::<u32, Vec<ShardIndex>>::new();
+            let mut groups = BTreeMap::<u64, Vec<ShardIndex>>::new();
             for shard in node.shards() {
-                let group = group_of(to, shard.0, from.shards);
+                let group = group(to, shard.0, from);
                 groups.entry(group).or_default().push(*shard);
             }
             let task = |(group, targets)| Task {
-                target,
+                source,
                 table,
                 generation,
                 node,
                 targets,
-                sources: sources[&group].clone(),
+                sources: sources.get(&group).cloned().unwrap_or_default(),
             };
             tasks.extend(groups.into_iter().map(task).enumerate());
         }
@@ -183,6 +281,10 @@ impl Filler<'_> {
     fn run_task(&self, task: &Task<'_>) -> Result<(), SnapshotError> {
         let error = match self.send_steps(task) {
             Err(error @ SnapshotError::Node { .. }) if task.generation.0 == 0 => error,
+            // The end of the load leaves a dead node out, if each shard has another copy.
+            Err(error) if error.is_node_gone() && task.table.map().options.copies() > 1 => {
+                return Ok(());
+            }
             ended => return ended,
         };
         let Ok((_, nodes)) = task.table.serving_nodes() else {
@@ -211,21 +313,27 @@ impl Filler<'_> {
     /// their rows in the same order.
     fn send_steps(&self, task: &Task<'_>) -> Result<(), SnapshotError> {
         let mut counts = vec![0; task.targets.len()];
+        let schema = &task.source.spec.schema;
+        let is_converted = !schema.is_stored_like(&task.table.spec().schema);
         for source in &task.sources {
             let mut next = Some(0);
             while let Some(first_chunk) = next {
                 let request = SnapshotRequest::Restore {
                     repository: self.snapshots.place().to_owned(),
                     source: (*source).clone(),
-                    shape: task.target.stored.shape(),
+                    shape: task.source.shape,
+                    converted_from: is_converted.then(|| schema.clone().into()),
                     first_chunk,
                     generation: task.generation,
                     targets: task.targets.iter().copied().zip(counts.clone()).collect(),
                 };
                 let table = task.table.id();
                 let request = NodeRequest::Snapshot { table, request };
-                let NodeResponse::Snapshot(SnapshotResponse::Restored { rows, next_chunk }) =
-                    ask(self.client, task.node, request, self.deadline)?
+                let NodeResponse::Snapshot(SnapshotResponse::Restored {
+                    rows,
+                    next_chunk,
+                    errors,
+                }) = ask(self.client, task.node, request, self.deadline)?
                 else {
                     return Err(SnapshotError::unexpected(task.node.name()));
                 };
@@ -233,6 +341,7 @@ impl Filler<'_> {
                 let after: u64 = rows.iter().sum();
                 self.tally.add(after.saturating_sub(before))?;
                 counts = rows;
+                *self.errors.lock().expect("no thread panics") += errors;
                 next = next_chunk;
             }
         }

@@ -7,6 +7,7 @@
 
 mod all;
 mod fill;
+pub(super) mod staging;
 mod target;
 
 use std::cmp::Reverse;
@@ -137,6 +138,7 @@ impl Restore {
             snapshots: &snapshots,
             tally: Tally::new(targets.iter().map(|target| target.stored.rows()).sum()),
             deadline: self.deadline.unwrap_or(LONG_STEP_DEADLINE),
+            errors: Default::default(),
         };
         let mut room = Room::default();
         let mut restore = |target: &mut Target<'_>| {

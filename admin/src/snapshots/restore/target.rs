@@ -309,7 +309,7 @@ impl<'a> Target<'a> {
         let rows = self.stored.rows();
         let counts = self.rows_per_shard();
         if self.spec.kind == TableKind::Hashed {
-            capacity::within_limits(client, &table.spec(), &[], rows, true)?;
+            capacity::within_limits(client, &table.spec(), rows, None)?;
         }
         let incoming = capacity::Incoming {
             rows,

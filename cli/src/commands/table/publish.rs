@@ -22,6 +22,10 @@ pub struct PublishArgs {
     /// that it had when it was read.
     #[arg(long, value_name = "TABLE")]
     from: Option<String>,
+    /// A repository through which the nodes pass the rows to each other, so that none passes
+    /// through this process. Each shard is then from one moment.
+    #[arg(long, value_name = "REPOSITORY", requires = "from")]
+    through: Option<String>,
     /// Round the rows to this dtype: f32, f16, bf16, f8e4m3 or f8e5m2.
     #[arg(long, value_name = "DTYPE", requires = "from")]
     cast: Option<Dtype>,
@@ -83,6 +87,7 @@ pub(super) fn run(args: &PublishArgs, session: &Session) -> anyhow::Result<()> {
         });
     };
     let publish = Publish::new(&args.name, source)
+        .through(args.through.clone())
         .cast(args.cast)
         .min_rows(min_rows)
         .tier(args.tier)

@@ -143,7 +143,11 @@ impl DiskRows {
 }
 
 /// Reserves the first `bytes` of a file on the disk, if the file system can do that.
-fn allocate(file: &File, path: &Path, bytes: u64) -> Result<(), SealedFileError> {
+pub(in crate::sealed) fn allocate(
+    file: &File,
+    path: &Path,
+    bytes: u64,
+) -> Result<(), SealedFileError> {
     match fallocate(file, FallocateFlags::empty(), 0, bytes) {
         Ok(()) | Err(Errno::OPNOTSUPP) => Ok(()),
         Err(error) => Err(io_at("allocating", path)(error.into())),

@@ -13,6 +13,8 @@ mod index;
 mod mend;
 mod reads;
 
+pub(super) use checksums::allocate;
+
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, IoSliceMut};
@@ -130,10 +132,10 @@ impl std::fmt::Debug for SharedDisk {
 /// A file whose drop defers the close to [`SharedDisk::close_files`]. Closing a deleted file waits
 /// for the disk, which must not happen on a serving thread or under a lock.
 #[derive(Debug)]
-struct DiskFile(Option<File>, Arc<SharedDisk>);
+pub(super) struct DiskFile(Option<File>, Arc<SharedDisk>);
 
 impl DiskFile {
-    fn new(file: File, shared: &Arc<SharedDisk>) -> Self {
+    pub(super) fn new(file: File, shared: &Arc<SharedDisk>) -> Self {
         Self(Some(file), Arc::clone(shared))
     }
 }
@@ -206,10 +208,10 @@ impl Shape {
 
 /// The temporary name of a file, which is removed when this is dropped.
 #[derive(Debug)]
-struct TemporaryName(PathBuf);
+pub(super) struct TemporaryName(pub(super) PathBuf);
 
 impl TemporaryName {
-    fn create(path: PathBuf) -> Result<(Self, File), SealedFileError> {
+    pub(super) fn create(path: PathBuf) -> Result<(Self, File), SealedFileError> {
         let mut options = File::options();
         options.read(true).write(true).create(true).truncate(true);
         let file = options.mode(0o600).open(&path);

@@ -75,6 +75,7 @@ fn requests_of_wire_3() -> Vec<NodeRequest> {
             rows_max: 22,
             with_state: false,
             min_count: 0,
+            keys_only: false,
         },
         NodeRequest::Describe { table: TABLE },
         NodeRequest::LocalAccess,

@@ -1,28 +1,32 @@
-//! Loads a sealed version (a *generation*) from a client's rows. The node allocates the memory,
+//! Loads a sealed version (a *generation*) from a client's rows. The node reserves the memory,
 //! accepts rows in any order, and seals the version when it is complete.
 
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use mneme_host::blocking::block_in_place;
-use mneme_host::yielding;
-use mneme_memory::SealedBuilder;
+use mneme_host::{limit, yielding};
+use mneme_memory::{SealedBuilder, plan};
 use mneme_net::Principal;
+use mneme_proto::batch;
 use mneme_proto::control::NodeResponse;
-use mneme_proto::frame::{FrameError, LoadView};
+use mneme_proto::frame::{FrameError, FrameKind, LoadHeader, LoadView};
 use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
 
 use super::{FINISHED, Loads, conflict, seal_refused};
 use crate::engine::load_of;
+use crate::limits::WRITTEN_EARLY_BYTES_MIN;
 use crate::node::local_copies::OpenLoad;
+use crate::resources::{check_disk_room, check_files};
 use crate::shard::refusal_of;
 use crate::shard::rows::Capacity;
 use crate::tables::Table;
 use crate::tables::row_limit::check_load;
 
 impl Loads {
-    /// Begins a load and allocates the memory for all its shards, or for none.
+    /// Begins a load and reserves the memory for all its shards, or for none.
     pub(crate) async fn begin_load(
         &self,
         loader: &Principal,
@@ -58,13 +62,16 @@ impl Loads {
         self.storage.wait_for_memory(&table, bytes).await;
         let mut numbers = self.catalogue.numbers(shards.len() as u64).await?;
         let spec = |(shard, rows)| (shard, maker.sealed_spec(shard, rows, &mut numbers));
-        let specs = shards.into_iter().map(spec);
+        let specs = shards.iter().copied().map(spec);
+        let folder = self
+            .folder_for_early_files(&table, shards.len(), rows)
+            .await;
         let build = |(shard, spec)| {
-            let builder = yielding::scope(|| maker.builder(&spec));
+            let builder = yielding::scope(|| maker.builder_for_load(&spec, folder.as_deref()));
             builder.map(|builder| (shard, Mutex::new(Some(builder))))
         };
-        // Clearing pages takes most of a load's time, so shards are built in parallel. With several
-        // pools or on disk they are built serially, because each depends on the space left.
+        // Some pools clear all pages now, which takes long, so shards are built in parallel. With
+        // several pools or on disk they are built serially, because each depends on the space left.
         let shards = match maker.choice.count() {
             1 if !table.rules.on_disk => self.local_copies.engine.in_bulk(specs, build),
             _ => block_in_place(|| specs.map(build).collect()),
@@ -81,6 +88,28 @@ impl Loads {
             });
         }
         Ok(NodeResponse::Done)
+    }
+
+    /// The folder in which a load writes its files while its rows arrive, if the node has the room
+    /// and the descriptors for that. Otherwise the load writes them, or is refused, at its end.
+    async fn folder_for_early_files(
+        &self,
+        table: &Table,
+        shards: usize,
+        rows: u64,
+    ) -> Option<PathBuf> {
+        let directory = &self.storage.directory;
+        let bytes = plan::disk_bytes(rows, table.spec.row_bytes(), table.rules.dense.is_none());
+        if bytes < shards as u64 * limit!(WRITTEN_EARLY_BYTES_MIN) {
+            return None;
+        }
+        check_files(2 * shards as u64).ok()?;
+        check_disk_room(directory.root(), bytes).ok()?;
+        self.local_copies.check_room(bytes).ok()?;
+        // The table's lock keeps its folder from being made again after a drop.
+        let held = self.local_copies.lock_table(table.id).await;
+        held.record.as_ref()?;
+        block_in_place(|| directory.joining_folder(table.id)).ok()
     }
 
     /// Checks that there are enough files and mappings for `shards` shards, and that the disk is
@@ -115,12 +144,32 @@ impl Loads {
     ///
     /// # Errors
     /// [`Refusal::Malformed`], [`Refusal::Shape`], or [`Refusal::Conflict`] if the load is unknown.
-    /// After an error, none of the frame's rows has been stored.
+    /// After an error, none of the rows of the shard concerned has been stored.
     pub(crate) async fn load_rows(&self, body: Bytes) -> Result<(), Refusal> {
-        let malformed = |error: FrameError| Refusal::malformed(error.to_string());
-        let key = load_of(&body)?;
+        let shares_core = self.local_copies.engine.shares_core();
+        let Some(several) = LoadHeader::several(&body) else {
+            return self.load_shard(&body, shares_core).await;
+        };
+        for item in batch::parse(several).map_err(malformed)? {
+            match item {
+                // The caller's grant was checked for the outer header (I-13).
+                Some((FrameKind::Load, own)) if load_of(own) == load_of(&body) => {
+                    self.load_shard(own, shares_core).await?
+                }
+                _ => {
+                    return Err(Refusal::malformed(
+                        "a load frame holds rows of one load only",
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn load_shard(&self, body: &[u8], shares_core: bool) -> Result<(), Refusal> {
+        let key = load_of(body)?;
         let load = self.open.get(key)?;
-        let view = LoadView::parse(&body, load.row_bytes()).map_err(malformed)?;
+        let view = LoadView::parse(body, load.row_bytes()).map_err(malformed)?;
         let shard = ShardIndex(view.header.shard.get());
         let table = self.local_copies.table(key.0).await?;
         table.rules.check_ids(!view.ids.0.is_empty())?;
@@ -152,7 +201,7 @@ impl Loads {
                 .add(view.ids)
                 .map_err(|error| refusal_of(&error))?;
             let put = || builder.put(view.header.first.get(), view.keys, view.rows);
-            yielding::scope(put).map_err(|error| seal_refused(&error))
+            yielding::scope_sharing(shares_core, put).map_err(|error| seal_refused(&error))
         };
         block_in_place(|| load.fill(shard, fill))
     }
@@ -183,4 +232,8 @@ impl Loads {
         let sealed = sealed.into_iter().collect();
         self.stage(&table, generation, sealed).await
     }
+}
+
+fn malformed(error: FrameError) -> Refusal {
+    Refusal::malformed(error.to_string())
 }

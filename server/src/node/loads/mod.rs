@@ -47,7 +47,7 @@ fn seal_refused(error: &SealError) -> Refusal {
         SealError::OutOfRange { .. } | SealError::Shape { .. } => {
             Refusal::malformed(error.to_string())
         }
-        SealError::Disk(_) => Refusal::internal(error.to_string()),
+        SealError::Disk(_) | SealError::Memory(_) => Refusal::internal(error.to_string()),
         SealError::Incomplete { .. } | SealError::DuplicateKey { .. } => {
             Refusal::conflict("the load", error.to_string())
         }

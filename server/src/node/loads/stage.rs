@@ -35,7 +35,7 @@ impl Loads {
             let why = "it was given up while it was being sealed";
             return Err(conflict(generation, why));
         }
-        let unwritten = sealed.values().filter(|shard| shard.disk().is_none());
+        let unwritten = sealed.values().filter(|shard| !shard.has_file());
         self.local_copies.check_room(
             unwritten
                 .map(|shard| self.storage.pools.describe_sealed(shard).bytes)

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex};
 use mneme_host::blocking::{NiceThreads, block_in_place, spawn_blocking};
 use mneme_net::{Certificate, Role};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
+use mneme_proto::conversion::Conversion;
 use mneme_proto::grant::Level;
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
@@ -138,9 +139,20 @@ impl Snapshots {
                 first_chunk,
                 generation,
                 targets,
+                converted_from,
             } => {
                 let from = self.open(peer, &repository, Level::Read).await?;
-                let restore = Restore::new(&self.local_copies, table, generation, targets).await?;
+                let conversion = converted_from.filter(|_| generation.0 != 0).map(|from| {
+                    Conversion::checked(*from, table.spec.schema.clone(), shape.row_bytes)
+                });
+                let restore = Restore::new(
+                    &self.local_copies,
+                    table,
+                    generation,
+                    targets,
+                    conversion.transpose()?,
+                )
+                .await?;
                 self.read(move || restore.run(&from.store, &source, shape, first_chunk))
                     .await
             }
@@ -177,7 +189,10 @@ impl Snapshots {
         }
         let is_long = matches!(
             request,
-            PlaceRequest::Verify { .. } | PlaceRequest::Read { .. } | PlaceRequest::Prune { .. }
+            PlaceRequest::Verify { .. }
+                | PlaceRequest::Survey(_)
+                | PlaceRequest::Read { .. }
+                | PlaceRequest::Prune { .. }
         );
         let caller = peer.qualified().to_string();
         let execute = move || Ok(opened.store.execute(&caller, request)?);

@@ -5,6 +5,7 @@ use std::cell::RefCell;
 use std::sync::Arc;
 
 use mneme_host::blocking::block_on;
+use mneme_proto::conversion::Conversion;
 use mneme_proto::frame::{Assigned, LoadHeader, PushHeader, PushMode, PushPart, PushView};
 use mneme_proto::ids::{Epoch, SessionId, ShardIndex, TableGeneration};
 use mneme_proto::mix64::shard_of_key;
@@ -32,6 +33,7 @@ pub(super) struct Restore {
     targets: Vec<Target>,
     /// The clock of the snapshot's shard, if its rows carry their age and push count.
     clock: Option<AgeClock>,
+    conversion: Option<Conversion>,
 }
 
 struct Target {
@@ -71,6 +73,7 @@ impl Restore {
         table: Arc<Table>,
         generation: TableGeneration,
         targets: Vec<(ShardIndex, u64)>,
+        conversion: Option<Conversion>,
     ) -> Result<Self, Refusal> {
         if !targets.is_sorted_by(|a, b| a.0 < b.0) {
             let why = "the targets of a restore must ascend strictly";
@@ -107,6 +110,7 @@ impl Restore {
             generation,
             targets,
             clock: None,
+            conversion,
         })
     }
 
@@ -118,18 +122,15 @@ impl Restore {
         shape: RowShape,
         first_chunk: u64,
     ) -> Result<SnapshotResponse, Refusal> {
-        let wanted = RowShape::of(&self.table.spec, false).with_usage(shape.has_usage);
+        let mut wanted = RowShape::of(&self.table.spec, false).with_usage(shape.has_usage);
         self.clock = shape.has_usage.then_some(source.clock);
-        let state_bytes = match self.generation.0 {
-            0 => wanted.state_bytes,
-            _ => shape.state_bytes,
-        };
-        if shape
-            != (RowShape {
-                state_bytes,
-                ..wanted
-            })
-        {
+        if self.generation.0 != 0 {
+            wanted.state_bytes = shape.state_bytes;
+        }
+        if self.conversion.is_some() {
+            wanted.row_bytes = shape.row_bytes;
+        }
+        if shape != wanted {
             let why = "its rows have another size than those of the table".into();
             return Err(Refusal::Snapshot { why });
         }
@@ -143,6 +144,7 @@ impl Restore {
         Ok(SnapshotResponse::Restored {
             rows: self.targets.iter().map(|target| target.rows).collect(),
             next_chunk: (end < index.chunks()).then_some(end),
+            errors: self.conversion.map(|own| own.errors).unwrap_or_default(),
         })
     }
 
@@ -171,7 +173,7 @@ impl Restore {
             let target = &self.targets[at];
             match self.generation.0 {
                 0 => self.assign(target, part, scratch)?,
-                _ => self.load(target, part, dense.map(|_| local))?,
+                _ => self.load(at, part, dense.map(|_| local))?,
             }
             self.targets[at].rows += part.len() as u64;
         }
@@ -206,15 +208,17 @@ impl Restore {
         };
         let head = [header.as_bytes(), part.as_bytes()].concat();
         let body = frame(head, rows, true, |row, body| {
-            row.append_to(body, self.clock)
-        });
+            row.append_to(body, self.clock);
+            Ok(())
+        })?;
         let view = PushView::parse(&body).map_err(internal)?;
         let assigning = self.engine.assign(&self.table, &view, scratch);
         block_on(assigning)
     }
 
     /// Adds rows to the load. For a dense table, `local` is the first row's index in its shard.
-    fn load(&self, to: &Target, rows: &[Row<'_>], local: Option<u64>) -> Result<(), Refusal> {
+    fn load(&mut self, target: usize, rows: &[Row<'_>], local: Option<u64>) -> Result<(), Refusal> {
+        let to = &self.targets[target];
         let header = LoadHeader {
             table: self.table.id.0.into(),
             generation: self.generation.0.into(),
@@ -230,9 +234,15 @@ impl Restore {
             rows,
             local.is_none(),
             |row, body| {
-                body.extend_from_slice(&row.record[..row_bytes]);
+                body.extend_from_slice(match &mut self.conversion {
+                    Some(conversion) => row
+                        .converted(conversion)
+                        .map_err(|why| Refusal::schema(Conversion::FIELD, why))?,
+                    None => &row.record[..row_bytes],
+                });
+                Ok(())
             },
-        );
+        )?;
         block_on(self.loads.load_rows(body.into()))
     }
 }
@@ -243,8 +253,8 @@ fn frame(
     mut body: Vec<u8>,
     rows: &[Row<'_>],
     has_keys: bool,
-    append: impl Fn(&Row<'_>, &mut Vec<u8>),
-) -> Vec<u8> {
+    mut append: impl FnMut(&Row<'_>, &mut Vec<u8>) -> Result<(), Refusal>,
+) -> Result<Vec<u8>, Refusal> {
     body.reserve(
         rows.iter()
             .map(|row| size_of::<u64>() + row.record.len())
@@ -254,10 +264,10 @@ fn frame(
         body.extend_from_slice(&row.key.to_le_bytes());
     }
     for row in rows {
-        append(row, &mut body);
+        append(row, &mut body)?;
     }
     for id in rows.iter().filter_map(|row| row.id) {
         string_ids::append(&mut body, id);
     }
-    body
+    Ok(body)
 }

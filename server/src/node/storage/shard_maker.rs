@@ -1,6 +1,7 @@
 //! Creates single shards: an empty mutable one, or a sealed one from its file or from a region that
 //! survived in a pool.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -191,6 +192,26 @@ impl ShardMaker<'_> {
             }
             pool = next;
         }
+    }
+
+    /// As [`Self::builder`], for rows that arrive over time. Its memory is only reserved. With
+    /// a `folder`, it writes its file there as the rows arrive.
+    pub(crate) fn builder_for_load(
+        &self,
+        spec: &SealedSpec,
+        folder: Option<&Path>,
+    ) -> Result<SealedBuilder, Refusal> {
+        if self.rules.on_disk {
+            return self.builder(spec);
+        }
+        let pool = self.choice.for_parts(&self.sealed_parts(spec.rows));
+        let mut builder = pool
+            .and_then(|pool| SealedBuilder::reserving(pool, spec))
+            .map_err(|error| refusal_of(&error))?;
+        if let Some(folder) = folder {
+            builder.write_early(&folder.join(spec.region.to_string()), &self.storage.disk);
+        }
+        Ok(builder)
     }
 
     /// Allocates the memory or the disk space of a new sealed shard.

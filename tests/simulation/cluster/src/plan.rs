@@ -29,6 +29,7 @@ const SMALL_LIMITS: [&[(&str, RangeInclusive<u64>)]; 7] = [
     &[
         ("CHECKPOINT_PIECE_BYTES", 64..=1024),
         ("COPY_PIECE_BYTES", 256..=4096),
+        ("WRITTEN_EARLY_BYTES_MIN", 1..=1),
     ],
     &[("REPLICATION_FRAME_BYTES", 128..=1024)],
     &[

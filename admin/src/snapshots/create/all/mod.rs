@@ -179,7 +179,7 @@ impl SnapshotAll {
         };
         // The job only commits the manifest. `rounds` writes the rows.
         let mut job = options.job(client, snapshots, base.as_ref());
-        let mut rounds = Rounds::new(client, options, base, &status);
+        let mut rounds = Rounds::new(client, options, base, &status, job.snapshots.takes_parts()?);
         let mut faults = Vec::new();
         let mut write = || {
             job.announce()?;

@@ -77,6 +77,7 @@ impl<'a> Rounds<'a> {
         options: &'a Snapshot,
         base: Option<Manifest>,
         status: &'a ClusterStatus,
+        takes_parts: bool,
     ) -> Self {
         // The manifest must have room for the names of all tables that are left out.
         let names = status.tables.iter().map(|t| t.spec.full_name().len() + 3);
@@ -86,7 +87,10 @@ impl<'a> Rounds<'a> {
             base,
             status,
             next_file: 0,
-            free_bytes: (MANIFEST_BYTES_MAX * 63 / 64).saturating_sub(names.sum()),
+            free_bytes: match takes_parts {
+                true => usize::MAX,
+                false => (MANIFEST_BYTES_MAX * 63 / 64).saturating_sub(names.sum()),
+            },
             done_rows: 0,
             taken: Vec::new(),
             left_out: Vec::new(),
@@ -226,7 +230,8 @@ impl<'a> Rounds<'a> {
         let shards_bytes = map.spec.shards as usize * MANIFEST_SHARD_BYTES_MAX;
         let bytes = json_bytes(&StoredTable::of(&map)) + shards_bytes;
         if bytes > free_bytes {
-            let why = "the snapshot has no room for more shards: take one of this table by name";
+            let why = "before `mneme cluster finalize` the snapshot has no room for more shards: \
+                       take one of this table by name";
             return Err(SnapshotError::Options(why.into()));
         }
         Ok(Some(Served { map, nodes, bytes }))

@@ -188,6 +188,7 @@ async fn restore(
             .iter()
             .find(|node| node.shards().contains(&source.shard));
         let request = SnapshotRequest::Restore {
+            converted_from: None,
             repository: REPOSITORY.into(),
             source: source.clone(),
             shape,

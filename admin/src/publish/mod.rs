@@ -2,22 +2,33 @@
 //!
 //! The source takes pushes meanwhile. Each row is whole, and has the value that it had when it was
 //! read. Readers of the target switch to the new version at once (I-8).
+//!
+//! `job` publishes the rows that many processes have written, each as a `task`.
+
+mod job;
+mod task;
+mod version;
+
+pub use job::{JobOptions, VersionJob};
+pub use task::{Receipt, TaskWriter};
 
 use std::ops::ControlFlow;
 use std::time::Duration;
 
+use self::version::{NewVersion, VersionRows};
+use crate::capacity::Incoming;
+use crate::snapshots::StagedRows;
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{CreateOptions, PullOptions, check_version_rows};
+use mneme_client::{ClientError, CreateOptions, PullOptions};
+use mneme_files::Spool;
+use mneme_proto::conversion::Conversion;
 use mneme_proto::map::{TableMap, TableState};
-use mneme_proto::numeric::{all_finite, narrow};
 use mneme_proto::quantization::Quantization;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Dtype, Optimizer, RowSchema, TableKind, TableSpec, TierChoice};
 use serde::Serialize;
 
-use crate::bulk::{
-    self, Batch, Keys, Load, LoadEnd, PulledRows, Quantizer, ReadVersion, RowSink, RowSource,
-};
+use crate::bulk::{self, Converter, Load, PulledRows, ReadVersion, RowSink, RowSource};
 use crate::engram::other_rule;
 use crate::error::{check_not_cache, check_same_tier};
 use crate::import::{elements, find};
@@ -25,7 +36,7 @@ use crate::limits::LONG_STEP_DEADLINE;
 use crate::progress::OnProgress;
 use crate::setters::setters;
 use crate::text::{bytes, of, warning_lines};
-use crate::{ImportError, Quantized, capacity};
+use crate::{ImportError, Quantized};
 
 /// A new version of a table, made from another table. Its options are those of
 /// `mneme table publish --from`.
@@ -34,6 +45,7 @@ use crate::{ImportError, Quantized, capacity};
 pub struct Publish {
     name: String,
     source: String,
+    through: Option<String>,
     cast: Option<Dtype>,
     quantize: Option<Quantization>,
     tier: Option<TierChoice>,
@@ -48,7 +60,7 @@ pub struct Publish {
 pub struct Published {
     /// The table that has the new version.
     pub table: String,
-    /// The table whose rows it has.
+    /// The table whose rows it has, or the repository of a [`VersionJob`].
     pub from: String,
     /// The version's number.
     pub generation: u64,
@@ -94,21 +106,42 @@ impl Published {
     }
 }
 
-/// Whether a table has rows. Fails if the count is 0 but some node's rows were not counted.
-fn has_rows(table: &Table) -> Result<bool, ImportError> {
+/// Refuses a mutable table with rows, whose pushes a version from `source` would end.
+fn check_not_in_use(table: &Table, name: &str, source: &str) -> Result<(), ImportError> {
+    if table.state() != TableState::Mutable {
+        return Ok(());
+    }
     let report = table.describe()?;
     if report.rows == 0 {
-        report.check_counted()?;
+        return Ok(report.check_counted()?);
     }
-    Ok(report.rows > 0)
+    let remedy = format!(
+        "a version from {source} would replace its rows and end its pushes; publish into another \
+         table, or seal this one first"
+    );
+    Err(Refusal::table_state(name, "mutable", remedy).into())
+}
+
+fn key_words(spec: &TableSpec) -> String {
+    match spec.kind {
+        TableKind::Hashed => format!("hashed {} keys", spec.key_type.word()),
+        TableKind::Dense { .. } => "dense row ids".into(),
+    }
+}
+
+/// Opens a table if it exists.
+fn existing(client: &Client, name: &str) -> Result<Option<Table>, ClientError> {
+    find(client, name)?
+        .map(|found| client.table_by_id(found.table))
+        .transpose()
 }
 
 /// The rows of the table that is read, in the dtype or quantization of the new version.
 struct CastRows<'a> {
-    publish: &'a Publish,
     pulled: PulledRows<'a>,
-    quantizer: Option<Quantizer>,
-    begun: &'a ReadVersion<'a>,
+    converter: Option<Converter>,
+    /// Fails if the table is no longer the one whose keys were listed.
+    check: &'a dyn Fn() -> Result<(), ImportError>,
 }
 
 impl RowSource<ImportError> for CastRows<'_> {
@@ -117,18 +150,69 @@ impl RowSource<ImportError> for CastRows<'_> {
     }
 
     fn send_to(&mut self, sink: RowSink<'_, ImportError>) -> Result<(), ImportError> {
-        if let Some(quantizer) = &mut self.quantizer {
-            return self.pulled.send_to(&mut quantizer.before(sink));
+        match &mut self.converter {
+            Some(converter) => self.pulled.send_to(&mut converter.before(sink)),
+            None => self.pulled.send_to(sink),
         }
-        let from = &self.begun.map.spec.schema;
-        let Some(dtype) = self.publish.cast.filter(|to| from.dtype() != Some(*to)) else {
-            return self.pulled.send_to(sink);
-        };
-        self.pulled.send_to(&mut |batch| {
-            let overflow = |at| self.publish.overflow(&batch.keys, at, dtype);
-            let rows = cast(from, &batch.rows, dtype).map_err(overflow)?;
-            sink(&Batch::new(batch.keys.clone(), rows))
-        })
+    }
+}
+
+impl VersionRows for CastRows<'_> {
+    fn rows(&self) -> u64 {
+        self.pulled.rows
+    }
+
+    fn incoming(
+        &mut self,
+        to: &TableSpec,
+        reads_all: bool,
+        progress: OnProgress<'_>,
+    ) -> Result<Incoming, ImportError> {
+        if reads_all {
+            bulk::copy(self, &mut |_| Ok(()), progress)?;
+        }
+        Ok(Incoming::of(to, self.pulled.rows, self.pulled.keys)?)
+    }
+
+    fn fill(
+        &mut self,
+        _: &Table,
+        load: &mut Load,
+        progress: OnProgress<'_>,
+    ) -> Result<Option<Quantized>, ImportError> {
+        bulk::copy(self, &mut |batch| load.put(batch), progress)?;
+        (self.check)()?;
+        Ok(self.converter.as_ref().and_then(Converter::report))
+    }
+}
+
+impl VersionRows for StagedRows<'_> {
+    fn rows(&self) -> u64 {
+        self.rows()
+    }
+
+    fn incoming(
+        &mut self,
+        to: &TableSpec,
+        reads_all: bool,
+        progress: OnProgress<'_>,
+    ) -> Result<Incoming, ImportError> {
+        self.count(to, reads_all, progress)
+    }
+
+    fn fill(
+        &mut self,
+        table: &Table,
+        load: &mut Load,
+        progress: OnProgress<'_>,
+    ) -> Result<Option<Quantized>, ImportError> {
+        self.staging.claim(table, load.loader.generation())?;
+        let errors = self.load(table, load, progress)?;
+        load.seal()?;
+        if !self.staging.exists()? {
+            return Err(ImportError::Options(job::ENDED.into()));
+        }
+        Ok(Quantized::of(&table.spec().schema, errors).filter(|_| errors.count > 0))
     }
 }
 
@@ -140,6 +224,7 @@ impl Publish {
             name: name.into(),
             source: source.into(),
             cast: None,
+            through: None,
             quantize: None,
             tier: None,
             replace_previous: false,
@@ -149,6 +234,9 @@ impl Publish {
     }
 
     setters! {
+        /// A repository through which the nodes pass the rows to each other, so that none passes
+        /// through this process. Each shard is then from one moment.
+        pub fn through(impl Into<Option<String>>);
         /// Rounds the rows to this float dtype, to nearest even. A value that overflows it is
         /// refused.
         pub fn cast(impl Into<Option<Dtype>>);
@@ -198,59 +286,95 @@ impl Publish {
         let begun = &version.map;
         let mut spec = self.wanted_spec(&begun.spec)?;
         spec.tier = self.tier.unwrap_or(begun.options.tier_of(&begun.spec));
-        let quantizer = self.quantizer(&begun.spec)?;
-        if let Some(quantizer) = &quantizer {
-            spec.schema = quantizer.schema.clone();
+        let converter = self.converter(&begun.spec, &spec.schema)?;
+        if let Some(converter) = &converter {
+            spec.schema = converter.conversion.to.clone();
         }
-        let existing = find(client, &self.name)?.map(|found| client.table_by_id(found.table));
-        let existing = existing.transpose()?;
+        let existing = existing(client, &self.name)?;
         if let Some(target) = &existing {
             check_same_tier(&target.map(), self.tier)?;
             self.check_target(target, &spec, begun)?;
         }
-        let keys = bulk::sorted_keys(&table, self.deadline)?;
-        let options = PullOptions {
+        let pad_ends_text = begun.options.pad_ends_text;
+        let target = NewVersion {
+            existing,
+            spec,
+            options: CreateOptions::default()
+                .pad_ends_text(pad_ends_text)
+                .replicas(begun.options.copies()),
+            replace_previous: self.replace_previous,
+            min_rows: self.min_rows,
             deadline: self.deadline,
-            ..PullOptions::default()
         };
-        let mut source = CastRows {
-            publish: self,
-            pulled: PulledRows::new(&table, &begun.spec, keys.as_ref(), options),
-            quantizer,
-            begun: &version,
+        let publish = |source: &mut dyn VersionRows, progress: OnProgress<'_>| match source.rows() {
+            0 => Err(ImportError::Mismatch(format!(
+                "table '{}' has no rows to publish",
+                begun.spec.full_name()
+            ))),
+            _ => target.publish(client, source, progress),
         };
-        if source.total_rows() == 0 {
-            let line = format!("table '{}' has no rows to publish", begun.spec.full_name());
-            return Err(ImportError::Mismatch(line));
-        }
-        if let Some(target) = existing {
-            return self.load(client, &mut source, &target, progress);
-        }
-        let options = CreateOptions::default()
-            .to_load(true)
-            .pad_ends_text(begun.options.pad_ends_text)
-            .expected_rows(Some(source.total_rows()));
-        let target = client.create_table_with(spec, options.replicas(begun.options.copies()))?;
-        let published = self.load(client, &mut source, &target, progress);
-        if published.is_err() {
-            bulk::drop_if_unpublished(client, &self.name, &target);
-        }
-        Ok(Published {
-            created: true,
-            ..published?
-        })
+        let mut published = if let Some(repository) = &self.through {
+            job::check_permitted(client, &self.name, target.existing.as_ref())?;
+            let (mut rows, warnings) =
+                StagedRows::take(client, &table, repository, self.deadline, progress)?;
+            let published = publish(&mut rows, progress);
+            let left = rows.staging.remove().err().map(|error| error.to_string());
+            let mut published = published?;
+            published.warnings.extend(warnings.into_iter().chain(left));
+            published
+        } else {
+            let keys = bulk::sorted_keys::<ImportError>(
+                &table,
+                Spool::new(begun.spec.key_type),
+                self.deadline,
+            )?;
+            let options = PullOptions {
+                deadline: self.deadline,
+                ..PullOptions::default()
+            };
+            let mut rows = CastRows {
+                pulled: PulledRows::new(&table, &begun.spec, keys.as_ref(), options),
+                converter,
+                check: &|| {
+                    version.check().map_err(ImportError::Mismatch)?;
+                    self.check_source(client, begun)
+                },
+            };
+            let published = publish(&mut rows, progress)?;
+            Published {
+                deleted_rows: rows.pulled.not_found,
+                ..published
+            }
+        };
+        published.from = self.source.clone();
+        published.warnings.splice(
+            ..0,
+            target
+                .existing
+                .and_then(|table| other_rule(&table.map(), pad_ends_text)),
+        );
+        Ok(published)
     }
 
-    /// Creates a quantizer, unless none is wanted or `from` already has the wanted quantization.
-    fn quantizer(&self, from: &TableSpec) -> Result<Option<Quantizer>, ImportError> {
+    /// Creates a converter, unless the rows of `from` are as wanted. `cast` is their schema after
+    /// any cast.
+    fn converter(
+        &self,
+        from: &TableSpec,
+        cast: &RowSchema,
+    ) -> Result<Option<Converter>, ImportError> {
         if self.quantize.is_some() && self.cast.is_some() {
             let line = "--cast and --quantize: only one can be given";
             return Err(ImportError::Options(line.into()));
         }
         let origin = format!("table '{}'", from.full_name());
+        if *cast != from.schema {
+            let conversion = Conversion::new(from.schema.clone(), cast.clone());
+            return Ok(Some(Converter { conversion, origin }));
+        }
         self.quantize
             .filter(|to| from.schema.quantization() != Some(*to))
-            .map(|to| Quantizer::new(to, from.schema.clone(), origin))
+            .map(|to| Converter::quantizing(to, from.schema.clone(), origin))
             .transpose()
     }
 
@@ -296,19 +420,10 @@ impl Publish {
         let name = spec.full_name();
         let source = from.spec.full_name();
         let has_other_use = spec.optimizer != Optimizer::None || from.state == TableState::Sealed;
-        if target.state() == TableState::Mutable && has_other_use && has_rows(target)? {
-            let remedy = format!(
-                "a version from '{source}' would replace its rows and end its pushes; publish \
-                 into another table, or seal this one first"
-            );
-            return Err(Refusal::table_state(&self.name, "mutable", remedy).into());
+        if has_other_use {
+            check_not_in_use(target, &self.name, &format!("'{source}'"))?;
         }
-        let layout =
-            |schema: &RowSchema| Vec::from_iter(schema.planes.iter().map(|p| (p.dtype, p.width)));
-        let keys = |spec: &TableSpec| match spec.kind {
-            TableKind::Hashed => format!("hashed {} keys", spec.key_type.word()),
-            TableKind::Dense { .. } => "dense row ids".into(),
-        };
+
         let planes = |spec: &TableSpec| {
             let names = Vec::from_iter(spec.schema.planes.iter().map(|p| p.name.as_str()));
             format!("the planes {}", names.join(", "))
@@ -318,11 +433,9 @@ impl Publish {
             None => "no padding key".into(),
         };
         let default = |spec: &TableSpec| format!("the default value {}", spec.default_value);
-        let (has, gives) = if keys(&spec) != keys(wanted) {
-            (keys(&spec), keys(wanted))
-        } else if layout(&spec.schema) != layout(&wanted.schema)
-            || spec.schema.quantization() != wanted.schema.quantization()
-        {
+        let (has, gives) = if key_words(&spec) != key_words(wanted) {
+            (key_words(&spec), key_words(wanted))
+        } else if !spec.schema.is_stored_like(&wanted.schema) {
             (elements(&spec.schema), elements(&wanted.schema))
         } else if spec.schema.planes.len() > 1 && spec.schema != wanted.schema {
             (planes(&spec), planes(wanted))
@@ -348,43 +461,6 @@ impl Publish {
         )))
     }
 
-    fn load(
-        &self,
-        client: &Client,
-        source: &mut CastRows<'_>,
-        target: &Table,
-        progress: OnProgress<'_>,
-    ) -> Result<Published, ImportError> {
-        let PulledRows { keys, rows, .. } = source.pulled;
-        let shrinks = check_version_rows(&self.name, rows, target.published_rows(), self.min_rows)?;
-        let numbers = keys.iter().flat_map(|keys| &keys.numbers);
-        let ids = keys.and_then(|keys| keys.strings.as_deref());
-        let incoming = capacity::Incoming::of(target, rows, numbers, ids)?;
-        if self.replace_previous && target.versions()?.previous.is_some() {
-            // Read and convert all rows first, so that a fault does not cost the previous version.
-            bulk::copy(source, &mut |_| Ok(()), progress)?;
-        }
-        capacity::ensure_version_fits(client, target, &incoming, self.replace_previous)?;
-        let load = Load::begin(target, rows, &incoming.counts, self.deadline)?;
-        let generation = load.run(LoadEnd::Publish, |load| {
-            bulk::copy(source, &mut |batch| load.put(batch), progress)?;
-            source.begun.check().map_err(ImportError::Mismatch)?;
-            self.check_source(client, &source.begun.map)
-        })?;
-        let warning = other_rule(&target.map(), source.begun.map.options.pad_ends_text);
-        Ok(Published {
-            table: self.name.clone(),
-            from: self.source.clone(),
-            generation: generation.0,
-            rows,
-            bytes: rows * u64::from(target.spec().row_bytes()),
-            created: false,
-            deleted_rows: source.pulled.not_found,
-            quantized: source.quantizer.as_ref().map(Quantizer::report),
-            warnings: warning.into_iter().chain(shrinks).collect(),
-        })
-    }
-
     /// Refuses a source whose rows were replaced as a whole while they were read.
     fn check_source(&self, client: &Client, begun: &TableMap) -> Result<(), ImportError> {
         let now = client.table_by_id(begun.table)?.map();
@@ -401,31 +477,4 @@ impl Publish {
         let line = format!("table '{name}' {event} while it was read: try again");
         Err(ImportError::Mismatch(line))
     }
-
-    fn overflow(&self, keys: &Keys<'_>, at: usize, dtype: Dtype) -> ImportError {
-        let key = keys.text(at);
-        ImportError::Mismatch(format!(
-            "key {key} of table '{}' has a value that {dtype} does not hold: cast to a wider dtype",
-            self.source
-        ))
-    }
-}
-
-/// Rounds rows to `dtype`. The error is the position of a row with a value that overflows.
-fn cast(from: &RowSchema, rows: &[u8], dtype: Dtype) -> Result<Vec<u8>, usize> {
-    let mut values = vec![0.0; from.dim() as usize];
-    let row_bytes = from.row_bytes() as usize;
-    let cast_bytes = values.len() * dtype.bytes() as usize;
-    let mut cast = vec![0; rows.len() / row_bytes * cast_bytes];
-    let pairs = rows
-        .chunks_exact(row_bytes)
-        .zip(cast.chunks_exact_mut(cast_bytes));
-    for (at, (row, to)) in pairs.enumerate() {
-        from.widen_row(row, &mut values);
-        narrow(dtype, &values, to);
-        if !all_finite(dtype, to) && values.iter().all(|value| value.is_finite()) {
-            return Err(at);
-        }
-    }
-    Ok(cast)
 }
