@@ -61,8 +61,21 @@ impl Scrubber {
         };
         let mut files = Vec::new();
         let places = (0..).map(ShardIndex).zip(&table.places);
-        for (shard, local) in places.filter(|(_, p)| p.mine && !p.lost || p.kept.is_some()) {
+        for (shard, local) in places.filter(|(_, p)| p.mine || p.kept.is_some()) {
             let mut add = |kind, path| files.push(OwnFile { shard, kind, path });
+            if local.lost && local.kept.is_none() {
+                // A copy that lacks the published version may be the only one of a staged version.
+                for file in versions_of(held, shard) {
+                    if held
+                        .staged
+                        .iter()
+                        .any(|load| file.part() == Part::Version(*load))
+                    {
+                        add(Kind::Sealed(file), local_copies.path_of(id, shard, file));
+                    }
+                }
+                continue;
+            }
             let mut add_missing = |part, folder: PathBuf| {
                 add(Kind::Missing(part), folder.join(format!("{shard}.*")));
             };
