@@ -9,9 +9,11 @@ is in rows a second.
 from __future__ import annotations
 
 import os
+import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from pathlib import Path
 from typing import Any
 
 import harness
@@ -59,7 +61,10 @@ def beside(cluster: Cluster, work: str, options: Options) -> tuple[dict[str, Any
         busy = flood(cluster, "red", calls(work, 16384, options.seconds))
         return small_pulls(cluster, options.seconds), report(busy)["bytes_per_s"]
     rows = (options.import_mib << 20) // (4 * DIM)
-    harness.write_npy(cluster.folder / "rows.npy", "<f4", (rows, DIM), rows * 4 * DIM)
+    # The file is in memory. Filling the page cache would stall the core of the small client.
+    memory = Path(cluster.stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm")))
+    harness.write_npy(memory / "rows.npy", "<f4", (rows, DIM), rows * 4 * DIM)
+    (cluster.folder / "rows.npy").symlink_to(memory / "rows.npy")
 
     def import_s() -> float:
         time.sleep(harness.WARM_UP_S)  # or a short import ends before any pull counts

@@ -67,7 +67,11 @@ impl Loads {
             .folder_for_early_files(&table, shards.len(), rows)
             .await;
         let build = |(shard, spec)| {
-            let builder = yielding::scope(|| maker.builder_for_load(&spec, folder.as_deref()));
+            // Populating and writing beside the arriving frames would hold up pulls on this core.
+            let builder = yielding::scope(|| match yielding::shares_core() {
+                true => maker.builder(&spec),
+                false => maker.builder_for_load(&spec, folder.as_deref()),
+            });
             builder.map(|builder| (shard, Mutex::new(Some(builder))))
         };
         // Some pools clear all pages now, which takes long, so shards are built in parallel. With
