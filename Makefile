@@ -109,7 +109,7 @@ test-engines: debug ## Test the adapters with SGLang, vLLM and LMCache themselve
 test-serving: debug ## Test a real vLLM server with LMCache and mneme (installs a third party's build of vLLM; not in CI).
 	scripts/test_serving $(TARGET)
 
-test-trainers: debug ## Test mneme.torch with Lightning, accelerate, transformers and TorchRec (installs them into the user's cache; not in CI).
+test-trainers: debug ## Test mneme.torch with Lightning, accelerate, transformers, TorchRec and other trainers (installs them into the user's cache; not in CI).
 	scripts/test_trainers $(TARGET)
 
 test-bulk: debug ## Test mneme.spark and mneme.ray with those engines and 10 million rows (installs them into the user's cache; not in CI).
@@ -198,6 +198,7 @@ soak: vm debug soak-upgrade soak-faults soak-s3 sim-planted ## Long runs, not in
 	MNEME_CACHE_SEEDS=10000 $(CARGO) test --locked -p mneme-tests --test suites caches::
 	MNEME_QUOTA_SEEDS=100 $(CARGO) test --locked -p mneme-tests --test suites grants::quotas::
 	MNEME_SOAK=1 scripts/test_torch $(TARGET)
+	MNEME_SOAK=1 MNEME_TORCH_VERSION=2.10 scripts/test_torch $(TARGET) python/torch_tests/test_attach*.py
 	MNEME_SOAK=1 FEAST=1 scripts/test_redis $(TARGET)
 	MNEME_LOG_SEEDS=200 $(CARGO) test --locked --release -p mneme-server --lib log::
 	MNEME_PUSH_SEEDS=10000 $(CARGO) test --locked --release -p mneme-client --lib dispatcher::

@@ -8,6 +8,7 @@ are counted on the loopback device of its namespace.
 from __future__ import annotations
 
 import os
+import subprocess
 import time
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -76,6 +77,25 @@ def commands(options: Options, _: ExitStack) -> None:
             row(name, "strings" if has_ids else "integers", peaks, growth, moved, times)
 
 
+def copy(options: Options, stack: ExitStack) -> None:
+    """An import of `--import-mib` beside `cp` and `sync` of the same file."""
+    cluster, rows = Cluster(stack, options.mneme, "--memory dram:10GiB"), options.import_mib << 10
+    np.save(cluster.folder / "in.npy", np.random.default_rng(1).random((rows, 256), np.float32))
+
+    def seconds(is_import: bool) -> float:
+        shell = partial(subprocess.run, shell=True, check=True, cwd=cluster.folder)
+        shell("rm -f out.npy; sync; cat in.npy >/dev/null")
+        if not is_import:
+            return timed(shell, "cp in.npy out.npy && sync out.npy")
+        took = timed(cluster.run, "import t in.npy --create --seal")
+        cluster.run("table drop t")
+        return took
+
+    times = alternate(options.rounds, (False, True), seconds, warm=1)
+    table("cp and sync, s", "import, s", "ratio of the rates")
+    row(*map(spread, times.values()), ratio(times[False], times[True]))
+
+
 def spark(options: Options, stack: ExitStack) -> None:
     import mneme.spark
     from pyspark.sql import SparkSession
@@ -106,4 +126,6 @@ def spark(options: Options, stack: ExitStack) -> None:
 
 
 if __name__ == "__main__":
-    harness.main(harness.parser(__doc__, rows=1_000_000, rounds=3), commands, spark)
+    harness.main(
+        harness.parser(__doc__, rows=1_000_000, rounds=3, import_mib=2048), commands, copy, spark
+    )

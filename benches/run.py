@@ -84,6 +84,8 @@ torch: namespace fbgemm
     scripts/at_mtu 1500 benches/torch_step.py --only steps --steps {5|1} --rounds {3|1}
     scripts/at_mtu 1500 benches/torch_step.py --only steps --ids 10 --steps {3|1} --rounds {3|1}
     benches/torch_step.py --only embeddings --rounds {25|1}
+attach: 16GiB torch
+    benches/torch_step.py --only memory --mib {4096|64}
 quantized: torch
     benches/quantized_bags.py {|--rows 20000 --calls 5 --rounds 1}
 disk: memory_cgroups fio rocksdict
@@ -101,7 +103,7 @@ restart: 6GiB
 import: 6GiB
     peers --only import --rounds {3|1} --out "$OUT"
 bulk: namespace 16GiB
-    scripts/bulk_python benches/bulk.py {|--rows 10000 --rounds 1}
+    scripts/bulk_python benches/bulk.py {|--rows 10000 --rounds 1 --import-mib 16}
 connections:
     benches/commands.py --only connections {|--clients 10}
 python: redis redis_py

@@ -3,15 +3,19 @@
 
 The part `embeddings` leaves the dense part out. It times the lookups, their backward pass and the
 step for a small and a large batch. FBGEMM is measured if `fbgemm_gpu` can be imported.
+The part `memory` attaches a table of `--mib` from the meta device.
 """
 
 from __future__ import annotations
 
+import multiprocessing
+import os
 import statistics
 import time
 import types
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from pathlib import Path
 
 import harness
 import mneme
@@ -93,6 +97,13 @@ def in_modules(tables: dict[str, mneme.Table]) -> Variant:
     return lambda ids: [bag(own) for bag, own in zip(bags, ids)], [optimizer]
 
 
+def attached(client: mneme.Client) -> Variant:
+    bags = nn.ModuleList(nn.EmbeddingBag(ROWS, DIM, mode="sum") for _ in range(TABLES))
+    mneme.torch.attach(bags, client, "attached", durability="memory")
+    optimizer = torch.optim.Adagrad(bags.parameters(), LR)
+    return lambda ids: [bag(own) for bag, own in zip(bags, ids)], [optimizer]
+
+
 def in_fbgemm(is_split: bool) -> Iterator[tuple[str, Variant]]:
     """Its backward pass makes the step, so it has no optimizer. Its output is one tensor."""
     try:
@@ -132,6 +143,7 @@ def embedding_variants(stack: ExitStack, cluster: Cluster) -> Iterator[tuple[str
     yield "collection, dict", in_collection(create_tables(client, "dict", "memory"))
     yield "collection, jagged", in_jagged_collection(create_tables(client, "jagged", "memory"))
     yield "separate modules", in_modules(create_tables(client, "modules", "memory"))
+    yield "attach", attached(client)
 
 
 def step_ms(dense: Dense, variant: Variant, options: Options) -> float:
@@ -179,7 +191,7 @@ def steps(options: Options, stack: ExitStack) -> None:
 def embeddings(options: Options, stack: ExitStack) -> None:
     torch.set_num_threads(options.threads)
     made = dict(embedding_variants(stack, Cluster(stack, options.mneme)))
-    peers = [name for name in ("torch", "FBGEMM") if name in made]
+    peers = [name for name in ("torch", "FBGEMM", "separate modules") if name in made]
 
     def measure(name: str, batch: int) -> float:
         return embeddings_ms(made[name], batch, options)
@@ -192,5 +204,35 @@ def embeddings(options: Options, stack: ExitStack) -> None:
             row(batch, name, spread(own, 1), *(ratio(own, took[peer]) for peer in peers))
 
 
+def life(config: Path, folder: Path, mebibytes: int) -> tuple[int, float]:
+    """Trains, saves and resumes. Returns the peak memory, and the seconds of the first step."""
+    took, rows = [], (mebibytes << 20) // 512
+    with mneme.connect(config, path="tcp", deadline=600) as client:
+        for resumes in (False, True):
+            model = nn.Embedding(rows, 128, device="meta")
+            mneme.torch.attach(model, client, "life", fresh=True, durability="memory")
+            optimizer = torch.optim.Adagrad(model.parameters(), LR)
+            if resumes:
+                mneme.torch.load(model, folder, {"optimizer": optimizer})
+            for _ in range(100):
+                model(torch.randint(rows, (BATCH,))).square().sum().backward()
+                nn.utils.clip_grad_norm_(model.parameters(), 1)
+                took.append(harness.timed(optimizer.step))
+                optimizer.zero_grad()
+            if not resumes:
+                mneme.torch.save(model, folder, {"optimizer": optimizer})
+    return harness.memory_bytes(os.getpid(), "VmHWM"), took[0]
+
+
+def memory(options: Options, stack: ExitStack) -> None:
+    cluster = Cluster(stack, options.mneme, f"--memory dram:{options.mib * 9 // 4 + 64}MiB")
+    harness.table("table, MiB", "peak memory of the trainer, MiB", "first step, s")
+    for size in (1, options.mib // 8, options.mib):
+        with multiprocessing.get_context("spawn").Pool(1) as fresh:
+            peak, first = fresh.apply(life, (cluster.config, cluster.folder / str(size), size))
+        row(size, peak >> 20, first)
+
+
 if __name__ == "__main__":
-    harness.main(harness.parser(__doc__, ids=1, steps=15, rounds=5, threads=1), steps, embeddings)
+    parser = harness.parser(__doc__, ids=1, steps=15, rounds=5, threads=1, mib=4096)
+    harness.main(parser, steps, embeddings, memory)

@@ -342,7 +342,11 @@ def methods(module: str, cls: ast.ClassDef) -> dict[str, ast.FunctionDef]:
     """The methods of a class, and of the bases that it names without a module."""
     found = {}
     for base in cls.bases:
-        if isinstance(base, ast.Name) and (own := definition(module, base.id)):
+        if (
+            isinstance(base, ast.Name)
+            and base.id != "MnemeError"
+            and (own := definition(module, base.id))
+        ):
             found.update(methods(*own))
     return found | {node.name: node for node in cls.body if isinstance(node, ast.FunctionDef)}
 

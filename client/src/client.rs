@@ -309,6 +309,9 @@ impl Client {
     /// every later push uses the new options. Nodes that were not reached are logged as a warning;
     /// [`Client::set_table_with_report`] returns them.
     ///
+    /// `optimizer` gives a table that has none its optimizer, with the options beside it.
+    /// See [`Optimizer::to_set`]. Nothing changes if a node or the quota lacks room for its state.
+    ///
     /// `durability` is `memory` or `disk`. With `disk` the call returns when all rows are on disk.
     /// If the deadline passes first, the nodes keep writing, and repeating the call waits again.
     ///
@@ -336,13 +339,22 @@ impl Client {
         name: &str,
         options: &[(String, String)],
     ) -> Result<ChangeReport, ClientError> {
+        let names_optimizer = options.iter().any(|(name, _)| name == Optimizer::OPTION);
+        if names_optimizer {
+            self.table(name).await?.check_state_room(options).await?;
+        }
         let request = CatalogueRequest::SetTable {
             table: self.named(name),
             options: self.confirmed(name, options).await?,
         };
-        let deadline = self.0.cluster.deadline(None);
+        let mut deadline = self.0.cluster.deadline(None);
         done(self.0.cluster.ask(request, deadline).await?)?;
         let table = self.table(name).await?;
+        if names_optimizer {
+            // This waits while the nodes add the state, and fails if one has lost the room for it.
+            table.check_state_room(options).await?;
+            deadline = self.0.cluster.deadline(None);
+        }
         let report = table.cached().confirm(deadline).await?;
         if options.contains(&Durability::Disk.option()) {
             table.persisted(deadline).await?;

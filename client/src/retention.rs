@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use mneme_proto::control::{NodeRequest, NodeResponse};
+use mneme_proto::optimizer::Optimizer;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::retention::{Retention, Tightening, Ttl};
 use mneme_proto::schema::SchemaError;
@@ -29,7 +30,13 @@ impl Client {
             .iter()
             .cloned()
             .partition(|(option, _)| option == Retention::YES);
-        let concerned = [Retention::TTL, Retention::EVICT, "max-rows", "max-bytes"];
+        let concerned = [
+            Retention::TTL,
+            Retention::EVICT,
+            "max-rows",
+            "max-bytes",
+            Optimizer::OPTION,
+        ];
         if !options
             .iter()
             .any(|(option, _)| concerned.contains(&option.as_str()))
@@ -38,7 +45,10 @@ impl Client {
         }
         let table = self.table(name).await?;
         let map = table.map();
-        let mut spec = map.spec.clone();
+        let mut spec = map
+            .spec
+            .with_optimizer_of(&options)
+            .map_err(Refusal::from)?;
         let mut retention = map.options.retention;
         for (option, value) in &options {
             spec.limits.set(option, value).map_err(Refusal::from)?;
@@ -47,6 +57,16 @@ impl Client {
         spec.validate()
             .and_then(|()| retention.validate(&spec))
             .map_err(Refusal::from)?;
+        let adds_state = spec.state_bytes() > map.spec.state_bytes();
+        if let Some(max) = spec
+            .rows_max()
+            .filter(|_| adds_state && retention.evict.is_none())
+        {
+            let rows = table.describe().await?.rows;
+            if rows > max.rows {
+                return Err(max.refusal(&spec.name, rows, 0, max.rows).into());
+            }
+        }
         let before = (&map.spec, &map.options.retention);
         let Some(tightening) = Tightening::of(before, (&spec, &retention)) else {
             return Ok(options);

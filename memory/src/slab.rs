@@ -110,6 +110,10 @@ impl Slab {
         self.region.get()
     }
 
+    pub(crate) const fn grows(&self) -> bool {
+        self.grows
+    }
+
     /// The number of populated slots.
     pub(crate) fn slots(&self) -> u64 {
         lock(&self.grown).slots

@@ -11,6 +11,7 @@ use crate::cache::CacheRequest;
 use crate::control::{CatalogueRequest, NodeRequest, ShardStatus};
 use crate::frame::{FrameKind, LoadHeader, PUSH_BY_KEY, PushHeader};
 use crate::maintenance::Maintenance;
+use crate::optimizer::Optimizer;
 use crate::rdma::RdmaRequest;
 use crate::refusal::Refusal;
 use crate::snapshot::{PlaceRequest, SnapshotRequest, StoredFile};
@@ -81,6 +82,11 @@ fn of_catalogue(request: CatalogueRequest) -> u16 {
                 || spec.schema.quantization().is_some() =>
         {
             4
+        }
+        Ask::SetTable { options, .. }
+            if options.iter().any(|(name, _)| name == Optimizer::OPTION) =>
+        {
+            5
         }
         Ask::SetTable { options, .. }
             if options.iter().any(|(name, _)| name == TableOptions::PADDED)
@@ -260,6 +266,6 @@ fn of_node(request: NodeRequest) -> u16 {
         | Ask::RenewView { .. }
         | Ask::CloseView { .. }
         | Ask::TimeDisk { .. } => 4,
-        Ask::CloseSessions { .. } | Ask::Progress(()) => 5,
+        Ask::CloseSessions { .. } | Ask::Progress(()) | Ask::CheckStateRoom { .. } => 5,
     }
 }

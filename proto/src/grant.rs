@@ -90,6 +90,7 @@ impl NodeRequest {
             | Self::RefreshTable { table }
             | Self::RemovedRows { table }
             | Self::CountIdleRows { table, .. }
+            | Self::CheckStateRoom { table, .. }
             | Self::Scrub { table }
             | Self::Salvage { table, .. } => (table, Level::Admin),
             Self::Rdma(

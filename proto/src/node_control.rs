@@ -193,6 +193,9 @@ pub enum NodeRequest {
     /// Ask whether the node's long work goes on.
     #[doc(hidden)]
     Progress(()),
+    /// Check that the node has room for optimizer state in its copies of a table that has none.
+    #[doc(hidden)]
+    CheckStateRoom { table: TableId, state_bytes: u32 },
 }
 
 /// A response from a node.

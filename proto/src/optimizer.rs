@@ -297,6 +297,21 @@ impl Optimizer {
         Ok(made)
     }
 
+    /// The name under which `set_table` gives an optimizer to a table that has none.
+    pub const OPTION: &str = "optimizer";
+
+    /// The options of `set_table` that give a table this optimizer.
+    #[must_use]
+    pub fn to_set(&self) -> Vec<(String, String)> {
+        let options = self
+            .options()
+            .into_iter()
+            .map(|(name, value)| (name.into(), value.to_string()));
+        options
+            .chain([(Self::OPTION.into(), self.word().into())])
+            .collect()
+    }
+
     /// Sets one option. [`Optimizer::validate`] checks the value's range.
     ///
     /// # Errors

@@ -451,6 +451,53 @@ impl TableSpec {
         parts
     }
 
+    /// The spec with the optimizer that the options of `SetTable` name, if they name one.
+    ///
+    /// # Errors
+    /// [`SchemaError`] if the table has another one, or can get this one only when it is created.
+    #[doc(hidden)]
+    pub fn with_optimizer_of(&self, options: &[(String, String)]) -> Result<Self, SchemaError> {
+        let mut spec = self.clone();
+        let Some((_, word)) = options.iter().rfind(|(name, _)| name == Optimizer::OPTION) else {
+            return Ok(spec);
+        };
+        spec.optimizer = Optimizer::from_options(word, &[])?;
+        let names = Vec::from_iter(spec.optimizer.options().into_iter().map(|(name, _)| name));
+        let lr = self
+            .optimizer
+            .to_set()
+            .into_iter()
+            .find(|(name, _)| name == "lr");
+        for (name, value) in lr
+            .iter()
+            .chain(options)
+            .filter(|(name, _)| names.contains(&name.as_str()))
+        {
+            spec.optimizer.set(name, value)?;
+        }
+
+        let mut pairs = self
+            .optimizer
+            .to_set()
+            .into_iter()
+            .rev()
+            .zip(spec.optimizer.to_set().into_iter().rev());
+        let table = self.full_name();
+        let why = match pairs.find(|(own, new)| own != new && own.0 != "lr") {
+            None => return Ok(spec),
+            Some(((name, own), (_, new))) if self.optimizer != Optimizer::None => format!(
+                "table '{table}' has {name} {own}, not {new}, and its state was computed with \
+                 that: use another table"
+            ),
+            // The first state of these depends on the row.
+            Some(_) if self.master || matches!(spec.optimizer, Optimizer::Ftrl { .. }) => format!(
+                "with ftrl or a master copy, table '{table}' must be created with its optimizer"
+            ),
+            Some(_) => return Ok(spec),
+        };
+        Err(SchemaError::new(Optimizer::OPTION, why))
+    }
+
     /// Bytes of state per row.
     #[must_use]
     pub fn state_bytes(&self) -> u32 {

@@ -171,6 +171,7 @@ pub fn publish_from(
     tier: Option<&str>,
     replace_previous: bool,
     min_rows: u64,
+    no_publish: bool,
     deadline: Option<f64>,
 ) -> PyResult<String> {
     let cast = cast.map(str::parse::<Dtype>).transpose();
@@ -180,6 +181,7 @@ pub fn publish_from(
     let tier = tier.map(str::parse::<TierChoice>).transpose();
     let publish = Publish::new(name, source)
         .through(through)
+        .no_publish(no_publish)
         .tier(tier.map_err(|error| errors::plain(py, "InvalidError", error))?)
         .cast(cast)
         .quantize(quantize)

@@ -179,7 +179,7 @@ impl Link {
         &self,
         py: Python<'_>,
         wanted: &str,
-        flags: (bool, bool),
+        flags: (bool, bool, bool),
         copies: (u32, u32),
         expected_rows: Option<u64>,
         exist_ok: bool,
@@ -189,9 +189,12 @@ impl Link {
             wanted.map_err(|error| errors::of_client(py, None, &error.into()))?;
         let name = spec.name.clone();
         self.call(py, Some(&name), |client| {
-            let (protect, padded) = flags;
+            let (protect, padded, restoring) = flags;
             let options = mneme_client::CreateOptions::default();
-            let options = options.protected(protect).padded(padded);
+            let options = options
+                .protected(protect)
+                .padded(padded)
+                .restoring(restoring);
             let options = options.replicas(copies.0).min_replicas(copies.1);
             let options = options.expected_rows(expected_rows).exist_ok(exist_ok);
             client

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mneme_admin::import::elements;
+use mneme_client::Values;
 use mneme_client::{
     ClientError, PullOptions, PushMode, PushOptions, PushReport, PushSettings, Refusal, Status,
     TableId, blocking,
@@ -443,6 +444,45 @@ impl Table {
         let pulled = py.detach(|| copied.pull(table, bytes, &mut statuses, &options));
         pulled.map_err(|error| self.error(py, &error))?;
         Ok(rows.into_array().into_any())
+    }
+
+    /// Pulls the bytes of rows, each followed by its optimizer state.
+    fn _pull_with_state<'py>(&self, keys: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
+        let py = keys.py();
+        let opened = self.opened(py)?;
+        let table = opened.table(py)?;
+        let mut copied = Keys::NONE;
+        let record_bytes = opened.rows.row_bytes + table.spec().state_bytes() as usize;
+        let shape = copied
+            .read(keys, opened.key_type)?
+            .of_rows(Some(record_bytes));
+        let mut records = Plain::new(&numpy::dtype::<u8>(py), &shape)?;
+        let bytes = records.bytes_mut();
+        let mut statuses = vec![Status::Missing; copied.len()];
+        let options = PullOptions {
+            with_state: true,
+            ..PullOptions::default()
+        };
+        py.detach(|| copied.pull(table, bytes, &mut statuses, &options))
+            .map_err(|error| self.error(py, &error))?;
+        Ok(records.into_array().into_any())
+    }
+
+    /// Assigns what `_pull_with_state` returns.
+    fn _assign_with_state(&self, keys: &Bound<'_, PyAny>, records: &[u8]) -> PyResult<Pushed> {
+        let py = keys.py();
+        let opened = self.opened(py)?;
+        let table = opened.table(py)?;
+        let mut copied = Keys::NONE;
+        copied.read(keys, opened.key_type)?;
+        let settings = PushSettings::from(PushOptions {
+            with_state: true,
+            ..PushOptions::default()
+        });
+        let done =
+            py.detach(|| copied.push(table, PushMode::Assign, Values::Rows(records), &settings));
+        done.map(Pushed::from)
+            .map_err(|error| opened.origin().exception(py, &error))
     }
 
     /// The decoder for the table's rows, if the table is quantized.

@@ -59,7 +59,8 @@ def _is_own(member: Any) -> bool:
 def _add_class(found: dict[str, Shape], name: str, member: type) -> None:
     bases = [base.__name__ for base in member.__mro__[1:-1] if _is_public(base)]
     found[name] = " ".join(["class", *bases])
-    if dataclasses.is_dataclass(member) or member.__module__.startswith("mneme.torch"):
+    is_of_torch = member.__module__.startswith("mneme.torch") and not issubclass(member, Exception)
+    if dataclasses.is_dataclass(member) or is_of_torch:
         found[f"{name}()"] = _shape(member)
     words = {*dir(member), *inspect.get_annotations(member)}
     for word in sorted(words):

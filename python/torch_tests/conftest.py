@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Any, Callable
 
 import mneme
+import mneme.torch
 import pytest
 import torch
 
@@ -39,3 +40,17 @@ def create(cluster: mneme.Embedded) -> Callable[..., mneme.Table]:
 
     torch.manual_seed(0)
     return create
+
+
+@pytest.fixture
+def attach(cluster: mneme.Embedded) -> Callable[..., Any]:
+    """Attaches a model under a prefix of this test, which `suffix` extends, and returns it."""
+    prefix = f"a{next(_numbers)}"
+
+    def attach(model: torch.nn.Module, suffix: str = "", **options: Any) -> Any:
+        options = {"durability": "memory", "shards": 2, **options}
+        mneme.torch.attach(model, cluster, prefix + suffix, **options)
+        return model
+
+    attach.prefix = prefix
+    return attach

@@ -12,7 +12,7 @@ import mneme.torch
 import numpy as np
 import pytest
 import torch
-from mneme.torch import filling, offloading
+from mneme.torch import filling
 from torch import nn
 from torch.testing import assert_close
 
@@ -160,19 +160,19 @@ def test_nobody_takes_a_table_for_whole_while_it_is_being_filled(cluster, offloa
     def model(value):
         return nn.Sequential(nn.Embedding.from_pretrained(torch.full((5, 4), value)))
 
-    def stalled(module, table):
+    def stalled(weight, _, table):
         with pytest.raises(mneme.TableStateError):
             cluster.table(table.name).pull([0])
         with pytest.raises(mneme.TableStateError, match="half filled"):
             offload(model(2.0))
         monkeypatch.undo()
         late.append(pool.submit(lambda: offload(model(3.0))["0"].pull(np.arange(5))))
-        yield from offloading.assign(table, module.weight)
+        yield from filling.assign(table, weight)
 
-    monkeypatch.setattr(offloading, "_fill", mock.Mock(side_effect=KeyboardInterrupt))
+    monkeypatch.setattr(filling, "fill", mock.Mock(side_effect=KeyboardInterrupt))
     with pytest.raises(KeyboardInterrupt):
         offload(model(0.0))
-    monkeypatch.setattr(offloading, "_fill", stalled)
+    monkeypatch.setattr(filling, "fill", stalled)
     monkeypatch.setattr(filling, "SILENCE_MAX_S", 0)
     with ThreadPoolExecutor() as pool:
         late = []
@@ -193,14 +193,14 @@ def test_a_table_gets_its_limits_and_protection_or_is_not_left_behind(offload):
 def test_a_filler_that_was_taken_for_dead_leaves_the_next_table_alone(
     cluster, offload, monkeypatch
 ):
-    def overtaken(module, table):
+    def overtaken(weight, _, table):
         monkeypatch.undo()
         cluster.drop(table.name)
         offload(second)
-        yield from offloading.assign(table, module.weight)
+        yield from filling.assign(table, weight)
 
     second = nn.Sequential(nn.Embedding.from_pretrained(torch.ones(5, 4)))
-    monkeypatch.setattr(offloading, "_fill", overtaken)
+    monkeypatch.setattr(filling, "fill", overtaken)
     with pytest.raises(mneme.NoTableError):
         offload(nn.Sequential(nn.Embedding(5, 4)))
     assert (second(IDS) == 1).all()
@@ -222,3 +222,63 @@ def test_a_padding_row_follows_the_module_that_shares_and_trains_it(offload):
 def test_a_weight_of_f64_warns(offload):
     with pytest.warns(UserWarning, match="f32 is the widest"):
         offload(nn.Sequential(nn.Embedding(5, 4)).double())
+
+
+def test_what_misses_the_tables_names_attach(offload, caplog):
+    model = Model()
+    old = model.words
+    old.scale, old.bias = 3.0, None
+    offload(model)
+    assert (model.words.scale, model.words.bias) == (3.0, None)
+    for use in (lambda own: own[1:3], lambda own: 0.5 * own, lambda own: own**2):
+        with pytest.raises(TypeError, match="attach"):
+            use(model.words.weight)
+
+    dense = torch.optim.AdamW(model.parameters(), 0.1)
+    schedule = torch.optim.lr_scheduler.ExponentialLR(dense, 0.5)
+    optimizer = mneme.torch.CombinedOptimizer(dense, mneme.torch.Optimizer(model, 0.1))
+    old(IDS)
+    for _ in range(3):
+        model(IDS).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        schedule.step()
+    causes = "regularizers", "sgd, weight_decay 0.0 and not 0.01", "tables keep 0.1"
+    assert len(caplog.messages) == len(causes)
+    assert all(cause in line and "attach" in line for cause, line in zip(causes, caplog.messages))
+    with pytest.warns(UserWarning, match="from before the training"):
+        old(IDS)
+    torch.jit.script(copy.deepcopy(old))
+    dense.param_groups[0].update(momentum=None, betas=(None, 0.9))
+    mneme.torch.CombinedOptimizer(dense, mneme.torch.Optimizer(model, 0.1))
+
+
+def test_a_server_says_that_it_lacks_the_padding_row(offload, caplog):
+    for name, table in offload(Model(), filter=lambda name, _: "bags" not in name).items():
+        caplog.clear()
+        mneme.torch.Embedding(table, padding_idx=int(name == "frozen"), freeze=True)(IDS)
+        assert ("reads as zeros" in caplog.text) == (name == "frozen")
+
+
+@pytest.mark.parametrize("drop_fails", [False, True])
+def test_an_interrupted_creation_leaves_no_readable_table(cluster, drop_fails):
+    create, prefix = cluster.create_table, f"interrupted-{drop_fails}"
+
+    def interrupted(*arguments, **options):
+        table = create(*arguments, **options)
+        with pytest.raises(mneme.TableStateError):
+            table.pull([0])
+        raise KeyboardInterrupt
+
+    model = nn.Sequential(nn.Embedding(5, 4))
+    wanted, drop = (
+        model(IDS),
+        mock.Mock(side_effect=mneme.DeadlineError if drop_fails else cluster.drop),
+    )
+    with (
+        mock.patch.multiple(cluster, create_table=interrupted, drop=drop),
+        pytest.raises(KeyboardInterrupt),
+    ):
+        mneme.torch.offload(model, cluster, prefix)
+    mneme.torch.offload(model, cluster, prefix)
+    assert_close(model(IDS), wanted)

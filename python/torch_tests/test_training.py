@@ -303,11 +303,14 @@ def test_the_example_trains_publishes_and_serves(cluster, monkeypatch, capfd):
     assert "user 7 gets items" in capfd.readouterr().out
 
 
-def test_the_blocks_of_the_guide_run_in_order(cluster, monkeypatch, tmp_path):
+@pytest.mark.parametrize(
+    ("page", "served"), [("torch", "live.0"), ("torch-modules", "items-serve")]
+)
+def test_the_blocks_of_the_guide_run_in_order(cluster, monkeypatch, tmp_path, page, served):
     monkeypatch.setenv("MNEME_CONFIG", cluster.config)
     monkeypatch.chdir(tmp_path)
-    blocks, names = (ROOT / "docs/torch.md").read_text().split("```python\n")[1:], {}
+    blocks, names = (ROOT / f"docs/{page}.md").read_text().split("```python\n")[1:], {}
     for block in blocks:
         exec(block.split("```")[0], names)
     names["client"].close()
-    assert cluster.describe("items-serve")["state"] == "sealed"
+    assert cluster.describe(served)["state"] == "sealed"

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+# PyKEEN lists all optimizers by name, and fails once TorchRec has defined two of one name.
+import class_resolver.contrib.torch  # noqa: F401
 import mneme
 import pytest
 import torch

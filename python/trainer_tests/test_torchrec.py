@@ -124,6 +124,8 @@ def test_a_collection_on_the_meta_device_keeps_its_distribution(cluster):
 
     first, second = (table.pull(np.arange(ROWS)) for table in offloaded("meta"))
     assert 0.9 < np.abs(first).max() * ROWS**0.5 <= 1 and (first != second).all()
+    attached = mneme.torch.attach(collection(device=torch.device("meta")), cluster, "attached")
+    assert all(table.describe()["init"].startswith("uniform") for table in attached.values())
     xavier = offloaded("xavier", init_fn=nn.init.xavier_normal_)[0].describe()["init"]
     assert xavier.startswith("normal:0:0.2425")
     with pytest.raises(mneme.InvalidError, match="give offload an init"):

@@ -26,6 +26,7 @@ use serde::{Deserialize, Serialize};
 use super::task::WrittenShard;
 use super::version::NewVersion;
 use super::{Published, Receipt, check_not_in_use, existing, key_words};
+use crate::bulk::LoadEnd;
 use crate::bulk::quantize_remedy;
 use crate::error::{check_not_cache, check_same_tier};
 use crate::import::{elements, not_begun};
@@ -433,6 +434,7 @@ impl VersionJob {
             .iter()
             .try_for_each(|table| options.check_table(table, &spec))?;
         Ok(NewVersion {
+            end: LoadEnd::Publish,
             existing,
             spec,
             options: options.create_options(),

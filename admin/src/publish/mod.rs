@@ -16,6 +16,7 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use self::version::{NewVersion, VersionRows};
+use crate::bulk::LoadEnd;
 use crate::capacity::Incoming;
 use crate::snapshots::StagedRows;
 use mneme_client::blocking::{Client, Table};
@@ -49,6 +50,7 @@ pub struct Publish {
     cast: Option<Dtype>,
     quantize: Option<Quantization>,
     tier: Option<TierChoice>,
+    no_publish: bool,
     replace_previous: bool,
     min_rows: u64,
     deadline: Option<Duration>,
@@ -227,6 +229,7 @@ impl Publish {
             through: None,
             quantize: None,
             tier: None,
+            no_publish: false,
             replace_previous: false,
             min_rows: 0,
             deadline: Some(LONG_STEP_DEADLINE),
@@ -250,6 +253,9 @@ impl Publish {
         pub fn replace_previous(bool);
         /// Refuses a version with fewer rows, before anything is changed.
         pub fn min_rows(u64);
+
+        /// Only stages the version, for [`Table::publish`].
+        pub fn no_publish(bool);
     }
 
     /// The deadline of each step. `None` stands for [`LONG_STEP_DEADLINE`].
@@ -304,6 +310,11 @@ impl Publish {
                 .replicas(begun.options.copies()),
             replace_previous: self.replace_previous,
             min_rows: self.min_rows,
+            end: if self.no_publish {
+                LoadEnd::Stage
+            } else {
+                LoadEnd::Publish
+            },
             deadline: self.deadline,
         };
         let publish = |source: &mut dyn VersionRows, progress: OnProgress<'_>| match source.rows() {

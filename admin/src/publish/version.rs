@@ -42,6 +42,7 @@ pub(super) struct NewVersion {
     pub(super) options: CreateOptions,
     pub(super) replace_previous: bool,
     pub(super) min_rows: u64,
+    pub(super) end: LoadEnd,
     pub(super) deadline: Option<Duration>,
 }
 
@@ -99,6 +100,6 @@ impl NewVersion {
                 .fill(table, load, progress)
                 .map(|errors| quantized = errors)
         };
-        Ok((load.run(LoadEnd::Publish, fill)?.0, quantized))
+        Ok((load.run(self.end, fill)?.0, quantized))
     }
 }

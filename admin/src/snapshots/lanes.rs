@@ -1,6 +1,7 @@
 //! The lanes of a snapshot. A lane is some shards of one table on one node, whose rows go into one
 //! file. All lanes are written at once, because each must save the rows that pushes change.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -10,6 +11,7 @@ use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::map::TableMap;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::refusal_code::TAKE_AGAIN;
 use mneme_proto::snapshot::{
     FileId, RowShape, SnapshotId, SnapshotRequest, SnapshotResponse, StoredShard, Written,
 };
@@ -160,6 +162,28 @@ impl RemoteLanes {
         Ok(self.lanes.iter().map(|lane| lane.rows).sum())
     }
 
+    /// Fails if a table has got optimizer state that its entry in the manifest would lack.
+    fn check_shapes(&self) -> Result<(), SnapshotError> {
+        let tables = self.client.list_tables()?.into_iter();
+        let with_state =
+            BTreeSet::from_iter(tables.filter(|t| t.spec.state_bytes() > 0).map(|t| t.table));
+        let mut without = self
+            .lanes
+            .iter()
+            .filter(|lane| lane.generation.0 == 0 && lane.shape.state_bytes == 0);
+        let Some(lane) = without.find(|lane| with_state.contains(&lane.table.0)) else {
+            return Ok(());
+        };
+        let why = format!(
+            "table '{}' has got an optimizer: {TAKE_AGAIN}",
+            lane.table.1
+        );
+        Err(SnapshotError::of_node(
+            lane.node.name(),
+            NodeFault::Refused(Refusal::Snapshot { why }),
+        ))
+    }
+
     /// Closes the lanes at the nodes. A node that misses the request closes them after a minute.
     pub(super) fn end(&mut self) {
         if std::mem::take(&mut self.are_open) {
@@ -175,6 +199,7 @@ impl RemoteLanes {
         tally: &Tally,
     ) -> Result<Vec<(usize, Written)>, SnapshotError> {
         let Some(store) = to.directory() else {
+            self.check_shapes()?;
             return self.write_at_nodes(to.place(), tally);
         };
         // The writer threads may all block on the disk, so this thread sends the keep-alives.

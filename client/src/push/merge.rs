@@ -277,7 +277,7 @@ fn check_mode(spec: &TableSpec, mode: PushMode, step: u64) -> Result<(), Refusal
             spec.schema.words()
         )),
         PushMode::Gradient if spec.optimizer == Optimizer::None => {
-            refused("the table has no optimizer: create it with `--optimizer`".into())
+            refused("the table has no optimizer: give it one with `table set --optimizer`".into())
         }
         PushMode::Gradient if spec.optimizer.wants_step() && step == 0 => refused(
             "the table's optimizer has step=caller: give the step's number (`--step N`), from 1"

@@ -98,7 +98,7 @@ impl MutableWriter {
         }
     }
 
-    fn publish_header(&mut self) {
+    pub(super) fn publish_header(&mut self) {
         let (index_offset, index_bytes) = self.index.extent();
         self.index_named = index_offset;
         let slots = self.slots;

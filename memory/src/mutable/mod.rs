@@ -5,6 +5,7 @@
 //! which only the writer accesses. A shard has one [`MutableWriter`] and any number of
 //! [`MutableReader`]s.
 
+mod added_state;
 mod capacity;
 mod reader;
 mod usage;
@@ -15,6 +16,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use mneme_proto::ids::{ClusterId, Epoch, Generation, RegionId, ShardId};
 
+#[doc(hidden)]
+pub use added_state::AddedState;
 pub use reader::{BatchOutcome, Gone, MutableReader, ReadError};
 pub(crate) use reader::{check_buffers, status_byte};
 pub use writer::{MutableWriter, Rows};
@@ -23,7 +26,7 @@ use crate::index::growth::{Index, IndexWriter, SlotKeys};
 use crate::layout::header::{LayoutKind, LiveHeader, PlaneLayout, RegionHeader, RegionState};
 use crate::layout::plan;
 use crate::layout::slot::{LIVE, SLOT_HEADER_BYTES, SlotHeader};
-use crate::layout::words::{self, padded};
+use crate::layout::words;
 use crate::pool::{Pool, PoolError};
 use crate::slab::Slab;
 
@@ -142,18 +145,14 @@ pub fn create_filled(
         index_crc: 0,
         planes: spec.planes.clone(),
     };
-    let state_stride = padded(spec.state_bytes as usize) as u64;
-    let state = (spec.state_bytes > 0).then(|| writer::StateSlab {
-        slab: Slab::for_state(state_stride, fixed, pool),
-        bytes: spec.state_bytes as usize,
-        header: LiveHeader::new(RegionHeader {
-            region: spec.state_region,
-            kind: LayoutKind::State,
-            stride_bytes: state_stride,
-            index_seed: 0,
-            planes: Vec::new(),
-            ..header.clone()
-        }),
+    let state = (spec.state_bytes > 0).then(|| {
+        writer::StateSlab::new(
+            pool,
+            &header,
+            spec.state_region,
+            spec.state_bytes as usize,
+            fixed,
+        )
     });
     let index = IndexWriter::new(spec.seed);
     let shared = Arc::new(Shared {

@@ -7,12 +7,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use mneme_proto::ids::Epoch;
+use mneme_proto::ids::RegionId;
 use mneme_proto::retention::Usage;
 
 use super::usage::UsageColumn;
 use super::{MutableKind, MutableReader, Shared, Slot};
 use crate::ids::StringIds;
 use crate::index::growth::IndexWriter;
+use crate::layout::header::LayoutKind;
 use crate::layout::header::{LiveHeader, RegionHeader, RegionState};
 use crate::layout::slot::{FREE, LIVE, slot_crc};
 use crate::layout::words;
@@ -29,6 +31,31 @@ pub(super) struct StateSlab {
 }
 
 impl StateSlab {
+    /// A slab without memory, for the region whose header is `rows`.
+    pub(super) fn new(
+        pool: &Pool,
+        rows: &RegionHeader,
+        region: RegionId,
+        bytes: usize,
+        fixed: Option<u64>,
+    ) -> Self {
+        let stride_bytes = words::padded(bytes) as u64;
+        Self {
+            slab: Slab::for_state(stride_bytes, fixed, pool),
+            bytes,
+            header: LiveHeader::new(RegionHeader {
+                region,
+                kind: LayoutKind::State,
+                stride_bytes,
+                index_offset: 0,
+                index_bytes: 0,
+                index_seed: 0,
+                planes: Vec::new(),
+                ..rows.clone()
+            }),
+        }
+    }
+
     pub(super) fn update_header(&self, change: impl FnOnce(&mut RegionHeader)) {
         self.slab.update_header(&self.header, change);
     }

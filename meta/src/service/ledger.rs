@@ -245,7 +245,9 @@ impl Ledger {
                     .saturating_sub(previous.unwrap_or(0))
             }
             (CatalogueRequest::SetTable { options, .. }, _) => {
-                let mut spec = table.spec.clone();
+                let Ok(mut spec) = table.spec.with_optimizer_of(options) else {
+                    return 0;
+                };
                 let mut settings = table.options.clone();
                 // Invalid options are ignored here; applying the command refuses them.
                 for (name, value) in options {

@@ -7,6 +7,7 @@ use mneme_proto::control::{Change, TableRef};
 use mneme_proto::grant::Level;
 use mneme_proto::ids::{Generation, NodeId, TableGeneration, TableId};
 use mneme_proto::map::TableState;
+use mneme_proto::optimizer::Optimizer;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::retention::{Retention, Tightening};
 use mneme_proto::schema::{Durability, SchemaError, TableSpec, TierChoice};
@@ -176,14 +177,26 @@ impl State {
     }
 
     /// Changes a table's settings, such as learning rate, limits and durability. The optimizer's
-    /// other parameters are fixed, because the rows and their state were computed with them.
+    /// other parameters are fixed once it has one, because rows and state were computed with them.
     pub(super) fn set_table(
         &mut self,
         table: &TableRef,
         options: &[(String, String)],
     ) -> Result<Outcome, Refusal> {
         let record = self.table(table)?;
-        let mut spec = record.spec.clone();
+        let names_optimizer = options.iter().any(|(name, _)| name == Optimizer::OPTION);
+        if names_optimizer {
+            self.upkeep
+                .check_version(Optimizer::OPTION, CLUSTER_VERSION_THIRD)?;
+            if record.state() != TableState::Mutable {
+                return Err(record.wrong_state("only a mutable table can be given an optimizer"));
+            }
+            // The ages behind the rows of a restore could be taken for state.
+            if record.options.restoring && record.options.retention.keeps_usage() {
+                return Err(Refusal::half_restored(&record.spec));
+            }
+        }
+        let mut spec = record.spec.with_optimizer_of(options)?;
         let mut settings = record.options.clone();
         let mut regions_from = record.changes.regions_from;
         let mut is_confirmed = false;
@@ -196,11 +209,12 @@ impl State {
                     regions_from = Generation(u64::from(flag()?) * (self.given.generation.0 + 1));
                 }
                 Retention::YES => is_confirmed = flag()?,
+                Optimizer::OPTION => {}
                 "rdma_reads" => spec.rdma_reads = flag()?,
                 _ if spec.limits.set(name, value)? || settings.set(name, value)? => {}
                 _ => {
                     spec.optimizer.set(name, value)?;
-                    if name != "lr" {
+                    if name != "lr" && !names_optimizer {
                         let why = "it is fixed since the table was made; only lr can be changed";
                         return Err(SchemaError::new(name, why).into());
                     }
@@ -212,8 +226,9 @@ impl State {
         cache::validate(&spec, &settings)?;
         settings.check_disk_tier(record.takes_pushes())?;
         record.follow_retention(&spec, &mut settings, is_confirmed)?;
-        // A move's new copy is made for one durability and tier, so a change of these ends moves.
+        // A move's new copy is made for one durability, tier and state, so a change ends moves.
         let ends_moves = spec.durability != record.spec.durability
+            || spec.state_bytes() != record.spec.state_bytes()
             || settings.tier_of(&spec) != record.tier()
             || settings.copies() != record.options.copies();
         let is_relocated = regions_from != record.changes.regions_from;

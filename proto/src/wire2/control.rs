@@ -202,7 +202,7 @@ frozen! {
         Today::Cache { .. } | Today::View { .. } | Today::Holders { .. } => None,
         Today::LeaseView { .. } | Today::RenewView { .. } | Today::CloseView { .. } => None,
         Today::TcpTicket | Today::Scrub { .. } | Today::TimeDisk { .. } => None,
-        Today::CloseSessions { .. } | Today::Progress(()) => None,
+        Today::CloseSessions { .. } | Today::Progress(()) | Today::CheckStateRoom { .. } => None,
         Today::Snapshot { .. } | Today::Repository { .. } => None,
     }
 

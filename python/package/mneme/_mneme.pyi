@@ -43,6 +43,7 @@ def publish_from(
     tier: Optional[str],
     replace_previous: bool,
     min_rows: int,
+    no_publish: bool,
     deadline: Optional[float],
 ) -> str: ...
 def read_dlpack(capsule: object) -> dict[str, Any]: ...
@@ -96,7 +97,7 @@ class Link:
     def create_table(
         self,
         wanted: str,
-        flags: tuple[bool, bool],
+        flags: tuple[bool, bool, bool],
         copies: tuple[int, int],
         expected_rows: Optional[int],
         exist_ok: bool,
@@ -254,6 +255,8 @@ class Table:
         self, keys: npt.ArrayLike, *, missing: Missing = "default", deadline: Optional[float] = None
     ) -> npt.NDArray[np.uint8]:
         """Pulls rows as they are stored."""
+    def _pull_with_state(self, keys: npt.ArrayLike) -> Array: ...
+    def _assign_with_state(self, keys: npt.ArrayLike, records: bytes) -> Pushed: ...
     def _decoder(self) -> Optional[Decoder]: ...
     def begin_scan(
         self, deadline: Optional[float], partial: bool = False, partition: Optional[str] = None

@@ -35,6 +35,11 @@ class _Unsaid(str):
 _ADAGRAD = _Unsaid("adagrad")
 
 
+#: The `max_bytes` of a table that `mneme.torch` is filling, which counts it up as it goes.
+#: The range has none of the round numbers that a user might give for "no limit".
+_UNFILLED = range(0x4D4E_454D << 32, 0x4D4E_454E << 32)
+
+
 def connect(config: Union[str, os.PathLike[str], None] = None, **options: Any) -> Client:
     """Connects to a cluster.
 
@@ -342,7 +347,7 @@ class Client(Caches):
         plain = {key: words.number(value) for key, value in wanted.items()}
         copies = (_copies("replicas", replicas), _copies("min_replicas", min_replicas))
         text, expected = json.dumps(plain, default=words.in_json), words.number(expected_rows)
-        flags = (bool(protect), bool(padded))
+        flags = (bool(protect), bool(padded), type(max_bytes) is int and max_bytes in _UNFILLED)
         self._link.create_table(text, flags, copies, expected, bool(exist_ok))
         notices.of_new_tenants(self._link)
         return self.table(name)
@@ -358,6 +363,7 @@ class Client(Caches):
         tier: Optional[Literal["auto", "dram", "cxl", "disk"]] = None,
         replace_previous: bool = False,
         min_rows: int = 0,
+        no_publish: bool = False,
         deadline: Optional[float] = None,
     ) -> int:
         """Publishes the rows of `source` as a new sealed version of the table `name`.
@@ -370,6 +376,7 @@ class Client(Caches):
         `tier` is that of a new table, by default the source's. A table that exists must have it.
         `replace_previous` first releases the version that is kept for a rollback. `deadline` is
         that of each step, in seconds. A version with fewer than `min_rows` rows is refused.
+        With `no_publish` the version is only staged, for `Table.publish`.
 
         Raises `InvalidError` if the tables or values do not fit, `NoTableError`, `LimitError`, and
         `TableStateError` if `name` is being trained. The table then serves what it served before.
@@ -387,6 +394,7 @@ class Client(Caches):
             tier,
             replace_previous,
             min_rows,
+            no_publish,
             deadline,
         )
         notices.of_new_tenants(self._link)

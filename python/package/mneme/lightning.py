@@ -19,6 +19,7 @@ from lightning import pytorch as pl
 
 from mneme.errors import FileError
 from mneme.torch import checkpoint, combined, modules
+from mneme.torch.attached.weight import attached
 
 __all__ = ["Tables", "load"]
 
@@ -31,7 +32,7 @@ Path = Union[str, os.PathLike[str]]
 class Tables(pl.Callback):
     """Makes a trainer save, load, delete and clip the tables of its module with the parameters.
 
-    Return a `mneme.torch.CombinedOptimizer` from `configure_optimizers`.
+    For modules of tables, return a `mneme.torch.CombinedOptimizer` from `configure_optimizers`.
     """
 
     def setup(self, trainer: pl.Trainer, pl_module: pl.LightningModule, stage: str) -> None:
@@ -107,6 +108,7 @@ def _load_tables(model: torch.nn.Module, saved: Any, path: Path) -> None:
     checkpoint.load_tables(model, folder / pathlib.Path(saved[_KEY]).name)
     for name in [name for name in saved["state_dict"] if name.endswith(f".{modules.MARK}")]:
         del saved["state_dict"][name]
+    saved["state_dict"].update({name: rows.weight for name, rows in attached(model)})
 
 
 def _remove(strategy: Any, remove: Callable[[Path], None], filepath: Path) -> None:

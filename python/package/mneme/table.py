@@ -315,6 +315,9 @@ class Table(_mneme.Table):
     def set(self, **options: Union[float, str, datetime.timedelta, None]) -> list[str]:
         """Changes the learning rate or limits while pushes run: `table.set(lr=0.01)`.
 
+        `optimizer` gives a table that has none its optimizer, with that one's options as further
+        keywords: `table.set(optimizer="adagrad", eps=1e-8)`.
+
         `max_rows` and `max_bytes` (of memory) refuse pushes that would add more; `None` lifts them.
         `durability` is "memory" or "disk"; with "disk" the call returns when all rows are on disk.
         `rdma_reads=False` forbids one-sided RDMA READs. With `protect=True` the table cannot be

@@ -124,7 +124,8 @@ class Trainer(transformers.Trainer):
                 )
             sparse = optimizer.Optimizer(self.model, dense.defaults.get("lr"))
             self.optimizer = combined.CombinedOptimizer(dense, sparse)
-            _warn_of_other_rule(trained, type(dense).__name__)
+            if line := combined.difference(trained, dense):
+                warnings.warn(line, stacklevel=2)
         return self.optimizer
 
     def save_model(self, output_dir: Optional[str] = None, *arguments: Any, **options: Any) -> None:
@@ -134,14 +135,28 @@ class Trainer(transformers.Trainer):
         checkpoint.save_tables(self.model, _subfolder(output_dir or self.args.output_dir))
 
     def _load_from_checkpoint(self, resume_from_checkpoint: str, model: Any = None) -> None:
+        self._has_loaded: Optional[bool] = False
         with modules.dense_only():
-            super()._load_from_checkpoint(resume_from_checkpoint, model)
+            # The trainer of sentence-transformers takes no `model`.
+            super()._load_from_checkpoint(resume_from_checkpoint, *[model] * (model is not None))
         checkpoint.load_tables(self.model, _subfolder(resume_from_checkpoint))
+        self._has_loaded = True
 
     def _load_best_model(self) -> None:
+        # Some trainers load it as any checkpoint, and only log a failure of that.
+        best, self._has_loaded = self.state.best_model_checkpoint, None
         with modules.dense_only():
             super()._load_best_model()
-        checkpoint.load_tables(self.model, _subfolder(self.state.best_model_checkpoint))
+        if self._has_loaded is None or not (
+            self._has_loaded or modules.dense_state_dict(self.model)
+        ):
+            checkpoint.load_tables(self.model, _subfolder(best))
+        elif not self._has_loaded:
+            warnings.warn(
+                f"the trainer could not load {best}, so the tables keep their last rows too: with "
+                "mneme.torch.attach and the stock trainer its files hold the embeddings",
+                stacklevel=2,
+            )
 
     def _clip_grad_norm(self, model: Any) -> Any:
         if (sparse := combined.sparse_of(self.optimizer)) is None:
@@ -164,19 +179,6 @@ class _ZeroGrad(transformers.TrainerCallback):
             sparse.zero_grad()
 
     on_train_begin = on_optimizer_step
-
-
-def _warn_of_other_rule(trained: list[modules.TableModule], dense: str) -> None:
-    """The rate of one rule does not suit another: Adagrad learns little with that of AdamW."""
-    for source in (own for module in trained for own in module.sources if not own.is_sealed):
-        rule = source.table.describe()["optimizer"]["name"]
-        if rule.removeprefix("rowwise_").removesuffix("w") not in dense.lower():
-            warnings.warn(
-                f"table '{source.name}' trains with {rule} at the rate of a trainer with {dense}: "
-                "give offload the same optimizer, or the trainer a mneme.torch.CombinedOptimizer",
-                stacklevel=3,
-            )
-            return
 
 
 def _subfolder(folder: str) -> pathlib.Path:

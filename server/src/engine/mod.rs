@@ -26,9 +26,11 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use mneme_memory::Slot;
 use mneme_proto::control::{DiskReport, NodeResponse};
+use mneme_proto::frame::Assigned;
 use mneme_proto::frame::{LoadHeader, Missing, PULL_WITH_SLOTS, PullView, PushMode, PushView};
 use mneme_proto::health::Sickness;
 use mneme_proto::ids::{Epoch, SessionId, ShardIndex, TableGeneration, TableId};
+use mneme_proto::optimizer::Optimizer;
 use mneme_proto::refusal::{OUT_OF_SERVICE, Refusal};
 use mneme_proto::schema::Durability;
 use tokio::sync::{Notify, watch};
@@ -247,7 +249,11 @@ impl Engine {
             .parts
             .iter()
             .all(|p| table.knows_epoch(p.shard.get(), p.epoch.get()));
-        known.then_some(table)
+        // The client's map may have an optimizer that was set a moment ago.
+        let lacks_optimizer = table.spec.optimizer == Optimizer::None
+            && (view.mode == PushMode::Gradient || view.assigned == Assigned::RowsAndState)
+            && table.rules.check_frame(view).is_err();
+        (known && !lacks_optimizer).then_some(table)
     }
 
     /// Answers a pull into a buffer of `layout.bytes`. If the pull creates missing rows, it reads,

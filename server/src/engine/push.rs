@@ -117,6 +117,9 @@ pub fn order_parts<'t>(
             .and_then(|()| table.mutable(shard, epoch))
             .and_then(|mutable| {
                 commit.order(mutable, |core| {
+                    if view.assigned == Assigned::RowsAndState {
+                        core.check_state_of(&table.rules)?;
+                    }
                     core.push(part, check.clone(), data, moment.now_ms, &mut scratch.work)
                 })
             });

@@ -102,6 +102,9 @@ impl Node {
             NodeRequest::Digests { table } => self.digests(table).await,
             NodeRequest::RemovedRows { table } => self.local_copies.removed_rows(table).await,
             NodeRequest::CountIdleRows { table, ms } => self.count_idle_rows(table, ms).await,
+            NodeRequest::CheckStateRoom { table, state_bytes } => {
+                self.local_copies.check_state_room(table, state_bytes).await
+            }
             NodeRequest::Scrub { table } => self.scrubber.answer(table).await,
             NodeRequest::TimeDisk { table, shard } => self.time_disk(table, shard).await,
             NodeRequest::Persist { table } => self.local_copies.persist(table).await,

@@ -103,6 +103,10 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
                 return Err(Verdict::Unready("entries came out of order".into()));
             }
             self.check_committed(work.entry.id())?;
+            if self.shard.lacks_state_of(&work.entry) {
+                mneme_host::reached("a backup has not added its optimizer state yet");
+                return Err(Verdict::Busy);
+            }
             let received = self.shard.receive(work);
             if received.map_err(|unfit| Verdict::Unfit(unfit.to_string()))? {
                 // The entry may have replaced durable ones.

@@ -133,6 +133,22 @@ impl Effects {
         to_state.copy_from_slice(state);
     }
 
+    /// Gives `state` to each row of effects that have none.
+    pub(super) fn add_state(&mut self, state: &[u8]) {
+        self.state_bytes = state.len();
+        self.state_words = state.len().div_ceil(4);
+        if self.removes {
+            return;
+        }
+        self.make_words();
+        let stride = self.row_words + self.state_words;
+        for at in (0..self.len()).rev() {
+            self.words
+                .copy_within(at * self.row_words..(at + 1) * self.row_words, at * stride);
+            self.get_mut(at).1.copy_from_slice(state);
+        }
+    }
+
     /// Appends the string id of the first local key that has none yet.
     pub(super) fn push_id(&mut self, id: &str) {
         self.id_starts.push(self.ids.len() as u32);

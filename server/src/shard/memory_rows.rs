@@ -1,5 +1,8 @@
 //! The shard engine over `memory`'s mutable store.
 
+use std::sync::Arc;
+
+use mneme_memory::mutable::AddedState;
 use mneme_memory::{Charge, MutableWriter, PoolError, RegionState, Slot, SmallPages, StringIds};
 use mneme_proto::ids::Epoch;
 use mneme_proto::mix64::mix64;
@@ -8,6 +11,7 @@ use mneme_proto::retention::Usage;
 
 use super::Shard;
 use super::rows::{Capacity, Rows, TakeRow};
+use super::rules::TableRules;
 
 impl Shard<MutableWriter> {
     /// Advances a resize of the index by `steps` bounded steps. Returns false when no work is left.
@@ -72,6 +76,34 @@ impl Shard<MutableWriter> {
     pub fn holds_unused_memory(&self) -> bool {
         let is_idle = self.waiting.is_empty() && self.relocation.is_none() && !self.is_captured();
         self.rows.is_empty() && is_idle && self.rows.bytes() > 0
+    }
+
+    /// Switches to `rules`, which have optimizer state where the shard had none. Snapshots, digests
+    /// and a relocation end. Returns the relocation's store, to be freed outside the shard's lock.
+    pub(crate) fn add_state(
+        &mut self,
+        rules: &Arc<TableRules>,
+        added: AddedState,
+    ) -> Result<Option<MutableWriter>, Refusal> {
+        self.rows
+            .add_state(added)
+            .map_err(|error| refusal_of(&error))?;
+        self.waiting
+            .add_state(&rules.added_state().unwrap_or_default());
+        self.captures.clear();
+        self.digest = None;
+        self.set_rules(Arc::clone(rules));
+        Ok(self.relocation.take().and_then(|store| store.ok()))
+    }
+
+    /// Refuses a request that has begun with `rules` from before the table had its optimizer.
+    pub(crate) fn check_state_of(&self, rules: &TableRules) -> Result<(), Refusal> {
+        match rules.state_bytes == self.rules.state_bytes {
+            true => Ok(()),
+            false => Err(Refusal::unavailable(
+                "the table is being given its optimizer",
+            )),
+        }
     }
 
     /// Switches to the store `rows`, which must have the same rows, and returns the old store. The

@@ -173,6 +173,18 @@ impl TableRules {
         state.copy_from_slice(made.as_bytes());
     }
 
+    /// The state of a row that is older than the table's optimizer. It is `None` for the tables
+    /// that must be created with their optimizer, and for those without state.
+    pub(crate) fn added_state(&self) -> Option<Vec<u8>> {
+        let mut state = vec![0.0; self.optimizer_words()];
+        let is_constant =
+            state.len() * 4 == self.state_bytes && !matches!(self.rule, Rule::Ftrl(_));
+        (is_constant && !state.is_empty()).then(|| {
+            self.rule.fresh(&[], &mut state);
+            state.as_bytes().to_vec()
+        })
+    }
+
     /// Bytes that a row's string id may take in a list; 0 where keys are integers.
     #[must_use]
     pub const fn id_bytes_max(&self) -> usize {
@@ -222,7 +234,9 @@ impl TableRules {
         let refused = |why: &str| Err(Refusal::mode(mode.word(), why));
         let wanted = match mode {
             PushMode::Gradient if self.rule == Rule::None => {
-                return refused("the table has no optimizer: create it with --optimizer");
+                return refused(
+                    "the table has no optimizer: give it one with `table set --optimizer`",
+                );
             }
             PushMode::Gradient | PushMode::Add if !self.schema.is_float() => {
                 return refused(&format!(

@@ -180,9 +180,20 @@ impl<R: Rows> Shard<R> {
         self.waiting = Waiting::default();
     }
 
-    /// Looks an entry's rows up and reserves the memory that it takes.
+    /// Whether an entry has optimizer state that this copy has not added yet.
+    pub(crate) fn lacks_state_of(&self, entry: &Entry) -> bool {
+        self.rules.state_bytes == 0 && entry.effects.shape().1 > 0
+    }
+
+    /// Looks an entry's rows up and reserves the memory that it takes. Rows from before the table
+    /// had its optimizer get their first state.
     pub(super) fn admit(&mut self, work: &mut Work) -> Result<(), Unfit> {
-        let effects = &work.entry.effects;
+        let effects = &mut work.entry.effects;
+        if effects.shape() == (self.rules.row_bytes, 0)
+            && let Some(state) = self.rules.added_state()
+        {
+            effects.add_state(&state);
+        }
         let shape = (self.rules.row_bytes, self.rules.state_bytes);
         let dense = self.rules.dense.as_ref();
         let rows = dense.map(|layout| layout.rows_of_shard(self.shard));

@@ -99,6 +99,13 @@ impl Waiting {
         self.held.push_back(Held { entry, inserts });
     }
 
+    /// Gives `state` to each row of the entries, which have none.
+    pub(super) fn add_state(&mut self, state: &[u8]) {
+        for held in &mut self.held {
+            held.entry.effects.add_state(state);
+        }
+    }
+
     /// Takes the first entry out, if it is not above `to`.
     pub(super) fn pop(&mut self, to: LogIndex) -> Option<Entry> {
         self.first().filter(|entry| entry.index <= to)?;

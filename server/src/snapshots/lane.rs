@@ -107,6 +107,7 @@ impl Lane {
                     if !core.is_serving() || core.is_replaced() {
                         return Err(Refusal::NotServed { shard });
                     }
+                    core.check_state_of(&table.rules)?;
                     core.unlogged().capture(&lane.saved);
                     let clock = with_usage.then(|| core.unlogged().age_clock_at(now_ms()));
                     (core.rows().len(), core.last(), clock.unwrap_or_default())
@@ -185,7 +186,7 @@ impl Lane {
             let rows = rows.ok_or_else(|| {
                 format!(
                     "shard {shard} has changed its primary or moved to another node, or the table \
-                     was dropped, reset or replaced: {TAKE_AGAIN}"
+                     was dropped, reset or replaced, or has got an optimizer: {TAKE_AGAIN}"
                 )
             })??;
             self.walked_bytes.fetch_add(rows.bytes(), Ordering::Relaxed);

@@ -268,7 +268,10 @@ impl MutableShard {
         index: ShardIndex,
     ) -> Option<(Self, Self)> {
         let mut core = self.core();
-        let is_due = core.holds_unused_memory() && !core.is_replaced() && !core.is_moving();
+        let is_due = core.holds_unused_memory()
+            && !core.is_replaced()
+            && !core.is_moving()
+            && core.check_state_of(rules).is_ok();
         is_due.then(|| self.exchange_rows(&mut core, rows, rules, index))
     }
 

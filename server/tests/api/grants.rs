@@ -87,6 +87,10 @@ fn frames(client: &Client, session: SessionId) -> Vec<(Level, &'static str, Resu
         control(NodeRequest::RemovedRows { table }),
         control(NodeRequest::CountIdleRows { table, ms: 1 }),
         control(NodeRequest::Scrub { table }),
+        control(NodeRequest::CheckStateRoom {
+            table,
+            state_bytes: 4,
+        }),
         control(NodeRequest::CloseSessions {
             table,
             sessions: Vec::new(),
@@ -145,6 +149,7 @@ const fn name_of(request: &NodeRequest) -> &'static str {
         NodeRequest::Holders { .. } => "ask for the holders of views",
         NodeRequest::CountIdleRows { .. } => "count idle rows",
         NodeRequest::Scrub { .. } => "scrub",
+        NodeRequest::CheckStateRoom { .. } => "check the room for state",
         NodeRequest::CloseSessions { .. } => "close sessions",
         NodeRequest::Progress(()) => "ask for progress",
         NodeRequest::TimeDisk { .. } => "time the disk",

@@ -167,7 +167,8 @@ fn status_shows_the_cluster() {
 fn set_changes_the_learning_rate() {
     let dev = Dev::start();
     let mneme = dev.mneme();
-    mneme.ok("table create t --kind hashed --dtype f32 --dim 1 --optimizer sgd --opt lr=0.5");
+    mneme.ok("table create t --kind hashed --dtype f32 --dim 1");
+    mneme.ok("table set t --optimizer sgd --opt lr=0.5");
     let mut key = 0;
     let mut step = || {
         key += 1;

@@ -368,6 +368,9 @@ every!(node_requests(of: &Target) -> NodeRequest {
         NodeRequest::CloseSessions { table: of.id, sessions: Vec::new() }
     },
     NodeRequest::Progress(()) => NodeRequest::Progress(()),
+    NodeRequest::CheckStateRoom { .. } => {
+        NodeRequest::CheckStateRoom { table: of.id, state_bytes: 4 }
+    },
     NodeRequest::LocalAccess => NodeRequest::LocalAccess,
     NodeRequest::LocalHello { .. } => NodeRequest::LocalHello { ticket: [7; 32] },
     NodeRequest::Renew { .. } => NodeRequest::Renew { applied: 0 },

@@ -8,6 +8,7 @@ use mneme_memory::StringIds;
 use mneme_proto::capacity::MemoryNeed;
 use mneme_proto::control::TableSummary;
 use mneme_proto::map::TableState;
+use mneme_proto::optimizer::Optimizer;
 use mneme_proto::quota::QuotaCost;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{TableKind, TableSpec, TierChoice};
@@ -258,6 +259,11 @@ impl<'a> Target<'a> {
             // Ignore the error: an optimizer without a learning rate compares as different anyway.
             let _ = optimizer.set(&name, &value);
         }
+        // Rows from before the table had its optimizer get their first state.
+        let is_older = own.optimizer == Optimizer::None
+            && !own.master
+            && (!self.stored.shape().has_usage || found.state_bytes() == 0);
+        let fits = own.optimizer == optimizer || is_older || self.gives_optimizer_to(found);
         [
             ("columns or keys", !self.stored.has_rows_like(found)),
             ("number of rows", trains && own.kind != found.kind),
@@ -267,11 +273,21 @@ impl<'a> Target<'a> {
                 own.default_value.to_bits() != found.default_value.to_bits(),
             ),
             ("Engram layers", own.engram != found.engram),
-            ("optimizer", trains && own.optimizer != optimizer),
+            ("optimizer", trains && !fits),
             ("initializer", trains && own.init != found.init),
             ("rounding", trains && own.rounding != found.rounding),
             ("master copy", trains && own.master != found.master),
         ]
+    }
+
+    /// Whether an existing table has no optimizer, and gets that of the snapshot. It must be dense,
+    /// because the room for state is checked by the rows that it has before it is emptied.
+    fn gives_optimizer_to(&self, found: &TableSpec) -> bool {
+        let own = &self.spec.optimizer;
+        found.kind != TableKind::Hashed
+            && found.optimizer == Optimizer::None
+            && *own != Optimizer::None
+            && found.with_optimizer_of(&own.to_set()).is_ok()
     }
 
     /// The learning rate as an option of `set_table`, if the optimizer has one.
@@ -346,13 +362,19 @@ impl<'a> Target<'a> {
                 // Verifying may have taken long, and the tables before this one have taken memory.
                 check_name(client, table)?;
                 self.check_nodes(client, table)?;
+                if !self.is_gone && self.gives_optimizer_to(&table.spec()) {
+                    client.set_table(name, &self.spec.optimizer.to_set())?;
+                }
                 self.is_touched = true;
                 client.set_table(name, &[option(TableOptions::RESTORING, true)])?;
                 client.reset_table(name)?
             }
         };
         if self.is_emptied() {
-            let mut options = self.learning_rate();
+            let mut options = match self.gives_optimizer_to(&table.spec()) {
+                true => self.spec.optimizer.to_set(),
+                false => self.learning_rate(),
+            };
             options.push(option(TableOptions::ROW_SEED, self.stored.row_seed));
             client.set_table(name, &options)?;
         }

@@ -16,6 +16,7 @@ use mneme_admin::Awaited;
 use mneme_admin::reports::{Access, Description, Scrub, TableLine, Verification, list_text};
 use mneme_client::ChangeReport;
 use mneme_memory::parse_size;
+use mneme_proto::optimizer::Optimizer;
 use mneme_proto::retention::Retention;
 use mneme_proto::schema::{Durability, TierChoice};
 use mneme_proto::table_limits::TableLimits;
@@ -80,7 +81,10 @@ struct Named {
 struct SetArgs {
     /// The table.
     name: String,
-    /// The new learning rate, lr=V. All other options are fixed at creation.
+    /// Give an optimizer to a table that has none: sgd, adagrad, rowwise_adagrad, adam or adamw.
+    #[arg(long, value_name = "NAME", group = "change")]
+    optimizer: Option<String>,
+    /// The new learning rate, lr=V, or the options of --optimizer. Only lr can change later.
     #[arg(long, value_name = "K=V", num_args = 1.., value_parser = parse_assignment,
           group = "change")]
     opt: Vec<(String, String)>,
@@ -170,6 +174,7 @@ impl SetArgs {
             .filter_map(|(rows, limit)| Some(TableLimits::option(rows, limit?.0)));
         let protect = (self.protect || self.no_protect).then_some(self.protect);
         let others = limits
+            .chain(option(Optimizer::OPTION, self.optimizer.as_ref()))
             .chain(option(TableOptions::REPLICAS, self.replicas))
             .chain(option(TableOptions::MIN_REPLICAS, self.min_replicas))
             .chain(self.durability.map(Durability::option))

@@ -34,6 +34,10 @@ pub fn node_requests() -> Vec<NodeRequest> {
             sessions: vec![(SHARD, 86.into())],
         },
         NodeRequest::Progress(()),
+        NodeRequest::CheckStateRoom {
+            table: TABLE,
+            state_bytes: 88,
+        },
     ];
     [requests_of_wire_3(), later].concat()
 }

@@ -1,12 +1,13 @@
 """Embeddings for torch whose rows, optimizer and optimizer state are in a mneme cluster.
 
-    bag = mneme.torch.EmbeddingBag(client.table("items"), mode="sum")
-    sparse = mneme.torch.Optimizer(model, lr=0.1)
+    mneme.torch.attach(model, client, "model")
 
-`offload(model, client)` puts such modules in the place of a model's own embeddings.
+moves the weights of a model's embeddings into tables, and leaves them parameters of the model. The
+modules `Embedding`, `EmbeddingBag` and `EmbeddingBagCollection` take tables of any kind, and
+`Optimizer` trains those.
 
-A module pulls the rows of its batch in `forward`, and `Optimizer.step` pushes their gradients. The
-rest of the package does not import torch. This part is tested with torch 2.13.
+A lookup pulls the rows of its batch, and a step pushes their gradients. The rest of the package
+does not import torch. This part is tested with torch 2.13, and `attach` also with 2.10.
 """
 
 try:
@@ -16,6 +17,9 @@ except ModuleNotFoundError as _error:
         "mneme.torch needs torch: pip install torch", name="torch"
     ) from _error
 
+from mneme.torch.attached.attachment import AttachError
+from mneme.torch.attached.models import attach, detach
+from mneme.torch.attached.publishing import publish
 from mneme.torch.checkpoint import load, save
 from mneme.torch.collection import EmbeddingBagCollection
 from mneme.torch.combined import CombinedOptimizer
@@ -27,6 +31,7 @@ from mneme.torch.optimizer import Optimizer
 from mneme.torch.tensors import as_tensor
 
 __all__ = [
+    "AttachError",
     "CombinedOptimizer",
     "Embedding",
     "EmbeddingBag",
@@ -34,9 +39,12 @@ __all__ = [
     "Engram",
     "Optimizer",
     "as_tensor",
+    "attach",
     "dense_state_dict",
+    "detach",
     "load",
     "offload",
+    "publish",
     "save",
     "use_client",
 ]

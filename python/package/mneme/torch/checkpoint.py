@@ -23,12 +23,14 @@ from mneme import paths
 from mneme.client import Client
 from mneme.errors import FileError, InvalidError, MnemeError, PushError
 from mneme.torch import places
+from mneme.torch.attached.rules import bind_loaded
+from mneme.torch.attached.weight import attached
 from mneme.torch.combined import sparse_of
 from mneme.torch.lookup import Source
-from mneme.torch.modules import dense_state_dict, table_modules
+from mneme.torch.modules import dense_only, dense_state_dict, table_modules
 from mneme.torch.pushes import Pusher
 from mneme.torch.ranks import Ranks, together
-from mneme.torch.wrappers import plain_name, unwrapped
+from mneme.torch.wrappers import embeddings, plain_name, unwrapped
 
 MANIFEST = "checkpoint.pt"
 
@@ -84,7 +86,10 @@ def load_tables(model: torch.nn.Module, folder: pathlib.Path) -> None:
     if folder.exists():
         load(model, folder)
     elif places.sources(model):
-        raise FileError(f"{folder} with the checkpoint's tables is missing: copy it there too")
+        raise FileError(
+            f"{folder} with the checkpoint's tables is missing: copy it there too, "
+            "or leave the adapter out if the checkpoint was saved without it"
+        )
 
 
 def _save(
@@ -100,7 +105,11 @@ def _save(
     writes, by_rank = ranks is None or ranks.rank == 0, {}
     if ranks is not None and pushers and all(pusher.is_synchronous for pusher in pushers):
         by_rank, ranks = _known_tables(pushers, ranks), None
+    elif places.attached(model) and not pushers:
+        ranks = None
     with together(ranks, "the checkpoint"):
+        for rows in places.attached(model).values():
+            rows.check_finished()
         if any(pusher.is_synchronous and pusher.has_failed for pusher in pushers):
             raise PushError("the last step has failed: call step() again before you save")
         for pusher in pushers:
@@ -112,7 +121,9 @@ def _save(
     with together(ranks, "the checkpoint"):
         if writes:
             others = {name: _state_of(own) for name, own in state.items()}
-            _write(model, folder, {"model": dense(model), "state": others, **by_rank}, repository)
+            saved = {"model": dense(model), "state": others, **by_rank}
+            with dense_only():  # the snapshot has the optimizer state of attached tables
+                _write(model, folder, saved, repository)
 
 
 def _differ(by_rank: Sequence[Sequence[places.Entry]]) -> bool:
@@ -268,6 +279,10 @@ def load(
     with together(ranks, "the checkpoint"):
         if tables and (ranks is None or ranks.rank == 0):
             _restore(model, folder, saved, [names for names, _ in told])
+    for rows in places.attached(model).values() if tables else ():
+        rows.note_loaded("snapshot")
+    for own in (state or {}).values() if tables else ():
+        bind_loaded(own)
     return dict(saved["state"])
 
 
@@ -311,9 +326,11 @@ def _find(
         return {place: by_place[place] for place in sources}
     if ranks is not None and all(by_name.values()):
         return by_name
+    remedy = "with tables=False only the parameters are loaded"
+    if any(f"{name}[0]" in set(by_place) - {*sources, *sealed} for name, _ in embeddings(model)):
+        remedy = "for a plain model call mneme.torch.attach, load, and then mneme.torch.detach"
     raise InvalidError(
-        f"{folder} has the tables {list(by_place)}, the model {list(sources)}: with tables=False "
-        "only the parameters are loaded"
+        f"{folder} has the tables {list(by_place)}, the model {list(sources)}: {remedy}"
     )
 
 
@@ -339,7 +356,7 @@ def _load_process(
     if ranks is not None and len(saved.get("rank_states", ())) == ranks.size:
         saved["state"].update(saved["rank_states"][ranks.rank])
     if saved["model"] is not None:
-        model.load_state_dict(saved["model"])
+        model.load_state_dict(saved["model"] | {name: own.weight for name, own in attached(model)})
     for name, own in state.items():
         if hasattr(own, "load_state_dict"):
             own.load_state_dict(saved["state"][name])

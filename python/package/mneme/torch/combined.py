@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import collections
+import logging
 from collections.abc import Iterable
 from typing import Any, Callable, Optional
 
 import torch
 
+from mneme.torch.filling import is_same
+from mneme.torch.modules import TableModule
 from mneme.torch.optimizer import Optimizer
+from mneme.torch.replacements import is_offloaded
+
+_log = logging.getLogger("mneme")
 
 
 class CombinedOptimizer(torch.optim.Optimizer):
@@ -24,6 +30,12 @@ class CombinedOptimizer(torch.optim.Optimizer):
         self.dense, self.sparse = dense, sparse
         # The constructor would make groups of its own. This sets up only the hooks.
         super().__setstate__({"defaults": {"lr": dense.defaults.get("lr")}})
+        # Offloaded tables that begin with the rate of `dense` were meant to be trained like it.
+        offloaded = [own for table in sparse._tables for own in table.modules if is_offloaded(own)]
+        rates = {float(own.get("initial_lr", own.get("lr") or 0)) for own in self.param_groups}
+        self._common_rate = rates.pop() if offloaded and len(rates) == 1 else None
+        if self._common_rate is not None and (line := difference(offloaded, dense)):
+            _log.warning(line)
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
@@ -68,9 +80,23 @@ class CombinedOptimizer(torch.optim.Optimizer):
         """
         with torch.enable_grad():
             loss = None if closure is None else closure()
+        self._check_schedule()
         self.sparse.step()
         self.dense.step()
         return loss
+
+    @torch.compiler.disable
+    def _check_schedule(self) -> None:
+        rate = self._common_rate
+        if rate is not None and any(own["lr"] != rate for own in self.dense.param_groups):
+            self._common_rate = None
+            if all(
+                own["lr"] == rate and "initial_lr" not in own for own in self.sparse.param_groups
+            ):
+                _log.warning(
+                    f"the dense optimizer's rate has changed, and the tables keep {rate}: make the "
+                    "scheduler of the CombinedOptimizer, or use mneme.torch.attach"
+                )
 
     def state_dict(self) -> dict[str, Any]:
         """The `state_dict` of both."""
@@ -90,3 +116,32 @@ def sparse_of(optimizer: Any) -> Optional[Optimizer]:
         optimizer = optimizer.optimizer
     optimizer = optimizer.sparse if isinstance(optimizer, CombinedOptimizer) else optimizer
     return optimizer if isinstance(optimizer, Optimizer) else None
+
+
+def difference(trained: Iterable[TableModule], dense: torch.optim.Optimizer) -> Optional[str]:
+    """Says how a table's rule differs from that of `dense`, whose rate it has.
+
+    The rate of one rule does not suit another: Adagrad learns little with that of AdamW.
+    """
+    kind, group = type(dense).__name__, dense.param_groups[0]
+    wanted = dict(zip(("beta1", "beta2"), group.get("betas") or ()))
+    wanted["momentum"] = group.get("momentum", 0)
+    wanted["weight_decay"] = max(own.get("weight_decay") or 0 for own in dense.param_groups)
+    for source in (own for module in trained for own in module.sources if not own.is_sealed):
+        pairs = [
+            (name, source.options.get(name, 0), value)
+            for name, value in wanted.items()
+            if isinstance(value, (int, float))
+        ]
+        lost = [
+            f"{name} {has} and not {value}" for name, has, value in pairs if not is_same(has, value)
+        ]
+        if source.rule.removeprefix("rowwise_").removesuffix("w") not in kind.lower():
+            lost = [source.rule, *(own for own in lost if own.startswith("weight_decay"))]
+        if lost:
+            return (
+                f"table '{source.name}' trains with {', '.join(lost)} at the rate of a trainer "
+                f"with {kind}: give offload the same optimizer and options, or use "
+                "mneme.torch.attach"
+            )
+    return None

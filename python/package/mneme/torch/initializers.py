@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import warnings
 from typing import Any, Callable, Optional
 
 import torch
 from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.utils._python_dispatch import TorchDispatchMode
+
+from mneme.errors import InvalidError
 
 
 class _Recorder(TorchDispatchMode):
@@ -51,3 +54,23 @@ def recorded(
         finally:
             module._parameters["weight"] = weight
     return recorder.init, fake._version
+
+
+def of_module(
+    name: str, module: torch.nn.Module, initialize: Optional[Callable[[Any], Any]], call: str
+) -> str:
+    """The distribution of the module's weight. With weights it counts only for new ids."""
+    old = module.weight
+    init, version = recorded(module, initialize)
+    if old.is_meta and init is None:
+        raise InvalidError(
+            f"table '{name}' cannot draw its rows as its module on the meta device does: give "
+            f'{call} an init, such as "normal:0:0.02" or "uniform:-0.1:0.1"'
+        )
+    if old.is_meta and initialize is None and old._version > version:
+        warnings.warn(
+            f"table '{name}' gets the init {init} of its module's reset_parameters, and not what "
+            f"was done to the weight on the meta device since: give {call} an init",
+            stacklevel=4,
+        )
+    return init or "zeros"

@@ -22,7 +22,7 @@ from mneme.calls import Call
 from mneme.client import Client
 from mneme.table import Table
 from mneme.torch.gradients import Gradient, Keys, SparseRows
-from mneme.torch.tensors import as_array, staging, to_host
+from mneme.torch.tensors import as_array, staging, to_device, to_host
 
 #: The batches that a module keeps from `prefetch`. A batch that is never asked for is dropped.
 PREFETCHED_MAX = 8
@@ -112,7 +112,8 @@ class Source:
         #: The number of rows of a dense table.
         self.rows: Optional[int] = described["rows"] if described["kind"] == "dense" else None
         self.is_sealed: bool = described["state"] == "sealed"
-        #: The options of the table's optimizer. It is empty if there is none.
+        #: The table's optimizer, and its options, which are empty if there is none.
+        self.rule: str = described["optimizer"]["name"]
         self.options: dict[str, Any] = described["optimizer"]["options"]
         self.padding = self._padding(padding_idx, described["padding_key"])
         self.padding_row = torch.zeros(self.dim, dtype=torch.float32, device="cpu")
@@ -271,7 +272,7 @@ class Puller:
                 source.gradient.watch.on_lookup(source.name)
         if like.is_cpu and like.dtype == torch.float32:
             return outputs
-        return [own.to(device, non_blocking=like.is_cuda).to(like.dtype) for own in outputs]
+        return [to_device(own, device, like.dtype) for own in outputs]
 
 
 def _host_floats(given: Any) -> torch.Tensor:

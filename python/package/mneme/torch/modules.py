@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import functools
+import logging
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Callable, Optional, TypeVar, Union, cast
@@ -12,6 +13,8 @@ from typing import Any, Callable, Optional, TypeVar, Union, cast
 import numpy as np
 import torch
 
+from mneme.errors import MnemeError
+from mneme.status import Status
 from mneme.table import Table
 from mneme.torch import operators
 from mneme.torch.lookup import Feature, Ids, Puller, Source, bags_of
@@ -40,6 +43,7 @@ _WHAT_IS_TRACED = (
 #: Makes `torch.compile` run a method between its graphs.
 eager = torch.compiler.disable(reason=f"it looks up a mneme table: {_WHAT_IS_TRACED}")
 
+_log = logging.getLogger("mneme")
 _wants_dense_only = contextvars.ContextVar("wants_dense_only", default=False)
 
 
@@ -51,6 +55,11 @@ def dense_only() -> Iterator[None]:
         yield
     finally:
         _wants_dense_only.reset(token)
+
+
+def is_dense_only() -> bool:
+    """Whether the caller is within `dense_only`."""
+    return _wants_dense_only.get()
 
 
 def dense_state_dict(model: torch.nn.Module) -> dict[str, Any]:
@@ -187,6 +196,8 @@ class TableModule(torch.nn.Module):
     def _load_from_state_dict(self, state: Mapping[str, Any], prefix: str, *rest: Any) -> None:
         errors = rest[-1]
         for name in (name for name in state if name.startswith(prefix)):
+            if name != prefix + MARK and is_dense_only():
+                continue  # a trainer has built a model from its files, with random embeddings
             if name != prefix + MARK:
                 errors.append(
                     f"{name}: load_state_dict sets no rows of a table: call from_pretrained"
@@ -363,6 +374,9 @@ class Embedding(_OneTable):
     `table.set`, which refuses them if they would remove rows.
     """
 
+    #: Whether the table has a row at `padding_idx` that is not zero, until the first lookup.
+    _has_stored_padding = False
+
     @_refuses_sizes
     def __init__(
         self,
@@ -376,6 +390,11 @@ class Embedding(_OneTable):
     ) -> None:
         source = set_retention(Source(table, padding_idx), retention)
         super().__init__([source], freeze, device, dtype)
+        if padding_idx is not None and (source.is_sealed or freeze):
+            with contextlib.suppress(MnemeError):
+                row = torch.empty_like(source.padding_row[None])
+                _, status = table.pull(source.ids([source.padding]), out=row, return_status=True)
+                self._has_stored_padding = bool(status[0] == Status.FOUND and row.any())
 
     def forward(self, input: Ids) -> torch.Tensor:
         """The row of each id: a tensor, or an array or nested list of integers or strings."""
@@ -389,6 +408,14 @@ class Embedding(_OneTable):
         self._refuse_tracing(input)
         source = self.sources[0]
         ids = source.ids(input)
+        if self._has_stored_padding:
+            self._has_stored_padding = False
+            if not source.padding_row.any():
+                _log.warning(
+                    f"padding_idx {source.padding} reads as zeros, and its row in table "
+                    f"'{source.name}' is not zero: if the model was trained with that row, leave "
+                    "padding_idx out here, or serve it with mneme.torch.attach"
+                )
         (rows,) = self._look_up(self._each_id(ids))
         return rows.view(*ids.shape, source.dim)
 

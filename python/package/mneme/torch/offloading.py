@@ -5,26 +5,22 @@ from __future__ import annotations
 import collections
 import contextlib
 import functools
-import importlib
 import logging
-import math
-import re
-import sys
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any, Callable, Optional, Union
 
 import torch
 from torch import nn
 
 from mneme.client import Client
-from mneme.errors import InvalidError, NoTableError
+from mneme.errors import InvalidError
 from mneme.table import Table
-from mneme.torch import filling, initializers
-from mneme.torch.modules import assign, table_modules
+from mneme.torch import filling, initializers, naming
+from mneme.torch.modules import table_modules
 from mneme.torch.ranks import Ranks, together
-from mneme.torch.replacements import has_hooks, replacement
-from mneme.torch.wrappers import plain_name
+from mneme.torch.replacements import has_hooks, replacement, warn_of_calls
+from mneme.torch.wrappers import plain_name, torchrec_adapter
 
 _KINDS = (nn.Embedding, nn.EmbeddingBag)
 
@@ -44,6 +40,8 @@ def offload(
 ) -> dict[str, Table]:
     """Replaces a model's embeddings in place by modules of tables. Returns each module's table.
 
+    Prefer `attach`, with which the tables stay parameters of the model.
+
     It takes each `nn.Embedding` and `nn.EmbeddingBag`, or those for which `filter(name, module)`
     is true. A TorchRec `EmbeddingBagCollection` becomes one module if all its bags are taken.
     Embeddings that share a weight share a table. A warning names those that a table cannot replace.
@@ -55,16 +53,9 @@ def offload(
     Call it on all ranks, before making optimizers and `DistributedDataParallel`. The lowest rank
     that has a table fills it. Raises `InvalidError` if a table exists and does not fit.
     """
-    if not isinstance(client, Client):
-        raise TypeError(f"{client!r:.60} is no mneme.Client: make one with mneme.connect()")
-    if not isinstance(prefix, str):
-        raise TypeError(f"prefix is {prefix!r:.60}: give a string, with which tables' names begin")
-    if not isinstance(optimizer, (str, type(None))):
-        raise TypeError(f'optimizer is {optimizer!r:.60}: give a name, such as "sgd" or "adagrad"')
+    naming.check_arguments(client, prefix, optimizer)
     groups = _pick(model, filter)
-    names = [_table_name(prefix, next(iter(group))) for group in groups]
-    if twice := [name for name, count in collections.Counter(names).items() if count > 1]:
-        raise ValueError(f"two modules would have the table '{twice[0]}': rename one of them")
+    names = naming.table_names(prefix, [next(iter(group)) for group in groups])
     firsts = {name: next(iter(group.values())) for name, group in zip(names, groups)}
     ranks = Ranks.of(process_group, (own.device for own in model.parameters() if not own.is_meta))
     earlier = {name for own in ranks.gather(names)[: ranks.rank] for name in own} if ranks else ()
@@ -83,6 +74,12 @@ def offload(
                 line = f"table '{name}' exists, and keeps its {option} {found[option]}"
                 warnings.warn(f"{line}: for another, give offload another prefix", stacklevel=2)
     _replace(model, {old: tables[name] for name, own in zip(names, groups) for old in own.values()})
+    if tables:
+        _log.warning(
+            "offload: the rows are not in model.parameters(), so regularizers, freezing, "
+            "schedulers and the settings of the model's optimizer miss them; with "
+            "mneme.torch.attach they are"
+        )
     return {module: tables[name] for name, group in zip(names, groups) for module in group}
 
 
@@ -145,55 +142,26 @@ def _obstacle(module: nn.Module) -> Optional[str]:
     return "it has hooks" if weight_hooks or has_hooks(module) else None
 
 
-def _table_name(prefix: str, module: str) -> str:
-    name = re.sub(r"[^\w.-]", "_", module, flags=re.ASCII)
-    if not prefix or prefix.endswith("/"):
-        return prefix + name.lstrip("_.-")
-    return f"{prefix}.{name}" if prefix[-1].isalnum() else prefix + name
-
-
 def _create(
     model: nn.Module, client: Client, modules: Mapping[str, nn.Module], given: dict[str, Any]
 ) -> None:
     """Creates and fills the tables that do not exist, if those that exist fit."""
     for name, module in modules.items():
-        with contextlib.suppress(NoTableError):
+        with contextlib.suppress(*filling.ABSENT):
             _check_fit(name, client.describe(name), module, given)
-    initialize, kept = _torchrec().initializers(model) if _torchrec() else {}, []
+    initialize, kept = torchrec_adapter().initializers(model) if torchrec_adapter() else {}, []
     for name, module in modules.items():
         rows, dim = module.weight.shape
         sizes = {"dim": dim, "rows" if given["kind"] == "dense" else "expected_rows": rows}
-        init = given.get("init") or _init(name, module, initialize.get(module))
+        init = given.get("init") or initializers.of_module(
+            name, module, initialize.get(module), "offload"
+        )
         options = {"seed": torch.initial_seed(), **sizes, **given, "init": init}
-        if not filling.open_or_fill(client, name, options, functools.partial(_fill, module))[1]:
+        fill = functools.partial(filling.fill, module.weight, module.padding_idx)
+        if not filling.open_or_fill(client, name, options, fill)[1]:
             kept.append(name)
     if kept:
         _log.warning("offload: these tables exist, and keep their rows: %s", ", ".join(kept))
-
-
-def _init(name: str, module: nn.Module, initialize: Optional[Callable[[Any], Any]]) -> str:
-    """The distribution of the module's weight. With weights it counts only for new ids."""
-    old = module.weight
-    init, version = initializers.recorded(module, initialize)
-    if old.is_meta and init is None:
-        raise InvalidError(
-            f"table '{name}' cannot draw its rows as its module on the meta device does: give "
-            'offload an init, such as "normal:0:0.02" or "uniform:-0.1:0.1"'
-        )
-    if old.is_meta and initialize is None and old._version > version:
-        warnings.warn(
-            f"table '{name}' gets the init {init} of its module's reset_parameters, and not what "
-            "was done to the weight on the meta device since: give offload an init",
-            stacklevel=4,
-        )
-    return init or "zeros"
-
-
-def _fill(module: nn.Module, table: Table) -> Iterator[int]:
-    if not module.weight.is_meta:
-        yield from assign(table, module.weight)
-    elif module.padding_idx is not None:
-        table.push([module.padding_idx], [[0.0] * table.dim], mode="assign")
 
 
 def _check_fit(name: str, found: Any, module: nn.Module, given: dict[str, Any]) -> None:
@@ -206,7 +174,7 @@ def _check_fit(name: str, found: Any, module: nn.Module, given: dict[str, Any]) 
         pairs["optimizer"] = found["optimizer"]["name"], given["optimizer"]
         for option, value in (given["options"] or {}).items():
             has = found["optimizer"]["options"].get(option)
-            if option != "lr" and not _is_same(has, value):
+            if option != "lr" and not filling.is_same(has, value):
                 pairs[option] = has, value
     for what, (has, wanted) in pairs.items():
         if has != wanted:
@@ -216,20 +184,14 @@ def _check_fit(name: str, found: Any, module: nn.Module, given: dict[str, Any]) 
             )
 
 
-def _is_same(has: Any, wanted: Any) -> bool:
-    """A table keeps numbers as f32."""
-    return (
-        math.isclose(has, float(wanted), rel_tol=1e-6) if isinstance(has, float) else has == wanted
-    )
-
-
 def _replace(model: nn.Module, tables: Mapping[nn.Module, Table]) -> None:
-    new = _torchrec().collections(model, tables) if _torchrec() else {}
+    new = torchrec_adapter().collections(model, tables) if torchrec_adapter() else {}
     for parent in list(model.modules()):
         for name, old in list(parent._modules.items()) if parent not in new else ():
             if old in tables and old not in new:
                 users = [other for other, table in tables.items() if table is tables[old]]
                 new[old] = replacement(old, tables[old], users)
+                warn_of_calls(old, new[old])
             if old in new:
                 setattr(parent, name, new[old])
     for old, table in tables.items():
@@ -240,11 +202,7 @@ def _replace(model: nn.Module, tables: Mapping[nn.Module, Table]) -> None:
 def _warn_of_gradient(table: str, _: torch.Tensor) -> None:
     warnings.warn(
         f"the model still uses the weight that table '{table}' has replaced, for example to "
-        "regularize it, and that does not reach the table: use the module's output instead",
+        "regularize it, and that does not reach the table: use the module's output, or "
+        "mneme.torch.attach",
         stacklevel=1,
     )
-
-
-def _torchrec() -> Any:
-    """The adapter, if the program has imported TorchRec."""
-    return importlib.import_module("mneme.torchrec") if "torchrec" in sys.modules else None

@@ -8,11 +8,11 @@ from typing import Any, Callable, Optional, Union
 
 import torch
 
-from mneme.errors import MnemeError, NotFiniteError, PushError
+from mneme.errors import NotFiniteError
 from mneme.torch.engram import Engram
 from mneme.torch.modules import TableModule
 from mneme.torch.pushes import Push
-from mneme.torch.ranks import Ranks, is_distributed
+from mneme.torch.ranks import Ranks, is_distributed, push_together
 from mneme.torch.tensors import to_host
 from mneme.torch.trained import Placeholder, TrainedTables
 from mneme.torch.watch import parameters_of
@@ -121,18 +121,7 @@ class Optimizer(torch.optim.Optimizer):
             pushes = self._pushes()
         finally:
             tables.clear()
-        failure = None
-        try:
-            tables.pusher.push(pushes)
-        except MnemeError as error:
-            failure = error
-        # This also keeps every rank from pulling before all pushes are acknowledged.
-        failures = tables.ranks.reduce(failure is not None) if tables.ranks else 0
-        if failure is not None:
-            raise failure
-        if failures:
-            tables.pusher.has_failed = True
-            raise PushError(f"the push failed on {failures:.0f} of the ranks: see their errors")
+        push_together(tables.ranks, tables.pusher, pushes)
 
     def _warn(self) -> None:
         watch = self._tables.watch

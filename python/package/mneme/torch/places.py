@@ -8,10 +8,12 @@ from typing import Any
 
 import torch
 
+from mneme.torch.attached import weight
+from mneme.torch.attached.stores import Rows
 from mneme.torch.lookup import Source
 from mneme.torch.modules import table_modules
 from mneme.torch.pushes import Pusher
-from mneme.torch.wrappers import plain_name
+from mneme.torch.wrappers import embeddings, plain_name
 
 #: What a checkpoint says of a table at one place: "place", "name", "steps" and "padding_row".
 Entry = dict[str, Any]
@@ -25,6 +27,21 @@ def place(model: torch.nn.Module, module: str, position: object) -> str:
     return f"{plain_name(model, module)}[{position}]"
 
 
+def attached(model: torch.nn.Module) -> dict[str, Rows]:
+    """The attached tables, by the plain names of their embeddings."""
+    found = {
+        name: rows
+        for name, module in embeddings(model)
+        for _, rows in weight.attached(module)
+        if rows.weight is getattr(module, "weight", None)
+    }
+    # A parametrization, or a part of a model, may have the parameter without its embedding.
+    for name, rows in weight.attached(model):
+        if rows not in found.values():
+            found[plain_name(model, name)] = rows
+    return found
+
+
 def sources(model: torch.nn.Module, *, sealed: bool = False) -> dict[str, Source]:
     """The mutable tables by place, or the sealed ones."""
     return {
@@ -32,6 +49,8 @@ def sources(model: torch.nn.Module, *, sealed: bool = False) -> dict[str, Source
         for name, module in table_modules(model)
         for at, source in enumerate(module.sources)
         if source.is_sealed == sealed
+    } | {
+        f"{name}[0]": own.source for name, own in attached(model).items() if own.is_served == sealed
     }
 
 
@@ -50,5 +69,6 @@ def pushers(model: torch.nn.Module) -> set[Pusher]:
 
 
 def devices(model: torch.nn.Module) -> Iterator[torch.device]:
-    """The devices of the model's modules of tables."""
-    return (module._like.device for _, module in table_modules(model))
+    """The devices of the model's tables."""
+    yield from (module._like.device for _, module in table_modules(model))
+    yield from (rows.weight.device for _, rows in weight.attached(model))

@@ -17,8 +17,9 @@ import torch
 from torch import distributed
 
 from mneme._mneme import string_key
-from mneme.errors import MnemeError
+from mneme.errors import MnemeError, PushError
 from mneme.torch.gradients import Keys, SparseRows, summed
+from mneme.torch.pushes import Push, Pusher
 from mneme.torch.tensors import to_host
 
 #: The size that a rank announces for a table of which it has no gradient.
@@ -84,6 +85,10 @@ class Ranks:
         distributed.all_reduce(number, operation, self.group)
         return float(number)
 
+    def stack(self, own: Keys) -> Keys:
+        """The arrays of all ranks, which have one shape."""
+        return self._swap(np.stack([own] * self.size), None, None)
+
     def average(
         self, tables: Sequence[Shared], gradients: Sequence[Optional[SparseRows]]
     ) -> tuple[list[Optional[SparseRows]], bool]:
@@ -127,6 +132,22 @@ def together(ranks: Optional[Ranks], what: str) -> Iterator[None]:
     for rank, line in enumerate(ranks.gather(None) if ranks else ()):
         if line is not None:
             raise MnemeError(f"{what} failed on rank {rank}: {line}")
+
+
+def push_together(ranks: Optional[Ranks], pusher: Pusher, pushes: Sequence[Push]) -> None:
+    """Pushes a step. It fails on all ranks if it has failed on one."""
+    failure = None
+    try:
+        pusher.push(pushes)
+    except MnemeError as error:
+        failure = error
+    # This also keeps every rank from pulling before all pushes are acknowledged.
+    failures = ranks.reduce(failure is not None) if ranks else 0
+    if failure is not None:
+        raise failure
+    if failures:
+        pusher.has_failed = True
+        raise PushError(f"the push failed on {failures:.0f} of the ranks: see their errors")
 
 
 def _device(backends: str, devices: Iterable[torch.device]) -> torch.device:

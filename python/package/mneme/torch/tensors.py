@@ -42,7 +42,7 @@ def as_array(tensor: torch.Tensor) -> Any:
 
 def to_host(tensor: torch.Tensor) -> torch.Tensor:
     """A tensor in host memory. From a CUDA device it is copied into a pinned buffer."""
-    if tensor.device.type != "cuda":
+    if not tensor.is_cuda:
         return tensor.cpu()
     pinned = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)
     return pinned.copy_(tensor)
@@ -52,3 +52,10 @@ def staging(rows: int, dim: int, device: torch.device) -> torch.Tensor:
     """A host buffer for rows that go to `device`. torch reuses pinned buffers."""
     pinned = device.type == "cuda"
     return torch.empty((rows, dim), dtype=torch.float32, device="cpu", pin_memory=pinned)
+
+
+def to_device(staged: torch.Tensor, device: torch.device, dtype: torch.dtype) -> torch.Tensor:
+    """The rows of a buffer from `staging` as an output."""
+    if device.type == "cpu" and dtype == torch.float32:
+        return staged
+    return staged.to(device, non_blocking=device.type == "cuda").to(dtype)

@@ -155,19 +155,20 @@ class TrainedTables:
             new, are_finite = self.ranks.average([table.shared for table in self], new)
             self.ranks_are_finite &= are_finite
         for table, rows in zip(self, new):
-            device = table.modules[0]._like.device if table.modules else self.device
-            if rows is not None and rows.values.device != device:
-                rows = rows._replace(values=rows.values.to(device))
             table.gradient.add(rows)
 
     def read(self, table: TrainedTable) -> Optional[torch.Tensor]:
         """The gradient of a table, for whoever may change it in place."""
         self.settle()
         self.watch.on_handled()
+        # The sums are made and pushed on the host, so only a reader has them cross the bus.
+        device = table.modules[0]._like.device if table.modules else self.device
+        if (total := table.gradient.total) is not None:
+            table.gradient.total = total._replace(values=total.values.to(device))
         return table.values
 
     def values(self) -> list[torch.Tensor]:
-        """The gradients of the tables that have one, as `read` gives them."""
+        """The gradients of the tables that have one, to be changed in place."""
         self.settle()
         self.watch.on_handled()
         return [table.values for table in self if table.values is not None]

@@ -1,6 +1,12 @@
-"""The names of a model's parts without the wrappers that change them."""
+"""A model's parts, and torch's wrappers that rename or compile them."""
 
 from __future__ import annotations
+
+import importlib
+import sys
+import weakref
+from collections.abc import Iterator
+from typing import Any, Callable
 
 import torch
 
@@ -26,3 +32,32 @@ def plain_name(model: object, name: str) -> str:
             kept.append(part)
         model = getattr(model, part, None)
     return ".".join(kept)
+
+
+def embeddings(model: torch.nn.Module) -> Iterator[tuple[str, torch.nn.Module]]:
+    """Each `nn.Embedding` and `nn.EmbeddingBag` of a model, with its plain name."""
+    for path, module in model.named_modules():
+        if isinstance(module, (torch.nn.Embedding, torch.nn.EmbeddingBag)):
+            yield plain_name(model, path), module
+
+
+def torchrec_adapter() -> Any:
+    """The adapter, if the program has imported TorchRec."""
+    return importlib.import_module("mneme.torchrec") if "torchrec" in sys.modules else None
+
+
+class BeforeScripting:
+    """As a module's `__prepare_scriptable__`, it has `torch.jit.script` call `action(module)`.
+
+    A strong reference would keep the module's weight until Python collects cycles.
+    """
+
+    def __init__(self, module: torch.nn.Module, action: Callable[[Any], None]) -> None:
+        self._module, self._action = weakref.ref(module), action
+
+    def __reduce__(self) -> Any:
+        return BeforeScripting, (self._module(), self._action)
+
+    def __call__(self) -> Any:
+        self._action(self._module())
+        return self._module()

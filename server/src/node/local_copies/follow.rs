@@ -11,6 +11,7 @@ use mneme_host::blocking::block_in_place;
 use mneme_host::sync::lock;
 use mneme_proto::ids::{NodeId, Revision, ShardIndex, TableGeneration};
 use mneme_proto::map::{TableMap, TableState};
+use mneme_proto::optimizer::Optimizer;
 use mneme_proto::records::TableRecord;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Durability, TierChoice};
@@ -18,6 +19,7 @@ use tokio::task::yield_now;
 use tokio::time::sleep;
 
 use super::LocalCopies;
+use super::added_state::{add_state, has_no_state};
 use super::unexplained::loses_rows;
 use crate::clock::now_ms;
 use crate::node::directory::DataError;
@@ -34,7 +36,7 @@ impl LocalCopies {
     ///
     /// # Errors
     /// [`Refusal`]; the table stays as it was, and the map may be followed again.
-    pub(crate) async fn follow(&self, map: TableMap) -> Result<Arc<Table>, Refusal> {
+    pub(crate) async fn follow(&self, mut map: TableMap) -> Result<Arc<Table>, Refusal> {
         if self.table_cell(map.table).try_lock().is_err() {
             // The lock's holder may be reading all rows, which a revocation must not wait for
             // (I-13).
@@ -80,7 +82,24 @@ impl LocalCopies {
             Ok(promised) => promised,
             Err(why) => return Err(self.report_unmade(&table, why).await),
         };
-        block_in_place(|| self.put_record(&map, &table, &mut held))?;
+        let prepared = match self.prepare_state(&table, &held).await {
+            Ok(prepared) => prepared,
+            // The rows stay in service. The next map or gradient tries again.
+            Err(why) if has_no_state(&held) => {
+                tracing::warn!(
+                    "table '{}' cannot get its optimizer state: {why}",
+                    table.rules.name
+                );
+                map.spec.optimizer = Optimizer::None;
+                table = self.table_of(&map)?;
+                Vec::new()
+            }
+            Err(why) => return Err(why),
+        };
+        block_in_place(|| {
+            self.put_record(&map, &table, &mut held)?;
+            add_state(&table, prepared)
+        })?;
         let share = table.spec.rows_max().map(|max| share(&table, max));
         table.allowance.set(share.unwrap_or(u64::MAX)).await;
         let mut failures = block_in_place(|| {
@@ -220,7 +239,12 @@ impl LocalCopies {
                 let mut led = (0..).zip(&table.places).filter(|(_, p)| p.is_primary());
                 led.any(|(at, _)| !members(known, at).is_subset(&members(&record, at)))
             });
-            if !directory.has_table(map.table) || removes && table.is_mutable() {
+            // A recovery could not read entries with state that the record lacks.
+            let adds_state = held
+                .record
+                .as_ref()
+                .is_some_and(|known| known.spec.state_bytes() != map.spec.state_bytes());
+            if !directory.has_table(map.table) || adds_state || removes && table.is_mutable() {
                 return Err(internal(error));
             }
             tracing::warn!("{error}: the record is written when the disk takes it");

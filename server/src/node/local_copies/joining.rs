@@ -127,7 +127,9 @@ impl LocalCopies {
         held.join(index, epoch)?;
         let may_return = |rows: &MutableShard| {
             let journal = rows.core().journal_id();
+            let has_state = rows.core().check_state_of(&table.rules).is_ok();
             self.may_catch_up(table)
+                && has_state
                 && journal.is_some_and(|id| log.is_based(id))
                 && rows.change(|core| core.begin_return(epoch))
         };

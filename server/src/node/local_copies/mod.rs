@@ -2,6 +2,7 @@
 //! and drop shards, reports them to the catalogue and hands them to the engine. It works in the
 //! background, and makes one change of a table at a time.
 
+mod added_state;
 mod durability;
 mod empty_shards;
 mod follow;

@@ -193,7 +193,11 @@ impl LocalCopies {
         let store = block_in_place(|| maker.mutable_store(index, &mut numbers));
         let store = store.map_err(|error| refusal_of(&error))?;
         check_room(table, &store, shard.reader.rows())?;
-        shard.core().unlogged().begin_relocation(store);
+        {
+            let mut core = shard.core();
+            core.check_state_of(&table.rules)?;
+            core.unlogged().begin_relocation(store);
+        }
 
         let progress = self
             .catalogue

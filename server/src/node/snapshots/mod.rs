@@ -15,6 +15,7 @@ use mneme_proto::conversion::Conversion;
 use mneme_proto::grant::Level;
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::refusal_code::TAKE_AGAIN;
 use mneme_proto::snapshot::{
     PlaceRequest, PlaceResponse, Probe, SnapshotRequest, SnapshotResponse,
 };
@@ -78,6 +79,22 @@ impl Snapshots {
         let engine = &self.local_copies.engine;
         let table = self.local_copies.table(table).await?;
         let owner = peer.qualified();
+        let may_get_state = table.is_mutable() && table.rules.state_bytes == 0;
+        // The manifest may name an optimizer whose state this node has yet to add.
+        if may_get_state
+            && matches!(request, SnapshotRequest::Write { .. })
+            && self
+                .local_copies
+                .catalogue
+                .map_of(table.id)
+                .await?
+                .spec
+                .state_bytes()
+                > 0
+        {
+            let why = format!("the node has not added its optimizer state yet: {TAKE_AGAIN}");
+            return Err(Refusal::Snapshot { why });
+        }
         match request {
             SnapshotRequest::Begin {
                 lane,

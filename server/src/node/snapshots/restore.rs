@@ -124,7 +124,7 @@ impl Restore {
     ) -> Result<SnapshotResponse, Refusal> {
         let mut wanted = RowShape::of(&self.table.spec, false).with_usage(shape.has_usage);
         self.clock = shape.has_usage.then_some(source.clock);
-        if self.generation.0 != 0 {
+        if self.generation.0 != 0 || shape.record_bytes() == shape.row_bytes as usize {
             wanted.state_bytes = shape.state_bytes;
         }
         if self.conversion.is_some() {
@@ -188,6 +188,11 @@ impl Restore {
     ) -> Result<(), Refusal> {
         let keys = rows.len() as u32;
         let value_bytes = rows[0].record.len();
+        let rules = &self.table.rules;
+        let assigned = match value_bytes < rules.row_bytes + rules.state_bytes {
+            true => Assigned::Rows,
+            false => Assigned::RowsAndState,
+        };
         let header = PushHeader {
             table: self.table.id.0.into(),
             step: 0.into(),
@@ -195,7 +200,7 @@ impl Restore {
             keys: keys.into(),
             value_bytes: (value_bytes as u32).into(),
             mode: PushMode::Assign as u8,
-            assigned: Assigned::RowsAndState as u8,
+            assigned: assigned as u8,
             flags: 0,
             reserved: 0,
         };

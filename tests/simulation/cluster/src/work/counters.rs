@@ -45,6 +45,13 @@ pub async fn create(client: &Client, ledger: &Ledger) -> Result<(), ClientError>
     Ok(())
 }
 
+/// Gives optimizer state to a table of counters. Pushes that add leave that state as it is.
+pub async fn give_optimizer(client: &Client) -> Result<(), ClientError> {
+    let options =
+        [("optimizer", "adagrad"), ("acc0", "3")].map(|(name, value)| (name.into(), value.into()));
+    client.set_table(&name(below(2) as usize), &options).await
+}
+
 fn change(ledger: &Ledger, number: usize, keys: &[u64], change: impl Fn(&mut Count)) {
     let mut counters = ledger.counters.borrow_mut();
     keys.iter()

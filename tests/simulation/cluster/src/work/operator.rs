@@ -67,6 +67,10 @@ pub async fn operator(client: &Client, ledger: &Rc<Ledger>) {
             });
         }
     }
+    repeat(user, 12_000, async |client, ledger| {
+        pause(6000).await;
+        ledger.called("optimizer", counters::give_optimizer(client).await);
+    });
     ledger.reached(Stage::Enduring).await;
     if ledger.stage() == Stage::Enduring {
         let worked = work_beside_fault(client, ledger).await;

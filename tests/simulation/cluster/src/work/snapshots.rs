@@ -58,6 +58,9 @@ pub async fn take_and_restore(client: &Client, ledger: &Ledger) -> Outcome {
     // A node that misses this request drops its part of the snapshot after a minute.
     let _ = lanes.ask_all(|_| SnapshotRequest::End { lane }).await;
     let shards = written?;
+    if client.table(&name).await?.spec().state_bytes() != map.spec.state_bytes() {
+        return Err("the table has got an optimizer".into());
+    }
     let rows = read(&table, &shards, shape, ledger);
     ledger.count(format_args!("a snapshot of {name}"));
     let found = (0..KEYS).map(|key| (key, rows.get(&key).copied().unwrap_or(0)));
@@ -180,8 +183,13 @@ async fn restore(
         format!("restored-{}", shards[0].file.snapshot),
     );
     let options = CreateOptions::default().replicas(ledger.plan.replicas);
-    let table =
-        (client.create_table_with(spec(&name, like.is_dense, like.shards), options)).await?;
+    let mut spec = spec(&name, like.is_dense, like.shards);
+    spec.optimizer = client
+        .table(&counters::name(number))
+        .await?
+        .spec()
+        .optimizer;
+    let table = client.create_table_with(spec, options).await?;
     let (_, nodes) = table.serving_nodes().await?;
     for source in shards {
         let node = nodes

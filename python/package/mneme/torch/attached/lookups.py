@@ -1,0 +1,201 @@
+"""The functions of torch that read some rows. They are caught above autograd, whose own formulas
+would give dense gradients. Each returns `None` for arguments that it leaves to torch."""
+
+from __future__ import annotations
+
+from typing import Any, Callable, Optional
+
+import numpy as np
+import torch
+from torch.nn import functional
+
+from mneme import _mneme
+from mneme.torch.attached.attachment import AttachError
+from mneme.torch.attached.gradient import RowGradient, Sums
+from mneme.torch.attached.remote import Remote
+from mneme.torch.attached.stores import Rows
+from mneme.torch.gradients import Keys, SparseRows
+from mneme.torch.lookup import Feature, Use, bags_of, integers
+from mneme.torch.pooling import checked_mode
+from mneme.torch.tensors import as_array, staging, to_device, to_host
+
+
+def is_table(tensor: Any) -> bool:
+    """Whether a tensor is all rows of a table, and no other view."""
+    return type(tensor) is not Remote and isinstance(getattr(tensor, "store", None), Rows)
+
+
+def is_ids(ids: Any) -> bool:
+    """Whether something is a tensor of the integers that torch takes for ids."""
+    return isinstance(ids, torch.Tensor) and ids.dtype in (torch.int64, torch.int32)
+
+
+def _pull(
+    weight: Any, scales: Any, feature: Feature, padding: Optional[int], learns: tuple[bool, ...]
+) -> tuple[torch.Tensor, _mneme.Batch]:
+    rows, device = weight.store, weight.device
+    paddings = None if padding is None else [range(rows.count)[padding]]
+    use = Use(rows.table(), rows.dim, paddings, None, False, learns[0])  # type: ignore[arg-type]
+    given = None if scales is None else (as_array(scales), learns[1])
+    output = staging(feature.bags, rows.dim, device)
+    batch = _mneme.look_up([use], [feature], [given], [as_array(output)], None)
+    return to_device(output, device, weight.dtype), batch
+
+
+def _host_gradient(rows: Rows, gradient: torch.Tensor) -> torch.Tensor:
+    if torch.is_grad_enabled():
+        raise AttachError(
+            f"the gradient of table '{rows.name}' has no derivative: with create_graph=True, take "
+            "gradients by the module's output, or leave the module out with attach's filter"
+        )
+    rows.check_finished()
+    return to_host(gradient).float()
+
+
+def _gradient(rows: Rows, keys: Keys, values: torch.Tensor, like: torch.Tensor) -> torch.Tensor:
+    return RowGradient(Sums(rows, [SparseRows(keys, values)]), like.dtype, like.device)
+
+
+class _Lookup(torch.autograd.Function):
+    @staticmethod
+    def forward(
+        ctx: Any, weight: Any, scales: Any, feature: Feature, padding: Any, by_count: bool
+    ) -> Any:
+        output, ctx.batch = _pull(weight, scales, feature, padding, ctx.needs_input_grad)
+        ctx.rows = weight.store
+        ctx.counts = np.unique(feature.ids, return_counts=True) if by_count else None
+        ctx.save_for_backward(None)  # so that autograd refuses a second pass
+        return output
+
+    @staticmethod
+    def backward(ctx: Any, gradient: torch.Tensor) -> Any:
+        (of_weight,) = ctx.saved_tensors
+        (sums,), (scales,) = ctx.batch.backward(
+            [_host_gradient(ctx.rows, gradient).numpy(force=True)]
+        )
+        if sums is not None:
+            keys, values = sums
+            if ctx.counts is not None:
+                values /= ctx.counts[1][np.searchsorted(ctx.counts[0], keys), None]
+            of_weight = _gradient(ctx.rows, keys, torch.from_numpy(values), gradient)
+        of_scales = None if scales is None else torch.tensor(scales, device="cpu")
+        return of_weight, of_scales, None, None, None
+
+
+class _Slice(torch.autograd.Function):
+    """It stays a view, since `weight[0].data.zero_()` must reach the table."""
+
+    @staticmethod
+    def forward(ctx: Any, weight: Any, ids: range) -> Any:
+        ctx.rows, ctx.keys = weight.store, np.arange(ids.start, ids.stop, ids.step)
+        return weight[ids.start : ids.stop : ids.step].detach()
+
+    @staticmethod
+    def backward(ctx: Any, gradient: torch.Tensor) -> Any:
+        values = _host_gradient(ctx.rows, gradient).clone(memory_format=torch.contiguous_format)
+        return _gradient(ctx.rows, ctx.keys, values, gradient), None
+
+
+def _look_up(weight: Any, scales: Any, feature: Feature, padding: Any, by_count: bool) -> Any:
+    if torch.is_grad_enabled() and (weight.requires_grad or scales is not None):
+        return _Lookup.apply(weight, scales, feature, padding, by_count)
+    return _pull(weight, scales, feature, padding, (False, False))[0]
+
+
+def _copy_of_rows(ids: Any, weight: Any, padding: Optional[int]) -> tuple[Any, Any, Optional[int]]:
+    """The same three for a plain weight with only these rows, which `max_norm` may change."""
+    last = ids.new_tensor([(padding or 0) % len(weight)])
+    keys, among = torch.cat([ids.flatten(), last]).unique(return_inverse=True)
+    padding = None if padding is None else int(among[-1])
+    return among[:-1].view_as(ids).to(ids), _embedding(keys, weight), padding
+
+
+def _embedding(
+    input: Any,
+    weight: Any,
+    padding_idx: Optional[int] = None,
+    max_norm: Optional[float] = None,
+    norm_type: float = 2.0,
+    scale_grad_by_freq: bool = False,
+    sparse: bool = False,
+) -> Any:
+    if not (is_table(weight) and is_ids(input)):
+        return None
+    if max_norm is not None and weight.store.is_served:
+        return functional.embedding(
+            *_copy_of_rows(input, weight, None)[:2], None, max_norm, norm_type
+        )
+    if max_norm is not None:
+        torch.embedding_renorm_(weight.detach(), input, max_norm, norm_type)
+    ids = integers(input).ravel()
+    feature = Feature("the input", 0, "select", ids, len(ids))
+    rows = _look_up(weight, None, feature, padding_idx, scale_grad_by_freq)
+    return rows if input.dim() == 1 else rows.view(*input.shape, weight.store.dim)
+
+
+def _embedding_bag(
+    input: Any,
+    weight: Any,
+    offsets: Any = None,
+    max_norm: Optional[float] = None,
+    norm_type: float = 2,
+    scale_grad_by_freq: bool = False,
+    mode: str = "mean",
+    sparse: bool = False,
+    per_sample_weights: Any = None,
+    include_last_offset: bool = False,
+    padding_idx: Optional[int] = None,
+) -> Any:
+    scales = per_sample_weights
+    if not (is_table(weight) and is_ids(input)) or scale_grad_by_freq or input.is_nested:
+        return None
+    if scales is not None:
+        if scales.shape != input.shape or isinstance(scales, Remote):
+            return None
+        scales = scales.to("cpu", torch.float32).contiguous().view(-1)
+    if max_norm is not None and weight.store.is_served:
+        among, rows, padding_idx = _copy_of_rows(input, weight, padding_idx)
+        rest = False, mode, False, per_sample_weights, include_last_offset, padding_idx
+        return functional.embedding_bag(among, rows, offsets, max_norm, norm_type, *rest)
+    if max_norm is not None:
+        torch.embedding_renorm_(weight.detach(), input, max_norm, norm_type)
+    ids = integers(input)
+    bags = bags_of("the input", 0, checked_mode(mode), ids, offsets, scales, include_last_offset)
+    return _look_up(weight, scales, bags, padding_idx, False)
+
+
+def _index_select(input: Any, dim: int, index: Any, out: Any = None) -> Any:
+    takes_rows = dim in (0, -2) and index.dim() <= 1 and out is None
+    return _embedding(index.reshape(-1), input) if takes_rows else None
+
+
+def _getitem(weight: Any, index: Any) -> Any:
+    ids, *rest = index if isinstance(index, tuple) and index else (index,)
+    rest = [] if len(rest) == 1 and rest[0] is ... else rest
+    if not is_table(weight) or len(rest) > 1 or not all(type(own) in (int, slice) for own in rest):
+        return None
+    count = weight.store.count
+    if isinstance(ids, (np.ndarray, np.integer)) or (
+        isinstance(ids, list) and all(type(own) is int for own in ids)
+    ):
+        ids = torch.tensor(ids, device="cpu")
+    if is_ids(ids) and ids.dim():
+        return _embedding(torch.where(ids < 0, ids + count, ids), weight)[(..., *rest)]
+    if not (weight.requires_grad and torch.is_grad_enabled()):
+        return None
+    if type(ids) is int or is_ids(ids):
+        first = range(count)[int(ids)]
+        return _Slice.apply(weight, range(first, first + 1))[(0, *rest)]
+    if type(ids) is slice and len(chosen := range(count)[ids]) < count:
+        weight.store.check_limit(len(chosen), "a slice")
+        return _Slice.apply(weight, chosen)[(..., *rest)]
+    return None
+
+
+LOOKUPS: dict[Any, Callable[..., Any]] = {
+    functional.embedding: _embedding,
+    functional.embedding_bag: _embedding_bag,
+    torch.index_select: _index_select,
+    torch.Tensor.index_select: _index_select,
+    torch.Tensor.__getitem__: _getitem,
+}

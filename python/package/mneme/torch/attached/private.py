@@ -1,0 +1,190 @@
+"""All that attached tables use of torch's private names."""
+
+from __future__ import annotations
+
+import functools
+import operator
+import sys
+from collections.abc import Collection, Sequence
+from types import FrameType
+from typing import Any, Callable, Optional
+
+import torch
+
+_NEEDED = (
+    "Tensor._backward_hooks",
+    "Tensor._make_wrapper_subclass",
+    "Tensor._post_accumulate_grad_hooks",
+    "Tensor._version",
+    "_C.DisableTorchFunctionSubclass",
+    "_C._disabled_torch_function_impl",
+    "_C._is_alias_of",
+    "_C.DispatchKey.PythonTLSSnapshot",
+    "_C._set_throw_on_mutable_data_ptr",
+    "_C._storage_Use_Count",
+    "autograd.Variable._execution_engine.queue_callback",
+    "nn.Module._apply",
+    "nn.parallel.DistributedDataParallel._build_debug_param_to_name_mapping",
+    "nn.parallel.DistributedDataParallel._build_params_for_reducer",
+    "ops.aten._amp_foreach_non_finite_check_and_unscale_",
+    "ops.aten._foreach_norm",
+    "ops.aten._has_compatible_shallow_copy_type",
+    "ops.aten._to_copy.default._schema",
+    "utils._pytree.tree_leaves",
+    "utils._pytree.tree_map_only",
+    "utils.swap_tensors",
+)
+
+#: The names of operators, and the prefix of those that take lists.
+CONVERT = "_to_copy"
+UNSCALE = "_amp_foreach_non_finite_check_and_unscale_"
+FOREACH = "_foreach_"
+
+
+NO_TORCH_FUNCTION: Any = getattr(torch._C, "_disabled_torch_function_impl", None)
+
+
+def check() -> None:
+    """Refuses a torch that lacks one of the names."""
+    for name in _NEEDED:
+        try:
+            operator.attrgetter(name)(torch)
+        except AttributeError:
+            raise ImportError(
+                f"attach needs torch.{name}, which torch {torch.__version__} lacks: install a "
+                "torch from 2.10 to 2.13, or use mneme.torch.Embedding"
+            ) from None
+
+
+def without_storage(cls: type, layout: torch.Tensor, **options: Any) -> Any:
+    """A tensor of a subclass, with the sizes and strides of `layout`."""
+    strides, offset = layout.stride(), layout.storage_offset()
+    tensor = torch.Tensor._make_wrapper_subclass(cls, layout.shape, strides, offset, **options)
+    torch._C._set_throw_on_mutable_data_ptr(tensor)
+    return tensor
+
+
+def on_data_assignment(is_allowed: Callable[[Any, Any], bool]) -> object:
+    """Asks `is_allowed(old, new)` before `old.data = new`, if either is a subclass of tensor.
+
+    No method of `new` learns of that assignment. If it is false, torch decides. The result
+    must be kept alive.
+    """
+    op = torch.ops.aten._has_compatible_shallow_copy_type.default
+
+    def ask(old: Any, new: Any) -> Any:
+        with no_torch_function():
+            return is_allowed(old, new) or op.decompose(old, new)
+
+    library = torch.library.Library("aten", "IMPL")
+    library.impl(op, ask, "PythonTLSSnapshot")
+    return library
+
+
+def no_torch_function() -> Any:
+    """A context in which no subclass's `__torch_function__` is called."""
+    return torch._C.DisableTorchFunctionSubclass()
+
+
+def leaves(tree: Any) -> Any:
+    """The elements of nested lists, tuples and dicts."""
+    return torch.utils._pytree.tree_leaves(tree)
+
+
+def map_leaves(kind: type, change: Callable[[Any], Any], tree: Any) -> Any:
+    """Changes those of the elements that have this type."""
+    return torch.utils._pytree.tree_map_only(kind, change, tree)
+
+
+def written(op: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> list[Any]:
+    """The arguments that an operator changes."""
+    found = []
+    for at, own in enumerate(op._schema.arguments):
+        if own.alias_info is not None and own.alias_info.is_write:
+            found += leaves(args[at] if at < len(args) else kwargs.get(own.name))
+    return found
+
+
+def version(tensor: torch.Tensor) -> int:
+    """A number that grows with each change in place. An inference tensor has none."""
+    return 0 if tensor.is_inference() else int(tensor._version)
+
+
+def is_alias(one: torch.Tensor, other: torch.Tensor) -> bool:
+    """Whether two tensors have the same storage."""
+    return bool(torch._C._is_alias_of(one, other))
+
+
+def has_alias(tensor: torch.Tensor) -> bool:
+    """Whether any other tensor has its storage."""
+    return bool(torch._C._storage_Use_Count(tensor.untyped_storage()._cdata) > 2)
+
+
+def after_backward(call: Callable[[], None]) -> None:
+    """Makes a call when the running backward pass ends."""
+    torch.autograd.Variable._execution_engine.queue_callback(call)
+
+
+def is_converting_module() -> bool:
+    """Whether `Module.to`, `to_empty` or the like is making new `data` for a parameter.
+
+    Its operators are those of any copy, but their result must stay the table.
+    """
+    frame: Optional[FrameType] = sys._getframe()
+    while frame is not None and frame.f_code is not torch.nn.Module._apply.__code__:
+        frame = frame.f_back
+    return frame is not None
+
+
+def swap(parameter: torch.Tensor, other: torch.Tensor) -> None:
+    """Exchanges the contents of two tensors. The hooks stay with `parameter`."""
+    torch.utils.swap_tensors(parameter, other)
+    # They are still listed, but run only once they are assigned again.
+    parameter._backward_hooks = parameter._backward_hooks
+    parameter._post_accumulate_grad_hooks = parameter._post_accumulate_grad_hooks
+
+
+def own_parameter(module: torch.nn.Module, name: str) -> Any:
+    """A module's parameter or `None`, without running a property of that name."""
+    return module._parameters.get(name)
+
+
+def remove_state_dict_hooks(module: torch.nn.Module, unwanted: Collection[Any]) -> None:
+    """Removes hooks without their handles, which a copy of a module does not have."""
+    for hooks in (module._state_dict_hooks, module._load_state_dict_pre_hooks):
+        for key in [key for key, hook in hooks.items() if getattr(hook, "hook", hook) in unwanted]:
+            del hooks[key]
+
+
+def wrap_step(optimizer: Any, before: Callable[..., Any], after: Callable[..., None]) -> None:
+    """Makes two hooks the innermost ones of an optimizer, also for the step that is beginning."""
+    optimizer._optimizer_step_pre_hooks[__name__] = before
+    optimizer._optimizer_step_pre_hooks.move_to_end(__name__)
+    optimizer._optimizer_step_post_hooks[__name__] = after
+    optimizer._optimizer_step_post_hooks.move_to_end(__name__, last=False)
+
+
+def is_assigning(metadata: dict[str, Any]) -> bool:
+    """Whether `load_state_dict` has `assign=True`."""
+    return bool(metadata.get("assign_to_params_buffers"))
+
+
+def hide_from_ddp(ddp: Any, names: Sequence[str], spare: Optional[torch.Tensor]) -> None:
+    """Makes a `DistributedDataParallel` that is being constructed ignore parameters.
+
+    It needs at least one, so it gets `spare` if none would be left.
+    """
+    ddp.parameters_to_ignore.update(names, [f".{name}" for name in names])
+    if spare is not None:
+        ddp._build_params_for_reducer = functools.partial(_only_spare, ddp, spare)
+        ddp._build_debug_param_to_name_mapping = _spare_name
+
+
+def _only_spare(ddp: Any, spare: torch.Tensor) -> tuple[list[torch.Tensor], list[bool]]:
+    del ddp._build_params_for_reducer
+    ddp._build_params_for_reducer()  # it lists the buffers too
+    return [spare], [False]
+
+
+def _spare_name(_: Any) -> dict[int, str]:
+    return {0: "spare"}

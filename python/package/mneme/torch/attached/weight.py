@@ -1,0 +1,155 @@
+"""The weight of an attached embedding, and the writes that work at any size."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+
+from mneme.errors import OutOfRangeError
+from mneme.torch.attached import private
+from mneme.torch.attached.lookups import LOOKUPS, is_ids, is_table
+from mneme.torch.attached.remote import DETACH, Fetched, OptimizerState, Remote, type_after
+from mneme.torch.attached.stores import Local, Rows
+from mneme.torch.lookup import integers
+
+#: These treat each element by itself, although torch does not tag them as pointwise.
+_FILLS = ("normal_", "uniform_", "zero_", "fill_", "copy_")
+_ALONG_DIMENSION = ("index_add_", "index_copy_", "index_fill_")
+
+
+class Weight(Remote):
+    """All rows of a table: the parameter itself, or its `data`."""
+
+    @classmethod
+    @torch.compiler.disable(reason=f"it reads an attached table: for one graph, {DETACH}")
+    def __torch_function__(
+        cls, function: Any, types: Any, args: Any = (), kwargs: Any = None
+    ) -> Any:
+        with private.no_torch_function():
+            look_up, kwargs = LOOKUPS.get(function), kwargs or {}
+            if torch.jit.is_tracing():
+                own = next(own for own in private.leaves((args, kwargs)) if isinstance(own, cls))
+                own.refuse("tracing", f"use mneme.torch.Embedding, or {DETACH}")
+            if look_up is not None and (found := look_up(*args, **kwargs)) is not None:
+                return found
+            found = function(*args, **kwargs)
+            for view in found if type(found) is tuple else (found,):
+                if isinstance(view, Remote) and view.grad_fn is not None:
+                    rows = view.store.rows
+                    rows.check_limit(rows.count, "the gradient of this view")
+            return found
+
+    @classmethod
+    def run(cls, op: Any, name: str, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        own = args[0] if args else None
+        if not (isinstance(own, Weight) and is_table(own)):
+            return super().run(op, name, args, kwargs)
+        rows = own.store.rows
+        if name in (private.CONVERT, "empty_like") and private.is_converting_module():
+            if torch.__future__.get_overwrite_module_params_on_conversion():
+                own.refuse("set_overwrite_module_params_on_conversion(True)", "leave it false")
+            if rows.views and rows.fits():  # as in torch, earlier views keep their values
+                move_views(rows, Local(rows, own.fetch(name)))
+            return cls(rows, *type_after(own, kwargs))
+        if name == "full_like" and own is rows.weight:  # as in the constructor of Adagrad
+            dtype, device = type_after(own, kwargs)
+            value = torch.full((), args[1], dtype=dtype, device="cpu")
+            return OptimizerState(Local(rows, value.expand(own.shape)), dtype, device)
+        if name == "copy_" and is_table(args[1]) and args[1].store is rows:
+            return own
+        if _write_by_ids(op, name, args, kwargs) or _write_in_pieces(op, name, args, kwargs):
+            return own
+        return super().run(op, name, args, kwargs)
+
+    def assign_data(self, new: Any) -> None:
+        rows = self.store.rows
+        if self is not rows.weight:
+            super().assign_data(new)
+        if is_table(new):
+            if new.store is not rows:
+                self.refuse("sharing `data` with another table", "tie the weights before attach")
+            self.claim_type_of(new)
+            return
+
+        # In torch, `old = weight.data` keeps the old values after this assignment.
+        rows.assigned = None
+        old = Local(rows, self.fetch("an earlier view")) if rows.views else rows
+        Weight(rows, new.dtype, new.device).copy_(new.detach())
+        self.claim_type_of(new)
+        move_views(rows, old)
+        if isinstance(new, Weight) and new.store.rows is rows:  # `weight.data = old`
+            move_views(new.store, rows)
+        else:
+            rows.assigned = weakref.ref(new), private.version(new)
+
+
+def move_views(origin: Any, store: Any) -> None:
+    """Gives all views of one store another."""
+    for key, view in list(origin.views.items()):
+        del origin.views[key]
+        store.views[key], view.store = view, store
+
+
+def rows_of(parameter: Any) -> Any:
+    """The `Rows` of a parameter that `attach` has taken, or `None`."""
+    is_attached = type(parameter) is Weight and parameter.store.rows.weight is parameter
+    return parameter.store if is_attached else None
+
+
+def attached(model: torch.nn.Module) -> Iterator[tuple[str, Rows]]:
+    """The attached parameters of a model, under each of their names."""
+    for name, parameter in torch.nn.Module.named_parameters(model, remove_duplicate=False):
+        if rows := rows_of(parameter):
+            yield name, rows
+
+
+def _write_by_ids(op: Any, name: str, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
+    """Runs an operator that changes the rows of some ids on these alone."""
+    own, rows = args[0], args[0].store
+    if name == "index_put_":
+        ids = args[1][0]
+    elif name in _ALONG_DIMENSION and args[1] in (0, -2):
+        ids = args[2]
+    elif name == "embedding_renorm_":
+        ids = args[1]
+        if rows.attachment.ranks():
+            own.refuse("max_norm among ranks", "normalize the module's output instead")
+    else:
+        return False
+    if not is_ids(ids) or rows.attachment.awaits_rank_zero():
+        return False
+
+    given = integers(ids)
+    if ((given < -rows.count) | (given >= rows.count)).any():
+        raise OutOfRangeError(f"an index is outside the {rows.count} rows of table '{rows.name}'")
+    keys, inverse = np.unique(given % rows.count, return_inverse=True)
+    among, fetched = torch.from_numpy(inverse).view(ids.shape).to(ids), Fetched(own, keys)
+    rest = list(args[1:])
+    rest[name in _ALONG_DIMENSION] = [among, *rest[0][1:]] if name == "index_put_" else among
+    op(fetched.for_change().values, *rest, **kwargs)
+    if name == "embedding_renorm_" and not rows.is_writable:
+        own.refuse(
+            "max_norm, which writes rows,",
+            "give attach overwrite=True, or normalize the module's output",
+        )
+    fetched.write_back()
+    return True
+
+
+def _write_in_pieces(op: Any, name: str, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
+    """Changes each element of a table over the limit, as `nn.init` and `load_state_dict` do."""
+    own, rows = args[0], args[0].store
+    is_pointwise = name in _FILLS or (name.endswith("_") and torch.Tag.pointwise in op.tags)
+    others = [other for other in args[1:] if isinstance(other, Remote)]
+    if rows.fits() or not is_pointwise or not all(map(is_table, others)):
+        return False
+    for piece in rows.pieces():
+        op(
+            *[given.expand(own.shape)[piece] if np.ndim(given) else given for given in args],
+            **kwargs,
+        )
+    return True

@@ -1,0 +1,140 @@
+//! Adds optimizer state to the copies of a table that is given an optimizer.
+//!
+//! Such a table has refused all gradients, so every row has the same first state, and an entry or a
+//! checkpoint without state stands for that. Nothing is therefore logged or written again, and each
+//! copy switches when it is ready. Only the table's record must be on disk before an entry with
+//! state is, because a recovery takes the size of the state from it.
+
+use std::sync::Arc;
+
+use mneme_host::blocking::block_in_place;
+use mneme_memory::mutable::AddedState;
+use mneme_memory::{Charge, PoolError};
+use mneme_proto::control::NodeResponse;
+use mneme_proto::ids::{RegionId, TableId};
+use mneme_proto::refusal::Refusal;
+
+use super::LocalCopies;
+use crate::node::storage::HeldTable;
+use crate::shard::refusal_of;
+use crate::tables::{MutableShard, Table};
+
+type Prepared = Vec<(Arc<MutableShard>, AddedState)>;
+
+impl LocalCopies {
+    /// Checks that the table's copies have their state, or could get state of this size now.
+    pub(crate) async fn check_state_room(
+        &self,
+        table: TableId,
+        state_bytes: u32,
+    ) -> Result<NodeResponse, Refusal> {
+        let table = self.refresh(table).await?;
+        if table.rules.state_bytes > 0 {
+            return Ok(NodeResponse::Done);
+        }
+        // No optimizer has more than three words for an element (I-12).
+        if !(1..=12 * table.rules.dim).contains(&(state_bytes as usize)) {
+            return Err(Refusal::malformed(format!(
+                "no optimizer has {state_bytes} B of state"
+            )));
+        }
+        let bytes = table
+            .shards()
+            .map(|(_, shard)| shard.reader.rows())
+            .sum::<u64>();
+        self.storage
+            .wait_for_memory(&table, bytes * u64::from(state_bytes))
+            .await;
+
+        // The lock waits for state that is being added, which must not count twice.
+        let held = self.lock_table(table.id).await;
+        let mut charges = Vec::new();
+        for (_, shard) in held.copies.loaded() {
+            let core = shard.core();
+            if core.rows().state_bytes() == 0 {
+                let added = core
+                    .rows()
+                    .new_state(RegionId(0), vec![0; state_bytes as usize]);
+                let charge = added
+                    .bytes_needed()
+                    .and_then(|bytes| Charge::new(core.rows().pool(), bytes));
+                charges.push(charge.map_err(|error| refusal_of(&error))?);
+            }
+        }
+        self.check_resources(charges.len() as u64)
+            .map_err(Refusal::unavailable)?;
+        Ok(NodeResponse::Done)
+    }
+
+    /// Makes the state that copies lack for `table`. They serve as before meanwhile.
+    pub(super) async fn prepare_state(
+        &self,
+        table: &Table,
+        held: &HeldTable,
+    ) -> Result<Prepared, Refusal> {
+        let mut shards = Vec::new();
+        for (index, local) in table.own_shards().filter(|_| table.is_mutable()) {
+            let rows = held
+                .copies
+                .rows(index)
+                .filter(|rows| rows.began == local.began);
+            shards.extend(
+                rows.filter(|rows| rows.core().check_state_of(&table.rules).is_err())
+                    .cloned(),
+            );
+        }
+        if shards.is_empty() {
+            return Ok(Vec::new());
+        }
+        let have_none = shards
+            .iter()
+            .all(|shard| shard.core().rows().state_bytes() == 0);
+        let Some(initial) = table.rules.added_state().filter(|_| have_none) else {
+            return Err(Refusal::unavailable(format!(
+                "the catalogue has lost the optimizer of table '{}': set it again",
+                table.rules.name
+            )));
+        };
+
+        let mut numbers = self.catalogue.numbers(shards.len() as u64).await?;
+        let mut prepared = Prepared::from_iter(shards.into_iter().map(|shard| {
+            let added = shard
+                .core()
+                .rows()
+                .new_state(numbers.draw().0, initial.clone());
+            (shard, added)
+        }));
+        block_in_place(|| fill(&mut prepared)).map_err(|error| refusal_of(&error))?;
+        mneme_host::reached("optimizer state was added");
+        Ok(prepared)
+    }
+}
+
+/// Reserves all memory before the long work, in which other tables could take it.
+fn fill(prepared: &mut Prepared) -> Result<(), PoolError> {
+    prepared
+        .iter_mut()
+        .try_for_each(|(_, added)| added.reserve())?;
+    for (_, added) in prepared {
+        while added.fill_next()? {
+            mneme_host::progress::note();
+        }
+    }
+    Ok(())
+}
+
+/// Switches the copies to the table's optimizer.
+pub(super) fn add_state(table: &Table, prepared: Prepared) -> Result<(), Refusal> {
+    for (shard, added) in prepared {
+        let relocation = shard.core().unlogged().add_state(&table.rules, added)?;
+        drop(relocation);
+    }
+    Ok(())
+}
+
+/// Whether no copy can have logged an entry with state.
+pub(super) fn has_no_state(held: &HeldTable) -> bool {
+    let mut loaded = held.copies.loaded();
+    held.copies.out().next().is_none()
+        && loaded.all(|(_, rows)| rows.core().rows().state_bytes() == 0)
+}

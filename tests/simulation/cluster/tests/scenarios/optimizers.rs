@@ -1,0 +1,91 @@
+//! Tables that are given an optimizer.
+
+use super::*;
+
+async fn give(scene: &Scene) -> Result<(), ClientError> {
+    let options = [("optimizer", "adagrad"), ("acc0", "9"), ("lr", "5")];
+    scene
+        .client
+        .set_table(
+            "t",
+            &options.map(|(name, value)| (name.into(), value.into())),
+        )
+        .await
+}
+
+async fn step(table: &Table, gradient: f32) {
+    let options = PushOptions {
+        deadline: Some(TAKEN_OVER),
+        ..PushOptions::default()
+    };
+    table
+        .push(PushMode::Gradient, &keys(), &[gradient; KEYS], &options)
+        .await
+        .unwrap();
+}
+
+/// I-1: a node that is killed at any moment of the change loses neither rows nor state.
+#[test]
+fn rows_and_state_survive_a_kill_while_the_optimizer_is_set() {
+    for (replicas, after_ms) in [
+        (1, 0),
+        (1, 40),
+        (1, 80),
+        (1, 300),
+        (2, 20),
+        (2, 60),
+        (2, 300),
+    ] {
+        play(1, 2, async move |scene| {
+            let table = create(scene, "t", replicas, 1).await;
+            let restart = async |node| {
+                sleep(Duration::from_millis(after_ms)).await;
+                scene.strike(node, Fault::Kill).await;
+                scene.mend(node).await;
+            };
+            let (_, (), added) =
+                tokio::join!(give(scene), restart("node2"), add(&table, TAKEN_OVER));
+            added.unwrap();
+            scene
+                .within(30, "the optimizer", async || give(scene).await.is_ok())
+                .await;
+            step(&table, 4.0).await;
+            assert_eq!(pull(&table).await.unwrap(), 2.0 - 5.0 * 4.0 / 5.0);
+
+            scene
+                .within(90, "all copies", async || has_all_copies(scene).await)
+                .await;
+            restart("node1").await;
+            restart("node2").await;
+            step(&table, 12.0).await;
+            assert!((pull(&table).await.unwrap() + 2.0 + 5.0 * 12.0 / 13.0).abs() < 1e-5);
+            scene
+                .within(90, "all copies", async || has_all_copies(scene).await)
+                .await;
+            assert!(
+                sets(&table)
+                    .await
+                    .iter()
+                    .all(|set| set.len() == replicas as usize)
+            );
+        });
+    }
+}
+
+#[test]
+fn a_copy_that_was_away_gets_the_state() {
+    for fault in [Fault::Kill, Fault::Isolation] {
+        play(1, 2, async move |scene| {
+            let table = create(scene, "t", 2, 1).await;
+            scene.strike("node2", fault).await;
+            assert_eq!(count(&table).await, 2.0);
+            give(scene).await.unwrap();
+            step(&table, 4.0).await;
+            scene.mend("node2").await;
+            scene
+                .within(90, "all copies", async || has_all_copies(scene).await)
+                .await;
+            assert!(sets(&table).await.iter().all(|set| set.len() == 2));
+        });
+    }
+}
