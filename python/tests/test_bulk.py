@@ -243,7 +243,7 @@ def test_a_client_publishes_with_the_grants_write(tmp_path):
             admin.grant("red/t", "bob", "write")
             assert publish(bob, "red/t", frame).generation == 2
             assert bob.publish("red/t", source="red/source", through="staging") == 3
-        nodes._run("tenant create blue")
+        admin.tenants.create("blue")
         nodes._run("cert issue ann --tenant blue --authority ca --out ann")
         admin.repositories.grant("staging", "blue/ann", "write")
         with mneme.connect(nodes.config, identity=tmp_path / "ann", tenant="blue") as ann:

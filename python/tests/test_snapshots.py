@@ -62,7 +62,7 @@ def test_all_tables_go_to_a_new_cluster(tmp_path: pathlib.Path):
 def test_a_delta_from_a_repository(cluster: mneme.Client, name: str, tmp_path: pathlib.Path):
     cluster.repositories.add(name, tmp_path)
     cluster.repositories.grant(name, "ann", "read")
-    [listed] = cluster.repositories.list()
+    [listed] = (each for each in cluster.repositories.list() if each["name"] == name)
     assert listed["grants"] == [{"principal": "ann", "level": "read"}]
     table, snapshots = trained(cluster, name), cluster.snapshots(name)
     snapshots.create(table, name="a")
