@@ -46,7 +46,7 @@ def follow(terminal: Terminal, block: Block) -> None:
         terminal.follow(block)
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/tutorial.md"])
+@pytest.mark.parametrize("page", ["README.md", "docs/tutorial.md", "docs/serving.md"])
 def test_a_newcomer_can_follow(terminal: Terminal, page: str) -> None:
     for block in blocks(page):
         assert not block.directive.startswith("needs "), f"{block.place} must be run"
@@ -54,7 +54,19 @@ def test_a_newcomer_can_follow(terminal: Terminal, page: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "page", ["tables", "retention", "engram", "snapshots", "caches", "views", "tenants", "bulk"]
+    "page",
+    [
+        "tables",
+        "retention",
+        "quantization",
+        "files",
+        "engram",
+        "snapshots",
+        "caches",
+        "views",
+        "tenants",
+        "bulk",
+    ],
 )
 def test_the_examples_of_a_guide_run_in_order(terminal: Terminal, page: str) -> None:
     page = f"docs/{page}.md"

@@ -11,7 +11,7 @@
 //! ```
 //!
 //! * `store` reads and writes files, in a directory or in S3.
-//! * `chunk`, `index` and `manifest` are the formats, which `docs/formats.md` describes.
+//! * `chunk`, `index` and `manifest` are the formats, which `docs/reference/formats.md` describes.
 //! * `write` turns the pieces of a lane into files, and `read` gives the rows back.
 //! * `place` lists, commits and deletes snapshots, and frees the files that none needs.
 //! * `probe` tries what a new repository allows.

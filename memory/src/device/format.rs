@@ -1,6 +1,7 @@
-//! The format of a device's superblock and directory (`docs/formats.md`). This module does no I/O:
-//! it reads and writes through [`Directory`]. Everything that it reads is validated (I-12). An
-//! *extent* is the allocation unit of 2 MiB, and a directory *entry* describes one region.
+//! The format of a device's superblock and directory (`docs/reference/formats.md`). This module
+//! does no I/O: it reads and writes through [`Directory`]. Everything that it reads is validated
+//! (I-12). An *extent* is the allocation unit of 2 MiB, and a directory *entry* describes one
+//! region.
 
 use std::ops::Range;
 

@@ -448,8 +448,8 @@ mod tests {
         );
     }
 
-    /// The table of requests to the catalogue in `docs/requests.md`: a kind of request that has no
-    /// row there fails.
+    /// The table of requests to the catalogue in `docs/reference/requests.md`: a kind of request
+    /// that has no row there fails.
     #[test]
     fn every_request_to_the_catalogue_has_its_row() {
         let row = |request: &mut CatalogueRequest| {
@@ -474,13 +474,13 @@ mod tests {
         };
         let mut requests = samples::catalogue_requests();
         let rows: Vec<String> = requests.iter_mut().map(row).collect();
-        let page = include_str!("../../../docs/requests.md");
+        let page = include_str!("../../../docs/reference/requests.md");
         let section = page.split("\n## Catalogue\n").nth(1).expect("a section");
         let section = section.split("\n## ").next().unwrap_or_default();
         let found: Vec<&str> = section.lines().filter(|l| l.starts_with("| `")).collect();
         assert!(
             found == rows,
-            "docs/requests.md, Catalogue:\n{}",
+            "docs/reference/requests.md, Catalogue:\n{}",
             rows.join("\n")
         );
     }

@@ -1,5 +1,5 @@
-//! The table of requests to nodes in `docs/requests.md`, held against the rules: a kind of request
-//! that has no row there fails.
+//! The table of requests to nodes in `docs/reference/requests.md`, held against the rules: a kind
+//! of request that has no row there fails.
 
 use std::fmt::Debug;
 
@@ -9,7 +9,7 @@ use mneme_proto::grant::Level;
 
 use crate::samples;
 
-const PAGE: &str = include_str!("../../../docs/requests.md");
+const PAGE: &str = include_str!("../../../docs/reference/requests.md");
 
 /// Who may send a control request.
 fn who(request: &NodeRequest) -> String {
@@ -64,7 +64,7 @@ fn every_request_to_a_node_has_its_row() {
     let found: Vec<&str> = section.lines().filter(|l| l.starts_with("| `")).collect();
     assert!(
         found == rows,
-        "docs/requests.md, Nodes:\n{}",
+        "docs/reference/requests.md, Nodes:\n{}",
         rows.join("\n")
     );
 }

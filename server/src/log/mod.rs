@@ -12,7 +12,7 @@
 //! ```
 //!
 //! It knows no tables: the data directory records which shard has which journal.
-//! `docs/formats.md` describes the files.
+//! `docs/reference/formats.md` describes the files.
 
 mod checkpoint;
 mod checkpoint_scrub;

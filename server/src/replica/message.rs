@@ -1,5 +1,5 @@
-//! The messages between a primary and a backup. `docs/formats.md` describes their bytes. A *joiner*
-//! is a new backup that is still receiving the shard's rows.
+//! The messages between a primary and a backup. `docs/reference/formats.md` describes their bytes.
+//! A *joiner* is a new backup that is still receiving the shard's rows.
 
 // rkyv's resolver enums repeat the fields of struct variants without their docs.
 #![allow(missing_docs)]

@@ -3,7 +3,7 @@
 //! replicas that apply the same entries are equal bit for bit.
 //!
 //! An entry that stays in this process is never encoded. Its bytes are for other replicas and for
-//! disks; `docs/formats.md` describes them.
+//! disks; `docs/reference/formats.md` describes them.
 
 use mneme_proto::ids::{Epoch, LogIndex, SessionId, TableGeneration};
 use mneme_proto::limits::{FRAME_KEYS_MAX, ROW_BYTES_MAX};

@@ -12,7 +12,7 @@ const BETWEEN: char = '\u{1f}';
 /// A refusal that settled a sequence.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refused {
-    /// The kind of refusal. Codes are never reused; `docs/formats.md` lists them.
+    /// The kind of refusal. Codes are never reused; `docs/reference/formats.md` lists them.
     pub code: u16,
     /// The refusal's fields: numbers first, then words.
     pub text: String,
