@@ -155,6 +155,18 @@ pub(crate) fn check_same_tier(
     )))
 }
 
+/// Refuses a `--nodes` that an existing table was not created with.
+pub(crate) fn check_same_nodes(target: &TableMap, nodes: Option<u32>) -> Result<(), ImportError> {
+    match nodes.filter(|&nodes| nodes == 0 || nodes != target.options.nodes) {
+        None => Ok(()),
+        Some(nodes) => Err(ImportError::Mismatch(format!(
+            "table '{}' was not created with --nodes {nodes}, and stays on its nodes: leave \
+             --nodes out, or use a new table",
+            target.spec.full_name()
+        ))),
+    }
+}
+
 /// Returns a function that adds the file's path to an I/O error.
 pub(crate) fn io_error(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> FileError {
     move |source| FileError::Io {

@@ -51,7 +51,7 @@ pub mod snapshots;
 pub mod text;
 
 pub use bulk::Quantized;
-pub use engram::EngramImport;
+pub use engram::{EngramExport, EngramImport};
 pub use error::{ExportError, ImportError, Refused};
 pub use export::{Export, Exported};
 pub use holders::{Views, holders_text, still_held};

@@ -130,3 +130,6 @@ pub(crate) const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The memory in which a task fills the parts of its uploads to S3. As much again is being sent.
 pub(crate) const TASK_UPLOAD_BYTES: u32 = 64 << 20;
+
+/// The most tensors, and rows of padding, that an export writes for one Engram layer.
+pub(crate) const CHECKPOINT_PARTS_MAX: u64 = 1 << 16;

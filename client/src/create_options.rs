@@ -21,6 +21,7 @@ pub struct CreateOptions {
     row_seed: Option<RowSeed>,
     pub(crate) replicas: Option<u32>,
     min_replicas: Option<u32>,
+    nodes: Option<u32>,
     retention: Retention,
 }
 
@@ -69,6 +70,9 @@ impl CreateOptions {
         pub const fn replicas(replicas: u32) => Some(replicas);
         /// Sets the number of copies below which a shard refuses pushes. The default is 1.
         pub const fn min_replicas(min_replicas: u32) => Some(min_replicas);
+        /// Places each copy of the table on exactly this many nodes, so that a pull asks no more.
+        /// By default the table's size decides. It needs cluster version 3.
+        pub const fn nodes(nodes: Option<u32>) => nodes;
         /// Sets which keys of a hashed table get a row, and which rows it removes.
         pub const fn retention(retention: Retention) => retention;
     }
@@ -76,7 +80,7 @@ impl CreateOptions {
     /// The settings that a table created with these options has beside its spec.
     ///
     /// # Errors
-    /// [`SchemaError`] if a number of copies is 0 or too large.
+    /// [`SchemaError`] if a number of copies or nodes is 0 or too large.
     pub fn table_options(&self) -> Result<TableOptions, SchemaError> {
         // One copy is sent as the default, which catalogues of earlier releases understand.
         let copies = |name, number| match number {
@@ -93,6 +97,15 @@ impl CreateOptions {
         options.pad_ends_text = self.pad_ends_text == Some(true);
         options.replicas = copies(TableOptions::REPLICAS, self.replicas)?;
         options.min_replicas = copies(TableOptions::MIN_REPLICAS, self.min_replicas)?;
+        options.nodes = match self.nodes {
+            Some(0) => {
+                return Err(SchemaError::new(
+                    TableOptions::NODES,
+                    "it must be at least 1",
+                ));
+            }
+            nodes => nodes.unwrap_or(0),
+        };
         options.validate()?;
         Ok(options)
     }

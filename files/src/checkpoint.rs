@@ -10,7 +10,7 @@ use super::{FileError, Format, KeysFrom, RowFile, Wanted, safetensors, sharded};
 #[derive(Debug)]
 pub struct Checkpoint {
     /// The only file, or the index.
-    file: PathBuf,
+    pub(crate) file: PathBuf,
     /// The tensors by name. The value is `None` until the tensor's file is opened.
     tensors: BTreeMap<String, Option<Array>>,
 }
@@ -74,7 +74,16 @@ impl Checkpoint {
         Ok(self.array(name)?.read_keys()?.into_keys()?.numbers)
     }
 
-    fn array(&mut self, name: &str) -> Result<Array, FileError> {
+    /// The lengths of a tensor's axes.
+    ///
+    /// # Errors
+    /// [`FileError`] if the tensor is missing, or if its file is damaged.
+    #[doc(hidden)]
+    pub fn shape(&mut self, name: &str) -> Result<Vec<u64>, FileError> {
+        Ok(self.array(name)?.shape)
+    }
+
+    pub(crate) fn array(&mut self, name: &str) -> Result<Array, FileError> {
         if self.tensors.get(name).is_some_and(Option::is_none) {
             let wanted = Wanted {
                 tensor: Some(name),

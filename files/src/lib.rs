@@ -31,6 +31,7 @@ mod bad_rows;
 mod cast;
 pub mod cells;
 mod checkpoint;
+mod checkpoint_writer;
 pub mod columns;
 pub mod delta;
 mod duplicates;
@@ -79,6 +80,7 @@ pub use rows::{RowFile, Selection};
 pub use write::RowWriter;
 #[doc(hidden)]
 pub use {
+    checkpoint_writer::{CheckpointWriter, RowTensors},
     duplicates::{Dropped, find_duplicates},
     sorter::{Order, Sorter},
     spool::{Entry, Spool, SpoolReader},

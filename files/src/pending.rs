@@ -68,10 +68,15 @@ impl Pending {
             .map_err(FileError::io(&self.path))
     }
 
+    /// Waits until all that was written is on disk.
+    pub fn sync(&self) -> Result<(), FileError> {
+        self.file.sync_all().map_err(FileError::io(&self.path))
+    }
+
     /// Syncs the file, renames it to its final name and syncs the folder.
     pub fn finish(mut self) -> Result<PathBuf, FileError> {
         let io = FileError::io;
-        self.file.sync_all().map_err(io(&self.path))?;
+        self.sync()?;
         if let Some(link) = &self.unnamed {
             self.link_or_copy(link).map_err(io(&self.path))?;
         }

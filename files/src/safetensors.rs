@@ -106,7 +106,8 @@ fn parse(json: &[u8], source: &Arc<InputFile>) -> Result<Vec<Array>, String> {
         if from > end {
             return Err(format!("{} B of nothing after {before}", from - end));
         }
-        let want = tensor_bytes(&described).map_err(|why| format!("tensor '{name}' {why}"))?;
+        let want = tensor_bytes(&described.dtype, &described.shape)
+            .map_err(|why| format!("tensor '{name}' {why}"))?;
         let Described { dtype, shape, .. } = described;
         if to.checked_sub(from) != Some(want) {
             return Err(format!(
@@ -137,9 +138,8 @@ fn parse(json: &[u8], source: &Arc<InputFile>) -> Result<Vec<Array>, String> {
 }
 
 /// Bytes of a tensor, or what is wrong with it.
-fn tensor_bytes(described: &Described) -> Result<u64, String> {
-    let Described { dtype, shape, .. } = described;
-    let word: StrDeserializer<'_, WordError> = dtype.as_str().into_deserializer();
+fn tensor_bytes(dtype: &str, shape: &[u64]) -> Result<u64, String> {
+    let word: StrDeserializer<'_, WordError> = dtype.into_deserializer();
     let known =
         FileDtype::deserialize(word).map_err(|_| format!("is of unknown dtype {dtype:?}"))?;
     let bits = shape
@@ -191,11 +191,23 @@ pub(crate) struct Written<'a> {
     /// The tensor's name.
     pub name: &'a str,
     /// The format's word for its dtype.
-    pub dtype: &'static str,
+    pub dtype: &'a str,
     /// Lengths of the axes.
     pub shape: Vec<u64>,
     /// The tensor's bytes.
     pub bytes: u64,
+}
+
+impl<'a> Written<'a> {
+    /// Describes a copy of a tensor that [`arrays`] has returned.
+    pub fn like(array: &'a Array) -> Self {
+        Self {
+            name: &array.name,
+            dtype: &array.written,
+            shape: array.shape.clone(),
+            bytes: tensor_bytes(&array.written, &array.shape).expect("its header was checked"),
+        }
+    }
 }
 
 /// Builds the header of a file that holds `tensors` in this order. Returns the header and each

@@ -7,7 +7,7 @@
 //! table's nodes have any. The backups of one node's primaries are spread over the other nodes, so
 //! that these share its load after a fail-over.
 
-use std::cmp::Ordering;
+use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 pub use mneme_proto::capacity::{check_tier, free_bytes, too_few_nodes};
@@ -15,7 +15,9 @@ use mneme_proto::ids::NodeId;
 use mneme_proto::limits::{
     DENSE_ROW_OVERHEAD_BYTES, HASHED_ROW_OVERHEAD_BYTES, SHARDS_MAX, SHARDS_PER_NODE_DEFAULT,
 };
-use mneme_proto::schema::{TableKind, TableSpec};
+use mneme_proto::readable;
+use mneme_proto::schema::{SchemaError, TableKind, TableSpec};
+use mneme_proto::table_options::TableOptions;
 
 use crate::limits::{
     NEARLY_FULL_PART, PLACED_HEADROOM, PLACED_NODE_BYTES, PLACED_SHARD_BYTES, SPREAD_SHARDS_MIN,
@@ -70,6 +72,95 @@ pub fn place(
     let mut sets: Vec<_> = primaries.map(|primary| vec![primary]).collect();
     add_copies(&mut sets, copies, nodes);
     sets
+}
+
+/// As [`place`], but follows [`TableOptions::nodes`]: the table then has that many disjoint replica
+/// sets, among which its shards are divided.
+///
+/// # Errors
+/// [`SchemaError`] if there are too few nodes or shards, or if the nodes lack the usual headroom
+/// and the table could have more.
+#[doc(hidden)]
+pub fn place_with(
+    spec: &TableSpec,
+    options: &TableOptions,
+    expected_rows: Option<u64>,
+    targets: &[Target<'_>],
+) -> Result<Vec<Vec<NodeId>>, SchemaError> {
+    let nodes = options.nodes as usize;
+    let copies = options.copies() as usize;
+    let most = targets.len() / copies;
+    if nodes == 0 || most == 0 {
+        return Ok(place(spec, options.copies(), expected_rows, targets));
+    }
+    let refuse = |why| Err(SchemaError::new(TableOptions::NODES, why));
+    if nodes > most {
+        return refuse(format!(
+            "{nodes} per copy make {} nodes, and only {} can take shards: start more nodes, or ask \
+             for at most {most}",
+            nodes * copies,
+            targets.len()
+        ));
+    }
+    let rows = known_rows(spec, expected_rows);
+    let bytes = table_bytes(spec, rows.unwrap_or(0));
+    let shards = match spec.shards {
+        0 => shards_for(rows.map_or(u64::MAX, |_| bytes), nodes),
+        shards => shards.min(SHARDS_MAX),
+    } as usize;
+    if shards < nodes {
+        return refuse(format!(
+            "{nodes} is more than the table's shards ({shards}): ask for fewer nodes or more shards"
+        ));
+    }
+    let mut roomy = targets.to_vec();
+    roomy.sort_by_key(|target| Reverse(target.free_bytes));
+    let needed = |nodes: usize| (bytes / nodes as u64).saturating_mul(PLACED_HEADROOM);
+    let domains = BTreeSet::from_iter(targets.iter().map(|target| target.domain)).len();
+    // The free memory of the fullest node that the table needs. Failure domains come before room.
+    let least_free = |nodes: usize| {
+        let mut best = with_rounds(roomy.clone());
+        best.sort_by_key(|(round, _)| *round > nodes * copies.div_ceil(domains));
+        best[..nodes * copies]
+            .iter()
+            .map(|(_, target)| target.free_bytes)
+            .fold(u64::MAX, u64::min)
+    };
+    let enough = (nodes..most)
+        .find(|&nodes| least_free(nodes) >= needed(nodes))
+        .unwrap_or(most);
+    if enough > nodes {
+        return refuse(format!(
+            "with {nodes}, each node needs {} free, {PLACED_HEADROOM} times its part of the table, \
+             to hold later versions: ask for {enough}, or give the nodes more memory",
+            readable::bytes(needed(nodes))
+        ));
+    }
+    let least = needed(nodes).min(least_free(nodes));
+    roomy.retain(|target| target.free_bytes >= least);
+    let sets = disjoint_sets(ranked(&roomy, nodes * copies), nodes, copies);
+    // Each set gets one shard, and the rest in proportion to the free memory of its fullest node.
+    let fullest = |set: &Vec<Target<'_>>| set.iter().map(|target| target.free_bytes).min();
+    let shares = Vec::from_iter((0..).zip(&sets).map(|(at, set)| Target {
+        node: NodeId(at),
+        free_bytes: fullest(set).unwrap_or(0),
+        ..set[0]
+    }));
+    let rest = share_out(shards - nodes, &shares).into_iter();
+    let members = |at: usize| sets[at].iter().map(|target| target.node).collect();
+    Ok((0..nodes)
+        .chain(rest.map(|at| at.0 as usize))
+        .map(members)
+        .collect())
+}
+
+/// Takes `count` replica sets from the start of `ranked`, each spread over failure domains.
+fn disjoint_sets(mut ranked: Vec<Target<'_>>, count: usize, copies: usize) -> Vec<Vec<Target<'_>>> {
+    ranked.truncate(count * copies);
+    // Dealing the nodes of one domain in a row puts them into different sets.
+    ranked.sort_by_key(|target| target.domain);
+    let set = |first| ranked.iter().copied().skip(first).step_by(count).collect();
+    (0..count).map(set).collect()
 }
 
 /// Fills a table's replica sets up to `copies` copies, as far as there are `targets`. The table
@@ -134,10 +225,7 @@ fn with_room<'a>(
     expected_rows: Option<u64>,
     targets: &[Target<'a>],
 ) -> Vec<Target<'a>> {
-    let rows = match spec.kind {
-        TableKind::Dense { rows } => Some(rows),
-        TableKind::Hashed => expected_rows,
-    };
+    let rows = known_rows(spec, expected_rows);
     let bytes = rows.and_then(|rows| table_bytes(spec, rows).checked_div(spec.shards.into()));
     let fit = Vec::from_iter(
         targets
@@ -149,6 +237,13 @@ fn with_room<'a>(
         fit
     } else {
         targets.to_vec()
+    }
+}
+
+const fn known_rows(spec: &TableSpec, expected_rows: Option<u64>) -> Option<u64> {
+    match spec.kind {
+        TableKind::Dense { rows } => Some(rows),
+        TableKind::Hashed => expected_rows,
     }
 }
 
@@ -165,11 +260,15 @@ fn table_bytes(spec: &TableSpec, rows: u64) -> u64 {
 fn sized(spec: &TableSpec, rows: u64, ranked: &[Target<'_>]) -> (usize, u32) {
     let bytes = table_bytes(spec, rows);
     let nodes = nodes_for(bytes, ranked);
+    (nodes, shards_for(bytes, nodes))
+}
+
+/// The number of shards of a table with `bytes` on `nodes` nodes.
+fn shards_for(bytes: u64, nodes: usize) -> u32 {
     let least = if nodes == 1 { 1 } else { SPREAD_SHARDS_MIN };
     let each = bytes / nodes as u64 / PLACED_SHARD_BYTES;
     let each = each.clamp(least.into(), SHARDS_PER_NODE_DEFAULT.into()) as u32;
-    let shards = (nodes as u32 * each).min(SHARDS_MAX);
-    (nodes, shards.next_power_of_two())
+    (nodes as u32 * each).min(SHARDS_MAX).next_power_of_two()
 }
 
 /// How many nodes, from the start of `ranked`, are needed to hold `bytes` with headroom.
@@ -200,15 +299,20 @@ fn ranked<'a>(targets: &[Target<'a>], needed: usize) -> Vec<Target<'a>> {
         targets.retain(has_room);
     }
     targets.sort_by(|a, b| by_load((a, a.shards), (b, b.shards)));
-    let mut taken = BTreeMap::<&str, u32>::new();
+    let mut rounds = with_rounds(targets);
+    rounds.sort_by_key(|(round, _)| *round);
+    rounds.into_iter().map(|(_, target)| target).collect()
+}
+
+/// Numbers the targets of each failure domain from 1.
+fn with_rounds<'a>(targets: Vec<Target<'a>>) -> Vec<(usize, Target<'a>)> {
+    let mut taken = BTreeMap::<&str, usize>::new();
     let with_round = |target: Target<'a>| {
         let round = taken.entry(target.domain).or_default();
         *round += 1;
         (*round, target)
     };
-    let mut rounds: Vec<_> = targets.into_iter().map(with_round).collect();
-    rounds.sort_by_key(|(round, _)| *round);
-    rounds.into_iter().map(|(_, target)| target).collect()
+    targets.into_iter().map(with_round).collect()
 }
 
 /// Returns a node for each shard, in proportion to free memory. D'Hondt's method minimises the
@@ -287,6 +391,42 @@ mod tests {
         hashed.shards = 32;
         assert_eq!(shape(&hashed, Some(1)), (32, 32));
         assert_eq!(place(&hashed, None, &[]), []);
+    }
+
+    #[test]
+    fn each_copy_lies_on_the_nodes_that_were_asked_for() {
+        let mut cluster = targets(&[500, 900, 500, 900, 500, 500, 10].map(|gib| gib << 30));
+        for target in &mut cluster[..3] {
+            target.domain = "other";
+        }
+        let mut engram = spec(TableKind::Dense { rows: 768_000_000 });
+        let sets = |spec: &TableSpec, nodes, replicas| {
+            let mut options = TableOptions::default();
+            (options.nodes, options.replicas) = (nodes, replicas);
+            let placed = place_with(spec, &options, None, &cluster);
+            placed.map(BTreeSet::from_iter).map_err(|error| error.why)
+        };
+        assert_eq!(sets(&engram, 1, 2), Ok([vec![NodeId(1), NodeId(3)]].into()));
+        let three = sets(&engram, 3, 2).unwrap();
+        assert_eq!(three.len(), 3);
+        assert!(
+            three
+                .iter()
+                .all(|set| set[0].0 < 3 && (3..6).contains(&set[1].0))
+        );
+        assert_eq!(sets(&engram, 7, 1).unwrap().len(), 7, "there are no more");
+        assert!(sets(&engram, 1, 3).unwrap_err().contains("ask for 2"));
+        assert!(sets(&engram, 4, 2).unwrap_err().contains("at most 3"));
+        engram.shards = 2;
+        assert!(sets(&engram, 3, 1).unwrap_err().contains("shards (2)"));
+
+        cluster[3].domain = "other";
+        let mut options = TableOptions::default();
+        (options.nodes, options.replicas) = (1, 2);
+        assert!(
+            place_with(&engram, &options, None, &cluster).is_err(),
+            "only one domain has room"
+        );
     }
 
     #[test]

@@ -83,6 +83,11 @@ pub struct TableOptions {
     /// How often the ages of all rows were set to zero, because an option of `retention` was
     /// switched on. Only the catalogue sets it.
     pub age_resets: u32,
+    /// The number of nodes that each copy of the table was placed on at its creation; 0 if its size
+    /// decided that. Clients read such a table from as few nodes as they can.
+    #[rkyv(with = crate::tags::NodesPerCopy)]
+    #[serde(default, with = "crate::tags::NodesPerCopy")]
+    pub nodes: u32,
     #[cfg(test)]
     #[rkyv(with = crate::tags::tests::AddedOption)]
     #[serde(default, with = "crate::tags::tests::AddedOption")]
@@ -102,6 +107,10 @@ impl TableOptions {
     pub const REPLICAS: &str = "replicas";
     /// The name under which `SetTable` changes [`TableOptions::min_replicas`].
     pub const MIN_REPLICAS: &str = "min_replicas";
+
+    /// The name of [`TableOptions::nodes`] in errors.
+    #[doc(hidden)]
+    pub const NODES: &str = "nodes";
 
     /// The name under which `SetTable` changes the table's tier. Its rows move there.
     pub const TIER: &str = "tier";

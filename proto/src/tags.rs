@@ -52,6 +52,7 @@ pub(crate) type MemberProblems = Tag<8>;
 pub(crate) type KeysOnly = Tag<9>;
 pub(crate) type ConvertedFrom = Tag<10, 3>;
 pub(crate) type ConversionErrors = Tag<11>;
+pub(crate) type NodesPerCopy = Tag<12, 3>;
 
 /// Begins a section. No text begins with its first byte.
 const MAGIC: &[u8] = b"\xFFmnemetg";

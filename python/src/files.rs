@@ -3,7 +3,7 @@
 use std::num::NonZeroU32;
 use std::path::PathBuf;
 
-use mneme_admin::{EngramImport, Export, ExportError, Import, ImportError, Publish};
+use mneme_admin::{EngramExport, EngramImport, Export, ExportError, Import, ImportError, Publish};
 use mneme_client::blocking::Client;
 use mneme_client::{Dtype, KeyType, Quantization};
 use mneme_files::FileError;
@@ -31,6 +31,7 @@ pub struct Options {
     create: bool,
     replicas: Option<u32>,
     min_replicas: Option<u32>,
+    nodes: Option<u32>,
     seal: bool,
     no_publish: bool,
     min_rows: u64,
@@ -82,6 +83,7 @@ struct EngramOptions {
     tier: Option<String>,
     replicas: Option<u32>,
     min_replicas: Option<u32>,
+    nodes: Option<u32>,
 }
 
 fn engram_import(
@@ -107,7 +109,8 @@ fn engram_import(
         .shards(options.shards)
         .tier(tier.transpose()?)
         .replicas(options.replicas)
-        .min_replicas(options.min_replicas))
+        .min_replicas(options.min_replicas)
+        .nodes(options.nodes))
 }
 
 /// Brings a model's Engram rows into a table. Returns what `mneme engram import --json` prints.
@@ -124,6 +127,27 @@ pub fn import_engram(
         .map_err(|error| errors::plain(py, "InvalidError", error))?
         .deadline(deadline_of(py, deadline)?);
     report_import(py, link, name, |client| import.run(client))
+}
+
+/// Writes an Engram table into a checkpoint. Returns what `mneme engram export --json` prints.
+#[pyfunction]
+pub fn export_engram(
+    py: Python<'_>,
+    link: &Link,
+    name: &str,
+    folder: PathBuf,
+    model: Option<PathBuf>,
+    deadline: Option<f64>,
+) -> PyResult<String> {
+    let export = EngramExport::new(folder)
+        .model(model)
+        .deadline(deadline_of(py, deadline)?);
+    let report = link.call(
+        py,
+        Some(name),
+        |client| Ok(export.run(&client.table(name)?)),
+    )?;
+    json(py, &report.map_err(|error| export_error(py, name, &error))?)
 }
 
 /// Writes the rows of a table to a file. Returns what `mneme export --json` prints.
@@ -169,6 +193,7 @@ pub fn publish_from(
     cast: Option<&str>,
     quantize: Option<&str>,
     tier: Option<&str>,
+    nodes: Option<u32>,
     replace_previous: bool,
     min_rows: u64,
     no_publish: bool,
@@ -181,6 +206,7 @@ pub fn publish_from(
     let tier = tier.map(str::parse::<TierChoice>).transpose();
     let publish = Publish::new(name, source)
         .through(through)
+        .nodes(nodes)
         .no_publish(no_publish)
         .tier(tier.map_err(|error| errors::plain(py, "InvalidError", error))?)
         .cast(cast)
@@ -222,6 +248,7 @@ impl Options {
             .create(self.create)
             .replicas(self.replicas)
             .min_replicas(self.min_replicas)
+            .nodes(self.nodes)
             .seal(self.seal)
             .no_publish(self.no_publish)
             .min_rows(self.min_rows)

@@ -180,7 +180,7 @@ impl Link {
         py: Python<'_>,
         wanted: &str,
         flags: (bool, bool, bool),
-        copies: (u32, u32),
+        copies: (u32, u32, Option<u32>),
         expected_rows: Option<u64>,
         exist_ok: bool,
     ) -> PyResult<()> {
@@ -195,7 +195,10 @@ impl Link {
                 .protected(protect)
                 .padded(padded)
                 .restoring(restoring);
-            let options = options.replicas(copies.0).min_replicas(copies.1);
+            let options = options
+                .replicas(copies.0)
+                .min_replicas(copies.1)
+                .nodes(copies.2);
             let options = options.expected_rows(expected_rows).exist_ok(exist_ok);
             client
                 .create_table_with(spec, options.retention(retention))

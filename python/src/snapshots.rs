@@ -86,6 +86,7 @@ pub struct RestoreOptions {
     seal: bool,
     shards: Option<NonZeroU32>,
     replicas: Option<u32>,
+    nodes: Option<u32>,
     tier: Option<String>,
 }
 
@@ -193,6 +194,7 @@ impl Snapshots {
             .seal(options.seal)
             .shards(options.shards)
             .replicas(options.replicas)
+            .nodes(options.nodes)
             .tier(tier.map_err(|error| errors::plain(py, "InvalidError", error))?)
             .deadline(self.deadline);
         for (old, new) in &options.names {

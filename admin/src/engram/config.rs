@@ -12,10 +12,13 @@ use crate::ImportError;
 use crate::limits::MODEL_CONFIG_BYTES_MAX;
 
 /// The model types that hash as Qwen4-Exp does. Their text models have the suffix `_text`.
-const QWEN4_TYPES: [&str; 2] = ["qwen4_exp", "qwen4_moe"];
+const QWEN4_TYPES: [&str; 3] = ["qwen4", "qwen4_exp", "qwen4_moe"];
 
 /// By default Qwen4-Exp pads the rows of each layer to a multiple of this.
 pub(super) const QWEN4_ROW_MULTIPLE: u64 = 128;
+
+/// By default it splits them into this many tensors.
+const QWEN4_PARTS: u64 = 512;
 
 /// What a model's configuration says of its n-gram rows.
 #[derive(Debug)]
@@ -23,6 +26,10 @@ pub(super) struct ModelConfig {
     pub(super) numbers: EngramSpec,
     /// The rows of each layer are padded to a multiple of this.
     pub(super) row_multiple: u64,
+    /// The number of tensors that a checkpoint splits a layer's rows into.
+    pub(super) parts: u64,
+    /// The values in all rows of a token in one layer, if the configuration says so.
+    pub(super) embed_dim: Option<u64>,
 }
 
 impl ModelConfig {
@@ -68,6 +75,10 @@ impl ModelConfig {
             ..EngramGeometry::new(vocab, heads, vec![size; longest as usize - 1], layers, pad)
         };
         Ok(Some(Self {
+            parts: text["split_ngram_parts"].as_u64().unwrap_or(QWEN4_PARTS),
+            embed_dim: text["ple_embed_dim"]
+                .as_u64()
+                .or(text["hidden_size"].as_u64()),
             numbers: geometry.spec_of(model).map_err(|error| error.to_string())?,
             row_multiple: field(
                 text,

@@ -1,8 +1,11 @@
 //! Imports the n-gram rows of a model's checkpoint into an Engram table.
 //!
 //! `config` reads the hash parameters, and `source` finds and checks the rows before any is sent.
+//! `export` is the way back.
 
 mod config;
+mod export;
+mod qwen4;
 mod source;
 
 use std::num::NonZeroU32;
@@ -18,11 +21,13 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Optimizer, TableKind, TableSpec, TierChoice};
 
 use crate::bulk::{self, RowSource};
+use crate::error::check_same_nodes;
 use crate::import::{elements, find};
 use crate::progress::OnProgress;
 use crate::setters::setters;
 use crate::text::of;
 use crate::{Import, ImportError, Imported, Refused, capacity};
+pub use export::EngramExport;
 use source::EngramRows;
 
 /// An import of a model's Engram rows. Its options are those of `mneme engram import`.
@@ -117,6 +122,12 @@ impl EngramImport {
         Self { base, ..self }
     }
 
+    /// The nodes that each copy of a new table is placed on. A later version may repeat the number.
+    pub fn nodes(self, nodes: Option<u32>) -> Self {
+        let base = self.base.nodes(nodes);
+        Self { base, ..self }
+    }
+
     /// The deadline of each step. `None` stands for the default of [`Import::deadline`].
     pub fn deadline(self, deadline: Option<Duration>) -> Self {
         let base = self.base.deadline(deadline);
@@ -152,7 +163,9 @@ impl EngramImport {
         let table = match &existing {
             Some(spec) => {
                 self.check_fit(spec, &source)?;
-                client.table(&self.base.name)?
+                let table = client.table(&self.base.name)?;
+                check_same_nodes(&table.map(), self.base.nodes)?;
+                table
             }
             None => self.create_table(client, &source)?,
         };

@@ -10,14 +10,11 @@ use mneme_proto::schema::{Dtype, Plane, RowSchema};
 
 use super::EngramImport;
 use super::config::{ModelConfig, QWEN4_ROW_MULTIPLE};
+use super::qwen4::{self, split_shard, whole_name};
 use crate::ImportError;
 use crate::bulk::{Batch, Keys, RowSink, RowSource};
 use crate::import::elements;
 use crate::text::of;
-
-/// Qwen4-Exp's name for the n-gram module, after `layers.N`, and for that module's tensor of rows.
-const QWEN4_MODULE: &str = ".ple.ple_embedding.";
-const QWEN4_ROWS: &str = "ngram_embedding.weight";
 
 /// The rows of one layer, or of all.
 struct Tensor {
@@ -52,7 +49,7 @@ impl<'a> EngramRows<'a> {
         let modules = source
             .checkpoint
             .as_ref()
-            .map(qwen4_modules)
+            .map(qwen4::modules_with_rows)
             .unwrap_or_default();
         // Ignore `config.json` for an unrelated tensor file that merely lies in a model's folder.
         let reads_config = !import.raw_index
@@ -86,6 +83,7 @@ impl<'a> EngramRows<'a> {
         }
         source.check_columns()?;
         source.remove_padding(row_multiple)?;
+        source.warn_of_the_rest();
         Ok(source)
     }
 
@@ -148,46 +146,57 @@ impl<'a> EngramRows<'a> {
             )));
         }
         self.check_modules(modules)?;
-        modules
-            .iter()
-            .try_for_each(|module| self.add(Some(&format!("{module}{QWEN4_ROWS}")), None))
-    }
-
-    fn check_modules(&mut self, modules: &[String]) -> Result<(), ImportError> {
-        let layers = self.numbers.as_ref().map(|numbers| numbers.layers.clone());
-        for (module, layer) in modules.iter().zip(layers.unwrap_or_default()) {
-            self.check_module(module, &layer)?;
+        for module in modules {
+            let checkpoint = self.checkpoint.as_mut();
+            let scale = checkpoint.and_then(|own| qwen4::row_scales(own, module));
+            self.add(Some(&format!("{module}{}", qwen4::ROWS)), scale.as_deref())?;
         }
         Ok(())
     }
 
-    /// Checks that the multipliers, primes and offsets in the checkpoint match `layer`. A loaded
-    /// model hashes with these stored values, whatever its configuration says.
-    fn check_module(&mut self, module: &str, layer: &EngramLayer) -> Result<(), ImportError> {
-        let Some(checkpoint) = &mut self.checkpoint else {
+    /// Checks the multipliers, primes and offsets that the checkpoint stores.
+    fn check_modules(&mut self, modules: &[String]) -> Result<(), ImportError> {
+        let (Some(checkpoint), Some(numbers)) = (&mut self.checkpoint, &self.numbers) else {
             return Ok(());
         };
-        let multipliers = Vec::from_iter(layer.multipliers.iter().map(|&own| own as u64));
-        for (buffer, wanted) in [
-            ("layer_multipliers", multipliers),
-            ("ngram_heads_vocab_sizes", layer.primes.concat()),
-            ("ngram_heads_offsets", layer.offsets.clone()),
-        ] {
-            let name = format!("{module}{buffer}");
-            if checkpoint.contains(&name) && checkpoint.integers(&name)? != wanted {
+        for (module, layer) in modules.iter().zip(&numbers.layers) {
+            if let Some(name) = qwen4::other_buffer(checkpoint, module, layer)? {
                 return Err(self.mismatch(format!(
                     "tensor '{name}' does not follow from the hash parameters: use the config.json \
                      that the model was saved with"
                 )));
             }
         }
-        let scale = format!("{module}{QWEN4_ROWS}_scale");
-        if checkpoint.contains(&scale) {
-            self.warnings.push(format!(
-                "the table holds codes, and their factor '{scale}' stays with the model's weights"
-            ));
-        }
         Ok(())
+    }
+
+    /// Warns of each tensor of the embeddings that the table will not hold.
+    fn warn_of_the_rest(&mut self) {
+        let Some(checkpoint) = &mut self.checkpoint else {
+            return;
+        };
+        let files = self.tensors.iter().flat_map(|tensor| &tensor.shards);
+        let taken = BTreeSet::from_iter(files.flat_map(RowFile::columns).map(|own| &own.name[..]));
+        let wholes = BTreeSet::from_iter(taken.iter().map(|name| whole_name(name)));
+        let is_related = |name: &String| match name.split_once(qwen4::MODULE) {
+            Some((_, own)) => !qwen4::BUFFERS.contains(&own),
+            None => {
+                let leaf = name.rfind('.').map_or(0, |dot| dot + 1);
+                wholes.contains(&format!("{}weight", &name[..leaf]))
+            }
+        };
+        let rest = checkpoint.names().filter(|name| !taken.contains(name));
+        for name in BTreeSet::from_iter(rest.map(whole_name).filter(is_related)) {
+            let fate = match name.contains("scale") {
+                true if qwen4::is_scalar(checkpoint, &name) => {
+                    "is a global scale and stays with the model's weights: a checkpoint with \
+                     another value of it needs another table"
+                }
+                true => "is not imported: to store it with each row, give --tensor and --scale",
+                false => "is not imported, and stays with the model's weights",
+            };
+            self.warnings.push(format!("tensor '{name}' {fate}"));
+        }
     }
 
     fn open_named(&mut self) -> Result<(), ImportError> {
@@ -342,26 +351,6 @@ impl RowSource<ImportError> for EngramRows<'_> {
         }
         Ok(())
     }
-}
-
-/// Splits `a.shard_7.weight` into `a.weight` and 7.
-fn split_shard(name: &str) -> Option<(String, usize)> {
-    let (before, rest) = name.rsplit_once(".shard_")?;
-    let (number, after) = rest.split_at(rest.find('.').unwrap_or(rest.len()));
-    Some((format!("{before}{after}"), number.parse().ok()?))
-}
-
-/// The prefixes of the modules that have n-gram rows, in the order of their layers. Like
-/// transformers, it leaves out the layers for multi-token prediction.
-fn qwen4_modules(checkpoint: &Checkpoint) -> Vec<String> {
-    let names = checkpoint.names().filter(|name| !name.starts_with("mtp."));
-    let modules = BTreeSet::from_iter(names.filter_map(|name| {
-        let whole = split_shard(name).map_or_else(|| name.to_owned(), |(whole, _)| whole);
-        let module = whole.strip_suffix(QWEN4_ROWS)?;
-        let (_, layer) = module.strip_suffix(QWEN4_MODULE)?.rsplit_once('.')?;
-        Some((layer.parse::<u32>().ok()?, module.to_owned()))
-    }));
-    modules.into_iter().map(|(_, module)| module).collect()
 }
 
 fn schema_of(file: &RowFile) -> RowSchema {

@@ -73,6 +73,20 @@ pub struct Exported {
 }
 
 impl Exported {
+    pub(crate) fn new(spec: &TableSpec, rows: u64, with_state: bool, files: Vec<PathBuf>) -> Self {
+        Self {
+            table: spec.name.clone(),
+            tenant: spec.tenant.clone(),
+            rows,
+            bytes: rows * record_bytes(spec, with_state) as u64,
+            files,
+            state_left_out: false,
+            missing_shards: Vec::new(),
+            lost_rows: None,
+            not_found: None,
+        }
+    }
+
     /// The report as human-readable text.
     #[must_use]
     pub fn text(&self) -> String {
@@ -371,17 +385,7 @@ impl Export {
         bulk::write_file(source, &mut writer, progress)?;
         // A file must hold a single version (I-8).
         begun.check().map_err(ExportError::Changed)?;
-        Ok(Exported {
-            table: spec.name.clone(),
-            tenant: spec.tenant.clone(),
-            rows,
-            bytes: rows * record_bytes(spec, self.state) as u64,
-            files: writer.finish()?,
-            state_left_out: false,
-            missing_shards: Vec::new(),
-            lost_rows: None,
-            not_found: None,
-        })
+        Ok(Exported::new(spec, rows, self.state, writer.finish()?))
     }
 }
 

@@ -38,6 +38,7 @@ pub struct Import {
     pub(crate) tier: Option<TierChoice>,
     pub(crate) replicas: Option<u32>,
     pub(crate) min_replicas: Option<u32>,
+    pub(crate) nodes: Option<u32>,
     pub(super) on_duplicate: OnDuplicate,
     pub(super) values: Vec<String>,
     pub(super) skip_bad_rows: bool,
@@ -73,6 +74,7 @@ impl Import {
             tier: None,
             replicas: None,
             min_replicas: None,
+            nodes: None,
             on_duplicate: OnDuplicate::Refuse,
             values: Vec::new(),
             skip_bad_rows: false,
@@ -121,6 +123,8 @@ impl Import {
         pub fn replicas(impl Into<Option<u32>>);
         /// The copies below which a shard of the new table refuses pushes. Needs `create`.
         pub fn min_replicas(impl Into<Option<u32>>);
+        /// The nodes that each copy of the new table is placed on. Needs `create`.
+        pub fn nodes(impl Into<Option<u32>>);
         /// What to do when a key occurs twice. By default the file is refused.
         pub fn on_duplicate(OnDuplicate);
         /// Leaves out rows with a null or an unreadable cell, and counts them. No other row changes
@@ -199,6 +203,7 @@ impl Import {
         CreateOptions::default()
             .replicas(self.replicas.unwrap_or(1))
             .min_replicas(self.min_replicas.unwrap_or(1))
+            .nodes(self.nodes)
     }
 
     /// Whether an option chooses or converts rows, or makes or empties the table.
@@ -268,6 +273,10 @@ impl Import {
             (
                 self.replicas.or(self.min_replicas).is_some() && !self.create,
                 "--replicas and --min-replicas need --create",
+            ),
+            (
+                self.nodes.is_some() && !self.create,
+                "--nodes needs --create",
             ),
         ];
         match conflicts.into_iter().find(|(found, _)| *found) {

@@ -31,7 +31,7 @@ use serde::Serialize;
 
 use crate::bulk::{self, Converter, Load, PulledRows, ReadVersion, RowSink, RowSource};
 use crate::engram::other_rule;
-use crate::error::{check_not_cache, check_same_tier};
+use crate::error::{check_not_cache, check_same_nodes, check_same_tier};
 use crate::import::{elements, find};
 use crate::limits::LONG_STEP_DEADLINE;
 use crate::progress::OnProgress;
@@ -50,6 +50,7 @@ pub struct Publish {
     cast: Option<Dtype>,
     quantize: Option<Quantization>,
     tier: Option<TierChoice>,
+    nodes: Option<u32>,
     no_publish: bool,
     replace_previous: bool,
     min_rows: u64,
@@ -229,6 +230,7 @@ impl Publish {
             through: None,
             quantize: None,
             tier: None,
+            nodes: None,
             no_publish: false,
             replace_previous: false,
             min_rows: 0,
@@ -249,6 +251,8 @@ impl Publish {
         /// The tier of a new table, by default the source's. An existing table must be in this
         /// tier.
         pub fn tier(impl Into<Option<TierChoice>>);
+        /// The nodes that each copy of a new table is placed on, by default as for the source.
+        pub fn nodes(impl Into<Option<u32>>);
         /// First releases the version that is kept for a rollback.
         pub fn replace_previous(bool);
         /// Refuses a version with fewer rows, before anything is changed.
@@ -299,6 +303,7 @@ impl Publish {
         let existing = existing(client, &self.name)?;
         if let Some(target) = &existing {
             check_same_tier(&target.map(), self.tier)?;
+            check_same_nodes(&target.map(), self.nodes)?;
             self.check_target(target, &spec, begun)?;
         }
         let pad_ends_text = begun.options.pad_ends_text;
@@ -307,7 +312,8 @@ impl Publish {
             spec,
             options: CreateOptions::default()
                 .pad_ends_text(pad_ends_text)
-                .replicas(begun.options.copies()),
+                .replicas(begun.options.copies())
+                .nodes(self.nodes.or(Some(begun.options.nodes).filter(|n| *n > 0))),
             replace_previous: self.replace_previous,
             min_rows: self.min_rows,
             end: if self.no_publish {

@@ -78,6 +78,8 @@ pub struct Description {
     engram: Option<Box<EngramSpec>>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pad_ends_text: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    nodes_per_copy: Option<u32>,
     generation: u64,
     previous_generation: u64,
     #[serde(flatten)]
@@ -254,6 +256,7 @@ impl Description {
             master: spec.master.then_some("f32"),
             engram: spec.engram.clone(),
             pad_ends_text: map.options.pad_ends_text,
+            nodes_per_copy: Some(map.options.nodes).filter(|nodes| *nodes > 0),
             generation: report.generation.0,
             previous_generation: report.previous.0,
             last_snapshot: None,
@@ -379,6 +382,10 @@ impl Description {
             lines.push(("replicas", self.copies.replicas.to_string()));
             lines.push(("min replicas", self.copies.min_replicas.to_string()));
         }
+        lines.extend(
+            self.nodes_per_copy
+                .map(|n| ("nodes per copy", format!("{n} at creation"))),
+        );
         lines.extend(self.retention.iter().flat_map(RetentionLines::lines));
         lines.extend(self.protected.then(|| ("protected", "yes".into())));
         let quantized = |to| ("quantized", format!("{to}, {} values a row", self.dim));

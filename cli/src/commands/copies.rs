@@ -14,6 +14,10 @@ pub struct CopyArgs {
     /// Refuse pushes to a shard while it has fewer copies [default: 1].
     #[arg(long, value_name = "N")]
     pub min_replicas: Option<u32>,
+    /// Place each copy of the new table on N nodes, so that a pull asks no more. Each needs free
+    /// memory for four times its part [default: by the table's size].
+    #[arg(long, value_name = "N")]
+    pub nodes: Option<u32>,
 }
 
 impl CopyArgs {
@@ -22,6 +26,7 @@ impl CopyArgs {
         CreateOptions::default()
             .replicas(self.replicas.unwrap_or(1))
             .min_replicas(self.min_replicas.unwrap_or(1))
+            .nodes(self.nodes)
     }
 
     /// The copies of each shard.

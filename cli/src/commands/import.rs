@@ -195,6 +195,7 @@ pub fn run(command: &ImportCommand, session: &Session) -> anyhow::Result<()> {
         .replace(command.replace)
         .replicas(command.copies.replicas)
         .min_replicas(command.copies.min_replicas)
+        .nodes(command.copies.nodes)
         .dry_run(command.dry_run)
         .delta(command.delta)
         .matching(command.pattern.clone())

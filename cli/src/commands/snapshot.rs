@@ -115,6 +115,9 @@ struct RestoreArgs {
     /// Copies of each shard of new tables; with --all, at most R [default: as in the snapshot].
     #[arg(long, value_name = "R")]
     replicas: Option<u32>,
+    /// Place each copy of a new table on N nodes [default: its shards are spread over all nodes].
+    #[arg(long, value_name = "N")]
+    nodes: Option<u32>,
     /// The memory that the rows of new tables lie in [default: as in the snapshot].
     /// disk serves sealed rows from their files.
     #[arg(long, value_name = "dram|cxl|disk|auto")]
@@ -223,6 +226,7 @@ fn restore(args: &RestoreArgs, session: &Session) -> anyhow::Result<()> {
         .seal(args.seal)
         .shards(args.shards)
         .replicas(args.replicas)
+        .nodes(args.nodes)
         .tier(args.tier)
         .deadline(session.deadline);
     for name in &args.names {

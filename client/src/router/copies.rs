@@ -4,7 +4,8 @@
 //! `max_staleness`, is routed to a copy that works, on this
 //! host if there is one, and else to a near one. Until distances are measured, those in the failure
 //! domain of this host count as near. Among equal copies a hash decides, which spreads the shards
-//! of one client and the clients of one shard, and moves no other shard when a node fails.
+//! of one client and the clients of one shard, and moves no other shard when a node fails. For a
+//! table that was created on few nodes the hash ignores the shard, so a client reads one copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -83,13 +84,14 @@ impl Preference {
             .filter(|copy| Some(faults(copy)) == fewest);
         let distance = |copy: &ReplicaEntry| self.distances.get(&node_of(copy).node).copied();
         let nearest = usable.filter_map(distance).min();
+        let salt = mix64(self.salt ^ if map.options.nodes == 0 { index } else { 0 });
         copies.sort_by_key(|copy| {
             let node = node_of(copy);
             let is_far = match distance(copy).zip(nearest) {
                 Some((own, nearest)) => own > nearest * DISTANCE_EQUAL_FACTOR,
                 None => domain.is_some_and(|domain| domain != node.domain),
             };
-            let draw = mix64(mix64(self.salt ^ index) ^ node.node.0);
+            let draw = mix64(salt ^ node.node.0);
             (faults(copy), !self.is_on_host(node), is_far, draw)
         });
         copies
@@ -179,6 +181,25 @@ mod tests {
             "an avoided copy is still the last resort"
         );
         assert!(!routes[0].has_spare && routes[1].has_spare);
+    }
+
+    #[test]
+    fn clients_of_a_table_on_few_nodes_read_one_copy_each() {
+        let mut map = replicated_map(spec(TableKind::Hashed, 1, 64), 2, 2);
+        (map.generation, map.options.nodes) = (TableGeneration(1), 1);
+        let asked = |salt| {
+            nodes(
+                &map,
+                &Preference {
+                    salt,
+                    ..Preference::default()
+                },
+            )
+        };
+        assert_eq!(
+            BTreeSet::from_iter((0..16).map(asked)),
+            [vec![0; 64], vec![1; 64]].into()
+        );
     }
 
     /// A map whose node 1 is on the client's host.

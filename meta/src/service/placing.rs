@@ -13,9 +13,10 @@ use mneme_proto::readable::bytes;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{SchemaError, TableSpec, TierChoice};
 use mneme_proto::table_options::{RowSeed, TableOptions};
+use mneme_proto::version::CLUSTER_VERSION_THIRD;
 
 use crate::limits::UNSIZED_NODES_MAX;
-use crate::placement::{check_tier, free_bytes, place, place_again, refill, too_few_nodes};
+use crate::placement::{check_tier, free_bytes, place_again, place_with, refill, too_few_nodes};
 use crate::service::access;
 use crate::service::answer::{Answer, unexpected};
 use crate::service::caller::Caller;
@@ -127,6 +128,9 @@ impl Member {
         if options.on_disk || options.previous_on_disk {
             upkeep.check_second_version(DISK_TIER)?;
         }
+        if options.nodes > 0 {
+            upkeep.check_version(TableOptions::NODES, CLUSTER_VERSION_THIRD)?;
+        }
         if options.padded {
             self.view.read(|state| check_padded(state, &spec))?;
         }
@@ -143,7 +147,15 @@ impl Member {
         let turn = self.placing.lock().await;
         let placed = self.leader.read(|view| {
             let targets = view.leases.targets(view.state, tier, view.now);
-            let placed = place(&spec, copies, expected_rows, &targets).concat();
+            let table = TableRef::Name {
+                tenant: spec.tenant.clone(),
+                name: spec.name.clone(),
+            };
+            let placed = match place_with(&spec, &options, expected_rows, &targets) {
+                // The request is a retry, or it is refused because the name is taken.
+                Err(_) if view.state.table(&table).is_ok() => Vec::new(),
+                sets => sets?.concat(),
+            };
             view.check_creation(&spec, &options, loading, &placed)?;
             Ok::<_, Refusal>(placed)
         })?;

@@ -22,6 +22,9 @@ def configuration(file: Optional[str], changes: str) -> str: ...
 def import_engram(
     link: Link, name: str, path: str, options: str, deadline: Optional[float]
 ) -> str: ...
+def export_engram(
+    link: Link, name: str, folder: str, model: Optional[str], deadline: Optional[float]
+) -> str: ...
 def import_file(link: Link, name: str, path: str, options: dict[str, Any]) -> str: ...
 def export_file(
     link: Link,
@@ -41,6 +44,7 @@ def publish_from(
     cast: Optional[str],
     quantize: Optional[str],
     tier: Optional[str],
+    nodes: Optional[int],
     replace_previous: bool,
     min_rows: int,
     no_publish: bool,
@@ -98,7 +102,7 @@ class Link:
         self,
         wanted: str,
         flags: tuple[bool, bool, bool],
-        copies: tuple[int, int],
+        copies: tuple[int, int, Optional[int]],
         expected_rows: Optional[int],
         exist_ok: bool,
     ) -> None: ...

@@ -74,11 +74,17 @@ def _toml(name: str, value: Any) -> str:
     return json.dumps(value, ensure_ascii=False)
 
 
+def _nodes(nodes: Optional[int]) -> Optional[int]:
+    return None if nodes is None else _copies("nodes", nodes)
+
+
 def _copies(name: str, given: object) -> int:
-    """A number of copies. The extension checks it against the limits."""
+    """A number of copies or nodes. The extension checks it against the limits."""
     count = words.number(given)
     if isinstance(count, bool) or not isinstance(count, int) or not 0 <= count < 2**32:
-        raise InvalidError(f"{name}: {given!r} is no number of copies")
+        raise InvalidError(
+            f"{name}: {given!r} is no number of {'nodes' if name == 'nodes' else 'copies'}"
+        )
     return count
 
 
@@ -268,6 +274,7 @@ class Client(Caches):
         protect: bool = False,
         replicas: int = 1,
         min_replicas: int = 1,
+        nodes: Optional[int] = None,
         expected_rows: Optional[int] = None,
         exist_ok: bool = False,
         admit_after: Optional[int] = None,
@@ -300,7 +307,8 @@ class Client(Caches):
 
         `replicas` is the number of copies of each shard, each on a node of its own. With 2 or more
         the table loses no acknowledged push and is served while any one node fails. A shard refuses
-        pushes while it has fewer than `min_replicas` copies.
+        pushes while it has fewer than `min_replicas` copies. `nodes` places each copy on that many
+        nodes, so that a pull asks no more; each needs free memory for four times its part.
 
         With `admit_after=N` a key gets its row at its Nth gradient or add push, counted in
         `sketch_bytes` of memory. `ttl` removes rows that were not pushed to for so long: seconds, a
@@ -348,7 +356,7 @@ class Client(Caches):
         copies = (_copies("replicas", replicas), _copies("min_replicas", min_replicas))
         text, expected = json.dumps(plain, default=words.in_json), words.number(expected_rows)
         flags = (bool(protect), bool(padded), type(max_bytes) is int and max_bytes in _UNFILLED)
-        self._link.create_table(text, flags, copies, expected, bool(exist_ok))
+        self._link.create_table(text, flags, (*copies, _nodes(nodes)), expected, bool(exist_ok))
         notices.of_new_tenants(self._link)
         return self.table(name)
 
@@ -361,6 +369,7 @@ class Client(Caches):
         cast: Optional[object] = None,
         quantize: Optional[Literal["int8", "int4"]] = None,
         tier: Optional[Literal["auto", "dram", "cxl", "disk"]] = None,
+        nodes: Optional[int] = None,
         replace_previous: bool = False,
         min_rows: int = 0,
         no_publish: bool = False,
@@ -373,7 +382,8 @@ class Client(Caches):
         row has the value that it had when it was read. `cast` rounds the rows to a float dtype.
         `quantize` stores each value in 8 or 4 bits instead, which pulls decode to float32.
         With `through`, the name of a repository, no row passes through this process.
-        `tier` is that of a new table, by default the source's. A table that exists must have it.
+        `tier` and `nodes` are those of a new table, by default the source's. A table that exists
+        must have them.
         `replace_previous` first releases the version that is kept for a rollback. `deadline` is
         that of each step, in seconds. A version with fewer than `min_rows` rows is refused.
         With `no_publish` the version is only staged, for `Table.publish`.
@@ -392,6 +402,7 @@ class Client(Caches):
             dtype,
             quantize,
             tier,
+            _nodes(nodes),
             replace_previous,
             min_rows,
             no_publish,
@@ -481,6 +492,7 @@ class Client(Caches):
         dry_run: bool = False,
         replicas: Optional[int] = None,
         min_replicas: Optional[int] = None,
+        nodes: Optional[int] = None,
         delta: bool = False,
         match: Optional[str] = None,
         prefix: Optional[str] = None,
@@ -505,9 +517,9 @@ class Client(Caches):
         version; with `no_publish` it waits for `mneme table publish`. `dtype` says what bytes
         without a type are, `on_duplicate` which row of a key counts: "refuse", "first" or "last".
         A version with fewer than `min_rows` rows is refused.
-        `deadline` is that of each step, in seconds. `replicas` and `min_replicas` are those of
-        `create_table`, and need `create`. `tier` is that of a new table, and a later sealed version
-        may repeat it; "disk" needs `seal`.
+        `deadline` is that of each step, in seconds. `replicas`, `min_replicas` and `nodes` are
+        those of `create_table`, and need `create`. `tier` is that of a new table, and a later
+        sealed version may repeat it; "disk" needs `seal`.
 
         `cast` converts the values to a dtype: "f32" for the float64 of pandas. Ids that are strings
         make a table of string ids, unless `key_type` says otherwise. `state` sets the optimizer
@@ -536,6 +548,7 @@ class Client(Caches):
             "min_rows": min_rows,
             "replicas": None if replicas is None else _copies("replicas", replicas),
             "min_replicas": None if min_replicas is None else _copies("min_replicas", min_replicas),
+            "nodes": _nodes(nodes),
             "on_duplicate": on_duplicate,
             "values": values,
             "skip_bad_rows": skip_bad_rows,

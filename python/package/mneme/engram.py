@@ -22,7 +22,7 @@ import numpy as np
 import numpy.typing as npt
 
 from mneme import _mneme, arrays, files, notices, words
-from mneme.client import Client
+from mneme.client import Client, _nodes
 from mneme.table import Table
 
 Array = npt.NDArray[Any]
@@ -34,6 +34,7 @@ def __dir__() -> list[str]:
         "Geometry",
         "Ticket",
         "create_table",
+        "export_checkpoint",
         "import_checkpoint",
         "normalize",
         "vocabulary",
@@ -133,6 +134,7 @@ def import_checkpoint(
     tier: Optional[Literal["auto", "dram", "cxl", "disk"]] = None,
     replicas: Optional[int] = None,
     min_replicas: Optional[int] = None,
+    nodes: Optional[int] = None,
     deadline: Optional[float] = None,
 ) -> files.Imported:
     """Publishes a model's n-gram rows as a version of a table, as `mneme engram import` does.
@@ -161,6 +163,7 @@ def import_checkpoint(
         "tier": tier,
         "replicas": replicas,
         "min_replicas": min_replicas,
+        "nodes": _nodes(nodes),
     }
     text = json.dumps(asked, default=words.in_json)
     report = json.loads(_mneme.import_engram(client._link, name, os.fspath(path), text, deadline))
@@ -168,6 +171,26 @@ def import_checkpoint(
     for line in report.get("warnings", ()):
         warnings.warn(line, stacklevel=2)
     return files.Imported(**report)
+
+
+def export_checkpoint(
+    table: Table,
+    folder: Union[str, os.PathLike[str]],
+    *,
+    model: Union[str, os.PathLike[str], None] = None,
+    deadline: Optional[float] = None,
+) -> files.Exported:
+    """Writes a table's rows into a Qwen4 checkpoint, as `mneme engram export` does.
+
+    `folder` has a model that was saved without its n-gram rows, and gains them. With `model`, the
+    folder of a checkpoint with or without rows, `folder` must be new and gets a whole checkpoint.
+
+    Raises `InvalidError` if the table and the model do not fit each other, and `FileError`.
+    """
+    source = None if model is None else os.fspath(model)
+    name, link = table._checked_name(), table._client._link
+    report = _mneme.export_engram(link, name, os.fspath(folder), source, deadline)
+    return files.Exported(**json.loads(report))
 
 
 class Engram:

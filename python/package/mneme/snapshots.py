@@ -214,6 +214,7 @@ class Snapshots:
         seal: bool = False,
         shards: Optional[int] = None,
         replicas: Optional[int] = None,
+        nodes: Optional[int] = None,
         tier: Optional[Literal["auto", "dram", "cxl", "disk"]] = None,
     ) -> dict[str, Any]:
         """Restores a snapshot's tables, and returns what `mneme snapshot restore --json` prints.
@@ -222,6 +223,7 @@ class Snapshots:
         to new ones. `replace` replaces the rows of tables that exist, and `replace_previous` first
         releases the version that a sealed table keeps for a rollback. `seal` makes sealed versions
         for serving. `shards`, `replicas` and `tier` of new tables are by default the snapshot's.
+        `nodes` places each copy of a new table on that many nodes.
 
         With `all`, "latest" is the caller's newest snapshot of `create_all`. For an admin, a
         cluster that has never had a table first gets its tenants, quotas, grants and repositories.
@@ -238,6 +240,7 @@ class Snapshots:
             "seal": seal,
             "shards": None if shards is None else _count("shards", shards),
             "replicas": None if replicas is None else _count("replicas", replicas),
+            "nodes": None if nodes is None else _count("nodes", nodes),
             "tier": tier,
         }
         report = dict(json.loads(self._native.restore(name, options)))

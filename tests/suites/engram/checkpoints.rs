@@ -1,17 +1,19 @@
 //! Qwen4 checkpoints as transformers saves them, and the rule that their tables record.
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::path::Path;
 
-use mneme_admin::{EngramImport, ImportError};
+use mneme_admin::{EngramExport, EngramImport, ExportError, ImportError};
 use mneme_client::CreateOptions;
 use mneme_proto::schema::{Optimizer, TableSpec};
-use mneme_tests::files::{Tensor, write_safetensors};
+use mneme_tests::files::{Tensor, files_below, read_safetensors, write_safetensors};
+use mneme_tests::limits::SOON;
 use mneme_tests::rows::Rows;
-use mneme_tests::{Dev, Fleet};
+use mneme_tests::{Dev, Fleet, wait_until};
 use serde_json::{Map, Value, json};
 
-use super::files::halves;
+use super::files::{bytes, halves};
 
 const PARAMETERS: &str = "--model qwen4-exp --vocab 256 --heads 2 --sizes 100,100 --pad 10";
 
@@ -217,4 +219,212 @@ fn a_table_keeps_its_rule_and_hands_it_to_its_copies() {
     for name in ["old", "old.copy", "old.restored", "deepseek"] {
         assert!(!begins_anew(&dev, name), "{name}");
     }
+}
+
+/// The same layers in NVFP4, with zeros as padding, and a tensor that mneme does not know.
+fn nvfp4() -> Vec<Tensor> {
+    let mut tensors = vec![halves("lm_head.weight", 0, 5)];
+    for (layer, rows) in [(2, 420_usize), (10, 508)] {
+        let name = |own: &str| format!("{}.ngram_embedding.{own}", module(layer));
+        tensors.push(Tensor::f32(&name("weight_scale_2"), &[], [0.5]));
+        tensors.push(halves(&name("bias"), 0, 3));
+        for at in 0..16 {
+            for (own, dtype, width) in [("weight", "U8", 16), ("weight_scale", "F8_E4M3", 2)] {
+                let mut shard = bytes(
+                    &name(&format!("shard_{at}.{own}")),
+                    dtype,
+                    32,
+                    width,
+                    layer + at,
+                );
+                shard.bytes[rows.saturating_sub(32 * at).min(32) * width..].fill(0);
+                tensors.push(shard);
+            }
+        }
+    }
+    tensors
+}
+
+fn by_name(
+    tensors: impl IntoIterator<Item = Tensor>,
+) -> BTreeMap<String, (String, Vec<usize>, Vec<u8>)> {
+    let entry = |own: Tensor| (own.name, (own.dtype, own.shape, own.bytes));
+    tensors.into_iter().map(entry).collect()
+}
+
+#[test]
+fn nvfp4_rows_keep_their_scales_and_are_exported_as_they_came() {
+    let dev = Dev::start();
+    let mut config = config();
+    (config["split_ngram_parts"], config["ple_embed_dim"]) = (16.into(), 128.into());
+    config["model_type"] = "qwen4".into();
+    let folder = save(&dev, &config, &nvfp4());
+    let warnings = dev.ok(&format!("engram import t {folder}"))["warnings"].clone();
+    assert_eq!(warnings.as_array().unwrap().len(), 4, "{warnings}");
+    for said in [
+        "weight_scale_2' is a global scale",
+        "needs another table",
+        "bias' is not imported",
+    ] {
+        assert!(warnings.to_string().contains(said), "{warnings}");
+    }
+    let codes = [2, 10]
+        .map(|layer| format!("{}.ngram_embedding", module(layer)))
+        .join(",");
+    let report = dev.ok(&format!("engram import codes {folder} --tensor {codes}"));
+    assert!(
+        report["warnings"]
+            .to_string()
+            .contains("weight_scale' is not imported")
+    );
+
+    let back = dev.path("back");
+    let export = |table| format!("engram export {table} {} --model {folder}", back.display());
+    dev.refused(&export("codes"), &["NVFP4 and not 16 x u8"]);
+    dev.refused(&format!("engram export t {}", back.display()), &["--model"]);
+    dev.refused(
+        &format!("engram export t {folder}"),
+        &["has n-gram rows already"],
+    );
+    assert!(!back.exists());
+    assert_eq!(dev.ok(&export("t"))["bytes"], 928 * 18);
+    let files = files_below(&back)
+        .into_iter()
+        .filter(|file| file.extension().unwrap() != "json");
+    assert_eq!(
+        by_name(files.flat_map(|file| read_safetensors(&file))),
+        by_name(nvfp4())
+    );
+    dev.refused(&export("t"), &["new or empty folder"]);
+    dev.ok(&format!("engram import t {}", back.display()));
+
+    let mut lacking = nvfp4();
+    lacking.pop();
+    dev.refused(
+        &format!("engram import t {}", save(&dev, &config, &lacking)),
+        &["weight_scale' has 15 shards"],
+    );
+}
+
+/// I-8.
+#[test]
+fn an_export_completes_the_dense_weights_with_one_version_or_changes_nothing() {
+    let dev = Dev::start();
+    let import = format!("engram import t {}", save(&dev, &config(), &shards()));
+    dev.ok(&import);
+    let dense = dev.path("dense");
+    std::fs::create_dir(&dense).unwrap();
+    let weights =
+        [2, 10].map(|layer| halves(&format!("model.layers.{layer}.ple.key.weight"), 0, 2));
+    write_safetensors(&dense.join("model.safetensors"), &weights);
+    let export = format!("engram export t {}", dense.display());
+    let configure = |setting: &str, value: u32| {
+        let mut config = config();
+        config[setting] = value.into();
+        std::fs::write(dense.join("config.json"), config.to_string()).unwrap();
+    };
+    for setting in ["seed", "ple_embed_dim", "split_ngram_parts"] {
+        configure(setting, 0);
+        dev.refused(&export, &[setting]);
+    }
+
+    // Rows of 32 KiB take several pulls.
+    let wide = dev.path("wide.safetensors");
+    write_safetensors(
+        &wide,
+        &[Tensor::new(
+            "weight",
+            "F32",
+            &[928, 8192],
+            vec![0; 928 << 15],
+        )],
+    );
+    let publish = format!(
+        "engram import wide {} {PARAMETERS} --layers 3,11",
+        wide.display()
+    );
+    dev.ok(&publish);
+    configure("split_ngram_parts", 7);
+    let client = dev.client();
+    let table = client.table("wide").unwrap();
+    let overtaken = EngramExport::new(&dense).run_with(&table, &mut |_| {
+        dev.refused(&export, &["another export"]);
+        dev.ok(&publish);
+        wait_until(SOON, "the new version", || table.map().generation.0 > 1);
+    });
+    assert!(
+        matches!(overtaken, Err(ExportError::Changed(_))),
+        "{overtaken:?}"
+    );
+    let index = dense.join("model.safetensors.index.json");
+    std::fs::create_dir(&index).unwrap();
+    dev.refused(&export, &["index.json"]);
+    std::fs::remove_dir(&index).unwrap();
+    assert_eq!(files_below(&dense).len(), 2);
+    let linked = dev.path("linked");
+    std::fs::create_dir(&linked).unwrap();
+    for file in ["config.json", "model.safetensors"] {
+        std::os::unix::fs::symlink(dense.join(file), linked.join(file)).unwrap();
+    }
+    dev.refused(
+        &format!("engram export t {}", linked.display()),
+        &["a link"],
+    );
+
+    dev.ok(&export);
+    assert!(
+        !dense.join("model.safetensors").exists(),
+        "it would hide the index"
+    );
+    dev.refused(&export, &["has n-gram rows already"]);
+    dev.ok(&format!("engram import again {}", dense.display()));
+    check_rows(&dev, "again");
+}
+
+#[test]
+fn a_table_lies_on_the_nodes_that_were_asked_for() {
+    let mut fleet = Fleet::start(&[128; 3]);
+    let folder = save(&fleet, &config(), &shards());
+    let import = format!("engram import t {folder}");
+    fleet.refused(&format!("{import} --nodes 0"), &["nodes", "at least 1"]);
+    fleet.refused(&format!("{import} --nodes 4"), &["at most 3"]);
+    let large = "table create large --kind dense --rows 50000 --dtype u8 --dim 1000 --nodes";
+    fleet.refused(&format!("{large} 1"), &["ask for 2"]);
+    assert_eq!(fleet.ok(&format!("{large} 3 --dry-run"))["nodes"], 3);
+    fleet.ok(&format!(
+        "{import} --create --shards 4 --replicas 2 --nodes 1"
+    ));
+    fleet.ok(&format!("{import} --nodes 1"));
+    fleet.refused(
+        &format!("{import} --nodes 2"),
+        &["not created with --nodes 2"],
+    );
+    fleet.ok("table publish copy --from t");
+    fleet.ok(&format!("snapshot create t --to {folder}/t"));
+    fleet.ok(&format!(
+        "snapshot restore {folder}/t --as restored --nodes 1"
+    ));
+    let check = |fleet: &Fleet| {
+        for name in ["t", "copy", "restored"] {
+            assert_eq!(
+                fleet.client().table(name).unwrap().map().nodes.len(),
+                2,
+                "{name}"
+            );
+            assert_eq!(
+                fleet.ok(&format!("table describe {name}"))["nodes_per_copy"],
+                1
+            );
+            check_rows(fleet, name);
+        }
+    };
+    check(&fleet);
+    fleet.restart_all();
+    check(&fleet);
+    fleet.lose_catalogue();
+    wait_until(SOON, "three nodes that wait", || {
+        fleet.ok("status")["awaiting_rebuild"].get(2).is_some()
+    });
+    fleet.ok("catalogue rebuild");
+    check(&fleet);
 }

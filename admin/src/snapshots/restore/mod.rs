@@ -45,6 +45,7 @@ pub struct Restore {
     seal: bool,
     shards: Option<NonZeroU32>,
     replicas: Option<u32>,
+    nodes: Option<u32>,
     tier: Option<TierChoice>,
     deadline: Option<Duration>,
 }
@@ -62,6 +63,7 @@ impl Restore {
             seal: false,
             shards: None,
             replicas: None,
+            nodes: None,
             tier: None,
             deadline: None,
         }
@@ -83,6 +85,8 @@ impl Restore {
         pub fn shards(impl Into<Option<NonZeroU32>>);
         /// The copies of each shard of new tables. By default they are as in the snapshot.
         pub fn replicas(impl Into<Option<u32>>);
+        /// The nodes that each copy of a new table is placed on. A snapshot does not record them.
+        pub fn nodes(impl Into<Option<u32>>);
         /// The memory tier of new tables. By default it is as in the snapshot.
         pub fn tier(impl Into<Option<TierChoice>>);
         /// The deadline of each step. `None` stands for [`LONG_STEP_DEADLINE`].

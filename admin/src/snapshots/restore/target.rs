@@ -90,6 +90,7 @@ impl<'a> Target<'a> {
                 stored.retention
             })
             .replicas(copies)
+            .nodes(restore.nodes)
             .min_replicas(stored.min_replicas.min(copies));
         let settings = options.table_options().map_err(Refusal::from)?;
         let is_named =
@@ -224,6 +225,7 @@ impl<'a> Target<'a> {
                 "replicas",
                 restore.replicas.is_some_and(|n| n != options.copies()),
             ),
+            ("nodes", restore.nodes.is_some_and(|n| n != options.nodes)),
             (
                 "tier",
                 restore

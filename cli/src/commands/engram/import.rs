@@ -104,6 +104,7 @@ pub fn run(args: &ImportArgs, session: &Session) -> anyhow::Result<()> {
         .tier(args.tier)
         .replicas(args.copies.replicas)
         .min_replicas(args.copies.min_replicas)
+        .nodes(args.copies.nodes)
         .deadline(session.deadline);
     let client = session.client()?;
     let interrupt = Interrupt::watch()?;

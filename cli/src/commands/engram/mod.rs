@@ -1,6 +1,7 @@
 //! `mneme engram`: creates and loads tables of n-gram rows, and looks rows up by tokens.
 
 mod create;
+mod export;
 mod import;
 mod lookup;
 mod numbers;
@@ -20,6 +21,7 @@ pub struct EngramArgs {
 enum EngramCommand {
     Create(create::CreateArgs),
     Import(import::ImportArgs),
+    Export(export::ExportArgs),
     Lookup(lookup::LookupArgs),
 }
 
@@ -31,6 +33,7 @@ pub fn run(args: &EngramArgs, session: &Session) -> anyhow::Result<()> {
     match &args.command {
         EngramCommand::Create(args) => create::run(args, session),
         EngramCommand::Import(args) => import::run(args, session),
+        EngramCommand::Export(args) => export::run(args, session),
         EngramCommand::Lookup(args) => lookup::run(args, session),
     }
 }

@@ -254,7 +254,7 @@ pub fn run(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
             mneme_client::TableOptions::check_paddable(&spec)?;
         }
         let options = options.table_options()?;
-        let plan = Plan::of(spec, &options, args.rows, args.expected_rows, &cluster);
+        let plan = Plan::of(spec, &options, args.rows, args.expected_rows, &cluster)?;
         client.close();
         return session.print(&plan, || plan.text());
     }

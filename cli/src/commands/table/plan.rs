@@ -2,10 +2,10 @@
 
 use mneme_admin::capacity::{disk_table_bytes, free_bytes, page_bytes, table_bytes};
 use mneme_admin::reports::kind_word;
-use mneme_meta::placement::{self, Target, place};
+use mneme_meta::placement::{self, Target, place_with};
 use mneme_proto::control::ClusterStatus;
 use mneme_proto::quota::QuotaCost;
-use mneme_proto::schema::{TableKind, TableSpec, TierChoice};
+use mneme_proto::schema::{SchemaError, TableKind, TableSpec, TierChoice};
 use mneme_proto::table_options::TableOptions;
 use serde::Serialize;
 
@@ -35,14 +35,16 @@ pub struct Plan {
 impl Plan {
     /// Estimates the memory for all copies of `spec`. A hashed table is placed for
     /// `expected_rows` and is assumed to hold `rows` keys.
-    #[must_use]
+    ///
+    /// # Errors
+    /// The table cannot be placed on the number of nodes that `options` ask for.
     pub fn of(
         mut spec: TableSpec,
         options: &TableOptions,
         rows: Option<u64>,
         expected_rows: Option<u64>,
         cluster: &ClusterStatus,
-    ) -> Self {
+    ) -> Result<Self, SchemaError> {
         let copies = options.copies();
         let fit = cluster
             .nodes
@@ -59,7 +61,7 @@ impl Plan {
                 },
             })
         });
-        let sets = place(&spec, copies, expected_rows, &targets.collect::<Vec<_>>());
+        let sets = place_with(&spec, options, expected_rows, &Vec::from_iter(targets))?;
         spec.shards = spec.shards.max(sets.len() as u32).max(1);
         let mut nodes = sets.concat();
         nodes.sort_unstable();
@@ -73,7 +75,7 @@ impl Plan {
         let page = page_bytes(entries.clone(), spec.tier);
         let counted = |sealed| QuotaCost::of(&spec, options, sealed, entries.clone()).bytes(rows);
         let bytes = |sealed| table_bytes(&spec, rows, sealed, page).saturating_mul(copies.into());
-        Self {
+        Ok(Self {
             replicas: copies,
             kind: kind_word(&spec.kind),
             rows,
@@ -89,7 +91,7 @@ impl Plan {
             sealed_quota_bytes: counted(true),
             free_bytes: free_bytes(cluster, spec.tier),
             name: spec.name,
-        }
+        })
     }
 
     /// The plan as human-readable text.

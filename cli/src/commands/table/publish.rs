@@ -41,6 +41,9 @@ pub struct PublishArgs {
     /// The tier of a table that is created [default: that of --from]. One that exists must have it.
     #[arg(long, value_name = "dram|cxl|disk|auto", requires = "from")]
     tier: Option<TierChoice>,
+    /// Place each copy of a table that is created on N nodes [default: as --from was created].
+    #[arg(long, value_name = "N", requires = "from")]
+    nodes: Option<u32>,
     /// First release the version that is kept for a rollback, to make room.
     #[arg(long, requires = "from")]
     replace_previous: bool,
@@ -91,6 +94,7 @@ pub(super) fn run(args: &PublishArgs, session: &Session) -> anyhow::Result<()> {
         .cast(args.cast)
         .min_rows(min_rows)
         .tier(args.tier)
+        .nodes(args.nodes)
         .quantize(args.quantize)
         .replace_previous(args.replace_previous)
         .deadline(session.deadline);
