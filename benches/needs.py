@@ -116,10 +116,18 @@ def torch() -> None:
         raise
 
 
-def fbgemm() -> None:
+def _beside_torch(name: str, tests: str) -> None:
     torch()
-    python, packages = _output("scripts/torch_env"), "python/trainer_tests/requirements.txt"
-    prepend("PYTHONPATH", _output("scripts/torch_extras", python, "trainers", packages))
+    python, packages = _output("scripts/torch_env"), f"python/{tests}/requirements.txt"
+    prepend("PYTHONPATH", _output("scripts/torch_extras", python, name, packages))
+
+
+def fbgemm() -> None:
+    _beside_torch("trainers", "trainer_tests")
+
+
+def engines() -> None:
+    _beside_torch("engines", "engine_tests")
 
 
 def demo_table() -> None:

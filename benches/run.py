@@ -80,6 +80,8 @@ prompts: numpy
     benches/prompt_hits.py {|--prompts 20}
 engram: 16GiB torch
     benches/engram_model.py {|--table-mib 16 --rounds 2}
+engines: 16GiB namespace engines
+    scripts/at_mtu 1500 benches/engines.py {|--table-mib 16 --rounds 1}
 torch: namespace fbgemm
     scripts/at_mtu 1500 benches/torch_step.py --only steps --steps {5|1} --rounds {3|1}
     scripts/at_mtu 1500 benches/torch_step.py --only steps --ids 10 --steps {3|1} --rounds {3|1}
@@ -162,12 +164,10 @@ def describe(options: argparse.Namespace) -> str:
 """
 
 
-def use_build(built: Path, site: Path) -> None:
+def use_build(built: Path, folder: Path) -> None:
     """Puts the built programs on the PATH, and lays out the Python package as a wheel does."""
-    shutil.rmtree(site, ignore_errors=True)
-    shutil.copytree(ROOT / "python/package/mneme", site / "mneme")
-    (site / "mneme/_mneme.abi3.so").symlink_to(built / "libmneme_python.so")
-    needs.prepend("PYTHONPATH", site)
+    command = [ROOT / "scripts/python_site", folder, built]
+    needs.prepend("PYTHONPATH", subprocess.check_output(command, text=True).strip())
     needs.prepend("PATH", built)
     os.environ.update(BUILT=str(built), PYTHONDONTWRITEBYTECODE="1")
 
@@ -235,7 +235,8 @@ def main() -> None:
 
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that the running command ends
     out = TARGET / "bench"
-    use_build(options.built.resolve(), out / "site")
+    out.mkdir(parents=True, exist_ok=True)
+    use_build(options.built.resolve(), out)
     environment = {**os.environ, "BEFORE": str(options.before.resolve()) if options.before else ""}
     results, summary = out / "RESULTS.md", ""
     if results.exists():  # it may have taken hours

@@ -44,9 +44,12 @@ def test_sglang(monkeypatch: pytest.MonkeyPatch) -> None:
     for words in documented("(?:python -m sglang.launch_server|sglang serve)"):
         parsed = parser.parse_args(words)
         if parsed.enable_hi_engram:
-            assert json.loads(parsed.hi_engram_config)["backend"] == "mneme"
+            options = json.loads(parsed.hi_engram_config)
+            assert options["backend"] == "mneme"
             assert engram._NO_GRAPHS in " ".join(words)
-            assert parsed.watchdog_timeout >= engram._LOAD_SECONDS
+            assert not parsed.disable_prefill_cuda_graph
+            if options.get("load_rows", True):
+                assert parsed.watchdog_timeout >= engram._LOAD_SECONDS
         else:
             extra = json.loads(parsed.hicache_storage_backend_extra_config)
             check_adapter(extra["module_path"], extra["class_name"], extra)
@@ -64,9 +67,9 @@ def test_vllm(monkeypatch: pytest.MonkeyPatch) -> None:
 
     parser = make_arg_parser(FlexibleArgumentParser())
     for words in documented("vllm serve"):
-        extra = parser.parse_args(words).kv_transfer_config.kv_connector_extra_config
-        (tier,) = extra["secondary_tiers"]
-        check_adapter(tier["module_path"], tier["type"], tier)
+        if transfer := parser.parse_args(words).kv_transfer_config:
+            (tier,) = transfer.kv_connector_extra_config["secondary_tiers"]
+            check_adapter(tier["module_path"], tier["type"], tier)
 
 
 def test_lmcache() -> None:

@@ -269,6 +269,17 @@ def test_no_save_deletes_the_rows_of_a_checkpoint(
     assert torch.equal(logits(Auto.from_pretrained(own)), logits(model))
 
 
+def test_an_exported_checkpoint_loads_without_mneme(
+    folder: pathlib.Path, table: mneme.Table, tmp_path: pathlib.Path
+) -> None:
+    model = from_pretrained(folder, table)
+    mneme.transformers.save_pretrained(model, tmp_path / "dense")
+    engram.export_checkpoint(table, tmp_path / "dense")
+    engram.export_checkpoint(table, tmp_path / "copy", model=folder)
+    for exported in (tmp_path / "dense", tmp_path / "copy"):
+        assert torch.equal(logits(Auto.from_pretrained(exported)), logits(model))
+
+
 def test_slips_are_named(cluster: mneme.Embedded, folder: pathlib.Path, table: mneme.Table) -> None:
     with pytest.raises(TypeError, match=r"client\.table"):
         from_pretrained(folder, table.name)

@@ -16,7 +16,7 @@ import numpy.typing as npt
 import torch
 from sglang.srt.mem_cache.hicache_storage import HiCacheEngramStorage
 
-from mneme import _mneme
+from mneme import _mneme, qwen4
 from mneme.adapters import log
 from mneme.client import connect
 from mneme.errors import (
@@ -26,6 +26,7 @@ from mneme.errors import (
     TableExistsError,
     TableStateError,
 )
+from mneme.sglang import without_rows
 from mneme.table import Table
 
 Bytes = npt.NDArray[np.uint8]
@@ -38,7 +39,8 @@ _PULLED_BYTES = 16 << 20
 _LOAD_SECONDS = 3600.0
 _POLL_SECONDS = 0.1
 
-_NO_GRAPHS = "--disable-decode-cuda-graph --disable-prefill-cuda-graph"
+#: Prefill graphs of the default kind, `breakable`, leave the lookup out of their capture.
+_NO_GRAPHS = "--disable-decode-cuda-graph"
 
 
 def from_options(options: Mapping[str, Any]) -> EngramStorage:
@@ -55,12 +57,16 @@ class EngramStorage(HiCacheEngramStorage):
     If `table` is an Engram table, it has the rows of all layers and ranks. Otherwise layer N after
     the first has the table `TABLE.layerN`. Ranks share their layer's table if it exists; if not,
     each makes `TABLE.rankRofN`. With `first_row`, id 0 is that row of `table` itself.
+
+    With `load_rows=False` the engine neither allocates nor reads its own rows, and `table` must be
+    an Engram table.
     """
 
     def __init__(
         self,
         table: str = "engram",
         *,
+        load_rows: bool = True,
         verify: bool = False,
         first_row: Optional[int] = None,
         replicas: int = 1,
@@ -70,15 +76,36 @@ class EngramStorage(HiCacheEngramStorage):
     ) -> None:
         if first_row is not None and first_row < 0:
             raise InvalidError(f"first_row: {first_row} is negative")
+        if not isinstance(load_rows, bool):
+            raise InvalidError(f"load_rows: {load_rows!r} is neither true nor false")
+        if not load_rows and (verify or first_row is not None or replicas != 1):
+            raise InvalidError(
+                "verify, first_row and replicas need the engine's own rows: leave them or "
+                "load_rows out"
+            )
         self._name, self._verify, self._replicas = table, verify, replicas
         self._first_row, self._deadline = first_row, deadline
-        self._layer, self._embedding = _callers()
+        module, embedding = _callers()
+        self._layer = 0 if module is None else int(module.ple_layer_index)
+        self._module: Any = module and weakref.proxy(module)
+        self._embedding: Any = embedding and weakref.proxy(embedding)
         self._client = connect(config, **(client or {}))
         #: The table, its row for id 0, and the number of ids.
         self._rows: Optional[tuple[Table, int, int]] = None
+        self._imported = None if load_rows else qwen4.ModelTable(self._client.table(table))
+        if self._imported is not None:
+            if module is None or embedding is None:
+                raise InvalidError("load_rows=false is for the n-gram embeddings of Qwen4 models")
+            if qwen4.is_nvfp4(self._imported.planes):
+                raise InvalidError(f"table '{table}' has NVFP4 rows: serve it with vLLM")
+            self._imported.check_config(module.config)
+            without_rows.mark(embedding, self._check_loaded)
 
     def initialize(self, rows: torch.Tensor) -> None:
         """Publishes `rows` unless the table has a version. That version wins, and is compared."""
+        if self._imported is not None:
+            self._check_loaded()  # not every loader calls the model's `load_weights`
+            return
         if rows.dtype != torch.uint8 or rows.ndim != 2 or rows.device.type != "cpu":
             found = f"{tuple(rows.shape)} of {rows.dtype} on {rows.device}"
             raise InvalidError(f"rows are {found}: (rows, bytes) of uint8 on the CPU is wanted")
@@ -103,7 +130,10 @@ class EngramStorage(HiCacheEngramStorage):
         if ids.dtype not in (torch.int32, torch.int64):
             raise TypeError(f"ids have dtype {ids.dtype}: int32 or int64 is wanted")
         if ids.is_cuda and torch.cuda.is_current_stream_capturing():
-            raise InvalidError(f"a lookup in mneme cannot be captured: use {_NO_GRAPHS}")
+            raise InvalidError(
+                f"a lookup in mneme cannot be captured: use {_NO_GRAPHS}, and no other "
+                "--cuda-graph-backend-prefill than breakable"
+            )
         table, first, count = self._rows or self._open()
         local = ids.cpu().numpy().reshape(-1).astype(np.int64)
         wrong = local[(local < -1) | (local >= count)]
@@ -124,8 +154,14 @@ class EngramStorage(HiCacheEngramStorage):
         """Ends the connections. The table stays."""
         self._client.close()
 
+    def _check_loaded(self) -> None:
+        """Compares an imported table with what only the checkpoint decides."""
+        if self._imported is not None:
+            self._imported.check_buffers(self._layer, self._module)
+            self._imported.check_planes([self._embedding.weight])
+
     def _open(self) -> tuple[Table, int, int]:
-        """For a lookup without `initialize`."""
+        """Opens a table that has its rows already."""
         name, first, count, _ = self._place()
         table = self._client.table(name)
         self._rows = (table, first, len(table) - first if count is None else count)
@@ -142,9 +178,8 @@ class EngramStorage(HiCacheEngramStorage):
         whether the table has other rows than this storage's."""
         if self._first_row is not None:
             return self._name, self._first_row, None, True
-        embedding: Any = self._embedding and self._embedding()
-        ranks = getattr(embedding, "tp_size", 1)
-        part: Any = embedding.shard_indices if ranks > 1 else None
+        ranks = getattr(self._embedding, "tp_size", 1)
+        part: Any = self._embedding.shard_indices if ranks > 1 else None
         start = part.org_vocab_start_index if ranks > 1 else 0
         if numbers := (self._describe(self._name) or {}).get("engram"):
             sizes = [layer["rows"] for layer in numbers["layers"]]
@@ -212,16 +247,15 @@ def _row_bytes(table: Table) -> int:
     return table.dtype.itemsize * (1 if table.dtype.fields is not None else table.dim)
 
 
-def _callers() -> tuple[int, Optional[weakref.ref[Any]]]:
-    """The Engram layer and the embedding that are being built. SGLang passes neither on."""
-    layer, embedding = 0, None
+def _callers() -> tuple[Any, Any]:
+    """The n-gram module and its embedding that are being built. SGLang passes neither on."""
+    embedding = None
     for caller in _selves():
         if embedding is None and hasattr(type(caller), "_embed_local_shard"):
-            embedding = weakref.ref(caller)
+            embedding = caller
         if "ple_layer_index" in getattr(caller, "__dict__", ()):
-            layer = int(caller.ple_layer_index)
-            break
-    return layer, embedding
+            return caller, embedding
+    return None, embedding
 
 
 def _selves() -> Iterator[Any]:

@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from mneme import arrays, engram
+from mneme import arrays, engram, qwen4
 from mneme.table import Table
 from mneme.torch.modules import Embedding, is_traced
 from mneme.torch.tensors import as_tensor
@@ -67,6 +67,7 @@ class Engram(torch.nn.Module):
         self._step: Optional[_Step] = None
         planes = arrays.pulled_planes(table.describe())
         self._widths = {plane["name"]: plane["width"] for plane in planes}
+        self._is_nvfp4 = qwen4.is_nvfp4(planes)
         widths = self._widths
         is_scaled = set(widths) == {"weight", "scale"} and widths["weight"] % widths["scale"] == 0
         if len(widths) > 1 and not is_scaled:
@@ -202,11 +203,19 @@ class Engram(torch.nn.Module):
             if len(self._widths) == 1:
                 return found.to(device).to(self.dtype)
             found = dict(zip(self._widths, found.split(list(self._widths.values()), -1)))
-        weight, scale = found["weight"].to(device).float(), found["scale"].to(device)
+        weight, scale = found["weight"].to(device), found["scale"].to(device)
+        weight = _from_e2m1(weight) if self._is_nvfp4 else weight.float()
         is_exponent = scale.dtype == torch.uint8
         scale = torch.exp2(scale.float() - _SCALE_BIAS) if is_exponent else scale.float()
         runs = weight.unflatten(-1, (scale.shape[-1], weight.shape[-1] // scale.shape[-1]))
         return (runs * scale.unsqueeze(-1)).flatten(-2).to(self.dtype)
+
+
+def _from_e2m1(packed: torch.Tensor) -> torch.Tensor:
+    """Decodes two 4-bit floats from each byte, the low half first."""
+    sizes = torch.tensor([0, 0.5, 1, 1.5, 2, 3, 4, 6], dtype=torch.float32, device=packed.device)
+    codes = torch.stack([packed & 15, packed >> 4], -1).flatten(-2)
+    return torch.cat([sizes, -sizes])[codes.long()]
 
 
 def _host(tokens: Any) -> Array:

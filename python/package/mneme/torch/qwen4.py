@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import json
 import pathlib
 import re
 import threading
@@ -21,8 +20,8 @@ import safetensors
 import torch
 from torch.nn.modules.module import register_module_module_registration_hook
 
-from mneme import _mneme, arrays
-from mneme.errors import InvalidError, TableStateError
+from mneme import qwen4
+from mneme.errors import InvalidError
 from mneme.table import Table
 from mneme.torch.engram import Engram, _Step
 from mneme.torch.modules import eager
@@ -33,8 +32,6 @@ _OWNERS = {
     "qwen4_moe_text": "Qwen4MoeTextNGramEmbedding",
 }
 
-#: The tensors of a checkpoint that the table replaces.
-_ROWS = r"\.ngram_embedding\.(shard_\d+\.)?weight$"
 
 #: The model keeps a layer's last tokens as this convolution state of its cache.
 _CONTEXT_STATE = 2
@@ -53,31 +50,7 @@ def numbers_of(config: Any) -> dict[str, Any]:
             f"this model of type {config.model_type} has no n-gram rows that mneme knows: give a "
             "Qwen4-Exp or Qwen4-MoE with ple_layer_ids"
         )
-    eos = config.eos_token_id
-    # A `Geometry` could not say seed 0.
-    geometry = {
-        "model": "qwen4-exp",
-        "vocab": config.vocab_size,
-        "orders": list(range(2, config.ngram_size + 1)),
-        "heads": config.heads_per_ngram,
-        "sizes": [config.ngram_vocab_size_base] * (config.ngram_size - 1),
-        "layers": config.ple_layer_ids,
-        "pad": eos[0] if isinstance(eos, list) else eos,
-        "seed": config.seed,
-    }
-    return dict(json.loads(_mneme.engram_numbers(json.dumps(geometry), None)))
-
-
-def _settings(numbers: Mapping[str, Any]) -> dict[str, Any]:
-    """What decides the row ids, by the names of the model's configuration."""
-    return {
-        "vocab_size": numbers["vocab"],
-        "eos_token_id": numbers["pad"],
-        "ngram_size": numbers["orders"],
-        "heads_per_ngram": numbers["heads"],
-        "ple_layer_ids": len(numbers["layers"]),
-        "ngram_vocab_size_base": [layer["primes"] for layer in numbers["layers"]],
-    }
+    return qwen4.numbers_of(config)
 
 
 class _ModelEngram(Engram):
@@ -176,18 +149,16 @@ class Attachment:
     def __init__(self, table: Table, freeze: Optional[bool], deadline: Optional[float]) -> None:
         if not isinstance(table, Table):
             raise TypeError(f"{table!r:.60} is no mneme.Table: open one with client.table(name)")
-        found = table.describe()
-        if found["state"] == "loading":
-            raise TableStateError(
-                f"table '{table.name}' has no rows yet: import or publish a version first"
-            )
+        self._table = qwen4.ModelTable(table)
+        found = self._table.description
+        if qwen4.is_nvfp4(self._table.planes):
+            raise InvalidError(f"table '{table.name}' has NVFP4 rows: serve it with vLLM")
         freeze = found["state"] == "sealed" if freeze is None else freeze
         self._engram = _ModelEngram(table, freeze=freeze, deadline=deadline)
-        self._name, self._numbers = table.name, found["engram"]
-        self._planes = arrays.pulled_planes(found)
+        self._name, self._planes = table.name, self._table.planes
         self._is_fp8 = [plane["dtype"] for plane in self._planes] == ["f8e4m3"]
         if not found.get("pad_ends_text"):
-            self._engram.eos = self._numbers["pad"]
+            self._engram.eos = self._table.numbers["pad"]
 
     @contextlib.contextmanager
     def building(self) -> Iterator[None]:
@@ -206,35 +177,29 @@ class Attachment:
         owners = [] if part is None else _owners(part)
         if not owners:
             return
-        for name, wanted in _settings(numbers_of(model.config.get_text_config())).items():
-            if _settings(self._numbers)[name] != wanted:
-                raise self._misfit(name)
+        self._table.check_config(model.config.get_text_config())
         ignored = model._keys_to_ignore_on_load_unexpected or ()
-        model._keys_to_ignore_on_load_unexpected = {*ignored, _ROWS}
+        model._keys_to_ignore_on_load_unexpected = {*ignored, qwen4.ROWS}
         for owner, layer in zip(owners, self._engram.layers):
             if not isinstance(owner.ngram_embedding, NGramRows):
                 if owner.ngram_embedding.embedding_dim != max(
                     plane["width"] for plane in self._planes
                 ):
-                    raise self._misfit("ple_embed_dim")
+                    raise self._table.misfit("ple_embed_dim")
                 owner.ngram_embedding = NGramRows(owner, layer)
                 owner.forward = owner.ngram_embedding.forward
             # Only the outermost configuration says whether the model is quantized.
             if _has_fp8_rows(model.config):
                 if not self._is_fp8:
-                    raise self._misfit("quantization_config")
+                    raise self._table.misfit("quantization_config")
                 owner.ngram_embedding.weight_scale = torch.nn.Parameter(torch.ones(1), False)
 
     def finish(self, model: Any) -> None:
         """Compares the table with the buffers that the model has loaded, and connects it."""
         numbers_of(model.config.get_text_config())  # raises for other models
         owners = _owners(model)
-        for owner, layer in zip(owners, self._numbers["layers"]):
-            if owner.layer_multipliers.tolist() != layer["multipliers"]:
-                raise self._misfit("seed or layer_multipliers")
-            primes = [prime for order in layer["primes"] for prime in order]
-            if owner.ngram_heads_vocab_sizes.tolist() != primes:
-                raise self._misfit("ngram_heads_vocab_sizes")
+        for index, owner in enumerate(owners):
+            self._table.check_buffers(index, owner)
             owner.ngram_embedding.engram = self._engram
         rows = owners[0].ngram_embedding
         if rows.weight_scale is not None:
@@ -250,12 +215,6 @@ class Attachment:
         first_layer.register_forward_pre_hook(rows.prefetch, with_kwargs=True)
         model.save_pretrained = functools.partial(_save_pretrained, model)
 
-    def _misfit(self, setting: str) -> InvalidError:
-        return InvalidError(
-            f"the model differs from table '{self._name}' in its {setting}: give it the table that "
-            "was imported from it or trained with it"
-        )
-
 
 def _save_pretrained(model: Any, save_directory: Any, *more: Any, **options: Any) -> None:
     """The model's own method replaces a folder's files, which may have the only rows on disk."""
@@ -263,7 +222,7 @@ def _save_pretrained(model: Any, save_directory: Any, *more: Any, **options: Any
         # An interrupted save leaves a damaged file, and another rank may be replacing one.
         with contextlib.suppress(safetensors.SafetensorError, FileNotFoundError):
             names = safetensors.safe_open(file, "pt").keys()
-            if any(re.search(_ROWS, name) for name in names):
+            if any(re.search(qwen4.ROWS, name) for name in names):
                 raise InvalidError(
                     f"{file} has n-gram rows, which saving a model without them would delete: "
                     "choose another folder"
