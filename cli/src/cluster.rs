@@ -21,7 +21,8 @@ use mneme_net::cert::{CA_FILE, CERT_FILE};
 use mneme_net::limits::CERT_WARNINGS;
 use mneme_net::{CertError, HostPort, Identity, LinkOptions, Role, cert, private};
 use mneme_proto::map::TableState;
-use mneme_server::{Node, NodeHandle, NodeOptions, NodeSettings};
+use mneme_server::limits::SERVING_THREADS_MAX;
+use mneme_server::{Node, NodeHandle, NodeOptions, NodeSettings, preflight};
 use rustix::fs::{FlockOperation, flock};
 use tokio::task::JoinSet;
 
@@ -119,6 +120,13 @@ impl Cluster {
             bail!("pool '{pool}': a device has one owner: give --nodes 1");
         }
         let bytes_beside_pools = crate::cgroup::fit(&mut options.memory, names.len());
+        let share = NodeOptions::threads_among(names.len());
+        let planned = preflight::Nodes {
+            count: names.len(),
+            threads: options.threads.unwrap_or(share).min(SERVING_THREADS_MAX),
+            pools: &options.memory,
+        };
+        planned.check()?;
         let config = dir.join("client.toml");
         let settings = read_client_config(&config)?;
         let certs = Certificates::new(dir)?;
@@ -140,12 +148,12 @@ impl Cluster {
         if absent.is_some() {
             options.rdma = Rdma::Off;
         }
-        let share = NodeOptions::threads_among(names.len());
         let mut starting = JoinSet::new();
         for name in names {
             let mut node =
                 options.of_node(certs.identity(Role::Node, &name)?, addresses.clone(), share);
             node.bytes_beside_pools = bytes_beside_pools;
+            node.is_host_checked = true;
             starting
                 .spawn_blocking(move || Node::start_with_settings(node).map(|node| (name, node)));
         }

@@ -115,3 +115,6 @@ const _: () = assert!(CLOSE_WAIT.as_millis() + SHUTDOWN_WAIT.as_millis() < 2000)
 /// The least time that `--deadline` leaves for connecting. A deadline that is meant for warm calls
 /// may be shorter than a handshake.
 pub(crate) const CONNECT_DEADLINE_MIN: Duration = Duration::from_secs(1);
+
+/// The threads that a serving command must be able to start besides its runtime's workers.
+pub(crate) const THREADS_BESIDE_WORKERS: usize = 8;

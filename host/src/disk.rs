@@ -9,6 +9,9 @@ use std::io::{self, IoSlice};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use rustix::fs::{FallocateFlags, fallocate};
+use rustix::io::{Errno, retry_on_intr};
+
 /// Makes a file's contents and metadata durable, or the names in a folder.
 ///
 /// # Errors
@@ -51,7 +54,7 @@ pub fn write_at(file: &File, mut offset: u64, parts: &[&[u8]]) -> io::Result<()>
     let mut left = &mut slices[..];
     while !left.is_empty() {
         let written = match rustix::io::pwritev(file, left, offset) {
-            Err(rustix::io::Errno::INTR) => continue,
+            Err(Errno::INTR) => continue,
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
             written => written?,
         };
@@ -81,4 +84,24 @@ pub fn free_bytes(path: &Path) -> io::Result<u64> {
     if_simulated!(|host| Ok(host.free_bytes(path)));
     let disk = rustix::fs::statvfs(path)?;
     Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+}
+
+/// Whether this is how an old kernel, a file system or a sandbox refuses a call that it lacks.
+#[doc(hidden)]
+#[must_use]
+pub const fn is_unsupported(error: Errno) -> bool {
+    matches!(
+        error,
+        Errno::NOSYS | Errno::INVAL | Errno::OPNOTSUPP | Errno::PERM
+    )
+}
+
+/// Reserves room for a range of a file, and extends the file to its end. Returns false, and does
+/// neither, where the system cannot.
+#[doc(hidden)]
+pub fn allocate(file: &File, offset: u64, bytes: u64) -> Result<bool, Errno> {
+    match retry_on_intr(|| fallocate(file, FallocateFlags::empty(), offset, bytes)) {
+        Err(error) if is_unsupported(error) => Ok(false),
+        allocated => allocated.map(|()| true),
+    }
 }

@@ -43,6 +43,12 @@ pub const SLOTS_MAX: u64 = 1 << 48;
 /// Files are sparse, and even the most limited file systems allow 16 TiB.
 pub const INDEX_FILE_OFFSET: u64 = 1 << 43;
 
+/// The length that a region's sparse file may reach, which counts against `ulimit -f`.
+pub const REGION_FILE_BYTES: u64 = 2 * INDEX_FILE_OFFSET;
+
+/// Under `ulimit -v`, regions leave this much to the heap, whose exhaustion would end the process.
+pub(crate) const ADDRESSES_SPARE_BYTES: u64 = 256 << 20;
+
 /// The entries in one index bucket: as many as fit a cache line after the bucket's header.
 pub const BUCKET_ENTRIES: usize = 7;
 

@@ -22,6 +22,7 @@ use crate::pool::huge::{CollapseCursor, SmallPages};
 use crate::pool::region::Region;
 use crate::pool::span::Span;
 use crate::pool::{Pool, PoolError, Reservation};
+use crate::system::addresses;
 
 /// A slab that grows. Its memory is given back when it is dropped.
 #[derive(Debug)]
@@ -65,6 +66,7 @@ impl Slab {
         debug_assert!(stride > 0 && stride.is_multiple_of(8));
         let first_shift = match fixed {
             Some(slots) => slots.max(1).next_power_of_two().trailing_zeros(),
+            None if addresses::are_limited() => (EXTENT_BYTES / stride).max(1).ilog2(),
             None => (FIRST_SEGMENT_BYTES / stride).max(1).ilog2(),
         };
         Self {

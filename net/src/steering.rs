@@ -99,13 +99,17 @@ pub(crate) fn bind(
     }
     set_socket_reuseport(&first, true)?;
     let bound = first.local_addr()?;
-    let mut sockets = vec![first];
-    for _ in 1..threads {
+    let join = |_| {
         let next = udp_socket(addr, options)?;
         set_socket_reuseport(&next, true)?;
-        next.bind(&bound)?;
-        sockets.push(next);
-    }
+        next.bind(&bound).map(|()| next)
+    };
+    let all = std::iter::once(Ok(first)).chain((1..threads).map(join));
+    let sockets: Vec<_> = match all.collect::<io::Result<_>>() {
+        // gVisor fixes a port's options when it is bound. The first socket is closed by now.
+        Err(error) if error.kind() == io::ErrorKind::AddrInUse => (0..threads).map(join).collect(),
+        sockets => sockets,
+    }?;
     let steered = steer(&sockets[0], threads).inspect_err(|error| {
         tracing::warn!(
             %error,

@@ -59,6 +59,8 @@ pub mod node;
 pub mod optimizer;
 mod parallel;
 pub mod pools;
+#[doc(hidden)]
+pub mod preflight;
 pub mod replica;
 mod resources;
 mod service;

@@ -552,6 +552,16 @@ pub const DISK_FREE_MIN_BYTES: u64 = 16 << 20;
 /// The file descriptors that must stay free for sockets and records when a table is created.
 pub const FILES_SPARE: u64 = 64;
 
+/// The file descriptors of a serving thread: its sockets, and those of its runtime.
+pub(crate) const FILES_PER_THREAD: u64 = 8;
+
+/// The threads that a node must be able to start, besides two for each serving thread: those of its
+/// log and its runtimes, and some for blocking work.
+pub(crate) const THREADS_SPARE: usize = 32;
+
+/// The address space that must be free at a start besides that of the pools, for stacks and heap.
+pub(crate) const ADDRESSES_BESIDE_POOLS_BYTES: u64 = 1 << 30;
+
 /// Tables with series of their own on `/metrics`.
 pub const METRIC_TABLES_MAX: usize = 1000;
 

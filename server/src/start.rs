@@ -94,6 +94,9 @@ pub struct NodeSettings {
     /// The bytes that the node may use beside its pools, if the process has a limit.
     #[doc(hidden)]
     pub bytes_beside_pools: Option<u64>,
+    /// Whether the caller has checked the host already, for all nodes of the process.
+    #[doc(hidden)]
+    pub is_host_checked: bool,
 }
 
 impl From<NodeOptions> for NodeSettings {
@@ -105,6 +108,7 @@ impl From<NodeOptions> for NodeSettings {
             socket_dir: None,
             scrub_interval: SCRUB_INTERVAL_DEFAULT,
             bytes_beside_pools: None,
+            is_host_checked: false,
         }
     }
 }
@@ -115,6 +119,14 @@ impl NodeSettings {
         let tcp = self.usable_tcp();
         let options = &self.options;
         options.validate()?;
+        if !self.is_host_checked && !cfg!(mneme_simulation) {
+            let node = crate::preflight::Nodes {
+                count: 1,
+                threads: options.threads,
+                pools: &options.pools,
+            };
+            node.check()?;
+        }
         let pools = options.pools.iter().cloned().map(Pool::open);
         let pools = pools.collect::<Result<Vec<_>, _>>()?;
         let directory = DataDir::open(&options.data)?;

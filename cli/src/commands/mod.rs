@@ -45,10 +45,11 @@ use mneme_net::{CatalogueLink, Endpoint, Identity, LinkOptions};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::frame::Missing;
 use mneme_proto::tenant::{listed_name, split_name};
+use mneme_server::preflight;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Serialize;
 
-use crate::limits::{LONG_STEP_DEADLINE, OPEN_FILES_WANTED};
+use crate::limits::{LONG_STEP_DEADLINE, OPEN_FILES_WANTED, THREADS_BESIDE_WORKERS};
 use crate::output::plain;
 use crate::settings::{self, ConfigFile};
 
@@ -264,7 +265,13 @@ pub fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
         ..getrlimit(Resource::Core)
     };
     setrlimit(Resource::Core, core).context("turning core files off")?;
-    raise_open_files()?;
+    raise_open_files();
+    preflight::raise(Resource::Fsize);
+    mneme_memory::addresses::share_heaps_if_limited();
+    let workers = std::thread::available_parallelism().map_or(1, usize::from);
+    if let Some(lack) = preflight::threads(workers + THREADS_BESIDE_WORKERS) {
+        anyhow::bail!("{lack}");
+    }
     tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
@@ -272,21 +279,16 @@ pub fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
 }
 
 /// Raises the soft limit of open files to the hard one: each region of a table is a file.
-fn raise_open_files() -> anyhow::Result<()> {
-    let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit {
-        current: limit.maximum,
-        ..limit
-    };
-    setrlimit(Resource::Nofile, raised).context("raising the limit of open files")?;
-    if let Some(files) = limit.maximum.filter(|files| *files < OPEN_FILES_WANTED) {
+fn raise_open_files() {
+    if let Some(files) =
+        preflight::raise(Resource::Nofile).filter(|files| *files < OPEN_FILES_WANTED)
+    {
         tracing::warn!(
             files,
             "this process may open few files, and each shard of a table takes some: raise the hard \
              limit to {OPEN_FILES_WANTED} (LimitNOFILE in systemd, `ulimit -Hn` in a shell)"
         );
     }
-    Ok(())
 }
 
 #[cfg(test)]

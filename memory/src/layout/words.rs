@@ -1,8 +1,8 @@
 //! Copies of memory that another thread, process or NIC may be writing or reading meanwhile.
 //!
-//! Such memory is never accessed through `&[u8]`. On x86_64 with AVX the copies are vector moves in
-//! inline assembly, which is fast and is not a data race for the compiler. Elsewhere they use
-//! relaxed atomic words. Neither orders any access: the seqlock in `slot` does that.
+//! Such memory is never accessed through `&[u8]`. On x86_64 with AVX and on aarch64 the copies are
+//! vector moves in inline assembly, which is fast and is not a data race for the compiler.
+//! Elsewhere they use relaxed atomic words. Neither orders any access: the seqlock in `slot` does.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -20,9 +20,9 @@ pub const fn padded(bytes: usize) -> usize {
 /// whole call.
 #[inline(always)]
 pub unsafe fn copy_out(source: *const u8, out: &mut [u8]) {
-    #[cfg(all(target_arch = "x86_64", not(miri)))]
-    if out.len() >= 32 && std::arch::is_x86_feature_detected!("avx") {
-        // SAFETY: AVX was detected; the caller vouches for `source`, `out` is ours, and the
+    #[cfg(all(any(target_arch = "x86_64", target_arch = "aarch64"), not(miri)))]
+    if out.len() >= 32 && has_vectors() {
+        // SAFETY: there are vectors; the caller vouches for `source`, `out` is ours, and the
         // lengths are equal and at least 32.
         unsafe { vector_copy(source, out.as_mut_ptr(), out.len()) };
         return;
@@ -38,9 +38,9 @@ pub unsafe fn copy_out(source: *const u8, out: &mut [u8]) {
 /// whole call, and nobody else writes them.
 #[inline(always)]
 pub unsafe fn copy_in(target: *mut u8, bytes: &[u8]) {
-    #[cfg(all(target_arch = "x86_64", not(miri)))]
-    if bytes.len() >= 32 && std::arch::is_x86_feature_detected!("avx") {
-        // SAFETY: AVX was detected; the caller vouches for `target`, `bytes` is a live slice, and
+    #[cfg(all(any(target_arch = "x86_64", target_arch = "aarch64"), not(miri)))]
+    if bytes.len() >= 32 && has_vectors() {
+        // SAFETY: there are vectors; the caller vouches for `target`, `bytes` is a live slice, and
         // the lengths are equal and at least 32.
         unsafe { vector_copy(bytes.as_ptr(), target, bytes.len()) };
         return;
@@ -53,21 +53,84 @@ pub unsafe fn copy_in(target: *mut u8, bytes: &[u8]) {
 /// Never faults.
 #[inline(always)]
 pub fn prefetch(address: *const u8, bytes: usize) {
-    #[cfg(all(target_arch = "x86_64", not(miri)))]
-    {
-        use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-        let mut offset = 0;
-        // Start at a cache line boundary, so that an unaligned row's last line is prefetched too.
-        let first = address.wrapping_sub(address.addr() & 63);
-        let span = bytes.min(crate::limits::PREFETCH_ROW_BYTES_MAX) + (address.addr() & 63);
-        while offset < span {
-            // SAFETY: a prefetch is a hint; it reads nothing and faults on no address.
-            unsafe { _mm_prefetch::<_MM_HINT_T0>(first.wrapping_add(offset).cast()) };
-            offset += 64;
-        }
+    let mut offset = 0;
+    // Start at a cache line boundary, so that an unaligned row's last line is prefetched too.
+    let first = address.wrapping_sub(address.addr() & 63);
+    let span = bytes.min(crate::limits::PREFETCH_ROW_BYTES_MAX) + (address.addr() & 63);
+    while offset < span {
+        prefetch_line(first.wrapping_add(offset));
+        offset += 64;
     }
-    #[cfg(not(all(target_arch = "x86_64", not(miri))))]
-    let _ = (address, bytes);
+}
+
+#[inline(always)]
+fn prefetch_line(_line: *const u8) {
+    #[cfg(all(target_arch = "x86_64", not(miri)))]
+    // SAFETY: a prefetch is a hint; it reads nothing and faults on no address.
+    unsafe {
+        use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
+        _mm_prefetch::<_MM_HINT_T0>(_line.cast());
+    }
+    #[cfg(all(target_arch = "aarch64", not(miri)))]
+    // SAFETY: as above.
+    unsafe {
+        std::arch::asm!(
+            "prfm pldl1keep, [{}]",
+            in(reg) _line,
+            options(nostack, readonly, preserves_flags)
+        );
+    }
+}
+
+/// Whether the processor can run `vector_copy`.
+#[cfg(all(any(target_arch = "x86_64", target_arch = "aarch64"), not(miri)))]
+#[inline(always)]
+fn has_vectors() -> bool {
+    #[cfg(target_arch = "x86_64")]
+    return std::arch::is_x86_feature_detected!("avx");
+    #[cfg(target_arch = "aarch64")]
+    true
+}
+
+/// Copies `len >= 32` bytes by pairs of 16-byte moves, two pairs per iteration. The last two pairs
+/// may overlap.
+///
+/// # Safety
+/// `len >= 32` bytes are readable at `source` and writable at `target`; the ranges do not overlap.
+#[cfg(all(target_arch = "aarch64", not(miri)))]
+#[inline]
+unsafe fn vector_copy(source: *const u8, target: *mut u8, len: usize) {
+    // SAFETY: reads stay in [source, source + len) and writes in [target, target + len): the loop
+    // leaves 1 to 64 bytes, one pair follows if more than 32 are left, and the last pair ends at
+    // `len`. The assembler block is a compiler barrier for memory.
+    unsafe {
+        std::arch::asm!(
+            "b 3f",
+            "2:",
+            "ldp q2, q3, [{src}, #32]",
+            "ldp q0, q1, [{src}], #64",
+            "stp q0, q1, [{dst}], #64",
+            "stp q2, q3, [{dst}, #-32]",
+            "sub {rest}, {rest}, #64",
+            "3:",
+            "cmp {rest}, #64",
+            "b.hi 2b",
+            "cmp {rest}, #32",
+            "b.ls 4f",
+            "ldp q0, q1, [{src}]",
+            "stp q0, q1, [{dst}]",
+            "4:",
+            "add {src}, {src}, {rest}",
+            "add {dst}, {dst}, {rest}",
+            "ldp q0, q1, [{src}, #-32]",
+            "stp q0, q1, [{dst}, #-32]",
+            src = inout(reg) source => _,
+            dst = inout(reg) target => _,
+            rest = inout(reg) len => _,
+            out("v0") _, out("v1") _, out("v2") _, out("v3") _,
+            options(nostack)
+        );
+    }
 }
 
 /// Copies `len >= 32` bytes by 32-byte moves, four per iteration. The last two moves may overlap.

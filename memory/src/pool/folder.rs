@@ -91,7 +91,9 @@ impl Folder {
         if kind == HUGETLBFS_MAGIC {
             return Err("explicit huge pages are had by dram:SIZE,huge=2M".into());
         }
-        check_holes(&lock).map_err(refused)?;
+        check_holes(&lock).map_err(|error| {
+            format!("fallocate fails there: {error}: give another file system, or a dram: pool")
+        })?;
         let mut folder = Self {
             root: root.into(),
             lock,

@@ -9,10 +9,7 @@ use crate::system::sysfs::Sysfs;
 /// The machine's total memory in bytes, if `/proc/meminfo` reports it.
 #[must_use]
 pub fn machine_bytes() -> Option<u64> {
-    let info = std::fs::read_to_string("/proc/meminfo").ok()?;
-    let line = info.lines().find_map(|l| l.strip_prefix("MemTotal:"))?;
-    let kib: u64 = line.split_whitespace().next()?.parse().ok()?;
-    Some(kib << 10)
+    crate::system::proc_bytes("/proc/meminfo", "MemTotal:")
 }
 
 /// Refuses system memory that the machine does not have.

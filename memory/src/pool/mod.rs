@@ -9,6 +9,8 @@ pub(crate) mod huge;
 mod machine;
 pub mod region;
 pub(crate) mod span;
+#[doc(hidden)]
+pub mod trial;
 
 use std::fmt::Debug;
 use std::io;
@@ -522,7 +524,7 @@ mod tests {
     #[test]
     fn rounds_to_pieces_then_extents() {
         let pool = Pool::open(PoolSpec::dram(4 << 20)).unwrap();
-        assert_eq!(pool.rounded(1), 4 << 10);
+        assert_eq!(pool.rounded(1), pool.page_bytes());
         assert_eq!(pool.rounded(2 << 20), 2 << 20);
         assert_eq!(pool.rounded((16 << 20) + 1), 18 << 20);
     }

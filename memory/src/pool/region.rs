@@ -24,9 +24,11 @@ use rustix::fs::{FallocateFlags, MemfdFlags, Mode, OFlags, SealFlags};
 
 use crate::device::Entry;
 use crate::layout::header::RegionHeader;
+use crate::limits::ADDRESSES_SPARE_BYTES;
 use crate::pool::folder::RegionFile;
 use crate::pool::span::Span;
 use crate::pool::{Pool, PoolError, Reservation};
+use crate::system::addresses;
 use crate::system::mapping::{Access, Mapping};
 
 /// One contiguous range of a node's memory, belonging to one replica. The last owner's drop gives
@@ -207,6 +209,14 @@ impl Region {
 
     /// Maps `bytes` bytes of the region from `offset`, both multiples of the page. Takes no memory.
     pub(crate) fn map(self: &Arc<Self>, offset: u64, bytes: u64) -> Result<Span, PoolError> {
+        let free = addresses::free_bytes().map(|free| free.saturating_sub(ADDRESSES_SPARE_BYTES));
+        if let Some(limit) = free.filter(|free| bytes > *free) {
+            return Err(PoolError::TooLarge {
+                what: "bytes of address space (the node's `ulimit -v` or `ulimit -d`)",
+                asked: bytes,
+                limit,
+            });
+        }
         if let Some(entry) = self.backing.entry() {
             let window = entry.window(&(offset..offset + bytes));
             let window = window.map_err(|error| self.pool.refusal(error))?;

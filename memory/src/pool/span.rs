@@ -7,15 +7,15 @@ use std::sync::{Arc, Mutex};
 
 use mneme_host::sync::lock;
 use mneme_host::yielding;
-use rustix::fs::FallocateFlags;
-use rustix::io::Errno;
+use rustix::fs::{FallocateFlags, fallocate};
+use rustix::io::{Errno, retry_on_intr};
 use rustix::mm::Advice;
 
 use crate::limits::EXTENT_BYTES;
 use crate::pool::region::{Backing, BackingFile, Region};
 use crate::pool::{PoolError, Reservation};
 use crate::system::mapping::Mapping;
-use crate::system::numa;
+use crate::system::{numa, populate};
 
 /// A mapped part of a region. Its address never changes while it lives.
 #[derive(Debug)]
@@ -113,10 +113,9 @@ impl Span {
         if let Some(store) = self.region.backing.store() {
             self.preallocate(store, from, to)?;
         }
-        let address = self.base().wrapping_add(from as usize).cast();
-        // SAFETY: the range lies within this mapping, which lives as long as `self`; populating
-        // changes no byte of it.
-        unsafe { rustix::mm::madvise(address, (to - from) as usize, Advice::LinuxPopulateWrite) }
+        let first = self.base().wrapping_add(from as usize);
+        // SAFETY: the range lies within this mapping, which lives as long as `self`.
+        unsafe { populate::pages(first, to - from, self.page_bytes()) }
             .map_err(|e| self.populate_error(from, to, e))?;
         if let Backing::Anonymous { populated } = &self.region.backing {
             populated.fetch_add(to - from, Ordering::Relaxed);
@@ -126,16 +125,15 @@ impl Span {
         self.check_placement(from, to)
     }
 
-    /// Preallocates a range of a file on disk. Otherwise a store to the mapping would kill the
-    /// process if the disk is full.
+    /// Preallocates a range of a named file. Otherwise a store to the mapping would kill the
+    /// process if the file system is full.
     fn preallocate(&self, store: &BackingFile, from: u64, to: u64) -> Result<(), PoolError> {
-        if store.in_memory() {
-            // For a file in memory, populating reports any shortage.
+        // In a tmpfs, the advice to populate reports any shortage.
+        if store.named.is_none() || (store.in_memory() && populate::has_advice()) {
             return Ok(());
         }
         let offset = self.offset + from;
-        let bytes = to - from;
-        rustix::fs::fallocate(&store.file, FallocateFlags::KEEP_SIZE, offset, bytes)
+        retry_on_intr(|| fallocate(&store.file, FallocateFlags::KEEP_SIZE, offset, to - from))
             .map_err(|e| self.populate_error(from, to, e))
     }
 
@@ -222,7 +220,7 @@ impl Span {
         for extent in (from..to).step_by(EXTENT_BYTES as usize) {
             let page = self.base().wrapping_add(extent as usize).cast();
             // SAFETY: a page of this mapping; populating changes no byte of it.
-            if unsafe { rustix::mm::madvise(page, 4096, Advice::LinuxPopulateWrite) }.is_err() {
+            if unsafe { rustix::mm::madvise(page, 1, Advice::LinuxPopulateWrite) }.is_err() {
                 return;
             }
             self.collapse(extent, extent + EXTENT_BYTES);

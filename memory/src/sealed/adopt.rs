@@ -139,6 +139,8 @@ impl SealedInfo {
             && (header.kind, header.rows, header.slots) == (kind, self.rows, self.rows)
             && header.stride_bytes == plan::sealed_stride(self.row_bytes, self.keyed)
             && header.index_bytes >= index_bytes
+            // The folder may come from a host with smaller pages.
+            && (header.index_offset | header.index_bytes).is_multiple_of(pool.page_bytes())
             && (self.keyed || header.index_bytes == 0)
     }
 }

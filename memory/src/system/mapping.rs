@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io;
+use std::os::fd::AsRawFd;
 use std::ptr::null_mut;
 
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap, mmap_anonymous, munmap};
@@ -163,9 +164,10 @@ impl Mapping {
 
     /// Whether reading the first byte would raise SIGBUS.
     pub(crate) fn would_fault(&self) -> bool {
-        // SAFETY: a page of this mapping; populating changes no byte of it.
-        let populated = unsafe { madvise(self.base.cast(), 1, Advice::LinuxPopulateRead) };
-        populated == Err(rustix::io::Errno::FAULT)
+        io::pipe().is_ok_and(|(_reader, writer)| {
+            // SAFETY: the kernel reads one byte of this mapping, and reports a fault as an error.
+            unsafe { libc::write(writer.as_raw_fd(), self.base.cast(), 1) == -1 }
+        })
     }
 
     /// The address of the first byte.

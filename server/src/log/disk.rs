@@ -8,8 +8,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use mneme_host::disk;
-use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
-use rustix::io::Errno;
+use rustix::fs::{Advice, fadvise};
 
 use super::LogError;
 use crate::limits::DISK_RESERVE_BYTES;
@@ -177,9 +176,9 @@ impl DiskFile for OpenFile {
     }
 
     fn allocate(&self, bytes: u64) -> Result<()> {
-        match fallocate(&self.file, FallocateFlags::empty(), 0, bytes) {
-            Err(Errno::OPNOTSUPP) => at(&self.path, self.file.set_len(bytes)),
-            allocated => at(&self.path, allocated),
+        match at(&self.path, disk::allocate(&self.file, 0, bytes))? {
+            true => Ok(()),
+            false => at(&self.path, self.file.set_len(bytes)),
         }
     }
 

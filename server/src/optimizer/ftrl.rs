@@ -89,6 +89,27 @@ impl Ftrl {
             up = up.next_up();
             down = down.next_down();
         }
-        solved
+        // An assigned weight may be infinite or NaN. Processors differ in the NaN that results.
+        if solved.is_nan() { f32::NAN } else { solved }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// I-10
+    #[test]
+    fn a_weight_that_is_not_finite_has_the_same_state_on_every_processor() {
+        let ftrl = Ftrl {
+            lr: 1.0,
+            l1: 0.0,
+            l2: 0.0,
+            beta: 0.0,
+            n0: 0.0,
+        };
+        for weight in [f32::INFINITY, f32::NAN, -f32::NAN] {
+            assert_eq!(ftrl.z_of(weight, 0.0).to_bits(), 0x7FC0_0000);
+        }
     }
 }

@@ -29,8 +29,7 @@ const SMALL_BYTES: u32 = 8;
 const LARGE_BYTES: u32 = 4096;
 
 /// Probes a pool: first by pointer chasing through single rows, then with batches of small and of
-/// large rows. A pool that cannot get memory from its NUMA node is refused, because every push
-/// would fail.
+/// large rows. A pool that the system gives no memory is refused, because every push would fail.
 pub(crate) fn probe(pool: &Arc<Pool>, cluster: ClusterId) -> Result<PathCost, PoolError> {
     measure(pool, cluster).or_else(|error| match (&error, pool.spec().numa) {
         (PoolError::Unfit { .. }, Some(_)) => Err(error),
@@ -41,6 +40,7 @@ pub(crate) fn probe(pool: &Arc<Pool>, cluster: ClusterId) -> Result<PathCost, Po
                  CAP_SYS_NICE"
             ),
         }),
+        (PoolError::System { .. }, None) => Err(error),
         _ => {
             tracing::debug!(pool = %pool.spec(), %error, "no room to probe the pool");
             Ok(ASSUMED)

@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use mneme_host::{disk, random};
 use mneme_proto::limits::SNAPSHOT_CHUNK_BYTES;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
-use rustix::io::Errno;
 
 use super::sharing::{self, Modes};
 use super::{Backend, Upload};
@@ -99,7 +98,7 @@ fn sync_folder(folder: &Path, before: BeforeStep) -> io::Result<()> {
 fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
     match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
         // NFS lacks the flag, but a hard link is refused in the same case.
-        Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
+        Err(error) if disk::is_unsupported(error) => {
             fs::hard_link(from, to).and_then(|()| fs::remove_file(from))
         }
         renamed => Ok(renamed?),

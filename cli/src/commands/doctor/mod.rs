@@ -73,7 +73,11 @@ impl Report {
 pub fn run(args: DoctorArgs, session: &Session) -> anyhow::Result<()> {
     let report = match &args.rdma_test {
         Some(node) => Report::new(rdma_test::check(node, args.rdma.into(), session)?),
-        None => Report::of(&Host::at("/"), &args.rdma.into()),
+        None => {
+            let mut findings = Report::of(&Host::at("/"), &args.rdma.into()).findings;
+            findings.extend(process::try_node());
+            Report::new(findings)
+        }
     };
     session.print(&report, || report.text())
 }

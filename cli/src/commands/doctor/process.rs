@@ -1,5 +1,7 @@
 //! Resource limits of this process, which a node or a client started in the same way inherits.
 
+use mneme_server::{NodeOptions, preflight};
+
 use super::finding::Finding;
 use super::host::Host;
 use crate::limits::OPEN_FILES_WANTED;
@@ -12,6 +14,27 @@ const CAP_IPC_LOCK: u64 = 1 << 14;
 
 pub(super) fn check(host: &Host) -> Vec<Finding> {
     vec![memlock(host), open_files(host)]
+}
+
+/// What a node would say at its start.
+pub(super) fn try_node() -> Vec<Finding> {
+    let node = preflight::Nodes {
+        count: 1,
+        threads: NodeOptions::threads_among(1),
+        pools: &[],
+    };
+    let lacks = node.lacks();
+    if lacks.is_empty() {
+        return vec![Finding::ok("system-calls", "a node can store rows here")];
+    }
+    let findings = lacks.into_iter().map(|lack| {
+        let summary = match lack.is_fatal {
+            true => "a node refuses to start",
+            false => "a node is restricted",
+        };
+        Finding::ok(lack.check, summary).warn(lack.why, lack.remedy)
+    });
+    findings.collect()
 }
 
 /// The soft and the hard limit.

@@ -18,8 +18,7 @@ use std::sync::Arc;
 use mneme_host::{disk, yielding};
 use mneme_proto::limits::DIGEST_CHUNK_BYTES;
 use mneme_proto::mix64::mix64;
-use rustix::fs::{Advice, FallocateFlags, fallocate};
-use rustix::io::Errno;
+use rustix::fs::Advice;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes};
 
@@ -148,8 +147,8 @@ pub(in crate::sealed) fn allocate(
     path: &Path,
     bytes: u64,
 ) -> Result<(), SealedFileError> {
-    match fallocate(file, FallocateFlags::empty(), 0, bytes) {
-        Ok(()) | Err(Errno::OPNOTSUPP) => Ok(()),
+    match mneme_host::disk::allocate(file, 0, bytes) {
+        Ok(_) => Ok(()),
         Err(error) => Err(io_at("allocating", path)(error.into())),
     }
 }
