@@ -13,6 +13,10 @@ clusterDomain: cluster.local
 # The number of the pods' user and group. With `auto` the cluster must assign them, as OpenShift does.
 user: 7400
 
+# For all pods, including those of jobs. Such as sidecar.istio.io/inject: "false".
+podLabels: {}
+podAnnotations: {}
+
 # The account RELEASE-node, of the nodes and the console.
 serviceAccount:
   # Such as eks.amazonaws.com/role-arn, for S3.

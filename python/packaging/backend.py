@@ -1,6 +1,6 @@
-"""How pip builds the package: with maturin, once it is sure that the Rust toolchain is there.
+"""How pip builds the package: with maturin, once it is sure of Linux and the Rust toolchain.
 
-Without it pip would end in a page of another tool's output, or try to fetch a toolchain by itself.
+Otherwise pip would end in a page of another tool's output, or try to fetch a toolchain by itself.
 """
 
 import os
@@ -8,6 +8,7 @@ import pathlib
 import re
 import shutil
 import subprocess
+import sys
 import tarfile
 import tempfile
 
@@ -16,7 +17,12 @@ os.environ.setdefault("MATURIN_NO_INSTALL_RUST", "1")
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 
 
-def _needs_rust() -> None:
+def _check_host() -> None:
+    if sys.platform != "linux":
+        raise SystemExit(
+            f"mneme: this package runs only on Linux, not on {sys.platform}: "
+            "install it in a Linux container, a virtual machine or WSL 2"
+        )
     manifest = ROOT / "Cargo.toml"
     if not manifest.is_file():
         raise SystemExit(
@@ -36,7 +42,7 @@ def _needs_rust() -> None:
 
 
 def get_requires_for_build_wheel(config_settings=None):
-    _needs_rust()
+    _check_host()
     return []
 
 
@@ -53,7 +59,7 @@ def prepare_metadata_for_build_wheel(metadata_directory, config_settings=None):
 
 
 def get_requires_for_build_editable(config_settings=None):
-    _needs_rust()
+    _check_host()
     return []
 
 
@@ -64,7 +70,7 @@ def build_editable(wheel_directory, config_settings=None, metadata_directory=Non
 
 
 def get_requires_for_build_sdist(config_settings=None):
-    _needs_rust()
+    _check_host()
     return []
 
 

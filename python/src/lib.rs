@@ -53,7 +53,8 @@ use std::ffi::OsString;
 use pyo3::prelude::*;
 
 /// The module `mneme._mneme`.
-#[pymodule]
+// The GIL is what lets a fork find this module's locks free.
+#[pymodule(gil_used = true)]
 mod _mneme {
     #[pymodule_export]
     use crate::{

@@ -58,6 +58,7 @@ def test_the_chart_has_the_version_of_the_binary() -> None:
         ("members.resources.limit.cpu=1", "limit"),
         ("nodes.tolerations[0].efect=NoSchedule", "efect"),
         ("certificates.issuerRef.nmae=ca", "nmae"),
+        (r"podLabels.app\.kubernetes\.io/name=x", "podLabels"),
         ("enabled=false", "enabled"),
         ("backup.keep=0", "keep"),
         ("backup.repository=s3://bucket", "repository"),
@@ -66,6 +67,18 @@ def test_the_chart_has_the_version_of_the_binary() -> None:
 def test_a_slip_in_the_values_is_named(values: str, word: str) -> None:
     done = subprocess.run(["helm", "template", CHART, "--set", values], capture_output=True)
     assert done.returncode == 1 and word in done.stderr.decode()
+
+
+def test_every_pod_takes_labels_and_annotations() -> None:
+    file = 'podLabels: {mesh: "false"}\npodAnnotations: {prometheus.io/scrape: "false"}'
+    specs = [found.get("spec", {}) for found in render(f"{GATEWAY},backup.enabled=true", file)]
+    specs += [spec["jobTemplate"]["spec"] for spec in specs if "jobTemplate" in spec]
+    specs = [spec for spec in specs if "template" in spec]
+    assert len(specs) == 8
+    for spec in specs:
+        metadata = spec["template"]["metadata"]
+        assert metadata["labels"]["mesh"] == "false" and "mesh" not in str(spec.get("selector"))
+        assert metadata["annotations"]["prometheus.io/scrape"] == "false"
 
 
 def test_every_group_of_values_refuses_an_unknown_key() -> None:

@@ -23,6 +23,21 @@ app.kubernetes.io/component: {{ last . }}
 app.kubernetes.io/managed-by: {{ (first .).Release.Service }}
 {{- end }}
 
+{{/* A pod's labels and annotations. Takes (list $ COMPONENT [PORT OF METRICS]). */}}
+{{- define "mneme.podMetadata" -}}
+{{- $values := (first .).Values -}}
+{{- $labels := include "mneme.labels" (slice . 0 2) | fromYaml -}}
+{{- range $key, $value := $values.podLabels -}}
+{{- if hasKey $labels $key }}{{ fail (printf "podLabels: the chart sets %s itself: leave it out" $key) }}{{ end -}}
+{{- $_ := set $labels $key $value -}}
+{{- end -}}
+{{- $scrape := ternary (dict "prometheus.io/scrape" "true" "prometheus.io/port" (last .)) dict (eq (len .) 3) -}}
+labels: {{- toYaml $labels | nindent 2 }}
+{{- with mergeOverwrite $scrape ($values.podAnnotations | default dict) }}
+annotations: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end }}
+
 {{/* The domain under which a component's pods have their names. Takes (list $ COMPONENT). */}}
 {{- define "mneme.domain" -}}
 {{- $ := first . -}}
@@ -190,8 +205,7 @@ variables. Takes (list $ COMPONENT).
 */}}
 {{- define "mneme.jobPod" -}}
 {{- $ := first . -}}
-metadata:
-  labels: {{- include "mneme.labels" . | nindent 4 }}
+metadata: {{- include "mneme.podMetadata" . | nindent 2 }}
 spec:
   {{- include "mneme.pod" $ | nindent 2 }}
   {{- include "mneme.placement" (list $ $.Values.members (last .)) | nindent 2 }}

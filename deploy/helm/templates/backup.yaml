@@ -18,8 +18,7 @@ spec:
       # A run that hangs must not hold up the next ones for ever.
       activeDeadlineSeconds: {{ $backup.deadlineSeconds | default 82800 | int }}
       template:
-        metadata:
-          labels: {{- include "mneme.labels" $component | nindent 12 }}
+        metadata: {{- include "mneme.podMetadata" $component | nindent 10 }}
         spec:
           {{- include "mneme.pod" . | nindent 10 }}
           {{- include "mneme.placement" (list . .Values.members "backup") | nindent 10 }}

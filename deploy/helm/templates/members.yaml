@@ -39,9 +39,7 @@ spec:
   selector:
     matchLabels: {{- include "mneme.selector" $component | nindent 6 }}
   template:
-    metadata:
-      labels: {{- include "mneme.labels" $component | nindent 8 }}
-      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "7480"}
+    metadata: {{- include "mneme.podMetadata" (append $component "7480") | nindent 6 }}
     spec:
       {{- include "mneme.pod" . | nindent 6 }}
       {{- include "mneme.placement" (list . .Values.members "meta") | nindent 6 }}

@@ -91,9 +91,7 @@ spec:
   selector:
     matchLabels: {{- include "mneme.selector" $component | nindent 6 }}
   template:
-    metadata:
-      labels: {{- include "mneme.labels" $component | nindent 8 }}
-      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "7481"}
+    metadata: {{- include "mneme.podMetadata" (append $component "7481") | nindent 6 }}
     spec:
       {{- include "mneme.pod" . | nindent 6 }}
       {{- include "mneme.placement" (list . $nodes "node") | nindent 6 }}

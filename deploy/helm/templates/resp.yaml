@@ -38,8 +38,7 @@ spec:
   selector:
     matchLabels: {{- include "mneme.selector" $component | nindent 6 }}
   template:
-    metadata:
-      labels: {{- include "mneme.labels" $component | nindent 8 }}
+    metadata: {{- include "mneme.podMetadata" $component | nindent 6 }}
     spec:
       {{- include "mneme.pod" . | nindent 6 }}
       {{- include "mneme.placement" (list . $resp "resp") | nindent 6 }}
