@@ -10,7 +10,8 @@ TARGET := $(or $(CARGO_TARGET_DIR),target)
 PROFILE ?= release
 BUILT := $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))
 # All that is built in the tests' profile has the same features, so that nothing is compiled twice.
-ALL := --locked --workspace --all-features
+# The list, with the default features, has all but `ibverbs`, which needs libclang.
+ALL := --locked --workspace --features mneme-client/rdma,mneme-server/rdma,mneme-net/fake-nic
 BINARY := $(if $(filter dev,$(PROFILE)),$(ALL) --lib --bins --examples,--locked -p mneme-cli --bin mneme)
 # With the binary's package beside it, the C library's dependencies have the features of `make build`.
 WITH_C := $(BINARY) $(if $(filter dev,$(PROFILE)),,-p mneme-c --lib)
@@ -29,7 +30,7 @@ demo: $(DEMO_TABLE) build ## Build, fetch a real table, and run the demo.
 $(DEMO_TABLE):
 	python3 scripts/demo_table.py $@
 
-build: ## Build the `mneme` binary, with all features.
+build: ## Build the `mneme` binary, with all features but `ibverbs`.
 	$(CARGO) build --profile $(PROFILE) $(BINARY)
 	@echo "built $(BUILT)/mneme"
 
@@ -119,13 +120,13 @@ test-deploy: debug ## Test the console in Chromium, the Helm chart, compose, ale
 	scripts/test_deploy $(TARGET)
 
 # Guests are emulated, so the path of a row is optimized for them.
-GUEST_BUILD := $(ALL) $(foreach crate,client server,--config profile.dev.package.mneme-$(crate).opt-level=1)
+GUEST_BUILD := $(ALL) --features ibverbs $(foreach crate,client server,--config profile.dev.package.mneme-$(crate).opt-level=1)
 # `make vm ONLY=word` runs the tests with any of these words in their names.
-vm: ## Test RDMA and CXL in emulated guests (downloads Debian packages into the user's cache).
+vm: ## Test RDMA and CXL in emulated guests (downloads Debian packages and libclang into the user's cache).
 	@why=$$(tests/vm/guest/fetch --check) || { echo "SKIP vm: $$why"; exit 0; }; set -x; \
 	tests/vm/guest/image; \
-	$(CARGO) build $(GUEST_BUILD) --lib --bins --examples; \
-	$(CARGO) test $(GUEST_BUILD) --test vm -- --test-threads 1 $(ONLY)
+	scripts/with_ibverbs $(CARGO) build $(GUEST_BUILD) --lib --bins --examples; \
+	scripts/with_ibverbs $(CARGO) test $(GUEST_BUILD) --test vm -- --test-threads 1 $(ONLY)
 
 # The short form of `make vm`: rows by RDMA, on a CXL device, and on one that two hosts share.
 test-guests:

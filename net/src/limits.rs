@@ -508,6 +508,10 @@ pub(crate) const RDMA_DRAIN: Duration = Duration::from_millis(200);
 /// silent fails after about two seconds.
 pub const RDMA_ACK_TIMEOUT: u8 = 16;
 
+/// How long the self-test of a card waits for its message, which takes microseconds.
+#[cfg(feature = "ibverbs")]
+pub(crate) const RDMA_LOOPBACK_WAIT: Duration = Duration::from_secs(5);
+
 /// The encoded RNR timer, which is the pause after a SEND that found no receive buffer: 0.16 ms.
 pub const RDMA_RNR_TIMER: u8 = 8;
 

@@ -48,3 +48,17 @@ fn remedies_cure_their_warnings() {
         cure("numa");
     });
 }
+
+#[test]
+fn an_rdma_card_sends_a_message_to_itself() {
+    Guest::new().rdma().run(|| {
+        let summary = "rxe0 port 1 has sent a message to itself";
+        assert_eq!(finding("", "rdma-loopback")["summary"], summary);
+        let limited = "setpriv --bounding-set -ipc_lock prlimit --memlock=0";
+        assert_eq!(finding(limited, "rdma-loopback")["status"], "warning");
+
+        shell("rm /usr/lib/*/libibverbs.so*");
+        let without = finding("", "rdma").to_string();
+        assert!(without.contains("install libibverbs1"), "{without}");
+    });
+}

@@ -56,3 +56,6 @@ pub use pair::{Health, Pair, ReadTarget, ReadTargets, Unconnected};
 pub use reader::{Destination, Read, ReadPair, Reader};
 pub use routes::{Route, current_cpu, next_routes, port_toward, routes};
 pub use survey::{Gid, GidKind, PortFacts};
+#[cfg(feature = "ibverbs")]
+#[doc(hidden)]
+pub use verbs::loopback::send_to_itself;

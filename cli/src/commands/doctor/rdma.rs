@@ -7,6 +7,7 @@ use super::host::Host;
 use crate::output::{bytes, count};
 
 const CHECK: &str = "rdma";
+const LOOPBACK: &str = "rdma-loopback";
 
 /// If a device's largest memory region is below this, a large shard needs hundreds of regions.
 const REGION_BYTES_WANTED: u64 = 1 << 30;
@@ -17,7 +18,12 @@ pub(super) fn check(host: &Host, rdma: &Rdma) -> Vec<Finding> {
     };
     let is_expected = choice.name.is_some() || !host.names("/sys/class/infiniband").is_empty();
     match survey() {
-        Ok(ports) => diagnose(&ports, choice),
+        Ok(ports) => {
+            let used = ports.iter().filter(|port| choice.allows(port));
+            let tested =
+                used.filter_map(|port| Some(loopback(port, choice.gid_of(port).ok()?.index)));
+            diagnose(&ports, choice).into_iter().chain(tested).collect()
+        }
         Err(error) if is_expected => {
             let remedy = match error {
                 RdmaError::NoDevice(remedy) => remedy,
@@ -33,6 +39,30 @@ pub(super) fn check(host: &Host, rdma: &Rdma) -> Vec<Finding> {
             "no RDMA device: other hosts are reached by QUIC",
         )],
     }
+}
+
+#[cfg(feature = "ibverbs")]
+fn loopback(port: &PortFacts, gid: u8) -> Finding {
+    match mneme_net::rdma::send_to_itself(port, gid) {
+        Ok(()) => Finding::ok(LOOPBACK, format!("{port} has sent a message to itself")),
+        Err(why) if why.kind() == std::io::ErrorKind::Unsupported => {
+            not_tested(port, &why.to_string())
+        }
+        Err(why) => Finding::ok(LOOPBACK, format!("{port} cannot send a message to itself")).warn(
+            why.to_string(),
+            "check `ulimit -l`, and the driver's messages in `dmesg`",
+        ),
+    }
+}
+
+#[cfg(not(feature = "ibverbs"))]
+fn loopback(port: &PortFacts, _: u8) -> Finding {
+    not_tested(port, "it needs a build with `--features ibverbs`")
+}
+
+fn not_tested(port: &PortFacts, why: &str) -> Finding {
+    Finding::ok(LOOPBACK, format!("no self-test of {port}: {why}"))
+        .detail("`mneme doctor --rdma-test NODE` tests every port against a node")
 }
 
 fn diagnose(ports: &[PortFacts], choice: &DeviceChoice) -> Vec<Finding> {

@@ -3,64 +3,149 @@
 //! They are part of the binary interface of `libibverbs.so.1`, which never changes. A field whose
 //! name begins with `_` stands for fields that mneme neither reads nor sets. `header_test` has a C
 //! compiler compare everything here with the system's header.
+//!
+//! With the feature `ibverbs`, the types are those of `ibverbs-sys`, and the build fails if a
+//! declaration here differs from them.
 
 #![allow(non_camel_case_types)]
 
 use std::ffi::{c_char, c_int, c_uint, c_void};
 
+#[cfg(feature = "ibverbs")]
+use ibverbs_sys as chosen;
+#[cfg(not(feature = "ibverbs"))]
+use own as chosen;
+
+pub(super) use chosen::{_compat_ibv_port_attr, ibv_gid};
+
+/// Asserts that a field has the same offset and size in `ibverbs-sys`.
+#[cfg(feature = "ibverbs")]
+macro_rules! compare {
+    ($name:ident: $($field:ident).+) => {{
+        const fn bytes<S, F>(_: fn(S) -> F) -> usize {
+            size_of::<F>()
+        }
+        use std::mem::offset_of;
+        assert!(offset_of!(own::$name, $($field).+) == offset_of!(chosen::$name, $($field).+));
+        #[allow(unused_unsafe, reason = "some fields are in unions")]
+        // SAFETY: the closure is never called.
+        let theirs = bytes(|whole: chosen::$name| unsafe { whole.$($field).+ });
+        assert!(bytes(|whole: own::$name| whole.$($field).+) == theirs);
+    }};
+    ($name:ident: - $field:ident) => {};
+}
+
 /// Declares structures. `..` marks one that continues in C, where only the library knows its size.
+/// `-` marks a field that `ibverbs-sys` does not expose under that name.
 macro_rules! structures {
-    ($(struct $name:ident { $($field:ident: $type:ty,)* $(.. $($more:lifetime)?)? })*) => {
-        $(
+    ($(struct $name:ident {
+        $($(- $($own:lifetime)?)? $field:ident: $type:ty,)* $(.. $($more:lifetime)?)?
+    })*) => {
+        #[allow(unused_imports, reason = "some are only parts of others")]
+        pub(super) use chosen::{$($name),*};
+
+        #[allow(dead_code, reason = "with `ibverbs` they are only compared")]
+        mod own {
+            use super::{Post, Remote, c_char, c_int, c_uint, c_void};
+
+            pub type _compat_ibv_port_attr = ibv_port_attr;
+
+            /// A union in C, whose other form is two 64-bit words.
+            #[repr(C, align(8))]
+            #[derive(Clone, Copy)]
+            pub struct ibv_gid {
+                pub raw: [u8; 16],
+            }
+
+            /// The union `wr` in `ibv_send_wr`.
             #[repr(C)]
             #[derive(Clone, Copy)]
-            pub(super) struct $name {
-                $(pub(super) $field: $type,)*
+            pub struct Target {
+                pub rdma: Remote,
+                _rest: [u64; 2],
             }
 
-            impl Default for $name {
-                fn default() -> Self {
-                    // SAFETY: all fields are numbers, raw pointers or optional functions.
-                    unsafe { std::mem::zeroed() }
+            $(
+                #[repr(C)]
+                #[derive(Clone, Copy)]
+                pub struct $name {
+                    $(pub $field: $type,)*
                 }
-            }
-        )*
+
+                impl Default for $name {
+                    fn default() -> Self {
+                        // SAFETY: all fields are numbers, raw pointers or optional functions.
+                        unsafe { std::mem::zeroed() }
+                    }
+                }
+            )*
+        }
+
+        #[cfg(feature = "ibverbs")]
+        const _: () = {
+            $(
+                let more = size_of::<chosen::$name>() - size_of::<own::$name>();
+                assert!(more == 0 || !stringify!($(.. $($more)?)?).is_empty());
+                $(compare!($name: $(- $($own)?)? $field);)*
+            )*
+            compare!(ibv_send_wr: wr.rdma.remote_addr);
+            compare!(ibv_send_wr: wr.rdma.rkey);
+        };
 
         #[cfg(test)]
-        pub(super) const STRUCTURES: &[super::header_test::Structure] = &[$(
-            super::header_test::Structure {
+        pub(super) const STRUCTURES: &[super::header_test::Structure] = {
+            use {own::Target, std::mem::offset_of};
+            &[$(super::header_test::Structure {
                 name: stringify!($name),
-                bytes: size_of::<$name>(),
+                bytes: size_of::<own::$name>(),
                 is_whole: stringify!($(.. $($more)?)?).is_empty(),
                 fields: &[$(
-                    (stringify!($field), std::mem::offset_of!($name, $field), size_of::<$type>()),
+                    (stringify!($field), offset_of!(own::$name, $field), size_of::<$type>()),
                 )*],
-            },
-        )*];
+            },)*]
+        };
     };
 }
 
+/// Declares constants, each after the module or type that holds it in `ibverbs-sys`.
 macro_rules! constants {
-    ($($name:ident = $value:expr,)*) => {
+    ($($([$group:ident])? $name:ident = $value:expr,)*) => {
         $(pub(super) const $name: c_uint = $value;)*
+
+        #[cfg(feature = "ibverbs")]
+        const _: () = {$(
+            // SAFETY: each is an integer of 32 bits, or a transparent wrapper of one.
+            let theirs: c_uint = unsafe { std::mem::transmute_copy(&chosen::$($group::)?$name) };
+            assert!($name == theirs);
+        )*};
 
         #[cfg(test)]
         pub(super) const CONSTANTS: &[(&str, c_uint)] = &[$((stringify!($name), $name),)*];
     };
 }
 
-/// A union in C, whose other form is two 64-bit words.
-#[repr(C, align(8))]
-#[derive(Clone, Copy)]
-pub(super) struct ibv_gid(pub(super) [u8; 16]);
-
-/// The member `rdma` of the union `wr` in `ibv_send_wr`, padded to the size of that union.
+/// The member `rdma` of the union `wr` in `ibv_send_wr`.
 #[repr(C)]
-#[derive(Clone, Copy, Default)]
-pub(super) struct Remote {
-    pub(super) remote_addr: u64,
-    pub(super) rkey: u32,
-    pub(super) _rest: [u32; 5],
+#[derive(Clone, Copy)]
+pub struct Remote {
+    pub remote_addr: u64,
+    pub rkey: u32,
+}
+
+/// The accessors that `ibverbs-sys` has in place of fields.
+#[cfg(not(feature = "ibverbs"))]
+impl ibv_wc {
+    pub(super) const fn wr_id(&self) -> u64 {
+        self.wr_id
+    }
+
+    pub(super) const fn len(&self) -> usize {
+        self.byte_len as usize
+    }
+
+    pub(super) fn error(&self) -> Option<(c_uint, u32)> {
+        (self.status != IBV_WC_SUCCESS).then_some((self.status, self.vendor_err))
+    }
 }
 
 type Post<Queue, Request> =
@@ -68,50 +153,50 @@ type Post<Queue, Request> =
 
 structures! {
     struct ibv_device {
-        _ops: [usize; 2],
-        _node_type: c_int,
-        transport_type: c_uint,
-        _names: [c_char; 128],
+        -_ops: [usize; 2],
+        -_node_type: c_int,
+        transport_type: c_int,
+        -_names: [c_char; 128],
         dev_path: [c_char; 256],
         ibdev_path: [c_char; 256],
         ..
     }
     struct ibv_context {
-        _device: usize,
+        -_device: usize,
         ops: ibv_context_ops,
-        _cmd_fd: c_int,
+        -_cmd_fd: c_int,
         async_fd: c_int,
         num_comp_vectors: c_int,
         ..
     }
     struct ibv_context_ops {
-        _before_poll: [usize; 11],
+        -_before_poll: [usize; 11],
         poll_cq: Option<unsafe extern "C" fn(*mut ibv_cq, c_int, *mut ibv_wc) -> c_int>,
         req_notify_cq: Option<unsafe extern "C" fn(*mut ibv_cq, c_int) -> c_int>,
-        _before_receive: [usize; 7],
+        -_before_receive: [usize; 7],
         post_srq_recv: Post<ibv_srq, ibv_recv_wr>,
-        _before_send: [usize; 4],
+        -_before_send: [usize; 4],
         post_send: Post<ibv_qp, ibv_send_wr>,
-        _rest: [usize; 6],
+        -_rest: [usize; 6],
     }
     struct ibv_device_attr {
-        _firmware_and_guids: [u64; 10],
+        -_firmware_and_guids: [u64; 10],
         max_mr_size: u64,
-        _page_size_cap: u64,
-        _ids: [u32; 3],
+        -_page_size_cap: u64,
+        -_ids: [u32; 3],
         max_qp: c_int,
         max_qp_wr: c_int,
-        _before_mr: [c_int; 5],
+        -_before_mr: [c_int; 5],
         max_mr: c_int,
-        _max_pd: c_int,
+        -_max_pd: c_int,
         max_qp_rd_atom: c_int,
-        _before_init: [c_int; 2],
+        -_before_init: [c_int; 2],
         max_qp_init_rd_atom: c_int,
-        _before_srq: [c_int; 13],
+        -_before_srq: [c_int; 13],
         max_srq: c_int,
         max_srq_wr: c_int,
-        _max_srq_sge: c_int,
-        _before_ports: [u8; 3],
+        -_max_srq_sge: c_int,
+        -_before_ports: [u8; 3],
         phys_port_cnt: u8,
     }
     // The exported `ibv_query_port` writes these 48 bytes, however long the header's structure is.
@@ -120,9 +205,9 @@ structures! {
         max_mtu: c_uint,
         active_mtu: c_uint,
         gid_tbl_len: c_int,
-        _before_lid: [u16; 9],
+        -_before_lid: [u16; 9],
         lid: u16,
-        _before_flags: [u8; 11],
+        -_before_flags: [u8; 11],
         flags: u8,
         ..
     }
@@ -131,40 +216,40 @@ structures! {
         gid_index: u32,
         port_num: u32,
         gid_type: u32,
-        _ndev_ifindex: u32,
+        -_ndev_ifindex: u32,
     }
     struct ibv_async_event {
-        _element: usize,
+        -_element: usize,
         event_type: c_uint,
     }
     struct ibv_pd {
-        _context: usize,
+        -_context: usize,
         ..
     }
     struct ibv_srq {
-        _context: usize,
+        -_context: usize,
         ..
     }
     struct ibv_mr {
-        _before_handle: [usize; 4],
-        _handle: u32,
+        -_before_handle: [usize; 4],
+        -_handle: u32,
         lkey: u32,
         rkey: u32,
         ..
     }
     struct ibv_comp_channel {
-        _context: usize,
+        -_context: usize,
         fd: c_int,
         ..
     }
     struct ibv_cq {
-        _context: usize,
+        -_context: usize,
         channel: *mut ibv_comp_channel,
         ..
     }
     struct ibv_qp {
-        _before_handle: [usize; 6],
-        _handle: u32,
+        -_before_handle: [usize; 6],
+        -_handle: u32,
         qp_num: u32,
         ..
     }
@@ -204,24 +289,24 @@ structures! {
         grh: ibv_global_route,
         dlid: u16,
         sl: u8,
-        _path_bits_and_rate: [u8; 2],
+        -_path_bits_and_rate: [u8; 2],
         is_global: u8,
         port_num: u8,
     }
     struct ibv_qp_attr {
         qp_state: c_uint,
-        _cur_qp_state: c_uint,
+        -_cur_qp_state: c_uint,
         path_mtu: c_uint,
-        _before_psn: [u32; 2],
+        -_before_psn: [u32; 2],
         rq_psn: u32,
         sq_psn: u32,
         dest_qp_num: u32,
         qp_access_flags: c_uint,
-        _cap: ibv_qp_cap,
+        -_cap: ibv_qp_cap,
         ah_attr: ibv_ah_attr,
-        _alt_ah_attr: ibv_ah_attr,
+        -_alt_ah_attr: ibv_ah_attr,
         pkey_index: u16,
-        _before_atomics: [u8; 4],
+        -_before_atomics: [u8; 4],
         max_rd_atomic: u8,
         max_dest_rd_atomic: u8,
         min_rnr_timer: u8,
@@ -229,8 +314,8 @@ structures! {
         timeout: u8,
         retry_cnt: u8,
         rnr_retry: u8,
-        _alternate: [u8; 2],
-        _rate_limit: u32,
+        -_alternate: [u8; 2],
+        -_rate_limit: u32,
     }
     struct ibv_sge {
         addr: u64,
@@ -244,9 +329,9 @@ structures! {
         num_sge: c_int,
         opcode: c_uint,
         send_flags: c_uint,
-        _imm_data: u32,
-        wr: Remote,
-        _rest: [u64; 7],
+        -_imm_data: u32,
+        wr: Target,
+        -_rest: [u64; 7],
     }
     struct ibv_recv_wr {
         wr_id: u64,
@@ -255,13 +340,14 @@ structures! {
         num_sge: c_int,
     }
     struct ibv_wc {
-        wr_id: u64,
-        status: c_uint,
-        _before_length: [u32; 2],
-        byte_len: u32,
-        _imm_data: u32,
+        -wr_id: u64,
+        -status: c_uint,
+        -_opcode: c_uint,
+        -vendor_err: u32,
+        -byte_len: u32,
+        -_imm_data: u32,
         qp_num: u32,
-        _rest: [u32; 4],
+        -_rest: [u32; 4],
     }
 }
 
@@ -269,7 +355,7 @@ constants! {
     IBV_TRANSPORT_IB = 0,
     IBV_FORK_DISABLED = 0,
     IBV_FORK_UNNEEDED = 2,
-    IBV_PORT_ACTIVE = 4,
+    [ibv_port_state] IBV_PORT_ACTIVE = 4,
     IBV_GID_TYPE_ROCE_V1 = 1,
     IBV_GID_TYPE_ROCE_V2 = 2,
 
@@ -280,35 +366,35 @@ constants! {
     IBV_EVENT_PKEY_CHANGE = 12,
     IBV_EVENT_GID_CHANGE = 18,
 
-    IBV_ACCESS_LOCAL_WRITE = 1,
-    IBV_ACCESS_REMOTE_READ = 1 << 2,
-    IBV_ACCESS_RELAXED_ORDERING = 1 << 20,
+    [ibv_access_flags] IBV_ACCESS_LOCAL_WRITE = 1,
+    [ibv_access_flags] IBV_ACCESS_REMOTE_READ = 1 << 2,
+    [ibv_access_flags] IBV_ACCESS_RELAXED_ORDERING = 1 << 20,
 
-    IBV_QPT_RC = 2,
-    IBV_QPS_INIT = 1,
-    IBV_QPS_RTR = 2,
-    IBV_QPS_RTS = 3,
-    IBV_QPS_ERR = 6,
+    [ibv_qp_type] IBV_QPT_RC = 2,
+    [ibv_qp_state] IBV_QPS_INIT = 1,
+    [ibv_qp_state] IBV_QPS_RTR = 2,
+    [ibv_qp_state] IBV_QPS_RTS = 3,
+    [ibv_qp_state] IBV_QPS_ERR = 6,
 
-    IBV_QP_STATE = 1,
-    IBV_QP_ACCESS_FLAGS = 1 << 3,
-    IBV_QP_PKEY_INDEX = 1 << 4,
-    IBV_QP_PORT = 1 << 5,
-    IBV_QP_AV = 1 << 7,
-    IBV_QP_PATH_MTU = 1 << 8,
-    IBV_QP_TIMEOUT = 1 << 9,
-    IBV_QP_RETRY_CNT = 1 << 10,
-    IBV_QP_RNR_RETRY = 1 << 11,
-    IBV_QP_RQ_PSN = 1 << 12,
-    IBV_QP_MAX_QP_RD_ATOMIC = 1 << 13,
-    IBV_QP_MIN_RNR_TIMER = 1 << 15,
-    IBV_QP_SQ_PSN = 1 << 16,
-    IBV_QP_MAX_DEST_RD_ATOMIC = 1 << 17,
-    IBV_QP_DEST_QPN = 1 << 20,
+    [ibv_qp_attr_mask] IBV_QP_STATE = 1,
+    [ibv_qp_attr_mask] IBV_QP_ACCESS_FLAGS = 1 << 3,
+    [ibv_qp_attr_mask] IBV_QP_PKEY_INDEX = 1 << 4,
+    [ibv_qp_attr_mask] IBV_QP_PORT = 1 << 5,
+    [ibv_qp_attr_mask] IBV_QP_AV = 1 << 7,
+    [ibv_qp_attr_mask] IBV_QP_PATH_MTU = 1 << 8,
+    [ibv_qp_attr_mask] IBV_QP_TIMEOUT = 1 << 9,
+    [ibv_qp_attr_mask] IBV_QP_RETRY_CNT = 1 << 10,
+    [ibv_qp_attr_mask] IBV_QP_RNR_RETRY = 1 << 11,
+    [ibv_qp_attr_mask] IBV_QP_RQ_PSN = 1 << 12,
+    [ibv_qp_attr_mask] IBV_QP_MAX_QP_RD_ATOMIC = 1 << 13,
+    [ibv_qp_attr_mask] IBV_QP_MIN_RNR_TIMER = 1 << 15,
+    [ibv_qp_attr_mask] IBV_QP_SQ_PSN = 1 << 16,
+    [ibv_qp_attr_mask] IBV_QP_MAX_DEST_RD_ATOMIC = 1 << 17,
+    [ibv_qp_attr_mask] IBV_QP_DEST_QPN = 1 << 20,
 
-    IBV_WR_SEND = 2,
-    IBV_WR_RDMA_READ = 4,
-    IBV_SEND_SIGNALED = 1 << 1,
-    IBV_SEND_INLINE = 1 << 3,
-    IBV_WC_SUCCESS = 0,
+    [ibv_wr_opcode] IBV_WR_SEND = 2,
+    [ibv_wr_opcode] IBV_WR_RDMA_READ = 4,
+    [ibv_send_flags] IBV_SEND_SIGNALED = 1 << 1,
+    [ibv_send_flags] IBV_SEND_INLINE = 1 << 3,
+    [ibv_wc_status] IBV_WC_SUCCESS = 0,
 }

@@ -78,7 +78,7 @@ impl Context {
                         unwanted += 1;
                         continue;
                     }
-                    if (*device).transport_type != IBV_TRANSPORT_IB {
+                    if (*device).transport_type.cast_unsigned() != IBV_TRANSPORT_IB {
                         why = format!("{name} is neither InfiniBand nor RoCE: use QUIC");
                         continue;
                     }
@@ -197,7 +197,7 @@ impl Context {
         for port in 1..=self.ports {
             let mut said = ibv_port_attr::default();
             // SAFETY: the context is open.
-            check(unsafe { (self.library.ibv_query_port)(self.raw, port, &raw mut said) })
+            check(unsafe { (self.library.ibv_query_port)(self.raw, port, (&raw mut said).cast()) })
                 .map_err(RdmaError::of("describe its port"))?;
             entries += said.gid_tbl_len as usize;
             ports.push(PortFacts {
@@ -242,7 +242,9 @@ impl Context {
 
 /// Converts a GID table entry. Returns `None` above index 255, which a queue pair cannot refer to.
 fn gid(entry: &ibv_gid_entry, own: &[(Ipv6Addr, u8)]) -> Option<Gid> {
-    let address = entry.gid.0.into();
+    #[allow(unused_unsafe, reason = "it is a union in `ibverbs-sys`")]
+    // SAFETY: any 16 bytes are a GID.
+    let address = unsafe { entry.gid.raw }.into();
     let bits = own.iter().find(|own| own.0 == address).map(|own| own.1);
     let (kind, subnet_bits) = match entry.gid_type {
         IBV_GID_TYPE_ROCE_V1 => (GidKind::RoceV1, bits),

@@ -33,9 +33,7 @@ fn in_c(rust: &str) -> String {
         format!("{} *", in_c(target))
     } else if let Some(target) = rust.strip_prefix("*const") {
         format!("{} const *", in_c(target))
-    } else if rust == "ibv_port_attr" {
-        "struct _compat_ibv_port_attr".to_owned()
-    } else if rust.starts_with("ibv_") {
+    } else if rust.contains("ibv_") {
         format!("struct {rust}")
     } else if rust.is_empty() {
         "void".to_owned()

@@ -5,6 +5,8 @@ mod context;
 #[cfg(test)]
 mod header_test;
 mod library;
+#[cfg(feature = "ibverbs")]
+pub(super) mod loopback;
 mod sysfs;
 
 use std::ffi::{c_int, c_uint};
@@ -129,7 +131,7 @@ impl Verbs {
     fn route_to(&self, gid: u8, peer: &PairAddress) -> ibv_ah_attr {
         ibv_ah_attr {
             grh: ibv_global_route {
-                dgid: ibv_gid(peer.gid),
+                dgid: ibv_gid { raw: peer.gid },
                 flow_label: 0,
                 sgid_index: gid,
                 hop_limit: u8::MAX,
@@ -381,8 +383,8 @@ impl Nic for Verbs {
             }
             if let Some((address, rkey)) = work.remote {
                 request.opcode = IBV_WR_RDMA_READ;
-                request.wr.remote_addr = address;
-                request.wr.rkey = rkey;
+                request.wr.rdma.remote_addr = address;
+                request.wr.rdma.rkey = rkey;
             }
             for buffer in work.local.into_iter().filter(|buffer| buffer.bytes > 0) {
                 // SAFETY: there are two elements for each request.
@@ -431,11 +433,11 @@ impl Nic for Verbs {
             polled[..count.max(0) as usize]
                 .iter()
                 .map(|done| Completion {
-                    id: done.wr_id,
+                    id: done.wr_id(),
                     pair: done.qp_num,
-                    result: match done.status {
-                        IBV_WC_SUCCESS => Ok(done.byte_len),
-                        status => Err(self.context.library.status(status)),
+                    result: match done.error() {
+                        None => Ok(done.len() as u32),
+                        Some((status, _)) => Err(self.context.library.status(status)),
                     },
                 }),
         );
