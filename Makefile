@@ -19,7 +19,7 @@ WITH_C := $(BINARY) $(if $(filter dev,$(PROFILE)),,-p mneme-c --lib)
 DEMO_TABLE := .demo/model.safetensors
 DEMO_TENSOR := embeddings.word_embeddings.weight
 
-.PHONY: help demo build wheel dist release docs debug test test-all test-released test-build test-deploy test-workspace test-python test-torch test-redis test-engines test-serving test-trainers test-bulk test-guests test-doc test-simulation test-loom test-address test-miri vm bench lint fuzz sim sim-cluster sim-planted soak soak-upgrade soak-faults soak-s3
+.PHONY: help demo build wheel dist release docs debug test test-all test-released test-build test-deploy test-hosts test-workspace test-python test-torch test-redis test-engines test-serving test-trainers test-bulk test-guests test-doc test-simulation test-loom test-address test-miri vm bench lint fuzz sim sim-cluster sim-planted soak soak-upgrade soak-faults soak-s3
 
 help: ## List the targets.
 	@sed -nE 's/^([a-z-]+):[^#]*## (.*)/\1 \2/p' Makefile | while read -r name what; do printf '%-14s %s\n' "$$name" "$$what"; done
@@ -46,16 +46,15 @@ wheel: ## Build the manylinux wheel into target/wheels (needs pip).
 
 # `make dist PROFILE=dev` packs the binary that the tests have built.
 ifeq ($(origin PROFILE),file)
-dist release bench: PROFILE := dist
+dist release test-hosts bench: PROFILE := dist
 dist release bench: BUILT := $(TARGET)/dist
 endif
 dist: ## Make a tarball and .deb files in target/packages: binary, C library, units, completions, man pages.
 	$(CARGO) build --profile $(PROFILE) $(WITH_C)
 	scripts/make_packages $(BUILT)/mneme $(TARGET)/packages
 
-release: ## Put wheel, source distribution, tarball, .deb and Helm chart into target/publish, with checksums.
-	$(CARGO) build --profile $(PROFILE) $(WITH_C)
-	scripts/make_release $(TARGET) $(BUILT)/mneme $(PROFILE)
+release: ## Build wheels, tarballs and .deb files for x86-64 and aarch64 with glibc 2.28, and the chart, into target/publish (installs compilers into the user's cache).
+	scripts/make_release $(TARGET) $(PROFILE)
 
 docs: ## Build the documentation site into target/docs/site (installs mdbook there if missing).
 	scripts/build_docs $(TARGET)
@@ -118,6 +117,10 @@ test-bulk: debug ## Test mneme.spark and mneme.ray with those engines and 10 mil
 
 test-deploy: debug ## Test the console in Chromium, the Helm chart, compose, alerts and packages (as root; not in CI).
 	scripts/test_deploy $(TARGET)
+
+test-hosts: $(DEMO_TABLE) release ## Test the release on old kernels, gVisor, glibc 2.28 and emulated aarch64, and run `make vm` (as root; installs them into the user's cache; not in CI).
+	scripts/test_hosts $(TARGET) $(PROFILE)
+	$(MAKE) vm
 
 # Guests are emulated, so the path of a row is optimized for them.
 GUEST_BUILD := $(ALL) --features ibverbs $(foreach crate,client server,--config profile.dev.package.mneme-$(crate).opt-level=1)

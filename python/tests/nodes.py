@@ -6,6 +6,7 @@ import json
 import pathlib
 import subprocess
 import sys
+from collections.abc import Sequence
 from typing import Any
 
 MNEME = [sys.executable, "-m", "mneme"]
@@ -22,14 +23,13 @@ class Nodes:
     def __enter__(self) -> Nodes:
         try:
             self._run("cert init ca")
-            names = {"meta": "catalogue", "me": "admin"}
-            for name, role in {**names, **{f"n{n}": "node" for n in range(self.count)}}.items():
+            for name, role in ("meta", "catalogue"), ("me", "admin"):
                 self._run(f"cert issue {name} --authority ca --role {role} --out {name}")
             self.catalogue = self._start("meta", "meta --id 1 --init")["listen"]
             text = f'catalogue = ["{self.catalogue}"]\nidentity = "me"\n'
             pathlib.Path(self.config).write_text(text)
             for number in range(self.count):
-                self.start(f"n{number}")
+                self.add(f"n{number}")
         except BaseException:
             self.__exit__()
             raise
@@ -39,9 +39,13 @@ class Nodes:
         for name in list(self.processes):
             self.kill(name)
 
-    def start(self, name: str) -> None:
+    def add(self, name: str, program: Sequence[Any] = MNEME) -> None:
+        self._run(f"cert issue {name} --authority ca --role node --out {name}")
+        self.start(name, program)
+
+    def start(self, name: str, program: Sequence[Any] = MNEME) -> None:
         where = f"--catalogue {self.catalogue} --http 127.0.0.1:0"
-        self._start(name, f"server {where} --memory {self.memory}")
+        self._start(name, f"server {where} --memory {self.memory}", program)
 
     def kill(self, name: str) -> None:
         with self.processes.pop(name) as process:
@@ -50,9 +54,11 @@ class Nodes:
     def _run(self, line: str) -> None:
         subprocess.run([*MNEME, *line.split()], cwd=self.folder, check=True, capture_output=True)
 
-    def _start(self, name: str, line: str) -> Any:
+    def _start(self, name: str, line: str, program: Sequence[Any] = MNEME) -> Any:
         line += f" --cert {name} --data {name}.data --listen 127.0.0.1:0 --json --log=error"
-        process = subprocess.Popen([*MNEME, *line.split()], cwd=self.folder, stdout=subprocess.PIPE)
+        process = subprocess.Popen(
+            [*program, *line.split()], cwd=self.folder, stdout=subprocess.PIPE
+        )
         self.processes[name] = process
         assert process.stdout is not None
         return json.loads(process.stdout.readline())

@@ -29,7 +29,7 @@ app.kubernetes.io/managed-by: {{ (first .).Release.Service }}
 {{- $labels := include "mneme.labels" (slice . 0 2) | fromYaml -}}
 {{- range $key, $value := $values.podLabels -}}
 {{- if hasKey $labels $key }}{{ fail (printf "podLabels: the chart sets %s itself: leave it out" $key) }}{{ end -}}
-{{- $_ := set $labels $key $value -}}
+{{- if kindIs "string" $value }}{{ $_ := set $labels $key $value }}{{ end -}}
 {{- end -}}
 {{- $scrape := ternary (dict "prometheus.io/scrape" "true" "prometheus.io/port" (last .)) dict (eq (len .) 3) -}}
 labels: {{- toYaml $labels | nindent 2 }}

@@ -1,0 +1,70 @@
+"""On a host that lacks something, a node works or refuses to start, and `doctor` agrees."""
+
+from __future__ import annotations
+
+import json
+import pathlib
+import runpy
+import subprocess
+import sys
+
+import mneme
+import numpy as np
+import pytest
+import sandbox
+from nodes import MNEME, Nodes
+from pages import ROOT
+
+
+def without(*calls: str) -> list[str]:
+    return [sys.executable, sandbox.__file__, *calls, "--"]
+
+
+@pytest.mark.parametrize(
+    "host",
+    [
+        [*without(), "prlimit", f"--fsize={1 << 30}:"],
+        without("madvise=EPERM", "fallocate=ENOSYS", "fchmod=EPERM", "preadv2=ENOSYS"),
+        ["env", "OPENBLAS_NUM_THREADS=1", "prlimit", f"--as={4 << 30}"],
+    ],
+    ids=["Linux 4.18 and a soft limit", "a sandbox", "few addresses"],
+)
+def test_a_node_falls_back(tmp_path: pathlib.Path, host: list[str]) -> None:
+    with Nodes(tmp_path, 0) as nodes:
+        nodes.add("n0", [*host, *MNEME])
+        with mneme.connect(nodes.config) as client:
+            table = client.create_table("t", dim=1, shards=40)
+            for count in 100, 30_000:
+                rows = np.arange(count, dtype=np.float32)[:, None]
+                table.push(np.arange(count), rows, mode="assign")
+                assert (table.pull(np.arange(count)) == rows).all()
+
+
+@pytest.mark.parametrize(
+    ("host", "word"),
+    [
+        (["prlimit", f"--fsize={100 << 30}"], "ulimit -f"),
+        (["prlimit", f"--data={1 << 30}"], "ulimit -d"),
+        (["prlimit", "--nofile=64"], "ulimit -Hn"),
+        (["env", f"RUST_MIN_STACK={1 << 60}"], "TasksMax"),
+        (without("memfd_create=ENOSYS"), "memfd_create"),
+    ],
+)
+def test_a_node_refuses_as_doctor_says(tmp_path: pathlib.Path, host: list[str], word: str) -> None:
+    command = ["env", "OPENBLAS_NUM_THREADS=1", *host, *MNEME]
+    dev = f"dev --data {tmp_path}/data --listen 127.0.0.1:0 --no-console --log=error"
+    done = subprocess.run([*command, *dev.split()], capture_output=True, text=True, timeout=60)
+    [line] = done.stderr.splitlines()
+    assert done.returncode == 1 and word in line
+    findings = json.loads(subprocess.check_output([*command, "doctor", "--json"]))["findings"]
+    [found] = (found for found in findings if found["summary"] == "a node refuses to start")
+    assert line.endswith(found["remedy"])
+
+
+@pytest.mark.parametrize("system", ["darwin", "win32"])
+def test_pip_refuses_other_systems(monkeypatch: pytest.MonkeyPatch, system: str) -> None:
+    backend = runpy.run_path(str(ROOT / "python/packaging/backend.py"))
+    monkeypatch.setattr(sys, "platform", system)
+    for hook in "get_requires_for_build_wheel", "get_requires_for_build_editable":
+        with pytest.raises(SystemExit, match="only on Linux"):
+            backend[hook]()
