@@ -3,9 +3,12 @@
 use std::fs;
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::AsRawFd;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
+use nix::errno::Errno;
+use nix::sys::socket::{MsgFlags, MultiHeaders, recvmmsg};
 use quinn::{AckFrequencyConfig, MtuDiscoveryConfig, TransportConfig, VarInt};
 use socket2::{Domain, Protocol, Type};
 
@@ -157,15 +160,35 @@ pub(crate) fn udp_socket(addr: SocketAddr, options: &LinkOptions) -> io::Result<
         socket.set_only_v6(!addr.ip().is_unspecified())?;
     }
     let asked = options.socket_buffer_bytes;
-    socket.set_recv_buffer_size(asked)?;
-    socket.set_send_buffer_size(asked)?;
+    // A refusal leaves the default sizes, and so leads to the warning.
+    let _ = socket.set_recv_buffer_size(asked);
+    let _ = socket.set_send_buffer_size(asked);
     // Linux reports twice the granted size, to account for its own bookkeeping.
     let granted = socket.recv_buffer_size()?.min(socket.send_buffer_size()?) / 2;
     if granted < asked {
         warn_of_small_buffers(granted, asked);
     }
     socket.set_nonblocking(true)?;
+    check_receiving(&socket)?;
     Ok(socket)
+}
+
+/// Receives no packets by the call that quinn uses. quinn would retry a refused one forever.
+fn check_receiving(socket: &socket2::Socket) -> io::Result<()> {
+    let mut headers = MultiHeaders::<()>::preallocate(0, None);
+    let mut none: [[io::IoSliceMut<'_>; 0]; 0] = [];
+    match recvmmsg(
+        socket.as_raw_fd(),
+        &mut headers,
+        &mut none,
+        MsgFlags::empty(),
+        None,
+    ) {
+        Err(error @ (Errno::ENOSYS | Errno::EPERM | Errno::EOPNOTSUPP)) => Err(io::Error::other(
+            format!("recvmmsg: {error}: allow it in the seccomp profile"),
+        )),
+        _ => Ok(()),
+    }
 }
 
 fn warn_of_small_buffers(granted_bytes: usize, asked_bytes: usize) {

@@ -23,10 +23,10 @@ CALLS = {
     "memfd_create": (319, 279),
     "preadv2": (327, 286),
     "prctl": (157, 167),
-    "pwritev": (296, 70),
     "pwritev2": (328, 287),
-    "renameat2": (316, 276),
+    "recvmmsg": (299, 243),
     "setsockopt": (54, 208),
+    "statfs": (137, 43),
 }
 NUMBER = {call: both[platform.machine() == "aarch64"] for call, both in CALLS.items()}
 LOAD, IS, FROM, RETURN = 0x20, 0x15, 0x35, 0x06

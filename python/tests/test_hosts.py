@@ -20,11 +20,23 @@ def without(*calls: str) -> list[str]:
     return [sys.executable, sandbox.__file__, *calls, "--"]
 
 
+def refusal(command: list[str], folder: pathlib.Path) -> str:
+    dev = f"dev --data {folder}/data --listen 127.0.0.1:0 --no-console --log=error"
+    done = subprocess.run([*command, *dev.split()], capture_output=True, text=True, timeout=60)
+    [line] = done.stderr.splitlines()
+    assert done.returncode == 1
+    return line
+
+
+def test_a_process_that_cannot_receive_says_so(tmp_path: pathlib.Path) -> None:
+    assert "recvmmsg" in refusal([*without("recvmmsg=ENOSYS"), *MNEME], tmp_path)
+
+
 @pytest.mark.parametrize(
     "host",
     [
         [*without(), "prlimit", f"--fsize={1 << 30}:"],
-        without("madvise=EPERM", "fallocate=ENOSYS", "fchmod=EPERM", "preadv2=ENOSYS"),
+        without("madvise=EPERM", "fallocate=ENOSYS", "fchmod=EPERM", "statfs=ENOSYS"),
         ["env", "OPENBLAS_NUM_THREADS=1", "prlimit", f"--as={4 << 30}"],
     ],
     ids=["Linux 4.18 and a soft limit", "a sandbox", "few addresses"],
@@ -52,10 +64,8 @@ def test_a_node_falls_back(tmp_path: pathlib.Path, host: list[str]) -> None:
 )
 def test_a_node_refuses_as_doctor_says(tmp_path: pathlib.Path, host: list[str], word: str) -> None:
     command = ["env", "OPENBLAS_NUM_THREADS=1", *host, *MNEME]
-    dev = f"dev --data {tmp_path}/data --listen 127.0.0.1:0 --no-console --log=error"
-    done = subprocess.run([*command, *dev.split()], capture_output=True, text=True, timeout=60)
-    [line] = done.stderr.splitlines()
-    assert done.returncode == 1 and word in line
+    line = refusal(command, tmp_path)
+    assert word in line
     findings = json.loads(subprocess.check_output([*command, "doctor", "--json"]))["findings"]
     [found] = (found for found in findings if found["summary"] == "a node refuses to start")
     assert line.endswith(found["remedy"])

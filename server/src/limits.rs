@@ -553,7 +553,7 @@ pub const DISK_FREE_MIN_BYTES: u64 = 16 << 20;
 pub const FILES_SPARE: u64 = 64;
 
 /// The file descriptors of a serving thread: its sockets, and those of its runtime.
-pub(crate) const FILES_PER_THREAD: u64 = 8;
+pub(crate) const FILES_PER_THREAD: u64 = 6;
 
 /// The threads that a node must be able to start, besides two for each serving thread: those of its
 /// log and its runtimes, and some for blocking work.

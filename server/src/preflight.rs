@@ -83,7 +83,8 @@ impl Nodes<'_> {
     }
 
     fn open_files(self) -> Option<Lack> {
-        let each = FILES_SPARE + FILES_PER_THREAD * self.threads as u64;
+        // The node's other runtimes take as many as three serving threads.
+        let each = FILES_PER_THREAD * (self.threads as u64 + 3);
         let needed = open_files() + FILES_SPARE + self.count as u64 * each;
         let limit = raise(Resource::Nofile).filter(|limit| *limit < needed)?;
         Some(Lack::fatal(

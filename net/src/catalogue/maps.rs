@@ -45,11 +45,13 @@ impl MapFetcher {
             let (revision, base) = known.unwrap_or_default();
             match self.0.run((table, revision), send).await {
                 Ok(MapUpdate::Whole(map)) => return Ok(map.into()),
-                Ok(MapUpdate::Delta(delta)) if let Some(map) = delta.apply(base) => {
-                    mneme_host::reached("a map from a delta");
-                    return Ok(map);
+                Ok(MapUpdate::Delta(delta)) => {
+                    if let Some(map) = delta.apply(base) {
+                        mneme_host::reached("a map from a delta");
+                        return Ok(map);
+                    }
+                    mneme_host::reached("a delta that does not fit");
                 }
-                Ok(MapUpdate::Delta(_)) => mneme_host::reached("a delta that does not fit"),
                 Ok(MapUpdate::Refused(refusal)) => return Err(refusal.into()),
                 Err(_) if catalogue.is_older() => {}
                 Err(error) => return Err(error),

@@ -38,7 +38,8 @@ pub(super) trait Disk: Debug + Send + Sync {
     /// Checks that a new file of `bytes` leaves `DISK_RESERVE_BYTES` free.
     fn check_room(&self, bytes: u64) -> Result<()> {
         let asked = bytes + DISK_RESERVE_BYTES;
-        let free = self.free_bytes()?;
+        // If the free space cannot be queried, a shortage shows at the write.
+        let free = self.free_bytes().unwrap_or(u64::MAX);
         if asked <= free {
             return Ok(());
         }

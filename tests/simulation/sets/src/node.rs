@@ -336,8 +336,8 @@ impl Node {
         };
         match (from, message) {
             (_, Message::Map(_)) if fault.is_some_and(|f| f.sickness == Sickness::DiskHung) => {}
-            (_, synced @ Message::Synced(..)) if let Some(fault) = fault => {
-                let delay_ms = fault.until_ms - world.now_ms();
+            (_, synced @ Message::Synced(..)) if fault.is_some() => {
+                let delay_ms = fault.expect("the guard has checked it").until_ms - world.now_ms();
                 world.network.deliver_in(delay_ms, host, host, synced);
             }
             (_, Message::Map(map)) => self.follow(world, &map),
