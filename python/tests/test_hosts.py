@@ -45,7 +45,7 @@ def test_a_node_falls_back(tmp_path: pathlib.Path, host: list[str]) -> None:
     with Nodes(tmp_path, 0) as nodes:
         nodes.add("n0", [*host, *MNEME])
         with mneme.connect(nodes.config) as client:
-            table = client.create_table("t", dim=1, shards=40)
+            table = client.create_table("t", dim=1, shards=32)
             for count in 100, 30_000:
                 rows = np.arange(count, dtype=np.float32)[:, None]
                 table.push(np.arange(count), rows, mode="assign")

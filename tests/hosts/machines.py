@@ -15,10 +15,11 @@ CACHE = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache"), "mneme")
 
 
 def run(*command: Any, **options: Any) -> str:
-    """The output of a command that must succeed."""
-    done = subprocess.run(command, stdout=subprocess.PIPE, text=True, **{"cwd": ROOT, **options})
-    print(done.stdout)
+    """The output of a command that must succeed, with no panic in any of its threads."""
+    done = subprocess.run(command, capture_output=True, text=True, **{"cwd": ROOT, **options})
+    print(done.stdout, done.stderr)
     done.check_returncode()
+    assert "panicked" not in done.stdout + done.stderr
     return done.stdout.strip()
 
 

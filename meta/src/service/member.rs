@@ -257,10 +257,10 @@ impl Member {
     pub(super) fn response(&self, declined: Declined) -> CatalogueResponse {
         match declined {
             // A catalogue that awaits a rebuild cannot know yet whether the table exists.
-            Declined::Refused(Refusal::UnknownTable { .. } | Refusal::NotPermitted { .. })
-                if let Err(awaits) = self.check_no_rebuild_pending() =>
-            {
-                CatalogueResponse::Refused(awaits)
+            Declined::Refused(
+                refusal @ (Refusal::UnknownTable { .. } | Refusal::NotPermitted { .. }),
+            ) => {
+                CatalogueResponse::Refused(self.check_no_rebuild_pending().err().unwrap_or(refusal))
             }
             Declined::Refused(refusal) => CatalogueResponse::Refused(refusal),
             Declined::NotLeader(leader) => {

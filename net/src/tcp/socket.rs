@@ -153,6 +153,9 @@ impl TcpStream {
             return Ok((recv(self.fd()?, out, RecvFlags::empty())?.0, None));
         }
         let mut control = [0_u64; 8];
+        // gVisor may report the buffer as filled without writing it. It then reads as one unknown
+        // message, because the first word is a message's length.
+        control[0] = size_of_val(&control) as u64;
         let out = &mut [IoSliceMut::new(out)];
         let message = recvmsg::<()>(
             self.fd()?.as_raw_fd(),
