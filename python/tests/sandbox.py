@@ -15,7 +15,6 @@ import sys
 # The numbers on x86-64 and on aarch64.
 CALLS = {
     "fallocate": (285, 47),
-    "fchmod": (91, 52),
     "fcntl": (72, 25),
     "getrandom": (318, 278),
     "getsockopt": (55, 209),

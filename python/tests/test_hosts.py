@@ -7,6 +7,7 @@ import pathlib
 import runpy
 import subprocess
 import sys
+import time
 
 import mneme
 import numpy as np
@@ -36,7 +37,7 @@ def test_a_process_that_cannot_receive_says_so(tmp_path: pathlib.Path) -> None:
     "host",
     [
         [*without(), "prlimit", f"--fsize={1 << 30}:"],
-        without("madvise=EPERM", "fallocate=ENOSYS", "fchmod=EPERM", "statfs=ENOSYS"),
+        without("madvise=EPERM", "fallocate=ENOSYS", "statfs=ENOSYS"),
         ["env", "OPENBLAS_NUM_THREADS=1", "prlimit", f"--as={4 << 30}"],
     ],
     ids=["Linux 4.18 and a soft limit", "a sandbox", "few addresses"],
@@ -50,6 +51,14 @@ def test_a_node_falls_back(tmp_path: pathlib.Path, host: list[str]) -> None:
                 rows = np.arange(count, dtype=np.float32)[:, None]
                 table.push(np.arange(count), rows, mode="assign")
                 assert (table.pull(np.arange(count)) == rows).all()
+
+            np.save(tmp_path / "rows.npy", rows)
+            client.import_file("s", tmp_path / "rows.npy", create=True, seal=True, shards=1)
+            view = client.table("s").view()
+            client.drop("s", force=True)
+            end = time.monotonic() + 30
+            while view.array.any():
+                assert time.monotonic() < end, "freed rows read as zeros (I-6)"
 
 
 @pytest.mark.parametrize(

@@ -109,7 +109,9 @@ impl Device {
                 0,
                 bytes_of(geometry.extents),
             )
-            .map_err(|e| format!("cannot reserve it on its file system: {e}; free some room"))?;
+            .map_err(|e| {
+                format!("cannot reserve it on its file system: {e}; free some room, or use another")
+            })?;
         }
         let mapped = MappedDirectory::new(file, 0..bytes_of(whole.data().start), Access::Write);
         let mut directory = mapped.map_err(refused)?;

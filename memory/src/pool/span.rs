@@ -11,7 +11,8 @@ use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::mm::Advice;
 
-use crate::limits::EXTENT_BYTES;
+use crate::layout::words::copy_in;
+use crate::limits::{EXTENT_BYTES, PAGE_BYTES};
 use crate::pool::region::{Backing, BackingFile, Region};
 use crate::pool::{PoolError, Reservation};
 use crate::system::mapping::Mapping;
@@ -163,7 +164,16 @@ impl Span {
         }
         match &self.region.backing {
             Backing::Shared(store) | Backing::Own(store) => {
-                store.punch(self.offset + from, to - from)
+                let punched = store.punch(self.offset + from, to - from);
+                // gVisor punches no holes, and stale readers must still read zeros (I-6).
+                if punched.is_err() && store.named.is_none() {
+                    const ZEROS: &[u8] = &[0; PAGE_BYTES as usize];
+                    for at in (from as usize..to as usize).step_by(ZEROS.len()) {
+                        // SAFETY: populated pages of this mapping, which nobody writes any more.
+                        unsafe { copy_in(self.base().add(at), ZEROS) };
+                    }
+                }
+                punched
             }
             // The segments of a slab share extents, and the span may have other holders. The
             // extents are therefore freed with the region (I-6).
