@@ -10,7 +10,8 @@ TARGET := $(or $(CARGO_TARGET_DIR),target)
 PROFILE ?= release
 BUILT := $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))
 # All that is built in the tests' profile has the same features, so that nothing is compiled twice.
-ALL := --locked --workspace --all-features
+# The list, with the default features, has all but `ibverbs`, which needs libclang.
+ALL := --locked --workspace --features mneme-client/rdma,mneme-server/rdma,mneme-net/fake-nic
 BINARY := $(if $(filter dev,$(PROFILE)),$(ALL) --lib --bins --examples,--locked -p mneme-cli --bin mneme)
 # With the binary's package beside it, the C library's dependencies have the features of `make build`.
 WITH_C := $(BINARY) $(if $(filter dev,$(PROFILE)),,-p mneme-c --lib)
@@ -18,7 +19,7 @@ WITH_C := $(BINARY) $(if $(filter dev,$(PROFILE)),,-p mneme-c --lib)
 DEMO_TABLE := .demo/model.safetensors
 DEMO_TENSOR := embeddings.word_embeddings.weight
 
-.PHONY: help demo build wheel dist release docs debug test test-all test-released test-build test-deploy test-workspace test-python test-torch test-redis test-engines test-serving test-trainers test-bulk test-guests test-doc test-simulation test-loom test-address test-miri vm bench lint fuzz sim sim-cluster sim-planted soak soak-upgrade soak-faults soak-s3
+.PHONY: help demo build wheel dist release docs debug test test-all test-released test-build test-deploy test-hosts test-workspace test-python test-torch test-redis test-engines test-serving test-trainers test-bulk test-guests test-doc test-simulation test-loom test-address test-miri vm bench lint fuzz sim sim-cluster sim-planted soak soak-upgrade soak-faults soak-s3
 
 help: ## List the targets.
 	@sed -nE 's/^([a-z-]+):[^#]*## (.*)/\1 \2/p' Makefile | while read -r name what; do printf '%-14s %s\n' "$$name" "$$what"; done
@@ -29,7 +30,7 @@ demo: $(DEMO_TABLE) build ## Build, fetch a real table, and run the demo.
 $(DEMO_TABLE):
 	python3 scripts/demo_table.py $@
 
-build: ## Build the `mneme` binary, with all features.
+build: ## Build the `mneme` binary, with all features but `ibverbs`.
 	$(CARGO) build --profile $(PROFILE) $(BINARY)
 	@echo "built $(BUILT)/mneme"
 
@@ -45,16 +46,15 @@ wheel: ## Build the manylinux wheel into target/wheels (needs pip).
 
 # `make dist PROFILE=dev` packs the binary that the tests have built.
 ifeq ($(origin PROFILE),file)
-dist release bench: PROFILE := dist
+dist release test-hosts bench: PROFILE := dist
 dist release bench: BUILT := $(TARGET)/dist
 endif
 dist: ## Make a tarball and .deb files in target/packages: binary, C library, units, completions, man pages.
 	$(CARGO) build --profile $(PROFILE) $(WITH_C)
 	scripts/make_packages $(BUILT)/mneme $(TARGET)/packages
 
-release: ## Put wheel, source distribution, tarball, .deb and Helm chart into target/publish, with checksums.
-	$(CARGO) build --profile $(PROFILE) $(WITH_C)
-	scripts/make_release $(TARGET) $(BUILT)/mneme $(PROFILE)
+release: ## Build wheels, tarballs and .deb files for x86-64 and aarch64 with glibc 2.28, and the chart, into target/publish (installs compilers into the user's cache).
+	scripts/make_release $(TARGET) $(PROFILE)
 
 docs: ## Build the documentation site into target/docs/site (installs mdbook there if missing).
 	scripts/build_docs $(TARGET)
@@ -118,14 +118,18 @@ test-bulk: debug ## Test mneme.spark and mneme.ray with those engines and 10 mil
 test-deploy: debug ## Test the console in Chromium, the Helm chart, compose, alerts and packages (as root; not in CI).
 	scripts/test_deploy $(TARGET)
 
+test-hosts: $(DEMO_TABLE) release ## Test the release on old kernels, gVisor, glibc 2.28 and emulated aarch64, and run `make vm` (as root; installs them into the user's cache; not in CI).
+	scripts/test_hosts $(TARGET) $(PROFILE)
+	$(MAKE) vm
+
 # Guests are emulated, so the path of a row is optimized for them.
-GUEST_BUILD := $(ALL) $(foreach crate,client server,--config profile.dev.package.mneme-$(crate).opt-level=1)
+GUEST_BUILD := $(ALL) --features ibverbs $(foreach crate,client server,--config profile.dev.package.mneme-$(crate).opt-level=1)
 # `make vm ONLY=word` runs the tests with any of these words in their names.
-vm: ## Test RDMA and CXL in emulated guests (downloads Debian packages into the user's cache).
+vm: ## Test RDMA and CXL in emulated guests (downloads Debian packages and libclang into the user's cache).
 	@why=$$(tests/vm/guest/fetch --check) || { echo "SKIP vm: $$why"; exit 0; }; set -x; \
 	tests/vm/guest/image; \
-	$(CARGO) build $(GUEST_BUILD) --lib --bins --examples; \
-	$(CARGO) test $(GUEST_BUILD) --test vm -- --test-threads 1 $(ONLY)
+	scripts/with_ibverbs $(CARGO) build $(GUEST_BUILD) --lib --bins --examples; \
+	scripts/with_ibverbs $(CARGO) test $(GUEST_BUILD) --test vm -- --test-threads 1 $(ONLY)
 
 # The short form of `make vm`: rows by RDMA, on a CXL device, and on one that two hosts share.
 test-guests:
