@@ -188,16 +188,16 @@ impl Slab {
             return Ok(());
         }
         let region = self.region.get_or_init(|| Arc::clone(region));
+        while self.segment_end(grown.segments.len()) < slots || grown.segments.is_empty() {
+            let segment = self.map_segment(region, grown.segments.len())?;
+            grown.segments.push(segment);
+        }
         let asked = taken.bytes();
         match &mut grown.taken {
             Some(sum) => sum.join(taken),
             empty => *empty = Some(taken),
         }
         let bytes = grown.taken.as_ref().map_or(0, Reservation::bytes);
-        while self.segment_end(grown.segments.len()) < slots || grown.segments.is_empty() {
-            let segment = self.map_segment(region, grown.segments.len())?;
-            grown.segments.push(segment);
-        }
         // A growing slab populates only up to the next step boundary; the rest follows on demand.
         let to = if self.grows {
             let step = POPULATE_BYTES.max(region.pool().page_bytes());
@@ -267,7 +267,7 @@ impl Slab {
         let to = region
             .pool()
             .rounded(self.header_bytes + last * self.stride);
-        let span = Arc::new(region.map(from, to - from)?);
+        let span = Arc::new(region.map(from, to - from)?.sharing_start(used_from - from));
         let base = span
             .base()
             .wrapping_sub(from as usize)
@@ -386,6 +386,37 @@ mod tests {
         };
         let taken = pool.take(slab.bytes_needed(slots, pool)?)?;
         slab.grow(&region, slots, taken)
+    }
+
+    /// With this stride, two segments share a page.
+    #[test]
+    fn a_failed_growth_keeps_the_rows_and_returns_its_memory() {
+        let pool = Pool::open(PoolSpec::dram(1 << 30)).unwrap();
+        let slab = Slab::new((256 << 10) + 8, None);
+        let slots = slab.segment_end(1);
+        grow(&slab, &pool, slots).unwrap();
+        let row = vec![7; slab.stride as usize];
+        // SAFETY: the slot has memory, and this thread is alone.
+        unsafe { copy_in(slab.address(slots - 1), &row) };
+        let used = pool.used_bytes();
+        let region = slab.region().unwrap();
+        let second = slab.map_segment(region, 1).unwrap();
+        let unwritable = second.span.base().wrapping_add(EXTENT_BYTES as usize);
+        lock(&slab.grown).segments.push(second);
+        // SAFETY: a page of that segment, which nothing uses.
+        unsafe { rustix::mm::mprotect(unwritable.cast(), 1, rustix::mm::MprotectFlags::READ) }
+            .unwrap();
+        if crate::system::populate::has_advice() {
+            grow(&slab, &pool, 2 * slots).expect_err("it cannot be populated");
+        }
+        let file = &region.backing.store().unwrap().file;
+        rustix::fs::fcntl_add_seals(file, rustix::fs::SealFlags::GROW).unwrap();
+        grow(&slab, &pool, 3 * slots).expect_err("it cannot be mapped");
+
+        let mut seen = vec![0; row.len()];
+        // SAFETY: as above.
+        unsafe { copy_out(slab.address(slots - 1), &mut seen) };
+        assert_eq!((seen == row, pool.used_bytes()), (true, used));
     }
 
     /// Slots keep their address and contents while the slab grows over segments, and straddle

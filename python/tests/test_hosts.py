@@ -39,8 +39,9 @@ def test_a_process_that_cannot_receive_says_so(tmp_path: pathlib.Path) -> None:
         [*without(), "prlimit", f"--fsize={1 << 30}:"],
         without("madvise=EPERM", "fallocate=ENOSYS", "statfs=ENOSYS"),
         ["env", "OPENBLAS_NUM_THREADS=1", "prlimit", f"--as={4 << 30}"],
+        ["env", "OPENBLAS_NUM_THREADS=1", "prlimit", f"--data={1500 << 20}"],
     ],
-    ids=["Linux 4.18 and a soft limit", "a sandbox", "few addresses"],
+    ids=["Linux 4.18 and a soft limit", "a sandbox", "few addresses", "little private memory"],
 )
 def test_a_node_falls_back(tmp_path: pathlib.Path, host: list[str]) -> None:
     with Nodes(tmp_path, 0) as nodes:

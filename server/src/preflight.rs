@@ -95,8 +95,13 @@ impl Nodes<'_> {
     }
 
     fn address_space(self) -> Option<Lack> {
+        let free = match addresses::free_bytes(true)? {
+            ..ADDRESSES_BESIDE_POOLS_BYTES => 0,
+            // Rows lie in shared mappings.
+            _ => addresses::free_bytes(false)?,
+        };
         // A growing slab doubles its mappings.
-        let fitting = addresses::free_bytes()?.saturating_sub(ADDRESSES_BESIDE_POOLS_BYTES) / 2;
+        let fitting = free.saturating_sub(ADDRESSES_BESIDE_POOLS_BYTES) / 2;
         let sizes = self.pools.iter().map(|pool| pool.limit_bytes);
         Some(Lack {
             check: "address-space",

@@ -209,7 +209,8 @@ impl Region {
 
     /// Maps `bytes` bytes of the region from `offset`, both multiples of the page. Takes no memory.
     pub(crate) fn map(self: &Arc<Self>, offset: u64, bytes: u64) -> Result<Span, PoolError> {
-        let free = addresses::free_bytes().map(|free| free.saturating_sub(ADDRESSES_SPARE_BYTES));
+        let free = addresses::free_bytes(matches!(self.backing, Backing::Anonymous { .. }))
+            .map(|free| free.saturating_sub(ADDRESSES_SPARE_BYTES));
         if let Some(limit) = free.filter(|free| bytes > *free) {
             return Err(PoolError::TooLarge {
                 what: "bytes of address space (the node's `ulimit -v` or `ulimit -d`)",

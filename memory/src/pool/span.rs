@@ -2,7 +2,7 @@
 //! explicitly.
 
 use std::io;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{Ordering, fence};
 use std::sync::{Arc, Mutex};
 
 use mneme_host::sync::lock;
@@ -25,6 +25,8 @@ pub(crate) struct Span {
     map: Mapping,
     bytes: u64,
     offset: u64,
+    /// The bytes at its start whose pages in the file hold the rows of another span.
+    borrowed: u64,
     /// Whether the memory was freed permanently. The lock is held while huge pages are made.
     retired: Mutex<bool>,
 }
@@ -42,10 +44,17 @@ impl Span {
             map,
             bytes,
             offset,
+            borrowed: 0,
             retired: Mutex::new(false),
         };
         span.bind()?;
         Ok(span)
+    }
+
+    /// Keeps this span from freeing the file's pages that its first `bytes` touch.
+    pub(crate) fn sharing_start(mut self, bytes: u64) -> Self {
+        self.borrowed = bytes.next_multiple_of(self.page_bytes());
+        self
     }
 
     /// The region.
@@ -141,6 +150,7 @@ impl Span {
     /// Frees the part of a range that was populated before a failure, and builds the error.
     fn populate_error(&self, from: u64, to: u64, error: Errno) -> PoolError {
         let named = self.region.backing.store().and_then(|store| {
+            let from = from.max(self.borrowed).min(to);
             // Ignore a failure: dropping the region frees the range again.
             let _ = store.punch(self.offset + from, to - from);
             store.named.as_ref()
@@ -164,10 +174,16 @@ impl Span {
         }
         match &self.region.backing {
             Backing::Shared(store) | Backing::Own(store) => {
+                let from = from.max(self.borrowed);
+                if from >= to {
+                    return Ok(());
+                }
                 let punched = store.punch(self.offset + from, to - from);
                 // gVisor punches no holes, and stale readers must still read zeros (I-6).
                 if punched.is_err() && store.named.is_none() {
                     const ZEROS: &[u8] = &[0; PAGE_BYTES as usize];
+                    // A reader that sees these zeros must also see that the region is dead.
+                    fence(Ordering::Release);
                     for at in (from as usize..to as usize).step_by(ZEROS.len()) {
                         // SAFETY: populated pages of this mapping, which nobody writes any more.
                         unsafe { copy_in(self.base().add(at), ZEROS) };

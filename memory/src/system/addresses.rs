@@ -12,11 +12,13 @@ pub(crate) fn are_limited() -> bool {
     limits().next().is_some()
 }
 
-/// The bytes that the process may still map, if it has a limit.
+/// The bytes that the process may still map, if it has a limit. `ulimit -d` counts only private
+/// mappings.
 #[must_use]
-pub fn free_bytes() -> Option<u64> {
+pub fn free_bytes(private: bool) -> Option<u64> {
     let used = |label| super::proc_bytes("/proc/self/status", label).unwrap_or(0);
     limits()
+        .filter(|(_, label)| private || *label != "VmData:")
         .map(|(limit, label)| limit.saturating_sub(used(label)))
         .min()
 }
