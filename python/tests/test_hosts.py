@@ -53,7 +53,7 @@ def test_a_node_falls_back(tmp_path: pathlib.Path, host: list[str]) -> None:
                 assert (table.pull(np.arange(count)) == rows).all()
 
             np.save(tmp_path / "rows.npy", rows)
-            client.import_file("s", tmp_path / "rows.npy", create=True, seal=True, shards=1)
+            client.import_file("s", tmp_path / "rows.npy", create=True, seal=True)
             view = client.table("s").view()
             client.drop("s", force=True)
             end = time.monotonic() + 30

@@ -45,8 +45,12 @@ def with_libraries(*folders: Path) -> list[Any]:
 
 def qemu_user(page_bytes: int) -> list[Any]:
     """Runs an aarch64 program. Later releases of QEMU cannot set the size of a page."""
-    qemu = debian("bookworm", "amd64", "qemu-user-static") / "usr/bin/qemu-aarch64-static"
-    return [qemu, "-cpu", "neoverse-n1", "-p", str(page_bytes), *with_glibc_2_28("aarch64")]
+    usr = debian("bookworm", "amd64", "qemu-user-static", "libgcc-s1-arm64-cross") / "usr"
+    qemu = [usr / "bin/qemu-aarch64-static", "-cpu", "neoverse-n1", "-p", str(page_bytes)]
+    # With larger pages than the host's, QEMU fails to load the compiler's libgcc.
+    if page_bytes > 4096:
+        return [*qemu, "-L", usr / "aarch64-linux-gnu"]
+    return [*qemu, *with_glibc_2_28("aarch64")]
 
 
 def in_guest(processor: str, *command: Any) -> None:
