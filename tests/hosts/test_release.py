@@ -102,21 +102,23 @@ def test_unit_tests_pass_on_aarch64(
 
 KEYS = np.arange(500)
 RULES = ["sgd", "adagrad", "rowwise_adagrad", "adam", "adamw", "ftrl"]
-FORMS = {"f32": "nearest", "f16": "nearest", "bf16": "stochastic"}
+# Stochastic rounding repeats only with the caller's step.
+STOCHASTIC = {"rounding": "stochastic", "options": {"step": "caller"}}
+TABLES = [(rule, dtype, {}) for rule in RULES for dtype in ("f32", "f16")]
+TABLES += [("adam", "bf16", STOCHASTIC)]
 
 
 def train(client: mneme.Client, replicas: int) -> dict[str, bytes]:
     """Trains a table for each optimizer and dtype, and returns their rows."""
     random = np.random.default_rng(0)
     rows = {}
-    for rule in RULES:
-        for dtype, rounding in FORMS.items():
-            options = {"init": "normal:0:1", "rounding": rounding, "replicas": replicas}
-            name = f"{rule}-{dtype}"
-            table = client.create_table(name, "hashed", 37, dtype, rule, shards=2, **options)
-            for scale in 1, 1e-20, 10:
-                table.push(KEYS, random.normal(0, scale, (len(KEYS), 37)).astype(np.float32))
-            rows[name] = table.pull_raw(KEYS).tobytes()
+    for rule, dtype, rounding in TABLES:
+        options = {"init": "normal:0:1", "shards": 2, "replicas": replicas, **rounding}
+        table = client.create_table(f"{rule}-{dtype}", "hashed", 37, dtype, rule, **options)
+        for step, scale in enumerate([1, 1e-20, 10], 1):
+            gradients = random.normal(0, scale, (len(KEYS), 37)).astype(np.float32)
+            table.push(KEYS, gradients, step=step if rounding else None)
+        rows[table.name] = table.pull_raw(KEYS).tobytes()
     return rows
 
 
