@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use rustix::io::{Errno, Result};
 use rustix::mm::{Advice, madvise};
 
-use crate::limits::EXTENT_BYTES;
+use crate::limits::{EXTENT_BYTES, PAGE_BYTES};
 use crate::system::mapping::Mapping;
 
 /// Whether `MADV_POPULATE_WRITE` works. Linux before 5.14 and gVisor refuse it, and `qemu-user`
@@ -36,10 +36,13 @@ pub(crate) unsafe fn pages(first: *mut u8, bytes: u64, page_bytes: u64) -> Resul
         // SAFETY: the caller's contract.
         return unsafe { madvise(first.cast(), bytes as usize, Advice::LinuxPopulateWrite) };
     }
-    for offset in (0..bytes as usize).step_by(page_bytes as usize) {
+    let is_small = page_bytes < EXTENT_BYTES;
+    // An emulator may report larger pages than its host has.
+    let step = if is_small { PAGE_BYTES } else { page_bytes };
+    for offset in (0..bytes as usize).step_by(step as usize) {
         // SAFETY: the caller's contract.
         let word = unsafe { AtomicU32::from_ptr(first.add(offset).cast()) };
-        if page_bytes < EXTENT_BYTES {
+        if is_small {
             // The page may hold rows. The compiler would turn an addition of 0 into a read.
             let _ = word.compare_exchange(0, 0, Ordering::Relaxed, Ordering::Relaxed);
         } else {

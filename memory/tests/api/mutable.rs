@@ -49,7 +49,10 @@ fn hashed_takes_memory_with_its_first_row_and_every_key_is_usable() {
     let slot = writer.locate(u64::MAX).unwrap();
     assert_eq!(reader.locate(u64::MAX), Some(slot));
     assert_eq!(writer.state(slot), u64::MAX.to_le_bytes());
-    assert_eq!(writer.bytes(), plan::mutable_bytes(6, 16, 8, true));
+    assert_eq!(
+        writer.bytes(),
+        plan::mutable_bytes_on(pool.page_bytes(), 6, 16, 8, true)
+    );
     assert_eq!(pool.usage().used_bytes, writer.bytes());
     assert_eq!(pool.usage().resident_bytes, writer.bytes());
 }
@@ -86,7 +89,10 @@ fn dense_is_filled_at_creation_and_refuses_rows_out_of_range() {
     assert_eq!(writer.iter().count(), 1000);
     assert_eq!(writer.header().kind, LayoutKind::MutableDense);
     assert_eq!(writer.header().rows, 1000);
-    assert_eq!(writer.bytes(), plan::mutable_bytes(1000, 12, 4, false));
+    assert_eq!(
+        writer.bytes(),
+        plan::mutable_bytes_on(pool.page_bytes(), 1000, 12, 4, false)
+    );
 }
 
 /// I-6: a dead region returns no rows, and its memory is freed only when its last reader is
@@ -399,7 +405,10 @@ fn reused_slots_never_answer_for_another_key() {
         }
         done.store(true, Ordering::Release);
     });
-    assert_eq!(writer.bytes(), plan::mutable_bytes(128, 64, 0, true));
+    assert_eq!(
+        writer.bytes(),
+        plan::mutable_bytes_on(pool.page_bytes(), 128, 64, 0, true)
+    );
 }
 
 #[derive(Debug, Clone)]

@@ -61,7 +61,10 @@ pub fn filled(
 pub fn sealed(pool: &Arc<Pool>, rows: u64, row_bytes: u32, keyed: bool) -> SealedShard {
     let keys = (0..rows).map(|i| if keyed { key_of(i) } else { i });
     let builder = filled(pool, &spec(rows, row_bytes, keyed), keys);
-    assert_eq!(builder.bytes(), plan::sealed_bytes(rows, row_bytes, keyed));
+    assert_eq!(
+        builder.bytes(),
+        plan::sealed_bytes_on(pool.page_bytes(), rows, row_bytes, keyed)
+    );
     builder.finish().unwrap()
 }
 
