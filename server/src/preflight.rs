@@ -154,7 +154,8 @@ pub fn threads(count: usize) -> Option<Lack> {
         format!("this process can start only {possible} of {count} threads: {error}"),
         match error.kind() {
             std::io::ErrorKind::WouldBlock => {
-                "raise TasksMax in systemd, a container's pids limit, or `ulimit -u` and `ulimit -v`"
+                "raise TasksMax in systemd, a container's pids limit, or `ulimit -u` and \
+                 `ulimit -v`"
             }
             _ => "allow clone and clone3 in the seccomp profile",
         },

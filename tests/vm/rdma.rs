@@ -356,7 +356,7 @@ fn a_small_memlock_ends_in_quic(dev: &Fleet) {
     for (path, code) in [("auto", 0), ("rdma", 1)] {
         let config = dev.config().display();
         let mut bench = limited(format!(
-            "bench pull t --config {config} --batch 1 --seconds 1 --path {path}"
+            "bench pull t --config {config} --batch 1 --seconds 5 --path {path}"
         ));
         assert_eq!(bench.wait(SOON).code(), Some(code));
         says_it_once(bench.stderr());
