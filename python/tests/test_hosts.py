@@ -29,15 +29,16 @@ def refusal(command: list[str], folder: pathlib.Path) -> str:
     return line
 
 
-def test_a_process_that_cannot_receive_says_so(tmp_path: pathlib.Path) -> None:
-    assert "recvmmsg" in refusal([*without("recvmmsg=ENOSYS"), *MNEME], tmp_path)
+@pytest.mark.parametrize("call", ["recvmmsg", "statfs"])
+def test_a_call_without_a_fallback_is_named(tmp_path: pathlib.Path, call: str) -> None:
+    assert call in refusal([*without(f"{call}=ENOSYS"), *MNEME], tmp_path)
 
 
 @pytest.mark.parametrize(
     "host",
     [
         [*without(), "prlimit", f"--fsize={1 << 30}:"],
-        without("madvise=EPERM", "fallocate=ENOSYS", "statfs=ENOSYS"),
+        without("madvise=EPERM", "fallocate=ENOSYS"),
         ["env", "OPENBLAS_NUM_THREADS=1", "prlimit", f"--as={4 << 30}"],
     ],
     ids=["Linux 4.18 and a soft limit", "a sandbox", "few addresses"],

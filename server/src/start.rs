@@ -130,6 +130,13 @@ impl NodeSettings {
         let pools = options.pools.iter().cloned().map(Pool::open);
         let pools = pools.collect::<Result<Vec<_>, _>>()?;
         let directory = DataDir::open(&options.data)?;
+        mneme_host::disk::free_bytes(&options.data).map_err(|error| {
+            let data = options.data.display();
+            NodeError::Options(format!(
+                "statfs cannot tell the free space of {data}: {error}: allow the call, or give \
+                 another --data"
+            ))
+        })?;
         let listen = Listen {
             addr: options.listen,
             identity: options.identity.clone(),

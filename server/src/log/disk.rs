@@ -38,8 +38,7 @@ pub(super) trait Disk: Debug + Send + Sync {
     /// Checks that a new file of `bytes` leaves `DISK_RESERVE_BYTES` free.
     fn check_room(&self, bytes: u64) -> Result<()> {
         let asked = bytes + DISK_RESERVE_BYTES;
-        // If the free space cannot be queried, a shortage shows at the write.
-        let free = self.free_bytes().unwrap_or(u64::MAX);
+        let free = self.free_bytes()?;
         if asked <= free {
             return Ok(());
         }
