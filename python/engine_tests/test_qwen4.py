@@ -29,7 +29,7 @@ ENGINES = ["vllm", "sglang"]
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory):
-    with Nodes(tmp_path_factory.mktemp("nodes"), 2, "dram:6GiB") as nodes:
+    with Nodes(tmp_path_factory.mktemp("nodes"), 2, "dram:9GiB") as nodes:
         with open(nodes.config, "a") as config:
             config.write('path = "tcp"\n')
         yield nodes
