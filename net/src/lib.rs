@@ -96,7 +96,7 @@ pub use guard::Guard;
 pub use identity::Identity;
 pub use link::{Answer, Link, LinkStats};
 pub use local::{LocalLink, LocalListener, LocalRequests};
-pub use options::LinkOptions;
+pub use options::{LinkOptions, udp_refusal};
 pub use peer::{NoLink, PeerLink, TcpPath};
 pub use pieces::ReceivePace;
 pub use request::Request;

@@ -10,6 +10,7 @@ use std::time::Duration;
 use nix::errno::Errno;
 use nix::sys::socket::{MsgFlags, MultiHeaders, recvmmsg};
 use quinn::{AckFrequencyConfig, MtuDiscoveryConfig, TransportConfig, VarInt};
+use rustix::net::sockopt::set_socket_reuseport;
 use socket2::{Domain, Protocol, Type};
 
 use crate::cert::Role;
@@ -169,26 +170,37 @@ pub(crate) fn udp_socket(addr: SocketAddr, options: &LinkOptions) -> io::Result<
         warn_of_small_buffers(granted, asked);
     }
     socket.set_nonblocking(true)?;
-    check_receiving(&socket)?;
+    if let Some(error) = refusal_to_receive(&socket) {
+        return Err(io::Error::other(format!("recvmmsg: {error}: {ALLOW_IT}")));
+    }
     Ok(socket)
 }
 
+const ALLOW_IT: &str = "allow it in the seccomp profile";
+
 /// Receives no packets by the call that quinn uses. quinn would retry a refused one forever.
-fn check_receiving(socket: &socket2::Socket) -> io::Result<()> {
+fn refusal_to_receive(socket: &socket2::Socket) -> Option<Errno> {
     let mut headers = MultiHeaders::<()>::preallocate(0, None);
     let mut none: [[io::IoSliceMut<'_>; 0]; 0] = [];
-    match recvmmsg(
-        socket.as_raw_fd(),
-        &mut headers,
-        &mut none,
-        MsgFlags::empty(),
-        None,
-    ) {
-        Err(error @ (Errno::ENOSYS | Errno::EPERM | Errno::EOPNOTSUPP)) => Err(io::Error::other(
-            format!("recvmmsg: {error}: allow it in the seccomp profile"),
-        )),
-        _ => Ok(()),
+    let (socket, flags) = (socket.as_raw_fd(), MsgFlags::MSG_DONTWAIT);
+    let error = recvmmsg(socket, &mut headers, &mut none, flags, None).err()?;
+    matches!(error, Errno::ENOSYS | Errno::EPERM | Errno::EOPNOTSUPP).then_some(error)
+}
+
+/// What this host refuses to the UDP sockets of a server with so many threads, and the remedy.
+#[doc(hidden)]
+#[must_use]
+pub fn udp_refusal(threads: usize) -> Option<(String, &'static str)> {
+    let open = |domain| socket2::Socket::new(domain, Type::DGRAM, Some(Protocol::UDP));
+    let socket = match open(Domain::IPV4).or_else(|_| open(Domain::IPV6)) {
+        Ok(socket) => socket,
+        Err(error) => return Some((format!("UDP socket: {error}"), ALLOW_IT)),
+    };
+    if let Some(error) = refusal_to_receive(&socket) {
+        return Some((format!("recvmmsg: {error}"), ALLOW_IT));
     }
+    let error = set_socket_reuseport(&socket, true).err()?;
+    (threads > 1).then(|| (format!("SO_REUSEPORT: {error}"), "give --threads 1"))
 }
 
 fn warn_of_small_buffers(granted_bytes: usize, asked_bytes: usize) {

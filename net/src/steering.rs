@@ -97,8 +97,7 @@ pub(crate) fn bind(
     if threads == 1 {
         return Ok(vec![(first.into(), Steering::NONE)]);
     }
-    set_socket_reuseport(&first, true)
-        .map_err(|error| io::Error::other(format!("SO_REUSEPORT: {error}: give --threads 1")))?;
+    set_socket_reuseport(&first, true)?;
     let bound = first.local_addr()?;
     let join = |_| {
         let next = udp_socket(addr, options)?;

@@ -29,11 +29,6 @@ def refusal(command: list[str], folder: pathlib.Path) -> str:
     return line
 
 
-@pytest.mark.parametrize("call", ["recvmmsg", "statfs"])
-def test_a_call_without_a_fallback_is_named(tmp_path: pathlib.Path, call: str) -> None:
-    assert call in refusal([*without(f"{call}=ENOSYS"), *MNEME], tmp_path)
-
-
 @pytest.mark.parametrize(
     "host",
     [
@@ -70,7 +65,7 @@ def test_a_node_falls_back(tmp_path: pathlib.Path, host: list[str]) -> None:
         (["prlimit", f"--data={1 << 30}"], "ulimit -d"),
         (["prlimit", "--nofile=64"], "ulimit -Hn"),
         (["env", f"RUST_MIN_STACK={1 << 60}"], "TasksMax"),
-        (without("memfd_create=ENOSYS"), "memfd_create"),
+        *((without(f"{call}=ENOSYS"), call) for call in ("memfd_create", "recvmmsg", "statfs")),
     ],
 )
 def test_a_node_refuses_as_doctor_says(tmp_path: pathlib.Path, host: list[str], word: str) -> None:

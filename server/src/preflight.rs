@@ -64,6 +64,9 @@ impl Nodes<'_> {
         if !lacks.iter().any(|lack| lack.is_fatal) {
             lacks.extend(threads(self.count * (2 * self.threads + THREADS_SPARE)));
             lacks.extend(regions());
+            lacks.extend(free_space());
+            let refusal = mneme_net::udp_refusal(self.threads);
+            lacks.extend(refusal.map(|(why, remedy)| Lack::fatal(CALLS, why, remedy)));
         }
         lacks
     }
@@ -167,14 +170,21 @@ pub fn threads(count: usize) -> Option<Lack> {
     ))
 }
 
+const CALLS: &str = "system-calls";
+const REMEDY: &str = "use Linux 4.18 or later, with /proc and a sandbox that allows the call";
+
+fn free_space() -> Option<Lack> {
+    let error = mneme_host::disk::free_bytes("/".as_ref()).err()?;
+    let why = format!("statfs cannot tell a disk's free space: {error}");
+    Some(Lack::fatal(CALLS, why, REMEDY))
+}
+
 fn regions() -> Vec<Lack> {
-    const CHECK: &str = "system-calls";
-    const REMEDY: &str = "use Linux 4.18 or later, with /proc and a sandbox that allows the call";
     let tried = match trial::run() {
         Ok(tried) => tried,
         Err(error) => {
             return vec![Lack::fatal(
-                CHECK,
+                CALLS,
                 format!("no row can be stored: {error}"),
                 REMEDY,
             )];
@@ -194,7 +204,7 @@ fn regions() -> Vec<Lack> {
         let why = format!("{effect}: {}", result.err()?);
         Some(Lack {
             is_fatal: false,
-            ..Lack::fatal(CHECK, why, REMEDY)
+            ..Lack::fatal(CALLS, why, REMEDY)
         })
     });
     lacks.collect()

@@ -133,8 +133,7 @@ impl NodeSettings {
         mneme_host::disk::free_bytes(&options.data).map_err(|error| {
             let data = options.data.display();
             NodeError::Options(format!(
-                "statfs cannot tell the free space of {data}: {error}: allow the call, or give \
-                 another --data"
+                "statfs cannot tell the free space of {data}: {error}: give another --data"
             ))
         })?;
         let listen = Listen {
