@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use mneme_client::blocking::Client;
 use mneme_client::{ClientConfig, Optimizer, PathChoice};
+use mneme_net::limits::{RDMA_RECEIVE_SLOTS, RDMA_RECEIVE_STEPS, RDMA_SLOT_BYTES};
 use mneme_tests::files::{Tensor, write_safetensors};
 use mneme_tests::guest::{Guest, python, shell};
 use mneme_tests::limits::SOON;
@@ -302,13 +303,16 @@ fn killed_clients_leave_nothing(dev: &mut Fleet) {
     let config = config.to_str().expect("UTF-8");
     let node = &*dev.process();
     // Each resource is listed with the name of the thread that created it.
+    // The receive queue keeps the regions by which it grew while many pairs were open.
+    let of_the_queue = format!("mrlen {} ", RDMA_RECEIVE_SLOTS * RDMA_SLOT_BYTES);
     let count = |kind| {
-        shell(&format!("rdma resource show {kind}"))
-            .matches("comm mneme-")
-            .count()
+        let listed = shell(&format!("rdma resource show {kind}"));
+        let own = listed.lines().filter(|line| line.contains("comm mneme-"));
+        let (queue, others): (Vec<_>, Vec<_>) = own.partition(|line| line.contains(&of_the_queue));
+        (others.len(), queue.len())
     };
-    wait_until(SOON, "its pairs are gone", || count("qp") == 0);
-    let held = || (count("qp"), count("mr"), node.descriptors());
+    wait_until(SOON, "its pairs are gone", || count("qp").0 == 0);
+    let held = || (count("qp").0, count("mr").0, node.descriptors());
     let baseline = held();
     for _ in 0..10 {
         let start = |()| {
@@ -322,7 +326,7 @@ fn killed_clients_leave_nothing(dev: &mut Fleet) {
         readers
             .iter_mut()
             .for_each(|reader| drop(reader.line("reading")));
-        assert!(count("qp") >= 10, "{}", shell("rdma resource show qp"));
+        assert!(count("qp").0 >= 10, "{}", shell("rdma resource show qp"));
     }
     let killed = Instant::now();
     let mut last = baseline;
@@ -331,10 +335,9 @@ fn killed_clients_leave_nothing(dev: &mut Fleet) {
             println!("pairs, regions and descriptors: {last:?}");
         }
         // The baseline may count the file of the mutable rows, which is closed soon after the seal.
-        // The receive queue keeps the regions by which it grew while many pairs were open.
-        let regions = baseline.1..baseline.1 + mneme_net::limits::RDMA_RECEIVE_STEPS;
-        last.0 == baseline.0 && regions.contains(&last.1) && last.2 <= baseline.2
+        (last.0, last.1) == (baseline.0, baseline.1) && last.2 <= baseline.2
     });
+    assert!((1..=RDMA_RECEIVE_STEPS).contains(&count("mr").1));
     println!("back at {baseline:?} after {:?}", killed.elapsed());
     assert!(killed.elapsed() < Duration::from_secs(15));
 }
