@@ -119,7 +119,7 @@ test-deploy: debug ## Test the console in Chromium, the Helm chart, compose, ale
 	scripts/test_deploy $(TARGET)
 
 test-hosts: $(DEMO_TABLE) release ## Test the release on old kernels, gVisor, glibc 2.28 and emulated aarch64, and run `make vm` (as root; installs them into the user's cache; not in CI).
-	scripts/test_hosts $(TARGET) $(PROFILE)
+	scripts/test_hosts $(TARGET)
 	$(MAKE) vm
 
 # Guests are emulated, so the path of a row is optimized for them.

@@ -76,11 +76,11 @@ def test_gvisor_runs_the_demo_and_several_threads(binary: Binaries, tmp_path: Pa
 @pytest.fixture(scope="session")
 def unit_tests() -> list[tuple[Path, str]]:
     """The crate's folder and the program of each test for aarch64."""
-    # With the binary's package, the dependencies are those that the release has built.
+    # With the binary's package, the dependencies are those of `make release PROFILE=dev`.
     packages = [f"--package=mneme-{name}" for name in ("proto", "memory", "server", "cli")]
     said = run(
         *("scripts/cross", "aarch64", "cargo", "test", "--locked", "--no-run", "--tests"),
-        *("--profile", os.environ["PROFILE"], "--target-dir", TARGET / "cross"),
+        *("--target-dir", TARGET / "cross"),
         *("--message-format=json-render-diagnostics", *packages),
     )
     built = [found for found in map(json.loads, said.splitlines()) if found.get("executable")]
