@@ -38,8 +38,9 @@ def test_looked_up_rows_equal_the_table_s(cluster: mneme.Embedded, name: str) ->
         with pytest.raises(IndexError):
             storage.lookup(torch.tensor([wrong]))
     cluster.drop(name)
+    end = time.monotonic() + 30
     with pytest.raises(mneme.MnemeError):
-        for _ in range(10_000):
+        while time.monotonic() < end:
             assert storage.lookup(torch.tensor([1])).any()
     storage.close()
 

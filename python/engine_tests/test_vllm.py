@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 import types
 from typing import Any
@@ -11,8 +12,9 @@ import numpy as np
 import pytest
 from vllm.v1.kv_offload import config as configs
 from vllm.v1.kv_offload.base import Locality, LookupResult, ReqContext, make_offload_key
-from vllm.v1.kv_offload.tiering.base import TransferJob
+from vllm.v1.kv_offload.tiering.base import ParentContext
 from vllm.v1.kv_offload.tiering.factory import SecondaryTierFactory
+from vllm.v1.kv_offload.tiering.manager import TieringTransferJob
 
 KEYS = [make_offload_key(bytes([n]) * 32, 0) for n in range(4)]
 REQUEST = ReqContext("request")
@@ -31,14 +33,19 @@ def create(name: str, chunks: Any, model: str = "m", dtype: str = "bfloat16", **
     )
     tier = {"type": "Tier", "module_path": "mneme.vllm", "cache": name, **more}
     spec = types.SimpleNamespace(config=config)
-    return SecondaryTierFactory.create_secondary_tier(tier, memoryview(chunks), spec)
+    parent = ParentContext(threading.Lock(), memoryview(chunks))
+    return SecondaryTierFactory.create_secondary_tier(tier, parent, spec)
 
 
 def run(
     tier: Any, keys: list[bytes], chunks: list[int], is_load: bool, request: Any = REQUEST
 ) -> Any:
-    job = TransferJob(7, keys, np.array(chunks), is_load, request)
-    (tier.submit_load if is_load else tier.submit_store)(job)
+    """A load without `chunks` finds no room in the CPU tier."""
+    if is_load:
+        room = (keys, np.array(chunks)) if chunks else None
+        tier.submit_load(TieringTransferJob(7, request, keys, True, lambda *_: room))
+    else:
+        tier.submit_store(TieringTransferJob(7, request, keys, False, chunk_ids=np.array(chunks)))
     tier.drain_jobs()
     (result,) = tier.get_finished_jobs()
     assert result.job_id == 7 and not tier.has_pending_work()
@@ -62,6 +69,7 @@ def test_chunks_are_stored_found_and_loaded(cluster: mneme.Embedded, name: str) 
     assert run(writer, KEYS[:3], [3, 2, 1], False).success
     assert hits(writer) == hits(reader) == [True, True, True, False]
     assert hits(other) == [False] * 4
+    assert run(reader, KEYS[:2], [], True).success and not target.any()
     assert run(reader, KEYS[:2], [0, 1], True).success
     assert np.array_equal(target[:2], source[[3, 2]])
     with pytest.raises(ValueError, match="'dtype'"):
@@ -88,7 +96,7 @@ def test_a_prefix_that_vllm_has_itself_stays_longest(cluster: mneme.Embedded, na
     cache = cluster.create_cache(name, "2MiB", shards=1)
     tier, request = create(name, np.zeros((4, 100), np.int8)), ReqContext("long")
     for number, key in enumerate(KEYS):
-        request.set_offload_key_position(key, 16 * (number + 1))
+        request._offload_key_positions[key] = 16 * (number + 1)
         assert run(tier, [key], [number], False, request).success
     cache.put([str(n) for n in range(30)], [b"other"] * 30)
     assert hits(tier) == [True, True, False, False]

@@ -41,22 +41,24 @@ class Tier(SecondaryTierManager):
     def __init__(
         self,
         offloading_spec: Any,
-        primary_kv_view: memoryview,
-        tier_type: str,
+        primary_kv_view: Any = None,
+        tier_type: str = "Tier",
         backpressure_detector: Any = None,
         access_mode: Any = "readwrite",
         *,
         cache: str,
         threads: int = 4,
         locality: Optional[str] = None,
+        parent_ctx: Any = None,
         **options: Any,
     ) -> None:
-        super().__init__(
-            offloading_spec, primary_kv_view, tier_type, backpressure_detector, access_mode
-        )
+        # vLLM 0.35 passes the CPU tier's memory itself, and 0.36 a context that holds it.
+        parent = parent_ctx or primary_kv_view
+        memory = getattr(parent, "kv_view", parent)
+        super().__init__(offloading_spec, parent, tier_type, backpressure_detector, access_mode)
         self.locality = None if locality is None else Locality(locality)
         chunk_bytes = self.block_size_bytes
-        self._chunks = np.frombuffer(primary_kv_view, np.uint8).reshape(-1, chunk_bytes)
+        self._chunks = np.frombuffer(memory, np.uint8).reshape(-1, chunk_bytes)
         # Loads have threads of their own, because a request waits for them.
         self._loads = futures.ThreadPoolExecutor(threads, "mneme-vllm-load")
         self._stores = futures.ThreadPoolExecutor(threads, "mneme-vllm-store")
@@ -86,7 +88,10 @@ class Tier(SecondaryTierManager):
         self._submit(job_metadata, is_load=True)
 
     def _submit(self, job: Any, is_load: bool) -> None:
-        keys, chunks = list(job.keys), [[self._chunks[int(chunk)]] for chunk in job.chunk_ids]
+        # A job of vLLM 0.36 claims its chunks now. One that gets none counts as done.
+        has_chunks = not hasattr(job, "materialize") or job.materialize()
+        keys, ids = (list(job.keys), job.chunk_ids) if has_chunks else ([], [])
+        chunks = [[self._chunks[int(chunk)]] for chunk in ids]
         # vLLM does not look up the chunks that it has itself, and has no public list of them.
         positions = dict(getattr(job.req_context, "_offload_key_positions", {}))
 
