@@ -268,6 +268,20 @@ pub fn named_files(path: &Path) -> Vec<PathBuf> {
     names.iter().map(|name| path.with_file_name(name)).collect()
 }
 
+/// Warns of a folder with two checkpoints, as transformers leaves when it saves over an older one.
+#[doc(hidden)]
+#[must_use]
+pub fn unlisted_model(folder: &Path) -> Option<String> {
+    let (model, index) = (folder.join(MODEL), folder.join(INDEX));
+    (model.is_file() && index.is_file() && !named_files(&index).contains(&model)).then(|| {
+        format!(
+            "{} has two checkpoints: mneme reads {INDEX}, but transformers reads {MODEL}: move \
+             the older one away",
+            folder.display()
+        )
+    })
+}
+
 /// Opens a file or folder, checks it as a whole, and chooses what makes up its rows.
 ///
 /// # Errors
@@ -289,6 +303,7 @@ pub fn open_with(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, File
     if rows.selection.files.is_empty() {
         rows.selection.files.push(file);
     }
+    rows.selection.warnings.extend(unlisted_model(path));
     let is_text = matches!(format, Format::Words | Format::Delimited);
     let of_text = options.dtype.or(options.text_dtype).filter(|_| is_text);
     rows.converted(options.cast.or(of_text))?.without_skipped()

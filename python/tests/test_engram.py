@@ -230,3 +230,8 @@ def test_a_busy_reader_in_place_sees_a_rollback_soon(
             delays_s.append(time.monotonic() - begun)
             client.table(name)  # fetches the map
     assert np.median(delays_s) < 1, delays_s
+
+
+def test_an_export_of_a_name_asks_for_the_table(tmp_path):
+    with pytest.raises(TypeError, match=r"client\.table\('t'\)"):
+        mneme.engram.export_checkpoint("t", tmp_path)

@@ -9,19 +9,15 @@ use mneme_client::blocking::Table;
 use mneme_client::{ClientError, PullOptions};
 use mneme_files::{Checkpoint, CheckpointWriter, RowTensors};
 use mneme_proto::engram::EngramSpec;
-use mneme_proto::schema::{Dtype, TableSpec};
+use mneme_proto::schema::TableSpec;
 
 use super::config::ModelConfig;
 use super::qwen4::{self, whole_name};
 use crate::bulk::{PulledRows, ReadVersion, RowSource};
 use crate::export::columns_of;
-use crate::import::elements;
 use crate::limits::{CHECKPOINT_PARTS_MAX, LONG_STEP_DEADLINE};
 use crate::setters::setters;
 use crate::{ExportError, Exported, Progress};
-
-/// NVFP4 has two values in each byte, and one scale for this many values.
-const NVFP4_BLOCK: u64 = 16;
 
 /// An export of an Engram table's rows. Its options are those of `mneme engram export`.
 #[derive(Debug, Clone)]
@@ -145,6 +141,9 @@ impl<'a> Model<'a> {
             .ok_or_else(|| lacks("config.json of a Qwen4 model"))?;
         let checkpoint = Checkpoint::open(folder)?
             .ok_or_else(|| lacks("model.safetensors or model.safetensors.index.json"))?;
+        if let Some(line) = mneme_files::unlisted_model(folder) {
+            return Err(ExportError::Options(line));
+        }
         let modules = qwen4::modules(checkpoint.names());
         if modules.len() != config.numbers.layers.len() {
             return Err(lacks("weights of exactly the layers in ple_layer_ids"));
@@ -175,14 +174,10 @@ impl<'a> Model<'a> {
             if let Some(name) = qwen4::other_buffer(&mut self.checkpoint, module, layer)? {
                 return differs(&format!("tensor '{name}'"));
             }
-            let (format, values) = values_per_row(&mut self.checkpoint, module, spec);
-            let rows = elements(&spec.schema);
-            let Some(values) = values else {
-                return differs(&format!("its rows, which are {format} and not {rows}"));
-            };
-            let embed_dim = values * numbers.heads_per_layer() as u64;
-            if self.config.embed_dim.is_some_and(|own| own != embed_dim) {
-                return differs("its ple_embed_dim");
+            let checkpoint = &mut self.checkpoint;
+            if let Some(what) = qwen4::other_format(checkpoint, module, &self.config, &spec.schema)
+            {
+                return differs(&what);
             }
         }
         Ok(())
@@ -222,32 +217,6 @@ impl<'a> Model<'a> {
             }
         }
         Ok(tensors)
-    }
-}
-
-/// Names the format of a module's rows, which its scales show. If the table's rows have that
-/// format, it also returns the number of values that each holds.
-fn values_per_row(
-    checkpoint: &mut Checkpoint,
-    module: &str,
-    spec: &TableSpec,
-) -> (&'static str, Option<u64>) {
-    let planes = spec.schema.planes.iter();
-    let planes = Vec::from_iter(planes.map(|plane| (plane.dtype, u64::from(plane.width))));
-    let (dtype, width) = planes[0];
-    let has_row_scales = qwen4::row_scales(checkpoint, module).is_some();
-    let has = |tensor| checkpoint.contains(&format!("{module}{tensor}"));
-    if has(qwen4::NVFP4_SCALE) {
-        let values = 2 * width;
-        let fits = planes == [(Dtype::U8, width), (Dtype::F8e4m3, values / NVFP4_BLOCK)];
-        ("NVFP4", fits.then_some(values))
-    } else if has_row_scales {
-        ("codes with scales", (planes.len() == 2).then_some(width))
-    } else if has(qwen4::SCALE) {
-        ("fp8", (planes == [(Dtype::F8e4m3, width)]).then_some(width))
-    } else {
-        let fits = planes.len() == 1 && matches!(dtype, Dtype::F32 | Dtype::F16 | Dtype::Bf16);
-        ("f32, f16 or bf16", fits.then_some(width))
     }
 }
 

@@ -4,15 +4,22 @@ use std::collections::BTreeSet;
 
 use mneme_files::{Checkpoint, FileError};
 use mneme_proto::engram::EngramLayer;
+use mneme_proto::schema::{Dtype, RowSchema};
+
+use super::config::ModelConfig;
+use crate::import::elements;
+
+/// NVFP4 has two values in each byte, and one scale for this many values.
+const NVFP4_BLOCK: u64 = 16;
 
 /// The n-gram module's name, after `layers.N`. The names below follow it.
 pub(super) const MODULE: &str = ".ple.ple_embedding.";
 /// The rows, or their codes.
 pub(super) const ROWS: &str = "ngram_embedding.weight";
 /// In NVFP4 the scales of each row; in fp8 the global scale.
-pub(super) const SCALE: &str = "ngram_embedding.weight_scale";
+const SCALE: &str = "ngram_embedding.weight_scale";
 /// The global scale of NVFP4.
-pub(super) const NVFP4_SCALE: &str = "ngram_embedding.weight_scale_2";
+const NVFP4_SCALE: &str = "ngram_embedding.weight_scale_2";
 /// The multipliers, primes and offsets.
 pub(super) const BUFFERS: [&str; 3] = [
     "layer_multipliers",
@@ -90,4 +97,39 @@ pub(super) fn other_buffer(
         }
     }
     Ok(None)
+}
+
+/// Says in what a module differs from rows of this schema, if it cannot decode them. Its tensors of
+/// scales show its format.
+pub(super) fn other_format(
+    checkpoint: &mut Checkpoint,
+    module: &str,
+    config: &ModelConfig,
+    schema: &RowSchema,
+) -> Option<String> {
+    let planes = schema.planes.iter();
+    let planes = Vec::from_iter(planes.map(|plane| (plane.dtype, u64::from(plane.width))));
+    let (dtype, width) = planes[0];
+    let has_row_scales = row_scales(checkpoint, module).is_some();
+    let has = |tensor| checkpoint.contains(&format!("{module}{tensor}"));
+    let (format, values, fits) = if has(NVFP4_SCALE) || has_row_scales && dtype == Dtype::U8 {
+        let wanted = [(Dtype::U8, width), (Dtype::F8e4m3, 2 * width / NVFP4_BLOCK)];
+        ("NVFP4", 2 * width, planes == wanted)
+    } else if has_row_scales {
+        ("codes with scales", width, planes.len() == 2)
+    } else if has(SCALE) {
+        ("fp8", width, planes == [(Dtype::F8e4m3, width)])
+    } else {
+        let fits = matches!(planes[..], [(Dtype::F32 | Dtype::F16 | Dtype::Bf16, _)]);
+        ("f32, f16 or bf16, as it has no weight_scale,", width, fits)
+    };
+    if !fits {
+        let rows = elements(schema);
+        return Some(format!("its rows, which must be {format} and not {rows}"));
+    }
+    let embed_dim = values * config.numbers.heads_per_layer() as u64;
+    let own = config.embed_dim.filter(|own| *own != embed_dim)?;
+    Some(format!(
+        "its ple_embed_dim, which is {own} and not {embed_dim}"
+    ))
 }

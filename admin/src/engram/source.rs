@@ -44,7 +44,7 @@ impl<'a> EngramRows<'a> {
             checkpoint: Checkpoint::open(&import.base.file)?,
             tensors: Vec::new(),
             numbers: known,
-            warnings: Vec::new(),
+            warnings: Vec::from_iter(mneme_files::unlisted_model(&import.base.file)),
         };
         let modules = source
             .checkpoint
@@ -55,11 +55,12 @@ impl<'a> EngramRows<'a> {
         let reads_config = !import.raw_index
             && (source.numbers.is_none() || !modules.is_empty() || import.base.file.is_dir());
         let relies_on_config = source.numbers.is_none();
-        let row_multiple = if reads_config {
+        let config = if reads_config {
             source.apply_config()?
         } else {
             None
         };
+        let row_multiple = config.as_ref().map(|config| config.row_multiple);
         if source.numbers.is_none() && !import.raw_index {
             let lacks = match &source.checkpoint {
                 None => "model.safetensors or model.safetensors.index.json",
@@ -67,8 +68,8 @@ impl<'a> EngramRows<'a> {
             };
             return Err(source.mismatch(format!(
                 "multipliers, primes and offsets are missing, and there is no {lacks} of a Qwen4 \
-                 model: give --metadata FILE or the model's parameters (--vocab and so on), or \
-                 --raw-index for rows that are read by row ids alone"
+                 model: name the model's folder, or give --metadata FILE or its parameters \
+                 (--vocab and so on), or --raw-index for rows that are read by row ids alone"
             )));
         }
         if !import.tensors.is_empty() {
@@ -80,6 +81,7 @@ impl<'a> EngramRows<'a> {
             source.add(None, None)?;
         } else {
             source.open_qwen4(&modules)?;
+            source.check_format(&modules, config.as_ref())?;
         }
         source.check_columns()?;
         source.remove_padding(row_multiple)?;
@@ -100,9 +102,8 @@ impl<'a> EngramRows<'a> {
         ImportError::Mismatch(format!("{}: {why}", self.import.base.file.display()))
     }
 
-    /// Takes the hash parameters from `config.json`, or compares them with it. Returns the multiple
-    /// to which the model pads each layer's row count.
-    fn apply_config(&mut self) -> Result<Option<u64>, ImportError> {
+    /// Takes the hash parameters from `config.json`, or compares them with it.
+    fn apply_config(&mut self) -> Result<Option<ModelConfig>, ImportError> {
         let Some(checkpoint) = &self.checkpoint else {
             return Ok(None);
         };
@@ -132,8 +133,8 @@ impl<'a> EngramRows<'a> {
             }
             self.warnings.push(why);
         }
-        self.numbers.get_or_insert(config.numbers);
-        Ok(Some(config.row_multiple))
+        self.numbers.get_or_insert_with(|| config.numbers.clone());
+        Ok(Some(config))
     }
 
     fn open_qwen4(&mut self, modules: &[String]) -> Result<(), ImportError> {
@@ -150,6 +151,29 @@ impl<'a> EngramRows<'a> {
             let checkpoint = self.checkpoint.as_mut();
             let scale = checkpoint.and_then(|own| qwen4::row_scales(own, module));
             self.add(Some(&format!("{module}{}", qwen4::ROWS)), scale.as_deref())?;
+        }
+        Ok(())
+    }
+
+    /// Refuses NVFP4 codes without their scales, and warns of other rows that the model cannot
+    /// decode.
+    fn check_format(
+        &mut self,
+        modules: &[String],
+        config: Option<&ModelConfig>,
+    ) -> Result<(), ImportError> {
+        if matches!(&self.schema(false).planes[..], [only] if only.dtype == Dtype::U8) {
+            return Err(self.mismatch(
+                "its n-gram rows are NVFP4 codes without their weight_scale tensors: name the \
+                 folder of the whole checkpoint, or take the codes alone by --tensor",
+            ));
+        }
+        let schema = self.schema(self.import.one_plane);
+        if let (Some(checkpoint), Some(config)) = (&mut self.checkpoint, config) {
+            let other = |module: &String| qwen4::other_format(checkpoint, module, config, &schema);
+            let warning = |what| format!("the model differs from the table in {what}");
+            self.warnings
+                .extend(modules.iter().find_map(other).map(warning));
         }
         Ok(())
     }

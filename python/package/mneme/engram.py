@@ -187,6 +187,8 @@ def export_checkpoint(
 
     Raises `InvalidError` if the table and the model do not fit each other, and `FileError`.
     """
+    if isinstance(table, str):
+        raise TypeError(f"table is a name: pass client.table({table!r})")
     source = None if model is None else os.fspath(model)
     name, link = table._checked_name(), table._client._link
     report = _mneme.export_engram(link, name, os.fspath(folder), source, deadline)

@@ -306,6 +306,33 @@ fn nvfp4_rows_keep_their_scales_and_are_exported_as_they_came() {
     );
 }
 
+#[test]
+fn rows_that_the_model_would_not_read_are_not_imported_in_silence() {
+    let dev = Dev::start();
+    let warns = |line: String, says: &str| {
+        let warnings = dev.ok(&line)["warnings"].to_string();
+        assert!(warnings.contains(says), "{line}: {warnings}");
+    };
+    let mut config = config();
+    let mut codes = nvfp4();
+    codes.retain(|tensor| !tensor.name.contains("scale"));
+    let folder = save(&dev, &config, &codes);
+    let import = |name: &str| format!("engram import {name} {folder}");
+    dev.refused(&import("codes"), &["without their weight_scale"]);
+
+    config["ple_embed_dim"] = 64.into();
+    save(&dev, &config, &nvfp4());
+    warns(import("wide"), "ple_embed_dim, which is 64 and not 128");
+    warns(import("bytes --one-plane"), "NVFP4 and not 18 x u8");
+
+    write_safetensors(&Path::new(&folder).join("model.safetensors"), &shards());
+    warns(import("stale"), "two checkpoints");
+    let plain = format!("import head {folder} --create --tensor lm_head.weight");
+    warns(plain, "two checkpoints");
+    let export = format!("engram export stale {folder}/back --model {folder}");
+    dev.refused(&export, &["two checkpoints"]);
+}
+
 /// I-8.
 #[test]
 fn an_export_completes_the_dense_weights_with_one_version_or_changes_nothing() {
