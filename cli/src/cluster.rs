@@ -290,7 +290,13 @@ fn lock(dir: &Path) -> anyhow::Result<File> {
         .truncate(false)
         .open(&path)
         .with_context(named)?;
-    if flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
+    if let Err(error) = flock(&file, FlockOperation::NonBlockingLockExclusive) {
+        if error != rustix::io::Errno::WOULDBLOCK {
+            bail!(
+                "cannot lock {}: {error}: give a --data on a local disk",
+                named()
+            );
+        }
         let mut holder = String::new();
         // The process id only improves the message, so a failed read is ignored.
         let _ = file.read_to_string(&mut holder);

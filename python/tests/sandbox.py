@@ -16,6 +16,7 @@ import sys
 CALLS = {
     "fallocate": (285, 47),
     "fcntl": (72, 25),
+    "flock": (73, 32),
     "getrandom": (318, 278),
     "getsockopt": (55, 209),
     "madvise": (28, 233),

@@ -29,6 +29,16 @@ def refusal(command: list[str], folder: pathlib.Path) -> str:
     return line
 
 
+def test_a_file_system_without_locks_is_not_taken_for_a_second_process(tmp_path) -> None:
+    assert "local disk" in refusal([*without("flock=ENOLCK"), *MNEME], tmp_path)
+
+
+def test_a_client_that_cannot_receive_says_so(tmp_path: pathlib.Path) -> None:
+    with Nodes(tmp_path, 0) as nodes:
+        status = [*without("recvmmsg=ENOSYS"), *MNEME, "status", "--config", nodes.config]
+        assert b"recvmmsg" in subprocess.run(status, capture_output=True, timeout=60).stderr
+
+
 @pytest.mark.parametrize(
     "host",
     [

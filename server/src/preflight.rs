@@ -114,7 +114,7 @@ impl Nodes<'_> {
                 fitting >> 20
             ),
             remedy: "lift it (LimitAS and LimitDATA in systemd, `ulimit -v` and `ulimit -d` in a \
-                     shell)"
+                     shell), or keep --memory below that"
                 .into(),
         })
     }

@@ -31,12 +31,12 @@ pub(super) fn check(host: &Host, rdma: &Rdma) -> Vec<Finding> {
             };
             vec![
                 Finding::ok(CHECK, "no RDMA device can be used")
-                    .warn("other hosts are reached by QUIC", remedy),
+                    .warn("other hosts are reached by TCP or QUIC", remedy),
             ]
         }
         Err(_) => vec![Finding::ok(
             CHECK,
-            "no RDMA device: other hosts are reached by QUIC",
+            "no RDMA device: other hosts are reached by TCP or QUIC",
         )],
     }
 }
@@ -68,7 +68,7 @@ fn not_tested(port: &PortFacts, why: &str) -> Finding {
 fn diagnose(ports: &[PortFacts], choice: &DeviceChoice) -> Vec<Finding> {
     let chosen = choice.port_among(ports).ok();
     let unknown = Finding::ok(CHECK, format!("there is no device '{choice}'")).warn(
-        "other hosts are reached by QUIC",
+        "other hosts are reached by TCP or QUIC",
         "give --rdma one of the devices below",
     );
     let is_used = |port| choice.allows(port) && choice.gid_of(port).is_ok();
@@ -124,7 +124,7 @@ fn judge_used(port: &PortFacts, role: &str, choice: &DeviceChoice) -> Finding {
     let finding = describe(port, role, gid.map(|gid| (gid.index, why)));
     let (why, remedy) = match gid {
         None if !port.is_active => (
-            "calls use QUIC while the port is down",
+            "calls use TCP or QUIC while the port is down",
             "bring up the interface that `rdma link` names, or start the subnet manager",
         ),
         None => (
@@ -136,7 +136,7 @@ fn judge_used(port: &PortFacts, role: &str, choice: &DeviceChoice) -> Finding {
             "give the container an interface on this device, or the host's network",
         ),
         Some(gid) if !gid.is_routable() => (
-            "hosts behind a router are reached by QUIC",
+            "hosts behind a router are reached by TCP or QUIC",
             "give the interface that `rdma link` names an IP address, and use its RoCE v2 GID",
         ),
         Some(_) if port.limits.region_bytes_max < REGION_BYTES_WANTED => (
