@@ -23,7 +23,7 @@ def compare(options: Options, stack: ExitStack) -> None:
         cluster.create("pull", options.rows, 66, "--init uniform:-1:1")
         cluster.run("table seal pull")
         cluster.create("push", options.rows, 64, "--init uniform:-1:1 --optimizer adagrad")
-    times = "p50 us before", "now", "node's us a call before", "now"
+    times = "p50 us before", "now", "node's us per call before", "now"
     table("call", "rows", "path", "rows/s before", "now", "ratio", *times)
     for work, path, batch in itertools.product(options.work, options.path, options.batch):
         line = f"{work} {work} --path {path} --batch {batch} --threads {options.clients}"

@@ -61,7 +61,7 @@ def measure(cluster: Cluster, line: str) -> tuple[int, int, float]:
 
 
 def commands(options: Options, _: ExitStack) -> None:
-    table("command", "keys", "peak MiB", "B for each further key", "bytes against the table's", "s")
+    table("command", "keys", "peak MiB", "B per additional key", "bytes against the table's", "s")
     for has_ids in (False, True):
         figures: dict[str, list[tuple[float, float, float]]] = {name: [] for name in COMMANDS}
         for rows in (options.rows, 10 * options.rows):

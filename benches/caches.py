@@ -188,7 +188,7 @@ def large(options: Options, stack: ExitStack) -> None:
 
 def small(options: Options, stack: ExitStack) -> None:
     memory = np.random.default_rng(1).integers(0, 256, (2, max(SMALL_SIZES.values())), np.uint8)
-    table("us a get", *SMALL_SIZES)
+    table("us per get", *SMALL_SIZES)
     for store in mneme_paths(options, stack):
         row(store[0], *(round(get_us(store, size, memory)) for size in SMALL_SIZES.values()))
 

@@ -178,7 +178,7 @@ def cold(options: Options, stack: ExitStack) -> None:
 
     for keys, more in (("uniform", [f"fio, depth {depth}"]), ("zipf:1.05", [])):
         found = harness.alternate(options.rounds, ["mneme", *PEERS, *more], measure, keys)
-        table(f"cold, {options.mib} MiB, {keys}", "rows/s", "blocks for a row", "mneme to it")
+        table(f"cold, {options.mib} MiB, {keys}", "rows/s", "blocks per row", "mneme / it")
         own = [rate for rate, _ in found["mneme"]]
         for name, rounds in found.items():
             rates, blocks = zip(*rounds)
@@ -211,14 +211,14 @@ def cached(options: Options, stack: ExitStack) -> None:
     def measure(name: str, batch: int) -> float:
         return cluster.bench(f"pull {name} --path tcp --batch {batch}", 1)["rows_per_s"]
 
-    table("rows of a pull by `tcp`", "hot rows on disk, rows/s", "memory, rows/s", "ratio")
+    table("rows per pull over `tcp`", "hot rows on disk, rows/s", "memory, rows/s", "ratio")
     for batch in (1, 48, BATCH):
         disk, dram = harness.alternate(options.rounds, ("disk", "dram"), measure, batch).values()
         row(batch, spread(disk, 0), spread(dram, 0), ratio(disk, dram))
 
 
 def restart(options: Options, stack: ExitStack) -> None:
-    table("MiB", "load: peak anonymous MiB", "bytes written for a byte", "restart: first row, s")
+    table("MiB", "load: peak anonymous MiB", "write amplification", "restart: first row, s")
     for mib in (options.mib // 16, options.mib):
         cluster, limits = limited_cluster(options, stack)
         loaded = load(cluster, "t", mib)

@@ -54,7 +54,7 @@ def staging(options: Options, stack: ExitStack) -> None:
                     pass
         return engines[name]("seconds_to_stage", tokens, draws)[0] * 1e6
 
-    table("rows", "tokens", f"{PEER}, µs", *(f"{p}, {of}" for p in PATHS for of in ("µs", "ratio")))
+    table("rows", "tokens", f"{PEER}, us", *(f"{p}, {of}" for p in PATHS for of in ("us", "ratio")))
     for kind in checkpoints.FORMATS:
         import_model(cluster, kind, kind, options.table_mib)
         for ranks in engines.values():
@@ -103,7 +103,7 @@ def nodes(options: Options, stack: ExitStack) -> None:
             tables[count].pull(keys)
         return (used_s() - before) / len(steps) * 1e6
 
-    table("`--nodes`", "CPU time of client and nodes per step, µs", "ratio")
+    table("`--nodes`", "CPU time of client and nodes per step, us", "ratio")
     times = harness.alternate(options.rounds, tables, measure, warm=1)
     for count, own in times.items():
         row(count, spread(own, 0), ratio(own, times[1]))

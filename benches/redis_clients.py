@@ -51,7 +51,7 @@ def compare(options: Options, stack: ExitStack) -> None:
         rate = run(port, options.keys, "--duration", str(options.seconds), *words)
         return rate, (sum(map(processor_s, pids)) - before_s) * 1e6 / (rate * options.seconds)
 
-    table("command", "mneme, commands/s", "Valkey", "ratio", "mneme, processor us", "Valkey")
+    table("command", "mneme, commands/s", "Valkey", "ratio", "mneme, CPU us", "Valkey")
     for case, words in CASES.items():
         rounds = harness.alternate(options.rounds, peers, measure, words)
         (ours, our_us), (theirs, their_us) = (zip(*own) for own in rounds.values())

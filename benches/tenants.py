@@ -109,7 +109,7 @@ def rates(cluster: Cluster, tenants: list[str], work: str, batch: int, seconds: 
 def weights(options: Options, stack: ExitStack) -> None:
     cluster = two_tenants(options, stack)
     cluster.run("tenant set blue --weight 3")
-    table("work", "rows a call", "M rows/s at weight 1", "at weight 3", "ratio")
+    table("work", "rows per call", "M rows/s at weight 1", "at weight 3", "ratio")
     for work, batch in (("pull", 16384), ("pull", 1024), ("push", 16384)):
         one, three = rates(cluster, ["red", "blue"], work, batch, options.seconds)
         row(work, batch, one / 1e6, three / 1e6, three / one)

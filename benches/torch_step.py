@@ -183,7 +183,7 @@ def steps(options: Options, stack: ExitStack) -> None:
     torch.set_num_threads(options.threads)
     made, dense = dict(step_variants(stack, Cluster(stack, options.mneme))), Dense()
     took = alternate(options.rounds, made, lambda name: step_ms(dense, made[name], options))
-    harness.table("tables", "ms a step", "ratio to torch")
+    harness.table("tables", "ms per step", "ratio to torch")
     for name, own in took.items():
         row(name, spread(own, 0), ratio(own, took["torch"]))
 

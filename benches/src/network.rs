@@ -197,7 +197,7 @@ fn summary(table: &Table) -> String {
     type Measure = fn(&Figure) -> Option<f64>;
     let measures: [(&str, usize, Measure); 2] = [
         ("rows/s of one caller", 1, |figure| Some(figure.rows_per_s)),
-        ("rows/server s", CALLERS, Figure::rows_per_server_s),
+        ("rows/CPU-s", CALLERS, Figure::rows_per_server_s),
     ];
     let mut text = "| ratio to the best rival | path |".to_owned();
     text.extend(PULLS.map(|(bytes, batch)| format!(" {bytes} B x {batch} |")));

@@ -83,7 +83,7 @@ pub fn svg(title: &str, series: &[Series]) -> String {
     }
     let below = HEIGHT - 12.0;
     line(format!(
-        "<text x=\"{LEFT}\" y=\"{below}\">keys of a call; upwards: rows a second</text>"
+        "<text x=\"{LEFT}\" y=\"{below}\">keys per call; vertical axis: rows per second</text>"
     ));
     for (at, one) in series.iter().enumerate() {
         let colour = COLOURS[at % COLOURS.len()];

@@ -243,7 +243,7 @@ impl Table {
     #[must_use]
     pub fn markdown(&self, against: &[&str]) -> String {
         let mut text = String::from(
-            "| workload | peer | M rows/s, rounds | median | p50 us | p99 us | M rows/server s |",
+            "| workload | peer | M rows/s, rounds | median | p50 us | p99 us | M rows/CPU-s |",
         );
         text.extend(against.iter().map(|peer| format!(" x {peer} |")));
         text.push_str("\n|---|---|---|---:|---:|---:|---:|");

@@ -212,7 +212,7 @@ fn engine_figures(options: &Options, table: &mut Table) -> Result<()> {
 fn growth_figures() -> Result<()> {
     println!(
         "| readers | step | rows | M rows/s | push p50 us | p99.9 us | longest us \
-         | longest at work us | M reads \
+         | longest CPU time us | M reads \
          | bytes | x plan | B per key over row and state |"
     );
     println!("|---:|---|---:|---:|---:|---:|---:|---:|---:|---:|---:|---:|");

@@ -120,7 +120,7 @@ async fn run(config: ClientConfig, options: &Options, node: u32) -> Result<Figur
     let took_ns = std::mem::take(&mut *took_ns.lock().expect("no task panics"));
     let us = |at: usize| (after[at] - before[at]).as_secs_f64() * 1e6 / took_ns.len() as f64;
     eprintln!(
-        "processor time a row: client {:.2} us, node {:.2} us",
+        "CPU time per row: client {:.2} us, node {:.2} us",
         us(0),
         us(1)
     );
