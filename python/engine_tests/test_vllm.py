@@ -77,7 +77,9 @@ def test_chunks_are_stored_found_and_loaded(cluster: mneme.Embedded, name: str) 
 
     # A value that goes between the lookup and the load must not be asked for again.
     cluster.table(name).reset()
-    assert run(writer, KEYS[:1], [3], False).success
+    end = time.monotonic() + 30
+    while not run(writer, KEYS[:1], [3], False).success:  # a put does not wait for a new shard
+        assert time.monotonic() < end
     result = run(reader, KEYS[:3], [0, 1, 2], True)
     assert not result.success and list(result.successful_keys) == KEYS[:1]
     assert hits(reader) == [True, False, False, False]
