@@ -59,6 +59,7 @@ def test_a_newcomer_can_follow(terminal: Terminal, page: str) -> None:
         "tables",
         "retention",
         "quantization",
+        "disk",
         "files",
         "engram",
         "snapshots",
