@@ -13,6 +13,7 @@ import mneme.torch
 import pytest
 import torch
 from torch import distributed, nn
+from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.testing import assert_close
 
 ROWS = 24
@@ -106,6 +107,8 @@ def as_rank(client, rank, folder):
         model.words.weight.grad.sum()
     with pytest.raises(mneme.torch.AttachError, match="collective"):
         distributed.all_reduce(model.words.weight.grad)
+    with pytest.raises(mneme.torch.AttachError, match="ZeroRedundancyOptimizer"):
+        ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD, lr=0.1).step()
     for own in (model, plain):
         own.words.weight.data.mul_(2)
     assert_same(model, plain)
