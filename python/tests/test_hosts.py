@@ -21,8 +21,8 @@ def without(*calls: str) -> list[str]:
     return [sys.executable, sandbox.__file__, *calls, "--"]
 
 
-def refusal(command: list[str], folder: pathlib.Path) -> str:
-    dev = f"dev --data {folder}/data --listen 127.0.0.1:0 --no-console --log=error"
+def refusal(command: list[str], folder: pathlib.Path, options: str = "") -> str:
+    dev = f"dev --data {folder}/data --listen 127.0.0.1:0 --no-console --log=error {options}"
     done = subprocess.run([*command, *dev.split()], capture_output=True, text=True, timeout=60)
     [line] = done.stderr.splitlines()
     assert done.returncode == 1
@@ -31,6 +31,11 @@ def refusal(command: list[str], folder: pathlib.Path) -> str:
 
 def test_a_file_system_without_locks_is_not_taken_for_a_second_process(tmp_path) -> None:
     assert "local disk" in refusal([*without("flock=ENOLCK"), *MNEME], tmp_path)
+
+
+def test_several_threads_need_a_shared_port(tmp_path: pathlib.Path) -> None:
+    line = refusal([*without("setsockopt=ENOPROTOOPT"), *MNEME], tmp_path, "--threads 2")
+    assert "SO_REUSEPORT" in line and line.endswith("give --threads 1")
 
 
 def test_a_client_that_cannot_receive_says_so(tmp_path: pathlib.Path) -> None:
