@@ -248,6 +248,10 @@ pub const NODE_LEASE_HELD: Duration = Duration::from_millis(2250);
 /// waits at most this long.
 pub const CLIENT_LEASE: Duration = Duration::from_secs(2);
 
+/// How long after a shard was dropped new shards wait for its memory, and how often they check.
+pub(crate) const FREEING_WAIT: Duration = CLIENT_LEASE.saturating_mul(2);
+pub(crate) const FREEING_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
 /// How often the node rechecks the grants of clients that hold zero-copy views. Even with one
 /// heartbeat and [`VIEW_GRANTS_WITHIN`] added, they learn of a revocation within [`CLIENT_LEASE`].
 pub const VIEWS_CHECKED_EVERY: Duration = Duration::from_millis(250);

@@ -9,7 +9,7 @@ use mneme_tests::files::{f32_bytes, flip_bit, read_safetensors, write_filled_npy
 use mneme_tests::fleet::NodeSetup;
 use mneme_tests::hosts::{LoopDisk, SmallDisk};
 use mneme_tests::limits::{COMMAND, SOON};
-use mneme_tests::rows::push_within;
+use mneme_tests::rows::{Rows, push_within};
 use mneme_tests::{Fleet, assert_contains, http, wait_until};
 
 use crate::disk::{DIM, SMALL, flip, import, sealed_file, values, with_copies};
@@ -183,6 +183,33 @@ fn a_backup_restores_into_a_cluster_of_the_same_size() {
         old.path("saved").display()
     ));
     assert_eq!(restored["tables"].as_array().unwrap().len(), 7);
+}
+
+#[test]
+fn a_dense_table_that_fills_most_of_the_memory_is_reset_and_restored() {
+    let fleet = Fleet::start(&[32, 32]);
+    for options in [
+        "--rows 40000 --durability memory",
+        "--rows 20000 --replicas 2",
+    ] {
+        fleet.ok(&format!(
+            "table create t --kind dense --dtype f32 --dim 256 --shards 4 {options}"
+        ));
+        // This client reads in place, so its lease delays the release of the old rows.
+        let rows = Rows::open(&fleet.client(), "t");
+        rows.assign(&[7], &[1.0; 256]);
+        fleet.ok("snapshot create t --to ./saved");
+        for (command, value) in [
+            ("table reset t", 0.0),
+            ("snapshot restore ./saved --replace", 1.0),
+        ]
+        .repeat(2)
+        {
+            fleet.ok(command);
+            assert_eq!(rows.lane(7), value, "{options}: {command}");
+        }
+        fleet.ok("table drop t");
+    }
 }
 
 #[test]

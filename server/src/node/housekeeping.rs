@@ -39,7 +39,7 @@ impl Node {
             self.local_copies
                 .review_removed(&mut removed_since_ms)
                 .await;
-            for table in self.engine().tables.all() {
+            for table in self.engine().tables.one_by_one() {
                 let freed = match table.is_sealed() {
                     true => self.local_copies.move_replaced_to_disk(table.id).await,
                     false => self.local_copies.release_empty_shards(&table).await,

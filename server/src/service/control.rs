@@ -94,7 +94,11 @@ impl<B: Background> Service<B> {
                         .resolve_sequence(table(), shard, epoch, session, sequence);
                 resolving.await?
             }
-            NodeRequest::RefreshTable { table: id } => self.confirm_change(id).await?,
+            NodeRequest::RefreshTable { table: id } => {
+                // The new map may reset the table, and then waits for the old rows to be freed.
+                drop(named);
+                self.confirm_change(id).await?
+            }
             NodeRequest::Attach {
                 generation, shards, ..
             } => {
@@ -169,8 +173,12 @@ impl<B: Background> Service<B> {
             | NodeRequest::Snapshot {
                 request: SnapshotRequest::Read { .. },
                 ..
-            } => return self.read_in_background(context, request).await,
+            } => {
+                drop(named);
+                return self.read_in_background(context, request).await;
+            }
             _ if named.is_some() || matches!(request, NodeRequest::Repository { .. }) => {
+                drop(named);
                 self.control_in_background(caller, request).await?
             }
             // No grant was checked, so a new request without a table needs a case of its own.

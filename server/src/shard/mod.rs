@@ -134,6 +134,8 @@ pub struct Shard<R> {
     changes: BTreeMap<NodeId, changes::Changes>,
     rows: R,
     relocation: relocation::Relocation<R>,
+    /// The last field, so that it is dropped after the rows have been freed.
+    pub(crate) lifetime: Arc<()>,
 }
 
 impl<R: Rows> Shard<R> {
@@ -153,6 +155,7 @@ impl<R: Rows> Shard<R> {
             changes: BTreeMap::new(),
             relocation: None,
             rows,
+            lifetime: Arc::default(),
         }
     }
 

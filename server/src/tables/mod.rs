@@ -100,6 +100,13 @@ impl Tables {
         }
     }
 
+    /// All tables, each looked up in its turn. For slow loops, in which [`Tables::all`] would keep
+    /// the memory of dropped shards from being freed.
+    pub(crate) fn one_by_one(&self) -> impl Iterator<Item = Arc<Table>> {
+        let ids = Vec::from_iter(self.map.load().keys().copied());
+        ids.into_iter().filter_map(|id| self.get(id))
+    }
+
     /// All tables.
     #[must_use]
     pub fn all(&self) -> Vec<Arc<Table>> {

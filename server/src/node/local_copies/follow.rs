@@ -69,9 +69,6 @@ impl LocalCopies {
         if map.options.replaced.is_none() {
             self.end_replacing(&table, &mut held).await?;
         }
-        self.storage
-            .wait_for_memory(&table, bytes_needed(&table, &held))
-            .await;
         let numbers = self
             .catalogue
             .numbers(numbers_needed(&table, &held))
@@ -102,6 +99,7 @@ impl LocalCopies {
         })?;
         let share = table.spec.rows_max().map(|max| share(&table, max));
         table.allowance.set(share.unwrap_or(u64::MAX)).await;
+        self.make_room(&table, &mut held).await;
         let mut failures = block_in_place(|| {
             self.drop_unwanted_loads(&map, &mut held);
             let mine = table.own_shards().count();
@@ -133,6 +131,19 @@ impl LocalCopies {
         }
         table.allowance.recount();
         Ok(table)
+    }
+
+    /// Frees the old rows of a dense table that was reset, so that it does not need its memory
+    /// twice, and waits for the memory of all dropped shards.
+    async fn make_room(&self, table: &Table, held: &mut HeldTable) {
+        let bytes = bytes_needed(table, held);
+        if bytes > 0 {
+            block_in_place(|| {
+                self.storage.drop_reset_copies(table, held);
+                drop(self.catalogue.release_reset(table));
+            });
+            self.storage.wait_for_memory(table, bytes).await;
+        }
     }
 
     /// Sleeps until clients can no longer be reading the memory of the node's previous process.

@@ -3,6 +3,7 @@
 //! maps and reports the results.
 
 mod copies;
+mod freeing;
 mod held_table;
 mod membership;
 mod mutable;
@@ -49,6 +50,7 @@ pub(crate) struct Storage {
     pub(super) sharing: Arc<SharedRegions>,
     disk: Arc<SharedDisk>,
     pub(super) unverified: Unverified,
+    freeing: freeing::Freeing,
     /// Rises while new dense shards are filled.
     pub(super) progress: AtomicU64,
     /// What the catalogue knew of the mutable copies when this process registered.
@@ -75,6 +77,7 @@ impl Storage {
             sharing,
             disk,
             unverified,
+            freeing: Default::default(),
             progress: AtomicU64::new(0),
             known_positions: OnceLock::new(),
             log_is_aside: Mutex::default(),
@@ -109,6 +112,7 @@ impl Storage {
         let choice = self.pools.choice(table.spec.tier);
         if bytes > 0 && !choice.has_ample_room(bytes, shards) {
             self.sharing.until_drained().await;
+            self.freeing.until_freed().await;
         }
     }
 

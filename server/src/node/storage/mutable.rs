@@ -60,6 +60,21 @@ impl Storage {
         }
     }
 
+    /// Drops the copies that `table` replaces with new ones, ahead of `reconcile_mutable`.
+    pub(crate) fn drop_reset_copies(&self, table: &Table, held: &mut HeldTable) {
+        for (index, local) in table.own_shards() {
+            let wanted = Wanted::Listed {
+                copy: local.began,
+                is_lost: local.lost,
+            };
+            if let [drops @ .., Step::Make] = &steps(wanted, self.found(held, index))[..] {
+                for step in drops {
+                    self.take_step(table, held, index, *step);
+                }
+            }
+        }
+    }
+
     pub(super) fn found(&self, held: &HeldTable, index: ShardIndex) -> Found {
         let rows = match held.copies.0.get(&index) {
             None => Rows::Absent,
@@ -291,6 +306,7 @@ impl Storage {
     ) {
         let current = current.unwrap_or_else(|| shard.core().epoch());
         shard.replace(current);
+        self.freeing.add(Arc::downgrade(&shard.core().lifetime));
         self.sharing.retire(table, Dropped::Mutable(shard));
     }
 }

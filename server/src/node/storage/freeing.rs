@@ -1,0 +1,55 @@
+//! Tracks dropped mutable shards until their memory is free. A request or a checkpoint may own one
+//! for a moment longer, and a new shard that needs the memory must wait for that.
+
+use std::sync::{Mutex, Weak};
+
+use mneme_host::sync::lock;
+use tokio::time::{Instant, sleep};
+
+use crate::limits::{FREEING_POLL_INTERVAL, FREEING_WAIT};
+
+/// Each shard's lifetime, and the time until which it is waited for.
+#[derive(Debug, Default)]
+pub(super) struct Freeing(Mutex<Vec<(Weak<()>, Instant)>>);
+
+fn is_pending((lifetime, until): &(Weak<()>, Instant)) -> bool {
+    lifetime.strong_count() > 0 && Instant::now() < *until
+}
+
+impl Freeing {
+    pub(super) fn add(&self, lifetime: Weak<()>) {
+        let mut shards = lock(&self.0);
+        if shards.len() == shards.capacity() {
+            shards.retain(is_pending);
+        }
+        shards.push((lifetime, Instant::now() + FREEING_WAIT));
+    }
+
+    /// Waits for the shards that were dropped before this call.
+    pub(super) async fn until_freed(&self) {
+        let shards = lock(&self.0).clone();
+        while shards.iter().any(is_pending) {
+            sleep(FREEING_POLL_INTERVAL).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_wait_ends_with_the_last_owner_or_at_the_limit() {
+        let freeing = Freeing::default();
+        let [brief, lasting] = [Arc::new(()), Arc::new(())];
+        lock(&freeing.0).push((Arc::downgrade(&lasting), Instant::now()));
+        freeing.add(Arc::downgrade(&brief));
+        assert_eq!(freeing.until_freed().now_or_never(), None);
+        drop(brief);
+        assert_eq!(freeing.until_freed().now_or_never(), Some(()));
+    }
+}
