@@ -61,7 +61,7 @@ def measure(cluster: Cluster, line: str) -> tuple[int, int, float]:
 
 
 def commands(options: Options, _: ExitStack) -> None:
-    table("command", "keys", "peak MiB", "B per additional key", "bytes against the table's", "s")
+    table("command", "keys", "peak MiB", "B per additional key", "network bytes / size", "s")
     for has_ids in (False, True):
         figures: dict[str, list[tuple[float, float, float]]] = {name: [] for name in COMMANDS}
         for rows in (options.rows, 10 * options.rows):
@@ -92,7 +92,7 @@ def copy(options: Options, stack: ExitStack) -> None:
         return took
 
     times = alternate(options.rounds, (False, True), seconds, warm=1)
-    table("cp and sync, s", "import, s", "ratio of the rates")
+    table("cp and sync, s", "import, s", "throughput ratio to `cp`")
     row(*map(spread, times.values()), ratio(times[False], times[True]))
 
 
@@ -117,7 +117,7 @@ def spark(options: Options, stack: ExitStack) -> None:
         else:
             frame.repartition(16, "id").write.parquet(f"{cluster.folder}/out", mode="overwrite")
 
-    table("rows", "to parquet, s", "publish, s", "ratio of the rates")
+    table("rows", "to parquet, s", "publish, s", "throughput ratio")
     for rows in (options.rows, 10 * options.rows):
         with ExitStack() as own:
             cluster, _ = prepare(options, own, rows, False)

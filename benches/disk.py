@@ -178,7 +178,7 @@ def cold(options: Options, stack: ExitStack) -> None:
 
     for keys, more in (("uniform", [f"fio, depth {depth}"]), ("zipf:1.05", [])):
         found = harness.alternate(options.rounds, ["mneme", *PEERS, *more], measure, keys)
-        table(f"cold, {options.mib} MiB, {keys}", "rows/s", "blocks per row", "mneme / it")
+        table(f"cold, {options.mib} MiB, {keys}", "rows/s", "blocks per row", "mneme / peer")
         own = [rate for rate, _ in found["mneme"]]
         for name, rounds in found.items():
             rates, blocks = zip(*rounds)

@@ -188,7 +188,7 @@ def switch_versions(place: tuple[Path, str], cluster: Cluster) -> None:
         check("rollback", first)
         servers[0].kill()
         servers[0] = Server(stack, "mneme, in place", *place)
-        check("kill and restart of a server, whose count begins anew", first)
+        check("kill and restart of a server, which resets its count", first)
 
 
 def measure(options: Options, stack: ExitStack) -> None:

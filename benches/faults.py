@@ -165,7 +165,7 @@ def longest(options: Options, _: ExitStack) -> None:
             others = {"push": hosts.pusher, "sleep": sleeper}
             return observe({**callers, **others}, partial(EVENTS[event], hosts))
 
-    table("longest call in 9 trials of 10 (in all), ms", *COLUMNS, "push", "sleep of 1 ms")
+    table("longest call, ms: p90 of the trials (worst trial)", *COLUMNS, "push", "sleep of 1 ms")
     for event in options.events:
         trials = [trial(event) for _ in range(options.trials)]
         cells = {name: summary([own[name] for own in trials]) for name in trials[0]}

@@ -139,7 +139,7 @@ def life(options: Options, stack: ExitStack) -> None:
     small = live(options, stack, options.mib)
     stack.close()
     large = live(options, stack, 10 * options.mib)
-    heads = "seconds", "nodes' CPU-seconds", "a node's MiB beside its pool", "longest pull, ms"
+    heads = "seconds", "nodes' CPU-seconds", "MiB per node outside its pool", "longest pull, ms"
     table(f"{options.mib} / {10 * options.mib} MiB", *heads)
     for name in small:
         row(name, *(f"{round(a, 1)} / {round(b, 1)}" for a, b in zip(small[name], large[name])))

@@ -103,6 +103,10 @@ def rocksdict() -> None:
     _pip("rocksdict==0.3.29")
 
 
+def matplotlib() -> None:
+    _pip("matplotlib~=3.9")
+
+
 def mooncake() -> None:
     _pip("mooncake-transfer-engine-non-cuda==0.3.13.post1")
 
@@ -128,10 +132,6 @@ def fbgemm() -> None:
 
 def engines() -> None:
     _beside_torch("engines", "engine_tests")
-
-
-def demo_table() -> None:
-    _output("make", ".demo/model.safetensors")
 
 
 def namespace() -> None:

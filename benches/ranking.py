@@ -75,7 +75,7 @@ class Systems:
 
 def throughput(systems: Systems, options: Options) -> None:
     names = [*systems.ports, *systems.clusters]
-    table("thousand calls/s", *names, "mneme to the better peer", "4 nodes to it")
+    table("thousand calls/s", *names, "mneme / better peer", "4 nodes / better peer")
     for shape in (1, 1), (1, 48), (TABLES, 1), (TABLES, 40):
         # The peers have no deadline, so their late answers count too.
         def per_s(name: str, shape: tuple[int, int]) -> float:

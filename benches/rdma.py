@@ -27,8 +27,9 @@ def perftest(options: Options) -> float:
         f"-D {options.seconds + 2} -f 1 --output message_rate"
     ).split()
     with ExitStack() as stack:
-        harness.serve(stack, words, port)
-        return float(subprocess.check_output([*words, "127.0.0.1"]).split()[-1]) * 1e6
+        harness.serve(stack, words, port, stderr=subprocess.DEVNULL)
+        printed = subprocess.check_output([*words, "127.0.0.1"], stderr=subprocess.DEVNULL)
+        return float(printed.split()[-1]) * 1e6
 
 
 def compare(options: Options, stack: ExitStack) -> None:
@@ -56,11 +57,11 @@ def compare(options: Options, stack: ExitStack) -> None:
     before_s = processor_s(cluster.node.pid)
     time.sleep(options.seconds)
     idle = (processor_s(cluster.node.pid) - before_s) / options.seconds
-    print(f"\nIncluded: the {idle:.1%} of a core that the node takes without a client.")
+    print(f"\nThe node's times include its idle load, which is {idle:.1%} of a core.")
 
 
 if __name__ == "__main__":
-    parser = harness.parser(__doc__, rows=200_000, rounds=5, seconds=5)
+    parser = harness.parser(__doc__, rows=200_000, rounds=5, seconds=3)
     parser.add_argument("--device", default="rxe0")
     parser.add_argument("--batch", type=int, nargs="+", default=[1024, 48])
     harness.main(parser, compare)

@@ -42,7 +42,7 @@ def compare(options: Options, stack: ExitStack) -> None:
     for name, (port, pid, *_) in peers.items():
         before = memory_bytes(pid)
         run(port, options.keys, "-c", "1", *fill)
-        print(f"{name} takes {(memory_bytes(pid) - before) / options.keys:.0f} B a key.")
+        print(f"{name} takes {(memory_bytes(pid) - before) / options.keys:.0f} B per key.")
     assert len(items) == int(valkey.ask("dbsize")) == options.keys
 
     def measure(name: str, words: list[str]) -> tuple[float, float]:

@@ -2,7 +2,8 @@
 """Runs the sections of benches/RESULTS.md and writes their tables to target/bench/RESULTS.md.
 
 `make bench` builds and then runs this. A section that the machine cannot run is skipped with the
-reason. After a failure the other sections still run, and the exit code is 1.
+reason. After a failure the other sections still run, and the exit code is 1. A whole run at full
+size ends with page.py.
 """
 
 from __future__ import annotations
@@ -26,52 +27,64 @@ from harness import CLIENT_CORES, CORES, ROOT, SERVER_CORES, TARGET
 #: A section's name, the free memory for its full form and its functions of needs.py, and below
 #: them its commands. Of `{a|b}` a full run takes `a` and a quick one `b`.
 SECTIONS = """
+cluster: 8GiB
+    cluster_scale tables {|--tables 20}
+    cluster_scale tables --nodes 8 --tables {150|2} --create "--shards 4096"
+    cluster_scale tables --nodes {64|4} --tables {3000|20} --create "--expected-rows 1000"
+    cluster_scale pulls --nodes 1
+    cluster_scale pulls --nodes {64|4}
+    cluster_scale reload --mib {1024|16}
+    cluster_scale repair {|--nodes 4 --tables 20}
+console:
+    benches/console.py {|--nodes 2 --tables 30}
 ranking: namespace valkey memcached
     scripts/install_c "$BUILT/libmneme_c.a" "$OUT"
-    scripts/at_mtu 1500 benches/ranking.py --prefix "$OUT" {|--rounds 1 --ms 200}
+    scripts/at_mtu 1500 benches/ranking.py --prefix "$OUT" {--rounds 5|--rounds 1 --ms 200}
 faults: valkey valkey_py
-    benches/faults.py {|--trials 1}
+    benches/faults.py --only longest stalls hedges --trials {10|1}
+    benches/faults.py --only valkey --trials {3|1}
 fleet: 8GiB
     benches/fleet.py {|--clients 20 --tables 20}
 mtu-1500: namespace valkey memcached
-    scripts/at_mtu 1500 peers --only network {|--rounds 1 --rows 100000 --seconds 0.2} --out "$OUT"
+    scripts/at_mtu 1500 peers --only network {|--rounds 1 --rows 100000 --seconds 0.2}
 mtu-9000: namespace valkey memcached
-    scripts/at_mtu 9000 peers --only network {|--rounds 1 --rows 100000 --seconds 0.2} --out "$OUT"
+    scripts/at_mtu 9000 peers --only network --calls small,large --rounds {3|1 --rows 100000}
 pulls: 8GiB redis memcached
-    peers --only pull {|--rounds 1 --rows 100000 --seconds 0.2} --out "$OUT"
+    peers --only pull {--rounds 3|--rounds 1 --rows 100000 --seconds 0.2}
 large: 20GiB
-    peers --only large {|--rounds 1 --rows 100000} --out "$OUT"
-    peers --only large {--rows 65000000|--rounds 1 --rows 1000000} --out "$OUT"
+    peers --only large {|--rounds 1 --rows 100000}
+    peers --only large {--rows 65000000|--rounds 1 --rows 1000000}
 replicas: valkey
     replicas {|--rounds 1 --seconds 0.2}
-moves: 10GiB
-    moves {|--mib 64}
+moves: 6GiB
+    moves --mib {512|64}
 before: before
     benches/before.py "$BEFORE" {|--rounds 1}
     benches/before.py "$BEFORE" --path quic {|--rounds 1}
 rdma: guest
-    tests/vm/guest/boot --rdma --folder . --folder "$BUILT" -- benches/rdma.py {|--rounds 1}
+    tests/vm/guest/boot --rdma --folder . --folder "$BUILT" -- benches/rdma.py --rounds {3|1}
 scaling: cgroups
     benches/scaling.py {--seconds 2 --rows 500000|--seconds 1 --rows 50000}
 life: memory_cgroups 18GiB
-    benches/life.py {|--mib 16 --seconds 3}
+    benches/life.py {--seconds 30|--mib 16 --seconds 3}
 tenants: 6GiB
     benches/tenants.py {|--seconds 1 --import-mib 128}
 eviction: numpy valkey
-    benches/eviction.py --only hits {|--pushes 500000 --rows 20000}
+    benches/eviction.py --only hits --pushes {20000000 --rows 400000|500000 --rows 20000}
     benches/eviction.py --only speed {--pushes 20000000|--pushes 500000 --rows 20000}
 redis: numpy valkey
     benches/redis_clients.py {|--keys 20000 --rounds 1}
     benches/redis_pipelines.py {|--rounds 5}
 pushes: 8GiB redis memcached
-    peers --only push {|--rounds 1 --rows 100000 --seconds 0.2} --out "$OUT"
-    pushes_in_flight {|--rounds 1 --seconds 0.2}
+    peers --only push {--rounds 3|--rounds 1 --rows 100000 --seconds 0.2}
+    pushes_in_flight --flying 1,64 --batch 1024 {|--rounds 1 --seconds 0.2}
 durability: 6GiB redis
-    durability {--seconds 1|--seconds 0.2 --rounds 1 --rows 500000}
-snapshots: 12GiB
-    benches/snapshots.py {|--mib 128 --rounds 1}
+    durability {--seconds 1 --rounds 3|--seconds 0.2 --rounds 1 --rows 500000}
+snapshots: 6GiB
+    benches/snapshots.py --only speed changes --mib {1024|128 --rounds 1}
+    benches/snapshots.py --only pulls --mib {256|128 --rounds 1}
 s3: seaweedfs
-    benches/s3.py {|--mib 64 --rounds 1}
+    benches/s3.py {--mib 512|--mib 64 --rounds 1}
 caches: namespace numpy valkey
     benches/caches.py --calls {5|1}
 mooncake: namespace mooncake
@@ -79,7 +92,7 @@ mooncake: namespace mooncake
 prompts: numpy
     benches/prompt_hits.py {|--prompts 20}
 engram: 16GiB torch
-    benches/engram_model.py {|--table-mib 16 --rounds 2}
+    benches/engram_model.py {--rounds 60|--table-mib 16 --rounds 2}
 engines: 16GiB namespace engines
     scripts/at_mtu 1500 benches/engines.py {|--table-mib 16 --rounds 1}
 torch: namespace fbgemm
@@ -93,19 +106,15 @@ quantized: torch
 disk: memory_cgroups fio rocksdict
     benches/disk.py {|--mib 1024 --rounds 1 --seconds 1}
 engine: 6GiB
-    peers --only engine {|--rounds 1 --rows 100000 --seconds 0.2} --out "$OUT"
+    peers --only engine {--rounds 3|--rounds 1 --rows 100000 --seconds 0.2}
 threads:
     benches/commands.py --only threads {--mib 128|--mib 16 --rounds 1}
 small-pulls:
     small_pulls {--rounds 5 --seconds 1|--rounds 1 --seconds 0.2 --rows 20000}
-demo: demo_table
-    mneme demo --table .demo/model.safetensors --tensor embeddings.word_embeddings.weight
 restart: 6GiB
     benches/commands.py --only restart {|--mib 16}
-import: 6GiB
-    peers --only import --rounds {3|1} --out "$OUT"
 bulk: namespace 16GiB
-    scripts/bulk_python benches/bulk.py {|--rows 10000 --rounds 1 --import-mib 16}
+    scripts/bulk_python benches/bulk.py {--rows 300000|--rows 10000 --rounds 1 --import-mib 16}
 connections:
     benches/commands.py --only connections {|--clients 10}
 python: redis redis_py
@@ -114,21 +123,11 @@ c:
     scripts/install_c "$BUILT/libmneme_c.a" "$OUT"
     c_pulls --prefix "$OUT"
 growth:
-    peers --only growth --out "$OUT"
+    peers --only growth
 writer:
-    peers --only writer {--seconds 60|--seconds 1 --rows 100000} --out "$OUT"
+    peers --only writer {--seconds 20|--seconds 1 --rows 100000}
 maps:
     map_scale {--tables 244|--tables 2 --keys 10000}
-cluster: 8GiB
-    cluster_scale tables {|--tables 20}
-    cluster_scale tables --nodes 8 --tables {150|2} --create "--shards 4096"
-    cluster_scale tables --nodes {64|4} --tables {3000|20} --create "--expected-rows 1000"
-    cluster_scale pulls --nodes 1
-    cluster_scale pulls --nodes {64|4}
-    cluster_scale reload --mib {1024|16}
-    cluster_scale repair {|--nodes 4 --tables 20}
-console:
-    benches/console.py {|--nodes 2 --tables 30}
 """
 
 
@@ -155,10 +154,10 @@ def describe(options: argparse.Namespace) -> str:
     return f"""# Benchmark results
 
 * **Machine:** {len(CORES)} cores of {models[0] if models else platform.machine()},
-  {memory_gib("MemTotal"):.0f} GiB, files on {disk}, {platform.platform()}.
-* **Begun:** {time.strftime("%F %R")}, at a load average of {os.getloadavg()[0]:.1f}.
-* **Software:** {said("mneme", "--version")} from `{options.built.name}`,
-  work tree at {said("git", "describe", "--always", "--dirty")}.
+  {memory_gib("MemTotal"):.0f} GiB, files on {disk}, Linux {platform.release().split("-")[0]}.
+* **Started:** {time.strftime("%F %R")}, at a load average of {os.getloadavg()[0]:.1f}.
+* **Software:** {said("mneme", "--version")} with the profile `{options.built.name}`,
+  at commit {said("git", "describe", "--always", "--dirty")}.
 * **Cores:** servers on {SERVER_CORES}, clients on {CLIENT_CORES}.
 * **Sizes:** {"quick, so the figures are rough" if options.quick else "full"}.
 """
@@ -251,7 +250,12 @@ def main() -> None:
             summary += f"| {name} | {time.monotonic() - began:.0f} | {outcome} |\n"
         write(page, f"## Summary\n\n| section | s | outcome |\n|---|---:|---|\n{summary}")
     print(f"written: {results}")
-    sys.exit("| FAILED" in summary)
+    if "| FAILED" in summary:
+        sys.exit(1)
+    if not options.only and not options.quick:
+        os.environ.update(environment)
+        needs.matplotlib()
+        sys.exit(subprocess.call([ROOT / "benches/page.py", results]))
 
 
 if __name__ == "__main__":

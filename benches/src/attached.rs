@@ -8,6 +8,7 @@ use mneme_memory::attached::{AttachSpec, Attached, BatchKeys, gather};
 use mneme_memory::{MutableKind, MutableWriter, SealedShard};
 use mneme_proto::ids::{ClusterId, Generation, RegionId, ShardId, ShardIndex};
 
+use crate::cores;
 use crate::engine::{TABLE, mutable_spec, pool, sealed_shard};
 use crate::report::{Figure, measure};
 use crate::workload::{Keys, fill_row, is_row};
@@ -136,6 +137,7 @@ impl Table<MutableWriter> {
         let done = AtomicBool::new(false);
         std::thread::scope(|scope| {
             scope.spawn(|| {
+                cores::pin_servers();
                 let (mut keys, mut key) = (Keys::new(*rows, 11), [0]);
                 let mut row = vec![0; *row_bytes];
                 while !done.load(Ordering::Relaxed) {

@@ -29,9 +29,14 @@ pub fn pin_clients() {
     pin(of_clients());
 }
 
+/// Like [`pin_clients`], for the servers' cores.
+pub fn pin_servers() {
+    pin(of_servers());
+}
+
 /// Runs `start` on the servers' cores, where the threads and processes that it starts then stay.
 pub fn start_server<T>(start: impl FnOnce() -> T) -> T {
-    pin(of_servers());
+    pin_servers();
     let started = start();
     pin_clients();
     started

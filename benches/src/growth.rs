@@ -13,6 +13,7 @@ use mneme_server::shard::Shard;
 use mneme_server::shard::rules::TableRules;
 use rustix::time::{ClockId, clock_gettime};
 
+use crate::cores;
 use crate::engine::{self, Pusher};
 use crate::limits::GROWTH_BATCH;
 use crate::workload::{Keys, fill_row, is_row};
@@ -73,6 +74,7 @@ pub fn run(rows: u64, dim: u32, readers: Readers) -> Result<Vec<Step>> {
     let live_keys = [AtomicU64::new(0), AtomicU64::new(0)];
     let (reads, stop) = (AtomicU64::new(0), AtomicU64::new(0));
     std::thread::scope(|scope| {
+        cores::pin_clients();
         let reading: Vec<_> = (0..readers.threads)
             .map(|seed| {
                 let (live_keys, reads, stop) = (&live_keys, &reads, &stop);
@@ -84,6 +86,7 @@ pub fn run(rows: u64, dim: u32, readers: Readers) -> Result<Vec<Step>> {
                 scope.spawn(move || reading.run(live_keys, reads, stop))
             })
             .collect();
+        cores::pin_servers();
         let half = rows / 2;
         let steps = [
             ("insert all", PushMode::Assign, 0..rows),

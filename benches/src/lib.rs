@@ -1,9 +1,8 @@
 //! Side-by-side measurements of mneme and its peers: same rows, same machine, one run.
 //!
 //! `make bench` calls the binary `peers`, which starts each peer itself, runs the workloads in
-//! turns, prints one table of rows/s with ratios, and writes it and a plot to files
-//! (`benches/RESULTS.md` keeps them, with date and machine). Nothing here is a test: a slow machine
-//! makes a small figure, not a failure.
+//! turns, and prints tables of rows/s with ratios. Nothing here is a test: a slow machine makes a
+//! small figure, not a failure.
 //!
 //! This is a separate crate, so that users do not build dependencies that only benchmarks need.
 
@@ -14,12 +13,10 @@ pub mod cores;
 pub mod cpu_time;
 pub mod engine;
 pub mod growth;
-pub mod import;
 pub mod large;
 pub mod limits;
 pub mod network;
 pub mod peers;
-pub mod plot;
 pub mod pulls;
 pub mod report;
 pub mod workload;

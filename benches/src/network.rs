@@ -27,7 +27,7 @@ const PULLS: [(usize, usize); 4] = [(264, 1), (264, 48), (264, 1024), (8192, 256
 const SKEWED: &str = "264 B x 1024, zipf 1.05";
 
 /// The peers that the tables show ratios against.
-const AGAINST: [&str; 4] = ["valkey", "valkey tls", "bare tcp", "bare tls"];
+const AGAINST: [&str; 4] = ["valkey", "valkey tls", "memcached", "bare tls"];
 
 /// The peers that mneme should outperform.
 const RIVALS: [&str; 3] = ["valkey", "valkey io-threads", "memcached"];
@@ -70,7 +70,7 @@ impl Network {
     /// A peer that is not installed, a failed call, or a wrong row.
     pub fn run(&self, print: &mut dyn FnMut(&str)) -> Result<()> {
         let mtu = std::fs::read_to_string("/sys/class/net/lo/mtu")?;
-        print(&format!("Loopback at MTU {}", mtu.trim()));
+        eprintln!("Loopback at MTU {}", mtu.trim());
         let mut table = Table::default();
         for calls in &self.calls {
             match calls {
@@ -192,18 +192,18 @@ fn peers(
     Ok(peers)
 }
 
-/// The ratios of mneme over TCP to the best of its rivals, as a Markdown table.
+/// The ratios of mneme to the best of its rivals, as a Markdown table.
 fn summary(table: &Table) -> String {
     type Measure = fn(&Figure) -> Option<f64>;
     let measures: [(&str, usize, Measure); 2] = [
         ("rows/s of one caller", 1, |figure| Some(figure.rows_per_s)),
         ("rows/CPU-s", CALLERS, Figure::rows_per_server_s),
     ];
-    let mut text = "| ratio to the best rival | path |".to_owned();
+    let mut text = "| ratio to the better peer | path |".to_owned();
     text.extend(PULLS.map(|(bytes, batch)| format!(" {bytes} B x {batch} |")));
     text += "\n|---|---|---:|---:|---:|---:|\n";
     for (name, threads, measure) in measures {
-        for path in ["mneme tcp", "mneme tcp clear"] {
+        for path in ["mneme tcp", "mneme tcp clear", "mneme quic"] {
             let cell = |(row_bytes, batch)| {
                 let uniform = Workload::uniform(0, row_bytes, batch);
                 let work = Workload { threads, ..uniform }.name();
@@ -211,7 +211,10 @@ fn summary(table: &Table) -> String {
                 let least = ratios.into_iter().flatten().reduce(f64::min);
                 least.map_or(" |".into(), |ratio| format!(" {ratio:.2} |"))
             };
-            text += &format!("| {name} | {path} |{}\n", PULLS.map(cell).concat());
+            let cells = PULLS.map(cell);
+            if cells.iter().any(|cell| cell != " |") {
+                text += &format!("| {name} | {path} |{}\n", cells.concat());
+            }
         }
     }
     text

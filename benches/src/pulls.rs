@@ -3,6 +3,7 @@
 
 use anyhow::Result;
 
+use crate::cores;
 use crate::peers::bare_gather::BareGather;
 use crate::peers::bare_quinn::BareQuinn;
 use crate::peers::bare_unix::BareUnix;
@@ -10,12 +11,11 @@ use crate::peers::memcached::Memcached;
 use crate::peers::mneme::{self, Mneme};
 use crate::peers::redis::Redis;
 use crate::peers::{Peer, Workload};
-use crate::plot::Series;
 use crate::report::Table;
 use crate::workload::Draw;
 
-/// Batch sizes of the additional workloads, which use skewed keys or two threads.
-const BESIDE: [usize; 2] = [1024, 16_384];
+/// The batch size of the additional workloads, which use skewed keys or two threads.
+const BESIDE: usize = 1024;
 
 /// The parameters of the pull benchmark.
 #[derive(Debug, Clone)]
@@ -31,11 +31,11 @@ pub struct Pulls {
 }
 
 impl Pulls {
-    /// Runs all workloads of rows of `row_bytes`; with `all` also skewed keys and two threads.
+    /// Runs all workloads of rows of `row_bytes`.
     ///
     /// # Errors
     /// A peer that is not installed, a failed call, or a wrong row.
-    pub fn run(&self, row_bytes: usize, all: bool, table: &mut Table) -> Result<()> {
+    pub fn run(&self, row_bytes: usize, table: &mut Table) -> Result<()> {
         let rows = self.rows;
         let dev = mneme::start(&format!("dram:{}", 2 * rows * row_bytes as u64 + (1 << 30)));
         mneme::sealed_table(&dev.client(), rows, row_bytes)?;
@@ -50,7 +50,7 @@ impl Pulls {
             peers.push(Box::new(path));
         }
         for _ in 0..self.rounds {
-            for workload in self.workloads(row_bytes, all) {
+            for workload in self.workloads(row_bytes) {
                 for peer in &peers {
                     let figure = workload.run(&**peer, self.seconds)?;
                     table.add(&workload.name(), peer.name(), figure);
@@ -60,31 +60,19 @@ impl Pulls {
         Ok(())
     }
 
-    fn workloads(&self, row_bytes: usize, all: bool) -> Vec<Workload> {
+    fn workloads(&self, row_bytes: usize) -> Vec<Workload> {
         let plain = |batch: usize| Workload::uniform(self.rows, row_bytes, batch);
         let mut workloads: Vec<Workload> = self.batches.iter().map(|&batch| plain(batch)).collect();
-        if all {
-            workloads.extend(BESIDE.map(|batch| Workload {
-                draw: Draw::Zipf(1.05),
-                ..plain(batch)
-            }));
-            workloads.extend(BESIDE.map(|batch| Workload {
+        workloads.push(Workload {
+            draw: Draw::Zipf(1.05),
+            ..plain(BESIDE)
+        });
+        if cores::of_clients().len() > 1 {
+            workloads.push(Workload {
                 threads: 2,
-                ..plain(batch)
-            }));
+                ..plain(BESIDE)
+            });
         }
         workloads
-    }
-
-    /// The figures of the plain workloads, a line for each peer.
-    #[must_use]
-    pub fn series(&self, row_bytes: usize, table: &Table) -> Vec<Series> {
-        let workloads = self.workloads(row_bytes, false);
-        let line = |name: String| {
-            let point = |w: &Workload| Some((w.batch as f64, table.rows_per_s(&w.name(), &name)?));
-            let points = workloads.iter().filter_map(point).collect();
-            Series { points, name }
-        };
-        table.peers_of(&workloads[0].name()).map(line).collect()
     }
 }

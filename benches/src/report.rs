@@ -195,12 +195,6 @@ impl Table {
         }
     }
 
-    /// The median of a peer in a workload, if it took part.
-    #[must_use]
-    pub fn rows_per_s(&self, workload: &str, peer: &str) -> Option<f64> {
-        Some(self.line(workload, peer)?.median().rows_per_s)
-    }
-
     /// The median of the rounds' ratios of `peer` to `other`, in the measure `of`.
     #[must_use]
     pub fn ratio(
@@ -229,30 +223,22 @@ impl Table {
         }
     }
 
-    /// The names of the peers that ran a workload.
-    pub fn peers_of(&self, workload: &str) -> impl Iterator<Item = String> {
-        let lines = self
-            .lines
-            .iter()
-            .filter(move |line| line.workload == workload);
-        lines.map(|line| line.peer.clone())
-    }
-
-    /// Renders the table as Markdown. Each line has the rows/s of every round, the median round's
-    /// latencies and rows per server CPU second, and the ratio to each peer in `against`.
+    /// Renders the table as Markdown. Each line has the median and the range of the rounds' rows/s,
+    /// the median round's latencies and rows per server CPU second, and the ratio to each peer in
+    /// `against`.
     #[must_use]
     pub fn markdown(&self, against: &[&str]) -> String {
-        let mut text = String::from(
-            "| workload | peer | M rows/s, rounds | median | p50 us | p99 us | M rows/CPU-s |",
-        );
+        let mut text =
+            String::from("| workload | system | M rows/s | p50 us | p99 us | M rows/CPU-s |");
         text.extend(against.iter().map(|peer| format!(" x {peer} |")));
-        text.push_str("\n|---|---|---|---:|---:|---:|---:|");
+        text.push_str("\n|---|---|---:|---:|---:|---:|");
         text.push_str(&"---:|".repeat(against.len()));
         text.push('\n');
         for line in &self.lines {
             let median = line.median();
-            let million = |figure: &Figure| format!("{:.3}", figure.rows_per_s / 1e6);
-            let rounds: Vec<String> = line.rounds.iter().map(million).collect();
+            let rates = line.rounds.iter().map(|figure| figure.rows_per_s / 1e6);
+            let least = rates.clone().fold(f64::INFINITY, f64::min);
+            let most = rates.fold(0.0, f64::max);
             let rate = |figure: &Figure| Some(figure.rows_per_s);
             let of_server = median.rows_per_server_s();
             let ratio = |other: &&str| match self.ratio(&line.workload, [&line.peer, other], rate) {
@@ -262,8 +248,7 @@ impl Table {
             let cells = [
                 line.workload.clone(),
                 line.peer.clone(),
-                rounds.join(", "),
-                million(median),
+                format!("{:.3} ({least:.3} to {most:.3})", median.rows_per_s / 1e6),
                 format!("{:.1}", median.p50_us),
                 format!("{:.1}", median.p99_us),
                 of_server.map_or_else(String::new, |rows| format!("{:.3}", rows / 1e6)),
@@ -298,8 +283,8 @@ mod tests {
         assert_eq!(
             lines,
             [
-                "| w | a | 1.000, 2.000, 9.000 | 2.000 | 1.0 | 2.0 | 4.000 | 1.00 | |",
-                "| w | b | 4.000 | 4.000 | 1.0 | 2.0 | 8.000 | 4.00 | |"
+                "| w | a | 2.000 (1.000 to 9.000) | 1.0 | 2.0 | 4.000 | 1.00 | |",
+                "| w | b | 4.000 (4.000 to 4.000) | 1.0 | 2.0 | 8.000 | 4.00 | |"
             ]
         );
     }

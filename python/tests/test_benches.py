@@ -48,3 +48,35 @@ def test_the_simulated_nodes_of_map_scale_fit_the_catalogue_and_the_client() -> 
     command = [target / "debug/map_scale", "--nodes", "4", "--tables", "1", "--keys", "10"]
     printed = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert "one change reaches a client" in printed.stdout, printed.stderr
+
+
+def make_page(folder: Path, sections: str) -> subprocess.CompletedProcess[str]:
+    (folder / "run.md").write_text(f"# Benchmark results\n\n* a machine\n\n{sections}")
+    command = [sys.executable, BENCHES / "page.py", folder / "run.md"]
+    return subprocess.run(command, capture_output=True, text=True)
+
+
+def test_the_page_keeps_no_figure_of_an_earlier_run(tmp_path: Path) -> None:
+    names = re.findall(r"^\S+", run(tmp_path, "--list").stdout, re.M)
+    ran = dict.fromkeys(names, "skipped: no such peer")
+    head = "| lookup | empty | bags x ids | ratio to torch |\n|---|---|---|---|\n"
+    ran["quantized"] = "\n".join(
+        f"{head}| {lookup}, int8 | | 2048 x 20 | {ratio} |\n"
+        for lookup, ratio in [
+            ("`mneme.torch.EmbeddingBag`", "4.00 (3.00 to 5.00)"),
+            ("torch's operator over a view", "0.50"),
+        ]
+    )
+    made = make_page(tmp_path, "".join(f"## {name}\n\n{text}\n\n" for name, text in ran.items()))
+    assert made.returncode == 0, made.stderr
+    page = (tmp_path / "page/RESULTS.md").read_text()
+    filled = "".join(re.findall("<!-- bench: .*?<!-- end -->", page, re.S))
+    assert re.findall(r"\| (\S*\d\S*) \|\n", filled) == ["**0.25**", "2.00", "0.50"]
+    assert filled.count("| lookup | bags x ids |") == 1
+    assert set(names) - set(re.findall(r"<!-- bench: (\S+)", page)) == {"before"}
+
+
+def test_a_partial_or_failed_run_gives_no_page(tmp_path: Path) -> None:
+    assert "lacks the section" in make_page(tmp_path, "## maps\n").stderr
+    assert "quick or has failed" in make_page(tmp_path, "## maps\n\nFAILED").stderr
+    assert not (tmp_path / "page").exists()

@@ -44,7 +44,7 @@ fn main() -> Result<()> {
     dev.client()
         .create_table(spec)?
         .seal(Some(Duration::from_secs(60)))?;
-    println!("{}\n", cores::placement());
+    eprintln!("{}", cores::placement());
     println!("| path | rows | Rust, M rows/s | C, M rows/s | C / Rust |\n|---|---|---|---|---|");
     for path in [PathChoice::Local, PathChoice::Tcp] {
         for batch in [48, 1024] {

@@ -8,6 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
+use mneme_benches::cores::start_server;
 use mneme_tests::files::write_npy;
 use mneme_tests::fleet::Fleet;
 use mneme_tests::{Process, http, wait_until};
@@ -95,7 +96,7 @@ fn create_tables(fleet: &Fleet, tables: usize, options: &str) {
 }
 
 fn many_tables(nodes: usize, tables: usize, options: &str) {
-    let mut fleet = Fleet::start(&vec![256; nodes]);
+    let mut fleet = start_server(|| Fleet::start(&vec![256; nodes]));
     fleet.ok(&format!("{CREATE} probe --shards 1"));
     let victim = (0..nodes).find(|node| fleet.node(*node)["shards"] == 0);
     let victim = victim.expect("two nodes or more");
@@ -107,7 +108,7 @@ fn many_tables(nodes: usize, tables: usize, options: &str) {
     timed("`status`", || fleet.ok("status"));
     beside_pushes(&mut fleet, "death", |fleet| fleet.lose(victim));
     beside_pushes(&mut fleet, "restart", |fleet| {
-        let node = fleet.restart(victim);
+        let node = start_server(|| fleet.restart(victim));
         timed("restart: until the node is ready", || {
             wait_until(PATIENCE, "a ready node", || node.stdout().contains("ready"));
         });
@@ -115,7 +116,7 @@ fn many_tables(nodes: usize, tables: usize, options: &str) {
 }
 
 fn repair(nodes: usize, tables: usize) {
-    let mut fleet = Fleet::start(&vec![1024; nodes]);
+    let mut fleet = start_server(|| Fleet::start(&vec![1024; nodes]));
     create_tables(&fleet, tables, "--expected-rows 1000 --replicas 2");
     fleet.ok("cluster set --repair-after 0s");
     let (copies, before) = (fleet.node(0)["shards"].clone(), work_of(&fleet.meta));
@@ -201,27 +202,24 @@ fn write_rows(fleet: &Fleet, rows: usize) {
 
 fn pulls(nodes: usize) {
     const ROWS: usize = 100_000;
-    let fleet = Fleet::start(&vec![1024; nodes]);
+    let fleet = start_server(|| Fleet::start(&vec![1024; nodes]));
     write_rows(&fleet, ROWS);
     let keys: Vec<u8> = (0..ROWS as u64).flat_map(u64::to_le_bytes).collect();
     write_npy(&fleet.path("keys.npy"), "<u8", &[ROWS], &keys);
     fleet.ok("import t rows.npy --keys keys.npy --create --seal --deadline 60s");
     let measured = fleet.ok("bench pull t --path quic --seconds 3");
-    println!(
-        "| a pull on {nodes} nodes, p50 | {} us |",
-        measured["p50_us"]
-    );
+    println!("| p50 of a pull | {} us |", measured["p50_us"]);
 }
 
 fn reload(mib: usize) {
-    let mut fleet = Fleet::start(&[2 * mib as u64 + 64]);
+    let mut fleet = start_server(|| Fleet::start(&[2 * mib as u64 + 64]));
     write_rows(&fleet, mib << 12);
     fleet.ok("import t rows.npy --create --seal");
     for catalogue in ["with", "with", "with", "without"] {
         if catalogue == "without" {
             fleet.meta.kill();
         }
-        let node = fleet.restart(0);
+        let node = start_server(|| fleet.restart(0));
         timed(
             &format!("until sealed rows are served, {catalogue} a catalogue"),
             || {

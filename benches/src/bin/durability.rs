@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, ValueEnum};
+use mneme_benches::cores::start_server;
 use mneme_benches::peers::mneme::{PUSH_ROWS, start};
 use mneme_benches::peers::redis::Redis;
 use mneme_benches::report::{measure, median_value, together};
@@ -83,7 +84,7 @@ fn mneme_pushes(durability: Durability, clients: u64, seconds: f64) -> Result<f6
     let passes = if durability == Durability::Disk { 6 } else { 1 };
     (0..passes).for_each(|_| fill(&table, PUSH_ROWS));
     together(clients, |client| {
-        let rows = Rows::open(&dev.client_by(PathChoice::Quic), "t");
+        let rows = Rows::open(&dev.client_by(PathChoice::Tcp), "t");
         let (mut draws, mut keys) = (Keys::new(PUSH_ROWS, client), vec![0; BATCH]);
         let values = vec![0.01; BATCH * DIM];
         Ok(measure(BATCH, seconds, || {
@@ -182,7 +183,7 @@ fn recovery(args: &Args) -> Result<()> {
         dev.kill_all();
         let [log, checkpoints] = evict(&dev.path("nodes/node-1/wal"))?.map(gigabytes);
         let began = Instant::now();
-        dev.start_all();
+        start_server(|| dev.start_all());
         let rows = Rows::open(&dev.client(), "t");
         ensure!(rows.row_and_state(args.rows - 1) == last, "another row");
         let taken = began.elapsed();
@@ -196,9 +197,9 @@ fn recovery(args: &Args) -> Result<()> {
 /// Measures pulls during a checkpoint. Switching the table from `memory` to `disk` triggers one
 /// without any push.
 fn pulls(args: &Args) -> Result<()> {
-    println!("\np99 of pulls by quic\n\n| rows | alone | beside a checkpoint |\n|---|---|---|");
+    println!("\np99 of pulls over TCP\n\n| rows | alone | beside a checkpoint |\n|---|---|---|");
     let dev = start_for(args.rows);
-    let client = dev.client_by(PathChoice::Quic);
+    let client = dev.client_by(PathChoice::Tcp);
     let rows = Rows::create(&client, in_memory(trained()));
     fill(&rows, args.rows);
     let written = dev.path("nodes/node-1/wal/checkpoint.tmp");

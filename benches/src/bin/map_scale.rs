@@ -69,11 +69,18 @@ fn line(what: &str, bytes: Option<usize>, took: Duration) {
     println!("| {what} | {bytes} | {:.1} |", took.as_secs_f64() * 1e3);
 }
 
-#[tokio::main]
-async fn main() -> Result<()> {
+fn main() -> Result<()> {
+    mneme_benches::cores::pin_servers();
+    measure()
+}
+
+// With one thread, a long request would delay the simulated heartbeats.
+#[tokio::main(worker_threads = 2)]
+async fn measure() -> Result<()> {
     let options = Options::parse();
     let folder = tempfile::tempdir()?;
     let catalogue = open(folder.path()).await?;
+    catalogue.ready().await?;
     let (running, stopped) = watch::channel(());
     let cluster = Cluster {
         member: catalogue.member().clone(),
@@ -92,7 +99,7 @@ async fn main() -> Result<()> {
     println!("{shards} shards over {} nodes\n", nodes.len());
 
     println!("| what | bytes | ms |\n|---|---:|---:|");
-    line("tables are made", None, made);
+    line("create the tables", None, made);
     line("all nodes report their shards", None, served);
     cluster.time_snapshot()?;
     cluster.time_node(&nodes[0]).await?;

@@ -42,9 +42,9 @@ fn main() {
     for first in (0..all).step_by(8192) {
         rows.assign(&Vec::from_iter(first..first + 8192), &vec![1.0; 8192 * DIM]);
     }
-    println!("| what | clients | s | copied | pulls/s | pushes/s | push p99 | slowest | shards |");
-    println!("|---|---|---:|---:|---:|---:|---:|---:|---|");
-    measure(&fleet, all, "nothing", true, || {
+    println!("| what | s | MB/s | pulls/s | pushes/s | push p99 | slowest push | shards |");
+    println!("|---|---:|---:|---:|---:|---:|---:|---|");
+    measure(&fleet, all, "no move", true, || {
         thread::sleep(Duration::from_secs(3))
     });
     for has_clients in [false, true] {
@@ -99,11 +99,16 @@ fn measure(fleet: &Fleet, all: u64, what: &str, has_clients: bool, event: impl F
     let rate = |calls: &[Duration]| calls.len() as f64 / seconds;
     let [p99, slowest] = [pushes.get(pushes.len() * 99 / 100), pushes.last()]
         .map(|time| time.copied().unwrap_or_default());
+    let calls = match has_clients {
+        true => format!(
+            "{:.0} | {:.0} | {p99:.1?} | {slowest:.1?}",
+            rate(&pulls),
+            rate(&pushes)
+        ),
+        false => "| | |".into(),
+    };
     println!(
-        "| {what} | {has_clients} | {seconds:.1} | {:.0} MB/s | {:.0} | {:.0} \
-         | {p99:.1?} | {slowest:.1?} | {after:?} |",
-        mb / seconds,
-        rate(&pulls),
-        rate(&pushes),
+        "| {what} | {seconds:.1} | {:.0} | {calls} | {after:?} |",
+        mb / seconds
     );
 }

@@ -1,13 +1,12 @@
 //! Runs mneme and its peers in turns over the same rows; prints each Markdown table as soon as it
-//! is measured, and writes them and a plot.
+//! is measured.
 //!
 //! Each round runs every peer once, and the median round is reported, so that the machine's noise
 //! affects all peers alike.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use clap::{Parser, ValueEnum};
 use mneme_benches::growth::Readers;
 use mneme_benches::network::{Calls, Network};
@@ -15,9 +14,7 @@ use mneme_benches::peers::mneme::{Mneme, PUSH_ROWS};
 use mneme_benches::peers::{Peer, mneme, redis};
 use mneme_benches::pulls::Pulls;
 use mneme_benches::report::Table;
-use mneme_benches::{
-    attached, bare_gather, beside_writer, cores, engine, growth, import, large, limits, plot,
-};
+use mneme_benches::{attached, bare_gather, beside_writer, cores, engine, growth, large, limits};
 
 /// The allocator of the `mneme` binary, used for the clients of all peers.
 #[global_allocator]
@@ -32,9 +29,9 @@ struct Options {
     /// Bytes of a pulled row: an Engram row of DeepSeek-V4.1.
     #[arg(long, default_value_t = 264)]
     row_bytes: usize,
-    /// Keys of a call. Of Engram's 48 rows a token: 1, 16, 64 and 256 tokens.
+    /// Keys of a call. An Engram model reads 48 rows per token.
     #[arg(long, value_delimiter = ',', value_parser = batch,
-          default_values = ["1", "48", "768", "1024", "3072", "12288", "16384", "65536"])]
+          default_values = ["1", "48", "1024", "16384"])]
     batch: Vec<usize>,
     /// Seconds counted per figure.
     #[arg(long, default_value_t = 1.0)]
@@ -49,9 +46,6 @@ struct Options {
     #[arg(long, value_delimiter = ',',
           default_values = ["small", "large", "cost", "cached", "push"])]
     calls: Vec<Calls>,
-    /// Where peers.md and peers.svg go.
-    #[arg(long, default_value = "target/peers")]
-    out: PathBuf,
 }
 
 fn batch(text: &str) -> Result<usize, String> {
@@ -77,8 +71,6 @@ enum Part {
     Large,
     /// A table that grows from nothing under readers; only when asked for.
     Growth,
-    /// A file that becomes a table, against `cp`; only when asked for.
-    Import,
     /// Rows read in place for `--seconds` while others are pushed, each checked; only when asked
     /// for.
     Writer,
@@ -101,8 +93,6 @@ const fn readers(threads: u64, every_ms: u64) -> Readers {
     }
 }
 
-/// Bytes of the file that is imported.
-const IMPORT_BYTES: u64 = 2 << 30;
 /// The peers that ratios are computed against.
 const AGAINST: [&str; 6] = [
     "redis",
@@ -113,19 +103,16 @@ const AGAINST: [&str; 6] = [
     "bare quinn",
 ];
 
-/// Batches of f32 rows, pulled and pushed.
+/// Batches of pushed rows.
 const F32_BATCHES: [usize; 2] = [1024, 16_384];
 /// Elements of a pushed row.
 const PUSH_DIM: u32 = 64;
 
 fn main() -> Result<()> {
     let options = Options::parse();
-    let mut text = String::new();
-    let mut print = |table: &str| {
-        println!("{table}\n");
-        text += &format!("{table}\n\n");
-    };
-    print(&cores::placement());
+    let mut print = |table: &str| println!("{table}");
+    eprintln!("{}", cores::placement());
+    cores::pin_clients();
     for part in &options.only {
         let mut table = Table::default();
         match part {
@@ -139,7 +126,7 @@ fn main() -> Result<()> {
                 options.seconds,
                 &mut table,
             )?,
-            Part::Network | Part::Growth | Part::Import | Part::Writer => continue,
+            Part::Network | Part::Growth | Part::Writer => continue,
         }
         print(&table.markdown(&AGAINST));
     }
@@ -155,21 +142,9 @@ fn main() -> Result<()> {
     if options.only.contains(&Part::Growth) {
         growth_figures()?;
     }
-    if options.only.contains(&Part::Import) {
-        import_figures(options.rounds)?;
-    }
     if options.only.contains(&Part::Writer) {
         beside_writer(&options)?;
     }
-    write(&options, "peers.md", &text)
-}
-
-fn write(options: &Options, name: &str, text: &str) -> Result<()> {
-    let path = options.out.join(name);
-    std::fs::create_dir_all(&options.out)
-        .and_then(|()| std::fs::write(&path, text))
-        .with_context(|| path.display().to_string())?;
-    println!("written: {}", path.display());
     Ok(())
 }
 
@@ -242,7 +217,8 @@ fn growth_figures() -> Result<()> {
 fn beside_writer(options: &Options) -> Result<()> {
     let seen = beside_writer::run(options.rows, options.seconds)?;
     println!(
-        "| M rows/s pulled | of the bare loop beside the writer | of it alone | pushed | checked |"
+        "| M rows/s pulled | x bare gather beside the writer | x bare gather alone \
+         | M rows/s pushed | rows checked |"
     );
     println!("|---:|---:|---:|---:|---:|");
     println!(
@@ -256,42 +232,15 @@ fn beside_writer(options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Compares importing a file with copying it.
-fn import_figures(rounds: u32) -> Result<()> {
-    println!("| {IMPORT_BYTES} B by | GB/s, rounds | median |");
-    println!("|---|---|---:|");
-    for moved in import::run(IMPORT_BYTES, rounds)? {
-        let rounds: Vec<String> = moved
-            .bytes_per_s
-            .iter()
-            .map(|rate| format!("{:.2}", rate / 1e9))
-            .collect();
-        let median = moved.median_gb_per_s();
-        println!("| {} | {} | {median:.2} |", moved.name, rounds.join(", "));
-    }
-    Ok(())
-}
-
-/// Pulls of Engram rows in all workloads, and of f32 rows in the larger batches.
+/// Pulls by every path, against all peers.
 fn pull_figures(options: &Options, table: &mut Table) -> Result<()> {
-    let mut pulls = Pulls {
+    let pulls = Pulls {
         rows: options.rows,
         batches: options.batch.clone(),
         seconds: options.seconds,
         rounds: options.rounds,
     };
-    pulls.run(options.row_bytes, true, table)?;
-    let series = pulls.series(options.row_bytes, table);
-    let title = format!(
-        "Pulls of {} B rows, uniform keys, one client",
-        options.row_bytes
-    );
-    write(options, "peers.svg", &plot::svg(&title, &series))?;
-    pulls.batches.retain(|batch| F32_BATCHES.contains(batch));
-    if pulls.batches.is_empty() {
-        return Ok(());
-    }
-    pulls.run(PUSH_DIM as usize * 4, false, table)
+    pulls.run(options.row_bytes, table)
 }
 
 /// Pushes by every path, against redis.

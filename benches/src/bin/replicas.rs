@@ -70,7 +70,7 @@ impl Mneme {
     }
 
     fn run(&self, client: u64, batch: usize, seconds: f64) -> Result<Figure> {
-        let rows = Rows::open(&self.0.client_by(PathChoice::Quic), "t");
+        let rows = Rows::open(&self.0.client_by(PathChoice::Tcp), "t");
         let (mut draws, mut keys) = (Keys::new(ROWS, client), vec![0; batch]);
         let values = vec![0.01; batch * DIM];
         Ok(measure(batch, seconds, || {
