@@ -28,13 +28,13 @@ from harness import CLIENT_CORES, CORES, ROOT, SERVER_CORES, TARGET
 #: them its commands. Of `{a|b}` a full run takes `a` and a quick one `b`.
 SECTIONS = """
 cluster: 8GiB
-    cluster_scale tables {|--tables 20}
-    cluster_scale tables --nodes 8 --tables {150|2} --create "--shards 4096"
+    cluster_scale tables --tables {1000|20}
+    cluster_scale tables --nodes 8 --tables {50|2} --create "--shards 4096"
     cluster_scale tables --nodes {64|4} --tables {3000|20} --create "--expected-rows 1000"
     cluster_scale pulls --nodes 1
     cluster_scale pulls --nodes {64|4}
     cluster_scale reload --mib {1024|16}
-    cluster_scale repair {|--nodes 4 --tables 20}
+    cluster_scale repair --nodes {64|4} --tables {1000|20}
 console:
     benches/console.py {|--nodes 2 --tables 30}
 ranking: namespace valkey memcached
