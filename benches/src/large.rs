@@ -38,7 +38,6 @@ pub fn run(
         Ok(())
     };
     cores::pin_clients();
-    // The allocator asks for huge pages.
     measure(&BareGather::new(rows, row_bytes))?;
     let dev = mneme::start(&format!("dram:{}", rows * row_bytes as u64 + (1 << 30)));
     mneme::sealed_table(&dev.client(), rows, row_bytes)?;
