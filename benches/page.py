@@ -73,7 +73,7 @@ def plot(path: Path, xs: list[float], lines: dict[str, list[float]], **labels: s
     axes.minorticks_off()
     axes.grid(alpha=0.3)
     figure.legend(loc="outside right center", frameon=False)
-    figure.savefig(path, metadata={"Date": None, "Creator": None})
+    figure.savefig(path, metadata=dict.fromkeys(["Creator", "Date", "Format", "Type"]))
     return f"![{labels['title']}]({path.name})\n\n"
 
 
