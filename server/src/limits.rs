@@ -252,6 +252,9 @@ pub const CLIENT_LEASE: Duration = Duration::from_secs(2);
 pub(crate) const FREEING_WAIT: Duration = CLIENT_LEASE.saturating_mul(2);
 pub(crate) const FREEING_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// That wait is extended by the time to free the shard at this rate, which allows for small pages.
+pub(crate) const FREEING_BYTES_PER_S: f64 = 1e9;
+
 /// How often the node rechecks the grants of clients that hold zero-copy views. Even with one
 /// heartbeat and [`VIEW_GRANTS_WITHIN`] added, they learn of a revocation within [`CLIENT_LEASE`].
 pub const VIEWS_CHECKED_EVERY: Duration = Duration::from_millis(250);

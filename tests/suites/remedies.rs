@@ -213,6 +213,42 @@ fn a_dense_table_that_fills_most_of_the_memory_is_reset_and_restored() {
 }
 
 #[test]
+fn first_pushes_do_not_hold_the_memory_that_a_reset_needs() {
+    let fleet = Fleet::start(&[32]);
+    let shape = "--kind dense --rows 20000 --dtype f32 --dim 256 --shards 128";
+    fleet.ok(&format!("table create t {shape} --durability memory"));
+    let client = mneme_tests::folder::connect_with(fleet.config(), |config| {
+        config.path = mneme_client::PathChoice::Tcp;
+    });
+    let rows = Rows::open(&client, "t");
+    std::thread::scope(|scope| {
+        let resets = scope.spawn(|| (0..10).try_for_each(|_| client.reset_table("t").map(drop)));
+        for step in (0..).take_while(|_| !resets.is_finished()) {
+            // A push that overlaps a reset may be refused.
+            let _ = rows.push(PushMode::Assign, &[step * 157 % 20000], &[1.0; 256]);
+        }
+        resets.join().unwrap().unwrap();
+    });
+}
+
+#[test]
+fn a_reset_that_lacked_memory_completes_when_memory_is_freed() {
+    let mut fleet = Fleet::start(&[32]);
+    let shape = "--dtype f32 --dim 256 --shards 1 --durability memory";
+    fleet.ok(&format!("table create t --kind dense --rows 20000 {shape}"));
+    Rows::open(&fleet.client(), "t").assign(&[7], &[1.0; 256]);
+    fleet.restart(0).line("ready");
+    fleet.ok(&format!("table create filler --kind hashed {shape}"));
+    let keys = Vec::from_iter(0..15000);
+    Rows::open(&fleet.client(), "filler").assign(&keys, &vec![1.0; keys.len() * 256]);
+    fleet.refused("table reset t", &["pool"]);
+    fleet.ok("table drop filler");
+    wait_until(COMMAND, "the reset", || {
+        fleet.ok("table describe t")["state"] == "mutable"
+    });
+}
+
+#[test]
 fn a_reset_outlasts_its_deadline_while_the_node_makes_progress() {
     let fleet = Fleet::start(&[64]);
     fleet.ok("table create t --kind dense --rows 20000 --dtype f32 --dim 256 --init normal:0:1");

@@ -97,10 +97,15 @@ impl Node {
                 engine.review_sessions(&tables, now_ms());
                 tables.iter().for_each(|table| maintain_memory(table));
             });
-            for table in tables {
-                if let Err(refusal) = self.local_copies.check_log(&table).await {
-                    let name = table.spec.full_name();
-                    tracing::debug!(table = %name, %refusal, "not out of service yet");
+            let copies = &self.local_copies;
+            let is_due = |table: &Arc<Table>| {
+                copies.has_unusable_shard(table) || copies.has_room_for_unmade(table)
+            };
+            // The tables are released first, because following a map may wait for their memory.
+            let due = tables.into_iter().filter(is_due).map(|table| table.id);
+            for table in block_in_place(|| Vec::from_iter(due)) {
+                if let Err(refusal) = copies.follow_change(table).await {
+                    tracing::debug!(%table, %refusal, "its map is followed at the next tick");
                 }
             }
         }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use mneme_tests::Dev;
 use mneme_tests::fleet::{Fleet, NodeSetup};
+use mneme_tests::rows::Rows;
 
 use super::{device, pool};
 
@@ -42,6 +43,21 @@ fn placement_keeps_to_the_tier_over_a_restart() {
     fleet.ok("table seal cxl");
     assert_eq!(places(&fleet, "cxl"), ["n1 cxl"]);
     assert_eq!(fleet.ok("pull cxl --keys 7")["rows"][0]["values"][0], 5.0);
+}
+
+#[test]
+fn a_reset_keeps_a_table_in_dram_while_a_client_reads_it_in_place() {
+    let (mut fleet, device) = (Fleet::start(&[]), device(128 << 20));
+    fleet.add_ready(NodeSetup::with_mib(32).pool(pool(&device, "")));
+    fleet.ok("table create t --kind dense --rows 20000 --dtype f32 --dim 256 --shards 1");
+    assert_eq!(places(&fleet, "t"), ["n0 dram"]);
+    let client = mneme_tests::folder::connect_with(fleet.config(), |config| {
+        config.path = mneme_client::PathChoice::Local;
+    });
+    let rows = Rows::open(&client, "t");
+    assert_eq!(rows.lane(7), 0.0);
+    fleet.ok("table reset t");
+    assert_eq!(places(&fleet, "t"), ["n0 dram"]);
 }
 
 /// Shards return to their pools. Otherwise the older tables, which load first, would take the DRAM

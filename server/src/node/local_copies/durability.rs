@@ -16,13 +16,17 @@ impl LocalCopies {
     /// restart finds no rows, the record tells lost rows from a shard that was always empty.
     ///
     /// # Errors
-    /// [`Refusal::Internal`] when the data directory cannot be written.
+    /// [`Refusal::Internal`] when the data directory cannot be written; [`Refusal::Unavailable`] if
+    /// one of the shards is dropped meanwhile.
     pub(crate) async fn record_first_push(
         &self,
         table: &Table,
         shards: Vec<ShardIndex>,
     ) -> Result<(), Refusal> {
-        let mut held = self.lock_table(table.id).await;
+        let rows = |shard: &ShardIndex| table.places[shard.0 as usize].mutable.as_deref();
+        let rows = Vec::from_iter(shards.iter().filter_map(rows));
+        let held = self.lock_unless_replaced(table.id, &rows).await;
+        let mut held = held.ok_or_else(|| Refusal::unavailable("the shard is being replaced"))?;
         let mut records = held.records.clone();
         for shard in &shards {
             if let Some(record) = records.get_mut(shard) {
@@ -47,14 +51,12 @@ impl LocalCopies {
         Ok(())
     }
 
-    /// Takes shards out of service whose log has failed, or which lack committed entries.
-    pub(crate) async fn check_log(&self, table: &Table) -> Result<(), Refusal> {
+    /// Whether a shard must be taken out of service: its log has failed, or it lacks committed
+    /// entries.
+    pub(crate) fn has_unusable_shard(&self, table: &Table) -> bool {
         let has_failed = self.storage.log.failure().is_some();
         let is_unusable = |core: &Primary| core.is_outdated() || has_failed && core.is_logged();
-        if table.shards().any(|(_, shard)| is_unusable(&shard.core())) {
-            self.follow_change(table.id).await?;
-        }
-        Ok(())
+        table.shards().any(|(_, shard)| is_unusable(&shard.core()))
     }
 
     /// Returns when the table's rows on this node are as durable as its newest map requires.

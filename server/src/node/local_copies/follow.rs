@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use mneme_host::blocking::block_in_place;
 use mneme_host::sync::lock;
+use mneme_memory::plan::mutable_stride;
 use mneme_proto::ids::{NodeId, Revision, ShardIndex, TableGeneration};
 use mneme_proto::map::{TableMap, TableState};
 use mneme_proto::optimizer::Optimizer;
@@ -22,6 +23,7 @@ use super::LocalCopies;
 use super::added_state::{add_state, has_no_state};
 use super::unexplained::loses_rows;
 use crate::clock::now_ms;
+use crate::log::LogError;
 use crate::node::directory::DataError;
 use crate::node::error::internal;
 use crate::node::storage::{Failures, HeldTable};
@@ -138,12 +140,42 @@ impl LocalCopies {
     async fn make_room(&self, table: &Table, held: &mut HeldTable) {
         let bytes = bytes_needed(table, held);
         if bytes > 0 {
+            let had_rows = held.copies.loaded().next().is_some();
             block_in_place(|| {
+                // A lease renewal must not become the last owner, and free the rows under its lock.
+                let _served = self.engine.tables.get(table.id);
                 self.storage.drop_reset_copies(table, held);
                 drop(self.catalogue.release_reset(table));
             });
-            self.storage.wait_for_memory(table, bytes).await;
+            // Ample room may be in a slower pool than the one that the old rows occupy.
+            match had_rows && self.storage.pools.choice(table.spec.tier).count() > 1 {
+                true => self.storage.until_released().await,
+                false => self.storage.wait_for_memory(table, bytes).await,
+            }
         }
+    }
+
+    /// Whether a dense shard that could not be created for lack of memory would fit by now.
+    pub(crate) fn has_room_for_unmade(&self, table: &Table) -> bool {
+        let rules = &table.rules;
+        table.own_shards().any(|(index, local)| {
+            let (Some(layout), Some(Outage::Failed(error))) = (&rules.dense, &local.outage) else {
+                return false;
+            };
+            let strides = [
+                mutable_stride(rules.row_bytes as u32),
+                rules.state_bytes as u64,
+            ];
+            let parts = strides.map(|stride| stride * layout.rows_of_shard(index.0));
+            let choice = self.storage.pools.choice(table.spec.tier);
+            // A held copy with an outage has rows on disk, which only a recovery reads.
+            let cell = self.table_cell(table.id);
+            matches!(**error, LogError::Memory(_))
+                && choice.iter().any(|pool| choice.admits(pool, &parts))
+                && cell
+                    .try_lock()
+                    .is_ok_and(|held| held.copies.outage(index).is_none())
+        })
     }
 
     /// Sleeps until clients can no longer be reading the memory of the node's previous process.

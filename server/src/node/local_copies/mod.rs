@@ -40,7 +40,7 @@ use super::storage::{HeldTable, Storage};
 use crate::engine::Engine;
 use crate::limits::MAPPINGS_PER_REGION;
 use crate::resources::{check_disk, check_files, check_mappings};
-use crate::tables::Table;
+use crate::tables::{MutableShard, Table};
 use offers::Offers;
 use refresh::Lookups;
 
@@ -130,6 +130,21 @@ impl LocalCopies {
     /// Locks what the node holds of a table. An unknown table gets an empty entry.
     pub(super) async fn lock_table(&self, table: TableId) -> OwnedMutexGuard<HeldTable> {
         self.table_cell(table).lock_owned().await
+    }
+
+    /// Like [`Self::lock_table`], but gives up when one of `shards` is replaced. The lock's holder
+    /// may be waiting for its memory, which the caller keeps from being freed.
+    async fn lock_unless_replaced(
+        &self,
+        table: TableId,
+        shards: &[&MutableShard],
+    ) -> Option<OwnedMutexGuard<HeldTable>> {
+        let replaced = || shards.iter().find(|shard| shard.core().is_replaced());
+        tokio::select! {
+            biased;
+            held = self.lock_table(table) => Some(held),
+            _ = self.engine.tables.until_some(replaced) => None,
+        }
     }
 
     fn known_cell(&self, table: TableId) -> Option<TableCell> {

@@ -133,8 +133,9 @@ impl LocalCopies {
             let may_move = table.regions_from.0 > 0 || table.spec.tier != TierChoice::Auto;
             let mutable = table
                 .shards()
-                .find(|(_, s)| may_move && self.is_shard_misplaced(&table, s));
-            let mutable = mutable.map(|(index, shard)| (index, Arc::clone(shard)));
+                .filter(|(_, s)| may_move && !s.core().is_replaced())
+                .find(|(_, s)| self.is_shard_misplaced(&table, s));
+            let mutable = mutable.map(|(index, shard)| (index, Arc::downgrade(shard)));
             let sealed = self.misplaced_sealed(&table);
             if mutable.is_none() && sealed.is_empty() {
                 break;
@@ -149,6 +150,10 @@ impl LocalCopies {
             }
             self.catalogue.skip_numbers_below(table.regions_from).await;
             if let Some((index, shard)) = mutable {
+                // A reset may have freed it during the wait.
+                let Some(shard) = shard.upgrade() else {
+                    continue;
+                };
                 let relocated = self.relocate_mutable(&table, index, &shard).await;
                 // A store that is left over is freed outside the shard's lock.
                 let left = shard.core().unlogged().end_relocation();
@@ -182,10 +187,13 @@ impl LocalCopies {
         index: ShardIndex,
         shard: &Arc<MutableShard>,
     ) -> Result<(), Refusal> {
-        let cell = self.table_cell(table.id);
+        let owned = [&**shard];
+        let lock_table = || self.lock_unless_replaced(table.id, &owned);
         let pacer = &self.engine.pacer;
         let mut numbers = self.catalogue.numbers(2).await?;
-        let pools = cell.lock().await.pools.clone();
+        let Some(pools) = lock_table().await.map(|held| held.pools.clone()) else {
+            return Ok(());
+        };
         let maker = self
             .storage
             .shard_maker(&table.spec, &table.rules)
@@ -226,10 +234,10 @@ impl LocalCopies {
             sleep_until((began + pacer.receive(bytes, began)).into()).await;
         }
         loop {
-            let mut held = cell.lock().await;
-            if !self.is_still_wanted(table, index, shard) {
+            let held = lock_table().await;
+            let Some(mut held) = held.filter(|_| self.is_still_wanted(table, index, shard)) else {
                 return Ok(());
-            }
+            };
             if let Some(served) = self.switch_region(table.id, &mut held, index, shard)? {
                 return self.report(&served, &mut held, &Failures::new()).await;
             }

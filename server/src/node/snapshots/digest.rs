@@ -39,11 +39,14 @@ pub(super) fn of_shards(
             Source::Mutable(mutable) => loop {
                 let region = mutable.core().rows().header().generation;
                 let is_complete = mutable.visit_rows(
-                    |core| core.rows().header().generation == region,
+                    |core| !core.is_replaced() && core.rows().header().generation == region,
                     |row| add(&mut sum, row.local_key, row.values, row.state),
                 );
                 if is_complete {
                     break;
+                }
+                if mutable.core().is_replaced() {
+                    return Err(Refusal::NotServed { shard: *shard });
                 }
                 // Start over: the shard has moved to a new region, where slots differ.
                 sum = 0;
@@ -53,4 +56,21 @@ pub(super) fn of_shards(
     };
     let sums = parallel_map(shards, of_shard)?;
     Ok(sums.into_iter().fold(0, u64::wrapping_add))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing;
+
+    /// A reset may be waiting for the shard's memory.
+    #[test]
+    fn a_dropped_shard_is_not_read() {
+        let table = testing::table(1, testing::spec("t"));
+        let (shard, rows) = table.shards().next().unwrap();
+        let sum = || of_shards(&table, TableGeneration(0), &[shard], false);
+        assert_eq!(sum(), Ok(0));
+        rows.replace(rows.began);
+        assert_eq!(sum(), Err(Refusal::NotServed { shard }));
+    }
 }

@@ -4,9 +4,9 @@
 use std::sync::{Mutex, Weak};
 
 use mneme_host::sync::lock;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Duration, Instant, sleep};
 
-use crate::limits::{FREEING_POLL_INTERVAL, FREEING_WAIT};
+use crate::limits::{FREEING_BYTES_PER_S, FREEING_POLL_INTERVAL, FREEING_WAIT};
 
 /// Each shard's lifetime, and the time until which it is waited for.
 #[derive(Debug, Default)]
@@ -17,12 +17,19 @@ fn is_pending((lifetime, until): &(Weak<()>, Instant)) -> bool {
 }
 
 impl Freeing {
-    pub(super) fn add(&self, lifetime: Weak<()>) {
+    /// One thread may free all shards, so the time for `bytes` is added to that of earlier shards.
+    pub(super) fn add(&self, lifetime: Weak<()>, bytes: u64) {
         let mut shards = lock(&self.0);
         if shards.len() == shards.capacity() {
             shards.retain(is_pending);
         }
-        shards.push((lifetime, Instant::now() + FREEING_WAIT));
+        let least = Instant::now() + FREEING_WAIT;
+        while shards.pop_if(|shard| !is_pending(shard)).is_some() {}
+        let begins = shards.last().map_or(least, |(_, until)| least.max(*until));
+        shards.push((
+            lifetime,
+            begins + Duration::from_secs_f64(bytes as f64 / FREEING_BYTES_PER_S),
+        ));
     }
 
     /// Waits for the shards that were dropped before this call.
@@ -47,9 +54,21 @@ mod tests {
         let freeing = Freeing::default();
         let [brief, lasting] = [Arc::new(()), Arc::new(())];
         lock(&freeing.0).push((Arc::downgrade(&lasting), Instant::now()));
-        freeing.add(Arc::downgrade(&brief));
+        freeing.add(Arc::downgrade(&brief), 0);
         assert_eq!(freeing.until_freed().now_or_never(), None);
         drop(brief);
         assert_eq!(freeing.until_freed().now_or_never(), Some(()));
+    }
+
+    #[test]
+    fn large_shards_get_the_time_to_be_freed_one_after_another() {
+        let (freeing, owner) = (Freeing::default(), Arc::new(()));
+        let began = Instant::now();
+        freeing.add(Arc::downgrade(&owner), 37_000_000_000);
+        freeing.add(Arc::downgrade(&owner), 37_000_000_000);
+        assert!(lock(&freeing.0)[1].1 >= began + Duration::from_secs(74));
+        drop(owner);
+        freeing.add(Weak::new(), 0);
+        assert!(lock(&freeing.0)[0].1 <= Instant::now() + FREEING_WAIT);
     }
 }

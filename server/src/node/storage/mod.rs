@@ -111,9 +111,14 @@ impl Storage {
         let shards = table.own_shards().count();
         let choice = self.pools.choice(table.spec.tier);
         if bytes > 0 && !choice.has_ample_room(bytes, shards) {
-            self.sharing.until_drained().await;
-            self.freeing.until_freed().await;
+            self.until_released().await;
         }
+    }
+
+    /// Waits until dropped regions have released their memory.
+    pub(super) async fn until_released(&self) {
+        self.sharing.until_drained().await;
+        self.freeing.until_freed().await;
     }
 
     /// Records each shard's pool for the next start. Without the record, shards choose their pools

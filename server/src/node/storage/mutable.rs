@@ -306,7 +306,9 @@ impl Storage {
     ) {
         let current = current.unwrap_or_else(|| shard.core().epoch());
         shard.replace(current);
-        self.freeing.add(Arc::downgrade(&shard.core().lifetime));
+        let lifetime = Arc::downgrade(&shard.core().lifetime);
+        let bytes = shard.core().rows().bytes();
+        self.freeing.add(lifetime, bytes);
         self.sharing.retire(table, Dropped::Mutable(shard));
     }
 }
