@@ -22,7 +22,7 @@ use tokio::time::timeout_at;
 use crate::clock::halfway;
 use crate::config::{ClientConfig, TENANT_DEFAULT};
 use crate::error::ClientError;
-use crate::limits::{HEDGE_SHARE, LAST_WORD};
+use crate::limits::{HEDGE_SHARE, LAST_WORD, LINKS_CLOSED_WITHIN};
 use crate::paths::frames::io_threads::IoEndpoint;
 use crate::paths::frames::links::NodeLinks;
 use crate::retry::{Backoff, Budget};
@@ -92,6 +92,7 @@ impl ClusterLinks {
             self.is_closed.store(true, Ordering::Relaxed);
             self.nodes.close_rdma(halfway(deadline)).await;
             self.nodes.close_tcp();
+            let deadline = deadline.min(clock::now() + LINKS_CLOSED_WITHIN);
             let all = self.nodes.of_io_threads().chain([&self.endpoint]);
             join_all(all.map(|endpoint| endpoint.close("the client closed", deadline))).await;
         })

@@ -498,3 +498,6 @@ pub(crate) const VERIFY_ROUNDS_MAX: u32 = 50;
 
 /// How long a client tries to end its push sessions. Nodes expire the others.
 pub(crate) const SESSIONS_CLOSED_WITHIN: Duration = Duration::from_millis(250);
+
+/// How long a client waits for its QUIC links to drain. A dial that got no answer takes seconds.
+pub(crate) const LINKS_CLOSED_WITHIN: Duration = Duration::from_millis(250);

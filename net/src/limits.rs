@@ -83,6 +83,12 @@ pub const ACK_DELAY: Duration = Duration::from_millis(2);
 /// The standard's 333 ms would make one lost handshake packet cost a second.
 pub const INITIAL_RTT: Duration = Duration::from_millis(30);
 
+/// [`INITIAL_RTT`] for a client's dial of the catalogue. QUIC retransmits after three round trips,
+/// which must exceed [`HANDSHAKE_WAIT`]. Otherwise each waiting client sends five packets instead
+/// of one, and an overloaded member falls behind with those of Raft and of leases.
+pub(crate) const CATALOGUE_CLIENT_RTT: Duration = Duration::from_millis(200);
+const _: () = assert!(3 * CATALOGUE_CLIENT_RTT.as_millis() > HANDSHAKE_WAIT.as_millis());
+
 /// Keep-alive interval of a dialer on an idle link to a node. It is below the 30 s for which NATs
 /// and firewalls remember a UDP flow. At one per second, 15,000 idle links saturate a thread.
 pub const KEEP_ALIVE: Duration = Duration::from_secs(15);
@@ -400,6 +406,11 @@ pub const CATALOGUE_SILENCE: Duration = Duration::from_millis(400);
 
 /// Head start of the reported leader before other members are dialled: a handshake on a busy host.
 pub const CATALOGUE_LEADER_START: Duration = Duration::from_millis(600);
+
+/// The head start that a client gives to a leader that is alive but slow. A dial that a follower
+/// overtakes wastes the leader's signatures, or misses the refusal that makes the client back off.
+pub(crate) const CATALOGUE_SLOW_LEADER_START: Duration = Duration::from_millis(1800);
+const _: () = assert!(CATALOGUE_SLOW_LEADER_START.as_millis() < CATALOGUE_DIAL.as_millis());
 
 /// How long a member may go without a leader before another is asked: an election, with margin.
 pub const CATALOGUE_ELECTION: Duration = Duration::from_millis(1500);

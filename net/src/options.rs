@@ -16,11 +16,11 @@ use socket2::{Domain, Protocol, Type};
 use crate::cert::Role;
 use crate::congestion::Congestion;
 use crate::limits::{
-    ACK_AFTER_PACKETS, ACK_DELAY, CATALOGUE_CLIENT_KEEP_ALIVE, CATALOGUE_IDLE_TIMEOUT,
-    CATALOGUE_KEEP_ALIVE, IDLE_TIMEOUT, INITIAL_RTT, KEEP_ALIVE, LINK_WINDOW_BYTES,
-    LOOPBACK_MTU_BYTES, MTU_BYTES_MAX, MTU_BYTES_MIN, MTU_SEARCH_AGAIN, MTU_SEARCH_INTERVAL,
-    RELOAD_INTERVAL, SEND_WINDOW_BYTES, SOCKET_BUFFER_BYTES, STREAM_WINDOW_BYTES, STREAMS_AT_FIRST,
-    STREAMS_DEFAULT,
+    ACK_AFTER_PACKETS, ACK_DELAY, CATALOGUE_CLIENT_KEEP_ALIVE, CATALOGUE_CLIENT_RTT,
+    CATALOGUE_IDLE_TIMEOUT, CATALOGUE_KEEP_ALIVE, IDLE_TIMEOUT, INITIAL_RTT, KEEP_ALIVE,
+    LINK_WINDOW_BYTES, LOOPBACK_MTU_BYTES, MTU_BYTES_MAX, MTU_BYTES_MIN, MTU_SEARCH_AGAIN,
+    MTU_SEARCH_INTERVAL, RELOAD_INTERVAL, SEND_WINDOW_BYTES, SOCKET_BUFFER_BYTES,
+    STREAM_WINDOW_BYTES, STREAMS_AT_FIRST, STREAMS_DEFAULT,
 };
 
 /// Options of an endpoint's links.
@@ -78,24 +78,31 @@ impl Transports {
     pub(crate) fn to_catalogue(options: &LinkOptions, dialer: Role) -> Self {
         let mut options = options.clone();
         options.keep_alive = options.keep_alive.min(CATALOGUE_CLIENT_KEEP_ALIVE);
-        if dialer.may_serve() {
-            options.keep_alive = options.keep_alive.min(CATALOGUE_KEEP_ALIVE);
-            options.idle_timeout = options.idle_timeout.min(CATALOGUE_IDLE_TIMEOUT);
+        if !dialer.may_serve() {
+            return Self::with_initial_rtt(&options, End::Dialer, CATALOGUE_CLIENT_RTT);
         }
+        options.keep_alive = options.keep_alive.min(CATALOGUE_KEEP_ALIVE);
+        options.idle_timeout = options.idle_timeout.min(CATALOGUE_IDLE_TIMEOUT);
         Self::new(&options, End::Dialer)
     }
 
     pub(crate) fn new(options: &LinkOptions, end: End) -> Self {
+        Self::with_initial_rtt(options, end, INITIAL_RTT)
+    }
+
+    fn with_initial_rtt(options: &LinkOptions, end: End, rtt: Duration) -> Self {
         let mtu_max = options.mtu_bytes_max.clamp(MTU_BYTES_MIN, MTU_BYTES_MAX);
         let near_start = if loopback_mtu_bytes() >= LOOPBACK_MTU_BYTES {
             mtu_max
         } else {
             MTU_BYTES_MIN
         };
-        Self {
-            near: Arc::new(transport(options, end, near_start, mtu_max)),
-            far: Arc::new(transport(options, end, MTU_BYTES_MIN, mtu_max)),
-        }
+        let [near, far] = [near_start, MTU_BYTES_MIN].map(|mtu_start| {
+            let mut config = transport(options, end, mtu_start, mtu_max);
+            config.initial_rtt(rtt);
+            Arc::new(config)
+        });
+        Self { near, far }
     }
 
     pub(crate) fn towards(&self, peer: SocketAddr) -> Arc<TransportConfig> {
@@ -134,7 +141,6 @@ fn transport(options: &LinkOptions, end: End, mtu_start: u16, mtu_max: u16) -> T
         .enable_segmentation_offload(options.segmentation_offload)
         .congestion_controller_factory(Arc::new(Congestion))
         .ack_frequency_config(Some(acks))
-        .initial_rtt(INITIAL_RTT)
         .stream_receive_window(STREAM_WINDOW_BYTES.into())
         .receive_window(LINK_WINDOW_BYTES.into())
         .send_window(SEND_WINDOW_BYTES)

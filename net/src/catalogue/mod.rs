@@ -333,6 +333,7 @@ impl CatalogueLink {
         ) && self.live().is_some_and(|current| current.is_same(&link))
         {
             self.inner.members.keep_only(&link);
+            lock(&self.inner.route).served();
         }
         Ok(answer)
     }
@@ -378,7 +379,7 @@ impl CatalogueLink {
 
     /// Connects to the leader if it is known and answers, otherwise to any member.
     async fn dial(&self) -> Result<(), AttemptError> {
-        let candidates = lock(&self.inner.route).candidates();
+        let candidates = lock(&self.inner.route).candidates(!self.inner.members.is_server);
         let dial_by = clock::now() + CATALOGUE_DIAL;
         let mut dialling = JoinSet::new();
         for (target, delay) in candidates {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use crate::addr::HostPort;
 use crate::limits::{
     CATALOGUE_ELECTION, CATALOGUE_LEADER_START, CATALOGUE_PAUSES, CATALOGUE_RETRY_GAP,
-    CATALOGUE_STAGGER,
+    CATALOGUE_SLOW_LEADER_START, CATALOGUE_STAGGER,
 };
 use crate::retry::{exponential, jittered};
 
@@ -24,6 +24,8 @@ pub(super) struct Route {
     last_retry: Option<Instant>,
     /// How many dials in a row a member has shed, and when the next one may begin.
     overloads: Option<(u32, Instant)>,
+    /// The leader that the latest dials began with, and their number, until a leader answers.
+    missed: Option<(HostPort, u32)>,
 }
 
 impl Route {
@@ -36,18 +38,26 @@ impl Route {
             leaderless: None,
             last_retry: None,
             overloads: None,
+            missed: None,
         }
     }
 
     /// The addresses to dial, each with its delay from the start: the reported leader, the seeds,
     /// then the other members. Each call starts with a different seed.
-    pub(super) fn candidates(&mut self) -> Vec<(HostPort, Duration)> {
+    pub(super) fn candidates(&mut self, is_client: bool) -> Vec<(HostPort, Duration)> {
         let first = self.next % self.seeds.len().max(1);
         self.next = first + 1;
         let (before, after) = self.seeds.split_at(first);
+        let again = self
+            .missed
+            .take()
+            .filter(|(last, _)| Some(last) == self.leader.as_ref());
+        let misses = again.map_or(0, |(_, dials)| dials);
+        self.missed = self.leader.clone().map(|leader| (leader, misses + 1));
         // Give the leader a head start. If its host is busy, followers would answer first and only
-        // redirect to it again.
+        // redirect to it again. After two head starts they would have replaced a dead leader.
         let start = match self.leader {
+            Some(_) if is_client && misses >= 2 => CATALOGUE_SLOW_LEADER_START,
             Some(_) => CATALOGUE_LEADER_START,
             None => CATALOGUE_STAGGER,
         };
@@ -96,7 +106,11 @@ impl Route {
     pub(super) fn reached(&mut self, members: &[String]) {
         self.members = members.iter().filter_map(|m| m.parse().ok()).collect();
         self.leaderless = None;
-        self.overloads = None;
+    }
+
+    /// Records that the leader has answered. A follower's answer says nothing about its load.
+    pub(super) fn served(&mut self) {
+        (self.overloads, self.missed) = (None, None);
     }
 
     /// Records a member's `NotLeader` answer. Returns whether to switch to another member: yes if
@@ -131,10 +145,28 @@ mod tests {
         for pause in [500, 1000, 2000, 4000, 8000, 8000].map(Duration::from_millis) {
             route.overloaded(seeds[1].clone(), now, 1.0);
             assert!(route.backs_off(now + pause / 2) && !route.backs_off(now + pause));
-            assert_eq!(route.candidates()[0].0, seeds[1]);
+            assert_eq!(route.candidates(true)[0].0, seeds[1]);
         }
         route.reached(&[]);
+        assert!(route.backs_off(now), "only a follower may have answered");
+        route.served();
         assert!(!route.backs_off(now));
+    }
+
+    #[test]
+    fn a_client_waits_longer_for_a_leader_that_followers_keep_naming() {
+        let mut route = Route::new(vec![at(1), at(2)]);
+        let start = |route: &mut Route, leader, is_client| {
+            route.reached(&[]);
+            route.told(Some(at(leader)), Instant::now());
+            route.candidates(is_client)[1].1
+        };
+        let (short, long) = (CATALOGUE_LEADER_START, CATALOGUE_SLOW_LEADER_START);
+        let starts = [1, 1, 1, 2, 2, 2].map(|leader| start(&mut route, leader, true));
+        assert_eq!(starts, [short, short, long, short, short, long]);
+        assert_eq!(start(&mut route, 2, false), short, "a lease cannot wait");
+        route.served();
+        assert_eq!(start(&mut route, 2, true), short);
     }
 
     fn at(port: u16) -> HostPort {
@@ -146,14 +178,14 @@ mod tests {
         let mut route = Route::new(vec![at(1), at(2)]);
         let ms = Duration::from_millis;
         let (none, step, start) = (ms(0), CATALOGUE_STAGGER, CATALOGUE_LEADER_START);
-        assert_eq!(route.candidates(), [(at(1), none), (at(2), step)]);
+        assert_eq!(route.candidates(true), [(at(1), none), (at(2), step)]);
         route.reached(&["m:2".into(), "m:3".into()]);
         assert!(route.told(Some(at(3)), Instant::now()));
         let leader_first = [(at(3), none), (at(2), start), (at(1), start + step)];
-        assert_eq!(route.candidates(), leader_first);
+        assert_eq!(route.candidates(true), leader_first);
         // The reported leader comes first only once.
         let by_seeds = [(at(1), none), (at(2), step), (at(3), step * 2)];
-        assert_eq!(route.candidates(), by_seeds);
+        assert_eq!(route.candidates(true), by_seeds);
     }
 
     #[test]

@@ -263,6 +263,19 @@ async fn silence_is_reported_at_the_deadline() {
     );
 }
 
+/// A member may queue a dial for half a second, and repeated packets would only add to its load.
+#[tokio::test]
+async fn a_client_sends_one_packet_while_a_member_may_queue_it() {
+    let silent = tokio::net::UdpSocket::bind(loopback()).await.unwrap();
+    let (dialer, addr) = (Authority::new().dialer(), silent.local_addr().unwrap());
+    let start = Instant::now();
+    tokio::spawn(async move { dialer.connect(addr, Role::Catalogue, soon()).await });
+    for _ in 0..2 {
+        silent.recv(&mut [0; 1]).await.unwrap();
+    }
+    assert!(start.elapsed() > Duration::from_millis(500));
+}
+
 /// All dialers connect, even if there are more at once than handshake permits, and some are shed.
 #[tokio::test]
 async fn a_storm_of_dialers_all_link() {
