@@ -4,12 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mneme_host::clock;
+use mneme_net::CatalogueError;
 use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, ClusterStatus, TableCopies, TableRef, TableSummary,
 };
 use mneme_proto::grant::{Grant, Level};
 use mneme_proto::health::ClusterHealth;
 use mneme_proto::ids::TableId;
+use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Durability, Optimizer, TableKind, TableSpec};
 use mneme_proto::tenant::split_name;
@@ -250,15 +252,22 @@ impl Client {
     /// it waits for as long as the nodes make progress.
     ///
     /// # Errors
-    /// [`Refusal::UnknownTable`], [`Refusal::TableState`]; [`ClientError::Catalogue`].
+    /// [`Refusal::UnknownTable`], [`Refusal::TableState`]; [`ClientError::Catalogue`]. The reset
+    /// may have taken effect despite a timeout or a failed node, and the message then says so.
     #[tracing::instrument(level = "debug", skip_all, fields(table = name))]
     pub async fn reset_table(&self, name: &str) -> Result<Table, ClientError> {
         let request = CatalogueRequest::ResetTable {
             table: self.named(name),
         };
         let reset = |deadline| async move {
-            let map = self.0.cluster.ask_map(request, deadline).await?;
-            self.0.open_served(&map, deadline).await
+            let served = async {
+                let map = self.0.cluster.ask_map(request, deadline).await?;
+                self.0.open_served(&map, deadline).await
+            };
+            match served.await {
+                Ok(table) => Ok(table),
+                Err(error) => Err(self.with_reset_outcome(name, error).await),
+            }
         };
         match self.table(name).await {
             Ok(table) if table.spec().kind != TableKind::Hashed => tokio::select! {
@@ -270,6 +279,32 @@ impl Client {
             Ok(_) | Err(ClientError::Refused(_)) => reset(self.0.cluster.deadline(None)).await,
             Err(error) => Err(error),
         }
+    }
+
+    /// Adds to the error of a reset what became of the rows. The catalogue commits a reset before
+    /// it waits for the nodes, so their failure does not undo it.
+    async fn with_reset_outcome(&self, name: &str, mut error: ClientError) -> ClientError {
+        let emptied = format!("the reset has removed the rows of table '{name}'");
+        let in_doubt = format!("the reset may still empty table '{name}'");
+        match &mut error {
+            ClientError::Catalogue(CatalogueError::Unreachable { last, .. }) => {
+                *last = format!("{last}; {in_doubt}: check its nodes with `mneme status`");
+            }
+            ClientError::Refused(Refusal::ShardFailed { why, .. }) => {
+                *why = format!("{why}; {emptied}");
+            }
+            // This refusal can come before the commit or after it.
+            ClientError::Refused(no_nodes @ Refusal::NoNodes) => {
+                let outcome = match self.table(name).await.map(|table| table.state()) {
+                    Ok(TableState::Creating) => emptied,
+                    Ok(_) => return error,
+                    Err(_) => in_doubt,
+                };
+                *no_nodes = Refusal::unavailable(format!("{outcome}, but {no_nodes}"));
+            }
+            _ => {}
+        }
+        error
     }
 
     /// Returns when the nodes have filled no rows of `table` for the time that a creation may take.

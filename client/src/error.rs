@@ -33,7 +33,8 @@ pub enum ClientError {
     /// The catalogue sent an invalid table map.
     #[error("the catalogue sent {0}")]
     Map(#[from] MapError),
-    /// Refused by the catalogue, by a node, or before anything was sent; nothing changed.
+    /// Refused by the catalogue, by a node, or before anything was sent. Nothing changed, unless
+    /// the message says otherwise.
     #[error(transparent)]
     Refused(Refusal),
     /// Nodes did not answer in time, or cannot be reached.

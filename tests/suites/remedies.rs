@@ -241,7 +241,7 @@ fn a_reset_that_lacked_memory_completes_when_memory_is_freed() {
     fleet.ok(&format!("table create filler --kind hashed {shape}"));
     let keys = Vec::from_iter(0..15000);
     Rows::open(&fleet.client(), "filler").assign(&keys, &vec![1.0; keys.len() * 256]);
-    fleet.refused("table reset t", &["pool"]);
+    fleet.refused("table reset t", &["pool", "has removed the rows"]);
     fleet.ok("table drop filler");
     wait_until(COMMAND, "the reset", || {
         fleet.ok("table describe t")["state"] == "mutable"
@@ -249,9 +249,38 @@ fn a_reset_that_lacked_memory_completes_when_memory_is_freed() {
 }
 
 #[test]
+fn a_reset_that_fails_says_whether_the_rows_are_gone() {
+    let mut fleet = Fleet::start(&[32, 32]);
+    let tables = [("late", 1, 0.0), ("emptied", 1, 0.0), ("kept", 2, 1.0)];
+    for (name, replicas, _) in tables {
+        let shape = "--kind hashed --dtype f32 --dim 1 --shards 1";
+        fleet.ok(&format!(
+            "table create {name} {shape} --replicas {replicas}"
+        ));
+        Rows::open(&fleet.client(), name).assign(&[7], &[1.0]);
+    }
+    fleet.nodes.iter().for_each(|node| node.pause());
+    // On a slow machine, the nodes are declared dead before the deadline.
+    let late = "table reset late --deadline 1s";
+    fleet.refused(late, &["the reset ", "table 'late'"]);
+    fleet.lose(0);
+    fleet.lose(1);
+    let no_nodes = "no storage node is available";
+    fleet.refused("table reset emptied", &["has removed the rows", no_nodes]);
+    fleet.refused("table reset kept", &[&format!("error: {no_nodes}")]);
+    fleet.restart(0).line("ready");
+    fleet.restart(1).line("ready");
+    for (name, _, value) in tables {
+        let found = Rows::open(&fleet.client(), name).pull(&[7]);
+        assert_eq!(found, [value], "{name}");
+    }
+}
+
+#[test]
 fn a_reset_outlasts_its_deadline_while_the_node_makes_progress() {
     let fleet = Fleet::start(&[64]);
-    fleet.ok("table create t --kind dense --rows 20000 --dtype f32 --dim 256 --init normal:0:1");
+    let shape = "--kind dense --rows 20000 --dtype f32 --dim 256 --init normal:0:1";
+    fleet.ok(&format!("table create t {shape} --deadline 60s"));
     let client = mneme_tests::folder::connect_with(fleet.config(), |config| {
         config.deadline = Duration::from_secs(1)
     });
