@@ -16,6 +16,8 @@ use crate::limits::{BACKUP_MAP_WAIT, DISK_HUNG_AFTER};
 use crate::replica::{Append, Verdict};
 use crate::tables::Table;
 
+const DISK_HANGS: &str = "its disk hangs";
+
 impl<B: Background> Service<B> {
     /// Answers a frame from the node named `sender`.
     pub(super) async fn replicate(&self, sender: &str, body: &Bytes) -> Answered {
@@ -59,7 +61,7 @@ impl<B: Background> Service<B> {
         let engine = &self.engine;
         let table = table.as_deref();
         let replicating = engine.replicate(table, is_fetching, sender, &appends, &self.scratch);
-        let replies = tokio::select! {
+        let mut replies = tokio::select! {
             biased;
             replies = replicating => replies,
             why = self.until_disk_hangs() => {
@@ -67,6 +69,13 @@ impl<B: Background> Service<B> {
                 appends.iter().map(unready).collect()
             }
         };
+        // A busy backup waits for optimizer state, which the node adds only after it has stored the
+        // table's record. While the disk hangs, the primary would wait in vain.
+        for reply in &mut replies {
+            if gives_up && matches!(reply.verdict, Verdict::Busy) {
+                reply.verdict = Verdict::Unready(DISK_HANGS.into());
+            }
+        }
         let replies = codec::encode_bytes(&replies);
         Ok(Answer::new(FrameKind::Member, vec![replies]))
     }
@@ -76,6 +85,6 @@ impl<B: Background> Service<B> {
         let mut health = self.engine.disk_health.subscribe();
         // The sender is in the engine, so the channel cannot close.
         let _ = health.wait_for(|health| health.gives_up).await;
-        "its disk hangs".into()
+        DISK_HANGS.into()
     }
 }

@@ -89,3 +89,20 @@ fn a_copy_that_was_away_gets_the_state() {
         });
     }
 }
+
+/// The backup cannot store the record that the state needs, so its primary must go on without it.
+#[test]
+fn a_faulty_disk_does_not_stop_the_first_gradients() {
+    for fault in [Fault::HungDisk, Fault::FailedDisk] {
+        play(1, 2, async move |scene| {
+            let table = create(scene, "t", 2, 1).await;
+            sleep(Duration::from_secs(5)).await;
+            scene.strike("node2", fault).await;
+            sleep(Duration::from_secs(20)).await;
+            // The catalogue stores the change even if node2 does not confirm it.
+            let _ = give(scene).await;
+            step(&scene.client.table("t").await.unwrap(), 4.0).await;
+            assert_eq!(pull(&table).await.unwrap(), 1.0 - 5.0 * 4.0 / 5.0);
+        });
+    }
+}
