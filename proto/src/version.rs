@@ -1,7 +1,7 @@
 //! Versions of what crosses a wire or a disk. A mismatch is an explicit error, never a guess.
 
-/// Version of frames and control messages. No release speaks it yet, so it may still change: see
-/// [`released`](crate::released).
+/// Version of frames and control messages. Release 0.5.0 speaks it, so raise it before a change:
+/// see [`released`](crate::released).
 pub const WIRE_VERSION: u16 = 5;
 
 /// The oldest version that clients may still speak: [`wire1`](crate::wire1).
@@ -13,8 +13,8 @@ pub const ALPN: &[u8] = b"mneme/5";
 /// Version of a region's header page and slab layout.
 pub const LAYOUT_VERSION: u32 = 1;
 
-/// Version of the catalogue's log entries and snapshots. No release writes it yet, so it may still
-/// change: see `meta/src/log_store/format.rs`.
+/// Version of the catalogue's log entries and snapshots. Release 0.5.0 writes it, so raise it
+/// before a change: see `meta/src/log_store/format.rs`.
 pub const CATALOGUE_VERSION: u32 = 6;
 
 /// The first catalogue format whose records have tagged fields.
@@ -38,6 +38,10 @@ pub const CLUSTER_VERSION_SECOND: u32 = 2;
 #[doc(hidden)]
 pub const CLUSTER_VERSION_THIRD: u32 = 3;
 
+/// The fourth cluster version, which all formats that are newer than release 0.5.0 share.
+#[doc(hidden)]
+pub const CLUSTER_VERSION_FOURTH: u32 = 4;
+
 /// The cluster versions that this release speaks.
 pub const CLUSTER_VERSIONS: std::ops::RangeInclusive<u32> =
-    CLUSTER_VERSION_FIRST..=CLUSTER_VERSION_THIRD;
+    CLUSTER_VERSION_FIRST..=CLUSTER_VERSION_FOURTH;

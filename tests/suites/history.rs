@@ -293,9 +293,9 @@ fn a_rebuild_does_not_finalize_an_upgrade() {
     fleet.ok("catalogue rebuild");
     assert_eq!(fleet.ok("cluster show")["cluster_version"], 2);
     fleet.nodes[0].line("ready");
-    wait_until(SOON, "cluster version 3", || {
+    wait_until(SOON, "cluster version 4", || {
         let finalized = fleet.mneme().run("cluster finalize --json");
-        finalized.code == 0 && finalized.json()["cluster_version"] == 3
+        finalized.code == 0 && finalized.json()["cluster_version"] == 4
     });
 }
 

@@ -11,7 +11,7 @@ use rustix::process::Signal;
 use super::{create, equal_copies, heal, revive, rounds, three_nodes, under_load, workload};
 
 /// Makes a process of an unoptimized build speak one version more.
-const NEWER: &str = "export MNEME_TEST_CLUSTER_VERSION=4";
+const NEWER: &str = "export MNEME_TEST_CLUSTER_VERSION=5";
 
 fn restart_node(fleet: &mut Fleet, node: usize, before: &str) {
     let stoppable = ["node", "stoppable", &format!("n{node}")];
@@ -43,13 +43,13 @@ fn all_processes_are_upgraded_one_by_one_under_load() {
         (1..=3).for_each(|id| restart_member(fleet, id, NEWER));
         (0..3).for_each(|node| restart_node(fleet, node, NEWER));
         wait_until(SOON, "all versions", || {
-            version(fleet, "finalizable_version") == 4
+            version(fleet, "finalizable_version") == 5
         });
         restart_node(fleet, 1, "true");
         fleet.refused("cluster finalize", &["node 'n1'", "upgrade it"]);
-        assert_eq!(version(fleet, "cluster_version"), 3);
+        assert_eq!(version(fleet, "cluster_version"), 4);
         restart_node(fleet, 1, NEWER);
-        assert_eq!(fleet.ok("cluster finalize")["cluster_version"], 4);
+        assert_eq!(fleet.ok("cluster finalize")["cluster_version"], 5);
         heal(fleet);
     });
     println!("the slowest push took {slowest:.2?}");
