@@ -7,8 +7,9 @@
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use mneme_host::clock;
+use mneme_host::blocking::spawn_blocking;
 use mneme_host::sync::lock;
+use mneme_host::{clock, limit};
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
 use rustc_hash::FxHashMap;
@@ -17,9 +18,10 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::{Engine, Scratch};
 use crate::clock::now_ms;
-use crate::limits::REPLICATION_PIECES_KEPT;
+use crate::limits::{REPLICATION_FRAME_BYTES, REPLICATION_PIECES_KEPT};
 use crate::log::Flush;
 use crate::replica::{Append, Reply, Verdict};
+use crate::shard::work::Work;
 use crate::tables::{MutableShard, Outage, ShardRole, Table};
 
 /// The start of a frame from a primary. A piece of the message follows it. An empty message only
@@ -118,14 +120,15 @@ impl Engine {
         Ok(message.map(|message| (id, message)))
     }
 
-    /// Hands each of `appends` to its backup, and returns the replies once the entries are as
-    /// durable as the table requires (I-1). `is_fetching` says that a newer map is on its way.
+    /// Hands each of a message's `appends` to its backup, and returns the replies once the entries
+    /// are as durable as the table requires (I-1). `is_fetching` says that a newer map is on its
+    /// way.
     pub(crate) async fn replicate(
         &self,
         table: Option<&Table>,
         is_fetching: bool,
         sender: &str,
-        appends: &[Append<'_>],
+        (message, appends): (&Bytes, &[Append<'_>]),
         scratch: &std::cell::RefCell<Scratch>,
     ) -> Vec<Reply> {
         let arrived = clock::now();
@@ -145,8 +148,7 @@ impl Engine {
             }
             None => Ok(()),
         };
-        let mut flush = None;
-        let accept = |append: &Append<'_>| {
+        let backup = |append: &Append<'_>| {
             let shard = backup_for(table, is_fetching, sender, append)?;
             let unready = |refusal: &Refusal| Verdict::Unready(refusal.to_string());
             admitted.as_ref().map_err(unready)?;
@@ -155,16 +157,26 @@ impl Engine {
             if self.lease.has_ended() && !append.entries.is_empty() {
                 return Err(Verdict::Unready("its node is stopping".into()));
             }
-            Ok(shard.change(|core| {
-                let verdict = core.accept(append, &mut scratch.borrow_mut().work);
-                core.note_arrivals(now_ms());
-                let flushes = flush.take().into_iter().chain(core.flush());
-                flush = flushes.reduce(Flush::max);
-                verdict
-            }))
+            Ok(shard)
         };
-        let verdicts = appends.iter().map(accept);
-        let mut verdicts: Vec<_> = verdicts.map(|v| v.unwrap_or_else(|v| v)).collect();
+        let backups = Vec::from_iter(appends.iter().map(backup));
+        let (mut verdicts, flush) = if is_quick(message, &backups) {
+            accept(backups, appends, &mut scratch.borrow_mut().work)
+        } else {
+            // This thread must answer the primary's probes meanwhile, or the backups are removed
+            // as silent.
+            let message = message.clone();
+            let accepted = spawn_blocking(move || {
+                let appends = Append::parse_all(&message).expect("it was parsed before");
+                accept(backups, &appends, &mut Work::default())
+            });
+            accepted.await.unwrap_or_else(|panic| {
+                (
+                    vec![Verdict::Unready(panic.to_string()); appends.len()],
+                    None,
+                )
+            })
+        };
         if let Some(flush) = flush
             && let Err(error) = flush.wait().await
         {
@@ -182,6 +194,41 @@ impl Engine {
     }
 }
 
+/// The local copy that an [`Append`] is for, or the verdict if none can take it.
+type Backup = Result<Arc<MutableShard>, Verdict>;
+
+/// Whether a message is little work, and need not wait for a lock. Even a short message may commit
+/// all entries that its backups hold.
+fn is_quick(message: &[u8], backups: &[Backup]) -> bool {
+    let held = backups.iter().flatten().map(|shard| {
+        let core = shard.primary().try_lock().ok()?;
+        Some(core.uncommitted_bytes())
+    });
+    let held: Option<usize> = held.sum();
+    held.is_some_and(|held| held.max(message.len()) < limit!(REPLICATION_FRAME_BYTES))
+}
+
+/// Returns the verdict of each backup, and the flush that must end before they are sent.
+fn accept(
+    backups: Vec<Backup>,
+    appends: &[Append<'_>],
+    work: &mut Work,
+) -> (Vec<Verdict>, Option<Flush>) {
+    let mut flush = None;
+    let verdict = |(backup, append): (Backup, _)| match backup {
+        Ok(shard) => shard.change(|core| {
+            let verdict = core.accept(append, work);
+            core.note_arrivals(now_ms());
+            let flushes = flush.take().into_iter().chain(core.flush());
+            flush = flushes.reduce(Flush::max);
+            verdict
+        }),
+        Err(verdict) => verdict,
+    };
+    let verdicts = backups.into_iter().zip(appends).map(verdict).collect();
+    (verdicts, flush)
+}
+
 fn is_backup_of(role: &ShardRole, sender: &str) -> bool {
     matches!(role, ShardRole::Backup(Some(primary)) if primary == sender)
 }
@@ -192,7 +239,7 @@ fn backup_for(
     is_fetching: bool,
     sender: &str,
     append: &Append<'_>,
-) -> Result<Arc<MutableShard>, Verdict> {
+) -> Backup {
     let shard = append.shard.0;
     let epoch = append.epoch;
     let local = table.and_then(|table| table.places.get(shard as usize));
@@ -223,7 +270,76 @@ fn backup_for(
 
 #[cfg(test)]
 mod tests {
+    use std::cell::RefCell;
+    use std::pin::pin;
+
+    use mneme_proto::ids::{LogIndex, ShardIndex};
+    use mneme_proto::schema::{Dtype, RowSchema};
+
     use super::*;
+    use crate::replica::CopyPart;
+    use crate::shard::entry::{Entry, EntryId};
+    use crate::shard::rows::{Capacity, Rows};
+    use crate::testing::{EPOCH, engine, spec, table};
+
+    /// Sends a message to the backup in `table`. Returns whether the serving thread was free for
+    /// other requests before the backup had taken it.
+    fn leaves_thread_free(table: &Table, previous: EntryId, entry: Option<&Entry>) -> bool {
+        let append = Append {
+            shard: ShardIndex(0),
+            epoch: EPOCH,
+            previous,
+            commit: previous.index,
+            wanted: Capacity::NONE,
+            part: CopyPart::None,
+            entries: Vec::new(),
+        };
+        let mut message = Vec::new();
+        append.write_with(entry.into_iter(), 0, &mut message);
+        let message = Bytes::from(message);
+        let appends = Append::parse_all(&message).unwrap();
+        let (engine, scratch) = (engine(Vec::new()), RefCell::default());
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        let runtime = runtime.max_blocking_threads(1).build().unwrap();
+        runtime.block_on(async {
+            let (gate, closed) = std::sync::mpsc::channel::<()>();
+            spawn_blocking(move || closed.recv());
+            let parsed = (&message, &appends[..]);
+            let mut replies = pin!(engine.replicate(Some(table), false, "n1", parsed, &scratch));
+            let is_free = futures::poll!(&mut replies).is_pending();
+            drop(gate);
+            assert!(!is_free || matches!(replies.await[0].verdict, Verdict::Holds { .. }));
+            is_free
+        })
+    }
+
+    #[test]
+    fn a_large_entry_and_its_commit_leave_the_serving_thread_free_for_probes() {
+        for (rows, is_large) in [(8, false), (REPLICATION_FRAME_BYTES as u64 / 4096, true)] {
+            let mut spec = spec("t");
+            spec.schema = RowSchema::single(Dtype::F32, 1024);
+            let (primary, mut backup) = (table(1, spec.clone()), table(1, spec));
+            backup.places[0].role = ShardRole::Backup(Some("n1".into()));
+            let shard = |table: &Table| table.places[0].mutable.clone().unwrap();
+            let (source, copy) = (shard(&primary), shard(&backup));
+            copy.core().follow(EPOCH);
+            let (keys, mut work) = (Vec::from_iter((0..rows).map(U64::new)), Work::default());
+            let ordered = source
+                .core()
+                .unlogged()
+                .order_init(EPOCH, &keys, 0, &mut work);
+            assert_eq!(ordered, Ok(true));
+
+            let start = copy.core().applied();
+            assert_eq!(
+                leaves_thread_free(&backup, start, Some(&work.entry)),
+                is_large
+            );
+            assert_eq!(copy.core().last(), LogIndex(0));
+            assert_eq!(leaves_thread_free(&backup, work.entry.id(), None), is_large);
+            assert_eq!(copy.core().rows().len(), rows);
+        }
+    }
 
     fn add(pieces: &Pieces, offset: u64, piece: &[u8]) -> Result<Option<Bytes>, Refusal> {
         let header = PieceHeader {

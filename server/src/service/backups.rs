@@ -60,7 +60,8 @@ impl<B: Background> Service<B> {
         }
         let engine = &self.engine;
         let table = table.as_deref();
-        let replicating = engine.replicate(table, is_fetching, sender, &appends, &self.scratch);
+        let parsed = (&message, &appends[..]);
+        let replicating = engine.replicate(table, is_fetching, sender, parsed, &self.scratch);
         let mut replies = tokio::select! {
             biased;
             replies = replicating => replies,

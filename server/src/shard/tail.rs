@@ -25,16 +25,25 @@ impl<R: Rows> Shard<R> {
         self.waiting.last().map_or(self.applied(), Entry::id)
     }
 
+    fn bytes_per_row(&self) -> usize {
+        size_of::<u64>() + self.rules.row_bytes + self.rules.state_bytes
+    }
+
     /// How many rows, with their keys and optimizer state, fit into `bytes`; at least one.
     pub(crate) fn rows_in(&self, bytes: usize) -> usize {
-        let row = size_of::<u64>() + self.rules.row_bytes + self.rules.state_bytes;
-        (bytes / row).clamp(1, mneme_proto::limits::FRAME_KEYS_MAX as usize)
+        (bytes / self.bytes_per_row()).clamp(1, mneme_proto::limits::FRAME_KEYS_MAX as usize)
     }
 
     /// Whether any entry waits for its commit.
     #[inline]
     pub fn has_uncommitted(&self) -> bool {
         !self.waiting.is_empty()
+    }
+
+    /// About how many bytes of keys, rows and optimizer state the uncommitted entries write.
+    pub(crate) fn uncommitted_bytes(&self) -> usize {
+        let entries = self.waiting.after(self.applied.index);
+        entries.map(|entry| entry.effects.len()).sum::<usize>() * self.bytes_per_row()
     }
 
     /// The uncommitted entry at `index`.
