@@ -1,7 +1,8 @@
 """Checks that the simulation of a cluster finds faults in the product.
 
 Plants each fault of planted_faults.py in a copy of the tree, one at a time, and prints how many
-seeds find it. Fails if too few do, or if a fault no longer applies to the source.
+seeds find it, or whether its scenario does. Fails if a fault is missed, or no longer applies to the
+source.
 """
 
 from __future__ import annotations
@@ -45,8 +46,8 @@ def copy_tree(tree: Path) -> None:
             shutil.copyfile(source, copy)
 
 
-def build(folder: Path, fault: Fault | None) -> Path:
-    """Builds the test of histories with `fault`, and returns the program."""
+def build(folder: Path, fault: Fault | None, test: str = "histories") -> Path:
+    """Builds a test of the simulation with `fault`, and returns the program."""
     tree = folder / "tree"
     copy_tree(tree)
     if fault:
@@ -54,7 +55,7 @@ def build(folder: Path, fault: Fault | None) -> Path:
         path.write_text(path.read_text().replace(fault.right, fault.wrong))
     command = ["cargo", "test", "--locked", "--no-run", "-p", "mneme-cluster-simulation"]
     built = subprocess.run(
-        [*command, "--test", "histories", "--message-format=json-render-diagnostics"],
+        [*command, "--test", test, "--message-format=json-render-diagnostics"],
         cwd=tree / "tests/simulation",
         env={**BUILD, **os.environ, "CARGO_TARGET_DIR": str(folder / "build")},
         capture_output=True,
@@ -63,7 +64,7 @@ def build(folder: Path, fault: Fault | None) -> Path:
     if built.returncode:
         sys.exit(built.stderr)
     programs = (json.loads(line).get("executable") for line in built.stdout.splitlines())
-    kept = folder / (fault.name if fault else "unchanged")
+    kept = folder / f"{fault.name if fault else 'unchanged'}.{test}"
     shutil.copy(next(filter(None, programs)), kept)
     return kept
 
@@ -95,12 +96,22 @@ def search(fault: Fault, program: Path, unchanged: Path, seeds: int, quick: bool
                 sys.exit(f"seed {seed} fails without a planted fault")
             failed.append(seed)
             wrong_rows += "wrong row: " in output
-            is_found = wrong_rows >= fault.wrong_rows_min
+            is_found = len(failed) >= fault.seeds_min and wrong_rows >= fault.wrong_rows_min
             if is_found and quick:
                 pool.shutdown(cancel_futures=True)
                 break
     counts = f"{tried:5} {len(failed):6} {wrong_rows:9}"
-    print(f"{fault.name:32} {counts}  {failed[:5]}{'' if is_found else ' MISSED'}", flush=True)
+    print(f"{fault.name:36} {counts}  {failed[:5]}{'' if is_found else ' MISSED'}", flush=True)
+    return is_found
+
+
+def play(fault: Fault, program: Path, unchanged: Path) -> bool:
+    """Prints a fault's line of the table, and returns whether its scenario has found it."""
+    run = partial(subprocess.run, capture_output=True, timeout=SEED_TIMEOUT_S)
+    if run([unchanged, fault.scenario]).returncode:
+        sys.exit(f"the scenario {fault.scenario} fails without a planted fault")
+    is_found = run([program, fault.scenario]).returncode != 0
+    print(f"{fault.name:36} scenario {fault.scenario}{'' if is_found else ' MISSED'}", flush=True)
     return is_found
 
 
@@ -125,15 +136,16 @@ def main() -> None:
     if options.check:
         return
     folder = options.folder.resolve()
-    unchanged = build(folder, None)
-    print(f"{'fault':32} seeds failed wrong row  first failures", flush=True)
-    missed = [
-        fault.name
-        for fault in faults
-        if not search(fault, build(folder, fault), unchanged, options.seeds, options.quick)
-    ]
+    tests = {fault: "scenarios" if fault.scenario else "histories" for fault in faults}
+    unchanged = {test: build(folder, None, test) for test in set(tests.values())}
+    print(f"{'fault':36} seeds failed wrong row  first failures", flush=True)
+    missed = []
+    for fault, test in tests.items():
+        find = play if fault.scenario else partial(search, seeds=options.seeds, quick=options.quick)
+        if not find(fault, build(folder, fault, test), unchanged[test]):
+            missed.append(fault.name)
     if missed:
-        sys.exit(f"too few seeds have found: {', '.join(missed)}")
+        sys.exit(f"the simulation has missed: {', '.join(missed)}")
 
 
 if __name__ == "__main__":

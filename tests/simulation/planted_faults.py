@@ -10,8 +10,11 @@ class Fault(NamedTuple):
     path: str
     right: str
     wrong: str
-    # One failing seed finds a fault, unless this many must fail by a wrong row that a client read.
+    # The seeds that must fail, and how many of them by a wrong row that a client read.
+    seeds_min: int = 1
     wrong_rows_min: int = 0
+    # A part of the name of a scenario that must fail instead, for a fault that seeds hardly meet.
+    scenario: str = ""
 
 
 FAULTS = [
@@ -55,6 +58,13 @@ FAULTS = [
         "= 1 << (slot % 64),",
     ),
     Fault(
+        "catch-up-does-not-log-its-rows",
+        "server/src/replica/backup.rs",
+        "self.store_step(CatchUp::Rows(&work.entry));",
+        "",
+        seeds_min=5,
+    ),
+    Fault(
         "node-does-not-sync-its-log",
         "server/src/log/segments.rs",
         "file.sync()?;\n        used.end = end;",
@@ -71,6 +81,20 @@ FAULTS = [
         "meta/src/limits.rs",
         "pub const NODE_LEASE: Duration = Duration::from_millis(2500);",
         "pub const NODE_LEASE: Duration = Duration::from_millis(1500);",
+    ),
+    Fault(
+        "catalogue-ignores-a-deposed-lease",
+        "meta/src/service/sickness.rs",
+        "has_confirmed || now >= *seen + NODE_LEASE",
+        "true",
+        wrong_rows_min=5,
+    ),
+    Fault(
+        "catalogue-ignores-a-restarted-lease",
+        "meta/src/state/nodes.rs",
+        "leased_to: Some((node, replica.incarnation)),",
+        "leased_to: None,",
+        scenario="within_the_lease_of_a_restarted_primary",
     ),
     Fault(
         "catalogue-renews-without-quorum",
@@ -122,6 +146,13 @@ FAULTS = [
         "client/src/push/dispatcher/receive.rs",
         "self.part_mut(number).doubt = Some(fault.clone());",
         "self.part_mut(number).sequence = None;",
+    ),
+    Fault(
+        "client-repeats-in-a-new-session",
+        "client/src/push/dispatcher/receive.rs",
+        "if state.doubt.is_some() || state.is_voiding {",
+        "if state.is_voiding {",
+        scenario="once_its_session_has_expired",
     ),
     Fault(
         "client-reports-doubt-as-not-sent",

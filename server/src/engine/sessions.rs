@@ -90,12 +90,12 @@ impl Engine {
             used.add(&table.spec.tenant, bytes.sum());
         }
         let near = self.budget.sessions() - self.budget.sessions() / SESSIONS_EXPIRED_PART as u64;
-        let period = now_ms / SESSIONS_EXPIRED_EVERY_MS;
+        let period = now_ms / limit!(SESSIONS_EXPIRED_EVERY_MS);
         let is_due = self.sessions_expired.swap(period, Ordering::Relaxed) != period;
         for table in tables {
             let idle_ms = match used.exceeds(&table.spec.tenant, near) {
                 true => limit!(SESSION_IDLE_MS_MIN),
-                false if is_due => SESSION_IDLE_MS_MAX,
+                false if is_due => limit!(SESSION_IDLE_MS_MAX),
                 false => continue,
             };
             for (_, shard) in table.primaries() {

@@ -28,6 +28,9 @@ const HEALING_MS: u64 = 4000;
 /// The time within which other copies take over from a node that is dead or sick.
 const TAKEN_OVER: Duration = Duration::from_secs(15);
 
+/// The part of that time in which news of the catalogue is withheld from the node and a user.
+const UNAWARE: Duration = Duration::from_secs(10);
+
 /// The time allowed for the calls that check such a fail-over.
 const CALLS: Duration = Duration::from_secs(12);
 
@@ -117,12 +120,35 @@ pub fn storm(world: &mut World, length: Duration) -> Result<(), String> {
 pub fn endure(world: &mut World, fault: Fault) -> Result<(), String> {
     world.run_for(Duration::from_millis(below(APART_MS)))?;
     let node = Rc::clone(pick(&world.machines_of(&[Role::Node])));
-    let mend = strike(world, node, fault, world.now + TAKEN_OVER + CALLS);
-    world.run_for(TAKEN_OVER)?;
+    let mend = strike(
+        world,
+        Rc::clone(&node),
+        fault,
+        world.now + TAKEN_OVER + CALLS,
+    );
+    // Neither the node nor one user hears of the fail-over, so only the lease ends their reads.
+    let unaware = [
+        lag(node),
+        cut(world, &some_user(world), Fault::CutFromCatalogue),
+    ];
+    world.run_for(UNAWARE)?;
+    unaware.into_iter().for_each(|mend| mend(world));
+    world.run_for(TAKEN_OVER - UNAWARE)?;
     world.ledger.enter(Stage::Enduring);
     world.run_until(Stage::Recovering, CALLS)?;
     mend(world);
     Ok(())
+}
+
+/// Cuts the power of all nodes, unless that would lose a table that is only in memory.
+pub fn restart_from_disk(world: &mut World) {
+    if world.ledger.plan.counters.iter().all(|one| one.is_on_disk) {
+        world.ledger.count("a power cut before the last comparison");
+        for node in world.machines_of(&[Role::Node]) {
+            node.lose_power();
+            stop_until(world, &node, world.now);
+        }
+    }
 }
 
 fn pick<T>(among: &[T]) -> &T {
@@ -146,7 +172,11 @@ pub fn strike(world: &mut World, machine: Rc<Machine>, fault: Fault, until: Dura
     tracing::warn!("{fault:?} of {} until {until:?}", machine.name);
     world.ledger.count_fault(format_args!("{fault:?}"));
     match fault {
-        Fault::OneWayCut | Fault::Isolation | Fault::CutFromNodes => {
+        Fault::OneWayCut
+        | Fault::Deafness
+        | Fault::Isolation
+        | Fault::CutFromNodes
+        | Fault::CutFromCatalogue => {
             return cut(world, &machine, fault);
         }
         Fault::Partition => return partition(world, machine, until),
@@ -221,11 +251,17 @@ fn stop_until(world: &mut World, machine: &Rc<Machine>, until: Duration) {
 fn cut(world: &World, machine: &Machine, fault: Fault) -> Mend {
     let (id, ip): (u64, _) = (mneme_host::random(), machine.ip);
     let (is_whole, is_outward) = (fault != Fault::OneWayCut, below(2) == 0);
-    let is_cut = |role: &Role| fault != Fault::CutFromNodes || *role == Role::Node;
+    let is_cut = |role: &Role| match fault {
+        Fault::CutFromNodes => *role == Role::Node,
+        Fault::CutFromCatalogue => *role == Role::Catalogue,
+        _ => true,
+    };
     for (_, other) in world.machines.iter().filter(|(role, _)| is_cut(role)) {
         let (out, back) = ((ip, other.ip, id), (other.ip, ip, id));
         let cuts = &mut world.network.state().cuts;
-        if is_whole {
+        if fault == Fault::Deafness {
+            cuts.insert(back, Duration::MAX);
+        } else if is_whole {
             cuts.extend([(out, Duration::MAX), (back, Duration::MAX)]);
         } else if below(2) == 0 {
             cuts.insert(if is_outward { out } else { back }, Duration::MAX);

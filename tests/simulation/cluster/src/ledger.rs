@@ -24,6 +24,10 @@ pub enum Stage {
     /// A lasting fault goes on, and other copies must have taken over.
     Enduring,
     Recovering,
+    /// All copies are back and equal. The nodes now lose power, unless rows are only in memory.
+    Recovered,
+    /// What the copies have on disk must be equal too.
+    Restarting,
     Whole,
 }
 
@@ -54,6 +58,10 @@ pub struct Ledger {
     pub counters: RefCell<Counts>,
     /// Announces the table and a key of each acknowledged push to counters.
     pub pushed: broadcast::Sender<(usize, u64)>,
+    /// When the last acknowledged gradient of each key of the trained table was begun.
+    pub trained: RefCell<BTreeMap<u64, Duration>>,
+    /// The initial value that was first read for each key of that table.
+    pub initial_values: RefCell<BTreeMap<u64, f32>>,
     /// The newest version of the sealed table that a load was begun for.
     pub version: Cell<u32>,
     /// Whether the tenant's grant on the first table of counters has been revoked at all nodes.
@@ -81,6 +89,8 @@ impl Ledger {
             repository,
             counters: RefCell::default(),
             pushed: broadcast::Sender::new(PUSHES_ANNOUNCED),
+            trained: RefCell::default(),
+            initial_values: RefCell::default(),
             version: 0.into(),
             is_revoked: false.into(),
             is_reset_in_doubt: false.into(),

@@ -12,7 +12,7 @@
 //!
 //! A *history*, the run of one seed, founds a cluster and makes its tables, lets users work through
 //! a storm of faults, ends the faults, and then requires the cluster to recover fully in a bounded
-//! time.
+//! time, with equal copies before and after a power cut.
 
 #[cfg(not(mneme_simulation))]
 compile_error!("run cargo in tests/simulation, or `make sim`: its configuration has the flags");
@@ -138,6 +138,9 @@ fn live(plan: Plan) -> Result<History, String> {
         None => faults::storm(&mut world, STORM)?,
     }
     world.ledger.enter(Stage::Recovering);
+    world.run_until(Stage::Recovered, RECOVERY)?;
+    faults::restart_from_disk(&mut world);
+    world.ledger.enter(Stage::Restarting);
     world.run_until(Stage::Whole, RECOVERY)?;
     Ok(world.history())
 }

@@ -71,6 +71,8 @@ pub enum Feature {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     OneWayCut,
+    /// Its packets arrive, but it receives none.
+    Deafness,
     Isolation,
     /// The network splits into two sides, with users on both, and then heals link by link.
     Partition,
@@ -78,6 +80,7 @@ pub enum Fault {
     LaggingView,
     /// A node reaches the catalogue and the clients, but no other node.
     CutFromNodes,
+    CutFromCatalogue,
     /// All its packets take longer, as if it were in another zone.
     Distance,
     /// Its process has a tenth of a core, so that packets and handshakes take time.
@@ -138,6 +141,16 @@ pub struct Counters {
     pub min_replicas: u32,
 }
 
+/// The kind of the table that gets gradients.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Training {
+    Dense,
+    /// It is hashed, and users delete some of its rows.
+    Deleting,
+    /// It is hashed, and has a time to live.
+    Expiring,
+}
+
 #[derive(Debug, Clone)]
 pub struct Plan {
     pub seed: u64,
@@ -145,7 +158,8 @@ pub struct Plan {
     pub nodes: u8,
     pub clients: u8,
     pub counters: Vec<Counters>,
-    /// The number of replicas of the tables other than counters.
+    pub training: Training,
+    /// The number of replicas of all other tables.
     pub replicas: u32,
     pub checkpoint_after: Option<u64>,
     pub features: Vec<Feature>,
@@ -258,6 +272,8 @@ impl Plan {
                 1 | 2 => TcpMode::Tls,
                 _ => TcpMode::Clear,
             },
+            training: [Training::Dense, Training::Deleting, Training::Expiring]
+                [dice.random_range(0..3)],
             limits,
             odds,
             drift,

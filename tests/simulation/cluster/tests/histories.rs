@@ -18,7 +18,9 @@ const SEEDS: u64 = 100;
 const FILES_PER_THREAD: u64 = 2048;
 
 /// What some of the default seeds must reach.
-const COVERED: [&str; 22] = [
+const COVERED: [&str; 24] = [
+    "all rows have expired",
+    "a power cut before the last comparison",
     "a removed copy caught up",
     "a catch-up was interrupted",
     "a catch-up with deletions",

@@ -7,6 +7,7 @@ mod ranking;
 mod resets;
 mod snapshots;
 mod tenant;
+mod training;
 mod versions;
 mod whole;
 
@@ -155,6 +156,7 @@ pub async fn user(client: &Client, ledger: &Rc<Ledger>) {
             },
         );
     }
+    repeat_on(user, training::NAME.into(), 1000, training::step);
     let mut tables = Vec::new();
     repeat(user, 6000, async move |client, ledger| {
         ranking::serve(client, &mut tables, ledger).await

@@ -6,8 +6,8 @@ use std::time::Duration;
 use mneme_client::{Client, ClientError, CreateOptions, Level, Maintenance};
 
 use super::{
-    KEYS, Outcome, cache, counters, repeat, repeat_on, resets, snapshots, spec, tenant, versions,
-    whole,
+    KEYS, Outcome, cache, counters, repeat, repeat_on, resets, snapshots, spec, tenant, training,
+    versions, whole,
 };
 use crate::ledger::{Ledger, Stage, below, pause};
 use crate::plan::{Fault, Feature};
@@ -71,12 +71,27 @@ pub async fn operator(client: &Client, ledger: &Rc<Ledger>) {
         pause(6000).await;
         ledger.called("optimizer", counters::give_optimizer(client).await);
     });
+    // A later push or a whole copy would hide a difference, so look for one all along.
+    for name in whole::compared(ledger) {
+        repeat_on(user, name, 6000, async |table, ledger| {
+            ledger.called("comparison", whole::compare(table, ledger).await);
+        });
+    }
     ledger.reached(Stage::Enduring).await;
     if ledger.stage() == Stage::Enduring {
         let worked = work_beside_fault(client, ledger).await;
         ledger.require(worked.is_ok(), || format!("during the fault: {worked:?}"));
         ledger.enter(Stage::Recovering);
     }
+    until_recovered(client, ledger).await;
+    ledger.enter(Stage::Recovered);
+    ledger.reached(Stage::Restarting).await;
+    until_recovered(client, ledger).await;
+    until_done(ledger, async || whole::check_writes(client, ledger).await).await;
+    ledger.enter(Stage::Whole);
+}
+
+async fn until_recovered(client: &Client, ledger: &Ledger) {
     let since = tokio::time::Instant::now();
     let check = async || {
         if since.elapsed() > PATIENCE && ledger.plan.faults.contains(&Fault::OldDirectory) {
@@ -85,7 +100,6 @@ pub async fn operator(client: &Client, ledger: &Rc<Ledger>) {
         whole::check(client, ledger).await
     };
     until_done(ledger, check).await;
-    ledger.enter(Stage::Whole);
 }
 
 /// Waits until all nodes are alive, and all members vote.
@@ -124,6 +138,8 @@ async fn outdate_copies(client: &Client, ledger: &Ledger) -> Outcome {
     {
         counters::push(&client.table(name).await?, &keys).await?;
     }
+    let trained = client.table(training::NAME).await?;
+    training::train(&trained, &Vec::from_iter((0..3 * KEYS).step_by(8)), ledger).await?;
     add_everywhere(client, ledger).await
 }
 
@@ -148,6 +164,7 @@ async fn set_up(client: &Client, ledger: &Ledger) -> Outcome {
         client.maintain(soon).await?;
     }
     counters::create(client, ledger).await?;
+    training::create(client, ledger).await?;
     if ledger.plan.has(Feature::Publishing) {
         versions::create(client, ledger).await?;
     }

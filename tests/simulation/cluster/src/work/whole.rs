@@ -1,11 +1,16 @@
 //! What must hold some time after the last fault.
 
-use mneme_client::{Client, Maintenance, TableState};
+use std::time::Duration;
+
+use mneme_client::{Client, Maintenance, Table, TableState, Verdict};
 use mneme_proto::member::MemberRole;
 
-use super::{KEYS, Outcome, counters, need, versions};
+use super::{KEYS, Outcome, counters, need, training, versions};
 use crate::ledger::Ledger;
 use crate::plan::Feature;
+
+/// The deadline of one comparison of copies.
+const COMPARISON: Duration = Duration::from_secs(2);
 
 pub async fn check_alive(client: &Client, ledger: &Ledger) -> Outcome {
     let status = client.status().await?;
@@ -33,7 +38,8 @@ pub async fn recover_last_copies(client: &Client, ledger: &Ledger) -> Outcome {
     Ok(())
 }
 
-/// Checks that every table has all its copies, and that the users' tables take writes.
+/// Checks that every table has all its copies, and that they are equal and right. It pushes
+/// nothing, because a log entry carries whole rows, and would repair a copy that differs.
 pub async fn check(client: &Client, ledger: &Ledger) -> Outcome {
     need(ledger.users.get() == 0, || {
         "a user's call has not ended".into()
@@ -46,7 +52,6 @@ pub async fn check(client: &Client, ledger: &Ledger) -> Outcome {
         let drains = false;
         client.maintain(Maintenance::Drain { node, drains }).await?;
     }
-    let mut tables = Vec::new();
     for table in client.list_tables().await? {
         let name = table.spec.full_name();
         if table.state == TableState::Lost && ledger.plan.may_lose(&table.spec.name) {
@@ -61,22 +66,47 @@ pub async fn check(client: &Client, ledger: &Ledger) -> Outcome {
             ledger.count("a table was recovered without its record");
         }
         need(table.state != TableState::Creating, || format!("{table:?}"))?;
-        tables.push(table.spec.name);
     }
     let moves = client.maintenance_status().await?.moves;
     need(moves.is_empty(), || format!("{moves:?}"))?;
     for table in client.list_copies().await? {
         need(table.under_replicated_shards == 0, || format!("{table:?}"))?;
     }
-    let is_due = |name: &str| !ledger.plan.may_lose(name) || tables.iter().any(|t| t == name);
+    let is_due = due_tables(client, ledger).await?;
+    for name in compared(ledger).filter(|name| is_due(name)) {
+        compare(&client.table(&name).await?, ledger).await?;
+    }
+    for number in (0..ledger.plan.counters.len()).filter(|at| is_due(&counters::name(*at))) {
+        let table = client.table(&counters::name(number)).await?;
+        counters::check(&table, number, &Vec::from_iter(0..KEYS), ledger).await?;
+    }
+    if is_due(training::NAME) {
+        training::check_all(client, false, ledger).await?;
+    }
+    Ok(())
+}
+
+/// Tells by its name whether a table must work: it exists, or this run may not lose it.
+async fn due_tables(client: &Client, ledger: &Ledger) -> Outcome<impl Fn(&str) -> bool> {
+    let tables = client.list_tables().await?;
+    Ok(move |name: &str| !ledger.plan.may_lose(name) || tables.iter().any(|t| t.spec.name == name))
+}
+
+/// Checks that rows expire, and that the users' tables take writes.
+pub async fn check_writes(client: &Client, ledger: &Ledger) -> Outcome {
+    let is_due = due_tables(client, ledger).await?;
+    if is_due(training::NAME) {
+        training::check_all(client, true, ledger).await?;
+    }
     for number in (0..ledger.plan.counters.len()).filter(|at| is_due(&counters::name(*at))) {
         counters::add_to_all(client, number, ledger).await?;
-        check_copies(client, &counters::name(number)).await?;
     }
     if ledger.plan.has(Feature::Eviction) && is_due(counters::EVICTING) {
         let keys = Vec::from_iter(0..KEYS / 4);
         counters::push(&client.table(counters::EVICTING).await?, &keys).await?;
-        check_copies(client, counters::EVICTING).await?;
+    }
+    for name in compared(ledger).filter(|name| is_due(name)) {
+        compare(&client.table(&name).await?, ledger).await?;
     }
     if ledger.plan.has(Feature::Publishing) && is_due(versions::NAME) {
         let (table, keys) = (client.table(versions::NAME).await?, Vec::from_iter(0..KEYS));
@@ -89,7 +119,29 @@ pub async fn check(client: &Client, ledger: &Ledger) -> Outcome {
     Ok(())
 }
 
-async fn check_copies(client: &Client, name: &str) -> Outcome {
-    let report = client.table(name).await?.verify(None).await?;
+/// The names of the mutable tables whose copies are compared.
+pub fn compared(ledger: &Ledger) -> impl Iterator<Item = String> {
+    let evicting = ledger
+        .plan
+        .has(Feature::Eviction)
+        .then_some(counters::EVICTING);
+    let others = evicting
+        .into_iter()
+        .chain([training::NAME])
+        .map(String::from);
+    (0..ledger.plan.counters.len())
+        .map(counters::name)
+        .chain(others)
+}
+
+/// Fails unless all copies were found equal. Copies that differ at one position of their log break
+/// a rule (I-10), which no later attempt makes up for.
+pub async fn compare(table: &Table, ledger: &Ledger) -> Outcome {
+    let name = &table.spec().name;
+    let report = table.verify(Some(COMPARISON)).await?;
+    for shard in &report.shards {
+        let rule = || format!("the copies of '{name}' differ: {shard:?}");
+        ledger.require(shard.verdict != Verdict::Different, rule);
+    }
     need(report.is_equal(), || format!("'{name}': {report:?}"))
 }

@@ -2,6 +2,7 @@
 //! timeouts, which takes no real time here. `MNEME_SIM_LOG=info` prints the logs.
 
 mod catch_up;
+mod expiry;
 mod optimizers;
 mod readers;
 
