@@ -4,6 +4,7 @@
 mod catch_up;
 mod optimizers;
 mod readers;
+mod time_bounds;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
