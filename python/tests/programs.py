@@ -1,4 +1,4 @@
-"""Runs Python programs in subprocesses, and reports their time, exit code and output."""
+"""Runs Python programs in subprocesses, and reports their exit code and output."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import pathlib
 import subprocess
 import sys
 import textwrap
-import time
 from typing import NamedTuple
 
 import mneme
@@ -22,8 +21,6 @@ class Ended(NamedTuple):
     code: int
     out: str
     err: str
-    #: From its last word to its end.
-    took_s: float
 
 
 def environment(client: mneme.Embedded) -> dict[str, str]:
@@ -52,6 +49,5 @@ def run(client: mneme.Embedded, program: str, within_s: float = 60) -> Ended:
         lines.append(line)
         if line == "ends\n":
             break
-    begun = time.monotonic()
     out, err = process.communicate(timeout=within_s)
-    return Ended(process.returncode, "".join(lines) + out, err, time.monotonic() - begun)
+    return Ended(process.returncode, "".join(lines) + out, err)

@@ -272,11 +272,11 @@ def test_a_silent_node_costs_its_own_values(tmp_path: pathlib.Path, caplog: Any)
         assert all(cache.put(names, [b"value"] * 32))
         kept = [place["node"] == "n0" for place in cache.locate(names)]
         nodes.kill("n1")
-        found = cache.get(names, [bytearray(5) for _ in names], deadline=0.5)
+        found = cache.get(names, [bytearray(5) for _ in names], deadline=2)
         assert found == [5 if is_kept else None for is_kept in kept]
         assert 0 < cache.failures == kept.count(False)
         assert "node 'n1'" in str(cache.last_failures)
-        store = Store({}, "kv", config=nodes.config, deadline=0.5)
+        store = Store({}, "kv", config=nodes.config, deadline=2)
         assert store.exists([names[kept.index(False)]]) == [False] and "node 'n1'" in caplog.text
         store.close()
         nodes.start("n1")

@@ -102,8 +102,8 @@ def test_a_background_call_of_many_tables_fails_within_one_deadline(
     own_cluster: mneme.Embedded,
 ) -> None:
     own_cluster.create_table("t", dim=1)
-    with mneme.connect(own_cluster.config, connect_timeout=0.5, deadline=0.5) as client:
+    with mneme.connect(own_cluster.config, connect_timeout=2, deadline=2) as client:
         keys = {client.table("t"): [1] for _ in range(40)}
         with paused(own_cluster), pytest.raises(mneme.UnavailableError) as raised:
-            client.pull_many_async(keys).result(timeout=10)
+            client.pull_many_async(keys).result(timeout=40)
     assert len(raised.value.others) == 39

@@ -74,7 +74,7 @@ def test_tiny_tables_refuse_no_push_that_could_fit(cluster, name):
 
 
 def test_rows_expire_with_their_ids_and_return_fresh(cluster, name):
-    ttl = datetime.timedelta(seconds=2)
+    ttl = datetime.timedelta(seconds=4)
     table = cluster.create_table(name, dim=1, key_type="string", ttl=ttl)
     began = time.monotonic()
     table.push(["old", "kept"], [[1], [1]])
@@ -85,7 +85,7 @@ def test_rows_expire_with_their_ids_and_return_fresh(cluster, name):
         return keys_of(table) == ["kept"]
 
     until(has_expired)
-    assert time.monotonic() - began >= 2
+    assert time.monotonic() - began >= 4
     assert table.describe()["expired_rows"] == 1
     table.push(["old"], [[1]])
     np.testing.assert_equal(table.pull(["old"]), first)

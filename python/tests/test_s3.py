@@ -328,7 +328,7 @@ def test_a_prefix_is_judged_like_a_folder(s3: tuple[Server, mneme.Embedded], nam
 
 
 def test_a_download_reads_several_ranges_at_once(s3: tuple[Server, mneme.Embedded], name: str):
-    (server, cluster), both = s3, threading.Barrier(2, timeout=10)
+    (server, cluster), both = s3, threading.Barrier(2, timeout=SOON_S)
     filled(cluster, name, 9).export_file("s3://bucket/large.npz")
 
     def fault(request: Request) -> None:

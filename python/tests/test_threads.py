@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import sys
-import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -16,34 +16,22 @@ import pytest
 
 
 def test_a_call_that_waits_holds_nobody_up(own_cluster: mneme.Embedded) -> None:
-    """Two pulls of silent servers wait side by side, and a third thread computes."""
+    """While two pulls wait for silent servers, a third thread runs and ends a pull of its own."""
     table = own_cluster.create_table("t", dim=1)
     table.pull([1])
-    idle = counted_within(0.3)
     servers = own_cluster._process
-    servers.send_signal(signal.SIGSTOP)
-    resume = threading.Timer(1.0, servers.send_signal, [signal.SIGCONT])
-    begun = time.monotonic()
-    try:
-        with ThreadPoolExecutor(2) as pool:
-            resume.start()
-            pulls = [pool.submit(table.pull, [key], deadline=30) for key in (1, 2)]
-            busy = counted_within(0.3)
-            assert [pull.result().tolist() for pull in pulls] == [[[0]], [[0]]]
-    finally:
-        resume.join()
-        servers.send_signal(signal.SIGCONT)
-    assert 0.9 < time.monotonic() - begun < 1.9, "one pull waited for the other"
-    # Half would already reveal a held GIL, but the machine may have other work as well.
-    assert busy > idle / 2, (busy, idle)
-
-
-def counted_within(seconds: float) -> int:
-    """How far this thread counts."""
-    until, count = time.monotonic() + seconds, 0
-    while time.monotonic() < until:
-        count += 1
-    return count
+    with ThreadPoolExecutor(2) as pool:
+        servers.send_signal(signal.SIGSTOP)
+        try:
+            os.waitpid(servers.pid, os.WUNTRACED)
+            pulls = [pool.submit(table.pull, [key], deadline=60) for key in (1, 2)]
+            for _ in range(2):
+                with pytest.raises(mneme.UnavailableError):
+                    table.pull([3], deadline=0.2)
+            assert all(pull.running() for pull in pulls)
+        finally:
+            servers.send_signal(signal.SIGCONT)
+        assert [pull.result().tolist() for pull in pulls] == [[[0]], [[0]]]
 
 
 def test_threads_share_a_table(cluster: mneme.Embedded, name: str) -> None:

@@ -17,7 +17,7 @@ use crate::dev::DevSetup;
 use crate::folder::ClusterFolder;
 use crate::hosts::{Hosts, SmallDisk};
 use crate::http;
-use crate::limits::{CLEAN_END, READY, SOON};
+use crate::limits::{READY, SOON};
 use crate::ports::{free_address, free_port};
 use crate::process::{Process, binary};
 use crate::wait::{wait_for, wait_until};
@@ -453,7 +453,7 @@ impl Fleet {
 
     /// Stops every process cleanly.
     pub fn stop_all(&mut self) {
-        self.processes().for_each(|process| process.stop(CLEAN_END));
+        self.processes().for_each(|process| process.stop(SOON));
     }
 
     /// Starts every process again after all have ended, and waits until they serve.

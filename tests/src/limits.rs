@@ -10,10 +10,6 @@ pub const READY: Duration = Duration::from_secs(60);
 /// How long a command may run.
 pub const COMMAND: Duration = Duration::from_secs(120);
 
-/// How long a shutdown after SIGTERM or SIGINT may take: the promised 2 s, and 1 s for a slow
-/// machine.
-pub const CLEAN_END: Duration = Duration::from_secs(3);
-
 /// How long any other condition may take to become true.
 pub const SOON: Duration = Duration::from_secs(30);
 
@@ -29,15 +25,28 @@ pub const POLL: Duration = Duration::from_millis(10);
 /// The longest pause between two checks of a condition.
 pub(crate) const POLL_MAX: Duration = Duration::from_millis(250);
 
-const _: () = assert!(POLL_MAX.as_millis() < CLEAN_END.as_millis() / 10);
+const _: () = assert!(POLL_MAX.as_millis() < SOON.as_millis() / 10);
+
+/// `short`, or `long` with `MNEME_SOAK=1`.
+#[must_use]
+pub fn short_or_soak<T>(short: T, long: T) -> T {
+    match std::env::var_os("MNEME_SOAK") {
+        Some(_) => long,
+        None => short,
+    }
+}
+
+/// The wait for something that is promised within `seconds` and that the simulation cannot show.
+/// Only `MNEME_SOAK=1` enforces the promise, because that needs an idle machine.
+#[must_use]
+pub fn promised(seconds: u64) -> Duration {
+    short_or_soak(SOON, Duration::from_secs(seconds))
+}
 
 /// The rounds of a stress test: all of them with `MNEME_SOAK=1`, and otherwise a fifth.
 #[must_use]
 pub fn stress_rounds(in_soak: usize) -> usize {
-    match std::env::var_os("MNEME_SOAK") {
-        Some(_) => in_soak,
-        None => in_soak / 5,
-    }
+    short_or_soak(in_soak / 5, in_soak)
 }
 
 /// The number in an environment variable, such as the seed or the rounds of a long run.

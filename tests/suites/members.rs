@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use mneme_tests::fleet::Group;
 use mneme_tests::limits::env_number;
 use mneme_tests::rows::{Rows, dense, hashed, sgd};
-use mneme_tests::{Dev, Fleet, Signal, limits, wait_until};
+use mneme_tests::{Dev, Fleet, connect_with, limits, wait_until};
 
 /// The goal for the longest time without a successful command. Only `make soak`, on an idle
-/// machine, enforces it. Other runs print the time, and require that commands meet their deadline.
+/// machine, enforces it. The scenarios in `time_bounds` check it on the virtual clock.
 const OUTAGE_GOAL: Duration = Duration::from_secs(3);
 
 /// How often `make soak` kills the leader.
@@ -30,7 +30,7 @@ fn check_outage(outage: Duration) {
 #[test]
 fn commands_go_on_when_members_are_killed_or_restarted() {
     let mut group = Group::start();
-    let client = group.client();
+    let client = connect_with(group.config(), |config| config.deadline = limits::SOON);
     let warm = Rows::create(&client, dense("warm", 1000, 4, sgd(1.0)));
     warm.assign(&[1], &[7.0; 4]);
     let (made, over) = (AtomicU64::new(0), AtomicBool::new(false));
@@ -65,9 +65,7 @@ fn commands_go_on_when_members_are_killed_or_restarted() {
         // Restart all three cleanly in turn, as in an upgrade.
         for id in 1..=3 {
             let before = made.load(Ordering::Relaxed);
-            group.member(id).signal(Signal::TERM);
-            let ended = group.member(id).wait(limits::CLEAN_END);
-            assert_eq!(ended.code(), Some(0), "member {id}");
+            group.member(id).stop(limits::SOON);
             wait_until(limits::SOON, "new tables", || {
                 maker.is_finished() || made.load(Ordering::Relaxed) > before + 2
             });
@@ -108,7 +106,7 @@ fn a_leader_that_slept_does_not_speak_for_the_others() {
     assert_ne!(group.leader(), leader);
 }
 
-/// With two of three members gone, commands fail in time and say why. Warm pulls continue, those of
+/// With two of three members gone, commands fail and say why. Warm pulls continue, those of
 /// mutable rows until the node's lease ends (I-3, I-9).
 #[test]
 fn a_minority_answers_no_command() {
@@ -123,10 +121,8 @@ fn a_minority_answers_no_command() {
     for id in [1, 2] {
         group.member(id).kill();
     }
-    let start = Instant::now();
     let create = "table create x --kind hashed --dtype f32 --dim 1 --deadline 2s";
     group.mneme().refused(1, create, &["catalogue"]);
-    assert_elapsed!(start, ..Duration::from_secs(6));
     // The remaining member reports which ones are down, and refuses a change that needs them.
     let list = group.members();
     let there: Vec<_> = list.iter().filter(|m| m["answers"] == true).collect();

@@ -39,7 +39,7 @@ fn a_leader_without_its_majority_says_nothing() {
     let majority: Vec<u32> = others.chain([CLIENT_HOST]).collect();
     let cut_off = group.mneme_at(OTHER_CLIENT);
     let pull = "pull before --keys 1 --deadline 1s";
-    cut_off.ok(pull);
+    cut_off.ok("pull before --keys 1");
 
     let hosts = group.topology.hosts.as_ref().expect("it has hosts");
     hosts.cut(&minority, &majority, true);

@@ -160,7 +160,7 @@ fn a_table_is_dropped_from_a_disk_that_a_node_has_filled_beside_the_member() {
         "grant grows ann read --deadline 1s",
         &["is full", "table release"],
     );
-    fleet.ok("table rollback t --deadline 10s");
+    fleet.ok("table rollback t --deadline 20s");
     fleet.ok("table rollback t");
     fleet.ok("table release t --previous");
     fleet.restart(0).line("ready");

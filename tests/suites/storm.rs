@@ -38,7 +38,7 @@ async fn connect_all(config: &ClientConfig) -> Vec<Client> {
 fn a_storm_of_clients_is_served_and_comes_back_spread_out() {
     let mut trio = Trio::start();
     let mut config = ClientConfig::load(trio.config()).expect("a valid client.toml");
-    config.connect_timeout = Duration::from_secs(10);
+    config.connect_timeout = limits::SOON;
     config.deadline = config.connect_timeout;
     let runtime = Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.expect("threads");

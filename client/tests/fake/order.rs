@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use futures::poll;
-use mneme_client::{ClientError, Missing, PullOptions, PushMode, PushOptions, Table, blocking};
+use mneme_client::{ClientError, Missing, PullOptions, PushMode, Table, blocking};
 use mneme_proto::ids::{Epoch, ShardIndex};
 use mneme_proto::refusal::Refusal;
 
@@ -94,7 +94,7 @@ async fn others_do_not_wait() {
     let cluster = Cluster::hashed(1, 1).await;
     cluster.change_spec(|spec| spec.padding_key = Some(0));
     let table = cluster.client().await.table("t").await.expect("there");
-    let (node, options) = (&cluster.nodes[0], PushOptions::default());
+    let (node, options) = (&cluster.nodes[0], push_within(3_600_000));
     assign(&table, &[1000], &[0.0]).await.expect("a session");
     node.fail([Fault::Silence]);
     let mut silent = pin!(table.push(PushMode::Assign, &[0, 7], &[1.0; 2], &options));
@@ -103,9 +103,10 @@ async fn others_do_not_wait() {
     for key in 8..20 {
         let keys = [0, key];
         let push = table.push(PushMode::Assign, &keys, &[1.0; 2], &options);
-        let soon = tokio::time::timeout(Duration::from_secs(1), push).await;
+        let soon = tokio::time::timeout(Duration::from_secs(20), push).await;
         soon.expect("it does not wait").expect("applied");
     }
+    assert!(poll!(&mut silent).is_pending());
 }
 
 /// A push proceeds while its future is not polled. Otherwise a later push would wait for ever.

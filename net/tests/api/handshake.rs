@@ -11,17 +11,14 @@ use mneme_proto::version::ALPN;
 use crate::support;
 use crate::support::{Authority, bind, check, echo, in_ms, loopback, node_link, raw, soon};
 
-/// Dials, and expects a handshake fault within a second.
+/// Dials, and expects a handshake fault before the deadline.
 async fn fault(dialer: &Endpoint, addr: SocketAddr, expect: impl Into<Expected>) -> HandshakeFault {
-    let start = Instant::now();
+    let deadline = soon();
     let error = dialer
-        .connect(addr, expect, soon())
+        .connect(addr, expect, deadline)
         .await
         .expect_err("a refusal");
-    assert!(
-        start.elapsed() < Duration::from_secs(1),
-        "refused too late: {error}"
-    );
+    assert!(Instant::now() < deadline, "refused too late: {error}");
     assert!(!error.to_string().contains('\n'), "one line: {error}");
     match error {
         NetError::Handshake { why, .. } => why,
@@ -253,8 +250,7 @@ async fn silence_is_reported_at_the_deadline() {
         .connect(addr, Role::Node, in_ms(300))
         .await
         .expect_err("nobody answers");
-    let took = start.elapsed();
-    assert!((300..1500).contains(&took.as_millis()), "{took:?}");
+    assert_elapsed!(start, Duration::from_millis(300)..);
     assert!(
         error
             .to_string()

@@ -369,7 +369,7 @@ async fn connections_end_with_their_certificate() {
     let node = Node::start();
     let (dir, end) = (
         node.authority.dir_of(Role::Client, "brief"),
-        SystemTime::now() + Duration::from_secs(2),
+        SystemTime::now() + Duration::from_secs(5),
     );
     let (ca, begin) = (node.authority.path(), end - Duration::from_secs(3600));
     issue_between(&ca, Role::Client, "brief", &dir, begin, end).unwrap();

@@ -11,7 +11,6 @@ use mneme_proto::frame::{Missing, PushMode, Status};
 use mneme_proto::ids::{Epoch, ShardId, ShardIndex};
 use mneme_proto::map::{CostOrigin, PathKind, RegionState, TableState};
 use mneme_proto::refusal::Refusal;
-use mneme_server::limits::CLIENT_LEASE;
 
 use crate::support::{
     CLUSTER, Client, TABLE, World, begin, bytes, floats, metric, sgd, spec, until,
@@ -134,7 +133,6 @@ fn a_dropped_region_waits_for_its_reader() {
         let region = shard.region.region;
         let attached = open((shard, files));
         assert_eq!(metric(&node, "mneme_attached_regions"), 1);
-        let dropped = Instant::now();
         world.drop_table();
         until("the drop", || !attached.is_live());
         if says_so {
@@ -144,8 +142,6 @@ fn a_dropped_region_waits_for_its_reader() {
             here.renew(told().1);
         }
         until("the memory", || metric(&node, "mneme_pool_used_bytes") == 0);
-        // `client_leases` tests the exact bound. This one allows for a busy machine.
-        assert!(dropped.elapsed() < 3 * CLIENT_LEASE);
         assert_eq!(metric(&node, "mneme_draining_regions"), 0);
         assert_eq!(read(&attached, 7).0, 0, "asked of the node, by RPC");
     }

@@ -73,7 +73,7 @@ fn tables_go_on_without_a_node_that_is_gone() {
 fn shards_leave_a_dead_node_when_the_version_is_published() {
     let mut fleet = fleet(&[], &["t"]);
     fleet.lose(1);
-    fleet.ok("import t twos.npy --keys keys.npy --seal --no-publish --deadline 10s");
+    fleet.ok("import t twos.npy --keys keys.npy --seal --no-publish --deadline 20s");
     fleet.restart(1).line("ready");
     assert_rows(&fleet, "t", 1.0);
     fleet.restart(0).line("ready");

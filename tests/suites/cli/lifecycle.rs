@@ -16,7 +16,7 @@ fn signals_end_it_cleanly() {
     dev.stop_all();
     dev.start_all();
     dev.process().signal(Signal::INT);
-    assert_eq!(dev.process().wait(limits::CLEAN_END).code(), Some(0));
+    assert_eq!(dev.process().wait(limits::promised(3)).code(), Some(0));
 }
 
 /// Each region of a table is a file: a server uses all that its hard limit allows.

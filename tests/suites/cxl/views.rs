@@ -8,7 +8,7 @@ use mneme_client::{ClientConfig, View};
 use mneme_tests::cxl::{holders, import, metric, viewed_version};
 use mneme_tests::files::write_npy;
 use mneme_tests::fleet::{Fleet, NodeSetup};
-use mneme_tests::limits::SOON;
+use mneme_tests::limits::{SOON, promised};
 use mneme_tests::ports::free_port;
 use mneme_tests::{Dev, wait_until};
 use tempfile::NamedTempFile;
@@ -139,9 +139,7 @@ fn a_view_ends_with_its_grant_or_certificate() {
         let view = table.view().unwrap();
         assert_eq!(viewed_version(&view), 1);
         owner.dev.ok(revoke);
-        let revoked = Instant::now();
-        wait_until(SOON, "an invalid view", || !view.is_valid());
-        assert!(revoked.elapsed() < Duration::from_secs(2), "{revoke}");
+        wait_until(promised(2), "an invalid view", || !view.is_valid());
         wait_until(SOON, "one holder", || holders(&owner.dev).len() == 1);
     }
     assert_eq!(viewed_version(&kept), 1);

@@ -2,12 +2,12 @@
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use mneme_client::{Optimizer, View};
 use mneme_net::cert::issue_in_tenant;
 use mneme_net::{Principal, Role};
-use mneme_tests::limits::SOON;
+use mneme_tests::limits::{SOON, promised};
 use mneme_tests::rows::{Rows, dense};
 use mneme_tests::{Dev, Fleet, Mneme, wait_until};
 use serde_json::{Value, json};
@@ -289,12 +289,11 @@ fn a_view_is_invalid_once_its_access_has_ended() {
         view
     };
     let [red, blue, ann] = ["red/trainer", "blue/trainer", "red/ann"].map(|name| view(name, long));
-    let [renewed, expiring] = ["red/renewed", "red/short"].map(|name| view(name, short));
+    let renewed = view("red/renewed", short);
     issue(&dev, "red/renewed", long);
+    let expiring = view("red/short", short);
     let ends = |view: &View| {
-        let begun = Instant::now();
-        wait_until(SOON, "an invalid view", || !view.is_valid());
-        assert!(begun.elapsed() < Duration::from_secs(2));
+        wait_until(promised(2), "an invalid view", || !view.is_valid());
         assert!(!view.read(0, &mut [0; 4]));
     };
     let named = ["remains: open views", "'blue/trainer'", "'default/t'"];

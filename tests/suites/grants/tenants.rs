@@ -228,10 +228,10 @@ fn a_rate_holds_over_two_nodes() {
     };
     rate(1);
     let measured = rate(4);
-    // A busy host may fall short of the limit by more than it may exceed it.
-    assert!((3000.0..4400.0).contains(&measured), "{measured}");
+    // Only an idle host is sure to reach the limit.
+    let least = limits::short_or_soak(0.0, 3000.0);
+    assert!((least..4400.0).contains(&measured), "{measured}");
     assert_eq!(table.count(), 200);
-    assert!(admin.tenant("blue").unwrap().usage.throttled > 0);
     let metrics = dev.process().metrics();
     let limit = "mneme_tenant_quota_limit{tenant=\"blue\",quota=\"rows-per-s\"}";
     assert_eq!(http::series(&metrics, limit), Some(4000.0));
@@ -243,6 +243,9 @@ fn a_rate_holds_over_two_nodes() {
         pull,
         &["tenant 'blue'", "rows-per-s is 4000", "try again in"],
     );
+    wait_until(limits::SOON, "a count of throttled calls", || {
+        admin.tenant("blue").unwrap().usage.throttled > 0
+    });
     let lifted = TenantChange::default().no_limit(Quota::RowsPerS);
     admin.set_tenant("blue", lifted).unwrap();
     assert_eq!(rows.pull(&keys), [1.0; 800]);

@@ -12,7 +12,6 @@ use mneme_tests::{Trio, wait_until};
 fn caching(config: &Path) -> Client {
     let mut settings = ClientSettings::load(config).unwrap();
     (settings.config.path, settings.cache_bytes) = (PathChoice::Tcp, 1 << 20);
-    settings.config.deadline = Duration::from_secs(2);
     Client::connect_with_settings(settings).unwrap()
 }
 

@@ -98,11 +98,9 @@ fn warm_pulls_outlive_the_catalogue() {
     }
 
     trio.meta.pause();
-    let start = Instant::now();
     for (path, sealed, mutable) in &readers {
-        assert!((0..100).all(|_| good(sealed) && good(mutable)), "{path:?}");
+        assert!(good(sealed) && good(mutable), "{path:?}");
     }
-    assert_elapsed!(start, ..Duration::from_secs(1));
     let options = pull_within(Duration::from_millis(200));
     for (path, sealed, mutable) in &readers {
         let mut said = String::new();
@@ -117,9 +115,11 @@ fn warm_pulls_outlive_the_catalogue() {
     trio.meta.kill();
     // Longer than any lease.
     let start = Instant::now();
-    while start.elapsed() < Duration::from_secs(5) {
+    wait_until(limits::SOON, "five seconds of pulls", || {
+        let is_last = start.elapsed() > Duration::from_secs(5);
         for (path, sealed, _) in &readers {
             assert!(good(sealed), "{path:?}");
         }
-    }
+        is_last
+    });
 }

@@ -294,7 +294,7 @@ fn clients_that_come_and_go_leave_nothing() {
         }
     });
     assert!(rig.fabric.usage().pairs > 0);
-    wait_until(Duration::from_secs(15), "the baseline", || {
+    wait_until(PATIENCE, "the baseline", || {
         let usage = rig.fabric.usage();
         // Only the windows and the steps of the two receive queues stay registered.
         let steps = rig.fabric.inline_sends_and_free_slots().1 / RDMA_RECEIVE_SLOTS;

@@ -49,9 +49,8 @@ fn pushes_resume_soon_after_a_kill() {
     held_up.sort();
     let median = held_up[held_up.len() / 2];
     println!("pushes resumed after {median:.2?} in the median: {held_up:.2?}");
-    // The short run shares its processors with other tests.
-    let allowed = if held_up.len() >= 20 { 3 } else { 5 };
-    assert!(median < Duration::from_secs(allowed), "{held_up:?}");
+    // Only the long run has the machine to itself. `time_bounds` has the bound as a scenario.
+    assert!(rounds(0) < 20 || median.as_secs() < 3, "{held_up:?}");
 }
 
 /// I-3, I-7: the node wakes up as a primary that has been deposed.

@@ -1,9 +1,9 @@
 //! Planned stops and rolling upgrades.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use mneme_tests::fleet::Fleet;
-use mneme_tests::limits::SOON;
+use mneme_tests::limits::{SOON, promised};
 use mneme_tests::rows::Rows;
 use mneme_tests::wait_until;
 use rustix::process::Signal;
@@ -53,8 +53,8 @@ fn all_processes_are_upgraded_one_by_one_under_load() {
         heal(fleet);
     });
     println!("the slowest push took {slowest:.2?}");
-    // A push that waits for a lease takes longer than this.
-    assert!(slowest < Duration::from_secs(2), "{slowest:?}");
+    // A push that waits for a lease takes longer. Only the long run has the machine to itself.
+    assert!(rounds(0) == 0 || slowest.as_secs() < 2, "{slowest:?}");
     assert_eq!(equal_copies(&fleet, "t"), (2, 2));
 
     fleet.stop(0);
@@ -79,7 +79,7 @@ fn all_nodes_stop_at_once_and_keep_their_copies() {
             .iter()
             .for_each(|node| node.signal(Signal::TERM));
         assert!(fleet.nodes.iter_mut().all(|node| node.wait(SOON).success()));
-        assert_elapsed!(began, ..Duration::from_secs(5));
+        assert_elapsed!(began, ..promised(5));
         fleet.meta.resume();
         for node in 0..3 {
             fleet.start_again(node);

@@ -18,7 +18,7 @@ pub const KEYS: u64 = 10_000;
 const SHARD_BITS: u32 = 3;
 
 /// The deadline of every call. No call may fail within it while one node fails.
-pub const DEADLINE: Duration = Duration::from_secs(10);
+pub const DEADLINE: Duration = Duration::from_secs(20);
 
 /// One push; its first key is the marker.
 struct Push {

@@ -147,7 +147,7 @@ impl World {
         let link = self.runtime.block_on(async {
             let me = identity(&ca, role, name);
             let endpoint = Endpoint::dialer(me, LinkOptions::default()).unwrap();
-            let deadline = Instant::now() + Duration::from_secs(5);
+            let deadline = Instant::now() + Duration::from_secs(20);
             endpoint
                 .connect(node.local_addr(), Role::Node, deadline)
                 .await
