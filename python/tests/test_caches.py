@@ -39,6 +39,7 @@ def until(what: Callable[[], Any]) -> None:
     end = time.monotonic() + 60
     while not what():
         assert time.monotonic() < end
+        time.sleep(0.01)
 
 
 @pytest.mark.parametrize("path", ["local", "tcp", "quic"])
@@ -342,7 +343,6 @@ def test_no_get_returns_other_bytes_while_processes_die(tmp_path: pathlib.Path) 
                 lambda: (
                     not all(process.is_alive() for process in workers)
                     or all(count.value >= goal for count, goal in zip(hits, goals))
-                    or time.sleep(0.01)
                 )
             )
             assert all(process.is_alive() for process in workers)

@@ -54,5 +54,6 @@ def test_traffic_names_the_table_that_is_pulled():
         table, deadline = client.create_table("t", dim=4), time.monotonic() + 20
         while not (traffic := client.cluster.traffic())["total"]["pulled_rows_per_s"]:
             assert time.monotonic() < deadline
+            time.sleep(0.02)
             table.pull(np.arange(100))
         assert [busy["name"] for busy in traffic["tables"]] == ["t"]

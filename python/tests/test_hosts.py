@@ -71,6 +71,7 @@ def test_a_node_falls_back(tmp_path: pathlib.Path, host: list[str]) -> None:
             end = time.monotonic() + 30
             while view.array.any():
                 assert time.monotonic() < end, "freed rows read as zeros (I-6)"
+                time.sleep(0.02)
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 import datetime
 import multiprocessing
+import os
 import time
 
 import mneme
@@ -21,6 +22,7 @@ def until(condition, seconds=30):
     end = time.monotonic() + seconds
     while not condition():
         assert time.monotonic() < end, "the condition never held"
+        time.sleep(0.02)
 
 
 @pytest.mark.parametrize("keys", [[7, 8], ["a", "b"]])
@@ -205,6 +207,9 @@ def test_ages_and_counts_survive_a_restart(tmp_path):
         assert (keys_of(table), table.describe()["evicted_rows"]) == ([2, 4, 5], 2)
 
 
+EVICTIONS = 40_000 if "MNEME_SOAK" in os.environ else 10_000
+
+
 def churn(config, name, stop):
     rng = np.random.default_rng(2)
     with mneme.connect(config) as client:
@@ -226,7 +231,7 @@ def test_readers_get_whole_rows_during_eviction(cluster, name, tmp_path):
         keys = np.arange(1, 20_000)
         for path in ("local", "quic"):
             with mneme.connect(cluster.config, path=path) as client:
-                goal, reader = table.describe()["evicted_rows"] + 40_000, client.table(name)
+                goal, reader = table.describe()["evicted_rows"] + EVICTIONS, client.table(name)
                 while table.describe()["evicted_rows"] < goal:
                     rows = reader.pull(keys)
                     assert ((rows == keys[:, None]).all(1) | (rows == 0).all(1)).all()

@@ -38,6 +38,7 @@ def until_no_views(table: mneme.Table) -> None:
     end = time.monotonic() + 30
     while table.views():
         assert time.monotonic() < end
+        time.sleep(0.02)
 
 
 def test_one_shard_is_one_read_only_array(cluster: mneme.Embedded, name: str) -> None:
@@ -118,6 +119,7 @@ def test_a_paused_holder_loses_its_view_of_a_dax_pool(tmp_path: pathlib.Path) ->
                 end = time.monotonic() + 30
                 while [view["process"] for view in table.views()] != [kept.pid]:
                     assert time.monotonic() < end
+                    time.sleep(0.02)
                 assert gather(lost)[1] == "False"
             finally:
                 lost.send_signal(signal.SIGCONT)
@@ -155,6 +157,7 @@ def test_force_makes_a_view_read_zeros(cluster: mneme.Embedded, name: str) -> No
     end = time.monotonic() + 30
     while view.array.any():
         assert time.monotonic() < end
+        time.sleep(0.02)
 
 
 def test_held_memory_counts_against_the_pool(tmp_path: pathlib.Path) -> None:
@@ -177,6 +180,7 @@ def test_held_memory_counts_against_the_pool(tmp_path: pathlib.Path) -> None:
                 break
             except mneme.LimitError:
                 assert time.monotonic() < end
+                time.sleep(0.02)
 
 
 def test_held_memory_counts_against_the_quota(
@@ -190,6 +194,7 @@ def test_held_memory_counts_against_the_quota(
         end = time.monotonic() + 30
         while f'"bytes": {used},' not in json.dumps(tenant("describe", "viewers")):
             assert time.monotonic() < end, tenant("describe", "viewers")
+            time.sleep(0.02)
 
     tenant("create", "viewers", "--max-bytes", "80000")
     np.save(tmp_path / "rows.npy", rows_of(10))
