@@ -34,7 +34,8 @@ pub fn metric(dev: &mut Fleet, name: &str) -> u64 {
 /// Builds rows whose elements alternate between `version` and the row's key.
 fn values(keys: impl IntoIterator<Item = u64>, version: u32) -> Vec<f32> {
     let row = |key| [[version as f32, key as f32]; DIM / 2];
-    keys.into_iter().flat_map(row).flatten().collect()
+    let rows = Vec::from_iter(keys.into_iter().map(row));
+    rows.into_flattened().into_flattened()
 }
 
 /// Imports a sealed version of the table `dense` or `hashed`; version 1 makes the table.
@@ -212,11 +213,8 @@ fn kill_in_a_release(dev: &mut Fleet) {
 fn kill_while_growing(dev: &mut Fleet) {
     const BATCH: u64 = 32;
     const WIDE: usize = 1024;
-    let wide = |keys: &[u64]| {
-        keys.iter()
-            .flat_map(|key| [*key as f32; WIDE])
-            .collect::<Vec<_>>()
-    };
+    let wide =
+        |keys: &[u64]| Vec::from_iter(keys.iter().map(|key| [*key as f32; WIDE])).into_flattened();
     let rows = Rows::create(
         &dev.client(),
         with_shards(1, hashed("grows", WIDE as u32, Optimizer::None)),

@@ -34,7 +34,7 @@ impl Tensor {
     /// A tensor of f32 by their bits.
     #[must_use]
     pub fn f32(name: &str, shape: &[usize], values: impl IntoIterator<Item = f32>) -> Self {
-        let bytes: Vec<u8> = values.into_iter().flat_map(f32::to_le_bytes).collect();
+        let bytes = f32_bytes(&Vec::from_iter(values));
         Self::new(name, "F32", shape, bytes)
     }
 }
@@ -134,7 +134,9 @@ pub fn read_npy(path: &Path) -> (String, Vec<u8>) {
 /// Little-endian f32 bytes.
 #[must_use]
 pub fn f32_bytes(values: &[f32]) -> Vec<u8> {
-    values.iter().flat_map(|v| v.to_le_bytes()).collect()
+    // An unoptimized loop over the values would take seconds for a large table.
+    const { assert!(cfg!(target_endian = "little")) };
+    zerocopy::IntoBytes::as_bytes(values).to_vec()
 }
 
 /// Writes an npy file of f32.

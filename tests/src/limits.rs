@@ -25,6 +25,9 @@ pub const POLL: Duration = Duration::from_millis(10);
 /// The longest pause between two checks of a condition.
 pub(crate) const POLL_MAX: Duration = Duration::from_millis(250);
 
+/// The pause of [`pace`].
+const PACE: Duration = Duration::from_millis(25);
+
 const _: () = assert!(POLL_MAX.as_millis() < SOON.as_millis() / 10);
 
 /// `short`, or `long` with `MNEME_SOAK=1`.
@@ -47,6 +50,12 @@ pub fn promised(seconds: u64) -> Duration {
 #[must_use]
 pub fn stress_rounds(in_soak: usize) -> usize {
     short_or_soak(in_soak / 5, in_soak)
+}
+
+/// Pauses a background client between two calls, so that it does not take a whole core for as long
+/// as its test waits. With `MNEME_SOAK=1` it runs at full speed.
+pub fn pace() {
+    std::thread::park_timeout(short_or_soak(PACE, Duration::ZERO));
 }
 
 /// The number in an environment variable, such as the seed or the rounds of a long run.

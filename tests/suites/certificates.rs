@@ -8,6 +8,7 @@ use mneme_client::blocking::Client;
 use mneme_client::{PathChoice, PullOptions};
 use mneme_net::cert::issue_between;
 use mneme_net::{Endpoint, HandshakeFault, Identity, LinkOptions, NetError, Role};
+use mneme_tests::limits::pace;
 use mneme_tests::rows::{Rows, hashed, sgd};
 use mneme_tests::{Fleet, Mneme, Trio, limits, wait_until};
 use serde_json::json;
@@ -56,6 +57,7 @@ fn calls_end_with_a_certificate_that_is_not_renewed() {
                     rows.gradient(&[key], &[1.0]);
                     let count = pushed.fetch_add(1, Ordering::Relaxed) + 1;
                     assert_eq!(rows.pull(&[key]), [-(count as f32)], "client {key}");
+                    pace();
                 }
             });
         }

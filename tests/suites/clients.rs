@@ -2,7 +2,7 @@
 
 use mneme_proto::schema::Optimizer;
 use mneme_tests::dev::Dev;
-use mneme_tests::limits::SOON;
+use mneme_tests::limits::{SOON, short_or_soak};
 use mneme_tests::process::{Process, program};
 use mneme_tests::rows::{Rows, hashed, with_shards};
 use mneme_tests::wait::wait_until;
@@ -61,7 +61,7 @@ fn killed_clients_leave_no_half_push() {
     rows.assign(&keys, &vec![0.0; keys.len() * 64]);
     let before = dev.process().descriptors();
     let config = dev.config().display().to_string();
-    for round in 0..40u32 {
+    for round in 0..short_or_soak(12_u32, 40) {
         let path = ["quic", "local"][round as usize % 2];
         let value = (round * 100_000).to_string();
         let args = [config.as_str(), "whole", path, "1500", &value];

@@ -7,11 +7,11 @@
 use std::path::PathBuf;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use mneme_tests::limits::env_number;
+use mneme_tests::limits::{env_number, short_or_soak};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-/// Mutated inputs of each target.
+/// Mutated inputs of each target, with `MNEME_SOAK=1`.
 const RUNS: u64 = 1500;
 
 /// The longest input that mutation makes.
@@ -87,7 +87,7 @@ fn run(target: &str, parse: fn(&[u8])) {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     let seed = env_number::<u64>("MNEME_FUZZ_SEED")
         .unwrap_or_else(|| now.map_or(0, |now| now.as_micros() as u64));
-    let runs = env_number::<u64>("MNEME_FUZZ_RUNS").unwrap_or(RUNS);
+    let runs = env_number::<u64>("MNEME_FUZZ_RUNS").unwrap_or(short_or_soak(RUNS / 3, RUNS));
     println!("fuzz target {target}: MNEME_FUZZ_SEED={seed} MNEME_FUZZ_RUNS={runs}");
     let corpus = corpus(target);
     let mut rng = StdRng::seed_from_u64(seed);

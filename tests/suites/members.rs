@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use mneme_tests::fleet::Group;
-use mneme_tests::limits::env_number;
+use mneme_tests::limits::{env_number, pace, short_or_soak};
 use mneme_tests::rows::{Rows, dense, hashed, sgd};
 use mneme_tests::{Dev, Fleet, connect_with, limits, wait_until};
 
@@ -49,11 +49,12 @@ fn commands_go_on_when_members_are_killed_or_restarted() {
                 assert_eq!(warm.pull(&[1]), [7.0; 4]);
                 made.fetch_add(1, Ordering::Relaxed);
                 longest = longest.max(last.elapsed());
+                pace();
                 last = Instant::now();
             }
             longest
         });
-        for _ in 0..soak_kills().unwrap_or(3) {
+        for _ in 0..soak_kills().unwrap_or(short_or_soak(2, 3)) {
             let leader = group.leader();
             let before = made.load(Ordering::Relaxed);
             group.member(leader).kill();

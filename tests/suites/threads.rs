@@ -120,7 +120,7 @@ fn io_threads_add_links_as_work_needs_them() {
     assert_eq!(metric(&dev, "mneme_links"), 1.0);
     // Several frames, of one caller.
     let keys: Vec<u64> = (0..1024).collect();
-    let values: Vec<f32> = keys.iter().flat_map(|key| [*key as f32; 1024]).collect();
+    let values = Vec::from_iter(keys.iter().map(|key| [*key as f32; 1024])).into_flattened();
     rows.assign(&keys, &values);
     wait_until(SOON, "a link for each I/O thread", || {
         assert!(rows.pull(&keys) == values);

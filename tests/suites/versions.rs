@@ -9,7 +9,7 @@ use mneme_proto::frame::PushMode;
 use mneme_proto::ids::TableGeneration;
 use mneme_tests::dev::Dev;
 use mneme_tests::files::{f32_bytes, write_f32_npy};
-use mneme_tests::limits::{SOON, env_number};
+use mneme_tests::limits::{SOON, env_number, short_or_soak};
 use mneme_tests::rows::{Rows, dense, hashed, sgd, with_shards};
 use mneme_tests::{Mneme, wait_until};
 
@@ -39,9 +39,9 @@ fn read_batches(client: &Client, stop: &AtomicBool, read: &AtomicU64) {
     }
 }
 
-/// How often the table is flipped: a hundred times, or as `MNEME_TEST_FLIPS` says.
+/// How often the table is flipped: as `MNEME_TEST_FLIPS` says, if it is set.
 fn flips() -> u32 {
-    env_number("MNEME_TEST_FLIPS").unwrap_or(100)
+    env_number("MNEME_TEST_FLIPS").unwrap_or(short_or_soak(30, 100))
 }
 
 /// I-8: rollbacks back and forth, publishes between them, and no batch of any reader mixes two
@@ -70,9 +70,9 @@ fn readers_never_see_a_mixture() {
                 assert_ne!(back, before);
             }
             let seen = read.load(Ordering::Relaxed);
-            while read.load(Ordering::Relaxed) < seen + 2 {
-                std::thread::yield_now();
-            }
+            wait_until(SOON, "two batches", || {
+                read.load(Ordering::Relaxed) >= seen + 2
+            });
         }
         stop.store(true, Ordering::Relaxed);
     });
@@ -120,7 +120,7 @@ fn staged_versions_wait_and_replace_each_other() {
 fn no_push_is_lost_to_a_seal() {
     let dev = Dev::start();
     let client = dev.client();
-    for round in 0..30 {
+    for round in 0..short_or_soak(10, 30) {
         let spec = with_shards(1, hashed(&format!("t{round}"), 1, sgd(1.0)));
         let rows = Rows::create(&client, spec);
         rows.assign(&[1], &[0.0]);

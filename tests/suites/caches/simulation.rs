@@ -5,7 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use mneme_client::cache_protocol::{Fault, Find, Forget, Get, Operation, Put, Task, Touch, run};
-use mneme_tests::limits::env_number;
+use mneme_tests::limits::{env_number, short_or_soak};
 
 use super::world::{GEOMETRY, INLINE, Map, Mistake, World};
 
@@ -149,7 +149,7 @@ fn simulate(seed: u64, mistake: Option<Mistake>) -> Result<(u64, u64), String> {
 /// I-14: a get returns all bytes of one put of its name, or a miss.
 #[test]
 fn no_seed_gets_other_bytes_than_those_of_its_name() {
-    let all = 0..env_number::<u64>("MNEME_CACHE_SEEDS").unwrap_or(SEEDS);
+    let all = 0..env_number::<u64>("MNEME_CACHE_SEEDS").unwrap_or(short_or_soak(SEEDS / 2, SEEDS));
     let seeds = env_number::<u64>("MNEME_CACHE_SEED").map_or(all, |seed| seed..seed + 1);
     let (count, mut hits, mut evictions) = (seeds.end - seeds.start, 0, 0);
     for seed in seeds {

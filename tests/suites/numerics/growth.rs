@@ -18,7 +18,7 @@ const BATCH: u64 = 4096;
 fn assign(rows: &Rows, keys: std::ops::Range<u64>) -> Result<(), ClientError> {
     for first in keys.clone().step_by(BATCH as usize) {
         let batch: Vec<u64> = (first..keys.end.min(first + BATCH)).collect();
-        let values: Vec<f32> = batch.iter().flat_map(|key| [*key as f32; DIM]).collect();
+        let values = Vec::from_iter(batch.iter().map(|key| [*key as f32; DIM])).into_flattened();
         rows.push(PushMode::Assign, &batch, &values)?;
     }
     Ok(())

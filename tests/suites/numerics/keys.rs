@@ -3,6 +3,7 @@
 use mneme_proto::frame::{Missing, Status};
 use mneme_proto::schema::Optimizer;
 use mneme_tests::Dev;
+use mneme_tests::limits::short_or_soak;
 use mneme_tests::rows::{Rows, hashed, sgd};
 
 /// No key is reserved: the ends of the range and the shards' borders are rows like others.
@@ -46,7 +47,7 @@ fn few_keys_and_patterns_spread_over_eight_nodes() {
     ];
     for (name, key_of) in patterns {
         let rows = Rows::create(&client, hashed(name, 1, Optimizer::None));
-        let keys: Vec<u64> = (0..100_000).map(key_of).collect();
+        let keys: Vec<u64> = (0..short_or_soak(20_000, 100_000)).map(key_of).collect();
         rows.assign(&keys, &vec![1.0; keys.len()]);
         let report = rows.table.describe().expect("a description");
         let mut loads = std::collections::BTreeMap::<u64, u64>::new();

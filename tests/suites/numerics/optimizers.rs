@@ -3,6 +3,7 @@
 use mneme_client::ClientError;
 use mneme_proto::frame::PushMode;
 use mneme_proto::schema::Optimizer;
+use mneme_tests::limits::short_or_soak;
 use mneme_tests::rows::{Rows, adagrad, bits, hashed, optimizer, sgd, within_ulps};
 use mneme_tests::{Dev, http};
 
@@ -73,16 +74,17 @@ fn two_clients_lose_nothing() {
     let dev = Dev::start();
     let first = Rows::create(&dev.client(), hashed("t", 1, sgd(1.0)));
     let second = Rows::open(&dev.client(), "t");
+    let pushes = short_or_soak(1000_u16, 10_000);
     std::thread::scope(|scope| {
         for rows in [&first, &second] {
             scope.spawn(move || {
-                for _ in 0..10_000 {
+                for _ in 0..pushes {
                     rows.gradient(&[1], &[-1.0]);
                 }
             });
         }
     });
-    assert_eq!(first.lane(1).to_bits(), 20_000_f32.to_bits());
+    assert_eq!(first.lane(1), f32::from(2 * pushes));
 }
 
 /// Adagrad divides by `sqrt(acc) + eps`, as torch does, with the table's eps and acc0.

@@ -6,7 +6,7 @@ use mneme_client::{Optimizer, PathChoice, PullOptions, PushMode, PushOptions};
 use mneme_net::limits::{RDMA_BULK_READS, RDMA_PAIR_LARGE_BLOCKS, RDMA_RECEIVE_SLOTS};
 use mneme_net::rdma::fake::Faults;
 use mneme_proto::rdma::{PairAddress, RdmaRequest, RdmaResponse};
-use mneme_tests::limits::env_number;
+use mneme_tests::limits::{env_number, stress_rounds};
 use mneme_tests::rows::{Rows, dense, hashed, in_memory, sgd, with_shards};
 use mneme_tests::wait_until;
 
@@ -251,7 +251,7 @@ fn rows_that_cannot_be_registered_come_by_frame() {
 /// Of the clients, a third close, a third vanish and a third never finish their handshake.
 #[test]
 fn clients_that_come_and_go_leave_nothing() {
-    let clients = env_number("MNEME_RDMA_CLIENTS").unwrap_or(1000);
+    let clients = env_number("MNEME_RDMA_CLIENTS").unwrap_or(stress_rounds(1000));
     let rig = Rig::new(1);
     let id = rig
         .fill(hashed("t", 4, Optimizer::None), 10, true)
