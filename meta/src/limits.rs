@@ -55,10 +55,15 @@ pub const VOTE_WAIT_MS: u64 = 350;
 pub const INSTALL_SNAPSHOT_MS: u64 = 30_000;
 
 /// Log entries between snapshots: replaying as many takes well under a second.
-pub const SNAPSHOT_EVERY_ENTRIES: u64 = 2_000;
+/// Debug builds take fewer, so that tests reach a snapshot soon. The simulation varies it itself.
+pub const SNAPSHOT_EVERY_ENTRIES: u64 = if cfg!(all(debug_assertions, not(mneme_simulation))) {
+    400
+} else {
+    2_000
+};
 
 /// Entries kept behind a snapshot, so that a member that was away briefly needs no snapshot.
-pub const ENTRIES_KEPT: u64 = 500;
+pub const ENTRIES_KEPT: u64 = SNAPSHOT_EVERY_ENTRIES / 4;
 
 /// The pause before resending to a member that did not answer. It is well below the election
 /// timeout, so that one lost packet does not cause an election.
@@ -153,7 +158,7 @@ pub const LEAVE_PAUSE: Duration = Duration::from_millis(200);
 
 /// How many changes are kept for watchers: a quarter of an hour at a few changes a second. A
 /// watcher that is further behind must fetch the table list and its maps again.
-pub const EVENTS_KEPT: usize = 4096;
+pub const EVENTS_KEPT: usize = if cfg!(test) { 512 } else { 4096 };
 
 /// The number of table creations remembered for retries. A client retries within its deadline, so
 /// to evict an entry too early, this many creations would have to happen within seconds.

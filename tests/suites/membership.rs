@@ -3,14 +3,15 @@
 
 use std::time::{Duration, Instant};
 
+use mneme_meta::limits::SNAPSHOT_EVERY_ENTRIES;
 use mneme_net::{CatalogueLink, Endpoint, Identity, LinkOptions};
 use mneme_proto::control::{CatalogueRequest, TableRef};
 use mneme_tests::fleet::{Group, Start};
 use mneme_tests::rows::{hashed, sgd, with_shards};
 use mneme_tests::{Fleet, Mneme, limits, wait_until};
 
-/// Commands after which a member that was away needs a snapshot: one is taken every 2000.
-const COMMANDS: usize = 2_100;
+/// Commands after which a member that was away needs a snapshot.
+const COMMANDS: usize = SNAPSHOT_EVERY_ENTRIES as usize + 100;
 
 /// The number of callers that send these commands concurrently.
 const CALLERS: usize = 8;
