@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::files::{Tensor, f32_bytes, write_npy, write_safetensors};
 use crate::limits::SOON;
-use crate::rows::{Rows, dense, hashed, with_shards};
+use crate::rows::{Rows, dense, hashed, push_within, with_shards};
 use crate::{Dev, Fleet, Mneme, http, wait_until};
 
 /// Rows of the tables that [`import`] makes.
@@ -224,7 +224,12 @@ fn kill_while_growing(dev: &mut Fleet) {
         scope.spawn(|| {
             for first in (0..).step_by(BATCH as usize) {
                 let keys: Vec<u64> = (first..first + BATCH).collect();
-                if rows.push(PushMode::Assign, &keys, &wide(&keys)).is_err() {
+                // The push that the kill interrupts takes its whole deadline.
+                let options = push_within(SOON / 3);
+                let pushed = rows
+                    .table
+                    .push(PushMode::Assign, &keys, &wide(&keys), &options);
+                if pushed.is_err() {
                     return;
                 }
                 acknowledged.store(first + BATCH, Ordering::Relaxed);

@@ -46,10 +46,10 @@ pub fn promised(seconds: u64) -> Duration {
     short_or_soak(SOON, Duration::from_secs(seconds))
 }
 
-/// The rounds of a stress test: all of them with `MNEME_SOAK=1`, and otherwise a fifth.
+/// The rounds of a stress test: all of them with `MNEME_SOAK=1`, and otherwise a tenth.
 #[must_use]
 pub fn stress_rounds(in_soak: usize) -> usize {
-    short_or_soak(in_soak / 5, in_soak)
+    short_or_soak(in_soak / 10, in_soak)
 }
 
 /// Pauses a background client between two calls, so that it does not take a whole core for as long

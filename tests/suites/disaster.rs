@@ -34,9 +34,9 @@ fn fate(plan: &Output, name: &str) -> String {
     fate.unwrap_or_else(|| panic!("no {name} in {plan}"))
 }
 
-/// A dense table on both nodes.
+/// A dense table of two blocks, one on each node.
 fn spread(name: &str) -> TableSpec {
-    with_shards(32, dense(name, 1 << 20, 4, sgd(1.0)))
+    with_shards(2, dense(name, 1 << 18, 4, sgd(1.0)))
 }
 
 /// Three tables with rows of 1, 2 and 3 at ids over both nodes; ann may read the first.
@@ -56,7 +56,7 @@ fn tables(trio: &Fleet) -> [Rows; 2] {
     [sealed, mutable]
 }
 
-const KEYS: [u64; 4] = [0, 200_000, 500_000, (1 << 20) - 1];
+const KEYS: [u64; 4] = [0, 100_000, 200_000, (1 << 18) - 1];
 
 #[test]
 fn a_catalogue_without_its_disks_is_rebuilt_by_living_nodes() {

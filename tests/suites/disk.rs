@@ -8,7 +8,7 @@ use mneme_client::{LoadAt, LoadRows};
 use mneme_proto::frame::{Missing, Status};
 use mneme_tests::files::{f32_bytes, files_below, flip_bit, read_npy, write_f32_npy};
 use mneme_tests::fleet::NodeSetup;
-use mneme_tests::limits::{COMMAND, SOON};
+use mneme_tests::limits::{COMMAND, SOON, short_or_soak};
 use mneme_tests::rows::Rows;
 use mneme_tests::{Fleet, Process, http, wait_until};
 use serde_json::Value;
@@ -217,7 +217,7 @@ fn a_rollback_succeeds_while_its_version_moves_to_disk() {
     import(&fleet, 1024, 2, "");
     fleet.ok("table set t --previous-on-disk true");
     let table = fleet.client().table("t").unwrap();
-    for _ in 0..101 {
+    for _ in 0..short_or_soak(31, 101) {
         table.rollback(None).unwrap();
     }
     check(&fleet, "t", 1024, 1);

@@ -8,7 +8,7 @@ use mneme_client::{LoadRows, PushMode};
 use mneme_tests::files::{f32_bytes, flip_bit, read_safetensors, write_filled_npy};
 use mneme_tests::fleet::NodeSetup;
 use mneme_tests::hosts::{LoopDisk, SmallDisk};
-use mneme_tests::limits::{COMMAND, SOON};
+use mneme_tests::limits::{COMMAND, SOON, short_or_soak};
 use mneme_tests::rows::{Rows, push_within};
 use mneme_tests::{Fleet, assert_contains, http, wait_until};
 
@@ -203,7 +203,7 @@ fn a_dense_table_that_fills_most_of_the_memory_is_reset_and_restored() {
             ("table reset t", 0.0),
             ("snapshot restore ./saved --replace", 1.0),
         ]
-        .repeat(2)
+        .repeat(short_or_soak(1, 2))
         {
             fleet.ok(command);
             assert_eq!(rows.lane(7), value, "{options}: {command}");

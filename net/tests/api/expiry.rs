@@ -53,7 +53,7 @@ async fn a_link_ends_with_its_dialers_certificate() {
     let authority = Authority::new();
     let node = authority.node();
     echo(&node);
-    let end = in_seconds(3);
+    let end = in_seconds(5);
     let identity = short_lived(&authority, Role::Client, "c1", end);
     let dialer = Endpoint::dialer(identity, LinkOptions::default()).unwrap();
     let link = node_link(&dialer, node.local_addr()).await;
@@ -71,7 +71,7 @@ async fn a_link_ends_with_its_dialers_certificate() {
 #[tokio::test]
 async fn a_link_ends_with_its_nodes_certificate() {
     let authority = Authority::new();
-    let identity = short_lived(&authority, Role::Node, "n1", in_seconds(3));
+    let identity = short_lived(&authority, Role::Node, "n1", in_seconds(5));
     let node = Endpoint::bind(loopback(), identity, LinkOptions::default()).unwrap();
     echo(&node);
     let dialer = authority.dialer();

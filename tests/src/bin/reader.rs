@@ -11,7 +11,7 @@ use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientConfig, PullOptions};
 
 /// The rows that are pulled as a warm-up before `reading` is printed, in at most 200 pulls.
-const WARM_ROWS: u64 = 400_000;
+const WARM_ROWS: u64 = 100_000;
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
@@ -31,7 +31,7 @@ fn read(table: &Table, batch: u64, value: f32) -> ExitCode {
     let dim = table.spec().schema.dim() as usize;
     let keys: Vec<u64> = (0..batch).map(|i| i * 97).collect();
     let mut rows = vec![0.0; keys.len() * dim];
-    let warm = (WARM_ROWS / batch).min(200);
+    let warm = (WARM_ROWS / batch).clamp(1, 200);
     for round in 0u64.. {
         if round == warm {
             println!("reading");

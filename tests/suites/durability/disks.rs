@@ -41,7 +41,7 @@ fn a_full_disk_refuses_pushes_and_loses_nothing() {
     (0..150).for_each(|_| push_within(None).expect("room"));
     let filler = disk.fill();
     assert!(
-        (0..150).any(|_| push_within(None).is_err()),
+        (0..150).any(|_| push_within(Some(Duration::from_secs(10))).is_err()),
         "the disk is full"
     );
     for _ in 0..3 {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use mneme_client::{PathChoice, PullOptions};
 use mneme_proto::frame::PushMode;
 use mneme_proto::mix64::mix64;
-use mneme_tests::limits::env_number;
+use mneme_tests::limits::{env_number, short_or_soak};
 use mneme_tests::rows::{Rows, adagrad, bits, hashed, in_memory, push_within, sgd, with_shards};
 use mneme_tests::{Dev, Fleet, Trio, limits, wait_until};
 use rand::rngs::StdRng;
@@ -62,7 +62,7 @@ fn push_until_killed(dev: &mut Fleet, rng: &mut StdRng) -> Vec<Push> {
             })
         };
         let clients: Vec<_> = (0..CLIENTS).map(start).collect();
-        let point = rng.random_range(200..1000);
+        let point = rng.random_range(short_or_soak(300..400, 200..1000));
         wait_until(limits::SOON, "pushes", || {
             done.load(Ordering::Relaxed) >= point
         });

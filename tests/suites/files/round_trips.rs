@@ -1,6 +1,7 @@
 //! What comes in goes out the same, whatever the format on the way.
 
 use mneme_tests::files::{Tensor, read_safetensors, write_safetensors};
+use mneme_tests::limits::short_or_soak;
 use serde_json::json;
 
 use super::Site;
@@ -67,7 +68,8 @@ fn every_dtype(site: &Site, keyed: bool, seal: &[&str]) {
         let keys = keyed.then(keys_tensor);
         let tensors: Vec<Tensor> = keys.into_iter().chain([rows]).collect();
         write_safetensors(&site.path("in.safetensors"), &tensors);
-        let words = [&["--create", "--dtype", dtype], seal].concat();
+        let shards = if keyed { short_or_soak("4", "32") } else { "1" };
+        let words = [&["--create", "--dtype", dtype, "--shards", shards], seal].concat();
         let formats = ["npy", "npz", "parquet", "safetensors"];
         chain(site, &site.text("in.safetensors"), &formats, &words);
         let back = read_safetensors(&site.path("out.safetensors"));

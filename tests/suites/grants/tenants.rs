@@ -9,6 +9,7 @@ use mneme_client::{
     Quota, Refusal, TcpMode, TenantChange,
 };
 use mneme_tests::files::{Tensor, write_safetensors};
+use mneme_tests::limits::short_or_soak;
 use mneme_tests::rows::{Rows, dense, hashed, in_memory};
 use mneme_tests::{Dev, Mneme, http, limits, wait_until};
 use serde_json::json;
@@ -229,7 +230,7 @@ fn a_rate_holds_over_two_nodes() {
     rate(1);
     let measured = rate(4);
     // Only an idle host is sure to reach the limit.
-    let least = limits::short_or_soak(0.0, 3000.0);
+    let least = short_or_soak(0.0, 3000.0);
     assert!((least..4400.0).contains(&measured), "{measured}");
     assert_eq!(table.count(), 200);
     let metrics = dev.process().metrics();
@@ -279,7 +280,7 @@ fn take_turns(path: PathChoice, tcp: TcpMode) {
     std::thread::scope(|scope| {
         let flood = scope.spawn(|| {
             wait_until(limits::SOON, "a pull", || pulls.load(Ordering::Relaxed) > 0);
-            for round in 0..3 {
+            for round in 0..short_or_soak(2, 3) {
                 let values = Vec::from_iter((0..keys.len() * 66).map(|at| (at + round) as f32));
                 large.assign(&keys, &values);
                 assert!(large.pull(&keys) == values);

@@ -16,7 +16,7 @@ fn batches_over_the_limit_are_split() {
     let value = |key: u64| [key as f32, -(key as f32)];
     let most = 1_048_577_u64;
     let keys: Vec<u64> = (0..most).rev().collect();
-    let values: Vec<f32> = keys.iter().flat_map(|&k| value(k)).collect();
+    let values = Vec::from_iter(keys.iter().map(|&k| value(k))).into_flattened();
     let report = rows.assign(&keys, &values);
     assert_eq!(report.rows, most);
     for count in [1, 1_048_575, 1_048_576, 1_048_577] {

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use mneme_client::{ClientError, blocking::Client};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Initializer, Optimizer, TableSpec};
+use mneme_tests::limits::short_or_soak;
 use mneme_tests::process::{Process, program};
 use mneme_tests::rows::{Rows, dense, pull_within, sgd};
 use mneme_tests::{Dev, Trio, limits, wait_until};
@@ -30,7 +31,8 @@ fn make(client: &Client, name: &str, mib: u64, value: f32) -> bool {
 /// goes to another table. When it resumes it gets an error, never the other table's rows.
 #[test]
 fn a_stopped_client_never_reads_another_tables_rows() {
-    let dev = Dev::start_with(&["--nodes", "1", "--memory", "dram:200MiB"]);
+    let (pool, old_mib, new_mib) = short_or_soak(("dram:100MiB", 30, 72), ("dram:200MiB", 50, 160));
+    let dev = Dev::start_with(&["--nodes", "1", "--memory", pool]);
     let client = dev.client();
     let config = dev.config().to_str().expect("UTF-8");
     for (path, sealed) in [
@@ -39,7 +41,7 @@ fn a_stopped_client_never_reads_another_tables_rows() {
         ("quic", false),
         ("quic", true),
     ] {
-        assert!(make(&client, "old", 50, 1.0), "there is room");
+        wait_until(limits::SOON, "room", || make(&client, "old", old_mib, 1.0));
         if sealed {
             client
                 .table("old")
@@ -59,9 +61,9 @@ fn a_stopped_client_never_reads_another_tables_rows() {
             reader.pause();
         }
         client.drop_table("old").expect("dropped");
-        // The new table takes over 160 MiB, which does not fit beside the old 50 MiB.
+        // The new table does not fit beside the old one.
         wait_until(limits::SOON, "the old table's memory", || {
-            make(&client, "new", 160, 2.0)
+            make(&client, "new", new_mib, 2.0)
         });
         for reader in &mut readers {
             reader.resume();

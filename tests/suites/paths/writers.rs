@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use mneme_proto::schema::Optimizer;
 use mneme_tests::Dev;
-use mneme_tests::limits::{short_or_soak, stress_rounds};
+use mneme_tests::limits::stress_rounds;
 use mneme_tests::rows::{Rows, dense, hashed, sgd};
 
 use super::PATHS;
@@ -18,7 +18,7 @@ fn a_client_reads_its_own_writes() {
             &dev.client_by(path),
             hashed(&format!("{path:?}"), 1, sgd(1.0)),
         );
-        for i in 1..=short_or_soak(300, 3000) {
+        for i in 1..=stress_rounds(3000) {
             rows.gradient(&[3], &[-1.0]);
             assert_eq!(rows.lane(3), i as f32, "{path:?}");
         }

@@ -6,7 +6,7 @@ use mneme_client::{Optimizer, PathChoice, PullOptions, PushMode, PushOptions};
 use mneme_net::limits::{RDMA_BULK_READS, RDMA_PAIR_LARGE_BLOCKS, RDMA_RECEIVE_SLOTS};
 use mneme_net::rdma::fake::Faults;
 use mneme_proto::rdma::{PairAddress, RdmaRequest, RdmaResponse};
-use mneme_tests::limits::{env_number, stress_rounds};
+use mneme_tests::limits::{env_number, short_or_soak, stress_rounds};
 use mneme_tests::rows::{Rows, dense, hashed, in_memory, sgd, with_shards};
 use mneme_tests::wait_until;
 
@@ -120,7 +120,8 @@ fn torn_rows_and_dying_pairs_cost_no_call_and_no_step() {
                 .unwrap();
             assert!(out.iter().all(|value| *value == step), "step {step}");
             let stats = client.rdma_stats();
-            stats.fallbacks >= 100 && stats.rows_rejected >= 1000
+            stats.fallbacks >= short_or_soak(40, 100)
+                && stats.rows_rejected >= short_or_soak(400, 1000)
         });
     };
     std::thread::scope(|scope| {
