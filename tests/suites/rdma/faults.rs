@@ -6,7 +6,7 @@ use mneme_client::{Optimizer, PathChoice, PullOptions, PushMode, PushOptions};
 use mneme_net::limits::{RDMA_BULK_READS, RDMA_PAIR_LARGE_BLOCKS, RDMA_RECEIVE_SLOTS};
 use mneme_net::rdma::fake::Faults;
 use mneme_proto::rdma::{PairAddress, RdmaRequest, RdmaResponse};
-use mneme_tests::limits::env_number;
+use mneme_tests::limits::{env_number, short_or_soak, stress_rounds};
 use mneme_tests::rows::{Rows, dense, hashed, in_memory, sgd, with_shards};
 use mneme_tests::wait_until;
 
@@ -120,7 +120,8 @@ fn torn_rows_and_dying_pairs_cost_no_call_and_no_step() {
                 .unwrap();
             assert!(out.iter().all(|value| *value == step), "step {step}");
             let stats = client.rdma_stats();
-            stats.fallbacks >= 100 && stats.rows_rejected >= 1000
+            stats.fallbacks >= short_or_soak(40, 100)
+                && stats.rows_rejected >= short_or_soak(400, 1000)
         });
     };
     std::thread::scope(|scope| {
@@ -251,7 +252,7 @@ fn rows_that_cannot_be_registered_come_by_frame() {
 /// Of the clients, a third close, a third vanish and a third never finish their handshake.
 #[test]
 fn clients_that_come_and_go_leave_nothing() {
-    let clients = env_number("MNEME_RDMA_CLIENTS").unwrap_or(1000);
+    let clients = env_number("MNEME_RDMA_CLIENTS").unwrap_or(stress_rounds(1000));
     let rig = Rig::new(1);
     let id = rig
         .fill(hashed("t", 4, Optimizer::None), 10, true)
@@ -294,7 +295,7 @@ fn clients_that_come_and_go_leave_nothing() {
         }
     });
     assert!(rig.fabric.usage().pairs > 0);
-    wait_until(Duration::from_secs(15), "the baseline", || {
+    wait_until(PATIENCE, "the baseline", || {
         let usage = rig.fabric.usage();
         // Only the windows and the steps of the two receive queues stay registered.
         let steps = rig.fabric.inline_sends_and_free_slots().1 / RDMA_RECEIVE_SLOTS;

@@ -5,6 +5,7 @@ mod catch_up;
 mod expiry;
 mod optimizers;
 mod readers;
+mod time_bounds;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
