@@ -3,6 +3,8 @@
 //! `proto/golden` pins a released version of the wire byte by byte: a difference is a change of the
 //! wire. `src/released.rs` says what such a change needs.
 
+mod version_5;
+
 use std::fmt::Debug;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -21,7 +23,7 @@ use mneme_proto::schema::{Dtype, RowSchema};
 use mneme_proto::tenant::TenantRequest;
 use mneme_proto::translation::Server;
 use mneme_proto::version::WIRE_VERSION;
-use mneme_proto::{first_version, wire3, wire4};
+use mneme_proto::{first_version, wire3};
 use proptest::prelude::*;
 use zerocopy::IntoBytes;
 
@@ -35,7 +37,7 @@ fn golden_path(name: &str, version: u16) -> PathBuf {
 }
 
 /// The newest version of the wire that a release speaks. A later one has no golden files yet.
-const WIRE_VERSION_RELEASED: u16 = wire4::VERSION;
+const WIRE_VERSION_RELEASED: u16 = 5;
 
 /// The released versions whose messages have the same bytes as today's.
 const UNTRANSLATED: RangeInclusive<u16> = wire3::VERSION..=WIRE_VERSION_RELEASED;

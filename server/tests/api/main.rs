@@ -7,6 +7,7 @@
 #[path = "../../../tests/src/assertions.rs"]
 mod assertions;
 mod changes;
+mod golden;
 mod grants;
 mod local;
 mod node;

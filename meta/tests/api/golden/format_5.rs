@@ -12,7 +12,7 @@ use mneme_proto::table_options::TableOptions;
 
 use super::*;
 
-fn create(name: &str, request: u64, set: fn(&mut TableOptions)) -> Command {
+pub(super) fn create(name: &str, request: u64, set: fn(&mut TableOptions)) -> Command {
     let mut options = TableOptions::default();
     set(&mut options);
     Command::CreateTable {
