@@ -14,10 +14,16 @@ one with quantized tables, tables on disk and backups. FOLDER then holds
   on_disk.json    what the commands in USE_ON_DISK answered
   restored.json   what the commands in RESTORE answered in a new cluster
   rebuilt.json    the same for REBUILD
+  catch_up.tar.gz two nodes that were killed while node-1 caught up with node-2
+  catch_up.json   what the commands in USE_BOTH_NODES answered over these files
+  returned.json   the same for USE_RETURNED_NODE, after the loss of node-2
+  parts.tar.gz    a snapshot whose manifest is in parts
+  parts.json      what the commands in RESTORE_PARTS answered in a new cluster
   names.json      all options, metrics with their labels, and HTTP routes
   values.yaml     the values of this checkout's Helm chart
 """
 
+import contextlib
 import json
 import math
 import pathlib
@@ -29,7 +35,10 @@ import subprocess
 import sys
 import tarfile
 import tempfile
+import time
 import urllib.request
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
 # Every choice of a table's description is in one of them.
 TABLES = """
@@ -214,6 +223,70 @@ RESTORE = [
 
 REBUILD = ["catalogue rebuild --from catalogue.backup", *READ_SETTINGS]
 
+MAKE_CATCH_UP = [
+    "cluster set --repair-after 1h --copy-bandwidth 64KiB",
+    "table create finished --kind hashed --dtype f32 --dim 2 --shards 1 --replicas 2"
+    " --optimizer adagrad",
+    "push finished --mode gradient --keys 1,2,3 --values [[1,2],[3,4],[5,6]]",
+    "table create interrupted --kind dense --rows 16384 --dtype f32 --dim 16 --shards 1"
+    " --replicas 2 --init constant:1",
+    # `--nodes` is a required tagged field. The first push is logged without optimizer state.
+    f"table create placed {HASHED} --replicas 2 --nodes 1",
+    "push placed --mode assign --keys 1,2 --values [[1,2],[3,4]]",
+    "table set placed --optimizer adagrad",
+    "push placed --mode gradient --keys 2 --values [[5,6]]",
+]
+
+# While node-1 is stopped. It takes 18 s to copy the imported rows.
+MISSED = [
+    "push finished --mode gradient --keys 2,4 --values [[7,8],[9,10]]",
+    "push finished --mode delete --keys 3",
+    "import interrupted twos.npy",
+]
+
+READ_CATCH_UP = [
+    "pull finished --keys 1,2,3,4 --state --bits",
+    "pull placed --keys 1,2 --state --bits",
+    "pull interrupted --keys 0,16383",
+]
+
+USE_BOTH_NODES = [
+    "table describe placed",
+    *[f"table verify {name}" for name in ("finished", "interrupted", "placed")],
+    *READ_CATCH_UP,
+]
+
+# A node that has just started waits 15 s for its backups.
+USE_RETURNED_NODE = [
+    "table recover interrupted --accept-loss",
+    *[f"{pull} --deadline 45s" for pull in READ_CATCH_UP],
+]
+
+# A manifest has parts from 8 MiB on. Long Engram metadata reach that with few shards, and they
+# compress well. Tables are listed by name, so `first` and `last` are in different parts.
+MAKE_PARTS = [
+    "import first words-1.npy --create --seal --shards 1",
+    "import last words-2.npy --create --seal --shards 1",
+    *[
+        f"engram create grams-{n} --metadata long.json --dtype u8 --dim 1 --shards 1"
+        for n in range(22)
+    ],
+    *[f"table reset grams-{n}" for n in range(22)],
+    "snapshot create --all --to ../parts --name large",
+]
+
+RESTORE_PARTS = [
+    "snapshot restore ./@large --table first --table last",
+    "pull first --keys 0,8 --bits",
+    "pull last --keys 0,8 --bits",
+]
+
+# The kinds of records in a write-ahead log.
+ENTRY, BEGIN, CHANGE_ROWS, END = range(4)
+
+ONE_POOL = ["--memory", "dram:256MiB"]
+WAIT_S = 120
+
 READ = [
     "status",
     "node list",
@@ -321,15 +394,34 @@ class Cluster:
             name, _, address = rest.partition("=")
             self.http[name] = address
 
-    def run(self, command: str) -> dict:
+    def run(self, command: str, within: str = "files") -> dict:
         """A command's exit code and what it printed as JSON."""
         config = ["--config", str(self.data / "client.toml"), "--json"]
         words = shlex.split(command.format(folder=self.folder))
         arguments = [self.mneme, *words, *config]
-        done = subprocess.run(arguments, cwd=self.folder / "files", capture_output=True, text=True)
+        done = subprocess.run(arguments, cwd=self.folder / within, capture_output=True, text=True)
         printed = json.loads(done.stdout) if done.stdout.strip() else None
         print(f"{done.returncode} {command}  {done.stderr.strip()}", flush=True)
         return {"command": command, "code": done.returncode, "printed": printed}
+
+    def make(self, commands: list) -> None:
+        """Runs commands that must succeed."""
+        for command in commands:
+            assert self.run(command)["code"] == 0, command
+
+    @contextlib.contextmanager
+    def serving(self, line: str) -> Iterator[tuple[subprocess.Popen, str]]:
+        """Runs a member or a node in a process of its own, and gives that and its address."""
+        command = [self.mneme, *line.split(), "--listen", "127.0.0.1:0", "--json"]
+        with subprocess.Popen(command, cwd=self.data, stdout=subprocess.PIPE) as process:
+            try:
+                yield process, json.loads(process.stdout.readline())["listen"]
+            finally:
+                process.kill()
+
+    def remove_certificates(self) -> None:
+        for left in ("certs", "client.toml", "lock"):
+            subprocess.run(["rm", "-r", self.data / left], check=True)
 
     def metrics(self, part: str) -> dict:
         """Names of metrics with their type and labels."""
@@ -361,10 +453,133 @@ def options(mneme: str, command: tuple = ()) -> dict:
     return found
 
 
-def record(path: pathlib.Path, cluster: Cluster, commands: list) -> None:
-    """Writes what the commands answer, one a line."""
-    lines = [json.dumps(cluster.run(command), separators=(",", ":")) for command in commands]
+def record(path: pathlib.Path, cluster: Cluster, commands: list, within: str = "files") -> list:
+    """Writes what the commands answer, one a line, and returns it."""
+    answers = [cluster.run(command, within) for command in commands]
+    lines = [json.dumps(answer, separators=(",", ":")) for answer in answers]
     path.write_text("[\n" + ",\n".join(lines) + "\n]\n")
+    return answers
+
+
+def pack(path: pathlib.Path, folder: pathlib.Path, *names: str) -> None:
+    with tarfile.open(path, "w:gz", compresslevel=9) as archive:
+        for name in names:
+            archive.add(folder / name, name)
+    assert path.stat().st_size <= 256 << 10, f"{path} is too large for the repository"
+
+
+def wait_until(what: str, holds: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + WAIT_S
+    while not holds():
+        assert time.monotonic() < deadline, f"waited in vain for {what}"
+        time.sleep(0.1)
+
+
+class LogRecord(NamedTuple):
+    journal: int
+    kind: int
+    contents: bytes
+
+
+def log_records(node: pathlib.Path) -> Iterator[LogRecord]:
+    """The records that a restart replays, of a log that has not yet reused a segment."""
+    manifest = (node / "wal/manifest").read_bytes()
+    segments, log = struct.unpack_from("<IQ", manifest, 12)
+    checkpointed = dict(struct.iter_unpack("<QQ", manifest[32 + 16 * segments : -4]))
+    for path in node.glob("wal/*.segment"):
+        segment = path.read_bytes()
+        for group in range(0, len(segment), 4096):
+            of_log, _, group_bytes = struct.unpack_from("<3Q", segment, group + 8)
+            at = group + 32
+            while of_log == log and at < group + 32 + group_bytes:
+                journal, index, kind, size = struct.unpack_from("<QQ7xBQ", segment, at)
+                if index > checkpointed.get(journal, 0):
+                    yield LogRecord(journal, kind, segment[at + 32 : at + 32 + size])
+                at += 32 + size
+
+
+def has_both_catch_ups(node: pathlib.Path) -> bool:
+    """Whether the log has rows of a finished catch-up, and of an unfinished one."""
+    kinds = {}
+    for found in log_records(node):
+        if found.kind != ENTRY:
+            kinds.setdefault(found.journal, set()).add(found.kind)
+    return {BEGIN, CHANGE_ROWS, END} in kinds.values() and {BEGIN, CHANGE_ROWS} in kinds.values()
+
+
+def interrupt_catch_up(mneme: str, folder: pathlib.Path) -> pathlib.Path:
+    """Makes the directory of a `mneme dev` that was killed while node-1 caught up."""
+    npy(folder / "files/twos.npy", "f4", (16384, 16), [2] * (16384 * 16))
+    with Cluster(mneme, folder, "catch_up", ["--nodes", "2", *ONE_POOL]) as cluster:
+        pass  # It cannot stop one node, so separate processes take its files over.
+    with cluster.serving("meta --id 1 --data catalogue --cert certs/catalogue") as (_, address):
+        config = f'catalogue = ["{address}"]\nidentity = "certs/client"\ndeadline = "60s"\n'
+        (cluster.data / "client.toml").write_text(config)
+
+        def node(name: str) -> contextlib.AbstractContextManager:
+            own = f"--data nodes/{name} --cert certs/{name} --domain {name}"
+            return cluster.serving(f"server --catalogue {address} {own} {' '.join(ONE_POOL)}")
+
+        def is_midway() -> bool:
+            moves = cluster.run("cluster show")["printed"]["moves"]
+            return len(moves) == 1 and has_both_catch_ups(cluster.data / "nodes/node-1")
+
+        with node("node-2"):
+            with node("node-1") as (process, _):
+                cluster.make(MAKE_CATCH_UP)
+                process.terminate()
+                process.wait()
+            cluster.make(MISSED)
+            with node("node-1"):
+                wait_until("the catch-ups", is_midway)
+    cluster.remove_certificates()
+    return cluster.data
+
+
+def check_formats(data: pathlib.Path) -> None:
+    """Checks that the cluster with the catch-ups has the formats of cluster version 3."""
+    node = data / "nodes/node-1"
+    assert has_both_catch_ups(node), "the catch-ups are not in the log"
+    entries = [found.contents for found in log_records(node) if found.kind == ENTRY]
+    assert any(entry.startswith(struct.pack("<HB", 4, 11)) for entry in entries), "no entry 4"
+    formats = [path.read_bytes()[4] for path in node.glob("tables/*/table")]
+    assert 4 in formats, "no node record 4"
+    # The format, and one column with tag 12 and cluster version 3.
+    tagged = struct.pack("<I3B", 6, 1, 12, 3)
+    assert tagged in (data / "catalogue/catalogue.redb").read_bytes(), "no catalogue record 6"
+
+
+def record_catch_up(mneme: str, folder: pathlib.Path, target: pathlib.Path) -> None:
+    data = interrupt_catch_up(mneme, folder)
+    check_formats(data)
+    pack(target / "catch_up.tar.gz", folder, "catch_up")
+    shutil.copytree(data, folder / "returned", ignore=shutil.ignore_patterns("node-2"))
+    with Cluster(mneme, folder, "catch_up", ONE_POOL) as cluster:
+        cluster.make(["cluster set --copy-bandwidth 64MiB", "cluster wait"])
+        both = record(target / "catch_up.json", cluster, USE_BOTH_NODES)
+    with Cluster(mneme, folder, "returned", ONE_POOL) as cluster:
+        wait_until("node-2 to be dead", lambda: cluster.run("node remove node-2")["code"] == 0)
+        alone = record(target / "returned.json", cluster, USE_RETURNED_NODE)
+    assert all(answer["code"] == 0 for answer in both + alone)
+    # A finished catch-up counts in full, and an interrupted one not at all.
+    rows, own_rows = ([pull["printed"]["rows"] for pull in of[-3:]] for of in (both, alone))
+    assert rows[:2] == own_rows[:2]
+    assert [row["values"][0] for row in rows[2] + own_rows[2]] == [2, 2, 1, 1]
+
+
+def record_parts(mneme: str, folder: pathlib.Path, target: pathlib.Path) -> None:
+    layer = {"multipliers": [int("1" * 19)] * 16, "primes": [[1]], "offsets": [0], "rows": 1}
+    layers = [{"layer": number, **layer} for number in range(1024)]
+    metadata = {"vocab": 2, "orders": [16], "heads": 1, "pad": 0, "seed": 0, "layers": layers}
+    (folder / "files/long.json").write_text(json.dumps(metadata))
+    with Cluster(mneme, folder, "large", ONE_POOL) as cluster:
+        cluster.make(MAKE_PARTS)
+    manifest = json.loads((folder / "parts/large.snapshot").read_text())
+    assert manifest["format"] == 3 and len(manifest["parts"]) > 1, "the manifest has no parts"
+    pack(target / "parts.tar.gz", folder, "parts")
+    with Cluster(mneme, folder, "from_parts", ONE_POOL) as cluster:
+        answers = record(target / "parts.json", cluster, RESTORE_PARTS, within="parts")
+    assert all(answer["code"] == 0 for answer in answers)
 
 
 def main() -> None:
@@ -388,13 +603,10 @@ def main() -> None:
             (("on_disk", two_nodes), MAKE_ON_DISK),
         ):
             with Cluster(mneme, folder, *kind) as cluster:
-                failed = [command for command in commands if cluster.run(command)["code"] != 0]
-            assert not failed, failed
-            for left in ("certs", "client.toml", "lock"):
-                subprocess.run(["rm", "-r", cluster.data / left], check=True)
-        with tarfile.open(target / "cluster.tar.gz", "w:gz", compresslevel=9) as archive:
-            for name in ("cluster", "on_device", "device", "shared", "on_disk", "files"):
-                archive.add(folder / name, name)
+                cluster.make(commands)
+            cluster.remove_certificates()
+        packed = "cluster", "on_device", "device", "shared", "on_disk", "files"
+        pack(target / "cluster.tar.gz", folder, *packed)
         with Cluster(mneme, folder, *in_dram) as cluster:
             record(target / "answers.json", cluster, READ + CHANGE)
             metrics = {part: cluster.metrics(part) for part in ("catalogue", "node-1")}
@@ -406,6 +618,8 @@ def main() -> None:
         for name, commands in ("on_disk", USE_ON_DISK), ("restored", RESTORE), ("rebuilt", REBUILD):
             with Cluster(mneme, folder, name, two_nodes) as cluster:
                 record(target / f"{name}.json", cluster, commands)
+        record_catch_up(mneme, folder, target)
+        record_parts(mneme, folder, target)
     names = {"options": options(mneme), "metrics": metrics, "routes": ROUTES}
     names["shared_metrics"] = shared_metrics
     shutil.copy(pathlib.Path(__file__).parents[1] / "deploy/helm/values.yaml", target)

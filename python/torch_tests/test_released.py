@@ -1,6 +1,6 @@
 """Checkpoints that releases wrote load, and training goes on from them as it did then.
 
-As a program it records one: python test_released.py released/VERSION
+As a program it records them: python test_released.py released/VERSION
 """
 
 from __future__ import annotations
@@ -58,18 +58,61 @@ class Training:
         return [*map(torch.from_numpy, rows), self.model["head"].weight.detach().clone()]
 
 
-@pytest.mark.parametrize("version", ["0.3.0", "0.4.0"])
-def test_training_goes_on_from_a_checkpoint_of(cluster, version):
-    training = Training(cluster, f"of-{version}")
-    mneme.torch.load(training.model, RELEASED / version, training.state)
-    saved, later = torch.load(RELEASED / version / "weights.pt")
+class AttachedTraining:
+    """Do not change it: the recorded checkpoints in `attached` are of this model."""
+
+    def __init__(self, client, prefix):
+        self.model = nn.ModuleDict(
+            {
+                "users": nn.Embedding(6, 2, padding_idx=0),
+                "bags": nn.EmbeddingBag(6, 2),
+                "head": nn.Linear(2, 1),
+            }
+        )
+        mneme.torch.attach(self.model, client, prefix, shards=2)
+        optimizer = torch.optim.Adam(self.model.parameters(), 0.1)
+        schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+        self.state = {"optimizer": optimizer, "schedule": schedule}
+
+    def train(self, steps):
+        """Returns the weights afterwards."""
+        for _ in range(steps):
+            self.state["optimizer"].zero_grad()
+            pooled = self.model["users"](IDS).sum(1) + self.model["bags"](IDS)
+            (self.model["head"](pooled) - IDS[:, :1]).square().mean().backward()
+            for part in self.state.values():
+                part.step()
+        with torch.no_grad():
+            return [weight[torch.arange(len(weight))] for weight in self.model.parameters()]
+
+
+def record(training, folder):
+    saved = training.train(3)
+    mneme.torch.save(training.model, folder, training.state)
+    torch.save((saved, training.train(2)), folder / "weights.pt")
+
+
+def check(training, folder):
+    mneme.torch.load(training.model, folder, training.state)
+    saved, later = torch.load(folder / "weights.pt")
     assert_close(training.train(0), saved, atol=0, rtol=0)
     assert_close(training.train(2), later, atol=1e-6, rtol=0)
 
 
+@pytest.mark.parametrize("version", ["0.3.0", "0.4.0", "0.5.0"])
+def test_training_goes_on_from_a_checkpoint_of(cluster, version):
+    check(Training(cluster, f"of-{version}"), RELEASED / version)
+
+
+@pytest.mark.parametrize("version", ["0.5.0"])
+def test_an_attached_model_goes_on_from_a_checkpoint_of(cluster, version):
+    folder = RELEASED / version / "attached"
+    # The embeddings are only in the snapshot.
+    assert set(torch.load(folder / "checkpoint.pt")["model"]) == {"head.weight", "head.bias"}
+    check(AttachedTraining(cluster, f"attached-{version}"), folder)
+
+
 if __name__ == "__main__":
     with mneme.dev() as client:
-        training, folder = Training(client, "recorded"), pathlib.Path(sys.argv[1])
-        saved = training.train(3)
-        mneme.torch.save(training.model, folder, training.state)
-        torch.save((saved, training.train(2)), folder / "weights.pt")
+        record(Training(client, "recorded"), pathlib.Path(sys.argv[1]))
+        record(AttachedTraining(client, "attached"), pathlib.Path(sys.argv[1], "attached"))

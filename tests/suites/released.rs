@@ -22,7 +22,7 @@ use tempfile::TempDir;
 use zerocopy::IntoBytes;
 
 /// Keys whose values differ from run to run: only their types are compared.
-const VARYING: [&str; 24] = [
+const VARYING: [&str; 25] = [
     "address",
     "bytes_per_s",
     "calls",
@@ -45,6 +45,7 @@ const VARYING: [&str; 24] = [
     "role",
     "rows_per_s",
     "silent_ms",
+    "staged_age_s",
     "used_bytes",
     "why",
 ];
@@ -53,7 +54,13 @@ const VARYING: [&str; 24] = [
 const MEMORY: [&str; 4] = ["bytes", "mutable_bytes", "sealed_bytes", "usage_bytes"];
 
 /// The records of the clusters with replicas and tenants.
-const SHARED: [&str; 3] = ["shared.json", "on_disk.json", "restored.json"];
+const SHARED: [&str; 5] = [
+    "shared.json",
+    "on_disk.json",
+    "restored.json",
+    "catch_up.json",
+    "returned.json",
+];
 
 /// Further keys that vary in the `SHARED` records. Any copy may be the primary after a restart,
 /// and a tenant's usage arrives with heartbeats.
@@ -77,11 +84,15 @@ fn recorded(version: &str, file: &str) -> Value {
     serde_json::from_str(&text).expect("JSON")
 }
 
-/// One folder of the recorded cluster's archive.
+/// One recorded folder, from its own archive or else from `cluster.tar.gz`.
 fn unpack(version: &str, folder: &str) -> TempDir {
     let target = TempDir::new().expect("a temporary directory");
     let mut tar = Command::new("tar");
-    tar.arg("-xzf").arg(released(version, "cluster.tar.gz"));
+    let own = released(version, &format!("{folder}.tar.gz"));
+    tar.arg("-xzf").arg(match own.exists() {
+        true => own,
+        false => released(version, "cluster.tar.gz"),
+    });
     tar.args(["--strip-components=1", "-C"])
         .arg(target.path())
         .arg(folder);
@@ -144,7 +155,11 @@ fn differences(at: &str, then: &Value, now: &Value, found: &mut Vec<String>) {
 
 /// Runs every recorded command, in its order.
 fn ask_again(version: &str, record: &str, dev: &Fleet) -> Vec<String> {
-    let files = unpack(version, "files");
+    ask_again_in(&unpack(version, "files"), version, record, dev)
+}
+
+/// Runs every recorded command in the folder `files`.
+fn ask_again_in(files: &TempDir, version: &str, record: &str, dev: &Fleet) -> Vec<String> {
     let mneme = dev.mneme().in_folder(files.path());
     let mut found = Vec::new();
     let answers = recorded(version, record);
@@ -244,10 +259,51 @@ fn version_0_4_0() {
     check_release("0.4.0");
 }
 
+#[test]
+fn version_0_5_0() {
+    check_release("0.5.0");
+}
+
+/// I-1: the recorded nodes were killed while node-1 caught up. Their files also have tagged fields,
+/// ended sessions, and entries that are older than their table's optimizer.
+#[test]
+fn a_cluster_of_version_0_5_0_repairs_the_copy_whose_catch_up_was_interrupted() {
+    let dev = Dev::over(unpack("0.5.0", "catch_up"), &["--memory", "dram:256MiB"]);
+    dev.ok("cluster set --copy-bandwidth 64MiB");
+    dev.ok("cluster wait");
+    let found = ask_again("0.5.0", "catch_up.json", &dev);
+    assert!(found.is_empty(), "{found:#?}");
+}
+
+/// I-1: without node-2, all rows come from the log of node-1. It has one finished catch-up, and the
+/// first rows of another.
+#[test]
+fn a_catch_up_of_version_0_5_0_counts_whole_or_not_at_all() {
+    let data = unpack("0.5.0", "catch_up");
+    std::fs::remove_dir_all(data.path().join("nodes/node-2")).expect("it was recorded");
+    let dev = Dev::over(data, &["--memory", "dram:256MiB"]);
+    mneme_tests::wait_until(mneme_tests::limits::SOON, "node-2 to be dead", || {
+        dev.mneme().run("node remove node-2").code == 0
+    });
+    let found = ask_again("0.5.0", "returned.json", &dev);
+    assert!(found.is_empty(), "{found:#?}");
+}
+
+/// The restored tables are in the first and the last part.
+#[test]
+fn a_manifest_in_parts_of_version_0_5_0_is_restored() {
+    let place = unpack("0.5.0", "parts");
+    let manifest = std::fs::read(place.path().join("large.snapshot")).expect("it was recorded");
+    assert!(manifest.starts_with(br#"{"format":3,"#));
+    let dev = Dev::start_with(&["--memory", "dram:256MiB"]);
+    let found = ask_again_in(&place, "0.5.0", "parts.json", &dev);
+    assert!(found.is_empty(), "{found:#?}");
+}
+
 /// I-1: replicas, tenants, retention, a cache, a replaced table, a chain of snapshots and a delta.
 #[test]
 fn shared_clusters_of_releases() {
-    for version in ["0.3.0", "0.4.0"] {
+    for version in ["0.3.0", "0.4.0", "0.5.0"] {
         let dev = Dev::over(unpack(version, "shared"), &["--memory", "dram:256MiB"]);
         let mut found = ask_again(version, "shared.json", &dev);
         let names = recorded(version, "names.json");
@@ -269,19 +325,23 @@ fn a_rollback_finds_mutable_rows_that_backups_hold_uncommitted() {
 }
 
 #[test]
-fn quantized_tables_and_tables_on_disk_of_version_0_4_0() {
-    let dev = Dev::over(unpack("0.4.0", "on_disk"), &["--memory", "dram:256MiB"]);
-    let found = ask_again("0.4.0", "on_disk.json", &dev);
-    assert!(found.is_empty(), "{found:#?}");
+fn quantized_tables_and_tables_on_disk_of_releases() {
+    for version in ["0.4.0", "0.5.0"] {
+        let dev = Dev::over(unpack(version, "on_disk"), &["--memory", "dram:256MiB"]);
+        let found = ask_again(version, "on_disk.json", &dev);
+        assert!(found.is_empty(), "{version}: {found:#?}");
+    }
 }
 
 /// A snapshot of all tables, and a backup of the catalogue alone.
 #[test]
-fn backups_of_version_0_4_0_fill_a_new_cluster() {
-    for record in ["restored.json", "rebuilt.json"] {
-        let dev = Dev::start_with(&["--nodes", "2", "--memory", "dram:256MiB"]);
-        let found = ask_again("0.4.0", record, &dev);
-        assert!(found.is_empty(), "{found:#?}");
+fn backups_of_releases_fill_a_new_cluster() {
+    for version in ["0.4.0", "0.5.0"] {
+        for record in ["restored.json", "rebuilt.json"] {
+            let dev = Dev::start_with(&["--nodes", "2", "--memory", "dram:256MiB"]);
+            let found = ask_again(version, record, &dev);
+            assert!(found.is_empty(), "{version}: {found:#?}");
+        }
     }
 }
 
@@ -369,7 +429,7 @@ fn quantized_tables_and_the_disk_tier_wait_for_cluster_version_2() {
 
 #[test]
 fn devices_of_releases() {
-    for version in ["0.2.0", "0.3.0", "0.4.0"] {
+    for version in ["0.2.0", "0.3.0", "0.4.0", "0.5.0"] {
         let device = unpack(version, "device");
         let pool = format!("dax:{}", device.path().join("dax").display());
         let dev = Dev::over(unpack(version, "on_device"), &["--memory", &pool]);
@@ -395,7 +455,7 @@ fn chart_values(file: &Path) -> Vec<String> {
 #[test]
 fn chart_values_of_releases_exist() {
     let chart = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/helm");
-    let mut gone = ["0.3.0", "0.4.0"]
+    let mut gone = ["0.3.0", "0.4.0", "0.5.0"]
         .map(|version| chart_values(&released(version, "values.yaml")))
         .concat();
     assert!(gone.contains(&"nodes.storage.size".to_owned()));
@@ -433,7 +493,8 @@ fn configurations_of_releases_are_read() {
         tcp = "tls"
         cache_bytes = "1MiB"
     "#;
-    for added in ["", added_until_0_3_0] {
+    let added_in_0_5_0 = "\nmax_staleness = \"1s\"";
+    for added in ["", added_until_0_3_0, added_in_0_5_0] {
         std::fs::write(&config, keys.join("\n") + added).expect("writable");
         Mneme::on(&config).ok("status");
     }
