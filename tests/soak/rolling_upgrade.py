@@ -21,7 +21,7 @@ import numpy as np
 from rig import MEMBERS, STUCK_S, Finding, Rig, open_rig, say
 
 #: The cluster version that the upgrade leads to.
-NEW_VERSION = 3
+NEW_VERSION = 4
 
 MUTABLE = {"on-disk": "--replicas 2", "in-memory": "--replicas 3 --durability memory"}
 ROWS = 16
