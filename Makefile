@@ -19,7 +19,7 @@ WITH_C := $(BINARY) $(if $(filter dev,$(PROFILE)),,-p mneme-c --lib)
 DEMO_TABLE := .demo/model.safetensors
 DEMO_TENSOR := embeddings.word_embeddings.weight
 
-.PHONY: help demo build wheel dist release docs debug test test-all test-released test-build test-deploy test-hosts test-workspace test-python test-torch test-redis test-engines test-serving test-trainers test-bulk test-guests test-doc test-simulation test-loom test-address test-miri vm bench lint fuzz sim sim-cluster sim-planted soak soak-upgrade soak-faults soak-s3
+.PHONY: help demo build wheel dist release docs debug test test-all test-released test-build test-deploy test-hosts test-workspace test-python test-torch test-redis test-engines test-serving test-trainers test-bulk test-guests test-doc test-simulation test-loom test-address test-miri vm bench bench-counts lint fuzz sim sim-cluster sim-planted soak soak-upgrade soak-faults soak-s3
 
 help: ## List the targets.
 	@sed -nE 's/^([a-z-]+):[^#]*## (.*)/\1 \2/p' Makefile | while read -r name what; do printf '%-14s %s\n' "$$name" "$$what"; done
@@ -165,6 +165,13 @@ bench: ## Run all benchmarks into target/bench/RESULTS.md (installs their peers)
 	@$(BENCH) --list
 	$(CARGO) build --profile $(PROFILE) $(ALL) --lib --bins
 	$(BENCH)
+
+# The libraries for C and Python lie beside the binary.
+COUNTS = benches/counts.py $(if $(BEFORE),--before $(BEFORE)) $(if $(filter-out 0,$(SAVE)),--save)
+bench-counts: ## Fail if a call takes more instructions, system calls or allocations than in benches/counts.json (installs valgrind). BEFORE=binary SAVE=1.
+	@$(COUNTS) --prepare
+	$(CARGO) build --release --locked -p mneme-cli --bin mneme -p mneme-c -p mneme-python --lib
+	$(COUNTS)
 
 lint: ## Format, clippy, rustdoc, the house rules, ruff and mypy, all without warnings.
 	scripts/lint_python $(TARGET)

@@ -79,6 +79,10 @@ def fio() -> None:
     _apt("fio")
 
 
+def valgrind() -> None:
+    _apt("valgrind")
+
+
 def valkey() -> None:
     _conda("valkey", "valkey-server=9", "valkey-server", "valkey-cli", "valkey-benchmark")
 
