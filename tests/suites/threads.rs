@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use mneme_client::blocking::Client;
 use mneme_client::{ClientConfig, Missing, PathChoice, PushMode};
 use mneme_proto::schema::Optimizer;
-use mneme_tests::limits::SOON;
+use mneme_tests::limits::{SOON, short_or_soak};
 use mneme_tests::rows::{Rows, hashed, sgd};
 use mneme_tests::{Dev, Fleet, http, wait_until};
 
@@ -42,27 +42,32 @@ fn side_by_side(threads: u64, work: impl Fn(u64) + Sync) {
 fn all_threads_serve_and_no_push_is_lost() {
     let dev = node();
     let keys: Vec<u64> = (0..32).collect();
+    let rounds = short_or_soak(6_u16, 20);
+    let pushes = 48 * rounds;
     for (name, path) in [("quic", PathChoice::Quic), ("local", PathChoice::Local)] {
         let rows = Rows::create(&dev.client_by(path), hashed(name, 64, sgd(1.0)));
         let before = answered(&dev);
         side_by_side(48, |_| {
             let own = Rows::open(&dev.client_by(path), name);
             let mut least = 0.0;
-            for _ in 0..20 {
+            for _ in 0..rounds {
                 own.gradient(&keys, &[-1.0; 32 * 64]);
                 let row = own.pull(&[7]);
                 assert!(row[0] > least && row == [row[0]; 64], "{row:?}");
                 least = row[0];
             }
         });
-        assert_eq!(rows.pull(&keys), [960.0; 32 * 64]);
+        assert_eq!(rows.pull(&keys), [f32::from(pushes); 32 * 64]);
         let after = answered(&dev);
         assert!(
-            (0..THREADS).all(|n| after[n] >= before[n] + 20.0),
+            (0..THREADS).all(|n| after[n] >= before[n] + f64::from(rounds)),
             "{name}: {after:?}"
         );
     }
-    assert_eq!(metric(&dev, "mneme_pushed_rows_total"), 2.0 * 960.0 * 32.0);
+    assert_eq!(
+        metric(&dev, "mneme_pushed_rows_total"),
+        2.0 * f64::from(pushes) * 32.0
+    );
     wait_until(SOON, "nothing under way", || {
         metric(&dev, "mneme_requests") + metric(&dev, "mneme_reply_bytes") == 0.0
     });

@@ -42,6 +42,8 @@ fn one_table_outlasts_kills_during_its_repairs() {
             let node = rand::random_range(0..3);
             fleet.nodes[node].kill();
             progress.wait();
+            // The node must miss enough for its repair to take a while.
+            progress.hurry();
             revive(fleet, node);
             match (running_copy(fleet), round % 3) {
                 (None, _) => {}

@@ -31,9 +31,9 @@ struct Push {
 pub struct Progress {
     /// The calls that each pusher and each reader has completed.
     calls: Vec<AtomicU64>,
-    /// The clients run at full speed while this is set, so that the fault that follows a wait
-    /// finds a push of each in flight.
-    is_awaited: AtomicBool,
+    /// The clients run at full speed while this is set. A wait sets it, so that the fault that
+    /// follows finds a push of each in flight.
+    is_hurried: AtomicBool,
     is_over: AtomicBool,
 }
 
@@ -42,16 +42,21 @@ impl Progress {
     pub fn wait(&self) {
         let calls = || self.calls.iter().map(|calls| calls.load(Ordering::Relaxed));
         let before: Vec<u64> = calls().collect();
-        self.is_awaited.store(true, Ordering::Relaxed);
+        self.hurry();
         wait_until(SOON, "calls of every client", || {
             calls().zip(&before).all(|(now, before)| now > before + 16)
         });
-        self.is_awaited.store(false, Ordering::Relaxed);
+        self.is_hurried.store(false, Ordering::Relaxed);
+    }
+
+    /// Lets the clients run at full speed until the next wait has ended.
+    pub fn hurry(&self) {
+        self.is_hurried.store(true, Ordering::Relaxed);
     }
 
     fn goes_on(&self, client: usize) -> bool {
         self.calls[client].fetch_add(1, Ordering::Relaxed);
-        if !self.is_awaited.load(Ordering::Relaxed) {
+        if !self.is_hurried.load(Ordering::Relaxed) {
             pace();
         }
         !self.is_over.load(Ordering::Relaxed)
@@ -120,7 +125,7 @@ pub fn run(pushers: &[Rows], readers: &[Rows], fault: impl FnOnce(&Progress)) ->
     let clients = pushers.len() + readers.len();
     let progress = &Progress {
         calls: (0..clients).map(|_| AtomicU64::new(0)).collect(),
-        is_awaited: AtomicBool::new(false),
+        is_hurried: AtomicBool::new(false),
         is_over: AtomicBool::new(false),
     };
     let pushes: Vec<Push> = std::thread::scope(|scope| {

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use mneme_admin::snapshots::{Place, Snapshot};
 use mneme_proto::mix64::shard_of_key;
-use mneme_tests::limits::SOON;
+use mneme_tests::limits::{SOON, short_or_soak};
 use mneme_tests::rows::Rows;
 use mneme_tests::wait_until;
 
@@ -126,15 +126,16 @@ fn training_after_a_restore_is_the_same_bit_for_bit() {
         }
     };
     let client = first.client();
-    steps(&client, ["a", "b"], 1..=100);
+    let half = short_or_soak(20_u64, 100);
+    steps(&client, ["a", "b"], 1..=half);
     let place = Place::Directory(second.path("checkpoints"));
     let pending = Snapshot::new(["a", "b"], place).begin(&client).unwrap();
-    steps(&client, ["a", "b"], 101..=200);
-    assert_eq!(pending.wait().unwrap().rows, 2 * 119);
+    steps(&client, ["a", "b"], half + 1..=2 * half);
+    assert_eq!(pending.wait().unwrap().rows, 2 * (half + 19));
 
     second.ok("snapshot restore ./checkpoints --as a=x --as b=y --shards 8");
     let other = second.client();
-    steps(&other, ["x", "y"], 101..=200);
+    steps(&other, ["x", "y"], half + 1..=2 * half);
     assert!(contents(&client, "a") == contents(&other, "x"));
     assert!(contents(&client, "b") == contents(&other, "y"));
 
@@ -143,6 +144,6 @@ fn training_after_a_restore_is_the_same_bit_for_bit() {
         "table create a {common} --dtype f32 --optimizer adagrad --seed 5"
     ));
     second.ok("snapshot restore ./checkpoints --table a --replace");
-    (101..=200).for_each(|step| train(&other, "a", step..step + 20, step));
+    (half + 1..=2 * half).for_each(|step| train(&other, "a", step..step + 20, step));
     assert!(contents(&client, "a") == contents(&other, "a"));
 }
