@@ -205,7 +205,7 @@ soak: vm debug soak-upgrade soak-faults soak-s3 sim-planted ## Long runs, not in
 	$(MAKE) test-released
 	for round in {1..20}; do MNEME_SOAK=1 $(MAKE) test-workspace || exit 1; done
 	MNEME_FRAMES=2000 scripts/test_python $(TARGET) python/tests/test_columns.py
-	MNEME_SOAK=1 scripts/test_python $(TARGET) python/tests/test_caches.py
+	MNEME_SOAK=1 scripts/test_python $(TARGET) python/tests/test_{caches,processes,retention}.py
 	MNEME_CACHE_SEEDS=10000 $(CARGO) test --locked -p mneme-tests --test suites caches::
 	MNEME_QUOTA_SEEDS=100 $(CARGO) test --locked -p mneme-tests --test suites grants::quotas::
 	MNEME_SOAK=1 scripts/test_torch $(TARGET)

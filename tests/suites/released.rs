@@ -14,12 +14,15 @@ use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
 use mneme_proto::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use mneme_proto::released::RELEASED;
 use mneme_proto::translation::{Server, Translation};
+use mneme_tests::limits::short_or_soak;
 use mneme_tests::raw::{self, Exchange};
 use mneme_tests::{Dev, Fleet};
 use mneme_tests::{Mneme, http};
 use serde_json::Value;
 use tempfile::TempDir;
 use zerocopy::IntoBytes;
+
+const NEWEST: &str = "0.5.0";
 
 /// Keys whose values differ from run to run: only their types are compared.
 const VARYING: [&str; 25] = [
@@ -165,6 +168,10 @@ fn ask_again_in(files: &TempDir, version: &str, record: &str, dev: &Fleet) -> Ve
     let answers = recorded(version, record);
     for answer in answers.as_array().expect("a list") {
         let command = answer["command"].as_str().expect("a text");
+        // The demo is slow and reads no recorded table. Its newest answer has all earlier names.
+        if command.starts_with("demo ") && short_or_soak(version != NEWEST, false) {
+            continue;
+        }
         let words: Vec<&str> = command.split(' ').chain(["--json"]).collect();
         let output = mneme.run(&words);
         if answer["code"] != output.code {

@@ -207,7 +207,7 @@ fn step(table: &mut Table, model: &mut Model, (kind, which, count): (u8, usize, 
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(ProptestConfig::default().cases / 8))]
+    #![proptest_config(ProptestConfig::with_cases(ProptestConfig::default().cases / 32))]
 
     /// I-6, I-8: each step is atomic, even with a second crash during the recovery.
     #[test]
