@@ -43,6 +43,9 @@ pub(crate) const FILE_REQUEST: u64 = 1;
 /// The kind of a primary's message to a backup.
 pub(crate) const APPENDS: u64 = 0;
 
+/// Why a node refuses what would wait for its disk.
+pub(crate) const DISK_HANGS: &str = "its disk hangs";
+
 /// The messages of which only the first pieces have arrived, by table and sending node.
 #[derive(Debug, Default)]
 pub(crate) struct Pieces(Mutex<FxHashMap<(TableId, String), Partial>>);
@@ -141,17 +144,20 @@ impl Engine {
                 .map(|entry| entry.len())
                 .sum::<usize>()
         };
+        let hangs = || Verdict::Unready(DISK_HANGS.into());
         let admitted = match table {
-            Some(table) => {
-                self.room_in_log(table, appends.iter().map(bytes).sum())
-                    .await
-            }
+            Some(table) => tokio::select! {
+                biased;
+                room = self.room_in_log(table, appends.iter().map(bytes).sum()) => {
+                    room.map_err(|refusal| Verdict::Unready(refusal.to_string()))
+                }
+                () = self.until_disk_hangs() => Err(hangs()),
+            },
             None => Ok(()),
         };
         let backup = |append: &Append<'_>| {
             let shard = backup_for(table, is_fetching, sender, append)?;
-            let unready = |refusal: &Refusal| Verdict::Unready(refusal.to_string());
-            admitted.as_ref().map_err(unready)?;
+            admitted.clone()?;
             // The primary removes this copy now. Once the node has gone, its host may stop the
             // leader.
             if self.lease.has_ended() && !append.entries.is_empty() {
@@ -177,10 +183,14 @@ impl Engine {
                 )
             })
         };
-        if let Some(flush) = flush
-            && let Err(error) = flush.wait().await
-        {
-            verdicts.fill(Verdict::Unfit(error.to_string()));
+        if let Some(flush) = flush {
+            tokio::select! {
+                biased;
+                flushed = flush.wait() => if let Err(error) = flushed {
+                    verdicts.fill(Verdict::Unfit(error.to_string()));
+                },
+                () = self.until_disk_hangs() => verdicts.fill(hangs()),
+            }
         }
         let reply = |(append, verdict): (&Append<'_>, _)| {
             let is_taken = matches!(verdict, Verdict::Holds { .. });
@@ -191,6 +201,13 @@ impl Engine {
             }
         };
         appends.iter().zip(verdicts).map(reply).collect()
+    }
+
+    /// Waits until the disk has hung for so long that no other node should wait for it.
+    pub(crate) async fn until_disk_hangs(&self) {
+        let mut health = self.disk_health.subscribe();
+        // The sender is in the engine, so the channel cannot close.
+        let _ = health.wait_for(|health| health.gives_up).await;
     }
 }
 
@@ -279,7 +296,7 @@ mod tests {
     use super::*;
     use crate::replica::CopyPart;
     use crate::shard::entry::{Entry, EntryId};
-    use crate::shard::rows::{Capacity, Rows};
+    use crate::shard::rows::Capacity;
     use crate::testing::{EPOCH, engine, spec, table};
 
     /// Sends a message to the backup in `table`. Returns whether the serving thread was free for

@@ -11,12 +11,10 @@ use tokio::time::{sleep, timeout};
 use zerocopy::FromBytes;
 
 use super::{Answer, Answered, Background, Service};
-use crate::engine::backups::{FILE_REQUEST, PieceHeader};
+use crate::engine::backups::{DISK_HANGS, FILE_REQUEST, PieceHeader};
 use crate::limits::{BACKUP_MAP_WAIT, DISK_HUNG_AFTER};
 use crate::replica::{Append, Verdict};
 use crate::tables::Table;
-
-const DISK_HANGS: &str = "its disk hangs";
 
 impl<B: Background> Service<B> {
     /// Answers a frame from the node named `sender`.
@@ -33,11 +31,11 @@ impl<B: Background> Service<B> {
             // from memory finish first.
             let hangs = async {
                 sleep(DISK_HUNG_AFTER).await;
-                self.until_disk_hangs().await
+                self.engine.until_disk_hangs().await
             };
             return tokio::select! {
                 read = self.in_background(reading) => Ok(Answer::new(FrameKind::Member, read?)),
-                why = hangs => Err(Refusal::unavailable(why)),
+                () = hangs => Err(Refusal::unavailable(DISK_HANGS)),
             };
         }
         let message = self.engine.message_of(sender, body)?;
@@ -62,14 +60,7 @@ impl<B: Background> Service<B> {
         let table = table.as_deref();
         let parsed = (&message, &appends[..]);
         let replicating = engine.replicate(table, is_fetching, sender, parsed, &self.scratch);
-        let mut replies = tokio::select! {
-            biased;
-            replies = replicating => replies,
-            why = self.until_disk_hangs() => {
-                let unready = |append: &Append<'_>| append.reply(Verdict::Unready(why.clone()));
-                appends.iter().map(unready).collect()
-            }
-        };
+        let mut replies = replicating.await;
         // A busy backup waits for optimizer state, which the node adds only after it has stored the
         // table's record. While the disk hangs, the primary would wait in vain.
         for reply in &mut replies {
@@ -79,13 +70,5 @@ impl<B: Background> Service<B> {
         }
         let replies = codec::encode_bytes(&replies);
         Ok(Answer::new(FrameKind::Member, vec![replies]))
-    }
-
-    /// Waits until the disk has hung for so long that no other node should wait for it.
-    async fn until_disk_hangs(&self) -> String {
-        let mut health = self.engine.disk_health.subscribe();
-        // The sender is in the engine, so the channel cannot close.
-        let _ = health.wait_for(|health| health.gives_up).await;
-        DISK_HANGS.into()
     }
 }

@@ -388,6 +388,20 @@ fn a_hung_disk_holds_up_no_rows_in_memory_or_with_another_copy() {
 
 /// I-1: the only copy of a shard loses its record, which the node writes anew for other shards.
 #[test]
+fn a_hung_disk_keeps_no_large_message_from_a_backup_in_memory() {
+    play_with_limits(1, 2, &[("REPLICATION_FRAME_BYTES", 128)], async |scene| {
+        let mut spec = spec("t");
+        spec.durability = mneme_proto::schema::Durability::Memory;
+        let options = CreateOptions::default().replicas(2).min_replicas(2);
+        let table = scene.client.create_table_with(spec, options).await.unwrap();
+        assert_eq!(count(&table).await, 1.0);
+        scene.strike("node2", Fault::HungDisk).await;
+        sleep(2 * TAKEN_OVER).await;
+        assert_eq!(count(&table).await, 2.0);
+    });
+}
+
+#[test]
 fn a_last_copy_is_recovered_without_its_record() {
     play(1, 3, async |scene| {
         let table = create(scene, "t", 2, 1).await;
