@@ -2,7 +2,7 @@
 //! users were promised, and the first rule that was broken.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -60,6 +60,8 @@ pub struct Ledger {
     pub pushed: broadcast::Sender<(usize, u64)>,
     /// When the last acknowledged gradient of each key of the trained table was begun.
     pub trained: RefCell<BTreeMap<u64, Duration>>,
+    /// The keys of that table whose deletion was acknowledged.
+    pub deleted: RefCell<BTreeSet<u64>>,
     /// The initial value that was first read for each key of that table.
     pub initial_values: RefCell<BTreeMap<u64, f32>>,
     /// The newest version of the sealed table that a load was begun for.
@@ -90,6 +92,7 @@ impl Ledger {
             counters: RefCell::default(),
             pushed: broadcast::Sender::new(PUSHES_ANNOUNCED),
             trained: RefCell::default(),
+            deleted: RefCell::default(),
             initial_values: RefCell::default(),
             version: 0.into(),
             is_revoked: false.into(),

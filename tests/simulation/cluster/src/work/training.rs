@@ -18,7 +18,7 @@ pub const NAME: &str = "trained";
 /// The number of keys that users train.
 const KEYS: u64 = 192;
 
-/// The keys below this one have rows from the start. Only these are deleted.
+/// The keys below this one have rows from the start. If they are deleted, they get no gradient.
 const FIRST_KEYS: u64 = KEYS / 3;
 
 const TTL: Duration = Duration::from_secs(6);
@@ -53,7 +53,9 @@ pub async fn step(table: &Table, ledger: &Ledger) {
     if ledger.plan.training == Training::Deleting && below(4) == 0 {
         let (keys, options) = (some_keys(FIRST_KEYS), PushOptions::default());
         let deleted = table.push(PushMode::Delete, &keys, &[0.0; 0], &options);
-        ledger.called("delete", deleted.await);
+        if ledger.called("delete", deleted.await).is_some() {
+            ledger.deleted.borrow_mut().extend(keys);
+        }
         return;
     }
     let mut keys = some_keys(KEYS);
@@ -66,8 +68,10 @@ pub async fn step(table: &Table, ledger: &Ledger) {
 
 pub async fn train(table: &Table, keys: &[u64], ledger: &Ledger) -> Result<(), ClientError> {
     let began = NOW.get();
+    let mut keys = keys.to_vec();
+    keys.retain(|key| *key >= FIRST_KEYS || ledger.plan.training != Training::Deleting);
     let (gradients, options) = (GRADIENT.repeat(keys.len()), PushOptions::default());
-    (table.push(PushMode::Gradient, keys, &gradients, &options)).await?;
+    (table.push(PushMode::Gradient, &keys, &gradients, &options)).await?;
     let mut trained = ledger.trained.borrow_mut();
     trained.extend(keys.iter().map(|key| (*key, began)));
     Ok(())
@@ -82,6 +86,7 @@ async fn check(
     ledger: &Ledger,
 ) -> Result<usize, ClientError> {
     let trained = ledger.trained.borrow().clone();
+    let deleted = ledger.deleted.borrow().clone();
     let mut rows = vec![Row::default(); keys.len()];
     let options = PullOptions::missing(missing);
     (table.pull_f32(keys, rows.as_flattened_mut(), &options)).await?;
@@ -91,10 +96,11 @@ async fn check(
             let initial = *initial_values.entry(*key).or_insert(row[0]);
             let rule = || format!("wrong row: key {key} began with {initial}, and has {row:?}");
             ledger.require(row[0] == initial && initial >= INITIAL[0], rule);
+            let rule = || format!("wrong row: key {key} was deleted, and has {row:?}");
+            ledger.require(!deleted.contains(key), rule);
         }
         let is_kept = |pushed: &Duration| match ledger.plan.training {
-            Training::Dense => true,
-            Training::Deleting => *key >= FIRST_KEYS,
+            Training::Dense | Training::Deleting => true,
             // Clocks drift by less than a tenth.
             Training::Expiring => NOW.get() < *pushed + TTL * 9 / 10,
         };
