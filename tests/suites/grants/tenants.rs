@@ -230,7 +230,7 @@ fn a_rate_holds_over_two_nodes() {
     rate(1);
     let measured = rate(4);
     // Only an idle host is sure to reach the limit.
-    let least = short_or_soak(0.0, 3000.0);
+    let least = short_or_soak(500.0, 3000.0);
     assert!((least..4400.0).contains(&measured), "{measured}");
     assert_eq!(table.count(), 200);
     let metrics = dev.process().metrics();

@@ -263,11 +263,12 @@ fn a_firewall_that_drops_tcp_costs_no_call() {
             (0..20).for_each(|_| step(&rows, &mut steps));
             hosts.seen() > 0
         });
-        wait_until(SOON, "a step that does not wait for TCP", || {
-            let begun = Instant::now();
-            step(&rows, &mut steps);
-            begun.elapsed() < Duration::from_secs(2)
-        });
+        let begun = Instant::now();
+        step(&rows, &mut steps);
+        assert!(
+            begun.elapsed() < Duration::from_secs(2),
+            "it waited for TCP"
+        );
         let insisting = Rows::open(&dev.client_by(PathChoice::Tcp), "t");
         assert!(refusal(&insisting, Duration::from_millis(300)).contains("TCP"));
 

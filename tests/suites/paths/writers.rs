@@ -1,5 +1,6 @@
 //! Pulls beside pushes, by every path.
 
+use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use mneme_proto::schema::Optimizer;
@@ -50,11 +51,15 @@ fn rows_are_never_torn() {
         let all = |value: f32| vec![value; KEYS.len() * DIM];
         writer.assign(&KEYS, &all(1.0));
         let done = AtomicBool::new(false);
+        let ready = &Barrier::new(2 * PATHS.len() + 1);
         std::thread::scope(|scope| {
             for path in PATHS {
                 for batch in [1, KEYS.len()] {
                     let (reader, done) = (Rows::open(&dev.client_by(path), name), &done);
+                    // The first pull connects, which may take longer than all writes.
+                    assert_eq!(reader.pull(&KEYS), all(1.0));
                     scope.spawn(move || {
+                        ready.wait();
                         while !done.load(Ordering::Relaxed) {
                             for row in reader.pull(&KEYS[..batch]).chunks(DIM) {
                                 let whole = row.iter().all(|v| *v == row[0] && *v != 0.0);
@@ -64,6 +69,7 @@ fn rows_are_never_torn() {
                     });
                 }
             }
+            ready.wait();
             for i in 0..stress_rounds(500) {
                 writer.assign(&KEYS, &all(if i % 2 == 0 { 2.0 } else { 1.0 }));
             }
