@@ -302,13 +302,19 @@ def toolchain(build: Build) -> dict[str, str]:
     }
 
 
-def allowed(before: Counts) -> Counts:
+def allowed(name: str, before: Counts) -> Counts:
     """The highest counts that pass."""
+    if " 26 x " in name:
+        spare_allocations = 26 / 2  # Periodic work allocates for each table.
+    elif re.search("await|x 1024|4 nodes", name):
+        spare_allocations = 2 + before.allocations * 0.05  # Their number of waits varies.
+    else:
+        spare_allocations = 0.7
     return Counts(
         instructions=before.instructions * 1.1,
         # A client checks a connection that has been idle for 1 ms, so a slow host adds some.
         system_calls=before.system_calls * 1.5 + 0.5,
-        allocations=before.allocations + max(0.7, before.allocations * 0.04),
+        allocations=before.allocations + spare_allocations,
     )
 
 
@@ -318,7 +324,7 @@ def compare(before: Results, now: Results, with_instructions: bool = True) -> It
         if name not in before or name not in now:
             yield f"{name}: {'has no saved counts' if name in now else 'was not counted'}"
             continue
-        most = allowed(before[name])
+        most = allowed(name, before[name])
         for kind, old, new, limit in zip(Counts._fields, before[name], now[name], most):
             if new > limit and (with_instructions or kind != "instructions"):
                 yield f"{name}: {kind.replace('_', ' ')} grew from {old:,} to {new:,}"
