@@ -87,7 +87,7 @@ FAULTS = [
         "meta/src/service/sickness.rs",
         "has_confirmed || now >= *seen + NODE_LEASE",
         "true",
-        wrong_rows_min=5,
+        scenario="within_the_lease_of_a_deposed_primary",
     ),
     Fault(
         "catalogue-ignores-a-restarted-lease",

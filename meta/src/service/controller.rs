@@ -194,6 +194,7 @@ impl Member {
             }
             (Ok(_), _) => {
                 tracing::warn!("the primaries of sick nodes give way to other copies");
+                mneme_host::reached("a primary was deposed");
                 self.leader
                     .update(|state, leases, now| leases.note_vacancies(state, now));
             }

@@ -28,8 +28,8 @@ const HEALING_MS: u64 = 4000;
 /// The time within which other copies take over from a node that is dead or sick.
 const TAKEN_OVER: Duration = Duration::from_secs(15);
 
-/// The part of that time in which news of the catalogue is withheld from the node and a user.
-const UNAWARE: Duration = Duration::from_secs(10);
+/// How long a deposed primary does not hear of that: about as long as its lease may still run.
+const UNAWARE: Duration = Duration::from_secs(2);
 
 /// The time allowed for the calls that check such a fail-over.
 const CALLS: Duration = Duration::from_secs(12);
@@ -126,17 +126,29 @@ pub fn endure(world: &mut World, fault: Fault) -> Result<(), String> {
         fault,
         world.now + TAKEN_OVER + CALLS,
     );
-    // Neither the node nor one user hears of the fail-over, so only the lease ends their reads.
-    let unaware = [
-        lag(node),
-        cut(world, &some_user(world), Fault::CutFromCatalogue),
-    ];
-    world.run_for(UNAWARE)?;
-    unaware.into_iter().for_each(|mend| mend(world));
-    world.run_for(TAKEN_OVER - UNAWARE)?;
+    let end = world.now + TAKEN_OVER;
+    hide_fail_over(world, &node, end - 2 * UNAWARE)?;
+    world.run_for(end - world.now)?;
     world.ledger.enter(Stage::Enduring);
     world.run_until(Stage::Recovering, CALLS)?;
     mend(world);
+    Ok(())
+}
+
+/// Keeps a user from hearing of a fail-over, and `node` too if it is deposed before `until`. Only
+/// the node's lease then ends that user's reads of old rows (I-3).
+fn hide_fail_over(world: &mut World, node: &Machine, until: Duration) -> Result<(), String> {
+    let mend_user = cut(world, &some_user(world), Fault::CutFromCatalogue);
+    while world.now < until {
+        world.tick()?;
+        if (world.ledger.counts.borrow()).contains_key("a primary was deposed") {
+            let mend_node = cut(world, node, Fault::CutFromCatalogue);
+            world.run_for(UNAWARE)?;
+            mend_node(world);
+            break;
+        }
+    }
+    mend_user(world);
     Ok(())
 }
 

@@ -18,7 +18,8 @@ const SEEDS: u64 = 100;
 const FILES_PER_THREAD: u64 = 2048;
 
 /// What some of the default seeds must reach.
-const COVERED: [&str; 24] = [
+const COVERED: [&str; 25] = [
+    "a primary was deposed",
     "all rows have expired",
     "a power cut before the last comparison",
     "a removed copy caught up",
@@ -130,6 +131,6 @@ fn a_seed_is_one_history_in_every_process() {
 #[test]
 fn disks_that_lie_are_found() {
     let rule = run_on_lying_disks(1).expect_err("acknowledged pushes are lost");
-    let is_about_rows = rule.contains(" counts ") || rule.starts_with("not Whole");
+    let is_about_rows = rule.contains(" counts ") || rule.starts_with("not Recovered");
     assert!(is_about_rows, "{rule}");
 }

@@ -4,12 +4,34 @@ use tokio::time::Instant;
 
 use super::*;
 
+/// A node holds a lease for 2.25 s, and renews it every 0.5 s.
+const LEASE_LEFT_MIN: Duration = Duration::from_millis(1750);
+
+/// I-3: a primary that does not hear that it was deposed serves until its lease ends.
+#[test]
+fn no_other_copy_serves_within_the_lease_of_a_deposed_primary() {
+    play(1, 2, async |scene| {
+        let table = create(scene, "t", 2, 1).await;
+        scene.strike("node1", Fault::HungDisk).await;
+        while !scene.has_reached("a primary was deposed") {
+            sleep(Duration::from_millis(1)).await;
+        }
+        let deposed = Instant::now();
+        scene.strike("node1", Fault::Isolation).await;
+        let is_served = async || {
+            let pulled = timeout(Duration::from_millis(200), pull(&table)).await;
+            matches!(pulled, Ok(Ok(_)))
+        };
+        scene.within(15, "a new primary", is_served).await;
+        let outage = deposed.elapsed();
+        assert!(outage >= LEASE_LEFT_MIN, "{outage:?}");
+    });
+}
+
 /// I-3: clients on the host of a killed primary may read its memory until its lease ends, however
 /// soon its next process registers.
 #[test]
 fn no_push_is_acknowledged_within_the_lease_of_a_restarted_primary() {
-    // A node holds a lease for 2.25 s, and renews it every 0.5 s.
-    const LEASE_LEFT_MIN: Duration = Duration::from_millis(1750);
     play(1, 2, async |scene| {
         let table = create(scene, "t", 2, 1).await;
         let killed = Instant::now();
