@@ -3,7 +3,7 @@
 use mneme_client::Missing;
 use mneme_tests::fleet::Group;
 use mneme_tests::fleet::{Fleet, NodeSetup, Start};
-use mneme_tests::limits::{SOON, short_or_soak};
+use mneme_tests::limits::SOON;
 use mneme_tests::rows::Rows;
 use mneme_tests::{Process, http, wait_until};
 
@@ -55,19 +55,21 @@ fn asked(fleet: &Fleet, kind: &str) -> f64 {
 
 #[test]
 fn a_nodes_death_and_restart_cost_other_nodes_no_map() {
-    let tables = short_or_soak(12_u32, 40);
+    const TABLES: u32 = 40;
     let mut fleet = Fleet::start(&[64, 64]);
-    for table in 0..tables {
+    for table in 0..TABLES {
         fleet.ok(&format!("table create t{table} {HASHED} --shards 2"));
     }
     let maps = asked(&fleet, "get_map");
-    assert!(maps >= f64::from(tables));
+    assert!(maps >= TABLES.into());
     fleet.lose(1);
     assert_eq!(asked(&fleet, "get_map"), maps);
     fleet.restart(1).line("ready");
     let revision = fleet.ok("status")["revision"].clone();
-    // The restarted node may fetch each table's map once, after recovering the table.
-    assert!(asked(&fleet, "get_map") <= maps + f64::from(tables));
+    // The restarted node fetches each table's map after recovering the table, and again if that was
+    // before its first heartbeat. The other node would add one more for every table.
+    let fetched = asked(&fleet, "get_map") - maps;
+    assert!(fetched < f64::from(2 * TABLES), "{fetched}");
 
     // Counts come with heartbeats, and are void after a reset.
     let rows = || fleet.ok("table list")["tables"][0]["rows"].clone();
