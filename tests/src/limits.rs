@@ -26,7 +26,7 @@ pub const POLL: Duration = Duration::from_millis(10);
 pub(crate) const POLL_MAX: Duration = Duration::from_millis(250);
 
 /// The pause of [`pace`].
-const PACE: Duration = Duration::from_millis(25);
+const PACE: Duration = Duration::from_millis(100);
 
 const _: () = assert!(POLL_MAX.as_millis() < SOON.as_millis() / 10);
 
