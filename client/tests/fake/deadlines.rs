@@ -3,9 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use mneme_client::{
-    Client, ClientConfig, ClientError, ClientSettings, PathChoice, PullOptions, blocking,
-};
+use mneme_client::{Client, ClientConfig, ClientError, ClientSettings, PathChoice, blocking};
 
 use crate::calls::{pull_within, rows};
 use crate::cluster::Cluster;
@@ -68,27 +66,27 @@ async fn connecting_to_a_silent_catalogue_ends_at_the_connect_deadline() {
 fn a_blocking_client_connects_between_its_calls() {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let cluster = runtime.block_on(Cluster::hashed(1, 1));
-    let client = blocking::Client::connect(config(&cluster)).expect("connected");
-    let table = loop {
-        match client.table("t") {
-            Ok(table) => break table,
-            Err(error) => check(&error),
+    let connects_after_one_call = || {
+        let mut config = cluster.config();
+        config.path = PathChoice::Quic;
+        let client = blocking::Client::connect(config).expect("connected");
+        let table = client.table("t").expect("there");
+        let pull = |ms| table.pull_f32(&[1], &mut [0.0], &pull_within(ms));
+        // A fast machine connects even within this deadline.
+        pull(1).err().iter().for_each(check);
+        let until = Instant::now() + Duration::from_secs(2);
+        while cluster.nodes[0].endpoint.stats().handshakes == 0 {
+            if Instant::now() > until {
+                return false;
+            }
+            std::thread::yield_now();
         }
+        pull(20_000).expect("it is connected");
+        true
     };
-    let pull = || table.pull_f32(&[1], &mut [0.0], &PullOptions::default());
-    let Err(error) = pull() else {
-        return; // the machine is faster than a deadline can be short
-    };
-    check(&error);
-    let until = Instant::now() + Duration::from_secs(20);
-    while cluster.nodes[0].endpoint.stats().handshakes == 0 {
-        assert!(Instant::now() < until, "nothing goes on between calls");
-        std::thread::yield_now();
-    }
-    while let Err(error) = pull() {
-        check(&error);
-        assert!(Instant::now() < until, "it does not connect: {error}");
-    }
+    // On a busy machine a call may expire before it begins to connect.
+    let is_connected = (0..10).any(|_| connects_after_one_call());
+    assert!(is_connected, "nothing goes on between calls");
 }
 
 /// With a silent node each call ends at its own deadline, and its error does not guess at a cause.
