@@ -116,9 +116,8 @@ impl Table {
     pub async fn verify(&self, deadline: Option<Duration>) -> Result<VerifyReport, ClientError> {
         let cached = self.cached();
         let patience = &Patience::new(self.cluster(), deadline, Duration::ZERO);
-        let mut router = cached
-            .fetch(patience.until().min(self.cluster().deadline(None)))
-            .await?;
+        let fetch = || cached.fetch(patience.until().min(self.cluster().deadline(None)));
+        let mut router = fetch().await?;
         let undecided = |shard| VerifiedShard {
             shard: ShardIndex(shard),
             verdict: Verdict::Undecided,
@@ -131,6 +130,15 @@ impl Table {
             router.check_served()?;
             let began = clock::now();
             let mut found = self.read_copies(&router, patience).await?;
+            // Copies get the state of a new optimizer one by one and without a log entry, so some
+            // may have been read before that, and others after it.
+            let differs = |copies: &Vec<_>| Verdict::of(copies) == Verdict::Different;
+            if found.values().any(differs)
+                && fetch().await?.spec.state_bytes() != router.spec.state_bytes()
+            {
+                let copies = found.values_mut().flatten();
+                copies.for_each(|copy| copy.digest = None);
+            }
             for shard in shards
                 .iter_mut()
                 .filter(|s| s.verdict == Verdict::Undecided)

@@ -106,3 +106,22 @@ fn a_faulty_disk_does_not_stop_the_first_gradients() {
         });
     }
 }
+
+/// The distant node reads its copies later than the other one, and by then they have their state.
+#[test]
+fn a_comparison_finds_no_difference_while_the_optimizer_is_set() {
+    play(1, 2, async |scene| {
+        scene.strike("node2", Fault::Distance).await;
+        for after_ms in (0..160).step_by(16) {
+            let table = create(scene, "t", 2, 1).await;
+            let compare = async {
+                sleep(Duration::from_millis(after_ms)).await;
+                table.verify(None).await.unwrap()
+            };
+            let (given, report) = tokio::join!(give(scene), compare);
+            given.unwrap();
+            assert!(report.is_equal(), "after {after_ms} ms: {report:?}");
+            scene.client.drop_table("t").await.unwrap();
+        }
+    });
+}
