@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
+use mneme_host::blocking::block_in_place;
 use mneme_memory::Pool;
 use mneme_net::Endpoint;
 use mneme_net::http::Probe;
@@ -120,7 +121,8 @@ impl Probe for NodeProbe {
         let labelled = tables.iter().take(METRIC_TABLES_MAX);
         let labelled: Vec<_> = labelled.map(|t| (t.id, self.labels(t))).collect();
         let files = self.node.scrub_metrics() + &engine.disk_reads.metrics.text();
-        engine.traffic.text(&labelled) + &files + &engine.metrics.text(&self.figures(&tables))
+        let figures = block_in_place(|| self.figures(&tables));
+        engine.traffic.text(&labelled) + &files + &engine.metrics.text(&figures)
     }
 }
 

@@ -52,7 +52,8 @@ impl PositionReporter {
         loop {
             let nodes = self.local_copies.catalogue.roster.lock().await.nodes.len() as u32;
             sleep(POSITIONS_INTERVAL.max(POSITIONS_INTERVAL_PER_NODE * nodes)).await;
-            if let Err(refusal) = self.report(self.positions()).await {
+            let positions = block_in_place(|| self.positions());
+            if let Err(refusal) = self.report(positions).await {
                 tracing::debug!(%refusal, "log positions were not reported");
             }
         }

@@ -254,7 +254,8 @@ impl Allowance {
         table: &Table,
         new: &NewRows,
     ) -> Result<u64, Refusal> {
-        (table.shards()).for_each(|(_, shard)| shard.core().has_quota = true);
+        // Not the backups: one may hold its lock for long, and this thread answers probes too.
+        (table.primaries()).for_each(|(_, shard)| shard.core().has_quota = true);
         let after = new.room_of_table(table);
         let rows = room_taken(table);
         let more = after.saturating_sub(rows);
@@ -445,4 +446,31 @@ pub fn check_load(table: &Table, rows: u64) -> Result<(), Refusal> {
 pub fn share(table: &Table, max: RowsMax) -> u64 {
     let here = table.places.iter().filter(|p| p.is_primary()).count();
     max.share(here as u32, table.places.len() as u32)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::tables::ShardRole;
+    use crate::testing::{ended, spec, table};
+
+    /// The serving thread that admits a push also answers the probes of the backup's primary.
+    #[test]
+    fn a_push_under_a_quota_does_not_wait_for_a_backup_that_applies_entries() {
+        let mut spec = spec("t");
+        spec.shards = 2;
+        let mut table = table(1, spec);
+        table.places[1].role = ShardRole::Backup(Some("n1".into()));
+        let backup = table.places[1].mutable.clone().unwrap();
+        let allowance = Allowance::within(Arc::new(ByteQuota::new(Some(1), Arc::default())));
+        let admit = || ended(allowance.admit(&table, PushMode::Assign, std::iter::empty()));
+        let (outcome, admitted) = std::sync::mpsc::channel();
+        std::thread::scope(|scope| {
+            let _applying = backup.core();
+            scope.spawn(|| outcome.send(admit().is_ok()));
+            assert_eq!(admitted.recv_timeout(Duration::from_secs(20)), Ok(true));
+        });
+    }
 }

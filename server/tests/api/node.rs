@@ -4,9 +4,10 @@ use mneme_net::Role;
 use mneme_proto::control::{Held, HeldShard, NodeRequest, NodeResponse};
 use mneme_proto::frame::{FrameKind, Missing, PushMode, Status};
 use mneme_proto::ids::{Epoch, SessionId, ShardId, ShardIndex, TableGeneration, TableId};
-use mneme_proto::map::{PathKind, RegionState, TableState};
+use mneme_proto::map::{PathKind, RegionState, TableState, TierChoice};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Initializer, Optimizer, TableKind, TableSpec};
+use mneme_server::limits::{BACKGROUND_THREADS, HEARTBEAT_INTERVAL, TICK_INTERVAL};
 
 use crate::support::{TABLE, World, begin, bytes, http, in_memory, sgd, spec, until};
 
@@ -459,4 +460,27 @@ fn http_tells_health_and_metrics() {
             "{line} is not in\n{metrics}"
         );
     }
+}
+
+/// A large entry holds its shard's lock for long on a busy host. Periodic work and scrapes that
+/// wait for the lock must leave the runtime free for heartbeats.
+#[test]
+fn heartbeats_go_on_while_a_shard_is_locked() {
+    let mut spec = spec(1, sgd(1.0));
+    spec.tier = TierChoice::Dram;
+    let (world, node, client) = World::with_table(spec);
+    until("the table", || client.open(1).is_ok());
+    client.assign_one(1, client.open(1).unwrap(), 1).unwrap();
+    let table = node.node().engine().tables.get(TABLE).unwrap();
+    let (_, shard) = table.shards().next().unwrap();
+    let heartbeats = || world.script.lock().unwrap().heartbeats;
+    std::thread::scope(|scope| {
+        let _applying = shard.core();
+        let before = heartbeats();
+        for _ in 0..BACKGROUND_THREADS {
+            scope.spawn(|| http(&node, "/metrics"));
+        }
+        let two_ticks = 2 * TICK_INTERVAL.as_millis() / HEARTBEAT_INTERVAL.as_millis();
+        until("heartbeats", || heartbeats() > before + two_ticks as u64);
+    });
 }

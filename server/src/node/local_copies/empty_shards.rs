@@ -24,9 +24,11 @@ impl LocalCopies {
     /// regions are reported when the next map is followed. Until then, clients learn the regions
     /// from the node.
     pub(crate) async fn release_empty_shards(&self, table: &Table) -> Result<(), Refusal> {
-        let unused = table
-            .shards()
-            .filter(|(_, shard)| shard.core().holds_unused_memory());
+        // A locked shard is in use, and waiting for it would hold up heartbeats.
+        let unused = table.shards().filter(|(_, shard)| {
+            let core = shard.primary().try_lock();
+            core.is_ok_and(|core| core.holds_unused_memory())
+        });
         let empty: Vec<ShardIndex> = unused.map(|(index, _)| index).collect();
         if empty.is_empty() || table.rules.dense.is_some() {
             return Ok(());

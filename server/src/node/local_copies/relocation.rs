@@ -131,11 +131,13 @@ impl LocalCopies {
     async fn relocate_table(&self, id: TableId) -> Result<(), Refusal> {
         while let Some(table) = self.engine.tables.get(id) {
             let may_move = table.regions_from.0 > 0 || table.spec.tier != TierChoice::Auto;
-            let mutable = table
-                .shards()
-                .filter(|(_, s)| may_move && !s.core().is_replaced())
-                .find(|(_, s)| self.is_shard_misplaced(&table, s));
-            let mutable = mutable.map(|(index, shard)| (index, Arc::downgrade(shard)));
+            let mutable = may_move.then(|| {
+                let mut served = table.shards().filter(|(_, s)| !s.core().is_replaced());
+                let found =
+                    block_in_place(|| served.find(|s| self.is_shard_misplaced(&table, s.1)));
+                found.map(|(index, shard)| (index, Arc::downgrade(shard)))
+            });
+            let mutable = mutable.flatten();
             let sealed = self.misplaced_sealed(&table);
             if mutable.is_none() && sealed.is_empty() {
                 break;

@@ -42,6 +42,7 @@ pub struct Script {
     pub tenants: TenantShares,
     /// The quota that the node last claimed for a sealed version.
     pub claimed_rows: u64,
+    pub heartbeats: u64,
 }
 
 /// Answers a link's requests.
@@ -122,6 +123,7 @@ impl Script {
 
     fn answer(&mut self, asked: CatalogueRequest) -> CatalogueResponse {
         use CatalogueRequest as Ask;
+        self.heartbeats += u64::from(matches!(asked, Ask::Heartbeat { .. }));
         let revision = Revision(self.revision);
         match asked {
             Ask::Hello => CatalogueResponse::Hello {
