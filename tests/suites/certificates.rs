@@ -167,6 +167,11 @@ fn a_revoked_certificate_is_refused_everywhere() {
     }
     ann.refused(1, "status", &["this end's certificate was revoked"]);
 
+    // A node enforces a revocation before it has stored it.
+    wait_until(limits::SOON, "the revocation on disk", || {
+        let record = std::fs::read(trio.path("n1/revoked")).unwrap_or_default();
+        record.windows(3).any(|name| name == b"ann")
+    });
     // A restarted node remembers the revocation while the catalogue is down.
     trio.meta.kill();
     trio.restart(0);

@@ -70,6 +70,8 @@ fn a_catalogue_without_its_disks_is_rebuilt_by_living_nodes() {
         mneme.ok(&["import", "versions", path, "--seal", more]);
     }
     mneme.ok("table publish small --from versions --quantize int8");
+    // The publish does not wait for the node. A pull makes it learn of the version.
+    assert_eq!(Rows::open(&trio.client(), "small").pull(&[8]), [1.0]);
     trio.lose_catalogue();
     wait_until(limits::SOON, "two nodes that wait", || {
         waiting(&mneme).len() == 2

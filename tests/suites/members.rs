@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use mneme_tests::fleet::Group;
 use mneme_tests::limits::{env_number, pace, short_or_soak};
 use mneme_tests::rows::{Rows, dense, hashed, sgd};
+use mneme_tests::wait::wait_for;
 use mneme_tests::{Dev, Fleet, connect_with, limits, wait_until};
 
 /// The goal for the longest time without a successful command. Only `make soak`, on an idle
@@ -153,10 +154,11 @@ fn dev_has_three_members() {
             .filter(|m| m["role"] != "standby" && m["answers"] == true)
             .count()
     };
-    assert_eq!(votes(&dev), 3);
+    // A member that misses one ping is listed as silent.
+    wait_until(limits::SOON, "three votes", || votes(&dev) == 3);
     let _ = Rows::create(&dev.client(), hashed("t", 1, sgd(1.0)));
     dev.restart_all();
-    assert_eq!(votes(&dev), 3);
+    wait_until(limits::SOON, "three votes again", || votes(&dev) == 3);
     dev.client().table("t").expect("it is there");
     let last = dev.ok("meta remove 3");
     assert_eq!(last["members"].as_array().expect("a list").len(), 2);
@@ -175,10 +177,12 @@ fn a_cluster_in_one_process_outlives_members_that_were_taken_out() {
         dev.kill_all();
         dev.start_all_with(&["--memory", "dram:64MiB"]);
         let members = |dev: &Fleet| {
-            let list = dev.ok("meta list")["members"].clone();
-            let members = list.as_array().expect("a list").clone();
-            assert!(members.iter().all(|m| m["answers"] == true), "{list:#}");
-            members.len()
+            wait_for(limits::SOON, "an answer of every member", || {
+                let list = dev.ok("meta list");
+                let members = list["members"].as_array().expect("a list");
+                let all_answer = members.iter().all(|m| m["answers"] == true);
+                all_answer.then_some(members.len())
+            })
         };
         assert_eq!(members(&dev), 3 - removed.len(), "without {removed:?}");
         let _ = Rows::create(&dev.client(), hashed("t", 1, sgd(1.0)));

@@ -28,6 +28,12 @@ fn votes(group: &Fleet) -> Vec<u64> {
     votes.filter_map(|member| member["id"].as_u64()).collect()
 }
 
+/// Waits until these members have the votes. A stalled leader may cause an election at any time.
+fn until_votes(group: &Fleet, members: &[u64]) {
+    let what = format!("the votes of {members:?}");
+    wait_until(limits::SOON, &what, || votes(group) == members);
+}
+
 /// Sends the commands to the catalogue alone: `set_table` would also wait for the nodes each time.
 fn fill_log(group: &Fleet) {
     let config = group.client().config().clone();
@@ -88,7 +94,7 @@ fn votes_follow_changes_and_disks() {
     group.client().create_table(small).expect("a table");
     group.add_member();
     group.add_member();
-    assert_eq!(votes(&group), [1, 2, 3, 4, 5]);
+    until_votes(&group, &[1, 2, 3, 4, 5]);
     for (stage, name) in [
         (replaced_while_one_is_away as fn(&mut Fleet), "replaced"),
         (wiped, "wiped"),
@@ -110,7 +116,7 @@ fn replaced_while_one_is_away(group: &mut Fleet) {
     }
     fill_log(group);
     group.start_member(3);
-    assert_eq!(votes(group), [3, 4, 5]);
+    until_votes(group, &[3, 4, 5]);
     group.member(5).kill();
     goes_on(&group.mneme(), "the vote of 3");
 
@@ -147,7 +153,7 @@ fn wiped(group: &mut Fleet) {
         group.member(4).kill();
         group.start_member(4);
     }
-    assert_eq!(votes(group), [3, 4, 5]);
+    until_votes(group, &[3, 4, 5]);
     group.member(5).kill();
     goes_on(&group.mneme(), "the vote of the new 4");
     group.start_member(5);
@@ -176,9 +182,7 @@ fn cut_short(group: &mut Fleet) {
         leaves(group, gone);
         group.wipe_member(gone);
         group.start_member(gone);
-        wait_until(limits::SOON, "three votes again", || {
-            votes(group) == [3, 4, 5]
-        });
+        until_votes(group, &[3, 4, 5]);
     }
     goes_on(&group.mneme(), "all three");
 }
@@ -218,5 +222,5 @@ fn doubled(group: &mut Fleet) {
     });
     let add = "meta add 4";
     group.mneme().refused(1, add, &["it answers"]);
-    assert_eq!(votes(group), [3, 4, 5]);
+    until_votes(group, &[3, 4, 5]);
 }

@@ -6,6 +6,10 @@ use mneme_client::{ClientError, PullOptions, PushMode, PushOptions, PushReport, 
 
 pub type Pushed = Result<PushReport, ClientError>;
 
+/// The deadline of a push that must time out, but only after its frames were sent. It outlasts a
+/// stall of the test's process.
+pub const SENT_WITHIN_MS: u64 = 2000;
+
 pub fn pull_within(ms: u64) -> PullOptions {
     PullOptions {
         deadline: Some(Duration::from_millis(ms)),

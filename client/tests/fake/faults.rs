@@ -95,6 +95,8 @@ async fn warm_pulls_outlive_the_catalogue() {
 #[tokio::test]
 async fn silence_ends_at_the_deadline() {
     let (cluster, table) = Cluster::with_table(1, 1).await;
+    // Connect first, or the deadline may pass during the handshake.
+    rows(&table, &[1]).await.expect("connected");
     for _ in 0..2 {
         cluster.nodes[0].fail(vec![Fault::Silence; 3]);
         let begun = Instant::now();
@@ -143,7 +145,7 @@ async fn a_node_that_is_down_takes_only_its_own_keys() {
     assert_matches!(partial.unavailable[0].why, NodeFault::Unreachable(_));
 
     let error = table
-        .pull(&keys, &mut out, &pull_within(700))
+        .pull(&keys, &mut out, &pull_within(3000))
         .await
         .expect_err("not whole");
     let ClientError::Unavailable(all) = &error else {

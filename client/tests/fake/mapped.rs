@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mneme_client::{Client, PathChoice, PullOptions, Status, Table};
 use mneme_proto::schema::TableKind;
 
-use crate::cluster::{Cluster, lock};
+use crate::cluster::{Cluster, lock, until};
 use crate::local::Local;
 
 const KEYS: [u64; 40] = {
@@ -33,6 +33,15 @@ async fn found(table: &Table, path: PathChoice) -> usize {
         assert_eq!(*row == 1.0, *status == Status::Found);
     }
     statuses.iter().filter(|s| **s == Status::Found).count()
+}
+
+/// Pulls by the local path until the number of rows that are read in place is as wanted. A pull
+/// whose lease is renewed late sends a frame instead, and finds none.
+async fn until_found(table: &Table, what: &str, is_wanted: impl Fn(usize) -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(20);
+    while !is_wanted(found(table, PathChoice::Local).await) {
+        assert!(Instant::now() < deadline, "waited in vain: {what}");
+    }
 }
 
 /// A node on this host, with a table of four shards that can be mapped.
@@ -103,15 +112,14 @@ async fn without_a_lease_frames_are_sent() {
 async fn a_region_that_is_wanted_back_is_let_go() {
     let (_cluster, local, table) = mapped_table().await;
     local.lease_ms.store(100, Ordering::SeqCst);
-    assert_eq!(found(&table, PathChoice::Local).await, KEYS.len());
+    until_found(&table, "all regions", |rows| rows == KEYS.len()).await;
     *lock(&local.wanted) = (5, vec![mneme_proto::ids::RegionId(table.id().0 * 1000 + 2)]);
-    while found(&table, PathChoice::Local).await == KEYS.len() {}
-    let renewals = lock(&local.renewals).clone();
-    assert_eq!(renewals.last(), Some(&5), "{renewals:?}");
-    assert!(
-        found(&table, PathChoice::Local).await > 0,
-        "the others stay"
-    );
+    let are_some = |rows: usize| (1..KEYS.len()).contains(&rows);
+    until_found(&table, "one region less", are_some).await;
+    // Only pulls begin a renewal, so this wait does not cause another.
+    let is_told = || lock(&local.renewals).last() == Some(&5);
+    until("the node to be told", is_told).await;
+    until_found(&table, "the others stay", are_some).await;
 }
 
 /// A failing local socket fails no call. Frames use QUIC, and the socket is retried with back-off.

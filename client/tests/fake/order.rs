@@ -9,7 +9,7 @@ use mneme_client::{ClientError, Missing, PullOptions, PushMode, Table, blocking}
 use mneme_proto::ids::{Epoch, ShardIndex};
 use mneme_proto::refusal::Refusal;
 
-use crate::calls::{assign, push_within};
+use crate::calls::{SENT_WITHIN_MS, assign, push_within};
 use crate::cluster::{Cluster, lock, until};
 use crate::node::{Fault, Seen};
 
@@ -65,7 +65,7 @@ fn a_push_in_doubt_is_closed_before_the_next_one() {
     push(0.0, 5000).expect("a session");
     node.hold(true);
     node.state.hold_voids.send_replace(true);
-    let error = push(1.0, 100).expect_err("held");
+    let error = push(1.0, SENT_WITHIN_MS).expect_err("held");
     assert_matches!(error, ClientError::InDoubt(_));
     let error = push(2.0, 100).expect_err("behind the one in doubt");
     assert_matches!(error, ClientError::Unavailable(_));

@@ -7,7 +7,7 @@ use mneme_proto::ids::Epoch;
 use mneme_proto::limits::SESSION_WINDOW;
 use mneme_proto::refusal::Refusal;
 
-use crate::calls::{add, add_within, assign, gradient, rows};
+use crate::calls::{SENT_WITHIN_MS, add, add_within, assign, gradient, rows};
 use crate::cluster::{Cluster, lock, until};
 use crate::node::{Fault, Seen};
 
@@ -131,7 +131,7 @@ async fn a_push_that_times_out_is_closed() {
     let node = &cluster.nodes[0];
     add(&table, &[1], &[1.0]).await.expect("applied");
     node.fail(vec![Fault::Silence; 3]);
-    let pushed = add_within(&table, &[2], &[1.0], 300).await;
+    let pushed = add_within(&table, &[2], &[1.0], SENT_WITHIN_MS).await;
     let error = pushed.expect_err("silent");
     assert_matches!(error, ClientError::InDoubt(_) if error.is_deadline());
     until("its sequence to be voided", || {

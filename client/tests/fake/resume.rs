@@ -8,7 +8,7 @@ use mneme_client::{
 use mneme_proto::mix64::shard_of_key;
 use mneme_proto::refusal::Refusal;
 
-use crate::calls::push_within;
+use crate::calls::{SENT_WITHIN_MS, push_within};
 use crate::cluster::{Cluster, lock};
 use crate::node::{Fault, Node};
 
@@ -52,7 +52,7 @@ fn recover(node: &Node) {
 }
 
 async fn failed_push(table: &Table) -> PushFailure {
-    let error = add(table, push_within(SHORT_MS))
+    let error = add(table, push_within(SENT_WITHIN_MS))
         .await
         .expect_err("a node fails");
     error.push_failure().expect("it can be resumed").clone()
@@ -179,7 +179,7 @@ fn a_push_in_doubt_holds_back_other_handles() {
         let table = (client.table("t"), runtime.block_on(second.table("t")));
         assign(by, 0.0, 30_000).expect("a session");
         fall_silent(node, Fault::Silence);
-        let error = assign(by, 1.0, SHORT_MS).expect_err("silent");
+        let error = assign(by, 1.0, SENT_WITHIN_MS).expect_err("silent");
         assert_matches!(error, ClientError::InDoubt(_));
         drop((table, error));
         lock(&node.state.faults).clear();

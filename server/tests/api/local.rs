@@ -163,6 +163,8 @@ fn a_superseded_generation_drains() {
         here.load(generation, 0, Some(&[7]), &[value], 1).unwrap();
         here.finish(generation).unwrap();
         assert!(here.attach(generation).is_err(), "it is not published");
+        // A superseded region is kept only under a lease, which three loads may outlast.
+        here.renew(0);
         world.change(|map| {
             map.state = TableState::Sealed;
             map.previous = map.generation;

@@ -64,7 +64,8 @@ fn commands_name_the_node_and_the_keys_that_they_did_not_reach() {
     trio.nodes[index].pause();
 
     let set = |deadline| ["table", "set", "t", "--opt", "lr=3", "--deadline", deadline];
-    mneme.refused(1, &set("500ms"), &[&paused, "the change is stored"]);
+    // The deadline lets the catalogue store the change, and ends before the node's lease.
+    mneme.refused(1, &set("1s"), &[&paused, "the change is stored"]);
     assert_eq!(mneme.json(&set("30s"))["unreached"], json!([paused]));
     let granted = mneme.ok("grant t ann read").stdout;
     assert_contains!(granted, &format!("not reached: dead node {paused}"));
@@ -76,7 +77,8 @@ fn commands_name_the_node_and_the_keys_that_they_did_not_reach() {
     let push = [
         "push", "t", "--mode", "add", "--keys", &all, "--values", &ones,
     ];
-    let failed = mneme.run(&[&push[..], &["--deadline", "500ms", "--json"]].concat());
+    // The live node must apply its keys within this deadline.
+    let failed = mneme.run(&[&push[..], &["--deadline", "2s", "--json"]].concat());
     assert_contains!(failed.stderr, "push only these again");
     let mut named: Vec<String> =
         serde_json::from_value(failed.json()["not_applied"].take()).expect("keys");

@@ -60,9 +60,18 @@ fn a_nodes_death_and_restart_cost_other_nodes_no_map() {
     for table in 0..TABLES {
         fleet.ok(&format!("table create t{table} {HASHED} --shards 2"));
     }
-    let maps = asked(&fleet, "get_map");
+    let mut maps = asked(&fleet, "get_map");
     assert!(maps >= TABLES.into());
-    fleet.lose(1);
+    fleet.nodes[1].kill();
+    // Nodes may still be fetching the last table's map, so the last count before the death is used.
+    wait_until(SOON, "a dead node", || {
+        let before = asked(&fleet, "get_map");
+        let is_dead = fleet.node(1)["state"] == "dead";
+        if !is_dead {
+            maps = before;
+        }
+        is_dead
+    });
     assert_eq!(asked(&fleet, "get_map"), maps);
     fleet.restart(1).line("ready");
     let revision = fleet.ok("status")["revision"].clone();

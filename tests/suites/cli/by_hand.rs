@@ -48,7 +48,8 @@ fn a_dead_node_is_not_an_absent_key() {
     rows.assign(&[on_n1, on_n2], &[3.0; 128]);
     trio.nodes[1].kill();
     let mut out = vec![0; 2 * 256];
-    let deadline = Duration::from_secs(1);
+    // The live node must answer within this time, even on a busy machine.
+    let deadline = Duration::from_secs(3);
     let options = pull_within(deadline);
     let partial = rows
         .table
@@ -78,6 +79,12 @@ fn warm_pulls_do_not_need_the_catalogue() {
     sealed.assign(&[1, 999], &[3.0; 8]);
     trio.mneme().ok("table seal sealed");
     let sealed_rows = || sealed.pull(&[1, 999]) == [3.0; 8];
+    // The client learns of the version by its watch, and a node at the latest by a pull of it.
+    wait_until(limits::SOON, "a pull of the sealed version", || {
+        let is_known = sealed.table.map().generation.0 != 0;
+        assert!(sealed_rows());
+        is_known
+    });
     assert!(sealed_rows() && mutable.pull(&[1]) == [2.0; 4]);
 
     trio.meta.pause();

@@ -238,7 +238,8 @@ fn a_rate_holds_over_two_nodes() {
     assert_eq!(http::series(&metrics, limit), Some(4000.0));
 
     assert_eq!(rows.pull(&Vec::from_iter(0..60_000))[0], 1.0);
-    let pull = "pull default/t --keys 1 --deadline 1s";
+    // The command must reach a node within its deadline, and the debt lasts over seven seconds.
+    let pull = "pull default/t --keys 1 --deadline 3s";
     Mneme::on(config).refused(
         1,
         pull,

@@ -105,13 +105,12 @@ fn warm_pulls_outlive_the_catalogue() {
     }
     let options = pull_within(Duration::from_millis(200));
     for (path, sealed, mutable) in &readers {
-        let mut said = String::new();
+        // A pull may also miss its short deadline for another reason, which does not count.
         wait_until(limits::SOON, "the end of the node's lease", || {
             assert!(good(sealed), "{path:?}");
             let pulled = mutable.table.pull_f32(&[1], &mut [0.0; 4], &options);
-            pulled.map_err(|error| said = error.to_string()).is_err()
+            pulled.is_err_and(|error| error.to_string().contains("lease"))
         });
-        assert!(said.contains("lease"), "{path:?}: {said}");
     }
 
     trio.meta.kill();

@@ -71,7 +71,11 @@ fn rows_travel_in_the_clear_only_if_both_ends_allow_it() {
                 [after[0] > before[0], after[1] > before[1]],
                 [!clear, clear]
             );
-            assert_eq!(chosen(&rows), Some(expected));
+            // A late answer suspends TCP for a while.
+            wait_until(SOON, expected.word(), || {
+                assert_eq!(rows.pull(&keys[..1]), values[..100]);
+                chosen(&rows) == Some(expected)
+            });
         }
         assert_eq!(dev.ok("status")["nodes"][0]["tcp"], node);
         let status = dev.mneme().ok("status").stdout;

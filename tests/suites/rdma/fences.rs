@@ -121,7 +121,9 @@ fn a_key_of_an_earlier_life_opens_nothing() {
 fn mutable_rows_that_arrive_after_the_lease_do_not_count() {
     let mut rig = Rig::new(1);
     rig.fill(small("t"), 100, false);
-    rig.fill(small("sealed"), 100, true);
+    // A seal does not wait until the node has fetched the new map, but a pull does.
+    let published = rig.fill(small("sealed"), 100, true);
+    assert_eq!(published.pull(&[2]), values(&[2], 4));
     let client = rig.client(PathChoice::Rdma);
     let [table, sealed] = ["t", "sealed"].map(|name| Rows::open(&client, name));
     let pulled = pull_across(&mut rig, &table, |rig| {

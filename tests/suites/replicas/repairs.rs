@@ -38,7 +38,11 @@ fn one_table_outlasts_kills_during_its_repairs() {
     create(&fleet, "t", "--replicas 3");
     let mut interrupted = 0;
     under_load(&mut fleet, |fleet, progress| {
-        for round in 0..rounds(2) {
+        // A short repair may end before it is seen, so spare rounds follow until one was hit.
+        for round in 0..rounds(2) + 4 {
+            if round >= rounds(2) && interrupted > 0 {
+                break;
+            }
             let node = rand::random_range(0..3);
             fleet.nodes[node].kill();
             progress.wait();
