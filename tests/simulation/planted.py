@@ -1,8 +1,8 @@
 """Checks that the simulation of a cluster finds faults in the product.
 
-Plants each fault of planted_faults.py in a copy of the tree, one at a time, and prints how many
-seeds find it, or whether its scenario does. Fails if a fault is missed, or no longer applies to the
-source.
+Plants the faults of planted_faults.py in a copy of the tree, switches them on one at a time, and
+prints how many seeds find each, or whether its scenario does. Fails if a fault is missed, or no
+longer applies to the source.
 """
 
 from __future__ import annotations
@@ -13,27 +13,50 @@ import os
 import shutil
 import subprocess
 import sys
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
 from pathlib import Path
+from typing import NamedTuple
 
 from planted_faults import FAULTS, Fault
 
 ROOT = Path(__file__).resolve().parents[2]
 
-# With small units of code that are optimized separately, a changed line rebuilds little.
-BUILD = {
-    "CARGO_INCREMENTAL": "1",
-    "CARGO_PROFILE_DEV_CODEGEN_UNITS": "256",
-    "CARGO_PROFILE_DEV_LTO": "off",
-}
+# What `$ON` stands for.
+SWITCH = """({{
+    static ON: std::sync::LazyLock<bool> =
+        std::sync::LazyLock::new(|| std::env::var("MNEME_PLANTED").is_ok_and(|on| on == "{name}"));
+    *ON
+}})"""
 
 # A seed takes seconds, unless a fault makes a process spin.
 SEED_TIMEOUT_S = 300
 
 
-def copy_tree(tree: Path) -> None:
-    """Copies the files that differ. The others keep their times, so cargo does not rebuild them."""
+class Build(NamedTuple):
+    """The test programs of one build, and the fault that is switched on in their runs."""
+
+    histories: Path
+    scenarios: Path
+    fault: str = ""
+
+
+def planted_files(faults: Iterable[Fault]) -> dict[str, str]:
+    """The text of each file that has one of `faults`."""
+    texts: dict[str, str] = {}
+    for fault in faults:
+        path = ROOT / fault.path
+        text = texts.get(fault.path) or (path.read_text() if path.exists() else "")
+        if text.count(fault.right) != 1:
+            sys.exit(f"{fault.name} no longer applies to {fault.path}: update planted_faults.py")
+        wrong = fault.wrong.replace("$ON", SWITCH.format(name=fault.name))
+        texts[fault.path] = text.replace(fault.right, wrong)
+    return texts
+
+
+def copy_tree(tree: Path, planted: dict[str, str]) -> None:
+    """Writes the files that differ. The others keep their times, so cargo does not rebuild them."""
     command = ["git", "ls-files", "--cached", "--others", "--exclude-standard"]
     names = set(subprocess.check_output(command, cwd=ROOT, text=True).splitlines())
     names.update(str(path.relative_to(tree)) for path in tree.rglob("*.rs"))
@@ -41,40 +64,41 @@ def copy_tree(tree: Path) -> None:
         source, copy = ROOT / name, tree / name
         if not source.is_file():
             copy.unlink(missing_ok=True)
-        elif not copy.exists() or copy.read_bytes() != source.read_bytes():
+            continue
+        wanted = planted[name].encode() if name in planted else source.read_bytes()
+        if not copy.exists() or copy.read_bytes() != wanted:
             copy.parent.mkdir(parents=True, exist_ok=True)
-            shutil.copyfile(source, copy)
+            copy.write_bytes(wanted)
 
 
-def build(folder: Path, fault: Fault | None, test: str = "histories") -> Path:
-    """Builds a test of the simulation with `fault`, and returns the program."""
+def build(folder: Path, name: str, faults: Iterable[Fault]) -> Build:
+    """Builds the simulation with `faults`, and keeps its programs under `name`."""
     tree = folder / "tree"
-    copy_tree(tree)
-    if fault:
-        path = tree / fault.path
-        path.write_text(path.read_text().replace(fault.right, fault.wrong))
-    command = ["cargo", "test", "--locked", "--no-run", "-p", "mneme-cluster-simulation"]
+    copy_tree(tree, planted_files(faults))
+    command = ["cargo", "test", "--locked", "--release", "--no-run"]
     built = subprocess.run(
-        [*command, "--test", test, "--message-format=json-render-diagnostics"],
+        [*command, "-p", "mneme-cluster-simulation", "--message-format=json-render-diagnostics"],
         cwd=tree / "tests/simulation",
-        env={**BUILD, **os.environ, "CARGO_TARGET_DIR": str(folder / "build")},
+        env={**os.environ, "CARGO_TARGET_DIR": str(folder / "build")},
         capture_output=True,
         text=True,
     )
     if built.returncode:
         sys.exit(built.stderr)
-    programs = (json.loads(line).get("executable") for line in built.stdout.splitlines())
-    kept = folder / f"{fault.name if fault else 'unchanged'}.{test}"
-    shutil.copy(next(filter(None, programs)), kept)
-    return kept
+    for message in map(json.loads, built.stdout.splitlines()):
+        if message.get("executable"):
+            shutil.copy(message["executable"], folder / f"{name}.{message['target']['name']}")
+    return Build(folder / f"{name}.histories", folder / f"{name}.scenarios")
 
 
 @cache
-def failure(program: Path, seed: int) -> str | None:
-    """The output of a seed that fails."""
+def failure(build: Build, test: int | str) -> str | None:
+    """The output of a seed or a scenario that fails."""
+    seeded = isinstance(test, int)
+    variables = {"MNEME_PLANTED": build.fault, "MNEME_SIM_SEED": str(test), "RUST_BACKTRACE": "0"}
     ran = subprocess.run(
-        [program, "no_seed_breaks_a_rule"],
-        env={**os.environ, "MNEME_SIM_SEED": str(seed), "RUST_BACKTRACE": "0"},
+        [build.histories, "no_seed_breaks_a_rule"] if seeded else [build.scenarios, str(test)],
+        env={**os.environ, **variables},
         capture_output=True,
         text=True,
         timeout=SEED_TIMEOUT_S,
@@ -82,13 +106,13 @@ def failure(program: Path, seed: int) -> str | None:
     return ran.stdout + ran.stderr if ran.returncode else None
 
 
-def search(fault: Fault, program: Path, unchanged: Path, seeds: int, quick: bool) -> bool:
+def search(fault: Fault, planted: Build, unchanged: Build, seeds: int, quick: bool) -> bool:
     """Prints a fault's line of the table, and returns whether enough seeds have found it."""
     failed: list[int] = []
     tried = wrong_rows = 0
     is_found = False
     with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
-        for seed, output in enumerate(pool.map(partial(failure, program), range(seeds))):
+        for seed, output in enumerate(pool.map(partial(failure, planted), range(seeds))):
             tried += 1
             if output is None:
                 continue
@@ -105,12 +129,11 @@ def search(fault: Fault, program: Path, unchanged: Path, seeds: int, quick: bool
     return is_found
 
 
-def play(fault: Fault, program: Path, unchanged: Path) -> bool:
+def play(fault: Fault, planted: Build, unchanged: Build) -> bool:
     """Prints a fault's line of the table, and returns whether its scenario has found it."""
-    run = partial(subprocess.run, capture_output=True, timeout=SEED_TIMEOUT_S)
-    if run([unchanged, fault.scenario]).returncode:
+    if failure(unchanged, fault.scenario) is not None:
         sys.exit(f"the scenario {fault.scenario} fails without a planted fault")
-    is_found = run([program, fault.scenario]).returncode != 0
+    is_found = failure(planted, fault.scenario) is not None
     print(f"{fault.name:36} scenario {fault.scenario}{'' if is_found else ' MISSED'}", flush=True)
     return is_found
 
@@ -129,20 +152,20 @@ def main() -> None:
     if unknown := set(options.names) - set(known):
         parser.error(f"unknown faults: {', '.join(sorted(unknown))}")
     faults = [known[name] for name in options.names or known]
-    for fault in faults:
-        path = ROOT / fault.path
-        if not path.exists() or path.read_text().count(fault.right) != 1:
-            sys.exit(f"{fault.name} no longer applies to {fault.path}: update planted_faults.py")
+    # All of them, so that a run for other faults needs no other build.
+    switched = [fault for fault in FAULTS if "$ON" in fault.wrong]
+    for together in [switched, *([fault] for fault in faults)]:
+        planted_files(together)
     if options.check:
         return
     folder = options.folder.resolve()
-    tests = {fault: "scenarios" if fault.scenario else "histories" for fault in faults}
-    unchanged = {test: build(folder, None, test) for test in set(tests.values())}
+    unchanged = build(folder, "switched", switched)
     print(f"{'fault':36} seeds failed wrong row  first failures", flush=True)
     missed = []
-    for fault, test in tests.items():
+    for fault in faults:
+        planted = unchanged if fault in switched else build(folder, fault.name, [fault])
         find = play if fault.scenario else partial(search, seeds=options.seeds, quick=options.quick)
-        if not find(fault, build(folder, fault, test), unchanged[test]):
+        if not find(fault, planted._replace(fault=fault.name), unchanged):
             missed.append(fault.name)
     if missed:
         sys.exit(f"the simulation has missed: {', '.join(missed)}")

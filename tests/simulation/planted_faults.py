@@ -4,7 +4,11 @@ from typing import NamedTuple
 
 
 class Fault(NamedTuple):
-    """Replaces the text `right`, which the file `path` must have exactly once, by `wrong`."""
+    """Replaces the text `right`, which the file `path` must have exactly once, by `wrong`.
+
+    In `wrong`, `$ON` is a `bool` that is true in the runs that try this fault. If it is false, the
+    code must do what `right` does. All such faults share one build, and each other one needs its own.
+    """
 
     name: str
     path: str
@@ -22,78 +26,79 @@ FAULTS = [
         "node-lease-never-ends",
         "server/src/clock.rs",
         "lease_live: self.is_live(now_ms),",
-        "lease_live: true,",
+        "lease_live: $ON || self.is_live(now_ms),",
         wrong_rows_min=3,
     ),
     Fault(
         "copy-outlives-its-bound-of-staleness",
         "server/src/clock.rs",
         "renewed_ms: self.renewed_ms(),",
-        "renewed_ms: now_ms,",
+        "renewed_ms: if $ON { now_ms } else { self.renewed_ms() },",
         wrong_rows_min=1,
     ),
     Fault(
         "node-keeps-reassigned-shards",
         "server/src/node/catalogue/lease_renewal.rs",
         "if revision <= heard.revision {",
-        "if true {",
+        "if $ON || revision <= heard.revision {",
         wrong_rows_min=3,
     ),
     Fault(
         "node-grants-beyond-its-lease",
         "server/src/engine/mod.rs",
         "self.lease.left_ms(now_ms())",
-        "60_000",
+        "if $ON { 60_000 } else { self.lease.left_ms(now_ms()) }",
     ),
     Fault(
         "node-commits-without-backups",
         "server/src/replica/mod.rs",
         "self.held_by_others().min(self.held_here())",
-        "self.held_here()",
+        "if $ON { self.held_here() } else { self.held_by_others().min(self.held_here()) }",
     ),
     Fault(
         "catch-up-misses-changed-rows",
         "server/src/shard/changes.rs",
-        "|= 1 << (slot % 64),",
-        "= 1 << (slot % 64),",
+        "*changes.set.entry(slot / 64).or_default() |= 1 << (slot % 64),",
+        "{ let word = changes.set.entry(slot / 64).or_default();\n"
+        "*word = if $ON { 0 } else { *word } | 1 << (slot % 64) }",
     ),
     Fault(
         "catch-up-does-not-log-its-rows",
         "server/src/replica/backup.rs",
         "self.store_step(CatchUp::Rows(&work.entry));",
-        "",
+        "if !$ON { self.store_step(CatchUp::Rows(&work.entry)); }",
         seeds_min=5,
     ),
     Fault(
         "node-does-not-sync-its-log",
         "server/src/log/segments.rs",
         "file.sync()?;\n        used.end = end;",
-        "used.end = end;",
+        "if !$ON { file.sync()?; }\nused.end = end;",
     ),
     Fault(
         "node-applies-a-repeated-push",
         "server/src/shard/mod.rs",
         "Some(SequenceState::Settled(settled)) => Ok(Some(Ordered::Settled(settled))),",
-        "Some(SequenceState::Settled(_)) => Ok(None),",
+        "Some(SequenceState::Settled(settled)) => Ok((!$ON).then_some(Ordered::Settled(settled))),",
     ),
     Fault(
         "catalogue-ends-leases-early",
-        "meta/src/limits.rs",
-        "pub const NODE_LEASE: Duration = Duration::from_millis(2500);",
-        "pub const NODE_LEASE: Duration = Duration::from_millis(1500);",
+        "meta/src/service/leases.rs",
+        "at: now,\n            pools,",
+        "at: now.saturating_sub(Duration::from_secs($ON.into())), pools,",
     ),
     Fault(
         "catalogue-ignores-a-deposed-lease",
         "meta/src/service/sickness.rs",
         "has_confirmed || now >= *seen + NODE_LEASE",
-        "true",
+        "$ON || has_confirmed || now >= *seen + NODE_LEASE",
         scenario="within_the_lease_of_a_deposed_primary",
     ),
     Fault(
         "catalogue-ignores-a-restarted-lease",
         "meta/src/state/nodes.rs",
         "leased_to: Some((node, replica.incarnation)),",
-        "leased_to: None,",
+        "leased_to: (!$ON).then_some((node, replica.incarnation)),",
         scenario="within_the_lease_of_a_restarted_primary",
     ),
     Fault(
@@ -101,63 +106,64 @@ FAULTS = [
         "meta/src/service/rounds.rs",
         "match raft.ensure_linearizable().await {",
         "let own = raft.metrics().borrow().clone();\n"
-        "if own.state.is_leader() { return Ok(own.current_term); }\n"
+        "if $ON && own.state.is_leader() { return Ok(own.current_term); }\n"
         "match raft.ensure_linearizable().await {",
     ),
     Fault(
         "catalogue-keeps-the-epoch",
         "meta/src/state/replica_set.rs",
         "next.epoch.0 += 1;",
-        "",
+        "if !$ON { next.epoch.0 += 1; }",
     ),
     Fault(
         "catalogue-purges-before-snapshot",
         "meta/src/log_store/mod.rs",
         "self.until_covered(log_id).await;",
-        "Ok::<(), AnyError>(());",
+        "if $ON { Ok(()) } else { self.until_covered(log_id).await };",
     ),
     Fault(
         "catalogue-counts-tables-from-one",
         "meta/src/state/tables.rs",
         "if is_first &&",
-        "if false && is_first &&",
+        "if !$ON && is_first &&",
         wrong_rows_min=1,
     ),
     Fault(
         "catalogue-publishes-unchecked",
         "meta/src/service/answer.rs",
         "self.check_copies(&request).await?;",
-        "",
+        "if !$ON { self.check_copies(&request).await?; }",
     ),
     Fault(
         "catalogue-trusts-failing-disks",
         "meta/src/state/copy_health.rs",
         "} else if self.has_failing_disk(node) {",
-        "} else if false {",
+        "} else if !$ON && self.has_failing_disk(node) {",
     ),
     Fault(
         "client-lease-never-ends",
         "client/src/paths/lease.rs",
         "now_ns < self.term(rows).until_ns",
-        "0 < self.term(rows).until_ns",
+        "(if $ON { 0 } else { now_ns }) < self.term(rows).until_ns",
     ),
     Fault(
         "client-renumbers-a-repeated-push",
         "client/src/push/dispatcher/receive.rs",
         "self.part_mut(number).doubt = Some(fault.clone());",
-        "self.part_mut(number).sequence = None;",
+        "if $ON { self.part_mut(number).sequence = None; }\n"
+        "else { self.part_mut(number).doubt = Some(fault.clone()); }",
     ),
     Fault(
         "client-repeats-in-a-new-session",
         "client/src/push/dispatcher/receive.rs",
         "if state.doubt.is_some() || state.is_voiding {",
-        "if state.is_voiding {",
+        "if !$ON && state.doubt.is_some() || state.is_voiding {",
         scenario="once_its_session_has_expired",
     ),
     Fault(
         "client-reports-doubt-as-not-sent",
         "client/src/push/dispatcher/state.rs",
         "(Some(doubt), _) => Fate::InDoubt(doubt),",
-        "(Some(doubt), _) => Fate::NotSent(doubt),",
+        "(Some(doubt), _) => if $ON { Fate::NotSent(doubt) } else { Fate::InDoubt(doubt) },",
     ),
 ]
