@@ -128,6 +128,27 @@ impl TableReport {
     }
 }
 
+/// The region of `shard` on `node` in the map's version. Right after a publish or a rollback, the
+/// node still reports one of the version before. The map then gives sealed regions, but no others.
+fn region_of_version(
+    map: &TableMap,
+    shard: ShardIndex,
+    node: NodeId,
+    reported: Descriptor,
+) -> Option<Descriptor> {
+    if map.generation.0 == 0 {
+        return (reported.digest == 0).then_some(reported);
+    }
+    let mut copies = map.shards.get(shard.0 as usize)?.replicas.iter();
+    let own = copies.find(|copy| map.nodes[copy.node as usize].node == node);
+    let listed = own.and_then(|copy| copy.region.clone());
+    Some(
+        listed
+            .filter(|listed| listed.digest != reported.digest)
+            .unwrap_or(reported),
+    )
+}
+
 /// A shard with its node, region and memory tier.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
@@ -198,8 +219,10 @@ impl Table {
             out_of_service.extend(outages.map(|outage| MissingShard::of(&route, outage)));
             let entry = map.nodes.iter().find(|entry| entry.node == route.id);
             let media = entry.map_or(&[][..], |entry| entry.media.as_slice());
-            shards.extend(found.served.into_iter().map(|(shard, region)| {
-                ShardReport {
+            let served = found.served.into_iter();
+            shards.extend(served.filter_map(|(shard, region)| {
+                let region = region_of_version(&map, shard, route.id, region)?;
+                Some(ShardReport {
                     shard,
                     node: route.id,
                     node_name: route.name.to_string(),
@@ -209,7 +232,7 @@ impl Table {
                         .map(|m| m.tier),
                     is_on_disk: entry.is_some_and(|entry| entry.has_on_disk(&region)),
                     region,
-                }
+                })
             }));
         }
         shards.sort_by_key(|report| report.shard);

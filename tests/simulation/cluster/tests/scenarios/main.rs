@@ -353,6 +353,26 @@ fn a_node_that_has_yet_to_hear_of_a_publish_has_no_different_copies() {
 }
 
 #[test]
+fn a_count_after_a_publish_is_that_of_the_new_version() {
+    for replicas in [1, 2] {
+        play(1, 2, async move |scene| {
+            let table = create(scene, "t", replicas, 1).await;
+            scene.strike("node2", Fault::Distance).await;
+            for rows in [40, 20] {
+                let keys = &keys()[..rows];
+                let mut loader = table.load(LoadRows::Keys(keys), None).await.unwrap();
+                let values = vec![0; 4 * rows];
+                loader.put(LoadAt::Keys(keys), &values).await.unwrap();
+                loader.publish().await.unwrap();
+                assert_eq!(table.describe().await.unwrap().rows, rows as u64);
+            }
+            table.rollback(None).await.unwrap();
+            assert_eq!(table.describe().await.unwrap().rows, 40);
+        });
+    }
+}
+
+#[test]
 fn a_hung_disk_holds_up_no_rows_in_memory_or_with_another_copy() {
     play(1, 2, async |scene| {
         let in_memory = create(scene, "memory", 1, 1).await;
