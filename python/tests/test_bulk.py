@@ -256,10 +256,17 @@ def test_partitions_read_one_version_or_fail(cluster, staging, name):
     publish(cluster, name, frame_of(keys, rows), shards=4)
     table = cluster.table(name)
     parts = pickle.loads(pickle.dumps(table.partitions()))
-    read = pa.Table.from_batches([batch for part in parts for batch in part.batches()])
-    for frame in (pl.DataFrame(read), pl.DataFrame(table)):
-        assert (frame.sort("keys")["values"].to_numpy() == rows).all()
+
+    def read_parts():
+        return pa.Table.from_batches([batch for part in parts for batch in part.batches()])
+
+    reads = [read_parts(), pa.table(table)]
+    # The nodes keep the previous version.
     publish(cluster, name, frame_of(keys, -rows))
+    for read in [*reads, read_parts()]:
+        assert (pl.DataFrame(read).sort("keys")["values"].to_numpy() == rows).all()
+    assert (pl.DataFrame(table).sort("keys")["values"].to_numpy() == -rows).all()
+    publish(cluster, name, frame_of(keys, 2 * rows))
     with pytest.raises(mneme.MnemeError, match="another version"):
         parts[0].batches()
     cluster.drop(name)

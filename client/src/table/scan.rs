@@ -30,6 +30,8 @@ use crate::router::{NodeRoute, Router};
 pub struct Scan {
     table: Table,
     router: Arc<Router>,
+    /// The version that is read: the router's, or for a partition also the previous one.
+    generation: TableGeneration,
     deadline: Option<Duration>,
     shard: u32,
     /// The index after the last shard to scan.
@@ -99,6 +101,7 @@ impl Table {
         Scan {
             table: self.clone(),
             end: router.shards(),
+            generation: router.generation,
             router,
             deadline,
             shard: 0,
@@ -112,7 +115,7 @@ impl Table {
     }
 
     /// Splits the table into parts for [`Table::scan_partition`]. All parts of a sealed table read
-    /// the version that is published now, or fail (I-8).
+    /// the version that is published now, also after the next publish, or fail (I-8).
     ///
     /// # Errors
     /// As [`Table::scan`]; [`Refusal::TableState`] if a restore has left the table incomplete.
@@ -133,8 +136,8 @@ impl Table {
     /// Begins the scan of a partition. `deadline` applies to each step.
     ///
     /// # Errors
-    /// As [`Table::partitions`]; [`Refusal::Conflict`] if the table has another version by now, or
-    /// is not the one that was split.
+    /// As [`Table::partitions`]; [`Refusal::Conflict`] if the partition's version is neither the
+    /// published nor the previous one by now, or the table is not the one that was split.
     pub async fn scan_partition(
         &self,
         partition: &Partition,
@@ -146,14 +149,17 @@ impl Table {
             generation,
             shard,
         } = *partition;
-        if (table, generation) != (router.table, router.generation) {
+        let are_sealed = generation.0 != 0 && router.generation.0 != 0;
+        let is_previous = || are_sealed && generation == router.map().previous;
+        if table != router.table || generation != router.generation && !is_previous() {
             let what = format!("partition {shard} of '{}'", router.spec.full_name());
-            let why =
-                "the table was replaced or got another version since it was split: read it again";
+            let why = "the table was replaced, or got another version and has not kept the one \
+                       that was split: read it again";
             return Err(Refusal::conflict(what, why).into());
         }
         let end = router.shards().min(shard.saturating_add(1));
         Ok(Scan {
+            generation,
             shard,
             end,
             ..self.scan_all(router, deadline)
@@ -252,7 +258,7 @@ impl Scan {
         let mark = self.cursor >> CURSOR_SLOT_BITS << CURSOR_SLOT_BITS;
         (self.shard < self.end).then(|| match self.has_marked_cursor() {
             true => (self.cursor ^ mark, mark),
-            false => (self.cursor, self.router.generation.0),
+            false => (self.cursor, self.generation.0),
         })
     }
 
@@ -353,7 +359,7 @@ impl Scan {
         NodeRequest::Scan {
             table: self.router.table,
             shard,
-            generation: self.router.generation,
+            generation: self.generation,
             cursor: self.cursor,
             rows_max: self.rows_per_step(rows_max),
             with_state: self.with_state,

@@ -259,9 +259,10 @@ class Table(_mneme.Table):
     def partitions(self) -> list[arrow.Partition]:
         """A part for each shard, which other processes can read side by side. It needs pyarrow.
 
-        All parts of a sealed table read the version that is published now, or fail. Their columns
-        are those of `export_dataframe`. The table itself is an Arrow stream with these columns, so
-        `polars.DataFrame(table)` and DuckDB read it directly.
+        All parts of a sealed table read the version that is published now, or fail once it is no
+        longer kept as the previous one. Their columns are those of `export_dataframe`. The table
+        itself is an Arrow stream with these columns, so `polars.DataFrame(table)` and DuckDB read
+        it directly.
         """
         schema = arrow.schema_of(self)
         return [arrow.Partition(at, schema, self, own) for at, own in enumerate(self._partitions())]
