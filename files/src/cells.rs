@@ -47,6 +47,27 @@ pub(crate) fn is_number(cell: &str) -> bool {
             && cell.trim_matches('-').chars().all(is_mark)
 }
 
+/// The number of a cell such as `(1.5)`, which is how spreadsheets write a negative one. With a
+/// comma in it, the cell may also be a tuple.
+fn in_brackets(cell: &str) -> Option<&str> {
+    let inner = cell.strip_prefix('(')?.strip_suffix(')')?.trim();
+    (is_number(inner) && !inner.contains([' ', ';', '|'])).then_some(inner)
+}
+
+/// Whether a cell is one number in round brackets, and no tuple.
+fn is_one_in_brackets(cell: &str) -> bool {
+    in_brackets(cell).is_some_and(|inner| !inner.contains(','))
+}
+
+/// How to write a cell that does not parse, if it is a number in a spreadsheet's notation.
+pub(crate) fn notation_advice(cell: &str) -> Option<&'static str> {
+    if in_brackets(cell).is_some() {
+        return Some("save negative numbers with a minus sign, and without brackets");
+    }
+    (cell.contains(',') && is_number(cell))
+        .then_some("save numbers with a decimal point, and without commas")
+}
+
 /// Splits a list without brackets into its items. Two adjacent commas give an empty item.
 fn items(list: &str) -> impl Iterator<Item = &str> {
     let list = list.trim();
@@ -139,7 +160,7 @@ pub fn push_vector(cell: &str, row: &mut Vec<f32>) -> Result<(), String> {
     let cell = cell.trim();
     let start = row.len();
     let too_long = || format!("has more than the {ROW_BYTES_MAX} numbers that a row may have");
-    if is_null(cell) {
+    if is_null(cell) || is_one_in_brackets(cell) {
         return number(cell).map(drop);
     }
     if let Some((size, entries)) = sparse(cell) {
@@ -265,6 +286,8 @@ pub(crate) struct Survey {
     vectors: u64,
     lists: u64,
     nested: u64,
+    /// Cells such as `(1,5)`, which are tuples unless the column has numbers.
+    tuples: u64,
 }
 
 impl Survey {
@@ -274,6 +297,8 @@ impl Survey {
             return;
         }
         match if parses { None } else { list_kind(cell) } {
+            Some(_) if is_one_in_brackets(cell) => self.count_number(cell),
+            Some(_) if in_brackets(cell).is_some() => self.tuples += 1,
             Some(Kind::Vector) => self.vectors += 1,
             Some(Kind::List) => self.lists += 1,
             Some(_) => self.nested += 1,
@@ -302,10 +327,11 @@ impl Survey {
 
     /// The kind of the column, if most of its cells are lists.
     fn list_kind(&self) -> Option<Kind> {
-        match 2 * (self.vectors + self.lists + self.nested) >= self.cells.max(1) {
+        let lists = self.lists + if self.numbers == 0 { self.tuples } else { 0 };
+        match 2 * (self.vectors + lists + self.nested) >= self.cells.max(1) {
             false => None,
             true if self.vectors > 0 => Some(Kind::Vector),
-            true if self.lists > 0 => Some(Kind::List),
+            true if lists > 0 => Some(Kind::List),
             true => Some(Kind::Nested),
         }
     }
@@ -321,7 +347,7 @@ impl Survey {
             Some(kind) => kind,
             None if self.cells == 0 => Kind::Empty,
             None if self.integers == self.cells => Kind::Integer,
-            None if 2 * self.numbers < self.cells => Kind::Text,
+            None if 2 * (self.numbers + self.tuples) < self.cells => Kind::Text,
             // This is a cell such as `1 2 3` in a column with a name such as `embedding`.
             None if self.integers + self.fractions == 0 && names::is_vector(name) => Kind::List,
             None if self.fractions == 0 && (may_be_keys || self.codes > 0) => Kind::Text,

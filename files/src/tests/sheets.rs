@@ -140,6 +140,32 @@ fn a_header_of_numbers_is_no_row() {
     assert_eq!(rows, ["0 [0.5, 1.5, 2.5, 3.5]"]);
 }
 
+/// Skipping such rows would drop every row with a negative number, or with a fraction.
+#[test]
+fn numbers_in_a_spreadsheets_notation_are_refused_with_the_way_to_write_them() {
+    let (minus, point) = ("with a minus sign", "with a decimal point");
+    for (text, advice) in [
+        ("id,emb_0,emb_1\n1,0.5,(1.5)\n2,0.5,2.5\n", minus),
+        ("id,emb_0,emb_1\n1,0.5,(1.5)\n2,0.5,(2)\n", minus),
+        ("id,x,y\n1,0.5,2.5\n2,0.5,\"(1,234.5)\"\n", minus),
+        ("id;emb_0;emb_1\n1;0,5;(1,5)\n2;0,5;2,5\n", minus),
+        ("id,embedding\n1,(1.5)\n2,(2.5)\n", minus),
+        ("id\tx\ty\n1\t0,5\t1,5\n2\t2,5\t3,5\n", point),
+        ("id\tx\ty\n1\t1\t2\n2\t2,5\t3\n", point),
+        ("id,x,y\n1,0.5,2.5\n2,0.5,\"1,234.5\"\n", point),
+    ] {
+        let why = read("x.csv", text.as_bytes(), false).expect_err(text);
+        assert!(why.contains(advice) && !why.contains("--"), "{why}");
+    }
+    let (rows, _) = read("x.csv", b"id,x\n1,0.5\n2,(1.5)\n3,2.5\n", true).expect("two rows");
+    assert_eq!(rows, ["1 [0.5]", "3 [2.5]"]);
+    for (text, row) in [("(1.5,)", "1 [1.5]"), ("(1,5)", "1 [1.0, 5.0]")] {
+        let text = format!("id,embedding\n1,\"{text}\"\n");
+        let (rows, _) = read("x.csv", text.as_bytes(), false).expect("a tuple");
+        assert_eq!(rows, [row]);
+    }
+}
+
 #[test]
 fn marks_inside_a_list_are_no_delimiters() {
     for text in ["a,0.5|1.5\n", "a,0.5;1.5\n", "a|0.5|1.5\n", "a;0,5;1,5\n"] {

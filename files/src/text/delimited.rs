@@ -142,6 +142,28 @@ impl Sheet<'_> {
         )
     }
 
+    /// Appends the numbers of a cell in column `at` to `row`.
+    fn push_cell(&self, at: usize, cell: &str, row: &mut Vec<f32>) -> Result<(), String> {
+        let kind = self.fields[at].kind;
+        if matches!(kind, Kind::Vector | Kind::List | Kind::Nested) || cell.starts_with('[') {
+            cells::push_vector(cell, row)
+        } else if self.delimiter == b';' && cell.contains(',') && !cell.contains(['.', '(']) {
+            // Files that are delimited by semicolons use decimal commas.
+            cells::number(&cell.replace(',', ".")).map(|value| row.push(value))
+        } else {
+            cells::number(cell).map(|value| row.push(value))
+        }
+    }
+
+    /// How to write the first value of a record that does not parse, if its notation is the cause.
+    fn notation_advice(&self, record: &Record, values: &[usize]) -> Option<&'static str> {
+        let is_whole = record.is_utf8 && record.len() == self.fields.len();
+        let values = values.iter().filter(|_| is_whole);
+        let mut cells = values.map(|at| (*at, record.raw(*at).trim()));
+        let bad = cells.find(|(at, cell)| self.push_cell(*at, cell, &mut Vec::new()).is_err());
+        cells::notation_advice(bad?.1)
+    }
+
     /// Reads the numbers of a record into `row`.
     fn parse(&self, record: &Record, values: &[usize], row: &mut Vec<f32>) -> Result<(), String> {
         row.clear();
@@ -161,17 +183,7 @@ impl Sheet<'_> {
         }
         for &at in values {
             let cell = record.raw(at).trim();
-            let kind = self.fields[at].kind;
-            let pushed = if matches!(kind, Kind::Vector | Kind::List | Kind::Nested)
-                || cell.starts_with('[')
-            {
-                cells::push_vector(cell, row)
-            } else if self.delimiter == b';' && cell.contains(',') && !cell.contains('.') {
-                // Files that are delimited by semicolons use decimal commas.
-                cells::number(&cell.replace(',', ".")).map(|value| row.push(value))
-            } else {
-                cells::number(cell).map(|value| row.push(value))
-            };
+            let pushed = self.push_cell(at, cell, row);
             pushed.map_err(|why| self.field_error(record, at, &why))?;
             if row.len() > crate::limits::COLUMNS_MAX {
                 return Err(self.field_error(record, at, "has more numbers than a row may have"));
@@ -351,6 +363,12 @@ fn read(
             });
         if let Err(why) = parsed {
             let why = explain(&record, why);
+            // Skipping would drop all rows with a fraction or a negative number, so it is not advised.
+            if (!options.skip_bad_rows || dim == 0)
+                && let Some(advice) = sheet.notation_advice(&record, &choice.values)
+            {
+                return Err(unsuitable(format!("{why}: {advice}")));
+            }
             // If no row can be read, skipping them is no remedy.
             if dim == 0 {
                 return Err(unsuitable(why + "; --values names the columns of the rows"));
