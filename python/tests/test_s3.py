@@ -11,6 +11,7 @@ import os
 import pathlib
 import socket
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Optional
@@ -338,6 +339,28 @@ def test_a_download_reads_several_ranges_at_once(s3: tuple[Server, mneme.Embedde
     server.fault = fault
     assert cluster.import_file(f"{name}-copy", "s3://bucket/large.npz", create=True).rows == 2304
     assert not both.broken
+
+
+def test_a_download_goes_on_while_bytes_arrive(s3, name: str, monkeypatch):
+    server, cluster = s3
+    filled(cluster, name, 1).export_file("s3://bucket/slow.npz")
+
+    def slowly(body: bytes) -> Iterator[bytes]:
+        piece = len(body) // 40 + 1
+        for at in range(0, len(body), piece):
+            time.sleep(0.1)  # the speed of the link
+            yield body[at : at + piece]
+
+    def fault(request: Request) -> Optional[Response]:
+        if request.method != "GET" or not request.path.endswith("slow.npz"):
+            return None
+        answer = server.serve(request)
+        return Response(slowly(answer.get_data()), answer.status, answer.headers)
+
+    server.fault = fault
+    monkeypatch.setenv("AWS_TIMEOUT", "3s")
+    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")
+    assert cluster.import_file(f"{name}-copy", "s3://bucket/slow.npz", create=True).rows == 256
 
 
 def test_a_url_is_no_local_path(s3: tuple[Server, mneme.Embedded]):

@@ -11,12 +11,17 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use object_store::ClientOptions;
 use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
+    ReqwestConnector,
 };
+use object_store::{ClientConfigKey, ClientOptions};
+use tokio::sync::Mutex;
 
-use crate::limits::{S3_FIRST_RETRIED_FOR, S3_PAUSES, S3_RETRIED_FOR, S3_WARNED_AFTER};
+use crate::limits::{
+    S3_FIRST_RETRIED_FOR, S3_PART_BYTES, S3_PARTS_AT_ONCE, S3_PAUSES, S3_RETRIED_FOR,
+    S3_WARNED_AFTER,
+};
 
 /// Makes HTTP clients that repeat their requests.
 #[derive(Debug, Clone, Copy)]
@@ -34,7 +39,13 @@ struct Retrying {
     /// Until the server has answered, a failure more likely means a wrong address than an outage.
     is_server_known: AtomicBool,
     has_warned: AtomicBool,
+    /// The time after which the upload of a part has timed out. While it is set, a part holds the
+    /// lock for its upload, and so has the link for itself.
+    part_timeout: Mutex<Option<Duration>>,
 }
+
+/// The answer to one attempt, and a reason to repeat the request.
+type Attempt = (Result<HttpResponse, HttpError>, Option<String>);
 
 impl Retries {
     fn over(self, client: HttpClient) -> HttpClient {
@@ -43,17 +54,25 @@ impl Retries {
             attempts_max: self.attempts_max.map_or(u32::MAX, NonZeroU32::get),
             is_server_known: self.is_server_known.into(),
             has_warned: false.into(),
+            part_timeout: Mutex::default(),
         })
     }
 }
 
 impl HttpConnector for Retries {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        let client = match self.allows_http {
-            true => ReqwestConnector::default().connect(&options.clone().with_allow_http(true)),
-            false => ReqwestConnector::default().connect(options),
-        };
-        Ok(self.over(client?))
+        let mut options = options.clone();
+        if self.allows_http {
+            options = options.with_allow_http(true);
+        }
+        // The read timeout bounds a request until its answer begins, and then each pause in the
+        // answer. A download thus goes on for as long as bytes arrive.
+        let keys = [ClientConfigKey::ReadTimeout, ClientConfigKey::Timeout];
+        if let Some(timeout) = keys.iter().find_map(|key| options.get_config_value(key)) {
+            options = options.with_config(ClientConfigKey::ReadTimeout, timeout);
+        }
+        let options = options.with_timeout_disabled();
+        Ok(self.over(ReqwestConnector::default().connect(&options)?))
     }
 }
 
@@ -71,11 +90,30 @@ fn is_transient(status: u16, is_post: bool, body: &[u8]) -> bool {
 }
 
 impl Retrying {
-    /// Sends a request and reads the whole answer. Also returns a reason to repeat it, if any.
-    async fn attempt(
-        &self,
-        request: &HttpRequest,
-    ) -> (Result<HttpResponse, HttpError>, Option<String>) {
+    /// Makes an attempt. Parts that share a slow link may all time out, so after a timeout they go
+    /// one at a time, until one is so quick that all could share the link again.
+    async fn attempt_in_turn(&self, request: &HttpRequest) -> Attempt {
+        if (request.body().content_length() as u64) < S3_PART_BYTES {
+            return self.attempt(request).await;
+        }
+        let turn = Some(self.part_timeout.lock().await).filter(|timeout| timeout.is_some());
+        let began = Instant::now();
+        let attempt = self.attempt(request).await;
+        let took = began.elapsed();
+        match (turn, &attempt) {
+            (Some(mut timeout), (_, None)) => {
+                timeout.take_if(|timeout| took * 2 * (S3_PARTS_AT_ONCE as u32) < *timeout);
+            }
+            (None, (Err(error), _)) if error.kind() == HttpErrorKind::Timeout => {
+                *self.part_timeout.lock().await = Some(took);
+            }
+            _ => {}
+        }
+        attempt
+    }
+
+    /// Sends a request and reads the whole answer.
+    async fn attempt(&self, request: &HttpRequest) -> Attempt {
         let answer = async {
             let (head, body) = self.client.execute(request.clone()).await?.into_parts();
             Ok::<_, HttpError>((head, body.bytes().await?))
@@ -87,7 +125,10 @@ impl Retrying {
                 (Ok(HttpResponse::from_parts(head, body.into())), why)
             }
             Err(error) => {
-                let why = error.to_string();
+                let why = match error.kind() {
+                    HttpErrorKind::Timeout => format!("{error}; AWS_TIMEOUT allows more time"),
+                    _ => error.to_string(),
+                };
                 (Err(error), Some(why))
             }
         }
@@ -114,7 +155,7 @@ impl HttpService for Retrying {
         let began = Instant::now();
         let mut attempts = 0;
         loop {
-            let (answer, failure) = self.attempt(&request).await;
+            let (answer, failure) = self.attempt_in_turn(&request).await;
             attempts += 1;
             let is_server_known =
                 self.is_server_known.fetch_or(answer.is_ok(), Relaxed) || answer.is_ok();
@@ -143,7 +184,48 @@ impl HttpService for Retrying {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::AtomicU32;
+
     use super::*;
+
+    /// A link on which a request times out if another one begins meanwhile, or was under way.
+    #[derive(Debug, Default)]
+    struct SlowLink {
+        begun: AtomicU32,
+        ended: AtomicU32,
+    }
+
+    #[async_trait]
+    impl HttpService for SlowLink {
+        async fn call(&self, _: HttpRequest) -> Result<HttpResponse, HttpError> {
+            let earlier = self.begun.fetch_add(1, Relaxed);
+            let was_idle = self.ended.load(Relaxed) == earlier;
+            let sent = tokio::time::timeout(2 * S3_PAUSES[0], std::future::pending::<()>());
+            let elapsed = sent.await.expect_err("it never ends");
+            self.ended.fetch_add(1, Relaxed);
+            match was_idle && self.begun.load(Relaxed) == earlier + 1 {
+                true => Ok(HttpResponse::new(bytes::Bytes::new().into())),
+                false => Err(HttpError::new(
+                    object_store::client::HttpErrorKind::Timeout,
+                    elapsed,
+                )),
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn parts_that_time_out_together_are_sent_one_at_a_time() {
+        let retries = Retries {
+            attempts_max: NonZeroU32::new(3),
+            allows_http: false,
+            is_server_known: true,
+        };
+        let client = retries.over(HttpClient::new(SlowLink::default()));
+        let part = bytes::Bytes::from(vec![0; crate::limits::S3_PART_BYTES as usize]);
+        let parts = (0..8).map(|_| client.execute(HttpRequest::new(part.clone().into())));
+        let sent = futures::future::try_join_all(parts).await;
+        assert_eq!(sent.expect("all arrive").len(), 8);
+    }
 
     #[test]
     fn a_request_is_repeated_until_its_time_is_over() {
