@@ -142,6 +142,7 @@ pub(crate) struct Router {
     pub(crate) revision: Revision,
     pub(crate) state: TableState,
     pub(crate) generation: TableGeneration,
+    previous: TableGeneration,
     pub(crate) spec: Arc<TableSpec>,
     /// The table's name in errors. The cached map adds the tenant where that is needed.
     pub(crate) name: String,
@@ -231,6 +232,7 @@ impl Router {
             revision: map.revision,
             state: map.state,
             generation: map.generation,
+            previous: map.previous,
             dense: spec.dense_layout(),
             default_row: spec.default_row(),
             hash_shift: 63 - spec.shards.trailing_zeros(),
@@ -265,6 +267,12 @@ impl Router {
     /// Decodes the full map.
     pub(crate) fn map(&self) -> TableMap {
         TableMap::from_bytes(&self.archive).expect("it was validated when the router was built")
+    }
+
+    /// Whether the map's nodes can scan `version`: the published one, or the sealed one before it.
+    pub(crate) fn can_scan(&self, version: TableGeneration) -> bool {
+        version == self.generation
+            || version == self.previous && version.0 != 0 && self.generation.0 != 0
     }
 
     /// Shards of the table.

@@ -30,7 +30,7 @@ use crate::router::{NodeRoute, Router};
 pub struct Scan {
     table: Table,
     router: Arc<Router>,
-    /// The version that is read: the router's, or for a partition also the previous one.
+    /// The version that is read: the router's published or previous one.
     generation: TableGeneration,
     deadline: Option<Duration>,
     shard: u32,
@@ -149,9 +149,7 @@ impl Table {
             generation,
             shard,
         } = *partition;
-        let are_sealed = generation.0 != 0 && router.generation.0 != 0;
-        let is_previous = || are_sealed && generation == router.map().previous;
-        if table != router.table || generation != router.generation && !is_previous() {
+        if table != router.table || !router.can_scan(generation) {
             let what = format!("partition {shard} of '{}'", router.spec.full_name());
             let why = "the table was replaced, or got another version and has not kept the one \
                        that was split: read it again";
@@ -456,7 +454,7 @@ impl Scan {
             tokio::time::sleep(pause).await;
             if stale {
                 let fresh = cached.refresh(&self.router, try_deadline).await?;
-                if fresh.generation != self.router.generation {
+                if !fresh.can_scan(self.generation) {
                     return Err(error);
                 }
                 self.follow(shard.0, fresh)?;
@@ -465,7 +463,7 @@ impl Scan {
     }
 
     /// Fetches the next batch of a shard from whichever replica serves it now. Returns `None` if
-    /// the table's version has changed. The caller must then route by the scan's own map, which
+    /// the newest map lacks its version. The caller must then route by the scan's own map, which
     /// alone locates the scanned version.
     async fn step_at_any_copy(
         &mut self,
@@ -478,7 +476,7 @@ impl Scan {
         let mut backoff = Backoff::default();
         loop {
             let fresh = cached.router();
-            if fresh.generation != self.router.generation {
+            if !fresh.can_scan(self.generation) {
                 return Ok(None);
             }
             self.follow(shard, fresh)?;
@@ -516,7 +514,7 @@ impl Scan {
         }
     }
 
-    /// Switches to a newer router of the same table version. Fails if a partly scanned mutable
+    /// Switches to a newer router that has the scan's version. Fails if a partly scanned mutable
     /// hashed shard is now in another node process, where the cursor is invalid. Sealed and dense
     /// rows have the same slots in all replicas.
     fn follow(&mut self, shard: u32, fresh: Arc<Router>) -> Result<(), Refusal> {

@@ -581,7 +581,7 @@ impl State {
                 medium: 0,
                 rows: 10,
                 bytes: 100,
-                digest: 1,
+                digest: generation.0.min(1),
             },
         };
         let shards = map.shards.iter().enumerate();

@@ -43,8 +43,8 @@ class Partition:
     def batches(self, *, deadline: Optional[float] = None) -> Iterator[Any]:
         """The rows as `pyarrow.RecordBatch`es, in no particular order.
 
-        `deadline` is that of each batch, in seconds. Raises `MnemeError` if the table has another
-        version by now, or if a mutable shard moves meanwhile.
+        `deadline` is that of each batch, in seconds. Raises `MnemeError` if the partition's
+        version is no longer kept, or if a mutable shard moves meanwhile.
         """
         scan = self._table.begin_scan(deadline, False, self._token)
         return batches(self.schema, self._table._pieces(scan, BATCH_ROWS))

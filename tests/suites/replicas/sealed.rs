@@ -121,6 +121,27 @@ fn a_sealed_table_goes_back_to_the_copies_that_remain() {
     assert_eq!(Rows::open(&fleet.client(), "t").pull(&keys), [2.0; 500]);
 }
 
+/// I-8: a scan of the previous version goes on at other copies after a node has died.
+#[test]
+fn a_scan_follows_a_fail_over_after_a_publish() {
+    let mut fleet = three_nodes();
+    let (keys, _) = import(&fleet);
+    let rows = Rows::open(&fleet.client_by(PathChoice::Quic), "t");
+    let mut scan = rows.table.scan(None).unwrap();
+    let mut found = scan.next(100).unwrap().unwrap().keys;
+    fleet.ok("import t rows.npy --keys keys.txt --seal");
+    fleet.lose(0);
+    wait_until(SOON, "the new version", || {
+        drop(rows.pull(&keys));
+        rows.table.map().generation.0 == 2
+    });
+    while let Some(rows) = scan.next(100).unwrap() {
+        found.extend(rows.keys);
+    }
+    found.sort_unstable();
+    assert_eq!(found, keys);
+}
+
 /// I-8: a scan returns each key once, although a new version is published while it runs.
 #[test]
 fn a_scan_keeps_its_version_while_another_is_published_and_rerouted() {

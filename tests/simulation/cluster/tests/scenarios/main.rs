@@ -358,16 +358,19 @@ fn a_count_after_a_publish_is_that_of_the_new_version() {
         play(1, 2, async move |scene| {
             let table = create(scene, "t", replicas, 1).await;
             scene.strike("node2", Fault::Distance).await;
-            for rows in [40, 20] {
+            // The first rollback returns to the mutable rows.
+            for (rows, rolled_back) in [(10, Some(KEYS)), (40, None), (20, Some(40))] {
                 let keys = &keys()[..rows];
                 let mut loader = table.load(LoadRows::Keys(keys), None).await.unwrap();
                 let values = vec![0; 4 * rows];
                 loader.put(LoadAt::Keys(keys), &values).await.unwrap();
                 loader.publish().await.unwrap();
                 assert_eq!(table.describe().await.unwrap().rows, rows as u64);
+                if let Some(rows) = rolled_back {
+                    table.rollback(None).await.unwrap();
+                    assert_eq!(table.describe().await.unwrap().rows, rows as u64);
+                }
             }
-            table.rollback(None).await.unwrap();
-            assert_eq!(table.describe().await.unwrap().rows, 40);
         });
     }
 }
