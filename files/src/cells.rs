@@ -47,24 +47,28 @@ pub(crate) fn is_number(cell: &str) -> bool {
             && cell.trim_matches('-').chars().all(is_mark)
 }
 
-/// The number of a cell such as `(1.5)`, which is how spreadsheets write a negative one. With a
-/// comma in it, the cell may also be a tuple.
-fn in_brackets(cell: &str) -> Option<&str> {
-    let inner = cell.strip_prefix('(')?.strip_suffix(')')?.trim();
-    (is_number(inner) && !inner.contains([' ', ';', '|'])).then_some(inner)
-}
-
-/// Whether a cell is one number in round brackets, and no tuple.
-fn is_one_in_brackets(cell: &str) -> bool {
-    in_brackets(cell).is_some_and(|inner| !inner.contains(','))
+/// Whether a cell is one number in round brackets, which is how spreadsheets write a negative one.
+/// It may have a currency, and groups of three digits before its `decimal_mark`.
+fn is_bracketed_number(cell: &str, decimal_mark: char) -> bool {
+    let Some(inner) = cell.strip_prefix('(').and_then(|c| c.strip_suffix(')')) else {
+        return false;
+    };
+    let number = inner.trim_matches(|c: char| c.is_whitespace() || "$€£¥₹%".contains(c));
+    let (whole, fraction) = number.split_once(decimal_mark).unwrap_or((number, "0"));
+    let are_digits = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
+    let mut groups = whole.split(|c: char| c.is_whitespace() || ",.'".contains(c));
+    number.parse::<f32>().is_ok()
+        || are_digits(fraction)
+            && groups.next().is_some_and(are_digits)
+            && groups.all(|group| group.len() == 3 && are_digits(group))
 }
 
 /// How to write a cell that does not parse, if it is a number in a spreadsheet's notation.
 pub(crate) fn notation_advice(cell: &str) -> Option<&'static str> {
-    if in_brackets(cell).is_some() {
+    if is_bracketed_number(cell, '.') || is_bracketed_number(cell, ',') {
         return Some("save negative numbers with a minus sign, and without brackets");
     }
-    (cell.contains(',') && is_number(cell))
+    (cell.contains(',') && !cell.contains(['(', '[']) && is_number(cell))
         .then_some("save numbers with a decimal point, and without commas")
 }
 
@@ -160,7 +164,8 @@ pub fn push_vector(cell: &str, row: &mut Vec<f32>) -> Result<(), String> {
     let cell = cell.trim();
     let start = row.len();
     let too_long = || format!("has more than the {ROW_BYTES_MAX} numbers that a row may have");
-    if is_null(cell) || is_one_in_brackets(cell) {
+    let is_negative = is_bracketed_number(cell, '.') && !cell.contains([',', ' ']);
+    if is_null(cell) || is_negative {
         return number(cell).map(drop);
     }
     if let Some((size, entries)) = sparse(cell) {
@@ -286,19 +291,29 @@ pub(crate) struct Survey {
     vectors: u64,
     lists: u64,
     nested: u64,
-    /// Cells such as `(1,5)`, which are tuples unless the column has numbers.
-    tuples: u64,
+    /// Cells such as `(1,234.5)`, which are negative numbers unless the column has lists.
+    bracketed: u64,
+    /// Whether the file has decimal commas, so that `(1,5)` is such a cell too.
+    has_decimal_commas: bool,
 }
 
 impl Survey {
+    pub fn new(has_decimal_commas: bool) -> Self {
+        Self {
+            has_decimal_commas,
+            ..Self::default()
+        }
+    }
+
     pub fn count(&mut self, cell: &str) {
         let parses = cell.parse::<f32>().is_ok();
         if !parses && is_null(cell) {
             return;
         }
+        let is_bracketed = is_bracketed_number(cell, '.')
+            || self.has_decimal_commas && is_bracketed_number(cell, ',');
         match if parses { None } else { list_kind(cell) } {
-            Some(_) if is_one_in_brackets(cell) => self.count_number(cell),
-            Some(_) if in_brackets(cell).is_some() => self.tuples += 1,
+            _ if is_bracketed => self.bracketed += 1,
             Some(Kind::Vector) => self.vectors += 1,
             Some(Kind::List) => self.lists += 1,
             Some(_) => self.nested += 1,
@@ -327,11 +342,11 @@ impl Survey {
 
     /// The kind of the column, if most of its cells are lists.
     fn list_kind(&self) -> Option<Kind> {
-        let lists = self.lists + if self.numbers == 0 { self.tuples } else { 0 };
-        match 2 * (self.vectors + lists + self.nested) >= self.cells.max(1) {
+        let lists = self.vectors + self.lists + self.nested;
+        match lists > 0 && 2 * (lists + self.bracketed) >= self.cells {
             false => None,
             true if self.vectors > 0 => Some(Kind::Vector),
-            true if lists > 0 => Some(Kind::List),
+            true if self.lists > 0 => Some(Kind::List),
             true => Some(Kind::Nested),
         }
     }
@@ -347,7 +362,8 @@ impl Survey {
             Some(kind) => kind,
             None if self.cells == 0 => Kind::Empty,
             None if self.integers == self.cells => Kind::Integer,
-            None if 2 * (self.numbers + self.tuples) < self.cells => Kind::Text,
+            None if 2 * (self.numbers + self.bracketed) < self.cells => Kind::Text,
+            None if self.bracketed > 0 && !(may_be_keys && self.is_integral()) => Kind::Double,
             // This is a cell such as `1 2 3` in a column with a name such as `embedding`.
             None if self.integers + self.fractions == 0 && names::is_vector(name) => Kind::List,
             None if self.fractions == 0 && (may_be_keys || self.codes > 0) => Kind::Text,

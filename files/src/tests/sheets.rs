@@ -63,6 +63,7 @@ fn refusals_name_their_cause() {
         ),
         ("id,x\n1.23457E+11,0.5\n", "--keys NAME"),
         ("id,x\n1e+17,0.5\n", "--no-keys"),
+        ("id,x\n1,0.5\n(2),0.5\n3,0.5\n", "has a bad key"),
     ] {
         let why = read("x.csv", text.as_bytes(), false).expect_err(text);
         assert!(why.contains(says), "{why}");
@@ -149,6 +150,10 @@ fn numbers_in_a_spreadsheets_notation_are_refused_with_the_way_to_write_them() {
         ("id,emb_0,emb_1\n1,0.5,(1.5)\n2,0.5,(2)\n", minus),
         ("id,x,y\n1,0.5,2.5\n2,0.5,\"(1,234.5)\"\n", minus),
         ("id;emb_0;emb_1\n1;0,5;(1,5)\n2;0,5;2,5\n", minus),
+        ("id;x;y\n1;0,5;(1,5)\n2;0,5;(1.002,5)\n", minus),
+        ("id;x;emb_0\n1;0,5;(1)\n2;0,5;(1,5)\n", minus),
+        ("id,x,y\n1,0.5,\"(1,234.50)\"\n2,0.5,(1 234.5)\n", minus),
+        ("id,x,y\n1,0.5,($1.50)\n2,0.5,(5%)\n", minus),
         ("id,embedding\n1,(1.5)\n2,(2.5)\n", minus),
         ("id\tx\ty\n1\t0,5\t1,5\n2\t2,5\t3,5\n", point),
         ("id\tx\ty\n1\t1\t2\n2\t2,5\t3\n", point),
@@ -159,6 +164,9 @@ fn numbers_in_a_spreadsheets_notation_are_refused_with_the_way_to_write_them() {
     }
     let (rows, _) = read("x.csv", b"id,x\n1,0.5\n2,(1.5)\n3,2.5\n", true).expect("two rows");
     assert_eq!(rows, ["1 [0.5]", "3 [2.5]"]);
+    let points = b"id,pos\n1,\"(0.5,1.5)\"\n2,0\n3,\"(1,234.5)\"\n";
+    let (rows, _) = read("x.csv", points, true).expect("two points");
+    assert_eq!(rows, ["1 [0.5, 1.5]", "3 [1.0, 234.5]"]);
     for (text, row) in [("(1.5,)", "1 [1.5]"), ("(1,5)", "1 [1.0, 5.0]")] {
         let text = format!("id,embedding\n1,\"{text}\"\n");
         let (rows, _) = read("x.csv", text.as_bytes(), false).expect("a tuple");

@@ -363,7 +363,7 @@ fn read(
             });
         if let Err(why) = parsed {
             let why = explain(&record, why);
-            // Skipping would drop all rows with a fraction or a negative number, so it is not advised.
+            // Skipping is bad advice here: it would drop all rows with such numbers.
             if (!options.skip_bad_rows || dim == 0)
                 && let Some(advice) = sheet.notation_advice(&record, &choice.values)
             {

@@ -165,7 +165,7 @@ impl<'a> Sheet<'a> {
         let mut start = [Some(first).filter(|_| !has_header), second]
             .into_iter()
             .flatten();
-        let mut surveys = vec![Survey::default(); width];
+        let mut surveys = vec![Survey::new(delimiter == b';'); width];
         let mut rows = 0;
         let mut quoted = 0;
         let mut ragged = 0;
