@@ -73,6 +73,11 @@ pub(crate) const S3_PARTS_MAX: u64 = 10_000;
 #[cfg(feature = "s3")]
 pub(crate) const S3_PARTS_AT_ONCE: usize = 8;
 
+/// The size from which a request waits for its turn on a slow link. A smaller one hardly delays the
+/// part that is being sent.
+#[cfg(feature = "s3")]
+pub(crate) const S3_TURN_BYTES_MIN: u64 = 256 << 10;
+
 /// How long a failing request to S3 is retried. This outlasts a one-minute outage, and is well
 /// below the 15 minutes for which the request's signature is valid.
 pub const S3_RETRIED_FOR: Duration = Duration::from_secs(120);

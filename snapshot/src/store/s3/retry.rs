@@ -20,7 +20,7 @@ use tokio::sync::Mutex;
 
 use crate::limits::{
     S3_FIRST_RETRIED_FOR, S3_PART_BYTES, S3_PARTS_AT_ONCE, S3_PAUSES, S3_RETRIED_FOR,
-    S3_WARNED_AFTER,
+    S3_TURN_BYTES_MIN, S3_WARNED_AFTER,
 };
 
 /// Makes HTTP clients that repeat their requests.
@@ -39,23 +39,31 @@ struct Retrying {
     /// Until the server has answered, a failure more likely means a wrong address than an outage.
     is_server_known: AtomicBool,
     has_warned: AtomicBool,
-    /// The time after which the upload of a part has timed out. While it is set, a part holds the
-    /// lock for its upload, and so has the link for itself.
-    part_timeout: Mutex<Option<Duration>>,
+    /// While this is set, a part holds the lock for its upload, and so has the link for itself.
+    slow_link: Mutex<Option<SlowLink>>,
+}
+
+/// What is known of a link on which the upload of a part has timed out.
+#[derive(Debug)]
+struct SlowLink {
+    /// How long that attempt took.
+    timeout: Duration,
+    /// When it ended, or when a part has last arrived since.
+    progressed: Instant,
 }
 
 /// The answer to one attempt, and a reason to repeat the request.
 type Attempt = (Result<HttpResponse, HttpError>, Option<String>);
 
 impl Retries {
-    fn over(self, client: HttpClient) -> HttpClient {
-        HttpClient::new(Retrying {
+    fn over(self, client: HttpClient) -> Retrying {
+        Retrying {
             client,
             attempts_max: self.attempts_max.map_or(u32::MAX, NonZeroU32::get),
             is_server_known: self.is_server_known.into(),
             has_warned: false.into(),
-            part_timeout: Mutex::default(),
-        })
+            slow_link: Mutex::default(),
+        }
     }
 }
 
@@ -72,7 +80,8 @@ impl HttpConnector for Retries {
             options = options.with_config(ClientConfigKey::ReadTimeout, timeout);
         }
         let options = options.with_timeout_disabled();
-        Ok(self.over(ReqwestConnector::default().connect(&options)?))
+        let client = ReqwestConnector::default().connect(&options)?;
+        Ok(HttpClient::new(self.over(client)))
     }
 }
 
@@ -92,22 +101,39 @@ fn is_transient(status: u16, is_post: bool, body: &[u8]) -> bool {
 impl Retrying {
     /// Makes an attempt. Parts that share a slow link may all time out, so after a timeout they go
     /// one at a time, until one is so quick that all could share the link again.
-    async fn attempt_in_turn(&self, request: &HttpRequest) -> Attempt {
-        if (request.body().content_length() as u64) < S3_PART_BYTES {
+    ///
+    /// `failing_since` moves up to the last arrival of a part, because waiting for one's turn is no
+    /// failure.
+    async fn attempt_in_turn(&self, request: &HttpRequest, failing_since: &mut Instant) -> Attempt {
+        let bytes = request.body().content_length() as u64;
+        if bytes < S3_TURN_BYTES_MIN {
             return self.attempt(request).await;
         }
-        let turn = Some(self.part_timeout.lock().await).filter(|timeout| timeout.is_some());
+        let turn = Some(self.slow_link.lock().await).filter(|link| link.is_some());
         let began = Instant::now();
         let attempt = self.attempt(request).await;
-        let took = began.elapsed();
-        match (turn, &attempt) {
-            (Some(mut timeout), (_, None)) => {
-                timeout.take_if(|timeout| took * 2 * (S3_PARTS_AT_ONCE as u32) < *timeout);
+        let now = SlowLink {
+            timeout: began.elapsed(),
+            progressed: Instant::now(),
+        };
+        let link = match (turn, &attempt) {
+            (Some(mut link), (_, None)) => {
+                let shared = now.timeout * 2 * S3_PARTS_AT_ONCE as u32;
+                link.take_if(|link| bytes >= S3_PART_BYTES && shared < link.timeout);
+                link.iter_mut()
+                    .for_each(|link| link.progressed = now.progressed);
+                link
             }
+            (Some(link), _) => link,
             (None, (Err(error), _)) if error.kind() == HttpErrorKind::Timeout => {
-                *self.part_timeout.lock().await = Some(took);
+                let mut link = self.slow_link.lock().await;
+                link.get_or_insert(now);
+                link
             }
-            _ => {}
+            (None, _) => return attempt,
+        };
+        if let Some(link) = &*link {
+            *failing_since = link.progressed.max(*failing_since);
         }
         attempt
     }
@@ -152,10 +178,10 @@ fn pause_after(attempts: u32, spent: Duration, is_server_known: bool) -> Option<
 #[async_trait]
 impl HttpService for Retrying {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let began = Instant::now();
+        let mut failing_since = Instant::now();
         let mut attempts = 0;
         loop {
-            let (answer, failure) = self.attempt_in_turn(&request).await;
+            let (answer, failure) = self.attempt_in_turn(&request, &mut failing_since).await;
             attempts += 1;
             let is_server_known =
                 self.is_server_known.fetch_or(answer.is_ok(), Relaxed) || answer.is_ok();
@@ -163,7 +189,7 @@ impl HttpService for Retrying {
                 self.has_warned.store(false, Relaxed);
                 return answer;
             };
-            let spent = began.elapsed();
+            let spent = failing_since.elapsed();
             let pause = pause_after(attempts, spent, is_server_known);
             let Some(pause) = pause.filter(|_| attempts < self.attempts_max) else {
                 return answer;
@@ -188,15 +214,21 @@ mod tests {
 
     use super::*;
 
+    const RETRIES: Retries = Retries {
+        attempts_max: NonZeroU32::new(3),
+        allows_http: false,
+        is_server_known: true,
+    };
+
     /// A link on which a request times out if another one begins meanwhile, or was under way.
     #[derive(Debug, Default)]
-    struct SlowLink {
+    struct SharedLink {
         begun: AtomicU32,
         ended: AtomicU32,
     }
 
     #[async_trait]
-    impl HttpService for SlowLink {
+    impl HttpService for SharedLink {
         async fn call(&self, _: HttpRequest) -> Result<HttpResponse, HttpError> {
             let earlier = self.begun.fetch_add(1, Relaxed);
             let was_idle = self.ended.load(Relaxed) == earlier;
@@ -205,26 +237,35 @@ mod tests {
             self.ended.fetch_add(1, Relaxed);
             match was_idle && self.begun.load(Relaxed) == earlier + 1 {
                 true => Ok(HttpResponse::new(bytes::Bytes::new().into())),
-                false => Err(HttpError::new(
-                    object_store::client::HttpErrorKind::Timeout,
-                    elapsed,
-                )),
+                false => Err(HttpError::new(HttpErrorKind::Timeout, elapsed)),
             }
         }
     }
 
     #[tokio::test]
     async fn parts_that_time_out_together_are_sent_one_at_a_time() {
-        let retries = Retries {
-            attempts_max: NonZeroU32::new(3),
-            allows_http: false,
-            is_server_known: true,
-        };
-        let client = retries.over(HttpClient::new(SlowLink::default()));
-        let part = bytes::Bytes::from(vec![0; crate::limits::S3_PART_BYTES as usize]);
-        let parts = (0..8).map(|_| client.execute(HttpRequest::new(part.clone().into())));
+        let client = RETRIES.over(HttpClient::new(SharedLink::default()));
+        // The last part of each file is smaller than the others.
+        let part = bytes::Bytes::from(vec![0; S3_PART_BYTES as usize]);
+        let parts = (0..8).map(|at| part.slice(at % 2 * (1 << 20)..));
+        let parts = parts.map(|part| client.call(HttpRequest::new(part.into())));
         let sent = futures::future::try_join_all(parts).await;
         assert_eq!(sent.expect("all arrive").len(), 8);
+    }
+
+    #[tokio::test]
+    async fn the_retries_of_a_part_begin_at_its_first_timeout() {
+        let client = RETRIES.over(HttpClient::new(SharedLink::default()));
+        let part = || HttpRequest::new(vec![0; S3_TURN_BYTES_MIN as usize].into());
+        let (first, second) = (part(), part());
+        let began = Instant::now();
+        let [mut one, mut other] = [began; 2];
+        let attempts = tokio::join!(
+            client.attempt_in_turn(&first, &mut one),
+            client.attempt_in_turn(&second, &mut other)
+        );
+        assert!(attempts.0.0.is_err() && attempts.1.0.is_err());
+        assert!(one >= began + 2 * S3_PAUSES[0] && one == other);
     }
 
     #[test]
