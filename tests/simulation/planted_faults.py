@@ -7,7 +7,7 @@ class Fault(NamedTuple):
     """Replaces the text `right`, which the file `path` must have exactly once, by `wrong`.
 
     In `wrong`, `$ON` is a `bool` that is true in the runs that try this fault. If it is false, the
-    code must do what `right` does. All such faults share one build, and each other one needs its own.
+    code must do what `right` does. Such faults share one build, and any other needs its own.
     """
 
     name: str

@@ -95,8 +95,8 @@ impl MutableShard {
         })
     }
 
-    /// Locks the core, to order and apply entries. Large entries hold the lock for long, so periodic
-    /// tasks call this within `block_in_place`: their runtime also sends the heartbeats.
+    /// Locks the core, to order and apply entries. Large entries hold the lock for long, so
+    /// periodic tasks call this within `block_in_place`: their runtime also sends the heartbeats.
     pub fn core(&self) -> MutexGuard<'_, Primary> {
         // Poisoning is ignored: a panic under the lock leaves an entry unapplied and its caller
         // unanswered.
