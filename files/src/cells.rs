@@ -21,6 +21,9 @@ const WRAPPERS: [&str; 7] = [
     "WrappedArray(",
 ];
 
+/// What spreadsheets write beside a number.
+const UNITS: [char; 6] = ['$', '€', '£', '¥', '₹', '%'];
+
 pub(crate) fn is_null(cell: &str) -> bool {
     NULLS.contains(&cell)
 }
@@ -50,10 +53,12 @@ pub(crate) fn is_number(cell: &str) -> bool {
 /// Whether a cell is one number in round brackets, which is how spreadsheets write a negative one.
 /// It may have a currency, and groups of three digits before its `decimal_mark`.
 fn is_bracketed_number(cell: &str, decimal_mark: char) -> bool {
-    let Some(inner) = cell.strip_prefix('(').and_then(|c| c.strip_suffix(')')) else {
+    let is_beside = |c: char| c.is_whitespace() || UNITS.contains(&c);
+    let opened = cell.trim_matches(is_beside).strip_prefix('(');
+    let Some(inner) = opened.and_then(|rest| rest.strip_suffix(')')) else {
         return false;
     };
-    let number = inner.trim_matches(|c: char| c.is_whitespace() || "$€£¥₹%".contains(c));
+    let number = inner.trim_matches(is_beside);
     let (whole, fraction) = number.split_once(decimal_mark).unwrap_or((number, "0"));
     let are_digits = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
     let mut groups = whole.split(|c: char| c.is_whitespace() || ",.'".contains(c));
@@ -66,10 +71,11 @@ fn is_bracketed_number(cell: &str, decimal_mark: char) -> bool {
 /// How to write a cell that does not parse, if it is a number in a spreadsheet's notation.
 pub(crate) fn notation_advice(cell: &str) -> Option<&'static str> {
     if is_bracketed_number(cell, '.') || is_bracketed_number(cell, ',') {
-        return Some("save negative numbers with a minus sign, and without brackets");
+        return Some("save negative numbers with a minus sign, and tuples in square brackets");
     }
-    (cell.contains(',') && !cell.contains(['(', '[']) && is_number(cell))
-        .then_some("save numbers with a decimal point, and without commas")
+    let has_marks = cell.contains(',') || cell.contains(UNITS);
+    (has_marks && !cell.contains(['(', '[']) && is_number(cell))
+        .then_some("save numbers with a decimal point, and without commas, currency or percent")
 }
 
 /// Splits a list without brackets into its items. Two adjacent commas give an empty item.
@@ -293,15 +299,20 @@ pub(crate) struct Survey {
     nested: u64,
     /// Cells such as `(1,234.5)`, which are negative numbers unless the column has lists.
     bracketed: u64,
-    /// Whether the file has decimal commas, so that `(1,5)` is such a cell too.
-    has_decimal_commas: bool,
+    /// Lists such as `(1,5)`, which are such cells too if the file has decimal commas.
+    pairs: u64,
+    /// Numbers such as `1,5`.
+    decimal_commas: u64,
 }
 
 impl Survey {
-    pub fn new(has_decimal_commas: bool) -> Self {
-        Self {
-            has_decimal_commas,
-            ..Self::default()
+    /// Takes `(1,5)` for a negative number in all columns, if the file has decimal commas.
+    pub fn settle_pairs(columns: &mut [Self], has_semicolons: bool) {
+        if has_semicolons || columns.iter().any(|column| column.decimal_commas > 0) {
+            for column in columns {
+                column.lists -= column.pairs;
+                column.bracketed += std::mem::take(&mut column.pairs);
+            }
         }
     }
 
@@ -310,10 +321,12 @@ impl Survey {
         if !parses && is_null(cell) {
             return;
         }
-        let is_bracketed = is_bracketed_number(cell, '.')
-            || self.has_decimal_commas && is_bracketed_number(cell, ',');
         match if parses { None } else { list_kind(cell) } {
-            _ if is_bracketed => self.bracketed += 1,
+            _ if !parses && is_bracketed_number(cell, '.') => self.bracketed += 1,
+            _ if !parses && is_bracketed_number(cell, ',') => {
+                self.lists += 1;
+                self.pairs += 1;
+            }
             Some(Kind::Vector) => self.vectors += 1,
             Some(Kind::List) => self.lists += 1,
             Some(_) => self.nested += 1,
@@ -330,6 +343,8 @@ impl Survey {
         self.numbers += 1;
         if cell.contains('.') || cell.contains(',') || cell.contains("e-") || cell.contains("e+") {
             self.fractions += 1;
+            let is_decimal = || cell.replace(',', ".").parse::<f32>().is_ok();
+            self.decimal_commas += u64::from(cell.contains(',') && is_decimal());
         } else if is_integer(cell) {
             self.integers += 1;
             if let Some(first @ 0..=1) = integer(cell).and_then(|n| n.checked_sub(self.cells)) {

@@ -147,9 +147,10 @@ impl Sheet<'_> {
         let kind = self.fields[at].kind;
         if matches!(kind, Kind::Vector | Kind::List | Kind::Nested) || cell.starts_with('[') {
             cells::push_vector(cell, row)
-        } else if self.delimiter == b';' && cell.contains(',') && !cell.contains(['.', '(']) {
+        } else if self.delimiter == b';' && cell.contains(',') && !cell.contains('.') {
             // Files that are delimited by semicolons use decimal commas.
-            cells::number(&cell.replace(',', ".")).map(|value| row.push(value))
+            let number = cells::number(&cell.replace(',', ".")).or_else(|_| cells::number(cell));
+            number.map(|value| row.push(value))
         } else {
             cells::number(cell).map(|value| row.push(value))
         }

@@ -165,7 +165,7 @@ impl<'a> Sheet<'a> {
         let mut start = [Some(first).filter(|_| !has_header), second]
             .into_iter()
             .flatten();
-        let mut surveys = vec![Survey::new(delimiter == b';'); width];
+        let mut surveys = vec![Survey::default(); width];
         let mut rows = 0;
         let mut quoted = 0;
         let mut ragged = 0;
@@ -187,6 +187,7 @@ impl<'a> Sheet<'a> {
             rows += 1;
             quoted += u64::from(quoting == Quoting::None && is_quoted(&record));
         }
+        Survey::settle_pairs(&mut surveys, delimiter == b';');
         // Do not read a file that quotes its cells as unquoted because of one stray quotation mark.
         let uses_quotes =
             2 * quoted > rows || quoting == Quoting::None && header.as_ref().is_some_and(is_quoted);
