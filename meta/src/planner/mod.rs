@@ -276,22 +276,29 @@ impl<'a> Planner<'a> {
             false => shard.set.members().any(serves),
         };
         let has_stand_in = shard.set.replicas.iter().any(|copy| copy.stand_in);
-        let is_loading = self.observed.loading.contains(&shard.table.id);
-        let keeps_stand_in =
-            has_stand_in && (is_loading || !self.state.upkeep().moves_drop_stand_ins());
+        // A move would drop the stand-in, which may have the only copy of the new version.
+        let new_version = self.new_version(shard);
+        if has_source && has_stand_in && new_version.is_some() {
+            return new_version;
+        }
+        let keeps_stand_in = has_stand_in && !self.state.upkeep().moves_drop_stand_ins();
         (!has_source || keeps_stand_in).then(|| "no node serves the shard at present".into())
+    }
+
+    /// The reason to wait, if the shard's table has a version that is being loaded or is staged.
+    fn new_version(&self, shard: Shard<'a>) -> Option<String> {
+        self.observed.loading.contains(&shard.table.id).then(|| {
+            let name = shard.table.spec.full_name();
+            format!(
+                "a version is being loaded or is staged: publish it, or run `mneme table release \
+                 {name} --staged`"
+            )
+        })
     }
 
     /// Why no copy of the shard can leave its node at present.
     fn obstacle(&self, shard: Shard<'a>) -> Option<String> {
-        if self.observed.loading.contains(&shard.table.id) {
-            let name = shard.table.spec.full_name();
-            return Some(format!(
-                "a version is being loaded or is staged: publish it, or run `mneme table release \
-                 {name} --staged`"
-            ));
-        }
-        self.lacks_source(shard)
+        self.new_version(shard).or_else(|| self.lacks_source(shard))
     }
 }
 

@@ -94,8 +94,11 @@ pub async fn operator(client: &Client, ledger: &Rc<Ledger>) {
 async fn until_recovered(client: &Client, ledger: &Ledger) {
     let since = tokio::time::Instant::now();
     let check = async || {
-        if since.elapsed() > PATIENCE && ledger.plan.faults.contains(&Fault::OldDirectory) {
-            whole::recover_last_copies(client, ledger).await?;
+        if since.elapsed() > PATIENCE {
+            whole::release_staged(client, ledger).await?;
+            if ledger.plan.faults.contains(&Fault::OldDirectory) {
+                whole::recover_last_copies(client, ledger).await?;
+            }
         }
         whole::check(client, ledger).await
     };

@@ -38,6 +38,17 @@ pub async fn recover_last_copies(client: &Client, ledger: &Ledger) -> Outcome {
     Ok(())
 }
 
+/// Releases each staged version that a repair waits for, as the catalogue advises.
+pub async fn release_staged(client: &Client, ledger: &Ledger) -> Outcome {
+    for stuck in client.maintenance_status().await?.moves {
+        if stuck.waits_for.is_some_and(|why| why.contains("--staged")) {
+            client.table(&stuck.table).await?.release_staged().await?;
+            ledger.count("a staged version was released for a repair");
+        }
+    }
+    Ok(())
+}
+
 /// Checks that every table has all its copies, and that they are equal and right. It pushes
 /// nothing, because a log entry carries whole rows, and would repair a copy that differs.
 pub async fn check(client: &Client, ledger: &Ledger) -> Outcome {

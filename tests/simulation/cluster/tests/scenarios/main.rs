@@ -283,6 +283,39 @@ fn a_load_that_failed_beside_a_dead_node_stops_no_drain() {
     });
 }
 
+/// A new copy would displace the node that staged the version in place of a dead one.
+#[test]
+fn a_repair_that_waits_for_a_staged_version_says_so() {
+    play(1, 2, async |scene| {
+        let table = create(scene, "t", 1, 1).await;
+        table.seal(None).await.unwrap();
+        scene.strike("node1", Fault::Kill).await;
+        sleep(TAKEN_OVER).await;
+        let keys = keys();
+        let mut loader = table.load(LoadRows::Keys(&keys), None).await.unwrap();
+        let rows = [0; 4 * KEYS];
+        loader.put(LoadAt::Keys(&keys), &rows).await.unwrap();
+        loader.stage().await.unwrap();
+        scene.mend("node1").await;
+        let replicas = ("replicas".into(), "2".into());
+        sleep(TAKEN_OVER).await;
+        scene.client.set_table("t", &[replicas]).await.unwrap();
+        sleep(TAKEN_OVER).await;
+
+        let moves = scene.client.maintenance_status().await.unwrap().moves;
+        let reasons = Vec::from_iter(moves.into_iter().filter_map(|one| one.waits_for));
+        let advises = |why: &String| why.contains("mneme table release default/t --staged");
+        assert!(
+            !reasons.is_empty() && reasons.iter().all(advises),
+            "{reasons:?}"
+        );
+        table.release_staged().await.unwrap();
+        let is_repaired = async || has_all_copies(scene).await;
+        scene.within(30, "all copies", is_repaired).await;
+        assert_eq!(pull(&table).await.unwrap(), 1.0);
+    });
+}
+
 #[test]
 fn a_new_region_is_reported_when_the_catalogue_is_back() {
     play(1, 1, async |scene| {
