@@ -284,8 +284,13 @@ def test_a_silent_node_costs_its_own_values(tmp_path: pathlib.Path, caplog: Any)
         until(lambda: all(cache.put(names, [b"value"] * 32, deadline=1)))
         assert client.cluster.stop_obstacles("n0") == []
         client.cluster.drain("n0", wait=True)
-        until(lambda: all(cache.put(names, [b"value"] * 32, deadline=1)))
-        assert {place["node"] for place in cache.locate(names)} == {"n1"}
+
+        def are_on_n1() -> bool:
+            # A value that the old map has sent to the drained node is a miss afterwards.
+            cache.put(names, [b"value"] * 32, deadline=1)
+            return {place and place["node"] for place in cache.locate(names)} == {"n1"}
+
+        until(are_on_n1)
 
 
 def test_a_dropped_cache_is_an_error_although_its_node_is_silent(tmp_path: pathlib.Path) -> None:

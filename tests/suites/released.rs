@@ -240,7 +240,15 @@ fn check_release(version: &str) {
         }
     }
     let mut found = ask_again(version, "answers.json", &dev);
-    found.extend(missing_metrics(&names["metrics"], &dev.metrics()));
+    // A new leader has these gauges only after it has asked the other members.
+    let metrics =
+        mneme_tests::wait::wait_for(mneme_tests::limits::SOON, "a leader's gauges", || {
+            let missing = missing_metrics(&names["metrics"], &dev.metrics());
+            let gauges = ["voters_answering", "members_unhealthy"];
+            let is_late = |line: &String| gauges.iter().any(|gauge| line.contains(gauge));
+            (!missing.iter().any(is_late)).then_some(missing)
+        });
+    found.extend(metrics);
     found.extend(missing_options(&names));
     assert!(found.is_empty(), "{found:#?}");
 }

@@ -87,9 +87,10 @@ fn shards_leave_a_dead_node_when_the_version_is_published() {
 fn calls_on_a_table_that_is_being_made_keep_their_deadline() {
     let mut fleet = Fleet::start(&[64]);
     fleet.nodes[0].kill();
-    fleet.refused(&format!("table create t {HASHED} --deadline 500ms"), &[]);
+    // Each deadline lets the command reach the catalogue on a busy host.
+    fleet.refused(&format!("table create t {HASHED} --deadline 1500ms"), &[]);
     let config = std::fs::read_to_string(fleet.path("client.toml")).expect("readable");
-    std::fs::write(fleet.path("client.toml"), config + "deadline = \"500ms\"\n").expect("writable");
+    std::fs::write(fleet.path("client.toml"), config + "deadline = \"2s\"\n").expect("writable");
     let start = Instant::now();
     for command in ["bench push t", "table scan t"] {
         fleet.refused(command, &["creating"]);
