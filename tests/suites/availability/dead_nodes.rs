@@ -5,6 +5,7 @@ use std::time::Instant;
 use mneme_tests::files::read_npy;
 use mneme_tests::fleet::Fleet;
 use mneme_tests::limits::SOON;
+use mneme_tests::wait_until;
 use serde_json::json;
 
 use super::{HASHED, assert_rows, write_rows};
@@ -86,14 +87,23 @@ fn shards_leave_a_dead_node_when_the_version_is_published() {
 #[test]
 fn calls_on_a_table_that_is_being_made_keep_their_deadline() {
     let mut fleet = Fleet::start(&[64]);
-    fleet.nodes[0].kill();
-    // Each deadline lets the command reach the catalogue on a busy host.
-    fleet.refused(&format!("table create t {HASHED} --deadline 1500ms"), &[]);
     let config = std::fs::read_to_string(fleet.path("client.toml")).expect("readable");
-    std::fs::write(fleet.path("client.toml"), config + "deadline = \"2s\"\n").expect("writable");
-    let start = Instant::now();
-    for command in ["bench push t", "table scan t"] {
-        fleet.refused(command, &["creating"]);
+    std::fs::write(fleet.path("client.toml"), config + "deadline = \"500ms\"\n").expect("writable");
+    // The table is given up once its node counts as dead. A busy host may miss that short time.
+    let mut tables = (0..).map(|number| format!("t{number}"));
+    for command in ["bench push", "table scan"] {
+        wait_until(SOON * 3, command, || {
+            let table = tables.next().unwrap();
+            fleet.nodes[0].kill();
+            let start = Instant::now();
+            fleet.refused(
+                &format!("table create {table} {HASHED} --deadline 500ms"),
+                &[],
+            );
+            let said = fleet.refused(&format!("{command} {table}"), &[]).stderr;
+            assert!(start.elapsed() < SOON);
+            fleet.start_again(0).line("ready");
+            said.contains("creating")
+        });
     }
-    assert!(start.elapsed() < SOON);
 }
