@@ -83,6 +83,8 @@ durability: 6GiB redis
 snapshots: 6GiB
     benches/snapshots.py --only speed changes --mib {1024|128 --rounds 1}
     benches/snapshots.py --only pulls --mib {256|128 --rounds 1}
+merge: namespace
+    scripts/at_mtu 9000 benches/merge.py {|--rows 200000 --rounds 1}
 s3: seaweedfs
     benches/s3.py {--mib 512|--mib 64 --rounds 1}
 caches: namespace numpy valkey

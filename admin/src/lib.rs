@@ -22,6 +22,7 @@
 //! * [`backup`] writes and reads backups of the catalogue.
 //! * [`reports`] describes the cluster, its tables and the place of a row. [`text`] formats them.
 //! * `bulk`, which is private, has the sources, the sinks and the copy loop that move rows.
+//!   `version`, also private, is the one loader of sealed versions.
 //!
 //! The command line and the Python package call this crate. The crate uses `mneme_client` and
 //! `mneme_files`, prints nothing and handles no signals. An import that is refused for its file,
@@ -32,6 +33,7 @@
 pub mod backup;
 mod bulk;
 pub mod capacity;
+mod definition;
 mod engram;
 mod error;
 pub mod export;
@@ -49,15 +51,21 @@ mod s3;
 mod setters;
 pub mod snapshots;
 pub mod text;
+mod version;
 
 pub use bulk::Quantized;
+#[doc(hidden)]
+pub use definition::{Definition, Meaning};
 pub use engram::{EngramExport, EngramImport};
 pub use error::{ExportError, ImportError, Refused};
 pub use export::{Export, Exported};
 pub use holders::{Views, holders_text, still_held};
 pub use import::{Import, Imported};
-pub use mneme_files::{FileError, OnDuplicate};
+pub use mneme_files::{FileError, OnDuplicate, RowKeys};
 pub use moves::{Awaited, MoveWait};
 pub use progress::Progress;
-pub use publish::{JobOptions, Publish, Published, Receipt, TaskWriter, VersionJob};
+#[doc(hidden)]
+pub use publish::publish_bytes;
+pub use publish::{JobOptions, Publish, Receipt, TaskWriter, VersionJob};
 pub use removals::Removals;
+pub use version::{Merged, Published};

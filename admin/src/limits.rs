@@ -102,8 +102,20 @@ pub const MOVES_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// of a fail-over, and the back-off after a failed attempt to copy a shard.
 pub const MOVES_BLOCKED_MAX: Duration = Duration::from_secs(8);
 
-/// How often nodes get a keep-alive while a sealed version is loaded. A node discards a load after
-/// two idle minutes, and may be idle for longer while rows go to other nodes.
+/// How often a version that replaces all rows tries to follow other publishes of its table. Each
+/// further try needs another publish within one round trip.
+pub(crate) const PUBLISH_TRIES: u32 = 8;
+
+/// The most copies of shards that one command publishes: those of the largest table, which fit a
+/// control message.
+pub(crate) const SWITCHED_REPLICAS_MAX: usize =
+    (mneme_proto::limits::SHARDS_MAX * mneme_proto::limits::REPLICAS_MAX) as usize;
+
+/// How long a merge asks for another copy of its base. A dead node's lease ends within 2.5 s.
+pub(crate) const FAIL_OVER_WITHIN: Duration = Duration::from_secs(10);
+
+/// How often nodes got a keep-alive from the loads of releases up to 0.5.0. A
+/// [`Loader`](mneme_client::Loader) now renews its load itself.
 pub const LOAD_RENEWED_EVERY: Duration = Duration::from_secs(30);
 
 /// How long an import waits for Redis to accept its connection.

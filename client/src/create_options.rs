@@ -14,6 +14,8 @@ pub struct CreateOptions {
     pub(crate) expected_rows: Option<u64>,
     pub(crate) to_load: bool,
     protected: bool,
+    protected_from_drop: bool,
+    signed_keys: bool,
     restoring: bool,
     pub(crate) padded: bool,
     pub(crate) exist_ok: bool,
@@ -22,6 +24,7 @@ pub struct CreateOptions {
     pub(crate) replicas: Option<u32>,
     min_replicas: Option<u32>,
     nodes: Option<u32>,
+    nodes_max: u32,
     retention: Retention,
 }
 
@@ -47,6 +50,15 @@ impl CreateOptions {
         /// Whether the table is protected: it then cannot be dropped, reset or replaced by another
         /// version until the option `protect` is set to `false` ([`Client::set_table`]).
         pub const fn protected(protected: bool) => protected;
+        /// Whether the table is protected, but still takes new versions once it is sealed, and can
+        /// be restored. It needs cluster version 4.
+        pub const fn protected_from_drop(protected: bool) => protected;
+        /// Whether the table's ids are [signed](TableOptions::signed_keys). It needs cluster
+        /// version 4.
+        pub const fn signed_keys(signed: bool) => signed;
+        /// See [`TableOptions::nodes_max`].
+        #[doc(hidden)]
+        pub const fn nodes_max(nodes: u32) => nodes;
         /// Whether the table is [padded](TableOptions::padded), for Redis values of varying length.
         pub const fn padded(padded: bool) => padded;
         /// Whether the pad id of an Engram table [ends a text](TableOptions::pad_ends_text). By
@@ -89,7 +101,10 @@ impl CreateOptions {
             Some(number) => Ok(number),
         };
         let mut options = TableOptions::default();
-        options.protected = self.protected;
+        options.protected = self.protected || self.protected_from_drop;
+        options.protected_from_drop = self.protected_from_drop && !self.protected;
+        options.signed_keys = self.signed_keys;
+        options.nodes_max = self.nodes_max;
         options.row_seed = self.row_seed;
         options.restoring = self.restoring;
         options.retention = self.retention;

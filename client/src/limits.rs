@@ -259,8 +259,11 @@ pub(crate) const FOLLOW_PAUSE_FIRST: Duration = Duration::from_millis(250);
 /// may keep reading an old table version after an outage of the catalogue.
 pub(crate) const FOLLOW_PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// While a table is being sealed, the client repeats the request this often to nodes that have
-/// finished. A node abandons its seal after four times this interval without a request.
+/// The steps of a merge that a node works on at once: one is copied while the next is on its way.
+pub(crate) const MERGE_STEPS_PER_NODE: usize = 2;
+
+/// How often the client renews a load, and a seal at the nodes that have finished it. A node
+/// abandons its seal after four times this interval without a request.
 pub(crate) const SEAL_RENEWED_EVERY: Duration = Duration::from_secs(5);
 
 /// Bytes of rows asked of a node in one scan answer: half a control frame.

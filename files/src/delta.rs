@@ -9,7 +9,7 @@ use mneme_proto::schema::{Dtype, KeyType, Plane, RowSchema, TableKind};
 use serde::{Deserialize, Serialize};
 
 use crate::limits::FILE_CHUNK_BYTES;
-use crate::{Column, FileError, Form, Format, KeyColumn, RowKeys, RowWriter, Wanted, safetensors};
+use crate::{Column, FileError, Form, Format, KeyColumn, RowKeys, RowWriter, Wanted};
 
 /// The metadata key of the note, which describes the delta's table and snapshots.
 const NOTE: &str = "mneme.delta";
@@ -79,15 +79,9 @@ pub fn note_of(path: &Path) -> Result<Option<DeltaNote>, FileError> {
     struct Version {
         format: u32,
     }
-    let text = match Format::of_existing(path)? {
-        (Format::Safetensors, file) => safetensors::note(&file, NOTE)?,
-        #[cfg(feature = "parquet")]
-        (Format::Parquet, file) => crate::parquet::note(&file, NOTE)?,
-        #[cfg(not(feature = "parquet"))]
-        (Format::Parquet, file) => return Err(crate::no_parquet(&file)),
-        _ => None,
+    let Some(text) = crate::note(path, NOTE)? else {
+        return Ok(None);
     };
-    let Some(text) = text else { return Ok(None) };
     let malformed =
         |error: serde_json::Error| FileError::malformed(path, "delta", error.to_string());
     let Version { format } = serde_json::from_str(&text).map_err(malformed)?;
@@ -157,7 +151,7 @@ impl DeltaNote {
         let text = serde_json::to_string(&versioned).expect("plain values are JSON");
         let columns = self.columns(state);
         let count = changes.deleted.len();
-        let keyed = KeyColumn::of(&changes.keys);
+        let keyed = (KeyColumn::of(&changes.keys), false);
         let note = Some((NOTE, text));
         let mut writer = RowWriter::create_noted(path, &columns, count as u64, keyed, None, note)?;
         let row_bytes = self.schema.row_bytes() as usize;

@@ -53,6 +53,12 @@ pub(crate) fn npy_descr(of: Dtype) -> &'static str {
     names(of).1
 }
 
+/// Whether npy and npz have a type for a dtype. They hold the others as untyped bytes.
+#[must_use]
+pub const fn has_npy_type(of: Dtype) -> bool {
+    !matches!(of, Dtype::Bf16 | Dtype::F8e4m3 | Dtype::F8e5m2)
+}
+
 /// safetensors' word for a dtype.
 pub(crate) fn safetensors_word(of: Dtype) -> &'static str {
     names(of).2

@@ -82,6 +82,7 @@ pub use write::RowWriter;
 pub use {
     checkpoint_writer::{CheckpointWriter, RowTensors},
     duplicates::{Dropped, find_duplicates},
+    element::has_npy_type,
     sorter::{Order, Sorter},
     spool::{Entry, Spool, SpoolReader},
 };
@@ -282,6 +283,19 @@ pub fn unlisted_model(folder: &Path) -> Option<String> {
     })
 }
 
+/// The value of the key `name` in the metadata of a safetensors or parquet file.
+#[doc(hidden)]
+pub fn note(path: &Path, name: &str) -> Result<Option<String>, FileError> {
+    match Format::of_existing(path)? {
+        (Format::Safetensors, file) => safetensors::note(&file, name),
+        #[cfg(feature = "parquet")]
+        (Format::Parquet, file) => parquet::note(&file, name),
+        #[cfg(not(feature = "parquet"))]
+        (Format::Parquet, file) => Err(no_parquet(&file)),
+        _ => Ok(None),
+    }
+}
+
 /// Opens a file or folder, checks it as a whole, and chooses what makes up its rows.
 ///
 /// # Errors
@@ -417,7 +431,7 @@ pub fn spooled_keys_of(path: &Path) -> Result<Spool, FileError> {
         Format::SafetensorsIndex => named(sharded::arrays(&file, &Wanted::default())?),
         Format::Npz => named(npz::arrays(&file)?),
         Format::Npy => npy_array(&file)?.read_keys().map(Some),
-        Format::Parquet => parquet_keys(&file),
+        Format::Parquet => parquet_keys(&file).map(|found| found.map(|(keys, _)| keys)),
         Format::Words => text::keys(path).map(Some),
         Format::Delimited => text::delimited::keys(path),
         Format::Parts | Format::WordsBinary => open(path, &Wanted::default())?.take_spooled_keys(),
@@ -428,12 +442,12 @@ pub fn spooled_keys_of(path: &Path) -> Result<Spool, FileError> {
 }
 
 #[cfg(feature = "parquet")]
-fn parquet_keys(path: &Path) -> Result<Option<Spool>, FileError> {
+fn parquet_keys(path: &Path) -> Result<Option<(Spool, bool)>, FileError> {
     parquet::keys_of(path)
 }
 
 #[cfg(not(feature = "parquet"))]
-fn parquet_keys(path: &Path) -> Result<Option<Spool>, FileError> {
+fn parquet_keys(path: &Path) -> Result<Option<(Spool, bool)>, FileError> {
     Err(no_parquet(path))
 }
 
@@ -468,11 +482,24 @@ fn open_parts(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, FileErr
     Err(no_parquet(path))
 }
 
-/// Whether a file of keys is an npy array of signed integers.
+/// Whether a file of keys has an array or a column of signed integers.
 #[must_use]
 pub fn has_signed_keys(path: &Path) -> bool {
-    let is_signed = |array: array::Array| array.element.integer().is_some_and(|(_, signed)| signed);
-    matches!(Format::of(path), Ok(Format::Npy)) && npy_array(path).is_ok_and(is_signed)
+    let is_signed =
+        |array: &array::Array| array.element.integer().is_some_and(|(_, signed)| signed);
+    let named = |arrays: Vec<array::Array>| {
+        arrays
+            .iter()
+            .any(|array| array.name == rows::KEYS && is_signed(array))
+    };
+    let found = Format::of_existing(path).and_then(|(format, file)| match format {
+        Format::Npy => npy_array(&file).map(|array| is_signed(&array)),
+        Format::Npz => npz::arrays(&file).map(named),
+        Format::Safetensors => safetensors::arrays(&file).map(named),
+        Format::Parquet => Ok(parquet_keys(&file)?.is_some_and(|(_, signed)| signed)),
+        _ => Ok(false),
+    });
+    found.unwrap_or(false)
 }
 
 fn npy_array(path: &Path) -> Result<array::Array, FileError> {

@@ -28,7 +28,8 @@ pub struct Wanted<'a> {
     pub cast: Option<Dtype>,
     /// Whether planes of f64 become f32 without `cast`.
     pub cast_doubles: bool,
-    /// The dtype for numbers in text if neither `cast` nor `dtype` is set. The default is f32.
+    /// The dtype for numbers in text if neither `cast` nor `dtype` is set. The default is f32. It
+    /// is also that of untyped bytes, if npy has no type for it.
     pub text_dtype: Option<Dtype>,
     /// Optimizer state that is read behind each row.
     pub state: &'a [Column],
@@ -63,6 +64,8 @@ pub struct ReadOptions<'a> {
     pub skip_bad_rows: bool,
     /// The elements in a row of the table, if it exists.
     pub dim: Option<u32>,
+    /// The names that the table has for these elements.
+    pub columns: &'a [String],
 }
 
 impl<'a> From<Wanted<'a>> for ReadOptions<'a> {
@@ -100,6 +103,7 @@ impl<'a> ReadOptions<'a> {
             tensor: self.wanted.tensor,
             planes: self.wanted.planes.unwrap_or_default(),
             dim: self.dim,
+            columns: self.columns,
             keys_by_position: false,
         }
     }

@@ -38,6 +38,8 @@ pub struct Selection {
     /// The columns or tensors of the values, in the order of a row. Empty if the format has no
     /// names.
     pub value_columns: Vec<String>,
+    /// See [`Choice::element_names`].
+    pub element_names: Vec<String>,
     /// The columns that are neither keys nor values.
     pub left_out: Vec<String>,
     /// The left-out columns that are named like ids.
@@ -66,6 +68,7 @@ impl Selection {
                 .iter()
                 .map(|at| fields[*at].name.clone())
                 .collect(),
+            element_names: choice.element_names.clone(),
             left_out: choice.left_out.clone(),
             other_ids: choice.other_ids.clone(),
             warnings: choice.warnings.clone(),

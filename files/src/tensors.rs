@@ -2,10 +2,12 @@
 
 use std::path::Path;
 
+use mneme_proto::schema::Dtype;
+
 use super::array::{Array, Part, names};
 use super::array_columns::{self, field};
 use super::columns::{self, Field, KeysFrom, Kind, names as column_names};
-use super::element::Element;
+use super::element::{Element, has_npy_type};
 use super::rows::{Body, Selection, VALUES, width_of};
 use super::{Column, FileError, ReadOptions, RowFile, listed, state};
 
@@ -25,11 +27,15 @@ impl RowFile {
         let mut columns = Vec::new();
         for &array in &chosen {
             let what = format!("array '{}'", array.name);
-            // If the table has several planes, each one's dtype gives the type of untyped bytes.
+            // The dtype of the table, or of its plane, gives the type of untyped bytes.
             let planes = wanted.planes.unwrap_or_default();
             let plane = planes.iter().find(|plane| plane.name == array.name);
             let untyped = matches!(array.element, Element::Untyped(_));
-            let asked = plane.filter(|_| untyped).map(|plane| plane.dtype);
+            let of_table = plane.map(|plane| plane.dtype).or(wanted.text_dtype);
+            let fits = |dtype: &Dtype| {
+                array.element == Element::Untyped(dtype.bytes()) && !has_npy_type(*dtype)
+            };
+            let asked = of_table.filter(|own| untyped && (plane.is_some() || fits(own)));
             let asked = wanted.dtype.or(asked);
             let (dtype, form) = wanted
                 .plane_of(array.element, &array.written, asked)

@@ -11,9 +11,10 @@ use super::{Column, FileError, Form, Format, KeyColumn, RowKeys, element, npy, s
 
 impl KeyColumn {
     /// The npy header of the key array, and the size of one key in bytes.
-    fn npy(self, rows: u64) -> Option<(Vec<u8>, usize)> {
+    fn npy(self, rows: u64, is_signed: bool) -> Option<(Vec<u8>, usize)> {
         match self {
             Self::None => None,
+            Self::Integers if is_signed => Some((npy::write("<i8", &[rows]), 8)),
             Self::Integers => Some((npy::write("<u8", &[rows]), 8)),
             Self::Strings(most) => Some((npy::write(&format!("<U{most}"), &[rows]), 4 * most)),
         }
@@ -117,19 +118,21 @@ impl RowWriter {
         keyed: KeyColumn,
         seed: Option<RowSeed>,
     ) -> Result<Self, FileError> {
-        Self::create_noted(path, columns, rows, keyed, seed, None)
+        Self::create_noted(path, columns, rows, (keyed, false), seed, None)
     }
 
     /// As [`RowWriter::create_seeded`], with one more note for the metadata of a safetensors or
-    /// parquet file.
-    pub(crate) fn create_noted(
+    /// parquet file. The flag in `keys` says whether integer keys are signed.
+    #[doc(hidden)]
+    pub fn create_noted(
         path: &Path,
         columns: &[Column],
         rows: u64,
-        keyed: KeyColumn,
+        keys: (KeyColumn, bool),
         seed: Option<RowSeed>,
         note: Option<(&str, String)>,
     ) -> Result<Self, FileError> {
+        let (keyed, _) = keys;
         let format = Format::of(path)?;
         let notes = seed.map(|seed| (ROW_SEED, seed.to_string()));
         let notes = &Vec::from_iter(notes.into_iter().chain(note));
@@ -153,10 +156,10 @@ impl RowWriter {
             return Err(FileError::unsuitable(path, why));
         }
         let positioned = match format {
-            Format::Safetensors => PositionedWriter::safetensors(path, columns, rows, keyed, notes),
-            Format::Npy => PositionedWriter::npy(path, columns, rows, keyed),
-            Format::Npz => PositionedWriter::npz(path, columns, rows, keyed, seed),
-            Format::Parquet => return Self::create_parquet(path, columns, keyed, notes),
+            Format::Safetensors => PositionedWriter::safetensors(path, columns, rows, keys, notes),
+            Format::Npy => PositionedWriter::npy(path, columns, rows, keys),
+            Format::Npz => PositionedWriter::npz(path, columns, rows, keys, seed),
+            Format::Parquet => return Self::create_parquet(path, columns, keys, notes),
             _ => {
                 let why = "rows are exported to FILE.safetensors, .npy, .npz or .parquet";
                 Err(FileError::unsuitable(path, why))
@@ -169,10 +172,10 @@ impl RowWriter {
     fn create_parquet(
         path: &Path,
         columns: &[Column],
-        keyed: KeyColumn,
+        keys: (KeyColumn, bool),
         notes: &[(&str, String)],
     ) -> Result<Self, FileError> {
-        let writer = super::parquet::Writer::create(path, columns, keyed, notes)?;
+        let writer = super::parquet::Writer::create(path, columns, keys, notes)?;
         Ok(Self(Writer::Parquet(Box::new(writer))))
     }
 
@@ -180,7 +183,7 @@ impl RowWriter {
     fn create_parquet(
         path: &Path,
         _: &[Column],
-        _: KeyColumn,
+        _: (KeyColumn, bool),
         _: &[(&str, String)],
     ) -> Result<Self, FileError> {
         Err(super::no_parquet(path))
@@ -246,7 +249,7 @@ impl PositionedWriter {
         path: &Path,
         columns: &[Column],
         rows: u64,
-        keyed: KeyColumn,
+        (keyed, is_signed): (KeyColumn, bool),
         notes: &[(&str, String)],
     ) -> Result<Self, FileError> {
         // The keys come first, so that their 8 B elements start at a multiple of 8.
@@ -260,6 +263,7 @@ impl PositionedWriter {
                     width,
                 )
             }
+            _ if is_signed => (KEYS, "I64", vec![rows], 8),
             _ => (KEYS, "U64", vec![rows], 8),
         };
         let keyed = keyed != KeyColumn::None;
@@ -297,7 +301,7 @@ impl PositionedWriter {
         path: &Path,
         columns: &[Column],
         rows: u64,
-        keyed: KeyColumn,
+        (keyed, is_signed): (KeyColumn, bool),
     ) -> Result<Self, FileError> {
         let dtype = columns[0].dtype;
         if columns.iter().any(|c| c.dtype != dtype) {
@@ -310,7 +314,7 @@ impl PositionedWriter {
         let row_bytes = columns.iter().map(Column::bytes).sum();
         let mut positioned = Self::empty(Pending::create(path, &header)?);
         positioned.columns = vec![Slot::new(VALUES, header.len() as u64, row_bytes)];
-        if let Some((header, width)) = keyed.npy(rows) {
+        if let Some((header, width)) = keyed.npy(rows, is_signed) {
             positioned.key_file = Some(Pending::create(&keys_path(path), &header)?);
             positioned.keys = Some(Slot::new(KEYS, header.len() as u64, width));
         }
@@ -321,7 +325,7 @@ impl PositionedWriter {
         path: &Path,
         columns: &[Column],
         rows: u64,
-        keyed: KeyColumn,
+        (keyed, is_signed): (KeyColumn, bool),
         seed: Option<RowSeed>,
     ) -> Result<Self, FileError> {
         let mut positioned = Self::empty(Pending::create(path, &[])?);
@@ -338,7 +342,7 @@ impl PositionedWriter {
             end = start + member_bytes;
             Ok(slot)
         };
-        if let Some((header, width)) = keyed.npy(rows) {
+        if let Some((header, width)) = keyed.npy(rows, is_signed) {
             positioned.keys = Some(slot(KEYS, header, width)?);
         }
         for column in columns {

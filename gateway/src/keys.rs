@@ -145,6 +145,17 @@ pub(crate) fn decimal(digits: &[u8]) -> Option<u64> {
     })
 }
 
+/// Parses the key of a row. A negative one stands for its two's complement.
+#[inline]
+pub(crate) fn integer(text: &[u8]) -> Option<u64> {
+    match text {
+        [b'-', digits @ ..] => decimal(digits)
+            .filter(|key| (1..=i64::MIN.unsigned_abs()).contains(key))
+            .map(u64::wrapping_neg),
+        digits => decimal(digits),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -175,6 +186,15 @@ mod tests {
         let named = keys(&[]).expect("none");
         assert_eq!(named.split(b"items:a:b"), Ok((&b"items"[..], &b"a:b"[..])));
         assert!(keys(&["a=x", "a=y"]).is_err());
+    }
+
+    #[test]
+    fn a_negative_key_is_its_twos_complement() {
+        assert_eq!(integer(b"-1"), Some(u64::MAX));
+        assert_eq!(integer(b"-9223372036854775808"), Some(1 << 63));
+        for bad in ["-", "-0", "--1", "-9223372036854775809"] {
+            assert_eq!(integer(bad.as_bytes()), None, "{bad}");
+        }
     }
 
     #[test]

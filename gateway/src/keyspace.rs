@@ -222,14 +222,18 @@ impl<'a> Scan<'a> {
         let rows = (self.count * ID_BYTES_MAX / target.row_bytes).min(self.count);
         if let Some(rows) = scan.next(rows.max(1) as u32).await? {
             self.count = self.count.saturating_sub(rows.keys.len());
-            self.collect(table, rows, tables);
+            self.collect(table, target, rows, tables);
         }
         Ok(scan.position())
     }
 
-    fn collect(&mut self, table: &Listed, rows: ScanRows, tables: &Tables) {
+    fn collect(&mut self, table: &Listed, target: &Target, rows: ScanRows, tables: &Tables) {
+        let text = |key: &u64| match target.has_signed_keys {
+            true => key.cast_signed().to_string(),
+            false => key.to_string(),
+        };
         let ids = match rows.ids.is_empty() {
-            true => rows.keys.iter().map(u64::to_string).collect(),
+            true => rows.keys.iter().map(text).collect(),
             false => rows.ids,
         };
         for (id, prefix) in ids

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use crate::failure::Failure;
 use crate::info::Counters;
-use crate::keys::{Keys, decimal};
+use crate::keys::{Keys, integer};
 use crate::limits::{INFO_KEYS_KEPT, INFO_KEYS_WITHIN, REOPEN_EVERY};
 use crate::reply::quoted;
 
@@ -34,6 +34,7 @@ pub(crate) struct Target {
     pub(crate) table: Table,
     pub(crate) row_bytes: usize,
     pub(crate) is_cache: bool,
+    pub(crate) has_signed_keys: bool,
     spec: Arc<TableSpec>,
     is_padded: bool,
     /// Whether the table's own options, as opposed to the gateway's, mark it as padded.
@@ -77,6 +78,7 @@ impl Target {
             table,
             row_bytes: spec.row_bytes() as usize,
             is_cache: options.cache_layout.is_some(),
+            has_signed_keys: options.signed_keys,
             spec,
             is_padded: is_named || options.padded,
             is_recorded: options.padded,
@@ -97,6 +99,7 @@ impl Target {
                 own.spec.kind,
                 own.spec.padding_key,
                 own.is_padded,
+                own.has_signed_keys,
             )
         };
         form(self) == form(other)
@@ -115,7 +118,10 @@ impl Target {
                     "an id is UTF-8 text of at most 1024 bytes",
                 )
             }
-            false => (decimal(rest), "its keys are decimal numbers below 2^64"),
+            false => (
+                integer(rest),
+                "its keys are decimal numbers from -2^63 and below 2^64",
+            ),
         };
         key.ok_or_else(|| {
             format!(

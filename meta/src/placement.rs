@@ -47,6 +47,17 @@ pub fn place(
     expected_rows: Option<u64>,
     targets: &[Target<'_>],
 ) -> Vec<Vec<NodeId>> {
+    place_within(spec, copies, expected_rows, targets, None)
+}
+
+/// As [`place`], but spreads a given number of shards over at most `nodes_max` nodes for each copy.
+fn place_within(
+    spec: &TableSpec,
+    copies: u32,
+    expected_rows: Option<u64>,
+    targets: &[Target<'_>],
+    nodes_max: Option<u32>,
+) -> Vec<Vec<NodeId>> {
     let copies = copies as usize;
     let ranked = ranked(&with_room(spec, copies, expected_rows, targets), copies);
     if ranked.len() < copies {
@@ -54,7 +65,10 @@ pub fn place(
     }
     let for_all_copies = |(nodes, shards): (usize, u32)| (nodes * copies, shards);
     let (nodes, shards) = match (spec.shards, spec.kind, expected_rows) {
-        (shards @ 1.., ..) => for_all_copies((shards as usize, shards.min(SHARDS_MAX))),
+        (shards @ 1.., ..) => {
+            let nodes = nodes_max.map_or(shards, |most| most.min(shards));
+            for_all_copies((nodes as usize, shards.min(SHARDS_MAX)))
+        }
         (0, TableKind::Dense { rows }, _) | (0, _, Some(rows)) => {
             for_all_copies(sized(spec, rows, &ranked))
         }
@@ -91,7 +105,14 @@ pub fn place_with(
     let copies = options.copies() as usize;
     let most = targets.len() / copies;
     if nodes == 0 || most == 0 {
-        return Ok(place(spec, options.copies(), expected_rows, targets));
+        let nodes_max = Some(options.nodes_max).filter(|most| *most > 0);
+        return Ok(place_within(
+            spec,
+            options.copies(),
+            expected_rows,
+            targets,
+            nodes_max,
+        ));
     }
     let refuse = |why| Err(SchemaError::new(TableOptions::NODES, why));
     if nodes > most {

@@ -27,6 +27,7 @@ use crate::maintenance::{ClusterSettings, Maintenance, MaintenanceStatus, StopOb
 use crate::map::{Descriptor, Medium};
 use crate::map_update::MapUpdate;
 use crate::moves::{FinishedMove, RemovedCopy};
+use crate::publish::{Switch, VersionNote};
 use crate::records::{NodeRecords, RebuildPlan};
 use crate::recovery::{CopyPosition, NodeState};
 use crate::refusal::Refusal;
@@ -379,6 +380,17 @@ pub enum CatalogueRequest {
     },
     /// Asks for the maps of tables, each with the revision of the map that the caller has, or 0.
     UpdateMaps(Vec<(TableId, Revision)>),
+    /// `Publish` for several tables, all or none, if each has the version that the caller expects.
+    /// A table that has its new version already is passed over.
+    #[doc(hidden)]
+    PublishAll(Vec<Switch>),
+    /// Record something about a version that is being loaded. The answer is `Done`.
+    #[doc(hidden)]
+    NoteVersion {
+        table: TableId,
+        generation: TableGeneration,
+        note: VersionNote,
+    },
 }
 
 /// A table's sealed generations.

@@ -52,6 +52,26 @@ impl RowSchema {
         let [own, others] = [self, other].map(|of| of.planes.iter().map(|p| (p.dtype, p.width)));
         own.eq(others) && self.quantization() == other.quantization()
     }
+
+    /// The rows with a NaN or an infinity among `records`, each of which has `stride` bytes and
+    /// begins with a row.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn non_finite_rows(&self, records: &[u8], stride: usize) -> u64 {
+        let whole = self.dtype().filter(|_| stride == self.row_bytes() as usize);
+        if whole.is_some_and(|dtype| !dtype.is_float() || all_finite(dtype, records)) {
+            return 0;
+        }
+        let has_fault = |record: &&[u8]| {
+            let mut start = 0;
+            self.planes.iter().any(|plane| {
+                start += plane.bytes();
+                let own = &record[start - plane.bytes()..start];
+                plane.dtype.is_float() && !all_finite(plane.dtype, own)
+            })
+        };
+        records.chunks_exact(stride).filter(has_fault).count() as u64
+    }
 }
 
 impl Conversion {
@@ -164,5 +184,21 @@ impl Conversion {
             _ => "its scale overflows f32; correct or remove the row",
         };
         Err(format!("cannot be quantized to {to}: {why}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::schema::Dtype;
+
+    #[test]
+    fn non_finite_rows_count_once_and_state_does_not_count() {
+        let values = [1.0, 2.0, f32::NAN, f32::INFINITY, 3.0, f32::NEG_INFINITY];
+        let rows = values.map(f32::to_le_bytes).concat();
+        let schema = |width| RowSchema::single(Dtype::F32, width);
+        assert_eq!(schema(2).non_finite_rows(&rows[..8], 8), 0);
+        assert_eq!(schema(2).non_finite_rows(&rows, 8), 2);
+        assert_eq!(schema(1).non_finite_rows(&rows, 8), 1);
     }
 }

@@ -19,7 +19,7 @@ use crate::table_options::TableOptions;
 use crate::tenant::TenantRequest;
 use crate::traffic::TrafficRequest;
 use crate::translation::Server;
-use crate::version::WIRE_VERSION;
+use crate::version::{CLUSTER_VERSION_FOURTH, WIRE_VERSION};
 use crate::{batch, tags};
 
 /// Checks that a server of wire `version` knows a request.
@@ -35,7 +35,7 @@ pub fn check_request(
     let is_later = match kind {
         _ if version == WIRE_VERSION => false,
         FrameKind::Control => of_control(server, &body.concat()) > version.max(3),
-        FrameKind::Load => body
+        FrameKind::Load if version < 5 => body
             .first()
             .and_then(|start| LoadHeader::several(start))
             .is_some(),
@@ -61,10 +61,10 @@ fn is_by_key(push: &[u8]) -> bool {
 
 /// Bytes that are no request have version 0: it is for the server to refuse them.
 fn of_control(server: Server, message: &[u8]) -> u16 {
-    let of_tags = if tags::cluster_version(message) > 0 {
-        5
-    } else {
-        0
+    let of_tags = match tags::cluster_version(message) {
+        0 => 0,
+        CLUSTER_VERSION_FOURTH.. => 6,
+        _ => 5,
     };
     of_tags.max(match server {
         Server::Catalogue => CatalogueRequest::from_bytes(message).map_or(0, of_catalogue),
@@ -82,6 +82,9 @@ fn of_catalogue(request: CatalogueRequest) -> u16 {
                 || spec.schema.quantization().is_some() =>
         {
             4
+        }
+        Ask::SetTable { options, .. } if options.iter().any(TableOptions::is_of_fourth_version) => {
+            6
         }
         Ask::SetTable { options, .. }
             if options.iter().any(|(name, _)| name == Optimizer::OPTION) =>
@@ -175,6 +178,7 @@ fn of_catalogue(request: CatalogueRequest) -> u16 {
         | Ask::NoteSnapshot(_)
         | Ask::LastSnapshot { .. } => 4,
         Ask::WatchTables { .. } | Ask::UpdateMaps(_) => 5,
+        Ask::PublishAll(_) | Ask::NoteVersion { .. } => 6,
     }
 }
 
@@ -267,5 +271,6 @@ fn of_node(request: NodeRequest) -> u16 {
         | Ask::CloseView { .. }
         | Ask::TimeDisk { .. } => 4,
         Ask::CloseSessions { .. } | Ask::Progress(()) | Ask::CheckStateRoom { .. } => 5,
+        Ask::LocateRows { .. } | Ask::MergeRows { .. } => 6,
     }
 }

@@ -69,6 +69,7 @@ impl NodeRequest {
     pub const fn needs(&self) -> Option<(TableId, Level)> {
         let (table, level) = match self {
             Self::Scan { table, .. }
+            | Self::LocateRows { table, .. }
             | Self::Describe { table }
             | Self::Replaced { table }
             | Self::Inspect { table }
@@ -83,6 +84,7 @@ impl NodeRequest {
             | Self::VoidSequence { table, .. }
             | Self::ResolveSequence { table, .. }
             | Self::BeginLoad { table, .. }
+            | Self::MergeRows { table, .. }
             | Self::FinishLoad { table, .. }
             | Self::AbandonLoad { table, .. } => (table, Level::Write),
             Self::SealShards { table, .. }

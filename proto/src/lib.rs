@@ -47,6 +47,8 @@ mod node_control;
 pub mod numeric;
 pub mod optimizer;
 pub mod packed;
+#[doc(hidden)]
+pub mod publish;
 pub mod quantization;
 pub mod quota;
 pub mod rdma;
@@ -81,4 +83,6 @@ pub mod wire2;
 pub mod wire3;
 #[doc(hidden)]
 pub mod wire4;
+#[doc(hidden)]
+pub mod wire5;
 pub mod words;

@@ -25,6 +25,14 @@ pub const CONTROL_BODY_BYTES_MAX: u32 = 8 << 20;
 /// The most tags in one message. It bounds the memory for a section and the search for a tag in it.
 pub(crate) const TAGS_MAX: usize = 256;
 
+/// The rows that one step of a merge copies. Even if it replaces them all, it fits a control
+/// message.
+pub(crate) const MERGE_STEP_BYTES: usize = CONTROL_BODY_BYTES_MAX as usize / 2;
+
+/// The most bytes in the names of a table's columns, which every map of the table carries.
+#[doc(hidden)]
+pub const COLUMN_NAMES_BYTES_MAX: usize = 64 << 10;
+
 /// The most shards of one table.
 pub const SHARDS_MAX: u32 = 4096;
 

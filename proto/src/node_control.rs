@@ -14,6 +14,7 @@ use crate::holders::ViewHolder;
 use crate::ids::{Epoch, RegionId, SessionId, ShardIndex, TableGeneration, TableId};
 use crate::map::Descriptor;
 use crate::moves::RemovedRows;
+use crate::publish::MergeStep;
 use crate::rdma::{RdmaRequest, RdmaResponse};
 use crate::recovery::{CopyDigest, Inspection, Salvaged};
 use crate::refusal::Refusal;
@@ -196,6 +197,20 @@ pub enum NodeRequest {
     /// Check that the node has room for optimizer state in its copies of a table that has none.
     #[doc(hidden)]
     CheckStateRoom { table: TableId, state_bytes: u32 },
+    /// Ask in which slots of their shards a sealed version of a hashed table has these keys.
+    #[doc(hidden)]
+    LocateRows {
+        table: TableId,
+        generation: TableGeneration,
+        keys: Vec<u64>,
+    },
+    /// Copy rows of the published version into the load `generation`.
+    #[doc(hidden)]
+    MergeRows {
+        table: TableId,
+        generation: TableGeneration,
+        step: Box<MergeStep>,
+    },
 }
 
 /// A response from a node.
@@ -282,4 +297,7 @@ pub enum NodeResponse {
     /// The answer to `Progress`: a number that grows while the node reads or writes rows in bulk.
     #[doc(hidden)]
     Progress(u64),
+    /// The answer to `LocateRows`, with `u64::MAX` for a key that has no row.
+    #[doc(hidden)]
+    Slots(Vec<u64>),
 }

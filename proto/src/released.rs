@@ -22,14 +22,14 @@
 
 use crate::translation::Translation;
 use crate::version::{LAYOUT_VERSION, WIRE_VERSION, WIRE_VERSION_MIN};
-use crate::{wire1, wire2, wire3, wire4};
+use crate::{wire1, wire2, wire3, wire5};
 
 /// The earlier versions that clients may still speak and that need translation, the newest first.
 pub const RELEASED: [&Translation; 2] = [&wire2::TRANSLATION, &wire1::TRANSLATION];
 
 const _: () = assert!(
     RELEASED.len() == (wire3::VERSION - WIRE_VERSION_MIN) as usize
-        && WIRE_VERSION == wire4::VERSION + 1,
+        && WIRE_VERSION == wire5::VERSION + 1,
     "every version from WIRE_VERSION_MIN on needs a module"
 );
 

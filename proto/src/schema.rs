@@ -100,7 +100,9 @@ impl RowSchema {
         self.planes.iter().map(word).collect::<Vec<_>>().join(" ")
     }
 
-    pub(crate) fn validate(&self) -> Result<(), SchemaError> {
+    /// Checks planes that come from a file.
+    #[doc(hidden)]
+    pub fn validate(&self) -> Result<(), SchemaError> {
         let planes = &self.planes;
         if planes.is_empty() || planes.len() > PLANES_MAX {
             let why = format!("{} planes; 1 to {PLANES_MAX} are allowed", planes.len());

@@ -18,6 +18,7 @@ use crate::conversion::Errors;
 use crate::grant::Level;
 use crate::ids::{LogIndex, ShardIndex, TableGeneration};
 use crate::limits::{FRAME_KEYS_MAX, SNAPSHOT_CHUNK_BYTES};
+use crate::publish::RowSums;
 use crate::retention::{AgeClock, Usage};
 use crate::schema::{KeyType, RowSchema, TableSpec};
 use crate::{string_ids, tags};
@@ -308,7 +309,7 @@ pub enum SnapshotRequest {
         #[rkyv(with = tags::ConvertedFrom)]
         converted_from: Option<Box<RowSchema>>,
     },
-    /// Keep this node's idle load of a sealed version from expiring while other nodes restore rows.
+    /// Keep this node's idle load of a version from expiring while other nodes get their rows.
     RenewLoad { generation: TableGeneration },
     /// Sum the hashes of all rows of these shards, except for the padding row.
     Digest {
@@ -365,6 +366,9 @@ pub enum SnapshotResponse {
         /// The errors of the rows that this step has quantized.
         #[rkyv(with = tags::ConversionErrors)]
         errors: Errors,
+        /// What this step has found in the rows of each target of a sealed version.
+        #[rkyv(with = tags::RestoredSums)]
+        sums: Vec<RowSums>,
     },
     Digest(u64),
 }

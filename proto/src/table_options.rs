@@ -4,6 +4,7 @@
 //! setting of a table is a tagged field of [`TableOptions`] instead (see `tags.rs`). The options
 //! travel beside the spec in maps, in the catalogue's records and in the nodes' records.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
@@ -11,10 +12,12 @@ use mneme_macros::serializable;
 use rkyv::{Archive, Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::ids::TableId;
-use crate::limits::REPLICAS_MAX;
+use crate::ids::{TableGeneration, TableId};
+use crate::limits::{COLUMN_NAMES_BYTES_MAX, REPLICAS_MAX};
+use crate::publish::VersionNote;
+use crate::refusal::Refusal;
 use crate::retention::Retention;
-use crate::schema::{Dtype, SchemaError, TableKind, TableSpec, TierChoice};
+use crate::schema::{Dtype, KeyType, SchemaError, TableKind, TableSpec, TierChoice};
 
 /// The settings of a table beside its [`TableSpec`].
 ///
@@ -88,6 +91,30 @@ pub struct TableOptions {
     #[rkyv(with = crate::tags::NodesPerCopy)]
     #[serde(default, with = "crate::tags::NodesPerCopy")]
     pub nodes: u32,
+    /// Whether a `protected` table still takes new versions and restores. See
+    /// [`TableOptions::check_unprotected`].
+    #[rkyv(with = crate::tags::ProtectedFromDrop)]
+    #[serde(default, with = "crate::tags::ProtectedFromDrop")]
+    pub protected_from_drop: bool,
+    /// Whether the table's ids are signed, so that exports and data frames give them as `i64`.
+    #[rkyv(with = crate::tags::SignedKeys)]
+    #[serde(default, with = "crate::tags::SignedKeys")]
+    pub signed_keys: bool,
+    /// The name of each element of a row, or none. An import orders a file's columns by them.
+    #[rkyv(with = crate::tags::Columns)]
+    #[serde(default, with = "crate::tags::Columns")]
+    pub columns: Vec<String>,
+    /// The notes of the table's versions. Only the catalogue sets them.
+    #[doc(hidden)]
+    #[rkyv(with = crate::tags::VersionNotes)]
+    #[serde(default, with = "crate::tags::VersionNotes")]
+    pub version_notes: BTreeMap<TableGeneration, VersionNote>,
+    /// The most nodes that each copy of a new table with a given number of shards is spread over,
+    /// or 0. It is a hint, and is not stored.
+    #[doc(hidden)]
+    #[rkyv(with = crate::tags::NodesMax)]
+    #[serde(skip)]
+    pub nodes_max: u32,
     #[cfg(test)]
     #[rkyv(with = crate::tags::tests::AddedOption)]
     #[serde(default, with = "crate::tags::tests::AddedOption")]
@@ -97,6 +124,13 @@ pub struct TableOptions {
 impl TableOptions {
     /// The name under which `SetTable` changes [`TableOptions::protected`].
     pub const PROTECT: &str = "protect";
+    /// The value of [`TableOptions::PROTECT`] for [`TableOptions::protected_from_drop`].
+    pub const PROTECT_FROM_DROP: &str = "drop";
+    /// The name under which `SetTable` changes [`TableOptions::signed_keys`].
+    pub const SIGNED_KEYS: &str = "signed_keys";
+    /// The name under which `SetTable` changes [`TableOptions::columns`], which it takes joined by
+    /// commas.
+    pub const COLUMNS: &str = "columns";
     /// The name under which `SetTable` changes [`TableOptions::restoring`].
     pub const RESTORING: &str = "restoring";
     /// The name under which `SetTable` changes [`TableOptions::padded`].
@@ -135,6 +169,72 @@ impl TableOptions {
     pub fn is_about_disk((name, value): &(String, String)) -> bool {
         name == Self::PREVIOUS_ON_DISK
             || name == Self::TIER && matches!(value.parse(), Ok(TierChoice::Disk))
+    }
+
+    /// Whether an option of `SetTable` needs cluster version 4.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_of_fourth_version((name, value): &(String, String)) -> bool {
+        name == Self::SIGNED_KEYS
+            || name == Self::COLUMNS
+            || name == Self::PROTECT && value == Self::PROTECT_FROM_DROP
+    }
+
+    /// Refuses what would destroy rows of a protected table; `what` completes "it cannot be". A
+    /// table that is only protected from a drop allows what `is_routine`: another version of rows
+    /// that are sealed already, and a restore.
+    ///
+    /// # Errors
+    /// [`Refusal::TableState`] with the remedy.
+    pub fn check_unprotected(
+        &self,
+        spec: &TableSpec,
+        what: &str,
+        is_routine: bool,
+    ) -> Result<(), Refusal> {
+        if !self.protected || self.protected_from_drop && is_routine {
+            return Ok(());
+        }
+        let table = spec.full_name();
+        let lesser = match is_routine {
+            true => format!(", as `mneme table set {table} --protect=drop` does too"),
+            false => String::new(),
+        };
+        Err(Refusal::table_state(
+            spec.name.clone(),
+            "protected",
+            format!(
+                "it cannot be {what} until `mneme table set {table} --no-protect` allows \
+                 that{lesser}"
+            ),
+        ))
+    }
+
+    /// Checks that the table's keys can be signed if they are to be, and that its columns name each
+    /// element of a row.
+    ///
+    /// # Errors
+    /// [`SchemaError`].
+    #[doc(hidden)]
+    pub fn check_meaning(&self, spec: &TableSpec) -> Result<(), SchemaError> {
+        if self.signed_keys && (spec.kind, spec.key_type) != (TableKind::Hashed, KeyType::U64) {
+            let why = "it is for hashed tables with integer keys";
+            return Err(SchemaError::new(Self::SIGNED_KEYS, why));
+        }
+        let names = &self.columns;
+        let dim = spec.schema.dim() as usize;
+        let why = if names.is_empty() {
+            return Ok(());
+        } else if names.iter().map(String::len).sum::<usize>() > COLUMN_NAMES_BYTES_MAX {
+            format!("the names have over {COLUMN_NAMES_BYTES_MAX} B together")
+        } else if names.len() != dim {
+            format!("{} are named, and a row has {dim} elements", names.len())
+        } else if BTreeSet::from_iter(names).len() < dim {
+            "a name stands twice".into()
+        } else {
+            return Ok(());
+        };
+        Err(SchemaError::new(Self::COLUMNS, why))
     }
 
     /// Checks that only sealed rows are to be served from disk.
@@ -232,7 +332,15 @@ impl TableOptions {
         };
         let flag = || crate::words::parse(name, &value.to_lowercase(), &[true, false]);
         match name {
-            Self::PROTECT => self.protected = flag()?,
+            Self::PROTECT => {
+                self.protected_from_drop = value == Self::PROTECT_FROM_DROP;
+                self.protected = self.protected_from_drop
+                    || flag().map_err(|_| {
+                        SchemaError::new(name, format!("{value:?} is not true, false or drop"))
+                    })?;
+            }
+            Self::SIGNED_KEYS => self.signed_keys = flag()?,
+            Self::COLUMNS => self.columns = value.split_terminator(',').map(Into::into).collect(),
             Self::RESTORING => self.restoring = flag()?,
             Self::PADDED => self.padded = flag()?,
             Self::PREVIOUS_ON_DISK => self.previous_on_disk = flag()?,

@@ -53,6 +53,12 @@ pub(crate) type KeysOnly = Tag<9>;
 pub(crate) type ConvertedFrom = Tag<10, 3>;
 pub(crate) type ConversionErrors = Tag<11>;
 pub(crate) type NodesPerCopy = Tag<12, 3>;
+pub(crate) type RestoredSums = Tag<13>;
+pub(crate) type ProtectedFromDrop = Tag<14, 4>;
+pub(crate) type SignedKeys = Tag<15, 4>;
+pub(crate) type Columns = Tag<16, 4>;
+pub(crate) type VersionNotes = Tag<17, 4>;
+pub(crate) type NodesMax = Tag<18>;
 
 /// Begins a section. No text begins with its first byte.
 const MAGIC: &[u8] = b"\xFFmnemetg";

@@ -1,21 +1,21 @@
 //! Versions of what crosses a wire or a disk. A mismatch is an explicit error, never a guess.
 
-/// Version of frames and control messages. Release 0.5.0 speaks it, so raise it before a change:
-/// see [`released`](crate::released).
-pub const WIRE_VERSION: u16 = 5;
+/// Version of frames and control messages. Once a release speaks it, raise it before a change: see
+/// [`released`](crate::released).
+pub const WIRE_VERSION: u16 = 6;
 
 /// The oldest version that clients may still speak: [`wire1`](crate::wire1).
 pub const WIRE_VERSION_MIN: u16 = 1;
 
 /// ALPN of data and control connections; carries the version.
-pub const ALPN: &[u8] = b"mneme/5";
+pub const ALPN: &[u8] = b"mneme/6";
 
 /// Version of a region's header page and slab layout.
 pub const LAYOUT_VERSION: u32 = 1;
 
-/// Version of the catalogue's log entries and snapshots. Release 0.5.0 writes it, so raise it
+/// Version of the catalogue's log entries and snapshots. Once a release writes it, raise it
 /// before a change: see `meta/src/log_store/format.rs`.
-pub const CATALOGUE_VERSION: u32 = 6;
+pub const CATALOGUE_VERSION: u32 = 7;
 
 /// The first catalogue format whose records have tagged fields.
 #[doc(hidden)]
@@ -38,7 +38,7 @@ pub const CLUSTER_VERSION_SECOND: u32 = 2;
 #[doc(hidden)]
 pub const CLUSTER_VERSION_THIRD: u32 = 3;
 
-/// The fourth cluster version, which all formats that are newer than release 0.5.0 share.
+/// The fourth cluster version: wire 6, catalogue 7, and all else that is newer than release 0.5.0.
 #[doc(hidden)]
 pub const CLUSTER_VERSION_FOURTH: u32 = 4;
 

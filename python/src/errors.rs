@@ -2,7 +2,9 @@
 
 use std::cell::Cell;
 use std::fmt::Display;
+use std::ops::ControlFlow;
 
+use mneme_admin::Progress;
 use mneme_admin::text::tenant_note;
 use mneme_client::blocking::Client;
 use mneme_client::{ClientError, Interrupt, PushFailure};
@@ -32,6 +34,25 @@ pub const SIGNALS: Interrupt = Interrupt(|| {
         _ => false,
     }
 });
+
+/// A callback that receives the progress of bulk work, and may stop it.
+pub type OnProgress<'a> = &'a mut dyn FnMut(Progress) -> ControlFlow<()>;
+
+/// Calls `work`, without the GIL, with a callback that stops it once a signal's handler has raised.
+/// That exception replaces the result, even if it ended a call whose error `work` has ignored.
+pub fn interruptible<T>(work: impl FnOnce(OnProgress<'_>) -> T) -> PyResult<T> {
+    RAISED.take();
+    let done = work(&mut |_| {
+        let raised = RAISED.take();
+        let has_raised = raised.is_some();
+        RAISED.set(raised);
+        match has_raised || (SIGNALS.0)() {
+            true => ControlFlow::Break(()),
+            false => ControlFlow::Continue(()),
+        }
+    });
+    RAISED.take().map_or(Ok(done), Err)
+}
 
 /// An exception of the package: `class` of `mneme.errors`, whose attributes are set by name.
 pub fn exception(

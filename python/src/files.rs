@@ -1,20 +1,90 @@
 //! Imports, exports and publishes rows as the command line does.
 
+use std::fmt::Display;
 use std::num::NonZeroU32;
 use std::path::PathBuf;
+use std::str::FromStr;
 
-use mneme_admin::{EngramExport, EngramImport, Export, ExportError, Import, ImportError, Publish};
+use mneme_admin::{
+    Definition, EngramExport, EngramImport, Export, ExportError, Import, ImportError, Meaning,
+    Publish, RowKeys,
+};
 use mneme_client::blocking::Client;
-use mneme_client::{Dtype, KeyType, Quantization};
+use mneme_client::{Dtype, KeyType};
 use mneme_files::FileError;
 use mneme_proto::engram::EngramSpec;
 use mneme_proto::schema::{Optimizer, TierChoice};
+use numpy::PyReadonlyArray1;
 use pyo3::prelude::*;
 use serde::Deserialize;
 
-use crate::errors;
+use crate::errors::{self, OnProgress};
 use crate::link::Link;
 use crate::table::deadline_of;
+
+/// The options that every source of a version has: see `mneme.files.version_options`.
+#[derive(Debug, FromPyObject)]
+#[pyo3(from_item_all)]
+pub struct VersionOptions {
+    pub cast: Option<String>,
+    pub quantize: Option<String>,
+    pub shards: Option<NonZeroU32>,
+    pub min_rows: u64,
+    pub if_version: Option<u64>,
+    pub no_publish: bool,
+    pub replace_previous: bool,
+}
+
+/// Sets [`VersionOptions`] in a builder of `mneme_admin`.
+macro_rules! with_version {
+    ($py:expr, $builder:expr, $options:expr) => {{
+        let options = &$options;
+        $builder
+            .cast(crate::files::parsed::<mneme_client::Dtype>(
+                $py,
+                "cast: ",
+                options.cast.as_deref(),
+            )?)
+            .quantize(crate::files::parsed::<mneme_client::Quantization>(
+                $py,
+                "",
+                options.quantize.as_deref(),
+            )?)
+            .shards(options.shards)
+            .min_rows(options.min_rows)
+            .if_version(options.if_version)
+            .no_publish(options.no_publish)
+            .replace_previous(options.replace_previous)
+    }};
+}
+
+pub(crate) use with_version;
+
+/// Parses an option's word, if it is given. `prefix` begins the message of the `InvalidError`.
+pub fn parsed<T: FromStr<Err: Display>>(
+    py: Python<'_>,
+    prefix: &str,
+    word: Option<&str>,
+) -> PyResult<Option<T>> {
+    let parsed = word.map(str::parse).transpose();
+    parsed.map_err(|error| errors::plain(py, "InvalidError", format!("{prefix}{error}")))
+}
+
+/// Keys of either type.
+#[derive(Debug, FromPyObject)]
+pub enum Keys<'py> {
+    Integers(PyReadonlyArray1<'py, u64>),
+    Strings(Vec<String>),
+}
+
+impl From<Keys<'_>> for RowKeys {
+    fn from(keys: Keys<'_>) -> Self {
+        match keys {
+            Keys::Integers(keys) => keys.as_array().to_vec().into(),
+            Keys::Strings(ids) => Self::of_strings(ids),
+        }
+    }
+}
 
 /// The options of `mneme import`, under the same names.
 #[derive(Debug, FromPyObject)]
@@ -24,8 +94,6 @@ pub struct Options {
     keys: Option<PathBuf>,
     no_keys: bool,
     dtype: Option<String>,
-    cast: Option<String>,
-    quantize: Option<String>,
     key_type: Option<String>,
     state: bool,
     create: bool,
@@ -33,8 +101,8 @@ pub struct Options {
     min_replicas: Option<u32>,
     nodes: Option<u32>,
     seal: bool,
-    no_publish: bool,
-    min_rows: u64,
+    merge: bool,
+    version: VersionOptions,
     on_duplicate: String,
     values: Vec<String>,
     skip_bad_rows: bool,
@@ -57,12 +125,14 @@ pub fn import_file(
     name: String,
     path: PathBuf,
     options: Options,
+    deleted: Keys<'_>,
 ) -> PyResult<String> {
     let deadline = deadline_of(py, options.deadline)?;
-    let import = options.import(&name, path);
+    let import = with_version!(py, Import::new(&name, path), options.version);
+    let import = options.add_to(import.delete_keys(deleted).deadline(deadline));
     let import = import.map_err(|line| errors::plain(py, "InvalidError", line))?;
-    report_import(py, link, &name, |client| {
-        import.deadline(deadline).run(client)
+    report_import(py, link, &name, |client, check| {
+        import.check(client)?.store(check)
     })
 }
 
@@ -77,9 +147,6 @@ struct EngramOptions {
     raw_index: bool,
     create: bool,
     optimizer: Option<(String, Vec<(String, String)>)>,
-    no_publish: bool,
-    replace_previous: bool,
-    shards: Option<NonZeroU32>,
     tier: Option<String>,
     replicas: Option<u32>,
     min_replicas: Option<u32>,
@@ -104,9 +171,6 @@ fn engram_import(
         .raw_index(options.raw_index)
         .create(options.create)
         .optimizer(optimizer.transpose()?)
-        .no_publish(options.no_publish)
-        .replace_previous(options.replace_previous)
-        .shards(options.shards)
         .tier(tier.transpose()?)
         .replicas(options.replicas)
         .min_replicas(options.min_replicas)
@@ -121,12 +185,16 @@ pub fn import_engram(
     name: &str,
     path: PathBuf,
     options: &str,
+    version: VersionOptions,
     deadline: Option<f64>,
 ) -> PyResult<String> {
     let import = engram_import(name, path, options)
         .map_err(|error| errors::plain(py, "InvalidError", error))?
         .deadline(deadline_of(py, deadline)?);
-    report_import(py, link, name, |client| import.run(client))
+    let import = with_version!(py, import, version);
+    report_import(py, link, name, |client, check| {
+        import.run_with(client, check)
+    })
 }
 
 /// Writes an Engram table into a checkpoint. Returns what `mneme engram export --json` prints.
@@ -162,8 +230,10 @@ pub fn export_file(
     min_count: u32,
     raw: bool,
     partial: bool,
+    cast: Option<String>,
     deadline: Option<f64>,
 ) -> PyResult<String> {
+    let cast = parsed::<Dtype>(py, "cast: ", cast.as_deref())?;
     let deadline = deadline_of(py, deadline)?;
     let live = link.live(py)?;
     let client = live.own(py)?;
@@ -174,6 +244,7 @@ pub fn export_file(
             .min_count(min_count)
             .raw(raw)
             .partial(partial)
+            .cast(cast)
             .deadline(deadline)
             .run(&table)
     });
@@ -181,61 +252,81 @@ pub fn export_file(
     json(py, &report)
 }
 
-/// Publishes the rows of `source` as a version of `name`, and returns the report as JSON.
+/// The options of `mneme table publish --from`.
+#[derive(Debug, FromPyObject)]
+#[pyo3(from_item_all)]
+pub struct PublishOptions {
+    through: Option<String>,
+    tier: Option<String>,
+    nodes: Option<u32>,
+    version: VersionOptions,
+    deadline: Option<f64>,
+}
+
+/// Publishes a version of each table from its source, all or none. Returns the reports as JSON.
 #[pyfunction]
-#[allow(clippy::too_many_arguments)] // named ones, in Python
 pub fn publish_from(
     py: Python<'_>,
     link: &Link,
-    name: &str,
-    source: &str,
-    through: Option<String>,
-    cast: Option<&str>,
-    quantize: Option<&str>,
-    tier: Option<&str>,
-    nodes: Option<u32>,
-    replace_previous: bool,
-    min_rows: u64,
-    no_publish: bool,
-    deadline: Option<f64>,
+    sources: Vec<(String, String)>,
+    options: PublishOptions,
 ) -> PyResult<String> {
-    let cast = cast.map(str::parse::<Dtype>).transpose();
-    let cast = cast.map_err(|error| errors::plain(py, "InvalidError", format!("cast: {error}")))?;
-    let quantize = quantize.map(str::parse::<Quantization>).transpose();
-    let quantize = quantize.map_err(|error| errors::plain(py, "InvalidError", error))?;
-    let tier = tier.map(str::parse::<TierChoice>).transpose();
-    let publish = Publish::new(name, source)
-        .through(through)
-        .nodes(nodes)
-        .no_publish(no_publish)
-        .tier(tier.map_err(|error| errors::plain(py, "InvalidError", error))?)
-        .cast(cast)
-        .quantize(quantize)
-        .replace_previous(replace_previous)
-        .min_rows(min_rows);
-    let publish = publish.deadline(deadline_of(py, deadline)?);
-    report_import(py, link, name, |client| publish.run(client))
+    let publish = |(name, source): &(String, String)| {
+        Ok(
+            with_version!(py, Publish::new(name, source), options.version)
+                .through(options.through.clone())
+                .nodes(options.nodes)
+                .tier(parsed::<TierChoice>(py, "", options.tier.as_deref())?)
+                .deadline(deadline_of(py, options.deadline)?),
+        )
+    };
+    let all: Vec<_> = sources.iter().map(publish).collect::<PyResult<_>>()?;
+    let name = sources.first().map_or("", |(name, _)| name);
+    report_import(py, link, name, |client, check| {
+        Publish::run_all(&all, client, check)
+    })
+}
+
+/// The JSON by which a data frame describes its table.
+#[pyfunction]
+pub fn definition(py: Python<'_>, link: &Link, name: &str) -> PyResult<String> {
+    let map = link.call(py, Some(name), |client| Ok(client.table(name)?.map()))?;
+    json(py, &Definition::for_frames(&map))
+}
+
+/// Has a table record that its ids are signed, and the names of its columns. Returns a warning.
+#[pyfunction]
+pub fn record_meaning(
+    py: Python<'_>,
+    link: &Link,
+    name: &str,
+    signed_keys: bool,
+    columns: Vec<String>,
+) -> PyResult<Option<String>> {
+    let meaning = Meaning {
+        signed_keys,
+        columns,
+    };
+    link.call(py, Some(name), |client| {
+        Ok(meaning.record(client, &client.table(name)?))
+    })
 }
 
 impl Options {
-    fn import(self, name: &str, file: PathBuf) -> Result<Import, String> {
+    fn add_to(self, import: Import) -> Result<Import, String> {
         let dtype = self.dtype.map(|word| word.parse::<Dtype>()).transpose();
-        let cast = self.cast.map(|word| word.parse::<Dtype>()).transpose();
         let key_type = self
             .key_type
             .map(|word| word.parse::<KeyType>())
             .transpose();
-        let quantize = self.quantize.map(|word| word.parse::<Quantization>());
         let tier = self.tier.map(|word| word.parse::<TierChoice>());
-        Ok(Import::new(name, file)
+        Ok(import
             .tier(tier.transpose().map_err(|error| error.to_string())?)
             .tensor(self.tensor)
             .keys(self.keys)
             .no_keys(self.no_keys)
             .dtype(dtype.map_err(|error| format!("dtype: {error}"))?)
-            .cast(cast.map_err(|error| format!("cast: {error}"))?)
             .key_type(key_type.map_err(|error| format!("key_type: {}", error.why))?)
-            .quantize(quantize.transpose().map_err(|error| error.to_string())?)
             .values(self.values)
             .skip_bad_rows(self.skip_bad_rows)
             .replace(self.replace)
@@ -250,8 +341,7 @@ impl Options {
             .min_replicas(self.min_replicas)
             .nodes(self.nodes)
             .seal(self.seal)
-            .no_publish(self.no_publish)
-            .min_rows(self.min_rows)
+            .merge(self.merge)
             .on_duplicate(self.on_duplicate.parse()?))
     }
 }
@@ -269,14 +359,16 @@ pub fn line(error: &impl ToString) -> String {
     mneme_admin::text::plain(&error.to_string()).into_owned()
 }
 
-/// Runs an import into `table` without the GIL, and returns its report as JSON.
+/// Runs an import into `table` without the GIL, and returns its report as JSON. A signal stops it.
 pub fn report_import<T: serde::Serialize + Send>(
     py: Python<'_>,
     link: &Link,
     table: &str,
-    run: impl FnOnce(&Client) -> Result<T, ImportError> + Send,
+    run: impl FnOnce(&Client, OnProgress<'_>) -> Result<T, ImportError> + Send,
 ) -> PyResult<String> {
-    let report = link.call(py, None, |client| Ok(run(client)))?;
+    let report = link.call(py, None, |client| {
+        Ok(errors::interruptible(|check| run(client, check)))
+    })??;
     json(py, &report.map_err(|error| import_error(py, table, error))?)
 }
 

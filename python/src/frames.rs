@@ -35,10 +35,19 @@ pub struct ColumnHints {
     strings: Option<bool>,
     /// The names and widths of the table's planes.
     planes: Vec<(String, u32)>,
+    /// The names that the table has for the elements of a row.
+    columns: Vec<String>,
 }
 
-/// The key column, the value columns, the names of the others, and warnings.
-type Chosen = (Option<usize>, Vec<usize>, Vec<String>, Vec<String>);
+/// The key column, the value columns, the names of the others, warnings, and the names for a table
+/// to record.
+type Chosen = (
+    Option<usize>,
+    Vec<usize>,
+    Vec<String>,
+    Vec<String>,
+    Vec<String>,
+);
 
 /// Chooses among `columns`: names, each with its kind and whether it is the frame's index.
 ///
@@ -80,10 +89,17 @@ pub fn choose_columns(
         }
     });
     request.values = &wanted.values;
+    request.columns = &wanted.columns;
     request.planes = if planes.len() > 1 { &planes } else { &[] };
     request.dim = Some(planes.iter().map(|plane| plane.width).sum()).filter(|dim| *dim > 0);
     match choose(&fields, &request) {
-        Ok(choice) => Ok((choice.key, choice.values, choice.left_out, choice.warnings)),
+        Ok(choice) => Ok((
+            choice.key,
+            choice.values,
+            choice.left_out,
+            choice.warnings,
+            choice.element_names,
+        )),
         Err(why) => Err(errors::plain(
             py,
             "InvalidError",

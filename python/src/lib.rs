@@ -64,7 +64,10 @@ mod _mneme {
         cluster::ClusterLink,
         dlpack::{export_dlpack, read_dlpack},
         engram::{Lookup, Ticket, engram_numbers},
-        files::{export_engram, export_file, import_engram, import_file, publish_from},
+        files::{
+            definition, export_engram, export_file, import_engram, import_file, publish_from,
+            record_meaning,
+        },
         fork::reseed,
         frames::{choose_columns, kind_of_strings, parse_vector},
         jobs::Job,

@@ -16,9 +16,6 @@ pub const SIGNALS_EVERY: Duration = mneme_client::limits::INTERRUPT_EVERY;
 /// The longest deadline that a call may be given: one day.
 pub const DEADLINE_MAX_S: f64 = 86_400.0;
 
-/// The bytes of an array that a load copies at a time.
-pub const LOADED_BYTES_AT_ONCE: usize = 16 << 20;
-
 /// Ids are deduplicated in a bitmap if it needs at most this many bits per id. For sparser ids,
 /// sorting is faster.
 pub const SPAN_PER_ID_MAX: u64 = 256;

@@ -179,7 +179,7 @@ impl Link {
         &self,
         py: Python<'_>,
         wanted: &str,
-        flags: (bool, bool, bool),
+        flags: [bool; 5],
         copies: (u32, u32, Option<u32>),
         expected_rows: Option<u64>,
         exist_ok: bool,
@@ -189,10 +189,12 @@ impl Link {
             wanted.map_err(|error| errors::of_client(py, None, &error.into()))?;
         let name = spec.name.clone();
         self.call(py, Some(&name), |client| {
-            let (protect, padded, restoring) = flags;
+            let [protect, protect_from_drop, signed_keys, padded, restoring] = flags;
             let options = mneme_client::CreateOptions::default();
             let options = options
                 .protected(protect)
+                .protected_from_drop(protect_from_drop)
+                .signed_keys(signed_keys)
                 .padded(padded)
                 .restoring(restoring);
             let options = options
@@ -224,11 +226,14 @@ impl Link {
         py: Python<'_>,
         name: &str,
         min_rows: u64,
+        if_version: Option<u64>,
         deadline: Option<f64>,
     ) -> PyResult<(u64, Vec<String>)> {
         let deadline = deadline_of(py, deadline)?.or(Some(LONG_STEP_DEADLINE));
         let report = self.call(py, Some(name), |client| {
-            client.table(name)?.publish_checked(min_rows, deadline)
+            client
+                .table(name)?
+                .publish_if(if_version, min_rows, deadline)
         })?;
         Ok((report.generation.0, report.warnings))
     }

@@ -1,14 +1,11 @@
 //! Snapshots and repositories, as `mneme snapshot` and `mneme repository` handle them. Results are
 //! returned as the JSON that those commands print.
 
-use std::cell::RefCell;
 use std::num::NonZeroU32;
-use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use mneme_admin::Progress;
 use mneme_admin::snapshots::{
     self as admin, DeltaExport, NewRepository, Place, Restore, Snapshot, SnapshotAll, SnapshotError,
 };
@@ -18,13 +15,11 @@ use mneme_host::sync::lock;
 use pyo3::prelude::*;
 use serde::Serialize;
 
-use crate::errors;
-use crate::files::{json, line};
+use crate::errors::{self, OnProgress};
+use crate::files::{VersionOptions, json, line, with_version};
 use crate::fork::ProcessLocal;
 use crate::link::Link;
 use crate::table::deadline_of;
-
-type OnProgress<'a> = &'a mut dyn FnMut(Progress) -> ControlFlow<()>;
 
 fn raise(py: Python<'_>, error: &SnapshotError) -> PyErr {
     let line = line(error);
@@ -39,8 +34,7 @@ fn raise(py: Python<'_>, error: &SnapshotError) -> PyErr {
     errors::plain(py, class, line)
 }
 
-/// Calls `work` without the GIL, and passes it a progress callback. The callback runs Python's
-/// signal handlers, and stops `work` if a handler raises an exception.
+/// Calls `work` without the GIL, and passes it a progress callback that a signal stops.
 fn call<T: Send>(
     py: Python<'_>,
     link: &Link,
@@ -48,21 +42,8 @@ fn call<T: Send>(
 ) -> PyResult<T> {
     let live = link.live(py)?;
     let client = live.own(py)?;
-    let (done, raised) = py.detach(|| {
-        let raised = RefCell::new(None);
-        let mut check = |_| match Python::try_attach(|py| py.check_signals()) {
-            Some(Err(error)) => {
-                raised.replace(Some(error));
-                ControlFlow::Break(())
-            }
-            _ => ControlFlow::Continue(()),
-        };
-        (work(client, &mut check), raised.take())
-    });
-    match raised {
-        Some(raised) => Err(raised),
-        None => done.map_err(|error| raise(py, &error)),
-    }
+    py.detach(|| errors::interruptible(|check| work(client, check)))?
+        .map_err(|error| raise(py, &error))
 }
 
 /// The snapshots in one place.
@@ -82,9 +63,9 @@ pub struct RestoreOptions {
     tables: Vec<String>,
     names: Vec<(Option<String>, String)>,
     replace: bool,
-    replace_previous: bool,
     seal: bool,
-    shards: Option<NonZeroU32>,
+    grants: bool,
+    version: VersionOptions,
     replicas: Option<u32>,
     nodes: Option<u32>,
     tier: Option<String>,
@@ -186,13 +167,12 @@ impl Snapshots {
     fn restore(&self, py: Python<'_>, name: &str, options: RestoreOptions) -> PyResult<String> {
         let tier = options.tier.map(|word| word.parse::<TierChoice>());
         let tier = tier.transpose();
-        let mut restore = Restore::new(self.place.at(name))
+        let mut restore = with_version!(py, Restore::new(self.place.at(name)), options.version)
             .all(options.all)
             .tables(options.tables)
             .replace(options.replace)
-            .replace_previous(options.replace_previous)
             .seal(options.seal)
-            .shards(options.shards)
+            .grants(options.grants)
             .replicas(options.replicas)
             .nodes(options.nodes)
             .tier(tier.map_err(|error| errors::plain(py, "InvalidError", error))?)

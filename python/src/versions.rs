@@ -1,16 +1,14 @@
 //! Versions that many processes write. Jobs and receipts cross processes as JSON.
 
-use std::num::NonZeroU32;
-
-use mneme_admin::{JobOptions, Receipt};
-use mneme_proto::quantization::Quantization;
+use mneme_admin::{JobOptions, Meaning, Receipt};
 use mneme_proto::schema::{RowSchema, TierChoice};
 use mneme_proto::string_ids::{KeyType, string_key};
 use numpy::{PyArray1, PyReadonlyArray1};
 use pyo3::prelude::*;
 
-use crate::errors;
-use crate::files::{from_json, import_error, json, report_import};
+use crate::files::{
+    Keys, VersionOptions, from_json, import_error, json, parsed, report_import, with_version,
+};
 use crate::link::Link;
 use crate::table::deadline_of;
 
@@ -23,49 +21,13 @@ pub struct Options {
     create: Option<(String, u32)>,
     key_type: Option<String>,
     dense: bool,
-    quantize: Option<String>,
-    shards: Option<i64>,
     replicas: Option<u32>,
     tier: Option<String>,
-    replace_previous: bool,
-    min_rows: u64,
+    merge: bool,
+    /// What the frame says of the table that it is from.
+    definition: Option<String>,
+    version: VersionOptions,
     deadline: Option<f64>,
-}
-
-impl Options {
-    fn of_job(self, name: &str) -> Result<JobOptions, Box<dyn std::error::Error>> {
-        let create = self
-            .create
-            .map(|(dtype, dim)| dtype.parse().map(|dtype| RowSchema::single(dtype, dim)));
-        let shards = self.shards.map(|count| {
-            u32::try_from(count)
-                .ok()
-                .and_then(NonZeroU32::new)
-                .ok_or(format!("shards: {count} is no number of shards"))
-        });
-        Ok(JobOptions::new(name, self.through)
-            .create(create.transpose()?)
-            .key_type(
-                self.key_type
-                    .map(|word| word.parse::<KeyType>())
-                    .transpose()?,
-            )
-            .dense(self.dense)
-            .quantize(
-                self.quantize
-                    .map(|word| word.parse::<Quantization>())
-                    .transpose()?,
-            )
-            .shards(shards.transpose()?)
-            .replicas(self.replicas)
-            .tier(
-                self.tier
-                    .map(|word| word.parse::<TierChoice>())
-                    .transpose()?,
-            )
-            .replace_previous(self.replace_previous)
-            .min_rows(self.min_rows))
-    }
 }
 
 /// Begins a job, and returns it as JSON.
@@ -76,19 +38,22 @@ pub fn begin_version(
     name: &str,
     options: Options,
 ) -> PyResult<String> {
-    let deadline = deadline_of(py, options.deadline)?;
-    let options = options
-        .of_job(name)
-        .map_err(|error| errors::plain(py, "InvalidError", error))?;
-    report_import(py, link, name, |client| {
-        options.deadline(deadline).begin(client)
-    })
-}
-
-#[derive(Debug, FromPyObject)]
-enum Keys<'py> {
-    Integers(PyReadonlyArray1<'py, u64>),
-    Strings(Vec<String>),
+    let (dtype, dim) = options.create.unzip();
+    let create = parsed(py, "", dtype.as_deref())?.zip(dim);
+    let job = with_version!(py, JobOptions::new(name, options.through), options.version)
+        .create(create.map(|(dtype, dim)| RowSchema::single(dtype, dim)))
+        .key_type(parsed::<KeyType>(py, "", options.key_type.as_deref())?)
+        .dense(options.dense)
+        .replicas(options.replicas)
+        .tier(parsed::<TierChoice>(py, "", options.tier.as_deref())?)
+        .merge(options.merge)
+        .definition(
+            options
+                .definition
+                .and_then(|text| serde_json::from_str(&text).ok()),
+        )
+        .deadline(deadline_of(py, options.deadline)?);
+    report_import(py, link, name, |client, _| job.begin(client))
 }
 
 /// A job, with the name of its table for errors.
@@ -131,16 +96,31 @@ impl VersionJob {
         Ok(TaskWriter(self.0.clone(), Some(writer)))
     }
 
-    fn commit(&self, py: Python<'_>, link: &Link, receipts: Vec<String>) -> PyResult<String> {
+    fn commit(
+        &self,
+        py: Python<'_>,
+        link: &Link,
+        receipts: Vec<String>,
+        deleted: Keys<'_>,
+        meaning: (bool, Vec<String>),
+    ) -> PyResult<String> {
+        let (signed_keys, columns) = meaning;
+        let deleted = deleted.into();
+        let job = self.1.clone().with_meaning(Meaning {
+            signed_keys,
+            columns,
+        });
         let receipts: Vec<Receipt> = receipts
             .iter()
             .map(|text| from_json(py, text))
             .collect::<PyResult<_>>()?;
-        report_import(py, link, &self.0, |client| self.1.commit(client, &receipts))
+        report_import(py, link, &self.0, |client, check| {
+            job.commit_with(client, &receipts, deleted, check)
+        })
     }
 
     fn abort(&self, py: Python<'_>, link: &Link) -> PyResult<()> {
-        report_import(py, link, &self.0, |client| self.1.abort(client)).map(drop)
+        report_import(py, link, &self.0, |client, _| self.1.abort(client)).map(drop)
     }
 }
 

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use mneme_admin::limits::{LONG_STEP_DEADLINE, MOVES_POLL_INTERVAL};
-use mneme_admin::{Views, still_held};
-use mneme_client::{CreateOptions, LoadAt, LoadRows, View};
+use mneme_admin::limits::MOVES_POLL_INTERVAL;
+use mneme_admin::{Views, publish_bytes, still_held};
+use mneme_client::{CreateOptions, View};
 use mneme_proto::ids::TableId;
 use mneme_proto::schema::{Dtype, RowSchema, TableKind, TableSpec};
 use numpy::PyUntypedArray;
@@ -13,8 +13,8 @@ use pyo3::prelude::*;
 
 use crate::arrays::Plain;
 use crate::errors;
+use crate::files::report_import;
 use crate::fork::ProcessLocal;
-use crate::limits::LOADED_BYTES_AT_ONCE;
 use crate::link::{Link, json};
 use crate::table::{Table, deadline_of};
 
@@ -160,14 +160,8 @@ pub fn load_sealed(link: &Link, name: &str, rows: &Bound<'_, PyUntypedArray>) ->
         ));
     };
     let bytes = plain.bytes();
-    link.call(rows.py(), Some(name), |client| {
-        let table = client.table(name)?;
-        let row_bytes = table.spec().row_bytes() as usize;
-        let step = LOADED_BYTES_AT_ONCE.div_ceil(row_bytes);
-        let mut loader = table.load(LoadRows::Dense, Some(LONG_STEP_DEADLINE))?;
-        for (index, part) in bytes.chunks(step * row_bytes).enumerate() {
-            loader.put(LoadAt::Row((index * step) as u64), part)?;
-        }
-        loader.publish().map(drop)
+    report_import(rows.py(), link, name, |client, check| {
+        publish_bytes(client, name, bytes, check)
     })
+    .map(drop)
 }

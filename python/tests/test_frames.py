@@ -32,7 +32,7 @@ def test_vectors_come_under_the_ids_of_the_frame(
     back = table.export_dataframe(library.__name__)
     assert isinstance(back, library.DataFrame)
     assert list(back.columns) == ["keys", "values"]
-    assert list(back["keys"]) == [0, 1, 2, 3, 5, 7, 2**64 - 9]
+    assert list(back["keys"]) == [-9, 0, 1, 2, 3, 5, 7]
     again = cluster.create_table(f"{name}-again", dim=2)
     again.import_dataframe(back)
     assert again.pull([-9, 7]).tolist() == [[3, 4], [1, 2]]

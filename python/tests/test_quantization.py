@@ -182,7 +182,7 @@ def test_snapshots_and_deltas(cluster: mneme.Embedded, name: str, tmp_path: Path
     place.restore("a", tables=[name], rename=f"{name}-copy")
     copy = cluster.table(f"{name}-copy")
     assert_array_equal(copy.pull(range(60)), table.pull(range(60)))
-    with pytest.raises(mneme.MnemeError, match="columns"):
+    with pytest.raises(mneme.MnemeError, match="has rows of 6 x f32"):
         place.restore("a", tables=[name], rename=source.name, replace=True)
 
     source.push([1, 55], ROWS[:2] * 3, mode="assign")
@@ -190,7 +190,7 @@ def test_snapshots_and_deltas(cluster: mneme.Embedded, name: str, tmp_path: Path
     place.create([table, source], name="b", since="a")
     delta = tmp_path / "delta.safetensors"
     place.export_delta(source, delta, since="a")
-    with pytest.raises(mneme.InvalidError, match="publish from that"):
+    with pytest.raises(mneme.InvalidError, match="does not record"):
         cluster.import_file(copy.name, delta, delta=True)
     place.export_delta(table, delta, since="a")
     assert cluster.import_file(copy.name, delta, delta=True).rows == 2

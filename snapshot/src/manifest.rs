@@ -54,6 +54,15 @@ pub struct StoredTable {
     pub sealed: bool,
     /// Whether the table was protected.
     pub protected: bool,
+    /// Whether that protection allowed new versions and restores.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub protected_from_drop: bool,
+    /// Whether the table's ids were signed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub signed_keys: bool,
+    /// The name of each element of a row, if the table had such names.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub columns: Vec<String>,
     /// Whether each row held a length and a value.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub padded: bool,
@@ -107,6 +116,9 @@ impl StoredTable {
             row_seed: map.options.row_seed_of(map.table, &map.spec),
             sealed: map.generation.0 != 0,
             protected: map.options.protected,
+            protected_from_drop: map.options.protected_from_drop,
+            signed_keys: map.options.signed_keys,
+            columns: map.options.columns.clone(),
             padded: map.options.padded,
             on_disk: map.options.on_disk,
             previous_on_disk: map.options.previous_on_disk,

@@ -28,6 +28,7 @@ mod handles;
 mod history;
 mod hostile;
 mod last_copies;
+mod loader;
 mod members;
 mod membership;
 mod networks;

@@ -135,9 +135,10 @@ fn differences(at: &str, then: &Value, now: &Value, found: &mut Vec<String>) {
                 }
             }
         }
-        // A new path is listed behind the others.
+        // A new path or warning is listed behind the others.
         (Value::Array(then), Value::Array(now))
-            if then.len() == now.len() || key == "paths" && then.len() < now.len() =>
+            if then.len() == now.len()
+                || ["paths", "warnings"].contains(&key) && then.len() < now.len() =>
         {
             for (value, now) in then.iter().zip(now) {
                 differences(at, value, now, found);

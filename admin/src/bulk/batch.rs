@@ -3,8 +3,10 @@
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
-use mneme_files::RowKeys;
+use mneme_client::blocking::Table;
+use mneme_client::{ClientError, PullOptions, Status};
 use mneme_files::limits::chunk_rows;
+use mneme_files::{Entry, RowKeys};
 use mneme_proto::retention::AgeClock;
 use mneme_proto::schema::TableSpec;
 use mneme_snapshot::{Row, runs};
@@ -42,6 +44,29 @@ impl<'a> Keys<'a> {
             Self::Range(ids) => (ids.start + at as u64).to_string(),
             Self::Integers(keys) => keys[at].to_string(),
             Self::Strings(ids) => format!("'{}'", ids[at]),
+        }
+    }
+
+    /// Each key with its string id.
+    pub(crate) fn entries(&self) -> impl Iterator<Item = Entry<'a>> {
+        (0..self.len()).map(|at| match self {
+            Self::Range(ids) => (ids.start + at as u64).into(),
+            Self::Integers(keys) => keys[at].into(),
+            Self::Strings(ids) => ids[at].into(),
+        })
+    }
+
+    /// Pulls the rows of these keys.
+    pub(crate) fn pull(
+        &self,
+        table: &Table,
+        rows: &mut [u8],
+        options: &PullOptions,
+    ) -> Result<Vec<Status>, ClientError> {
+        match self {
+            Self::Range(ids) => table.pull(&Vec::from_iter(ids.clone()), rows, options),
+            Self::Integers(keys) => table.pull(keys, rows, options),
+            Self::Strings(ids) => table.pull_strings(ids, rows, options),
         }
     }
 

@@ -4,7 +4,7 @@ use std::fmt;
 
 use mneme_proto::conversion::{Conversion, Errors};
 use mneme_proto::quantization::Quantization;
-use mneme_proto::schema::{RowSchema, TableSpec};
+use mneme_proto::schema::{Dtype, RowSchema, TableSpec};
 use serde::Serialize;
 
 use super::{Batch, RowSink, RowSource};
@@ -47,56 +47,115 @@ impl Quantized {
 pub(crate) struct Converter {
     pub(crate) conversion: Conversion,
     /// The table or file that the rows come from, as errors name it.
-    pub(crate) origin: String,
+    origin: String,
 }
 
 impl Converter {
-    /// Fails if rows of the schema `from` cannot be quantized.
-    pub(crate) fn quantizing(
-        quantization: Quantization,
-        from: RowSchema,
-        origin: String,
-    ) -> Result<Self, ImportError> {
-        let schema = quantization.schema(&from.decoded()).map_err(|error| {
-            ImportError::Mismatch(format!("--quantize does not fit {origin}: {}", error.why))
-        })?;
-        Ok(Self {
-            conversion: Conversion::new(from, schema),
-            origin,
+    /// Returns `None` if rows of both schemas are stored alike.
+    pub(crate) fn between(
+        from: &RowSchema,
+        to: &RowSchema,
+        origin: impl fmt::Display,
+    ) -> Option<Self> {
+        (!from.is_stored_like(to)).then(|| Self {
+            conversion: Conversion::new(from.clone(), to.clone()),
+            origin: origin.to_string(),
         })
     }
 
-    /// Resets the error statistics, and returns a sink that passes converted batches to `sink`.
-    pub(crate) fn before(
-        &mut self,
-        sink: RowSink<'_, ImportError>,
-    ) -> impl FnMut(&Batch<'_>) -> Result<(), ImportError> {
-        self.conversion.errors = Errors::default();
-        move |batch| {
-            let mut rows =
-                Vec::with_capacity(batch.keys.len() * self.conversion.to.row_bytes() as usize);
-            for (at, row) in batch
-                .rows
-                .chunks_exact(self.conversion.from.row_bytes() as usize)
-                .enumerate()
-            {
-                let refuse = |why| {
-                    ImportError::Mismatch(format!(
-                        "key {} of {} {why}",
-                        batch.keys.text(at),
-                        self.origin
-                    ))
-                };
-                rows.extend_from_slice(self.conversion.convert(row).map_err(refuse)?);
-            }
-            sink(&Batch::new(batch.keys.clone(), rows))
+    /// Converts a batch. The error names the first key whose row does not fit.
+    pub(crate) fn convert<'a>(&mut self, batch: &Batch<'a>) -> Result<Batch<'a>, String> {
+        let mut rows =
+            Vec::with_capacity(batch.keys.len() * self.conversion.to.row_bytes() as usize);
+        let given = batch
+            .rows
+            .chunks_exact(self.conversion.from.row_bytes() as usize);
+        for (at, row) in given.enumerate() {
+            let refuse = |why| format!("key {} of {} {why}", batch.keys.text(at), self.origin);
+            rows.extend_from_slice(self.conversion.convert(row).map_err(refuse)?);
         }
+        Ok(Batch::new(batch.keys.clone(), rows))
     }
 
-    /// Returns the largest and the mean quantization error of the last pass over the rows.
+    /// Returns the largest and the mean quantization error of the rows so far.
     pub(crate) fn report(&self) -> Option<Quantized> {
         Quantized::of(&self.conversion.to, self.conversion.errors)
     }
+}
+
+/// The rows of a source, converted if there is a converter.
+pub(crate) struct ConvertedRows<'a, E> {
+    pub(crate) source: &'a mut dyn RowSource<E>,
+    pub(crate) converter: Option<Converter>,
+    /// Makes the error about a row that does not fit.
+    pub(crate) refuse: fn(String) -> E,
+}
+
+impl<'a> ConvertedRows<'a, ImportError> {
+    pub(crate) fn new(
+        source: &'a mut dyn RowSource<ImportError>,
+        converter: Option<Converter>,
+    ) -> Self {
+        Self {
+            source,
+            converter,
+            refuse: ImportError::Mismatch,
+        }
+    }
+}
+
+impl<E> RowSource<E> for ConvertedRows<'_, E> {
+    fn total_rows(&self) -> u64 {
+        self.source.total_rows()
+    }
+
+    fn send_to(&mut self, sink: RowSink<'_, E>) -> Result<(), E> {
+        let Some(converter) = &mut self.converter else {
+            return self.source.send_to(sink);
+        };
+        converter.conversion.errors = Errors::default();
+        self.source
+            .send_to(&mut |batch| sink(&converter.convert(batch).map_err(self.refuse)?))
+    }
+}
+
+/// The schema of rows of `origin` once they are rounded to the dtype `to`.
+pub(crate) fn cast_to(
+    from: &RowSchema,
+    to: Option<Dtype>,
+    origin: &str,
+) -> Result<RowSchema, String> {
+    let Some(to) = to.filter(|to| from.dtype() != Some(*to)) else {
+        return Ok(from.clone());
+    };
+    let mut schema = from.decoded();
+    if !(to.is_float() && schema.is_float()) {
+        let own = elements(&schema);
+        return Err(format!(
+            "--cast rounds floats to floats, not the {own} of {origin} to {to}"
+        ));
+    }
+    schema.planes.iter_mut().for_each(|plane| plane.dtype = to);
+    Ok(schema)
+}
+
+/// Describes a row's elements for comparisons and error messages: `256 x f8e4m3 + 8 x u8`. Adjacent
+/// planes of one dtype are merged, because an npy file has no planes.
+#[must_use]
+pub fn elements(of: &RowSchema) -> String {
+    if let Some(quantization) = of.quantization() {
+        return format!("{} x quantized {quantization}", of.dim());
+    }
+    let mut merged: Vec<(&'static str, u64)> = Vec::new();
+    for plane in &of.planes {
+        match merged.last_mut() {
+            Some((word, width)) if *word == plane.dtype.word() => *width += u64::from(plane.width),
+            _ => merged.push((plane.dtype.word(), u64::from(plane.width))),
+        }
+    }
+    let words = merged.into_iter();
+    let words = words.map(|(word, width)| format!("{width} x {word}"));
+    words.collect::<Vec<_>>().join(" + ")
 }
 
 /// Returns advice for an error message if the schemas `table` and `given` have the same width but

@@ -1,24 +1,22 @@
 //! Moves rows in bulk: [`copy`] passes each [`Batch`] of a [`RowSource`] to a [`RowSink`].
 //!
 //! The sources here are a file, [`PulledRows`] and [`SpooledRows`]. A source that filters or
-//! converts rows wraps one of these. The sinks are [`assign_to`] for a mutable table, [`Load`] for
-//! a sealed version, and [`write_file`].
+//! converts rows wraps one of these. The sinks are [`assign_to`] for a mutable table,
+//! [`write_file`], and the load of a sealed [`version`](crate::version).
 
 mod batch;
 mod convert;
-mod load;
 mod spool;
 mod table;
 
-use mneme_files::{FileError, RowFile, RowKeys, RowWriter, read_ahead};
+use mneme_files::{FileError, RowFile, RowKeys, RowWriter, Spool, read_ahead};
 
 use crate::progress::{OnProgress, report};
 use crate::{ImportError, Progress};
 pub(crate) use batch::{Batch, Keys, batch_ranges, gather_for_version};
-pub use convert::Quantized;
-pub(crate) use convert::{Converter, DecodedRows, quantize_remedy};
-pub(crate) use load::{Load, LoadEnd};
-pub(crate) use spool::SpooledRows;
+pub(crate) use convert::{ConvertedRows, Converter, DecodedRows, cast_to, quantize_remedy};
+pub use convert::{Quantized, elements};
+pub(crate) use spool::{SpooledRows, is_key_gone};
 pub(crate) use table::{
     PulledRows, ReadVersion, assign_to, drop_if_unpublished, push_settings, record_bytes, scan_all,
     scanned_entries, scanned_rows, sorted_keys,
@@ -34,6 +32,11 @@ pub(crate) type RowSink<'a, E> = &'a mut dyn FnMut(&Batch<'_>) -> Result<(), E>;
 pub(crate) trait RowSource<E> {
     /// The number of rows in all batches together.
     fn total_rows(&self) -> u64;
+
+    /// The keys of all rows, if they are listed. A version of a hashed table needs them.
+    fn keys(&self) -> Option<&Spool> {
+        None
+    }
 
     /// Passes all rows to `sink`, and stops at the first error.
     fn send_to(&mut self, sink: RowSink<'_, E>) -> Result<(), E>;

@@ -50,8 +50,8 @@ impl<'a> ReadVersion<'a> {
 pub(crate) struct PulledRows<'a> {
     table: &'a Table,
     /// `None` for all rows of a dense table.
-    pub(crate) keys: Option<&'a Spool>,
-    pub(crate) rows: u64,
+    keys: Option<&'a Spool>,
+    rows: u64,
     /// How many keys had no row when the rows were last read.
     pub(crate) not_found: u64,
     stride: usize,
@@ -84,6 +84,10 @@ impl<E: From<ClientError> + From<FileError>> RowSource<E> for PulledRows<'_> {
         self.rows
     }
 
+    fn keys(&self) -> Option<&Spool> {
+        self.keys
+    }
+
     fn send_to(&mut self, sink: RowSink<'_, E>) -> Result<(), E> {
         let Self { table, options, .. } = self;
         let mut rows = BytesMut::new();
@@ -99,11 +103,7 @@ impl<E: From<ClientError> + From<FileError>> RowSource<E> for PulledRows<'_> {
                 Some((keys, _)) => Keys::select(keys, 0..range.len()),
                 None => Keys::Range(range.start as u64..range.end as u64),
             };
-            let statuses = match &keys {
-                Keys::Range(ids) => table.pull(&Vec::from_iter(ids.clone()), &mut rows, options),
-                Keys::Integers(keys) => table.pull(keys, &mut rows, options),
-                Keys::Strings(ids) => table.pull_strings(ids, &mut rows, options),
-            }?;
+            let statuses = keys.pull(table, &mut rows, options)?;
             self.not_found += statuses.iter().filter(|s| **s != Status::Found).count() as u64;
             let batch = Batch::new(keys, rows);
             sink(&batch)?;

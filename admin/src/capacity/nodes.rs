@@ -30,6 +30,7 @@ const SEALED_REMEDY: &str = "give it a larger pool, or add nodes and import into
 const DISK_REMEDY: &str = "free some of its disk, or add nodes and rebalance";
 
 /// The rows that are to replace those of a table.
+#[derive(Clone)]
 pub(crate) struct Incoming {
     pub(crate) rows: u64,
     /// The number of rows in each shard. Unused for a dense table.
@@ -73,6 +74,13 @@ impl Growth {
     fn subtract(&mut self, node: NodeId, bytes: u64) {
         let wanted = self.on_nodes.entry(node);
         wanted.and_modify(|wanted| *wanted = wanted.saturating_sub(bytes));
+    }
+
+    /// What is needed once `version` has been freed.
+    pub(crate) fn free(&mut self, version: &SealedVersion) {
+        for replica in &version.replicas {
+            self.subtract(replica.node, replica.region.bytes);
+        }
     }
 
     /// Adds what another table needs.
@@ -292,9 +300,7 @@ fn check_files(
     mut files: Growth,
     released: Option<&SealedVersion>,
 ) -> Result<(), ImportError> {
-    for replica in released.iter().flat_map(|version| &version.replicas) {
-        files.subtract(replica.node, replica.region.bytes);
-    }
+    released.into_iter().for_each(|version| files.free(version));
     let on_disk = TableSpec {
         tier: TierChoice::Disk,
         ..spec.clone()

@@ -8,24 +8,23 @@ mod export;
 mod qwen4;
 mod source;
 
-use std::num::NonZeroU32;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
-use std::time::Duration;
 
-use mneme_client::TableOptions;
-use mneme_client::blocking::{Client, Table};
+use mneme_client::blocking::Client;
+use mneme_client::{CreateOptions, TableOptions};
 use mneme_proto::engram::{EngramModel, EngramSpec};
-use mneme_proto::map::{TableMap, TableState};
+use mneme_proto::map::TableMap;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::{Optimizer, TableKind, TableSpec, TierChoice};
+use mneme_proto::schema::{Optimizer, RowSchema, TableKind, TableSpec, TierChoice};
 
-use crate::bulk::{self, RowSource};
+use crate::bulk::{self, ConvertedRows, Converter, RowSource};
 use crate::error::check_same_nodes;
 use crate::import::{elements, find};
 use crate::progress::OnProgress;
 use crate::setters::setters;
 use crate::text::of;
+use crate::version::{NewVersion, Target, version_setters};
 use crate::{Import, ImportError, Imported, Refused, capacity};
 pub use export::EngramExport;
 use source::EngramRows;
@@ -86,23 +85,7 @@ impl EngramImport {
         Self { optimizer, ..self }
     }
 
-    /// Leaves the new version staged.
-    pub fn no_publish(self, no_publish: bool) -> Self {
-        let base = self.base.no_publish(no_publish);
-        Self { base, ..self }
-    }
-
-    /// First releases the version that is kept for a rollback.
-    pub fn replace_previous(self, replace_previous: bool) -> Self {
-        let base = self.base.replace_previous(replace_previous);
-        Self { base, ..self }
-    }
-
-    /// The shards of a new table. By default its size decides.
-    pub fn shards(self, shards: Option<NonZeroU32>) -> Self {
-        let base = self.base.shards(shards);
-        Self { base, ..self }
-    }
+    version_setters!(base.version);
 
     /// The memory that the rows of a new table lie in.
     pub fn tier(self, tier: Option<TierChoice>) -> Self {
@@ -125,12 +108,6 @@ impl EngramImport {
     /// The nodes that each copy of a new table is placed on. A later version may repeat the number.
     pub fn nodes(self, nodes: Option<u32>) -> Self {
         let base = self.base.nodes(nodes);
-        Self { base, ..self }
-    }
-
-    /// The deadline of each step. `None` stands for the default of [`Import::deadline`].
-    pub fn deadline(self, deadline: Option<Duration>) -> Self {
-        let base = self.base.deadline(deadline);
         Self { base, ..self }
     }
 
@@ -159,36 +136,47 @@ impl EngramImport {
             Some(spec) => self.numbers_of(spec)?,
             None => self.numbers.clone(),
         };
+        let table = existing
+            .as_ref()
+            .map(|_| client.table(&self.base.name))
+            .transpose()?;
+        let began = table.as_ref().map(Target::existing);
         let mut source = EngramRows::open(self, known)?;
-        let table = match &existing {
-            Some(spec) => {
-                self.check_fit(spec, &source)?;
-                let table = client.table(&self.base.name)?;
+        let file = self.base.file.display().to_string();
+        let given = source.schema(self.one_plane);
+        let schema = self.base.version.schema_of(&given, &file)?;
+        let target = match (began, &table) {
+            (Some(target), Some(table)) => {
+                self.check_fit(&table.spec(), &source, &schema)?;
                 check_same_nodes(&table.map(), self.base.nodes)?;
-                table
+                target
             }
-            None => self.create_table(client, &source)?,
+            _ => Target::New(self.new_table(client, &source, schema.clone())?.into()),
         };
-        if self.base.replace_previous && existing.is_some() {
-            // Read the whole file first, so that a bad one does not cost the previous version.
-            bulk::check_readable(&mut source, progress)?;
-        }
-        let replaces_mutable = existing.is_some() && table.state() == TableState::Mutable;
-        let stored = self.store(client, &table, &mut source, progress);
-        if stored.is_err() && existing.is_none() {
-            bulk::drop_if_unpublished(client, &self.base.name, &table);
-        }
-        let state = self.base.state_word(self.base.seal);
         let rows = source.total_rows();
-        let bytes = rows * u64::from(table.spec().row_bytes());
-        let mut imported = Imported::new(&self.base.name, rows, bytes, state, stored?);
+        let bytes = rows * u64::from(schema.row_bytes());
+        let state = self.base.state_word(self.base.seal);
+        let mut imported = Imported::new(&self.base.name, rows, bytes, state, 0);
         imported.name_for(client);
-        imported.replaced_rows = replaces_mutable.then_some(rows);
-        imported.warnings = source.warnings;
+        imported.warnings = std::mem::take(&mut source.warnings);
+        let mut converted =
+            ConvertedRows::new(&mut source, Converter::between(&given, &schema, &file));
+        match target {
+            Target::New(new) if !self.base.seal => {
+                self.assign(client, *new, &mut converted, progress)?
+            }
+            target => {
+                let mut version =
+                    NewVersion::new(client, &self.base.name, target, &self.base.version);
+                version.file = Some(file);
+                imported.add(version.publish(&mut converted, progress)?);
+            }
+        }
         if source
             .numbers
             .is_some_and(|own| own.is_drawn_by(EngramModel::Qwen4Exp))
         {
+            let table = table.map_or_else(|| client.table(&self.base.name), Ok)?;
             imported.warnings.extend(other_rule(&table.map(), true));
         }
         Ok(imported)
@@ -208,16 +196,24 @@ impl EngramImport {
         if !self.base.create && self.base.replicas.or(self.base.min_replicas).is_some() {
             return refuse("--replicas and --min-replicas need --create");
         }
-        if !self.base.create && (self.base.shards.is_some() || self.base.tier.is_some()) {
+        if !self.base.create && (self.base.version.shards.is_some() || self.base.tier.is_some()) {
             return refuse("--shards and --tier need --create");
         }
         if self.optimizer.is_some() && self.base.tier == Some(TierChoice::Disk) {
             return refuse("--tier disk is for sealed rows: leave --optimizer out");
         }
-        if self.optimizer.is_some() && (self.base.no_publish || self.base.replace_previous) {
+        let version = &self.base.version;
+        if self.optimizer.is_some() && (version.no_publish || version.replace_previous) {
             return refuse(
                 "--optimizer makes a mutable table, which has no versions: leave --no-publish and \
                  --replace-previous out",
+            );
+        }
+        let is_for_versions = version.quantize.is_some() || version.if_version.is_some();
+        if self.optimizer.is_some() && (is_for_versions || version.min_rows > 0) {
+            return refuse(
+                "--quantize, --min-rows and --if-version are for sealed versions: leave them or \
+                 --optimizer out",
             );
         }
         let scales = self.scales.len();
@@ -255,8 +251,13 @@ impl EngramImport {
         }
     }
 
-    /// Checks that the file's row count and row layout match the table that exists.
-    fn check_fit(&self, spec: &TableSpec, source: &EngramRows<'_>) -> Result<(), ImportError> {
+    /// Checks that the file's row count, and its rows as `stored`, match the table that exists.
+    fn check_fit(
+        &self,
+        spec: &TableSpec,
+        source: &EngramRows<'_>,
+        stored: &RowSchema,
+    ) -> Result<(), ImportError> {
         let file = self.base.file.display();
         let name = &self.base.name;
         let rows = source.total_rows();
@@ -266,7 +267,10 @@ impl EngramImport {
             return Err(ImportError::Mismatch(line));
         }
         let own = elements(&spec.schema);
-        let found = [false, true].map(|one_plane| elements(&source.schema(one_plane)));
+        let found = match *stored == source.schema(self.one_plane) {
+            true => [false, true].map(|one_plane| elements(&source.schema(one_plane))),
+            false => [stored, stored].map(elements),
+        };
         if !found.contains(&own) {
             let line = format!("{file} has rows of {}, table '{name}' of {own}", found[0]);
             return Err(ImportError::Mismatch(line));
@@ -274,9 +278,14 @@ impl EngramImport {
         Ok(())
     }
 
-    fn create_table(&self, client: &Client, source: &EngramRows<'_>) -> Result<Table, ImportError> {
+    /// Checks that the cluster has room for a new table.
+    fn new_table(
+        &self,
+        client: &Client,
+        source: &EngramRows<'_>,
+        schema: RowSchema,
+    ) -> Result<(TableSpec, CreateOptions), ImportError> {
         let rows = source.total_rows();
-        let schema = source.schema(self.one_plane);
         let is_sealed = self.optimizer.is_none();
         let master = !is_sealed && schema.is_float() && !schema.is_f32();
         let kind = TableKind::Dense { rows };
@@ -294,29 +303,24 @@ impl EngramImport {
         let options = options.to_load(is_sealed).restoring(!is_sealed);
         let copies = options.table_options().map_err(Refusal::from)?.copies();
         capacity::check_cluster(client, &file, (spec.clone(), copies), rows, is_sealed, 0)?;
-        Ok(client.create_table_with(spec, options)?)
+        Ok((spec, options))
     }
 
-    /// Sends all rows, and returns the new version's number, or 0 for a mutable table.
-    fn store(
+    /// Creates a mutable table with these rows. It is dropped if that fails.
+    fn assign(
         &self,
         client: &Client,
-        table: &Table,
-        source: &mut EngramRows<'_>,
+        (spec, options): (TableSpec, CreateOptions),
+        source: &mut dyn RowSource<ImportError>,
         progress: OnProgress<'_>,
-    ) -> Result<u64, ImportError> {
-        let base = &self.base;
-        if base.seal {
-            let rows = source.total_rows();
-            capacity::for_version(client, table, rows, [].iter(), base.replace_previous)
-                .map_err(|error| error.about(base.file.display()))?;
-        }
-        let generation = base.send(source, table, &[], progress)?;
-        if !base.seal {
-            let complete = [(TableOptions::RESTORING.into(), false.to_string())];
-            client.set_table(&base.name, &complete)?;
-        }
-        Ok(generation)
+    ) -> Result<(), ImportError> {
+        let name = &self.base.name;
+        let table = client.create_table_with(spec, options)?;
+        let settings = bulk::push_settings(false, Some(self.base.version.deadline()));
+        let complete = [(TableOptions::RESTORING.into(), false.to_string())];
+        bulk::copy(source, &mut bulk::assign_to(&table, settings), progress)
+            .and_then(|()| Ok(client.set_table(name, &complete)?))
+            .inspect_err(|_| bulk::drop_if_unpublished(client, name, &table))
     }
 }
 

@@ -12,16 +12,17 @@ use std::time::Duration;
 
 use mneme_client::blocking::Table;
 use mneme_client::{ClientError, Plane, PullOptions};
-use mneme_files::{Column, Form, Format, KeyColumn, Order, RowKeys, RowWriter, Sorter, Spool};
+use mneme_files::{Column, Form, Format, KeyColumn, RowKeys, RowWriter, Spool, has_npy_type};
 use mneme_proto::frame::Missing;
 use mneme_proto::map::TableMap;
 use mneme_proto::retention::Usage;
-use mneme_proto::schema::TableSpec;
+use mneme_proto::schema::{Dtype, TableSpec};
 use mneme_proto::tenant::{TENANT_DEFAULT, listed_name};
 use serde::Serialize;
 
 use crate::bulk::{
-    self, DecodedRows, PulledRows, ReadVersion, RowSource, SpooledRows, record_bytes,
+    self, ConvertedRows, Converter, DecodedRows, PulledRows, ReadVersion, RowSource, SpooledRows,
+    cast_to, record_bytes,
 };
 use crate::error::check_not_cache;
 use crate::limits::LONG_STEP_DEADLINE;
@@ -29,7 +30,7 @@ use crate::missing::{missing_line, missing_shards};
 use crate::s3::Outgoing;
 use crate::setters::setters;
 use crate::text::{bytes, of, shards_text};
-use crate::{ExportError, Progress};
+use crate::{Definition, ExportError, Progress};
 use partial::ShardRows;
 
 /// An export to a `.safetensors`, `.npy`, `.npz` or `.parquet` file, with its options.
@@ -40,6 +41,7 @@ pub struct Export {
     state: bool,
     partial: bool,
     raw: bool,
+    cast: Option<Dtype>,
     min_count: u32,
     deadline: Option<Duration>,
 }
@@ -70,6 +72,9 @@ pub struct Exported {
     /// Rows in bad blocks on disk that a partial export left out.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lost_rows: Option<NonZeroU64>,
+    /// What a table that is created from the file alone would lack, such as `default value`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub not_kept: Vec<&'static str>,
 }
 
 impl Exported {
@@ -84,6 +89,7 @@ impl Exported {
             missing_shards: Vec::new(),
             lost_rows: None,
             not_found: None,
+            not_kept: Vec::new(),
         }
     }
 
@@ -108,8 +114,15 @@ impl Exported {
             .lost_rows
             .map(|rows| format!("; lost in bad blocks: {}", of(rows.get(), "row")))
             .unwrap_or_default();
+        let not_kept = match self.not_kept.join(", ") {
+            none if none.is_empty() => none,
+            all => format!(
+                "\n`import --create` of this file alone would lack the table's {all}: a .parquet \
+                 or .safetensors file of `export --raw` has everything"
+            ),
+        };
         format!(
-            "table '{}': {rows}, {size} in {}{note}{lost}",
+            "table '{}': {rows}, {size} in {}{note}{lost}{not_kept}",
             listed_name(&self.tenant, &self.table, TENANT_DEFAULT),
             files.join(", ")
         )
@@ -126,6 +139,7 @@ impl Export {
             state: false,
             partial: false,
             raw: false,
+            cast: None,
             min_count: 0,
             deadline: Some(LONG_STEP_DEADLINE),
         }
@@ -140,6 +154,8 @@ impl Export {
         /// Writes the codes, scales and biases of a quantized table instead of its values as f32.
         /// The rows of other tables are always written as they are stored.
         pub fn raw(bool);
+        /// Rounds the values to this float dtype, such as f32 for a reader that has no bf16.
+        pub fn cast(impl Into<Option<Dtype>>);
         /// Leaves out the rows that were pushed to fewer than `min_count` times. Only a mutable
         /// table with a [`Retention`](mneme_client::Retention) counts them.
         pub fn min_count(u32);
@@ -190,7 +206,12 @@ impl Export {
     ) -> Result<Exported, ExportError> {
         check_not_cache(table, "an export")?;
         table.note_export()?;
-        self.through_copy(|export| export.write_all(table, progress))
+        self.through_copy(|export| match export.write_all(table, false, progress) {
+            Err(ExportError::Client(cause)) if bulk::is_key_gone(&cause) => {
+                export.write_all(table, true, progress)
+            }
+            done => done,
+        })
     }
 
     /// Calls `write` with this export. For an S3 URL it writes a local file, which is then
@@ -210,9 +231,11 @@ impl Export {
         Ok(exported)
     }
 
+    /// `has_lost_key` says that a key has vanished between its listing and its pull.
     fn write_all(
         &self,
         table: &Table,
+        has_lost_key: bool,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<Exported, ExportError> {
         table.check_restored().map_err(ClientError::Refused)?;
@@ -235,17 +258,26 @@ impl Export {
         }
         let missing = Vec::from_iter(missing.iter().map(|missing| missing.shard.0));
         let readable = Vec::from_iter((0..spec.shards).filter(|shard| !missing.contains(shard)));
-        let may_lose_rows = begun.map.options.retention.removes_rows() && !is_sealed;
         let may_lack_rows = !missing.is_empty() || self.partial && begun.map.options.on_disk;
+        let may_lose_keys = has_lost_key || begun.map.options.retention.removes_rows();
         // The rows of a mutable hashed shard have other slots after a fail-over.
         let has_fixed_slots = is_sealed || spec.dense_layout().is_some();
-        let is_spooled = may_lose_rows || self.min_count > 1 || may_lack_rows && !has_fixed_slots;
+        let is_spooled = !has_fixed_slots && (may_lose_keys || may_lack_rows) || self.min_count > 1;
         let listed = (may_lack_rows && !is_spooled)
             .then(|| ShardRows::list(self, table, &readable))
             .transpose()?;
         let lost_rows = listed.as_ref().map_or(0, |(source, _)| source.lost_rows);
         let exported = if is_spooled {
-            let (mut source, key_column) = self.spool(table, &readable)?;
+            let scan = |shard: &u32| {
+                let scan = table.scan_shard(*shard, self.deadline);
+                scan.with_state(self.state).min_count(self.min_count)
+            };
+            let spool = Spool::beside(&self.file, spec.key_type);
+            let stride = record_bytes(spec, self.state);
+            let scans = readable.iter().map(scan);
+            let mut source =
+                SpooledRows::scan::<ExportError>(table, scans, stride, spool, || Ok(()))?;
+            let key_column = source.rows.key_column();
             self.write(&begun, &mut source, key_column, progress)?
         } else if let Some((mut source, key_column)) =
             listed.filter(|_| !missing.is_empty() || lost_rows > 0)
@@ -257,7 +289,7 @@ impl Export {
                 Spool::beside(&self.file, spec.key_type),
                 self.deadline,
             )?;
-            // A key that was deleted since the scan is an error, not a row of zeros.
+            // A key that another version lacks is an error, not a row of zeros.
             let options = PullOptions::missing(Missing::Error);
             self.write_pulled(
                 &table.without_staleness(),
@@ -292,48 +324,19 @@ impl Export {
         export.through_copy(|export| {
             let mut listed = Spool::beside(&export.file, keys.key_type());
             keys.entries().try_for_each(|entry| listed.push(entry))?;
-            export.write_pulled(
-                table,
-                &ReadVersion::of(table),
-                Some(&listed),
-                options,
-                progress,
-            )
+            export
+                .write_pulled(
+                    table,
+                    &ReadVersion::of(table),
+                    Some(&listed),
+                    options,
+                    progress,
+                )
+                .map(|exported| Exported {
+                    not_kept: Vec::new(),
+                    ..exported
+                })
         })
-    }
-
-    /// Scans `shards` into a temporary file. This replaces listing keys and then pulling them when
-    /// rows may vanish between those steps, or when `min_count` filters the rows.
-    fn spool(
-        &self,
-        table: &Table,
-        shards: &[u32],
-    ) -> Result<(SpooledRows, KeyColumn), ExportError> {
-        let spec = table.spec();
-        let stride = record_bytes(&spec, self.state);
-        let mut rows = Sorter::new(
-            Order::ascending(spec.key_type),
-            Spool::beside(&self.file, spec.key_type),
-        );
-        for &shard in shards {
-            let scan = table.scan_shard(shard, self.deadline);
-            let scan = scan.with_state(self.state).min_count(self.min_count);
-            bulk::scan_all(scan, 1, |piece| {
-                if piece.stride_bytes < stride {
-                    return Err(ExportError::Changed(format!(
-                        "table '{}' gave no state: it is sealed now, or its nodes are of 0.2.0",
-                        spec.full_name()
-                    )));
-                }
-                let mut entries = bulk::scanned_entries(&piece, stride);
-                entries
-                    .try_for_each(|entry| rows.push(entry))
-                    .map_err(ExportError::File)
-            })?;
-        }
-        let rows = rows.last_of_each()?;
-        let key_column = rows.key_column();
-        Ok((SpooledRows { rows, stride }, key_column))
     }
 
     /// Pulls the rows of `keys` into the file. `None` stands for all rows of a dense table.
@@ -374,6 +377,28 @@ impl Export {
             ),
             _ => (spec, source),
         };
+        let origin = format!("table '{}'", spec.full_name());
+        let schema = cast_to(&spec.schema, self.cast, &origin).map_err(ExportError::Options)?;
+        let converter = Converter::between(&spec.schema, &schema, &origin);
+        if self.cast.is_some() && (self.state || self.raw) {
+            let line = "--state and --raw keep the stored bits: leave them or --cast out";
+            return Err(ExportError::Options(line.into()));
+        }
+        let source = &mut ConvertedRows {
+            source,
+            converter,
+            refuse: ExportError::Options,
+        };
+        let spec = &TableSpec {
+            schema,
+            ..spec.clone()
+        };
+        let definition = Definition::of(&begun.map, &spec.schema);
+        let is_signed = definition.meaning.signed_keys;
+        let note = (!definition.beyond_rows().is_empty()).then(|| {
+            let text = serde_json::to_string(&definition).expect("plain values are JSON");
+            (Definition::NOTE, text)
+        });
         let mut columns = columns_of(spec);
         let mut seed = None;
         if self.state {
@@ -381,11 +406,32 @@ impl Export {
             seed = Some(begun.map.options.row_seed_of(begun.map.table, spec));
         }
         let rows = source.total_rows();
-        let mut writer = RowWriter::create_seeded(&self.file, &columns, rows, key_column, seed)?;
+        let mut writer = RowWriter::create_noted(
+            &self.file,
+            &columns,
+            rows,
+            (key_column, is_signed),
+            seed,
+            note,
+        )?;
         bulk::write_file(source, &mut writer, progress)?;
         // A file must hold a single version (I-8).
         begun.check().map_err(ExportError::Changed)?;
-        Ok(Exported::new(spec, rows, self.state, writer.finish()?))
+        let mut exported = Exported::new(spec, rows, self.state, writer.finish()?);
+        let not_kept = &mut exported.not_kept;
+        if matches!(Format::of(&self.file)?, Format::Npy | Format::Npz) {
+            not_kept.extend(definition.beyond_rows());
+            let is_typed = spec
+                .schema
+                .planes
+                .iter()
+                .all(|plane| has_npy_type(plane.dtype));
+            not_kept.extend((!is_typed).then_some("dtype"));
+            not_kept.extend((exported.files.len() > 1).then_some("keys"));
+        }
+        let is_decoded = begun.map.spec.schema.quantization() != spec.schema.quantization();
+        not_kept.extend(is_decoded.then_some("quantization"));
+        Ok(exported)
     }
 }
 

@@ -3,31 +3,29 @@
 //! The table's own rows say whether it may take a delta. The nodes sum the hashes of all rows. That
 //! digest must be the one of the delta's earlier snapshot, except for keys of the delta that have
 //! their new rows already. So an interrupted import can be repeated, and any other write, a missing
-//! delta or one out of order is noticed before a row is changed.
+//! delta or one out of order is noticed before a row is changed. A version whose rows were cast or
+//! quantized has other hashes, so the catalogue records the digest of the rows that it was made of.
 
-use std::collections::HashMap;
 use std::ops::Range;
 use std::time::Duration;
 
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{PullOptions, PushMode, Status, Values, check_version_rows};
+use mneme_client::{PullOptions, PushMode, Status, Values};
 use mneme_files::delta::{Changes, DeltaNote, note_of};
 use mneme_files::{Column, Spool};
 use mneme_proto::control::{NodeRequest, NodeResponse, TableSummary};
 use mneme_proto::ids::TableGeneration;
 use mneme_proto::limits::DENSE_ROWS_MAX;
-use mneme_proto::mix64::shard_of_key;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::{TableKind, TableSpec};
+use mneme_proto::schema::{RowSchema, TableKind};
 use mneme_proto::snapshot::{SnapshotRequest, SnapshotResponse};
 use mneme_snapshot::{Row, RowHashes};
 
-use super::source::elements;
 use super::{Import, Imported};
-use crate::bulk::{self, Batch, Load, ReadVersion, RowSink, RowSource};
-use crate::limits::LONG_STEP_DEADLINE;
+use crate::bulk::{self, Batch, ConvertedRows, Converter, RowSink, RowSource, elements};
 use crate::progress::OnProgress;
-use crate::{ImportError, Removals, capacity, keyed};
+use crate::version::{self, MergedRows, NewVersion, Target, VersionRows};
+use crate::{ImportError, Published, Removals, capacity, keyed};
 
 /// A delta that has been read and checked against the table's definition.
 pub(super) struct Delta {
@@ -72,14 +70,16 @@ impl Delta {
                 spec.full_name()
             )));
         }
+        note.schema.validate().map_err(Refusal::from)?;
         let parts = spec.state_parts().into_iter().filter(|_| note.with_state);
         let state = Vec::from_iter(parts.map(|part| Column::from(&part)));
         let mut delta = Self {
             changes: note.read(&import.file, &state)?,
-            stride: bulk::record_bytes(spec, note.with_state),
+            stride: note.schema.row_bytes() as usize
+                + state.iter().map(Column::bytes).sum::<usize>(),
             note,
             hashes: Vec::new(),
-            deadline: import.deadline.unwrap_or(LONG_STEP_DEADLINE),
+            deadline: import.version.deadline(),
         };
         let hash = |at| {
             delta
@@ -125,47 +125,57 @@ impl Delta {
         progress: OnProgress<'_>,
     ) -> Result<Imported, ImportError> {
         let table = client.table(&import.name)?;
-        let begun = ReadVersion::of(&table);
-        let (mut generation, digest) = self.digest(client, &table)?;
+        let is_converted = elements(&self.note.schema) != elements(&table.spec().schema);
+        let (generation, digest) = match is_converted {
+            true => self.source_digest(import, &table)?,
+            false => self.digest(client, &table)?,
+        };
         let mut report = Imported::of_delta(import, &self.note, generation.0 != 0);
+        report.generation = generation.0;
         if digest == self.note.until.digest {
             report.already_applied = true;
-        } else {
-            let current = self.current_hashes(&table)?;
-            self.check_start(import, digest, &current)?;
-            report.rows = AssignedRows(self).total_rows();
-            report.deleted_rows = self.hashes.len() as u64 - report.rows;
-            report.bytes = report.rows * self.stride as u64;
-            if generation.0 != 0 {
-                let before = table.published_rows();
-                let known = self
-                    .changes
-                    .previous
-                    .iter()
-                    .filter(|hash| **hash != 0)
-                    .count() as u64;
-                let rows = (before + report.rows).saturating_sub(known);
-                report.warnings.extend(check_version_rows(
-                    &import.name,
-                    rows,
-                    before,
-                    import.min_rows,
-                )?);
-            }
-            match (import.dry_run, generation.0) {
-                (true, _) => {}
-                (false, 0) => {
-                    let removals = Removals::before_load(&table);
-                    self.apply_in_place(client, &table, progress)?;
-                    report.warnings = removals.warnings(&table);
-                }
-                (false, _) => {
-                    generation = self.load(import, client, &table, &begun, progress)?;
-                }
-            }
+            return Ok(report);
+        } else if digest != self.note.since.digest
+            && (is_converted || !self.is_partly_applied(&table, digest)?)
+        {
+            return Err(self.not_at_start(import, generation));
         }
-        report.generation = generation.0;
+        report.rows = AssignedRows(self).total_rows();
+        report.deleted_rows = self.hashes.len() as u64 - report.rows;
+        report.bytes = report.rows * self.stride as u64;
+        if generation.0 != 0 {
+            let version = self.merge(import, client, &table, generation, progress)?;
+            report.add(version);
+            report.generation = report.generation.max(generation.0);
+        } else if !import.dry_run {
+            let removals = Removals::before_load(&table);
+            self.apply_in_place(client, &table, progress)?;
+            report.warnings = removals.warnings(&table);
+        }
         Ok(report)
+    }
+
+    /// The table's generation, and the digest of the rows that it was converted from.
+    fn source_digest(
+        &self,
+        import: &Import,
+        table: &Table,
+    ) -> Result<(TableGeneration, u64), ImportError> {
+        let map = table.map();
+        let note = map.options.version_notes.get(&map.generation);
+        match note.and_then(|note| note.source_digest) {
+            Some(digest) => Ok((map.generation, digest)),
+            None => Err(ImportError::Mismatch(format!(
+                "{}: table '{}' has rows of {}, the delta of {}, and its version does not record \
+                 which such rows it was made of: restore '{}' with --seal --replace and --quantize \
+                 or --cast, which records that once the cluster has version 4",
+                import.file.display(),
+                map.spec.full_name(),
+                elements(&map.spec.schema),
+                elements(&self.note.schema),
+                self.note.until.snapshot
+            ))),
+        }
     }
 
     /// The table's generation, and the sum of the hashes of its rows.
@@ -225,35 +235,32 @@ impl Delta {
         Ok(hashes)
     }
 
-    /// Checks that the table holds the earlier snapshot, allowing for a partly applied delta.
-    fn check_start(
-        &self,
-        import: &Import,
-        digest: u64,
-        current: &[u64],
-    ) -> Result<(), ImportError> {
+    /// Whether a table with this digest holds the earlier snapshot, and some rows of the delta.
+    fn is_partly_applied(&self, table: &Table, digest: u64) -> Result<bool, ImportError> {
+        let current = self.current_hashes(table)?;
         let previous = &self.changes.previous;
-        let since = &self.note.since;
         let is_known = |at: usize| [previous[at], self.hashes[at]].contains(&current[at]);
         let undone = digest
-            .wrapping_sub(sum(current))
+            .wrapping_sub(sum(&current))
             .wrapping_add(sum(previous));
-        if undone == since.digest && (0..current.len()).all(is_known) {
-            return Ok(());
-        }
-        Err(Refusal::table_state(
+        Ok(undone == self.note.since.digest && (0..current.len()).all(is_known))
+    }
+
+    fn not_at_start(&self, import: &Import, generation: TableGeneration) -> ImportError {
+        let seal = if generation.0 == 0 { "" } else { " --seal" };
+        Refusal::table_state(
             import.name.clone(),
             format!(
                 "not at snapshot '{}', where this delta starts",
-                since.snapshot
+                self.note.since.snapshot
             ),
             format!(
                 "import the deltas in order; if something else has written to it, restore '{}' \
-                 with --replace",
+                 with --replace{seal}",
                 self.note.until.snapshot
             ),
         )
-        .into())
+        .into()
     }
 
     fn apply_in_place(
@@ -296,61 +303,44 @@ impl Delta {
         apply().map_err(|error| error.about("the delta is applied in part, import it again"))
     }
 
-    /// Loads the published rows with the delta's changes as a new version, and returns it.
-    fn load(
+    /// Makes a version from the published one and the delta's changes.
+    fn merge(
         &self,
         import: &Import,
         client: &Client,
         table: &Table,
-        begun: &ReadVersion<'_>,
+        base: TableGeneration,
         progress: OnProgress<'_>,
-    ) -> Result<TableGeneration, ImportError> {
-        let spec = TableSpec {
-            kind: self.note.kind,
-            ..TableSpec::clone(&table.spec())
+    ) -> Result<Published, ImportError> {
+        let dense_rows = match self.note.kind {
+            TableKind::Dense { rows } => Some(rows),
+            TableKind::Hashed => None,
         };
-        let mut counts = vec![0_u64; spec.shards as usize];
-        let described = table.describe()?;
-        described.check_counted()?;
-        for shard in described.shards {
-            counts[shard.shard.0 as usize] = shard.region.rows;
+        // The deleted rows of a dense table are those beyond its new end.
+        let is_deleted = |at: &usize| self.changes.deleted[*at] && dense_rows.is_none();
+        let schema = &table.spec().schema;
+        let converter = Converter::between(&self.note.schema, schema, import.file.display())
+            .filter(|_| elements(&self.note.schema) != elements(schema));
+        let source_digest = converter.as_ref().map(|_| self.note.until.digest);
+        let mut assigned = AssignedRows(self);
+        let changes = version::Changes {
+            base,
+            rows: ConvertedRows::new(&mut assigned, converter),
+            deleted: &self
+                .changes
+                .keys
+                .select((0..self.hashes.len()).filter(is_deleted)),
+            dense_rows,
+            deadline: self.deadline,
+        };
+        let mut rows = MergedRows::plan(client, table, changes, progress)?;
+        rows.source_digest = source_digest;
+        let target = Target::Existing(table.clone(), base);
+        let version = NewVersion::new(client, &import.name, target, &import.version);
+        match import.dry_run {
+            true => version.check(rows.rows(), rows.merged()),
+            false => version.publish(&mut rows, progress),
         }
-        for (at, key) in self.changes.keys.numbers.iter().enumerate() {
-            let change =
-                i64::from(!self.changes.deleted[at]) - i64::from(self.changes.previous[at] != 0);
-            let count = &mut counts[shard_of_key(*key, spec.shards) as usize];
-            *count = count.saturating_add_signed(change);
-        }
-        let rows = spec
-            .dense_layout()
-            .map_or(counts.iter().sum(), |layout| layout.rows());
-        let ids = self.changes.keys.strings.as_deref().unwrap_or_default();
-        let id_bytes =
-            capacity::mean_id_cost(ids.iter().map(|id| id.len() as u64).sum(), ids.len() as u64);
-        let incoming = capacity::Incoming {
-            rows,
-            counts,
-            id_bytes,
-        };
-        capacity::ensure_version_fits(client, table, &incoming, import.replace_previous)?;
-        let load = Load::begin(table, rows, &incoming.counts, Some(self.deadline))?;
-        let mut source = PatchedRows {
-            delta: self,
-            table,
-            spec: &spec,
-            rows,
-            keep_alive: &mut load.keep_alive(client),
-        };
-        load.run(import.load_end(), |load| {
-            bulk::copy(&mut source, &mut |batch| load.put(batch), progress)?;
-            load.seal()?;
-            if table.versions()?.published == begun.map.generation && begun.check().is_ok() {
-                return Ok(());
-            }
-            let what = format!("table '{}'", spec.full_name());
-            let why = "another version was published";
-            Err(Refusal::conflict(what, why).into())
-        })
     }
 }
 
@@ -370,42 +360,6 @@ impl RowSource<ImportError> for AssignedRows<'_> {
     }
 }
 
-/// The rows of a table's published version with the changes of a delta. New rows come last.
-struct PatchedRows<'a> {
-    delta: &'a Delta,
-    table: &'a Table,
-    /// The spec of the new version.
-    spec: &'a TableSpec,
-    rows: u64,
-    keep_alive: &'a mut dyn FnMut(),
-}
-
-impl RowSource<ImportError> for PatchedRows<'_> {
-    fn total_rows(&self) -> u64 {
-        self.rows
-    }
-
-    fn send_to(&mut self, sink: RowSink<'_, ImportError>) -> Result<(), ImportError> {
-        let delta = self.delta;
-        let keys = delta.changes.keys.numbers.iter().copied();
-        let positions: HashMap<u64, usize> = keys.zip(0..).collect();
-        for piece in self.table.scan(Some(delta.deadline))? {
-            let piece = piece?;
-            let rows = bulk::scanned_rows(&piece).filter_map(|row| match positions.get(&row.key) {
-                Some(at) => delta.row(*at),
-                None => Some(row),
-            });
-            (self.keep_alive)();
-            bulk::gather_for_version(self.spec, &mut Vec::from_iter(rows), sink)?;
-        }
-        delta.batches().try_for_each(|batch| {
-            let new = batch.filter(|at| delta.changes.previous[*at] == 0);
-            let rows = new.filter_map(|at| delta.row(at));
-            bulk::gather_for_version(self.spec, &mut Vec::from_iter(rows), sink)
-        })
-    }
-}
-
 fn sum(hashes: &[u64]) -> u64 {
     hashes.iter().copied().fold(0, u64::wrapping_add)
 }
@@ -415,14 +369,23 @@ fn misfit(import: &Import, note: &DeltaNote, table: &TableSummary) -> Option<Str
     let spec = &table.spec;
     let is_sealed = table.generation.0 != 0;
     let is_hashed = |kind| kind == TableKind::Hashed;
-    let why = if elements(&note.schema) != elements(&spec.schema) {
+    let is_float = |schema: &RowSchema| schema.decoded().is_float();
+    let is_convertible = is_sealed
+        && is_float(&note.schema)
+        && is_float(&spec.schema)
+        && note.schema.dim() == spec.schema.dim();
+    let why = if elements(&note.schema) != elements(&spec.schema) && !is_convertible {
         let own = elements(&spec.schema);
-        let other = elements(&note.schema);
-        let remedy = match spec.schema.quantization() {
-            Some(_) => ": apply it to a table of such rows, and publish from that with --quantize",
-            None => "",
-        };
-        return Some(format!("has rows of {own}, the delta of {other}{remedy}"));
+        return Some(format!(
+            "has rows of {own}, the delta of {}",
+            elements(&note.schema)
+        ));
+    } else if import
+        .version
+        .quantize
+        .is_some_and(|to| spec.schema.quantization() != Some(to))
+    {
+        "has no such quantization, and a delta takes that of its table: leave --quantize out"
     } else if note.key_type != spec.key_type || is_hashed(note.kind) != is_hashed(spec.kind) {
         "has another kind of keys than the delta"
     } else if matches!(note.kind, TableKind::Dense { rows } if rows > DENSE_ROWS_MAX) {

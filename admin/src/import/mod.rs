@@ -4,31 +4,30 @@
 //! sealed version stays unpublished, and a table that was created for the import is dropped.
 
 mod delta;
-mod finite;
 mod options;
 mod redis;
 mod report;
 mod source;
-mod store;
 mod target;
 
 use std::ops::ControlFlow;
 
+use mneme_client::TableOptions;
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{TableOptions, check_version_rows};
 use mneme_proto::control::TableSummary;
 use mneme_proto::map::TableState;
+use mneme_proto::schema::RowSchema;
 
+pub use crate::bulk::elements;
 pub use options::Import;
 pub use report::{Imported, PreviewRow};
-pub use source::elements;
-pub(crate) use store::not_begun;
 pub use target::find;
 
-use crate::bulk::RowSource;
+use crate::bulk::{Batch, ConvertedRows, Converter, RowSource};
 use crate::progress::OnProgress;
 use crate::s3::LocalCopy;
 use crate::text::in_full;
+use crate::version::{self, Changes, MergedRows, NewVersion, Target, VersionRows};
 use crate::{ImportError, Progress, Removals, bulk};
 use delta::Delta;
 use source::FileRows;
@@ -44,8 +43,17 @@ pub struct CheckedImport<'a> {
     skipped: redis::Skipped,
     /// Whether the import must set the table's option `padded`, because it stores padded rows.
     records_padding: bool,
-    existing: Option<TableSummary>,
+    /// Whether a merge was asked for, and the table has no version.
+    lacks_base: bool,
+    existing: Option<Existing>,
     contents: Contents,
+}
+
+/// The table as it was before the file was read.
+struct Existing {
+    listed: TableSummary,
+    table: Table,
+    options: TableOptions,
 }
 
 /// What the file holds.
@@ -55,12 +63,12 @@ enum Contents {
 }
 
 impl Contents {
-    fn open(import: &Import, existing: Option<&TableSummary>) -> Result<Self, ImportError> {
+    fn open(import: &Import, existing: Option<&Existing>) -> Result<Self, ImportError> {
         if let Some(table) = existing.filter(|_| import.delta) {
-            return Ok(Self::Delta(Delta::open(import, table)?.into()));
+            return Ok(Self::Delta(Delta::open(import, &table.listed)?.into()));
         }
         delta::refuse_as_rows(&import.file)?;
-        let source = FileRows::open(import, existing.map(|table| &table.spec))?;
+        let source = FileRows::open(import, existing)?;
         // The parts of a folder may be deltas too.
         let mut parts = source.file.selection().files.iter();
         parts.try_for_each(|part| delta::refuse_as_rows(part))?;
@@ -90,17 +98,39 @@ impl Import {
     pub fn check<'a>(&'a self, client: &'a Client) -> Result<CheckedImport<'a>, ImportError> {
         self.validate()?;
         self.validate_redis()?;
-        let existing = target::existing(self, client)?;
         let mut import = self.clone();
         let mut copies = Vec::new();
         let mut records_padding = false;
-        if let Some(found) = &existing {
-            let table = client.table_by_id(found.table)?;
+        let mut existing = None;
+        if let Some(listed) = target::existing(self, client)? {
+            let table = client.table_by_id(listed.table)?;
             // Refuse a table whose restore is unfinished: its rows could not be pulled.
             table.check_restored()?;
-            let is_padded = table.map().options.padded;
-            records_padding = self.redis.is_padded && !is_padded && !self.dry_run;
-            import.redis.is_padded |= is_padded && self.redis_url().is_some();
+            let map = table.map();
+            if self.merge {
+                version::check_mergeable(&map, &self.delete_keys)?;
+                version::check_nothing_staged(&table, self.version.no_publish)?;
+                let deleted = std::mem::take(&mut import.delete_keys).into_type(map.spec.key_type);
+                import.delete_keys = deleted
+                    .map_err(|why| ImportError::Mismatch(format!("--delete-keys: {why}")))?;
+            }
+            let options = map.options;
+            records_padding = self.redis.is_padded && !options.padded && !self.dry_run;
+            import.redis.is_padded |= options.padded && self.redis_url().is_some();
+            existing = Some(Existing {
+                listed,
+                table,
+                options,
+            });
+        }
+        let lacks_base = self.merge
+            && existing
+                .as_ref()
+                .is_none_or(|own| own.listed.generation.0 == 0);
+        if lacks_base {
+            // The first version has nothing to merge into, unless another comes first.
+            import.merge = false;
+            import.version.if_version.get_or_insert(0);
         }
         let file = self.redis_url().is_none().then_some(&mut import.file);
         for path in file.into_iter().chain(&mut import.keys) {
@@ -110,7 +140,9 @@ impl Import {
             }
         }
         let mut skipped = redis::Skipped::default();
-        let spec = existing.as_ref().map(|table| self.source_spec(&table.spec));
+        let spec = existing
+            .as_ref()
+            .map(|table| self.source_spec(&table.listed.spec));
         if let Some((copy, keys)) = import.copy_from_redis(spec.as_ref())? {
             import.file = copy.path.clone();
             import.dtype = None;
@@ -124,6 +156,7 @@ impl Import {
             copies,
             skipped,
             records_padding,
+            lacks_base,
             client,
             existing,
         })
@@ -145,11 +178,17 @@ impl CheckedImport<'_> {
         let import = &self.import;
         let client = self.client;
         let stored = match self.contents {
-            Contents::Rows(source) => import.store_rows(client, self.existing, *source, progress),
+            Contents::Rows(source) => {
+                import.store_rows(client, self.existing.as_ref(), *source, progress)
+            }
             Contents::Delta(delta) => delta.apply(import, client, progress),
         };
         let mut report = stored.map_err(|error| explain(&self.copies, error))?;
         report.name_for(client);
+        report.warnings.extend(
+            self.lacks_base
+                .then(|| version::no_base_warning(&import.name)),
+        );
         if self.records_padding {
             let padded = [(TableOptions::PADDED.into(), true.to_string())];
             let failed = client.set_table(&import.name, &padded).err();
@@ -177,99 +216,178 @@ impl Import {
     fn store_rows(
         &self,
         client: &Client,
-        existing: Option<TableSummary>,
+        existing: Option<&Existing>,
         mut source: FileRows,
         progress: OnProgress<'_>,
     ) -> Result<Imported, ImportError> {
-        target::fits(self, client, existing.as_ref(), &source)?;
+        let listed = existing.map(|own| &own.listed);
+        target::fits(self, client, listed, &source)?;
         let mut report = Imported::of(self, &source);
         report.replicas = self.replicas.unwrap_or(0);
-        if self.seal {
-            let before = existing
-                .iter()
-                .find(|table| table.generation.0 != 0)
-                .map_or(0, |table| table.rows);
-            report.warnings.extend(check_version_rows(
-                &self.name,
-                source.total_rows(),
-                before,
-                self.min_rows,
-            )?);
+        if let Some(definition) = source.definition.as_ref().filter(|_| existing.is_none()) {
+            let (mut spec, mut options) = target::new_table(self, client, &source);
+            if !definition.apply(&mut spec, &mut options) {
+                let line =
+                    "the file describes a table that its rows do not fit, so that is ignored";
+                report.warnings.push(line.into());
+            }
         }
         if self.dry_run {
             report.first_rows = report::preview(&mut source)?;
-            bulk::copy(&mut source, &mut |_| Ok(()), progress)?;
-            report.note_values(&source);
+        }
+        match self.seal {
+            true => self.store_version(client, existing, source, &mut report, progress)?,
+            false => self.assign_rows(client, existing, source, &mut report, progress)?,
+        }
+        Ok(report)
+    }
+
+    fn store_version(
+        &self,
+        client: &Client,
+        existing: Option<&Existing>,
+        mut source: FileRows,
+        report: &mut Imported,
+        progress: OnProgress<'_>,
+    ) -> Result<(), ImportError> {
+        let target = match existing {
+            Some(own) => Target::Existing(own.table.clone(), own.listed.generation),
+            None => Target::New(target::new_table(self, client, &source).into()),
+        };
+        let mut version = NewVersion::new(client, &self.name, target, &self.version);
+        version.file = Some(self.file.display().to_string());
+        version.meaning = source.meaning(self, existing)?;
+        let schema = source.schema.clone();
+        let converter = Converter::between(&source.file_schema(), &schema, self.file.display());
+        let mut rows = ConvertedRows::new(&mut source, converter);
+        let published = match existing.filter(|_| self.merge) {
+            Some(own) => {
+                let changes = Changes {
+                    base: own.listed.generation,
+                    rows,
+                    deleted: &self.delete_keys,
+                    dense_rows: None,
+                    deadline: self.version.deadline(),
+                };
+                let mut rows = MergedRows::plan(client, &own.table, changes, progress)?;
+                match self.dry_run {
+                    true => {
+                        let incoming = rows.incoming(&own.listed.spec, false, progress)?;
+                        let replaces = self.version.replace_previous;
+                        crate::capacity::plan_version(client, &own.table, &incoming, replaces)?;
+                        version.check(rows.rows(), rows.merged())?
+                    }
+                    false => version.publish(&mut rows, progress)?,
+                }
+            }
+            None if self.dry_run => {
+                let mut checked = version.check(rows.rows(), None)?;
+                let stride = schema.row_bytes() as usize;
+                checked.warnings.extend(count_non_finite(
+                    &mut rows,
+                    (&schema, stride),
+                    |_| Ok(()),
+                    progress,
+                )?);
+                checked
+                    .warnings
+                    .extend(existing.and_then(|own| sealing_warning(&own.listed)));
+                checked.quantized = rows.converter.as_ref().and_then(Converter::report);
+                checked.replaced_rows = None;
+                checked.replaced_incomplete = false;
+                checked
+            }
+            None => version.publish(&mut rows, progress)?,
+        };
+        report.add(published);
+        Ok(())
+    }
+
+    fn assign_rows(
+        &self,
+        client: &Client,
+        existing: Option<&Existing>,
+        mut source: FileRows,
+        report: &mut Imported,
+        progress: OnProgress<'_>,
+    ) -> Result<(), ImportError> {
+        let listed = existing.map(|own| &own.listed);
+        let meaning = source.meaning(self, existing)?;
+        if let Some(own) = existing {
+            report.warnings.extend(meaning.check(&own.table.map())?);
+        }
+        let schema = source.schema.clone();
+        let shape = (&schema, source.file.row_bytes());
+        if self.dry_run {
             report
                 .warnings
-                .extend(existing.and_then(|table| sealing_warning(self, &table)));
-            return Ok(report);
+                .extend(count_non_finite(&mut source, shape, |_| Ok(()), progress)?);
+            return Ok(());
         }
-        if let Some(found) = &existing {
+        if let Some(found) = listed {
             target::check_replacement(self, client, found, &mut source, progress)?;
         }
-        let table = target::open(self, client, existing.as_ref(), &source)?;
-        let replaces = self.seal && !self.no_publish;
-        let replaced = replaces
-            .then(|| mutable_rows(&table, existing.as_ref()))
-            .flatten();
+        let table = target::open(self, client, listed, &source)?;
         let removals = Removals::before_load(&table);
         let stored = target::fits_nodes(self, client, &source, &table)
             .map_err(|error| error.about(self.file.display()))
-            .and_then(|rows_per_shard| {
+            .and_then(|()| {
+                // After an interrupt, the rows of the next run would not be the table's first.
+                report.warnings.extend(meaning.record(client, &table));
                 if let Some(seed) = source.file.selection().row_seed.filter(|_| self.state) {
                     let warning = target::adopt_seed(client, &table, seed)?;
                     report.row_seed = warning.is_none().then(|| seed.to_string());
                     report.warnings.extend(warning);
                 }
-                self.send(&mut source, &table, &rows_per_shard, progress)
+                let settings = bulk::push_settings(self.state, Some(self.version.deadline()));
+                count_non_finite(
+                    &mut source,
+                    shape,
+                    bulk::assign_to(&table, settings),
+                    progress,
+                )
             });
         if stored.is_err() && self.create {
             bulk::drop_if_unpublished(client, &self.name, &table);
         }
-        // A cluster of release 0.2.0 does not keep the replaced table.
-        if let Some((rows, is_whole)) = replaced.filter(|_| table.map().options.replaced.is_some())
-        {
-            report.replaced_rows = Some(rows);
-            report.replaced_incomplete = !is_whole;
-        }
-        report.generation = stored.map_err(|error| match self.replace {
-            true => error.about(format!(
-                "table '{}' was emptied and is incomplete, import again",
-                in_full(client, &self.name)
-            )),
-            false => error,
-        })?;
-        report.note_values(&source);
-        if !self.seal {
-            report.warnings.extend(removals.warnings(&table));
-        }
-        Ok(report)
+        report
+            .warnings
+            .extend(stored.map_err(|error| match self.replace {
+                true => error.about(format!(
+                    "table '{}' was emptied and is incomplete, import again",
+                    in_full(client, &self.name)
+                )),
+                false => error,
+            })?);
+        report.warnings.extend(removals.warnings(&table));
+        Ok(())
     }
 }
 
+/// Passes all records of `stride` bytes to `sink`, and returns the warning about NaN in their rows.
+fn count_non_finite(
+    source: &mut dyn RowSource<ImportError>,
+    (schema, stride): (&RowSchema, usize),
+    sink: impl Fn(&Batch<'_>) -> Result<(), ImportError>,
+    progress: OnProgress<'_>,
+) -> Result<Option<String>, ImportError> {
+    let mut rows = 0;
+    let mut count = |batch: &Batch<'_>| {
+        rows += schema.non_finite_rows(&batch.rows, stride);
+        sink(batch)
+    };
+    bulk::copy(source, &mut count, progress)?;
+    Ok(version::non_finite_warning(rows))
+}
+
 /// The warning of a dry run whose sealed version would replace a mutable table.
-fn sealing_warning(import: &Import, table: &TableSummary) -> Option<String> {
+fn sealing_warning(table: &TableSummary) -> Option<String> {
     let is_mutable =
         table.generation.0 == 0 && matches!(table.state, TableState::Mutable | TableState::Lost);
-    (import.seal && is_mutable).then(|| {
+    is_mutable.then(|| {
         format!(
             "table '{}' is mutable: publishing this version replaces its rows and ends its pushes",
             table.spec.full_name()
         )
     })
-}
-
-/// Counts the rows of the mutable table that a sealed version will replace. The flag is true if no
-/// shard is missing for a rollback. Returns `None` if the table is not mutable, or whole but empty.
-fn mutable_rows(table: &Table, listed: Option<&TableSummary>) -> Option<(u64, bool)> {
-    let map = table.map();
-    if map.generation.0 != 0 || !matches!(map.state, TableState::Mutable | TableState::Lost) {
-        return None;
-    }
-    let is_whole = map.state == TableState::Mutable && map.nodes.iter().all(|node| !node.dead);
-    // Prefer the nodes' count. The catalogue's is up to one heartbeat old, so it is a fallback.
-    let report = table.describe().ok().filter(|r| r.uncounted.is_empty());
-    let rows = report.map_or(listed?.rows, |report| report.rows);
-    (rows > 0 || !is_whole).then_some((rows, is_whole))
 }

@@ -2,18 +2,16 @@
 
 use std::num::NonZeroU32;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use mneme_client::CreateOptions;
 use mneme_client::blocking::Client;
-use mneme_files::OnDuplicate;
-use mneme_proto::quantization::Quantization;
+use mneme_files::{OnDuplicate, RowKeys};
 use mneme_proto::schema::{Dtype, KeyType, RowSchema, TableKind, TableSpec, TierChoice};
 
 use super::redis::RedisOptions;
 use crate::ImportError;
-use crate::limits::LONG_STEP_DEADLINE;
 use crate::setters::setters;
+use crate::version::{VersionOptions, version_setters};
 
 /// An import of a file or folder into a table. Its options are those of `mneme import`.
 #[derive(Debug, Clone)]
@@ -25,16 +23,10 @@ pub struct Import {
     pub(super) keys: Option<PathBuf>,
     pub(super) no_keys: bool,
     pub(super) dtype: Option<Dtype>,
-    pub(super) cast: Option<Dtype>,
-    pub(super) quantize: Option<Quantization>,
     pub(super) key_type: Option<KeyType>,
     pub(super) state: bool,
     pub(crate) create: bool,
     pub(crate) seal: bool,
-    pub(crate) no_publish: bool,
-    pub(crate) replace_previous: bool,
-    pub(crate) min_rows: u64,
-    pub(crate) shards: Option<NonZeroU32>,
     pub(crate) tier: Option<TierChoice>,
     pub(crate) replicas: Option<u32>,
     pub(crate) min_replicas: Option<u32>,
@@ -46,7 +38,9 @@ pub struct Import {
     pub(super) dry_run: bool,
     pub(super) delta: bool,
     pub(super) redis: RedisOptions,
-    pub(super) deadline: Option<Duration>,
+    pub(super) merge: bool,
+    pub(super) delete_keys: RowKeys,
+    pub(crate) version: VersionOptions,
 }
 
 impl Import {
@@ -61,16 +55,10 @@ impl Import {
             keys: None,
             no_keys: false,
             dtype: None,
-            cast: None,
-            quantize: None,
             key_type: None,
             state: false,
             create: false,
             seal: false,
-            no_publish: false,
-            replace_previous: false,
-            min_rows: 0,
-            shards: None,
             tier: None,
             replicas: None,
             min_replicas: None,
@@ -82,7 +70,9 @@ impl Import {
             dry_run: false,
             delta: false,
             redis: RedisOptions::default(),
-            deadline: Some(LONG_STEP_DEADLINE),
+            merge: false,
+            delete_keys: RowKeys::default(),
+            version: VersionOptions::default(),
         }
     }
 
@@ -95,12 +85,6 @@ impl Import {
         pub fn no_keys(bool);
         /// The dtype of untyped bytes, or of integers of the same width. Nothing is converted.
         pub fn dtype(impl Into<Option<Dtype>>);
-        /// Converts the values to this dtype, to nearest even. A value that overflows it is
-        /// refused.
-        pub fn cast(impl Into<Option<Dtype>>);
-        /// Quantizes the rows, as [`Publish::quantize`](crate::Publish::quantize) does, after any
-        /// `cast`. Needs `seal`.
-        pub fn quantize(impl Into<Option<Quantization>>);
         /// The key type of a new table. By default it is that of the file.
         pub fn key_type(impl Into<Option<KeyType>>);
         /// Sets the optimizer state too, from a file that was exported with it.
@@ -109,14 +93,11 @@ impl Import {
         pub fn create(bool);
         /// Loads a sealed version and publishes it whole. Otherwise the rows are assigned.
         pub fn seal(bool);
-        /// Leaves the sealed version staged until it is published. Needs `seal`.
-        pub fn no_publish(bool);
-        /// First releases the version that is kept for a rollback. Needs `seal`.
-        pub fn replace_previous(bool);
-        /// Refuses a version with fewer rows, before anything is changed. Needs `seal`.
-        pub fn min_rows(u64);
-        /// The shards of the new table, a power of two. Needs `create`.
-        pub fn shards(impl Into<Option<NonZeroU32>>);
+        /// Makes the sealed version from the published one: the file's rows replace those of their
+        /// keys, or are added. It is refused if the table gets another version meanwhile.
+        pub fn merge(bool);
+        /// The keys that a merge deletes. Those without a row are ignored.
+        pub fn delete_keys(impl Into<RowKeys>);
         /// The tier of the new table; `disk` needs `seal`. A later version may repeat it.
         pub fn tier(impl Into<Option<TierChoice>>);
         /// The copies of each shard of the new table, 1 by default. Needs `create`.
@@ -167,13 +148,7 @@ impl Import {
         self
     }
 
-    /// The deadline of each step. `None` stands for [`LONG_STEP_DEADLINE`].
-    pub fn deadline(self, deadline: Option<Duration>) -> Self {
-        Self {
-            deadline: deadline.or(Some(LONG_STEP_DEADLINE)),
-            ..self
-        }
-    }
+    version_setters!(version);
 
     /// The spec of the table that the import creates.
     pub(crate) fn new_spec(
@@ -184,7 +159,7 @@ impl Import {
     ) -> TableSpec {
         TableSpec {
             tenant: client.config().tenant.clone(),
-            shards: self.shards.map_or(0, NonZeroU32::get),
+            shards: self.version.shards.map_or(0, NonZeroU32::get),
             tier: self.tier.unwrap_or_default(),
             ..TableSpec::new(self.name.clone(), kind, schema)
         }
@@ -193,7 +168,7 @@ impl Import {
 
     /// The spec of an existing table, with the schema in which its rows are read from the source.
     pub(super) fn source_spec(&self, table: &TableSpec) -> TableSpec {
-        match self.quantize {
+        match self.version.quantize {
             Some(_) => table.decoded(),
             None => table.clone(),
         }
@@ -209,9 +184,7 @@ impl Import {
     /// Whether an option chooses or converts rows, or makes or empties the table.
     fn shapes_rows(&self) -> bool {
         let chooses = self.tensor.is_some() || self.keys.is_some() || !self.values.is_empty();
-        let converts = self.dtype.or(self.cast).is_some()
-            || self.key_type.is_some()
-            || self.quantize.is_some();
+        let converts = self.dtype.or(self.version.cast).is_some() || self.key_type.is_some();
         let skips = self.no_keys || self.skip_bad_rows || self.on_duplicate != OnDuplicate::Refuse;
         chooses || converts || skips || self.create || self.replace
     }
@@ -229,7 +202,7 @@ impl Import {
                 "--tensor and --values: only one can be given",
             ),
             (
-                self.quantize.is_some() && !self.seal,
+                self.version.quantize.is_some() && !self.seal && !self.delta,
                 "--quantize needs --seal: a quantized table has only sealed versions",
             ),
             (
@@ -250,16 +223,35 @@ impl Import {
                 "--keys and --no-keys: only one can be given",
             ),
             (
-                self.no_publish && !self.seal,
+                self.version.no_publish && !self.seal,
                 "--no-publish: only versions are published, give --seal",
             ),
             (
-                self.replace_previous && !self.seal,
+                self.version.replace_previous && !self.seal,
                 "--replace-previous needs --seal",
             ),
-            (self.min_rows > 0 && !self.seal, "--min-rows needs --seal"),
             (
-                self.shards.is_some() && !self.create,
+                self.version.min_rows > 0 && !self.seal,
+                "--min-rows needs --seal",
+            ),
+            (
+                self.version.if_version.is_some() && !self.seal,
+                "--if-version needs --seal",
+            ),
+            (
+                self.merge && !self.seal,
+                "--merge needs --seal: without both, the rows are assigned to a mutable table",
+            ),
+            (
+                self.merge && self.delta,
+                "a delta is merged anyway: leave --merge out",
+            ),
+            (
+                !self.delete_keys.numbers.is_empty() && !self.merge,
+                "--delete-keys needs --merge",
+            ),
+            (
+                self.version.shards.is_some() && !self.create,
                 "--shards needs --create",
             ),
             (

@@ -78,7 +78,8 @@ impl Import {
                 "Redis has only keys and values: leave out the options that choose columns"
             }
             Some(_)
-                if self.redis.is_padded && (self.create || self.dtype.or(self.cast).is_some()) =>
+                if self.redis.is_padded
+                    && (self.create || self.dtype.or(self.version.cast).is_some()) =>
             {
                 "--padded needs a table of u8 that exists, because that sets the longest value: \
                  create it first, and leave out --create, --dtype and --cast"
@@ -138,7 +139,8 @@ impl Import {
             has_integers: true,
             skipped: Skipped::default(),
         };
-        let connection = connect(info, self.deadline).map_err(|error| download.failed(&error))?;
+        let connection = connect(info, Some(self.version.deadline()))
+            .map_err(|error| download.failed(&error))?;
         download.read_all(connection, pattern)?;
         let skipped = download.finish(&copy.path, spec, pattern)?;
         Ok(Some((copy, skipped)))

@@ -7,13 +7,14 @@ use mneme_files::delta::DeltaNote;
 use serde::{Serialize, Serializer};
 
 use super::Import;
-use super::source::{FileRows, elements};
-use crate::bulk::Converter;
+use super::source::FileRows;
+use crate::bulk::elements;
 use crate::limits::{PREVIEW_ROWS, PREVIEW_VALUES};
 use crate::text::{
     as_listed, bytes, columns, fields, in_full, joined, listed, number, of, special, warning_lines,
 };
-use crate::{ImportError, Quantized};
+use crate::version::replaced_line;
+use crate::{ImportError, Merged, Published, Quantized};
 
 const DRY_RUN: &str = "dry run";
 
@@ -78,7 +79,10 @@ pub struct Imported {
     /// The snapshot that a delta leads to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<String>,
-    /// The keys that a delta deleted.
+    /// The changes, if the version is a merge.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub merged: Option<Merged>,
+    /// The keys that a delta or a merge deleted.
     #[serde(skip_serializing_if = "is_zero")]
     pub deleted_rows: u64,
     /// Whether the table held the result of a delta before, so that nothing was stored.
@@ -159,7 +163,8 @@ pub(super) fn preview(source: &mut FileRows) -> Result<Vec<PreviewRow>, ImportEr
         source.file.read(at, &mut bytes)?;
         let mut values = vec![0.0; schema.dim() as usize];
         schema.widen_row(&bytes[..schema.row_bytes() as usize], &mut values);
-        if let Some(schema) = source.quantizer.as_ref().map(|own| &own.conversion.to) {
+        if !source.schema.is_stored_like(&schema) {
+            let schema = &source.schema;
             let mut stored = vec![0; schema.row_bytes() as usize];
             schema.narrow_row(&values, &mut stored);
             schema.widen_row(&stored, &mut values);
@@ -195,7 +200,7 @@ impl Import {
     pub(crate) const fn state_word(&self, is_sealed: bool) -> &'static str {
         match is_sealed {
             _ if self.dry_run => DRY_RUN,
-            _ if self.no_publish => "waiting",
+            _ if self.version.no_publish => "waiting",
             true => "sealed",
             false => "mutable",
         }
@@ -228,8 +233,8 @@ impl Imported {
     pub(super) fn of(import: &Import, source: &FileRows) -> Self {
         let state = import.state_word(import.seal);
         let rows = source.rows();
-        let schema = source.schema();
-        let record_bytes = match source.quantizer {
+        let schema = &source.schema;
+        let record_bytes = match import.version.quantize {
             Some(_) => schema.row_bytes().into(),
             None => source.file.row_bytes() as u64,
         };
@@ -239,7 +244,7 @@ impl Imported {
             left_out: selection.left_out,
             value_columns: selection.value_columns,
             dim: schema.dim().into(),
-            elements: elements(&schema),
+            elements: elements(schema),
             files: selection
                 .files
                 .into_iter()
@@ -256,10 +261,17 @@ impl Imported {
         }
     }
 
-    /// Adds the warning about non-finite values and the quantization error. Call it after reading.
-    pub(super) fn note_values(&mut self, source: &FileRows) {
-        self.warnings.extend(source.non_finite_warning());
-        self.quantized = source.quantizer.as_ref().and_then(Converter::report);
+    /// Adds what the loader reports of the sealed version.
+    pub(crate) fn add(&mut self, version: Published) {
+        self.generation = version.generation;
+        self.replaced_rows = version.replaced_rows;
+        self.replaced_incomplete = version.replaced_incomplete;
+        self.quantized = version.quantized;
+        self.merged = version.merged;
+        if self.snapshot.is_none() {
+            self.deleted_rows = version.merged.map_or(0, |merged| merged.deleted_rows);
+        }
+        self.warnings.extend(version.warnings);
     }
 
     /// Creates the report on a delta, still without its counts.
@@ -295,13 +307,15 @@ impl Imported {
     #[must_use]
     pub fn text(&self) -> String {
         if let Some(snapshot) = &self.snapshot {
-            return self.delta_text(snapshot) + &warning_lines(&self.warnings);
+            let errors = String::from_iter(self.quantized.map(|errors| format!("\n{errors}")));
+            return self.delta_text(snapshot) + &errors + &warning_lines(&self.warnings);
         }
         let head = match self.state {
             DRY_RUN => self.plan_text(),
             _ => format!("{}{}", self.summary(), self.values_text()),
         };
         let mut lines = vec![head];
+        lines.extend(self.merged.map(|merged| merged.to_string()));
         lines.extend(self.quantized.map(|errors| errors.to_string()));
         if self.replicas > 1 {
             let all = bytes(self.bytes.saturating_mul(self.replicas.into()));
@@ -407,22 +421,8 @@ impl Imported {
     }
 
     fn replaced_text(&self) -> String {
-        self.replaced_rows.map_or_else(String::new, |rows| {
-            let rows = of(rows, "row");
-            let name = &self.full_name;
-            if self.replaced_incomplete {
-                return format!(
-                    "\nit replaced a mutable table with shards that were lost or on dead nodes, so \
-                     there is no rollback; `mneme table release {name} --mutable` frees the disk \
-                     space of its other shards"
-                );
-            }
-            format!(
-                "\nit replaced a mutable table of {rows}, which is kept on disk with its optimizer \
-                 state: `mneme table rollback {name}` brings it back, `mneme table release {name} \
-                 --mutable` deletes it"
-            )
-        })
+        let line = |rows| replaced_line(&self.full_name, rows, self.replaced_incomplete);
+        String::from_iter(self.replaced_rows.map(|rows| format!("\n{}", line(rows))))
     }
 
     /// The summary's suffix that names the key column and the unused columns, if there are any.

@@ -2,7 +2,6 @@
 //! first row is sent.
 
 use std::path::{Path, PathBuf};
-use std::thread;
 
 use mneme_files::{
     self as files, Column, Dropped, FileError, KeyColumn, KeysError, KeysFrom, ReadOptions,
@@ -12,11 +11,10 @@ use mneme_proto::limits::ID_BYTES_MAX;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{KeyType, Optimizer, Plane, RowSchema, TableKind, TableSpec};
 
-use super::Import;
-use super::finite::non_finite_rows;
-use crate::bulk::{Batch, Converter, Keys, RowSink, RowSource, quantize_remedy};
+use super::{Existing, Import};
+use crate::bulk::{Batch, Keys, RowSink, RowSource, elements, quantize_remedy};
 use crate::text::of;
-use crate::{ImportError, Refused};
+use crate::{Definition, ImportError, Meaning, Refused};
 
 /// The column that pandas makes of an index without a name.
 const PANDAS_INDEX: &str = "__index_level_0__";
@@ -38,10 +36,10 @@ pub(super) struct FileRows {
     pub dropped: Dropped,
     /// The rows that are left out because another row has their key.
     pub duplicate_rows: u64,
-    /// The rows with a NaN or an infinity that were sent.
-    non_finite_rows: u64,
-    /// Present if the rows are quantized while they are sent.
-    pub quantizer: Option<Converter>,
+    /// The schema in which the rows are stored, after any quantization.
+    pub schema: RowSchema,
+    /// What an export says of its table, unless the user has chosen among its columns.
+    pub definition: Option<Definition>,
     /// The file of the keys, if they have one of their own.
     pub key_file: Option<PathBuf>,
     /// Whether the keys were written as signed integers.
@@ -51,12 +49,20 @@ pub(super) struct FileRows {
 }
 
 impl FileRows {
-    /// Opens the file. `spec` is that of the existing table, or `None` for a new one.
-    pub fn open(import: &Import, spec: Option<&TableSpec>) -> Result<Self, ImportError> {
+    /// Opens the file, for a new table or an `existing` one.
+    pub fn open(import: &Import, existing: Option<&Existing>) -> Result<Self, ImportError> {
+        let spec = existing.map(|own| &own.listed.spec);
         let key_file = import.keys.as_deref().filter(|path| is_file(path));
         let key_type = key_type(import, spec)?;
+        let is_chosen = import.tensor.is_some() || !import.values.is_empty();
+        let definition = Definition::of_file(&import.file).filter(|_| !is_chosen);
         let source_spec = spec.map(|spec| import.source_spec(spec));
-        let mut file = open_file(import, source_spec.as_ref(), key_type)?;
+        let planes = match (&source_spec, &definition) {
+            (Some(spec), _) => &spec.schema.planes[..],
+            (None, definition) => definition.as_ref().map_or(&[][..], |own| &own.planes),
+        };
+        let columns = existing.map_or(&[][..], |own| &own.options.columns);
+        let mut file = open_file(import, source_spec.as_ref(), key_type, planes, columns)?;
         let (keys, is_signed) = match key_file {
             Some(path) => (
                 Some(keys_of_file(path, &file, import)?),
@@ -69,17 +75,15 @@ impl FileRows {
             keys: None,
             dropped: Dropped::default(),
             duplicate_rows: 0,
-            non_finite_rows: 0,
-            quantizer: None,
+            schema: RowSchema { planes: Vec::new() },
+            definition,
             key_file: key_file.map(Path::to_owned),
             is_signed,
             warnings: Vec::new(),
         };
         source.check_not_bare_codes(import)?;
-        if let Some(to) = import.quantize {
-            let origin = import.file.display().to_string();
-            source.quantizer = Some(Converter::quantizing(to, source.file_schema(), origin)?);
-        }
+        let origin = import.file.display().to_string();
+        source.schema = import.version.schema_of(&source.file_schema(), &origin)?;
         match keys {
             Some(keys) => source.set_keys(import, keys, key_type)?,
             None if key_type == Some(KeyType::String) => refuse!(
@@ -95,10 +99,60 @@ impl FileRows {
         Ok(source)
     }
 
+    /// What the table is to record. Negative ids mark only a table's first rows as signed, and
+    /// names are recorded only for rows that are all of the table's.
+    pub fn meaning(
+        &self,
+        import: &Import,
+        existing: Option<&Existing>,
+    ) -> Result<Meaning, ImportError> {
+        let dim = self.schema.dim() as usize;
+        let defined = self.definition.as_ref().map(|own| &own.meaning);
+        let mut meaning = defined.cloned().unwrap_or_default();
+        meaning
+            .columns
+            .truncate(if meaning.columns.len() == dim { dim } else { 0 });
+        let has_names = existing.is_some_and(|own| !own.options.columns.is_empty());
+        let names = &self.file.selection().element_names;
+        if !names.is_empty() {
+            // The file's reader has compared them with the table's.
+            meaning.columns = if has_names { Vec::new() } else { names.clone() };
+        }
+        if self.is_signed && !meaning.signed_keys {
+            self.for_each_key(|key, _| {
+                meaning.signed_keys |= key.cast_signed() < 0;
+                Ok(())
+            })?;
+        }
+        let Some(own) = existing.filter(|_| meaning != Meaning::default()) else {
+            return Ok(meaning);
+        };
+        let is_first = own.listed.generation.0 == 0
+            && own
+                .table
+                .describe()
+                .is_ok_and(|all| all.rows == 0 && all.uncounted.is_empty());
+        let replaces_all = import.replace || import.seal && !import.merge;
+        meaning.signed_keys &=
+            is_first || replaces_all && defined.is_some_and(|own| own.signed_keys);
+        let is_whole_dense = self.keys.is_none();
+        if !(has_names || is_first || is_whole_dense || replaces_all) {
+            meaning.columns.clear();
+        }
+        Ok(meaning)
+    }
+
     /// Refuses to import quantized codes as plain values, unless the user selected that column.
     fn check_not_bare_codes(&self, import: &Import) -> Result<(), ImportError> {
         let columns = &self.file.selection().value_columns[..];
         let are_codes = matches!(columns, [only] if only.starts_with("codes@int"));
+        if self.file_schema().quantization().is_some() && import.create && !import.seal {
+            let file = import.file.display();
+            refuse!(
+                Mismatch,
+                "{file} has quantized rows, which only a sealed table takes: give --seal"
+            );
+        }
         if are_codes && import.tensor.is_none() && import.values.is_empty() {
             refuse!(
                 Mismatch,
@@ -206,7 +260,7 @@ impl FileRows {
         if skipped == 0 || kind == Some(TableKind::Hashed) && !import.no_keys {
             return Ok(());
         }
-        if import.seal && matches!(kind, Some(TableKind::Dense { .. })) {
+        if import.seal && !import.merge && matches!(kind, Some(TableKind::Dense { .. })) {
             let why = selection.first_skipped.as_deref().unwrap_or_default();
             refuse!(
                 Mismatch,
@@ -268,20 +322,6 @@ impl FileRows {
         self.file.rows() - self.dropped.count()
     }
 
-    /// The warning about the rows with a NaN or an infinity, once all rows have been sent.
-    pub fn non_finite_warning(&self) -> Option<String> {
-        (self.non_finite_rows > 0)
-            .then(|| format!("NaN or infinity in {}", of(self.non_finite_rows, "row")))
-    }
-
-    /// The schema of the rows that are sent.
-    pub fn schema(&self) -> RowSchema {
-        match &self.quantizer {
-            Some(quantizer) => quantizer.conversion.to.clone(),
-            None => self.file_schema(),
-        }
-    }
-
     /// The schema of the rows that are read.
     pub fn file_schema(&self) -> RowSchema {
         let planes = self
@@ -306,15 +346,15 @@ impl FileRows {
 
     /// Checks that the file's rows have the table's element types, and keys that the table accepts.
     fn fits(&mut self, import: &Import, spec: &TableSpec) -> Result<(), ImportError> {
-        let found = elements(&self.schema());
+        let found = elements(&self.schema);
         let wanted = elements(&spec.schema);
         if found != wanted {
             let file = import.file.display();
             let cast = spec
                 .schema
                 .dtype()
-                .filter(|_| self.schema().dim() == spec.schema.dim());
-            let advice = quantize_remedy(&spec.schema, &self.schema())
+                .filter(|_| self.schema.dim() == spec.schema.dim());
+            let advice = quantize_remedy(&spec.schema, &self.schema)
                 .map(|remedy| format!(": {remedy}"))
                 .or_else(|| cast.map(|to| format!(": --cast {to} converts them")))
                 .unwrap_or_else(|| match &self.file.selection().value_columns[..] {
@@ -327,7 +367,7 @@ impl FileRows {
                 spec.full_name()
             );
         }
-        let given = self.schema().planes;
+        let given = &self.schema.planes;
         for plane in spec.schema.planes.iter().filter(|_| given.len() > 1) {
             if let Some(own) = given
                 .iter()
@@ -353,6 +393,12 @@ impl FileRows {
             );
         }
         match (spec.kind, &self.keys) {
+            (TableKind::Dense { .. }, None) if import.merge && !import.no_keys => refuse!(
+                Mismatch,
+                "{} has no row ids to merge by: give them with --keys, or positions by --no-keys",
+                import.file.display()
+            ),
+            (TableKind::Dense { .. }, _) if import.merge => Ok(()),
             (TableKind::Dense { .. }, _) if import.seal => self.order_version(import, spec),
             (TableKind::Dense { rows }, Some(_)) => self.check_row_ids(import, spec, rows),
             (TableKind::Dense { rows }, None) if rows != self.file.rows() => {
@@ -470,25 +516,14 @@ impl RowSource<ImportError> for FileRows {
         self.rows()
     }
 
-    fn send_to(&mut self, sink: RowSink<'_, ImportError>) -> Result<(), ImportError> {
-        let sink: RowSink<'_, _> = match &mut self.quantizer {
-            Some(quantizer) => &mut quantizer.before(sink),
-            None => sink,
-        };
-        let columns = self.file.columns().to_vec();
+    fn keys(&self) -> Option<&Spool> {
+        self.keys.as_ref()
+    }
+
+    fn send_to(&mut self, send: RowSink<'_, ImportError>) -> Result<(), ImportError> {
         let stride = self.file.row_bytes();
-        self.non_finite_rows = 0;
-        // A second thread looks for NaN while a batch is being sent.
-        let mut send = |batch: &Batch<'_>| {
-            thread::scope(|scope| {
-                let counter = scope.spawn(|| non_finite_rows(&columns, &batch.rows));
-                let sent = sink(batch);
-                self.non_finite_rows += counter.join().expect("a batch has whole rows");
-                sent
-            })
-        };
         let Some(keys) = &self.keys else {
-            return self.file.send_to(&mut send);
+            return self.file.send_to(send);
         };
         let mut keys = keys.reader();
         let mut keeps = self.dropped.keeps();
@@ -517,17 +552,18 @@ fn open_file(
     import: &Import,
     spec: Option<&TableSpec>,
     key_type: Option<KeyType>,
+    planes: &[Plane],
+    columns: &[String],
 ) -> Result<RowFile, ImportError> {
-    let planes = spec.map(|spec| &spec.schema.planes[..]);
     let column = import.keys.as_ref().map(|name| name.to_string_lossy());
     let state = state(import, spec)?;
     let mut options = ReadOptions::from(Wanted {
         key_type,
         state: &state,
-        cast: import.cast,
+        cast: import.version.cast,
         text_dtype: spec.and_then(|spec| spec.schema.dtype()),
         tensor: import.tensor.as_deref(),
-        planes: planes.filter(|planes| planes.len() > 1),
+        planes: Some(planes).filter(|planes| planes.len() > 1),
         dtype: import.dtype,
         keys: match &column {
             _ if import.no_keys || import.keys.as_deref().is_some_and(is_file) => {
@@ -539,6 +575,7 @@ fn open_file(
         ..Wanted::default()
     });
     options.values = &import.values;
+    options.columns = columns;
     options.skip_bad_rows = import.skip_bad_rows;
     options.dim = spec.map(|spec| spec.schema.dim());
     let opened = files::open_with(&import.file, &options);
@@ -602,23 +639,4 @@ fn state(import: &Import, spec: Option<&TableSpec>) -> Result<Vec<Column>, Impor
             import.name
         ),
     }
-}
-
-/// Describes a row's elements for comparisons and error messages: `256 x f8e4m3 + 8 x u8`. Adjacent
-/// planes of one dtype are merged, because an npy file has no planes.
-#[must_use]
-pub fn elements(of: &RowSchema) -> String {
-    if let Some(quantization) = of.quantization() {
-        return format!("{} x quantized {quantization}", of.dim());
-    }
-    let mut merged: Vec<(&'static str, u64)> = Vec::new();
-    for plane in &of.planes {
-        match merged.last_mut() {
-            Some((word, width)) if *word == plane.dtype.word() => *width += u64::from(plane.width),
-            _ => merged.push((plane.dtype.word(), u64::from(plane.width))),
-        }
-    }
-    let words = merged.into_iter();
-    let words = words.map(|(word, width)| format!("{width} x {word}"));
-    words.collect::<Vec<_>>().join(" + ")
 }

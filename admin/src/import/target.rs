@@ -1,7 +1,7 @@
 //! The table that an import goes to: found or created, and checked for room.
 
-use mneme_client::ClientError;
 use mneme_client::blocking::{Client, Table};
+use mneme_client::{ClientError, CreateOptions};
 use mneme_files::{FileError, Spool};
 use mneme_proto::control::TableSummary;
 use mneme_proto::map::TableState;
@@ -28,11 +28,10 @@ pub(super) fn fits(
     let file = import.file.display();
     let rows = source.rows();
     let Some(found) = existing else {
-        let spec = new_spec(import, client, source);
+        let (spec, options) = new_table(import, client, source);
         spec.validate()
             .map_err(|why| ImportError::Mismatch(format!("{file}: {why}")))?;
-        let options = import.create_options().table_options();
-        let options = options.map_err(Refusal::from)?;
+        let options = options.table_options().map_err(Refusal::from)?;
         // The shards and their nodes are not known yet, so `fits_nodes` checks again.
         let cost = QuotaCost::of(&spec, &options, import.seal, []);
         client.check_quota(
@@ -45,6 +44,12 @@ pub(super) fn fits(
     if import.dry_run {
         may_replace(import, client, found)?;
     }
+    let table = client.table(&import.name)?;
+    check_same_tier(&table.map(), import.tier)?;
+    if import.merge {
+        // Its size is known only once its keys are looked up. The loader checks it then.
+        return Ok(());
+    }
     if let Some(keys) = &source.keys {
         capacity::within_limits(
             client,
@@ -55,8 +60,6 @@ pub(super) fn fits(
         .map_err(|error| error.about(&file))?;
     }
     fits_quota(import, client, found, source)?;
-    let table = client.table(&import.name)?;
-    check_same_tier(&table.map(), import.tier)?;
     let fits = match import {
         _ if empties(import, found) => {
             capacity::for_replacement(client, &table, &incoming(&table, source)?).map(drop)
@@ -65,9 +68,10 @@ pub(super) fn fits(
         Import { dry_run: false, .. } => Ok(()),
         Import { seal: true, .. } => {
             let incoming = incoming(&table, source)?;
-            capacity::plan_version(client, &table, &incoming, import.replace_previous).map(drop)
+            capacity::plan_version(client, &table, &incoming, import.version.replace_previous)
+                .map(drop)
         }
-        Import { .. } => fits_nodes(import, client, source, &table).map(drop),
+        Import { .. } => fits_nodes(import, client, source, &table),
     };
     fits.map_err(|error| error.about(&file))
 }
@@ -91,7 +95,7 @@ pub(super) fn check_replacement(
     source: &mut FileRows,
     progress: OnProgress<'_>,
 ) -> Result<(), ImportError> {
-    if !(empties(import, found) || import.replace_previous) {
+    if !empties(import, found) {
         return Ok(());
     }
     bulk::check_readable(source, progress)?;
@@ -111,7 +115,9 @@ fn fits_quota(
     let is_claimed_at_once = !import.dry_run && found.spec.key_type == KeyType::U64;
     let bytes = match &source.keys {
         // Nodes check the quota when the load begins; with `replace_previous`, `plan_version` does.
-        _ if import.seal && (is_claimed_at_once || import.replace_previous) => return Ok(()),
+        _ if import.seal && (is_claimed_at_once || import.version.replace_previous) => {
+            return Ok(());
+        }
         _ if import.seal => capacity::quota_cost(&table.map(), true).bytes(rows),
         _ if empties(import, found) => capacity::replacement_bytes(&table, found, rows),
         Some(keys) if found.spec.kind == TableKind::Hashed => {
@@ -127,7 +133,7 @@ const fn empties(import: &Import, table: &TableSummary) -> bool {
     import.replace || !import.seal && matches!(table.state, TableState::Lost | TableState::Loading)
 }
 
-/// Opens the target table, after creating or emptying it if necessary.
+/// Opens the mutable table, after creating or emptying it if necessary.
 pub(super) fn open(
     import: &Import,
     client: &Client,
@@ -136,11 +142,8 @@ pub(super) fn open(
 ) -> Result<Table, ImportError> {
     Ok(match existing {
         None => {
-            let options = import.create_options().expected_rows(Some(source.rows()));
-            client.create_table_with(
-                new_spec(import, client, source),
-                options.to_load(import.seal),
-            )?
+            let (spec, options) = new_table(import, client, source);
+            client.create_table_with(spec, options.expected_rows(Some(source.rows())))?
         }
         Some(found) if empties(import, found) => {
             crate::error::check_not_cache(&client.table(&import.name)?, "an import")?;
@@ -150,19 +153,13 @@ pub(super) fn open(
     })
 }
 
-/// Checks that each of the table's nodes has memory for its share of the rows. For a sealed import
-/// it returns each shard's row count, and releases the previous version if asked to.
+/// Checks that each node of a mutable table has memory for its share of the rows.
 pub(super) fn fits_nodes(
     import: &Import,
     client: &Client,
     source: &FileRows,
     table: &Table,
-) -> Result<Vec<u64>, ImportError> {
-    if import.seal {
-        let incoming = incoming(table, source)?;
-        capacity::ensure_version_fits(client, table, &incoming, import.replace_previous)?;
-        return Ok(incoming.counts);
-    }
+) -> Result<(), ImportError> {
     if let Some(keys) = source.keys.as_ref().filter(|_| import.create) {
         capacity::keys_within_quota(client, table, keys)?;
     }
@@ -170,8 +167,7 @@ pub(super) fn fits_nodes(
     let keys = source.keys.as_ref().unwrap_or(&none);
     capacity::retry_if_emptied(import.replace, || {
         capacity::for_spooled_keys(client, table, keys)
-    })?;
-    Ok(Vec::new())
+    })
 }
 
 /// Gives the table the seed from a file with optimizer state, so that new keys get the same initial
@@ -248,6 +244,7 @@ pub(super) fn existing(
                 _ if import.delta => {
                     "`mneme snapshot restore` makes the table that a delta changes"
                 }
+                _ if import.merge => "see `mneme table list` for the table to merge into",
                 (true, _) => {
                     "--state needs a table that has the optimizer, so make it with `mneme table \
                      create`, then import without --create"
@@ -266,16 +263,26 @@ pub(super) fn existing(
     }
 }
 
-fn new_spec(import: &Import, client: &Client, source: &FileRows) -> TableSpec {
+/// The table that the import creates.
+pub(super) fn new_table(
+    import: &Import,
+    client: &Client,
+    source: &FileRows,
+) -> (TableSpec, CreateOptions) {
     let rows = source.file.rows();
     let kind = match source.keys {
         Some(_) => TableKind::Hashed,
         None => TableKind::Dense { rows },
     };
-    TableSpec {
+    let mut spec = TableSpec {
         key_type: source.keys.as_ref().map_or(KeyType::U64, Spool::key_type),
-        ..import.new_spec(client, kind, source.schema())
+        ..import.new_spec(client, kind, source.schema.clone())
+    };
+    let mut options = import.create_options();
+    if let Some(definition) = &source.definition {
+        definition.apply(&mut spec, &mut options);
     }
+    (spec, options)
 }
 
 /// Makes a dry run fail where the catalogue would refuse the real import: if it replaces the rows
@@ -285,15 +292,9 @@ fn may_replace(import: &Import, client: &Client, found: &TableSummary) -> Result
         return Ok(());
     }
     let name = &found.spec.full_name();
-    if client.table_by_id(found.table)?.map().options.protected {
-        return Err(Refusal::table_state(
-            name.clone(),
-            "protected",
-            format!("it cannot be replaced until `mneme table set {name} --no-protect`"),
-        )
-        .into());
-    }
-    if found.generation.0 == 0 && !import.no_publish {
+    let options = client.table_by_id(found.table)?.map().options;
+    options.check_unprotected(&found.spec, "replaced", found.generation.0 != 0)?;
+    if found.generation.0 == 0 && !import.version.no_publish {
         // Only an admin of the table may list its grants.
         client.grants(name)?;
     }

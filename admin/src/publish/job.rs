@@ -6,17 +6,16 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 use std::ops::ControlFlow;
-use std::time::Duration;
 
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{CreateOptions, NodeFault};
 use mneme_proto::control::NodeRequest;
 use mneme_proto::conversion::Errors;
-use mneme_proto::ids::TableId;
+use mneme_proto::ids::{TableGeneration, TableId};
 use mneme_proto::limits::{SHARDS_MAX, SHARDS_PER_NODE_DEFAULT};
 use mneme_proto::map::TableState;
 use mneme_proto::mix64::shard_of_key;
-use mneme_proto::quantization::Quantization;
+use mneme_proto::publish::check_published;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Optimizer, RowSchema, TableKind, TableSpec, TierChoice};
 use mneme_proto::snapshot::{RowShape, SnapshotId, SnapshotRequest};
@@ -24,19 +23,21 @@ use mneme_proto::string_ids::KeyType;
 use serde::{Deserialize, Serialize};
 
 use super::task::WrittenShard;
-use super::version::NewVersion;
-use super::{Published, Receipt, check_not_in_use, existing, key_words};
-use crate::bulk::LoadEnd;
-use crate::bulk::quantize_remedy;
+use super::{Receipt, check_not_in_use, existing, key_words};
+use crate::bulk::{ConvertedRows, elements, quantize_remedy};
+use crate::capacity::{self, Incoming};
 use crate::error::{check_not_cache, check_same_tier};
-use crate::import::{elements, not_begun};
-use crate::limits::LONG_STEP_DEADLINE;
+use crate::progress::OnProgress;
 use crate::setters::setters;
 use crate::snapshots::{Earlier, StagedRows, Staging};
 use crate::text::of;
-use crate::{ImportError, Quantized, capacity};
+use crate::version::{
+    Changes, Load, MergedRows, NewVersion, Target, VersionOptions, VersionRows, check_mergeable,
+    not_begun, version_setters,
+};
+use crate::{Definition, ImportError, Meaning, Merged, Published, Quantized, RowKeys};
 
-pub(super) const ENDED: &str = "the job has ended: it was committed, aborted or pruned";
+const ENDED: &str = "the job has ended: it was committed, aborted or pruned";
 
 /// The options of a [`VersionJob`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -47,15 +48,13 @@ pub struct JobOptions {
     create: Option<RowSchema>,
     key_type: Option<KeyType>,
     dense: bool,
-    /// The job's spec has it from its start on.
-    #[serde(skip)]
-    quantize: Option<Quantization>,
-    shards: Option<NonZeroU32>,
     replicas: Option<u32>,
     tier: Option<TierChoice>,
-    replace_previous: bool,
-    min_rows: u64,
-    deadline: Option<Duration>,
+    #[serde(default)]
+    merge: bool,
+    definition: Option<Definition>,
+    #[serde(flatten)]
+    version: VersionOptions,
 }
 
 /// A version that is being written. It can be serialized for other processes, and holds no secret.
@@ -81,6 +80,55 @@ pub struct VersionJob {
     pub(super) spec: TableSpec,
     /// The table, if it existed when the job began.
     table: Option<TableId>,
+    /// The version that it had then.
+    #[serde(default)]
+    began: TableGeneration,
+}
+
+/// The rows of a job. They are published once, and only while the job is open.
+struct JobRows<'a> {
+    rows: &'a mut dyn VersionRows,
+    staging: &'a Staging<'a>,
+    /// What the tasks have counted, which older nodes do not.
+    non_finite_rows: u64,
+}
+
+impl VersionRows for JobRows<'_> {
+    fn rows(&self) -> u64 {
+        self.rows.rows()
+    }
+
+    fn merged(&self) -> Option<Merged> {
+        self.rows.merged()
+    }
+
+    fn incoming(
+        &mut self,
+        to: &TableSpec,
+        reads_all: bool,
+        progress: OnProgress<'_>,
+    ) -> Result<Incoming, ImportError> {
+        self.rows.incoming(to, reads_all, progress)
+    }
+
+    fn fill(
+        &mut self,
+        table: &Table,
+        load: &mut Load,
+        progress: OnProgress<'_>,
+    ) -> Result<(), ImportError> {
+        self.staging.claim(table, load.loader.generation())?;
+        self.rows.fill(table, load, progress)?;
+        load.sums.non_finite_rows = self.non_finite_rows;
+        Ok(())
+    }
+
+    fn confirm(&self) -> Result<(), ImportError> {
+        match self.staging.exists()? {
+            true => Ok(()),
+            false => Err(ImportError::Options(ENDED.into())),
+        }
+    }
 }
 
 /// Fails if the client may not publish a version, so that no rows are staged in vain.
@@ -119,7 +167,9 @@ pub(super) fn check_permitted(
 }
 
 impl JobOptions {
-    /// A new version of the table `name`, whose rows pass through the repository `through`.
+    /// A new version of the table `name`, whose rows pass through the repository `through`. By
+    /// default the job has as many shards as the table, or 16 for each node. A table that exists
+    /// keeps its own.
     pub fn new(name: impl Into<String>, through: impl Into<String>) -> Self {
         Self {
             name: name.into(),
@@ -127,13 +177,11 @@ impl JobOptions {
             create: None,
             key_type: None,
             dense: false,
-            quantize: None,
-            shards: None,
             replicas: None,
             tier: None,
-            replace_previous: false,
-            min_rows: 0,
-            deadline: None,
+            merge: false,
+            definition: None,
+            version: VersionOptions::default(),
         }
     }
 
@@ -144,22 +192,19 @@ impl JobOptions {
         pub fn key_type(impl Into<Option<KeyType>>);
         /// Makes a new table dense. The keys are then the row ids from 0 on, without a gap.
         pub fn dense(bool);
-        /// The quantization of a new table. One that exists must have it.
-        pub fn quantize(impl Into<Option<Quantization>>);
-        /// The shards of the job and of a new table, a power of two. By default the job has as many
-        /// as the table, or 16 for each node. A table that exists keeps its own.
-        pub fn shards(impl Into<Option<NonZeroU32>>);
         /// The copies of each shard of a new table. One that exists must have as many.
         pub fn replicas(impl Into<Option<u32>>);
         /// The tier of a new table. One that exists must have it.
         pub fn tier(impl Into<Option<TierChoice>>);
-        /// Has the commit first release the version that is kept for a rollback.
-        pub fn replace_previous(bool);
-        /// Has the commit refuse a version with fewer rows.
-        pub fn min_rows(u64);
-        /// The deadline of each step. `None` stands for [`LONG_STEP_DEADLINE`].
-        pub fn deadline(Option<Duration>);
+        /// Makes the version from the one that the table has when the job begins: the job's rows
+        /// replace those of their keys, or are added. They pass through the process that commits.
+        pub fn merge(bool);
+        /// Gives a new table all that the table of the rows had.
+        #[doc(hidden)]
+        pub fn definition(Option<Definition>);
     }
+
+    version_setters!(version);
 
     /// Begins the job. No table changes, and no memory is reserved.
     ///
@@ -172,15 +217,19 @@ impl JobOptions {
             None => Some(client.table(&self.name)?),
         };
         check_permitted(client, &self.name, table.as_ref())?;
+        let began = table
+            .as_ref()
+            .map(|own| own.map().generation)
+            .unwrap_or_default();
         let spec = self.spec(client, table.as_ref().map(Table::spec).as_deref())?;
+        if let Some(required) = self.version.if_version {
+            check_published(&spec, began, required.into())?;
+        }
         match &table {
             Some(table) => self.check_table(table, &spec)?,
             None => {
-                let copies = self
-                    .create_options()
-                    .table_options()
-                    .map_err(Refusal::from)?
-                    .copies();
+                let options = self.new_table(spec.clone()).1.table_options();
+                let copies = options.map_err(Refusal::from)?.copies();
                 capacity::check_cluster(client, &self.name, (spec.clone(), copies), 0, true, 0)?;
             }
         }
@@ -189,29 +238,39 @@ impl JobOptions {
             .find(|known| known.name == self.through)
             .map(|known| known.url);
         Ok(VersionJob {
-            id: Staging::begin(client, &self.through, self.deadline)?.id,
+            id: Staging::begin(client, &self.through, self.version.deadline)?.id,
             url: url.unwrap_or_default(),
             spec,
             table: table.map(|table| table.id()),
+            began,
             options: self,
         })
     }
 
-    fn create_options(&self) -> CreateOptions {
-        CreateOptions::default().replicas(self.replicas.unwrap_or(1))
+    /// Completes the spec of a table that the job creates.
+    fn new_table(&self, mut spec: TableSpec) -> (TableSpec, CreateOptions) {
+        let mut options = CreateOptions::default().replicas(self.replicas.unwrap_or(1));
+        if let Some(definition) = &self.definition {
+            definition.apply(&mut spec, &mut options);
+        }
+        (spec, options)
     }
 
     /// What the options ask for. What they leave open is as in `table`.
     fn spec(&self, client: &Client, table: Option<&TableSpec>) -> Result<TableSpec, ImportError> {
-        let mut schema = self
-            .create
-            .as_ref()
+        let defined = self.definition.as_ref().map(Definition::schema);
+        let has_dim = |own: &&RowSchema| {
+            own.validate().is_ok()
+                && self
+                    .create
+                    .as_ref()
+                    .is_some_and(|given| given.dim() == own.dim())
+        };
+        let given = defined.as_ref().filter(has_dim).or(self.create.as_ref());
+        let given = given
             .or(table.map(|own| &own.schema))
-            .expect("`begin` has one")
-            .clone();
-        if let Some(to) = self.quantize {
-            schema = to.schema(&schema.decoded()).map_err(Refusal::from)?;
-        }
+            .expect("`begin` has one");
+        let schema = self.version.schema_of(given, "the job")?;
         let is_dense = self.dense || table.is_some_and(|own| own.kind != TableKind::Hashed);
         let kind = if is_dense {
             TableKind::Dense { rows: 0 }
@@ -219,6 +278,7 @@ impl JobOptions {
             TableKind::Hashed
         };
         let shards = match self
+            .version
             .shards
             .map(NonZeroU32::get)
             .or(table.map(|own| own.shards))
@@ -250,10 +310,16 @@ impl JobOptions {
         check_not_cache(table, "a sealed version")?;
         table.check_restored()?;
         check_same_tier(&map, self.tier)?;
-        if map.options.protected {
-            let remedy =
-                format!("it cannot be replaced until `mneme table set {name} --no-protect`");
-            return Err(Refusal::table_state(&self.name, "protected", remedy).into());
+        if map.state != TableState::Loading {
+            let is_sealed = map.generation.0 != 0;
+            let checked = map
+                .options
+                .check_unprotected(&map.spec, "replaced", is_sealed);
+            checked.map_err(|refusal| refusal.of_table(&self.name))?;
+        }
+        if self.merge {
+            check_mergeable(&map, &RowKeys::default())?;
+            crate::version::check_nothing_staged(table, self.version.no_publish)?;
         }
         if map.spec.optimizer != Optimizer::None {
             check_not_in_use(table, &self.name, "this job")?;
@@ -301,7 +367,7 @@ impl VersionJob {
             client,
             &self.options.through,
             self.id,
-            self.options.deadline,
+            self.options.version.deadline,
         )?)
     }
 
@@ -320,8 +386,37 @@ impl VersionJob {
     /// lack a row, or if the rows do not fit. The job then stays open, and the commit can be
     /// repeated. No repeat publishes the rows a second time.
     pub fn commit(&self, client: &Client, receipts: &[Receipt]) -> Result<Published, ImportError> {
+        let go_on = &mut |_| ControlFlow::Continue(());
+        self.commit_with(client, receipts, RowKeys::default(), go_on)
+    }
+
+    /// Has the table record what the tasks have found in their frames, if it lacks that.
+    #[doc(hidden)]
+    pub fn with_meaning(mut self, meaning: Meaning) -> Self {
+        self.options.definition.get_or_insert_default().meaning = meaning;
+        self
+    }
+
+    /// As [`VersionJob::commit`]. A merge also deletes the keys `deleted`. `progress` is called
+    /// meanwhile, and may stop the commit.
+    ///
+    /// # Errors
+    /// As [`VersionJob::commit`].
+    pub fn commit_with(
+        &self,
+        client: &Client,
+        receipts: &[Receipt],
+        deleted: RowKeys,
+        progress: OnProgress<'_>,
+    ) -> Result<Published, ImportError> {
+        if !(self.options.merge || deleted.numbers.is_empty()) {
+            return Err(ImportError::Options("--delete-keys needs --merge".into()));
+        }
+        let deleted = deleted
+            .into_type(self.spec.key_type)
+            .map_err(ImportError::Mismatch)?;
         let written = self.shards_of(receipts)?;
-        let mut staged = StagedRows {
+        let staged = StagedRows {
             staging: self.staging(client)?,
             spec: self.spec.clone(),
             shape: RowShape::of(&self.spec, true),
@@ -333,35 +428,94 @@ impl VersionJob {
         if !staged.staging.exists()? {
             return Err(ImportError::Options(ENDED.into()));
         }
-        let rows = staged.rows();
-        let target = self.target(client, rows, &written)?;
-        let earlier = target
-            .existing
-            .as_ref()
-            .map(|table| staged.staging.settle(table));
-        let mut published = match earlier.transpose()? {
+        let target = self.target(client, staged.rows(), &written)?;
+        let earlier = match &target {
+            Target::Existing(table, _) => Some(staged.staging.settle(table)?),
+            Target::New(_) => None,
+        };
+        let mut published = match earlier {
             Some(Earlier::Published(generation)) => Published {
+                table: self.options.name.clone(),
                 generation: generation.0,
-                rows,
-                bytes: rows * u64::from(self.spec.row_bytes()),
+                rows: staged.rows(),
+                bytes: staged.rows() * u64::from(self.spec.row_bytes()),
                 ..Published::default()
             },
-            _ => target.publish(client, &mut staged, &mut |_| ControlFlow::Continue(()))?,
+            _ => {
+                let non_finite_rows = written.iter().map(|shard| shard.non_finite_rows).sum();
+                self.publish(
+                    client,
+                    target,
+                    (&staged, non_finite_rows),
+                    &deleted,
+                    progress,
+                )?
+            }
         };
         let mut errors = Errors::default();
         receipts.iter().for_each(|receipt| errors += receipt.errors);
         published.quantized = Quantized::of(&self.spec.schema, errors);
-        published.table = self.options.name.clone();
         published.from = self.options.through.clone();
-        if let rows @ 1.. = written.iter().map(|shard| shard.non_finite_rows).sum() {
-            published
-                .warnings
-                .push(format!("NaN or infinity in {}", of(rows, "row")));
-        }
         published
             .warnings
             .extend(staged.staging.remove().err().map(|error| error.to_string()));
         Ok(published)
+    }
+
+    /// Whether the job's rows are merged into a version. The first one has nothing to merge into.
+    const fn merges(&self) -> bool {
+        self.options.merge && self.began.0 != 0
+    }
+
+    fn publish(
+        &self,
+        client: &Client,
+        target: Target,
+        (staged, non_finite_rows): (&StagedRows<'_>, u64),
+        deleted: &RowKeys,
+        progress: OnProgress<'_>,
+    ) -> Result<Published, ImportError> {
+        let mut options = self.options.version.clone();
+        if self.options.merge {
+            options.if_version = Some(self.began.0);
+        }
+        let name = self.spec.full_name();
+        let mut version = NewVersion::new(client, &name, target.clone(), &options);
+        let definition = self.options.definition.as_ref();
+        version.meaning = definition
+            .map(|own| own.meaning.clone())
+            .unwrap_or_default();
+        let rows: &mut dyn VersionRows = match &target {
+            Target::Existing(table, base) if self.merges() => {
+                check_mergeable(&table.map(), deleted)?;
+                let mut read = staged.for_nodes(1);
+                let changes = Changes {
+                    base: *base,
+                    rows: ConvertedRows::new(&mut read, None),
+                    deleted,
+                    dense_rows: None,
+                    deadline: options.deadline(),
+                };
+                &mut MergedRows::plan(client, table, changes, progress)?
+            }
+            Target::Existing(table, _) => &mut staged.for_nodes(table.map().options.copies()),
+            Target::New(_) => &mut staged.for_nodes(self.options.replicas.unwrap_or(1)),
+        };
+        let mut rows = JobRows {
+            rows,
+            staging: &staged.staging,
+            non_finite_rows,
+        };
+        let mut published = version.publish(&mut rows, progress)?;
+        if self.options.merge && !self.merges() {
+            published
+                .warnings
+                .push(crate::version::no_base_warning(&name));
+        }
+        Ok(Published {
+            table: self.options.name.clone(),
+            ..published
+        })
     }
 
     /// Returns one attempt for each shard, in order.
@@ -394,12 +548,12 @@ impl VersionJob {
         client: &Client,
         rows: u64,
         written: &[&WrittenShard],
-    ) -> Result<NewVersion, ImportError> {
+    ) -> Result<Target, ImportError> {
         let options = &self.options;
         let name = self.spec.full_name();
         let mut spec = TableSpec {
             name: name.clone(),
-            shards: options.shards.map_or(0, NonZeroU32::get),
+            shards: options.version.shards.map_or(0, NonZeroU32::get),
             ..self.spec.clone()
         };
         let last = written
@@ -408,6 +562,7 @@ impl VersionJob {
             .max()
             .unwrap_or(0);
         match &mut spec.kind {
+            _ if self.merges() => {}
             _ if rows == 0 => {
                 return Err(ImportError::Mismatch(format!(
                     "the job has no rows for table '{name}'"
@@ -430,17 +585,10 @@ impl VersionJob {
             )
             .into());
         }
-        existing
-            .iter()
-            .try_for_each(|table| options.check_table(table, &spec))?;
-        Ok(NewVersion {
-            end: LoadEnd::Publish,
-            existing,
-            spec,
-            options: options.create_options(),
-            replace_previous: options.replace_previous,
-            min_rows: options.min_rows,
-            deadline: options.deadline.or(Some(LONG_STEP_DEADLINE)),
-        })
+        let Some(table) = existing else {
+            return Ok(Target::New(options.new_table(spec).into()));
+        };
+        options.check_table(&table, &spec)?;
+        Ok(Target::Existing(table, self.began))
     }
 }

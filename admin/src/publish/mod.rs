@@ -7,37 +7,34 @@
 
 mod job;
 mod task;
-mod version;
 
 pub use job::{JobOptions, VersionJob};
 pub use task::{Receipt, TaskWriter};
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
-use std::time::Duration;
 
-use self::version::{NewVersion, VersionRows};
-use crate::bulk::LoadEnd;
-use crate::capacity::Incoming;
-use crate::snapshots::StagedRows;
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{ClientError, CreateOptions, PullOptions};
+use mneme_client::{ClientError, CreateOptions, Missing, PullOptions};
 use mneme_files::Spool;
-use mneme_proto::conversion::Conversion;
 use mneme_proto::map::{TableMap, TableState};
-use mneme_proto::quantization::Quantization;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::{Dtype, Optimizer, RowSchema, TableKind, TableSpec, TierChoice};
-use serde::Serialize;
+use mneme_proto::schema::{Optimizer, TableKind, TableSpec, TierChoice};
 
-use crate::bulk::{self, Converter, Load, PulledRows, ReadVersion, RowSink, RowSource};
+use crate::bulk::{
+    self, Batch, ConvertedRows, Converter, Keys, PulledRows, ReadVersion, RowSink, RowSource,
+    SpooledRows, elements,
+};
 use crate::engram::other_rule;
 use crate::error::{check_not_cache, check_same_nodes, check_same_tier};
-use crate::import::{elements, find};
-use crate::limits::LONG_STEP_DEADLINE;
-use crate::progress::OnProgress;
+use crate::import::find;
+use crate::progress::{OnProgress, report};
 use crate::setters::setters;
-use crate::text::{bytes, of, warning_lines};
-use crate::{ImportError, Quantized};
+use crate::snapshots::StagedRows;
+use crate::version::{
+    Loaded, NewVersion, Target, VersionOptions, VersionRows, publish_all, version_setters,
+};
+use crate::{ImportError, Meaning, Progress, Published};
 
 /// A new version of a table, made from another table. Its options are those of
 /// `mneme table publish --from`.
@@ -47,66 +44,9 @@ pub struct Publish {
     name: String,
     source: String,
     through: Option<String>,
-    cast: Option<Dtype>,
-    quantize: Option<Quantization>,
     tier: Option<TierChoice>,
     nodes: Option<u32>,
-    no_publish: bool,
-    replace_previous: bool,
-    min_rows: u64,
-    deadline: Option<Duration>,
-}
-
-/// What was published.
-#[derive(Debug, Default, Serialize)]
-#[non_exhaustive]
-pub struct Published {
-    /// The table that has the new version.
-    pub table: String,
-    /// The table whose rows it has, or the repository of a [`VersionJob`].
-    pub from: String,
-    /// The version's number.
-    pub generation: u64,
-    /// The version's rows.
-    pub rows: u64,
-    /// The bytes of these rows, without their keys.
-    pub bytes: u64,
-    /// Whether the table was created for this version.
-    pub created: bool,
-    /// Keys that were deleted from the source while it was read. They have its default row.
-    pub deleted_rows: u64,
-    /// The quantization error, if the rows were quantized for this version.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub quantized: Option<Quantized>,
-    /// What the user should check.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub warnings: Vec<String>,
-}
-
-impl Published {
-    /// The report as human-readable text.
-    #[must_use]
-    pub fn text(&self) -> String {
-        let did = if self.created {
-            "created and published"
-        } else {
-            "published"
-        };
-        let rows = of(self.rows, "row");
-        let size = bytes(self.bytes);
-        let note = match self.deleted_rows {
-            0 => String::new(),
-            keys => format!(
-                "; the default row for {} deleted meanwhile",
-                of(keys, "key")
-            ),
-        };
-        format!(
-            "table '{}' {did}, generation {}: {rows}, {size} from '{}'{note}",
-            self.table, self.generation, self.from
-        ) + &String::from_iter(self.quantized.map(|errors| format!("\n{errors}")))
-            + &warning_lines(&self.warnings)
-    }
+    version: VersionOptions,
 }
 
 /// Refuses a mutable table with rows, whose pushes a version from `source` would end.
@@ -125,6 +65,11 @@ fn check_not_in_use(table: &Table, name: &str, source: &str) -> Result<(), Impor
     Err(Refusal::table_state(name, "mutable", remedy).into())
 }
 
+/// Whether keys can come and go while the table is read.
+fn may_lose_keys(table: &TableMap) -> bool {
+    table.generation.0 == 0 && table.spec.kind == TableKind::Hashed
+}
+
 fn key_words(spec: &TableSpec) -> String {
     match spec.kind {
         TableKind::Hashed => format!("hashed {} keys", spec.key_type.word()),
@@ -139,102 +84,95 @@ fn existing(client: &Client, name: &str) -> Result<Option<Table>, ClientError> {
         .transpose()
 }
 
-/// The rows of the table that is read, in the dtype or quantization of the new version.
-struct CastRows<'a> {
-    pulled: PulledRows<'a>,
-    converter: Option<Converter>,
-    /// Fails if the table is no longer the one whose keys were listed.
+/// The rows of a table, and a check that follows each pass over them.
+struct CheckedRows<'a> {
+    rows: &'a mut dyn RowSource<ImportError>,
+    /// Fails if the table is no longer the one that was begun with.
     check: &'a dyn Fn() -> Result<(), ImportError>,
 }
 
-impl RowSource<ImportError> for CastRows<'_> {
+impl RowSource<ImportError> for CheckedRows<'_> {
     fn total_rows(&self) -> u64 {
-        self.pulled.rows
+        self.rows.total_rows()
+    }
+
+    fn keys(&self) -> Option<&Spool> {
+        self.rows.keys()
     }
 
     fn send_to(&mut self, sink: RowSink<'_, ImportError>) -> Result<(), ImportError> {
-        match &mut self.converter {
-            Some(converter) => self.pulled.send_to(&mut converter.before(sink)),
-            None => self.pulled.send_to(sink),
-        }
+        self.rows.send_to(sink)?;
+        (self.check)()
     }
 }
 
-impl VersionRows for CastRows<'_> {
-    fn rows(&self) -> u64 {
-        self.pulled.rows
+/// Rows of `stride` bytes in memory, from row 0 on.
+struct RowsInMemory<'a> {
+    bytes: &'a [u8],
+    stride: usize,
+}
+
+impl RowSource<ImportError> for RowsInMemory<'_> {
+    fn total_rows(&self) -> u64 {
+        (self.bytes.len() / self.stride) as u64
     }
 
-    fn incoming(
-        &mut self,
-        to: &TableSpec,
-        reads_all: bool,
-        progress: OnProgress<'_>,
-    ) -> Result<Incoming, ImportError> {
-        if reads_all {
-            bulk::copy(self, &mut |_| Ok(()), progress)?;
-        }
-        Ok(Incoming::of(to, self.pulled.rows, self.pulled.keys)?)
-    }
-
-    fn fill(
-        &mut self,
-        _: &Table,
-        load: &mut Load,
-        progress: OnProgress<'_>,
-    ) -> Result<Option<Quantized>, ImportError> {
-        bulk::copy(self, &mut |batch| load.put(batch), progress)?;
-        (self.check)()?;
-        Ok(self.converter.as_ref().and_then(Converter::report))
+    fn send_to(&mut self, sink: RowSink<'_, ImportError>) -> Result<(), ImportError> {
+        bulk::batch_ranges(self.bytes.len() / self.stride, self.stride).try_for_each(|ids| {
+            let rows = self.bytes[ids.start * self.stride..ids.end * self.stride].to_vec();
+            sink(&Batch::new(
+                Keys::Range(ids.start as u64..ids.end as u64),
+                rows,
+            ))
+        })
     }
 }
 
-impl VersionRows for StagedRows<'_> {
-    fn rows(&self) -> u64 {
-        self.rows()
+/// Publishes `bytes` as a version of the dense table `name`, which must have as many rows.
+///
+/// # Errors
+/// As [`Publish::run`].
+pub fn publish_bytes(
+    client: &Client,
+    name: &str,
+    bytes: &[u8],
+    progress: OnProgress<'_>,
+) -> Result<Published, ImportError> {
+    let table = client.table(name)?;
+    let stride = table.spec().row_bytes() as usize;
+    let wanted = table
+        .spec()
+        .dense_layout()
+        .map(|all| all.rows() * stride as u64);
+    if wanted != Some(bytes.len() as u64) {
+        let line = format!(
+            "{} B are not all rows of the dense table '{name}'",
+            bytes.len()
+        );
+        return Err(ImportError::Mismatch(line));
     }
-
-    fn incoming(
-        &mut self,
-        to: &TableSpec,
-        reads_all: bool,
-        progress: OnProgress<'_>,
-    ) -> Result<Incoming, ImportError> {
-        self.count(to, reads_all, progress)
-    }
-
-    fn fill(
-        &mut self,
-        table: &Table,
-        load: &mut Load,
-        progress: OnProgress<'_>,
-    ) -> Result<Option<Quantized>, ImportError> {
-        self.staging.claim(table, load.loader.generation())?;
-        let errors = self.load(table, load, progress)?;
-        load.seal()?;
-        if !self.staging.exists()? {
-            return Err(ImportError::Options(job::ENDED.into()));
-        }
-        Ok(Quantized::of(&table.spec().schema, errors).filter(|_| errors.count > 0))
-    }
+    let mut rows = RowsInMemory { bytes, stride };
+    NewVersion::new(
+        client,
+        name,
+        Target::existing(&table),
+        &VersionOptions::default(),
+    )
+    .publish(&mut ConvertedRows::new(&mut rows, None), progress)
 }
 
 impl Publish {
     /// A new version of the table `name` with the rows of the table `source`. If `name` does not
-    /// exist, it is created with the keys, planes and number of copies of `source`.
+    /// exist, it is created with the keys, planes and number of copies of `source`, and with its
+    /// shards if it is a mutable hashed table, which may still grow.
     pub fn new(name: impl Into<String>, source: impl Into<String>) -> Self {
         Self {
             name: name.into(),
             source: source.into(),
-            cast: None,
             through: None,
-            quantize: None,
             tier: None,
             nodes: None,
-            no_publish: false,
-            replace_previous: false,
-            min_rows: 0,
-            deadline: Some(LONG_STEP_DEADLINE),
+            version: VersionOptions::default(),
         }
     }
 
@@ -242,33 +180,14 @@ impl Publish {
         /// A repository through which the nodes pass the rows to each other, so that none passes
         /// through this process. Each shard is then from one moment.
         pub fn through(impl Into<Option<String>>);
-        /// Rounds the rows to this float dtype, to nearest even. A value that overflows it is
-        /// refused.
-        pub fn cast(impl Into<Option<Dtype>>);
-        /// Quantizes the rows. All versions of a table have the same quantization. A row with a NaN
-        /// or an infinity is refused, and so is one whose scale or bias overflows.
-        pub fn quantize(impl Into<Option<Quantization>>);
         /// The tier of a new table, by default the source's. An existing table must be in this
         /// tier.
         pub fn tier(impl Into<Option<TierChoice>>);
         /// The nodes that each copy of a new table is placed on, by default as for the source.
         pub fn nodes(impl Into<Option<u32>>);
-        /// First releases the version that is kept for a rollback.
-        pub fn replace_previous(bool);
-        /// Refuses a version with fewer rows, before anything is changed.
-        pub fn min_rows(u64);
-
-        /// Only stages the version, for [`Table::publish`].
-        pub fn no_publish(bool);
     }
 
-    /// The deadline of each step. `None` stands for [`LONG_STEP_DEADLINE`].
-    pub fn deadline(self, deadline: Option<Duration>) -> Self {
-        Self {
-            deadline: deadline.or(Some(LONG_STEP_DEADLINE)),
-            ..self
-        }
-    }
+    version_setters!(version);
 
     /// Copies the rows and publishes them.
     ///
@@ -289,141 +208,164 @@ impl Publish {
         client: &Client,
         progress: OnProgress<'_>,
     ) -> Result<Published, ImportError> {
+        Ok(Self::run_all(std::slice::from_ref(self), client, progress)?.remove(0))
+    }
+
+    /// Copies the rows of several tables, and then publishes all versions at once, or none. Before
+    /// cluster version 4 they switch one after the other, and a failure rolls them back.
+    ///
+    /// # Errors
+    /// As [`Publish::run`].
+    pub fn run_all(
+        all: &[Self],
+        client: &Client,
+        progress: OnProgress<'_>,
+    ) -> Result<Vec<Published>, ImportError> {
+        // Each table's version is noted before any is loaded.
+        let targets = all.iter().map(|own| existing(client, &own.name));
+        let targets = targets.map(|found| Ok(found?.as_ref().map(Target::existing)));
+        let targets: Vec<_> = targets.collect::<Result<_, ImportError>>()?;
+        let load = |(own, target)| Self::load(own, client, target, all.len() > 1, progress);
+        publish_all(
+            all.iter()
+                .zip(targets)
+                .map(load)
+                .collect::<Result<_, _>>()?,
+        )
+    }
+
+    fn load<'a>(
+        &'a self,
+        client: &'a Client,
+        target: Option<Target>,
+        waits: bool,
+        progress: OnProgress<'_>,
+    ) -> Result<Loaded<'a>, ImportError> {
         let table = client.table(&self.source)?.without_staleness();
         table.check_restored()?;
         check_not_cache(&table, "a sealed version")?;
-        let version = ReadVersion::of(&table);
-        let begun = &version.map;
-        let mut spec = self.wanted_spec(&begun.spec)?;
-        spec.tier = self.tier.unwrap_or(begun.options.tier_of(&begun.spec));
-        let converter = self.converter(&begun.spec, &spec.schema)?;
-        if let Some(converter) = &converter {
-            spec.schema = converter.conversion.to.clone();
-        }
-        let existing = existing(client, &self.name)?;
-        if let Some(target) = &existing {
-            check_same_tier(&target.map(), self.tier)?;
-            check_same_nodes(&target.map(), self.nodes)?;
-            self.check_target(target, &spec, begun)?;
-        }
-        let pad_ends_text = begun.options.pad_ends_text;
-        let target = NewVersion {
-            existing,
-            spec,
-            options: CreateOptions::default()
-                .pad_ends_text(pad_ends_text)
-                .replicas(begun.options.copies())
-                .nodes(self.nodes.or(Some(begun.options.nodes).filter(|n| *n > 0))),
-            replace_previous: self.replace_previous,
-            min_rows: self.min_rows,
-            end: if self.no_publish {
-                LoadEnd::Stage
-            } else {
-                LoadEnd::Publish
-            },
-            deadline: self.deadline,
+        let read = ReadVersion::of(&table);
+        let begun = &read.map;
+        let origin = format!("table '{}'", begun.spec.full_name());
+        let (spec, options) = self.wanted_table(begun, &origin)?;
+        let schema = spec.schema.clone();
+        let converter = || Converter::between(&begun.spec.schema, &schema, &origin);
+        let mut warnings = Vec::new();
+        let existing = match &target {
+            Some(Target::Existing(own, _)) => Some(own.clone()),
+            _ => None,
         };
-        let publish = |source: &mut dyn VersionRows, progress: OnProgress<'_>| match source.rows() {
+        if let Some(own) = &existing {
+            self.check_target(own, &spec, begun)?;
+            warnings.extend(other_rule(&own.map(), begun.options.pad_ends_text));
+        }
+        let target = target.unwrap_or_else(|| Target::New((spec, options).into()));
+        let mut version = NewVersion::new(client, &self.name, target, &self.version);
+        version.meaning = Meaning::of(&begun.options);
+        let load = |source: &mut dyn VersionRows, progress: OnProgress<'_>| match source.rows() {
             0 => Err(ImportError::Mismatch(format!(
-                "table '{}' has no rows to publish",
-                begun.spec.full_name()
+                "{origin} has no rows to publish"
             ))),
-            _ => target.publish(client, source, progress),
+            _ => version.load(source, waits, progress),
         };
-        let mut published = if let Some(repository) = &self.through {
-            job::check_permitted(client, &self.name, target.existing.as_ref())?;
-            let (mut rows, warnings) =
-                StagedRows::take(client, &table, repository, self.deadline, progress)?;
-            let published = publish(&mut rows, progress);
+        let deadline = Some(self.version.deadline());
+        let mut loaded = if let Some(repository) = &self.through {
+            job::check_permitted(client, &self.name, existing.as_ref())?;
+            let (rows, retries) = StagedRows::take(client, &table, repository, deadline, progress)?;
+            let copies = existing.map_or(begun.options.copies(), |own| own.map().options.copies());
+            let loaded = load(&mut rows.for_nodes(copies), progress);
             let left = rows.staging.remove().err().map(|error| error.to_string());
-            let mut published = published?;
-            published.warnings.extend(warnings.into_iter().chain(left));
-            published
+            warnings.extend(retries.into_iter().chain(left));
+            loaded?
         } else {
-            let keys = bulk::sorted_keys::<ImportError>(
-                &table,
-                Spool::new(begun.spec.key_type),
-                self.deadline,
-            )?;
-            let options = PullOptions {
-                deadline: self.deadline,
-                ..PullOptions::default()
+            let check = &|| {
+                read.check().map_err(ImportError::Mismatch)?;
+                self.check_source(client, begun)
             };
-            let mut rows = CastRows {
-                pulled: PulledRows::new(&table, &begun.spec, keys.as_ref(), options),
-                converter,
-                check: &|| {
-                    version.check().map_err(ImportError::Mismatch)?;
-                    self.check_source(client, begun)
-                },
+            let spool = || Spool::new(begun.spec.key_type);
+            let copy = |rows: &mut dyn RowSource<_>, progress: OnProgress<'_>| {
+                let rows = &mut CheckedRows { rows, check };
+                load(&mut ConvertedRows::new(rows, converter()), progress)
             };
-            let published = publish(&mut rows, progress)?;
-            Published {
-                deleted_rows: rows.pulled.not_found,
-                ..published
+            let pull = |progress: OnProgress<'_>| {
+                let keys = bulk::sorted_keys::<ImportError>(&table, spool(), deadline)?;
+                let mut options = PullOptions {
+                    deadline,
+                    ..PullOptions::default()
+                };
+                if may_lose_keys(begun) {
+                    options.missing = Missing::Error;
+                }
+                copy(
+                    &mut PulledRows::new(&table, &begun.spec, keys.as_ref(), options),
+                    progress,
+                )
+            };
+            let removes_rows = may_lose_keys(begun) && begun.options.retention.removes_rows();
+            let is_gone = |pulled: &Result<_, _>| match pulled {
+                Err(ImportError::Client { cause, .. }) => bulk::is_key_gone(cause),
+                _ => false,
+            };
+            match (!removes_rows)
+                .then(|| pull(progress))
+                .filter(|pulled| !is_gone(pulled))
+            {
+                Some(pulled) => pulled?,
+                None => {
+                    let scans =
+                        (0..begun.spec.shards).map(|shard| table.scan_shard(shard, deadline));
+                    let stride = begun.spec.row_bytes() as usize;
+                    let go_on = || report(progress, Progress::new(0, 0), ImportError::Interrupted);
+                    copy(
+                        &mut SpooledRows::scan(&table, scans, stride, spool(), go_on)?,
+                        progress,
+                    )?
+                }
             }
         };
-        published.from = self.source.clone();
-        published.warnings.splice(
-            ..0,
-            target
-                .existing
-                .and_then(|table| other_rule(&table.map(), pad_ends_text)),
-        );
-        Ok(published)
+        loaded.report.from.clone_from(&self.source);
+        loaded.report.warnings.splice(..0, warnings);
+        Ok(loaded)
     }
 
-    /// Creates a converter, unless the rows of `from` are as wanted. `cast` is their schema after
-    /// any cast.
-    fn converter(
+    /// The table that is created if none exists.
+    fn wanted_table(
         &self,
-        from: &TableSpec,
-        cast: &RowSchema,
-    ) -> Result<Option<Converter>, ImportError> {
-        if self.quantize.is_some() && self.cast.is_some() {
-            let line = "--cast and --quantize: only one can be given";
-            return Err(ImportError::Options(line.into()));
-        }
-        let origin = format!("table '{}'", from.full_name());
-        if *cast != from.schema {
-            let conversion = Conversion::new(from.schema.clone(), cast.clone());
-            return Ok(Some(Converter { conversion, origin }));
-        }
-        self.quantize
-            .filter(|to| from.schema.quantization() != Some(*to))
-            .map(|to| Converter::quantizing(to, from.schema.clone(), origin))
-            .transpose()
-    }
-
-    /// Derives the target table's spec from the source's spec `from`, before any quantization.
-    fn wanted_spec(&self, from: &TableSpec) -> Result<TableSpec, ImportError> {
+        from: &TableMap,
+        origin: &str,
+    ) -> Result<(TableSpec, CreateOptions), ImportError> {
         if self.name == self.source {
             return Err(ImportError::Options(format!(
                 "--from names the table itself: publish into another, or end its training with \
                  `mneme table seal {}`",
-                from.full_name()
+                from.spec.full_name()
             )));
         }
-        let mut schema = from.schema.clone();
-        if let Some(to) = self.cast.filter(|to| schema.dtype() != Some(*to)) {
-            schema = schema.decoded();
-            if !(to.is_float() && schema.is_float()) {
-                return Err(ImportError::Options(format!(
-                    "--cast rounds floats to floats, not the {} of table '{}' to {to}",
-                    elements(&schema),
-                    from.full_name()
-                )));
-            }
-            schema.planes.iter_mut().for_each(|plane| plane.dtype = to);
+        let schema = self.version.schema_of(&from.spec.schema, origin)?;
+        let copies = from.options.copies();
+        let mut options = CreateOptions::default()
+            .pad_ends_text(from.options.pad_ends_text)
+            .replicas(copies)
+            .nodes(self.nodes.or(Some(from.options.nodes).filter(|n| *n > 0)));
+        let mut shards = self.version.shards.map_or(0, Into::into);
+        // The first version of a table that grows says nothing about the later ones.
+        if shards == 0 && may_lose_keys(from) && self.nodes.is_none_or(|n| n <= from.spec.shards) {
+            let sets = from.shards.iter().flat_map(|set| &set.replicas);
+            let nodes = BTreeSet::from_iter(sets.map(|copy| copy.node)).len() as u32;
+            options = options.nodes_max(nodes.div_ceil(copies));
+            shards = from.spec.shards;
         }
-        Ok(TableSpec {
-            key_type: from.key_type,
-            default_value: from.default_value,
-            padding_key: from.padding_key,
-            engram: from.engram.clone(),
-            rdma_reads: from.rdma_reads,
-            ..TableSpec::new(self.name.clone(), from.kind, schema)
-        })
+        let spec = TableSpec {
+            key_type: from.spec.key_type,
+            default_value: from.spec.default_value,
+            padding_key: from.spec.padding_key,
+            engram: from.spec.engram.clone(),
+            rdma_reads: from.spec.rdma_reads,
+            tier: self.tier.unwrap_or(from.options.tier_of(&from.spec)),
+            shards,
+            ..TableSpec::new(self.name.clone(), from.spec.kind, schema)
+        };
+        Ok((spec, options))
     }
 
     /// Refuses a table that is being trained, or whose keys or rows differ from `wanted`.
@@ -435,6 +377,18 @@ impl Publish {
     ) -> Result<(), ImportError> {
         let spec = target.spec();
         let name = spec.full_name();
+        check_same_tier(&target.map(), self.tier)?;
+        check_same_nodes(&target.map(), self.nodes)?;
+        if self
+            .version
+            .shards
+            .is_some_and(|shards| shards.get() != spec.shards)
+        {
+            return Err(ImportError::Mismatch(format!(
+                "table '{name}' keeps its {} shards: leave --shards out, or use a new table",
+                spec.shards
+            )));
+        }
         let source = from.spec.full_name();
         let has_other_use = spec.optimizer != Optimizer::None || from.state == TableState::Sealed;
         if has_other_use {
@@ -468,7 +422,7 @@ impl Publish {
         let cast = spec
             .schema
             .dtype()
-            .filter(|own| wanted.schema.dtype() != Some(*own) && self.quantize.is_none());
+            .filter(|own| wanted.schema.dtype() != Some(*own) && self.version.quantize.is_none());
         let remedy = cast
             .map(|dtype| format!("give --cast {dtype}"))
             .or_else(|| bulk::quantize_remedy(&spec.schema, &wanted.schema))

@@ -33,6 +33,13 @@ pub struct Description {
     key_type: &'static str,
     rdma_reads: bool,
     protected: bool,
+    /// Whether that protection allows new versions and restores.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    protected_from_drop: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    signed_keys: bool,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    columns: Vec<String>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     restoring: bool,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -244,6 +251,9 @@ impl Description {
             seed: row_seed.seed,
             row_seed,
             protected: map.options.protected,
+            protected_from_drop: map.options.protected_from_drop,
+            signed_keys: map.options.signed_keys,
+            columns: map.options.columns.clone(),
             restoring: map.options.restoring,
             padded: map.options.padded,
             keeps_mutable: map.options.replaced.is_some(),
@@ -387,7 +397,15 @@ impl Description {
                 .map(|n| ("nodes per copy", format!("{n} at creation"))),
         );
         lines.extend(self.retention.iter().flat_map(RetentionLines::lines));
-        lines.extend(self.protected.then(|| ("protected", "yes".into())));
+        let protected = if self.protected_from_drop {
+            "from a drop, reset or seal"
+        } else {
+            "yes"
+        };
+        lines.extend(self.protected.then(|| ("protected", protected.into())));
+        lines.extend(self.signed_keys.then(|| ("signed keys", "yes".into())));
+        let names = || ("columns", plain(&self.columns.join(", ")).into_owned());
+        lines.extend((!self.columns.is_empty()).then(names));
         let quantized = |to| ("quantized", format!("{to}, {} values a row", self.dim));
         lines.extend(self.quantize.map(quantized));
         lines.extend(self.padded.then(|| ("padded", "yes".into())));

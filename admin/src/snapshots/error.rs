@@ -89,6 +89,12 @@ impl SnapshotError {
         }
     }
 
+    /// Whether rows were found not to fit the memory, the disks or a quota.
+    pub(super) fn is_lack_of_room(&self) -> bool {
+        matches!(self, Self::Refused(_))
+            || matches!(self.refusal(), Some(Refusal::OverQuota { .. }))
+    }
+
     /// Whether a node's process has ended or cannot be reached.
     pub(super) fn is_node_gone(&self) -> bool {
         use NodeFault::{Dead, Lost, Unreachable};
@@ -131,12 +137,17 @@ impl From<Refusal> for SnapshotError {
     }
 }
 
-/// Converts the errors of the checks for free memory.
+/// Converts the errors of the loader of versions, and of the checks for free memory.
 impl From<ImportError> for SnapshotError {
     fn from(error: ImportError) -> Self {
         match error {
             ImportError::Refused(refused) => Self::Refused(refused),
             ImportError::Client { cause, .. } => Self::Client(cause),
+            ImportError::Interrupted => Self::Interrupted,
+            ImportError::Staging(cause) => match cause.downcast() {
+                Ok(own) => *own,
+                Err(other) => Self::Options(other.to_string()),
+            },
             other => Self::Options(other.to_string()),
         }
     }

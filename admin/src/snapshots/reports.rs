@@ -152,10 +152,16 @@ pub struct RestoredTable {
     pub rows: u64,
     /// Its shards.
     pub shards: u32,
-    /// `mutable` or `sealed`.
+    /// `mutable`, `sealed`, or `waiting` for its publication.
     pub state: &'static str,
     /// Whether the table existed, and its rows were replaced.
     pub replaced: bool,
+    /// The number of its sealed version.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub generation: Option<u64>,
+    /// The quantization error, if the restore has quantized the rows.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub quantized: Option<crate::Quantized>,
 }
 
 impl Restored {
@@ -175,7 +181,7 @@ impl Restored {
                     "from"
                 },
                 self.snapshot
-            )
+            ) + &String::from_iter(table.quantized.map(|errors| format!("{errors}\n")))
         };
         let warnings = self.warnings.iter().map(|why| format!("warning: {why}\n"));
         let catalogue = self.catalogue.then(|| {

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use mneme_admin::Export;
 use mneme_admin::snapshots::{DeltaExport, SnapshotRef};
+use mneme_proto::schema::Dtype;
 
 use super::Session;
 use super::progress::with_progress;
@@ -13,7 +14,8 @@ use super::progress::with_progress;
 ///
 /// The file holds a tensor (or column) for every plane, named as it is, and `keys` where the table
 /// is hashed. Of a hashed table FILE.npy holds the rows, their planes one after the other, and
-/// FILE.keys.npy the keys. npy and npz have no names for bf16 and fp8: `import --dtype` says them.
+/// FILE.keys.npy the keys. A .safetensors or .parquet file also describes the table, for `import
+/// --create`. The output says what another format does not keep.
 #[derive(Debug, Args)]
 pub struct ExportArgs {
     /// The table.
@@ -30,6 +32,9 @@ pub struct ExportArgs {
     /// Write the codes, scales and biases of a quantized table instead of its values as f32.
     #[arg(long)]
     raw: bool,
+    /// Round the values to this dtype, such as f32 for a reader that has no f16 or bf16.
+    #[arg(long, value_name = "DTYPE", conflicts_with_all = ["since", "state", "raw"])]
+    cast: Option<Dtype>,
     /// Leave out the rows that were pushed to fewer than N times. The table must have
     /// --admit-after, --ttl or --evict.
     #[arg(long, value_name = "N", conflicts_with = "since")]
@@ -64,6 +69,7 @@ pub fn run(args: &ExportArgs, session: &Session) -> anyhow::Result<()> {
         .state(args.state)
         .partial(args.partial)
         .raw(args.raw)
+        .cast(args.cast)
         .min_count(args.min_count.unwrap_or(0))
         .deadline(session.deadline);
     let exported = with_progress(session, |show| export.run_with(&table, show))?;

@@ -4,7 +4,7 @@ use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use mneme_admin::{Import, OnDuplicate};
+use mneme_admin::{Import, OnDuplicate, RowKeys};
 use mneme_proto::quantization::Quantization;
 use mneme_proto::schema::{Dtype, KeyType, TierChoice};
 
@@ -24,7 +24,8 @@ use crate::interrupt::Interrupt;
 ///
 /// The keys are the column that is named like ids (`id`, `key`, `*_id`, `sku`, `uuid`); in a dense
 /// table they are row ids. The values are one vector column, else the numbered columns of one stem,
-/// else all numeric columns. The output says what was taken and what was left out.
+/// else all numeric columns. The output says what was taken and what was left out. A table records
+/// the names of such columns, and takes them by name from then on.
 #[derive(Debug, Args)]
 pub struct ImportCommand {
     #[command(flatten)]
@@ -40,6 +41,22 @@ pub struct ImportCommand {
     /// Refuse a version with fewer rows.
     #[arg(long, value_name = "N", requires = "seal")]
     min_rows: Option<u64>,
+    /// Publish only if the table has this version at that moment; 0 stands for none.
+    #[arg(long, value_name = "N", requires = "seal")]
+    if_version: Option<u64>,
+    /// Make the version from the published one: these rows replace those of their keys, or are
+    /// added. It is refused if the table gets another version meanwhile.
+    #[arg(long, requires = "seal")]
+    merge: bool,
+    /// A file of keys that the merge deletes: text with one on each line, an npy array, or `keys`
+    /// of an export.
+    #[arg(
+        long,
+        value_name = "FILE",
+        requires = "merge",
+        conflicts_with = "create"
+    )]
+    delete_keys: Option<PathBuf>,
     /// Store each value in 8 or 4 bits, with a scale and a bias for each row, and print the error.
     /// It needs --seal. All versions of a table have the same quantization.
     #[arg(long, value_name = "int8|int4")]
@@ -85,14 +102,14 @@ pub struct ImportArgs {
     #[arg(long, value_name = "T")]
     pub tensor: Option<String>,
     /// The rows' keys: a column of FILE, a .npy file, or text with one on each line. Negative ones
-    /// are taken as their two's complement: -1 is key 18446744073709551615.
+    /// are taken as their two's complement, and among a table's first rows mark it as signed.
     #[arg(long, value_name = "FILE|COLUMN")]
     pub keys: Option<PathBuf>,
     /// Take no column for keys: the position of a row, from 0, is its id.
     #[arg(long, conflicts_with = "keys")]
     pub no_keys: bool,
     /// What bytes without a type are, or integers of as many bytes: npy has no type for bf16 (<V2,
-    /// <i2) and fp8 (<V1, |u1).
+    /// <i2) and fp8 (<V1, |u1) [default for untyped bytes: the table's].
     #[arg(long, value_name = "D")]
     pub dtype: Option<Dtype>,
     /// Convert the values to this dtype, to nearest even; one that overflows it is refused.
@@ -187,7 +204,22 @@ impl From<&ImportArgs> for Import {
 /// [`mneme_admin::ImportError`], or the cluster cannot be reached.
 pub fn run(command: &ImportCommand, session: &Session) -> anyhow::Result<()> {
     let client = session.client()?;
+    let mut deleted = RowKeys::default();
+    if let Some(path) = &command.delete_keys {
+        let key_type = client.table(&command.args.name)?.spec().key_type;
+        if matches!(crate::files::delta::note_of(path), Ok(Some(_))) {
+            anyhow::bail!(
+                "{} is a delta, not a list of keys: import it with --delta",
+                path.display()
+            );
+        } else if !std::fs::metadata(path).is_ok_and(|file| file.is_file() && file.len() == 0) {
+            deleted = super::keys::of_file(path, key_type)?;
+        }
+    }
     let import = Import::from(&command.args)
+        .merge(command.merge)
+        .delete_keys(deleted)
+        .if_version(command.if_version)
         .values(&command.values)
         .quantize(command.quantize)
         .min_rows(command.min_rows.unwrap_or(0))

@@ -34,6 +34,7 @@ pub mod table;
 pub mod tenant;
 mod unreached;
 pub mod upkeep;
+mod version;
 pub mod whereabouts;
 
 use std::io::{self, BufWriter, ErrorKind, Write};
@@ -206,18 +207,13 @@ impl std::str::FromStr for Keys {
     }
 }
 
-/// Parses one integer key.
+/// Parses one integer key. A negative one stands for its two's complement.
 ///
 /// # Errors
-/// The text is not an unsigned 64-bit integer.
+/// The text is not an integer of 64 bits.
 pub fn parse_key(text: &str) -> Result<u64, String> {
-    text.parse().map_err(|_| match text.parse::<i64>() {
-        Ok(signed) => {
-            let key = signed as u64;
-            format!("'{text}' is not a key: keys are unsigned, and an int64 of {text} is key {key}")
-        }
-        Err(_) => format!("'{text}' is not a key: a whole number from 0 to 2^64 - 1"),
-    })
+    crate::files::RowKeys::integer_of(text)
+        .map_err(|_| format!("'{text}' is not a key: a whole number from -2^63 to 2^64 - 1"))
 }
 
 /// What a pull does with keys that have no row.
@@ -300,7 +296,15 @@ mod tests {
         let keys = |text: &str| text.parse::<Keys>().map(|k| k.0);
         assert_eq!(keys("18446744073709551615, 0"), Ok(vec![u64::MAX, 0]));
         assert_eq!(keys(""), Ok(vec![]));
-        for bad in ["18446744073709551616", "-1", "1,,2", "1;2", "0x1", "1.0"] {
+        assert_eq!(keys("-1"), Ok(vec![u64::MAX]));
+        for bad in [
+            "18446744073709551616",
+            "-9223372036854775809",
+            "1,,2",
+            "1;2",
+            "0x1",
+            "1.0",
+        ] {
             assert!(keys(bad).expect_err(bad).contains("is not a key"), "{bad}");
         }
     }

@@ -124,10 +124,16 @@ pub fn run(args: &PullArgs, session: &Session) -> anyhow::Result<()> {
         .into_iter()
         .enumerate()
         .zip(rows.chunks_exact(stride));
+    // JSON keeps its unsigned keys.
+    let is_signed = table.map().options.signed_keys && !session.json;
+    let key = |at: usize| match is_signed {
+        true => keys.numbers[at].cast_signed().to_string(),
+        false => keys.text(at),
+    };
     let pulled = Pulled {
         table: &args.name,
         rows: answered
-            .map(|((at, status), bytes)| pulled_row(&spec, keys.text(at), status, bytes, args))
+            .map(|((at, status), bytes)| pulled_row(&spec, key(at), status, bytes, args))
             .collect(),
     };
     session.print(&pulled, || text(&pulled))

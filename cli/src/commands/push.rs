@@ -139,7 +139,7 @@ pub fn run(args: &PushArgs, session: &Session) -> anyhow::Result<()> {
         .spec()
         .check_not_quantized()
         .map_err(ClientError::from)?;
-    let batch = PushInput::of(args, &table.spec())?;
+    let batch = PushInput::of(args, &table.spec(), &table.map().options.columns)?;
     let values = match (args.mode, batch.dtype) {
         (Mode::Delete, _) => Values::None,
         (_, Some(dtype)) => Values::Of(dtype, &batch.values),
@@ -200,9 +200,9 @@ struct PushInput {
 }
 
 impl PushInput {
-    fn of(args: &PushArgs, spec: &TableSpec) -> anyhow::Result<Self> {
+    fn of(args: &PushArgs, spec: &TableSpec, columns: &[String]) -> anyhow::Result<Self> {
         if let Some(path) = &args.file {
-            return Self::of_file(path, args.mode, spec);
+            return Self::of_file(path, args.mode, spec, columns);
         }
         let keys =
             super::keys::of_argument(args.keys.as_deref().unwrap_or_default(), spec.key_type)?;
@@ -213,7 +213,12 @@ impl PushInput {
         })
     }
 
-    fn of_file(path: &Path, mode: Mode, spec: &TableSpec) -> anyhow::Result<Self> {
+    fn of_file(
+        path: &Path,
+        mode: Mode,
+        spec: &TableSpec,
+        columns: &[String],
+    ) -> anyhow::Result<Self> {
         if mode == Mode::Delete {
             return Ok(Self {
                 keys: super::keys::of_file(path, spec.key_type)?,
@@ -236,7 +241,12 @@ impl PushInput {
             },
             ..Wanted::default()
         };
-        let mut file = files::open(path, &wanted)?;
+        let mut options = files::ReadOptions::from(wanted);
+        options.columns = columns;
+        let mut file = files::open_with(path, &options)?;
+        for warning in &file.selection().warnings {
+            crate::output::print_stderr(&format!("warning: {warning}"));
+        }
         let Some(keys) = file.take_keys()? else {
             bail!("{}: it has no `keys`", path.display());
         };

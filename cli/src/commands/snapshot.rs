@@ -10,6 +10,7 @@ use mneme_proto::schema::TierChoice;
 
 use super::Session;
 use super::progress::interruptible;
+use super::version::VersionArgs;
 use crate::failure::Usage;
 use crate::interrupt::Interrupt;
 
@@ -106,9 +107,19 @@ struct RestoreArgs {
     /// Release the version that a sealed table keeps for a rollback first.
     #[arg(long, requires = "replace")]
     replace_previous: bool,
-    /// Make sealed versions, without optimizer state, also of tables that were mutable.
+    /// Make sealed versions, without optimizer state, also of tables that were mutable. All tables
+    /// switch to them at once, or none does.
     #[arg(long)]
     seal: bool,
+    #[command(flatten)]
+    version: VersionArgs,
+    /// Leave the sealed versions to wait for `table publish`.
+    #[arg(long)]
+    no_publish: bool,
+    /// Give the tables the grants that a snapshot of `create --all` has for them, although some may
+    /// have been revoked since. It needs the role admin.
+    #[arg(long)]
+    grants: bool,
     /// Shards of new tables, a power of two [default: as in the snapshot].
     #[arg(long, value_name = "S")]
     shards: Option<NonZeroU32>,
@@ -224,6 +235,12 @@ fn restore(args: &RestoreArgs, session: &Session) -> anyhow::Result<()> {
         .replace(args.replace)
         .replace_previous(args.replace_previous)
         .seal(args.seal)
+        .cast(args.version.cast)
+        .quantize(args.version.quantize)
+        .min_rows(args.version.min_rows.unwrap_or(0))
+        .if_version(args.version.if_version)
+        .no_publish(args.no_publish)
+        .grants(args.grants)
         .shards(args.shards)
         .replicas(args.replicas)
         .nodes(args.nodes)

@@ -8,10 +8,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use mneme_host::{clock, limit};
 use mneme_net::background::boxed;
-use mneme_proto::control::{NodeRequest, SealedReplica};
+use mneme_proto::control::{CatalogueRequest, NodeRequest, SealedReplica};
 use mneme_proto::dense::DenseLayout;
 use mneme_proto::ids::{ShardIndex, TableGeneration};
 use mneme_proto::limits::FRAME_KEYS_MAX;
+use mneme_proto::publish::{MergeStep, VersionNote};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{TableKind, TableSpec};
 use mneme_proto::snapshot::SnapshotRequest;
@@ -21,8 +22,11 @@ use tokio::task::JoinSet;
 use super::copies::{Participant, Participants};
 use super::frame::{self, LoadFrame};
 use super::seal::sealed_of;
+use crate::cluster::done;
 use crate::error::ClientError;
-use crate::limits::{FRAMES_IN_FLIGHT, PUSH_FRAME_BYTES, SEAL_RENEWED_EVERY, made_within};
+use crate::limits::{
+    FRAMES_IN_FLIGHT, MERGE_STEPS_PER_NODE, PUSH_FRAME_BYTES, SEAL_RENEWED_EVERY, made_within,
+};
 use crate::maps::patience::Patience;
 use crate::router::Router;
 use crate::snapshots::Node;
@@ -49,8 +53,8 @@ pub enum LoadAt<'a> {
     Keys(&'a [u64]),
 }
 
-/// A generation being loaded. Readers see none of it before [`Loader::publish`]. Dropping an
-/// unfinished loader tells the nodes to discard the load.
+/// A generation being loaded. Readers see none of it before [`Loader::publish`]. The nodes keep the
+/// load for as long as the loader lives. Dropping an unfinished loader tells them to discard it.
 #[derive(Debug)]
 pub struct Loader {
     table: Table,
@@ -66,6 +70,9 @@ pub struct Loader {
     put: Vec<u64>,
     /// The frames in flight. They are sent while the caller prepares the next rows.
     sending: JoinSet<Result<(), ClientError>>,
+    /// Keeps the load from expiring at nodes that get no rows for a long time. It ends when it is
+    /// dropped.
+    renewing: JoinSet<Infallible>,
     replicas: Vec<SealedReplica>,
     over: bool,
 }
@@ -140,7 +147,7 @@ impl Table {
         let nodes = router.copies_by_node(|node, _| !node.dead);
         let put = vec![0; router.shards() as usize];
         let row_bytes = router.spec.row_bytes().into();
-        let loader = Loader {
+        let mut loader = Loader {
             table: self.clone(),
             router,
             nodes: Arc::new(Participants::new(self.cached(), nodes)),
@@ -150,9 +157,14 @@ impl Table {
             whole: made_within(counts.iter().sum::<u64>().saturating_mul(row_bytes)),
             put,
             sending: JoinSet::new(),
+            renewing: JoinSet::new(),
             replicas: Vec::new(),
             over: false,
         };
+        let renew = keep_open(self.clone(), Arc::clone(&loader.nodes), generation);
+        loader
+            .renewing
+            .spawn_on(boxed(renew), &self.cluster().runtime);
         let rows = |shard: &ShardIndex| (*shard, counts[shard.0 as usize]);
         let begin = |node: &Participant| NodeRequest::BeginLoad {
             table: self.id(),
@@ -160,12 +172,7 @@ impl Table {
             shards: node.shards.iter().map(rows).collect(),
         };
         let patience = &Patience::new(self.cluster(), deadline, loader.whole);
-        let begun = tokio::select! {
-            biased;
-            begun = loader.nodes.ask_all(begin, patience) => begun,
-            never = Box::pin(loader.keep_open()) => match never {},
-        };
-        match begun {
+        match loader.nodes.ask_all(begin, patience).await {
             Ok(_) => Ok(loader),
             Err(error) => {
                 loader.abandon().await;
@@ -316,6 +323,56 @@ impl Loader {
         Ok(())
     }
 
+    /// Has each copy of a shard copy rows of the published version into the load. It returns when
+    /// few enough steps are under way for the next call.
+    #[doc(hidden)]
+    #[blocking(uninterrupted)]
+    pub async fn merge(&mut self, step: MergeStep) -> Result<(), ClientError> {
+        let copies = Vec::from_iter(self.nodes.positions(step.shard.0));
+        let request = Arc::new(NodeRequest::MergeRows {
+            table: self.table.id(),
+            generation: self.generation,
+            step: Box::new(step),
+        });
+        for node in copies {
+            while self.sending.len() >= MERGE_STEPS_PER_NODE * self.nodes.all().count().max(1) {
+                self.sent().await?;
+            }
+            let table = self.table.clone();
+            let nodes = Arc::clone(&self.nodes);
+            let request = Arc::clone(&request);
+            let until = self.until();
+            let send = async move {
+                let node = nodes.at(node);
+                let ask = table
+                    .cached()
+                    .ask_node_with_retries(&node.route, &request, until);
+                nodes.run(node, ask).await.map(drop)
+            };
+            self.sending
+                .spawn_on(boxed(send), &self.table.cluster().runtime);
+        }
+        Ok(())
+    }
+
+    /// Has the catalogue record a note of this version. It needs cluster version 4.
+    #[doc(hidden)]
+    #[blocking(uninterrupted)]
+    pub async fn note(&self, note: VersionNote) -> Result<(), ClientError> {
+        let request = CatalogueRequest::NoteVersion {
+            table: self.table.id(),
+            generation: self.generation,
+            note,
+        };
+        done(self.table.cached().ask(request, self.until()).await?)
+    }
+
+    /// Leaves a finished load with its nodes. The caller publishes or abandons it.
+    #[doc(hidden)]
+    pub fn keep(mut self) {
+        self.over = true;
+    }
+
     /// Waits until one frame in flight has completed.
     async fn sent(&mut self) -> Result<(), ClientError> {
         match self.sending.join_next().await {
@@ -421,26 +478,6 @@ impl Loader {
         self.table.cluster().deadline(self.deadline)
     }
 
-    /// Keeps the nodes that have begun the load from dropping it while others still allocate.
-    async fn keep_open(&self) -> Infallible {
-        let request = SnapshotRequest::RenewLoad {
-            generation: self.generation,
-        };
-        let request = NodeRequest::Snapshot {
-            table: self.table.id(),
-            request,
-        };
-        loop {
-            tokio::time::sleep(SEAL_RENEWED_EVERY).await;
-            let until = clock::now() + SEAL_RENEWED_EVERY;
-            let _ = self
-                .table
-                .cached()
-                .ask_nodes(&self.nodes.routes(), &request, until)
-                .await;
-        }
-    }
-
     /// Cuts consecutive dense rows into frames: blocks stay together on their shard.
     fn dense_frames(
         &self,
@@ -534,6 +571,28 @@ impl Loader {
     fn frame_rows(&self) -> usize {
         let row_bytes = self.router.spec.row_bytes() as usize + 8;
         (limit!(PUSH_FRAME_BYTES) / row_bytes).clamp(1, FRAME_KEYS_MAX as usize)
+    }
+}
+
+/// Renews a load at each of its nodes, for ever. A node that hangs delays no other's renewal for
+/// longer than one interval.
+async fn keep_open(
+    table: Table,
+    nodes: Arc<Participants>,
+    generation: TableGeneration,
+) -> Infallible {
+    let request = NodeRequest::Snapshot {
+        table: table.id(),
+        request: SnapshotRequest::RenewLoad { generation },
+    };
+    loop {
+        tokio::time::sleep(SEAL_RENEWED_EVERY).await;
+        let until = clock::now() + SEAL_RENEWED_EVERY;
+        // The load's next step reports a node that has failed.
+        let _ = table
+            .cached()
+            .ask_nodes(&nodes.routes(), &request, until)
+            .await;
     }
 }
 

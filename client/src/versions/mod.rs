@@ -8,6 +8,7 @@ mod frame;
 pub(crate) mod load;
 mod replaced;
 pub(crate) mod seal;
+mod switch;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -16,6 +17,7 @@ use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, SealedVersion, TableRef, TableVersions,
 };
 use mneme_proto::ids::TableGeneration;
+use mneme_proto::publish::Switch;
 use mneme_proto::refusal::Refusal;
 
 use crate::cluster::{done, unexpected};
@@ -123,9 +125,23 @@ impl Table {
     ///
     /// # Errors
     /// As [`Table::publish`]; [`Refusal::Schema`] if the version has fewer than `min_rows` rows.
-    #[tracing::instrument(level = "debug", skip_all, fields(table = self.spec().name))]
     pub async fn publish_checked(
         &self,
+        min_rows: u64,
+        deadline: Option<Duration>,
+    ) -> Result<PublishReport, ClientError> {
+        self.publish_if(None, min_rows, deadline).await
+    }
+
+    /// Like [`Table::publish_checked`], but with `if_version` only if the table has published that
+    /// version; 0 stands for none.
+    ///
+    /// # Errors
+    /// As [`Table::publish_checked`]; [`Refusal::Conflict`] if the table has another version.
+    #[tracing::instrument(level = "debug", skip_all, fields(table = self.spec().name))]
+    pub async fn publish_if(
+        &self,
+        if_version: Option<u64>,
         min_rows: u64,
         deadline: Option<Duration>,
     ) -> Result<PublishReport, ClientError> {
@@ -149,8 +165,21 @@ impl Table {
                  `mneme table rollback {name}` goes back"
             ));
         }
-        self.publish_replicas(generation, newest.replicas, until)
-            .await?;
+        match if_version {
+            None => {
+                self.publish_replicas(generation, newest.replicas, until)
+                    .await?
+            }
+            Some(from) => {
+                let switch = Switch {
+                    table: self.id(),
+                    from: from.into(),
+                    to: generation,
+                    replicas: newest.replicas,
+                };
+                switch::switch_all(std::slice::from_ref(self), vec![switch], until).await?;
+            }
+        }
         self.forget_versions(staged).await;
         Ok(PublishReport {
             generation,

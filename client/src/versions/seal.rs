@@ -144,12 +144,16 @@ impl Table {
             replicas,
         };
         done(cached.ask(request, until).await?)?;
-        // Refresh the map, so that this client reads what it published. Other clients learn of the
-        // change through their catalogue watch.
-        if let Err(error) = cached.fetch(until).await {
+        self.fetch_published(until).await;
+        Ok(())
+    }
+
+    /// Refreshes the map, so that this client reads what it has published. Other clients learn of
+    /// the change through their catalogue watch.
+    pub(super) async fn fetch_published(&self, until: Instant) {
+        if let Err(error) = self.cached().fetch(until).await {
             tracing::debug!(%error, "published, and no newer map yet");
         }
-        Ok(())
     }
 
     pub(crate) async fn abandon(&self, nodes: &[Arc<NodeRoute>], generation: TableGeneration) {

@@ -6,6 +6,7 @@
 
 mod keys;
 pub(crate) mod names;
+mod order;
 #[cfg(test)]
 mod tests;
 mod values;
@@ -105,6 +106,8 @@ pub struct Request<'a> {
     pub planes: &'a [Plane],
     /// The elements in a row of the table, if it exists.
     pub dim: Option<u32>,
+    /// The names that the table has for these elements. Columns of these names are its values.
+    pub columns: &'a [String],
     /// Whether keys may be found by their position among the columns, as in CSV.
     pub keys_by_position: bool,
 }
@@ -119,6 +122,8 @@ pub struct Choice {
     pub values: Vec<usize>,
     /// Whether each value column is a plane of its own. Otherwise they form one plane.
     pub as_planes: bool,
+    /// The name of each element of a row, if the names alone do not give their order.
+    pub element_names: Vec<String>,
     /// The names of all other columns.
     pub left_out: Vec<String>,
     /// The left-out columns that are named like ids.
@@ -143,8 +148,22 @@ pub fn choose(fields: &[Field], request: &Request<'_>) -> Result<Choice, String>
     named.iter().flatten().for_each(|at| taken[*at] = true);
     choice.key = keys::find(fields, &taken, request)?;
     choice.values = match named {
-        Some(named) => named,
-        None => values::find(fields, choice.key, request, &mut choice.warnings)?,
+        Some(named) => order::of_named(fields, named, request, &mut choice.warnings),
+        None => {
+            let mut warnings = Vec::new();
+            let found = values::find(fields, choice.key, request, &mut warnings);
+            match order::of_table(fields, choice.key, found.as_deref().ok(), request.columns) {
+                Some(known) => known,
+                None => {
+                    let found = found?;
+                    choice.warnings = warnings;
+                    choice
+                        .warnings
+                        .extend(order::warning(fields, &found, request.columns));
+                    found
+                }
+            }
+        }
     };
     let planes = request.planes.len();
     let is_vector = |at: &usize| !fields[*at].kind.is_number();
@@ -155,6 +174,9 @@ pub fn choose(fields: &[Field], request: &Request<'_>) -> Result<Choice, String>
         .eq(request.planes.iter().map(|plane| &plane.name));
     choice.as_planes =
         by_name || choice.values.len() == planes && choice.values.iter().any(is_vector);
+    if !choice.as_planes {
+        choice.element_names = order::element_names(fields, &choice.values);
+    }
     Ok(choice.with_rest(fields, request))
 }
 

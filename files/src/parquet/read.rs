@@ -63,13 +63,14 @@ pub(super) fn open_part(
 }
 
 /// Reads the keys of a file, if it has a column of them, whatever the others hold.
-pub(crate) fn keys_of(path: &Path) -> Result<Option<Spool>, FileError> {
+/// The flag says whether they are signed.
+pub(crate) fn keys_of(path: &Path) -> Result<Option<(Spool, bool)>, FileError> {
     guarded(path, || {
         let options = ReadOptions::default();
         let table = Table::new(ParquetFile::open(path)?, &options, &Context::default());
         let choice = columns::choose_key(&table.fields, &options.request());
         let key = choice.map_err(|why| table.unsuitable(why))?.key;
-        key.map(|at| Ok(table.keys(at, &mut BadRows::default())?.0))
+        key.map(|at| table.keys(at, &mut BadRows::default()))
             .transpose()
     })
 }

@@ -1,4 +1,5 @@
-//! Writing parquet files: `keys` (UINT64 or STRING) if there are any, and a column for each plane.
+//! Writing parquet files: `keys` (integers or strings) if there are any, and a column for each
+//! plane.
 
 use std::fs::File;
 use std::io;
@@ -89,12 +90,12 @@ fn plane_type(column: &Column) -> Encoded<Type> {
         .build()
 }
 
-fn schema(columns: &[Column], keyed: KeyColumn) -> Encoded<TypePtr> {
+fn schema(columns: &[Column], keyed: KeyColumn, is_signed: bool) -> Encoded<TypePtr> {
     let mut fields = Vec::new();
     if keyed != KeyColumn::None {
         let (physical, logical) = match keyed {
             KeyColumn::Strings(_) => (Physical::BYTE_ARRAY, LogicalType::String),
-            _ => (Physical::INT64, LogicalType::integer(64, false)),
+            _ => (Physical::INT64, LogicalType::integer(64, is_signed)),
         };
         let keys = Type::primitive_type_builder(KEYS, physical)
             .with_repetition(Repetition::REQUIRED)
@@ -120,7 +121,7 @@ impl Writer {
     pub fn create(
         path: &Path,
         columns: &[Column],
-        keyed: KeyColumn,
+        (keyed, is_signed): (KeyColumn, bool),
         more_notes: &[(&str, String)],
     ) -> Result<Self, FileError> {
         let note = |column: &Column| PlaneNote {
@@ -142,7 +143,7 @@ impl Writer {
             .set_statistics_enabled(EnabledStatistics::None)
             .set_key_value_metadata(Some(notes.collect()))
             .build();
-        let schema = schema(columns, keyed).map_err(failed(path))?;
+        let schema = schema(columns, keyed, is_signed).map_err(failed(path))?;
         let pending = Pending::create(path, &[])?;
         let handle = pending.handle()?;
         let file = SerializedFileWriter::new(handle, schema, Arc::new(properties));

@@ -30,7 +30,8 @@
 use mneme_proto::since;
 use mneme_proto::tags::{Section, TagError};
 use mneme_proto::version::{
-    CATALOGUE_VERSION, CATALOGUE_VERSION_FIRST, CATALOGUE_VERSION_TAGGED, CLUSTER_VERSION_THIRD,
+    CATALOGUE_VERSION, CATALOGUE_VERSION_FIRST, CATALOGUE_VERSION_TAGGED, CLUSTER_VERSION_FOURTH,
+    CLUSTER_VERSION_THIRD,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -107,9 +108,10 @@ pub fn encode<T: Serialize>(what: &'static str, value: &T) -> Result<Vec<u8>, Fo
 pub(crate) fn cluster_version<T: Serialize>(value: &T) -> u32 {
     since::writing(CATALOGUE_VERSION_TAGGED - 1, |version| {
         let (_, section) = Section::collect(|| postcard::to_io(value, std::io::sink()));
-        match version >= CATALOGUE_VERSION_TAGGED {
-            true => section.cluster_version().max(CLUSTER_VERSION_THIRD),
-            false => 0,
+        match version {
+            ..CATALOGUE_VERSION_TAGGED => 0,
+            CATALOGUE_VERSION_TAGGED => section.cluster_version().max(CLUSTER_VERSION_THIRD),
+            _ => section.cluster_version().max(CLUSTER_VERSION_FOURTH),
         }
     })
 }

@@ -28,7 +28,8 @@ pub(super) fn word(request: &CatalogueRequest) -> &'static str {
         CatalogueRequest::DropTable { .. } => "drop_table",
         CatalogueRequest::ResetTable { .. } => "reset_table",
         CatalogueRequest::BeginLoad { .. } => "begin_load",
-        CatalogueRequest::Publish { .. } => "publish",
+        CatalogueRequest::Publish { .. } | CatalogueRequest::PublishAll(_) => "publish",
+        CatalogueRequest::NoteVersion { .. } => "note_version",
         CatalogueRequest::ListTables => "list_tables",
         CatalogueRequest::GetMap { .. } | CatalogueRequest::UpdateMaps(_) => "get_map",
         CatalogueRequest::Watch { .. } | CatalogueRequest::WatchTables { .. } => "watch",
@@ -93,6 +94,8 @@ pub(super) const fn takes_effect_once(request: &CatalogueRequest) -> bool {
             | CatalogueRequest::ResetTable { .. }
             | CatalogueRequest::BeginLoad { .. }
             | CatalogueRequest::Publish { .. }
+            | CatalogueRequest::PublishAll(_)
+            | CatalogueRequest::NoteVersion { .. }
             | CatalogueRequest::SetTable { .. }
             | CatalogueRequest::Grant { .. }
             | CatalogueRequest::Rebuild { .. }
@@ -140,8 +143,8 @@ enum Rule<'a> {
     Table(&'a mut TableRef, Level),
     /// Whoever may load a new version of the table.
     NewVersion(&'a mut TableRef),
-    /// Whoever may publish a version of the table.
-    Publish(TableId),
+    /// Whoever may publish a version of each of these tables.
+    Publish(Vec<TableId>),
 }
 
 /// The rule for a request. The match is exhaustive, so a new request without a rule does not
@@ -199,7 +202,8 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
         Ask::GetMap { table } | Ask::Versions { table } => Rule::Table(table, Level::Read),
         Ask::NoteExport { table } | Ask::LastSnapshot { table } => Rule::Table(table, Level::Read),
         Ask::BeginLoad { table, .. } | Ask::ReleasePrevious { table } => Rule::NewVersion(table),
-        Ask::Publish { table, .. } => Rule::Publish(*table),
+        Ask::Publish { table, .. } | Ask::NoteVersion { table, .. } => Rule::Publish(vec![*table]),
+        Ask::PublishAll(all) => Rule::Publish(all.iter().map(|switch| switch.table).collect()),
         Ask::DropTable { table }
         | Ask::SetTable { table, .. }
         | Ask::ResetTable { table }
@@ -315,9 +319,11 @@ pub(super) fn check(
             *table = TableRef::Id(may_replace(peer, table, action, state)?);
             true
         }
-        Rule::Publish(table) => {
-            may_replace(peer, &TableRef::Id(table), action, state)?;
-            true
+        Rule::Publish(tables) => {
+            for table in &tables {
+                may_replace(peer, &TableRef::Id(*table), action, state)?;
+            }
+            !tables.is_empty()
         }
     };
     if allowed {

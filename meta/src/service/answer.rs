@@ -506,6 +506,12 @@ impl LeaderView<'_> {
                 replicas,
                 keep_mutable: true,
             },
+            Ask::PublishAll(switches) => Command::PublishAll(switches),
+            Ask::NoteVersion {
+                table,
+                generation,
+                note,
+            } => Command::NoteVersion(table, generation, note),
             Ask::SetTable { table, options } => {
                 self.check_placeable(&table, &options)?;
                 Command::SetTable { table, options }

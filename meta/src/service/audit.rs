@@ -44,6 +44,7 @@ pub(super) fn describe(request: &CatalogueRequest, state: &State) -> Option<Stri
         (Err(_), TableRef::Name { tenant, name }) => format!("table {tenant}/{name}"),
         (Err(_), TableRef::Id(_)) => format!("table {table}"),
     };
+    let version = |table, number| format!("version {number} of {}", named(&TableRef::Id(table)));
     Some(match request {
         Ask::CreateTable { spec, .. } => format!("created table {}", spec.full_name()),
         Ask::DropTable { table } => format!("dropped {}", named(table)),
@@ -51,9 +52,10 @@ pub(super) fn describe(request: &CatalogueRequest, state: &State) -> Option<Stri
         Ask::NoteExport { table } => format!("started an export of {}", named(table)),
         Ask::Publish {
             table, generation, ..
-        } => {
-            let table = named(&TableRef::Id(*table));
-            format!("published version {generation} of {table}")
+        } => format!("published {}", version(*table, *generation)),
+        Ask::PublishAll(all) => {
+            let versions = Vec::from_iter(all.iter().map(|own| version(own.table, own.to)));
+            format!("published {}", versions.join(", "))
         }
         Ask::RestoreMutable { table } => format!("restored the mutable rows of {}", named(table)),
         Ask::RestoreRemovedCopies { table, .. } => {

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use mneme_host::clock;
 use mneme_net::catalogue::CatalogueLink;
 use mneme_net::{Endpoint, Role, cluster_versions};
-use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
-use mneme_proto::ids::{NodeId, ShardId, TableId};
+use mneme_proto::control::{CatalogueRequest, CatalogueResponse, SealedReplica, TableRef};
+use mneme_proto::ids::{NodeId, ShardId, TableGeneration, TableId};
 use mneme_proto::maintenance::{Maintenance, MaintenanceStatus, MoveGroup};
 use mneme_proto::moves::{FinishedMove, MoveEnd};
 use mneme_proto::refusal::Refusal;
@@ -32,6 +32,38 @@ struct Progress {
     /// Why a node cannot give a table's rows new regions.
     problems: BTreeMap<(NodeId, TableId), String>,
     bytes_per_s: u64,
+}
+
+/// The copies that a request makes a table rely on.
+#[derive(Clone, Copy)]
+enum Reliance<'a> {
+    Version(TableGeneration, &'a Vec<SealedReplica>),
+    Load,
+    Mutable,
+}
+
+impl LeaderView<'_> {
+    /// Whether fresh heartbeats are needed. A death matters only if the request relies on some of
+    /// the copies, and a new leader may not have heard of damage yet.
+    fn may_miss_a_death(&self, table: &TableRef, reliance: Reliance<'_>) -> Result<bool, Refusal> {
+        let table = self.state.table(table)?;
+        let reports = self.leases.copy_reports();
+        let is_in_doubt = self.leases.led_for(self.now) < PROMOTED_HEARD_WITHIN
+            || !reports.failing.is_empty()
+            || reports
+                .damaged
+                .iter()
+                .any(|(_, id, _)| id.table == table.id);
+        Ok(match reliance {
+            Reliance::Version(_, replicas) => {
+                is_in_doubt || replicas.len() < table.tally.replicas as usize
+            }
+            Reliance::Load => !table
+                .spare_sick_copies(self.state.node_registry())
+                .is_empty(),
+            Reliance::Mutable => is_in_doubt || table.replicas().any(|copy| copy.lacks_mutable),
+        })
+    }
 }
 
 impl Member {
@@ -59,47 +91,41 @@ impl Member {
     /// Refuses a request that would give up the last good copy of a shard.
     pub(super) async fn check_copies(&self, request: &CatalogueRequest) -> Result<(), Refusal> {
         use CatalogueRequest as Ask;
-        let table = match request {
-            Ask::Publish { table, .. } => &TableRef::Id(*table),
-            Ask::BeginLoad { table, .. } | Ask::RestoreMutable { table } => table,
+        let publish =
+            |table, version, replicas| (TableRef::Id(table), Reliance::Version(version, replicas));
+        let relied_on = match request {
+            Ask::Publish {
+                table,
+                generation,
+                replicas,
+            } => vec![publish(*table, *generation, replicas)],
+            Ask::PublishAll(all) => Vec::from_iter(
+                all.iter()
+                    .map(|own| publish(own.table, own.to, &own.replicas)),
+            ),
+            Ask::BeginLoad { table, .. } => vec![(table.clone(), Reliance::Load)],
+            Ask::RestoreMutable { table } => vec![(table.clone(), Reliance::Mutable)],
             _ => return Ok(()),
         };
-        // A death matters only if the request relies on some of the copies, and a new leader may
-        // not have heard of damage yet.
-        let needs_heartbeats = self.leader.read(|view| {
-            let table = view.state.table(table)?;
-            let reports = view.leases.copy_reports();
-            let is_in_doubt = view.leases.led_for(view.now) < PROMOTED_HEARD_WITHIN
-                || !reports.failing.is_empty()
-                || reports
-                    .damaged
-                    .iter()
-                    .any(|(_, id, _)| id.table == table.id);
-            Ok::<_, Refusal>(match request {
-                Ask::Publish { replicas, .. } => {
-                    is_in_doubt || replicas.len() < table.tally.replicas as usize
-                }
-                Ask::BeginLoad { .. } => !table
-                    .spare_sick_copies(view.state.node_registry())
-                    .is_empty(),
-                _ => is_in_doubt || table.replicas().any(|copy| copy.lacks_mutable),
-            })
-        })?;
+        let mut needs_heartbeats = false;
+        for (table, reliance) in &relied_on {
+            needs_heartbeats |= self
+                .leader
+                .read(|view| view.may_miss_a_death(table, *reliance))?;
+        }
         let reports = match needs_heartbeats {
             true => self.leader.fresh_copy_reports().await,
             false => self.leader.read(|view| view.leases.copy_reports()),
         };
         self.view.read(|state| {
-            let health = reports.of(state, state.table(table)?);
-            match request {
-                Ask::Publish {
-                    generation,
-                    replicas,
-                    ..
-                } => health.check_publish(*generation, replicas),
-                Ask::BeginLoad { .. } => health.check_load(),
-                _ => health.check_restore_mutable(),
-            }
+            relied_on.iter().try_for_each(|(table, reliance)| {
+                let health = reports.of(state, state.table(table)?);
+                match *reliance {
+                    Reliance::Version(version, replicas) => health.check_publish(version, replicas),
+                    Reliance::Load => health.check_load(),
+                    Reliance::Mutable => health.check_restore_mutable(),
+                }
+            })
         })
     }
 

@@ -143,6 +143,7 @@ impl Member {
         let copies = options.copies();
         options.replaced = None;
         options.was_replicated = false;
+        options.version_notes.clear();
         options.row_seed.get_or_insert(RowSeed::of_new_table(&spec));
         let turn = self.placing.lock().await;
         let placed = self.leader.read(|view| {
@@ -159,6 +160,7 @@ impl Member {
             view.check_creation(&spec, &options, loading, &placed)?;
             Ok::<_, Refusal>(placed)
         })?;
+        options.nodes_max = 0;
         let command = Command::CreateTable {
             creator: (peer.role == Role::Client)
                 .then(|| self.view.read(|state| peer.recorded(state).name)),

@@ -14,6 +14,7 @@ use mneme_proto::ids::{
 };
 use mneme_proto::maintenance::{Maintenance, Versions};
 use mneme_proto::moves::FinishedMove;
+use mneme_proto::publish::{Switch, VersionNote};
 use mneme_proto::recovery::CopyPosition;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::repository::RepositoryChange;
@@ -315,6 +316,14 @@ pub enum Command {
     NoteSnapshot(#[serde(serialize_with = "mneme_proto::since::needs::<5, _, _>")] NotedSnapshot),
     /// Applies commands in order. Each takes effect or is refused by itself.
     Batch(#[serde(serialize_with = "mneme_proto::since::needs::<6, _, _>")] Vec<Command>),
+    /// [`Command::Publish`] for several tables, all or none, if each has the expected version.
+    PublishAll(#[serde(serialize_with = "mneme_proto::since::needs::<7, _, _>")] Vec<Switch>),
+    /// Records the note of a version that is being loaded.
+    NoteVersion(
+        #[serde(serialize_with = "mneme_proto::since::needs::<7, _, _>")] TableId,
+        TableGeneration,
+        VersionNote,
+    ),
 }
 
 impl Command {
@@ -329,6 +338,7 @@ impl Command {
             | Self::DropTable { .. }
             | Self::ResetTable { .. }
             | Self::Publish { .. }
+            | Self::PublishAll(_)
             | Self::AbandonTable { .. }
             | Self::ReleasePrevious { .. }
             | Self::ReleaseMutable { .. }

@@ -175,6 +175,8 @@ impl State {
                 replicas,
                 keep_mutable,
             } => self.publish(table, generation, replicas, keep_mutable),
+            Command::PublishAll(switches) => self.publish_all(switches),
+            Command::NoteVersion(table, version, note) => self.note_version(table, version, note),
             Command::RestoreMutable { table } => self.restore_mutable(&table),
             Command::ReleaseMutable { table } => self.release_mutable(&table),
             Command::ReleasePrevious { table } => self.release_previous(&table),
@@ -311,6 +313,7 @@ impl State {
         let mut nodes = table.followers();
         self.nodes.count_replicas(table, -1);
         change(table);
+        table.forget_notes_of_ended_versions();
         if table.loads.is_empty() {
             let sets = table.shards.iter_mut().map(|shard| &mut shard.replicas);
             sets.for_each(|set| set.retain(|replica| !replica.stand_in));

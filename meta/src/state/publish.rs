@@ -1,14 +1,15 @@
-//! Publishing: one command flips a table to a sealed generation, whole or not at all (I-8). A
+//! Publishing: one command flips tables to sealed generations, whole or not at all (I-8). A
 //! *stand-in* is a replica that receives a load in place of a copy on a dead node.
 //!
 //! Every copy of a shard must hold the generation with the same digest. A copy of a replicated
 //! table is excused from that if it is gone or its node was away, and is then removed from its set.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mneme_proto::control::{SealedReplica, SealedVersion, TableRef, TableVersions};
 use mneme_proto::ids::{NodeId, ShardIndex, TableGeneration, TableId};
 use mneme_proto::map::RegionState;
+use mneme_proto::publish::{Switch, VersionNote, check_published};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{TableKind, TableSpec};
 use mneme_proto::table_options::ReplacedTable;
@@ -21,6 +22,15 @@ use crate::state::report::check_region;
 
 type Named = BTreeMap<(ShardIndex, NodeId), SealedReplica>;
 
+/// A version that has passed all checks.
+struct Checked {
+    table: TableId,
+    generation: TableGeneration,
+    /// The table's spec once the version is published.
+    spec: TableSpec,
+    named: Named,
+}
+
 impl State {
     /// Checks every replica and then switches the table to `generation`, so a refusal changes
     /// nothing. Publishing the current generation again succeeds without effect. Publishing the
@@ -32,6 +42,36 @@ impl State {
         replicas: Vec<SealedReplica>,
         keep_mutable: bool,
     ) -> Result<Outcome, Refusal> {
+        let checked = self.check_publish(table, generation, replicas)?;
+        Ok(self.flip_all(Vec::from_iter(checked), keep_mutable))
+    }
+
+    /// As [`State::publish`] for several tables, all or none. Each must have the expected version,
+    /// or its new one already.
+    pub(super) fn publish_all(&mut self, switches: Vec<Switch>) -> Result<Outcome, Refusal> {
+        let mut seen = BTreeSet::new();
+        let mut checked = Vec::new();
+        for switch in switches {
+            let record = self.table(&TableRef::Id(switch.table))?;
+            if !seen.insert(switch.table) {
+                let name = record.spec.full_name();
+                return Err(Refusal::malformed(format!("table '{name}' is named twice")));
+            }
+            if switch.to == MUTABLE || record.generation != switch.to {
+                check_published(&record.spec, record.generation, switch.from)?;
+                checked.extend(self.check_publish(switch.table, switch.to, switch.replicas)?);
+            }
+        }
+        Ok(self.flip_all(checked, true))
+    }
+
+    /// Returns `None` if the version is published already.
+    fn check_publish(
+        &self,
+        table: TableId,
+        generation: TableGeneration,
+        replicas: Vec<SealedReplica>,
+    ) -> Result<Option<Checked>, Refusal> {
         let mut named = by_replica(replicas)?;
         let record = self.table(&TableRef::Id(table))?;
         record.check_publishable(generation)?;
@@ -45,19 +85,51 @@ impl State {
         }
         record.check_named(generation, &named, &self.nodes)?;
         if record.generation == generation {
-            return Ok(self.done());
+            return Ok(None);
         }
         record.check_replaceable()?;
-        let spec = record.spec_of_version(&named)?;
+        let note = record.options.version_notes.get(&generation);
+        if let Some(base) = note.and_then(|note| note.base) {
+            check_published(&record.spec, record.generation, base)?;
+        }
+        Ok(Some(Checked {
+            table,
+            generation,
+            spec: record.spec_of_version(&named)?,
+            named,
+        }))
+    }
 
+    fn flip_all(&mut self, all: Vec<Checked>, keep_mutable: bool) -> Outcome {
+        if !all.is_empty() {
+            self.advance();
+        }
+        for checked in all {
+            self.reshape(checked.table, |record| {
+                if keep_mutable && record.takes_pushes() && record.made {
+                    let kind = record.spec.kind;
+                    record.options.replaced = Some(ReplacedTable { kind });
+                }
+                record.spec = checked.spec;
+                record.flip(checked.generation, checked.named);
+            });
+        }
+        self.done()
+    }
+
+    pub(super) fn note_version(
+        &mut self,
+        table: TableId,
+        generation: TableGeneration,
+        note: VersionNote,
+    ) -> Result<Outcome, Refusal> {
+        let record = self.table(&TableRef::Id(table))?;
+        if !record.loads.contains(&generation) {
+            return Err(record.given_up(generation));
+        }
         self.advance();
         self.reshape(table, |record| {
-            if keep_mutable && record.takes_pushes() && record.made {
-                let kind = record.spec.kind;
-                record.options.replaced = Some(ReplacedTable { kind });
-            }
-            record.spec = spec;
-            record.flip(generation, named);
+            record.options.version_notes.insert(generation, note);
         });
         Ok(self.done())
     }
@@ -142,15 +214,28 @@ impl TableRecord {
         let known = self.loads.contains(&generation)
             || generation == self.generation
             || generation == self.previous;
-        if generation != MUTABLE && known {
-            return Ok(());
+        match generation != MUTABLE && known {
+            true => Ok(()),
+            false => Err(self.given_up(generation)),
         }
+    }
+
+    fn given_up(&self, generation: TableGeneration) -> Refusal {
         let what = format!(
             "generation {generation} of table '{}'",
             self.spec.full_name()
         );
-        let why = "its load was given up; load it again";
-        Err(Refusal::conflict(what, why))
+        Refusal::conflict(what, "its load was given up; load it again")
+    }
+
+    /// Keeps only the notes that say something about a version that the table has.
+    pub(super) fn forget_notes_of_ended_versions(&mut self) {
+        self.options.version_notes.retain(|version, note| {
+            let is_loaded = self.loads.contains(version);
+            note.base = note.base.filter(|_| is_loaded);
+            let is_kept = is_loaded || [self.generation, self.previous].contains(version);
+            is_kept && *note != VersionNote::default()
+        });
     }
 
     /// The table's spec once this version is published: a dense table takes its row count from the

@@ -398,24 +398,17 @@ impl TableRecord {
         Refusal::table_state(&self.spec.name, self.state().word(), remedy)
     }
 
-    /// Refuses what would destroy rows of a protected table; `what` completes "it cannot be".
-    pub(super) fn check_unprotected(&self, what: &str) -> Result<(), Refusal> {
-        if !self.options.protected {
-            return Ok(());
-        }
-        let table = self.spec.full_name();
-        Err(Refusal::table_state(
-            self.spec.name.clone(),
-            "protected",
-            format!("it cannot be {what} until `mneme table set {table} --no-protect` allows that"),
-        ))
+    /// See [`TableOptions::check_unprotected`].
+    pub(super) fn check_unprotected(&self, what: &str, is_routine: bool) -> Result<(), Refusal> {
+        self.options.check_unprotected(&self.spec, what, is_routine)
     }
 
     /// Refuses another version of a protected table. A table without rows may get its first one.
     pub(super) fn check_replaceable(&self) -> Result<(), Refusal> {
+        let is_sealed = self.generation != MUTABLE;
         match self.loading {
             true => Ok(()),
-            false => self.check_unprotected("replaced by another version"),
+            false => self.check_unprotected("replaced by another version", is_sealed),
         }
     }
 

@@ -48,7 +48,7 @@ impl State {
     pub(super) fn release_mutable(&mut self, table: &TableRef) -> Result<Outcome, Refusal> {
         let record = self.table(table)?;
         if record.options.replaced.is_some() {
-            record.check_unprotected("left without its mutable rows")?;
+            record.check_unprotected("left without its mutable rows", false)?;
             let id = record.id;
             self.advance();
             self.tables[id].options.replaced = None;

@@ -12,7 +12,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::retention::{Retention, Tightening};
 use mneme_proto::schema::{Durability, SchemaError, TableSpec, TierChoice};
 use mneme_proto::table_options::TableOptions;
-use mneme_proto::version::CLUSTER_VERSION_THIRD;
+use mneme_proto::version::{CLUSTER_VERSION_FOURTH, CLUSTER_VERSION_THIRD};
 
 use crate::limits::{LOADS_OPEN_MAX, TERM_NUMBERS_BITS};
 use crate::state::State;
@@ -41,6 +41,7 @@ impl State {
         }
         spec.validate()?;
         options.validate()?;
+        options.check_meaning(&spec)?;
         cache::validate(&spec, &options)?;
         options.check_disk_tier(!loading)?;
         if loading && options.cache_layout.is_some() {
@@ -135,7 +136,7 @@ impl State {
 
     pub(super) fn drop_table(&mut self, table: &TableRef) -> Result<Outcome, Refusal> {
         let record = self.table(table)?;
-        record.check_unprotected("dropped")?;
+        record.check_unprotected("dropped", false)?;
         self.remove_table(record.id);
         Ok(self.done())
     }
@@ -158,7 +159,7 @@ impl State {
         moves: &[Move],
     ) -> Result<Outcome, Refusal> {
         let record = self.table(table)?;
-        record.check_unprotected("emptied")?;
+        record.check_unprotected("emptied", record.options.restoring)?;
         record.spec.check_not_quantized()?;
         if record.state() == TableState::Sealed {
             let remedy = "its rows never change; import a new version, or drop it";
@@ -196,6 +197,12 @@ impl State {
                 return Err(Refusal::half_restored(&record.spec));
             }
         }
+        if let Some((name, _)) = options
+            .iter()
+            .find(|o| TableOptions::is_of_fourth_version(o))
+        {
+            self.upkeep.check_version(name, CLUSTER_VERSION_FOURTH)?;
+        }
         let mut spec = record.spec.with_optimizer_of(options)?;
         let mut settings = record.options.clone();
         let mut regions_from = record.changes.regions_from;
@@ -223,6 +230,7 @@ impl State {
         }
         spec.validate()?;
         settings.validate()?;
+        settings.check_meaning(&spec)?;
         cache::validate(&spec, &settings)?;
         settings.check_disk_tier(record.takes_pushes())?;
         record.follow_retention(&spec, &mut settings, is_confirmed)?;
@@ -254,7 +262,7 @@ impl State {
     pub(super) fn release_previous(&mut self, table: &TableRef) -> Result<Outcome, Refusal> {
         let record = self.table(table)?;
         if record.previous != MUTABLE {
-            record.check_unprotected("left without its previous version")?;
+            record.check_unprotected("left without its previous version", true)?;
             let id = record.id;
             self.advance();
             self.reshape(id, TableRecord::forget_previous);

@@ -1,13 +1,110 @@
 //! Publishing: whole or not at all (I-8).
 
 use mneme_meta::limits::LOADS_OPEN_MAX;
-use mneme_meta::state::command::Outcome;
+use mneme_meta::state::command::{Command, Outcome};
 use mneme_proto::control::{SealedReplica, ShardReport, ShardStatus};
-use mneme_proto::ids::{Epoch, Generation, ShardIndex, TableGeneration};
+use mneme_proto::ids::{Epoch, Generation, ShardIndex, TableGeneration, TableId};
 use mneme_proto::map::TableState;
+use mneme_proto::publish::{Switch, VersionNote};
 use mneme_proto::refusal::Refusal;
 
-use crate::fixture::{Cluster, Process, refusal_of, shard_id};
+use crate::fixture::{Cluster, Process, refusal_of, shard_id, spec};
+
+/// Loads a version, and returns what publishes it in place of the current one.
+fn loaded(cluster: &mut Cluster, table: TableId, nodes: &mut [Process]) -> Switch {
+    Switch {
+        table,
+        from: cluster.record(table).generation,
+        to: cluster.begin_load(table),
+        replicas: cluster.sealed(table, nodes),
+    }
+}
+
+fn publish_all(cluster: &mut Cluster, all: &[&Switch]) -> Outcome {
+    let all = all.iter().copied().cloned().collect();
+    cluster.state.apply(Command::PublishAll(all))
+}
+
+/// I-8.
+#[test]
+fn tables_switch_all_or_none_and_only_from_the_expected_version() {
+    let (mut cluster, mut nodes, users) = Cluster::with_table(["n1", "n2"]);
+    let items = cluster.served_table(spec("items"), &mut nodes);
+    let of_users = loaded(&mut cluster, users, &mut nodes);
+    let late = loaded(&mut cluster, items, &mut nodes);
+    let other = cluster.import(items, &mut nodes);
+    let of_items = loaded(&mut cluster, items, &mut nodes);
+    let mut incomplete = of_items.clone();
+    incomplete.replicas.pop();
+
+    let before = cluster.state.clone();
+    let refusal = refusal_of(publish_all(&mut cluster, &[&of_users, &late]));
+    assert_contains!(refusal, &format!("it has version {other}, not 0"));
+    refusal_of(publish_all(&mut cluster, &[&of_users, &incomplete]));
+    refusal_of(publish_all(&mut cluster, &[&of_users, &of_users]));
+    assert_eq!(cluster.state, before);
+
+    assert_matches!(
+        publish_all(&mut cluster, &[&of_users, &of_items]),
+        Outcome::Done { .. }
+    );
+    let versions = [users, items].map(|table| cluster.map(table).generation);
+    assert_eq!(versions, [of_users.to, of_items.to]);
+    assert_eq!(cluster.state.revision().0, before.revision().0 + 1);
+
+    let published = cluster.state.clone();
+    assert_matches!(
+        publish_all(&mut cluster, &[&of_users, &of_items]),
+        Outcome::Done { .. }
+    );
+    assert_eq!(cluster.state, published, "a repeat changes nothing");
+}
+
+/// A staged merge may be published by a client that knows nothing of its base.
+#[test]
+fn a_version_with_a_base_replaces_no_other_until_it_has_been_published() {
+    let (mut cluster, mut nodes, table) = Cluster::with_table(["n1"]);
+    let base = cluster.import(table, &mut nodes);
+    let note = VersionNote {
+        base: Some(base),
+        source_digest: Some(7),
+    };
+    let [first, second] = [(); 2].map(|()| {
+        let merge = loaded(&mut cluster, table, &mut nodes);
+        let noted = cluster
+            .state
+            .apply(Command::NoteVersion(table, merge.to, note));
+        assert_matches!(noted, Outcome::Done { .. });
+        merge
+    });
+    assert_matches!(
+        cluster.publish(table, first.to, first.replicas.clone()),
+        Outcome::Done { .. }
+    );
+    let refusal = refusal_of(cluster.publish(table, second.to, second.replicas));
+    assert_contains!(refusal, "another version was published");
+
+    // A rollback to the merge is no merge, and the digest lasts as long as its version.
+    cluster.import(table, &mut nodes);
+    assert_matches!(
+        cluster.publish(table, first.to, first.replicas),
+        Outcome::Done { .. }
+    );
+    let note_of_first =
+        |cluster: &Cluster| cluster.map(table).options.version_notes.remove(&first.to);
+    assert_eq!(
+        note_of_first(&cluster),
+        Some(VersionNote { base: None, ..note })
+    );
+    cluster.import(table, &mut nodes);
+    cluster.import(table, &mut nodes);
+    assert_eq!(note_of_first(&cluster), None);
+    refusal_of(
+        cluster
+            .state
+            .apply(Command::NoteVersion(table, first.to, note)),
+    );
+}
 
 /// I-8: one command, every replica as named, or nothing.
 #[test]

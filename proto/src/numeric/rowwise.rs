@@ -18,7 +18,7 @@ const RANGE_EPSILON: f32 = 1e-8;
 const LANES: usize = 8;
 
 /// How many bits a value of a quantized row has.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, Word)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize, Word)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Quantization {

@@ -72,6 +72,7 @@ frozen! {
         Today::Backup | Today::RebuildFrom { .. } | Today::Health => None,
         Today::NoteExport { .. } | Today::NoteSnapshot(_) | Today::LastSnapshot { .. } => None,
         Today::WatchTables { .. } | Today::UpdateMaps(_) => None,
+        Today::PublishAll(_) | Today::NoteVersion { .. } => None,
         Today::SetReadOnly { .. } | Today::ListReadOnly => None,
     }
 
@@ -203,6 +204,7 @@ frozen! {
         Today::LeaseView { .. } | Today::RenewView { .. } | Today::CloseView { .. } => None,
         Today::TcpTicket | Today::Scrub { .. } | Today::TimeDisk { .. } => None,
         Today::CloseSessions { .. } | Today::Progress(()) | Today::CheckStateRoom { .. } => None,
+        Today::LocateRows { .. } | Today::MergeRows { .. } => None,
         Today::Snapshot { .. } | Today::Repository { .. } => None,
     }
 
@@ -227,7 +229,7 @@ frozen! {
         Today::Cache(_) | Today::Holders(_) | Today::ViewLease { .. } => None,
         Today::TcpTicket { .. } | Today::Scrubbed(_) | Today::Clients(_) => None,
         Today::Snapshot(_) | Today::Repository(_) | Today::DiskTimes { .. } => None,
-        Today::Progress(_) => None,
+        Today::Progress(_) | Today::Slots(_) => None,
     }
     struct AttachedShard = control::AttachedShard {
         shard: ShardIndex,

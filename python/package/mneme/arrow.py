@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib
+import json
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Optional
@@ -10,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Optional
 import numpy as np
 import numpy.typing as npt
 
-from mneme import arrays
+from mneme import _mneme, arrays
 
 if TYPE_CHECKING:
     from mneme.table import Table
@@ -19,6 +21,9 @@ Array = npt.NDArray[Any]
 
 #: The most rows in a batch. A node sends fewer if they are large.
 BATCH_ROWS = 65536
+
+#: The key under which metadata describe a table, as in an export.
+NOTE = "mneme.table"
 
 
 def library() -> Any:
@@ -51,23 +56,43 @@ class Partition:
 
 
 def schema_of(table: Table) -> Any:
-    """The columns `keys`, and one for each plane."""
-    pa = library()
-    fields = [("keys", pa.string() if table.key_type == "string" else pa.uint64())]
-    for plane in arrays.pulled_planes(table.describe()):
+    """The columns `keys`, and one for each plane. The metadata describe the table."""
+    pa, described = library(), table.describe()
+    integers = pa.int64() if described.get("signed_keys") else pa.uint64()
+    fields = [("keys", pa.string() if table.key_type == "string" else integers)]
+    for plane in arrays.pulled_planes(described):
         if plane["name"] == "keys":
             raise arrays.invalid("a plane named 'keys' cannot stand beside the keys", table.name)
         element = {"i8": pa.int8(), "u8": pa.uint8()}.get(plane["dtype"], pa.float32())
         width = plane["width"]
         fields.append((plane["name"], element if width == 1 else pa.list_(element, width)))
-    return pa.schema(fields)
+    return pa.schema(fields, {NOTE: _mneme.definition(table._client._link, table.name)})
+
+
+def definition_of(frame: Any) -> Optional[str]:
+    """What a frame of Arrow says of the table that it is from."""
+    metadata = getattr(getattr(frame, "schema", None), "metadata", None)
+    note = metadata.get(NOTE.encode()) if isinstance(metadata, dict) else None
+    return None if note is None else str(note.decode(errors="replace"))
+
+
+def check_columns(name: str, definition: Optional[str], wanted: dict[str, Any]) -> None:
+    """Refuses vectors of a table that has the columns of the table `name` in another order."""
+    given: list[str] = []
+    with contextlib.suppress(ValueError, TypeError, KeyError):
+        given = json.loads(definition or "")["meaning"]["columns"]
+    own = wanted["columns"]
+    if not wanted["values"] and given != own and sorted(given) == sorted(own):
+        line = f"table '{name}' has the columns {own}, and these rows {given}"
+        raise arrays.invalid(f"{line}: name the values to take them as they are", name)
 
 
 def batches(schema: Any, pieces: Iterable[tuple[Array, Array]]) -> Iterator[Any]:
     """The pieces of a scan as batches."""
     pa = library()
     for keys, rows in pieces:
-        columns, first = [pa.array(keys, schema[0].type)], 0
+        ids = keys.view(np.int64) if schema[0].type == pa.int64() else keys
+        columns, first = [pa.array(ids, schema[0].type)], 0
         for plane in list(schema)[1:]:
             width = getattr(plane.type, "list_size", 1)
             part: Array = rows[plane.name] if rows.dtype.fields else rows[:, first : first + width]

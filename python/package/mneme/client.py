@@ -18,7 +18,7 @@ from mneme.caches import Caches
 from mneme.calls import Call, Pushes, drain
 from mneme.cluster import Cluster
 from mneme.errors import InvalidError
-from mneme.files import Imported, import_file
+from mneme.files import Imported, import_file, version_options
 from mneme.many import PerTable, Target
 from mneme.snapshots import Repositories, Snapshots, finish_snapshots
 from mneme.table import Table
@@ -271,7 +271,7 @@ class Client(Caches):
         durability: Literal["memory", "disk"] = "disk",
         tier: Literal["auto", "dram", "cxl", "disk"] = "auto",
         rdma_reads: bool = True,
-        protect: bool = False,
+        protect: Union[bool, Literal["drop"]] = False,
         replicas: int = 1,
         min_replicas: int = 1,
         nodes: Optional[int] = None,
@@ -282,6 +282,7 @@ class Client(Caches):
         ttl: Union[float, str, datetime.timedelta, None] = None,
         evict: Optional[Literal["lru", "lfu"]] = None,
         padded: bool = False,
+        signed_keys: bool = False,
     ) -> Table:
         """Makes a table and opens it.
 
@@ -302,8 +303,10 @@ class Client(Caches):
         With `durability="memory"` pushes wait for no disk, and rows end with their node's process.
         `tier` is the memory that the rows lie in. With "disk" the table waits for a sealed version.
         `rdma_reads=False` forbids one-sided RDMA READs. With `protect=True` the table cannot be
-        dropped, reset or sealed. With `padded=True` its rows of u8 take Redis values of any length
-        up to 4 B less than a row. `describe` tells all that is effective.
+        dropped, reset or sealed; `protect="drop"` still allows restores, and new versions once it
+        is sealed. With `padded=True` its rows of u8 take Redis values of any length up to 4 B less
+        than a row. With `signed_keys=True` exports and data frames give its ids as int64.
+        `describe` tells all that is effective.
 
         `replicas` is the number of copies of each shard, each on a node of its own. With 2 or more
         the table loses no acknowledged push and is served while any one node fails. A shard refuses
@@ -355,7 +358,10 @@ class Client(Caches):
         plain = {key: words.number(value) for key, value in wanted.items()}
         copies = (_copies("replicas", replicas), _copies("min_replicas", min_replicas))
         text, expected = json.dumps(plain, default=words.in_json), words.number(expected_rows)
-        flags = (bool(protect), bool(padded), type(max_bytes) is int and max_bytes in _UNFILLED)
+        if isinstance(protect, str) and protect != "drop":
+            raise InvalidError(f'protect: {protect!r} is not True, False or "drop"')
+        flags = [bool(protect) and protect != "drop", protect == "drop", bool(signed_keys)]
+        flags += [bool(padded), type(max_bytes) is int and max_bytes in _UNFILLED]
         self._link.create_table(text, flags, (*copies, _nodes(nodes)), expected, bool(exist_ok))
         notices.of_new_tenants(self._link)
         return self.table(name)
@@ -373,6 +379,8 @@ class Client(Caches):
         replace_previous: bool = False,
         min_rows: int = 0,
         no_publish: bool = False,
+        shards: Optional[int] = None,
+        if_version: Optional[int] = None,
         deadline: Optional[float] = None,
     ) -> int:
         """Publishes the rows of `source` as a new sealed version of the table `name`.
@@ -382,42 +390,82 @@ class Client(Caches):
         row has the value that it had when it was read. `cast` rounds the rows to a float dtype.
         `quantize` stores each value in 8 or 4 bits instead, which pulls decode to float32.
         With `through`, the name of a repository, no row passes through this process.
-        `tier` and `nodes` are those of a new table, by default the source's. A table that exists
-        must have them.
+        `tier`, `nodes` and `shards` are those of a new table, by default the source's; the size of
+        a sealed or dense source decides its shards. A table that exists must have them.
         `replace_previous` first releases the version that is kept for a rollback. `deadline` is
         that of each step, in seconds. A version with fewer than `min_rows` rows is refused.
-        With `no_publish` the version is only staged, for `Table.publish`.
+        With `no_publish` the version is only staged, for `Table.publish`. If the table gets another
+        version meanwhile, this one replaces it with a warning; with `if_version` it is published
+        only over that version.
 
         Raises `InvalidError` if the tables or values do not fit, `NoTableError`, `LimitError`, and
         `TableStateError` if `name` is being trained. The table then serves what it served before.
         """
-        origin = source if isinstance(source, str) else source._checked_name()
-        dtype = None if cast is None else words.dtype(cast)
-        self._pushes.flush(origin, None)
-        text = _mneme.publish_from(
-            self._link,
-            name,
-            origin,
-            through,
-            dtype,
-            quantize,
-            tier,
-            _nodes(nodes),
-            replace_previous,
-            min_rows,
-            no_publish,
-            deadline,
+        version = version_options(
+            cast=cast,
+            quantize=quantize,
+            shards=shards,
+            min_rows=min_rows,
+            if_version=if_version,
+            no_publish=no_publish,
+            replace_previous=replace_previous,
         )
+        return self._publish({name: source}, through, tier, nodes, version, deadline)[name]
+
+    def publish_all(
+        self,
+        sources: Mapping[str, Union[Table, str]],
+        *,
+        through: Optional[str] = None,
+        cast: Optional[object] = None,
+        quantize: Optional[Literal["int8", "int4"]] = None,
+        tier: Optional[Literal["auto", "dram", "cxl", "disk"]] = None,
+        nodes: Optional[int] = None,
+        replace_previous: bool = False,
+        min_rows: int = 0,
+        shards: Optional[int] = None,
+        deadline: Optional[float] = None,
+    ) -> dict[str, int]:
+        """`publish` for several tables, each from its source: all switch at once, or none does.
+
+        Returns each table's new version. Readers learn of each table separately, so one may briefly
+        see old and new ones. Before cluster version 4 the tables switch one after the other, and a
+        failure rolls them back.
+        """
+        version = version_options(
+            cast=cast,
+            quantize=quantize,
+            shards=shards,
+            min_rows=min_rows,
+            if_version=None,
+            no_publish=False,
+            replace_previous=replace_previous,
+        )
+        return self._publish(sources, through, tier, nodes, version, deadline)
+
+    def _publish(
+        self,
+        sources: Mapping[str, Union[Table, str]],
+        through: Optional[str],
+        tier: Optional[str],
+        nodes: Optional[int],
+        version: dict[str, Any],
+        deadline: Optional[float],
+    ) -> dict[str, int]:
+        pairs = [
+            (to, of if isinstance(of, str) else of._checked_name()) for to, of in sources.items()
+        ]
+        for _, origin in pairs:
+            self._pushes.flush(origin, None)
+        options: dict[str, Any] = {"through": through, "tier": tier, "nodes": _nodes(nodes)}
+        options |= {"version": version, "deadline": deadline}
+        reports = json.loads(_mneme.publish_from(self._link, pairs, options))
         notices.of_new_tenants(self._link)
-        report = json.loads(text)
-        if deleted := report["deleted_rows"]:
-            line = (
-                f"{deleted} keys were deleted from '{origin}' meanwhile, and have its default row"
-            )
-            warnings.warn(line, stacklevel=2)
-        for line in report.get("warnings", ()):
-            warnings.warn(line, stacklevel=2)
-        return int(report["generation"])
+        for report in reports:
+            prefix = f"table '{report['table']}': " if len(reports) > 1 else ""
+            for line in report.get("warnings", ()):
+                warnings.warn(prefix + words.in_python(line), stacklevel=3)
+        return {report["table"]: report["generation"] for report in reports}
 
     def begin_version(
         self,
@@ -436,6 +484,9 @@ class Client(Caches):
         tier: Optional[Literal["auto", "dram", "cxl", "disk"]] = None,
         replace_previous: bool = False,
         min_rows: int = 0,
+        merge: bool = False,
+        if_version: Optional[int] = None,
+        no_publish: bool = False,
         deadline: Optional[float] = None,
     ) -> versions.VersionJob:
         """Begins a sealed version that many processes write into the repository `through`.
@@ -446,23 +497,32 @@ class Client(Caches):
         `keys` and `values` name columns, where the rule of `import_file` would take others.
 
         `shards` is the number of shards of the job and of a new table, a power of two. By default
-        the job has as many as the table, or 16 for each node. `replace_previous`, `min_rows` and
-        `deadline` are those of `publish`, and apply to the commit.
+        the job has as many as the table, or 16 for each node. `replace_previous`, `min_rows`,
+        `if_version`, `no_publish` and `deadline` are those of `publish`, and apply to the commit.
+
+        With `merge` the version is made from the one that the table has now: the job's rows replace
+        those of their keys, or are added. They pass through the process that commits, which is
+        refused if the table has got another version meanwhile.
 
         Raises `InvalidError`, `NoTableError`, `NotPermittedError`, and `TableStateError` if the
         table is protected or is being trained.
         """
         options = {
             "through": through,
-            "cast": None if cast is None else words.dtype(cast),
-            "quantize": quantize,
             "key_type": key_type,
             "dense": dense,
-            "shards": shards,
             "replicas": None if replicas is None else _copies("replicas", replicas),
             "tier": tier,
-            "replace_previous": replace_previous,
-            "min_rows": min_rows,
+            "merge": merge,
+            "version": version_options(
+                cast=cast,
+                quantize=quantize,
+                shards=shards,
+                min_rows=min_rows,
+                if_version=if_version,
+                no_publish=no_publish,
+                replace_previous=replace_previous,
+            ),
             "deadline": deadline,
         }
         return versions.begin(self, name, like, keys, values, options)
@@ -497,6 +557,11 @@ class Client(Caches):
         match: Optional[str] = None,
         prefix: Optional[str] = None,
         padded: bool = False,
+        merge: bool = False,
+        delete_keys: Any = None,
+        if_version: Optional[int] = None,
+        replace_previous: bool = False,
+        shards: Optional[int] = None,
         deadline: Optional[float] = None,
     ) -> Imported:
         """Brings the rows of a file or folder into a table, as `mneme import` does.
@@ -516,10 +581,14 @@ class Client(Caches):
         `create` makes the table, hashed where there are keys. `seal` publishes the rows as one new
         version; with `no_publish` it waits for `mneme table publish`. `dtype` says what bytes
         without a type are, `on_duplicate` which row of a key counts: "refuse", "first" or "last".
-        A version with fewer than `min_rows` rows is refused.
-        `deadline` is that of each step, in seconds. `replicas`, `min_replicas` and `nodes` are
-        those of `create_table`, and need `create`. `tier` is that of a new table, and a later
-        sealed version may repeat it; "disk" needs `seal`.
+        `min_rows`, `if_version` and `replace_previous` are those of `publish`. With `merge` the
+        version is made from the published one: the file's rows replace those of their keys or are
+        added, and the keys `delete_keys` are deleted. It is refused if the table gets another
+        version meanwhile.
+
+        `deadline` is that of each step, in seconds. `shards`, `replicas`, `min_replicas` and
+        `nodes` are those of `create_table`, and need `create`. `tier` is that of a new table, and a
+        later sealed version may repeat it; "disk" needs `seal`.
 
         `cast` converts the values to a dtype: "f32" for the float64 of pandas. Ids that are strings
         make a table of string ids, unless `key_type` says otherwise. `state` sets the optimizer
@@ -538,14 +607,21 @@ class Client(Caches):
             "keys": keys,
             "no_keys": no_keys,
             "dtype": dtype,
-            "cast": cast,
-            "quantize": quantize,
             "key_type": key_type,
             "state": state,
             "create": create,
             "seal": seal,
-            "no_publish": no_publish,
-            "min_rows": min_rows,
+            "merge": merge,
+            "delete_keys": delete_keys,
+            "version": version_options(
+                cast=cast,
+                quantize=quantize,
+                shards=shards,
+                min_rows=min_rows,
+                if_version=if_version,
+                no_publish=no_publish,
+                replace_previous=replace_previous,
+            ),
             "replicas": None if replicas is None else _copies("replicas", replicas),
             "min_replicas": None if min_replicas is None else _copies("min_replicas", min_replicas),
             "nodes": _nodes(nodes),

@@ -135,13 +135,18 @@ def import_checkpoint(
     replicas: Optional[int] = None,
     min_replicas: Optional[int] = None,
     nodes: Optional[int] = None,
+    cast: Optional[object] = None,
+    quantize: Optional[Literal["int8", "int4"]] = None,
+    min_rows: int = 0,
+    if_version: Optional[int] = None,
     deadline: Optional[float] = None,
 ) -> files.Imported:
     """Publishes a model's n-gram rows as a version of a table, as `mneme engram import` does.
 
     The folder of a Qwen4 model, as `save_pretrained` writes it, needs no options. For other files
     `metadata` is a `Geometry` or its numbers, unless the table exists. With `optimizer` and its
-    `options` the rows go into a new, mutable table, for training.
+    `options` the rows go into a new, mutable table, for training. `cast`, `quantize`, `min_rows`
+    and `if_version` are those of `Client.publish`.
 
     Raises `InvalidError` if the parameters, the file and the table do not fit each other,
     `FileError`, `TableExistsError` and `LimitError`. Nothing is stored then.
@@ -157,16 +162,23 @@ def import_checkpoint(
         "raw_index": raw_index,
         "create": create,
         "optimizer": None if optimizer is None else (optimizer, pairs),
-        "no_publish": no_publish,
-        "replace_previous": replace_previous,
-        "shards": shards,
         "tier": tier,
         "replicas": replicas,
         "min_replicas": min_replicas,
         "nodes": _nodes(nodes),
     }
     text = json.dumps(asked, default=words.in_json)
-    report = json.loads(_mneme.import_engram(client._link, name, os.fspath(path), text, deadline))
+    version = files.version_options(
+        cast=cast,
+        quantize=quantize,
+        shards=shards,
+        min_rows=min_rows,
+        if_version=if_version,
+        no_publish=no_publish,
+        replace_previous=replace_previous,
+    )
+    link = client._link
+    report = json.loads(_mneme.import_engram(link, name, os.fspath(path), text, version, deadline))
     notices.of_new_tenants(client._link)
     for line in report.get("warnings", ()):
         warnings.warn(line, stacklevel=2)

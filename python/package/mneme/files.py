@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Optional, Union
 
-from mneme import _mneme, notices, words
+from mneme import _mneme, arrays, notices, words
 
 
 @dataclass(frozen=True)
@@ -57,12 +57,16 @@ class Imported:
     first_rows: Sequence[dict[str, Any]] = field(default=(), compare=False)
     #: The snapshot that a delta leads to.
     snapshot: Optional[str] = field(default=None, compare=False)
-    #: The keys that a delta deleted.
+    #: The keys that a delta or a merge deleted.
     deleted_rows: int = field(default=0, compare=False)
     #: Whether the table held the result of a delta before, so that nothing was stored.
     already_applied: bool = field(default=False, compare=False)
     #: With `quantize`: that word as "to", and the absolute "max_error" and "mean_error".
     quantized: Optional[dict[str, Any]] = field(default=None, compare=False)
+    #: Of a merge: its "base", the "replaced_rows", "added_rows" and "deleted_rows", and all "rows".
+    merged: Optional[dict[str, int]] = field(default=None, compare=False)
+    #: Whether the replaced table had shards that were lost or on dead nodes, and so no rollback.
+    replaced_incomplete: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True)
@@ -82,6 +86,45 @@ class Exported:
     missing_shards: list[int] = field(default_factory=list)
     #: The rows in bad blocks that a partial export left out.
     lost_rows: int = 0
+    #: What a table that is created from the file alone would lack, such as "default value".
+    not_kept: Sequence[str] = field(default=(), compare=False)
+
+
+def version_options(
+    *,
+    cast: Optional[object],
+    quantize: Optional[str],
+    shards: Optional[int],
+    min_rows: int,
+    if_version: Optional[int],
+    no_publish: bool,
+    replace_previous: bool,
+) -> dict[str, Any]:
+    """The options that every source of a sealed version has."""
+    shards = words.number(shards)
+    if isinstance(shards, int) and not 0 < shards < 2**32:
+        raise arrays.invalid(f"shards: {shards} is no number of shards")
+    return {
+        "cast": None if cast is None else words.dtype(cast),
+        "quantize": quantize,
+        "shards": shards,
+        "min_rows": min_rows,
+        "if_version": if_version,
+        "no_publish": no_publish,
+        "replace_previous": replace_previous,
+    }
+
+
+def keys_to_delete(given: Any) -> Any:
+    """The keys of `delete_keys`: integers as an array, or string ids as a list."""
+    if isinstance(given, (str, bytes, os.PathLike)):
+        raise TypeError("delete_keys: an array or a list of keys is wanted")
+    if hasattr(given, "to_numpy"):
+        given = given.to_numpy()
+    keys = given if hasattr(given, "shape") else list(() if given is None else given)
+    if len(keys) and isinstance(keys[0], str):
+        return arrays.strings(keys)[0]
+    return arrays.keys(keys if len(keys) else []).ravel()
 
 
 def import_file(
@@ -91,10 +134,10 @@ def import_file(
     if options["keys"] is not None:
         options["keys"] = os.fspath(options["keys"])
     options["values"] = names(options["values"])
-    for option in ("dtype", "cast"):
-        if options[option] is not None:
-            options[option] = words.dtype(options[option])
-    report = json.loads(_mneme.import_file(link, name, os.fspath(path), options))
+    if options["dtype"] is not None:
+        options["dtype"] = words.dtype(options["dtype"])
+    deleted = keys_to_delete(options["delete_keys"])
+    report = json.loads(_mneme.import_file(link, name, os.fspath(path), options, deleted))
     notices.of_new_tenants(link)
     return Imported(**{**report, "warnings": warn(report.get("warnings", ()))})
 
@@ -121,10 +164,12 @@ def export_file(
     deadline: Optional[float],
     raw: bool = False,
     partial: bool = False,
+    cast: Optional[object] = None,
 ) -> Exported:
     """See `Table.export_file`."""
+    dtype = None if cast is None else words.dtype(cast)
     report = _mneme.export_file(
-        link, name, os.fspath(path), state, min_count, raw, partial, deadline
+        link, name, os.fspath(path), state, min_count, raw, partial, dtype, deadline
     )
     exported = Exported(**json.loads(report))
     if exported.missing_shards or exported.lost_rows:

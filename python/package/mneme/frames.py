@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Optional
 import numpy as np
 import numpy.typing as npt
 
-from mneme import _mneme, arrays, errors, files
+from mneme import _mneme, arrays, arrow, errors, files
 from mneme.columns import Column, Faults, columns_of
 
 if TYPE_CHECKING:
@@ -42,8 +42,10 @@ def import_dataframe(
     planes = {plane["name"]: plane["width"] for plane in arrays.pulled_planes(described)}
     strings = table.key_type == "string"
     wanted.update(values=files.names(wanted["values"]), strings=strings, planes=[*planes.items()])
+    wanted["columns"] = described.get("columns", [])
+    arrow.check_columns(table.name, arrow.definition_of(frame), wanted)
     kinds = [(column.name, column.kind, column.is_index) for column in columns]
-    key, values, left_out, warnings = _mneme.choose_columns(kinds, wanted)
+    key, values, left_out, warnings, names = _mneme.choose_columns(kinds, wanted)
     chosen = [columns[at] for at in values]
     faults = Faults(len(frame), skip_bad_rows, table.name)
     if key is None:
@@ -60,6 +62,11 @@ def import_dataframe(
     rows = rows_of(table.name, table.dtype, chosen, parts, planes) if len(ids) else np.empty(0)
     _check_keys(ids, described)
     keys = ids if strings else arrays.keys(ids)
+    is_signed = not strings and has_negative(ids)
+    is_whole = described["rows"] in (0, len(ids) if described["kind"] == "dense" else 0)
+    if (is_signed or names) and is_whole and not (dry_run or described["generation"]):
+        link = table._client._link
+        warnings += filter(None, [_mneme.record_meaning(link, table.name, is_signed, names)])
     count = max(1, PUSH_BYTES // described["row_bytes"])
     for first in range(0, 0 if dry_run else len(rows), count):
         piece = slice(first, first + count)
@@ -85,6 +92,11 @@ def import_dataframe(
         warnings=files.warn(warnings),
         first_rows=first_rows,
     )
+
+
+def has_negative(ids: Array) -> bool:
+    """Whether a column of integer keys has one below 0."""
+    return ids.dtype.kind != "u" and bool((ids < 0).any())
 
 
 def _positions(rows: int, described: dict[str, Any], no_keys: bool) -> Array:
@@ -150,11 +162,14 @@ def export_dataframe(table: Table, library: str, deadline: Optional[float]) -> A
     empty = table.pull(np.empty(0, np.uint64))
     keys = np.concatenate([np.empty(0, np.uint64), *(keys for keys, _ in pieces)])
     rows = np.concatenate([empty, *(rows for _, rows in pieces)])
+    described = table.describe()
+    if described.get("signed_keys"):
+        keys = keys.view(np.int64)
     # In order; a key that was removed and made again meanwhile may have been seen twice.
     keys, order = np.unique(keys, return_index=True)
     rows, first = rows[order], 0
     columns: dict[str, Any] = {"keys": keys}
-    for plane in arrays.pulled_planes(table.describe()):
+    for plane in arrays.pulled_planes(described):
         name, end = plane["name"], first + plane["width"]
         part: Array = rows[name] if rows.dtype.fields is not None else rows[:, first:end]
         if part.dtype.kind not in "iu":

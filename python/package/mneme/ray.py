@@ -57,8 +57,8 @@ def write(
     """Publishes a Dataset as a sealed version of the table `name`, through a repository.
 
     With `create` a table that does not exist is created. `options` are those of
-    `Client.begin_version`. A bad row or a duplicate key fails the job with its key, and the
-    published version stays.
+    `Client.begin_version`, and with `merge=True` also `delete_keys`. A bad row or a duplicate key
+    fails the job with its key, and the published version stays.
     """
     if dataset.context.max_errored_blocks != 0:
         raise arrays.invalid("max_errored_blocks would let the version lack rows: set it to 0")

@@ -17,7 +17,7 @@ from mneme import arrow
 from mneme.client import Client
 from mneme.columns import SAMPLE_ROWS
 from mneme.errors import InvalidError, MnemeError
-from mneme.files import Imported
+from mneme.files import Imported, keys_to_delete
 from mneme.table import Table
 from mneme.versions import MISSING, Rows, VersionJob
 
@@ -85,6 +85,9 @@ def publish(
     run: Callable[[VersionJob], list[Any]],
 ) -> Imported:
     """Begins a job, has the engine `run` it, and commits it. `head` gives the first rows."""
+    deleted = keys_to_delete(options.pop("delete_keys", None))
+    if len(deleted) and not options.get("merge"):
+        raise InvalidError("delete_keys needs merge=True")
     try:
         client.table(name)
     except MISSING as error:
@@ -98,6 +101,7 @@ def publish(
         # All tasks have succeeded, so the other shards have no rows.
         empty = set(range(job.shards)) - {row["shard"] for row in written}
         receipts = [job.write([], shards=empty), *(pickle.loads(row["cell"]) for row in written)]
+        job._wanted["deleted"] = deleted  # also for a commit that is repeated
         try:
             return job.commit(receipts)
         except MnemeError as error:

@@ -18,7 +18,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, Optional, Union
 
-from mneme import _mneme, notices, paths, words
+from mneme import _mneme, files, notices, paths, words
 from mneme.errors import DeadlineError, InvalidError, MnemeError
 from mneme.table import Table
 
@@ -216,6 +216,12 @@ class Snapshots:
         replicas: Optional[int] = None,
         nodes: Optional[int] = None,
         tier: Optional[Literal["auto", "dram", "cxl", "disk"]] = None,
+        cast: Optional[object] = None,
+        quantize: Optional[Literal["int8", "int4"]] = None,
+        min_rows: int = 0,
+        if_version: Optional[int] = None,
+        no_publish: bool = False,
+        grants: bool = False,
     ) -> dict[str, Any]:
         """Restores a snapshot's tables, and returns what `mneme snapshot restore --json` prints.
 
@@ -224,6 +230,10 @@ class Snapshots:
         releases the version that a sealed table keeps for a rollback. `seal` makes sealed versions
         for serving. `shards`, `replicas` and `tier` of new tables are by default the snapshot's.
         `nodes` places each copy of a new table on that many nodes.
+
+        All sealed versions are published at once, or none is. `cast`, `quantize`, `min_rows`,
+        `if_version` and `no_publish` apply to them as in `Client.publish`. `grants` gives the
+        tables the grants that a snapshot of `create_all` has for them, and needs the role `admin`.
 
         With `all`, "latest" is the caller's newest snapshot of `create_all`. For an admin, a
         cluster that has never had a table first gets its tenants, quotas, grants and repositories.
@@ -236,9 +246,17 @@ class Snapshots:
             "tables": _names(tables),
             "names": [(None, rename)] if isinstance(rename, str) else [*(rename or {}).items()],
             "replace": replace,
-            "replace_previous": replace_previous,
             "seal": seal,
-            "shards": None if shards is None else _count("shards", shards),
+            "grants": grants,
+            "version": files.version_options(
+                cast=cast,
+                quantize=quantize,
+                shards=None if shards is None else _count("shards", shards),
+                min_rows=min_rows,
+                if_version=if_version,
+                no_publish=no_publish,
+                replace_previous=replace_previous,
+            ),
             "replicas": None if replicas is None else _count("replicas", replicas),
             "nodes": None if nodes is None else _count("nodes", nodes),
             "tier": tier,

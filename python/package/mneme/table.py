@@ -313,7 +313,9 @@ class Table(_mneme.Table):
         """Everything effective about the table: see `Client.describe`."""
         return self._client.describe(self._checked_name())
 
-    def set(self, **options: Union[float, str, datetime.timedelta, None]) -> list[str]:
+    def set(
+        self, **options: Union[float, str, Sequence[str], datetime.timedelta, None]
+    ) -> list[str]:
         """Changes the learning rate or limits while pushes run: `table.set(lr=0.01)`.
 
         `optimizer` gives a table that has none its optimizer, with that one's options as further
@@ -328,6 +330,10 @@ class Table(_mneme.Table):
 
         A sealed table with `tier="disk"` is served from its files. With `previous_on_disk=True`
         only the version that is kept for a rollback is.
+
+        With `protect="drop"` a sealed table still takes new versions, and a restore still works.
+        `signed_keys=True` has exports and data frames give ids as int64. `columns` names each
+        element of a row, so that imports take columns by name. Neither changes a row.
 
         `padded` says whether each row holds a length and a Redis value; it changes no row.
         `admit_after`, `sketch_bytes`, `ttl` and `evict` are those of `Client.create_table`; `None`
@@ -356,6 +362,7 @@ class Table(_mneme.Table):
         min_count: int = 0,
         raw: bool = False,
         partial: bool = False,
+        cast: Optional[object] = None,
         deadline: Optional[float] = None,
     ) -> Exported:
         """Writes the rows to a .safetensors, .npy, .npz or .parquet file, as `mneme export` does.
@@ -364,13 +371,14 @@ class Table(_mneme.Table):
         complete. `state` adds the optimizer state. `min_count` leaves out the rows that were pushed
         to fewer times; the table must have `admit_after`, `ttl` or `evict`. A quantized table is
         written as float32, or with `raw` as its codes, scales and biases. `partial` leaves out
-        shards that are out of service and rows in bad blocks on disk, with a warning.
+        shards that are out of service and rows in bad blocks on disk, with a warning. `cast` rounds
+        the values to a float dtype. A .safetensors or .parquet file also describes the table; the
+        result's `not_kept` says what another format lacks.
 
         `deadline` is that of each step, in seconds. Raises `FileError`.
         """
-        return export_file(
-            self._client._link, self._checked_name(), path, state, min_count, deadline, raw, partial
-        )
+        link, name = self._client._link, self._checked_name()
+        return export_file(link, name, path, state, min_count, deadline, raw, partial, cast)
 
     def import_dataframe(
         self,
@@ -420,15 +428,21 @@ class Table(_mneme.Table):
         self.flush()
         return self._client._link.seal_table(self._checked_name(), deadline)
 
-    def publish(self, *, min_rows: int = 0, deadline: Optional[float] = None) -> int:
+    def publish(
+        self,
+        *,
+        min_rows: int = 0,
+        if_version: Optional[int] = None,
+        deadline: Optional[float] = None,
+    ) -> int:
         """Publishes the version that an import with `no_publish` left, at once for all readers.
 
         Returns its number. Raises `TableStateError` if none waits, and `InvalidError` if it has
         fewer than `min_rows` rows. Warns if it is older than the published version, has no rows, or
-        has fewer than half as many.
+        has fewer than half as many. With `if_version` the table must have published that version.
         """
         generation, lines = self._client._link.publish_table(
-            self._checked_name(), min_rows, deadline
+            self._checked_name(), min_rows, if_version, deadline
         )
         for line in lines:
             warnings.warn(line, stacklevel=2)

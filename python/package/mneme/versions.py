@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Optional, Union
 import numpy as np
 import numpy.typing as npt
 
-from mneme import _mneme, arrays, files, frames, notices, words
+from mneme import _mneme, arrays, arrow, files, frames, notices, words
 from mneme.columns import Column, Faults, columns_of
 from mneme.errors import InvalidError, MnemeError, NoTableError, NotFiniteError, NotPermittedError
 
@@ -33,6 +33,9 @@ class Choice(NamedTuple):
     values: tuple[str, ...]
     left_out: tuple[str, ...]
     warnings: tuple[str, ...]
+    #: The names for the table to record.
+    names: tuple[str, ...] = ()
+    has_negative_keys: bool = False
 
 
 class Rows(NamedTuple):
@@ -75,13 +78,14 @@ def _is_empty(frame: object) -> bool:
 def _choose(name: str, frame: Any, wanted: dict[str, Any]) -> tuple[Column, list[Column], Choice]:
     columns = columns_of(frame)
     kinds = [(column.name, column.kind, column.is_index) for column in columns]
-    key, values, left_out, warnings = _mneme.choose_columns(kinds, wanted)
+    key, values, left_out, warnings, elements = _mneme.choose_columns(kinds, wanted)
     if key is None:
         line = "the data frame has no key column (id, key, *_id, sku): name it by keys"
         raise arrays.invalid(line, name)
     chosen = [columns[at] for at in values]
     names = tuple(column.name for column in chosen)
-    return columns[key], chosen, Choice(columns[key].name, names, (*left_out,), (*warnings,))
+    choice = Choice(columns[key].name, names, (*left_out,), (*warnings,), (*elements,))
+    return columns[key], chosen, choice
 
 
 def begin(
@@ -94,33 +98,70 @@ def begin(
 ) -> VersionJob:
     """See `Client.begin_version`."""
     wanted: dict[str, Any] = {"keys": keys, "no_keys": False, "values": files.names(values)}
+    wanted.update(columns=[], has_names=False, is_first=True)
+    # A job's values are numbers of any type, so `cast` only names the dtype of the table.
+    cast, options["version"]["cast"] = options["version"]["cast"], None
+    options["definition"] = None
     try:
         table = client.table(name)
     except MISSING as error:
         if like is None:
             raise type(error)(f"{error}; with like=FRAME the job creates a table") from None
-        _describe_new(name, like, wanted, options)
+        _describe_new(name, like, cast, wanted, options)
     else:
-        planes = arrays.pulled_planes(table.describe())
+        described = table.describe()
+        planes = arrays.pulled_planes(described)
+        wanted["columns"], wanted["has_names"] = (
+            described.get("columns", []),
+            "columns" in described,
+        )
+        wanted["is_first"] = not (described["generation"] or described["rows"])
+        # A merge says nothing about the order of the rows that it leaves.
+        wanted["has_names"] |= options["merge"] and not wanted["is_first"]
         wanted["planes"] = [(plane["name"], plane["width"]) for plane in planes]
         wanted["strings"] = table.key_type == "string"
-        options["create"] = options["cast"] and (options["cast"], table.dim)
+        options["create"] = cast and (cast, table.dim)
     return VersionJob(client, name, _mneme.begin_version(client._link, name, options), wanted)
 
 
-def _describe_new(name: str, like: Any, wanted: dict[str, Any], options: dict[str, Any]) -> None:
+def _describe_new(
+    name: str, like: Any, cast: Optional[str], wanted: dict[str, Any], options: dict[str, Any]
+) -> None:
     """Adds the keys and rows of a new table to `wanted` and `options`."""
     if _is_empty(like):
         raise arrays.invalid("the data frame has no rows", name)
     key_type = options["key_type"]
-    wanted.update(planes=[], strings=key_type and key_type == "string")
-    key, columns, _ = _choose(name, like, wanted)
+    definition, planes = _definition(like, wanted)
+    wanted.update(planes=planes, strings=key_type and key_type == "string")
+    key, columns, choice = _choose(name, like, wanted)
     key_type = key_type or ("string" if key.kind in ("text", "binary") else "u64")
     faults = _Refusing(name, key.keys(key_type == "string", _Refusing(name)))
-    rows = np.hstack([column.matrix(faults) for column in columns])
-    dtype = words.dtype(rows.dtype) if rows.dtype in (np.float16, np.int8, np.uint8) else "f32"
-    options.update(key_type=key_type, create=(options["cast"] or dtype, rows.shape[1]))
-    wanted.update(strings=key_type == "string", planes=[("values", rows.shape[1])])
+    parts = [column.matrix(faults) for column in columns]
+    rows = np.hstack(parts)
+    if planes == [(column.name, part.shape[1]) for column, part in zip(columns, parts)]:
+        definition["planes"] = [
+            {**own, "dtype": cast or _dtype(part)} for own, part in zip(definition["planes"], parts)
+        ]
+        options["definition"] = json.dumps(definition)
+        wanted["meaning"] = definition.get("meaning", {})
+    else:
+        planes = [("values", rows.shape[1])]
+    options.update(key_type=key_type, create=(cast or _dtype(rows), rows.shape[1]))
+    wanted.update(strings=key_type == "string", planes=planes, columns=[*choice.names])
+
+
+def _dtype(rows: Array) -> str:
+    return words.dtype(rows.dtype) if rows.dtype in (np.float16, np.int8, np.uint8) else "f32"
+
+
+def _definition(like: Any, wanted: dict[str, Any]) -> tuple[dict[str, Any], list[tuple[str, int]]]:
+    """What a frame says of its table, with the planes, unless the user has chosen other columns."""
+    with contextlib.suppress(ValueError, TypeError, KeyError):
+        definition = json.loads(arrow.definition_of(like) or "")
+        planes = [(plane["name"], plane["width"]) for plane in definition["planes"]]
+        if not wanted["values"] and dict(planes).keys() <= {own.name for own in columns_of(like)}:
+            return definition, planes
+    return {}, []
 
 
 class VersionJob:
@@ -176,6 +217,7 @@ class VersionJob:
         name, is_text, planes = self._name, self._wanted["strings"], dict(self._wanted["planes"])
         for frame in itertools.filterfalse(_is_empty, batches):
             key, columns, choice = _choose(name, frame, self._wanted)
+            arrow.check_columns(name, arrow.definition_of(frame), self._wanted)
             ids = key.keys(is_text, _Refusing(name))
             width = sum(planes.values()) if len(columns) == 1 else None
             parts = [column.matrix(_Refusing(name, ids), width) for column in columns]
@@ -186,6 +228,7 @@ class VersionJob:
                 if isinstance(error, NotFiniteError):
                     where = f"key {ids.item(error.index or 0)!r}"
                 raise arrays.invalid(f"{where}: {error}", name) from None
+            choice = choice._replace(has_negative_keys=not is_text and frames.has_negative(ids))
             yield Rows(ids if is_text else arrays.keys(ids), values, frozenset([choice]))
 
     def _write(self, pieces: Iterable[Rows], shards: Iterable[int] = ()) -> Receipt:
@@ -198,8 +241,11 @@ class VersionJob:
             choices |= own
         return Receipt(count, writer.finish(), choices)
 
-    def commit(self, receipts: Iterable[Receipt]) -> files.Imported:
+    def commit(self, receipts: Iterable[Receipt], *, delete_keys: Any = None) -> files.Imported:
         """Publishes the rows of these receipts, all or nothing, and removes the job's files.
+
+        A job with `merge=True` also deletes the keys `delete_keys`, or those that an earlier
+        attempt was given.
 
         Raises `InvalidError` if a shard is in no receipt or in two that differ, or if a dense table
         would lack a row; `LimitError`; `SnapshotError`. The job then stays open, and the commit can
@@ -209,28 +255,44 @@ class VersionJob:
         if not all(isinstance(receipt, Receipt) for receipt in given):
             raise TypeError("receipts: each must be what `write` has returned")
         if self._committed is None or self._committed[0] != given:
-            self._committed = given, self._commit(given)
+            if delete_keys is not None:
+                self._wanted["deleted"] = delete_keys
+            deleted = files.keys_to_delete(self._wanted.get("deleted"))
+            self._committed = given, self._commit(given, deleted)
         return self._committed[1]
 
-    def _commit(self, receipts: frozenset[Receipt]) -> files.Imported:
+    def _commit(self, receipts: frozenset[Receipt], deleted: Any) -> files.Imported:
         choices = sorted({choice for receipt in receipts for choice in receipt._choices})
         if len({choice[:2] for choice in choices}) > 1:
-            first, last = ([own.key, *own.values] for own in (choices[0], choices[-1]))
-            line = f"some rows are from the columns {first}, and others from {last}"
+            one, last = ([own.key, *own.values] for own in (choices[0], choices[-1]))
+            line = f"some rows are from the columns {one}, and others from {last}"
             raise arrays.invalid(f"{line}: name them by keys and values", self._name)
-        link = self._client._link
-        report = json.loads(self._job.commit(link, [receipt._token for receipt in receipts]))
+        link, wanted = self._client._link, self._wanted
+        first = choices[0] if choices else Choice("", (), (), ())
+        defined = wanted.get("meaning", {})
+        is_signed = wanted["is_first"] and any(choice.has_negative_keys for choice in choices)
+        names = [] if wanted["has_names"] else [*first.names] or defined.get("columns", [])
+        # Spark shows unsigned keys as negative too, so the word of their table counts.
+        meaning = (bool(defined.get("signed_keys", is_signed)), names)
+        tokens = [receipt._token for receipt in receipts]
+        report = json.loads(self._job.commit(link, tokens, deleted, meaning))
         notices.of_new_tenants(link)
         lines = {line for choice in choices for line in choice.warnings}
+        merged = report.get("merged")
+        rows = merged["replaced_rows"] + merged["added_rows"] if merged else report["rows"]
         return files.Imported(
             table=self._name,
-            rows=report["rows"],
-            bytes=report["bytes"],
-            state="sealed",
+            rows=rows,
+            bytes=report["bytes"] // max(report["rows"], 1) * rows,
+            state="waiting" if report.get("staged") else "sealed",
             generation=report["generation"],
-            key_column=choices[0].key,
-            left_out=[*choices[0].left_out],
-            value_columns=[*choices[0].values],
+            key_column=first.key or None,
+            left_out=[*first.left_out],
+            value_columns=[*first.values],
+            merged=merged,
+            deleted_rows=merged["deleted_rows"] if merged else 0,
+            replaced_rows=report.get("replaced_rows"),
+            replaced_incomplete=report.get("replaced_incomplete", False),
             dim=sum(width for _, width in self._wanted["planes"]),
             warnings=files.warn([*sorted(lines), *report.get("warnings", ())]),
             quantized=report.get("quantized"),

@@ -83,6 +83,8 @@ def table_options(options: Mapping[str, Any]) -> list[tuple[str, str]]:
 
     def text(name: str, value: Any) -> str:
         value = value.total_seconds() if isinstance(value, datetime.timedelta) else number(value)
+        if name == "columns":
+            return value if isinstance(value, str) else ",".join(value or ())
         unit = "s" if name == "ttl" and isinstance(value, (int, float)) else ""
         return "none" if value is None else f"{value}{unit}"
 

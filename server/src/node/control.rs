@@ -63,6 +63,16 @@ impl Node {
                     .begin_load(&peer.qualified(), table, generation, shards)
                     .await
             }
+            NodeRequest::LocateRows {
+                table,
+                generation,
+                keys,
+            } => self.loads.locate_rows(table, generation, &keys).await,
+            NodeRequest::MergeRows {
+                table,
+                generation,
+                step,
+            } => self.loads.merge_rows(table, generation, &step).await,
             NodeRequest::FinishLoad { table, generation } => {
                 self.loads.finish_load(table, generation).await
             }

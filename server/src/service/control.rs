@@ -330,6 +330,7 @@ fn knows_map(table: &Table, request: &NodeRequest) -> bool {
         NodeRequest::OpenSessions { shards, .. } => shards
             .iter()
             .all(|(shard, epoch)| table.knows_epoch(shard.0, epoch.0)),
+        NodeRequest::LocateRows { generation, .. } => table.knows_generation(*generation),
         NodeRequest::ResolveSequence { shard, epoch, .. } => table.knows_epoch(shard.0, epoch.0),
         NodeRequest::Cache { request, .. } => {
             let mut shards = request.shards().into_iter();

@@ -69,6 +69,16 @@ fn frames(client: &Client, session: SessionId) -> Vec<(Level, &'static str, Resu
             "load",
             client.load(1, 0, Some(&[9]), &[1.0], 1),
         ),
+        control(NodeRequest::LocateRows {
+            table,
+            generation,
+            keys: vec![7],
+        }),
+        control(NodeRequest::MergeRows {
+            table,
+            generation,
+            step: Box::default(),
+        }),
         control(NodeRequest::FinishLoad { table, generation }),
         control(NodeRequest::AbandonLoad { table, generation }),
         control(NodeRequest::Scan {
@@ -128,6 +138,8 @@ const fn name_of(request: &NodeRequest) -> &'static str {
         NodeRequest::ResolveSequence { .. } => "resolve a sequence",
         NodeRequest::RefreshTable { .. } => "refresh a table",
         NodeRequest::BeginLoad { .. } => "begin a load",
+        NodeRequest::LocateRows { .. } => "locate rows",
+        NodeRequest::MergeRows { .. } => "merge rows",
         NodeRequest::FinishLoad { .. } => "finish a load",
         NodeRequest::AbandonLoad { .. } => "abandon a load",
         NodeRequest::Persist { .. } => "persist",

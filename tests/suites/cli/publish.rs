@@ -156,7 +156,8 @@ fn progress_comes_before_each_stored_batch_and_after_each_exported_one() {
     import.check(&client).unwrap().store(&mut go_on).unwrap();
     let publish = Publish::new("serve", "imported");
     publish.run_with(&client, &mut go_on).unwrap();
-    assert_eq!(done, [2048, 2050, 0, 2048, 0, 2048]);
+    // A version may still be stopped once all its rows are stored.
+    assert_eq!(done, [2048, 2050, 0, 2048, 0, 2048, 2050]);
     let keys = [0, 1, 2047, 2048, 2049];
     assert_eq!(Rows::open(&client, "serve").pull(&keys), train.pull(&keys));
 }

@@ -260,8 +260,9 @@ fn nvfp4_rows_keep_their_scales_and_are_exported_as_they_came() {
     config["model_type"] = "qwen4".into();
     let folder = save(&dev, &config, &nvfp4());
     let warnings = dev.ok(&format!("engram import t {folder}"))["warnings"].clone();
-    assert_eq!(warnings.as_array().unwrap().len(), 4, "{warnings}");
+    assert_eq!(warnings.as_array().unwrap().len(), 5, "{warnings}");
     for said in [
+        "NaN or infinity",
         "weight_scale_2' is a global scale",
         "needs another table",
         "bias' is not imported",

@@ -118,18 +118,11 @@ fn planes_through_every_format_with_names() {
     let npy = site.text("out.npy");
     site.mneme
         .refused(1, &["export", "t", &npy], &["one dtype"]);
-    // A new table has one plane, so the user must name it.
-    for format in formats {
-        let file = site.text(&format!("planes.{format}"));
-        site.mneme.ok(&["export", "t", &file]);
-        let option = if format == "parquet" {
-            "--values"
-        } else {
-            "--tensor"
-        };
-        site.mneme
-            .refused(1, &["import", "new", &file, "--create"], &[option]);
-    }
+    // An npz file does not describe its table, so the user must name the new table's one plane.
+    let file = site.text("planes.npz");
+    site.mneme.ok(&["export", "t", &file]);
+    site.mneme
+        .refused(1, &["import", "new", &file, "--create"], &["--tensor"]);
 }
 
 /// A table without rows keeps its shape through every format.

@@ -14,6 +14,7 @@ use mneme_proto::ids::{
 use mneme_proto::lineage::{NodeCall, Position};
 use mneme_proto::maintenance::{Maintenance, Versions};
 use mneme_proto::map::NodeEntry;
+use mneme_proto::publish::{Switch, VersionNote};
 use mneme_proto::rdma::RdmaRequest;
 use mneme_proto::records::NodeRecords;
 use mneme_proto::repository::RepositoryChange;
@@ -135,6 +136,17 @@ every!(catalogue_requests(of: &Target) -> CatalogueRequest {
         tables: vec![of.id],
     },
     CatalogueRequest::UpdateMaps(_) => CatalogueRequest::UpdateMaps(vec![(of.id, Revision(0))]),
+    CatalogueRequest::PublishAll(_) => CatalogueRequest::PublishAll(vec![Switch {
+        table: of.id,
+        from: TableGeneration(0),
+        to: GENERATION,
+        replicas: vec![],
+    }]),
+    CatalogueRequest::NoteVersion { .. } => CatalogueRequest::NoteVersion {
+        table: of.id,
+        generation: GENERATION,
+        note: VersionNote::default(),
+    },
     CatalogueRequest::Status => CatalogueRequest::Status,
     CatalogueRequest::Versions { .. } => CatalogueRequest::Versions { table: of.table.clone() },
     CatalogueRequest::SetTable { .. } => CatalogueRequest::SetTable {
@@ -370,6 +382,12 @@ every!(node_requests(of: &Target) -> NodeRequest {
     NodeRequest::Progress(()) => NodeRequest::Progress(()),
     NodeRequest::CheckStateRoom { .. } => {
         NodeRequest::CheckStateRoom { table: of.id, state_bytes: 4 }
+    },
+    NodeRequest::LocateRows { .. } => {
+        NodeRequest::LocateRows { table: of.id, generation: GENERATION, keys: vec![7] }
+    },
+    NodeRequest::MergeRows { .. } => {
+        NodeRequest::MergeRows { table: of.id, generation: GENERATION, step: Box::default() }
     },
     NodeRequest::LocalAccess => NodeRequest::LocalAccess,
     NodeRequest::LocalHello { .. } => NodeRequest::LocalHello { ticket: [7; 32] },

@@ -84,8 +84,15 @@ fn generated_blocking(text: &str) -> String {
 fn admin_exports(root: &Path) -> BTreeSet<String> {
     let text = |path| fs::read_to_string(path).expect("a source");
     let mut items = Items::new();
+    // The methods that `version_setters!` writes stand one step deeper in that macro.
+    let shared = text(root.join("version/options.rs")).replace("\n        pub fn", "\n    pub fn");
+    let shared = shared.lines().filter(|line| line.starts_with("    pub fn"));
+    let shared = Vec::from_iter(shared).join("\n") + "\n    version_setters!(";
     for path in sources(root) {
-        read(&text(path), &mut items);
+        read(
+            &text(path).replace("    version_setters!(", &shared),
+            &mut items,
+        );
     }
     let mut found = BTreeSet::new();
     for (module, file) in [

@@ -4,6 +4,7 @@
 //! * [`faults`]: that workload while nodes are killed, stopped, cut off or wiped.
 //! * [`links`]: the paths between a primary and its backups.
 //! * [`sealed`]: versions, and reads of them while a node fails.
+//! * [`merges`]: versions that the nodes make from the published one.
 //! * [`scrub`]: damaged files, found by a scrub or met by a repair.
 //! * [`commands`]: what users ask for and are shown.
 //! * [`repairs`]: copies that are made again, and removed ones that an operator falls back on.
@@ -15,6 +16,7 @@
 mod commands;
 mod faults;
 mod links;
+mod merges;
 mod moves;
 mod released;
 mod repairs;

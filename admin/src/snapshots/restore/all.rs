@@ -56,10 +56,7 @@ impl Restore {
             return Ok((false, warnings));
         } else if !self.all {
             "that takes --all, in a cluster that has never had a table"
-        } else if let Some(bytes) = manifest.read_catalogue(snapshots)? {
-            let file = snapshots.path(&StoredFile::Catalogue(manifest.id));
-            let backup = crate::backup::from_bytes(&bytes);
-            let mut backup = backup.map_err(|cause| mneme_snapshot::Error::Io { file, cause })?;
+        } else if let Some(mut backup) = read_backup(snapshots, manifest)? {
             // This is refused while nodes await a rebuild, which only an operator may begin.
             let kept = keep_quotas(&client.catalogue_backup()?, &mut backup);
             let mut lost = backup.repositories.clone();
@@ -83,6 +80,22 @@ impl Restore {
         ));
         Ok((false, warnings))
     }
+}
+
+/// The snapshot's backup of the catalogue, if it has one.
+pub(super) fn read_backup(
+    snapshots: &Snapshots,
+    manifest: &Manifest,
+) -> Result<Option<CatalogueBackup>, SnapshotError> {
+    let Some(bytes) = manifest.read_catalogue(snapshots)? else {
+        return Ok(None);
+    };
+    let file = snapshots.path(&StoredFile::Catalogue(manifest.id));
+    let backup = crate::backup::from_bytes(&bytes);
+    Ok(Some(backup.map_err(|cause| mneme_snapshot::Error::Io {
+        file,
+        cause,
+    })?))
 }
 
 /// Overwrites the quotas in `backup` with the current quotas of existing tenants, which an operator

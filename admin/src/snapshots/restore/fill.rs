@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mneme_client::ClientError;
@@ -12,15 +12,16 @@ use mneme_client::blocking::{Client, Node, Table};
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::conversion::Errors;
 use mneme_proto::ids::{ShardIndex, TableGeneration};
+use mneme_proto::publish::RowSums;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::{TableKind, TableSpec};
+use mneme_proto::schema::TableSpec;
 use mneme_proto::snapshot::{
     PlaceRequest, PlaceResponse, RowShape, SnapshotRequest, SnapshotResponse, StoredShard, Survey,
 };
 use mneme_snapshot::{Files, Index, Row, StoredTable, group_of, read_rows};
 
 use super::target::Target;
-use crate::bulk::{self, Batch, Load, LoadEnd};
+use crate::bulk::{self, Batch};
 use crate::limits::{SNAPSHOT_REQUESTS_PER_NODE, SNAPSHOT_THREADS_MAX};
 use crate::progress::OnProgress;
 use crate::snapshots::parallel::Tally;
@@ -28,13 +29,21 @@ use crate::snapshots::stored::ask;
 use crate::snapshots::{SnapshotError, Snapshots};
 
 /// What the tables of one restore have in common.
+#[derive(Clone)]
 pub(super) struct Filler<'a> {
     pub(super) client: &'a Client,
     pub(super) snapshots: &'a Snapshots,
-    pub(super) tally: Tally,
+    pub(super) tally: Arc<Tally>,
     pub(super) deadline: Duration,
-    /// The errors of the rows that the nodes have quantized.
-    pub(super) errors: Mutex<Errors>,
+}
+
+/// What the nodes have found in the rows of a sealed version.
+#[derive(Default)]
+pub(super) struct Found {
+    /// The errors of the rows that they have quantized.
+    pub(super) errors: Errors,
+    /// Those of one copy of each shard.
+    pub(super) sums: BTreeMap<ShardIndex, RowSums>,
 }
 
 /// Rows in the files of a snapshot. Shards without rows may be missing.
@@ -73,87 +82,33 @@ struct Task<'a> {
     node: &'a Node,
     targets: Vec<ShardIndex>,
     sources: Vec<&'a StoredShard>,
+    found: &'a Mutex<Found>,
 }
 
 impl Filler<'_> {
-    /// Stores all rows. A sealed version is published.
+    /// Assigns all rows to a mutable table.
     pub(super) fn fill(
         &self,
         target: &Target<'_>,
         table: &Table,
         progress: OnProgress<'_>,
     ) -> Result<(), SnapshotError> {
-        if target.is_sealed {
-            return self.load(target, table, progress);
-        }
+        let source = target.stored.into();
         if self.snapshots.directory().is_none() {
             let (_, nodes) = table.serving_nodes()?;
-            return self.read_at_nodes(
-                target.stored.into(),
-                table,
-                TableGeneration(0),
-                &nodes,
-                progress,
-            );
+            return self
+                .read_at_nodes(source, table, TableGeneration(0), &nodes, progress)
+                .map(drop);
         }
         let shape = target.stored.shape();
         let with_state = shape.record_bytes() > table.spec().row_bytes() as usize;
         let mut settings = bulk::push_settings(with_state, Some(self.deadline));
         settings.with_usage = shape.has_usage;
         let sink = bulk::assign_to(table, settings);
-        self.read_here(target, progress, |shard, rows| {
+        self.read_here(source, progress, |shard, rows| {
             let clock = shape.has_usage.then_some(shard.clock);
             sink(&Batch::gather(rows, shape.record_bytes(), clock))
         })
-    }
-
-    fn load(
-        &self,
-        target: &Target<'_>,
-        table: &Table,
-        progress: OnProgress<'_>,
-    ) -> Result<(), SnapshotError> {
-        let load = self.begin_load(target, table, progress)?;
-        let mut keep_alive = load.keep_alive(self.client);
-        let progress = &mut |done| {
-            keep_alive();
-            progress(done)
-        };
-        let published = load.run(LoadEnd::Publish, |load| {
-            if self.snapshots.directory().is_none() {
-                let generation = load.loader.generation();
-                let nodes = load.loader.nodes();
-                return self.read_at_nodes(
-                    target.stored.into(),
-                    table,
-                    generation,
-                    &nodes,
-                    progress,
-                );
-            }
-            let load = Mutex::new(load);
-            self.read_here(target, progress, |_, rows| {
-                let mut load = load.lock().expect("no thread panics");
-                bulk::gather_for_version(&target.spec, rows, &mut |batch| load.put(batch))
-            })
-        });
-        published.map(drop)
-    }
-
-    fn begin_load(
-        &self,
-        target: &Target<'_>,
-        table: &Table,
-        progress: OnProgress<'_>,
-    ) -> Result<Load, SnapshotError> {
-        let stored = target.stored;
-
-        let deadline = Some(self.deadline);
-        if let TableKind::Dense { rows } = target.spec.kind {
-            return Ok(Load::begin(table, rows, &[], deadline)?);
-        }
-        let counts = self.rows_per_shard(stored.into(), &target.spec, progress)?;
-        Ok(Load::begin(table, stored.rows(), &counts, deadline)?)
     }
 
     /// The exact number of rows that each shard of a hashed table gets.
@@ -216,19 +171,18 @@ impl Filler<'_> {
         Ok(counts)
     }
 
-    fn read_here(
+    pub(super) fn read_here(
         &self,
-        target: &Target<'_>,
+        source: Source<'_>,
         progress: OnProgress<'_>,
         store: impl Fn(&StoredShard, &mut [Row<'_>]) -> Result<(), SnapshotError> + Sync,
     ) -> Result<(), SnapshotError> {
-        let stored = target.stored;
         let tally = &self.tally;
         let threads = SNAPSHOT_REQUESTS_PER_NODE;
-        let read = tally.run(&stored.shards, threads, tally.shown(progress), |shard| {
+        let read = tally.run(source.shards, threads, tally.shown(progress), |shard| {
             let index = Index::read(self.snapshots, shard)?;
             let chunks = 0..index.chunks();
-            read_rows(self.snapshots, &index, stored.shape(), chunks, |rows| {
+            read_rows(self.snapshots, &index, source.shape, chunks, |rows| {
                 store(shard, rows)?;
                 tally.add(rows.len() as u64)
             })
@@ -243,7 +197,8 @@ impl Filler<'_> {
         generation: TableGeneration,
         nodes: &[Node],
         progress: OnProgress<'_>,
-    ) -> Result<(), SnapshotError> {
+    ) -> Result<Found, SnapshotError> {
+        let found = Mutex::default();
         let from = source.spec;
         let to = &table.spec();
         let mut sources = BTreeMap::<u64, Vec<&StoredShard>>::new();
@@ -265,6 +220,7 @@ impl Filler<'_> {
                 node,
                 targets,
                 sources: sources.get(&group).cloned().unwrap_or_default(),
+                found: &found,
             };
             tasks.extend(groups.into_iter().map(task).enumerate());
         }
@@ -273,7 +229,8 @@ impl Filler<'_> {
         let threads = (nodes.len() * SNAPSHOT_REQUESTS_PER_NODE).min(SNAPSHOT_THREADS_MAX);
         let shown = self.tally.shown(progress);
         let work = |(_, task): &(usize, Task<'_>)| self.run_task(task);
-        self.tally.run(&tasks, threads, shown, work).map(drop)
+        self.tally.run(&tasks, threads, shown, work)?;
+        Ok(found.into_inner().expect("no thread panics"))
     }
 
     /// Runs a task. If it fails because mutable shards have changed their primary, it is repeated
@@ -313,6 +270,8 @@ impl Filler<'_> {
     /// their rows in the same order.
     fn send_steps(&self, task: &Task<'_>) -> Result<(), SnapshotError> {
         let mut counts = vec![0; task.targets.len()];
+        let mut all_sums = vec![RowSums::default(); task.targets.len()];
+        let found = || task.found.lock().expect("no thread panics");
         let schema = &task.source.spec.schema;
         let is_converted = !schema.is_stored_like(&task.table.spec().schema);
         for source in &task.sources {
@@ -333,6 +292,7 @@ impl Filler<'_> {
                     rows,
                     next_chunk,
                     errors,
+                    sums,
                 }) = ask(self.client, task.node, request, self.deadline)?
                 else {
                     return Err(SnapshotError::unexpected(task.node.name()));
@@ -341,10 +301,17 @@ impl Filler<'_> {
                 let after: u64 = rows.iter().sum();
                 self.tally.add(after.saturating_sub(before))?;
                 counts = rows;
-                *self.errors.lock().expect("no thread panics") += errors;
+                found().errors += errors;
+                all_sums
+                    .iter_mut()
+                    .zip(sums)
+                    .for_each(|(all, more)| *all += more);
                 next = next_chunk;
             }
         }
+        found()
+            .sums
+            .extend(task.targets.iter().copied().zip(all_sums));
         Ok(())
     }
 }

@@ -2,34 +2,37 @@
 //!
 //! `all` first fills a new cluster's catalogue, if that is asked for.
 //! `target` checks each table before anything changes, and then creates or empties it. `fill` moves
-//! the rows. If that fails, the tables that the restore has created are dropped. A table that is
+//! the rows, and `version` gives them to the loader of sealed versions, which are all published at
+//! the end. If that fails, the tables that the restore has created are dropped. A table that is
 //! created or emptied has the option `restoring` until all tables are complete.
 
 mod all;
 mod fill;
+mod grants;
 pub(super) mod staging;
 mod target;
+mod version;
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
-use std::num::NonZeroU32;
 use std::ops::ControlFlow;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use mneme_client::blocking::Client;
-use mneme_client::{ClientError, Refusal, check_version_rows};
+use mneme_client::{ClientError, Refusal};
 use mneme_proto::schema::{TableSpec, TierChoice};
 use mneme_snapshot::{Manifest, StoredTable};
 
 use super::parallel::Tally;
 use super::{Restored, RestoredTable, SnapshotError, SnapshotRef, Snapshots};
-use crate::Removals;
-use crate::limits::{HEARTBEAT_POLL_INTERVAL, LONG_STEP_DEADLINE};
+use crate::limits::HEARTBEAT_POLL_INTERVAL;
 use crate::progress::OnProgress;
 use crate::setters::setters;
 use crate::text::{as_listed, in_full};
+use crate::version::{self as loader, Loaded, NewVersion, VersionOptions, version_setters};
+use crate::{Removals, capacity};
 use fill::Filler;
 use target::Target;
+use version::StoredRows;
 
 /// A restore of a snapshot, with the options of `mneme snapshot restore`.
 #[derive(Debug, Clone)]
@@ -41,17 +44,17 @@ pub struct Restore {
     names: Vec<(Option<String>, String)>,
     all: bool,
     replace: bool,
-    replace_previous: bool,
     seal: bool,
-    shards: Option<NonZeroU32>,
+    grants: bool,
     replicas: Option<u32>,
     nodes: Option<u32>,
     tier: Option<TierChoice>,
-    deadline: Option<Duration>,
+    version: VersionOptions,
 }
 
 impl Restore {
     /// A restore of all tables of a snapshot. Given a directory or repository, it uses the newest.
+    /// New tables have the snapshot's shards by default. All sealed versions are published at once.
     pub fn new(from: impl Into<SnapshotRef>) -> Self {
         Self {
             from: from.into(),
@@ -59,13 +62,12 @@ impl Restore {
             names: Vec::new(),
             all: false,
             replace: false,
-            replace_previous: false,
             seal: false,
-            shards: None,
+            grants: false,
             replicas: None,
             nodes: None,
             tier: None,
-            deadline: None,
+            version: VersionOptions::default(),
         }
     }
 
@@ -77,21 +79,20 @@ impl Restore {
         /// Replaces the rows of tables that exist. They keep their shards, copies, limits and
         /// grants.
         pub fn replace(bool);
-        /// First releases the version that a sealed table keeps for a rollback. Needs `replace`.
-        pub fn replace_previous(bool);
         /// Restores all tables, even mutable ones, as sealed versions without optimizer state.
         pub fn seal(bool);
-        /// The shards of new tables, a power of two. By default they are as in the snapshot.
-        pub fn shards(impl Into<Option<NonZeroU32>>);
+        /// Gives the tables the grants that a snapshot of all tables has for them, although some
+        /// may have been revoked since. It needs the role `admin`.
+        pub fn grants(bool);
         /// The copies of each shard of new tables. By default they are as in the snapshot.
         pub fn replicas(impl Into<Option<u32>>);
         /// The nodes that each copy of a new table is placed on. A snapshot does not record them.
         pub fn nodes(impl Into<Option<u32>>);
         /// The memory tier of new tables. By default it is as in the snapshot.
         pub fn tier(impl Into<Option<TierChoice>>);
-        /// The deadline of each step. `None` stands for [`LONG_STEP_DEADLINE`].
-        pub fn deadline(Option<Duration>);
     }
+
+    version_setters!(version);
 
     /// Restores only these tables, by their names in the snapshot.
     pub fn tables(self, tables: impl IntoIterator<Item = impl Into<String>>) -> Self {
@@ -124,82 +125,119 @@ impl Restore {
         client: &Client,
         progress: OnProgress<'_>,
     ) -> Result<Restored, SnapshotError> {
-        let snapshots = Snapshots::open(client, &self.from.place)?.deadline(self.deadline);
+        let snapshots = Snapshots::open(client, &self.from.place)?.deadline(self.version.deadline);
         let manifest = self.manifest(client, &snapshots)?;
         let snapshot = snapshots.reference(&manifest.name);
         let (has_catalogue, mut warnings) =
             self.begin_with_catalogue(client, &snapshots, &manifest)?;
         let mut targets = self.targets(client, &manifest)?;
-        target::check_quotas(client, &targets)?;
-        target::check_memory(client, &snapshot, &targets)?;
+        if !has_catalogue {
+            self.find_grants(client, &snapshots, &manifest, &mut targets)?;
+        }
+        let by_turns = match target::check_room(client, &snapshot, &targets) {
+            Ok(()) => false,
+            Err(error) if self.version.no_publish || !error.is_lack_of_room() => return Err(error),
+            Err(error) if target::check_room_by_turns(client, &snapshot, &mut targets).is_err() => {
+                let mut tables = targets.iter().filter_map(|own| own.existing.as_ref());
+                let staged = tables.find_map(loader::staged_line);
+                return Err(staged.iter().fold(error, SnapshotError::during));
+            }
+            Err(_) => true,
+        };
+        warnings.extend(by_turns.then(|| BY_TURNS.into()));
         // Before existing rows are deleted, verify the snapshot and protect it from deletion.
-        let losing = targets.iter().filter(|target| target.loses_rows());
-        let losing = Vec::from_iter(losing.map(|target| target.stored));
-        let _held = (!losing.is_empty()).then(|| snapshots.hold(&manifest.name));
-        snapshots.verify_tables(&losing, progress)?;
+        let is_at_stake = |target: &&Target<'_>| by_turns || target.loses_rows();
+        let at_stake = Vec::from_iter(targets.iter().filter(is_at_stake).map(|own| own.stored));
+        let _held = (!at_stake.is_empty()).then(|| snapshots.hold(&manifest.name));
+        snapshots.verify_tables(&at_stake, progress)?;
         let filler = Filler {
             client,
             snapshots: &snapshots,
-            tally: Tally::new(targets.iter().map(|target| target.stored.rows()).sum()),
-            deadline: self.deadline.unwrap_or(LONG_STEP_DEADLINE),
-            errors: Default::default(),
+            tally: Tally::new(targets.iter().map(|target| target.stored.rows()).sum()).into(),
+            deadline: self.version.deadline(),
         };
+        let filled = self.fill_all(&filler, &mut targets, by_turns, progress);
+        filled.map_err(|error| error.during(target::undo(client, &targets)))?;
+        let mut mutable = targets.iter().filter(|target| !target.is_sealed);
+        mutable.try_for_each(|target| target.complete(client))?;
+        let table = |target: &Target<'_>| RestoredTable {
+            table: target.name.clone(),
+            tenant: target.spec.tenant.clone(),
+            listed_name: as_listed(client, &target.name),
+            rows: target.stored.rows(),
+            shards: target.spec.shards,
+            state: match target.is_sealed {
+                true if self.version.no_publish => "waiting",
+                true => "sealed",
+                false => "mutable",
+            },
+            replaced: target.existing.is_some(),
+            generation: target.version.as_ref().map(|own| own.generation),
+            quantized: target.version.as_ref().and_then(|own| own.quantized),
+        };
+        let tables = targets.iter().map(table).collect();
+        warnings.extend(targets.into_iter().flat_map(Target::into_warnings));
+        Ok(Restored {
+            snapshot,
+            name: manifest.name.clone(),
+            tables,
+            catalogue: has_catalogue,
+            warnings,
+        })
+    }
+
+    /// Fills the mutable tables and loads the sealed versions, and then publishes those together.
+    /// `by_turns` publishes each before the next is loaded.
+    fn fill_all(
+        &self,
+        filler: &Filler<'_>,
+        targets: &mut [Target<'_>],
+        by_turns: bool,
+        progress: OnProgress<'_>,
+    ) -> Result<(), SnapshotError> {
+        let client = filler.client;
         let mut room = Room::default();
-        let mut restore = |target: &mut Target<'_>| {
+        let mut loaded = Vec::new();
+        // The largest shards go first, because small ones that are spread evenly leave no room for
+        // them.
+        let mut order = Vec::from_iter(targets);
+        order.sort_by_key(|own| Reverse(own.copy_bytes() / u64::from(own.spec.shards.max(1))));
+        for target in order {
             room.take(client, target.copy_bytes())?;
-            let table = target.open(client)?;
-            if target.is_sealed && target.existing.is_some() {
-                let rows = check_version_rows(
-                    &target.name,
-                    target.stored.rows(),
-                    table.published_rows(),
-                    0,
-                );
-                target.warnings.extend(rows.unwrap_or_default());
-            }
-            filler.fill(target, &table, progress)?;
+            let table = target.open(client, by_turns)?;
+            target.restore_grants(client, self.grants)?;
             if !target.is_sealed {
+                filler.fill(target, &table, progress)?;
                 let uncounted = fill::check_rows(target, &table)?;
                 target.warnings.extend(uncounted);
                 // The table is new or was emptied, and removes no row until it is complete.
                 target.warnings.extend(Removals::after(0).warnings(&table));
+                target
+                    .warnings
+                    .extend(target.meaning().record(client, &table));
+                continue;
             }
-            Ok(RestoredTable {
-                table: target.name.clone(),
-                tenant: target.spec.tenant.clone(),
-                listed_name: as_listed(client, &target.name),
-                rows: target.stored.rows(),
-                shards: target.spec.shards,
-                state: if target.is_sealed {
-                    "sealed"
-                } else {
-                    "mutable"
-                },
-                replaced: target.existing.is_some(),
-            })
-        };
-        // The largest shards go first, because small ones that are spread evenly leave no room for
-        // them.
-        let mut order = Vec::from_iter(targets.iter_mut().enumerate());
-        order.sort_by_key(|(_, target)| {
-            Reverse(target.copy_bytes() / u64::from(target.spec.shards.max(1)))
-        });
-        let restored: Result<BTreeMap<_, _>, SnapshotError> = order
-            .into_iter()
-            .map(|(at, target)| restore(target).map(|table| (at, table)))
-            .collect();
-        let tables = restored.map_err(|error| error.during(target::undo(client, &targets)))?;
-        targets
-            .iter()
-            .try_for_each(|target| target.complete(client))?;
-        warnings.extend(targets.into_iter().flat_map(|target| target.warnings));
-        Ok(Restored {
-            snapshot,
-            name: manifest.name.clone(),
-            tables: tables.into_values().collect(),
-            catalogue: has_catalogue,
-            warnings,
-        })
+            if !self.version.no_publish {
+                target.warnings.extend(loader::staged_line(&table));
+            }
+            let into = loader::Target::Existing(table, target.began);
+            let mut version = NewVersion::new(client, &target.name, into, &self.version);
+            version.meaning = target.meaning();
+            let mut rows = StoredRows {
+                filler: filler.clone(),
+                source: target.stored.into(),
+                is_verified: by_turns || target.loses_rows(),
+            };
+            let of_all_tables = &mut |_| progress(filler.tally.progress());
+            let version = version.load(&mut rows, false, of_all_tables)?;
+            target.loaded = Some(version.generation());
+            loaded.push((target, version));
+            if by_turns {
+                publish(client, std::mem::take(&mut loaded))?;
+                capacity::await_heartbeats(client)?;
+            }
+        }
+        publish(client, loaded)
     }
 
     /// Chooses and checks the tables.
@@ -217,8 +255,20 @@ impl Restore {
                 .filter(|t| self.tables.is_empty() || named(t).is_some()),
         );
         let is_chosen = |name: &String| chosen.iter().any(|stored| stored.is_named(name));
-        if self.replace_previous && !self.replace {
+        let version = &self.version;
+        if version.replace_previous && !self.replace {
             return refuse("--replace-previous needs --replace".into());
+        }
+        let converts = version.cast.is_some() || version.quantize.is_some();
+        let is_conditional = version.min_rows > 0 || version.if_version.is_some();
+        let has_mutable = !self.seal && chosen.iter().any(|stored| !stored.sealed);
+        if has_mutable && (converts || is_conditional || version.no_publish) {
+            return refuse(
+                "--cast, --quantize, --min-rows, --if-version and --no-publish need --seal".into(),
+            );
+        }
+        if version.if_version.is_some() && chosen.len() > 1 {
+            return refuse("--if-version is for one table: choose it with --table".into());
         }
         for (at, (old, new)) in self.names.iter().enumerate() {
             let is_second =
@@ -295,6 +345,36 @@ impl Restore {
         );
         Ok((spec.name.clone(), Some(warning)))
     }
+}
+
+const BY_TURNS: &str = "all new versions together did not fit beside the old ones, so the tables \
+                        switched one after the other: --replace-previous makes room for all";
+
+/// Publishes the versions of these tables, all or none.
+fn publish(
+    client: &Client,
+    loaded: Vec<(&mut Target<'_>, Loaded<'_>)>,
+) -> Result<(), SnapshotError> {
+    let (mut targets, versions): (Vec<_>, Vec<_>) = loaded.into_iter().unzip();
+    // A new table is unreadable without a version, so the publish alone decides about all of them.
+    targets
+        .iter()
+        .try_for_each(|target| target.end_restoring(client))?;
+    let published = loader::publish_all(versions);
+    if !published
+        .as_ref()
+        .is_err_and(|error| error.refusal().is_some())
+    {
+        targets
+            .iter_mut()
+            .for_each(|target| target.is_touched = true);
+    }
+    for (target, version) in targets.iter_mut().zip(published?) {
+        target.version = Some(version);
+    }
+    targets
+        .iter()
+        .try_for_each(|target| target.complete(client))
 }
 
 /// Keeps a restore from outrunning the heartbeats, by whose free bytes the catalogue places shards.

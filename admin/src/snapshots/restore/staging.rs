@@ -6,20 +6,16 @@
 use std::time::Duration;
 
 use mneme_client::blocking::{Client, Table};
-use mneme_proto::conversion::Errors;
 use mneme_proto::ids::{TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::{TableKind, TableSpec};
+use mneme_proto::schema::TableSpec;
 use mneme_proto::snapshot::{FileId, PlaceRequest, RowShape, SnapshotId, StoredFile, StoredShard};
 use mneme_snapshot::{Files, STAGING};
 use serde::{Deserialize, Serialize};
 
 use super::fill::{Filler, Source};
-use crate::ImportError;
-use crate::bulk::Load;
-use crate::capacity::{Incoming, mean_id_cost};
+use super::version::StoredRows;
 use crate::limits::LONG_STEP_DEADLINE;
-use crate::progress::OnProgress;
 use crate::snapshots::parallel::Tally;
 use crate::snapshots::stored::has_parts;
 use crate::snapshots::{Place, SnapshotError, Snapshots};
@@ -192,71 +188,21 @@ impl StagedRows<'_> {
         self.shards.iter().map(|shard| shard.rows).sum()
     }
 
-    fn parts(&self, copies: u32) -> (Filler<'_>, Source<'_>) {
-        let filler = Filler {
-            client: self.staging.client,
-            snapshots: &self.staging.snapshots,
-            tally: Tally::new(self.rows() * u64::from(copies)),
-            deadline: self.staging.deadline.unwrap_or(LONG_STEP_DEADLINE),
-            errors: Default::default(),
-        };
-        (
-            filler,
-            Source {
+    /// The rows as the source of a version whose shards have so many copies.
+    pub(crate) fn for_nodes(&self, copies: u32) -> StoredRows<'_> {
+        StoredRows {
+            filler: Filler {
+                client: self.staging.client,
+                snapshots: &self.staging.snapshots,
+                tally: Tally::new(self.rows() * u64::from(copies)).into(),
+                deadline: self.staging.deadline.unwrap_or(LONG_STEP_DEADLINE),
+            },
+            source: Source {
                 spec: &self.spec,
                 shape: self.shape,
                 shards: &self.shards,
             },
-        )
-    }
-
-    /// Counts the rows of each shard of the table `to`. `reads_all` also checks each row.
-    pub(crate) fn count(
-        &self,
-        to: &TableSpec,
-        reads_all: bool,
-        progress: OnProgress<'_>,
-    ) -> Result<Incoming, ImportError> {
-        let (filler, source) = self.parts(1);
-        let counts = match to.kind {
-            _ if reads_all => filler.survey(source, to, true, progress)?,
-            TableKind::Hashed => filler.rows_per_shard(source, to, progress)?,
-            TableKind::Dense { .. } => Vec::new(),
-        };
-        let rows = self.rows();
-        let ids = self.shards.iter().map(|shard| shard.id_bytes).sum();
-        let id_bytes = if self.shape.has_ids {
-            mean_id_cost(ids, rows)
-        } else {
-            0
-        };
-        Ok(Incoming {
-            rows,
-            counts,
-            id_bytes,
-        })
-    }
-
-    /// Has the nodes read the rows into a load, and convert them if need be.
-    pub(crate) fn load(
-        &self,
-        table: &Table,
-        load: &Load,
-        progress: OnProgress<'_>,
-    ) -> Result<Errors, ImportError> {
-        let (filler, source) = self.parts(table.map().options.copies());
-        let mut keep_alive = load.keep_alive(filler.client);
-        let progress = &mut |done| {
-            keep_alive();
-            progress(done)
-        };
-        filler.read_at_nodes(
-            source,
-            table,
-            load.loader.generation(),
-            &load.loader.nodes(),
-            progress,
-        )?;
-        Ok(filler.errors.into_inner().expect("no thread panics"))
+            is_verified: false,
+        }
     }
 }

@@ -3,30 +3,44 @@
 use std::collections::BTreeMap;
 
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{ClientError, CreateOptions};
+use mneme_client::{ClientError, CreateOptions, check_version_rows};
 use mneme_memory::StringIds;
 use mneme_proto::capacity::MemoryNeed;
 use mneme_proto::control::TableSummary;
+use mneme_proto::grant::Grant;
+use mneme_proto::ids::TableGeneration;
 use mneme_proto::map::TableState;
 use mneme_proto::optimizer::Optimizer;
+use mneme_proto::publish::check_published;
 use mneme_proto::quota::QuotaCost;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::{TableKind, TableSpec, TierChoice};
+use mneme_proto::schema::{RowSchema, TableKind, TableSpec, TierChoice};
 use mneme_proto::table_options::TableOptions;
+use mneme_proto::version::CLUSTER_VERSION_FOURTH;
 use mneme_snapshot::{StoredTable, group_of};
 
 use super::Restore;
+use crate::bulk::{elements, quantize_remedy};
 use crate::capacity::{self, Growth, check_cluster};
 use crate::snapshots::SnapshotError;
-use crate::{ImportError, Refused};
+use crate::{ImportError, Meaning, Published, Refused};
 
 /// A table of the snapshot, and the table that it becomes.
 pub(super) struct Target<'a> {
     pub(super) stored: &'a StoredTable,
-    /// The snapshot's spec with the new name, and with the shards that the table has or gets.
+    /// The snapshot's spec with the new name, and with the shards and the schema that the table has
+    /// or gets.
     pub(super) spec: TableSpec,
     pub(super) is_sealed: bool,
     pub(super) existing: Option<Table>,
+    /// The version that the existing table had before the restore.
+    pub(super) began: TableGeneration,
+    /// Its new version, once the nodes hold that.
+    pub(super) loaded: Option<TableGeneration>,
+    /// The report on its sealed version, once that is published or staged.
+    pub(super) version: Option<Published>,
+    /// The grants that the snapshot has for it, if they matter.
+    pub(super) grants: Vec<Grant>,
     pub(super) warnings: Vec<String>,
     created: Option<Table>,
     /// The memory of the existing table that the rows can use.
@@ -38,10 +52,10 @@ pub(super) struct Target<'a> {
     options: CreateOptions,
     copies: u32,
     replace_previous: bool,
-    /// Whether the restore may have created or emptied the table, or has begun its new version.
-    is_touched: bool,
+    /// Whether the restore may have created or emptied the table, or published its new version.
+    pub(super) is_touched: bool,
     /// Whether the table is new, or is left from a restore that has not ended.
-    is_first_fill: bool,
+    pub(super) is_first_fill: bool,
     /// The name that the user knows it by, which may be `TENANT/TABLE`.
     pub(super) name: String,
     /// What the restore adds to the use of its tenant's quota.
@@ -60,10 +74,13 @@ impl<'a> Target<'a> {
         name: &str,
         tables: &[TableSummary],
     ) -> Result<Self, SnapshotError> {
-        let spec = TableSpec {
+        let mut spec = TableSpec {
             name: name.to_owned(),
             tenant: client.config().tenant.clone(),
-            shards: restore.shards.map_or(stored.spec.shards, Into::into),
+            shards: restore
+                .version
+                .shards
+                .map_or(stored.spec.shards, Into::into),
             tier: restore
                 .tier
                 .or(stored.on_disk.then_some(TierChoice::Disk))
@@ -71,6 +88,14 @@ impl<'a> Target<'a> {
             ..stored.spec.clone()
         }
         .with_name_split();
+        let origin = format!("table '{}' of the snapshot", stored.spec.full_name());
+        spec.schema = restore.version.schema_of(&stored.spec.schema, &origin)?;
+        if spec.schema != stored.spec.schema {
+            // These belong to the rows that were trained.
+            let plain = TableSpec::new(name, spec.kind, spec.schema.clone());
+            (spec.optimizer, spec.init) = (plain.optimizer, plain.init);
+            (spec.rounding, spec.master) = (plain.rounding, plain.master);
+        }
         spec.validate().map_err(Refusal::from)?;
         let is_sealed = restore.seal || stored.sealed;
         let copies = match restore.replicas {
@@ -103,6 +128,10 @@ impl<'a> Target<'a> {
             spec,
             is_sealed,
             existing: None,
+            began: TableGeneration(0),
+            loaded: None,
+            version: None,
+            grants: Vec::new(),
             warnings: Vec::new(),
             created: None,
             reused_bytes: 0,
@@ -110,7 +139,7 @@ impl<'a> Target<'a> {
             is_gone: false,
             options,
             copies,
-            replace_previous: restore.replace_previous,
+            replace_previous: restore.version.replace_previous,
             is_touched: false,
             is_first_fill: true,
         };
@@ -123,6 +152,11 @@ impl<'a> Target<'a> {
                 target.quota_bytes = cost.bytes(target.counted_rows());
                 target.raise_limits();
             }
+        }
+        // The loader checks this too, but only after other tables may have changed.
+        check_version_rows(name, stored.rows(), 0, restore.version.min_rows)?;
+        if let Some(required) = restore.version.if_version {
+            check_published(&target.spec, target.began, required.into())?;
         }
         Ok(target)
     }
@@ -169,7 +203,11 @@ impl<'a> Target<'a> {
             // `check_nodes` checks the quota before the previous version is released.
             (true, true) => 0,
         };
-        (self.growth, _) = self.check_nodes(client, &table)?;
+        self.growth = self.check_nodes(client, &table)?;
+        self.began = found.generation;
+        let other_columns = self.meaning().check(&table.map())?;
+        self.warnings
+            .extend(other_columns.filter(|_| !self.is_sealed));
         self.is_first_fill = table.map().options.restoring;
         self.warnings.extend(crate::engram::other_rule(
             &table.map(),
@@ -206,10 +244,10 @@ impl<'a> Target<'a> {
         let refuse = |state: &str, remedy: String| {
             Err(Refusal::table_state(&self.name, state, remedy).into())
         };
-        if options.protected {
-            let remedy =
-                format!("it cannot be replaced until `mneme table set {name} --no-protect`");
-            return refuse("protected", remedy);
+        if found.state != TableState::Loading || !self.is_sealed {
+            let is_routine = !self.is_sealed || found.generation.0 != 0;
+            let checked = options.check_unprotected(&found.spec, "replaced", is_routine);
+            checked.map_err(|refusal| refusal.of_table(&self.name))?;
         }
         if found.generation.0 != 0 && !self.is_sealed {
             let remedy = "--seal publishes the snapshot's rows as a new version; to go on \
@@ -219,7 +257,10 @@ impl<'a> Target<'a> {
         let kept = [
             (
                 "shards",
-                restore.shards.is_some_and(|n| n.get() != found.spec.shards),
+                restore
+                    .version
+                    .shards
+                    .is_some_and(|n| n.get() != found.spec.shards),
             ),
             (
                 "replicas",
@@ -235,15 +276,56 @@ impl<'a> Target<'a> {
         ];
         let why = match (first_of(&kept), first_of(&self.differences(&found.spec))) {
             (Some(option), _) => format!("keeps its {option}: leave --{option} out, or drop it"),
-            (_, Some(what)) => {
-                format!(
+            (_, Some(what)) => match self.conversion_for(&found.spec.schema) {
+                Some(remedy) => {
+                    let [has, gets] = [&found.spec.schema, &self.spec.schema].map(elements);
+                    format!("has rows of {has}, and would get {gets}: {remedy}")
+                }
+                None => format!(
                     "differs from the snapshot in its {what}: drop it, or restore with --as NAME"
-                )
-            }
+                ),
+            },
             (None, None) if self.may_expire(options.retention.ttl_ms) => SHORTER_TTL.into(),
             (None, None) => return Ok(table),
         };
         Err(SnapshotError::Options(format!("table '{name}' {why}")))
+    }
+
+    /// The option that gives a sealed version the rows of `table`, if it needs one.
+    fn conversion_for(&self, table: &RowSchema) -> Option<String> {
+        let own = &self.spec.schema;
+        let is_possible = self.is_sealed && own.decoded().is_float() && own.dim() == table.dim();
+        let cast = table
+            .dtype()
+            .filter(|to| to.is_float() && own.dtype() != Some(*to));
+        let remedy = cast.map(|to| format!("give --cast {to}"));
+        remedy
+            .or_else(|| quantize_remedy(table, own))
+            .filter(|_| is_possible)
+    }
+
+    pub(super) fn meaning(&self) -> Meaning {
+        Meaning {
+            signed_keys: self.stored.signed_keys,
+            columns: self.stored.columns.clone(),
+        }
+    }
+
+    /// Its warnings, with those of its sealed version.
+    pub(super) fn into_warnings(mut self) -> Vec<String> {
+        if let Some(version) = self.version {
+            let replaced = version.replaced_line();
+            let name = self.spec.full_name();
+            let named = |line: String| match line.contains(&format!("'{}'", self.name))
+                || line.contains(&format!("'{name}'"))
+            {
+                true => line,
+                false => format!("table '{name}': {line}"),
+            };
+            self.warnings
+                .extend(version.warnings.into_iter().chain(replaced).map(named));
+        }
+        self.warnings
     }
 
     /// Whether the snapshot may hold rows that are older than this time to live.
@@ -265,9 +347,10 @@ impl<'a> Target<'a> {
         let is_older = own.optimizer == Optimizer::None
             && !own.master
             && (!self.stored.shape().has_usage || found.state_bytes() == 0);
+        let rows = |of: &TableSpec| (of.schema.clone(), of.key_type, of.kind == TableKind::Hashed);
         let fits = own.optimizer == optimizer || is_older || self.gives_optimizer_to(found);
         [
-            ("columns or keys", !self.stored.has_rows_like(found)),
+            ("columns or keys", rows(own) != rows(found)),
             ("number of rows", trains && own.kind != found.kind),
             ("padding key", own.padding_key != found.padding_key),
             (
@@ -322,8 +405,8 @@ impl<'a> Target<'a> {
     }
 
     /// Checks the table's limit, and that each node has memory for its share of the rows. Returns
-    /// the additional memory needed, and whether the previous version must be released first.
-    fn check_nodes(&self, client: &Client, table: &Table) -> Result<(Growth, bool), ImportError> {
+    /// the additional memory needed.
+    fn check_nodes(&self, client: &Client, table: &Table) -> Result<Growth, ImportError> {
         let rows = self.stored.rows();
         let counts = self.rows_per_shard();
         if self.spec.kind == TableKind::Hashed {
@@ -335,10 +418,10 @@ impl<'a> Target<'a> {
             id_bytes: self.id_bytes().div_ceil(rows.max(1)),
         };
         if !self.is_sealed {
-            return capacity::for_replacement(client, table, &incoming).map(|more| (more, false));
+            return capacity::for_replacement(client, table, &incoming);
         }
         let plan = capacity::plan_version(client, table, &incoming, self.replace_previous);
-        plan.map(|(more, release)| (more, release.is_some()))
+        plan.map(|(more, _)| more)
     }
 
     /// The bytes of one copy of the keys, rows and optimizer state.
@@ -347,8 +430,13 @@ impl<'a> Target<'a> {
             .saturating_add(self.id_bytes())
     }
 
-    /// Creates or empties the table, so that it can take the rows.
-    pub(super) fn open(&mut self, client: &Client) -> Result<Table, SnapshotError> {
+    /// Creates or empties the table, so that it can take the rows. `follows_publish` says that
+    /// other tables may just have freed the memory for them.
+    pub(super) fn open(
+        &mut self,
+        client: &Client,
+        follows_publish: bool,
+    ) -> Result<Table, SnapshotError> {
         let name = &self.name;
         let table = match &self.existing {
             None => {
@@ -356,10 +444,7 @@ impl<'a> Target<'a> {
                 self.is_touched = !matches!(created, Err(ClientError::Refused(_)));
                 self.created.insert(created?).clone()
             }
-            Some(table) if self.is_sealed => {
-                self.is_touched = true;
-                table.clone()
-            }
+            Some(table) if self.is_sealed => table.clone(),
             Some(table) => {
                 // Verifying may have taken long, and the tables before this one have taken memory.
                 check_name(client, table)?;
@@ -380,19 +465,37 @@ impl<'a> Target<'a> {
             options.push(option(TableOptions::ROW_SEED, self.stored.row_seed));
             client.set_table(name, &options)?;
         }
-        let check = || self.check_nodes(client, &table);
-        let (_, releases_previous) = capacity::retry_if_emptied(self.is_emptied(), check)?;
-        if releases_previous {
-            table.release_previous()?;
+        // The loader checks a sealed version, but does not wait for memory.
+        if !self.is_sealed || follows_publish {
+            let check = || self.check_nodes(client, &table);
+            capacity::retry_if_emptied(self.is_emptied() || follows_publish, check)?;
         }
         Ok(table)
+    }
+
+    /// Lets a sealed table be read as soon as it has its version.
+    pub(super) fn end_restoring(&self, client: &Client) -> Result<(), SnapshotError> {
+        if self.is_first_fill {
+            let mut own = self.created.iter().chain(&self.existing);
+            own.try_for_each(|table| check_name(client, table))?;
+            client.set_table(&self.name, &[option(TableOptions::RESTORING, false)])?;
+        }
+        Ok(())
     }
 
     /// Marks the table as complete, and protects a new one if the snapshot's was protected.
     pub(super) fn complete(&self, client: &Client) -> Result<(), SnapshotError> {
         let mut options = vec![option(TableOptions::RESTORING, false)];
         if self.stored.protected && self.is_first_fill {
-            options.push(option(TableOptions::PROTECT, true));
+            // An older cluster has only the stricter protection.
+            let from_drop = self.stored.protected_from_drop
+                && client.has_cluster_version(CLUSTER_VERSION_FOURTH)?;
+            let level = if from_drop {
+                TableOptions::PROTECT_FROM_DROP
+            } else {
+                "true"
+            };
+            options.push(option(TableOptions::PROTECT, level));
         }
         if self.stored.previous_on_disk && self.is_first_fill {
             options.push(option(TableOptions::PREVIOUS_ON_DISK, true));
@@ -450,8 +553,49 @@ fn first_of(checks: &[(&'static str, bool)]) -> Option<&'static str> {
         .map(|(what, _)| *what)
 }
 
+/// Checks that all tables together fit their quotas and the cluster's memory.
+pub(super) fn check_room(
+    client: &Client,
+    snapshot: &str,
+    targets: &[Target<'_>],
+) -> Result<(), SnapshotError> {
+    check_quotas(client, targets)?;
+    check_memory(client, snapshot, targets)
+}
+
+/// As [`check_room`], if each version is published before the next is loaded. That frees the
+/// previous version of its table, so only the largest table counts with three versions.
+pub(super) fn check_room_by_turns(
+    client: &Client,
+    snapshot: &str,
+    targets: &mut [Target<'_>],
+) -> Result<(), SnapshotError> {
+    let mut sealed = Vec::from_iter(
+        targets
+            .iter_mut()
+            .filter(|own| own.is_sealed && !own.replace_previous),
+    );
+    sealed.retain(|target| target.existing.is_some());
+    sealed.sort_by_key(|target| target.copy_bytes());
+    sealed.pop();
+    for target in sealed {
+        let table = target.existing.as_ref().expect("the others were left out");
+        if let Some(previous) = table.versions()?.previous {
+            let cost = capacity::quota_cost(&table.map(), true);
+            let freed = cost
+                .rows_of_version(&target.spec, &previous)
+                .saturating_mul(cost.row_bytes);
+            target.quota_bytes = target.quota_bytes.saturating_sub(freed);
+            target.growth.free(&previous);
+            let bytes: u64 = previous.replicas.iter().map(|copy| copy.region.bytes).sum();
+            target.reused_bytes = bytes / u64::from(target.copies);
+        }
+    }
+    check_room(client, snapshot, targets)
+}
+
 /// Checks that the quota of each tenant has room for all its tables together.
-pub(super) fn check_quotas(client: &Client, targets: &[Target<'_>]) -> Result<(), ClientError> {
+fn check_quotas(client: &Client, targets: &[Target<'_>]) -> Result<(), ClientError> {
     let mut tenants = BTreeMap::<&str, (&str, u64)>::new();
     for target in targets {
         let (_, bytes) = tenants
@@ -463,7 +607,7 @@ pub(super) fn check_quotas(client: &Client, targets: &[Target<'_>]) -> Result<()
 }
 
 /// Checks that the cluster has room for each new table, and for all tables together.
-pub(super) fn check_memory(
+fn check_memory(
     client: &Client,
     snapshot: &str,
     targets: &[Target<'_>],
@@ -504,8 +648,29 @@ pub(super) fn check_memory(
     Ok(())
 }
 
-/// Drops the tables that a failed restore has created. Returns a message about what remains.
+/// Drops the tables that a failed restore has created, unless it has published a version. Returns a
+/// message about what remains.
 pub(super) fn undo(client: &Client, targets: &[Target<'_>]) -> String {
+    let has_switched = |target: &&Target<'_>| {
+        let is_served = |loaded| {
+            client
+                .table(&target.name)
+                .is_ok_and(|own| own.map().generation == loaded)
+        };
+        target.loaded.is_some_and(is_served)
+    };
+    let switched = Vec::from_iter(
+        targets
+            .iter()
+            .filter(has_switched)
+            .map(|own| own.spec.full_name()),
+    );
+    if !switched.is_empty() {
+        return format!(
+            "the restore has published '{}' but is incomplete, repeat it with --replace",
+            switched.join("', '")
+        );
+    }
     let is_left = |target: &&Target<'_>| match (&target.created, client.table(&target.name)) {
         (Some(own), Ok(found)) => {
             own.id() == found.id() && client.drop_table(&target.name).is_err()

@@ -12,6 +12,7 @@ use super::numbers::NumbersArgs;
 use crate::commands::copies::CopyArgs;
 use crate::commands::parse_assignment;
 use crate::commands::progress::interruptible;
+use crate::commands::version::VersionArgs;
 use crate::interrupt::Interrupt;
 
 /// Load the Engram rows of a model into a table and publish them whole.
@@ -78,6 +79,8 @@ pub struct ImportArgs {
     tier: Option<TierChoice>,
     #[command(flatten)]
     copies: CopyArgs,
+    #[command(flatten)]
+    version: VersionArgs,
 }
 
 /// Runs the command.
@@ -98,6 +101,10 @@ pub fn run(args: &ImportArgs, session: &Session) -> anyhow::Result<()> {
         .raw_index(args.raw_index)
         .create(args.create)
         .optimizer(optimizer.transpose()?)
+        .cast(args.version.cast)
+        .quantize(args.version.quantize)
+        .min_rows(args.version.min_rows.unwrap_or(0))
+        .if_version(args.version.if_version)
         .no_publish(args.no_publish)
         .replace_previous(args.replace_previous)
         .shards(args.shards)

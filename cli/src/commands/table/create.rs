@@ -12,6 +12,7 @@ use mneme_proto::schema::{
 };
 use mneme_proto::table_limits::TableLimits;
 
+use super::Protection;
 use super::plan::Plan;
 use super::retention::RetentionArgs;
 use crate::commands::copies::CopyArgs;
@@ -58,9 +59,14 @@ pub struct CreateArgs {
     /// of every pull.
     #[arg(long, value_name = "true|false", action = clap::ArgAction::Set, default_value_t = true)]
     rdma_reads: bool,
-    /// Refuse to drop, reset or seal the table until `table set --no-protect`.
+    /// Refuse to drop, reset or seal the table until `table set --no-protect`. With --protect=drop
+    /// it can still be restored, and takes new versions once it is sealed.
+    #[arg(long, value_name = "LEVEL", value_enum)]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "all")]
+    protect: Option<Protection>,
+    /// Ids are signed, so exports and data frames give them as int64.
     #[arg(long)]
-    protect: bool,
+    signed_keys: bool,
     /// The rows, of u8, take Redis values of any length up to 4 B less than a row.
     #[arg(long)]
     padded: bool,
@@ -244,7 +250,9 @@ pub fn run(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
         .exist_ok(args.exist_ok)
         .retention(args.retention.retention()?)
         .padded(args.padded)
-        .protected(args.protect);
+        .signed_keys(args.signed_keys)
+        .protected(args.protect == Some(Protection::All))
+        .protected_from_drop(args.protect == Some(Protection::Drop));
     let client = session.client()?;
     if args.dry_run {
         let cluster = client.status()?;
@@ -396,7 +404,7 @@ mod tests {
             ),
             (&format!("{hashed} --master f32"), "master: it is for f16"),
             (&format!("{hashed} --master f16"), "--master"),
-            (&format!("{hashed} --padding-key -1"), "'-1' is not a key"),
+            (&format!("{hashed} --padding-key x"), "'x' is not a key"),
             (&format!("{hashed} --plane a:f32:1"), "cannot be used with"),
             (
                 &format!("{hashed} --max-rows 0"),

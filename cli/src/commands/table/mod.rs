@@ -127,12 +127,36 @@ struct SetArgs {
     #[arg(num_args = 0..=1, default_missing_value = "true")]
     padded: Option<bool>,
     /// Refuse to drop, reset or seal the table, or to replace its rows by another version. Pushes
-    /// go on.
-    #[arg(long, group = "change", conflicts_with = "no_protect")]
-    protect: bool,
+    /// go on. With --protect=drop, so do new versions of a sealed table, rollbacks and restores.
+    #[arg(
+        long,
+        value_name = "LEVEL",
+        value_enum,
+        group = "change",
+        conflicts_with = "no_protect"
+    )]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "all")]
+    protect: Option<Protection>,
     /// End the protection.
     #[arg(long, group = "change")]
     no_protect: bool,
+    /// Whether ids are signed, so that exports and data frames give them as int64. No key changes.
+    #[arg(long, value_name = "true|false", group = "change")]
+    #[arg(num_args = 0..=1, default_missing_value = "true")]
+    signed_keys: Option<bool>,
+    /// The name of each element of a row, by which an import orders a file's columns; '' for none.
+    /// No row is changed.
+    #[arg(long, value_name = "COL,..", group = "change")]
+    columns: Option<String>,
+}
+
+/// What `--protect` refuses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum Protection {
+    /// All that deletes or replaces rows, except pushes.
+    All,
+    /// A drop, reset or seal.
+    Drop,
 }
 
 /// A new limit, or `None` to remove the limit.
@@ -172,7 +196,11 @@ impl SetArgs {
         let limits = limits
             .into_iter()
             .filter_map(|(rows, limit)| Some(TableLimits::option(rows, limit?.0)));
-        let protect = (self.protect || self.no_protect).then_some(self.protect);
+        let protect = match self.protect {
+            Some(Protection::All) => Some("true"),
+            Some(Protection::Drop) => Some(TableOptions::PROTECT_FROM_DROP),
+            None => self.no_protect.then_some("false"),
+        };
         let others = limits
             .chain(option(Optimizer::OPTION, self.optimizer.as_ref()))
             .chain(option(TableOptions::REPLICAS, self.replicas))
@@ -183,6 +211,14 @@ impl SetArgs {
             .chain(option(Retention::YES, self.yes.then_some(true)))
             .chain(option("rdma_reads", self.rdma_reads))
             .chain(option(TableOptions::PADDED, self.padded))
+            .chain(option(TableOptions::SIGNED_KEYS, self.signed_keys))
+            .chain(option(
+                TableOptions::COLUMNS,
+                self.columns
+                    .as_ref()
+                    .map(|names| names.replace(", ", ","))
+                    .as_ref(),
+            ))
             .chain(option(
                 TableOptions::PREVIOUS_ON_DISK,
                 self.previous_on_disk,

@@ -1,5 +1,7 @@
 //! `mneme table publish`: publishes a staged version, or the rows of another table.
 
+use std::num::NonZeroU32;
+
 use clap::Args;
 use mneme_admin::text::warning_lines;
 use mneme_admin::{Publish, Published};
@@ -50,6 +52,16 @@ pub struct PublishArgs {
     /// Refuse a version with fewer rows.
     #[arg(long, value_name = "N")]
     min_rows: Option<u64>,
+    /// Publish only if the table has this version at that moment; 0 stands for none.
+    #[arg(long, value_name = "N")]
+    if_version: Option<u64>,
+    /// Shards of a table that is created, a power of two [default: those of --from if it is mutable
+    /// and hashed, else by its size].
+    #[arg(long, value_name = "S", requires = "from")]
+    shards: Option<NonZeroU32>,
+    /// Leave the version to wait for `table publish NAME`.
+    #[arg(long, requires = "from")]
+    no_publish: bool,
 }
 
 #[derive(Serialize)]
@@ -72,7 +84,7 @@ pub(super) fn run(args: &PublishArgs, session: &Session) -> anyhow::Result<()> {
     let min_rows = args.min_rows.unwrap_or(0);
     let Some(source) = &args.from else {
         let (client, table) = session.table(&args.name)?;
-        let report = table.publish_checked(min_rows, session.step_deadline())?;
+        let report = table.publish_if(args.if_version, min_rows, session.step_deadline())?;
         client.close();
         let generation = report.generation.0;
         let staged = StagedReport {
@@ -93,6 +105,9 @@ pub(super) fn run(args: &PublishArgs, session: &Session) -> anyhow::Result<()> {
         .through(args.through.clone())
         .cast(args.cast)
         .min_rows(min_rows)
+        .if_version(args.if_version)
+        .shards(args.shards)
+        .no_publish(args.no_publish)
         .tier(args.tier)
         .nodes(args.nodes)
         .quantize(args.quantize)
@@ -103,7 +118,11 @@ pub(super) fn run(args: &PublishArgs, session: &Session) -> anyhow::Result<()> {
     let published = &interruptible(session, &interrupt, |show| publish.run_with(&client, show))?;
     client.close();
     let report = Report {
-        did: "published",
+        did: if published.staged {
+            "staged"
+        } else {
+            "published"
+        },
         published,
     };
     session.print(&report, || published.text())

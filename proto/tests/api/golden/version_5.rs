@@ -129,6 +129,7 @@ fn tagged_fields() {
         archive(&SnapshotResponse::Restored {
             rows: vec![31],
             next_chunk: Some(32),
+            sums: Vec::new(),
             errors: Errors {
                 max: 0.5,
                 sum: 1.5,

@@ -5,8 +5,9 @@ use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::health::{ClusterHealth, NodeHealth};
 use mneme_proto::lineage::{Lineage, NodeCall, NodeReply, Position};
 use mneme_proto::map_update::MapUpdate;
+use mneme_proto::publish::{Switch, VersionNote};
 
-use super::{REVISION, TABLE, records};
+use super::{GENERATION, REVISION, TABLE, records};
 
 pub(super) fn requests() -> Vec<CatalogueRequest> {
     let position = Position {
@@ -54,6 +55,20 @@ pub(super) fn requests() -> Vec<CatalogueRequest> {
             tables: vec![TABLE],
         },
         CatalogueRequest::UpdateMaps(vec![(TABLE, 99.into())]),
+        CatalogueRequest::PublishAll(vec![Switch {
+            table: TABLE,
+            from: 100.into(),
+            to: GENERATION,
+            replicas: Vec::new(),
+        }]),
+        CatalogueRequest::NoteVersion {
+            table: TABLE,
+            generation: GENERATION,
+            note: VersionNote {
+                base: Some(101.into()),
+                source_digest: Some(102),
+            },
+        },
     ]
 }
 

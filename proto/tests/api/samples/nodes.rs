@@ -38,6 +38,16 @@ pub fn node_requests() -> Vec<NodeRequest> {
             table: TABLE,
             state_bytes: 88,
         },
+        NodeRequest::LocateRows {
+            table: TABLE,
+            generation: GENERATION,
+            keys: vec![89],
+        },
+        NodeRequest::MergeRows {
+            table: TABLE,
+            generation: GENERATION,
+            step: Box::default(),
+        },
     ];
     [requests_of_wire_3(), later].concat()
 }
@@ -223,6 +233,7 @@ pub fn node_responses() -> Vec<NodeResponse> {
             cached_read_ns: 85,
         },
         NodeResponse::Progress(87),
+        NodeResponse::Slots(vec![90]),
     ]
 }
 

@@ -61,7 +61,7 @@ def open_or_fill(
             if time.monotonic() - shown > PROGRESS_INTERVAL_S:
                 table.set(max_bytes=next(marks))
                 shown = time.monotonic()
-        protect = bool(options.get("protect"))
+        protect = "drop" if options.get("protect") == "drop" else bool(options.get("protect"))
         table.set(max_bytes=options.get("max_bytes"), restoring=False, protect=protect)
     except TableExistsError:
         return _when_filled(client, name), False

@@ -1,7 +1,9 @@
-//! Loads build sealed versions on a node, from a client's rows or from the table's own mutable
-//! shards. A load is discarded if its client abandons it or its node restarts.
+//! Loads build sealed versions on a node, from a client's rows, from the published version or from
+//! the table's own mutable shards. A load is discarded if its client abandons it or its node
+//! restarts.
 
 mod load;
+mod merge;
 mod seal;
 mod stage;
 

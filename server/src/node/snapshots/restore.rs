@@ -9,6 +9,7 @@ use mneme_proto::conversion::Conversion;
 use mneme_proto::frame::{Assigned, LoadHeader, PushHeader, PushMode, PushPart, PushView};
 use mneme_proto::ids::{Epoch, SessionId, ShardIndex, TableGeneration};
 use mneme_proto::mix64::shard_of_key;
+use mneme_proto::publish::RowSums;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::retention::AgeClock;
 use mneme_proto::snapshot::{RowShape, SnapshotResponse, StoredFile, StoredShard};
@@ -44,6 +45,8 @@ struct Target {
     epoch: Epoch,
     session: SessionId,
     sequence: u64,
+    /// What this step has found in the rows of a sealed version.
+    sums: RowSums,
 }
 
 /// Wraps a store so that read errors become `Refusal`s, like the errors of storing rows.
@@ -85,6 +88,7 @@ impl Restore {
             epoch: table.epoch_of(shard),
             session: SessionId(0),
             sequence: 0,
+            sums: RowSums::default(),
         };
         let mut targets: Vec<Target> = targets.into_iter().map(target).collect();
         let engine = Arc::clone(&local_copies.engine);
@@ -144,6 +148,7 @@ impl Restore {
         Ok(SnapshotResponse::Restored {
             rows: self.targets.iter().map(|target| target.rows).collect(),
             next_chunk: (end < index.chunks()).then_some(end),
+            sums: self.targets.iter().map(|target| target.sums).collect(),
             errors: self.conversion.map(|own| own.errors).unwrap_or_default(),
         })
     }
@@ -234,17 +239,24 @@ impl Restore {
             reserved: [0; 7],
         };
         let row_bytes = self.table.rules.row_bytes;
+        let spec = &self.table.spec;
+        let sums = &mut self.targets[target].sums;
         let body = frame(
             header.as_bytes().to_vec(),
             rows,
             local.is_none(),
             |row, body| {
-                body.extend_from_slice(match &mut self.conversion {
-                    Some(conversion) => row
-                        .converted(conversion)
-                        .map_err(|why| Refusal::schema(Conversion::FIELD, why))?,
+                let stored = match &mut self.conversion {
+                    Some(conversion) => {
+                        let given = &row.record[..conversion.from.row_bytes() as usize];
+                        sums.add_source(spec, row.key, given);
+                        row.converted(conversion)
+                            .map_err(|why| Refusal::schema(Conversion::FIELD, why))?
+                    }
                     None => &row.record[..row_bytes],
-                });
+                };
+                sums.non_finite_rows += spec.schema.non_finite_rows(stored, row_bytes);
+                body.extend_from_slice(stored);
                 Ok(())
             },
         )?;

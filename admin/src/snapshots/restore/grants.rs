@@ -1,0 +1,87 @@
+//! The grants that a snapshot of all tables has for the tables that are restored from it.
+
+use mneme_client::blocking::Client;
+use mneme_snapshot::Manifest;
+
+use super::Restore;
+use super::all::read_backup;
+use super::target::Target;
+use crate::snapshots::{SnapshotError, Snapshots};
+
+impl Restore {
+    /// Notes the grants of each target that is to get them, or to be warned of their lack.
+    pub(super) fn find_grants(
+        &self,
+        client: &Client,
+        snapshots: &Snapshots,
+        manifest: &Manifest,
+        targets: &mut [Target<'_>],
+    ) -> Result<(), SnapshotError> {
+        let is_admin = client.name_unless_admin().is_none();
+        let is_wanted = |target: &Target<'_>| {
+            let is_renamed = target.spec.full_name() != target.stored.spec.full_name();
+            self.grants || target.is_first_fill && !is_renamed && !self.all
+        };
+        let backup = match is_admin && targets.iter().any(is_wanted) {
+            true => read_backup(snapshots, manifest),
+            false => Ok(None),
+        };
+        let backup = match backup {
+            Ok(Some(backup)) => backup,
+            // The rows do not depend on that file.
+            Ok(None) | Err(_) if !self.grants => return Ok(()),
+            Err(error) => return Err(error),
+            Ok(None) => {
+                return Err(SnapshotError::Options(
+                    "--grants needs the role admin, and a snapshot that an admin took with --all"
+                        .into(),
+                ));
+            }
+        };
+        for target in targets.iter_mut().filter(|target| is_wanted(target)) {
+            let spec = &target.stored.spec;
+            let mut tables = backup.tables.iter();
+            let own = tables.find(|own| (&own.tenant, &own.name) == (&spec.tenant, &spec.name));
+            target.grants = own.map(|own| own.grants.clone()).unwrap_or_default();
+        }
+        Ok(())
+    }
+}
+
+impl Target<'_> {
+    /// Makes the noted grants that the table lacks if `applies`, and otherwise warns of them.
+    pub(super) fn restore_grants(
+        &mut self,
+        client: &Client,
+        applies: bool,
+    ) -> Result<(), SnapshotError> {
+        if self.grants.is_empty() {
+            return Ok(());
+        }
+        let name = self.spec.full_name();
+        let present = client.grants(&name)?;
+        let mut commands = Vec::new();
+        for grant in std::mem::take(&mut self.grants) {
+            let (principal, level) = (&grant.principal, grant.level);
+            let command = format!("`mneme grant {name} {principal} {level}`");
+            if present
+                .iter()
+                .any(|own| own.principal == *principal && own.level >= level)
+            {
+                continue;
+            } else if !applies {
+                commands.push(command);
+            } else if let Err(error) = client.grant(&name, principal, Some(level)) {
+                self.warnings.push(format!("{command} has failed: {error}"));
+            }
+        }
+        if !commands.is_empty() {
+            self.warnings.push(format!(
+                "table '{name}' lacks the grants that it had, which --grants restores: unless they \
+                 were revoked since, run {}",
+                commands.join(", ")
+            ));
+        }
+        Ok(())
+    }
+}

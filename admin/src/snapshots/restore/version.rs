@@ -1,0 +1,106 @@
+//! The rows in a snapshot's files as the source of a sealed version.
+
+use std::sync::Mutex;
+
+use mneme_client::blocking::Table;
+use mneme_proto::schema::{TableKind, TableSpec};
+use mneme_snapshot::{Index, read_rows};
+
+use super::fill::{Filler, Source};
+use crate::ImportError;
+use crate::bulk::{self, Batch, Converter, RowSink, RowSource};
+use crate::capacity::{Incoming, mean_id_cost};
+use crate::progress::OnProgress;
+use crate::version::{Load, VersionRows};
+
+/// The nodes read them from a repository, and this process from a directory.
+pub(crate) struct StoredRows<'a> {
+    pub(super) filler: Filler<'a>,
+    pub(super) source: Source<'a>,
+    /// Whether the files have just been verified.
+    pub(super) is_verified: bool,
+}
+
+impl VersionRows for StoredRows<'_> {
+    fn rows(&self) -> u64 {
+        self.source.shards.iter().map(|shard| shard.rows).sum()
+    }
+
+    fn incoming(
+        &mut self,
+        to: &TableSpec,
+        reads_all: bool,
+        progress: OnProgress<'_>,
+    ) -> Result<Incoming, ImportError> {
+        let Self { filler, source, .. } = self;
+        let is_checked = self.is_verified && source.spec.schema.is_stored_like(&to.schema);
+        let counts = match to.kind {
+            _ if reads_all && !is_checked => filler.survey(*source, to, true, progress)?,
+            TableKind::Hashed => filler.rows_per_shard(*source, to, progress)?,
+            TableKind::Dense { .. } => Vec::new(),
+        };
+        let ids = source.shards.iter().map(|shard| shard.id_bytes).sum();
+        let rows = self.rows();
+        Ok(Incoming {
+            rows,
+            counts,
+            id_bytes: u64::from(self.source.shape.has_ids) * mean_id_cost(ids, rows),
+        })
+    }
+
+    fn fill(
+        &mut self,
+        table: &Table,
+        load: &mut Load,
+        progress: OnProgress<'_>,
+    ) -> Result<(), ImportError> {
+        let Self { filler, source, .. } = self;
+        let origin = format!("table '{}' of the snapshot", source.spec.full_name());
+        let converter = Converter::between(&source.spec.schema, &table.spec().schema, origin);
+        if filler.snapshots.directory().is_none() {
+            let (generation, nodes) = (load.loader.generation(), load.loader.nodes());
+            let found = filler.read_at_nodes(*source, table, generation, &nodes, progress)?;
+            load.has_source_digest = converter.is_some();
+            load.errors = found.errors;
+            found.sums.into_values().for_each(|sums| load.sums += sums);
+            return Ok(());
+        }
+        load.convert_by(converter);
+        let load = Mutex::new(load);
+        Ok(filler.read_here(*source, progress, |_, rows| {
+            let mut load = load.lock().expect("no thread panics");
+            Ok(bulk::gather_for_version(source.spec, rows, &mut |batch| {
+                load.put(batch)
+            })?)
+        })?)
+    }
+}
+
+/// One shard after the other, through this process.
+impl RowSource<ImportError> for StoredRows<'_> {
+    fn total_rows(&self) -> u64 {
+        self.rows()
+    }
+
+    fn send_to(&mut self, sink: RowSink<'_, ImportError>) -> Result<(), ImportError> {
+        let Source { shape, shards, .. } = self.source;
+        for shard in shards {
+            let index = Index::read(self.filler.snapshots, shard)?;
+            for chunk in 0..index.chunks() {
+                let mut sent = Ok(());
+                read_rows(
+                    self.filler.snapshots,
+                    &index,
+                    shape,
+                    chunk..chunk + 1,
+                    |rows| {
+                        sent = sink(&Batch::gather(rows, shape.row_bytes as usize, None));
+                        Ok(())
+                    },
+                )?;
+                sent?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,482 @@
+//! A version that is made from the published one, changed rows and deleted keys.
+//!
+//! The changes are sorted by their slots in the base, and the nodes copy all other rows themselves:
+//! see [`mneme_proto::publish`]. If the cluster is older, or a copy lacks the base, all rows pass
+//! through this process instead.
+
+use std::collections::{HashMap, HashSet};
+use std::time::{Duration, Instant};
+
+use mneme_client::blocking::{Client, Table};
+use mneme_client::{ClientError, NodeFault, PullOptions, Status};
+use mneme_files::{Order, RowKeys, Sorter, Spool};
+use mneme_proto::control::{NodeRequest, NodeResponse};
+use mneme_proto::conversion::Errors;
+use mneme_proto::ids::{ShardIndex, TableGeneration};
+use mneme_proto::map::{TableMap, TableState};
+use mneme_proto::mix64::shard_of_key;
+use mneme_proto::publish::{MergeStep, check_published};
+use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::{TableKind, TableSpec};
+use mneme_proto::version::CLUSTER_VERSION_FOURTH;
+use mneme_snapshot::Row;
+
+use super::{Load, Merged, VersionRows};
+use crate::bulk::{self, Batch, ConvertedRows, Keys, ReadVersion};
+use crate::capacity::{Incoming, mean_id_cost};
+use crate::limits::{FAIL_OVER_WITHIN, HEARTBEAT_POLL_INTERVAL};
+use crate::progress::{OnProgress, report};
+use crate::{ImportError, Progress};
+
+/// What a merge changes.
+pub(crate) struct Changes<'a> {
+    /// The version that the changes are meant for.
+    pub(crate) base: TableGeneration,
+    /// The new and the changed rows. No key is there twice.
+    pub(crate) rows: ConvertedRows<'a, ImportError>,
+    pub(crate) deleted: &'a RowKeys,
+    /// The rows of a dense version. By default it grows by the rows that follow its last one.
+    pub(crate) dense_rows: Option<u64>,
+    pub(crate) deadline: Duration,
+}
+
+/// Refuses a merge into a table that takes pushes, and deletes in a dense one.
+pub(crate) fn check_mergeable(map: &TableMap, deleted: &RowKeys) -> Result<(), ImportError> {
+    let name = map.spec.full_name();
+    if map.generation.0 == 0 && map.state != TableState::Loading {
+        let remedy =
+            "--merge is for sealed tables, so assign these rows without --seal and --merge";
+        return Err(Refusal::table_state(name, map.state.word(), remedy).into());
+    }
+    if map.spec.kind != TableKind::Hashed && !deleted.numbers.is_empty() {
+        let line =
+            format!("table '{name}' is dense, so no row can be deleted: give it other values");
+        return Err(ImportError::Options(line));
+    }
+    Ok(())
+}
+
+/// Refuses a merge that would discard a staged version, or take the place of a first one.
+pub(crate) fn check_nothing_staged(table: &Table, no_publish: bool) -> Result<(), ImportError> {
+    let map = table.map();
+    if (no_publish || map.generation.0 == 0) && !table.versions()?.staged.is_empty() {
+        let name = map.spec.full_name();
+        let remedy = format!(
+            "a merge would lack its rows: `mneme table publish {name}` publishes it first, and \
+             `mneme table release {name} --staged` deletes it"
+        );
+        return Err(Refusal::table_state(name, "holding a staged version", remedy).into());
+    }
+    Ok(())
+}
+
+/// The warning of a merge into a table without a version.
+pub(crate) fn no_base_warning(name: &str) -> String {
+    format!("table '{name}' had no version to merge into, so it has only these rows")
+}
+
+/// Where the base has the changed keys.
+struct Base<'a> {
+    client: &'a Client,
+    table: &'a Table,
+    version: ReadVersion<'a>,
+    /// The rows of each shard that the new version takes over.
+    rows: Vec<u64>,
+    /// The slots of one step, if the nodes copy the rows.
+    step_slots: Option<u64>,
+    deadline: Duration,
+}
+
+impl<'a> Base<'a> {
+    fn open(
+        client: &'a Client,
+        table: &'a Table,
+        changes: &Changes<'_>,
+    ) -> Result<Self, ImportError> {
+        table.serving_nodes()?;
+        let version = ReadVersion::of(table);
+        let map = &version.map;
+        check_published(&map.spec, map.generation, changes.base)?;
+        let shrunk = map.spec.dense_layout().zip(changes.dense_rows);
+        let mut rows = Vec::new();
+        let mut has_all_copies = true;
+        for (shard, set) in (0..).zip(&map.shards) {
+            let Some(region) = set.replicas.iter().find_map(|copy| copy.region.as_ref()) else {
+                let remedy = format!("shard {shard} has no rows to merge into: import all rows");
+                return Err(
+                    Refusal::table_state(map.spec.full_name(), "incomplete", remedy).into(),
+                );
+            };
+            let most = shrunk.map_or(u64::MAX, |(all, rows)| {
+                all.with_rows(rows).rows_of_shard(shard)
+            });
+            rows.push(region.rows.min(most));
+            let mut live = set
+                .replicas
+                .iter()
+                .filter(|copy| !map.nodes[copy.node as usize].dead);
+            has_all_copies &= live.all(|copy| copy.region.is_some());
+        }
+        let at_nodes = has_all_copies && client.has_cluster_version(CLUSTER_VERSION_FOURTH)?;
+        Ok(Self {
+            step_slots: at_nodes.then(|| MergeStep::slots_max(&map.spec).into()),
+            deadline: changes.deadline,
+            client,
+            table,
+            version,
+            rows,
+        })
+    }
+
+    fn spec(&self) -> &TableSpec {
+        &self.version.map.spec
+    }
+
+    fn shard_of(&self, key: u64) -> usize {
+        let dense = self.spec().dense_layout();
+        dense.map_or_else(
+            || shard_of_key(key, self.spec().shards),
+            |all| all.shard_of(key),
+        ) as usize
+    }
+
+    /// For each key that has a row, the number by which its change is sorted. At the nodes that is
+    /// its step and then its slot, and steps take turns among the shards so that all nodes work.
+    fn positions(&self, keys: &Keys<'_>) -> Result<Vec<Option<u64>>, ImportError> {
+        let numbers = Vec::from_iter(keys.entries().map(|entry| entry.key));
+        let slots = match self.spec().dense_layout() {
+            Some(layout) => {
+                let slot = |key: &u64| layout.locate(*key).map_or(u64::MAX, |(_, slot)| slot);
+                numbers.iter().map(slot).collect()
+            }
+            None if self.step_slots.is_some() => self.slots(&numbers)?,
+            None => {
+                let mut rows = vec![0; numbers.len() * self.spec().row_bytes() as usize];
+                let options = PullOptions {
+                    deadline: Some(self.deadline),
+                    ..PullOptions::default()
+                };
+                let slot = |status| if status == Status::Found { 0 } else { u64::MAX };
+                keys.pull(self.table, &mut rows, &options)?
+                    .into_iter()
+                    .map(slot)
+                    .collect()
+            }
+        };
+        let position = |(key, slot): (u64, u64)| {
+            let shard = self.shard_of(key);
+            (slot < self.rows[shard]).then(|| match self.step_slots {
+                Some(each) => {
+                    (slot / each * self.rows.len() as u64 + shard as u64) * each + slot % each
+                }
+                None => key,
+            })
+        };
+        Ok(numbers.into_iter().zip(slots).map(position).collect())
+    }
+
+    /// Asks the nodes for the slots of hashed keys, and another copy if a node fails.
+    fn slots(&self, keys: &[u64]) -> Result<Vec<u64>, ImportError> {
+        let begun = Instant::now();
+        loop {
+            let is_replicated = self.version.map.options.is_replicated();
+            match self.ask_for_slots(keys)? {
+                Ok(slots) => return Ok(slots),
+                Err(_) if is_replicated && begun.elapsed() < FAIL_OVER_WITHIN => {
+                    std::thread::sleep(HEARTBEAT_POLL_INTERVAL);
+                }
+                Err(why) => return Err(Refusal::unavailable(why).into()),
+            }
+        }
+    }
+
+    /// The inner error names a node that has failed.
+    fn ask_for_slots(&self, keys: &[u64]) -> Result<Result<Vec<u64>, String>, ClientError> {
+        let base = &self.version.map;
+        let (now, nodes) = self.table.serving_nodes()?;
+        check_published(&now.spec, now.generation, base.generation)?;
+        let mut node_of = vec![0; self.rows.len()];
+        for (at, node) in nodes.iter().enumerate() {
+            node.shards()
+                .iter()
+                .for_each(|shard| node_of[shard.0 as usize] = at);
+        }
+        let mut asked = vec![Vec::new(); nodes.len()];
+        keys.iter()
+            .for_each(|key| asked[node_of[self.shard_of(*key)]].push(*key));
+        let request = |keys| NodeRequest::LocateRows {
+            table: base.table,
+            generation: base.generation,
+            keys,
+        };
+        let requests = Vec::from_iter(nodes.iter().zip(asked.into_iter().map(request)));
+        let mut answers = Vec::new();
+        for (node, answer) in nodes
+            .iter()
+            .zip(self.client.ask_nodes(&requests, self.deadline)?)
+        {
+            match answer {
+                Ok(NodeResponse::Slots(slots)) => answers.push(slots.into_iter()),
+                Ok(_) => return Ok(Err(format!("node '{}' gave no slots", node.name()))),
+                Err(NodeFault::Refused(refusal @ Refusal::NotPermitted { .. })) => {
+                    return Err(refusal.into());
+                }
+                Err(fault) => return Ok(Err(format!("node '{}': {fault}", node.name()))),
+            }
+        }
+        let slots = keys
+            .iter()
+            .map(|key| answers[node_of[self.shard_of(*key)]].next());
+        Ok(slots
+            .collect::<Option<_>>()
+            .ok_or_else(|| "a node gave too few slots".into()))
+    }
+
+    /// The steps that copy all rows, still without changes, each with its number.
+    fn steps(&self, each: u64) -> impl Iterator<Item = (u64, MergeStep)> {
+        let shards = self.rows.len() as u64;
+        let rounds = self.rows.iter().max().map_or(0, |rows| rows.div_ceil(each));
+        (0..rounds * shards).filter_map(move |number| {
+            let (first, shard) = (number / shards * each, number % shards);
+            let step = MergeStep {
+                base: self.version.map.generation,
+                shard: ShardIndex(shard as u32),
+                first,
+                slots: self.rows[shard as usize].saturating_sub(first).min(each) as u32,
+                ..MergeStep::default()
+            };
+            (step.slots > 0).then_some((number, step))
+        })
+    }
+}
+
+/// The rows of a merge. All changes have been read and checked.
+pub(crate) struct MergedRows<'a> {
+    base: Base<'a>,
+    /// The changes to rows of the base, by their positions: the new row, or none for a delete.
+    edits: Spool,
+    /// The rows that the base lacks, by key.
+    added: Spool,
+    /// The number of those in each shard.
+    added_counts: Vec<u64>,
+    incoming: Incoming,
+    merged: Merged,
+    errors: Errors,
+    /// The digest of the rows from which the new version counts as converted.
+    pub(crate) source_digest: Option<u64>,
+}
+
+impl<'a> MergedRows<'a> {
+    /// Reads the changes, and finds their rows in the base. Changes nothing.
+    pub(crate) fn plan(
+        client: &'a Client,
+        table: &'a Table,
+        mut changes: Changes<'_>,
+        progress: OnProgress<'_>,
+    ) -> Result<Self, ImportError> {
+        let base = Base::open(client, table, &changes)?;
+        let spec = base.spec();
+        let sorter = || Sorter::new(Order::Keys, Spool::new(spec.key_type));
+        let (mut edits, mut added) = (sorter(), sorter());
+        let mut counts = base.rows.clone();
+        let mut added_counts = vec![0; counts.len()];
+        let mut merged = Merged {
+            base: changes.base.0,
+            ..Merged::default()
+        };
+        let stride = spec.row_bytes() as usize;
+        let mut deleted = HashSet::new();
+        for batch in bulk::batch_ranges(changes.deleted.numbers.len(), stride) {
+            report(progress, Progress::new(0, 0), ImportError::Interrupted)?;
+            let keys = Keys::select(changes.deleted, batch);
+            for (entry, position) in keys.entries().zip(base.positions(&keys)?) {
+                let is_new = deleted.insert(entry.key) && Some(entry.key) != spec.padding_key;
+                if let Some(position) = position.filter(|_| is_new) {
+                    edits.push(position)?;
+                    counts[base.shard_of(entry.key)] -= 1;
+                    merged.deleted_rows += 1;
+                }
+            }
+        }
+        let (mut last_key, mut id_bytes) = (0, 0);
+        let mut sort = |batch: &Batch<'_>| {
+            let rows = batch.keys.entries().zip(batch.rows.chunks_exact(stride));
+            for (at, ((entry, row), position)) in rows.zip(base.positions(&batch.keys)?).enumerate()
+            {
+                id_bytes += entry.id.len() as u64;
+                if deleted.contains(&entry.key) {
+                    let key = batch.keys.text(at);
+                    let line = format!("key {key} has a row and is to be deleted: leave one out");
+                    return Err(ImportError::Mismatch(line));
+                } else if Some(entry.key) == spec.padding_key {
+                    // Its row is never read.
+                } else if let Some(position) = position {
+                    edits.push(mneme_files::Entry::from(position).with(row))?;
+                    merged.replaced_rows += 1;
+                } else {
+                    added.push(entry.with(row))?;
+                    added_counts[base.shard_of(entry.key)] += 1;
+                    last_key = last_key.max(entry.key);
+                    merged.added_rows += 1;
+                }
+            }
+            Ok(())
+        };
+        bulk::copy(&mut changes.rows, &mut sort, progress)?;
+        counts
+            .iter_mut()
+            .zip(&added_counts)
+            .for_each(|(count, more)| *count += more);
+        merged.rows = counts.iter().sum();
+        let has_gap =
+            last_key >= merged.rows || changes.dense_rows.is_some_and(|all| all != merged.rows);
+        if spec.kind != TableKind::Hashed && has_gap {
+            return Err(ImportError::Mismatch(format!(
+                "table '{}' is dense, and would have {} rows and the key {last_key}: new rows must \
+                 follow its last one without a gap",
+                spec.full_name(),
+                merged.rows
+            )));
+        }
+        let has_ids = spec.key_type == mneme_proto::schema::KeyType::String;
+        let given = merged.replaced_rows + merged.added_rows;
+        Ok(Self {
+            edits: edits.last_of_each()?,
+            added: added.last_of_each()?,
+            incoming: Incoming {
+                rows: merged.rows,
+                counts,
+                id_bytes: u64::from(has_ids) * mean_id_cost(id_bytes, given),
+            },
+            errors: changes
+                .rows
+                .converter
+                .map(|own| own.conversion.errors)
+                .unwrap_or_default(),
+            source_digest: None,
+            added_counts,
+            merged,
+            base,
+        })
+    }
+
+    fn put_added(&self, load: &mut Load, progress: OnProgress<'_>) -> Result<(), ImportError> {
+        let spec = self.base.spec();
+        let stride = spec.row_bytes() as usize;
+        let mut reader = self.added.reader();
+        for range in bulk::batch_ranges(self.added.count() as usize, stride) {
+            let now = Progress::new(range.start as u64, self.merged.rows);
+            report(progress, now, ImportError::Interrupted)?;
+            let (keys, rows) = reader.take(range.len())?;
+            let keys = match spec.kind {
+                TableKind::Hashed => Keys::select(&keys, 0..range.len()),
+                TableKind::Dense { .. } => {
+                    Keys::Range(keys.numbers[0]..keys.numbers[0] + range.len() as u64)
+                }
+            };
+            load.put(&Batch::new(keys, rows))?;
+        }
+        Ok(())
+    }
+
+    /// Has the nodes copy the base in steps of `each` slots, behind a hashed shard's added rows.
+    fn copy_at_nodes(
+        &self,
+        each: u64,
+        load: &mut Load,
+        progress: OnProgress<'_>,
+    ) -> Result<(), ImportError> {
+        let mut next = match self.base.spec().kind {
+            TableKind::Hashed => self.added_counts.clone(),
+            TableKind::Dense { .. } => vec![0; self.added_counts.len()],
+        };
+        let mut now = Progress::new(self.merged.added_rows, self.merged.rows);
+        let mut send = |(_, mut step): (u64, MergeStep)| {
+            report(progress, now, ImportError::Interrupted)?;
+            let rows = u64::from(step.slots) - step.deleted.len() as u64;
+            let next = &mut next[step.shard.0 as usize];
+            step.to = *next;
+            *next += rows;
+            now.done_rows += rows;
+            load.count_non_finite(&step.rows);
+            Ok::<_, ImportError>(load.loader.merge(step)?)
+        };
+        let mut steps = self.base.steps(each).peekable();
+        self.edits.for_each(|_, edit| {
+            while let Some(complete) = steps.next_if(|(number, _)| *number < edit.key / each) {
+                send(complete)?;
+            }
+            let (_, step) = steps.peek_mut().expect("each position is in a step");
+            let slot = (edit.key % each) as u32;
+            match edit.payload {
+                [] => step.deleted.push(slot),
+                _ => step.replaced.push(slot),
+            }
+            step.rows.extend_from_slice(edit.payload);
+            Ok::<_, ImportError>(())
+        })?;
+        steps.try_for_each(send)
+    }
+
+    /// Reads the base, and sends it back with the changes, which are held in memory meanwhile.
+    fn copy_here(&self, load: &mut Load, progress: OnProgress<'_>) -> Result<(), ImportError> {
+        let mut edits = HashMap::new();
+        self.edits.for_each(|_, edit| {
+            edits.insert(edit.key, edit.payload.to_vec());
+            Ok::<_, ImportError>(())
+        })?;
+        let spec = self.base.spec();
+        let end = spec.dense_layout().map(|_| self.merged.rows);
+        let mut now = Progress::new(self.merged.added_rows, self.merged.rows);
+        for piece in self.base.table.scan(Some(self.base.deadline))? {
+            report(progress, now, ImportError::Interrupted)?;
+            let piece = piece?;
+            let kept = bulk::scanned_rows(&piece).filter(|row| end.is_none_or(|end| row.key < end));
+            let mut rows = Vec::from_iter(kept.filter_map(|row| match edits.get(&row.key) {
+                Some(record) => (!record.is_empty()).then_some(Row { record, ..row }),
+                None => Some(row),
+            }));
+            now.done_rows += rows.len() as u64;
+            bulk::gather_for_version(spec, &mut rows, &mut |batch| load.put(batch))?;
+        }
+        self.base
+            .version
+            .check()
+            .map_err(|why| Refusal::conflict("the base", why).into())
+    }
+}
+
+impl VersionRows for MergedRows<'_> {
+    fn rows(&self) -> u64 {
+        self.merged.rows
+    }
+
+    fn merged(&self) -> Option<Merged> {
+        Some(self.merged)
+    }
+
+    fn incoming(
+        &mut self,
+        _: &TableSpec,
+        _: bool,
+        _: OnProgress<'_>,
+    ) -> Result<Incoming, ImportError> {
+        Ok(self.incoming.clone())
+    }
+
+    fn fill(
+        &mut self,
+        _: &Table,
+        load: &mut Load,
+        progress: OnProgress<'_>,
+    ) -> Result<(), ImportError> {
+        load.errors = self.errors;
+        load.has_source_digest = self.source_digest.is_some();
+        load.sums.source_digest = self.source_digest.unwrap_or(0);
+        self.put_added(load, progress)?;
+        match self.base.step_slots {
+            Some(each) => self.copy_at_nodes(each, load, progress),
+            None => self.copy_here(load, progress),
+        }
+    }
+}

@@ -1,0 +1,338 @@
+//! The one loader of sealed versions. Files, checkpoints, deltas, tables, snapshots and jobs are
+//! only its sources, so each has all its safeguards.
+//!
+//! [`NewVersion::load`] checks the version, creates its table if need be, and has the nodes hold
+//! its rows. [`publish_all`] then switches any number of tables at once (I-8). A version that does
+//! not get that far is abandoned, and a table that was created for it is dropped.
+
+mod load;
+mod merge;
+mod options;
+mod report;
+mod switch;
+
+use mneme_client::blocking::{Client, Table};
+use mneme_client::{ClientError, CreateOptions, Level, check_version_rows};
+use mneme_proto::control::SealedReplica;
+use mneme_proto::ids::TableGeneration;
+use mneme_proto::map::TableState;
+use mneme_proto::publish::{Switch, VersionNote, check_published};
+use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::TableSpec;
+use mneme_proto::version::CLUSTER_VERSION_FOURTH;
+
+use crate::capacity::{self, Incoming};
+use crate::definition::Meaning;
+use crate::progress::{self, OnProgress};
+use crate::text::in_full;
+use crate::{ImportError, Progress, Quantized};
+pub(crate) use load::Load;
+pub(crate) use merge::{
+    Changes, MergedRows, check_mergeable, check_nothing_staged, no_base_warning,
+};
+pub(crate) use options::{VersionOptions, version_setters};
+pub use report::{Merged, Published};
+pub(crate) use report::{non_finite_warning, replaced_line};
+pub(crate) use switch::{Loaded, publish_all};
+
+/// The rows of a new version.
+pub(crate) trait VersionRows {
+    fn rows(&self) -> u64;
+
+    /// The changes, if the rows are those of another version with some changed.
+    fn merged(&self) -> Option<Merged> {
+        None
+    }
+
+    /// Counts the rows of each shard of the table `to`. `reads_all` also checks each row.
+    fn incoming(
+        &mut self,
+        to: &TableSpec,
+        reads_all: bool,
+        progress: OnProgress<'_>,
+    ) -> Result<Incoming, ImportError>;
+
+    /// Puts all rows into the load.
+    fn fill(
+        &mut self,
+        table: &Table,
+        load: &mut Load,
+        progress: OnProgress<'_>,
+    ) -> Result<(), ImportError>;
+
+    /// The last check, once the nodes have sealed the rows.
+    fn confirm(&self) -> Result<(), ImportError> {
+        Ok(())
+    }
+}
+
+/// The table that gets a version.
+#[derive(Clone)]
+pub(crate) enum Target {
+    /// A table, and the version that it had when the work began.
+    Existing(Table, TableGeneration),
+    New(Box<(TableSpec, CreateOptions)>),
+}
+
+impl Target {
+    /// A table whose map is from before the source was read.
+    pub(crate) fn existing(table: &Table) -> Self {
+        Self::Existing(table.clone(), table.map().generation)
+    }
+}
+
+/// Where a new version goes.
+pub(crate) struct NewVersion<'a> {
+    client: &'a Client,
+    /// The table's name as the caller gave it.
+    name: String,
+    target: Target,
+    options: &'a VersionOptions,
+    pub(crate) meaning: Meaning,
+    /// The file that the rows come from, for the error if they do not fit.
+    pub(crate) file: Option<String>,
+}
+
+impl<'a> NewVersion<'a> {
+    pub(crate) fn new(
+        client: &'a Client,
+        name: &str,
+        target: Target,
+        options: &'a VersionOptions,
+    ) -> Self {
+        Self {
+            client,
+            name: name.into(),
+            target,
+            options,
+            meaning: Meaning::default(),
+            file: None,
+        }
+    }
+
+    /// Loads the rows, and publishes or stages them.
+    pub(crate) fn publish(
+        &self,
+        source: &mut dyn VersionRows,
+        progress: OnProgress<'_>,
+    ) -> Result<Published, ImportError> {
+        let loaded = self.load(source, false, progress)?;
+        Ok(publish_all(vec![loaded])?.remove(0))
+    }
+
+    /// The version that this one alone may replace.
+    fn required(&self, merged: Option<Merged>) -> Option<TableGeneration> {
+        let base = merged.map(|merged| merged.base);
+        base.or(self.options.if_version).map(TableGeneration)
+    }
+
+    /// Checks a version of so many rows, and returns its report so far. Changes nothing.
+    pub(crate) fn check(
+        &self,
+        rows: u64,
+        merged: Option<Merged>,
+    ) -> Result<Published, ImportError> {
+        let mut report = Published {
+            table: self.name.clone(),
+            full_name: in_full(self.client, &self.name),
+            rows,
+            merged,
+            staged: self.options.no_publish,
+            ..Published::default()
+        };
+        let (spec, published, before) = match &self.target {
+            Target::New(new) => (new.0.clone(), TableGeneration(0), 0),
+            Target::Existing(table, _) => {
+                let map = table.map();
+                report.warnings.extend(self.meaning.check(&map)?);
+                if let Some((rows, is_whole)) = self.mutable_rows(table).filter(|_| !report.staged)
+                {
+                    report.replaced_rows = Some(rows);
+                    report.replaced_incomplete = !is_whole;
+                }
+                let before = report.replaced_rows.unwrap_or(table.published_rows());
+                (map.spec, map.generation, before)
+            }
+        };
+        for required in [self.required(None), self.required(merged)]
+            .into_iter()
+            .flatten()
+        {
+            check_published(&spec, published, required)?;
+        }
+        report.bytes = rows * u64::from(spec.row_bytes());
+        report.warnings.extend(check_version_rows(
+            &self.name,
+            rows,
+            before,
+            self.options.min_rows,
+        )?);
+        Ok(report)
+    }
+
+    /// Counts the rows of a mutable table. The flag is true if no shard is missing for a rollback.
+    /// Returns `None` if the table is not mutable, or whole but empty.
+    fn mutable_rows(&self, table: &Table) -> Option<(u64, bool)> {
+        let map = table.map();
+        if map.generation.0 != 0 || !matches!(map.state, TableState::Mutable | TableState::Lost) {
+            return None;
+        }
+        let is_whole = map.state == TableState::Mutable && map.nodes.iter().all(|node| !node.dead);
+        let rows = match table.describe() {
+            Ok(report) if report.uncounted.is_empty() => report.rows,
+            // The catalogue's count is up to one heartbeat old.
+            _ => {
+                let mut listed = self.client.list_tables().ok()?.into_iter();
+                listed.find(|own| own.table == map.table)?.rows
+            }
+        };
+        (rows > 0 || !is_whole).then_some((rows, is_whole))
+    }
+
+    /// Has the nodes hold the rows, for [`publish_all`]. With `replaces_staged` it discards the
+    /// table's staged versions, as one that is to stay staged does.
+    pub(crate) fn load(
+        &self,
+        source: &mut dyn VersionRows,
+        replaces_staged: bool,
+        progress: OnProgress<'_>,
+    ) -> Result<Loaded<'a>, ImportError> {
+        let rows = source.rows();
+        let mut report = self.check(rows, source.merged())?;
+        let (table, from) = match &self.target {
+            Target::Existing(table, began) => (table.clone(), *began),
+            Target::New(new) => {
+                let options = new.1.to_load(true).expected_rows(Some(rows));
+                let table = self.client.create_table_with(new.0.clone(), options)?;
+                report.created = true;
+                (table, TableGeneration(0))
+            }
+        };
+        let required = self.required(report.merged);
+        let mut loaded = Loaded {
+            client: self.client,
+            switch: Switch {
+                table: table.id(),
+                from: required.unwrap_or(from),
+                to: TableGeneration(0),
+                replicas: Vec::new(),
+            },
+            is_conditional: required.is_some(),
+            deadline: self.options.deadline(),
+            meaning: self.meaning.clone(),
+            is_held: false,
+            table,
+            report,
+        };
+        if loaded.report.created || loaded.table.map().options.restoring {
+            // The first readers find the table with its marks.
+            loaded.record_meaning();
+        }
+        let mut load = self.begin(source, &loaded.table, progress)?;
+        match self.complete(source, &mut load, &mut loaded, progress) {
+            Ok(replicas) => loaded.switch.replicas = replicas,
+            Err(error) => {
+                load.loader.abandon();
+                return Err(loaded.explain(error));
+            }
+        }
+        loaded.switch.to = load.loader.generation();
+        loaded.report.generation = loaded.switch.to.0;
+        loaded.is_held = true;
+        match replaces_staged || self.options.no_publish {
+            true => drop(load.loader.stage()?),
+            false => load.loader.keep(),
+        }
+        Ok(loaded)
+    }
+
+    /// Checks that the rows fit, and has the nodes reserve their memory.
+    fn begin(
+        &self,
+        source: &mut dyn VersionRows,
+        table: &Table,
+        progress: OnProgress<'_>,
+    ) -> Result<Load, ImportError> {
+        let replace_previous = self.options.replace_previous;
+        // A bad row must not cost the previous version.
+        let reads_all = replace_previous && table.versions()?.previous.is_some();
+        let incoming = source.incoming(&table.spec(), reads_all, progress)?;
+        let start = Progress::new(0, incoming.rows);
+        if reads_all {
+            progress::report(progress, start, ImportError::Interrupted)?;
+        }
+        let fits = capacity::ensure_version_fits(self.client, table, &incoming, replace_previous);
+        fits.map_err(|error| {
+            let context = self.file.clone().into_iter().chain(staged_line(table));
+            context.fold(error, ImportError::about)
+        })?;
+        Load::begin(table, &incoming, self.options).map_err(|error| not_begun(error, &self.name))
+    }
+
+    /// Fills and seals the load, and returns its replicas.
+    fn complete(
+        &self,
+        source: &mut dyn VersionRows,
+        load: &mut Load,
+        loaded: &mut Loaded<'_>,
+        progress: OnProgress<'_>,
+    ) -> Result<Vec<SealedReplica>, ImportError> {
+        source.fill(&loaded.table, load, progress)?;
+        let report = &mut loaded.report;
+        let errors = load.all_errors();
+        report.quantized =
+            Quantized::of(&loaded.table.spec().schema, errors).filter(|_| errors.count > 0);
+        report
+            .warnings
+            .extend(non_finite_warning(load.sums.non_finite_rows));
+        // Anybody may publish a version once it is sealed, so its note comes first.
+        let note = VersionNote {
+            base: self.required(report.merged),
+            source_digest: load.has_source_digest.then_some(load.sums.source_digest),
+        };
+        if note != VersionNote::default() {
+            if self.client.has_cluster_version(CLUSTER_VERSION_FOURTH)? {
+                load.loader.note(note)?;
+            } else if let Some(base) = note.base.filter(|_| report.staged) {
+                report.warnings.push(format!(
+                    "before cluster version 4, only `mneme table publish {} --if-version {base}` \
+                     notices another version",
+                    report.full_name
+                ));
+            }
+        }
+        let replicas = load.loader.finish()?.to_vec();
+        source.confirm()?;
+        let done = Progress::new(report.rows, report.rows);
+        progress::report(progress, done, ImportError::Interrupted)?;
+        Ok(replicas)
+    }
+}
+
+/// Converts the error of a load that could not begin, and explains a missing `admin` grant. A load
+/// needs only `write`, but the first version needs `admin`, because it makes the table read-only.
+pub(crate) fn not_begun(error: ClientError, name: &str) -> ImportError {
+    let ends_pushes = matches!(
+        error.refusal(),
+        Some(Refusal::NotPermitted {
+            needs: Level::Admin,
+            ..
+        })
+    );
+    let error = ImportError::from(error);
+    match ends_pushes {
+        true => error.about(format!(
+            "the first version of table '{name}' ends its pushes"
+        )),
+        false => error,
+    }
+}
+
+/// Names the command that frees the memory of a table's staged versions, if it has any.
+pub(crate) fn staged_line(table: &Table) -> Option<String> {
+    let name = table.spec().full_name();
+    let staged = table.versions().ok()?.staged.pop()?.generation;
+    Some(format!(
+        "table '{name}' keeps staged version {staged} until `mneme table release {name} --staged`"
+    ))
+}

@@ -1,0 +1,113 @@
+//! The options that every source of a version has.
+
+use std::num::NonZeroU32;
+use std::time::Duration;
+
+use mneme_proto::quantization::Quantization;
+use mneme_proto::schema::{Dtype, RowSchema};
+use serde::{Deserialize, Serialize};
+
+use crate::limits::LONG_STEP_DEADLINE;
+use crate::{ImportError, bulk};
+
+/// See `version_setters`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct VersionOptions {
+    pub(crate) cast: Option<Dtype>,
+    pub(crate) quantize: Option<Quantization>,
+    pub(crate) shards: Option<NonZeroU32>,
+    pub(crate) min_rows: u64,
+    pub(crate) if_version: Option<u64>,
+    pub(crate) no_publish: bool,
+    pub(crate) replace_previous: bool,
+    pub(crate) deadline: Option<Duration>,
+}
+
+impl VersionOptions {
+    /// The deadline of each step.
+    pub(crate) fn deadline(&self) -> Duration {
+        self.deadline.unwrap_or(LONG_STEP_DEADLINE)
+    }
+
+    /// The schema in which a version stores the rows `from` of `origin`, a file or a table.
+    pub(crate) fn schema_of(
+        &self,
+        from: &RowSchema,
+        origin: &str,
+    ) -> Result<RowSchema, ImportError> {
+        let cast = bulk::cast_to(from, self.cast, origin).map_err(ImportError::Options)?;
+        match self.quantize {
+            None => Ok(cast),
+            Some(_) if cast != *from => {
+                let line = "--cast and --quantize: only one can be given";
+                Err(ImportError::Options(line.into()))
+            }
+            Some(to) => to.schema(&from.decoded()).map_err(|error| {
+                ImportError::Mismatch(format!("--quantize does not fit {origin}: {}", error.why))
+            }),
+        }
+    }
+}
+
+/// Writes the builder methods for the [`VersionOptions`] in the given field.
+macro_rules! version_setters {
+    ($($field:ident).+) => {
+        /// Rounds the rows to this dtype, to nearest even. A value that overflows it is refused.
+        pub fn cast(mut self, cast: impl Into<Option<mneme_proto::schema::Dtype>>) -> Self {
+            self.$($field).+.cast = cast.into();
+            self
+        }
+
+        /// Quantizes the rows of a sealed version. All versions of a table have the same
+        /// quantization. A row with a NaN or an infinity is refused, and so is one whose scale or
+        /// bias overflows.
+        pub fn quantize(
+            mut self,
+            quantize: impl Into<Option<mneme_proto::quantization::Quantization>>,
+        ) -> Self {
+            self.$($field).+.quantize = quantize.into();
+            self
+        }
+
+        /// The shards of a new table, a power of two.
+        pub fn shards(mut self, shards: impl Into<Option<std::num::NonZeroU32>>) -> Self {
+            self.$($field).+.shards = shards.into();
+            self
+        }
+
+        /// Refuses a sealed version with fewer rows, before anything is changed.
+        pub fn min_rows(mut self, min_rows: u64) -> Self {
+            self.$($field).+.min_rows = min_rows;
+            self
+        }
+
+        /// Publishes only if the table has this version at that moment; 0 stands for none.
+        pub fn if_version(mut self, if_version: impl Into<Option<u64>>) -> Self {
+            self.$($field).+.if_version = if_version.into();
+            self
+        }
+
+        /// Only stages the sealed version, for
+        /// [`Table::publish`](mneme_client::blocking::Table::publish).
+        pub fn no_publish(mut self, no_publish: bool) -> Self {
+            self.$($field).+.no_publish = no_publish;
+            self
+        }
+
+        /// First releases the version that is kept for a rollback.
+        pub fn replace_previous(mut self, replace_previous: bool) -> Self {
+            self.$($field).+.replace_previous = replace_previous;
+            self
+        }
+
+        /// The deadline of each step. `None` stands for
+        /// [`LONG_STEP_DEADLINE`](crate::limits::LONG_STEP_DEADLINE).
+        pub fn deadline(mut self, deadline: Option<std::time::Duration>) -> Self {
+            self.$($field).+.deadline = deadline;
+            self
+        }
+    };
+}
+
+pub(crate) use version_setters;
