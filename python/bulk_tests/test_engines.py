@@ -152,3 +152,11 @@ def test_a_duplicate_fails_the_job_with_its_key(engine, client):
         engine.write(twice, client, "t", through="staging")
     assert duckdb.from_arrow(client.table("t")).sum('"values"[2]').fetchall() == [(10,)]
     assert not client.snapshots("staging").list()
+
+
+def test_a_merge_changes_and_deletes_rows(engine, client):
+    engine.write(engine.make(10, version(1)), client, "t", through="staging", create=True, shards=2)
+    changes = engine.make(2, version(2))
+    engine.write(changes, client, "t", through="staging", merge=True, delete_keys=[0])
+    assert client.table("t").pull([-5, -4, -3, 0])[:, 1].tolist() == [2, 2, 1, 0]
+    assert engine.read(client.table("t"))["keys"].type == pa.int64()

@@ -208,19 +208,16 @@ def test_a_server_answers_as_the_training_and_a_failed_publish_changes_nothing(a
     assert_close(server(all_rows(0)), model(all_rows(0)))
 
     train(model, optimizer, [1])
-    switch = mneme.Table.publish
-
-    def fail_second(table, **options):
-        return switch(table, min_rows=1000 * table.name.endswith("bags"))
-
-    for prefix in (live, f"{live}-new"):
-        with (
-            mock.patch.object(mneme.Table, "publish", fail_second),
-            pytest.raises(mneme.InvalidError),
-        ):
+    # Each publish fails at its second table.
+    cluster.table(f"{live}.bags").set(protect=True)
+    cluster.create_table(f"{live}-new.bags", "dense", 2, rows=ROWS).seal()
+    for prefix, why in (live, "protected"), (f"{live}-new", "2 x f32"):
+        with pytest.raises(mneme.MnemeError, match=why):
             mneme.torch.publish(model, prefix)
+    cluster.table(f"{live}.bags").set(protect=False)
+    cluster.drop(f"{live}-new.bags")
     assert_same(server, published)
-    assert "staged_generation" not in cluster.describe(f"{live}.bags")
+    assert "staged_generation" not in cluster.describe(f"{live}.words")
     assert not [own for own in cluster.list() if own["name"].startswith(f"{live}-new")]
     with pytest.raises(AttachError, match="is served"):
         server.words.weight.data.zero_()

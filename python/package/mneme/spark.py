@@ -27,7 +27,7 @@ _CELLS = "shard int, cell binary"
 _sessions: weakref.WeakSet[SparkSession] = weakref.WeakSet()
 
 
-class _Reader(DataSourceReader):
+class _Reader(DataSourceReader):  # type: ignore[misc, unused-ignore]
     def __init__(self, parts: list[arrow.Partition], deadline: Optional[float]) -> None:
         self._parts, self._deadline = parts, deadline
 
@@ -40,7 +40,7 @@ class _Reader(DataSourceReader):
             yield batch.cast(_schema(part), safe=False)
 
 
-class _Source(DataSource):
+class _Source(DataSource):  # type: ignore[misc, unused-ignore]
     """Spark takes a data source for large, so a join does not collect it in the driver."""
 
     @classmethod
