@@ -274,7 +274,10 @@ fn a_firewall_that_drops_tcp_costs_no_call() {
             "it waited for TCP"
         );
         let insisting = Rows::open(&dev.client_by(PathChoice::Tcp), "t");
-        assert!(refusal(&insisting, Duration::from_millis(300)).contains("TCP"));
+        // On a busy host the deadline may pass before the client has tried TCP.
+        wait_until(SOON, "a refusal that names TCP", || {
+            refusal(&insisting, Duration::from_millis(300)).contains("TCP")
+        });
 
         for from in [hosts.address(1), hosts.address(2)] {
             hosts.filter("");
