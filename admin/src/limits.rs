@@ -145,3 +145,7 @@ pub(crate) const TASK_UPLOAD_BYTES: u32 = 64 << 20;
 
 /// The most tensors, and rows of padding, that an export writes for one Engram layer.
 pub(crate) const CHECKPOINT_PARTS_MAX: u64 = 1 << 16;
+
+/// How often an import that waits for its file asks whether it should stop. A person notices no
+/// delay of this length.
+pub(crate) const INTERRUPT_POLL_INTERVAL: Duration = Duration::from_millis(50);

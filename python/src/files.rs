@@ -132,7 +132,7 @@ pub fn import_file(
     let import = options.add_to(import.delete_keys(deleted).deadline(deadline));
     let import = import.map_err(|line| errors::plain(py, "InvalidError", line))?;
     report_import(py, link, &name, |client, check| {
-        import.check(client)?.store(check)
+        import.check_with(client, check)?.store(check)
     })
 }
 

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import json
 import os
+import select
 import signal
+import socket
 import subprocess
 import threading
 import warnings
+from concurrent.futures import ThreadPoolExecutor
 
 import mneme
 import numpy as np
@@ -182,6 +185,30 @@ def test_an_interrupt_publishes_nothing(own_cluster, tmp_path):
         timer.join()
         signal.signal(signal.SIGUSR1, before)
     assert own_cluster.describe("t")["generation"] == version
+
+
+def test_an_interrupt_does_not_wait_for_a_slow_source(cluster, name):
+    with socket.create_server(("127.0.0.1", 0)) as silent, ThreadPoolExecutor() as pool:
+
+        def accept():
+            silent.settimeout(30)
+            link = silent.accept()[0]
+            os.kill(os.getpid(), signal.SIGUSR1)
+            return link
+
+        accepted = pool.submit(accept)
+        before = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+        try:
+            with pytest.raises(KeyboardInterrupt):
+                url = f"redis://127.0.0.1:{silent.getsockname()[1]}"
+                cluster.import_file(name, url, match="*", create=True, seal=True)
+        finally:
+            signal.signal(signal.SIGUSR1, before)
+        # The reader has not given up yet: its request is there, and no end of the stream.
+        with accepted.result() as link:
+            link.settimeout(30)
+            assert link.recv(4096)
+            assert not select.select([link], [], [], 0)[0]
 
 
 @pytest.mark.parametrize("way", ["csv", "parquet", "job"])

@@ -11,6 +11,7 @@ mod source;
 mod target;
 
 use std::ops::ControlFlow;
+use std::sync::mpsc::{self, RecvTimeoutError};
 
 use mneme_client::TableOptions;
 use mneme_client::blocking::{Client, Table};
@@ -24,7 +25,8 @@ pub use report::{Imported, PreviewRow};
 pub use target::find;
 
 use crate::bulk::{Batch, ConvertedRows, Converter, RowSource};
-use crate::progress::OnProgress;
+use crate::limits::INTERRUPT_POLL_INTERVAL;
+use crate::progress::{self, OnProgress};
 use crate::s3::LocalCopy;
 use crate::text::in_full;
 use crate::version::{self, Changes, MergedRows, NewVersion, Target, VersionRows};
@@ -35,16 +37,21 @@ use source::FileRows;
 /// An import whose file has been checked. Nothing is stored yet.
 #[must_use]
 pub struct CheckedImport<'a> {
-    /// The options, with the paths of local copies in place of S3 URLs.
-    import: Import,
-    copies: Vec<LocalCopy>,
     client: &'a Client,
-    /// The Redis keys that were skipped during the download.
-    skipped: redis::Skipped,
+    read: Read,
     /// Whether the import must set the table's option `padded`, because it stores padded rows.
     records_padding: bool,
     /// Whether a merge was asked for, and the table has no version.
     lacks_base: bool,
+}
+
+/// A file that has been read to its end.
+struct Read {
+    /// The options, with the paths of local copies in place of S3 URLs.
+    import: Import,
+    copies: Vec<LocalCopy>,
+    /// The Redis keys that were skipped during the download.
+    skipped: redis::Skipped,
     existing: Option<Existing>,
     contents: Contents,
 }
@@ -96,10 +103,43 @@ impl Import {
     /// # Errors
     /// [`ImportError`] if the options, the file or its keys do not fit the table.
     pub fn check<'a>(&'a self, client: &'a Client) -> Result<CheckedImport<'a>, ImportError> {
+        self.check_by(client, Self::read)
+    }
+
+    /// As [`Import::check`]. `progress` is called meanwhile, and may end the wait. The file is read
+    /// by another thread, which then goes on alone and discards it.
+    ///
+    /// # Errors
+    /// As [`Import::check`]; [`ImportError::Interrupted`].
+    #[doc(hidden)]
+    pub fn check_with<'a>(
+        &self,
+        client: &'a Client,
+        progress: OnProgress<'_>,
+    ) -> Result<CheckedImport<'a>, ImportError> {
+        self.check_by(client, |import, existing| {
+            let (running, ended) = mpsc::channel::<()>();
+            let reader = std::thread::spawn(move || {
+                let _running = running;
+                import.read(existing)
+            });
+            while ended.recv_timeout(INTERRUPT_POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                progress::report(progress, Progress::new(0, 0), ImportError::Interrupted)?;
+            }
+            reader
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
+    }
+
+    fn check_by<'a>(
+        &self,
+        client: &'a Client,
+        read: impl FnOnce(Self, Option<Existing>) -> Result<Read, ImportError>,
+    ) -> Result<CheckedImport<'a>, ImportError> {
         self.validate()?;
         self.validate_redis()?;
         let mut import = self.clone();
-        let mut copies = Vec::new();
         let mut records_padding = false;
         let mut existing = None;
         if let Some(listed) = target::existing(self, client)? {
@@ -132,8 +172,19 @@ impl Import {
             import.merge = false;
             import.version.if_version.get_or_insert(0);
         }
-        let file = self.redis_url().is_none().then_some(&mut import.file);
-        for path in file.into_iter().chain(&mut import.keys) {
+        Ok(CheckedImport {
+            read: read(import, existing)?,
+            records_padding,
+            lacks_base,
+            client,
+        })
+    }
+
+    /// Downloads and reads the file. It does not call the cluster.
+    fn read(mut self, existing: Option<Existing>) -> Result<Read, ImportError> {
+        let mut copies = Vec::new();
+        let file = self.redis_url().is_none().then_some(&mut self.file);
+        for path in file.into_iter().chain(&mut self.keys) {
             if let Some(copy) = LocalCopy::of(path)? {
                 path.clone_from(&copy.path);
                 copies.push(copy);
@@ -143,21 +194,18 @@ impl Import {
         let spec = existing
             .as_ref()
             .map(|table| self.source_spec(&table.listed.spec));
-        if let Some((copy, keys)) = import.copy_from_redis(spec.as_ref())? {
-            import.file = copy.path.clone();
-            import.dtype = None;
+        if let Some((copy, keys)) = self.copy_from_redis(spec.as_ref())? {
+            self.file = copy.path.clone();
+            self.dtype = None;
             skipped = keys;
             copies.push(copy);
         }
-        let contents = Contents::open(&import, existing.as_ref());
-        Ok(CheckedImport {
+        let contents = Contents::open(&self, existing.as_ref());
+        Ok(Read {
             contents: contents.map_err(|error| explain(&copies, error))?,
-            import,
+            import: self,
             copies,
             skipped,
-            records_padding,
-            lacks_base,
-            client,
             existing,
         })
     }
@@ -175,15 +223,16 @@ impl CheckedImport<'_> {
         self,
         progress: &mut dyn FnMut(Progress) -> ControlFlow<()>,
     ) -> Result<Imported, ImportError> {
-        let import = &self.import;
+        let read = self.read;
+        let import = &read.import;
         let client = self.client;
-        let stored = match self.contents {
+        let stored = match read.contents {
             Contents::Rows(source) => {
-                import.store_rows(client, self.existing.as_ref(), *source, progress)
+                import.store_rows(client, read.existing.as_ref(), *source, progress)
             }
             Contents::Delta(delta) => delta.apply(import, client, progress),
         };
-        let mut report = stored.map_err(|error| explain(&self.copies, error))?;
+        let mut report = stored.map_err(|error| explain(&read.copies, error))?;
         report.name_for(client);
         report.warnings.extend(
             self.lacks_base
@@ -195,15 +244,15 @@ impl CheckedImport<'_> {
             let warning = |error| format!("every gateway needs --padded for this table: {error}");
             report.warnings.extend(failed.map(warning));
         }
-        report.skipped_rows += self.skipped.bad;
-        report.first_skipped = report.first_skipped.take().or(self.skipped.first_bad);
-        if self.skipped.others > 0 {
-            let keys = crate::text::of(self.skipped.others, "key");
+        report.skipped_rows += read.skipped.bad;
+        report.first_skipped = report.first_skipped.take().or(read.skipped.first_bad);
+        if read.skipped.others > 0 {
+            let keys = crate::text::of(read.skipped.others, "key");
             report.warnings.push(format!(
                 "left out {keys} that held no string or vanished meanwhile"
             ));
         }
-        for copy in &self.copies {
+        for copy in &read.copies {
             for file in report.files.iter_mut().chain(&mut report.left_out_files) {
                 *file = copy.in_words(&file.to_string_lossy()).into();
             }
