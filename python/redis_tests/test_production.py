@@ -228,6 +228,7 @@ def test_an_outage_says_try_again_and_a_signal_drains(gateway, tmp_path):
         port = gateway("--deadline", "1s", "--threads", 1, config=config)
         wait_until(lambda: exchange(port, b"SET t:1 a\r\n") == b"+OK\r\n" * 2)
         dev.send_signal(signal.SIGSTOP)
+        os.waitpid(dev.pid, os.WUNTRACED)
         replies = exchange(port, b"SET t:1 b\r\nDEL t:1\r\n" * 50 + b"GET u:1\r\n" * 100)
         assert [line[:9] for line in replies.splitlines()[:-1]] == [b"-TRYAGAIN"] * 200
         dev.send_signal(signal.SIGCONT)

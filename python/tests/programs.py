@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 import pathlib
+import signal
 import subprocess
 import sys
 import textwrap
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import mneme
 
@@ -51,3 +52,9 @@ def run(client: mneme.Embedded, program: str, within_s: float = 60) -> Ended:
             break
     out, err = process.communicate(timeout=within_s)
     return Ended(process.returncode, "".join(lines) + out, err)
+
+
+def freeze(process: subprocess.Popen[Any]) -> None:
+    """Sends SIGSTOP, and waits until it has worked. Before that, some threads may still answer."""
+    process.send_signal(signal.SIGSTOP)
+    os.waitpid(process.pid, os.WUNTRACED)

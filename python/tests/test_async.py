@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import pathlib
 import signal
 
 import mneme
 import numpy as np
 import pytest
+from programs import freeze
 
 
 @pytest.fixture(scope="module")
@@ -104,7 +104,7 @@ def test_pushes_keep_their_order_between_handles(own_cluster: mneme.Embedded) ->
 
 def test_a_flush_that_times_out_forgets_no_push(own_cluster: mneme.Embedded) -> None:
     table = own_cluster.create_table("t", dim=1)
-    own_cluster._process.send_signal(signal.SIGSTOP)
+    freeze(own_cluster._process)
     try:
         table.push_async([1], [[5.0]], mode="assign")
         for _ in range(2):
@@ -121,8 +121,7 @@ def test_a_pull_says_that_its_client_was_closed(own_cluster: mneme.Embedded) -> 
     client = mneme.connect(own_cluster.config, path="quic", deadline=60)
     table = client.table("t")
     table.pull([1])
-    own_cluster._process.send_signal(signal.SIGSTOP)
-    os.waitpid(own_cluster._process.pid, os.WUNTRACED)
+    freeze(own_cluster._process)
     try:
         call = table.pull_async([1])
         client.close()
@@ -141,8 +140,7 @@ def test_a_signal_handler_can_flush_during_a_blocking_call(own_cluster: mneme.Em
         table.flush(timeout=20)
 
     before = signal.signal(signal.SIGALRM, push_and_flush)
-    own_cluster._process.send_signal(signal.SIGSTOP)
-    os.waitpid(own_cluster._process.pid, os.WUNTRACED)
+    freeze(own_cluster._process)
     try:
         signal.setitimer(signal.ITIMER_REAL, 0.1)
         table.pull([2], deadline=30)

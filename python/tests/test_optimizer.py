@@ -8,6 +8,7 @@ import mneme
 import numpy as np
 import pytest
 from nodes import Nodes
+from programs import freeze
 
 KEYS = np.arange(70_000)
 
@@ -104,7 +105,7 @@ def test_a_node_that_was_away_and_lacks_room_serves_its_rows(tmp_path):
         options = {"kind": "dense", "optimizer": None, "shards": 1, "replicas": 2}
         table = client.create_table("t", rows=50_000, **options)
         client.create_table("other", rows=130_000, **options)
-        nodes.processes["n0"].send_signal(signal.SIGSTOP)
+        freeze(nodes.processes["n0"])
         assert table.set(max_bytes=1 << 30) == ["n0"]
         table.set(optimizer="adam", lr=1)
         nodes.kill("n1")

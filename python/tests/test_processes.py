@@ -14,7 +14,7 @@ from typing import Any
 import mneme
 import numpy as np
 import pytest
-from programs import Ended, run, start
+from programs import freeze, run, start
 
 
 @pytest.fixture(scope="module")
@@ -121,7 +121,7 @@ def test_ctrl_c_ends_a_call_that_waits(own_cluster: mneme.Embedded, call: str) -
     with start(own_cluster, WAITS.format(call=call)) as process:
         assert process.stdin is not None and process.stdout is not None
         assert process.stdout.readline() == "ready\n"
-        servers.send_signal(signal.SIGSTOP)
+        freeze(servers)
         try:
             print(file=process.stdin, flush=True)
             assert process.stdout.readline() == "waits\n"
@@ -230,18 +230,20 @@ def test_an_end_with_a_push_in_flight(table: mneme.Table, end: str, code: int) -
 def test_an_end_while_the_servers_are_silent(own_cluster: mneme.Embedded) -> None:
     """The process reports that it cannot flush, and exits without waiting for the deadline."""
     own_cluster.create_table("processes", dim=1, optimizer="sgd")
-    program = f"""
-    import os, signal
+    program = """
     table.pull([1])
-    os.kill({own_cluster._process.pid}, signal.SIGSTOP)
+    print("ready", flush=True)
+    input()  # the servers have been stopped
     table.push_async([1], [[1.0]], deadline=600)
-    print("ends", flush=True)
     """
-    try:
-        ended: Ended = run(own_cluster, BEGIN + program)
-    finally:
-        own_cluster._process.send_signal(signal.SIGCONT)
-    assert (ended.code, "was not confirmed" in ended.err) == (0, True), ended
+    with start(own_cluster, BEGIN + program) as process:
+        assert process.stdout is not None and process.stdout.readline() == "ready\n"
+        freeze(own_cluster._process)
+        try:
+            _, err = process.communicate("\n", timeout=60)
+        finally:
+            own_cluster._process.send_signal(signal.SIGCONT)
+    assert (process.returncode, "was not confirmed" in err) == (0, True), err
 
 
 def test_the_embedded_cluster_ends_with_its_parent(cluster: mneme.Embedded) -> None:

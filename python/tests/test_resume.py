@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import pickle
 import signal
 from collections.abc import Iterator
@@ -12,13 +11,13 @@ from typing import Any
 import mneme
 import numpy as np
 import pytest
+from programs import freeze
 
 
 @contextlib.contextmanager
 def paused(cluster: mneme.Embedded) -> Iterator[None]:
     """Nothing answers within the block."""
-    cluster._process.send_signal(signal.SIGSTOP)
-    os.waitid(os.P_PID, cluster._process.pid, os.WSTOPPED)
+    freeze(cluster._process)
     try:
         yield
     finally:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import sys
 import time
@@ -13,6 +12,7 @@ from types import SimpleNamespace
 import mneme
 import numpy as np
 import pytest
+from programs import freeze
 
 
 def test_a_call_that_waits_holds_nobody_up(own_cluster: mneme.Embedded) -> None:
@@ -21,9 +21,8 @@ def test_a_call_that_waits_holds_nobody_up(own_cluster: mneme.Embedded) -> None:
     table.pull([1])
     servers = own_cluster._process
     with ThreadPoolExecutor(2) as pool:
-        servers.send_signal(signal.SIGSTOP)
+        freeze(servers)
         try:
-            os.waitpid(servers.pid, os.WUNTRACED)
             pulls = [pool.submit(table.pull, [key], deadline=60) for key in (1, 2)]
             for _ in range(2):
                 with pytest.raises(mneme.UnavailableError):
@@ -108,7 +107,7 @@ def test_background_pushes_wait_at_a_bound_in_bytes(own_cluster, monkeypatch) ->
     monkeypatch.setattr(mneme.calls, "QUEUED_BYTES_MAX", 1 << 20, raising=False)
     table = own_cluster.create_table("t", dim=256, durability="memory")
     keys, half_a_mib = np.arange(512), np.ones((512, 256), "f4")
-    own_cluster._process.send_signal(signal.SIGSTOP)
+    freeze(own_cluster._process)
     try:
         calls = [table.push_async(keys, half_a_mib, deadline=0.5) for _ in range(3)]
         assert calls[0].done()
@@ -121,7 +120,7 @@ def test_background_pushes_wait_at_a_bound_in_bytes(own_cluster, monkeypatch) ->
 def test_a_flush_fails_if_a_close_gives_up_its_push(own_cluster, monkeypatch) -> None:
     monkeypatch.setattr(mneme.calls, "QUIET_S", 0.01)
     table = own_cluster.create_table("t", dim=1, durability="memory")
-    own_cluster._process.send_signal(signal.SIGSTOP)
+    freeze(own_cluster._process)
     call = table.push_async([1], [[1.0]], deadline=30)
     job = call._job
 

@@ -16,6 +16,7 @@ import mneme
 import numpy as np
 import pytest
 from mneme import dlpack
+from programs import freeze
 
 
 def publish(client: mneme.Client, name: str, rows: Any, **options: Any) -> mneme.Table:
@@ -114,7 +115,7 @@ def test_a_paused_holder_loses_its_view_of_a_dax_pool(tmp_path: pathlib.Path) ->
 
         with subprocess.Popen(command, **pipes) as kept, subprocess.Popen(command, **pipes) as lost:
             assert gather(kept) == gather(lost) == ["3.0", "True"]
-            lost.send_signal(signal.SIGSTOP)
+            freeze(lost)
             try:
                 end = time.monotonic() + 30
                 while [view["process"] for view in table.views()] != [kept.pid]:

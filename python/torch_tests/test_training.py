@@ -116,6 +116,7 @@ def test_a_step_that_timed_out_is_finished_by_the_next_call(server):
             sparse.step()
             module([1, 2]).sum().backward()
             server.process.send_signal(signal.SIGSTOP)
+            os.waitpid(server.process.pid, os.WUNTRACED)
             with pytest.raises(mneme.MnemeError):
                 sparse.step()
             server.process.send_signal(signal.SIGCONT)
