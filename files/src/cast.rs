@@ -1,5 +1,7 @@
 //! Rows that are converted to another dtype while they are read.
 
+use std::path::Path;
+
 use mneme_proto::numeric::{narrow, widen};
 use mneme_proto::schema::Dtype;
 
@@ -17,21 +19,21 @@ struct Cast {
 
 impl RowFile {
     /// Casts the planes to `to`. If `to` is `None`, only planes that are read as f64 are cast, to
-    /// f32.
-    pub(crate) fn converted(self, to: Option<Dtype>) -> Result<Self, FileError> {
+    /// f32. `defers` is [`ReadOptions::defers_cast`](crate::ReadOptions::defers_cast).
+    pub(crate) fn converted(self, to: Option<Dtype>, defers: bool) -> Result<Self, FileError> {
         let has_doubles = self
             .columns
             .iter()
             .any(|column| column.form == Form::Double);
         match to.or(has_doubles.then_some(Dtype::F32)) {
-            Some(dtype) => self.cast(dtype),
+            Some(dtype) => self.cast(dtype, defers),
             None => Ok(self),
         }
     }
 
     /// Wraps the file so that reads convert its values to `to`, rounding to nearest even. An extra
     /// pass checks every row now, so a value that overflows `to` fails before any row is stored.
-    fn cast(mut self, to: Dtype) -> Result<Self, FileError> {
+    fn cast(mut self, to: Dtype, defers: bool) -> Result<Self, FileError> {
         let cast = |column: &Column| match column.is_state() {
             true => column.clone(),
             false => Column {
@@ -45,8 +47,17 @@ impl RowFile {
             return Ok(self);
         }
         let row_bytes = columns.iter().map(Column::bytes).sum();
-        let mut cast = Self {
-            path: self.path.clone(),
+        let (path, given, stride) = (self.path.clone(), self.columns.clone(), self.row_bytes());
+        read_ahead(&mut self, |first, read| {
+            let mut out = vec![0; read.len() / stride * row_bytes];
+            cast_rows((&path, &given), to, first, &read, &mut out)
+        })?;
+        let is_float = |column: &Column| column.form == Form::Plain && column.dtype.is_float();
+        if defers && to.is_float() && given.iter().all(is_float) {
+            return Ok(self);
+        }
+        Ok(Self {
+            path,
             rows: self.rows,
             columns,
             keys: std::mem::take(&mut self.keys),
@@ -56,37 +67,46 @@ impl RowFile {
                 to,
                 row_bytes,
             })),
-        };
-        read_ahead(&mut cast, |_, _| Ok::<_, FileError>(()))?;
-        Ok(cast)
+        })
     }
 }
 
 impl Decoder for Cast {
-    fn read(&mut self, first: u64, mut out: &mut [u8]) -> Result<(), FileError> {
-        let to = self.to;
-        let stride = self.file.row_bytes();
-        let mut read = vec![0; out.len() / self.row_bytes * stride];
-        self.file.read(first, &mut read)?;
-        let mut buffers = Buffers::default();
-        for (mut row, number) in read.chunks_exact(stride).zip(first..) {
-            for column in &self.file.columns {
-                let (from, into);
-                (from, row) = row.split_at(column.bytes());
-                if column.is_state() {
-                    (into, out) = out.split_at_mut(from.len());
-                    into.copy_from_slice(from);
-                    continue;
-                }
-                (into, out) = out.split_at_mut(column.width as usize * to.bytes() as usize);
-                buffers.convert(column, from, to, into).map_err(|value| {
-                    let why = format!("row {number} has {value:?}, which {to} does not hold");
-                    FileError::unsuitable(&self.file.path, why)
-                })?;
-            }
-        }
-        Ok(())
+    fn read(&mut self, first: u64, out: &mut [u8]) -> Result<(), FileError> {
+        let file = &mut self.file;
+        let mut read = vec![0; out.len() / self.row_bytes * file.row_bytes()];
+        file.read(first, &mut read)?;
+        cast_rows((&file.path, &file.columns), self.to, first, &read, out)
     }
+}
+
+/// Converts the rows `read` of a file, which begin with its row `first`.
+fn cast_rows(
+    (path, columns): (&Path, &[Column]),
+    to: Dtype,
+    first: u64,
+    read: &[u8],
+    mut out: &mut [u8],
+) -> Result<(), FileError> {
+    let stride = columns.iter().map(Column::bytes).sum();
+    let mut buffers = Buffers::default();
+    for (mut row, number) in read.chunks_exact(stride).zip(first..) {
+        for column in columns {
+            let (from, into);
+            (from, row) = row.split_at(column.bytes());
+            if column.is_state() {
+                (into, out) = out.split_at_mut(from.len());
+                into.copy_from_slice(from);
+                continue;
+            }
+            (into, out) = out.split_at_mut(column.width as usize * to.bytes() as usize);
+            buffers.convert(column, from, to, into).map_err(|value| {
+                let why = format!("row {number} has {value:?}, which {to} does not hold");
+                FileError::unsuitable(path, why)
+            })?;
+        }
+    }
+    Ok(())
 }
 
 /// Memory for one plane of one row.

@@ -320,7 +320,9 @@ pub fn open_with(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, File
     rows.selection.warnings.extend(unlisted_model(path));
     let is_text = matches!(format, Format::Words | Format::Delimited);
     let of_text = options.dtype.or(options.text_dtype).filter(|_| is_text);
-    rows.converted(options.cast.or(of_text))?.without_skipped()
+    let defers = options.defers_cast && options.cast.is_some();
+    rows.converted(options.cast.or(of_text), defers)?
+        .without_skipped()
 }
 
 fn open_as(

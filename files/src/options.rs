@@ -1,12 +1,14 @@
 //! The options for reading a file, and the choice of its values' type.
 
 use std::ops::Deref;
+use std::path::Path;
 
 use mneme_proto::schema::{Dtype, KeyType, Plane};
 
 use crate::columns::{KeysFrom, Request};
 use crate::element::Element;
-use crate::{Column, Form};
+use crate::rows::{Body, KeySource, Keys, Selection};
+use crate::{Column, FileError, Form, RowFile, Spool};
 
 /// Which rows, keys and types to read from a file.
 #[derive(Debug, Clone, Copy, Default)]
@@ -66,6 +68,39 @@ pub struct ReadOptions<'a> {
     pub dim: Option<u32>,
     /// The names that the table has for these elements.
     pub columns: &'a [String],
+    /// Whether floats that a table could hold are only checked against `cast`, and read as they are.
+    #[doc(hidden)]
+    pub defers_cast: bool,
+    /// The planes of a file that does not show any, because it has no rows. Without them such a
+    /// file is refused.
+    #[doc(hidden)]
+    pub planes_of_empty: Option<&'a [Plane]>,
+}
+
+impl ReadOptions<'_> {
+    /// What a file without rows is read as. `why` refuses it.
+    pub(crate) fn empty_file(&self, path: &Path, why: &str) -> Result<RowFile, FileError> {
+        let planes = self
+            .planes_of_empty
+            .ok_or_else(|| FileError::unsuitable(path, why))?;
+        let column = |plane: &Plane| Column {
+            name: plane.name.clone(),
+            dtype: plane.dtype,
+            width: plane.width,
+            form: Form::Plain,
+        };
+        Ok(RowFile {
+            path: path.to_owned(),
+            rows: 0,
+            columns: planes.iter().map(column).collect(),
+            keys: Keys {
+                source: KeySource::Read(Spool::new(self.key_type.unwrap_or_default())),
+                column: None,
+            },
+            selection: Selection::default(),
+            body: Body::Positioned(Vec::new()),
+        })
+    }
 }
 
 impl<'a> From<Wanted<'a>> for ReadOptions<'a> {

@@ -40,8 +40,9 @@ pub enum TableState {
 }
 
 /// What to do about a table that is [`TableState::Loading`].
-pub const LOADING_REMEDY: &str = "nothing is published yet: load it (import --seal), or make it \
-     mutable (table reset) unless it is on disk or quantized";
+pub const LOADING_REMEDY: &str = "nothing is published yet: publish a staged version (table \
+     publish) or load one (import --seal); without one, table reset makes it mutable unless it is \
+     on disk or quantized";
 
 /// State of a region, as in its header page.
 #[serializable]

@@ -119,6 +119,14 @@ def test_what_does_not_fit_is_refused(rows: engram.Engram, cluster: mneme.Embedd
         engram.Engram(plain)
 
 
+@pytest.mark.parametrize("form", ["safetensors", "parquet"])
+def test_an_export_keeps_the_numbers(cluster, rows: engram.Engram, tmp_path, form: str) -> None:
+    cluster.table("engram").export_file(tmp_path / f"rows.{form}")
+    cluster.import_file(f"engram-{form}", tmp_path / f"rows.{form}", create=True, seal=True)
+    copy, tokens = engram.Engram(cluster.table(f"engram-{form}")), GOLDEN["demo"]["sequences"][0]
+    np.testing.assert_array_equal(copy.row_ids(tokens), rows.row_ids(tokens))
+
+
 def test_what_tokens_have_in_common() -> None:
     for text, wanted in (
         ("The", "the"),

@@ -109,6 +109,61 @@ def test_a_merge_loses_no_staged_version_and_tells_of_a_missing_base(
     assert command(cluster, *merge).returncode == 0
 
 
+@pytest.mark.parametrize("form", [{}, {"quantize": "int8"}, {"cast": "f16"}])
+@pytest.mark.parametrize("keys", [[1, 2, 3], ["a", "b", "c"]])
+def test_a_merge_may_only_delete(cluster, name, tmp_path, form, keys):
+    path = write(tmp_path / "rows.parquet", keys, [1, 2, 3])
+    cluster.import_file(name, path, create=True, seal=True, **form)
+    (tmp_path / "none.csv").write_text("id,x\n")
+    (tmp_path / "none").mkdir()
+    empty = pa.table({"id": keys, "embedding": [[1.0]] * 3}).slice(0, 0)
+    pq.write_table(empty, tmp_path / "none" / "part-0.parquet")
+    (tmp_path / "failed.csv").write_text("Access Denied\n")
+    for file, key in zip(("none.csv", "none"), keys):
+        options = {"seal": True, "merge": True, "delete_keys": [key], **form}
+        for slip, gone in (file, None), ("failed.csv", [key]):
+            with pytest.raises(mneme.MnemeError, match="no rows"):
+                cluster.import_file(name, tmp_path / slip, **{**options, "delete_keys": gone})
+        for dry_run in True, False:
+            assert key in contents(cluster.table(name))
+            merge = cluster.import_file(name, tmp_path / file, dry_run=dry_run, **options)
+            assert merge.deleted_rows == 1
+    assert list(contents(cluster.table(name))) == keys[2:]
+
+
+def test_text_gets_the_dtype_of_its_table(cluster, name, tmp_path):
+    (tmp_path / "rows.csv").write_text("id,a,b\n1,0.5,0.25\n")
+    for options in {"create": True, "dtype": "f16"}, {}, {"merge": True}:
+        cluster.import_file(name, tmp_path / "rows.csv", seal=True, **options)
+        assert cluster.table(name).dtype == np.float16
+
+
+def test_a_staged_restore_does_not_open_a_half_restored_table(cluster, name, tmp_path):
+    table = cluster.create_table(name, dim=1, optimizer=None)
+    table.push([1], [[1]], mode="assign")
+    cluster.snapshots(tmp_path).create(table)
+    table.set(restoring=True)
+    with pytest.raises(mneme.TableStateError, match="half restored"):
+        cluster.snapshots(tmp_path).restore(replace=True, seal=True, no_publish=True)
+    cluster.snapshots(tmp_path).restore(replace=True, seal=True)
+    assert cluster.table(name).pull([1]).tolist() == [[1]]
+
+
+def test_slips_are_named(cluster, name, tmp_path):
+    path = write(tmp_path / "rows.parquet", [5], [[1]])
+    with pytest.raises(mneme.MnemeError, match="does not exist, so it has no version 3"):
+        cluster.import_file(name, path, create=True, seal=True, if_version=3)
+    cluster.import_file(name, path, create=True, seal=True, no_publish=True)
+    with pytest.raises(mneme.TableStateError, match="publish a staged version"):
+        cluster.table(name).pull([5])
+    cluster.table(name).publish()
+    with pytest.raises(mneme.InvalidError, match="named twice"):
+        cluster.publish_all({f"{name}-live": name, f"default/{name}-live": name})
+    (tmp_path / "gone.txt").write_text("id\n7\n")
+    merge = ("import", name, path, "--seal", "--merge", "--delete-keys", tmp_path / "gone.txt")
+    assert "if it is a header" in command(cluster, *merge).stderr
+
+
 def test_of_two_jobs_that_merge_the_second_is_refused(cluster, name, tmp_path, shared):
     cluster.import_file(
         name, write(tmp_path / "a.parquet", [1, 2, 3], [1, 2, 3]), create=True, seal=True
@@ -123,9 +178,13 @@ def test_of_two_jobs_that_merge_the_second_is_refused(cluster, name, tmp_path, s
     assert cluster.table(name).pull([1, 2, 3]).tolist() == [[9], [0], [3]]
 
 
-def test_deltas_of_f32_reach_a_quantized_table_only_in_their_order(cluster, name, tmp_path):
+@pytest.mark.parametrize("form", [{"quantize": "int8"}, {"cast": "bf16"}])
+@pytest.mark.parametrize("way", ["table", "file", "job"])
+def test_deltas_of_f32_reach_a_converted_table_only_in_their_order(
+    cluster, name, tmp_path, shared, form, way
+):
     source, snapshots = (
-        cluster.create_table(name, dim=4, optimizer=None),
+        cluster.create_table(name, "dense", 4, optimizer=None, rows=10, padding_key=7),
         cluster.snapshots(tmp_path),
     )
     for day in range(4):
@@ -134,17 +193,24 @@ def test_deltas_of_f32_reach_a_quantized_table_only_in_their_order(cluster, name
         if day:
             path = tmp_path / f"{day}.parquet"
             snapshots.export_delta(source, path, since=f"day{day - 1}", until=f"day{day}")
+        elif way == "table":
+            cluster.publish(f"{name}-live", source=source, **form)
+        elif way == "file":
+            source.export_file(path := tmp_path / "all.safetensors")
+            cluster.import_file(f"{name}-live", path, create=True, seal=True, **form)
         else:
-            cluster.publish(f"{name}-live", source=source, quantize="int8")
+            frame = pa.table(source)
+            with cluster.begin_version(f"{name}-live", through=shared, like=frame, **form) as job:
+                job.commit([job.write(frame, shards=range(job.shards))])
     cluster.import_file(f"{name}-live", tmp_path / "1.parquet", delta=True)
     assert cluster.import_file(f"{name}-live", tmp_path / "1.parquet", delta=True).already_applied
-    with pytest.raises(mneme.TableStateError, match="day2"):
+    with pytest.raises(mneme.TableStateError, match="day2.*(int8|bf16)"):
         cluster.import_file(f"{name}-live", tmp_path / "3.parquet", delta=True)
     for day in 2, 3:
         cluster.import_file(f"{name}-live", tmp_path / f"{day}.parquet", delta=True)
     merge = ("import", f"{name}-live", path, "--seal", "--merge", "--delete-keys", path)
     assert "not a list of keys" in command(cluster, *merge).stderr
-    snapshots.restore("day3", rename=f"{name}-whole", seal=True, quantize="int8")
+    snapshots.restore("day3", rename=f"{name}-whole", seal=True, **form)
     assert contents(cluster.table(f"{name}-live")) == contents(cluster.table(f"{name}-whole"))
 
 
@@ -169,7 +235,7 @@ def test_tables_are_published_together_or_not_at_all(cluster, name):
 def test_an_interrupt_publishes_nothing(own_cluster, tmp_path):
     np.save(tmp_path / "rows.npy", np.ones((10, 1), np.float32))
     version = own_cluster.import_file("t", tmp_path / "rows.npy", create=True, seal=True).generation
-    os.kill(own_cluster._process.pid, signal.SIGSTOP)
+    programs.freeze(own_cluster._process)
 
     def interrupt(*_):
         os.kill(own_cluster._process.pid, signal.SIGCONT)
@@ -358,6 +424,8 @@ def random_table(cluster, name, random, ids, row):
         key_type="string" if ids == "string" else "u64",
         signed_keys=ids == "signed",
         default=float(ids != "dense" and random.integers(2)),
+        padding_key=0 if ids != "string" and random.integers(2) else None,
+        padded=row == "u8" and dim > 4,
         optimizer=None,
         **shape,
     )
@@ -374,6 +442,7 @@ def random_table(cluster, name, random, ids, row):
 @pytest.mark.parametrize("ids", ["dense", "u64", "signed", "string"])
 def test_an_export_makes_an_equal_table_or_says_what_it_lacks(cluster, name, tmp_path, ids):
     traits = ("kind", "key_type", "planes", "quantize", "default", "signed_keys", "columns")
+    traits += ("padding_key", "padded")
     for seed, row in enumerate(ROWS):
         table, keys = random_table(cluster, name, np.random.default_rng([seed, len(ids)]), ids, row)
         for form in "safetensors", "parquet", "npz", "npy":

@@ -418,6 +418,27 @@ fn a_restore_switches_all_tables_or_says_which_it_has() {
     }
 }
 
+/// A kill leaves what a reader sees at that moment.
+#[test]
+fn a_restored_table_is_never_served_without_its_protection() {
+    let fleet = Fleet::start(&[64]);
+    write_filled_npy(&fleet.path("rows.npy"), &[10, 4], OLD);
+    fleet.ok("import t rows.npy --create --seal");
+    fleet.ok("table set t --protect");
+    fleet.ok("snapshot create t --to ./model");
+    let client = fleet.client();
+    let restore = Restore::new(Place::Directory(fleet.path("model"))).rename(None, "copy");
+    std::thread::scope(|scope| {
+        let running = scope.spawn(|| restore.run(&client).unwrap());
+        let mut is_last = false;
+        while !std::mem::replace(&mut is_last, running.is_finished()) {
+            let map = client.table("copy").map(|table| table.map());
+            let is_safe = map.map(|map| map.generation.0 == 0 || map.options.protected);
+            assert!(is_safe.unwrap_or(!is_last));
+        }
+    });
+}
+
 #[test]
 fn a_job_of_release_0_5_is_read_with_its_options() {
     let options = r#"{"name": "t", "through": "shared", "dense": false, "min_rows": 7}"#;

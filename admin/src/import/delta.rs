@@ -24,7 +24,7 @@ use mneme_snapshot::{Row, RowHashes};
 use super::{Import, Imported};
 use crate::bulk::{self, Batch, ConvertedRows, Converter, RowSink, RowSource, elements};
 use crate::progress::OnProgress;
-use crate::version::{self, MergedRows, NewVersion, Target, VersionRows};
+use crate::version::{self, MergedRows, NewVersion, Target};
 use crate::{ImportError, Published, Removals, capacity, keyed};
 
 /// A delta that has been read and checked against the table's definition.
@@ -138,7 +138,7 @@ impl Delta {
         } else if digest != self.note.since.digest
             && (is_converted || !self.is_partly_applied(&table, digest)?)
         {
-            return Err(self.not_at_start(import, generation));
+            return Err(self.not_at_start(import, &table));
         }
         report.rows = AssignedRows(self).total_rows();
         report.deleted_rows = self.hashes.len() as u64 - report.rows;
@@ -167,13 +167,14 @@ impl Delta {
             Some(digest) => Ok((map.generation, digest)),
             None => Err(ImportError::Mismatch(format!(
                 "{}: table '{}' has rows of {}, the delta of {}, and its version does not record \
-                 which such rows it was made of: restore '{}' with --seal --replace and --quantize \
-                 or --cast, which records that once the cluster has version 4",
+                 which such rows it was made of: restore '{}' with {}, which records that once the \
+                 cluster has version 4",
                 import.file.display(),
                 map.spec.full_name(),
                 elements(&map.spec.schema),
                 elements(&self.note.schema),
-                self.note.until.snapshot
+                self.note.until.snapshot,
+                self.restore_options(table)
             ))),
         }
     }
@@ -246,8 +247,20 @@ impl Delta {
         Ok(undone == self.note.since.digest && (0..current.len()).all(is_known))
     }
 
-    fn not_at_start(&self, import: &Import, generation: TableGeneration) -> ImportError {
-        let seal = if generation.0 == 0 { "" } else { " --seal" };
+    /// The options with which a restore gives the table the rows of the later snapshot.
+    fn restore_options(&self, table: &Table) -> String {
+        let map = table.map();
+        let schema = &map.spec.schema;
+        let converts = match (schema.quantization(), schema.dtype()) {
+            _ if elements(&self.note.schema) == elements(schema) => String::new(),
+            (Some(to), _) => format!(" --quantize {to}"),
+            (None, to) => to.map(|to| format!(" --cast {to}")).unwrap_or_default(),
+        };
+        let seal = if map.generation.0 == 0 { "" } else { " --seal" };
+        format!("--replace{seal}{converts}")
+    }
+
+    fn not_at_start(&self, import: &Import, table: &Table) -> ImportError {
         Refusal::table_state(
             import.name.clone(),
             format!(
@@ -256,8 +269,9 @@ impl Delta {
             ),
             format!(
                 "import the deltas in order; if something else has written to it, restore '{}' \
-                 with --replace{seal}",
-                self.note.until.snapshot
+                 with {}",
+                self.note.until.snapshot,
+                self.restore_options(table)
             ),
         )
         .into()
@@ -338,7 +352,7 @@ impl Delta {
         let target = Target::Existing(table.clone(), base);
         let version = NewVersion::new(client, &import.name, target, &import.version);
         match import.dry_run {
-            true => version.check(rows.rows(), rows.merged()),
+            true => version.check_merge(table, &rows),
             false => version.publish(&mut rows, progress),
         }
     }

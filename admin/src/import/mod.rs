@@ -320,12 +320,7 @@ impl Import {
                 };
                 let mut rows = MergedRows::plan(client, &own.table, changes, progress)?;
                 match self.dry_run {
-                    true => {
-                        let incoming = rows.incoming(&own.listed.spec, false, progress)?;
-                        let replaces = self.version.replace_previous;
-                        crate::capacity::plan_version(client, &own.table, &incoming, replaces)?;
-                        version.check(rows.rows(), rows.merged())?
-                    }
+                    true => version.check_merge(&own.table, &rows)?,
                     false => version.publish(&mut rows, progress)?,
                 }
             }

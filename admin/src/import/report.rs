@@ -234,9 +234,9 @@ impl Imported {
         let state = import.state_word(import.seal);
         let rows = source.rows();
         let schema = &source.schema;
-        let record_bytes = match import.version.quantize {
-            Some(_) => schema.row_bytes().into(),
-            None => source.file.row_bytes() as u64,
+        let record_bytes = match import.seal {
+            true => schema.row_bytes().into(),
+            false => source.file.row_bytes() as u64,
         };
         let selection = source.file.selection().clone();
         Self {

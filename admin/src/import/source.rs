@@ -578,6 +578,11 @@ fn open_file(
     options.columns = columns;
     options.skip_bad_rows = import.skip_bad_rows;
     options.dim = spec.map(|spec| spec.schema.dim());
+    // The loader records the digest of the rows that it casts, for later deltas.
+    options.defers_cast = import.seal && import.version.quantize.is_none() && !import.dry_run;
+    options.planes_of_empty = spec
+        .filter(|_| !import.delete_keys.numbers.is_empty())
+        .map(|spec| &spec.schema.planes[..]);
     let opened = files::open_with(&import.file, &options);
     opened.map_err(|error| match spec.and_then(|spec| spec.schema.quantization()) {
         Some(own) if !matches!(error, FileError::Io { .. }) => ImportError::Mismatch(format!(

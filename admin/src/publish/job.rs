@@ -83,14 +83,15 @@ pub struct VersionJob {
     /// The version that it had then.
     #[serde(default)]
     began: TableGeneration,
+    /// No digest of a table covers this key's row.
+    pub(super) padding_key: Option<u64>,
 }
 
 /// The rows of a job. They are published once, and only while the job is open.
 struct JobRows<'a> {
     rows: &'a mut dyn VersionRows,
     staging: &'a Staging<'a>,
-    /// What the tasks have counted, which older nodes do not.
-    non_finite_rows: u64,
+    written: &'a [&'a WrittenShard],
 }
 
 impl VersionRows for JobRows<'_> {
@@ -119,7 +120,12 @@ impl VersionRows for JobRows<'_> {
     ) -> Result<(), ImportError> {
         self.staging.claim(table, load.loader.generation())?;
         self.rows.fill(table, load, progress)?;
-        load.sums.non_finite_rows = self.non_finite_rows;
+        // Older nodes do not count these rows, and none has seen the rows before their conversion.
+        load.sums.non_finite_rows = self.written.iter().map(|own| own.non_finite_rows).sum();
+        let mut filled = self.written.iter().filter(|own| own.stored.is_some());
+        let digest = filled.try_fold(0, |sum, own| Some(own.source_digest?.wrapping_add(sum)));
+        load.has_source_digest = digest.is_some() && self.merged().is_none();
+        load.sums.source_digest = digest.unwrap_or(0);
         Ok(())
     }
 
@@ -241,6 +247,10 @@ impl JobOptions {
             id: Staging::begin(client, &self.through, self.version.deadline)?.id,
             url: url.unwrap_or_default(),
             spec,
+            padding_key: match &table {
+                Some(table) => table.spec().padding_key,
+                None => self.definition.as_ref().and_then(|own| own.padding_key),
+            },
             table: table.map(|table| table.id()),
             began,
             options: self,
@@ -441,16 +451,7 @@ impl VersionJob {
                 bytes: staged.rows() * u64::from(self.spec.row_bytes()),
                 ..Published::default()
             },
-            _ => {
-                let non_finite_rows = written.iter().map(|shard| shard.non_finite_rows).sum();
-                self.publish(
-                    client,
-                    target,
-                    (&staged, non_finite_rows),
-                    &deleted,
-                    progress,
-                )?
-            }
+            _ => self.publish(client, target, (&staged, &written), &deleted, progress)?,
         };
         let mut errors = Errors::default();
         receipts.iter().for_each(|receipt| errors += receipt.errors);
@@ -471,7 +472,7 @@ impl VersionJob {
         &self,
         client: &Client,
         target: Target,
-        (staged, non_finite_rows): (&StagedRows<'_>, u64),
+        (staged, written): (&StagedRows<'_>, &[&WrittenShard]),
         deleted: &RowKeys,
         progress: OnProgress<'_>,
     ) -> Result<Published, ImportError> {
@@ -504,7 +505,7 @@ impl VersionJob {
         let mut rows = JobRows {
             rows,
             staging: &staged.staging,
-            non_finite_rows,
+            written,
         };
         let mut published = version.publish(&mut rows, progress)?;
         if self.options.merge && !self.merges() {

@@ -221,6 +221,14 @@ impl Publish {
         client: &Client,
         progress: OnProgress<'_>,
     ) -> Result<Vec<Published>, ImportError> {
+        let mut names = std::collections::HashSet::new();
+        let mut full = all
+            .iter()
+            .map(|own| crate::text::in_full(client, &own.name));
+        if let Some(name) = full.find(|name| !names.insert(name.clone())) {
+            let line = format!("table '{name}' is named twice: give it one source");
+            return Err(ImportError::Options(line));
+        }
         // Each table's version is noted before any is loaded.
         let targets = all.iter().map(|own| existing(client, &own.name));
         let targets = targets.map(|found| Ok(found?.as_ref().map(Target::existing)));

@@ -47,6 +47,8 @@ pub(super) struct WrittenShard {
     pub(super) stored: Option<StoredShard>,
     /// The sum of the rows' hashes, by which two attempts are compared.
     pub(super) digest: u64,
+    /// The same sum for the rows as f32, if they are stored otherwise.
+    pub(super) source_digest: Option<u64>,
     pub(super) last_key: u64,
     pub(super) non_finite_rows: u64,
     #[serde(skip)]
@@ -149,6 +151,8 @@ impl TaskWriter {
                 values.len()
             )));
         }
+        let is_converted = !job.spec.schema.is_f32();
+        let mut given = Vec::new();
         for (entry, values) in keys.zip(values.chunks_exact(dim)) {
             if entry.id.len() > ID_BYTES_MAX {
                 return Err(job.refuse(entry, &format!("is longer than {ID_BYTES_MAX} B")));
@@ -163,6 +167,14 @@ impl TaskWriter {
             let shard = self.shards.entry(job.shard_of(entry.key)).or_default();
             shard.rows += 1;
             shard.digest = shard.digest.wrapping_add(row_hash(entry.key, row));
+            if is_converted {
+                given.clear();
+                given.extend(values.iter().flat_map(|value| value.to_le_bytes()));
+                let sum = shard.source_digest.get_or_insert(0);
+                if Some(entry.key) != job.padding_key {
+                    *sum = sum.wrapping_add(row_hash(entry.key, &given));
+                }
+            }
             shard.last_key = shard.last_key.max(entry.key);
             shard.non_finite_rows +=
                 u64::from(values.iter().fold(false, |any, v| any | !v.is_finite()));

@@ -4,6 +4,7 @@
 //! see [`mneme_proto::publish`]. If the cluster is older, or a copy lacks the base, all rows pass
 //! through this process instead.
 
+use std::cell::RefCell;
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
@@ -142,14 +143,18 @@ impl<'a> Base<'a> {
 
     /// For each key that has a row, the number by which its change is sorted. At the nodes that is
     /// its step and then its slot, and steps take turns among the shards so that all nodes work.
-    fn positions(&self, keys: &Keys<'_>) -> Result<Vec<Option<u64>>, ImportError> {
+    fn positions(
+        &self,
+        keys: &Keys<'_>,
+        progress: OnProgress<'_>,
+    ) -> Result<Vec<Option<u64>>, ImportError> {
         let numbers = Vec::from_iter(keys.entries().map(|entry| entry.key));
         let slots = match self.spec().dense_layout() {
             Some(layout) => {
                 let slot = |key: &u64| layout.locate(*key).map_or(u64::MAX, |(_, slot)| slot);
                 numbers.iter().map(slot).collect()
             }
-            None if self.step_slots.is_some() => self.slots(&numbers)?,
+            None if self.step_slots.is_some() => self.slots(&numbers, progress)?,
             None => {
                 let mut rows = vec![0; numbers.len() * self.spec().row_bytes() as usize];
                 let options = PullOptions {
@@ -176,13 +181,14 @@ impl<'a> Base<'a> {
     }
 
     /// Asks the nodes for the slots of hashed keys, and another copy if a node fails.
-    fn slots(&self, keys: &[u64]) -> Result<Vec<u64>, ImportError> {
+    fn slots(&self, keys: &[u64], progress: OnProgress<'_>) -> Result<Vec<u64>, ImportError> {
         let begun = Instant::now();
         loop {
             let is_replicated = self.version.map.options.is_replicated();
             match self.ask_for_slots(keys)? {
                 Ok(slots) => return Ok(slots),
                 Err(_) if is_replicated && begun.elapsed() < FAIL_OVER_WITHIN => {
+                    report(progress, Progress::new(0, 0), ImportError::Interrupted)?;
                     std::thread::sleep(HEARTBEAT_POLL_INTERVAL);
                 }
                 Err(why) => return Err(Refusal::unavailable(why).into()),
@@ -259,7 +265,7 @@ pub(crate) struct MergedRows<'a> {
     added: Spool,
     /// The number of those in each shard.
     added_counts: Vec<u64>,
-    incoming: Incoming,
+    pub(super) incoming: Incoming,
     merged: Merged,
     errors: Errors,
     /// The digest of the rows from which the new version counts as converted.
@@ -289,7 +295,7 @@ impl<'a> MergedRows<'a> {
         for batch in bulk::batch_ranges(changes.deleted.numbers.len(), stride) {
             report(progress, Progress::new(0, 0), ImportError::Interrupted)?;
             let keys = Keys::select(changes.deleted, batch);
-            for (entry, position) in keys.entries().zip(base.positions(&keys)?) {
+            for (entry, position) in keys.entries().zip(base.positions(&keys, progress)?) {
                 let is_new = deleted.insert(entry.key) && Some(entry.key) != spec.padding_key;
                 if let Some(position) = position.filter(|_| is_new) {
                     edits.push(position)?;
@@ -299,10 +305,11 @@ impl<'a> MergedRows<'a> {
             }
         }
         let (mut last_key, mut id_bytes) = (0, 0);
+        let progress = RefCell::new(progress);
         let mut sort = |batch: &Batch<'_>| {
+            let positions = base.positions(&batch.keys, *progress.borrow_mut())?;
             let rows = batch.keys.entries().zip(batch.rows.chunks_exact(stride));
-            for (at, ((entry, row), position)) in rows.zip(base.positions(&batch.keys)?).enumerate()
-            {
+            for (at, ((entry, row), position)) in rows.zip(positions).enumerate() {
                 id_bytes += entry.id.len() as u64;
                 if deleted.contains(&entry.key) {
                     let key = batch.keys.text(at);
@@ -322,7 +329,8 @@ impl<'a> MergedRows<'a> {
             }
             Ok(())
         };
-        bulk::copy(&mut changes.rows, &mut sort, progress)?;
+        let shared = &mut |now| progress.borrow_mut()(now);
+        bulk::copy(&mut changes.rows, &mut sort, shared)?;
         counts
             .iter_mut()
             .zip(&added_counts)

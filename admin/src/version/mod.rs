@@ -120,6 +120,17 @@ impl<'a> NewVersion<'a> {
         Ok(publish_all(vec![loaded])?.remove(0))
     }
 
+    /// Checks a merge into `table` and its room, and returns its report. Changes nothing.
+    pub(crate) fn check_merge(
+        &self,
+        table: &Table,
+        rows: &MergedRows<'_>,
+    ) -> Result<Published, ImportError> {
+        let replaces = self.options.replace_previous;
+        capacity::plan_version(self.client, table, &rows.incoming, replaces)?;
+        self.check(rows.rows(), rows.merged())
+    }
+
     /// The version that this one alone may replace.
     fn required(&self, merged: Option<Merged>) -> Option<TableGeneration> {
         let base = merged.map(|merged| merged.base);
@@ -141,7 +152,17 @@ impl<'a> NewVersion<'a> {
             ..Published::default()
         };
         let (spec, published, before) = match &self.target {
-            Target::New(new) => (new.0.clone(), TableGeneration(0), 0),
+            Target::New(new) => {
+                if let Some(required @ 1..) = self.options.if_version {
+                    let what = format!("table '{}'", report.full_name);
+                    let why = format!(
+                        "it does not exist, so it has no version {required}: check its name, or \
+                         leave --if-version out"
+                    );
+                    return Err(Refusal::conflict(what, why).into());
+                }
+                (new.0.clone(), TableGeneration(0), 0)
+            }
             Target::Existing(table, _) => {
                 let map = table.map();
                 report.warnings.extend(self.meaning.check(&map)?);

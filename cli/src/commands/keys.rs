@@ -35,6 +35,15 @@ pub(super) fn of_file(path: &Path, key_type: KeyType) -> anyhow::Result<RowKeys>
         let words = lines.iter().flat_map(|line| line.split([',', ' ', '\t']));
         keys = RowKeys::of_strings(words.filter(|w| !w.is_empty()).map(str::to_owned).collect());
     }
+    if let (Some([first, ..]), KeyType::U64) = (keys.strings.as_deref(), key_type)
+        && RowKeys::integer_of(first).is_err()
+    {
+        anyhow::bail!(
+            "{}: the table has integer keys, and the file begins with '{first:.40}': delete that \
+             line if it is a header",
+            path.display()
+        );
+    }
     keys.into_type(key_type)
         .map_err(|why| anyhow!("{}: {why}", path.display()))
 }

@@ -28,7 +28,7 @@ pub(crate) fn open(
         let Some(opened) = open_part(&part.path, options, &context)? else {
             continue;
         };
-        let mut opened = opened.converted(options.cast)?;
+        let mut opened = opened.converted(options.cast, false)?;
         if let Some(why) = parts.first().and_then(|first| difference(first, &opened)) {
             let why = format!(
                 "its columns are not those of {}: {why}",
@@ -43,6 +43,9 @@ pub(crate) fn open(
             own.for_each(|_, entry| all.push(entry))?;
         }
         parts.push(opened);
+    }
+    if parts.is_empty() {
+        return options.empty_file(folder, "it has no rows");
     }
     let mut joined = join(folder, parts)?;
     let selection = &mut joined.selection;
@@ -117,9 +120,7 @@ fn difference(first: &RowFile, part: &RowFile) -> Option<String> {
 }
 
 fn join(folder: &Path, mut parts: Vec<RowFile>) -> Result<RowFile, FileError> {
-    let first = parts
-        .first()
-        .ok_or_else(|| FileError::unsuitable(folder, "it has no rows"))?;
+    let first = &parts[0];
     let columns = first.columns.clone();
     let mut selection = first.selection.clone();
     selection.skipped_rows = Vec::new();

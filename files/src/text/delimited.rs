@@ -26,10 +26,11 @@ pub(crate) fn open(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, Fi
     let read = || {
         let sheet = Sheet::open(path)?;
         if sheet.rows == 0 {
-            return Err(FileError::unsuitable(
-                path,
-                "it has no rows below its header",
-            ));
+            let why = "it has no rows below its header";
+            return match sheet.fields.len() {
+                0 | 1 => Err(FileError::unsuitable(path, why)),
+                _ => options.empty_file(path, why),
+            };
         }
         let request = Request {
             keys_by_position: true,

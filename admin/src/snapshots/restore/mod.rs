@@ -357,9 +357,9 @@ fn publish(
 ) -> Result<(), SnapshotError> {
     let (mut targets, versions): (Vec<_>, Vec<_>) = loaded.into_iter().unzip();
     // A new table is unreadable without a version, so the publish alone decides about all of them.
-    targets
-        .iter()
-        .try_for_each(|target| target.end_restoring(client))?;
+    // It is completed before, so that no kill leaves it served without its protection.
+    let mut new = targets.iter().filter(|target| target.has_no_rows());
+    new.try_for_each(|target| target.complete(client))?;
     let published = loader::publish_all(versions);
     if !published
         .as_ref()

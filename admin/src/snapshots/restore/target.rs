@@ -249,6 +249,10 @@ impl<'a> Target<'a> {
             let checked = options.check_unprotected(&found.spec, "replaced", is_routine);
             checked.map_err(|refusal| refusal.of_table(&self.name))?;
         }
+        if restore.version.no_publish && options.restoring && found.state == TableState::Mutable {
+            let remedy = "its incomplete rows would be served: leave --no-publish out";
+            return refuse("half restored", remedy.into());
+        }
         if found.generation.0 != 0 && !self.is_sealed {
             let remedy = "--seal publishes the snapshot's rows as a new version; to go on \
                           training, drop the table or restore with --as NAME";
@@ -473,14 +477,10 @@ impl<'a> Target<'a> {
         Ok(table)
     }
 
-    /// Lets a sealed table be read as soon as it has its version.
-    pub(super) fn end_restoring(&self, client: &Client) -> Result<(), SnapshotError> {
-        if self.is_first_fill {
-            let mut own = self.created.iter().chain(&self.existing);
-            own.try_for_each(|table| check_name(client, table))?;
-            client.set_table(&self.name, &[option(TableOptions::RESTORING, false)])?;
-        }
-        Ok(())
+    /// Whether the table waits for its first version. Protection does not keep that from it.
+    pub(super) fn has_no_rows(&self) -> bool {
+        let mut own = self.created.iter().chain(&self.existing);
+        own.any(|table| table.state() == TableState::Loading)
     }
 
     /// Marks the table as complete, and protects a new one if the snapshot's was protected.
@@ -673,7 +673,13 @@ pub(super) fn undo(client: &Client, targets: &[Target<'_>]) -> String {
     }
     let is_left = |target: &&Target<'_>| match (&target.created, client.table(&target.name)) {
         (Some(own), Ok(found)) => {
-            own.id() == found.id() && client.drop_table(&target.name).is_err()
+            let drop = || {
+                if target.stored.protected {
+                    client.set_table(&target.name, &[option(TableOptions::PROTECT, false)])?;
+                }
+                client.drop_table(&target.name)
+            };
+            own.id() == found.id() && drop().is_err()
         }
         (_, Err(ClientError::Refused(Refusal::UnknownTable { .. }))) => false,
         _ => true,
