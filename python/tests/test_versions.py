@@ -145,7 +145,8 @@ def test_a_staged_restore_does_not_open_a_half_restored_table(cluster, name, tmp
     table.set(restoring=True)
     with pytest.raises(mneme.TableStateError, match="half restored"):
         cluster.snapshots(tmp_path).restore(replace=True, seal=True, no_publish=True)
-    cluster.snapshots(tmp_path).restore(replace=True, seal=True)
+    with pytest.warns(UserWarning, match="replaced a mutable table"):
+        cluster.snapshots(tmp_path).restore(replace=True, seal=True)
     assert cluster.table(name).pull([1]).tolist() == [[1]]
 
 
@@ -199,8 +200,8 @@ def test_deltas_of_f32_reach_a_converted_table_only_in_their_order(
             source.export_file(path := tmp_path / "all.safetensors")
             cluster.import_file(f"{name}-live", path, create=True, seal=True, **form)
         else:
-            frame = pa.table(source)
-            with cluster.begin_version(f"{name}-live", through=shared, like=frame, **form) as job:
+            options = {"through": shared, "like": (frame := pa.table(source)), "dense": True}
+            with cluster.begin_version(f"{name}-live", **options, **form) as job:
                 job.commit([job.write(frame, shards=range(job.shards))])
     cluster.import_file(f"{name}-live", tmp_path / "1.parquet", delta=True)
     assert cluster.import_file(f"{name}-live", tmp_path / "1.parquet", delta=True).already_applied
