@@ -15,6 +15,7 @@ use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Durability, Optimizer, TableKind, TableSpec};
 use mneme_proto::tenant::split_name;
+use mneme_proto::version::CLUSTER_VERSION_FOURTH;
 
 use crate::cluster::{ClusterLinks, done, unexpected};
 use crate::config::ClientConfig;
@@ -178,6 +179,11 @@ impl Client {
         }
         let mut spec = spec.with_name_split();
         spec.validate().map_err(Refusal::from)?;
+        // An older catalogue would not see the option.
+        let needed = CLUSTER_VERSION_FOURTH;
+        if spec.optimizer.catches_up() && !self.has_cluster_version(needed).await? {
+            return Err(Refusal::needs_cluster_version("step=catch_up", needed).into());
+        }
         let deadline = self.0.cluster.deadline(None) + initialization_time(&spec);
         let mut settings = options.table_options_for(&spec).map_err(Refusal::from)?;
         let wanted = spec.clone();

@@ -202,7 +202,7 @@ macro_rules! frozen {
                 $(: $whose:ident $([$words:literal])?)?
                 $(($inner:ident: $inner_type:ty))?
                 $({
-                    $($field:ident: $type:ty),* $(,)?
+                    $($(#[$how:meta])* $field:ident: $type:ty),* $(,)?
                     $(; $($new:ident: $value:expr),* $(,)?)?
                 })?
             ),* $(,)?
@@ -212,7 +212,10 @@ macro_rules! frozen {
         $(#[$meta])*
         #[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
         pub(crate) enum $name {
-            $($variant $($(([u64; $words]))?)? $(($inner_type))? $({ $($field: $type),* })?),*
+            $(
+                $variant $($(([u64; $words]))?)? $(($inner_type))?
+                $({ $($(#[$how])* $field: $type),* })?
+            ),*
         }
 
         impl $crate::frozen::Frozen for $name {

@@ -2,6 +2,10 @@
 //!
 //! The node implements the update rules. Options are stored as f64, and the node rounds to f32 only
 //! where a formula says so: `1 - beta2` computed from an f32 beta is off by hundreds of ulps.
+//!
+//! The option `step=catch_up` is stored within `momentum` or `beta1`: see `split`. The size of a
+//! row's state must follow from the spec alone, and released programs allow a spec no new field or
+//! variant. In messages the option is a tagged field, so older clients can open such a table.
 
 // rkyv's resolver enums repeat the fields of struct variants without their docs.
 #![allow(missing_docs)]
@@ -49,7 +53,9 @@ pub enum Decay {
 pub struct Adam {
     /// Learning rate.
     pub lr: f64,
-    /// The decay rate of the first moment.
+    /// The decay rate of the first moment. If the rule [catches up](Optimizer::catches_up), read
+    /// it by [`Optimizer::options`].
+    #[rkyv(with = crate::tags::Momentum)]
     pub beta1: f64,
     /// The decay rate of the second moment.
     pub beta2: f64,
@@ -75,7 +81,9 @@ pub enum Optimizer {
     Sgd {
         /// Learning rate.
         lr: f64,
-        /// Momentum; 0 keeps no state.
+        /// Momentum; 0 keeps no state. If the rule [catches up](Optimizer::catches_up), read it by
+        /// [`Optimizer::options`].
+        #[rkyv(with = crate::tags::Momentum)]
         momentum: f64,
         /// L2 weight decay, on rows in the push only.
         weight_decay: f64,
@@ -155,10 +163,49 @@ pub struct StatePart {
     pub count: bool,
 }
 
+/// The value of the option `step` for [`Optimizer::catches_up`].
+const CATCH_UP: &str = "catch_up";
+
+/// A rule that catches up stores its momentum times this power of two, which loses no bit. The
+/// product is far from a number that a caller may write by mistake, and stays short in JSON.
+const MARK: f64 = -1_048_576.0;
+
+/// A smaller momentum leaves nothing to catch up.
+const CATCH_UP_MOMENTUM_MIN: f64 = 0.001;
+
+/// A stored momentum as its value, and whether the rule catches up.
+pub(crate) fn split(stored: f64) -> (f64, bool) {
+    let is_marked = stored <= MARK * CATCH_UP_MOMENTUM_MIN;
+    (if is_marked { stored / MARK } else { stored }, is_marked)
+}
+
+/// The inverse of `split`.
+pub(crate) fn join(momentum: f64, catches_up: bool) -> f64 {
+    if catches_up {
+        momentum * MARK
+    } else {
+        momentum
+    }
+}
+
+fn set_momentum(to: &mut f64, momentum: f64, catches_up: bool) -> Result<(), SchemaError> {
+    *to = join(momentum, catches_up);
+    match split(*to).1 == catches_up {
+        true => Ok(()),
+        false => Err(SchemaError::new(
+            "step",
+            format!("catch_up needs a momentum or a beta1 of at least {CATCH_UP_MOMENTUM_MIN}"),
+        )),
+    }
+}
+
 /// An option that can be set.
 enum Field<'a> {
     Number(&'a mut f64),
-    Step(&'a mut StepBy),
+    /// A number as `split` takes it.
+    Momentum(&'a mut f64),
+    /// Adam's source of the step number, and the momentum.
+    Step(Option<&'a mut StepBy>, &'a mut f64),
     EpsForm(&'a mut EpsForm),
     Decay(&'a mut Decay),
 }
@@ -255,6 +302,9 @@ impl Optimizer {
             count,
         };
         match self {
+            Self::Sgd { .. } if self.catches_up() => {
+                vec![part("m", dim, false), part("step", 1, true)]
+            }
             Self::Sgd { momentum, .. } if *momentum != 0.0 => vec![part("m", dim, false)],
             Self::Adagrad { .. } => vec![part("acc", dim, false)],
             Self::RowwiseAdagrad { .. } => vec![part("acc", 1, false)],
@@ -273,7 +323,39 @@ impl Optimizer {
     /// Whether the step number comes with the push.
     #[must_use]
     pub fn wants_step(&self) -> bool {
-        matches!(self, Self::Adam(a) | Self::AdamW(a) if a.step == StepBy::Caller)
+        self.catches_up()
+            || matches!(self, Self::Adam(a) | Self::AdamW(a) if a.step == StepBy::Caller)
+    }
+
+    /// Whether the option `step` is `catch_up`. Each push then has a step number, each row keeps
+    /// that of its last one, and a row first makes up for the steps that it has missed.
+    #[must_use]
+    pub fn catches_up(&self) -> bool {
+        match self {
+            Self::Sgd { momentum, .. } => split(*momentum).1,
+            Self::Adam(adam) | Self::AdamW(adam) => split(adam.beta1).1 && adam.step == StepBy::Row,
+            _ => false,
+        }
+    }
+
+    /// The same rule with the plain momentum in its field.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unmarked(mut self) -> Self {
+        if let Some(Field::Step(_, momentum)) = self.field("step") {
+            *momentum = split(*momentum).0;
+        }
+        self
+    }
+
+    /// Sets options in any order. `step` depends on the momentum, so it comes last.
+    pub(crate) fn set_all<'a>(
+        &mut self,
+        options: impl Iterator<Item = &'a (String, String)>,
+    ) -> Result<(), SchemaError> {
+        let (step, others): (Vec<_>, Vec<_>) = options.partition(|(name, _)| name == "step");
+        let mut all = others.into_iter().chain(step);
+        all.try_for_each(|(name, value)| self.set(name, value))
     }
 
     /// Builds an optimizer from its name and `k=v` options. Other options keep their defaults.
@@ -287,12 +369,12 @@ impl Optimizer {
             let why = format!("'{word}' is unknown; known: {}", known.join(", "));
             SchemaError::new("optimizer", why)
         })?;
-        for (at, (name, value)) in options.iter().enumerate() {
+        for (at, (name, _)) in options.iter().enumerate() {
             if options[..at].iter().any(|(earlier, _)| earlier == name) {
                 return Err(SchemaError::new(name.clone(), "it is given twice"));
             }
-            made.set(name, value)?;
         }
+        made.set_all(options.iter())?;
         made.validate()?;
         Ok(made)
     }
@@ -337,11 +419,21 @@ impl Optimizer {
                 }
                 Err(_) => refused(format!("'{value}' is not a number")),
             },
-            Some(Field::Step(to)) => match value {
-                "row" => set_to(to, StepBy::Row),
-                "caller" => set_to(to, StepBy::Caller),
-                _ => refused(wanted("row", "caller")),
+            Some(Field::Momentum(to)) => match value.parse::<f64>() {
+                Ok(number) if number < 0.0 => Err(out_of_range(name, number, BELOW_ONE)),
+                Ok(number) => set_momentum(to, number, split(*to).1),
+                Err(_) => refused(format!("'{value}' is not a number")),
             },
+            Some(Field::Step(by, momentum)) => {
+                match (by, value) {
+                    (None, CATCH_UP) => {}
+                    (Some(by), "row" | CATCH_UP) => *by = StepBy::Row,
+                    (Some(by), "caller") => *by = StepBy::Caller,
+                    (Some(_), _) => return refused(wanted("row, caller", CATCH_UP)),
+                    (None, _) => return refused(format!("sgd takes only step={CATCH_UP}")),
+                }
+                set_momentum(momentum, split(*momentum).0, value == CATCH_UP)
+            }
             Some(Field::EpsForm(to)) => match value {
                 "standard" => set_to(to, EpsForm::Standard),
                 "torch_sparse" => set_to(to, EpsForm::TorchSparse),
@@ -367,6 +459,11 @@ impl Optimizer {
         self.validate().map(|()| self)
     }
 
+    /// Whether [`Optimizer::set`] knows this option.
+    pub(crate) fn has_option(mut self, name: &str) -> bool {
+        self.field(name).is_some()
+    }
+
     fn field(&mut self, name: &str) -> Option<Field<'_>> {
         let number = match (self, name) {
             (Self::Adam(adam) | Self::AdamW(adam), _) => return adam.field(name),
@@ -378,7 +475,8 @@ impl Optimizer {
                 | Self::Ftrl { lr, .. },
                 "lr",
             ) => lr,
-            (Self::Sgd { momentum, .. }, "momentum") => momentum,
+            (Self::Sgd { momentum, .. }, "momentum") => return Some(Field::Momentum(momentum)),
+            (Self::Sgd { momentum, .. }, "step") => return Some(Field::Step(None, momentum)),
             (
                 Self::Sgd { weight_decay, .. } | Self::RowwiseAdagrad { weight_decay, .. },
                 "weight_decay",
@@ -418,10 +516,14 @@ impl Optimizer {
         let mut options = Vec::new();
         for name in NAMES {
             let value = match own.field(name) {
-                None => continue,
-                Some(Field::Number(value)) => OptionValue::Number(*value),
-                Some(Field::Step(StepBy::Row)) => OptionValue::Word("row"),
-                Some(Field::Step(StepBy::Caller)) => OptionValue::Word("caller"),
+                Some(Field::Momentum(value)) if self.catches_up() => {
+                    OptionValue::Number(split(*value).0)
+                }
+                Some(Field::Step(..)) if self.catches_up() => OptionValue::Word(CATCH_UP),
+                None | Some(Field::Step(None, _)) => continue,
+                Some(Field::Number(value) | Field::Momentum(value)) => OptionValue::Number(*value),
+                Some(Field::Step(Some(StepBy::Row), _)) => OptionValue::Word("row"),
+                Some(Field::Step(Some(StepBy::Caller), _)) => OptionValue::Word("caller"),
                 Some(Field::EpsForm(EpsForm::Standard)) => OptionValue::Word("standard"),
                 Some(Field::EpsForm(EpsForm::TorchSparse)) => OptionValue::Word("torch_sparse"),
                 Some(Field::Decay(Decay::L2)) => OptionValue::Word("l2"),
@@ -447,7 +549,7 @@ impl Optimizer {
             let below_one = matches!(name, "momentum" | "beta1" | "beta2");
             let positive = name == "lr" && matches!(self, Self::Ftrl { .. });
             let wanted = match (below_one, positive) {
-                (true, _) => "in [0, 1)",
+                (true, _) => BELOW_ONE,
                 (_, true) => "finite and > 0",
                 _ => "finite and >= 0",
             };
@@ -456,12 +558,7 @@ impl Optimizer {
                 && (!below_one || seen < 1.0)
                 && (!positive || seen > 0.0);
             if !legal {
-                let value = match value.abs() {
-                    0.0 | 1e-5..1e16 => value.to_string(),
-                    _ => format!("{value:e}"),
-                };
-                let why = format!("{value} is refused: it must be {wanted}");
-                return Err(SchemaError::new(name, why));
+                return Err(out_of_range(name, value, wanted));
             }
         }
         Ok(())
@@ -486,15 +583,25 @@ impl Adam {
     fn field(&mut self, name: &str) -> Option<Field<'_>> {
         Some(match name {
             "lr" => Field::Number(&mut self.lr),
-            "beta1" => Field::Number(&mut self.beta1),
+            "beta1" => Field::Momentum(&mut self.beta1),
             "beta2" => Field::Number(&mut self.beta2),
             "eps" => Field::Number(&mut self.eps),
             "weight_decay" => Field::Number(&mut self.weight_decay),
-            "step" => Field::Step(&mut self.step),
+            "step" => Field::Step(Some(&mut self.step), &mut self.beta1),
             "eps_form" => Field::EpsForm(&mut self.eps_form),
             _ => return None,
         })
     }
+}
+
+const BELOW_ONE: &str = "in [0, 1)";
+
+fn out_of_range(name: &str, value: f64, wanted: &str) -> SchemaError {
+    let value = match value.abs() {
+        0.0 | 1e-5..1e16 => value.to_string(),
+        _ => format!("{value:e}"),
+    };
+    SchemaError::new(name, format!("{value} is refused: it must be {wanted}"))
 }
 
 fn set_to<T>(to: &mut T, value: T) -> Result<(), SchemaError> {

@@ -464,26 +464,24 @@ impl TableSpec {
             return Ok(spec);
         };
         spec.optimizer = Optimizer::from_options(word, &[])?;
-        let names = Vec::from_iter(spec.optimizer.options().into_iter().map(|(name, _)| name));
+        let named = spec.optimizer;
         let lr = self
             .optimizer
             .to_set()
             .into_iter()
             .find(|(name, _)| name == "lr");
-        for (name, value) in lr
-            .iter()
-            .chain(options)
-            .filter(|(name, _)| names.contains(&name.as_str()))
-        {
-            spec.optimizer.set(name, value)?;
-        }
+        let own = lr.iter().chain(options);
+        spec.optimizer
+            .set_all(own.filter(|(name, _)| named.has_option(name)))?;
 
-        let mut pairs = self
-            .optimizer
-            .to_set()
-            .into_iter()
-            .rev()
-            .zip(spec.optimizer.to_set().into_iter().rev());
+        let from_last = |of: &Self| {
+            let mut options = of.optimizer.to_set();
+            if matches!(of.optimizer, Optimizer::Sgd { .. }) && !of.optimizer.catches_up() {
+                options.insert(options.len() - 1, ("step".into(), "none".into()));
+            }
+            options.into_iter().rev()
+        };
+        let mut pairs = from_last(self).zip(from_last(&spec));
         let table = self.full_name();
         let why = match pairs.find(|(own, new)| own != new && own.0 != "lr") {
             None => return Ok(spec),

@@ -280,6 +280,9 @@ pub enum SnapshotRequest {
         generation: TableGeneration,
         shards: Vec<ShardIndex>,
         with_usage: bool,
+        /// The state of a row as the client knows it. Clients before 0.6.0 do not say.
+        #[rkyv(with = crate::tags::StateBytes)]
+        state_bytes: u32,
     },
     /// Take the lane's next piece.
     Read { lane: u64 },

@@ -28,16 +28,16 @@ use std::cell::RefCell;
 use std::mem::{ManuallyDrop, replace};
 
 use bytes::Bytes;
-use rkyv::Place;
 use rkyv::rancor::{Fallible, ResultExt, Source};
 use rkyv::util::AlignedVec;
 use rkyv::with::{ArchiveWith, DeserializeWith, SerializeWith};
+use rkyv::{Archive as _, Archived, Place};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::limits::TAGS_MAX;
-use crate::since;
 use crate::version::CATALOGUE_VERSION_TAGGED;
+use crate::{optimizer, since};
 
 /// The codes of a [`Refusal::Unavailable`](crate::refusal::Refusal::Unavailable).
 pub(crate) const UNAVAILABLE_CODES: u16 = 1;
@@ -59,6 +59,8 @@ pub(crate) type SignedKeys = Tag<15, 4>;
 pub(crate) type Columns = Tag<16, 4>;
 pub(crate) type VersionNotes = Tag<17, 4>;
 pub(crate) type NodesMax = Tag<18>;
+type CatchesUp = Tag<19>;
+pub(crate) type StateBytes = Tag<20>;
 
 /// Begins a section. No text begins with its first byte.
 const MAGIC: &[u8] = b"\xFFmnemetg";
@@ -323,6 +325,33 @@ where
 {
     fn deserialize_with((): &(), _: &mut D) -> Result<T, D::Error> {
         Self::take().into_error()
+    }
+}
+
+/// Archives an optimizer's momentum as a plain number, and the mark of `step=catch_up` within it as
+/// a tagged field. An older client then sees a rule that it knows.
+#[derive(Debug)]
+pub struct Momentum;
+
+impl ArchiveWith<f64> for Momentum {
+    type Archived = Archived<f64>;
+    type Resolver = ();
+
+    fn resolve_with(field: &f64, (): (), out: Place<Self::Archived>) {
+        optimizer::split(*field).0.resolve((), out);
+    }
+}
+
+impl<S: Fallible<Error: Source> + ?Sized> SerializeWith<f64, S> for Momentum {
+    fn serialize_with(field: &f64, _: &mut S) -> Result<(), S::Error> {
+        CatchesUp::put(&optimizer::split(*field).1).into_error()
+    }
+}
+
+impl<D: Fallible<Error: Source> + ?Sized> DeserializeWith<Archived<f64>, f64, D> for Momentum {
+    fn deserialize_with(field: &Archived<f64>, _: &mut D) -> Result<f64, D::Error> {
+        let catches_up = CatchesUp::take().into_error()?;
+        Ok(optimizer::join(field.to_native(), catches_up))
     }
 }
 

@@ -7,9 +7,10 @@
 
 use std::ops::Range;
 
+use mneme_memory::words::prefetch;
 use mneme_proto::schema::TableSpec;
 
-use crate::limits::SPAN_PER_ID_MAX;
+use crate::limits::{GRADIENTS_AHEAD, SPAN_PER_ID_MAX};
 
 /// Returns the sorted distinct ids, and for each input id its index in that list. Padding ids are
 /// not in the list, and get the list's length as their index.
@@ -288,6 +289,10 @@ impl Bags {
         let mut scratch = vec![0.0; dim];
         let mut from = vec![0; dim];
         for (bag, mut gradient) in gradients.iter().copied().enumerate() {
+            // The rows of a part of `torch.cat` are too far apart for the processor to foresee.
+            if let Some(later) = gradients.get(bag + GRADIENTS_AHEAD) {
+                prefetch(later.as_ptr().cast(), size_of_val(*later));
+            }
             if self.mode == Mode::Max {
                 if self.maximum(bag, rows, &mut scratch, &mut from) {
                     for (at, (position, value)) in from.iter().zip(gradient).enumerate() {

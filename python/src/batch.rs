@@ -228,8 +228,8 @@ impl Input {
         })
     }
 
-    /// Pools the rows as they are read in place, which needs neither distinct keys nor a matrix of
-    /// f32. Returns false if the lookup trains, or if a row needs a request.
+    /// Pools the rows as they are read in place, which needs no matrix of f32. Returns false if the
+    /// backward pass reads the rows, or if a row needs a request.
     fn pool_in_place(
         &self,
         py: Python<'_>,
@@ -242,7 +242,7 @@ impl Input {
                 Mode::Select => table.padding.is_some(),
                 mode => mode == Mode::Max,
             };
-            !(needs_all || output.trains_weights || table.is_trained || table.inserts)
+            !(needs_all || output.trains_weights || table.inserts)
                 && self.opened[output.part].key_type == KeyType::U64
         };
         if !self.outputs.iter().all(is_plain) {
@@ -455,7 +455,10 @@ pub fn look_up<'py>(
     let outs = outs.iter_mut().map(|out| out.as_slice_mut());
     let mut outs: Vec<_> = outs.collect::<Result<_, _>>()?;
     if pulled.is_none() && input.pool_in_place(py, &tables, &mut outs)? {
-        return Ok(Batch::default());
+        return match tables.iter().any(|table| table.is_trained) {
+            true => Ok(Batch::new(input, &tables)?.0),
+            false => Ok(Batch::default()),
+        };
     }
     let (mut batch, opened) = Batch::new(input, &tables)?;
     for (part, given) in batch.parts.iter_mut().zip(&tables) {

@@ -19,3 +19,6 @@ pub const DEADLINE_MAX_S: f64 = 86_400.0;
 /// Ids are deduplicated in a bitmap if it needs at most this many bits per id. For sparser ids,
 /// sorting is faster.
 pub const SPAN_PER_ID_MAX: u64 = 256;
+
+/// How many bags ahead a backward pass prefetches a gradient: about the latency of memory.
+pub const GRADIENTS_AHEAD: usize = 8;

@@ -65,6 +65,7 @@ pub struct RestoreOptions {
     replace: bool,
     seal: bool,
     grants: bool,
+    rows_only: bool,
     version: VersionOptions,
     replicas: Option<u32>,
     nodes: Option<u32>,
@@ -173,6 +174,7 @@ impl Snapshots {
             .replace(options.replace)
             .seal(options.seal)
             .grants(options.grants)
+            .rows_only(options.rows_only)
             .replicas(options.replicas)
             .nodes(options.nodes)
             .tier(tier.map_err(|error| errors::plain(py, "InvalidError", error))?)

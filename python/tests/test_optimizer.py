@@ -117,3 +117,41 @@ def test_a_node_that_was_away_and_lacks_room_serves_its_rows(tmp_path):
         table.set(optimizer="adam")
         table.push([0], [[1.0] * 64])
         assert table.pull([0])[0, 0] == pytest.approx(2)
+
+
+@pytest.mark.parametrize(("rule", "options"), [("sgd", {"momentum": 0.5}), ("adam", {})])
+def test_rows_catch_up_alike_on_all_copies_and_after_a_restore(
+    cluster, name, tmp_path, rule, options
+):
+    options = {"step": "catch_up", **options}
+    early = cluster.create_table(name, dim=1, optimizer=rule, options=options, replicas=2)
+    late = cluster.create_table(f"{name}-late", dim=1, optimizer=None)
+    late.set(optimizer=rule, **options)
+    with pytest.raises(mneme.InvalidError, match="has step catch_up"):
+        late.set(optimizer=rule)
+    with pytest.raises(mneme.InvalidError, match="step=catch_up: give"):
+        early.push([1], [[1]])
+    for table in early, late:
+        table.push([1, 2], [[1], [1]], step=1)
+    cluster.snapshots(tmp_path).create(early)
+    cluster.snapshots(tmp_path).restore(rename=f"{name}-restored")
+    for table in early, late, cluster.table(f"{name}-restored"):
+        assert table.describe()["optimizer"]["options"].items() >= options.items()
+        table.push([1], [[0]], step=2)
+        table.push([2], [[0]], step=30)
+        assert table.pull([1, 2]).tolist() == early.pull([1, 2]).tolist()
+        assert table.pull([2]) < table.pull([1])
+    assert early.verify()["equal"]
+
+
+def test_a_restore_fills_a_longer_table_and_can_leave_the_state_out(cluster, name, tmp_path):
+    cluster.create_table(name, "dense", 1, rows=2).push([0, 1], [[1], [1]])
+    snapshots, rows = cluster.snapshots(tmp_path), cluster.table(name).pull([0, 1]).tolist()
+    snapshots.create(name)
+    other = cluster.create_table(f"{name}-2", "dense", 1, "f32", "adam", rows=3, init="constant:7")
+    with pytest.raises(mneme.InvalidError, match="optimizer"):
+        snapshots.restore(rename=other.name, replace=True)
+    with pytest.warns(UserWarning, match="longer"):
+        snapshots.restore(rename=other.name, replace=True, rows_only=True)
+    assert other.pull([0, 1, 2]).tolist() == [*rows, [7]]
+    assert other.describe()["optimizer"]["name"] == "adam"

@@ -152,6 +152,7 @@ impl RemoteLanes {
             generation: lane.generation,
             shards: lane.shards.clone(),
             with_usage: lane.shape.has_usage,
+            state_bytes: lane.shape.state_bytes,
         };
         let answers = self.ask(&self.lanes, self.client.config().deadline, begin)?;
         for (lane, answer) in self.lanes.iter_mut().zip(answers) {

@@ -120,6 +120,10 @@ struct RestoreArgs {
     /// have been revoked since. It needs the role admin.
     #[arg(long)]
     grants: bool,
+    /// Leave the optimizer state and the ages of rows out, so that a table that is replaced may have
+    /// another optimizer.
+    #[arg(long, conflicts_with = "seal")]
+    rows_only: bool,
     /// Shards of new tables, a power of two [default: as in the snapshot].
     #[arg(long, value_name = "S")]
     shards: Option<NonZeroU32>,
@@ -241,6 +245,7 @@ fn restore(args: &RestoreArgs, session: &Session) -> anyhow::Result<()> {
         .if_version(args.version.if_version)
         .no_publish(args.no_publish)
         .grants(args.grants)
+        .rows_only(args.rows_only)
         .shards(args.shards)
         .replicas(args.replicas)
         .nodes(args.nodes)

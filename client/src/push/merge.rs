@@ -279,10 +279,15 @@ fn check_mode(spec: &TableSpec, mode: PushMode, step: u64) -> Result<(), Refusal
         PushMode::Gradient if spec.optimizer == Optimizer::None => {
             refused("the table has no optimizer: give it one with `table set --optimizer`".into())
         }
-        PushMode::Gradient if spec.optimizer.wants_step() && step == 0 => refused(
-            "the table's optimizer has step=caller: give the step's number (`--step N`), from 1"
-                .into(),
-        ),
+        PushMode::Gradient if spec.optimizer.wants_step() && step == 0 => {
+            let by = match spec.optimizer.catches_up() {
+                true => "catch_up",
+                false => "caller",
+            };
+            refused(format!(
+                "the table's optimizer has step={by}: give the step's number (`--step N`), from 1"
+            ))
+        }
         _ if step != 0 && !(mode == PushMode::Gradient && spec.optimizer.wants_step()) => {
             refused(format!(
                 "step {step} has no place in it: a number is for gradients of a table with \

@@ -39,6 +39,7 @@ impl State {
             let table = self.table(&TableRef::Id(made))?.id;
             return Ok(self.table_outcome(table));
         }
+        self.check_optimizer(&spec)?;
         spec.validate()?;
         options.validate()?;
         options.check_meaning(&spec)?;
@@ -228,6 +229,7 @@ impl State {
                 }
             }
         }
+        self.check_optimizer(&spec)?;
         spec.validate()?;
         settings.validate()?;
         settings.check_meaning(&spec)?;
@@ -257,6 +259,14 @@ impl State {
             });
         }
         Ok(self.done())
+    }
+
+    /// Refuses a rule that older nodes would run wrongly.
+    fn check_optimizer(&self, spec: &TableSpec) -> Result<(), Refusal> {
+        match spec.optimizer.catches_up() {
+            true => (self.upkeep).check_version("step=catch_up", CLUSTER_VERSION_FOURTH),
+            false => Ok(()),
+        }
     }
 
     pub(super) fn release_previous(&mut self, table: &TableRef) -> Result<Outcome, Refusal> {

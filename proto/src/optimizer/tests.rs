@@ -80,6 +80,10 @@ fn bad_values_are_refused_by_name() {
             "step=global",
             "step: 'global' is unknown; known: row, caller",
         ),
+        ("sgd", "step=catch_up", "needs a momentum"),
+        ("adam", "step=catch_up beta1=0", "needs a momentum"),
+        ("sgd", "momentum=.9 step=row", "only step=catch_up"),
+        ("sgd", "step=catch_up momentum=-.9", "momentum: -0.9"),
         ("adam", "eps_form=keras", "known: standard, torch_sparse"),
         ("rowwise_adagrad", "decay=L1", "known: l2, decoupled"),
         ("adagrad", "lr=fast", "lr: 'fast' is not a number"),
@@ -116,4 +120,19 @@ fn state_of_each() {
     );
     assert_eq!((bytes("adam", ""), bytes("adamw", "step=caller")), (68, 64));
     assert_eq!(bytes("ftrl", ""), 64);
+}
+
+#[test]
+fn an_older_client_sees_a_rule_that_catches_up_as_one_that_it_knows() {
+    use crate::codec::{align, decode, encode};
+    for (word, momentum) in [("sgd", "momentum"), ("adam", "beta1"), ("adamw", "beta1")] {
+        let options = [("step", "catch_up"), (momentum, "0.5")].map(|(k, v)| (k.into(), v.into()));
+        let [new, old] = [0, 1].map(|at| Optimizer::from_options(word, &options[at..]).unwrap());
+        assert!(new.catches_up() && new.wants_step() && !old.catches_up());
+        assert_eq!(new.state_parts(3).last().unwrap().name, "step");
+        assert!(options.iter().all(|option| new.to_set().contains(option)));
+        assert_eq!(decode::<Optimizer>(&encode(&new)).unwrap(), new);
+        let untagged = rkyv::from_bytes::<Optimizer, rkyv::rancor::Error>(&align(&encode(&new)));
+        assert_eq!(untagged.unwrap(), old);
+    }
 }

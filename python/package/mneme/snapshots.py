@@ -222,6 +222,7 @@ class Snapshots:
         if_version: Optional[int] = None,
         no_publish: bool = False,
         grants: bool = False,
+        rows_only: bool = False,
     ) -> dict[str, Any]:
         """Restores a snapshot's tables, and returns what `mneme snapshot restore --json` prints.
 
@@ -229,7 +230,8 @@ class Snapshots:
         to new ones. `replace` replaces the rows of tables that exist, and `replace_previous` first
         releases the version that a sealed table keeps for a rollback. `seal` makes sealed versions
         for serving. `shards`, `replicas` and `tier` of new tables are by default the snapshot's.
-        `nodes` places each copy of a new table on that many nodes.
+        `nodes` places each copy of a new table on that many nodes. `rows_only` leaves the optimizer
+        state and the ages of rows out, so that a table that is replaced may have another optimizer.
 
         All sealed versions are published at once, or none is. `cast`, `quantize`, `min_rows`,
         `if_version` and `no_publish` apply to them as in `Client.publish`. `grants` gives the
@@ -248,6 +250,7 @@ class Snapshots:
             "replace": replace,
             "seal": seal,
             "grants": grants,
+            "rows_only": rows_only,
             "version": files.version_options(
                 cast=cast,
                 quantize=quantize,

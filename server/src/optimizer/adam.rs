@@ -11,15 +11,23 @@
 //! ```
 //!
 //! `1 - beta`, `c1` and `c2` are worked out in f64 from the betas as written, then rounded.
+//!
+//! With `step=catch_up`, a row that has missed `n` steps first takes them all at once:
+//!
+//! ```text
+//! w  = w * (1 - lr * weight_decay)^n                           (adamw)
+//! w -= lr * (q + q^2 + .. + q^n) * (m / c1) / (sqrt(v / c2) + eps),  q = beta1 / sqrt(beta2)
+//! m *= beta1^n, v *= beta2^n
+//! ```
+//!
+//! `c1` and `c2` are those of the step in the middle of that sum. If `q` would not be below 1, the
+//! sum would grow without bound, and `q = beta1`. Missed steps have no L2 weight decay.
 
 use mneme_proto::schema::{self, Decay, EpsForm, StepBy};
 
+use super::catch_up::{self, Missed, take_step};
 use super::over;
 use super::rule::{Gradient, keep_of, l2_of};
-
-/// A row's step number saturates here. Read as f32 bits it is still finite, and every power of a
-/// beta reaches 0 long before.
-const STEP_MAX: u32 = 0x7F7F_FFFF;
 
 /// The hyper-parameters.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -32,6 +40,9 @@ pub struct Adam {
     eps: f32,
     l2: f32,
     keep: f32,
+    /// `keep` before it is rounded.
+    exact_keep: f64,
+    catches_up: bool,
     written: schema::Adam,
 }
 
@@ -40,7 +51,7 @@ pub struct Adam {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Correction {
     /// The step number that came with the push.
-    number: u64,
+    pub(super) number: u64,
     /// The step number for which `c1`, `c2` and `rate` were computed.
     of: u64,
     c1: f32,
@@ -62,7 +73,7 @@ impl Correction {
 }
 
 impl Adam {
-    pub(super) fn new(written: &schema::Adam, decay: Decay) -> Self {
+    pub(super) fn new(written: &schema::Adam, decay: Decay, catches_up: bool) -> Self {
         Self {
             lr: written.lr as f32,
             beta1: written.beta1 as f32,
@@ -72,6 +83,11 @@ impl Adam {
             eps: written.eps as f32,
             l2: l2_of(written.weight_decay, decay),
             keep: keep_of(written.lr, written.weight_decay, decay),
+            exact_keep: match decay {
+                Decay::L2 => 1.0,
+                Decay::Decoupled => 1.0 - written.lr * written.weight_decay,
+            },
+            catches_up,
             written: *written,
         }
     }
@@ -86,14 +102,14 @@ impl Adam {
     ) {
         let (m, rest) = state.split_at_mut(row.len());
         let (v, own) = rest.split_at_mut(row.len());
-        let number = match (self.written.step, own.first_mut()) {
-            (StepBy::Row, Some(own)) => {
-                let number = own.to_bits().saturating_add(1).min(STEP_MAX);
-                *own = f32::from_bits(number);
-                u64::from(number)
+        let mut number = correction.number;
+        if self.written.step == StepBy::Row {
+            let missed;
+            (missed, number) = take_step(&mut own[0], if self.catches_up { number } else { 0 });
+            if missed.count > 0 {
+                self.catch_up(&missed, row, m, v);
             }
-            _ => correction.number,
-        };
+        }
         self.correct(correction, number);
         let Correction { c1, c2, rate, .. } = *correction;
         let lanes = row.iter_mut().zip(m).zip(v).zip(gradient);
@@ -120,6 +136,30 @@ impl Adam {
         }
     }
 
+    #[inline(always)]
+    fn catch_up(&self, missed: &Missed, row: &mut [f32], m: &mut [f32], v: &mut [f32]) {
+        let schema::Adam {
+            lr, beta1, beta2, ..
+        } = self.written;
+        let count = missed.count;
+        let q = Some(beta1 / beta2.sqrt()).filter(|q| *q < 1.0);
+        let q = q.unwrap_or(beta1);
+        let middle = missed.after + count.div_ceil(2).min((1.0 / (1.0 - q)) as u64);
+        let sum = q * (1.0 - power(q, count)) / (1.0 - q);
+        let rate = (lr * sum / (1.0 - power(beta1, middle))) as f32;
+        let c2 = (1.0 - power(beta2, middle)) as f32;
+        let [keep, left1, left2] =
+            [self.exact_keep, beta1, beta2].map(|of| power(of, count) as f32);
+        for ((w, m), v) in row.iter_mut().zip(m).zip(v) {
+            // With beta2 = 0, a gradient of 0 leaves momentum without a scale.
+            let scale = (*v / c2).sqrt();
+            let scale = if scale == 0.0 { 0.0 } else { scale + self.eps };
+            *w = *w * keep - over(rate * *m, scale);
+            *m *= left1;
+            *v *= left2;
+        }
+    }
+
     fn correct(&self, correction: &mut Correction, number: u64) {
         if correction.of == number {
             return;
@@ -136,16 +176,6 @@ impl Adam {
     }
 }
 
-/// `base^exponent` using only multiplications, so that every machine gets the same bits. A libm's
-/// `pow` does not guarantee that.
-fn power(mut base: f64, mut exponent: u64) -> f64 {
-    let mut result = 1.0;
-    while exponent > 0 {
-        if exponent & 1 == 1 {
-            result *= base;
-        }
-        base *= base;
-        exponent >>= 1;
-    }
-    result
+fn power(base: f64, exponent: u64) -> f64 {
+    catch_up::power(1.0, base, exponent, |a, b| a * b)
 }

@@ -9,12 +9,14 @@
 //! time.
 
 mod adam;
+mod catch_up;
 mod ftrl;
 pub mod init;
 mod quantile;
 mod rule;
 
 pub use adam::Adam;
+pub use catch_up::Momentum;
 pub use ftrl::Ftrl;
 pub use rule::{Gradient, Rule, Steps, add};
 

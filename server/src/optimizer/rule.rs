@@ -5,6 +5,7 @@ use mneme_proto::schema::{Decay, Optimizer};
 use zerocopy::little_endian::F32;
 
 use super::adam::{Adam, Correction};
+use super::catch_up::Momentum;
 use super::ftrl::Ftrl;
 use super::{all_finite, over};
 
@@ -32,6 +33,8 @@ pub enum Rule {
         /// L2 weight decay.
         weight_decay: f32,
     },
+    /// The same with `step=catch_up`.
+    MomentumCatchingUp(Momentum),
     /// `acc += g * g; w -= lr * g / (sqrt(acc) + eps)`. State: acc.
     Adagrad {
         /// Learning rate.
@@ -55,7 +58,7 @@ pub enum Rule {
         /// The factor that decoupled weight decay applies to the row; 1 without such decay.
         keep: f32,
     },
-    /// Adam and adamw. State: m, v, and with `step=row` the row's step number.
+    /// Adam and adamw. State: m, v, and unless `step=caller` the row's step number.
     Adam(Adam),
     /// FTRL-proximal. State: n, z.
     Ftrl(Ftrl),
@@ -63,8 +66,18 @@ pub enum Rule {
 
 impl From<&Optimizer> for Rule {
     fn from(optimizer: &Optimizer) -> Self {
-        match *optimizer {
+        let catches_up = optimizer.catches_up();
+        match optimizer.unmarked() {
             Optimizer::None => Self::None,
+            Optimizer::Sgd {
+                lr,
+                momentum,
+                weight_decay,
+            } if catches_up => Self::MomentumCatchingUp(Momentum {
+                lr,
+                momentum,
+                weight_decay,
+            }),
             Optimizer::Sgd {
                 lr,
                 momentum,
@@ -100,8 +113,8 @@ impl From<&Optimizer> for Rule {
                 l2: l2_of(weight_decay, decay),
                 keep: keep_of(lr, weight_decay, decay),
             },
-            Optimizer::Adam(adam) => Self::Adam(Adam::new(&adam, Decay::L2)),
-            Optimizer::AdamW(adam) => Self::Adam(Adam::new(&adam, Decay::Decoupled)),
+            Optimizer::Adam(adam) => Self::Adam(Adam::new(&adam, Decay::L2, catches_up)),
+            Optimizer::AdamW(adam) => Self::Adam(Adam::new(&adam, Decay::Decoupled, catches_up)),
             Optimizer::Ftrl {
                 lr,
                 l1,
@@ -157,9 +170,11 @@ impl Rule {
         match self {
             Self::Adagrad { acc0, .. } | Self::RowwiseAdagrad { acc0, .. } => state.fill(*acc0),
             Self::Ftrl(ftrl) => ftrl.fresh(row, state),
-            Self::None | Self::Sgd { .. } | Self::Momentum { .. } | Self::Adam(_) => {
-                state.fill(0.0);
-            }
+            Self::None
+            | Self::Sgd { .. }
+            | Self::Momentum { .. }
+            | Self::MomentumCatchingUp(_)
+            | Self::Adam(_) => state.fill(0.0),
         }
     }
 
@@ -201,12 +216,9 @@ impl Steps<'_> {
                 lr,
                 momentum,
                 weight_decay,
-            } => {
-                for ((w, m), g) in row.iter_mut().zip(state).zip(gradient) {
-                    let g = g.get() + weight_decay * *w;
-                    *m = momentum * *m + g;
-                    *w -= lr * *m;
-                }
+            } => step_with_momentum([lr, momentum, weight_decay], row, state, gradient),
+            Rule::MomentumCatchingUp(rule) => {
+                rule.step(self.correction.number, row, state, gradient);
             }
             &Rule::Adagrad { lr, eps, .. } => {
                 for ((w, acc), g) in row.iter_mut().zip(state).zip(gradient) {
@@ -229,6 +241,20 @@ impl Steps<'_> {
             Rule::Adam(adam) => adam.step(&mut self.correction, row, state, gradient),
             Rule::Ftrl(ftrl) => ftrl.step(row, state, gradient),
         }
+    }
+}
+
+#[inline(always)]
+pub(super) fn step_with_momentum(
+    [lr, momentum, weight_decay]: [f32; 3],
+    row: &mut [f32],
+    m: &mut [f32],
+    gradient: Gradient<'_>,
+) {
+    for ((w, m), g) in row.iter_mut().zip(m).zip(gradient) {
+        let g = g.get() + weight_decay * *w;
+        *m = momentum * *m + g;
+        *w -= lr * *m;
     }
 }
 

@@ -7,6 +7,7 @@ use mneme_proto::string_ids::{self, IdList};
 use zerocopy::IntoBytes;
 
 use super::rows::Rows;
+use crate::limits::EFFECTS_AHEAD;
 
 /// The rows that an entry sets or removes. The buffers are reused and grow to the largest part
 /// seen.
@@ -181,6 +182,9 @@ impl Effects {
         }
         let has_usages = !self.usages.is_empty() || rows.usage_bytes() > 0;
         for (at, local_key) in self.local_keys.iter().enumerate() {
+            if let Some(Some(slot)) = self.slots.get(at + EFFECTS_AHEAD) {
+                rows.prefetch(*slot);
+            }
             let hint = self.slots.get(at).copied().flatten();
             let (row, state) = self.get(at);
             let slot = rows.set(*local_key, hint, row, state);

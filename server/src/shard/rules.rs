@@ -244,7 +244,10 @@ impl TableRules {
                     self.schema.words()
                 ));
             }
-            PushMode::Gradient if self.optimizer.wants_step() && step == 0 => {
+            // A client before 0.6.0 does not know that a rule catches up, and sends no number.
+            PushMode::Gradient
+                if self.optimizer.wants_step() && !self.optimizer.catches_up() && step == 0 =>
+            {
                 return refused("the table has step=caller: give the step's number, from 1");
             }
             _ if step != 0 && !(self.optimizer.wants_step() && mode == PushMode::Gradient) => {

@@ -346,6 +346,7 @@ every!(node_requests(of: &Target) -> NodeRequest {
             generation: 0.into(),
             shards: vec![SHARD],
             with_usage: false,
+            state_bytes: 0,
         },
     },
     NodeRequest::Repository { .. } => NodeRequest::Repository {

@@ -34,6 +34,7 @@ impl TestLane {
         };
         let begin = SnapshotRequest::Begin {
             with_usage: false,
+            state_bytes: 0,
             lane: 1,
             generation: map.generation,
             shards: lane.node.shards().to_vec(),

@@ -94,6 +94,12 @@ impl Filler<'_> {
         progress: OnProgress<'_>,
     ) -> Result<(), SnapshotError> {
         let source = target.stored.into();
+        if target.rows_only {
+            let sink = bulk::assign_to(table, bulk::push_settings(false, Some(self.deadline)));
+            let stride = target.spec.row_bytes() as usize;
+            let store = |_: &_, rows: &mut [Row<'_>]| sink(&Batch::gather(rows, stride, None));
+            return self.read_here(source, progress, store);
+        }
         if self.snapshots.directory().is_none() {
             let (_, nodes) = table.serving_nodes()?;
             return self
@@ -334,7 +340,7 @@ pub(super) fn check_rows(
     }
     let found = report.rows;
     let wanted = target.stored.rows();
-    if found == wanted {
+    if found == wanted || target.spec.dense_layout().is_some() {
         return Ok(None);
     }
     Err(Refusal::conflict(

@@ -46,6 +46,7 @@ pub struct Restore {
     replace: bool,
     seal: bool,
     grants: bool,
+    rows_only: bool,
     replicas: Option<u32>,
     nodes: Option<u32>,
     tier: Option<TierChoice>,
@@ -64,6 +65,7 @@ impl Restore {
             replace: false,
             seal: false,
             grants: false,
+            rows_only: false,
             replicas: None,
             nodes: None,
             tier: None,
@@ -84,6 +86,9 @@ impl Restore {
         /// Gives the tables the grants that a snapshot of all tables has for them, although some
         /// may have been revoked since. It needs the role `admin`.
         pub fn grants(bool);
+        /// Leaves the optimizer state and the ages of rows out, so that a table that is replaced may
+        /// have another optimizer. The rows pass through this process.
+        pub fn rows_only(bool);
         /// The copies of each shard of new tables. By default they are as in the snapshot.
         pub fn replicas(impl Into<Option<u32>>);
         /// The nodes that each copy of a new table is placed on. A snapshot does not record them.

@@ -49,6 +49,10 @@ pub(super) struct Target<'a> {
     growth: Growth,
     /// Whether the existing table is lost or was never loaded, so that it serves no shard.
     is_gone: bool,
+    /// Whether the existing table had no rows.
+    was_empty: bool,
+    /// Whether the optimizer state is left out of a mutable table.
+    pub(super) rows_only: bool,
     options: CreateOptions,
     copies: u32,
     replace_previous: bool,
@@ -137,6 +141,8 @@ impl<'a> Target<'a> {
             reused_bytes: 0,
             growth: Growth::default(),
             is_gone: false,
+            was_empty: found.is_some_and(|own| own.rows == 0),
+            rows_only: restore.rows_only,
             options,
             copies,
             replace_previous: restore.version.replace_previous,
@@ -189,6 +195,14 @@ impl<'a> Target<'a> {
     ) -> Result<(), SnapshotError> {
         let table = self.replaceable(restore, client, found)?;
         self.spec.shards = found.spec.shards;
+        if !self.is_sealed && self.spec.kind != found.spec.kind {
+            self.spec.kind = found.spec.kind;
+            self.warnings.push(format!(
+                "table '{}' is longer than the snapshot's {} rows, and has drawn the others anew",
+                self.spec.full_name(),
+                self.stored.rows()
+            ));
+        }
         self.spec.tier = table.map().options.tier_of(&found.spec);
         self.copies = table.map().options.copies();
         self.is_gone = found.state == TableState::Loading
@@ -351,29 +365,42 @@ impl<'a> Target<'a> {
         let is_older = own.optimizer == Optimizer::None
             && !own.master
             && (!self.stored.shape().has_usage || found.state_bytes() == 0);
+        let is_shorter = match (own.kind, found.kind) {
+            (TableKind::Dense { rows: own }, TableKind::Dense { rows }) => rows < own,
+            _ => false,
+        };
+        let has_state = trains && !self.rows_only;
         let rows = |of: &TableSpec| (of.schema.clone(), of.key_type, of.kind == TableKind::Hashed);
-        let fits = own.optimizer == optimizer || is_older || self.gives_optimizer_to(found);
+        // A client before 0.6.0 records Adam with `step=catch_up` as `step=row`.
+        let is_same = own.optimizer == optimizer
+            || own.optimizer == optimizer.unmarked() && own.state_bytes() == found.state_bytes();
+        let fits = is_same || is_older || self.gives_optimizer_to(found);
         [
             ("columns or keys", rows(own) != rows(found)),
-            ("number of rows", trains && own.kind != found.kind),
+            ("number of rows", trains && is_shorter),
             ("padding key", own.padding_key != found.padding_key),
             (
                 "default value",
                 own.default_value.to_bits() != found.default_value.to_bits(),
             ),
             ("Engram layers", own.engram != found.engram),
-            ("optimizer", trains && !fits),
-            ("initializer", trains && own.init != found.init),
-            ("rounding", trains && own.rounding != found.rounding),
-            ("master copy", trains && own.master != found.master),
+            ("optimizer", has_state && !fits),
+            // A hashed table goes on to create rows.
+            (
+                "initializer",
+                has_state && own.kind == TableKind::Hashed && own.init != found.init,
+            ),
+            ("rounding", has_state && own.rounding != found.rounding),
+            ("master copy", has_state && own.master != found.master),
         ]
     }
 
-    /// Whether an existing table has no optimizer, and gets that of the snapshot. It must be dense,
-    /// because the room for state is checked by the rows that it has before it is emptied.
+    /// Whether an existing table has no optimizer, and gets that of the snapshot. It must be dense
+    /// or empty, because the room for state is checked by the rows that it has before it is emptied.
     fn gives_optimizer_to(&self, found: &TableSpec) -> bool {
         let own = &self.spec.optimizer;
-        found.kind != TableKind::Hashed
+        (found.kind != TableKind::Hashed || self.was_empty)
+            && !self.rows_only
             && found.optimizer == Optimizer::None
             && *own != Optimizer::None
             && found.with_optimizer_of(&own.to_set()).is_ok()
@@ -382,7 +409,7 @@ impl<'a> Target<'a> {
     /// The learning rate as an option of `set_table`, if the optimizer has one.
     fn learning_rate(&self) -> Vec<(String, String)> {
         let options = self.spec.optimizer.options().into_iter();
-        let rate = options.filter(|(name, _)| *name == "lr");
+        let rate = options.filter(|(name, _)| *name == "lr" && !self.rows_only);
         rate.map(|(name, value)| option(name, value)).collect()
     }
 

@@ -140,6 +140,7 @@ fn requests_of_wire_3() -> Vec<NodeRequest> {
                 generation: GENERATION,
                 shards: vec![SHARD],
                 with_usage: true,
+                state_bytes: 0,
             },
         },
         NodeRequest::Repository {

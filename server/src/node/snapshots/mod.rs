@@ -16,6 +16,7 @@ use mneme_proto::grant::Level;
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::refusal_code::TAKE_AGAIN;
+use mneme_proto::schema::Optimizer;
 use mneme_proto::snapshot::{
     PlaceRequest, PlaceResponse, Probe, SnapshotRequest, SnapshotResponse,
 };
@@ -101,7 +102,15 @@ impl Snapshots {
                 generation,
                 shards,
                 with_usage,
+                state_bytes,
             } => {
+                // An older client would record a shorter state than the files have.
+                let rule = table.spec.optimizer;
+                let has_more = rule.catches_up() && matches!(rule, Optimizer::Sgd { .. });
+                if has_more && generation.0 == 0 && state_bytes == 0 {
+                    let why = "sgd with step=catch_up needs a client of 0.6.0 or later".into();
+                    return Err(Refusal::Snapshot { why });
+                }
                 let begun = block_in_place(|| {
                     engine
                         .lanes

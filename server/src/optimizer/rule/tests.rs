@@ -289,3 +289,65 @@ fn infinities_and_nan_are_seen() {
     assert!(all_finite(&finite));
     assert!(all_finite(&[]));
 }
+
+/// A row that takes every step from the first of `steps` on, most of them with a gradient of 0,
+/// and one that catches up.
+fn eager_and_lazy(word: &str, options: &str, steps: &[u64]) -> [Row; 2] {
+    let by_caller = if word == "sgd" { "" } else { "step=caller" };
+    let mut rows = [by_caller, "step=catch_up"]
+        .map(|step| Row::of(word, &format!("{step} {options}"), &[1.0, -0.5]));
+    for number in steps[0]..=steps[steps.len() - 1] {
+        let gradient = [0.3, -2.0].map(|g| g * f32::from(steps.contains(&number)));
+        let given = usize::from(steps.contains(&number));
+        for row in &mut rows[..=given] {
+            row.step_at(number, &gradient);
+        }
+    }
+    rows
+}
+
+#[test]
+fn a_row_that_catches_up_moves_as_one_that_takes_every_step() {
+    for (word, options, share) in [
+        ("sgd", "momentum=0.9", 1e-5),
+        ("sgd", "momentum=0.8 weight_decay=0.1", 1e-4),
+        ("adam", "lr=0.001", 0.1),
+        ("adamw", "lr=0.001 weight_decay=0.1", 0.1),
+    ] {
+        for steps in [&[1, 2, 3][..], &[1, 3], &[1, 90], &[700, 705, 900, 2000]] {
+            let [eager, lazy] = eager_and_lazy(word, options, steps);
+            let first = [1.0, -0.5];
+            for ((got, want), first) in lazy.row.iter().zip(&eager.row).zip(first) {
+                let bound = share * (want - first).abs() + 1e-6;
+                assert!((got - want).abs() <= bound, "{word} {steps:?} {got} {want}");
+            }
+            if steps == [1, 2, 3] {
+                assert_eq!(lazy.row, eager.row);
+            }
+        }
+    }
+}
+
+#[test]
+fn catching_up_is_bounded_for_any_betas() {
+    for betas in [
+        "beta2=0",
+        "beta1=0.99 beta2=0.5",
+        "beta1=0.5 beta2=0.25 eps=0",
+    ] {
+        let mut row = Row::of("adam", &format!("step=catch_up {betas}"), &[0.0, 0.0]);
+        row.step_at(1, &[1.0, 0.0]).step_at(u64::MAX, &[1.0, 0.0]);
+        assert!(row.row[0].abs() < 1.0 && row.row[1] == 0.0, "{betas}");
+    }
+}
+
+#[test]
+fn a_push_that_is_behind_or_has_no_number_misses_no_step() {
+    let [mut lazy, mut plain] =
+        ["step=catch_up", ""].map(|step| Row::of("sgd", &format!("momentum=0.9 {step}"), &[0.0]));
+    for number in [50, 7, 0, 52] {
+        lazy.step_at(number, &[1.0]);
+        assert_eq!(lazy.row, plain.step(&[1.0]).row);
+    }
+    assert_eq!(lazy.state[1].to_bits(), 52);
+}

@@ -114,6 +114,7 @@ impl Lanes<'_> {
             generation,
             shards: self.nodes[at].shards().to_vec(),
             with_usage: shape.has_usage,
+            state_bytes: shape.state_bytes,
         };
         self.ask_all(begin).await.map(drop)
     }
