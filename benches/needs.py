@@ -134,6 +134,10 @@ def fbgemm() -> None:
     _beside_torch("trainers", "trainer_tests")
 
 
+def recbole() -> None:
+    fbgemm()
+
+
 def engines() -> None:
     _beside_torch("engines", "engine_tests")
 

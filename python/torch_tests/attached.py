@@ -5,6 +5,8 @@ usage: attached.py CLIENT_TOML FOLDER, with RANK and WORLD_SIZE set
 
 from __future__ import annotations
 
+import contextlib
+import io
 import os
 import sys
 import warnings
@@ -13,6 +15,7 @@ import mneme.torch
 import pytest
 import torch
 from torch import distributed, nn
+from torch.distributed.fsdp import fully_shard
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.testing import assert_close
 
@@ -64,6 +67,12 @@ def assert_same(model, other, atol=1e-5):
     assert_close(weights(model), weights(other), atol=atol, rtol=0)
 
 
+def reloaded(state):
+    buffer = io.BytesIO()
+    torch.save(state, buffer)
+    return torch.load(io.BytesIO(buffer.getvalue()), weights_only=True)
+
+
 def train_with_everything(model, batch=batch):
     """Accumulation, scaling with an overflow, both kinds of clipping, and a schedule."""
     optimizer, scaler, norms = adagrad(model), torch.amp.GradScaler("cpu"), []
@@ -99,6 +108,27 @@ def as_rank(client, rank, folder):
     distributed.init_process_group("gloo", store=store, rank=rank, world_size=2)
     assert_close(in_ddp(early), in_ddp(Model(seed=5)))
     assert_close(in_ddp(attach(Model(has_head=False), "bare")), in_ddp(Model(has_head=False)))
+
+    def accumulated(model):
+        """The ranks make unequally many passes under `no_sync`."""
+        wrapped = nn.parallel.DistributedDataParallel(model)
+        for step in range(2 + rank):
+            with wrapped.no_sync() if step <= rank else contextlib.nullcontext():
+                wrapped(batch(2 * step + rank)).backward()
+        adagrad(model).step()
+        return model
+
+    assert_same(accumulated(attach(Model(), "no-sync")), accumulated(Model()))
+
+    def sharded(model, ignored):
+        fully_shard(model, mesh=distributed.init_device_mesh("cpu", (2,)), ignored_params=ignored)
+        train(model, adagrad(model), range(3), lambda step: batch(2 * step + rank))
+        return model(batch(0))
+
+    model = attach(Model(), "fsdp", limit=SMALL_LIMIT)
+    assert_close(sharded(model, {model.words.weight, model.bags.weight}), sharded(Model(), None))
+    with pytest.raises(mneme.torch.AttachError, match="ignored_params"):
+        sharded(attach(Model(), "fsdp"), None)
 
     uneven = {"batch": lambda step: None if rank else batch(step), "find_unused_parameters": True}
     model, plain = attach(Model(), "uneven"), Model()

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import copy
 import gc
-import io
 import os
 import pathlib
+import shutil
 import subprocess
 import sys
 import weakref
@@ -17,7 +17,7 @@ import mneme
 import mneme.torch
 import pytest
 import torch
-from attached import ROWS, SMALL_LIMIT, Model, adagrad, assert_same, batch, train
+from attached import ROWS, SMALL_LIMIT, Model, adagrad, assert_same, batch, reloaded, train
 from mneme.torch import AttachError, naming
 from torch import nn, optim
 from torch.testing import assert_close
@@ -27,12 +27,6 @@ HERE = pathlib.Path(__file__).parent
 
 def all_rows(_):
     return torch.arange(ROWS).view(-1, 3)
-
-
-def reloaded(state):
-    buffer = io.BytesIO()
-    torch.save(state, buffer)
-    return torch.load(io.BytesIO(buffer.getvalue()), weights_only=True)
 
 
 @pytest.mark.parametrize(
@@ -62,7 +56,8 @@ def test_a_table_takes_the_rule_and_checkpoints_move(attach, caplog, kind, optio
             own.load_state_dict(state)
         train(*pair, range(3 * stage, 3 * stage + 3), batches)
         earlier = reloaded([own.state_dict() for own in pair])
-    assert caplog.text.count("only the rows of a batch") == 3 * (batches is all_rows)
+    lacks_decay = "weight_decay" in options and kind is not optim.SGD
+    assert caplog.text.count("only the rows of a batch") == 3 * lacks_decay
     assert type(mneme.torch.detach(pair[0]).words.weight) is nn.Parameter
     assert_same(train(*pair, [12], batches), train(*new(0), range(13), batches))
     assert not pair[0].words._state_dict_hooks
@@ -111,16 +106,20 @@ def test_a_second_worker_resets_and_overwrites_nothing(attach, caplog):
     assert_same(attach(Model(2), fresh=True), Model(2))
 
 
-def test_adam_does_not_begin_again_on_old_moments(attach):
-    first, second = attach(Model(), optimizer="adam"), attach(Model())
+@pytest.mark.parametrize("step", ["caller", "catch_up"])
+def test_adam_does_not_begin_again_on_old_moments(attach, step):
+    first, second = attach(Model(), optimizer="adam", options={"step": step}), attach(Model())
     old, new, restarted = (optim.Adam(own.parameters()) for own in (first, first, second))
     train(train(first, old, range(2)), new, [2])
     assert new.state[first.words.weight]["step"] == 3
     with pytest.raises(AttachError, match="newer optimizer"):
         train(first, old, [3])
-    with pytest.warns(UserWarning, match="lacks their number of steps"):
-        train(second, restarted, [3])
-    assert restarted.state[second.words.weight]["step"] > 1000
+    if step == "caller":
+        with pytest.warns(UserWarning, match="lacks their number of steps"):
+            train(second, restarted, [3])
+        assert restarted.state[second.words.weight]["step"] > 1000
+    else:
+        assert restarted.state[train(second, restarted, [3]).words.weight]["step"] == 4
     optim.lr_scheduler.OneCycleLR(new, 0.1, 10)
     with pytest.raises(AttachError, match="cycle_momentum=False"):
         train(first, new, [3])
@@ -212,7 +211,7 @@ def test_a_server_answers_as_the_training_and_a_failed_publish_changes_nothing(a
     cluster.table(f"{live}.bags").set(protect=True)
     cluster.create_table(f"{live}-new.bags", "dense", 2, rows=ROWS).seal()
     for prefix, why in (live, "protected"), (f"{live}-new", "2 x f32"):
-        with pytest.raises(mneme.MnemeError, match=why):
+        with pytest.warns(UserWarning, match="dense"), pytest.raises(mneme.MnemeError, match=why):
             mneme.torch.publish(model, prefix)
     cluster.table(f"{live}.bags").set(protect=False)
     cluster.drop(f"{live}-new.bags")
@@ -261,21 +260,28 @@ def test_names_in_any_script_work_and_others_stay(cluster):
         assert len({table.name for table in tables.values()}) == 3
 
 
-def test_two_ranks_equal_plain_ddp(cluster, tmp_path):
-    cluster.create_table("early.words", dim=1)
-    command = [sys.executable, HERE / "attached.py", cluster.config, tmp_path]
+def run_ranks(*command):
     environment = {**os.environ, "GLOO_SOCKET_IFNAME": "lo", "WORLD_SIZE": "2"}
+    command = [sys.executable, *command]
     ranks = [subprocess.Popen(command, env={**environment, "RANK": rank}) for rank in "10"]
     try:
-        assert [rank.wait(120) for rank in ranks] == [0, 0]
+        assert [rank.wait(300) for rank in ranks] == [0, 0]
     finally:
         for rank in ranks:
             rank.kill()
             rank.wait()
 
 
-def test_a_gradient_crosses_the_bus_of_a_device_once(cluster):
-    subprocess.run([sys.executable, HERE / "stand_in_device.py", cluster.config], check=True)
+def test_two_ranks_equal_plain_ddp(cluster, tmp_path):
+    cluster.create_table("early.words", dim=1)
+    run_ranks(HERE / "attached.py", cluster.config, tmp_path)
+
+
+@pytest.mark.skipif(not shutil.which("g++"), reason="the stand-in GPUs need g++")
+@pytest.mark.skipif(bool(torch.version.cuda), reason="the stand-in GPUs need torch for CPUs")
+def test_models_train_on_stand_in_gpus(cluster, tmp_path):
+    subprocess.run([sys.executable, HERE / "on_gpus.py", cluster.config], check=True)
+    run_ranks(HERE / "on_gpus.py", cluster.config, tmp_path)
 
 
 def test_state_that_a_snapshot_holds_reaches_stock_checkpoints_and_plain_weights(attach, tmp_path):

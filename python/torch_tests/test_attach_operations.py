@@ -53,6 +53,15 @@ w.data.index_copy_(0, u, x[u])
 w.data.index_fill_(0, u, 0.25)
 w.data.mul_(0.5).add_(x[0]).clamp_(-1, 1)
 w.data.lerp_(x, 0.5)
+w.data[:, 0] = 1
+w.data[2:22].mul_(0.5).copy_(x[:20])
+r = (x[:3] @ w.data.T).softmax(1) @ w.data
+r = w.data @ x[0] + (w.data @ x.T).sum(1) + (w.data.T @ x).sum()
+r = m(ids) @ w.detach().T
+with torch.no_grad(): r = F.linear(x[:2], w, x[:, 0]) + torch.einsum("bd,nd->bn", x[:2], w)
+r = w.data.norm() + w.data.norm(1, 1) + w.data.T.norm(float("inf"), 1).sum()
+m(ids).sum().backward(); r = w.grad.isfinite().all() & ~torch.isnan(w.grad).any()
+m(ids).sum().backward(); o.step(); [own.mul_(2) for own in o.state[w].values() if own.dim()]
 w.data *= 0.9
 w.data = x.clone()
 torch.add(w.data[1], w.data[2], out=w.data[3])
@@ -90,7 +99,6 @@ r = torch.tensor(np.asarray(w.detach().cpu()))
 r = copy.deepcopy(m).weight.data + pickle.loads(pickle.dumps(m)).weight.data
 r = torch.zeros_like(w) + torch.full_like(w, 2).add_(x)
 nn.init.xavier_uniform_(w)
-w.data[:, 0] = 1
 w.data[u, 1] += 1
 w.data[x > 1] = 0
 w.data = F.normalize(w.data)
@@ -123,7 +131,6 @@ m.weight = nn.Parameter(x)
 nn.Embedding.from_pretrained(w)
 w.data = x; x.zero_(); m(ids)
 torch.autograd.grad(m(ids).square().sum(), w, create_graph=True)
-m(ids).sum().backward(); o.step(); o.state[w]["sum"].zero_()
 torch.jit.trace(m, ids)
 torch.jit.script(m)
 """

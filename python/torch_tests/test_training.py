@@ -6,6 +6,7 @@ import argparse
 import json
 import os
 import pathlib
+import re
 import runpy
 import signal
 import socket
@@ -310,7 +311,8 @@ def test_the_example_trains_publishes_and_serves(cluster, monkeypatch, capfd):
 def test_the_blocks_of_the_guide_run_in_order(cluster, monkeypatch, tmp_path, page, served):
     monkeypatch.setenv("MNEME_CONFIG", cluster.config)
     monkeypatch.chdir(tmp_path)
-    blocks, names = (ROOT / f"docs/{page}.md").read_text().split("```python\n")[1:], {}
+    text = re.sub(r"<!-- test: file .*\n```python", "", (ROOT / f"docs/{page}.md").read_text())
+    blocks, names = text.split("```python\n")[1:], {}
     for block in blocks:
         exec(block.split("```")[0], names)
     names["client"].close()

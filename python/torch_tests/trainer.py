@@ -169,12 +169,11 @@ def sharded(rank, folder):
 
     model, mesh = nn.Linear(1, 2), tensor.init_device_mesh("cpu", (2,))
     model.weight = nn.Parameter(tensor.distribute_tensor(model.weight, mesh, [tensor.Shard(0)]))
-    for call in (mneme.torch.save, mneme.torch.load):
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
-            call(model, f"{folder}/sharded")
-        is_told = any("each rank has a part of weight" in str(own) for own in caught)
-        assert is_told == (rank == 0 or call is mneme.torch.load)
+    with pytest.raises(mneme.MnemeError, match="each rank has a part of weight"):
+        mneme.torch.save(model, f"{folder}/sharded")
+    mneme.torch.save(nn.Linear(1, 2), f"{folder}/sharded")
+    with pytest.raises(mneme.MnemeError, match="each rank has a part of weight"):
+        mneme.torch.load(model, f"{folder}/sharded")
 
 
 def uneven(client, prefix, rank, synchronous):

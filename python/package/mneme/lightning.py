@@ -39,6 +39,7 @@ class Tables(pl.Callback):
         """Extends this trainer's strategy, because no hook of a callback learns a file's path."""
         strategy = trainer.strategy
         _extend(strategy, "lightning_module_state_dict", _state_dict)
+        _extend(strategy, "optimizer_state", _state_dict)
         _extend(strategy, "save_checkpoint", _save)
         _extend(strategy, "load_checkpoint", _load)
         _extend(strategy, "remove_checkpoint", _remove)
@@ -72,9 +73,9 @@ def _extend(owner: Any, name: str, extension: Callable[..., Any]) -> None:
         setattr(owner, name, functools.partial(extension, owner, method))
 
 
-def _state_dict(strategy: Any, state_dict: Callable[[], Any]) -> Any:
+def _state_dict(strategy: Any, state_dict: Callable[..., Any], *arguments: Any) -> Any:
     with modules.dense_only():
-        return state_dict()
+        return state_dict(*arguments)
 
 
 def _save(

@@ -7,7 +7,7 @@ modules `Embedding`, `EmbeddingBag` and `EmbeddingBagCollection` take tables of 
 `Optimizer` trains those.
 
 A lookup pulls the rows of its batch, and a step pushes their gradients. The rest of the package
-does not import torch. This part is tested with torch 2.13, and `attach` also with 2.10.
+does not import torch. This part is tested with torch 2.13 and 2.16, and `attach` also with 2.10.
 """
 
 try:

@@ -8,6 +8,7 @@ checkpoint whole.
 from __future__ import annotations
 
 import contextlib
+import functools
 import io
 import os
 import pathlib
@@ -24,6 +25,7 @@ from mneme.client import Client
 from mneme.errors import FileError, InvalidError, MnemeError, PushError
 from mneme.torch import places
 from mneme.torch.attached.rules import bind_loaded
+from mneme.torch.attached.stores import Rows
 from mneme.torch.attached.weight import attached
 from mneme.torch.combined import sparse_of
 from mneme.torch.lookup import Source
@@ -120,9 +122,9 @@ def _save(
         by_rank = _gathered_tables(model, state, ranks)
     with together(ranks, "the checkpoint"):
         if writes:
-            others = {name: _state_of(own) for name, own in state.items()}
-            saved = {"model": dense(model), "state": others, **by_rank}
             with dense_only():  # the snapshot has the optimizer state of attached tables
+                others = {name: _state_of(own) for name, own in state.items()}
+                saved = {"model": dense(model), "state": others, **by_rank}
                 _write(model, folder, saved, repository)
 
 
@@ -197,17 +199,18 @@ def _dense(model: torch.nn.Module) -> dict[str, Any]:
 
 
 def _own_state(model: torch.nn.Module) -> dict[str, Any]:
-    """`dense_state_dict`, with a warning if it is not the same on all ranks."""
+    """`dense_state_dict`. It must be the same on all ranks."""
     state = dense_state_dict(model)
     for name, value in state.items():
-        if hasattr(value, "to_local") and value.to_local().shape != value.shape:
-            warnings.warn(
-                f"each rank has a part of {name}, and the checkpoint only that of rank 0: give "
-                "mneme.torch.dense_state_dict(model) to torch.distributed.checkpoint, and only "
-                "the modules of tables to mneme.torch.save and load",
-                stacklevel=1,
+        if getattr(value, "placements", ()) and not all(
+            own.is_replicate() or size == 1
+            for own, size in zip(value.placements, value.device_mesh.shape)
+        ):
+            raise InvalidError(
+                f"each rank has a part of {name}, and the checkpoint would have only that of rank "
+                "0: give mneme.torch.dense_state_dict(model) to torch.distributed.checkpoint, and "
+                "only the modules of tables to mneme.torch.save and load"
             )
-            break
     return state
 
 
@@ -242,6 +245,8 @@ def load(
     state: Optional[Mapping[str, Any]] = None,
     *,
     tables: bool = True,
+    rows_only: bool = False,
+    strict: bool = True,
     process_group: Any = None,
 ) -> dict[str, Any]:
     """Loads what `save` wrote. It replaces all rows and optimizer state of the model's tables.
@@ -249,6 +254,9 @@ def load(
     The tables are those of the modules at the same places, whatever their names and cluster. Where
     ranks have different tables, they are found by name first. Sealed tables stay as they are, and
     with `tables=False` all do. The subfolder `mneme` of a trainer's checkpoint has only tables.
+
+    A dense table may be longer than the checkpoint's. `rows_only=True` leaves the tables' optimizer
+    state out. With `strict=False`, it loads the tables and parameters that both have.
 
     Each object in `state` gets its `load_state_dict`. Returns all saved state by name. All ranks
     must call it and see the folder. The snapshot is verified before the first row is replaced.
@@ -268,22 +276,54 @@ def load(
     with together(ranks, "the checkpoint"):
         saved = _read(folder)
         _rename(model, saved)
-        found = _find(model, folder, saved, ranks) if tables else {}
+        found = _find(model, folder, saved, ranks, strict) if tables else {}
         names = _new_names(folder, found, sources)
-        _load_process(model, folder, saved, state or {}, ranks)
+        if tables:
+            _warn_of_served(model, saved)
+        _load_process(model, folder, saved, state or {}, ranks, strict)
         _load_entries(model, folder, saved, found)
+        for place in found if rows_only else ():
+            sources[place].steps = 0
     told = ranks.gather((names, places.entries(model))) if ranks else [(names, [])]
     for pusher in places.pushers(model) if tables else ():
         if len(pusher.entries) == len(told):
             pusher.learn([entries for _, entries in told])
     with together(ranks, "the checkpoint"):
         if tables and (ranks is None or ranks.rank == 0):
-            _restore(model, folder, saved, [names for names, _ in told])
-    for rows in places.attached(model).values() if tables else ():
-        rows.note_loaded("snapshot")
+            _restore(model, folder, saved, [names for names, _ in told], rows_only, strict)
+    for rows in dict.fromkeys(places.attached(model).values()):
+        for old in [old for old, new in names.items() if new == rows.source.table.name]:
+            rows.reopen()
+            rows.note_loaded("rows" if rows_only else "snapshot")
+            place = saved["repository"] or folder / TABLES
+            reload = functools.partial(_reload_rows, rows, place, saved["snapshot"], old)
+            rows.reload = reload, rows.version
     for own in (state or {}).values() if tables else ():
         bind_loaded(own)
     return dict(saved["state"])
+
+
+def _warn_of_served(model: torch.nn.Module, saved: Any) -> None:
+    for name, rows in places.attached(model).items():
+        if rows.is_served and not rows.source.is_sealed and f"{name}[0]" in saved["tables"]:
+            warnings.warn(
+                f"table '{rows.name}' keeps its newest rows, which do not belong to these "
+                "parameters: to evaluate a checkpoint, attach under another prefix without "
+                "serve=True; or give load tables=False",
+                stacklevel=3,
+            )
+            return
+
+
+def _reload_rows(rows: Rows, place: Any, snapshot: str, old: str) -> None:
+    """Makes a table again without an optimizer, from the snapshot that it holds."""
+    snapshots = rows.attachment.client.snapshots(place)
+    snapshots.verify(snapshot)
+    rows.create_again(optimizer=None, options=None)
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # `load` has given the same warnings
+        options: dict[str, Any] = {"tables": [old], "rename": {old: rows.name}}
+        snapshots.restore(snapshot, replace=True, rows_only=True, **options)
 
 
 def _rename(model: torch.nn.Module, saved: Any) -> None:
@@ -305,7 +345,7 @@ def _all_entries(saved: Any) -> list[places.Entry]:
 
 
 def _find(
-    model: torch.nn.Module, folder: pathlib.Path, saved: Any, ranks: Optional[Ranks]
+    model: torch.nn.Module, folder: pathlib.Path, saved: Any, ranks: Optional[Ranks], strict: bool
 ) -> dict[str, places.Entry]:
     """The checkpoint's entry for each place of a mutable table in the model."""
     sources, sealed = places.sources(model), places.sources(model, sealed=True)
@@ -322,11 +362,11 @@ def _find(
             f"{folder} has the tables {list(named)} of {len(by_rank)} ranks, the model {wanted}: "
             "use these names, or as many ranks"
         )
-    if set(by_place) - set(sealed) == set(sources):
-        return {place: by_place[place] for place in sources}
+    if set(by_place) - set(sealed) == set(sources) or not strict:
+        return {place: by_place[place] for place in sources if place in by_place}
     if ranks is not None and all(by_name.values()):
         return by_name
-    remedy = "with tables=False only the parameters are loaded"
+    remedy = "strict=False loads those that both have, and tables=False only the parameters"
     if any(f"{name}[0]" in set(by_place) - {*sources, *sealed} for name, _ in embeddings(model)):
         remedy = "for a plain model call mneme.torch.attach, load, and then mneme.torch.detach"
     raise InvalidError(
@@ -336,7 +376,7 @@ def _find(
 
 def _new_names(folder: pathlib.Path, found: Any, sources: Mapping[str, Source]) -> dict[str, str]:
     """The name of the model's table for each table of the checkpoint."""
-    pairs = {(found[place]["name"], source.table.name) for place, source in sources.items()}
+    pairs = {(entry["name"], sources[place].table.name) for place, entry in found.items()}
     names = dict(pairs)
     if len(set(names.values())) != len(pairs):
         raise InvalidError(f"the modules of {folder} share tables differently: {sorted(pairs)}")
@@ -349,6 +389,7 @@ def _load_process(
     saved: Any,
     state: Mapping[str, Any],
     ranks: Optional[Ranks],
+    strict: bool,
 ) -> None:
     """Loads the state that each process has for itself."""
     if absent := [name for name in state if name not in saved["state"]]:
@@ -356,7 +397,17 @@ def _load_process(
     if ranks is not None and len(saved.get("rank_states", ())) == ranks.size:
         saved["state"].update(saved["rank_states"][ranks.rank])
     if saved["model"] is not None:
-        model.load_state_dict(saved["model"] | {name: own.weight for name, own in attached(model)})
+        with dense_only():
+            tensors = model.state_dict(keep_vars=True)
+        for name, own in tensors.items():
+            if getattr(own, "is_meta", False) and name in saved["model"]:
+                # Ties and optimizers keep the tensor.
+                made = torch.empty_like(own, device="cpu")
+                is_parameter = isinstance(own, torch.nn.Parameter)
+                made = torch.nn.Parameter(made, own.requires_grad) if is_parameter else made
+                torch.utils.swap_tensors(own, made)
+        weights = {name: own.weight for name, own in attached(model)}
+        model.load_state_dict(saved["model"] | weights, strict=strict)
     for name, own in state.items():
         if hasattr(own, "load_state_dict"):
             own.load_state_dict(saved["state"][name])
@@ -381,7 +432,12 @@ def _load_entries(model: torch.nn.Module, folder: pathlib.Path, saved: Any, foun
 
 
 def _restore(
-    model: torch.nn.Module, folder: pathlib.Path, saved: Any, by_rank: Sequence[dict[str, str]]
+    model: torch.nn.Module,
+    folder: pathlib.Path,
+    saved: Any,
+    by_rank: Sequence[dict[str, str]],
+    rows_only: bool,
+    strict: bool,
 ) -> None:
     """Replaces the rows of all ranks' tables. `by_rank` has the new names that each rank wants."""
     names = {old: new for own in reversed(by_rank) for old, new in own.items()}
@@ -389,24 +445,45 @@ def _restore(
         line = f"{folder} has no rows for the tables {sorted(lacking)} of other ranks"
         warnings.warn(f"{line}: they stay as they are", stacklevel=3)
     unused = {entry["name"] for entry in _all_entries(saved)} - set(names)
-    if unused and not places.sources(model, sealed=True):
+    if unused and strict and not places.sources(model, sealed=True):
         warnings.warn(f"no rank has the tables {sorted(unused)} of {folder}", stacklevel=3)
     if names:
         if (client := _client(model)) is None:
             raise InvalidError(f"rank 0 has no table through which to load {folder}: give it one")
         snapshots = client.snapshots(saved["repository"] or folder / TABLES)
         chosen = list(names) if unused else None
-        try:
-            snapshots.restore(saved["snapshot"], tables=chosen, rename=names, replace=True)
-        except InvalidError as error:
-            # The remedy of a restore, to drop the table, is wrong for a wrong folder.
-            cause, is_misfit, _ = str(error).partition(": drop it, or restore with")
-            if not is_misfit:
-                raise
-            raise InvalidError(
-                f"{folder} does not fit the model: {cause}. The rows are unchanged, but the "
-                "parameters and state are now those of this checkpoint: load the right one"
-            ) from None
+        options = {"tables": chosen, "rename": names, "replace": True, "rows_only": rows_only}
+        # These were created a moment ago, with an optimizer that the checkpoint may not have.
+        untrained = [
+            rows
+            for rows in dict.fromkeys(places.attached(model).values())
+            if rows.rule is None and _may_get_optimizer_later(rows.created_with)
+        ]
+        while True:
+            try:
+                snapshots.restore(saved["snapshot"], **options)
+                return
+            except InvalidError as error:
+                # The remedy of a restore, to drop the table, is wrong for a wrong folder.
+                cause, is_misfit, _ = str(error).partition(": drop it, or restore with")
+                if not is_misfit:
+                    raise
+            is_rule = cause.endswith(("optimizer", "initializer", "rounding", "master copy"))
+            named = [own for own in untrained if f"/{own.name.rpartition('/')[2]}'" in cause]
+            if not (named and cause.endswith("optimizer")):
+                raise InvalidError(
+                    f"{folder} does not fit the model: {cause}. The rows are unchanged, but the "
+                    "parameters and state are now those of this checkpoint: load "
+                    + ("it with rows_only=True" if is_rule else "the right one")
+                )
+            named[0].create_again(optimizer=None, options=None)
+            untrained.remove(named[0])
+
+
+def _may_get_optimizer_later(options: Optional[dict[str, Any]]) -> bool:
+    """Whether a table that was created with an optimizer could be given that later instead."""
+    options = options or {}
+    return options.get("optimizer") not in (None, "none", "ftrl") and not options.get("master")
 
 
 def _read(folder: pathlib.Path) -> Any:

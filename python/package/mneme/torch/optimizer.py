@@ -159,7 +159,9 @@ class Optimizer(torch.optim.Optimizer):
             keys, values = trained.gradient.total
             for source in trained.sources[:1]:
                 values = to_host(values if scale is None else values / float(scale))
-                step = trained.steps if source.options.get("step") == "caller" else None
+                step = (
+                    trained.steps if source.options.get("step") in ("caller", "catch_up") else None
+                )
                 lr = float(self.param_groups[self._groups.index(trained.group)]["lr"])
                 pushes.append(Push(source.table, keys, values.numpy(), lr, step))
         return pushes

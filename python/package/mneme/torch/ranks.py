@@ -8,7 +8,10 @@ there are.
 from __future__ import annotations
 
 import contextlib
+import datetime
 import json
+import pickle
+import weakref
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, Optional
 
@@ -24,6 +27,12 @@ from mneme.torch.tensors import to_host
 
 #: The size that a rank announces for a table of which it has no gradient.
 _NO_GRADIENT = -1
+
+#: How long a rank waits on the host for the others, one of which may be filling or loading tables.
+_PATIENCE = datetime.timedelta(hours=24)
+
+#: The gloo backend beside each process group that moves no host memory.
+_beside: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
 
 
 class Shared(NamedTuple):
@@ -60,12 +69,24 @@ class Ranks:
             return None
         return cls(group, devices) if distributed.get_world_size(group) > 1 else None
 
+    def _host(self) -> Any:
+        """The group for data of the host. NCCL would need a GPU for each rank, which a program may
+        not have chosen yet, and ends a process that waits for ten minutes."""
+        group = self.group or distributed.group.WORLD
+        if self.device.type == "cpu":
+            return group
+        if group not in _beside:
+            store = distributed.distributed_c10d._get_process_group_store(group)
+            store = distributed.PrefixStore("mneme", store)
+            _beside[group] = distributed.ProcessGroupGloo(store, self.rank, self.size, _PATIENCE)
+        return _beside[group]
+
     def gather(self, own: object) -> list[Any]:
         """The object of each rank."""
-        found: list[Any] = [None] * self.size
-        with torch.accelerator.device_index(self.device.index):
-            distributed.all_gather_object(found, own, self.group)
-        return found
+        data = np.frombuffer(pickle.dumps(own), np.uint8)
+        sizes = self.stack(np.array([len(data)]))[:, 0]
+        found = self.stack(np.pad(data, (0, sizes.max() - len(data))))
+        return [pickle.loads(theirs[:size].tobytes()) for theirs, size in zip(found, sizes)]
 
     def _check_nobody_has_joined(self) -> None:
         """A rank without more input waits in `Join` for this very all-reduce, and adds zero."""
@@ -74,20 +95,21 @@ class Ranks:
         if int(present) != self.size:
             raise RuntimeError(
                 "a rank has run out of input in join(), and synchronous tables need all ranks in "
-                "each step: give the ranks equally many batches, or train uneven ones with "
-                "mneme.torch.Optimizer(model, synchronous=False)"
+                "each step: give the ranks equally many batches; without attach, modules also take "
+                "uneven ones with mneme.torch.Optimizer(model, synchronous=False)"
             )
 
     def reduce(self, own: float, *, largest: bool = False) -> float:
         """The sum of the ranks' numbers, or the largest."""
-        number = torch.tensor([own], dtype=torch.float64, device=self.device)
-        operation = distributed.ReduceOp.MAX if largest else distributed.ReduceOp.SUM
-        distributed.all_reduce(number, operation, self.group)
-        return float(number)
+        numbers = self.stack(np.array([own], np.float64))
+        return float(numbers.max() if largest else numbers.sum())
 
     def stack(self, own: Keys) -> Keys:
         """The arrays of all ranks, which have one shape."""
-        return self._swap(np.stack([own] * self.size), None, None)
+        found = np.empty((self.size, *own.shape), own.dtype)
+        outputs = list(torch.from_numpy(found).unbind())
+        self._host().allgather([outputs], [torch.from_numpy(np.ascontiguousarray(own))]).wait()
+        return found
 
     def average(
         self, tables: Sequence[Shared], gradients: Sequence[Optional[SparseRows]]
@@ -106,16 +128,16 @@ class Ranks:
             for rank, (keys, values) in zip(table.ranks, _by_owner(rows, len(table.ranks))):
                 pieces[rank] += [keys, values]
                 sizes[rank, at, :2] = (len(keys), len(values))
-        announced = self._swap(sizes, None, None)
+        announced = self.stack(sizes)[:, self.rank]
         sent, expected = (own[:, :, :2].clip(min=0).sum((1, 2)) for own in (sizes, announced))
         data = np.concatenate([np.empty(0, np.uint8), *(p for own in pieces for p in own)])
         parts = _unpack(self._swap(data, sent.tolist(), expected.tolist()), announced, tables)
         return [summed(own) for own in parts], bool(announced[:, :, 2].all())
 
-    def _swap(self, data: Keys, sent: Optional[list[int]], expected: Optional[list[int]]) -> Keys:
+    def _swap(self, data: Keys, sent: list[int], expected: list[int]) -> Keys:
         """Sends a slice of `data` to each rank, and joins the slices that they send."""
         own = torch.from_numpy(data).to(self.device)
-        received = own.new_empty(own.shape if expected is None else sum(expected))
+        received = own.new_empty(sum(expected))
         distributed.all_to_all_single(received, own, expected, sent, self.group)
         return np.asarray(received.cpu())
 

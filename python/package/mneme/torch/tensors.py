@@ -40,22 +40,34 @@ def as_array(tensor: torch.Tensor) -> Any:
     return tensor.numpy(force=True)
 
 
-def to_host(tensor: torch.Tensor) -> torch.Tensor:
-    """A tensor in host memory. From a CUDA device it is copied into a pinned buffer."""
+def to_host(tensor: torch.Tensor, *, waits: bool = True) -> torch.Tensor:
+    """A tensor in host memory. From a CUDA device it is copied into a pinned buffer.
+
+    Unless it `waits`, that buffer has its values only when the device's stream has got this far.
+    """
     if not tensor.is_cuda:
         return tensor.cpu()
     pinned = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)
-    return pinned.copy_(tensor)
+    return pinned.copy_(tensor, non_blocking=not waits)
 
 
 def staging(rows: int, dim: int, device: torch.device) -> torch.Tensor:
     """A host buffer for rows that go to `device`. torch reuses pinned buffers."""
     pinned = device.type == "cuda"
+    if pinned and torch.cuda.is_current_stream_capturing():
+        raise RuntimeError(
+            "a CUDA graph would replay the copy of these rows, and not their lookup: look them up "
+            "before the graph, and pass them in"
+        )
     return torch.empty((rows, dim), dtype=torch.float32, device="cpu", pin_memory=pinned)
 
 
 def to_device(staged: torch.Tensor, device: torch.device, dtype: torch.dtype) -> torch.Tensor:
-    """The rows of a buffer from `staging` as an output."""
-    if device.type == "cpu" and dtype == torch.float32:
-        return staged
-    return staged.to(device, non_blocking=device.type == "cuda").to(dtype)
+    """A tensor of the host on a device. The host does not wait for a CUDA device."""
+    if device.type != "cuda":
+        return (
+            staged if device.type == "cpu" and dtype == staged.dtype else staged.to(device, dtype)
+        )
+    if dtype != staged.dtype or not staged.is_pinned():
+        staged = torch.empty(staged.shape, dtype=dtype, device="cpu", pin_memory=True).copy_(staged)
+    return staged.to(device, non_blocking=True)

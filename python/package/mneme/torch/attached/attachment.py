@@ -28,12 +28,17 @@ class Attachment:
     serve: bool
     save_rows: bool
     process_group: Any
+    is_hashed: bool
+    #: The arguments of `create_table`, with the optimizer.
+    table_options: dict[str, Any]
     #: The `Rows` of its tables.
     tables: list[Any] = dataclasses.field(default_factory=list)
     #: The handles of hooks on parameters, which `detach` removes.
     hooks: list[Any] = dataclasses.field(default_factory=list)
     #: Whether a backward pass has made gradients that are not averaged yet.
     is_average_due: bool = False
+    #: Whether the last forward pass was under `no_sync`.
+    defers_average: bool = False
     #: Whether the ranks have compared their tables.
     has_met: bool = False
     _said: set[str] = dataclasses.field(default_factory=set)
@@ -48,6 +53,10 @@ class Attachment:
         if not is_distributed():
             return None
         return Ranks.of(self.process_group, (weight.device for weight in self.weights))
+
+    def can_catch_up(self) -> bool:
+        """Whether the cluster has optimizers with `step=catch_up`."""
+        return bool(self.client.cluster.show()["cluster_version"] >= 4)
 
     def awaits_rank_zero(self) -> bool:
         """Whether a launcher has started this process as a later rank, with no group so far."""

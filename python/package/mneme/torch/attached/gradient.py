@@ -3,9 +3,11 @@ refuses sparse tensors. It stays in host memory, whatever device it claims."""
 
 from __future__ import annotations
 
+import functools
 import math
+import threading
 from collections.abc import Sequence
-from typing import Any, Optional, cast
+from typing import Any, Callable, Optional, Union, cast
 
 import numpy as np
 import torch
@@ -15,7 +17,7 @@ from mneme.torch.attached.attachment import AttachError
 from mneme.torch.attached.remote import Remote, type_after
 from mneme.torch.attached.stores import Rows, Store
 from mneme.torch.gradients import Keys, SparseRows, summed
-from mneme.torch.tensors import to_host
+from mneme.torch.tensors import to_device, to_host
 
 #: The norms that ranks tell each other.
 NORMS = (1, 2, math.inf)
@@ -24,12 +26,43 @@ _SCALING = ("mul", "div", "neg")
 _CLAMPING = ("clamp", "clamp_min", "clamp_max", "nan_to_num")
 _OF_LISTS = ("norm", "zero_", "mul_", "div_", "clamp_min_", "clamp_max_")
 
+#: What these say of a gradient that is finite.
+_TESTS = {
+    getattr(owner, name): name == "isfinite"
+    for owner in (torch, torch.Tensor)
+    for name in ("isfinite", "isnan", "isinf")
+}
+
+
+class Arriving:
+    """A part of a gradient whose copy from a GPU may not have ended. One wait is for all parts."""
+
+    _all: list[Arriving] = []  # noqa: RUF012
+    _waiting = threading.Lock()
+
+    def __init__(self, stream: Any, make: Callable[[], SparseRows]) -> None:
+        self._stream, self._make = stream, make
+        self._made: Optional[SparseRows] = None
+        self._all.append(self)
+        private.after_backward(self.get)
+
+    def get(self) -> SparseRows:
+        """Waits for the copy."""
+        with self._waiting:
+            parts = self._all[:] if self._made is None else []
+            for stream in {part._stream for part in parts}:
+                stream.synchronize()
+            for part in parts:
+                part._made = part._make()
+                del part._make, self._all[0]
+        return cast(SparseRows, self._made)
+
 
 class Sums(Store):
-    """The sum of `parts`, and zeros elsewhere."""
+    """The sum of `parts`, and zeros elsewhere. Copies share parts, so none is ever changed."""
 
-    def __init__(self, rows: Rows, parts: list[SparseRows]) -> None:
-        self.rows, self.parts = rows, parts
+    def __init__(self, rows: Rows, parts: Sequence[Union[SparseRows, Arriving]]) -> None:
+        self.rows, self._parts = rows, list(parts)
         #: Among ranks the first part is this rank's share of the average, and these are the
         #: `NORMS` of all shares together. So clipping and `GradScaler` need no collective.
         self.norms: Optional[torch.Tensor] = None
@@ -37,28 +70,50 @@ class Sums(Store):
 
     @classmethod
     def of(cls, rows: Rows, gradient: torch.Tensor) -> Sums:
-        """The sums of any tensor, which may share its memory."""
+        """The sums of any tensor."""
         if isinstance(gradient, RowGradient):
             return gradient.store
         dense = gradient.fetch("a gradient") if isinstance(gradient, Remote) else gradient.detach()
-        values = to_host(dense.to_dense()).float().contiguous()
+        values = to_host(dense.to_dense()).to(torch.float32, copy=True).contiguous()
         return cls(rows, [SparseRows(np.arange(rows.count), values)])
+
+    @property
+    def parts(self) -> list[SparseRows]:
+        """They are all in host memory."""
+        return [own.get() if isinstance(own, Arriving) else own for own in self._parts]
+
+    def add(self, more: Sums) -> None:
+        """Appends parts. They are joined when they have doubled, so a sum takes linear time."""
+        self._parts += more._parts
+        if self.norms is None and not isinstance(self._parts[-1:] and self._parts[-1], Arriving):
+            first, *rest = [len(own.keys) for own in self.parts] or [0]
+            if sum(rest) > first:
+                self.total()
 
     def total(self) -> SparseRows:
         """Joins the parts."""
-        if not self.parts:
+        if not self._parts:
             none = torch.empty(0, self.rows.dim, dtype=torch.float32, device="cpu")
             return SparseRows(np.empty(0, np.int64), none)
-        if len(self.parts) > 1:
-            self.parts = [cast(SparseRows, summed(self.parts))]
-        return self.parts[0]
+        total = cast(SparseRows, summed(self.parts))
+        self._parts = [total]
+        return total
+
+    def change(self, change: Callable[[torch.Tensor], torch.Tensor]) -> None:
+        """Gives its rows other values."""
+        if self._parts:
+            keys, values = self.total()
+            self._parts = [SparseRows(keys, change(values))]
 
     def copy(self) -> Sums:
-        """One that shares no memory with this."""
-        made = Sums(self.rows, [SparseRows(keys, values.clone()) for keys, values in self.parts])
-        made.norms = None if self.norms is None else self.norms.clone()
-        made.are_norms_current = self.are_norms_current
+        """One that changes by itself."""
+        made = Sums(self.rows, self._parts)
+        made.norms, made.are_norms_current = self.norms, self.are_norms_current
         return made
+
+    def is_finite(self) -> bool:
+        """Among ranks it is true of all shares."""
+        return self.total().is_finite() if self.norms is None else bool(self.norms[-1].isfinite())
 
     def check_whole(self) -> None:
         """Refuses what needs the shares of other ranks."""
@@ -71,7 +126,7 @@ class Sums(Store):
 
     def is_averaged(self) -> bool:
         """Whether nothing was added since the ranks have averaged it."""
-        return self.norms is not None and len(self.parts) == 1
+        return self.norms is not None and len(self._parts) == 1
 
     def norm(self, order: float) -> torch.Tensor:
         """The norm of all elements."""
@@ -95,9 +150,9 @@ class Sums(Store):
         return values
 
     def write(self, keys: Keys, values: torch.Tensor) -> None:
-        total = self.total()
-        total.values[torch.from_numpy(np.isin(total.keys, keys))] = 0
-        self.parts.append(SparseRows(keys, values.float()))
+        replaced = torch.from_numpy(np.isin(self.total().keys, keys))[:, None]
+        self.change(lambda held: held.masked_fill(replaced, 0))
+        self._parts.append(SparseRows(keys, values.to(torch.float32, copy=True)))
 
 
 class RowGradient(Remote):
@@ -105,9 +160,19 @@ class RowGradient(Remote):
 
     store: Sums
 
+    @classmethod
+    def __torch_function__(
+        cls, function: Any, types: Any, args: Any = (), kwargs: Any = None
+    ) -> Any:
+        if any(own not in (cls, torch.Tensor) for own in types):
+            return NotImplemented
+        with private.no_torch_function():
+            if function in _TESTS and not args[0].store.rows.fits() and args[0].store.is_finite():
+                return torch.full((), _TESTS[function], device=args[0].device).expand(args[0].shape)
+            return function(*args, **(kwargs or {}))
+
     def assign_data(self, new: Any) -> None:
-        sums = Sums.of(self.store.rows, new)
-        self.store = sums if isinstance(new, RowGradient) else sums.copy()
+        self.store = Sums.of(self.store.rows, new)
         self.claim_type_of(new)
 
     @classmethod
@@ -118,7 +183,7 @@ class RowGradient(Remote):
         if name == private.UNSCALE:
             return _unscale(op, *args)
         if name.startswith(private.FOREACH) and name.removeprefix(private.FOREACH) in _OF_LISTS:
-            return _each(name.removeprefix(private.FOREACH), args, kwargs)
+            return _each(op, name.removeprefix(private.FOREACH), args, kwargs)
         if isinstance(own, RowGradient) and "out" not in kwargs:
             found = own._by_rows(name, args[1:], kwargs)
         return super().run(op, name, args, kwargs) if found is None else found
@@ -129,7 +194,7 @@ class RowGradient(Remote):
         if name in ("add", "add_") and not kwargs and getattr(other, "shape", None) == self.shape:
             return self._add(other, is_in_place=name == "add_")
         if name == "linalg_vector_norm" and len(args) <= 1 and (other is None or other > 0):
-            return sums.norm(other or 2).to(self.device, kwargs.get("dtype") or self.dtype)
+            return to_device(sums.norm(other or 2), self.device, kwargs.get("dtype") or self.dtype)
         if name == "zero_" or (name == "copy_" and isinstance(other, RowGradient)):
             vars(sums).update(vars(Sums(sums.rows, []) if other is None else other.store.copy()))
             return self
@@ -153,9 +218,7 @@ class RowGradient(Remote):
         more = Sums.of(self.store.rows, other)
         more.check_whole()
         result = self if is_in_place else self._with(self.store.copy())
-        result.store.parts += more.copy().parts
-        if result.store.norms is None:
-            result.store.total()
+        result.store.add(more)
         return result
 
     def _change(self, name: str, args: Sequence[Any]) -> Any:
@@ -163,37 +226,64 @@ class RowGradient(Remote):
         if any(isinstance(own, torch.Tensor) and own.dim() for own in args):
             return None
         numbers, bare = [None if own is None else float(own) for own in args], name.rstrip("_")
-        change = getattr(torch.Tensor, f"{bare}_")
+        change = getattr(torch.Tensor, bare)
         if bare in _CLAMPING and change(torch.zeros((), device="cpu"), *numbers):
             return None
         result = self._with(self.store.copy()) if name == bare else self
         sums = result.store
         if not sums.is_averaged():
             sums.check_whole()
-        change(sums.total().values, *numbers)
+        sums.change(lambda values: change(values, *numbers))
         if sums.norms is not None:
-            change(sums.norms, *numbers).abs_()
+            sums.norms = change(sums.norms, *numbers).abs()
             sums.are_norms_current &= bare in _SCALING
         return result
 
 
-def _each(method: str, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-    """Runs an operator of lists on one tensor after the other."""
-    columns = [own if isinstance(own, list) else [own] * len(args[0]) for own in args]
-    if method == "norm":
-        return [torch.linalg.vector_norm(*row[:2]) for row in zip(*columns)]
-    for row in zip(*columns):
+def _each(op: Any, method: str, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+    """Runs an operator of lists. Plain tensors stay a list, and the host waits at most once."""
+    is_table = [isinstance(own, RowGradient) for own in args[0]]
+    if not any(is_table):
+        return _each_pair(method, args, kwargs)
+
+    def chosen(of_tables: bool) -> list[Any]:
+        def of(column: list[Any]) -> list[Any]:
+            return [own for own, found in zip(column, is_table) if found == of_tables]
+
+        return [of(own) if isinstance(own, list) else own for own in args]
+
+    plain, tables = chosen(False), chosen(True)
+    found = op(*plain, **kwargs) if plain[0] else []
+    if method != "norm":
+        numbers = (float(own) if getattr(own, "shape", None) == () else own for own in tables[1:])
+        return _each_pair(method, [tables[0], *numbers], kwargs)
+    first, order = tables[0][0], args[1] if args[1:] else 2
+    if order > 0 and len({(own.device, own.dtype) for own in tables[0]}) == 1:
+        norms = torch.stack([own.store.norm(order) for own in tables[0]])
+        norms = to_device(norms, first.device, first.dtype).unbind()
+    else:
+        norms = [torch.linalg.vector_norm(own, order) for own in tables[0]]
+    sources = iter(found), iter(norms)
+    return [next(sources[own]) for own in is_table]
+
+
+def _each_pair(method: str, args: Sequence[Any], kwargs: dict[str, Any]) -> None:
+    for row in zip(*[own if isinstance(own, list) else [own] * len(args[0]) for own in args]):
         getattr(row[0], method)(*row[1:], **kwargs)
-    return None
 
 
 def _unscale(op: Any, gradients: list[Any], found: torch.Tensor, factor: torch.Tensor) -> None:
     if plain := [own for own in gradients if not isinstance(own, RowGradient)]:
         op(plain, found, factor)
-    sums = [own.store for own in gradients if isinstance(own, RowGradient)]
-    held = [own.total().values for own in sums] + [
-        own.norms for own in sums if own.norms is not None
-    ]
-    found_here = found.to("cpu", copy=True)
-    op(held, found_here, factor.cpu())
+    unscale = functools.partial(
+        _unscaled, op, found_here := found.to("cpu", copy=True), factor.cpu()
+    )
+    for sums in (own.store for own in gradients if isinstance(own, RowGradient)):
+        sums.change(unscale)
+        sums.norms = None if sums.norms is None else unscale(sums.norms)
     found.copy_(found_here)
+
+
+def _unscaled(op: Any, found: torch.Tensor, factor: torch.Tensor, values: Any) -> Any:
+    op([values := values.clone()], found, factor)
+    return values

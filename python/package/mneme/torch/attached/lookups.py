@@ -3,7 +3,7 @@ would give dense gradients. Each returns `None` for arguments that it leaves to 
 
 from __future__ import annotations
 
-from typing import Any, Callable, Optional
+from typing import Any, Callable, Optional, Union
 
 import numpy as np
 import torch
@@ -11,10 +11,10 @@ from torch.nn import functional
 
 from mneme import _mneme
 from mneme.torch.attached.attachment import AttachError
-from mneme.torch.attached.gradient import RowGradient, Sums
+from mneme.torch.attached.gradient import Arriving, RowGradient, Sums
 from mneme.torch.attached.remote import Remote
 from mneme.torch.attached.stores import Rows
-from mneme.torch.gradients import Keys, SparseRows
+from mneme.torch.gradients import SparseRows
 from mneme.torch.lookup import Feature, Use, bags_of, integers
 from mneme.torch.pooling import checked_mode
 from mneme.torch.tensors import as_array, staging, to_device, to_host
@@ -35,25 +35,25 @@ def _pull(
 ) -> tuple[torch.Tensor, _mneme.Batch]:
     rows, device = weight.store, weight.device
     paddings = None if padding is None else [range(rows.count)[padding]]
-    use = Use(rows.table(), rows.dim, paddings, None, False, learns[0])  # type: ignore[arg-type]
+    table, inserts = rows.table(), rows.is_hashed and learns[0]
+    use = Use(table, rows.dim, paddings, None, inserts, learns[0])  # type: ignore[arg-type]
     given = None if scales is None else (as_array(scales), learns[1])
     output = staging(feature.bags, rows.dim, device)
     batch = _mneme.look_up([use], [feature], [given], [as_array(output)], None)
     return to_device(output, device, weight.dtype), batch
 
 
-def _host_gradient(rows: Rows, gradient: torch.Tensor) -> torch.Tensor:
+def _check_backward(rows: Rows) -> None:
     if torch.is_grad_enabled():
         raise AttachError(
             f"the gradient of table '{rows.name}' has no derivative: with create_graph=True, take "
             "gradients by the module's output, or leave the module out with attach's filter"
         )
     rows.check_finished()
-    return to_host(gradient).float()
 
 
-def _gradient(rows: Rows, keys: Keys, values: torch.Tensor, like: torch.Tensor) -> torch.Tensor:
-    return RowGradient(Sums(rows, [SparseRows(keys, values)]), like.dtype, like.device)
+def _gradient(rows: Rows, part: Union[SparseRows, Arriving], like: torch.Tensor) -> torch.Tensor:
+    return RowGradient(Sums(rows, [part]), like.dtype, like.device)
 
 
 class _Lookup(torch.autograd.Function):
@@ -69,15 +69,26 @@ class _Lookup(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, gradient: torch.Tensor) -> Any:
-        (of_weight,) = ctx.saved_tensors
-        (sums,), (scales,) = ctx.batch.backward(
-            [_host_gradient(ctx.rows, gradient).numpy(force=True)]
-        )
-        if sums is not None:
-            keys, values = sums
-            if ctx.counts is not None:
-                values /= ctx.counts[1][np.searchsorted(ctx.counts[0], keys), None]
-            of_weight = _gradient(ctx.rows, keys, torch.from_numpy(values), gradient)
+        (of_weight,), batch, counts = ctx.saved_tensors, ctx.batch, ctx.counts
+        _check_backward(ctx.rows)
+        waits = ctx.needs_input_grad[1] or not gradient.is_cuda
+        copy = to_host(gradient, waits=waits)
+
+        def sums() -> tuple[Any, Any]:
+            (found,), (scales,) = batch.backward([copy.float().numpy(force=True)])
+            if found is not None:
+                keys, values = found
+                if counts is not None:
+                    values /= counts[1][np.searchsorted(counts[0], keys), None]
+                found = SparseRows(keys, torch.from_numpy(values))
+            return found, scales
+
+        if waits:
+            part, scales = sums()
+        else:
+            stream = torch.accelerator.current_stream(gradient.device)
+            part, scales = Arriving(stream, lambda: sums()[0]), None
+        of_weight = None if part is None else _gradient(ctx.rows, part, gradient)
         of_scales = None if scales is None else torch.tensor(scales, device="cpu")
         return of_weight, of_scales, None, None, None
 
@@ -92,8 +103,9 @@ class _Slice(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, gradient: torch.Tensor) -> Any:
-        values = _host_gradient(ctx.rows, gradient).clone(memory_format=torch.contiguous_format)
-        return _gradient(ctx.rows, ctx.keys, values, gradient), None
+        _check_backward(ctx.rows)
+        values = to_host(gradient).float().clone(memory_format=torch.contiguous_format)
+        return _gradient(ctx.rows, SparseRows(ctx.keys, values), gradient), None
 
 
 def _look_up(weight: Any, scales: Any, feature: Feature, padding: Any, by_count: bool) -> Any:
@@ -128,8 +140,13 @@ def _embedding(
     if max_norm is not None:
         torch.embedding_renorm_(weight.detach(), input, max_norm, norm_type)
     ids = integers(input).ravel()
+    if weight.is_cuda:  # each row crosses the bus once
+        ids, among = np.unique(ids, return_inverse=True)
+        among = to_device(torch.from_numpy(among).view(input.shape), weight.device, torch.int64)
     feature = Feature("the input", 0, "select", ids, len(ids))
     rows = _look_up(weight, None, feature, padding_idx, scale_grad_by_freq)
+    if weight.is_cuda:
+        return functional.embedding(among, rows, scale_grad_by_freq=scale_grad_by_freq)
     return rows if input.dim() == 1 else rows.view(*input.shape, weight.store.dim)
 
 

@@ -11,7 +11,7 @@ import warnings
 import weakref
 from collections.abc import Iterator, Mapping
 from multiprocessing.reduction import ForkingPickler
-from typing import Any, Callable, Optional, TypeVar, Union
+from typing import Any, Callable, Literal, Optional, TypeVar, Union
 
 import torch
 from torch import nn
@@ -23,8 +23,9 @@ from mneme.client import Client
 from mneme.errors import MnemeError, NoTableError, QuotaError, TableStateError
 from mneme.table import Table
 from mneme.torch import filling, initializers, naming
-from mneme.torch.attached import parallel, private, state_dicts, steps
+from mneme.torch.attached import parallel, private, rules, state_dicts, steps
 from mneme.torch.attached.attachment import AttachError, Attachment, is_restarted
+from mneme.torch.attached.gradient import RowGradient
 from mneme.torch.attached.remote import Remote, may_assign_data
 from mneme.torch.attached.stores import Local, Rows
 from mneme.torch.attached.weight import Weight, attached, move_views, rows_of
@@ -34,7 +35,7 @@ from mneme.torch.wrappers import BeforeScripting, embeddings, torchrec_adapter
 M = TypeVar("M", bound=nn.Module)
 
 #: The options of `create_table` that follow from the module, or that a weight cannot have.
-_FIXED = ("kind", "rows", "dim", "planes", "key_type", "padding_key", "engram", "exist_ok")
+_FIXED = ("rows", "dim", "planes", "key_type", "padding_key", "engram", "exist_ok")
 
 #: The prefixes that this process has attached with `fresh=True`.
 _begun: set[str] = set()
@@ -51,6 +52,7 @@ def attach(
     overwrite: bool = False,
     serve: bool = False,
     save_rows: bool = True,
+    kind: Literal["dense", "hashed"] = "dense",
     optimizer: Optional[str] = None,
     options: Optional[Mapping[str, Union[float, str]]] = None,
     process_group: Any = None,
@@ -68,9 +70,10 @@ def attach(
     first. With `serve=True` no table is created or changed. With `save_rows=False` a `state_dict`
     leaves the rows out.
 
-    `optimizer`, `options` and `table_options` are those of `Client.create_table`. By default a
-    table gets its optimizer at the first step. Call it on all ranks of `process_group`, before
-    `DistributedDataParallel`. If it raises, the model is as it was.
+    `kind`, `optimizer`, `options` and `table_options` are those of `Client.create_table`. A
+    "hashed" table takes any 64-bit id, and has rows only for those that were trained. By default a
+    table gets the rule of torch's optimizer at the first step. Call it on all ranks of
+    `process_group`, before `DistributedDataParallel`. If it raises, the model is as it was.
     """
     private.check()
     naming.check_arguments(client, prefix, optimizer)
@@ -82,12 +85,12 @@ def attach(
         raise TypeError(f"attach() got an unexpected keyword argument '{min(unknown)}'")
     if not isinstance(limit, (int, float)) or limit < 0:
         raise ValueError(f"limit is {limit!r:.60}: give a number of bytes")
-    if optimizer in ("adam", "adamw"):
-        options = {"step": "caller", **(options or {})}
+    if kind not in ("dense", "hashed"):
+        raise ValueError(f'kind is {kind!r:.60}: give "dense" or "hashed"')
 
-    attachment = Attachment(
-        client, prefix, limit, fresh, overwrite, serve, save_rows, process_group
-    )
+    given = {"optimizer": optimizer, "options": options, **table_options}
+    flags = fresh, overwrite, serve, save_rows
+    attachment = Attachment(client, prefix, limit, *flags, process_group, kind == "hashed", given)
     picked = _pick(model, filter)
     firsts = {module.weight: path for path, module in reversed(picked.items())}
     paths = [path for path in picked if path in firsts.values()]
@@ -97,16 +100,18 @@ def attach(
             _check_repeated(rows, name, attachment)
         else:
             modules[Rows(attachment, name, picked[path].weight)] = picked[path]
-    _move(model, attachment, modules, {"optimizer": optimizer, "options": options, **table_options})
+    options = rules.with_step(attachment, optimizer, options or {}) if optimizer else options
+    _move(model, attachment, modules, {**given, "options": options})
 
     _install_hooks(model)
+    steps.embeddings.update({own: own.weight.store.name for own in picked.values()})
     for rows in modules:
         parallel.watch(attachment, rows.weight)
         rows.weight.requires_grad &= not rows.is_served
     if save_rows and (large := [own.name for own in modules if not (own.fits() or own.is_served)]):
         attachment.say_once(
-            f"attach: a state_dict or stock checkpoint cannot hold {', '.join(large)}, over the "
-            f"limit of {limit} B: {state_dicts.HOW_TO_SAVE}"
+            f"attach: a state_dict or stock checkpoint cannot hold {', '.join(large)}, hashed or "
+            f"over the limit of {limit} B: {state_dicts.HOW_TO_SAVE}"
         )
     return {path: Table(client, own.weight.store.name, False) for path, own in picked.items()}
 
@@ -177,14 +182,19 @@ def _move(
             elif not (attachment.awaits_rank_zero() or (ranks and ranks.rank)):
                 _prepare_existing(attachment, list(modules), given)
                 for rows, module in modules.items():
-                    wanted = {"kind": "dense", "rows": rows.count, "dim": rows.dim}
-                    wanted |= {"seed": torch.initial_seed(), **given, "init": inits[rows]}
+                    wanted = _shape(rows, rows.count) | {"seed": torch.initial_seed()}
+                    wanted |= {**given, "init": inits[rows]}
                     fill = functools.partial(filling.fill, plain[rows], module.padding_idx)
-                    rows.is_created = filling.open_or_fill(
-                        attachment.client, rows.name, wanted, fill
-                    )[1]
+                    if filling.open_or_fill(attachment.client, rows.name, wanted, fill)[1]:
+                        rows.created_with = wanted
         for rows in () if attachment.awaits_rank_zero() else modules:
             rows.table()
+
+
+def _shape(rows: Rows, count: int) -> dict[str, Any]:
+    """The arguments of `create_table` for a table like this one."""
+    kind = {"kind": "hashed"} if rows.is_hashed else {"kind": "dense", "rows": count}
+    return {**kind, "dim": rows.dim}
 
 
 def _inits(
@@ -265,8 +275,8 @@ def _prepare_existing(attachment: Attachment, tables: list[Rows], given: dict[st
             rows.check_fit(described)
             if described["state"] == "lost":
                 attachment.say_once(
-                    "attach: tables have lost rows; call mneme.torch.load, or give attach "
-                    "fresh=True before you load a stock checkpoint"
+                    "attach: tables have lost rows; call mneme.torch.load, or load a stock "
+                    "checkpoint into a model that is attached under another prefix"
                 )
         elif described["generation"] or described.get("protected"):
             raise TableStateError(
@@ -289,8 +299,8 @@ def _try_options(like: Rows, given: dict[str, Any]) -> None:
     """Creates and drops a tiny table, so that a wrong option costs no rows."""
     client, name = like.attachment.client, f"{like.name[:100]}.trial-{secrets.token_hex(4)}"
     with contextlib.suppress(QuotaError):  # the tables that are dropped make room
-        rows = min(like.count, given.get("shards") or 1)
-        client.create_table(name, "dense", like.dim, rows=rows, **{**given, "protect": False})
+        shape = _shape(like, min(like.count, given.get("shards") or 1))
+        client.create_table(name, **{**shape, **given, "protect": False})
         client.drop(name)
 
 
@@ -318,6 +328,7 @@ def _refuse_script(module: nn.Module) -> None:
 @functools.cache
 def _install_global_hooks() -> object:
     register_optimizer_step_pre_hook(steps.on_any_step)
+    private.allow_in_lists(RowGradient)
     nn.modules.module.register_module_module_registration_hook(parallel.on_submodule)
     nn.modules.module.register_module_parameter_registration_hook(_on_parameter)
     # torch would share the weight's memory with that process.
@@ -363,5 +374,8 @@ def detach(model: M) -> M:
             steps.fetch_state_of_plain_weights(optimizer)
         for hook in () if attachment.weights else attachment.hooks:
             hook.remove()
+    for module in list(steps.embeddings):
+        if not rows_of(private.own_parameter(module, "weight")):
+            del steps.embeddings[module]
     _install_hooks(model)
     return model

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import warnings
 from typing import Any
 
 import numpy as np
@@ -25,14 +26,18 @@ def watch(attachment: Attachment, parameter: torch.Tensor) -> None:
 
 def on_submodule(parent: Any, name: str, model: Any) -> None:
     """Keeps a new `DistributedDataParallel` from the tables, which take over its process group."""
-    if not isinstance(parent, torch.nn.parallel.DistributedDataParallel) or name != "module":
+    wrappers = torch.nn.parallel.DistributedDataParallel, torch.nn.DataParallel
+    if not (
+        isinstance(parent, wrappers) and name == "module" and (tables := dict(attached(model)))
+    ):
         return
-    if not (tables := dict(attached(model))):
+    if isinstance(parent, torch.nn.DataParallel):
+        parent.register_forward_pre_hook(_check_replicas)
         return
     dense = [own for own in model.parameters() if own.requires_grad and not rows_of(own)]
     spare = None if dense else next(model.parameters()).new_zeros(1).requires_grad_()
     private.hide_from_ddp(parent, list(tables), spare)
-    parent.register_forward_pre_hook(functools.partial(_check_attached, list(tables)))
+    parent.register_forward_pre_hook(functools.partial(_before_forward, list(tables)))
     for attachment in dict.fromkeys(rows.attachment for rows in tables.values()):
         if parent.process_group is not torch.distributed.group.WORLD:
             attachment.process_group = attachment.process_group or parent.process_group
@@ -40,9 +45,19 @@ def on_submodule(parent: Any, name: str, model: Any) -> None:
             watch(attachment, parameter)
 
 
-def _check_attached(names: list[str], ddp: Any, _: Any) -> None:
+def _check_replicas(parallel: Any, _: Any) -> None:
+    remedy = "start one process for each GPU with torchrun, or let this one see only one GPU"
+    for _, rows in attached(parallel) if len(parallel.device_ids) > 1 else ():
+        if not rows.fits():
+            rows.weight.refuse("DataParallel", remedy)
+        warnings.warn(f"DataParallel copies whole tables in each step: {remedy}", stacklevel=1)
+
+
+def _before_forward(names: list[str], ddp: Any, _: Any) -> None:
     for name in names if torch.is_grad_enabled() else ():
-        if not rows_of(weight := ddp.module.get_parameter(name)) and weight.requires_grad:
+        if rows := rows_of(weight := ddp.module.get_parameter(name)):
+            rows.attachment.defers_average = not ddp.require_backward_grad_sync
+        elif weight.requires_grad:
             raise AttachError(
                 f"{name} is no longer a table, and this DistributedDataParallel would not average "
                 "its gradient: take its module, and wrap it again"
@@ -52,7 +67,8 @@ def _check_attached(names: list[str], ddp: Any, _: Any) -> None:
 def _on_gradient(attachment: Attachment, parameter: torch.Tensor) -> None:
     if rows := rows_of(parameter):
         rows.check_finished()
-    if is_distributed():
+        rows.whole_reads.on("backward")
+    if is_distributed() and not attachment.defers_average:
         attachment.is_average_due = True
         private.after_backward(functools.partial(_after_backward, attachment))
 
@@ -76,11 +92,12 @@ def average(attachment: Attachment, ranks: Ranks) -> None:
     for weight in weights:
         sums = Sums(weight.store, []) if weight.grad is None else Sums.of(weight.store, weight.grad)
         averaged = int(sums.norms is not None)
-        shares.append(Sums(weight.store, sums.parts[:averaged]))
-        is_zero = weight.grad is not None and not sums.parts
-        new.append(sums.total() if is_zero else summed(sums.parts[averaged:]))
+        parts = sums.parts
+        shares.append(Sums(weight.store, parts[:averaged]))
+        is_zero = weight.grad is not None and not parts
+        new.append(sums.total() if is_zero else summed(parts[averaged:]))
     for share, rows in zip(shares, ranks.average(tables, new)[0]):
-        share.parts += [] if rows is None else [rows]
+        share.add(Sums(share.rows, [] if rows is None else [rows]))
 
     own = np.array([[float(share.norm(order)) for order in NORMS] for share in shares])
     for weight, share, told in zip(weights, shares, ranks.stack(own).transpose(1, 2, 0)):

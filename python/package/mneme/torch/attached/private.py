@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import operator
 import sys
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from types import FrameType
 from typing import Any, Callable, Optional
 
@@ -23,6 +23,7 @@ _NEEDED = (
     "_C._set_throw_on_mutable_data_ptr",
     "_C._storage_Use_Count",
     "autograd.Variable._execution_engine.queue_callback",
+    "distributed.distributed_c10d._get_process_group_store",
     "nn.Module._apply",
     "nn.parallel.DistributedDataParallel._build_debug_param_to_name_mapping",
     "nn.parallel.DistributedDataParallel._build_params_for_reducer",
@@ -30,6 +31,7 @@ _NEEDED = (
     "ops.aten._foreach_norm",
     "ops.aten._has_compatible_shallow_copy_type",
     "ops.aten._to_copy.default._schema",
+    "utils._foreach_utils._foreach_supported_types",
     "utils._pytree.tree_leaves",
     "utils._pytree.tree_map_only",
     "utils.swap_tensors",
@@ -52,7 +54,7 @@ def check() -> None:
         except AttributeError:
             raise ImportError(
                 f"attach needs torch.{name}, which torch {torch.__version__} lacks: install a "
-                "torch from 2.10 to 2.13, or use mneme.torch.Embedding"
+                "torch from 2.10 to 2.16, or use mneme.torch.Embedding"
             ) from None
 
 
@@ -130,10 +132,26 @@ def is_converting_module() -> bool:
 
     Its operators are those of any copy, but their result must stay the table.
     """
+    return any(frame.f_code is torch.nn.Module._apply.__code__ for frame in _frames())
+
+
+def is_called_by(package: str) -> bool:
+    """Whether the innermost caller outside mneme and torch's plumbing is in this package."""
+    plumbing = ("mneme.", "torch._", "torch.overrides", "torch.utils.")
+    names = (frame.f_globals.get("__name__", "") for frame in _frames())
+    return next((own for own in names if not own.startswith(plumbing)), "").startswith(package)
+
+
+def _frames() -> Iterator[FrameType]:
     frame: Optional[FrameType] = sys._getframe()
-    while frame is not None and frame.f_code is not torch.nn.Module._apply.__code__:
+    while frame is not None:
+        yield frame
         frame = frame.f_back
-    return frame is not None
+
+
+def allow_in_lists(kind: type) -> None:
+    """Lets clipping use its kernels for lists although such a tensor is among the gradients."""
+    torch.utils._foreach_utils._foreach_supported_types.append(kind)
 
 
 def swap(parameter: torch.Tensor, other: torch.Tensor) -> None:
@@ -162,6 +180,12 @@ def wrap_step(optimizer: Any, before: Callable[..., Any], after: Callable[..., N
     optimizer._optimizer_step_pre_hooks.move_to_end(__name__)
     optimizer._optimizer_step_post_hooks[__name__] = after
     optimizer._optimizer_step_post_hooks.move_to_end(__name__, last=False)
+
+
+def on_state_dict(optimizer: Any, hook: Callable[[Any, Any], None]) -> None:
+    """Makes a hook the first that sees an optimizer's `state_dict`. A second call replaces it."""
+    optimizer._optimizer_state_dict_post_hooks[__name__] = hook
+    optimizer._optimizer_state_dict_post_hooks.move_to_end(__name__, last=False)
 
 
 def is_assigning(metadata: dict[str, Any]) -> bool:

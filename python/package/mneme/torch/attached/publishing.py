@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import warnings
 from typing import Any
 
 import torch
@@ -12,6 +13,7 @@ from mneme.errors import InvalidError, TableStateError
 from mneme.table import Table
 from mneme.torch import filling, modules, naming, places
 from mneme.torch.attached.stores import Rows
+from mneme.torch.attached.weight import rows_of
 
 
 def publish(model: torch.nn.Module, prefix: str, **options: Any) -> dict[str, int]:
@@ -21,8 +23,8 @@ def publish(model: torch.nn.Module, prefix: str, **options: Any) -> dict[str, in
     `cast` and `quantize`. Call it between two steps, on one rank.
 
     All tables of a client switch at once or none does, also if this process is killed. Readers
-    learn of each table separately, so one may briefly see old and new ones. A new prefix avoids
-    that.
+    learn of each table separately, so one may briefly see old and new ones, and they keep their
+    dense weights. A new prefix avoids both.
     """
     paths: dict[Rows, str] = {}
     for path, rows in places.attached(model).items():
@@ -36,8 +38,16 @@ def publish(model: torch.nn.Module, prefix: str, **options: Any) -> dict[str, in
         )
     tables = dict(zip(naming.table_names(prefix, list(paths.values())), paths))
     by_client: dict[Client, dict[str, Table]] = {}
+    has_versions = [_check_target(rows, name) for name, rows in tables.items()]
+    if any(has_versions) and any(
+        own.requires_grad and not rows_of(own) for own in model.parameters()
+    ):
+        warnings.warn(
+            f"the servers of '{prefix}' get these rows and keep their old dense weights: publish "
+            "under a new prefix, and give the servers both together",
+            stacklevel=2,
+        )
     for name, rows in tables.items():
-        _check_target(rows, name)
         by_client.setdefault(rows.attachment.client, {})[name] = rows.table()
     versions: dict[str, int] = {}
     for client, sources in by_client.items():
@@ -45,7 +55,8 @@ def publish(model: torch.nn.Module, prefix: str, **options: Any) -> dict[str, in
     return versions
 
 
-def _check_target(rows: Rows, name: str) -> None:
+def _check_target(rows: Rows, name: str) -> bool:
+    """Returns whether the table has a version."""
     with contextlib.suppress(*filling.ABSENT):
         found = rows.attachment.client.describe(name)
         if not found["generation"] and found["state"] != "loading":
@@ -53,8 +64,10 @@ def _check_target(rows: Rows, name: str) -> None:
                 f"table '{name}' is mutable, and a version would end its training: publish under "
                 "another prefix"
             )
-        if found["generation"] and found["rows"] != rows.count:
+        if found["generation"] and found["kind"] == "dense" and found["rows"] != rows.count:
             raise InvalidError(
                 f"table '{name}' has {found['rows']} rows, and its servers could not use a version "
                 f"of {rows.count}: publish under another prefix"
             )
+        return bool(found["generation"])
+    return False

@@ -11,9 +11,9 @@ import numpy as np
 import torch
 
 from mneme.torch import modules
-from mneme.torch.attached import private
+from mneme.torch.attached import pieces, private
 from mneme.torch.attached.attachment import AttachError
-from mneme.torch.attached.stores import Local, Rows, Store
+from mneme.torch.attached.stores import Local, Rows, State, Store
 from mneme.torch.gradients import Keys
 
 DETACH = "call mneme.torch.detach(model) first"
@@ -75,6 +75,14 @@ class Remote(torch.Tensor):
             span = self._span()
             return self._within(_fetch(self, span, what).values, span.start)
 
+    def is_within_limit(self) -> bool:
+        """Whether it may be fetched."""
+        return self.store.rows.fits(len(self._span()))
+
+    def on_host(self) -> Any:
+        """The same view, which is fetched into host memory."""
+        return type(self)(self.store, self.dtype, "cpu", self.view_layout)
+
     def _real_layout(self) -> torch.Tensor:
         layout = self.view_layout
         layout = layout.conj() if layout.is_conj() else layout
@@ -125,7 +133,11 @@ class Remote(torch.Tensor):
                 return private.map_leaves(torch.Tensor, own.viewed, layouts)
             if name.startswith("new_"):
                 return op(torch.empty(0, dtype=own.dtype, device=own.device), *args[1:], **kwargs)
-        return _with_values(op, name, args, kwargs)
+        large = [
+            given for given in args if isinstance(given, Remote) and not given.is_within_limit()
+        ]
+        found = pieces.run(op, name, args, kwargs, large) if large else None
+        return _with_values(op, name, args, kwargs) if found is None else found
 
     # The methods below bypass the dispatcher, and would touch memory that does not exist.
 
@@ -195,20 +207,50 @@ class OptimizerState(Remote):
     A checkpoint that lacks the rows has a dict in its place, which no kernel takes for a tensor.
     """
 
-    def copied(self) -> Any:
+    #: The table's version, if this stands for a copy in host memory that was too large to make.
+    _copied_at: Optional[int] = None
+
+    def is_saved(self) -> bool:
+        """Whether a checkpoint that is written now holds its values."""
         rows = self.store.rows
         is_wanted = rows.attachment.save_rows and not modules.is_dense_only()
-        if rows.fits() and (is_wanted or isinstance(self.store, Local)):
-            return super().copied()
-        return collections.OrderedDict({LEFT_OUT: True})
+        return rows.fits() and (is_wanted or isinstance(self.store, Local))
+
+    def copied(self) -> Any:
+        return super().copied() if self.is_saved() else collections.OrderedDict({LEFT_OUT: True})
 
     @classmethod
     def run(cls, op: Any, name: str, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-        own = args[0]
+        own = _first((args, kwargs))
+        if getattr(own, "_copied_at", None) not in (None, own.store.version):
+            own._check_in_use()
         # Trainers move the state between devices.
         if name == private.CONVERT and type_after(own, kwargs)[1] != own.device:
-            return cls(own.store, *type_after(own, kwargs))
+            moved = cls(own.store, *type_after(own, kwargs), own.view_layout)
+            if not (moved.is_cpu and isinstance(own.store, State)):
+                return moved
+            if own.store.rows.fits():
+                return moved.fetch(name)
+            moved._copied_at = own.store.version
+            return moved
         return super().run(op, name, args, kwargs)
+
+    def _check_in_use(self) -> None:
+        rows = self.store.rows
+        optimizer = rows.optimizer and rows.optimizer()
+        state = optimizer.state.get(rows.weight, {}) if optimizer else {}
+        if not any(own is self for own in state.values()):
+            self.refuse("keeping a copy of the optimizer's state", "call mneme.torch.save")
+
+
+class Live:
+    """What a `state_dict` has under `LEFT_OUT`. It keeps the state until it is copied or saved."""
+
+    def __init__(self, state: OptimizerState) -> None:
+        self.state = state
+
+    def __reduce__(self) -> Any:
+        return collections.OrderedDict, ()
 
 
 def is_left_out(state: Any) -> bool:

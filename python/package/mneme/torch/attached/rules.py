@@ -6,6 +6,7 @@ import functools
 import inspect
 import warnings
 import weakref
+from collections.abc import Mapping
 from typing import Any, NamedTuple, Optional
 
 import numpy as np
@@ -13,12 +14,15 @@ import torch
 from torch import optim
 
 from mneme.errors import LimitError, MnemeError
-from mneme.torch.attached.attachment import AttachError
+from mneme.torch.attached import private
+from mneme.torch.attached.attachment import AttachError, Attachment
 from mneme.torch.attached.gradient import Sums
-from mneme.torch.attached.remote import OptimizerState, is_left_out
-from mneme.torch.attached.stores import PIECE_ELEMENTS, Local, Rows, State
+from mneme.torch.attached.remote import LEFT_OUT, Live, OptimizerState, is_left_out
+from mneme.torch.attached.state_dicts import LAST_STEPS, after_optimizer_state_dict
+from mneme.torch.attached.stores import PIECE_ELEMENTS, LastSteps, Local, Rows, State
 from mneme.torch.attached.weight import rows_of
 from mneme.torch.filling import is_same
+from mneme.torch.gradients import Keys
 from mneme.torch.ranks import together
 
 
@@ -29,6 +33,25 @@ class Rule(NamedTuple):
     options: dict[str, Any]
     #: What torch calls the planes of its state.
     planes: tuple[str, ...]
+    #: The table's option `step`, once it is known.
+    step: Optional[str] = None
+
+    @property
+    def catches_up(self) -> bool:
+        """Whether a row makes up for the steps that it has missed."""
+        return self.step == "catch_up"
+
+
+def with_step(attachment: Attachment, name: Any, options: Mapping[str, Any]) -> dict[str, Any]:
+    """The options of a new table's optimizer, with the `step` that is nearest to torch."""
+    is_adam = name in ("adam", "adamw")
+    if "step" in options or not (is_adam or name == "sgd"):
+        return dict(options)
+    momentum = options.get("beta1", 0.9) if is_adam else options.get("momentum", 0)
+    has_momentum = float(momentum) >= 0.001 and options.get("eps_form") != "torch_sparse"
+    if has_momentum and attachment.can_catch_up():
+        return {**options, "step": "catch_up"}
+    return {**options, "step": "caller"} if is_adam else dict(options)
 
 
 @functools.lru_cache(maxsize=64)
@@ -53,21 +76,30 @@ def rule_of(optimizer: optim.Optimizer, group: dict[str, Any]) -> Optional[Rule]
         return Rule("adagrad", {"eps": group["eps"], "acc0": first}, ("sum",))
     beta1, beta2 = map(float, group["betas"])
     options = {"beta1": beta1, "beta2": beta2, "eps": group["eps"], "weight_decay": decay}
-    options.update(
-        step="caller", eps_form="torch_sparse" if kind is optim.SparseAdam else "standard"
-    )
+    options["eps_form"] = "torch_sparse" if kind is optim.SparseAdam else "standard"
     name = "adamw" if group.get("decoupled_weight_decay") else "adam"
     return Rule(name, options, ("exp_avg", "exp_avg_sq"))
 
 
 def bind(rows: Rows, optimizer: optim.Optimizer, group: dict[str, Any], rule: Rule) -> None:
     """Makes sure that the table has the rule, and that `optimizer.state` stands for its state."""
+    if (chosen := rows.attachment.table_options["optimizer"]) not in (None, "none", rule.name):
+        rule = Rule(chosen, {}, ())
+        rows.attachment.say_once(
+            f"attach: the tables are trained with {chosen}, and take only the learning rate of "
+            f"this {type(optimizer).__name__}"
+        )
     state = optimizer.state[rows.weight] if rule.planes else {}
+    for name, own in state.items():
+        if is_left_out(own) and isinstance(own[LEFT_OUT], Live):
+            state[name] = own[LEFT_OUT].state
     is_known = rows.optimizer is not None and rows.optimizer() is optimizer
+    is_same_rule = rows.rule is not None and rule[:3] == rows.rule[:3]
     stores = {name: getattr(state.get(name), "store", None) for name in rule.planes}
-    if rule == rows.rule and stores == rows.states:
+    if is_same_rule and stores == rows.states:
         rows.optimizer = weakref.ref(optimizer)
-        if rows.loaded_from == "snapshot" and "step" in state:
+        state.pop(LAST_STEPS, None)
+        if rows.loaded_from in ("snapshot", "rows") and "step" in state:
             state["step"] = state["step"] * 0 + rows.source.steps
         return
     if rows.is_served:
@@ -75,64 +107,100 @@ def bind(rows: Rows, optimizer: optim.Optimizer, group: dict[str, Any], rule: Ru
     for store in stores.values():
         if isinstance(store, State):
             store.check_current()
-    is_cycled = group.get("max_momentum") != group.get("base_momentum")
-    if is_cycled or (is_known and rule != rows.rule):
+    is_cycled = rule.planes and group.get("max_momentum") != group.get("base_momentum")
+    if is_cycled or (is_known and not is_same_rule):
         raise AttachError(
             f"only the learning rate of table '{rows.name}' can change, and not its betas, "
             "momentum, eps or weight decay: give a scheduler cycle_momentum=False"
         )
 
-    planes = {name: State(rows, at) for at, name in enumerate(rule.planes)}
     ranks, steps = rows.attachment.ranks(), 0
-    with together(ranks, "the optimizer's first step"):
+    with together(ranks, "the optimizer's first step"), rows.loading():
         if not (ranks and ranks.rank):
-            is_new = _give_rule(rows, rule) or (rows.is_created and rows.rule is None)
-            loaded = _loaded_state(rows, rule, state, is_known)
-            for name, values in loaded.items():
-                planes[name].replace(values)
-            steps = int(state.get("step", 0))
-            if planes and not loaded:
-                steps = _keep_state(rows, rule, steps, is_new)
+            rule, is_new = _give_rule(rows, rule)
+            steps = _give_state(rows, rule, state, is_known, is_new)
     if ranks:
-        steps = ranks.gather(steps)[0]
-    rows.attachment.client.table(rows.name)  # fetches the map with the rule
+        rule, steps = ranks.gather((rule, steps))[0]
+    rows.reopen()
 
-    rows.rule, rows.states, rows.optimizer = rule, planes, weakref.ref(optimizer)
-    for name, plane in planes.items():
+    rows.rule, rows.optimizer, rows.source.steps = rule, weakref.ref(optimizer), steps
+    rows.states = {name: State(rows, at) for at, name in enumerate(rule.planes)}
+    for name, plane in rows.states.items():
         state[name] = OptimizerState(plane, rows.weight.dtype, rows.weight.device)
+    state.pop(LAST_STEPS, None)
     if isinstance(optimizer, optim.SparseAdam):
         state["step"] = steps
-    elif rule.name != "sgd":
+    elif rule.name != "sgd" or rule.catches_up:
         state["step"] = torch.tensor(float(steps), dtype=torch.float32, device="cpu")
-    if group.get("momentum") or group.get("weight_decay") or isinstance(optimizer, optim.Adam):
+    private.on_state_dict(optimizer, after_optimizer_state_dict)
+    _tell_difference(rows, rule, optimizer, group)
+
+
+def _tell_difference(rows: Rows, rule: Rule, optimizer: Any, group: dict[str, Any]) -> None:
+    has_momentum = rule.planes and (group.get("momentum") or isinstance(optimizer, optim.Adam))
+    if has_momentum and not rule.catches_up:
         rows.attachment.say_once(
-            "attach: Adam, momentum and weight decay move only the rows of a batch, where torch "
-            "moves all rows in each step"
+            "attach: in these tables Adam and momentum move only the rows of a batch, so rare rows "
+            "learn more slowly than in torch, and may need a higher learning rate"
+        )
+    if group.get("weight_decay") and not (rule.catches_up and rule.name != "adam"):
+        rows.attachment.say_once(
+            "attach: this weight decay acts on only the rows of a batch, where torch decays all "
+            "rows in each step"
         )
 
 
-def _give_rule(rows: Rows, rule: Rule) -> bool:
-    """Returns whether the table had none."""
+def _give_rule(rows: Rows, rule: Rule) -> tuple[Rule, bool]:
+    """Returns the rule with the table's `step`, and whether the table's state is new."""
     found = rows.table().describe()["optimizer"]
-    if found["name"] == "none":
-        try:
-            rows.table().set(optimizer=rule.name, **rule.options)
-        except LimitError:
-            raise
-        except MnemeError as error:
-            raise type(error)(
-                f"table '{rows.name}' cannot get its optimizer: {error}; attach(optimizer="
-                f"'{rule.name}') creates tables with it"
-            ) from None
-        return True
     has = {"optimizer": found["name"], **found["options"]}
-    for what, wanted in {"optimizer": rule.name, **rule.options}.items():
-        if not is_same(has[what], wanted):
+    wanted = {"optimizer": rule.name, **rule.options}
+    what = next((own for own in wanted if not is_same(has.get(own), wanted[own])), None)
+    if what is None and (has.get("step") != "row" or not rule.planes):
+        is_new = rows.is_created and rows.rule is None and rows.loaded_from != "snapshot"
+        return rule._replace(step=has.get("step")), is_new or rows.loaded_from == "rows"
+    if found["name"] != "none":
+        if not (rows.is_created and rows.reload and rows.reload[1] == rows.version):
+            what, wanted["step"] = what or "step", "caller"
             raise AttachError(
-                f"table '{rows.name}' is trained with {what} {has[what]}, not {wanted}: keep that, "
-                "or detach the model and attach it under another prefix or with fresh=True"
+                f"table '{rows.name}' is trained with {what} {has[what]}, not {wanted[what]}: keep "
+                "that, or call mneme.torch.save, and load that checkpoint into a model that is "
+                "attached under another prefix"
             )
-    return False
+        # The table has the optimizer of the checkpoint that it was loaded from.
+        rows.attachment.say_once(
+            "attach: the checkpoint's optimizer differs, so its state is dropped"
+        )
+        rows.reload[0]()
+        rows.loaded_from, rows.source.steps = "rows", 0
+    given = rows.attachment.table_options["options"] or {}
+    options = with_step(rows.attachment, rule.name, {**given, **rule.options})
+    try:
+        rows.table().set(optimizer=rule.name, **options)
+    except LimitError:
+        raise
+    except MnemeError as error:
+        raise type(error)(
+            f"table '{rows.name}' cannot get its optimizer: {error}; attach(optimizer="
+            f"'{rule.name}') creates tables with it"
+        ) from None
+    return rule._replace(step=options.get("step")), True
+
+
+def _give_state(rows: Rows, rule: Rule, state: Any, is_known: bool, is_new: bool) -> int:
+    """Writes the state that the optimizer has loaded. Returns the steps behind the table's."""
+    loaded, steps = _loaded_state(rows, rule, state, is_known), int(state.get("step", 0))
+    if not loaded:
+        return _keep_state(rows, rule, state, is_new) if rule.planes or rule.step else steps
+    changed = [State(rows, rule.planes.index(name)).replace(own) for name, own in loaded.items()]
+    if rule.catches_up:
+        last = state.get(LAST_STEPS, {}).get("step")
+        if isinstance(last, torch.Tensor):
+            LastSteps(rows, len(rule.planes)).replace(last[:, None])
+        elif any(changed) or is_new:  # in torch, every row has taken every step
+            last = torch.tensor(float(steps), device="cpu").expand(rows.count, 1)
+            LastSteps(rows, len(rule.planes)).replace(last)
+    return steps
 
 
 def _loaded_state(rows: Rows, rule: Rule, state: Any, is_known: bool) -> dict[str, torch.Tensor]:
@@ -141,14 +209,14 @@ def _loaded_state(rows: Rows, rule: Rule, state: Any, is_known: bool) -> dict[st
     # An Adagrad that is older than `attach` has allocated its first state.
     is_loaded = is_known or rows.loaded_from == "state_dict"
     is_unused = state.get("step") == 0 and not is_loaded
+    is_reset = is_loaded and rows.loaded_from not in ("snapshot", "rows")
     for name in rule.planes:
         values = state.get(name)
-        if values is None and is_loaded and rows.loaded_from != "snapshot":
-            loaded[name] = torch.tensor(float(rule.options.get("acc0", 0)), device="cpu").expand(
-                shape
-            )
+        if values is None and is_reset:
+            first = float(rule.options.get("acc0", 0))
+            loaded[name] = torch.tensor(first, device="cpu").expand(shape)
         elif isinstance(store := getattr(values, "store", None), Local):
-            loaded.update({} if store.is_constant() else {name: store.values})
+            loaded.update({} if store.is_constant() and not is_reset else {name: store.values})
         elif isinstance(values, torch.Tensor) and not is_unused:
             if values.shape != shape:
                 raise AttachError(
@@ -159,17 +227,27 @@ def _loaded_state(rows: Rows, rule: Rule, state: Any, is_known: bool) -> dict[st
     return loaded
 
 
-def _keep_state(rows: Rows, rule: Rule, steps: int, is_new: bool) -> int:
+def _keep_state(rows: Rows, rule: Rule, state: Any, is_new: bool) -> int:
     """Says that the table keeps its state, and returns the number of steps behind that state."""
-    steps = steps or rows.source.steps
+    steps = int(state.get("step", 0)) or rows.source.steps
     if is_new and not steps:
         return steps
     if rows.loaded_from != "snapshot":
         rows.attachment.say_once(
             "attach: this optimizer goes on with the state that the tables have; to begin anew, "
-            "give attach fresh=True"
+            "call mneme.torch.save, and then load with rows_only=True"
         )
-    if steps or "beta2" not in rule.options or not _has_moments(rows):
+    elif rule.planes and not any(map(is_left_out, state.values())):
+        rows.attachment.say_once(
+            "attach: this optimizer goes on with the state that the checkpoint's tables have; to "
+            "begin anew, load with rows_only=True"
+        )
+    if steps or not rule.step:
+        return steps
+    if rule.catches_up:
+        planes = 1 if rule.name == "sgd" else 2
+        return int(LastSteps(rows, planes).pull(_sample(rows)).numpy().max(initial=0))
+    if "beta2" not in rule.options or not State(rows, 1).pull(_sample(rows)).any():
         return steps
     warnings.warn(
         f"table '{rows.name}' has Adam's moments, and this optimizer lacks their number of steps, "
@@ -179,12 +257,13 @@ def _keep_state(rows: Rows, rule: Rule, steps: int, is_new: bool) -> int:
     return int(10 / (1 - max(rule.options["beta1"], rule.options["beta2"])))
 
 
-def _has_moments(rows: Rows) -> bool:
-    """Whether any row of this step, or of a sample, has taken a gradient."""
-    keys = np.arange(0, rows.count, 1 + rows.count * rows.dim // PIECE_ELEMENTS)
+def _sample(rows: Rows) -> Keys:
+    """The keys of this step, and others from all over a dense table."""
+    count = 0 if rows.is_hashed else rows.count
+    keys = np.arange(0, count, 1 + count * rows.dim // PIECE_ELEMENTS)
     if rows.weight.grad is not None:
         keys = np.union1d(keys, Sums.of(rows, rows.weight.grad).total().keys)
-    return bool(State(rows, 1).pull(keys).any())
+    return keys
 
 
 def bind_loaded(optimizer: Any) -> None:

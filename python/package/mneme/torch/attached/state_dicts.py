@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from typing import Any
 
 import torch
@@ -9,24 +10,39 @@ import torch
 from mneme.torch import modules
 from mneme.torch.attached import private
 from mneme.torch.attached.lookups import is_table
-from mneme.torch.attached.stores import Rows
-from mneme.torch.attached.weight import Weight, attached
+from mneme.torch.attached.remote import LEFT_OUT, Live, OptimizerState, Remote
+from mneme.torch.attached.stores import LastSteps, Rows, State
+from mneme.torch.attached.weight import attached
 
 HOW_TO_SAVE = (
     "call mneme.torch.save, use a trainer's adapter (mneme.lightning, mneme.accelerate or "
     "mneme.transformers), or leave the rows out with attach(save_rows=False)"
 )
 
+#: Where an optimizer's `state_dict` has each row's last step. It is a dict of one entry "step",
+#: because `load_state_dict` would round a tensor of any other name to the weight's dtype.
+LAST_STEPS = "rows"
 
+_PLAIN = (torch.Tensor, torch.nn.Parameter)
 _KEEP_VALUES = ("requires_grad_", "detach_", "share_memory_")
 
 
 class _Copy:
-    """The rows of a weight in real memory."""
+    """The rows of a weight, or their optimizer state, in real memory.
 
-    def __init__(self, weight: Weight) -> None:
-        self.weight, self.values = weight, weight.fetch("a state_dict")
+    That is host memory if all tables together are over the limit: they may not fit a GPU.
+    """
+
+    def __init__(self, weight: Remote) -> None:
+        attachment = weight.store.rows.attachment
+        size = sum(rows.count * rows.dim * 4 for rows in attachment.tables)
+        self.is_moved = size > weight.store.rows.limit and not weight.is_cpu
+        self.weight = weight.on_host() if self.is_moved else weight
+        self.values = self.weight.fetch("a state_dict").contiguous()
         self._seen: object = self._version()
+
+    def __deepcopy__(self, memo: Any) -> None:
+        """`async_save` copies a tensor's attributes with it. That copy follows no table."""
 
     def _version(self) -> object:
         return self.weight.store, self.weight.store.version
@@ -43,8 +59,10 @@ class _Copy:
         return self.values.clone()
 
     def write_back(self, before: torch.Tensor) -> None:
-        self._seen, ids = None, (self.values != before).any(1).nonzero()[:, 0]
-        self.weight[ids] = self.values[ids]
+        changed = (self.values != before).view(len(self.values), -1)
+        self._seen, ids = None, changed.any(1).nonzero()[:, 0]
+        with self.weight.store.rows.loading():
+            self.weight[ids] = self.values[ids]
 
 
 class Mirror(torch.Tensor):
@@ -65,6 +83,8 @@ class Mirror(torch.Tensor):
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         with private.no_torch_function():
+            if isinstance(state := self.origin.weight, OptimizerState) and not state.is_saved():
+                return state.__reduce_ex__(protocol)
             self.origin.refresh()
             return self.detach().__reduce_ex__(protocol)
 
@@ -96,11 +116,20 @@ class Mirror(torch.Tensor):
                     before.setdefault(own.origin, own.origin.weight)
             for origin, values in before.items():
                 origin.write_back(values)
+            if result is mirrors[0] and result.origin.is_moved and _moves(function, args, kwargs):
+                return result.clone()  # in torch these rows would have left the GPU
             if function in (torch.Tensor.numpy, torch.Tensor.__array__):
                 result.flags.writeable = False  # a write would not reach the table
             if type(result) in (torch.Tensor, tuple):
                 return private.map_leaves(torch.Tensor, keep_link, result)
             return result
+
+
+def _moves(function: Any, args: Any, kwargs: Any) -> bool:
+    """Whether a call names a device for its result."""
+    if function is not torch.Tensor.to:
+        return function is torch.Tensor.cpu
+    return any(isinstance(own, (str, torch.device)) for own in private.leaves((args, kwargs)))
 
 
 def _changed(name: str, args: Any, kwargs: dict[str, Any]) -> Any:
@@ -128,18 +157,46 @@ def after_state_dict(module: torch.nn.Module, state: Any, prefix: str, metadata:
             rows.check_limit(rows.count, "a state_dict", HOW_TO_SAVE)
             rows.check_finished()
             if rows not in mirrors:
-                with torch.inference_mode(False):
-                    copy = _Copy(weight)
-                    mirrors[rows] = Mirror.of(copy.values, copy)
+                mirrors[rows] = _mirror(weight)
             state[name] = mirrors[rows]
+
+
+def _mirror(weight: Remote) -> Any:
+    with torch.inference_mode(False):
+        copy = _Copy(weight)
+        return Mirror.of(copy.values, copy)
+
+
+def after_optimizer_state_dict(optimizer: Any, saved: Any) -> None:
+    """Gives the tables' state memory or leaves it out, and adds each row's last step."""
+
+    def entry(own: Any) -> Any:
+        if type(own) is not OptimizerState or not isinstance(own.store, State):
+            return own
+        if own.is_saved():
+            return _mirror(own)
+        is_wanted = own.store.rows.attachment.save_rows and not modules.is_dense_only()
+        return own if is_wanted else {LEFT_OUT: Live(own)}
+
+    for key, state in saved["state"].items():
+        stores = [getattr(own, "store", None) for own in getattr(state, "values", list)()]
+        for rows in {own.rows for own in stores if isinstance(own, State)}:
+            state = saved["state"][key] = {name: entry(own) for name, own in state.items()}
+            if rows.rule.catches_up:
+                last = LastSteps(rows, len(rows.rule.planes))
+                column = OptimizerState(last, torch.float32, "cpu", rows.layout[:, 0])
+                state[LAST_STEPS] = {"step": entry(column)}
 
 
 @torch.no_grad()
 def before_load(module: torch.nn.Module, state: Any, prefix: str, metadata: Any, *_: Any) -> None:
     """Writes the rows before any parameter changes. torch then finds each weight itself in the
     `state_dict`, so it copies nothing, and `assign=True` replaces no table."""
-    given = {}
+    given, devices = {}, {own.device for own in state.values() if type(own) in _PLAIN}
     for name, rows in attached(module):
+        if rows.is_from_meta and private.is_assigning(metadata) and len(devices) == 1:
+            like = torch.empty(0, dtype=rows.weight.dtype, device=min(devices))
+            rows.weight.claim_type_of(like if rows.weight.is_cpu else rows.weight)
         values = state.get(prefix + name)
         if values is rows.weight or modules.is_dense_only() or (values is None and rows.is_served):
             pass
@@ -154,11 +211,14 @@ def before_load(module: torch.nn.Module, state: Any, prefix: str, metadata: Any,
     for attachment in dict.fromkeys(rows.attachment for rows in given):
         for rows in (rows for rows in attachment.tables if rows not in given):
             rows.check_finished()
-    # Tables that may refuse come first.
-    for rows in sorted(given, key=lambda rows: rows.is_writable and not rows.attachment.ranks()):
-        if rows.is_writable or rows.attachment.ranks():
-            rows.note_loaded("state_dict")
-        if private.is_assigning(metadata):
-            rows.weight.data = given[rows]
-        else:
-            rows.weight.copy_(given[rows])
+    with contextlib.ExitStack() as stack:
+        for rows in given:
+            stack.enter_context(rows.loading())
+        # Tables that may refuse come first.
+        for rows in sorted(given, key=lambda own: own.is_writable and not own.attachment.ranks()):
+            if rows.is_writable or rows.attachment.ranks():
+                rows.note_loaded("state_dict")
+            if private.is_assigning(metadata):
+                rows.weight.data = given[rows]
+            else:
+                rows.weight.copy_(given[rows])

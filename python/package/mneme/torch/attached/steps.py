@@ -8,7 +8,6 @@ finishes the push.
 from __future__ import annotations
 
 import dataclasses
-import warnings
 import weakref
 from typing import Any
 
@@ -17,16 +16,14 @@ import torch
 from mneme.errors import MnemeError, NotFiniteError
 from mneme.torch.attached import parallel, private
 from mneme.torch.attached.attachment import AttachError
-from mneme.torch.attached.gradient import RowGradient, Sums
-from mneme.torch.attached.remote import OptimizerState, is_left_out
+from mneme.torch.attached.gradient import Sums
+from mneme.torch.attached.remote import LEFT_OUT, Live, OptimizerState, is_left_out
 from mneme.torch.attached.rules import bind, rule_of
+from mneme.torch.attached.state_dicts import LAST_STEPS, Mirror
 from mneme.torch.attached.stores import Rows
-from mneme.torch.attached.weight import Weight, rows_of
+from mneme.torch.attached.weight import IGNORE_IT, Weight, rows_of
 from mneme.torch.pushes import Push, Pusher
 from mneme.torch.ranks import push_together
-
-#: After so many steps in a row that have read most of a table, each step is taken to do so.
-WHOLE_STEPS = 3
 
 Tables = list[tuple[Rows, dict[str, Any]]]
 
@@ -45,6 +42,9 @@ class _Step:
 
 _steps: weakref.WeakKeyDictionary[Any, _Step] = weakref.WeakKeyDictionary()
 
+#: The embeddings that are attached, with the names of their tables.
+embeddings: weakref.WeakKeyDictionary[torch.nn.Module, str] = weakref.WeakKeyDictionary()
+
 
 def on_any_step(optimizer: Any, args: Any, kwargs: Any) -> None:
     """The global hook. It gives an optimizer of tables the two hooks, inside the user's own."""
@@ -57,12 +57,26 @@ def on_any_step(optimizer: Any, args: Any, kwargs: Any) -> None:
 @torch.compiler.disable
 def _prepare(optimizer: Any) -> None:
     fetch_state_of_plain_weights(optimizer)
+    _check_attached(optimizer)
     if tables := _tables(optimizer):
         if type(optimizer).__name__ == "ZeroRedundancyOptimizer":
             tables[0][0].weight.refuse(
                 "ZeroRedundancyOptimizer", "give tables an optimizer of their own"
             )
         private.wrap_step(optimizer, _before_step, _after_step)
+
+
+def _check_attached(optimizer: Any) -> None:
+    """Refuses to train a weight that a library has put in the place of a table, past all hooks."""
+    for module, name in embeddings.items():
+        weight = private.own_parameter(module, "weight")
+        if type(weight) is not Weight and any(
+            own is weight for group in optimizer.param_groups for own in group["params"]
+        ):
+            raise AttachError(
+                f"the weight of table '{name}' was replaced, so the table would not be trained: "
+                f"{IGNORE_IT}, or call mneme.torch.detach first"
+            )
 
 
 def _tables(optimizer: Any) -> Tables:
@@ -109,14 +123,32 @@ def _after_step(optimizer: Any, *_: Any) -> None:
 def fetch_state_of_plain_weights(optimizer: Any) -> None:
     """After `detach`, or in the optimizer of a plain model, a table's state becomes tensors."""
     for parameter, state in optimizer.state.items():
-        for name, values in state.items() if type(state) is dict and not rows_of(parameter) else ():
+        if type(state) is not dict or type(parameter) is Weight:
+            continue
+        if isinstance(last := state.get(LAST_STEPS), dict) and list(last) == ["step"]:
+            del state[LAST_STEPS]
+        for name, values in state.items():
+            if is_left_out(values) and isinstance(values[LEFT_OUT], Live):
+                values = values[LEFT_OUT].state
             if type(values) is OptimizerState:
-                state[name] = values.fetch("the optimizer of a plain weight")
+                state[name] = values.fetch("the optimizer of a plain weight").to(parameter.device)
+                _move_step(optimizer, parameter)
+            elif type(values) is Mirror:
+                state[name] = values.clone()
             elif is_left_out(values) and parameter.grad is not None:
                 raise AttachError(
                     f"this optimizer was saved without the {name} of a table: attach the model, "
                     "and call mneme.torch.load before mneme.torch.detach"
                 )
+
+
+def _move_step(optimizer: Any, parameter: torch.Tensor) -> None:
+    """A fused or capturable optimizer counts a plain weight's steps on its device."""
+    state = optimizer.state[parameter]
+    for group in optimizer.param_groups if "step" in state else ():
+        is_on_device = group.get("fused") or group.get("capturable")
+        if is_on_device and any(own is parameter for own in group["params"]):
+            state["step"] = state["step"].to(parameter.device)
 
 
 @torch.compiler.disable
@@ -146,11 +178,6 @@ def _send(optimizer: Any, step: _Step, pushes: list[Push]) -> None:
         push_together(ranks, step.pusher, pushes)
     except MnemeError:
         attachment.say_once("attach: a push has failed; call step() again to finish that step")
-        # The pushes that are kept share the gradients' memory, which the caller may change.
-        for weight in (rows.weight for rows, _ in step.tables if pushes):
-            weight.grad = RowGradient(
-                Sums.of(weight.store, weight.grad).copy(), weight.dtype, weight.device
-            )
         if not step.dense:
             dense = (own for group in optimizer.param_groups for own in group["params"])
             dense = (own for own in dense if own.grad is not None and not rows_of(own))
@@ -185,20 +212,8 @@ def _pushing(optimizer: Any, tables: Tables) -> Tables:
             rows.check_limit(rows.count, what, remedy)
             rows.check_writable("rows")
             rows.attachment.say_once(f"attach: {what} pulls and pushes whole tables: {remedy}")
-        _count_whole_reads(rows)
+        rows.whole_reads.on("step")
     return found
-
-
-def _count_whole_reads(rows: Rows) -> None:
-    is_whole, rows.rows_read = rows.rows_read > rows.count / 2, 0
-    if rows.whole_steps < WHOLE_STEPS:
-        rows.whole_steps = rows.whole_steps + 1 if is_whole else 0
-        if rows.whole_steps == WHOLE_STEPS:
-            warnings.warn(
-                f"each step reads the whole table '{rows.name}', so it gains nothing from mneme: "
-                "use only a batch's rows, or leave its module out with attach's filter",
-                stacklevel=1,
-            )
 
 
 def _pushes(optimizer: Any, step: _Step) -> list[Push]:
@@ -209,26 +224,27 @@ def _pushes(optimizer: Any, step: _Step) -> list[Push]:
         if not sums.is_averaged() and (ranks := rows.attachment.ranks()):  # it was set by hand
             parallel.average(rows.attachment, ranks)
             sums = rows.weight.grad.store
-        if not (sums.total().is_finite() if sums.norms is None else sums.norms[-1].isfinite()):
+        if not sums.is_finite():
             raise NotFiniteError(
                 f"a gradient of table '{rows.name}' is not finite: no step is made"
             )
         keys, values = sums.total()
         values = values if scale is None else values / float(scale)
         values = -values if group.get("maximize") else values
-        if rows.rule.name == "adagrad" and group["weight_decay"]:  # the nodes' rule has none
+        if rows.rule.name == "adagrad" and group.get("weight_decay"):  # the nodes' rule has none
             values = values + group["weight_decay"] * rows.read(keys)
-            rows.rows_read = 0
+            rows.whole_reads.rows -= len(keys)
         gradients.append((rows.table(), keys, values.numpy()))
 
     pushes = []
     for (rows, group), gradient in zip(step.tables, gradients):
         number = rows.source.steps + 1
-        if rows.rule.name != "sgd":
-            state = optimizer.state[rows.weight]
+        if rows.rule.planes and "step" in (state := optimizer.state[rows.weight]):
             number = int(count := state["step"]) + 1
             state["step"] = number if isinstance(count, int) else count.fill_(number)
         rows.source.steps, rows.pusher, rows.loaded_from = number, step.pusher, None
         lr = float(group["lr"]) / (1 + (number - 1) * group.get("lr_decay", 0))
-        pushes.append(Push(*gradient, lr, number if "step" in rows.rule.options else None))
+        pushes.append(
+            Push(*gradient, lr, number if rows.rule.step in ("caller", "catch_up") else None)
+        )
     return pushes

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import warnings
 import weakref
 import zlib
 from collections.abc import Iterator
-from typing import Any, Optional
+from typing import Any, Callable, Optional
 
 import numpy as np
 import torch
@@ -24,6 +25,34 @@ from mneme.torch.ranks import together
 
 #: Work on a whole table goes in pieces of at most this many elements.
 PIECE_ELEMENTS = 1 << 20
+
+#: After so many steps in a row that have read most of a table, each step is taken to do so.
+WHOLE_STEPS = 3
+
+
+class WholeReads:
+    """Warns once if each step, or each backward pass, has read most of a table."""
+
+    def __init__(self, name: str, count: int) -> None:
+        self._name, self._count = name, count
+        #: The rows that operators other than lookups have read.
+        self.rows = 0
+        #: For each kind of event: `rows` at the last one, and how many in a row have read so much.
+        self._events: dict[str, tuple[int, int]] = {}
+        self._has_warned = False
+
+    def on(self, event: str) -> None:
+        """Counts a step or a backward pass."""
+        before, streak = self._events.get(event, (0, 0))
+        streak = streak + 1 if self.rows - before > self._count / 2 else 0
+        self._events[event] = self.rows, streak
+        if streak == WHOLE_STEPS and not self._has_warned:
+            self._has_warned = True
+            warnings.warn(
+                f"each step reads the whole table '{self._name}', so it gains nothing from mneme: "
+                "use only a batch's rows, or leave its module out with attach's filter",
+                stacklevel=1,
+            )
 
 
 class Store:
@@ -53,13 +82,19 @@ class Rows(Store):
         self.dim: int = weight.shape[1]
         self.layout = torch.empty(weight.shape, dtype=torch.float32, device="meta")
         self.limit = attachment.limit
-        #: Whether this `attach` has created the table. Among ranks only rank 0 knows.
-        self.is_created = False
+        self.is_hashed = attachment.is_hashed
+        self.is_from_meta: bool = weight.is_meta
+        #: The arguments with which this `attach` has created the table. Only rank 0 has them.
+        self.created_with: Optional[dict[str, Any]] = None
+        #: Whether a checkpoint is being written, and whether an initializer was skipped.
+        self.is_loading = self.has_skipped = False
+        #: Loads only the rows of the snapshot that the table held at this `version`.
+        self.reload: Optional[tuple[Callable[[], None], int]] = None
         #: The tensors of these rows other than the weight, by their `id`.
         self.views: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         #: The last tensor that was assigned to `weight.data`, and its version then.
         self.assigned: Optional[tuple[weakref.ref[torch.Tensor], int]] = None
-        #: What has loaded the rows since the last step: "state_dict" or "snapshot".
+        #: What has loaded the rows since the last step: "state_dict", "snapshot" or "rows".
         self.loaded_from: Optional[str] = None
         #: The optimizer of the last step, its pusher, and the rule that it had.
         self.optimizer: Optional[weakref.ref[torch.optim.Optimizer]] = None
@@ -67,9 +102,12 @@ class Rows(Store):
         self.rule: Any = None
         #: The planes of optimizer state, by the names that torch has for them.
         self.states: dict[str, State] = {}
-        #: The rows that operators other than lookups have read since the last step, and the number
-        #: of consecutive steps in which those were most of the table.
-        self.rows_read = self.whole_steps = 0
+        self.whole_reads = WholeReads(name, self.count)
+
+    @property
+    def is_created(self) -> bool:
+        """Whether this `attach` has created the table. Among ranks only rank 0 knows."""
+        return self.created_with is not None
 
     @property
     def weight(self) -> Any:
@@ -88,9 +126,25 @@ class Rows(Store):
         self.check_fit(table.describe())
         return Source(table, None)
 
+    def create_again(self, **changes: Any) -> None:
+        """Replaces a table that this `attach` has created, and that a checkpoint will fill."""
+        assert self.created_with is not None
+        client, options = self.attachment.client, {**self.created_with, **changes}
+        client.table(self.name).set(protect=False)
+        client.drop(self.name)
+        filling.open_or_fill(client, self.name, options, lambda _: ())
+        self.reopen()
+
+    def reopen(self) -> None:
+        """Follows a table that rank 0 may have created again, or given an optimizer."""
+        self.source.table = self.attachment.client.table(self.name)
+
     def check_fit(self, found: dict[str, Any]) -> None:
         """Raises if the table of this description cannot be the weight."""
-        wanted = {"kind": "dense", "rows": self.count, "dim": self.dim, "padding_key": None}
+        self.is_hashed |= self.attachment.serve and found["kind"] == "hashed"
+        wanted: dict[str, Any]
+        wanted = {"kind": "hashed"} if self.is_hashed else {"kind": "dense", "rows": self.count}
+        wanted |= {"dim": self.dim, "key_type": "u64", "padding_key": None}
         for what in (what for what in wanted if found[what] != wanted[what]):
             raise InvalidError(
                 f"table '{self.name}' exists with {what} {found[what]}, not {wanted[what]}: give "
@@ -118,26 +172,47 @@ class Rows(Store):
 
     def fits(self, count: Optional[int] = None) -> bool:
         """Whether so many rows, or all, are within the limit."""
-        return (self.count if count is None else count) * self.dim * 4 <= self.limit
+        count = self.count if count is None else count
+        return count * self.dim * 4 <= self.limit and not (self.is_hashed and count == self.count)
 
     def check_limit(self, count: int, what: object, remedy: Optional[str] = None) -> None:
         """Refuses to bring more rows into the process than the limit allows."""
-        if not self.fits(count):
+        if self.fits(count):
+            return
+        remedy = remedy or "use only some rows, as weight[ids] or each of weight.split(n)"
+        if self.is_hashed:
             raise AttachError(
-                f"{what} needs {count} rows of table '{self.name}' in this process, which is over "
-                f"the limit of {self.limit} B: {remedy or 'use only some rows, as weight[ids]'}, "
-                f"or give attach limit={count * self.dim * 4}"
+                f"{what} needs {count} rows of table '{self.name}', which is hashed and has rows "
+                f"only for the ids that were trained: {remedy}"
             )
+        raise AttachError(
+            f"{what} needs {count} rows of table '{self.name}' in this process, which is over "
+            f"the limit of {self.limit} B: {remedy}, or give attach limit={count * self.dim * 4}"
+        )
 
-    def pieces(self) -> Iterator[slice]:
-        """Ranges that cover all rows, each within the limit."""
+    def pieces(self, count: Optional[int] = None) -> Iterator[slice]:
+        """Ranges that cover so many rows, or all, each within the limit."""
+        count = self.count if count is None else count
+        if self.is_hashed:
+            self.check_limit(count, "this", "use only some rows, as weight[ids]")
         step = max(1, int(min(PIECE_ELEMENTS, self.limit / 4)) // self.dim)
-        return (slice(at, min(at + step, self.count)) for at in range(0, self.count, step))
+        return (slice(at, min(at + step, count)) for at in range(0, count, step))
+
+    @contextlib.contextmanager
+    def loading(self) -> Iterator[None]:
+        """The writes within are those of a checkpoint."""
+        was, self.is_loading = self.is_loading, True
+        try:
+            yield
+        finally:
+            self.is_loading = was
 
     @property
     def is_writable(self) -> bool:
         """Whether rows and state may be assigned."""
-        return (self.is_created or self.attachment.overwrite) and not self.is_served
+        own = self.attachment
+        is_allowed = self.is_created or own.overwrite or (own.fresh and self.is_loading)
+        return is_allowed and not self.is_served
 
     def check_writable(self, what: str) -> None:
         """Refuses to assign to a table that others may be training or serving."""
@@ -147,9 +222,15 @@ class Rows(Store):
                 "another prefix, and call mneme.torch.publish"
             )
         if not self.is_writable:
+            remedy = (
+                "to resume from a checkpoint, give attach overwrite=True"
+                if self.is_loading
+                else "make this write before attach, or only at the first start; with "
+                "overwrite=True every restart would replace what was trained"
+            )
             raise AttachError(
                 f"this would overwrite the {what} of table '{self.name}', which existed before "
-                "attach: to resume from a checkpoint, give attach overwrite=True"
+                f"attach: {remedy}"
             )
 
     def check_finished(self) -> None:
@@ -167,12 +248,19 @@ class Rows(Store):
         self.version += 1
 
     def read(self, keys: Keys) -> torch.Tensor:
-        self.rows_read += len(keys)
+        self.whole_reads.rows += len(keys)
         values = torch.empty(len(keys), self.dim, dtype=torch.float32, device="cpu")
         self.table().pull(keys, out=values)
         return values
 
     def write(self, keys: Keys, values: torch.Tensor) -> None:
+        self.write_once(
+            "rows", keys, values, lambda array: self.table().push(keys, array, mode="assign")
+        )
+
+    def write_once(
+        self, what: str, keys: Keys, values: torch.Tensor, assign: Callable[[Keys], object]
+    ) -> None:
         """All ranks have read before rank 0 writes. Otherwise each would apply a `mul_`."""
         ranks, array = self.attachment.ranks(), values.float().contiguous().numpy()
         if ranks and len(set(ranks.gather(zlib.crc32(keys.tobytes() + array.tobytes())))) > 1:
@@ -180,19 +268,28 @@ class Rows(Store):
             warnings.warn(f"{line}: only those of rank 0 count", stacklevel=1)
         self.version += 1
         with together(ranks, "a write"):
-            if len(keys) and not (ranks and ranks.rank):
-                self.check_writable("rows")
+            is_initializer = self.has_skipped and self.rule is None and not self.is_loading
+            is_skipped = is_initializer and not (self.is_writable or self.is_served)
+            if len(keys) and not (is_skipped or (ranks and ranks.rank)):
+                self.check_writable(what)
                 self.check_finished()
-                self.table().push(keys, array, mode="assign")
+                assign(array)
 
 
 class State(Store):
     """One plane of a table's optimizer state, as an entry of `optimizer.state`."""
 
-    def __init__(self, rows: Rows, plane: int) -> None:
+    #: The type of its elements in the table.
+    _STORED: Any = np.float32
+
+    def __init__(self, rows: Rows, plane: int, width: Optional[int] = None) -> None:
         self.rows = rows
         start = rows.dim * (rows.source.table.dtype.itemsize + 4 * plane)
-        self._bytes = slice(start, start + 4 * rows.dim)
+        self._bytes = slice(start, start + 4 * (width or rows.dim))
+
+    @property
+    def version(self) -> int:  # type: ignore[override]
+        return self.rows.version
 
     def check_current(self) -> None:
         """A table has the state of only one optimizer."""
@@ -204,29 +301,50 @@ class State(Store):
 
     def read(self, keys: Keys) -> torch.Tensor:
         self.check_current()
-        return self.pull(keys)
+        return self.pull(keys).expand(-1, self.rows.dim).contiguous()
 
     def pull(self, keys: Keys) -> torch.Tensor:
-        """`read`, for any optimizer."""
-        records = self.rows.table()._pull_with_state(keys)
-        return torch.from_numpy(records[:, self._bytes].copy().view(np.float32))
+        """Its elements in some rows, for any optimizer."""
+        return self._within(self.rows.table()._pull_with_state(keys))
+
+    def _within(self, records: Keys) -> torch.Tensor:
+        stored = records[:, self._bytes].copy().view(self._STORED)
+        return torch.from_numpy(stored.astype(np.float32, copy=False))
+
+    def _assign(self, keys: Keys, values: Keys) -> None:
+        table, width = self.rows.table(), (self._bytes.stop - self._bytes.start) // 4
+        records = table._pull_with_state(keys)
+        records[:, self._bytes] = np.array(values[:, :width], self._STORED, order="C").view(
+            np.uint8
+        )
+        table._assign_with_state(keys, records.tobytes())
 
     def write(self, keys: Keys, values: torch.Tensor) -> None:
-        raise AttachError(
-            f"the optimizer state of table '{self.rows.name}' cannot change in place: give the "
-            "optimizer's load_state_dict a changed copy"
-        )
+        self.check_current()
+        self.rows.write_once("optimizer state", keys, values, functools.partial(self._assign, keys))
 
-    def replace(self, values: torch.Tensor) -> None:
-        """Replaces the whole plane."""
+    def replace(self, values: torch.Tensor) -> bool:
+        """Replaces the whole plane. Returns whether it has changed."""
+        has_changed = False
         for piece in self.rows.pieces():
-            keys, table = np.arange(piece.start, piece.stop), self.rows.table()
-            records = table._pull_with_state(keys)
-            plane = torch.from_numpy(records[:, self._bytes].copy().view(np.float32))
-            if not torch.equal(plane.to(values.dtype), wanted := values[piece].detach().cpu()):
+            keys, wanted = np.arange(piece.start, piece.stop), values[piece].detach().cpu()
+            if not torch.equal(self.pull(keys).to(values.dtype), wanted):
                 self.rows.check_writable("optimizer state")
-                records[:, self._bytes] = plane.copy_(wanted).numpy().view(np.uint8)
-                table._assign_with_state(keys, records.tobytes())
+                self._assign(keys, wanted.float().numpy())
+                has_changed = True
+        return has_changed
+
+
+class LastSteps(State):
+    """The number of each row's last step, which follows the planes of a rule that catches up."""
+
+    _STORED = np.uint32
+
+    def __init__(self, rows: Rows, planes: int) -> None:
+        super().__init__(rows, planes, 1)
+
+    def check_current(self) -> None:
+        """It is the same for all optimizers."""
 
 
 class Local(Store):

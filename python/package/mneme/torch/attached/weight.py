@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 import weakref
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -10,15 +11,16 @@ import numpy as np
 import torch
 
 from mneme.errors import OutOfRangeError
-from mneme.torch.attached import private
+from mneme.torch.attached import pieces, private
 from mneme.torch.attached.lookups import LOOKUPS, is_ids, is_table
 from mneme.torch.attached.remote import DETACH, Fetched, OptimizerState, Remote, type_after
 from mneme.torch.attached.stores import Local, Rows
 from mneme.torch.lookup import integers
 
-#: These treat each element by itself, although torch does not tag them as pointwise.
-_FILLS = ("normal_", "uniform_", "zero_", "fill_", "copy_")
 _ALONG_DIMENSION = ("index_add_", "index_copy_", "index_fill_")
+
+#: What to do about a library that would replace the weight by a shard of its own.
+IGNORE_IT = "give fully_shard the attached weights as ignored_params"
 
 
 class Weight(Remote):
@@ -36,11 +38,14 @@ class Weight(Remote):
                 own.refuse("tracing", f"use mneme.torch.Embedding, or {DETACH}")
             if look_up is not None and (found := look_up(*args, **kwargs)) is not None:
                 return found
+            if function is torch.chunk and private.is_called_by("torch.distributed.fsdp"):
+                args[0].refuse("FSDP", IGNORE_IT)
             found = function(*args, **kwargs)
             for view in found if type(found) is tuple else (found,):
                 if isinstance(view, Remote) and view.grad_fn is not None:
                     rows = view.store.rows
-                    rows.check_limit(rows.count, "the gradient of this view")
+                    remedy = "use weight[ids], or score all rows under torch.no_grad()"
+                    rows.check_limit(rows.count, "the gradient of this view", remedy)
             return found
 
     @classmethod
@@ -61,7 +66,7 @@ class Weight(Remote):
             return OptimizerState(Local(rows, value.expand(own.shape)), dtype, device)
         if name == "copy_" and is_table(args[1]) and args[1].store is rows:
             return own
-        if _write_by_ids(op, name, args, kwargs) or _write_in_pieces(op, name, args, kwargs):
+        if _skips_initializer(op, name, rows) or _write_by_ids(op, name, args, kwargs):
             return own
         return super().run(op, name, args, kwargs)
 
@@ -140,16 +145,31 @@ def _write_by_ids(op: Any, name: str, args: Sequence[Any], kwargs: dict[str, Any
     return True
 
 
-def _write_in_pieces(op: Any, name: str, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
-    """Changes each element of a table over the limit, as `nn.init` and `load_state_dict` do."""
-    own, rows = args[0], args[0].store
-    is_pointwise = name in _FILLS or (name.endswith("_") and torch.Tag.pointwise in op.tags)
-    others = [other for other in args[1:] if isinstance(other, Remote)]
-    if rows.fits() or not is_pointwise or not all(map(is_table, others)):
+def _skips_initializer(op: Any, name: str, rows: Rows) -> bool:
+    """Keeps a program that initializes its weights after `attach` from doing so at each restart."""
+    own = rows.attachment
+    if not pieces.changes_each_element(op, name) or rows.is_loading:
         return False
-    for piece in rows.pieces():
-        op(
-            *[given.expand(own.shape)[piece] if np.ndim(given) else given for given in args],
-            **kwargs,
+    is_first = name in pieces.FILLS and (rows.is_from_meta or own.fresh or rows.is_hashed)
+    goes_on = rows.has_skipped and name != "copy_"
+    if own.awaits_rank_zero() or rows.rule is not None or not (is_first or goes_on):
+        return False
+    if rows.is_hashed:
+        own.say_once("attach: hashed tables draw their rows by attach's init, and skip nn.init")
+    else:
+        ranks = own.ranks()
+        if rows.is_served or (ranks.gather(rows.is_created)[0] if ranks else rows.is_created):
+            return False
+        if own.overwrite:
+            warnings.warn(
+                f"an initializer replaces all rows of table '{rows.name}', which existed before "
+                "attach: leave overwrite=True out to keep them",
+                stacklevel=1,
+            )
+            return False
+        own.say_once(
+            "attach: initializers, and later writes before the first step, skip the tables that "
+            "exist, so these keep their rows"
         )
+    rows.has_skipped = True
     return True

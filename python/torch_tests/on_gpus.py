@@ -1,0 +1,163 @@
+"""Attached models on the stand-in GPUs. As a rank it trains with the backend "strict".
+
+usage: on_gpus.py CLIENT_TOML [FOLDER], with RANK set if there is a folder
+"""
+
+from __future__ import annotations
+
+from stand_in_gpus import counting  # isort: skip
+
+import io
+import os
+import sys
+import warnings
+from unittest import mock
+
+import attached
+import mneme.torch
+import pytest
+import torch
+from attached import SMALL_LIMIT, Model, adagrad, batch, train
+from mneme.torch import AttachError
+from torch import distributed, nn, optim
+from torch.testing import assert_close
+from torch.utils._pytree import tree_map_only
+
+
+def attach(model, prefix, **options):
+    mneme.torch.attach(model, client, f"gpu-{prefix}", durability="memory", shards=1, **options)
+    return model
+
+
+def on_gpu(step):
+    return batch(step).cuda()
+
+
+def on_host(tree):
+    return tree_map_only(torch.Tensor, torch.Tensor.cpu, tree)
+
+
+def assert_same(model, other):
+    assert_close(*([own.data.cpu() for own in one.parameters()] for one in (model, other)))
+
+
+def training_equals_torch():
+    plain = train(model := Model().cuda(), adagrad(model), range(3), on_gpu)
+    for model in attach(Model(), "moved").cuda(), attach(Model().cuda(), "there"):
+        assert_same(train(model, adagrad(model), range(3), on_gpu), plain)
+        assert model.words.weight.device == model.words.weight.grad.device == plain.head.bias.device
+    module = mneme.torch.Embedding(client.table("gpu-moved.words"), device="cuda:1")
+    optimizer, before = mneme.torch.Optimizer(module), module([1]).cpu()
+    module([1]).sum().backward()
+    optimizer.step()
+    assert (module([1]).cpu() < before).all()
+
+
+def a_clipped_step_waits_twice():
+    def step(model, ids):
+        rows = sum(bag(ids) for bag in model[0])
+        model[1](rows + model[0][0](ids)).sum().backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+        optim.SGD(model.parameters(), 0.1).step()
+
+    def build():
+        torch.manual_seed(0)
+        bags = nn.ModuleList(nn.EmbeddingBag(attached.ROWS, 4) for _ in range(26))
+        return nn.ModuleList([bags, nn.Sequential(*(nn.Linear(4, 4) for _ in range(3)))]).cuda()
+
+    model, plain = attach(build(), "waits"), build()
+    with counting() as counts:
+        step(model, batch(0))
+    assert counts.waits == 2, counts
+    with counting() as counts:
+        nn.utils.clip_grad_norm_(model.parameters(), 1e9)
+    assert counts.kernels <= 12, counts
+    step(plain, on_gpu(0))
+    assert_same(model, plain)
+
+
+def each_row_crosses_the_bus_once():
+    module = attach(nn.Embedding(2, 256), "bus").to("cuda", torch.bfloat16)
+    with counting() as counts:
+        module(torch.zeros(10, dtype=torch.int64)).sum().backward()
+    assert (counts.bytes_to_device, counts.bytes_to_host) == (512 + 80, 512), counts
+
+
+def checkpoints_are_copies_and_stay_off_the_gpu():
+    def kept(model):
+        optimizer = optim.Adam(model.cuda().parameters(), 0.1)
+        train(model, optimizer, [0], on_gpu)
+        copies = on_host([model.state_dict(), optimizer.state_dict()["state"]])
+        copies.append(optimizer.state[model.words.weight]["exp_avg"].cpu())
+        train(model, optimizer, [1], on_gpu)
+        with counting() as counts:
+            torch.save([model.state_dict(), optimizer.state_dict()], io.BytesIO())
+        return [copies[0], copies[1][0]["exp_avg"], copies[2]], counts.bytes_allocated
+
+    wanted, _ = kept(Model(has_head=False))
+    for prefix, limit in ("small", 1 << 20), ("together", 2 * SMALL_LIMIT):
+        found, allocated = kept(attach(Model(has_head=False), prefix, limit=limit))
+        assert_close(found, wanted)
+    assert allocated == 0
+
+    model = attach(Model(), "large", limit=SMALL_LIMIT).cuda()
+    train(model, optimizer := adagrad(model), [0], on_gpu)
+    copy = optimizer.state[model.words.weight]["sum"].cpu()
+    train(model, optimizer, [1], on_gpu)
+    with pytest.raises(AttachError, match="keeping a copy"):
+        copy[:2].clone()
+
+
+def a_server_follows_its_dense_weights_to_the_gpu():
+    mneme.torch.publish(model := attach(Model(), "trained").cuda(), "gpu-live")
+    with torch.device("meta"):
+        server = attach(Model(), "live", serve=True)
+    server.load_state_dict(mneme.torch.dense_state_dict(model), assign=True)
+    assert_close(server(on_gpu(0)).cpu(), model(on_gpu(0)).cpu())
+    capturing = mock.patch("torch.cuda.is_current_stream_capturing", return_value=True)
+    with capturing, pytest.raises(RuntimeError, match="CUDA graph"):
+        server(batch(0))
+
+
+def a_fused_optimizer_goes_on_after_detach():
+    model = attach(Model(), "fused").cuda()
+    train(model, optimizer := optim.Adam(model.parameters(), fused=True), [0], on_gpu)
+    train(mneme.torch.detach(model), optimizer, [1], on_gpu)
+
+
+def data_parallel_is_named():
+    with pytest.warns(UserWarning, match="DataParallel .* torchrun"):
+        nn.DataParallel(attach(nn.Embedding(24, 4), "within").cuda())(on_gpu(0))
+    with pytest.raises(AttachError, match="DataParallel .* torchrun"):
+        nn.DataParallel(attach(nn.Embedding(24, 4), "over", limit=SMALL_LIMIT).cuda())(on_gpu(0))
+
+
+def as_rank(folder, rank):
+    """The ranks attach before they have chosen a device."""
+
+    def trained(model):
+        wrapped = nn.parallel.DistributedDataParallel(model.to(rank), device_ids=[rank])
+        train(wrapped, adagrad(model), range(3), lambda step: batch(2 * step + rank).to(rank))
+        return model
+
+    store = distributed.FileStore(f"{folder}/store", 2)
+    distributed.init_process_group("strict", store=store, rank=rank, world_size=2)
+    assert_same(trained(attach(Model(), "ranks")), trained(Model()))
+
+
+if __name__ == "__main__":
+    torch.set_num_threads(1)
+    warnings.filterwarnings("error", category=UserWarning, module="mneme")
+    with mneme.connect(sys.argv[1], deadline=60) as client:
+        if sys.argv[2:]:
+            as_rank(sys.argv[2], int(os.environ["RANK"]))
+        else:
+            training_equals_torch()
+            a_clipped_step_waits_twice()
+            each_row_crosses_the_bus_once()
+            checkpoints_are_copies_and_stay_off_the_gpu()
+            a_server_follows_its_dense_weights_to_the_gpu()
+            a_fused_optimizer_goes_on_after_detach()
+            data_parallel_is_named()
+    # torch's threads for the devices do not expect their library to be unloaded.
+    os._exit(0)

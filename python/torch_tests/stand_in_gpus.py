@@ -1,0 +1,130 @@
+"""Two stand-in CUDA devices, and the backend "strict" with NCCL's rules. Import it before torch.
+
+torch cannot forget a device, so only programs import it, and no test module does.
+`stand_in_gpus.cpp` says what the devices imitate. The first import compiles it with g++.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import hashlib
+import importlib.util
+import os
+import pathlib
+import subprocess
+import sys
+import types
+
+COUNTS = ("waits", "kernels", "bytes_to_device", "bytes_to_host", "bytes_allocated")
+
+
+def load_devices():
+    """torch asks for CUDA's hooks once, so they are registered before it is imported."""
+    package = pathlib.Path(importlib.util.find_spec("torch").origin).parent
+    source = pathlib.Path(__file__).with_suffix(".cpp")
+    libraries = (package / "lib/libc10.so").resolve().parent
+    digest = hashlib.sha256(source.read_bytes() + bytes(libraries)).hexdigest()[:12]
+    cache = pathlib.Path(os.environ.get("XDG_CACHE_HOME") or pathlib.Path.home() / ".cache")
+    built = cache / f"mneme/stand-in-gpus-{digest}.so"
+    if not built.exists():
+        built.parent.mkdir(parents=True, exist_ok=True)
+        pending = built.with_suffix(f".{os.getpid()}")
+        command = ["g++", "-std=c++20", "-shared", "-fPIC", source, "-o", pending]
+        command += ["-isystem", package / "include", "-isystem", f"{sys.base_prefix}/include"]
+        command += ["-L", libraries, f"-Wl,-rpath,{libraries}", "-lc10", "-ltorch_cpu"]
+        subprocess.run(command, check=True)
+        pending.replace(built)
+    ctypes.CDLL(str((package / "lib/libtorch_global_deps.so").resolve()), ctypes.RTLD_GLOBAL)
+    return ctypes.CDLL(str(built))
+
+
+devices = load_devices()
+
+import torch  # noqa: E402
+import torch._dynamo  # noqa: E402  (it must not find the functions below replaced)
+from torch import distributed  # noqa: E402
+from torch.utils._pytree import tree_leaves, tree_map_only  # noqa: E402
+
+counts = (ctypes.c_int64 * len(COUNTS)).in_dll(devices, "counts")
+
+
+@contextlib.contextmanager
+def counting():
+    """Afterwards it has each of `COUNTS` for the block."""
+    found, before = types.SimpleNamespace(), counts[:]
+    yield found
+    for name, first, last in zip(COUNTS, before, counts):
+        setattr(found, name, last - first)
+
+
+def choose(index):
+    return devices.choose_device(index)
+
+
+def ignore(*_, **__):
+    return None
+
+
+# A build without CUDA lacks the bindings behind these.
+torch._C._cuda_getDevice = lambda: choose(-1)
+torch._C._cuda_setDevice = torch.cuda._exchange_device = torch.cuda._maybe_exchange_device = choose
+torch._C._scatter = lambda tensor, to, *_: list(map(torch.Tensor.to, tensor.chunk(len(to)), to))
+torch._C._gather = lambda tensors, dim, to: torch.cat([own.to(to) for own in tensors], dim)
+torch._C._broadcast_coalesced = lambda tensors, to, _: [[t.to(own) for t in tensors] for own in to]
+torch.cuda._lazy_init = distributed.Logger.set_runtime_stats_and_log = ignore
+torch.cuda.is_available = lambda: True
+torch.cuda.device_count = lambda: 2
+torch.cuda.is_current_stream_capturing = lambda: False
+torch.cuda.current_stream = torch.accelerator.current_stream
+torch.cuda.stream, torch.cuda.Stream = contextlib.nullcontext, torch.Stream
+torch.cuda.get_device_properties = lambda _: types.SimpleNamespace(
+    total_memory=1, multi_processor_count=1
+)
+
+
+class Strict(distributed.ProcessGroup):
+    """It refuses tensors of the host, and two ranks on one device. gloo moves the data."""
+
+    _device_types = (torch.device("cuda"),)
+
+    def __init__(self, store, rank, size, timeout):
+        super().__init__(rank, size)
+        self._gloo = distributed.ProcessGroupGloo(store, rank, size, timeout)
+
+    def getBackendName(self):
+        return "strict"
+
+    def _collective(self, name, *arguments):
+        tensors = [own for own in tree_leaves(arguments) if torch.is_tensor(own)]
+        assert all(own.is_cuda for own in tensors), f"{name} has got a tensor of the host"
+        users = torch.zeros(2, device="cpu")
+        users[tensors[0].device.index] = 1
+        self._gloo.allreduce([users]).wait()
+        assert users.max() == 1, f"two ranks use {tensors[0].device} in {name}"
+
+        before, on_host = counts[:], {id(own): own.detach().cpu() for own in tensors}
+        given = tree_map_only(torch.Tensor, lambda own: on_host[id(own)], arguments)
+        getattr(self._gloo, name)(*given).wait()
+        for own in tensors:
+            own.data.copy_(on_host[id(own)])
+        counts[:], result = before, torch.futures.Future()
+        result.set_result(arguments[0])
+        return torch._C._distributed_c10d._create_work_from_future(result)
+
+    def allreduce(self, tensors, options=None):
+        return self._collective("allreduce", tensors, options or distributed.AllreduceOptions())
+
+    def allgather(self, outputs, inputs, options=None):
+        return self._collective("allgather", outputs, inputs)
+
+    def broadcast(self, tensors, options):
+        return self._collective("broadcast", tensors, options)
+
+    def alltoall_base(self, *arguments):
+        return self._collective("alltoall_base", *arguments)
+
+    all_to_all_single = alltoall_base
+
+
+distributed.Backend.register_backend("strict", Strict, devices=["cuda"])

@@ -1,0 +1,268 @@
+"""What a real training job does with attached tables: rare rows, restarts and large checkpoints."""
+
+from __future__ import annotations
+
+import copy
+import os
+from unittest import mock
+
+import mneme
+import mneme.torch
+import pytest
+import torch
+import torch.distributed.checkpoint as dcp
+from attached import ROWS, SMALL_LIMIT, Model, adagrad, assert_same, batch, reloaded, train, weights
+from mneme.torch import AttachError
+from mneme.torch.attached.attachment import Attachment
+from torch import nn, optim
+from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+from torch.testing import assert_close
+
+pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+
+RULES = {
+    "momentum": lambda model: optim.SGD(model.parameters(), 0.01, 0.9, weight_decay=0.01),
+    "adam": lambda model: optim.Adam(model.parameters(), 0.01),
+    "adamw": lambda model: optim.AdamW(model.parameters(), 0.01, weight_decay=0.1),
+}
+
+
+def assert_equal(model, other):
+    assert_close(weights(model), weights(other), atol=0, rtol=0)
+
+
+def from_meta():
+    with torch.device("meta"):
+        return Model()
+
+
+def rule(cluster, model):
+    return cluster.describe(model.words.weight.store.name)["optimizer"]
+
+
+@pytest.mark.parametrize("name", RULES)
+def test_a_rare_row_moves_as_far_as_in_torch(attach, caplog, name):
+    def moved(module):
+        optimizer, first = RULES[name](module), weights(module)[0]
+        for step in range(61):
+            optimizer.zero_grad()
+            module(torch.tensor([0, 1] if step in (0, 30, 60) else [0])).sum().backward()
+            optimizer.step()
+        return weights(module)[0] - first
+
+    plain = nn.Embedding(2, 4)
+    assert_close(moved(attach(copy.deepcopy(plain))), moved(plain), atol=0.005, rtol=0.05)
+    assert not caplog.text
+
+
+def test_older_clusters_and_checkpoints_keep_their_rule(attach, cluster, caplog, tmp_path):
+    with mock.patch.object(Attachment, "can_catch_up", return_value=False):
+        old = attach(Model())
+        train(old, optimizer := RULES["adam"](old), range(3))
+    assert "more slowly" in caplog.text
+    mneme.torch.save(old, tmp_path, {"optimizer": optimizer})
+    train(old, optimizer, range(3, 6))
+    for suffix, options in ("-later", {}), ("-first", {"optimizer": "adam"}):
+        new = attach(Model(1), suffix, **options)
+        mneme.torch.load(new, tmp_path, {"optimizer": (optimizer := RULES["adam"](new))})
+        assert_equal(train(new, optimizer, range(3, 6)), old)
+    assert rule(cluster, attach(Model(), "-new", optimizer="adam"))["options"]["step"] == "catch_up"
+
+
+def by_files(job, other, folder):
+    for own, state in zip(other, reloaded([own.state_dict() for own in job])):
+        own.load_state_dict(state)
+
+
+def by_snapshot(job, other, folder):
+    mneme.torch.save(job[0], folder, {"optimizer": job[1]})
+    mneme.torch.load(other[0], folder, {"optimizer": other[1]})
+
+
+def by_distributed_checkpoint(job, other, folder):
+    def state_of(own):
+        return dict(zip(("model_state_dict", "optim_state_dict"), get_state_dict(*own)))
+
+    dcp.async_save(state_of(job), checkpoint_id=folder).result()
+    dcp.load(state := state_of(other), checkpoint_id=folder)
+    set_state_dict(*other, **state)
+
+
+@pytest.mark.parametrize("way", [by_files, by_snapshot, by_distributed_checkpoint])
+@pytest.mark.parametrize("name", ["momentum", "adamw"])
+def test_a_resume_is_exact_and_saving_changes_no_row(attach, tmp_path, name, way):
+    undisturbed, job, other = ((own, RULES[name](own)) for own in (Model(), Model(), Model(1)))
+    for suffix, (model, _) in zip("abc", (undisturbed, job, other)):
+        attach(model, suffix)
+    train(*job, range(5))
+    way(job, other, tmp_path)
+    train(*undisturbed, range(12))
+    for own in job, other:
+        assert_equal(train(*own, range(5, 12)), undisturbed[0])
+
+
+def test_a_distributed_checkpoint_may_leave_large_tables_out(attach, tmp_path):
+    models = [attach(Model(seed), limit=SMALL_LIMIT, save_rows=False) for seed in (0, 1)]
+    job, other = ((own, adagrad(own)) for own in models)
+    train(*job, range(2))
+    dcp.save(dict(zip("mo", get_state_dict(*job))), checkpoint_id=tmp_path)
+    job[1].load_state_dict(job[1].state_dict())
+    plain = Model()
+    assert_same(train(*job, [2]), train(plain, adagrad(plain), range(3)))
+    dcp.load({"m": get_state_dict(*other)[0]}, checkpoint_id=tmp_path)
+
+
+@pytest.mark.parametrize("limit", [SMALL_LIMIT, 1 << 20])
+def test_a_job_from_the_meta_device_starts_again(attach, caplog, limit):
+    def start(**options):
+        model = attach(from_meta(), limit=limit, init="normal:0:1", **options)
+        for module in list(model.to_empty(device="cpu").modules())[1:]:
+            module.reset_parameters()
+        nn.init.uniform_(model.words.weight).data.mul_(2)
+        return model
+
+    trained = weights(train(model := start(), adagrad(model), range(2)))[:2]
+    assert_close(weights(start())[:2], trained)
+    assert "skip the tables" in caplog.text
+    with pytest.warns(UserWarning, match="replaces all rows"):
+        assert not torch.equal(weights(start(overwrite=True))[0], trained[0])
+
+
+def test_a_fresh_job_that_is_restarted_loads_its_checkpoint_and_nothing_else(attach):
+    job = (model := attach(Model(), fresh=True)), RULES["adam"](model)
+    states = reloaded([train(*job, range(2)).state_dict(), job[1].state_dict()])
+    wanted = weights(train(*job, range(2, 4)))
+    restarted = mock.patch.dict(os.environ, TORCHELASTIC_RESTART_COUNT="1")
+    with restarted, mock.patch("mneme.torch.attached.models._begun", set()):
+        job = (model := attach(Model(1), fresh=True)), RULES["adam"](model)
+    with pytest.raises(AttachError, match="only at the first start"):
+        model.words.weight.data[1] = 1
+    nn.init.trunc_normal_(model.words.weight, a=-0.5, b=0.5)
+    assert_close(weights(model)[0], wanted[0])
+    for own, state in zip(job, states):
+        own.load_state_dict(state)
+    assert_close(weights(train(*job, range(2, 4))), wanted, atol=0, rtol=0)
+
+
+def test_new_rows_reset_the_state_of_a_new_adagrad(attach):
+    train(model := attach(Model()), adagrad(model), range(3))
+    model, plain = attach(Model(), overwrite=True), Model()
+    model.load_state_dict(plain.state_dict())
+    assert_same(*(train(own, adagrad(own), range(3)) for own in (model, plain)))
+
+
+def test_a_checkpoint_loads_into_a_model_that_has_changed(attach, cluster, caplog, tmp_path):
+    def build(suffix, rows=ROWS, names=("words", "bags"), **options):
+        with torch.device("meta"):
+            model = nn.ModuleDict({name: nn.Embedding(rows, 4) for name in names})
+        return attach(model, suffix, limit=SMALL_LIMIT, **options)
+
+    def step(model, optimizer):
+        sum(own(batch(0)).square().sum() for own in model.values()).backward()
+        optimizer.step()
+        return model.words(batch(0))
+
+    old = build("")
+    step(old, adagrad(old))
+    mneme.torch.save(old, tmp_path)
+    plain = nn.ModuleDict({"words": nn.Embedding.from_pretrained(weights(old)[0], freeze=False)})
+
+    longer, sliced = build("-longer", 2 * ROWS, init="constant:7"), build("-sliced", 2 * ROWS)
+    with pytest.warns(UserWarning, match="longer"):
+        mneme.torch.load(longer, tmp_path)
+    sliced.words.weight.data[:ROWS] = old.words.weight.data
+    for model in longer, sliced:
+        assert torch.equal(weights(model)[0][:ROWS], plain.words.weight)
+    assert (weights(longer)[0][ROWS:] == 7).all()
+    step(longer, adagrad(longer))
+    assert "rows_only=True" in caplog.text
+
+    wanted = step(plain, RULES["adam"](plain))
+    for suffix, given, options in [
+        ("-adam", {}, {}),
+        ("-chosen", {"optimizer": "adam"}, {}),
+        ("-adam", {}, {"rows_only": True}),
+    ]:
+        model = build(suffix, names=("words", "other"), **given)
+        with pytest.raises(mneme.InvalidError, match="strict=False"):
+            mneme.torch.load(model, tmp_path)
+        mneme.torch.load(model, tmp_path, strict=False, **options)
+        assert_close(step(model, RULES["adam"](model)), wanted)
+    with pytest.raises(mneme.InvalidError, match="load it with rows_only=True"):
+        mneme.torch.load(build("-adam", names=["words"]), tmp_path, strict=False)
+
+
+def test_an_evaluator_gets_its_dense_weights_and_is_warned_of_newer_rows(attach, tmp_path):
+    mneme.torch.save(model := attach(Model()), tmp_path)
+    evaluator = attach(from_meta(), serve=True)
+    with pytest.warns(UserWarning, match="keeps its newest rows"):
+        mneme.torch.load(evaluator, tmp_path)
+    mneme.torch.load(evaluator, tmp_path, tables=False)
+    assert_close(evaluator(batch(0)), model(batch(0)))
+
+
+@pytest.mark.parametrize("name", ["adam", "momentum"])
+def test_hashed_ids_are_trained_resumed_and_served(attach, cluster, tmp_path, name):
+    def build(suffix, **options):
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.EmbeddingBag(2**52, 4, device="meta"), nn.Linear(4, 1))
+        attach(model, suffix, **options)[0].reset_parameters()
+        return model, RULES[name](model)
+
+    def steps(model, optimizer, steps):
+        for step in steps:
+            optimizer.zero_grad()
+            model(ids(step)).square().sum().backward()
+            nn.utils.clip_grad_norm_(model.parameters(), 1)
+            optimizer.step()
+        return model(ids(0))
+
+    def ids(step):
+        return batch(step) << 47
+
+    job, other = (build(suffix, kind="hashed") for suffix in ("", "-other"))
+    steps(*job, range(3))
+    by_snapshot(job, other, tmp_path)
+    wanted = steps(*job, range(3, 6))
+    assert torch.equal(steps(*other, range(3, 6)), wanted)
+    assert len(cluster.table(f"{attach.prefix}.0")) == len(
+        torch.cat([*map(ids, range(6))]).unique()
+    )
+    mneme.torch.publish(job[0], f"{attach.prefix}-live")
+    server, _ = build("-live", serve=True)
+    server.load_state_dict(mneme.torch.dense_state_dict(job[0]))
+    assert_close(server(ids(0)), wanted)
+    with pytest.raises(AttachError, match="hashed"):
+        job[0][0].weight.data.norm()
+
+
+def test_a_rule_that_was_chosen_wins(attach, cluster, caplog):
+    model = attach(Model(), optimizer="rowwise_adagrad")
+    before = weights(model)[0]
+    assert not torch.equal(weights(train(model, adagrad(model), range(2)))[0], before)
+    assert rule(cluster, model)["name"] == "rowwise_adagrad"
+    assert "only the learning rate" in caplog.text
+
+
+def test_a_step_by_hand_says_that_it_reads_whole_tables(attach):
+    module = attach(nn.Embedding(ROWS, 4))
+    with pytest.warns(UserWarning, match="each step reads the whole"):
+        for step in range(4):
+            module(batch(step)).sum().backward()
+            module.weight.data.sub_(module.weight.grad)
+
+
+def test_many_lookups_of_a_table_are_joined_a_few_times(attach):
+    module = attach(nn.Embedding(1000, 4))
+    summed = mneme.torch.attached.gradient.summed
+    with mock.patch("mneme.torch.attached.gradient.summed", side_effect=summed) as joins:
+        sum(module(ids).sum() for ids in torch.arange(1000).chunk(50)).backward()
+    assert sum(len(part.keys) for call in joins.call_args_list for part in call.args[0]) < 4000
+    assert torch.equal(module.weight.grad.clone(), torch.ones(1000, 4))
+
+
+def test_a_weight_that_a_library_has_replaced_is_not_trained_in_silence(attach):
+    model = attach(Model())
+    model.words._parameters["weight"] = nn.Parameter(torch.zeros(ROWS, 4))
+    with pytest.raises(AttachError, match="ignored_params"):
+        train(model, adagrad(model), [0])
