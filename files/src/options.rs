@@ -68,7 +68,7 @@ pub struct ReadOptions<'a> {
     pub dim: Option<u32>,
     /// The names that the table has for these elements.
     pub columns: &'a [String],
-    /// Whether floats that a table could hold are only checked against `cast`, and read as they are.
+    /// Whether floats of a table's dtypes are only checked against `cast`, and read as they are.
     #[doc(hidden)]
     pub defers_cast: bool,
     /// The planes of a file that does not show any, because it has no rows. Without them such a

@@ -35,6 +35,7 @@ def run(client, folder, killed_at):
     command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2"]
     command += ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"]
     environment = {"MNEME_CONFIG": client.config, "ROWS": str(ROWS), "GLOO_SOCKET_IFNAME": "lo"}
+    environment["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
     options = {"cwd": folder, "env": {**os.environ, **environment}, "stdout": subprocess.PIPE}
     most = 0
     with subprocess.Popen([*command, "--max-restarts=1", "job.py"], text=True, **options) as job:

@@ -120,8 +120,8 @@ struct RestoreArgs {
     /// have been revoked since. It needs the role admin.
     #[arg(long)]
     grants: bool,
-    /// Leave the optimizer state and the ages of rows out, so that a table that is replaced may have
-    /// another optimizer.
+    /// Leave the optimizer state and the ages of rows out, so that a table that is replaced may
+    /// have another optimizer.
     #[arg(long, conflicts_with = "seal")]
     rows_only: bool,
     /// Shards of new tables, a power of two [default: as in the snapshot].

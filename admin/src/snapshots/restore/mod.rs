@@ -86,8 +86,8 @@ impl Restore {
         /// Gives the tables the grants that a snapshot of all tables has for them, although some
         /// may have been revoked since. It needs the role `admin`.
         pub fn grants(bool);
-        /// Leaves the optimizer state and the ages of rows out, so that a table that is replaced may
-        /// have another optimizer. The rows pass through this process.
+        /// Leaves the optimizer state and the ages of rows out, so that a table that is replaced
+        /// may have another optimizer. The rows pass through this process.
         pub fn rows_only(bool);
         /// The copies of each shard of new tables. By default they are as in the snapshot.
         pub fn replicas(impl Into<Option<u32>>);

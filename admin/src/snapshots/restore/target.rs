@@ -396,7 +396,7 @@ impl<'a> Target<'a> {
     }
 
     /// Whether an existing table has no optimizer, and gets that of the snapshot. It must be dense
-    /// or empty, because the room for state is checked by the rows that it has before it is emptied.
+    /// or empty, because the room for state is checked by its rows before it is emptied.
     fn gives_optimizer_to(&self, found: &TableSpec) -> bool {
         let own = &self.spec.optimizer;
         (found.kind != TableKind::Hashed || self.was_empty)

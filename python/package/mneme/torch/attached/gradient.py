@@ -22,6 +22,7 @@ from mneme.torch.tensors import to_device, to_host
 #: The norms that ranks tell each other.
 NORMS = (1, 2, math.inf)
 
+_DETACH = torch.ops.aten.detach.default
 _SCALING = ("mul", "div", "neg")
 _CLAMPING = ("clamp", "clamp_min", "clamp_max", "nan_to_num")
 _OF_LISTS = ("norm", "zero_", "mul_", "div_", "clamp_min_", "clamp_max_")
@@ -92,6 +93,8 @@ class Sums(Store):
 
     def total(self) -> SparseRows:
         """Joins the parts."""
+        if len(self._parts) == 1 and type(only := self._parts[0]) is SparseRows:
+            return only
         if not self._parts:
             none = torch.empty(0, self.rows.dim, dtype=torch.float32, device="cpu")
             return SparseRows(np.empty(0, np.int64), none)
@@ -171,6 +174,13 @@ class RowGradient(Remote):
                 return torch.full((), _TESTS[function], device=args[0].device).expand(args[0].shape)
             return function(*args, **(kwargs or {}))
 
+    @classmethod
+    def __torch_dispatch__(cls, op: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if op is _DETACH and not torch.is_inference_mode_enabled():  # in each backward pass
+            with private.no_torch_function():
+                return args[0]._with(args[0].store)
+        return super().__torch_dispatch__(op, types, args, kwargs)
+
     def assign_data(self, new: Any) -> None:
         self.store = Sums.of(self.store.rows, new)
         self.claim_type_of(new)
@@ -178,8 +188,6 @@ class RowGradient(Remote):
     @classmethod
     def run(cls, op: Any, name: str, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         own, found = args[0], None
-        if name == "detach" and not torch.is_inference_mode_enabled():  # in each backward pass
-            return own._with(own.store)
         if name == private.UNSCALE:
             return _unscale(op, *args)
         if name.startswith(private.FOREACH) and name.removeprefix(private.FOREACH) in _OF_LISTS:

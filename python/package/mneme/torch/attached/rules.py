@@ -90,8 +90,8 @@ def bind(rows: Rows, optimizer: optim.Optimizer, group: dict[str, Any], rule: Ru
             f"this {type(optimizer).__name__}"
         )
     state = optimizer.state[rows.weight] if rule.planes else {}
-    for name, own in state.items():
-        if is_left_out(own) and isinstance(own[LEFT_OUT], Live):
+    for name in rule.planes:
+        if is_left_out(own := state.get(name)) and isinstance(own[LEFT_OUT], Live):
             state[name] = own[LEFT_OUT].state
     is_known = rows.optimizer is not None and rows.optimizer() is optimizer
     is_same_rule = rows.rule is not None and rule[:3] == rows.rule[:3]

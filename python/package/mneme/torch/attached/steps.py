@@ -23,7 +23,7 @@ from mneme.torch.attached.state_dicts import LAST_STEPS, Mirror
 from mneme.torch.attached.stores import Rows
 from mneme.torch.attached.weight import IGNORE_IT, Weight, rows_of
 from mneme.torch.pushes import Push, Pusher
-from mneme.torch.ranks import push_together
+from mneme.torch.ranks import is_distributed, push_together
 
 Tables = list[tuple[Rows, dict[str, Any]]]
 
@@ -196,12 +196,14 @@ def _send(optimizer: Any, step: _Step, pushes: list[Push]) -> None:
 
 def _pushing(optimizer: Any, tables: Tables) -> Tables:
     """The tables whose step the nodes make. The optimizer runs its own operators on the others."""
-    found = []
+    found, rules = [], {}
     for rows, group in tables:
         if rows.weight.grad is None:
             continue
         rows.check_finished()
-        if rule := rule_of(optimizer, group):
+        if id(group) not in rules:
+            rules[id(group)] = rule_of(optimizer, group)
+        if rule := rules[id(group)]:
             bind(rows, optimizer, group, rule)
             found.append((rows, group))
         elif type(optimizer).__module__.startswith("torch.optim."):
@@ -218,10 +220,11 @@ def _pushing(optimizer: Any, tables: Tables) -> Tables:
 
 def _pushes(optimizer: Any, step: _Step) -> list[Push]:
     """Counts a step for each table, and returns this rank's pushes."""
-    scale, gradients = getattr(optimizer, "grad_scale", None), []
+    scale, gradients, is_alone = getattr(optimizer, "grad_scale", None), [], not is_distributed()
     for rows, group in step.tables:
         sums = Sums.of(rows, rows.weight.grad)
-        if not sums.is_averaged() and (ranks := rows.attachment.ranks()):  # it was set by hand
+        if not (is_alone or sums.is_averaged()) and (ranks := rows.attachment.ranks()):
+            # It was set by hand, or under `no_sync`.
             parallel.average(rows.attachment, ranks)
             sums = rows.weight.grad.store
         if not sums.is_finite():

@@ -19,6 +19,9 @@ from mneme.torch.lookup import integers
 
 _ALONG_DIMENSION = ("index_add_", "index_copy_", "index_fill_")
 
+#: Each step calls these several times, and they need no check.
+_OF_GRADIENT = frozenset([torch.Tensor.grad.__get__, torch.Tensor.grad.__set__])
+
 #: What to do about a library that would replace the weight by a shard of its own.
 IGNORE_IT = "give fully_shard the attached weights as ignored_params"
 
@@ -27,10 +30,17 @@ class Weight(Remote):
     """All rows of a table: the parameter itself, or its `data`."""
 
     @classmethod
-    @torch.compiler.disable(reason=f"it reads an attached table: for one graph, {DETACH}")
     def __torch_function__(
         cls, function: Any, types: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
+        if torch.compiler.is_compiling() or function not in _OF_GRADIENT:
+            return cls._call(function, args, kwargs)
+        with private.no_torch_function():
+            return function(*args)
+
+    @classmethod
+    @torch.compiler.disable(reason=f"it reads an attached table: for one graph, {DETACH}")
+    def _call(cls, function: Any, args: Any, kwargs: Any) -> Any:
         with private.no_torch_function():
             look_up, kwargs = LOOKUPS.get(function), kwargs or {}
             if torch.jit.is_tracing():
