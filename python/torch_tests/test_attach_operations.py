@@ -59,7 +59,7 @@ r = (x[:3] @ w.data.T).softmax(1) @ w.data
 r = w.data @ x[0] + (w.data @ x.T).sum(1) + (w.data.T @ x).sum()
 r = m(ids) @ w.detach().T
 with torch.no_grad(): r = F.linear(x[:2], w, x[:, 0]) + torch.einsum("bd,nd->bn", x[:2], w)
-r = w.data.norm() + w.data.norm(1, 1) + w.data.T.norm(float("inf"), 1).sum()
+r = w.norm().detach() + w.data.norm(1, 1) + w.data.T.norm(float("inf"), 1).sum()
 m(ids).sum().backward(); r = w.grad.isfinite().all() & ~torch.isnan(w.grad).any()
 m(ids).sum().backward(); o.step(); [own.mul_(2) for own in o.state[w].values() if own.dim()]
 w.data *= 0.9

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import functools
 import os
 from unittest import mock
 
@@ -101,15 +102,34 @@ def test_a_resume_is_exact_and_saving_changes_no_row(attach, tmp_path, name, way
         assert_equal(train(*own, range(5, 12)), undisturbed[0])
 
 
-def test_a_distributed_checkpoint_may_leave_large_tables_out(attach, tmp_path):
-    models = [attach(Model(seed), limit=SMALL_LIMIT, save_rows=False) for seed in (0, 1)]
-    job, other = ((own, adagrad(own)) for own in models)
-    train(*job, range(2))
-    dcp.save(dict(zip("mo", get_state_dict(*job))), checkpoint_id=tmp_path)
+@pytest.mark.parametrize("limit", [SMALL_LIMIT, 1 << 20])
+@pytest.mark.parametrize("make", [adagrad, RULES["adam"]])
+def test_a_distributed_checkpoint_may_leave_the_tables_out(attach, tmp_path, make, limit):
+    def start(suffix):
+        return (model := attach(Model(), suffix, limit=limit, save_rows=False)), make(model)
+
+    train(*(job := start("")), range(4))
     job[1].load_state_dict(job[1].state_dict())
-    plain = Model()
-    assert_same(train(*job, [2]), train(plain, adagrad(plain), range(3)))
-    dcp.load({"m": get_state_dict(*other)[0]}, checkpoint_id=tmp_path)
+    by_distributed_checkpoint(job, restarted := start(""), tmp_path)
+    assert_equal(train(*restarted, range(4, 8)), train(*start("-undisturbed"), range(8)))
+
+
+def test_a_distributed_checkpoint_of_a_plain_model_loads(attach, tmp_path):
+    job, other = ((own, RULES["adam"](own)) for own in (Model(), attach(Model(1))))
+    train(*job, range(3))
+    partial = dcp.DefaultLoadPlanner(allow_partial_load=True)
+    with mock.patch.object(dcp, "load", functools.partial(dcp.load, planner=partial)):
+        by_distributed_checkpoint(job, other, tmp_path)
+    assert_same(
+        *(train(*own, [3], lambda _: torch.arange(ROWS).view(-1, 3)) for own in (job, other))
+    )
+
+
+def test_a_state_dict_of_an_optimizer_outlasts_being_loaded(attach):
+    train(model := attach(Model()), optimizer := RULES["adam"](model), [0])
+    optimizer.load_state_dict(state := optimizer.state_dict())
+    train(model, optimizer, [1])
+    assert_close(*(reloaded(own)["state"][0]["exp_avg"] for own in (state, optimizer.state_dict())))
 
 
 @pytest.mark.parametrize("limit", [SMALL_LIMIT, 1 << 20])
@@ -124,6 +144,9 @@ def test_a_job_from_the_meta_device_starts_again(attach, caplog, limit):
     trained = weights(train(model := start(), adagrad(model), range(2)))[:2]
     assert_close(weights(start())[:2], trained)
     assert "skip the tables" in caplog.text
+    (model := start())(batch(0)).backward()
+    with pytest.raises(AttachError, match="initializers only before attach"):
+        model.words.weight.data.sub_(0.1)  # a step by hand is no initializer
     with pytest.warns(UserWarning, match="replaces all rows"):
         assert not torch.equal(weights(start(overwrite=True))[0], trained[0])
 
@@ -135,7 +158,7 @@ def test_a_fresh_job_that_is_restarted_loads_its_checkpoint_and_nothing_else(att
     restarted = mock.patch.dict(os.environ, TORCHELASTIC_RESTART_COUNT="1")
     with restarted, mock.patch("mneme.torch.attached.models._begun", set()):
         job = (model := attach(Model(1), fresh=True)), RULES["adam"](model)
-    with pytest.raises(AttachError, match="only at the first start"):
+    with pytest.raises(AttachError, match="initializers only before attach"):
         model.words.weight.data[1] = 1
     nn.init.trunc_normal_(model.words.weight, a=-0.5, b=0.5)
     assert_close(weights(model)[0], wanted[0])
@@ -192,6 +215,39 @@ def test_a_checkpoint_loads_into_a_model_that_has_changed(attach, cluster, caplo
         mneme.torch.load(build("-adam", names=["words"]), tmp_path, strict=False)
 
 
+def test_a_longer_model_keeps_its_own_rows(attach, tmp_path):
+    mneme.torch.save(attach(nn.Embedding(2, 4)), tmp_path)
+    for device in "cpu", "meta":
+        longer = attach(nn.Embedding(4, 4, padding_idx=3, device=device), device)
+        before = weights(longer)[0]
+        with pytest.warns(UserWarning, match="longer"):
+            mneme.torch.load(longer, tmp_path)
+        kept = slice(2 if device == "cpu" else 3, 4)
+        assert torch.equal(weights(longer)[0][kept], before[kept])
+
+
+def test_a_load_that_is_not_strict_leaves_no_rows_out_in_silence(attach, tmp_path):
+    mneme.torch.save(saved := attach(Model(), filter=lambda name, _: name == "words"), tmp_path)
+    mneme.torch.load(model := attach(Model(1), "-all"), tmp_path, strict=False)
+    assert_equal(model, saved)
+    with pytest.warns(UserWarning, match="attach them first"):
+        mneme.torch.load(Model(), tmp_path, strict=False)
+
+
+def test_a_job_with_another_optimizer_restarts_from_its_first_checkpoint(attach, tmp_path):
+    train(old := attach(Model()), adagrad(old), range(3))
+    mneme.torch.save(old, tmp_path)
+    mneme.torch.load(model := attach(Model(1), "-tuned"), tmp_path)
+    mneme.torch.save(model, tmp_path, {"optimizer": (optimizer := RULES["adam"](model))})
+    wanted = weights(train(model, optimizer, range(3)))
+    model = attach(Model(2), "-tuned")
+    mneme.torch.load(model, tmp_path, {"optimizer": (optimizer := RULES["adam"](model))})
+    assert_close(weights(train(model, optimizer, range(3))), wanted, atol=0, rtol=0)
+    mneme.torch.save(model, tmp_path, {"optimizer": optimizer})
+    mneme.torch.load(model, tmp_path, {"optimizer": optimizer}, rows_only=True)
+    assert optimizer.state[train(model, optimizer, [0]).words.weight]["step"] == 1
+
+
 def test_an_evaluator_gets_its_dense_weights_and_is_warned_of_newer_rows(attach, tmp_path):
     mneme.torch.save(model := attach(Model()), tmp_path)
     evaluator = attach(from_meta(), serve=True)
@@ -232,8 +288,9 @@ def test_hashed_ids_are_trained_resumed_and_served(attach, cluster, tmp_path, na
     server, _ = build("-live", serve=True)
     server.load_state_dict(mneme.torch.dense_state_dict(job[0]))
     assert_close(server(ids(0)), wanted)
-    with pytest.raises(AttachError, match="hashed"):
-        job[0][0].weight.data.norm()
+    for refused in job[0][0].weight.data.norm, job[0][0].weight.grad.isnan:
+        with pytest.raises(AttachError, match="hashed"):
+            refused()
 
 
 def test_a_rule_that_was_chosen_wins(attach, cluster, caplog):
@@ -242,6 +299,9 @@ def test_a_rule_that_was_chosen_wins(attach, cluster, caplog):
     assert not torch.equal(weights(train(model, adagrad(model), range(2)))[0], before)
     assert rule(cluster, model)["name"] == "rowwise_adagrad"
     assert "only the learning rate" in caplog.text
+    model, plain = attach(Model(has_head=False), "-2", optimizer="adagrad"), Model(has_head=False)
+    train(plain, optim.Adagrad(plain.parameters(), 0.01), [0])
+    assert_same(train(model, RULES["adamw"](model), [0]), plain)
 
 
 def test_a_step_by_hand_says_that_it_reads_whole_tables(attach):

@@ -8,7 +8,6 @@ checkpoint whole.
 from __future__ import annotations
 
 import contextlib
-import functools
 import io
 import os
 import pathlib
@@ -32,6 +31,7 @@ from mneme.torch.lookup import Source
 from mneme.torch.modules import dense_only, dense_state_dict, table_modules
 from mneme.torch.pushes import Pusher
 from mneme.torch.ranks import Ranks, together
+from mneme.torch.restoring import Saved
 from mneme.torch.wrappers import embeddings, plain_name, unwrapped
 
 MANIFEST = "checkpoint.pt"
@@ -189,8 +189,23 @@ def _write(
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+    for rows, entry in _attached(model, saved["tables"]).items():
+        if rows.reload and rows.reload[1] == rows.version:  # the earlier snapshot may go
+            _saved(model, folder, repository, snapshot).allow_reload(rows, entry)
     if earlier is not None and not earlier["repository"]:
         _delete(client, folder / TABLES, earlier["snapshot"])
+
+
+def _attached(model: torch.nn.Module, entries: Any) -> dict[Rows, places.Entry]:
+    """The attached tables that have one of these entries at their place."""
+    at = ((rows, f"{name}[0]") for name, rows in places.attached(model).items())
+    return {rows: entries[place] for rows, place in at if place in entries}
+
+
+def _saved(model: torch.nn.Module, folder: pathlib.Path, repository: Any, snapshot: Any) -> Saved:
+    if (client := _client(model)) is None:
+        raise InvalidError(f"rank 0 has no table through which to load {folder}: give it one")
+    return Saved(client, folder, repository or folder.absolute() / TABLES, snapshot)
 
 
 def _dense(model: torch.nn.Module) -> dict[str, Any]:
@@ -279,31 +294,34 @@ def load(
         found = _find(model, folder, saved, ranks, strict) if tables else {}
         names = _new_names(folder, found, sources)
         if tables:
-            _warn_of_served(model, saved)
-        _load_process(model, folder, saved, state or {}, ranks, strict)
+            _warn_of_unloaded(model, saved)
+        _load_process(model, folder, saved, state or {}, ranks, strict, tables)
         _load_entries(model, folder, saved, found)
-        for place in found if rows_only else ():
-            sources[place].steps = 0
     told = ranks.gather((names, places.entries(model))) if ranks else [(names, [])]
     for pusher in places.pushers(model) if tables else ():
         if len(pusher.entries) == len(told):
             pusher.learn([entries for _, entries in told])
     with together(ranks, "the checkpoint"):
         if tables and (ranks is None or ranks.rank == 0):
-            _restore(model, folder, saved, [names for names, _ in told], rows_only, strict)
-    for rows in dict.fromkeys(places.attached(model).values()):
-        for old in [old for old, new in names.items() if new == rows.source.table.name]:
-            rows.reopen()
-            rows.note_loaded("rows" if rows_only else "snapshot")
-            place = saved["repository"] or folder / TABLES
-            reload = functools.partial(_reload_rows, rows, place, saved["snapshot"], old)
-            rows.reload = reload, rows.version
+            by_rank = [names for names, _ in told]
+            rows_only = _restore(model, folder, saved, found, by_rank, rows_only, strict)
+    rows_only = ranks.gather(rows_only)[0] if ranks else rows_only
+    for place in found if rows_only else ():
+        sources[place].steps = 0
+    for rows, entry in _attached(model, found).items():
+        rows.reopen()
+        rows.note_loaded("rows" if rows_only else "snapshot")
+        _saved(model, folder, saved["repository"], saved["snapshot"]).allow_reload(rows, entry)
     for own in (state or {}).values() if tables else ():
         bind_loaded(own)
     return dict(saved["state"])
 
 
-def _warn_of_served(model: torch.nn.Module, saved: Any) -> None:
+def _warn_of_unloaded(model: torch.nn.Module, saved: Any) -> None:
+    """Names the embeddings that do not get the rows which the checkpoint has for them."""
+    plain = [name for name, _ in embeddings(model) if name not in places.attached(model)]
+    if plain := [name for name in plain if f"{name}[0]" in saved["tables"]]:
+        warnings.warn(f"{plain} get no rows from the checkpoint: attach them first", stacklevel=3)
     for name, rows in places.attached(model).items():
         if rows.is_served and not rows.source.is_sealed and f"{name}[0]" in saved["tables"]:
             warnings.warn(
@@ -313,17 +331,6 @@ def _warn_of_served(model: torch.nn.Module, saved: Any) -> None:
                 stacklevel=3,
             )
             return
-
-
-def _reload_rows(rows: Rows, place: Any, snapshot: str, old: str) -> None:
-    """Makes a table again without an optimizer, from the snapshot that it holds."""
-    snapshots = rows.attachment.client.snapshots(place)
-    snapshots.verify(snapshot)
-    rows.create_again(optimizer=None, options=None)
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # `load` has given the same warnings
-        options: dict[str, Any] = {"tables": [old], "rename": {old: rows.name}}
-        snapshots.restore(snapshot, replace=True, rows_only=True, **options)
 
 
 def _rename(model: torch.nn.Module, saved: Any) -> None:
@@ -390,6 +397,7 @@ def _load_process(
     state: Mapping[str, Any],
     ranks: Optional[Ranks],
     strict: bool,
+    tables: bool,
 ) -> None:
     """Loads the state that each process has for itself."""
     if absent := [name for name in state if name not in saved["state"]]:
@@ -407,7 +415,9 @@ def _load_process(
                 made = torch.nn.Parameter(made, own.requires_grad) if is_parameter else made
                 torch.utils.swap_tensors(own, made)
         weights = {name: own.weight for name, own in attached(model)}
-        model.load_state_dict(saved["model"] | weights, strict=strict)
+        # A weight that was plain in the saved model has its rows among the parameters.
+        given = weights | saved["model"] if tables and not strict else saved["model"] | weights
+        model.load_state_dict(given, strict=strict)
     for name, own in state.items():
         if hasattr(own, "load_state_dict"):
             own.load_state_dict(saved["state"][name])
@@ -435,11 +445,15 @@ def _restore(
     model: torch.nn.Module,
     folder: pathlib.Path,
     saved: Any,
+    found: Any,
     by_rank: Sequence[dict[str, str]],
     rows_only: bool,
     strict: bool,
-) -> None:
-    """Replaces the rows of all ranks' tables. `by_rank` has the new names that each rank wants."""
+) -> bool:
+    """Replaces the rows of all ranks' tables. `by_rank` has the new names that each rank wants.
+
+    Returns whether their optimizer state was left out.
+    """
     names = {old: new for own in reversed(by_rank) for old, new in own.items()}
     if lacking := {new for own in by_rank for new in own.values()} - set(names.values()):
         line = f"{folder} has no rows for the tables {sorted(lacking)} of other ranks"
@@ -447,43 +461,10 @@ def _restore(
     unused = {entry["name"] for entry in _all_entries(saved)} - set(names)
     if unused and strict and not places.sources(model, sealed=True):
         warnings.warn(f"no rank has the tables {sorted(unused)} of {folder}", stacklevel=3)
-    if names:
-        if (client := _client(model)) is None:
-            raise InvalidError(f"rank 0 has no table through which to load {folder}: give it one")
-        snapshots = client.snapshots(saved["repository"] or folder / TABLES)
-        chosen = list(names) if unused else None
-        options = {"tables": chosen, "rename": names, "replace": True, "rows_only": rows_only}
-        # These were created a moment ago, with an optimizer that the checkpoint may not have.
-        untrained = [
-            rows
-            for rows in dict.fromkeys(places.attached(model).values())
-            if rows.rule is None and _may_get_optimizer_later(rows.created_with)
-        ]
-        while True:
-            try:
-                snapshots.restore(saved["snapshot"], **options)
-                return
-            except InvalidError as error:
-                # The remedy of a restore, to drop the table, is wrong for a wrong folder.
-                cause, is_misfit, _ = str(error).partition(": drop it, or restore with")
-                if not is_misfit:
-                    raise
-            is_rule = cause.endswith(("optimizer", "initializer", "rounding", "master copy"))
-            named = [own for own in untrained if f"/{own.name.rpartition('/')[2]}'" in cause]
-            if not (named and cause.endswith("optimizer")):
-                raise InvalidError(
-                    f"{folder} does not fit the model: {cause}. The rows are unchanged, but the "
-                    "parameters and state are now those of this checkpoint: load "
-                    + ("it with rows_only=True" if is_rule else "the right one")
-                )
-            named[0].create_again(optimizer=None, options=None)
-            untrained.remove(named[0])
-
-
-def _may_get_optimizer_later(options: Optional[dict[str, Any]]) -> bool:
-    """Whether a table that was created with an optimizer could be given that later instead."""
-    options = options or {}
-    return options.get("optimizer") not in (None, "none", "ftrl") and not options.get("master")
+    if not names:
+        return rows_only
+    snapshot = _saved(model, folder, saved["repository"], saved["snapshot"])
+    return snapshot.restore(names, _attached(model, found), rows_only)
 
 
 def _read(folder: pathlib.Path) -> Any:

@@ -16,6 +16,7 @@ from mneme.torch.pushes import Pusher
 from mneme.torch.wrappers import embeddings, plain_name
 
 #: What a checkpoint says of a table at one place: "place", "name", "steps" and "padding_row".
+#: An attached table also has its "rows", and "is_loaded" if no optimizer has used its loaded state.
 Entry = dict[str, Any]
 
 #: The pusher of a model that has no tables on this rank, but on others.
@@ -56,8 +57,13 @@ def sources(model: torch.nn.Module, *, sealed: bool = False) -> dict[str, Source
 
 def entries(model: torch.nn.Module) -> list[Entry]:
     """An entry for each place of a mutable table."""
+    more = {
+        f"{name}[0]": {"rows": own.count, "is_loaded": bool(own.loaded_from) and own.rule is None}
+        for name, own in attached(model).items()
+    }
     return [
         {"place": at, "name": own.table.name, "steps": own.steps, "padding_row": own.padding_row}
+        | more.get(at, {})
         for at, own in sources(model).items()
     ]
 

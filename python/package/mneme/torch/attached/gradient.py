@@ -170,7 +170,8 @@ class RowGradient(Remote):
         if any(own not in (cls, torch.Tensor) for own in types):
             return NotImplemented
         with private.no_torch_function():
-            if function in _TESTS and not args[0].store.rows.fits() and args[0].store.is_finite():
+            rows = args[0].store.rows if function in _TESTS and args else None
+            if rows and not (rows.fits() or rows.is_hashed) and args[0].store.is_finite():
                 return torch.full((), _TESTS[function], device=args[0].device).expand(args[0].shape)
             return function(*args, **(kwargs or {}))
 

@@ -34,6 +34,7 @@ def _pull(
     weight: Any, scales: Any, feature: Feature, padding: Optional[int], learns: tuple[bool, ...]
 ) -> tuple[torch.Tensor, _mneme.Batch]:
     rows, device = weight.store, weight.device
+    rows.is_in_use = True
     paddings = None if padding is None else [range(rows.count)[padding]]
     table, inserts = rows.table(), rows.is_hashed and learns[0]
     use = Use(table, rows.dim, paddings, None, inserts, learns[0])  # type: ignore[arg-type]

@@ -99,7 +99,8 @@ def attach(
         if rows := rows_of(picked[path].weight):
             _check_repeated(rows, name, attachment)
         else:
-            modules[Rows(attachment, name, picked[path].weight)] = picked[path]
+            modules[rows := Rows(attachment, name, picked[path].weight)] = picked[path]
+            rows.padding_idx = picked[path].padding_idx
     options = rules.with_step(attachment, optimizer, options or {}) if optimizer else options
     _move(model, attachment, modules, {**given, "options": options})
 

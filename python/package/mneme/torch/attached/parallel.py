@@ -67,6 +67,7 @@ def _before_forward(names: list[str], ddp: Any, _: Any) -> None:
 def _on_gradient(attachment: Attachment, parameter: torch.Tensor) -> None:
     if rows := rows_of(parameter):
         rows.check_finished()
+        rows.is_in_use = True
         rows.whole_reads.on("backward")
     if is_distributed() and not attachment.defers_average:
         attachment.is_average_due = True

@@ -25,15 +25,18 @@ def run(op: Any, name: str, args: Sequence[Any], kwargs: dict[str, Any], large: 
         return None
     if changes_each_element(op, name):
         return _change(op, args, kwargs, large) if own is args[0] and axis == 0 else None
-    if len(large) > 1 or (own.requires_grad and torch.is_grad_enabled()):
-        return None  # the gradient would have all rows
+    if len(large) > 1:
+        return None
+    if name == "linalg_vector_norm":
+        return _norm(op, args, kwargs, axis)
+    if name in ("mm", "mv", "bmm", "addmm") and own.requires_grad and torch.is_grad_enabled():
+        rows = own.store.rows
+        rows.check_limit(rows.count, "the gradient of this product", "score under torch.no_grad()")
     if name in ("mm", "mv", "bmm"):
         return _product(op, args, own, axis)
     if name == "addmm" and own is not args[0]:
         product = _product(torch.mm, args[1:], own, axis)
         return product.mul_(kwargs.get("alpha", 1)).add_(args[0], alpha=kwargs.get("beta", 1))
-    if name == "linalg_vector_norm":
-        return _norm(op, args, kwargs, axis)
     return None
 
 

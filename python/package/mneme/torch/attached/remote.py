@@ -243,19 +243,25 @@ class OptimizerState(Remote):
             self.refuse("keeping a copy of the optimizer's state", "call mneme.torch.save")
 
 
-class Live:
-    """What a `state_dict` has under `LEFT_OUT`. It keeps the state until it is copied or saved."""
+class LeftOut:
+    """State that a `state_dict` leaves out. It keeps the state until it is copied or saved.
 
-    def __init__(self, state: OptimizerState) -> None:
+    It is no dict, because `torch.distributed.checkpoint` would save that under another key.
+    """
+
+    def __init__(self, state: Optional[OptimizerState]) -> None:
         self.state = state
 
+    def __deepcopy__(self, memo: Any) -> LeftOut:
+        return LeftOut(None)
+
     def __reduce__(self) -> Any:
-        return collections.OrderedDict, ()
+        return collections.OrderedDict({LEFT_OUT: True}).__reduce__()
 
 
 def is_left_out(state: Any) -> bool:
     """Whether an entry of `optimizer.state` was loaded from a checkpoint without it."""
-    return isinstance(state, dict) and LEFT_OUT in state
+    return type(state) is LeftOut or (isinstance(state, dict) and LEFT_OUT in state)
 
 
 def may_assign_data(old: Any, new: Any) -> bool:

@@ -17,7 +17,7 @@ from mneme.errors import LimitError, MnemeError
 from mneme.torch.attached import private
 from mneme.torch.attached.attachment import AttachError, Attachment
 from mneme.torch.attached.gradient import Sums
-from mneme.torch.attached.remote import LEFT_OUT, Live, OptimizerState, is_left_out
+from mneme.torch.attached.remote import LeftOut, OptimizerState, is_left_out
 from mneme.torch.attached.state_dicts import LAST_STEPS, after_optimizer_state_dict
 from mneme.torch.attached.stores import PIECE_ELEMENTS, LastSteps, Local, Rows, State
 from mneme.torch.attached.weight import rows_of
@@ -87,12 +87,12 @@ def bind(rows: Rows, optimizer: optim.Optimizer, group: dict[str, Any], rule: Ru
         rule = Rule(chosen, {}, ())
         rows.attachment.say_once(
             f"attach: the tables are trained with {chosen}, and take only the learning rate of "
-            f"this {type(optimizer).__name__}"
+            f"this {type(optimizer).__name__}; only mneme.torch.save keeps their optimizer state"
         )
     state = optimizer.state[rows.weight] if rule.planes else {}
     for name in rule.planes:
-        if is_left_out(own := state.get(name)) and isinstance(own[LEFT_OUT], Live):
-            state[name] = own[LEFT_OUT].state
+        if type(own := state.get(name)) is LeftOut and own.state is not None:
+            state[name] = own.state
     is_known = rows.optimizer is not None and rows.optimizer() is optimizer
     is_same_rule = rows.rule is not None and rule[:3] == rows.rule[:3]
     stores = {name: getattr(state.get(name), "store", None) for name in rule.planes}
@@ -124,7 +124,8 @@ def bind(rows: Rows, optimizer: optim.Optimizer, group: dict[str, Any], rule: Ru
     rows.reopen()
 
     rows.rule, rows.optimizer, rows.source.steps = rule, weakref.ref(optimizer), steps
-    rows.states = {name: State(rows, at) for at, name in enumerate(rule.planes)}
+    if not is_known:
+        rows.states = {name: State(rows, at) for at, name in enumerate(rule.planes)}
     for name, plane in rows.states.items():
         state[name] = OptimizerState(plane, rows.weight.dtype, rows.weight.device)
     state.pop(LAST_STEPS, None)
@@ -229,7 +230,7 @@ def _loaded_state(rows: Rows, rule: Rule, state: Any, is_known: bool) -> dict[st
 
 def _keep_state(rows: Rows, rule: Rule, state: Any, is_new: bool) -> int:
     """Says that the table keeps its state, and returns the number of steps behind that state."""
-    steps = int(state.get("step", 0)) or rows.source.steps
+    steps = 0 if rows.loaded_from == "rows" else int(state.get("step", 0)) or rows.source.steps
     if is_new and not steps:
         return steps
     if rows.loaded_from != "snapshot":

@@ -10,7 +10,7 @@ import torch
 from mneme.torch import modules
 from mneme.torch.attached import private
 from mneme.torch.attached.lookups import is_table
-from mneme.torch.attached.remote import LEFT_OUT, Live, OptimizerState, Remote
+from mneme.torch.attached.remote import LeftOut, OptimizerState, Remote
 from mneme.torch.attached.stores import LastSteps, Rows, State
 from mneme.torch.attached.weight import attached
 
@@ -176,7 +176,7 @@ def after_optimizer_state_dict(optimizer: Any, saved: Any) -> None:
         if own.is_saved():
             return _mirror(own)
         is_wanted = own.store.rows.attachment.save_rows and not modules.is_dense_only()
-        return own if is_wanted else {LEFT_OUT: Live(own)}
+        return own if is_wanted else LeftOut(own)
 
     for key, state in saved["state"].items():
         stores = [getattr(own, "store", None) for own in getattr(state, "values", list)()]

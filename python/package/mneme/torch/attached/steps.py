@@ -17,7 +17,7 @@ from mneme.errors import MnemeError, NotFiniteError
 from mneme.torch.attached import parallel, private
 from mneme.torch.attached.attachment import AttachError
 from mneme.torch.attached.gradient import Sums
-from mneme.torch.attached.remote import LEFT_OUT, Live, OptimizerState, is_left_out
+from mneme.torch.attached.remote import LeftOut, OptimizerState, is_left_out
 from mneme.torch.attached.rules import bind, rule_of
 from mneme.torch.attached.state_dicts import LAST_STEPS, Mirror
 from mneme.torch.attached.stores import Rows
@@ -128,8 +128,8 @@ def fetch_state_of_plain_weights(optimizer: Any) -> None:
         if isinstance(last := state.get(LAST_STEPS), dict) and list(last) == ["step"]:
             del state[LAST_STEPS]
         for name, values in state.items():
-            if is_left_out(values) and isinstance(values[LEFT_OUT], Live):
-                values = values[LEFT_OUT].state
+            if type(values) is LeftOut and values.state is not None:
+                values = values.state
             if type(values) is OptimizerState:
                 state[name] = values.fetch("the optimizer of a plain weight").to(parameter.device)
                 _move_step(optimizer, parameter)
@@ -234,7 +234,7 @@ def _pushes(optimizer: Any, step: _Step) -> list[Push]:
         keys, values = sums.total()
         values = values if scale is None else values / float(scale)
         values = -values if group.get("maximize") else values
-        if rows.rule.name == "adagrad" and group.get("weight_decay"):  # the nodes' rule has none
+        if rows.rule.planes == ("sum",) and group["weight_decay"]:  # the nodes' adagrad has none
             values = values + group["weight_decay"] * rows.read(keys)
             rows.whole_reads.rows -= len(keys)
         gradients.append((rows.table(), keys, values.numpy()))

@@ -26,6 +26,9 @@ from mneme.torch.ranks import together
 #: Work on a whole table goes in pieces of at most this many elements.
 PIECE_ELEMENTS = 1 << 20
 
+#: The first part alone would let each restart replace the trained rows.
+ALLOW_WRITES = "give attach overwrite=True, and run initializers only before attach"
+
 #: After so many steps in a row that have read most of a table, each step is taken to do so.
 WHOLE_STEPS = 3
 
@@ -88,6 +91,9 @@ class Rows(Store):
         self.created_with: Optional[dict[str, Any]] = None
         #: Whether a checkpoint is being written, and whether an initializer was skipped.
         self.is_loading = self.has_skipped = False
+        #: Whether the model has looked up a row or got a gradient, so that it is initialized.
+        self.is_in_use = False
+        self.padding_idx: Optional[int] = None
         #: Loads only the rows of the snapshot that the table held at this `version`.
         self.reload: Optional[tuple[Callable[[], None], int]] = None
         #: The tensors of these rows other than the weight, by their `id`.
@@ -222,12 +228,9 @@ class Rows(Store):
                 "another prefix, and call mneme.torch.publish"
             )
         if not self.is_writable:
-            remedy = (
-                "to resume from a checkpoint, give attach overwrite=True"
-                if self.is_loading
-                else "make this write before attach, or only at the first start; with "
-                "overwrite=True every restart would replace what was trained"
-            )
+            remedy = "to resume from a checkpoint, give attach overwrite=True"
+            if self.has_skipped or not self.is_loading:
+                remedy = f"if that is meant, {ALLOW_WRITES}"
             raise AttachError(
                 f"this would overwrite the {what} of table '{self.name}', which existed before "
                 f"attach: {remedy}"
@@ -268,7 +271,7 @@ class Rows(Store):
             warnings.warn(f"{line}: only those of rank 0 count", stacklevel=1)
         self.version += 1
         with together(ranks, "a write"):
-            is_initializer = self.has_skipped and self.rule is None and not self.is_loading
+            is_initializer = self.has_skipped and not (self.is_in_use or self.is_loading)
             is_skipped = is_initializer and not (self.is_writable or self.is_served)
             if len(keys) and not (is_skipped or (ranks and ranks.rank)):
                 self.check_writable(what)

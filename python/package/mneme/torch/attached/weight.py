@@ -12,9 +12,10 @@ import torch
 
 from mneme.errors import OutOfRangeError
 from mneme.torch.attached import pieces, private
+from mneme.torch.attached.gradient import RowGradient, Sums
 from mneme.torch.attached.lookups import LOOKUPS, is_ids, is_table
 from mneme.torch.attached.remote import DETACH, Fetched, OptimizerState, Remote, type_after
-from mneme.torch.attached.stores import Local, Rows
+from mneme.torch.attached.stores import ALLOW_WRITES, Local, Rows
 from mneme.torch.lookup import integers
 
 _ALONG_DIMENSION = ("index_add_", "index_copy_", "index_fill_")
@@ -50,6 +51,11 @@ class Weight(Remote):
                 return found
             if function is torch.chunk and private.is_called_by("torch.distributed.fsdp"):
                 args[0].refuse("FSDP", IGNORE_IT)
+            # It makes a step with gradients of zero, only so that the optimizer has its state.
+            if function is torch.zeros_like and private.is_called_by(
+                "torch.distributed.checkpoint"
+            ):
+                return RowGradient(Sums(args[0].store, []), args[0].dtype, args[0].device)
             found = function(*args, **kwargs)
             for view in found if type(found) is tuple else (found,):
                 if isinstance(view, Remote) and view.grad_fn is not None:
@@ -149,7 +155,7 @@ def _write_by_ids(op: Any, name: str, args: Sequence[Any], kwargs: dict[str, Any
     if name == "embedding_renorm_" and not rows.is_writable:
         own.refuse(
             "max_norm, which writes rows,",
-            "give attach overwrite=True, or normalize the module's output",
+            f"normalize the module's output instead, or {ALLOW_WRITES}",
         )
     fetched.write_back()
     return True
@@ -158,18 +164,19 @@ def _write_by_ids(op: Any, name: str, args: Sequence[Any], kwargs: dict[str, Any
 def _skips_initializer(op: Any, name: str, rows: Rows) -> bool:
     """Keeps a program that initializes its weights after `attach` from doing so at each restart."""
     own = rows.attachment
-    if not pieces.changes_each_element(op, name) or rows.is_loading:
+    may_skip = rows.is_from_meta or own.fresh or rows.is_hashed
+    is_too_late = rows.is_in_use or rows.is_loading or own.awaits_rank_zero()
+    if not (may_skip and pieces.changes_each_element(op, name)) or is_too_late or name == "copy_":
         return False
-    is_first = name in pieces.FILLS and (rows.is_from_meta or own.fresh or rows.is_hashed)
-    goes_on = rows.has_skipped and name != "copy_"
-    if own.awaits_rank_zero() or rows.rule is not None or not (is_first or goes_on):
+    known, ranks = (rows.is_created, rows.has_skipped), None if own.serve else own.ranks()
+    is_created, has_skipped = ranks.gather(known)[0] if ranks else known
+    if not (has_skipped or name in pieces.FILLS):
         return False
     if rows.is_hashed:
         own.say_once("attach: hashed tables draw their rows by attach's init, and skip nn.init")
+    elif is_created or rows.is_served:
+        return False
     else:
-        ranks = own.ranks()
-        if rows.is_served or (ranks.gather(rows.is_created)[0] if ranks else rows.is_created):
-            return False
         if own.overwrite:
             warnings.warn(
                 f"an initializer replaces all rows of table '{rows.name}', which existed before "
@@ -178,7 +185,7 @@ def _skips_initializer(op: Any, name: str, rows: Rows) -> bool:
             )
             return False
         own.say_once(
-            "attach: initializers, and later writes before the first step, skip the tables that "
+            "attach: initializers, and later writes before the first lookup, skip the tables that "
             "exist, so these keep their rows"
         )
     rows.has_skipped = True

@@ -1,0 +1,124 @@
+"""Restores the snapshot of a checkpoint into tables that may differ from the saved ones."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import warnings
+from typing import Any
+
+import numpy as np
+import torch
+
+from mneme.client import Client
+from mneme.errors import InvalidError
+from mneme.torch.attached.stores import Rows
+from mneme.torch.gradients import Keys
+from mneme.torch.places import Entry
+
+#: How a restore ends its refusal of a table that differs. That remedy is wrong for a wrong folder.
+_DROP_IT = ": drop it, or restore with"
+
+#: The settings in which a table may differ if only its rows are loaded.
+_OF_TRAINING = ("optimizer", "initializer", "rounding", "master copy")
+
+
+@dataclasses.dataclass
+class Saved:
+    """The snapshot of the checkpoint in `folder`."""
+
+    client: Client
+    folder: object
+    place: Any
+    snapshot: str
+
+    def restore(self, names: dict[str, str], attached: dict[Rows, Entry], rows_only: bool) -> bool:
+        """Restores tables under new names. Returns whether their state was left out."""
+        kept = {rows: _beyond(rows, entry) for rows, entry in attached.items()}
+        # These were created a moment ago, with an optimizer that the checkpoint may not have.
+        untrained = [rows for rows in attached if _may_get_optimizer_later(rows)]
+        are_long_enough = all(
+            entry.get("rows", 0) <= rows.count for rows, entry in attached.items()
+        )
+        is_unused = sum(own.get("is_loaded", False) for own in attached.values()) == len(names)
+        while isinstance(found := self._try(names, rows_only), str):
+            is_optimizer = found.endswith("optimizer") and are_long_enough
+            named = [rows for rows in untrained if f"/{rows.name.rpartition('/')[2]}'" in found]
+            if is_optimizer and not rows_only and is_unused:
+                rows_only = True  # no step was made with the state in this checkpoint
+            elif is_optimizer and named:
+                named[0].create_again(optimizer=None, options=None)
+                untrained.remove(named[0])
+            else:
+                remedy = "the right one"
+                if found.endswith(_OF_TRAINING):
+                    remedy = "it with rows_only=True, which drops its optimizer state"
+                raise InvalidError(
+                    f"{self.folder} does not fit the model: {found}. The rows are unchanged, but "
+                    f"the parameters and state are now those of this checkpoint: load {remedy}"
+                )
+        for rows, (keys, values) in kept.items():
+            rows.reopen()
+            _put_back(rows, found[rows.name.rpartition("/")[2]], keys, values)
+        return rows_only
+
+    def _try(self, names: dict[str, str], rows_only: bool) -> Any:
+        """The number of rows that each table has got, or how one differs from the saved one."""
+        options: dict[str, Any] = {"tables": list(names), "rename": names, "rows_only": rows_only}
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", ".* is longer than the snapshot")
+            try:
+                report = self.client.snapshots(self.place).restore(
+                    self.snapshot, replace=True, **options
+                )
+            except InvalidError as error:
+                cause, is_misfit, _ = str(error).partition(_DROP_IT)
+                if not is_misfit:
+                    raise
+                return cause
+        return {own["table"].rpartition("/")[2]: own["rows"] for own in report["tables"]}
+
+    def allow_reload(self, rows: Rows, entry: Entry) -> None:
+        """Notes that a table holds this snapshot, so that it can still get another optimizer."""
+        rows.reload = functools.partial(self._reload, rows, entry), rows.version
+
+    def _reload(self, rows: Rows, entry: Entry) -> None:
+        self.client.snapshots(self.place).verify(self.snapshot)
+        keys, values = _beyond(rows, entry)
+        rows.create_again(optimizer=None, options=None)
+        found = self._try({entry["name"]: rows.name}, rows_only=True)
+        if isinstance(found, str):
+            raise InvalidError(f"{self.folder} does not fit the model: {found}")
+        _put_back(rows, found.popitem()[1], keys, values, is_quiet=True)
+
+
+def _may_get_optimizer_later(rows: Rows) -> bool:
+    options: dict[str, Any] = rows.created_with or {}
+    is_plain = options.get("optimizer") not in (None, "none", "ftrl") and not options.get("master")
+    return is_plain and rows.rule is None
+
+
+def _beyond(rows: Rows, entry: Entry) -> tuple[Keys, torch.Tensor]:
+    """The rows that the checkpoint may lack, and that the table cannot draw again.
+
+    These are the weights that the model has brought along, or else its padding row.
+    """
+    if rows.is_created and not rows.is_from_meta and "rows" in entry:
+        keys = np.arange(entry["rows"], rows.count)
+    else:
+        keys = np.array([] if rows.padding_idx is None else [rows.padding_idx], np.int64)
+    is_readable = len(keys) and not rows.is_hashed and rows.is_created
+    return keys, rows.read(keys) if is_readable else torch.zeros(len(keys), rows.dim, device="cpu")
+
+
+def _put_back(rows: Rows, restored: int, keys: Keys, values: Any, is_quiet: bool = False) -> None:
+    if rows.is_hashed or restored >= rows.count:
+        return
+    rows.table().push(keys[keys >= restored], values.numpy()[keys >= restored], mode="assign")
+    if not is_quiet:
+        are_own = len(keys) == rows.count - restored
+        warnings.warn(
+            f"table '{rows.name}' is longer than the checkpoint's {restored} rows: the others "
+            + ("keep their values" if are_own else "are drawn anew, by the init of attach"),
+            stacklevel=5,
+        )
