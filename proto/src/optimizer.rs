@@ -420,7 +420,8 @@ impl Optimizer {
                 Err(_) => refused(format!("'{value}' is not a number")),
             },
             Some(Field::Momentum(to)) => match value.parse::<f64>() {
-                Ok(number) if number < 0.0 => Err(out_of_range(name, number, BELOW_ONE)),
+                Ok(number) if split(number).1 => Err(out_of_range(name, number, BELOW_ONE)),
+                Ok(number) if number < 0.0 => set_to(to, number),
                 Ok(number) => set_momentum(to, number, split(*to).1),
                 Err(_) => refused(format!("'{value}' is not a number")),
             },
