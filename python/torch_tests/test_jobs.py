@@ -149,6 +149,8 @@ def test_a_job_from_the_meta_device_starts_again(attach, caplog, limit):
         model.words.weight.data.sub_(0.1)  # a step by hand is no initializer
     with pytest.warns(UserWarning, match="replaces all rows"):
         assert not torch.equal(weights(start(overwrite=True))[0], trained[0])
+    with pytest.warns(UserWarning, match="replaces all rows"):
+        nn.init.normal_(attach(Model(), overwrite=True).words.weight)
 
 
 def test_a_fresh_job_that_is_restarted_loads_its_checkpoint_and_nothing_else(attach):
@@ -217,7 +219,7 @@ def test_a_checkpoint_loads_into_a_model_that_has_changed(attach, cluster, caplo
 
 def test_a_longer_model_keeps_its_own_rows(attach, tmp_path):
     mneme.torch.save(attach(nn.Embedding(2, 4)), tmp_path)
-    for device in "cpu", "meta":
+    for device in "cpu", "cpu", "meta":
         longer = attach(nn.Embedding(4, 4, padding_idx=3, device=device), device)
         before = weights(longer)[0]
         with pytest.warns(UserWarning, match="longer"):
@@ -235,9 +237,12 @@ def test_a_load_that_is_not_strict_leaves_no_rows_out_in_silence(attach, tmp_pat
 
 
 def test_a_job_with_another_optimizer_restarts_from_its_first_checkpoint(attach, tmp_path):
-    train(old := attach(Model()), adagrad(old), range(3))
-    mneme.torch.save(old, tmp_path)
-    mneme.torch.load(model := attach(Model(1), "-tuned"), tmp_path)
+    train(old := attach(Model()), optimizer := adagrad(old), range(3))
+    mneme.torch.save(old, tmp_path, {"optimizer": optimizer})
+    model = attach(Model(1), "-tuned")
+    with pytest.raises(mneme.InvalidError, match="leave it out"):
+        mneme.torch.load(model, tmp_path, {"optimizer": RULES["adam"](model)})
+    mneme.torch.load(model, tmp_path)
     mneme.torch.save(model, tmp_path, {"optimizer": (optimizer := RULES["adam"](model))})
     wanted = weights(train(model, optimizer, range(3)))
     model = attach(Model(2), "-tuned")
@@ -277,6 +282,9 @@ def test_hashed_ids_are_trained_resumed_and_served(attach, cluster, tmp_path, na
         return batch(step) << 47
 
     job, other = (build(suffix, kind="hashed") for suffix in ("", "-other"))
+    for rows in 5, 2**52:
+        with pytest.raises(mneme.InvalidError, match='kind="hashed"'):
+            attach(nn.Sequential(nn.EmbeddingBag(rows, 4, device="meta")))
     steps(*job, range(3))
     by_snapshot(job, other, tmp_path)
     wanted = steps(*job, range(3, 6))

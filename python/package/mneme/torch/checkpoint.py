@@ -402,6 +402,12 @@ def _load_process(
     """Loads the state that each process has for itself."""
     if absent := [name for name in state if name not in saved["state"]]:
         raise InvalidError(f"{folder} has no state {absent}: it has {list(saved['state'])}")
+    for name, own in state.items():
+        if _is_of_another_optimizer(own, saved["state"][name]):
+            raise InvalidError(
+                f"{name!r} in {folder} is of another optimizer than this {type(own).__name__}: "
+                "leave it out of this load"
+            )
     if ranks is not None and len(saved.get("rank_states", ())) == ranks.size:
         saved["state"].update(saved["rank_states"][ranks.rank])
     if saved["model"] is not None:
@@ -421,6 +427,16 @@ def _load_process(
     for name, own in state.items():
         if hasattr(own, "load_state_dict"):
             own.load_state_dict(saved["state"][name])
+
+
+def _is_of_another_optimizer(own: Any, saved: Any) -> bool:
+    """torch would load that, and fail in the next step, after the tables have taken it."""
+    if not type(own).__module__.startswith("torch.optim.") or not hasattr(own, "defaults"):
+        return False
+    telling = {"betas", "lr_decay", "nesterov"}
+    return any(
+        telling & set(group) != telling & set(own.defaults) for group in saved["param_groups"]
+    )
 
 
 def _load_entries(model: torch.nn.Module, folder: pathlib.Path, saved: Any, found: Any) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 import warnings
@@ -11,7 +12,7 @@ import numpy as np
 import torch
 
 from mneme.client import Client
-from mneme.errors import InvalidError
+from mneme.errors import InvalidError, MnemeError
 from mneme.torch.attached.stores import Rows
 from mneme.torch.gradients import Keys
 from mneme.torch.places import Entry
@@ -101,14 +102,14 @@ def _may_get_optimizer_later(rows: Rows) -> bool:
 def _beyond(rows: Rows, entry: Entry) -> tuple[Keys, torch.Tensor]:
     """The rows that the checkpoint may lack, and that the table cannot draw again.
 
-    These are the weights that the model has brought along, or else its padding row.
+    These began as the weights that the model has brought along. Otherwise it is its padding row.
     """
-    if rows.is_created and not rows.is_from_meta and "rows" in entry:
-        keys = np.arange(entry["rows"], rows.count)
-    else:
-        keys = np.array([] if rows.padding_idx is None else [rows.padding_idx], np.int64)
-    is_readable = len(keys) and not rows.is_hashed and rows.is_created
-    return keys, rows.read(keys) if is_readable else torch.zeros(len(keys), rows.dim, device="cpu")
+    keys = np.array([] if rows.padding_idx is None else [rows.padding_idx], np.int64)
+    if not (rows.is_from_meta or rows.is_hashed) and "rows" in entry:
+        with contextlib.suppress(MnemeError):  # the table may be lost or half restored
+            tail = np.arange(entry["rows"], rows.count)
+            return tail, rows.read(tail)
+    return keys, torch.zeros(len(keys), rows.dim, device="cpu")
 
 
 def _put_back(rows: Rows, restored: int, keys: Keys, values: Any, is_quiet: bool = False) -> None:

@@ -20,7 +20,7 @@ from torch.optim.optimizer import (
 )
 
 from mneme.client import Client
-from mneme.errors import MnemeError, NoTableError, QuotaError, TableStateError
+from mneme.errors import InvalidError, MnemeError, NoTableError, QuotaError, TableStateError
 from mneme.table import Table
 from mneme.torch import filling, initializers, naming
 from mneme.torch.attached import parallel, private, rules, state_dicts, steps
@@ -36,6 +36,8 @@ M = TypeVar("M", bound=nn.Module)
 
 #: The options of `create_table` that follow from the module, or that a weight cannot have.
 _FIXED = ("rows", "dim", "planes", "key_type", "padding_key", "engram", "exist_ok")
+
+_DENSE_ROWS_MAX = 1 << 48
 
 #: The prefixes that this process has attached with `fresh=True`.
 _begun: set[str] = set()
@@ -92,6 +94,10 @@ def attach(
     flags = fresh, overwrite, serve, save_rows
     attachment = Attachment(client, prefix, limit, *flags, process_group, kind == "hashed", given)
     picked = _pick(model, filter)
+    for path, module in picked.items() if kind == "dense" and not serve else ():
+        if len(module.weight) > _DENSE_ROWS_MAX:
+            line = f"{path or 'the embedding'} has more rows than a dense table can have"
+            raise InvalidError(f'{line}: give attach kind="hashed"')
     firsts = {module.weight: path for path, module in reversed(picked.items())}
     paths = [path for path in picked if path in firsts.values()]
     modules = {}

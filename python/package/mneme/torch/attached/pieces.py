@@ -11,6 +11,8 @@ import torch
 #: These treat each element by itself, although torch does not tag them as pointwise.
 FILLS = ("normal_", "uniform_", "zero_", "fill_")
 
+WITHOUT_GRADIENT = "use weight[ids], or score all rows under torch.no_grad()"
+
 
 def changes_each_element(op: Any, name: str) -> bool:
     """Whether an operator changes its first argument, each element by itself."""
@@ -31,7 +33,7 @@ def run(op: Any, name: str, args: Sequence[Any], kwargs: dict[str, Any], large: 
         return _norm(op, args, kwargs, axis)
     if name in ("mm", "mv", "bmm", "addmm") and own.requires_grad and torch.is_grad_enabled():
         rows = own.store.rows
-        rows.check_limit(rows.count, "the gradient of this product", "score under torch.no_grad()")
+        rows.check_limit(rows.count, "the gradient of this product", WITHOUT_GRADIENT)
     if name in ("mm", "mv", "bmm"):
         return _product(op, args, own, axis)
     if name == "addmm" and own is not args[0]:

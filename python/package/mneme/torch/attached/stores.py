@@ -152,9 +152,10 @@ class Rows(Store):
         wanted = {"kind": "hashed"} if self.is_hashed else {"kind": "dense", "rows": self.count}
         wanted |= {"dim": self.dim, "key_type": "u64", "padding_key": None}
         for what in (what for what in wanted if found[what] != wanted[what]):
+            remedy = f'kind="{found[what]}", or ' if what == "kind" else ""
             raise InvalidError(
                 f"table '{self.name}' exists with {what} {found[what]}, not {wanted[what]}: give "
-                "attach another prefix"
+                f"attach {remedy}another prefix"
             )
 
     @property
@@ -228,12 +229,10 @@ class Rows(Store):
                 "another prefix, and call mneme.torch.publish"
             )
         if not self.is_writable:
-            remedy = "to resume from a checkpoint, give attach overwrite=True"
-            if self.has_skipped or not self.is_loading:
-                remedy = f"if that is meant, {ALLOW_WRITES}"
+            remedy = "to resume from a checkpoint" if self.is_loading else "if that is meant"
             raise AttachError(
                 f"this would overwrite the {what} of table '{self.name}', which existed before "
-                f"attach: {remedy}"
+                f"attach: {remedy}, {ALLOW_WRITES}"
             )
 
     def check_finished(self) -> None:

@@ -60,7 +60,7 @@ class Weight(Remote):
             for view in found if type(found) is tuple else (found,):
                 if isinstance(view, Remote) and view.grad_fn is not None:
                     rows = view.store.rows
-                    remedy = "use weight[ids], or score all rows under torch.no_grad()"
+                    remedy = "use weight[ids]" if rows.is_hashed else pieces.WITHOUT_GRADIENT
                     rows.check_limit(rows.count, "the gradient of this view", remedy)
             return found
 
@@ -164,9 +164,9 @@ def _write_by_ids(op: Any, name: str, args: Sequence[Any], kwargs: dict[str, Any
 def _skips_initializer(op: Any, name: str, rows: Rows) -> bool:
     """Keeps a program that initializes its weights after `attach` from doing so at each restart."""
     own = rows.attachment
-    may_skip = rows.is_from_meta or own.fresh or rows.is_hashed
+    is_watched = rows.is_from_meta or own.fresh or own.overwrite or rows.is_hashed
     is_too_late = rows.is_in_use or rows.is_loading or own.awaits_rank_zero()
-    if not (may_skip and pieces.changes_each_element(op, name)) or is_too_late or name == "copy_":
+    if not (is_watched and pieces.changes_each_element(op, name)) or is_too_late or name == "copy_":
         return False
     known, ranks = (rows.is_created, rows.has_skipped), None if own.serve else own.ranks()
     is_created, has_skipped = ranks.gather(known)[0] if ranks else known
