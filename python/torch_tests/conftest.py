@@ -13,6 +13,9 @@ import torch
 
 torch.set_num_threads(1)
 
+if not hasattr(torch.jit, "script"):
+    torch.jit.script = torch.jit.trace = lambda *_: pytest.skip("this torch has no TorchScript")
+
 
 def pytest_configure(config: pytest.Config) -> None:
     """Warnings are errors, except for those about torch's own code."""

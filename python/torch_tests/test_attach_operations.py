@@ -181,8 +181,6 @@ def test_random_operations_equal_torch(attach, seed):
 
 @pytest.mark.parametrize("line", lines(REFUSED))
 def test_what_would_be_lost_is_refused(attach, line):
-    if "jit" in line and not hasattr(torch.jit, "script"):
-        pytest.skip("this torch has no TorchScript")
     module = attach(nn.Embedding(ROWS, 4))
     with pytest.raises(mneme.torch.AttachError, match="table"):
         run(line, module, adagrad(module), 0)
