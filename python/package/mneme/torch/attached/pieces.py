@@ -88,7 +88,8 @@ def _product(op: Any, pair: Sequence[Any], own: Any, axis: int) -> Any:
 
 
 def _norm(op: Any, args: Sequence[Any], kwargs: dict[str, Any], axis: int) -> Any:
-    own, order, dims = (*args, *(2, None)[len(args) - 1 :])[:3]
+    given: list[Any] = [*args, *(2, None)[len(args) - 1 :]]
+    own, order, dims = given[:3]
     parts = [op(own.narrow(axis, *piece), *args[1:], **kwargs) for piece in _ranges(own, axis)]
     dims = [dim % own.dim() for dim in dims or range(own.dim())]
     if axis in dims:

@@ -122,7 +122,7 @@ def has_alias(tensor: torch.Tensor) -> bool:
     return bool(torch._C._storage_Use_Count(tensor.untyped_storage()._cdata) > 2)
 
 
-def after_backward(call: Callable[[], None]) -> None:
+def after_backward(call: Callable[[], object]) -> None:
     """Makes a call when the running backward pass ends."""
     torch.autograd.Variable._execution_engine.queue_callback(call)
 
