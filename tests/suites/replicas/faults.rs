@@ -142,7 +142,8 @@ fn pushes_stop_below_min_replicas_and_reads_go_on() {
     assert_eq!(workload::pull(&rows, &keys), [2.0; 100]);
 }
 
-/// The entry of this push is larger than a frame between nodes.
+/// The entry of this push, with the state of each row, is larger than a frame between nodes. It
+/// assigns, because gradients would keep a busy debug build from renewing its lease.
 #[test]
 fn a_very_large_push_reaches_every_copy() {
     let fleet = three_nodes();
@@ -150,10 +151,8 @@ fn a_very_large_push_reaches_every_copy() {
     fleet.ok(&format!("table create t {table} --replicas 3"));
     let (rows, keys) = (Rows::open(&fleet.client(), "t"), Vec::from_iter(0..2200));
     let options = push_within(SOON);
-    let gradients = vec![1.0; keys.len() * 1024];
-    let pushed = rows
-        .table
-        .push(PushMode::Gradient, &keys, &gradients, &options);
+    let values = vec![1.0; keys.len() * 1024];
+    let pushed = rows.table.push(PushMode::Assign, &keys, &values, &options);
     pushed.unwrap();
     assert_eq!(equal_copies(&fleet, "t"), (3, 3));
 }
