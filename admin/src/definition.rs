@@ -47,7 +47,7 @@ impl Meaning {
         let rename = format!("`mneme table set {name} --columns` renames the table's");
         match BTreeSet::from_iter(own) == BTreeSet::from_iter(&self.columns) {
             true => Err(ImportError::Mismatch(format!(
-                "{line}: its readers would get the wrong features, so use another table; {rename}"
+                "{line}: its readers would get the wrong features, so use another table"
             ))),
             false => Ok(Some(format!(
                 "{line}, which are taken in this order: {rename}"

@@ -149,7 +149,7 @@ def test_a_restore_fills_a_longer_table_and_can_leave_the_state_out(cluster, nam
     snapshots, rows = cluster.snapshots(tmp_path), cluster.table(name).pull([0, 1]).tolist()
     snapshots.create(name)
     other = cluster.create_table(f"{name}-2", "dense", 1, "f32", "adam", rows=3, init="constant:7")
-    with pytest.raises(mneme.InvalidError, match="optimizer"):
+    with pytest.raises(mneme.InvalidError, match="optimizer.*rows.only"):
         snapshots.restore(rename=other.name, replace=True)
     with pytest.warns(UserWarning, match="longer"):
         snapshots.restore(rename=other.name, replace=True, rows_only=True)

@@ -313,6 +313,8 @@ def test_no_way_into_a_table_swaps_its_columns(cluster, name, tmp_path, shared):
         cluster.import_file(name, file(swapped(9)), values=["f_price", "f_ctr"])
 
     cluster.import_file(f"{name}-other", file(swapped(7)), create=True, seal=True)
+    with pytest.raises(mneme.InvalidError, match="has the columns.*another table$"):
+        cluster.publish(f"{name}-other", source=table)
     with pytest.raises(mneme.InvalidError, match="has the columns"):
         table.import_dataframe(pa.table(cluster.table(f"{name}-other")))
     job = cluster.begin_version(f"{name}-other", through=shared)

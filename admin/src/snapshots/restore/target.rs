@@ -300,7 +300,12 @@ impl<'a> Target<'a> {
                     format!("has rows of {has}, and would get {gets}: {remedy}")
                 }
                 None => format!(
-                    "differs from the snapshot in its {what}: drop it, or restore with --as NAME"
+                    "differs from the snapshot in its {what}: drop it, or restore with {}",
+                    match what {
+                        "optimizer" | "initializer" | "rounding" | "master copy" =>
+                            "--rows-only, or --as another name",
+                        _ => "--as NAME",
+                    }
                 ),
             },
             (None, None) if self.may_expire(options.retention.ttl_ms) => SHORTER_TTL.into(),

@@ -81,7 +81,8 @@ pub struct CreateArgs {
     /// Options of the optimizer. sgd: lr .01, momentum 0, weight_decay 0; adagrad: lr .01,
     /// eps 1e-10, acc0 0; rowwise_adagrad: lr .01, eps 1e-8, acc0 0, weight_decay 0,
     /// decay l2|decoupled; adam, adamw: lr .01, beta1 .9, beta2 .999, eps 1e-8, weight_decay 0,
-    /// step row|caller, eps_form standard|torch_sparse; ftrl: lr .01, l1 0, l2 0, beta 1, n0 0.
+    /// step row|caller|catch_up, eps_form standard|torch_sparse; ftrl: lr .01, l1 0, l2 0, beta 1,
+    /// n0 0. sgd with momentum also takes step catch_up.
     #[arg(long, value_name = "K=V", num_args = 1.., value_parser = parse_assignment,
           requires = "optimizer")]
     opt: Vec<(String, String)>,
