@@ -94,6 +94,15 @@ def test_state_counts_against_the_limit_of_a_table(cluster, name, tmp_path):
     table.set(optimizer="adam", yes=True)
 
 
+def test_a_table_that_was_just_filled_does_not_count_as_empty(cluster, name, tmp_path):
+    snapshots = cluster.snapshots(tmp_path)
+    saved = snapshots.create([filled(cluster, f"{name}-adam", "hashed", optimizer="adam").name])
+    for own in (f"{name}-{at}" for at in range(3)):  # a heartbeat may come between
+        cluster.create_table(own, dim=9, optimizer=None).push([1], [[1.0] * 9], mode="assign")
+        with pytest.raises(mneme.InvalidError, match="its optimizer"):
+            snapshots.restore(saved.name, rename=own, replace=True)
+
+
 def test_a_node_that_was_away_and_lacks_room_serves_its_rows(tmp_path):
     with (
         Nodes(tmp_path, 2, "dram:64MiB") as nodes,

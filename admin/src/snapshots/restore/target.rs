@@ -193,6 +193,12 @@ impl<'a> Target<'a> {
         client: &Client,
         found: &TableSummary,
     ) -> Result<(), SnapshotError> {
+        let takes_optimizer = self.spec.optimizer != Optimizer::None
+            && (found.spec.kind, found.spec.optimizer) == (TableKind::Hashed, Optimizer::None);
+        if self.was_empty && takes_optimizer && found.state == TableState::Mutable {
+            // The catalogue's count is a heartbeat old.
+            self.was_empty = client.table_by_id(found.table)?.describe()?.rows == 0;
+        }
         let table = self.replaceable(restore, client, found)?;
         self.spec.shards = found.spec.shards;
         if !self.is_sealed && self.spec.kind != found.spec.kind {
