@@ -142,10 +142,12 @@ def scrape(binary: str) -> dict[str, str]:
 
 
 def make_all_series_appear(folder: str) -> None:
-    """Metrics with labels are only shown once there is a table, a quota, a backup or a refusal."""
+    """Metrics with labels are only shown with a table, a bundle, a quota, a backup or a refusal."""
     with mneme.connect(f"{folder}/client.toml") as client:
         client.tenants.create("limited", max_tables=1)
         client.create_table("admitting", dim=1, admit_after=2).push([1], [[1]])
+        with client.begin_bundle("ranker", label="live") as new:
+            client.create_table(f"{new.prefix}.users", dim=1)
         client.create_table("left-out", dim=1).set(restoring=True)
         with contextlib.suppress(mneme.SnapshotError):
             client.snapshots(f"{folder}/backups").create_all()

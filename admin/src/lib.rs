@@ -18,6 +18,7 @@
 //! * [`EngramImport`] loads the n-gram rows of a model's checkpoint.
 //! * [`Publish`] makes a sealed version from the rows of another table, and a [`VersionJob`] from
 //!   the rows that many processes write.
+//! * [`NewBundleVersion`] ships the tables of a model together, and [`Prune`] drops old ones.
 //! * [`snapshots`] takes, restores and deletes snapshots, and writes the delta between two.
 //! * [`backup`] writes and reads backups of the catalogue.
 //! * [`reports`] describes the cluster, its tables and the place of a row. [`text`] formats them.
@@ -32,6 +33,7 @@
 
 pub mod backup;
 mod bulk;
+mod bundles;
 pub mod capacity;
 mod definition;
 mod engram;
@@ -54,6 +56,9 @@ pub mod text;
 mod version;
 
 pub use bulk::Quantized;
+pub use bundles::{
+    KeptVersion, NewBundleVersion, OpenBundleVersion, Prune, Pruned, PublishedBundle,
+};
 #[doc(hidden)]
 pub use definition::{Definition, Meaning};
 pub use engram::{EngramExport, EngramImport};

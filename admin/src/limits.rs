@@ -149,3 +149,15 @@ pub(crate) const CHECKPOINT_PARTS_MAX: u64 = 1 << 16;
 /// How often an import that waits for its file asks whether it should stop. A person notices no
 /// delay of this length.
 pub(crate) const INTERRUPT_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// For how long a version of a bundle must have been unused before a prune drops it, by default.
+pub(crate) const PRUNE_IDLE_DEFAULT: Duration = Duration::from_secs(600);
+
+/// The least such time. Open handles are reported every 2 s, and one report may be lost.
+pub(crate) const PRUNE_IDLE_MIN: Duration = Duration::from_secs(5);
+
+/// How long a description waits for nodes to say when a table was last used.
+pub(crate) const LAST_USE_WAIT: Duration = Duration::from_secs(1);
+
+/// The pulls a second from which a table that is about to be emptied counts as being served.
+pub(crate) const SERVED_PULLS_PER_S: f64 = 5.0;

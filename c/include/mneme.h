@@ -178,6 +178,47 @@ int mneme_table_get_plane(const mneme_table *table, uint32_t index, mneme_plane_
 /* The key by which a table of string ids is pulled. `id` needs no NUL. */
 int mneme_string_key(const char *id, size_t id_bytes, uint64_t *key);
 
+/* ---- Bundles --------------------------------------------------------------------------------- */
+
+/* A bundle of tables: one pinned version, or whichever a label points to. */
+typedef struct mneme_bundle mneme_bundle;
+
+/* The tables of one version. Take one for each request, so that it mixes no two versions. */
+typedef struct mneme_bundle_version mneme_bundle_version;
+
+/* What a version is. */
+typedef struct mneme_bundle_version_info {
+    uint32_t size;
+    /* How many tables it has. */
+    uint32_t tables;
+    uint64_t number;
+    /* When it was committed, in milliseconds since 1970. */
+    uint64_t committed_ms;
+    /* What its publisher has noted, up to any NUL. Valid until the version is closed. */
+    const char *note;
+} mneme_bundle_version_info;
+
+/* Opens "NAME@NUMBER", which never moves, or follows "NAME@LABEL". "NAME" follows "live". */
+int mneme_bundle_open(const mneme_client *client, const char *name, mneme_bundle **bundle);
+
+/* Closes the handle. Its versions and their tables stay open. */
+void mneme_bundle_close(mneme_bundle *bundle);
+
+/* Opens the version that the bundle has now. It sends no request. */
+int mneme_bundle_current(const mneme_bundle *bundle, mneme_bundle_version **version);
+
+/* Closes the handle. Its tables stay open. */
+void mneme_bundle_version_close(mneme_bundle_version *version);
+
+/* Fills `info`, whose `size` must be set. It sends no request. */
+int mneme_bundle_version_get_info(const mneme_bundle_version *version,
+                                  mneme_bundle_version_info *info);
+
+/* Opens the version's table with a short name, such as "users". It sends no request. Close it
+ * with mneme_table_close(). */
+int mneme_bundle_version_table(const mneme_bundle_version *version, const char *name,
+                               mneme_table **table);
+
 /* ---- Pulls ----------------------------------------------------------------------------------- */
 
 /* The key has this row. */

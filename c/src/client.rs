@@ -116,6 +116,16 @@ impl Connection {
         }))
     }
 
+    /// Gives up a handle's reference. Returns what is left to drop: `last`, and then the
+    /// connection.
+    pub fn release<T>(last: Option<T>, own: Arc<Self>) -> Option<(Option<T>, Arc<Self>)> {
+        let own = match last {
+            Some(_) => own,
+            None => Arc::new(Arc::into_inner(own)?),
+        };
+        Some((last, own))
+    }
+
     /// Starts the thread for callbacks at the first call.
     pub fn callbacks(&self) -> Result<&Callbacks> {
         if let Some(callbacks) = self.callbacks.get() {

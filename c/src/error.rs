@@ -124,7 +124,7 @@ fn refusal_code(refusal: &Refusal) -> c_int {
         Refusal::Schema { .. } | Refusal::Mode { .. } | Refusal::Shape { .. } => {
             MNEME_ERROR_INVALID
         }
-        Refusal::UnknownTable { .. } => MNEME_ERROR_NO_TABLE,
+        Refusal::UnknownTable { .. } | Refusal::UnknownBundle { .. } => MNEME_ERROR_NO_TABLE,
         Refusal::TableState { .. } | Refusal::TableLost { .. } => MNEME_ERROR_TABLE_STATE,
         Refusal::RowOutOfRange { .. } => MNEME_ERROR_OUT_OF_RANGE,
         Refusal::MissingKeys { .. } => MNEME_ERROR_MISSING_KEYS,

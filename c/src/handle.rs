@@ -161,10 +161,20 @@ pub unsafe fn take<T>(handle: *mut Handle<T>) -> Option<T> {
 /// # Safety
 /// As [`take`].
 pub unsafe fn close<T: Send + 'static>(handle: *mut Handle<T>) {
+    // SAFETY: the same contract.
+    unsafe { close_by(handle, Some) }
+}
+
+/// Like [`close`], for a handle that a request may open and close. `release` gives up its
+/// references, and returns what nobody else has. Only that takes a thread.
+///
+/// # Safety
+/// As [`take`].
+pub unsafe fn close_by<T, L: Send + 'static>(handle: *mut Handle<T>, release: fn(T) -> Option<L>) {
     boundary(|| {
         // SAFETY: the same contract.
-        if let Some(value) = unsafe { take(handle) } {
-            drop_on_new_thread(value);
+        if let Some(last) = unsafe { take(handle) }.and_then(release) {
+            drop_on_new_thread(last);
         }
         Ok(())
     });

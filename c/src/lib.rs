@@ -13,14 +13,15 @@
 //!
 //! # Where what is
 //!
-//! * `error`, `client`, `table`, `pull`, `job`, `push`, `engram`, `view`, `cache`: the sections of
-//!   the header.
+//! * `error`, `client`, `table`, `bundle`, `pull`, `job`, `push`, `engram`, `view`, `cache`: the
+//!   sections of the header.
 //! * `foreign`: checks pointers and turns them into references. `handle`: handles, and forks.
 //! * `background`, `push_queue`: callbacks and background pushes, in safe code.
 
 #![allow(non_camel_case_types, reason = "exported types have their names in C")]
 
 mod background;
+mod bundle;
 mod cache;
 mod client;
 mod engram;

@@ -105,8 +105,12 @@ pub unsafe extern "C" fn mneme_table_with_max_staleness(
 /// Closes the handle. Its jobs and background pushes go on.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn mneme_table_close(table: *mut mneme_table) {
+    let release = |own: Arc<Table>| {
+        let own = Arc::into_inner(own)?;
+        Connection::release(own.inner.into_last(), own.connection)
+    };
     // SAFETY: the conventions.
-    unsafe { handle::close(table) }
+    unsafe { handle::close_by(table, release) }
 }
 
 /// Fills `info`, whose `size` must be set. It sends no request.
@@ -172,7 +176,7 @@ pub struct RowFormat {
 }
 
 impl Table {
-    fn new(inner: blocking::Table, connection: &Arc<Connection>) -> Self {
+    pub fn new(inner: blocking::Table, connection: &Arc<Connection>) -> Self {
         let spec = inner.spec();
         let schema = &spec.schema;
         let names = schema.planes.iter().map(|plane| CString::new(&*plane.name));

@@ -228,3 +228,35 @@ void changes(void) {
     }
     OK(mneme_flush(client, NULL));
 }
+
+/* Pulls the table "words" of the current version, and returns that version's number. */
+static uint64_t pull_version(const mneme_bundle *bundle) {
+    mneme_bundle_version *version;
+    mneme_bundle_version_info info = {.size = sizeof info};
+    mneme_table *table;
+    uint8_t rows[BYTES];
+    OK(mneme_bundle_current(bundle, &version));
+    OK(mneme_bundle_version_get_info(version, &info));
+    CHECK(info.tables == 1 && !strcmp(info.note, info.number == 1 ? "first" : ""));
+    FAILS(NO_TABLE, "it has words", mneme_bundle_version_table(version, "wrods", &table));
+    OK(mneme_bundle_version_table(version, "words", &table));
+    mneme_bundle_version_close(version);
+    OK(mneme_pull(table, keys, KEYS, rows, BYTES, NULL, NULL));
+    CHECK(equals(info.number == 1 ? "ranker.1.words.raw" : "ranker.2.words.raw", rows, BYTES));
+    mneme_table_close(table);
+    return info.number;
+}
+
+void bundles(void) {
+    mneme_bundle *live, *pinned;
+    FAILS(NO_TABLE, "canary", mneme_bundle_open(client, "ranker@canary", &live));
+    OK(mneme_bundle_open(client, "ranker@live", &live));
+    OK(mneme_bundle_open(client, "ranker@1", &pinned));
+    close_all();
+    CHECK(pull_version(live) == 1);
+    ask("label");
+    while (pull_version(live) != 2) usleep(10000);
+    CHECK(pull_version(pinned) == 1);
+    mneme_bundle_close(live);
+    mneme_bundle_close(pinned);
+}

@@ -81,7 +81,7 @@ int main(int argc, char **argv) {
         NAMED(races), NAMED(callbacks), NAMED(silent_nodes), NAMED(signals), NAMED(forks),
         NAMED(close_at_exit), NAMED(panics), NAMED(allocations), NAMED(mistakes),
         NAMED(close_during_wait), NAMED(failures_at_exit), NAMED(stalled_table), NAMED(queued_push),
-        NAMED(cold_push), NAMED(cold_client), NAMED(crowd), NAMED(small_stack),
+        NAMED(cold_push), NAMED(cold_client), NAMED(crowd), NAMED(small_stack), NAMED(bundles),
     };
     static const char *paths[] = {"default", "auto", "local", "tcp", "quic", "rdma"};
     CHECK(argc == 3);

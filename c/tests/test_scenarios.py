@@ -85,6 +85,18 @@ def test_a_publish_and_a_fail_over(scenarios: pathlib.Path, tmp_path: pathlib.Pa
         assert (cluster.pull("items", KEYS[:48]) == 20 * len(PATHS)).all()
 
 
+def test_a_label_is_followed_and_a_number_stays(cluster: Cluster, scenarios: pathlib.Path) -> None:
+    for number, note in ((1, "--note first"), (2, "")):
+        cluster.mneme(f"bundle begin ranker --number {number} {note}")
+        cluster.publish(f"ranker.{number}.words", number, "--create")
+        cluster.mneme(f"bundle commit ranker@{number}")
+    cluster.mneme("bundle label ranker live 1")
+    cluster.play(
+        *([scenarios, "bundles", path] for path in ("local", "tcp")),
+        label=lambda: cluster.mneme("bundle label ranker live 2"),
+    )
+
+
 def test_threads_get_their_rows_through_publishes_kills_signals_and_cancels(
     scenarios: pathlib.Path, tmp_path: pathlib.Path
 ) -> None:

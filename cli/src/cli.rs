@@ -7,9 +7,9 @@ use mneme_admin::text;
 use mneme_client::{ClientError, Span};
 
 use crate::commands::{
-    Session, bench, cache, catalogue, cert, console, demo, dev, doctor, engram, export, grant,
-    import, manual, node, pull, push, repository, resp, serve, snapshot, status, table, tenant,
-    upkeep, whereabouts,
+    Session, bench, bundle, cache, catalogue, cert, console, demo, dev, doctor, engram, export,
+    grant, import, manual, node, pull, push, repository, resp, serve, snapshot, status, table,
+    tenant, upkeep, whereabouts,
 };
 use crate::failure::{FAILED, USAGE, Usage, line, usage_line};
 use crate::log;
@@ -66,6 +66,7 @@ enum Command {
     /// Check this host's limits, kernel settings and devices, or its RDMA path to a node.
     Doctor(doctor::DoctorArgs),
     Table(table::TableArgs),
+    Bundle(bundle::BundleArgs),
     Grant(grant::GrantArgs),
     Tenant(tenant::TenantArgs),
     Push(push::PushArgs),
@@ -188,6 +189,7 @@ fn dispatch(command: Command, session: &Session) -> anyhow::Result<()> {
         Command::Console(args) => console::console(args, session),
         Command::Doctor(args) => doctor::run(args, session),
         Command::Table(args) => table::run(&args, session),
+        Command::Bundle(args) => bundle::run(&args, session),
         Command::Grant(args) => grant::run(&args, session),
         Command::Tenant(args) => tenant::run(args, session),
         Command::Push(args) => push::run(&args, session),

@@ -35,11 +35,12 @@
 //!
 //! Rows of Engram layers can also be looked up by the tokens of a text: [`Table::engram`].
 //! [`Table::view`] maps sealed rows without a copy. A [`Cache`] holds values of any size by name.
+//! A [`Bundle`] gives each request all tables of one model (I-16).
 //!
 //! # Where what is
 //!
-//! * `client`, `table`, `many`, `blocking`, `engram`, `caches`, `views`: the public API. `config`,
-//!   `options`, `error`: its settings, arguments, results and errors.
+//! * `client`, `table`, `many`, `blocking`, `bundles`, `engram`, `caches`, `views`: the public API.
+//!   `config`, `options`, `error`: its settings, arguments, results and errors.
 //! * `pull`: takes a call's tables through their stages, with one frame for each node.
 //!   `row_cache`: keeps hot rows of sealed tables in the client.
 //! * `push`: merges, orders, numbers and sends, so that each part takes effect once.
@@ -72,6 +73,7 @@ mod backups;
 // It owns a runtime and a thread; the simulation runs the async client.
 #[allow(clippy::disallowed_methods)]
 pub mod blocking;
+mod bundles;
 mod caches;
 mod client;
 mod clock;
@@ -114,6 +116,7 @@ mod view_access;
 mod view_lease;
 mod views;
 
+pub use bundles::reader::{Bundle, BundleVersion};
 pub use bytes::Bytes;
 #[doc(hidden)] // the simulation of caches runs it
 pub use caches::protocol as cache_protocol;

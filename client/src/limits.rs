@@ -396,6 +396,10 @@ pub(crate) const DIRECT_REQUEST_BYTES_MAX: usize = 24 << 10;
 /// equals the lease on mapped rows, so revoking a grant stops both kinds of read equally fast.
 pub(crate) const ROW_CACHE_LEASE: Duration = Duration::from_secs(2);
 
+/// How often a table's row cache looks whether its share has grown. Growing empties it, so it waits
+/// for an interval in which no other table has come.
+pub(crate) const ROW_CACHE_REVIEWED_EVERY: Duration = Duration::from_millis(500);
+
 /// The RDMA READs that a thread can have in flight to one port. An Engram decoding step needs 48.
 pub(crate) const RDMA_READS_UNDER_WAY: usize = 64;
 
@@ -455,6 +459,17 @@ pub(crate) const READ_SAMPLE_KEYS: usize = 32;
 
 /// The timeout for reporting to a node how many rows the client read directly from its memory.
 pub(crate) const READS_REPORTED_WITHIN: Duration = Duration::from_secs(5);
+
+/// The tables of an open bundle are named in every so many of those reports, which come each
+/// second. A prune waits for at least two of them.
+pub(crate) const HANDLES_REPORTED_EVERY: u64 = 2;
+
+/// They are reported to this many of their nodes, so that one may fail.
+pub(crate) const HANDLES_REPORTED_TO: usize = 2;
+
+/// The least deadline of an edit of a bundle, and of each step in opening a version. A server's own
+/// deadline is often some milliseconds, and these may have to connect or to wait for heartbeats.
+pub(crate) const BUNDLE_STEP_DEADLINE: Duration = Duration::from_secs(5);
 
 /// How long a closing client waits for its last report of reads to the nodes.
 pub(crate) const LAST_REPORT_WITHIN: Duration = Duration::from_millis(100);

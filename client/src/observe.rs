@@ -1,5 +1,6 @@
 //! Queries for monitoring: the members of the catalogue, and the traffic at the nodes.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,7 +9,8 @@ use mneme_host::clock;
 use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, MemberStatus, NodeRequest, NodeResponse, NodeStatus,
 };
-use mneme_proto::traffic::{ClientTraffic, TableTraffic, TrafficRequest};
+use mneme_proto::map::{NodeEntry, TableMap};
+use mneme_proto::traffic::{ClientTraffic, LastUse, TableTraffic, TrafficRequest};
 
 use crate::client::Client;
 use crate::cluster::unexpected;
@@ -63,16 +65,60 @@ impl Client {
         }))
     }
 
+    /// When tables were last used, over all their live nodes. A table's result is the name of a
+    /// node that has not said so `within` this time, if there is one.
+    #[blocking(hidden)]
+    pub(crate) async fn last_use(
+        &self,
+        maps: &[TableMap],
+        within: Duration,
+    ) -> Vec<Result<Option<LastUse>, String>> {
+        let live = maps
+            .iter()
+            .flat_map(|map| &map.nodes)
+            .filter(|node| !node.dead);
+        let nodes = BTreeMap::from_iter(live.map(|node| (node.node, node)));
+        let request = NodeRequest::LastUse(maps.iter().map(|map| map.table).collect());
+        let answers = self
+            .ask_each(nodes.values().copied().collect(), &request, within)
+            .await;
+        let mut told = BTreeMap::new();
+        for (node, answer) in nodes.keys().zip(answers) {
+            if let Some(NodeResponse::LastUse(all)) = answer {
+                told.extend(all.into_iter().map(|(table, last)| ((*node, table), last)));
+            }
+        }
+        let of_table = |map: &TableMap| {
+            let mut live = map.nodes.iter().filter(|node| !node.dead);
+            live.try_fold(None, |sum: Option<LastUse>, node| {
+                let own = told.get(&(node.node, map.table));
+                let own = *own.ok_or_else(|| node.name.clone())?;
+                Ok(Some(sum.map_or(own, |sum| sum.or(own))))
+            })
+        };
+        maps.iter().map(of_table).collect()
+    }
+
     async fn ask_traffic(
         &self,
         nodes: &[NodeStatus],
         request: TrafficRequest,
         within: Duration,
     ) -> Vec<Option<NodeResponse>> {
-        let request = &NodeRequest::Traffic(request);
+        let nodes = nodes.iter().map(|node| &node.entry).collect();
+        self.ask_each(nodes, &NodeRequest::Traffic(request), within)
+            .await
+    }
+
+    async fn ask_each(
+        &self,
+        nodes: Vec<&NodeEntry>,
+        request: &NodeRequest,
+        within: Duration,
+    ) -> Vec<Option<NodeResponse>> {
         let deadline = clock::now() + within;
         let mut asking = Vec::new();
-        for NodeStatus { entry, .. } in nodes {
+        for entry in nodes {
             let route = Arc::new(NodeRoute::of(entry, entry.media.first(), Vec::new()));
             let link = (!entry.dead).then(|| self.cluster().nodes.to(&route));
             asking.push(async move {

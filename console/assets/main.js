@@ -1,6 +1,7 @@
 // The frame of the page, the choice of what is in it, and the loop that keeps it current.
 
 import { changes, forget, get, link, nextRound, redraw, route } from "./api.js";
+import { bundlesPage } from "./bundles.js";
 import { clientsPage } from "./clients.js";
 import { clusterPage } from "./cluster.js";
 import { h, update } from "./dom.js";
@@ -12,7 +13,7 @@ import { tenantsPage } from "./tenants.js";
 import { trafficPage } from "./traffic.js";
 import { note } from "./widgets.js";
 
-/** By the name in the address: the title and the view. The digits 1 to 6 choose one. */
+/** By the name in the address: the title and the view. The digits 1 to 7 choose one. */
 const PAGES = new Map([
   ["", ["Cluster", clusterPage]],
   ["tables", ["Tables", (overview, at) => (at.id ? tablePage : tablesPage)(overview, at)]],
@@ -20,6 +21,7 @@ const PAGES = new Map([
   ["tenants", ["Tenants", tenantsPage]],
   ["key", ["Key", keyPage]],
   ["clients", ["Clients", clientsPage]],
+  ["bundles", ["Bundles", bundlesPage]],
 ]);
 /** A sample comes every second. After this long without one the page says so. */
 const LATE_MS = 4000;

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use mneme_admin::reports::Traffic;
+use mneme_admin::reports::{BundleReport, Traffic};
 use mneme_client::blocking::Client;
 use mneme_client::{ClientError, ClientSettings, ClusterStatus, Refusal, TableId};
 use mneme_host::sync::lock;
@@ -201,6 +201,7 @@ impl Sampler {
             upkeep,
             copies,
             health: client.health()?,
+            bundles: BundleReport::all(client)?,
             members,
             tenants: optional(client.tenants())?,
             outages: self.outages.clone(),

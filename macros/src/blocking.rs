@@ -9,7 +9,15 @@ use syn::{
 };
 
 /// The async types that methods return, and that have a blocking type of the same name.
-const HANDLES: [&str; 5] = ["Cache", "Engram", "Loader", "Scan", "Table"];
+const HANDLES: [&str; 7] = [
+    "Bundle",
+    "BundleVersion",
+    "Cache",
+    "Engram",
+    "Loader",
+    "Scan",
+    "Table",
+];
 
 /// The `impl` block of an async type, followed by that of the blocking type.
 pub(crate) fn expand(mut block: ItemImpl) -> TokenStream {

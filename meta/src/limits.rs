@@ -186,6 +186,22 @@ pub const TABLES_MAX: usize = 16_384;
 /// The most grants on a table. Nodes receive them in the table's map, where this many take 150 KB.
 pub const GRANTS_MAX: usize = 1024;
 
+/// The most bytes of one bundle's record: about 3,000 tables over all its versions.
+pub(crate) const BUNDLE_BYTES_MAX: usize = 256 << 10;
+
+/// The most bytes of all bundles' records. Their list must fit one answer, and so must a backup.
+pub(crate) const BUNDLES_BYTES_MAX: usize = 4 << 20;
+
+/// The longest note of a bundle's version. Each reader gets it with each switch.
+pub(crate) const BUNDLE_NOTE_BYTES_MAX: usize = 4 << 10;
+
+/// The most labels of a bundle. Each has a series in the metrics.
+pub(crate) const BUNDLE_LABELS_MAX: usize = 64;
+
+/// How many numbers stay reserved after their versions are gone. No publisher is paused while so
+/// many others come and go.
+pub(crate) const BUNDLE_ENDED_KEPT: usize = 256;
+
 /// Repositories of a cluster. Their list, with all grants, must fit one answer.
 pub const REPOSITORIES_MAX: usize = 32;
 

@@ -61,6 +61,9 @@ type OptionalGauge = Family<Labels<0>, Gauge>;
 /// A gauge for each value of two labels.
 type PairGauges = Family<[(&'static str, String); 2], Gauge>;
 
+/// The labels that say which version an age belongs to.
+pub(crate) type AgeLabels = Vec<(&'static str, String)>;
+
 /// Registers a new counter, gauge or family, and returns a handle to it.
 fn metric<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help: &str) -> M {
     let metric = M::default();
@@ -88,6 +91,7 @@ struct Watched {
     backup_age: OptionalGauge,
     snapshot_ages: PairGauges,
     left_out: PairGauges,
+    version_ages: Family<AgeLabels, Gauge>,
 }
 
 impl Watched {
@@ -104,6 +108,9 @@ impl Watched {
         registry.register("snapshot_age_seconds", help, own.snapshot_ages.clone());
         let help = "1 on the leader for each table that the last backup lacks";
         registry.register("backup_left_out", help, own.left_out.clone());
+        let help = "On the leader, the age of each version and label of a bundle, and of each \
+                    other table's published version";
+        registry.register("version_age_seconds", help, own.version_ages.clone());
         own
     }
 }
@@ -227,6 +234,15 @@ impl Metrics {
             if of.is_left_out {
                 own.left_out.get_or_create(&labels).set(1);
             }
+        }
+    }
+
+    /// Sets the ages of versions for the next scrape.
+    pub(crate) fn set_version_ages(&self, ages_s: &[(AgeLabels, u64)]) {
+        let own = &self.watched.version_ages;
+        own.clear();
+        for (labels, age_s) in ages_s {
+            own.get_or_create(labels).set(signed(*age_s));
         }
     }
 

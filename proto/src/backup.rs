@@ -8,6 +8,7 @@
 use mneme_macros::serializable;
 use rkyv::{Archive, Deserialize, Serialize};
 
+use crate::bundle::BundleRecord;
 use crate::grant::Grant;
 use crate::ids::{ClusterId, TableId};
 use crate::lineage::Lineage;
@@ -42,6 +43,11 @@ pub struct CatalogueBackup {
     /// The names of the repositories that are read-only.
     #[serde(default)]
     pub read_only: Vec<String>,
+    /// The bundles, with their grants.
+    #[doc(hidden)]
+    #[rkyv(with = crate::tags::Bundles)]
+    #[serde(default, with = "crate::tags::Bundles")]
+    pub bundles: Vec<BundleRecord>,
 }
 
 /// A tenant in a backup.

@@ -15,6 +15,7 @@ use mneme_macros::serializable;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::backup::{CatalogueBackup, LastSnapshot, SnapshotNote};
+use crate::bundle::{BundleEdit, BundleList, BundleName, BundleQuery};
 use crate::grant::{Grant, Level};
 use crate::health::ClusterHealth;
 use crate::heartbeat::{Assignments, Roster, Vitals};
@@ -391,6 +392,12 @@ pub enum CatalogueRequest {
         generation: TableGeneration,
         note: VersionNote,
     },
+    /// Change a bundle. The answer is `BundleBegun` for a `Begin`, and else `Done`.
+    #[doc(hidden)]
+    EditBundle(Box<(BundleName, BundleEdit)>),
+    /// Read bundles, or wait for a label to move.
+    #[doc(hidden)]
+    ReadBundles(Box<BundleQuery>),
 }
 
 /// A table's sealed generations.
@@ -559,4 +566,10 @@ pub enum CatalogueResponse {
     LastSnapshot(LastSnapshot),
     /// The answer to `UpdateMaps`, for as many of the first tables as fit, and at least for one.
     MapUpdates(Vec<MapUpdate>),
+    /// The answer to `ReadBundles`.
+    #[doc(hidden)]
+    Bundles(BundleList),
+    /// The number of the version that was begun.
+    #[doc(hidden)]
+    BundleBegun(u64),
 }

@@ -178,7 +178,9 @@ fn of_catalogue(request: CatalogueRequest) -> u16 {
         | Ask::NoteSnapshot(_)
         | Ask::LastSnapshot { .. } => 4,
         Ask::WatchTables { .. } | Ask::UpdateMaps(_) => 5,
-        Ask::PublishAll(_) | Ask::NoteVersion { .. } => 6,
+        Ask::PublishAll(_) | Ask::NoteVersion { .. } | Ask::EditBundle(_) | Ask::ReadBundles(_) => {
+            6
+        }
     }
 }
 
@@ -271,6 +273,6 @@ fn of_node(request: NodeRequest) -> u16 {
         | Ask::CloseView { .. }
         | Ask::TimeDisk { .. } => 4,
         Ask::CloseSessions { .. } | Ask::Progress(()) | Ask::CheckStateRoom { .. } => 5,
-        Ask::LocateRows { .. } | Ask::MergeRows { .. } => 6,
+        Ask::LocateRows { .. } | Ask::MergeRows { .. } | Ask::LastUse(_) => 6,
     }
 }

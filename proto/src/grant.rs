@@ -122,7 +122,7 @@ impl NodeRequest {
             // The node checks the grant on the repository.
             Self::Repository { .. } => return None,
             // The node skips the tables that the principal may not read.
-            Self::Traffic(_) => return None,
+            Self::Traffic(_) | Self::LastUse(_) => return None,
             Self::LocalAccess | Self::LocalHello { .. } | Self::Renew { .. } => return None,
             Self::PoolAccess | Self::PoolRenew { .. } | Self::TcpTicket => return None,
             Self::Progress(()) => return None,

@@ -10,6 +10,8 @@
 mod attached;
 pub mod backup;
 pub mod batch;
+#[doc(hidden)]
+pub mod bundle;
 pub mod cache;
 pub mod capacity;
 pub mod codec;

@@ -61,6 +61,12 @@ pub const DENSE_ROWS_MAX: u64 = 1 << 48;
 /// The longest name of a table, tenant, plane or node.
 pub const NAME_BYTES_MAX: usize = 128;
 
+/// The longest name of a bundle or a label. It leaves a table's name room for a number and more.
+pub(crate) const BUNDLE_WORD_BYTES_MAX: usize = 64;
+
+/// The highest number of a bundle's version, which every reader of JSON keeps exact.
+pub(crate) const BUNDLE_NUMBER_MAX: u64 = (1 << 53) - 1;
+
 /// The most tenants in the catalogue. It bounds the answer to a heartbeat, which may list them all.
 pub const TENANTS_MAX: usize = 1024;
 

@@ -21,7 +21,7 @@ use crate::refusal::Refusal;
 use crate::scrub::ScrubReport;
 use crate::snapshot::{PlaceRequest, PlaceResponse, SnapshotRequest, SnapshotResponse};
 use crate::table_options::ReplacedShard;
-use crate::traffic::{ClientTraffic, TableTraffic, TrafficRequest};
+use crate::traffic::{ClientTraffic, LastUse, TableTraffic, TrafficRequest};
 
 /// A request to a node. Pulls, pushes and loads travel in data frames instead.
 #[derive(Debug, Clone, PartialEq, Archive, Serialize, Deserialize)]
@@ -211,6 +211,9 @@ pub enum NodeRequest {
         generation: TableGeneration,
         step: Box<MergeStep>,
     },
+    /// Ask when these tables were last used at this node.
+    #[doc(hidden)]
+    LastUse(Vec<TableId>),
 }
 
 /// A response from a node.
@@ -300,4 +303,7 @@ pub enum NodeResponse {
     /// The answer to `LocateRows`, with `u64::MAX` for a key that has no row.
     #[doc(hidden)]
     Slots(Vec<u64>),
+    /// The answer to `LastUse`, for the tables that the node has and the principal may read.
+    #[doc(hidden)]
+    LastUse(Vec<(TableId, LastUse)>),
 }

@@ -58,6 +58,11 @@ pub struct VersionNote {
     /// The sum of the [hashes](row_hash) of its rows before they were cast or
     /// quantized. A delta between snapshots of those rows names that sum.
     pub source_digest: Option<u64>,
+    /// Its rows with a NaN or an infinity.
+    pub non_finite_rows: u64,
+    /// The leader's time when it was first published, in milliseconds since 1970. Only the
+    /// catalogue sets it.
+    pub published_ms: Option<u64>,
 }
 
 /// What was found in the rows that went into a version.

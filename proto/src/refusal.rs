@@ -210,6 +210,9 @@ pub enum Refusal {
         /// The wait until the rate limit allows the request. `None` if waiting does not help.
         retry_after_ms: Option<u64>,
     },
+    /// No bundle of this name, or no such version, label or table in it.
+    #[error("{why}")]
+    UnknownBundle { why: String },
 }
 
 impl Refusal {

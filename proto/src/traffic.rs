@@ -187,7 +187,36 @@ pub struct ClientTraffic {
     pub tables: Vec<(TableId, f64, f64)>,
 }
 
-/// What a client has read of one table at one node without a request.
+/// For how long a table has not been used. A node knows nothing of the time before it started or
+/// got the table, so that counts as a pull and a push.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct LastUse {
+    /// The time since the last pull, on any path.
+    pub pull_idle_ms: u64,
+    /// The time since the last push.
+    pub push_idle_ms: u64,
+    /// The time since a client last said that it has the table open as part of a bundle.
+    pub handle_idle_ms: u64,
+    /// Whether a client has a view of it.
+    pub has_views: bool,
+}
+
+impl LastUse {
+    /// The later of two nodes' uses.
+    #[must_use]
+    pub fn or(self, other: Self) -> Self {
+        Self {
+            pull_idle_ms: self.pull_idle_ms.min(other.pull_idle_ms),
+            push_idle_ms: self.push_idle_ms.min(other.push_idle_ms),
+            handle_idle_ms: self.handle_idle_ms.min(other.handle_idle_ms),
+            has_views: self.has_views || other.has_views,
+        }
+    }
+}
+
+/// What a client has read of one table at one node without a request. A report without shards says
+/// that the client has the table open as part of a bundle.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct DirectReads {
     /// The table.

@@ -177,7 +177,9 @@ fn of_refusal(about: &About<'_>, refusal: &Refusal) -> PyErr {
         | Refusal::Mode { .. }
         | Refusal::Shape { .. }
         | Refusal::IdCollision { .. } => about.raise("InvalidError", &[]),
-        Refusal::UnknownTable { .. } => about.raise("NoTableError", &[]),
+        Refusal::UnknownTable { .. } | Refusal::UnknownBundle { .. } => {
+            about.raise("NoTableError", &[])
+        }
         Refusal::TableExists { .. } => about.raise("TableExistsError", &[]),
         Refusal::TableState { .. } | Refusal::TableLost { .. } => {
             about.raise("TableStateError", &[])

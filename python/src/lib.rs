@@ -8,7 +8,7 @@
 //! * `engram`: row lookup by tokens. `files`: import and export. `snapshots`: also repositories.
 //! * `errors`: the client's errors as the package's exceptions. `resume`: failed pushes.
 //! * `spec`: the specs of new tables. `versions`: versions that many processes write.
-//! * `caches`: values by name. `views`: sealed rows without a copy.
+//! * `caches`: values by name. `views`: sealed rows without a copy. `bundles`: whole models.
 //!
 //! The Python package (`package/mneme`) holds everything that is not on the data path: types,
 //! conversions of unusual arrays, asyncio and the embedded cluster.
@@ -22,6 +22,7 @@ mod access;
 mod arrays;
 mod bags;
 mod batch;
+mod bundles;
 mod caches;
 mod cluster;
 mod dlpack;
@@ -60,6 +61,7 @@ mod _mneme {
     use crate::{
         access::{remaining_access, table_access, take_warnings},
         batch::{Batch, is_finite, keys_to_pull, look_up},
+        bundles::{BundleLink, BundleReader, OpenedVersion},
         caches::{CacheLink, create_cache, list_caches},
         cluster::ClusterLink,
         dlpack::{export_dlpack, read_dlpack},

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use mneme_admin::NewBundleVersion;
 use mneme_admin::snapshots::{
     self as admin, DeltaExport, NewRepository, Place, Restore, Snapshot, SnapshotAll, SnapshotError,
 };
@@ -15,6 +16,7 @@ use mneme_host::sync::lock;
 use pyo3::prelude::*;
 use serde::Serialize;
 
+use crate::bundles::NewVersion;
 use crate::errors::{self, OnProgress};
 use crate::files::{VersionOptions, json, line, with_version};
 use crate::fork::ProcessLocal;
@@ -165,7 +167,14 @@ impl Snapshots {
         self.run(py, |client, check| snapshot.run_with(client, check))
     }
 
-    fn restore(&self, py: Python<'_>, name: &str, options: RestoreOptions) -> PyResult<String> {
+    /// With `into`, the tables make a new version of a bundle.
+    fn restore(
+        &self,
+        py: Python<'_>,
+        name: &str,
+        options: RestoreOptions,
+        into: Option<NewVersion>,
+    ) -> PyResult<String> {
         let tier = options.tier.map(|word| word.parse::<TierChoice>());
         let tier = tier.transpose();
         let mut restore = with_version!(py, Restore::new(self.place.at(name)), options.version)
@@ -182,7 +191,10 @@ impl Snapshots {
         for (old, new) in &options.names {
             restore = restore.rename(old.as_deref(), new);
         }
-        self.run(py, |client, check| restore.run_with(client, check))
+        match into.map(NewBundleVersion::from) {
+            Some(new) => self.run(py, |client, check| new.publish_with(client, restore, check)),
+            None => self.run(py, |client, check| restore.run_with(client, check)),
+        }
     }
 
     fn list(&self, py: Python<'_>) -> PyResult<String> {

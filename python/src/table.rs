@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mneme_admin::import::elements;
+use mneme_admin::reports::Settings;
 use mneme_client::Values;
 use mneme_client::{
     ClientError, PullOptions, PushMode, PushOptions, PushReport, PushSettings, Refusal, Status,
@@ -170,6 +171,15 @@ impl Table {
         }
         *lock(&self.opened) = Some(made.clone());
         Ok(made)
+    }
+
+    /// Makes this a handle of a table that is open already.
+    ///
+    /// # Errors
+    /// Its rows have no dtype in numpy.
+    pub fn adopt(&self, py: Python<'_>, live: Arc<Live>, table: blocking::Table) -> PyResult<()> {
+        *lock(&self.opened) = Some(Opened::of(py, live, table)?);
+        Ok(())
     }
 
     /// Converts the error of a call on this table to an exception.
@@ -340,6 +350,11 @@ impl Table {
     #[getter]
     fn key_type(&self, py: Python<'_>) -> PyResult<&'static str> {
         Ok(self.opened(py)?.key_type.word())
+    }
+
+    /// Those fields of `describe` that need no request, as JSON. A hashed table has 0 `rows`.
+    fn _settings(&self, py: Python<'_>) -> PyResult<String> {
+        json(py, &Settings::of(self.opened(py)?.table(py)?))
     }
 
     /// Elements of a row.

@@ -56,6 +56,7 @@ def test_a_newcomer_can_follow(terminal: Terminal, page: str) -> None:
 @pytest.mark.parametrize(
     "page",
     [
+        "bundles",
         "tables",
         "retention",
         "quantization",

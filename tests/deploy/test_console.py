@@ -72,6 +72,19 @@ def test_nothing_is_answered_without_the_token(shop: Shop) -> None:
         assert get(origin + path)[0] == 403, path
 
 
+def test_a_bundle_shows_its_labels_and_tables(page: Page, shop: Shop) -> None:
+    with mneme.connect(shop.config) as client:
+        with client.begin_bundle("ranker", number=7, note=HOSTILE_ID, label="live") as new:
+            client.create_table(f"{new.prefix}.users", dim=2)
+        page.keyboard.press("7")
+        page.get_by_role("link", name="ranker").click()
+        for text in ("Version 7", "live", "ranker.7.users", HOSTILE_ID):
+            expect(page.get_by_text(text, exact=True)).to_be_visible()
+        photograph(page, shop, "bundle")
+        client.label_bundle("ranker", "live", None)
+        client.drop_bundle("ranker", "all")
+
+
 def test_every_page_shows_the_cluster(page: Page, shop: Shop) -> None:
     expect(page.get_by_text("Nothing is wrong.")).to_be_visible()
     items = id_of(shop, "items")

@@ -9,6 +9,7 @@
 extern crate mneme_tests;
 
 mod availability;
+mod bundles;
 mod caches;
 mod certificates;
 mod cli;

@@ -12,7 +12,7 @@ use mneme_proto::engram::{EngramLayer, EngramSpec};
 use mneme_proto::map::TierChoice;
 use mneme_proto::quantization::Quantization;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::{Durability, Initializer, OptionValue, Plane, Rounding};
+use mneme_proto::schema::{Durability, Initializer, OptionValue, Plane, Rounding, TableSpec};
 use serde::Serialize;
 
 use super::copies::{Copies, SetLine};
@@ -21,6 +21,7 @@ use super::outage::Outage;
 use super::retention::RetentionLines;
 use super::tables::{kind_word, rows_of, tier_word};
 use super::versions::VersionNotes;
+use crate::limits::LAST_USE_WAIT;
 use crate::text::{bytes, columns, count, fields, joined, number, plain, shards_text};
 
 /// A table as `describe` prints it.
@@ -96,6 +97,14 @@ pub struct Description {
     /// When its last snapshot was begun. It is absent if the cluster does not record that.
     #[serde(flatten)]
     last_snapshot: Option<SnapshotAge>,
+    /// The time since the published version was first published, if the cluster has recorded that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    version_age_s: Option<u64>,
+    /// The time since the last pull, or since a node got the table. Absent unless all nodes answer.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pull_idle_s: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    push_idle_s: Option<u64>,
     /// The grants by principal. Only admins may see them.
     #[serde(skip_serializing_if = "Option::is_none")]
     grants: Option<BTreeMap<String, Level>>,
@@ -109,6 +118,38 @@ pub struct Description {
     lost_shards: Vec<u32>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     out_of_service: Vec<OutageLine>,
+}
+
+/// The fields of a [`Description`] that a reader needs, which the cached map has.
+#[doc(hidden)]
+#[derive(Debug, Serialize)]
+pub struct Settings {
+    id: u64,
+    kind: &'static str,
+    key_type: &'static str,
+    state: &'static str,
+    rows: u64,
+    dim: u32,
+    optimizer: OptimizerLine,
+    padding_key: Option<String>,
+}
+
+impl Settings {
+    /// It sends no request, so a hashed table has 0 rows.
+    #[must_use]
+    pub fn of(table: &Table) -> Self {
+        let spec = table.spec();
+        Self {
+            id: table.id().0,
+            kind: kind_word(&spec.kind),
+            key_type: spec.key_type.word(),
+            state: table.state().word(),
+            rows: rows_of(&spec.kind, 0),
+            dim: spec.schema.dim(),
+            optimizer: OptimizerLine::of(&spec),
+            padding_key: spec.padding_key.map(|key| key.to_string()),
+        }
+    }
 }
 
 /// The time and age of the last snapshot. Both are null if the table has had none.
@@ -162,6 +203,20 @@ struct OptimizerLine {
     options: BTreeMap<&'static str, OptionValue>,
 }
 
+/// An age in seconds, rounded down to minutes, because scripts compare two descriptions of a table.
+const fn whole_minutes_s(ms: u64) -> u64 {
+    ms / 60_000 * 60
+}
+
+impl OptimizerLine {
+    fn of(spec: &TableSpec) -> Self {
+        Self {
+            name: spec.optimizer.word(),
+            options: spec.optimizer.options().into_iter().collect(),
+        }
+    }
+}
+
 #[derive(Debug, Serialize)]
 struct ShardLine {
     shard: u32,
@@ -191,6 +246,11 @@ impl Description {
         };
         let mut described = Self::new(&report, grants, &table.map());
         described.last_snapshot = SnapshotAge::of(table.last_snapshot()?);
+        if let Some(Ok(Some(last))) = client.last_use(&[table.map()], LAST_USE_WAIT)?.pop() {
+            described.pull_idle_s = Some(whole_minutes_s(last.pull_idle_ms));
+            described.push_idle_s =
+                (report.generation.0 == 0).then_some(whole_minutes_s(last.push_idle_ms));
+        }
         // Only the catalogue knows of staged versions, damage and failing disks.
         if table.map().allocated.0 != 0 {
             described.versions = client
@@ -243,10 +303,7 @@ impl Description {
             durability_pending: is_pending.then_some(spec.durability),
             tier: map.options.tier_of(spec),
             previous_on_disk: map.options.previous_on_disk,
-            optimizer: OptimizerLine {
-                name: spec.optimizer.word(),
-                options: spec.optimizer.options().into_iter().collect(),
-            },
+            optimizer: OptimizerLine::of(spec),
             init: spec.init,
             seed: row_seed.seed,
             row_seed,
@@ -270,6 +327,12 @@ impl Description {
             generation: report.generation.0,
             previous_generation: report.previous.0,
             last_snapshot: None,
+            version_age_s: (map.options.version_notes.get(&map.generation))
+                .and_then(|note| note.published_ms)
+                .and_then(|ms| (UNIX_EPOCH + Duration::from_millis(ms)).elapsed().ok())
+                .map(|age| whole_minutes_s(age.as_millis() as u64)),
+            pull_idle_s: None,
+            push_idle_s: None,
             versions: VersionNotes::default(),
             grants: grants.map(|all| all.into_iter().map(|g| (g.principal, g.level)).collect()),
             placement: placement.collect(),
@@ -421,6 +484,17 @@ impl Description {
         let unknown = || "not recorded before `mneme cluster finalize`".into();
         let age = self.last_snapshot.as_ref();
         lines.push(("last snapshot", age.map_or_else(unknown, SnapshotAge::text)));
+        let minutes = |seconds: u64| match seconds {
+            0..60 => "under 1 min".into(),
+            _ => time(seconds),
+        };
+        for (label, seconds) in [
+            ("version age", self.version_age_s),
+            ("not read for", self.pull_idle_s),
+            ("not written for", self.push_idle_s),
+        ] {
+            lines.extend(seconds.map(|seconds| (label, minutes(seconds))));
+        }
         lines.extend(self.engram.as_deref().into_iter().flat_map(engram_lines));
         let anew = "n-grams begin anew after the pad id";
         lines.extend(self.pad_ends_text.then(|| ("end of text", anew.into())));

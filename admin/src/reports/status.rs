@@ -14,7 +14,7 @@ use serde::Serialize;
 
 use super::tables::{TableLine, lines, list_text};
 use super::tenants::{TenantLine, tenants_text};
-use super::{NodeProblems, Upkeep};
+use super::{BundleReport, NodeProblems, Upkeep};
 use crate::text::{bytes, columns, fields, joined, plain};
 
 /// The cluster as it is printed.
@@ -26,6 +26,8 @@ pub struct Status {
     members: Vec<Member>,
     nodes: Vec<Node>,
     tables: Vec<TableLine>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    bundles: Vec<BundleReport>,
     /// The tenants that the client may see; none while `default` without settings is the only one.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     tenants: Vec<TenantLine>,
@@ -166,6 +168,7 @@ impl Status {
             members: status.members.iter().zip(ends).map(member).collect(),
             nodes: status.nodes.iter().map(|n| Node::new(n, &health)).collect(),
             tables,
+            bundles: BundleReport::all(client)?,
             tenants,
             upkeep,
             awaiting_rebuild: status.waiting.into_iter().map(waiting).collect(),
@@ -270,11 +273,13 @@ impl Status {
         format!("{head}\n\n{nodes}\n\n{tables}{}{warnings}", self.sections())
     }
 
-    /// The sections on tenants and on moves, as far as there are any.
+    /// The sections on bundles, tenants and moves, as far as there are any.
     fn sections(&self) -> String {
         let tenants = (!self.tenants.is_empty()).then(|| tenants_text(&self.tenants));
         let moves = self.upkeep.iter().map(Upkeep::moves_text);
-        let sections = tenants.into_iter().chain(moves).filter(|s| !s.is_empty());
+        let bundles = (!self.bundles.is_empty()).then(|| BundleReport::list_text(&self.bundles));
+        let sections = bundles.into_iter().chain(tenants).chain(moves);
+        let sections = sections.filter(|section| !section.is_empty());
         sections.map(|section| format!("\n\n{section}")).collect()
     }
 }

@@ -240,7 +240,7 @@ pub const fn kind_word(kind: &TableKind) -> &'static str {
 }
 
 /// The number of rows in a table. A dense table has all its rows from its creation on.
-pub(super) const fn rows_of(kind: &TableKind, reported: u64) -> u64 {
+pub(crate) const fn rows_of(kind: &TableKind, reported: u64) -> u64 {
     match kind {
         TableKind::Dense { rows } => *rows,
         TableKind::Hashed => reported,

@@ -310,6 +310,8 @@ impl<'a> NewVersion<'a> {
         let note = VersionNote {
             base: self.required(report.merged),
             source_digest: load.has_source_digest.then_some(load.sums.source_digest),
+            non_finite_rows: load.sums.non_finite_rows,
+            published_ms: None,
         };
         if note != VersionNote::default() {
             if self.client.has_cluster_version(CLUSTER_VERSION_FOURTH)? {

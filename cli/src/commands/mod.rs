@@ -1,6 +1,7 @@
 //! One module per command: its arguments beside what it does.
 
 pub mod bench;
+pub mod bundle;
 pub mod cache;
 pub mod catalogue;
 pub mod cert;

@@ -233,7 +233,7 @@ fn create_all(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
 }
 
 fn restore(args: &RestoreArgs, session: &Session) -> anyhow::Result<()> {
-    let mut restore = Restore::new(args.snapshot.clone())
+    let restore = Restore::new(args.snapshot.clone())
         .all(args.all)
         .tables(&args.table)
         .replace(args.replace)
@@ -251,15 +251,19 @@ fn restore(args: &RestoreArgs, session: &Session) -> anyhow::Result<()> {
         .nodes(args.nodes)
         .tier(args.tier)
         .deadline(session.deadline);
-    for name in &args.names {
-        restore = match name.split_once('=') {
-            Some((old, new)) => restore.rename(old, new),
-            None => restore.rename(None, name),
-        };
-    }
+    let restore = renamed(restore, &args.names);
     let client = session.client()?;
     let interrupt = Interrupt::watch()?;
     let restored = interruptible(session, &interrupt, |show| restore.run_with(&client, show))?;
     client.close();
     session.print(&restored, || restored.text())
+}
+
+/// Applies the values of `--as`.
+pub(super) fn renamed(restore: Restore, names: &[String]) -> Restore {
+    let rename = |restore: Restore, name: &String| match name.split_once('=') {
+        Some((old, new)) => restore.rename(old, new),
+        None => restore.rename(None, name),
+    };
+    names.iter().fold(restore, rename)
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Cache, Driver, Engram, Loader, Scan, Table};
+use super::{Cache, Driver, Engram, Scan};
 
 /// An async handle, or a return value that contains some.
 pub(crate) trait IntoBlocking {
@@ -11,27 +11,23 @@ pub(crate) trait IntoBlocking {
     fn into_blocking(self, driver: &Arc<Driver>) -> Self::Blocking;
 }
 
-impl IntoBlocking for crate::Table {
-    type Blocking = Table;
+/// For handles that need nothing but the driver.
+macro_rules! with_driver {
+    ($($handle:ident),*) => {$(
+        impl IntoBlocking for crate::$handle {
+            type Blocking = super::$handle;
 
-    fn into_blocking(self, driver: &Arc<Driver>) -> Self::Blocking {
-        Table {
-            inner: self,
-            driver: driver.clone(),
+            fn into_blocking(self, driver: &Arc<Driver>) -> Self::Blocking {
+                super::$handle {
+                    inner: self,
+                    driver: driver.clone(),
+                }
+            }
         }
-    }
+    )*};
 }
 
-impl IntoBlocking for crate::Loader {
-    type Blocking = Loader;
-
-    fn into_blocking(self, driver: &Arc<Driver>) -> Self::Blocking {
-        Loader {
-            inner: self,
-            driver: driver.clone(),
-        }
-    }
-}
+with_driver!(Bundle, BundleVersion, Loader, Table);
 
 impl IntoBlocking for crate::Scan {
     type Blocking = Scan;

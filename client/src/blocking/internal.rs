@@ -1,5 +1,6 @@
 //! Undocumented calls that only the blocking client has, for `mneme_admin` and the bindings.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mneme_net::Role;
@@ -7,7 +8,7 @@ use mneme_proto::backup::BackupStage;
 use mneme_proto::ids::TableId;
 use mneme_proto::schema::TableSpec;
 
-use super::Client;
+use super::{BundleVersion, Client, Table};
 use crate::error::{ClientError, PushFailure};
 use crate::options::PushReport;
 use crate::push::resume;
@@ -57,5 +58,30 @@ impl Client {
     ) -> Result<PushReport, ClientError> {
         let deadline = self.inner.cluster().deadline(deadline);
         self.driver.call(resume(failure, None, deadline))
+    }
+}
+
+impl Table {
+    /// Drops the handle. If it was the last one, returns what is left, for the caller to drop.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn into_last(self) -> Option<impl Send> {
+        Some((self.inner.into_last()?, self.driver))
+    }
+}
+
+impl BundleVersion {
+    /// As [`Table::into_last`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn into_last(self) -> Option<impl Send> {
+        Some((Arc::into_inner(self.inner.0)?, self.driver))
+    }
+
+    /// Whether both are clones of one handle.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.inner.0, &other.inner.0)
     }
 }

@@ -51,6 +51,20 @@ pub struct Table {
     pub(crate) driver: Arc<Driver>,
 }
 
+/// A pinned or followed bundle: [`crate::Bundle`] for blocking callers.
+#[derive(Debug, Clone)]
+pub struct Bundle {
+    pub(crate) inner: crate::Bundle,
+    pub(crate) driver: Arc<Driver>,
+}
+
+/// The tables of one version of a bundle: [`crate::BundleVersion`] for blocking callers.
+#[derive(Debug, Clone)]
+pub struct BundleVersion {
+    pub(crate) inner: crate::BundleVersion,
+    pub(crate) driver: Arc<Driver>,
+}
+
 /// A table version being loaded: [`crate::Loader`] for blocking callers.
 #[derive(Debug)]
 pub struct Loader {

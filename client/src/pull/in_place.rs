@@ -129,6 +129,15 @@ impl PullArgs<'_> {
         None
     }
 
+    /// [`PullArgs::attach`], if this host may have any of the table's memory.
+    pub(crate) fn attach_if_near(
+        &self,
+        router: &Arc<Router>,
+    ) -> Option<impl Future<Output = ()> + use<>> {
+        let is_wanted = router.is_near && !router.is_on_disk && self.may_read_in_place();
+        is_wanted.then(|| self.attach(router))
+    }
+
     /// Maps the table's shards in the background. The future waits for that, and may be dropped.
     pub(super) fn attach(&self, router: &Arc<Router>) -> impl Future<Output = ()> + use<> {
         let table = self.puller.mapped.clone();

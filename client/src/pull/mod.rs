@@ -75,6 +75,8 @@ pub(crate) struct PullArgs<'a> {
     pub(crate) within: Duration,
     /// Whether unavailable keys are reported instead of failing the pull.
     pub(crate) is_partial: bool,
+    /// Whether the row cache is neither read nor given memory for the table.
+    pub(crate) skips_cache: bool,
     /// The map with which some rows were read in place, and the positions that remain.
     pub(crate) read: Option<(Arc<Router>, Vec<u32>)>,
 }

@@ -261,6 +261,7 @@ impl<'a> Pull<'a> {
         // A sealed table refuses `init`, whether or not it has the rows.
         if self.cached.is_none()
             && puller.cluster.row_caches.is_on()
+            && !args.skips_cache
             && args.options.missing != Missing::Init
         {
             let is_current = puller.map.is_current(router);

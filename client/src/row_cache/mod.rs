@@ -6,7 +6,7 @@
 //! next pull sends at least one key to a node.
 //!
 //! The tables of a client share its `cache_bytes` equally, except that a small dense table takes
-//! only what it needs.
+//! only what it needs. A share shrinks when a table comes, and grows again after one has gone.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,12 +15,13 @@ use std::sync::{Arc, Mutex, Weak};
 use arc_swap::ArcSwapOption;
 use mneme_host::sync::lock;
 use mneme_memory::RowCache;
+use mneme_proto::bundle::WEIGHTS;
 use mneme_proto::frame::Status;
 use mneme_proto::ids::TableGeneration;
 use mneme_proto::map::TableState;
 use mneme_proto::schema::TableKind;
 
-use crate::limits::ROW_CACHE_LEASE;
+use crate::limits::{ROW_CACHE_LEASE, ROW_CACHE_REVIEWED_EVERY};
 use crate::options::Out;
 use crate::router::Router;
 
@@ -43,6 +44,8 @@ pub(crate) struct RowCaches {
     bytes: u64,
     /// The tables that use the cache, each with the most bytes that it could fill.
     tables: Mutex<Vec<(Weak<Slot>, u64)>>,
+    /// How often a table has come that had no share.
+    arrivals: AtomicU64,
     hits: AtomicU64,
     misses: AtomicU64,
 }
@@ -63,6 +66,11 @@ struct Version {
     rows: RowCache,
     /// Until when hits are valid, on the lease clock.
     valid_until_ns: AtomicU64,
+    /// The bytes that it was allotted.
+    share: u64,
+    /// When its share is next reviewed, and the `arrivals` at the last review.
+    review_ns: AtomicU64,
+    arrivals: AtomicU64,
 }
 
 /// The result of one pull's lookup in the row cache.
@@ -116,12 +124,11 @@ impl RowCaches {
             TableKind::Hashed => u64::MAX,
         };
         let own = Arc::downgrade(slot);
-        tables.retain(|(other, _)| other.strong_count() > 0 && !other.ptr_eq(&own));
+        let is_new = tables.iter().all(|(other, _)| !other.ptr_eq(&own));
+        self.arrivals.fetch_add(is_new.into(), Ordering::Relaxed);
+        tables.retain(|(other, _)| !other.ptr_eq(&own));
         tables.push((own, wanted));
-        let share = fair_share(
-            self.bytes,
-            tables.iter().map(|(_, wanted)| *wanted).collect(),
-        );
+        let share = self.share(&mut tables);
         for other in tables.iter().filter_map(|(other, _)| other.upgrade()) {
             if other
                 .load()
@@ -135,12 +142,42 @@ impl RowCaches {
             generation: router.generation,
             rows: RowCache::new(share.min(wanted), row_bytes),
             valid_until_ns: AtomicU64::new(0),
+            share: share.min(wanted),
+            review_ns: AtomicU64::new(0),
+            arrivals: AtomicU64::new(0),
         });
         if made.rows.bytes() == 0 && share.min(wanted) >= RowCache::bytes_for(1, row_bytes) {
             tracing::warn!("no memory for the row cache: lower `cache_bytes`");
         }
         slot.store(Some(made.clone()));
         made
+    }
+
+    /// Forgets the tables that were closed, and returns the largest share of the others.
+    fn share(&self, tables: &mut Vec<(Weak<Slot>, u64)>) -> u64 {
+        tables.retain(|(slot, _)| slot.strong_count() > 0);
+        let wanted = tables.iter().map(|(_, wanted)| *wanted);
+        fair_share(self.bytes, wanted.collect())
+    }
+
+    /// Drops the cache in `slot` until its next pull, if its share has grown by more than a
+    /// sixteenth and no table has come since the last review.
+    #[cold]
+    fn review(&self, slot: &Arc<Slot>, version: &Version, now_ns: u64) {
+        let mut tables = lock(&self.tables);
+        let next_ns = now_ns + ROW_CACHE_REVIEWED_EVERY.as_nanos() as u64;
+        let is_due = version.review_ns.swap(next_ns, Ordering::Relaxed) <= now_ns;
+        let arrivals = self.arrivals.load(Ordering::Relaxed);
+        if version.arrivals.swap(arrivals, Ordering::Relaxed) != arrivals || !is_due {
+            return;
+        }
+        let share = self.share(&mut tables);
+        let own = tables
+            .iter()
+            .find(|(own, _)| own.as_ptr() == Arc::as_ptr(slot));
+        if own.is_some_and(|(_, wanted)| share.min(*wanted) / 17 > version.share / 16) {
+            slot.store(None);
+        }
     }
 }
 
@@ -188,6 +225,9 @@ impl TableCache {
             out.statuses[at] = Status::Found
         });
         let read_ns = clock();
+        if read_ns >= version.review_ns.load(Ordering::Relaxed) {
+            self.all.review(&self.slot, &version, read_ns);
+        }
         let half_ns = ROW_CACHE_LEASE.as_nanos() as u64 / 2;
         let must_confirm = read_ns + half_ns >= version.valid_until_ns.load(Ordering::Relaxed);
         if must_confirm && misses.is_empty() {
@@ -214,6 +254,8 @@ impl TableCache {
             Some(known) if is_sealed && known.generation == router.generation => Some(known),
             // A pull that began with an older map must not replace the newer rows.
             _ if !is_current => None,
+            // Dense weights are read once, and would take a share for as long as they are open.
+            _ if router.spec.name.ends_with(WEIGHTS) => None,
             _ if is_sealed => Some(self.all.allot(&self.slot, router)),
             Some(_) => {
                 let mut tables = lock(&self.all.tables);

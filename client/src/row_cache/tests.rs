@@ -105,3 +105,24 @@ fn tables_share_the_memory_and_a_small_one_takes_little() {
     drop(tables);
     assert_eq!(all.stats().bytes, 0);
 }
+
+#[test]
+fn a_share_grows_back_once_no_more_tables_come_and_go() {
+    const BYTES: u64 = 1 << 20;
+    let step_ns = ROW_CACHE_REVIEWED_EVERY.as_nanos() as u64;
+    let all = RowCaches::new(BYTES);
+    let map = (&version(TableKind::Hashed, 1), true);
+    let kept = TableCache::new(&all);
+    for step in 0..4 {
+        pull(&TableCache::new(&all), map, step * step_ns);
+        let asked = pull(&kept, map, step * step_ns).0;
+        assert!(all.stats().bytes <= BYTES / 2 && (step == 0 || asked <= 1));
+    }
+    for step in 4..6 {
+        pull(&kept, map, step * step_ns);
+    }
+    assert!(all.stats().bytes > BYTES * 98 / 100);
+    for step in 6..9 {
+        assert!(pull(&kept, map, step * step_ns).0 <= 1, "it is kept");
+    }
+}

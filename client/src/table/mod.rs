@@ -16,9 +16,11 @@ pub(crate) mod scan;
 pub(crate) mod scrub;
 pub(crate) mod strings;
 pub(crate) mod verify;
+mod warm;
 
 use std::num::NonZeroU16;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -101,6 +103,16 @@ impl Table {
     pub fn max_staleness(&self) -> Option<Duration> {
         self.max_staleness_ms
             .map(|ms| Duration::from_millis(ms.get().into()))
+    }
+
+    /// Has the table reported as in use for as long as this client has it open.
+    pub(crate) fn hold(&self) {
+        self.shared.is_held.store(true, Ordering::Relaxed);
+    }
+
+    /// What all handles share, if this is the last one.
+    pub(crate) fn into_last(self) -> Option<TableShared> {
+        Arc::into_inner(self.shared)
     }
 
     /// The map that all handles to the table share.
@@ -254,6 +266,7 @@ impl Table {
             options: self.frame_options(options),
             within: options.deadline.unwrap_or(self.cluster().config.deadline),
             is_partial: false,
+            skips_cache: false,
             read: None,
         }
     }

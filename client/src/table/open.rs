@@ -1,6 +1,7 @@
 //! A client's open tables. All handles to one table share its map, puller and pusher, and the maps
 //! are refreshed when the catalogue announces a change.
 
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Instant;
 
@@ -30,6 +31,8 @@ pub(crate) struct TableShared {
     pub(super) pusher: Arc<Pusher>,
     /// Keeps the catalogue watch running while the table is in use, even if the client is dropped.
     pub(super) all: Arc<Tables>,
+    /// Whether the table was opened as part of a bundle.
+    pub(super) is_held: AtomicBool,
 }
 
 impl Drop for TableShared {
@@ -110,6 +113,7 @@ impl Tables {
             pusher,
             map,
             all: self.clone(),
+            is_held: false.into(),
         });
         *entry = Arc::downgrade(&shared);
         drop(entry);

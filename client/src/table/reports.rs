@@ -1,22 +1,26 @@
 //! Tells nodes what this client has read in place or by RDMA READ, so that their figures include
-//! those rows. A report is sent once; one that is lost only makes a figure too low.
+//! those rows. A report is sent once; one that is lost only makes a figure too low. The tables
+//! of open bundles are reported even without reads, so that a prune keeps them.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use futures::future::join_all;
 use mneme_host::clock;
+use mneme_net::background::boxed;
 use mneme_proto::control::NodeRequest;
 use mneme_proto::ids::NodeId;
 use mneme_proto::limits::READS_REPORTED_EVERY_MS;
+use mneme_proto::mix64::mix64;
 use mneme_proto::traffic::{DirectReads, TrafficRequest};
 use tokio::time::{MissedTickBehavior, interval_at};
 
 use super::open::Tables;
 use crate::cluster::ClusterLinks;
-use crate::limits::READS_REPORTED_WITHIN;
+use crate::limits::{HANDLES_REPORTED_EVERY, HANDLES_REPORTED_TO, READS_REPORTED_WITHIN};
 use crate::options::PathChoice;
 use crate::paths::frames::exchange::control;
 use crate::router::NodeRoute;
@@ -29,13 +33,22 @@ pub(super) async fn keep_reporting(tables: Weak<Tables>) {
     let period = Duration::from_millis(READS_REPORTED_EVERY_MS);
     let mut tick = interval_at((clock::now() + period).into(), period);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
+    let salt = mneme_host::random();
+    for turn in 0_u64.. {
         tick.tick().await;
         let open = tables.upgrade().filter(|own| !own.cluster.is_closed());
-        let Some((cluster, due)) = open.map(|own| (own.cluster.clone(), take_due(&own))) else {
-            return;
-        };
-        send(&cluster, due, clock::now() + READS_REPORTED_WITHIN).await;
+        let Some(own) = open else { return };
+        let mut due = take_due(&own);
+        if turn % HANDLES_REPORTED_EVERY == 0 {
+            add_held(&own, salt, &mut due);
+        }
+        // A node that does not answer must not delay the next reports to the others.
+        if !due.is_empty() {
+            let cluster = own.cluster.clone();
+            let deadline = clock::now() + READS_REPORTED_WITHIN;
+            let sending = async move { send(&cluster, due, deadline).await };
+            own.cluster.runtime.spawn(boxed(sending));
+        }
     }
 }
 
@@ -63,6 +76,27 @@ fn take_due(tables: &Tables) -> Due {
         }
     }
     due
+}
+
+/// Reports each table of an open bundle to a few of its nodes. `salt` makes the client choose the
+/// same nodes for all its tables, and other clients choose others.
+fn add_held(tables: &Tables, salt: u64, due: &mut Due) {
+    let in_use = tables.in_use().into_iter();
+    for table in in_use.filter(|table| table.is_held.load(Ordering::Relaxed)) {
+        let router = table.map.router();
+        let mut nodes = Vec::from_iter(router.nodes.iter().filter(|node| !node.dead));
+        nodes.sort_by_key(|node| mix64(node.id.0 ^ salt));
+        for route in nodes.into_iter().take(HANDLES_REPORTED_TO) {
+            let empty = || (route.clone(), Vec::new());
+            due.entry(route.id)
+                .or_insert_with(empty)
+                .1
+                .push(DirectReads {
+                    table: router.table,
+                    ..DirectReads::default()
+                });
+        }
+    }
 }
 
 async fn send(cluster: &ClusterLinks, due: Due, deadline: Instant) {

@@ -9,7 +9,7 @@ mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use mneme_admin::reports::{NamedRates, Rates, Traffic, Upkeep};
+use mneme_admin::reports::{BundleReport, NamedRates, Rates, Traffic, Upkeep};
 use mneme_client::{
     ClusterStatus, MaintenanceStatus, MemberStatus, TableCopies, TableId, TenantStatus,
 };
@@ -29,6 +29,7 @@ pub(crate) struct Observation {
     pub(crate) upkeep: MaintenanceStatus,
     pub(crate) copies: Vec<TableCopies>,
     pub(crate) health: ClusterHealth,
+    pub(crate) bundles: Vec<BundleReport>,
     /// Empty unless the principal is an admin.
     pub(crate) members: Vec<MemberStatus>,
     /// The tenants whose quotas the principal may see.
@@ -87,6 +88,9 @@ pub(crate) struct Overview {
     /// Ordered by id. There may be thousands, so they are sent in pages.
     #[serde(skip)]
     pub(crate) tables: Vec<Table>,
+    /// Only their own page needs them.
+    #[serde(skip)]
+    pub(crate) bundles: Vec<BundleReport>,
     #[serde(skip)]
     pub(crate) traffic: Traffic,
 }
@@ -123,10 +127,12 @@ impl Overview {
             busiest: busiest.collect(),
             unanswered: seen.traffic.unanswered.clone(),
             tables,
+            bundles: Vec::new(),
             traffic: Traffic::default(),
         };
         next.problems = problems::find(&next, &seen);
         next.traffic = seen.traffic;
+        next.bundles = seen.bundles;
         let events = events::between(self, &next);
         next.note(events);
         next

@@ -64,6 +64,7 @@ fn healthy(nodes: u64, tables: u64) -> Observation {
         },
         upkeep: MaintenanceStatus::default(),
         copies: Vec::new(),
+        bundles: Vec::new(),
         health: ClusterHealth::default(),
         members: Vec::new(),
         tenants: Vec::new(),

@@ -8,6 +8,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
+use mneme_admin::reports::BundleReport;
 use mneme_client::{ClientError, Refusal, TableId};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -25,6 +26,7 @@ pub(super) fn routes(monitor: Arc<Monitor>) -> Router {
         .route("/api/overview", get(overview))
         .route("/api/history", get(history))
         .route("/api/clients", get(clients))
+        .route("/api/bundles", get(bundles))
         .route("/api/tables", get(tables))
         .route("/api/tables/{id}/{part}", get(table))
         .with_state(monitor)
@@ -46,6 +48,7 @@ struct Asked {
     sort: Order,
     page: usize,
     key: String,
+    bundle: String,
 }
 
 #[derive(Debug, Clone, Copy, Default, Deserialize)]
@@ -100,6 +103,15 @@ async fn clients(State(monitor): Shared, Query(asked): Query<Asked>) -> Json<Val
     Json(json!({ "clients": clients, "matching": matching, "unknown_at": unknown_at }))
 }
 
+/// All bundles. If one is named, the cluster is asked for its description instead.
+async fn bundles(State(monitor): Shared, Query(asked): Query<Asked>) -> Response {
+    let overview = fresh(&monitor, 0).await;
+    if asked.bundle.is_empty() {
+        return Json(json!({ "bundles": overview.bundles })).into_response();
+    }
+    answer(move || Ok(json!(BundleReport::of(&monitor.client()?, &asked.bundle)?))).await
+}
+
 async fn tables(State(monitor): Shared, Query(asked): Query<Asked>) -> Json<Value> {
     let overview = fresh(&monitor, 0).await;
     let filter = asked.filter.to_lowercase();
@@ -141,6 +153,11 @@ async fn table(
             _ => Err(Failure::NoPage),
         }
     };
+    answer(ask).await
+}
+
+/// Answers with the result of `ask`, which blocks.
+async fn answer(ask: impl FnOnce() -> Result<Value, Failure> + Send + 'static) -> Response {
     let (status, why) = match tokio::task::spawn_blocking(ask).await {
         Ok(Ok(answer)) => return Json(answer).into_response(),
         Ok(Err(Failure::NoPage)) => (StatusCode::NOT_FOUND, "there is no such page".into()),
@@ -153,9 +170,11 @@ async fn table(
 
 const fn status_of(error: &ClientError) -> StatusCode {
     match error {
-        ClientError::Refused(Refusal::UnknownTable { .. } | Refusal::NotPermitted { .. }) => {
-            StatusCode::NOT_FOUND
-        }
+        ClientError::Refused(
+            Refusal::UnknownTable { .. }
+            | Refusal::UnknownBundle { .. }
+            | Refusal::NotPermitted { .. },
+        ) => StatusCode::NOT_FOUND,
         ClientError::Refused(Refusal::RowOutOfRange { .. }) => StatusCode::BAD_REQUEST,
         _ => StatusCode::BAD_GATEWAY,
     }

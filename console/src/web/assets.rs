@@ -14,6 +14,7 @@ const PAGE: &str = include_str!("../../assets/index.html");
 /// The path and the text of each file that the page loads.
 const PARTS: &[(&str, &str)] = &files![
     "api.js",
+    "bundles.js",
     "chart.js",
     "clients.js",
     "cluster.js",

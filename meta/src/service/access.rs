@@ -4,13 +4,17 @@
 //! A client without a grant gets the same answer whether or not a table exists. The one exception
 //! is that creating a table reveals whether its name is taken, to those who may create it.
 
+use std::collections::BTreeMap;
+
 use mneme_net::Role;
+use mneme_proto::bundle::{BundleEdit, BundleName};
 use mneme_proto::control::{CatalogueRequest, Change, TableRef};
 use mneme_proto::grant::Level;
 use mneme_proto::ids::{NodeId, TableId};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::tenant::TenantRequest;
 
+use crate::service::bundles;
 use crate::service::caller::Caller;
 use crate::state::State;
 use crate::state::record::TableRecord;
@@ -82,6 +86,8 @@ pub(super) fn word(request: &CatalogueRequest) -> &'static str {
         CatalogueRequest::NoteExport { .. } => "note_export",
         CatalogueRequest::NoteSnapshot(_) => "note_snapshot",
         CatalogueRequest::LastSnapshot { .. } => "last_snapshot",
+        CatalogueRequest::EditBundle(_) => "edit_bundle",
+        CatalogueRequest::ReadBundles(_) => "read_bundles",
     }
 }
 
@@ -96,6 +102,7 @@ pub(super) const fn takes_effect_once(request: &CatalogueRequest) -> bool {
             | CatalogueRequest::Publish { .. }
             | CatalogueRequest::PublishAll(_)
             | CatalogueRequest::NoteVersion { .. }
+            | CatalogueRequest::EditBundle(_)
             | CatalogueRequest::SetTable { .. }
             | CatalogueRequest::Grant { .. }
             | CatalogueRequest::Rebuild { .. }
@@ -121,8 +128,8 @@ pub(super) const fn takes_effect_once(request: &CatalogueRequest) -> bool {
 enum Rule<'a> {
     /// Every principal. The answer is filtered to what the principal may read.
     Anyone,
-    /// Whoever may create tables in this tenant.
-    Creators(&'a str),
+    /// Whoever may create the table of this tenant and name.
+    Creators(&'a str, &'a str),
     /// Whoever may create the table of this tenant and name, or may write it.
     Writers(&'a str, &'a str),
     /// Admins.
@@ -145,6 +152,8 @@ enum Rule<'a> {
     NewVersion(&'a mut TableRef),
     /// Whoever may publish a version of each of these tables.
     Publish(Vec<TableId>),
+    /// Whoever may make this edit of the bundle.
+    Bundle(&'a BundleName, &'a BundleEdit),
 }
 
 /// The rule for a request. The match is exhaustive, so a new request without a rule does not
@@ -162,7 +171,11 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
         | Ask::Status => Rule::Anyone,
         Ask::ListRepositories | Ask::ListReadOnly => Rule::Anyone,
         Ask::Health | Ask::NoteSnapshot(_) => Rule::Anyone,
-        Ask::WatchTables { .. } | Ask::UpdateMaps(_) => Rule::Anyone,
+        Ask::WatchTables { .. } | Ask::UpdateMaps(_) | Ask::ReadBundles(_) => Rule::Anyone,
+        Ask::EditBundle(edit) => match &edit.1 {
+            BundleEdit::Restore(_) => Rule::Admins,
+            other => Rule::Bundle(&edit.0, other),
+        },
         Ask::Following(_) => Rule::Nodes,
         Ask::Refuses { name, .. } => Rule::NodeNamed(name),
         Ask::RememberWithLineage(told) => Rule::NodeNamed(&told.0.entry.name),
@@ -178,7 +191,7 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
         | Ask::NodeStops { node, .. }
         | Ask::TakeGenerations { node, .. }
         | Ask::NodeTables { node, .. } => Rule::Node(*node),
-        Ask::CreateTable { spec, .. } => Rule::Creators(&spec.tenant),
+        Ask::CreateTable { spec, .. } => Rule::Creators(&spec.tenant, &spec.name),
         Ask::Tenant(request) => match request {
             TenantRequest::Edit(_) => Rule::Admins,
             TenantRequest::List => Rule::Anyone,
@@ -219,13 +232,23 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
 
 /// A principal's access level for a table. Nodes and catalogue members may read; they change a
 /// table only through their reports.
-fn level(peer: &Caller, table: &TableRecord, state: &State) -> Option<Level> {
+pub(super) fn level(peer: &Caller, table: &TableRecord, state: &State) -> Option<Level> {
+    level_by(peer, &table.spec.tenant, &table.grants, state)
+}
+
+/// The same for anything of `tenant` that has these grants.
+pub(super) fn level_by(
+    peer: &Caller,
+    tenant: &str,
+    grants: &BTreeMap<String, Level>,
+    state: &State,
+) -> Option<Level> {
     match peer.role {
         Role::Admin => Some(Level::Admin),
         Role::Node | Role::Catalogue => Some(Level::Read),
-        Role::Client if administers(peer, &table.spec.tenant, state) => Some(Level::Admin),
+        Role::Client if administers(peer, tenant, state) => Some(Level::Admin),
         Role::Client => {
-            let granted = |name: &String| table.grants.get(name).copied();
+            let granted = |name: &String| grants.get(name).copied();
             peer.grantees.iter().filter_map(granted).max()
         }
     }
@@ -239,7 +262,7 @@ fn administers(peer: &Caller, tenant: &str, state: &State) -> bool {
 
 /// Checks that `peer` may create tables in `tenant`. A client whose certificate names a tenant may
 /// do so only there. Other clients may in tenants that they administer or that nobody has created.
-fn may_create(peer: &Caller, tenant: &str, state: &State) -> Result<(), Refusal> {
+pub(super) fn may_create(peer: &Caller, tenant: &str, state: &State) -> Result<(), Refusal> {
     let why = match (peer.role, peer.tenant.as_deref()) {
         (Role::Admin, _) => return Ok(()),
         (Role::Node | Role::Catalogue, _) => return Err(denied(peer, "create_table")),
@@ -292,8 +315,14 @@ pub(super) fn check(
     let action = word(request);
     let allowed = match rule(request) {
         Rule::Anyone => true,
-        Rule::Creators(tenant) => return may_create(peer, tenant, state),
+        Rule::Creators(tenant, name) => return bundles::check_creator(peer, tenant, name, state),
+        Rule::Bundle(name, edit) => return bundles::check_edit(peer, name, edit, state),
         Rule::Writers(tenant, _) if may_create(peer, tenant, state).is_ok() => true,
+        Rule::Writers(tenant, name)
+            if bundles::check_creator(peer, tenant, name, state).is_ok() =>
+        {
+            true
+        }
         Rule::Writers(tenant, name) => {
             let tenant = tenant.into();
             let name = name.into();
@@ -464,7 +493,8 @@ mod tests {
             let name = name[..end.unwrap_or(name.len())].to_owned();
             let who = match rule(request) {
                 Rule::Anyone => "every role; clients are shown what they are granted".into(),
-                Rule::Creators(_) | Rule::Writers(..) => "`client`, `admin`".into(),
+                Rule::Creators(..) | Rule::Writers(..) => "`client`, `admin`".into(),
+                Rule::Bundle(..) => "grant `write` or `admin` on the bundle, by the edit".into(),
                 Rule::Admins => "`admin`".into(),
                 Rule::AdminsAndNodes => "`admin`, `node`".into(),
                 Rule::AdminsAndMembers => "`admin`, `catalogue`".into(),

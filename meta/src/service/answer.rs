@@ -14,10 +14,12 @@ use mneme_proto::lineage::Lineage;
 use mneme_proto::map_update::MapUpdate;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::refusal_code::NOT_FOUNDED;
+use mneme_proto::version::CLUSTER_VERSION_FOURTH;
 use ring::digest::{Context, SHA256};
 
 use crate::raft::{DiskId, MemberNode};
 use crate::service::caller::Caller;
+use crate::service::clock::now_ms;
 use crate::service::leader::LeaderView;
 use crate::service::member::{Declined, Member};
 use crate::service::membership::Change;
@@ -68,6 +70,11 @@ pub(super) struct RequestOrigin<'a> {
 }
 
 impl RequestOrigin<'_> {
+    /// Whether an earlier attempt of this request has taken effect.
+    pub(super) fn is_answered(&self, state: &State) -> bool {
+        state.answered(&self.recorded, self.identity).is_some()
+    }
+
     /// Wraps a command so that a retry of this request does not apply it again.
     pub(super) fn once(&self, command: Command) -> Command {
         Command::Once {
@@ -351,7 +358,12 @@ impl Member {
                 sure,
                 backup,
             } => self.rebuild(origin, dry_run, sure, Some(*backup)).await,
-            Ask::Backup => self.backup(),
+            Ask::EditBundle(edit) => self.edit_bundle(origin, edit.0, edit.1).await,
+            Ask::ReadBundles(query) => {
+                let answer = self.read_bundles(peer, *query);
+                self.group.while_leading(answer).await?
+            }
+            Ask::Backup => self.backup(peer),
             Ask::Refuses { name, position } => self.note_refusal(name, position).await,
             Ask::RejoinNode { name } => self.rejoin_node(origin, name).await,
             Ask::Revoke(revocation) => self.revoke(origin, revocation).await,
@@ -395,10 +407,7 @@ impl Member {
 
     /// Executes a client's change. It takes effect once, however often it is retried.
     async fn change_table(&self, origin: &RequestOrigin<'_>, request: CatalogueRequest) -> Answer {
-        if self
-            .view
-            .read(|state| state.answered(&origin.recorded, origin.identity).is_none())
-        {
+        if !self.view.read(|state| origin.is_answered(state)) {
             self.check_copies(&request).await?;
         }
         let turn = self.check_growth(&request).await?;
@@ -500,13 +509,13 @@ impl LeaderView<'_> {
                 table,
                 generation,
                 replicas,
-            } => Command::Publish {
+            } => self.dated(Command::Publish {
                 table,
                 generation,
                 replicas,
                 keep_mutable: true,
-            },
-            Ask::PublishAll(switches) => Command::PublishAll(switches),
+            }),
+            Ask::PublishAll(switches) => self.dated(Command::PublishAll(switches)),
             Ask::NoteVersion {
                 table,
                 generation,
@@ -530,6 +539,14 @@ impl LeaderView<'_> {
                 return Err(Refusal::internal(why));
             }
         })
+    }
+
+    /// Adds the time to a command, once all members can read that.
+    fn dated(&self, command: Command) -> Command {
+        match self.state.upkeep().version >= CLUSTER_VERSION_FOURTH {
+            true => Command::Dated(now_ms(), command.into()),
+            false => command,
+        }
     }
 
     fn list_tables(&self, peer: &Caller) -> CatalogueResponse {

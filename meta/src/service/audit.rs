@@ -3,6 +3,7 @@
 //! know. A request that is repeated is logged again, because the first leader may have failed
 //! before it wrote its line.
 
+use mneme_proto::bundle::{BundleEdit, BundleName};
 use mneme_proto::control::{CatalogueRequest, TableRef};
 use mneme_proto::grant::{AUDIT_TARGET, Level};
 use mneme_proto::grantee::Grantee;
@@ -132,6 +133,7 @@ fn of_cluster(request: &CatalogueRequest) -> Option<String> {
             TenantEdit::Drop { name } => format!("dropped tenant {name}"),
         },
         Ask::Maintain(change) => of_maintenance(change),
+        Ask::EditBundle(edit) => of_bundle(&edit.0, &edit.1),
         Ask::RejoinNode { name } => format!("let node {name} rejoin"),
         Ask::RemoveNode { name } => format!("removed node {name}"),
         Ask::RenameNode { from, to } => format!("renamed node {from} to {to}"),
@@ -144,6 +146,42 @@ fn of_cluster(request: &CatalogueRequest) -> Option<String> {
         }
         _ => return None,
     })
+}
+
+fn of_bundle(name: &BundleName, edit: &BundleEdit) -> String {
+    let bundle = format!("bundle {name}");
+    match edit {
+        BundleEdit::Begin { replace_open, .. } => {
+            let instead = if *replace_open {
+                ", in place of any open one"
+            } else {
+                ""
+            };
+            format!("opened a version of {bundle}{instead}")
+        }
+        BundleEdit::Commit { number, adopt, .. } => {
+            let verb = if *adopt { "adopted" } else { "committed" };
+            format!("{verb} version {number} of {bundle}")
+        }
+        BundleEdit::Discard { number } => {
+            format!("discarded version {number} of {bundle}, if open")
+        }
+        BundleEdit::Label { label, to, .. } => match to {
+            Some(number) => format!("labelled version {number} of {bundle} as {label}"),
+            None => format!("removed label {label} of {bundle}"),
+        },
+        BundleEdit::Drop { number, unused } => {
+            let verb = if unused.is_some() {
+                "pruned"
+            } else {
+                "dropped"
+            };
+            format!("{verb} version {number} of {bundle}")
+        }
+        BundleEdit::DropAll => format!("dropped {bundle}"),
+        BundleEdit::Grant { principal, level } => granted(*level, &bundle, principal),
+        BundleEdit::Restore(_) => format!("restored {bundle} from a backup"),
+    }
 }
 
 fn of_maintenance(change: &Maintenance) -> String {

@@ -23,6 +23,8 @@ pub(super) struct Caller {
     pub(super) grantees: [String; 3],
     /// Whether the caller runs release 0.3.0 or older, and so expects listed names without tenant.
     pub(super) is_released: bool,
+    /// Whether the caller runs a release after 0.5.0.
+    pub(super) knows_bundles: bool,
 }
 
 impl Caller {
@@ -35,6 +37,7 @@ impl Caller {
             principal,
             tenant,
             is_released: false,
+            knows_bundles: true,
         }
     }
 

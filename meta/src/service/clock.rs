@@ -1,7 +1,14 @@
-//! The clock for leases: monotonic time since boot, including time spent suspended.
+//! The clock for leases: monotonic time since boot, including time spent suspended. Ages
+//! that outlive a leader are counted by the wall clock.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
+
+/// The wall clock, in milliseconds since 1970.
+pub(super) fn now_ms() -> u64 {
+    let since = mneme_host::clock::wall().duration_since(UNIX_EPOCH);
+    since.unwrap_or_default().as_millis() as u64
+}
 
 /// A clock that only goes forward; injected, so that tests choose the time.
 #[derive(Clone)]

@@ -18,7 +18,7 @@ use crate::service::caller::Caller;
 use crate::service::leader::LeaderView;
 use crate::service::leases::Leases;
 use crate::service::member::Member;
-use crate::service::{access, tenants};
+use crate::service::{access, bundles, tenants};
 use crate::state::State;
 use crate::state::record::{NodeRecord, TableRecord};
 
@@ -90,6 +90,11 @@ impl Member {
         let reports = leases.copy_reports();
         drop(leases);
         self.sample_snapshots();
+        let ages = self
+            .group
+            .leads()
+            .then(|| self.view.read(bundles::version_ages));
+        self.metrics.set_version_ages(&ages.unwrap_or_default());
         let voters = Vec::from_iter(raft.membership_config.voter_ids());
         let answers = |id: &&MemberId| self.transport.has_answered(**id, VOTER_ANSWERS_WITHIN);
         let answering = self

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mneme_net::limits::CATALOGUE_KEEP_ALIVE;
 use mneme_net::{Endpoint, FairPermit, FairSemaphore, Link, Party, Request, Role};
+use mneme_proto::bundle::BundleQuery;
 use mneme_proto::control::CatalogueRequest;
 use mneme_proto::frame::FrameKind;
 use mneme_proto::limits::CONTROL_BODY_BYTES_MAX;
@@ -148,6 +149,7 @@ async fn serve_request(member: Arc<Member>, mut request: Request) {
     let given_up = request.given_up();
     let mut peer = Caller::from(&*request.link().certificate());
     peer.is_released = request.link().version() <= mneme_proto::wire3::VERSION;
+    peer.knows_bundles = request.link().version() > mneme_proto::wire5::VERSION;
     // A command in flight may still be committed after its caller has gone. A retry is then
     // recognised by its request number, or finds the change already made. A request that is
     // audited goes on, so that its line is written.
@@ -155,7 +157,8 @@ async fn serve_request(member: Arc<Member>, mut request: Request) {
     let is_watch = matches!(
         asked,
         CatalogueRequest::Watch { .. } | CatalogueRequest::WatchTables { .. }
-    );
+    ) || matches!(&asked, CatalogueRequest::ReadBundles(query)
+        if matches!(**query, BundleQuery::Resolve { wait_ms: 1.., .. }));
     let host = request.link().peer_addr().ip();
     let answer = async {
         let response = member.answer_encoded(&peer, number, asked).await;

@@ -258,7 +258,9 @@ impl Member {
         match declined {
             // A catalogue that awaits a rebuild cannot know yet whether the table exists.
             Declined::Refused(
-                refusal @ (Refusal::UnknownTable { .. } | Refusal::NotPermitted { .. }),
+                refusal @ (Refusal::UnknownTable { .. }
+                | Refusal::UnknownBundle { .. }
+                | Refusal::NotPermitted { .. }),
             ) => {
                 CatalogueResponse::Refused(self.check_no_rebuild_pending().err().unwrap_or(refusal))
             }

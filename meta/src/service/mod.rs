@@ -5,6 +5,7 @@ mod addresses;
 mod answer;
 mod audit;
 mod bootstrap;
+mod bundles;
 mod caller;
 mod clock;
 mod controller;

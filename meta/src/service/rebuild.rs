@@ -19,6 +19,7 @@ use tokio::time::{sleep, timeout};
 use crate::limits::{REMEMBER_PARTS_MAX, REMEMBERED_WITHIN, RETURN_WAIT};
 use crate::log_store::format;
 use crate::service::answer::{Answer, RequestOrigin, unexpected};
+use crate::service::caller::Caller;
 use crate::service::member::Member;
 use crate::state::State;
 use crate::state::backup::{self, Restoration};
@@ -171,7 +172,7 @@ fn plan_rebuild(
     if upkeep.version == CLUSTER_VERSION_FIRST && !has_history && backup.is_none() {
         return Ok((Command::Rebuild(rebuilt), plan));
     }
-    let version = format::cluster_version(&rebuilt).max(CLUSTER_VERSION_SECOND);
+    let version = format::cluster_version(&(&rebuilt, &backup)).max(CLUSTER_VERSION_SECOND);
     upkeep.check_version("this rebuild", version)?;
     if let Some(backup) = &backup {
         let is_same_term = backup.lineage.revision.term() == lineage.revision.term();
@@ -200,9 +201,11 @@ fn plan_rebuild(
 
 impl Member {
     /// Answers with a backup of the catalogue data that the nodes' records cannot restore.
-    pub(super) fn backup(&self) -> Answer {
+    pub(super) fn backup(&self, peer: &Caller) -> Answer {
         self.check_no_rebuild_pending()?;
-        let backup = self.view.read(State::backup);
+        let mut backup = self.view.read(State::backup);
+        // An earlier release would refuse the whole answer.
+        backup.bundles.retain(|_| peer.knows_bundles);
         Ok(CatalogueResponse::Backup(Box::new(backup)))
     }
 
@@ -316,7 +319,9 @@ impl Member {
     }
 
     /// Fills a new cluster from a backup. The answer is a plan without nodes.
-    async fn fill(&self, backup: CatalogueBackup, dry_run: bool) -> Answer {
+    async fn fill(&self, mut backup: CatalogueBackup, dry_run: bool) -> Answer {
+        // Bundles are restored after their tables.
+        backup.bundles.clear();
         self.view
             .read(|s| s.upkeep().check_second_version("--from"))?;
         backup::check(&backup)?;

@@ -1,8 +1,5 @@
 //! Records the snapshots that clients report, and serves their ages to clients and metrics.
 
-use std::time::UNIX_EPOCH;
-
-use mneme_host::clock;
 use mneme_net::Role;
 use mneme_proto::backup::{BackupStage, LastSnapshot, SnapshotNote};
 use mneme_proto::control::{CatalogueResponse, TableRef};
@@ -12,15 +9,11 @@ use crate::metrics::TableSnapshot;
 use crate::service::access;
 use crate::service::answer::{Answer, done};
 use crate::service::caller::Caller;
+use crate::service::clock::now_ms;
 use crate::service::member::Member;
 use crate::state::State;
 use crate::state::command::Command;
 use crate::state::snapshots::NotedSnapshot;
-
-fn now_ms() -> u64 {
-    let since = clock::wall().duration_since(UNIX_EPOCH);
-    since.unwrap_or_default().as_millis() as u64
-}
 
 /// The tables among `ids` that `peer` may read, each once and in order, without caches.
 fn readable(mut ids: Vec<TableId>, peer: &Caller, state: &State) -> Vec<TableId> {
@@ -57,6 +50,7 @@ impl Member {
                 begun_ms: now_ms().saturating_sub(note.age_ms),
                 tables: readable(note.tables, peer, state),
                 backup: note.backup.filter(|_| peer.role == Role::Admin).map(stage),
+                lacks_bundles: !peer.knows_bundles && state.bundles().next().is_some(),
             };
             let says_anything = !noted.tables.is_empty() || noted.backup.is_some();
             let takes_snapshots = matches!(peer.role, Role::Admin | Role::Client);

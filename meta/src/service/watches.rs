@@ -8,7 +8,7 @@ use std::time::Duration;
 use mneme_host::sync::lock;
 use mneme_proto::control::{CatalogueResponse, Change};
 use mneme_proto::ids::{Revision, TableId};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout_at};
 
 use crate::limits::{EVENTS_KEPT, TABLES_MAX, WATCH_WAIT};
@@ -20,9 +20,12 @@ use crate::state::State;
 use crate::state::events::Since;
 use crate::state_machine::StateView;
 
-/// The waiting watches that name their tables.
+/// The waiting watches that name their tables or a bundle.
 #[derive(Debug, Default)]
-pub(super) struct Watches(Mutex<Vec<Weak<Watch>>>);
+pub(super) struct Watches {
+    of_tables: Mutex<Vec<Weak<Watch>>>,
+    of_bundles: watch::Sender<Revision>,
+}
 
 #[derive(Debug)]
 struct Watch {
@@ -60,7 +63,7 @@ impl Watches {
             tables: tables.into_iter().collect(),
             woken: Notify::new(),
         });
-        let mut all = lock(&self.0);
+        let mut all = lock(&self.of_tables);
         if all.len() == all.capacity() {
             all.retain(|watch| watch.strong_count() > 0);
             let left = all.len();
@@ -68,6 +71,11 @@ impl Watches {
         }
         all.push(Arc::downgrade(&watch));
         watch
+    }
+
+    /// A channel that is notified when any bundle has changed.
+    pub(super) fn of_bundles(&self) -> watch::Receiver<Revision> {
+        self.of_bundles.subscribe()
     }
 
     /// Wakes the watches that each change concerns, until the future is dropped.
@@ -90,7 +98,7 @@ impl Watches {
                     None
                 }
             };
-            for watch in lock(&self.0).iter().filter_map(Weak::upgrade) {
+            for watch in lock(&self.of_tables).iter().filter_map(Weak::upgrade) {
                 if tables
                     .as_ref()
                     .is_none_or(|tables| !tables.is_disjoint(&watch.tables))
@@ -98,6 +106,9 @@ impl Watches {
                     watch.woken.notify_one();
                 }
             }
+            let changed = view.read(State::bundles_changed);
+            let is_new = |last: &mut Revision| std::mem::replace(last, changed) != changed;
+            self.of_bundles.send_if_modified(is_new);
             // `view` has the sender, so the channel cannot close.
             let _ = revisions.changed().await;
         }

@@ -1,6 +1,7 @@
 //! Backs up and restores the catalogue data that cannot be rebuilt from the nodes' records.
 
 use mneme_proto::backup::{CatalogueBackup, TableBackup};
+use mneme_proto::bundle::BundleRecord;
 use mneme_proto::limits::{LEADERS_KEPT, TENANTS_MAX};
 use mneme_proto::lineage::Leader;
 use mneme_proto::maintenance::ClusterSettings;
@@ -10,7 +11,8 @@ use mneme_proto::tenant::TenantChange;
 use serde::{Deserialize, Serialize};
 
 use crate::limits::{
-    BACKUP_TERM_MAX, GRANTS_MAX, NODES_MAX, REPOSITORIES_MAX, REVOCATIONS_MAX, TABLES_MAX,
+    BACKUP_TERM_MAX, BUNDLES_BYTES_MAX, GRANTS_MAX, NODES_MAX, REPOSITORIES_MAX, REVOCATIONS_MAX,
+    TABLES_MAX,
 };
 use crate::state::State;
 use crate::state::command::Outcome;
@@ -46,6 +48,12 @@ pub fn check(backup: &CatalogueBackup) -> Result<(), Refusal> {
             .repositories
             .iter()
             .all(|r| r.grants.len() <= GRANTS_MAX)
+        && backup
+            .bundles
+            .iter()
+            .map(BundleRecord::bytes)
+            .sum::<usize>()
+            <= BUNDLES_BYTES_MAX
         && backup.draining.len() <= NODES_MAX
         && backup.lineage.leaders.len() <= LEADERS_KEPT
         && backup.lineage.revision.term() <= BACKUP_TERM_MAX
@@ -57,7 +65,7 @@ pub fn check(backup: &CatalogueBackup) -> Result<(), Refusal> {
 }
 
 impl State {
-    /// A backup of the settings, tenants, repositories, revocations and grants.
+    /// A backup of the settings, tenants, repositories, revocations, grants and bundles.
     #[must_use]
     pub fn backup(&self) -> CatalogueBackup {
         let table = |id, (tenant, name): &(String, String), grants| TableBackup {
@@ -83,6 +91,7 @@ impl State {
         backup.revocations.clone_from(&self.revocations.list);
         backup.tables = existing.chain(awaited).collect();
         backup.last_table = self.given.table;
+        backup.bundles = self.bundles().cloned().collect();
         backup
     }
 
@@ -105,7 +114,8 @@ impl State {
     }
 
     /// Applies a backup. Its grants and revocations apply only to a new cluster, since existing
-    /// nodes have newer ones. Its drains apply only to a rebuilt cluster, which has the same nodes.
+    /// nodes have newer ones. Its drains and bundles apply only to a rebuilt cluster, which has
+    /// the same nodes and tables.
     fn take_backup(&mut self, backup: CatalogueBackup, is_new_cluster: bool) {
         self.upkeep.settings = backup.settings;
         self.tenants.merge_backup(backup.tenants);
@@ -129,6 +139,7 @@ impl State {
             self.revocations = Revocations { changed, list };
         } else {
             self.nodes.set_draining(&backup.draining);
+            self.rebuild_bundles(backup.bundles);
         }
     }
 }

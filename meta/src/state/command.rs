@@ -6,6 +6,7 @@
 //! so that every member decides the same. Variants and fields are positional on disk:
 //! `log_store/format.rs` says how they may grow.
 
+use mneme_proto::bundle::{BundleEdit, BundleName};
 use mneme_proto::control::{CopyRemoval, NodeRegistration, SealedReplica, ShardReport, TableRef};
 use mneme_proto::grant::Level;
 use mneme_proto::ids::{
@@ -324,6 +325,20 @@ pub enum Command {
         TableGeneration,
         VersionNote,
     ),
+    /// A command with the leader's time, in milliseconds since 1970, for the versions that it
+    /// makes.
+    Dated(
+        #[serde(serialize_with = "mneme_proto::since::needs::<7, _, _>")] u64,
+        Box<Command>,
+    ),
+    /// Changes a bundle. The string is the client that asks; `None` for a cluster admin. The list
+    /// is what `State::at_stake` has said when its right was checked.
+    EditBundle(
+        #[serde(serialize_with = "mneme_proto::since::needs::<7, _, _>")] BundleName,
+        Option<String>,
+        BundleEdit,
+        Option<Vec<TableId>>,
+    ),
 }
 
 impl Command {
@@ -331,7 +346,14 @@ impl Command {
     /// served.
     pub(crate) fn may_use_reserve(&self) -> bool {
         match self {
-            Self::Once { command, .. } => command.may_use_reserve(),
+            Self::Once { command, .. } | Self::Dated(_, command) => command.may_use_reserve(),
+            Self::EditBundle(_, _, edit, _) => matches!(
+                edit,
+                BundleEdit::Label { .. }
+                    | BundleEdit::Discard { .. }
+                    | BundleEdit::Drop { .. }
+                    | BundleEdit::DropAll
+            ),
             Self::Batch(commands) => commands.iter().all(Self::may_use_reserve),
             // A table is dropped only after its protection is lifted.
             Self::SetTable { .. }
@@ -403,6 +425,8 @@ pub enum Outcome {
     Refused(Refusal),
     /// The outcome of each command of a batch.
     Batch(#[serde(serialize_with = "mneme_proto::since::needs::<6, _, _>")] Vec<Outcome>),
+    /// The number of the bundle's version that was begun.
+    BundleBegun(#[serde(serialize_with = "mneme_proto::since::needs::<7, _, _>")] u64),
 }
 
 /// The region generations `first..first + count`, with which one node numbers its memory regions.

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use mneme_proto::control::{SealedReplica, TableCopies};
 use mneme_proto::health::Sickness;
-use mneme_proto::ids::{NodeId, ShardId, TableGeneration};
+use mneme_proto::ids::{NodeId, ShardId, ShardIndex, TableGeneration};
 use mneme_proto::maintenance::StopObstacle;
 use mneme_proto::map::Descriptor;
 use mneme_proto::refusal::Refusal;
@@ -144,6 +144,13 @@ impl CopyHealth<'_> {
             .replica_sets()
             .map(|(id, set)| set.members().filter(|copy| counts(id, copy)).count() as u32);
         TableCopies::count(table.id, &table.options, table.takes_pushes(), good)
+    }
+
+    /// The first shard of the served rows that has no good copy.
+    pub(crate) fn unserved_shard(self) -> Option<ShardIndex> {
+        let mut sets = self.table.replica_sets();
+        sets.find(|(id, set)| self.best_served(*id, set) < Condition::Good)
+            .map(|(id, _)| id.shard)
     }
 
     /// Counts the shards that have copies on live nodes, but no good one.

@@ -50,6 +50,20 @@ impl AwaitedGrants {
     }
 }
 
+/// The grants on something of the tenant `owner`, once `principal` has got `level`.
+pub(super) fn changed(
+    grants: &BTreeMap<String, Level>,
+    owner: &str,
+    principal: &str,
+    level: Option<Level>,
+) -> BTreeMap<String, Level> {
+    let grantee = Grantee::of(principal);
+    let mut grants = grants.clone();
+    grants.retain(|held, had| !grantee.replaces(level, owner, (Grantee::of(held), *had)));
+    grants.extend(level.map(|level| (principal.to_owned(), level)));
+    grants
+}
+
 impl State {
     /// Validates a grantee's name. If the request `gives` access, the grantee's tenant must also
     /// exist. Removing a grant does not require that.
@@ -71,10 +85,7 @@ impl State {
         let grantee = Grantee::of(principal);
         self.check_grantee(grantee, level.is_some())?;
         let record = self.table(table)?;
-        let mut grants = record.grants.clone();
-        let owner = &record.spec.tenant;
-        grants.retain(|held, had| !grantee.replaces(level, owner, (Grantee::of(held), *had)));
-        grants.extend(level.map(|level| (principal.to_owned(), level)));
+        let grants = changed(&record.grants, &record.spec.tenant, principal, level);
         if grants == record.grants {
             return Ok(self.done());
         }

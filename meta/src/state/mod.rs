@@ -8,6 +8,7 @@
 
 mod answers;
 pub mod backup;
+mod bundles;
 mod caches;
 pub mod command;
 pub mod compact;
@@ -52,6 +53,7 @@ use mneme_proto::revocation::Revocations;
 use serde::{Deserialize, Serialize};
 
 use crate::state::answers::Answers;
+use crate::state::bundles::Bundles;
 use crate::state::command::{Command, GenerationBlock, Outcome};
 use crate::state::events::{Events, Since};
 use crate::state::feeds::Feeds;
@@ -127,6 +129,11 @@ pub struct State {
         skip_serializing_if = "mneme_proto::since::omits::<5, _>"
     )]
     snapshot_times: SnapshotTimes,
+    #[serde(
+        deserialize_with = "mneme_proto::since::version::<7, _, _>",
+        skip_serializing_if = "mneme_proto::since::omits::<7, _>"
+    )]
+    bundles: Bundles,
     #[serde(skip)]
     feeds: Feeds,
 }
@@ -134,7 +141,7 @@ pub struct State {
 impl State {
     /// Applies one committed command.
     pub fn apply(&mut self, command: Command) -> Outcome {
-        self.decide(command).unwrap_or_else(Outcome::Refused)
+        self.decide(command, None).unwrap_or_else(Outcome::Refused)
     }
 
     /// A cheap copy with only the nodes, tables, tenants and settings, for planning.
@@ -149,8 +156,17 @@ impl State {
         }
     }
 
-    fn decide(&mut self, command: Command) -> Result<Outcome, Refusal> {
+    /// `now_ms` is the time of the [`Command::Dated`] around the command.
+    fn decide(&mut self, command: Command, now_ms: Option<u64>) -> Result<Outcome, Refusal> {
         match command {
+            Command::Dated(now_ms, command) => self.decide(*command, Some(now_ms)),
+            Command::EditBundle(name, _, edit, seen) if seen != self.at_stake(&name, &edit) => {
+                let what = format!("bundle '{name}'");
+                Err(Refusal::conflict(what, "another client has edited it"))
+            }
+            Command::EditBundle(name, by, edit, _) => {
+                self.edit_bundle(name, by, edit, now_ms.unwrap_or_default())
+            }
             Command::Found { cluster } => Ok(self.found(cluster)),
             Command::ReplaceLostShards { table, moves } => self.replace_lost(&table, &moves),
             Command::CreateTable {
@@ -174,8 +190,8 @@ impl State {
                 generation,
                 replicas,
                 keep_mutable,
-            } => self.publish(table, generation, replicas, keep_mutable),
-            Command::PublishAll(switches) => self.publish_all(switches),
+            } => self.publish(table, generation, replicas, keep_mutable, now_ms),
+            Command::PublishAll(switches) => self.publish_all(switches, now_ms),
             Command::NoteVersion(table, version, note) => self.note_version(table, version, note),
             Command::RestoreMutable { table } => self.restore_mutable(&table),
             Command::ReleaseMutable { table } => self.release_mutable(&table),
@@ -260,7 +276,7 @@ impl State {
         if let Some(outcome) = self.answered(&caller, number) {
             return Ok(outcome.clone());
         }
-        let outcome = self.decide(command)?;
+        let outcome = self.decide(command, None)?;
         self.answered.push(caller, number, outcome.clone());
         Ok(outcome)
     }

@@ -41,14 +41,19 @@ impl State {
         generation: TableGeneration,
         replicas: Vec<SealedReplica>,
         keep_mutable: bool,
+        now_ms: Option<u64>,
     ) -> Result<Outcome, Refusal> {
         let checked = self.check_publish(table, generation, replicas)?;
-        Ok(self.flip_all(Vec::from_iter(checked), keep_mutable))
+        Ok(self.flip_all(Vec::from_iter(checked), keep_mutable, now_ms))
     }
 
     /// As [`State::publish`] for several tables, all or none. Each must have the expected version,
     /// or its new one already.
-    pub(super) fn publish_all(&mut self, switches: Vec<Switch>) -> Result<Outcome, Refusal> {
+    pub(super) fn publish_all(
+        &mut self,
+        switches: Vec<Switch>,
+        now_ms: Option<u64>,
+    ) -> Result<Outcome, Refusal> {
         let mut seen = BTreeSet::new();
         let mut checked = Vec::new();
         for switch in switches {
@@ -62,7 +67,7 @@ impl State {
                 checked.extend(self.check_publish(switch.table, switch.to, switch.replicas)?);
             }
         }
-        Ok(self.flip_all(checked, true))
+        Ok(self.flip_all(checked, true, now_ms))
     }
 
     /// Returns `None` if the version is published already.
@@ -100,7 +105,7 @@ impl State {
         }))
     }
 
-    fn flip_all(&mut self, all: Vec<Checked>, keep_mutable: bool) -> Outcome {
+    fn flip_all(&mut self, all: Vec<Checked>, keep_mutable: bool, now_ms: Option<u64>) -> Outcome {
         if !all.is_empty() {
             self.advance();
         }
@@ -109,6 +114,11 @@ impl State {
                 if keep_mutable && record.takes_pushes() && record.made {
                     let kind = record.spec.kind;
                     record.options.replaced = Some(ReplacedTable { kind });
+                }
+                // A rollback keeps the time, so that old rows show as old.
+                if record.loads.contains(&checked.generation) {
+                    let notes = &mut record.options.version_notes;
+                    notes.entry(checked.generation).or_default().published_ms = now_ms;
                 }
                 record.spec = checked.spec;
                 record.flip(checked.generation, checked.named);

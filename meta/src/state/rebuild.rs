@@ -80,6 +80,7 @@ impl State {
         self.tables.replace_all(rebuilt.tables);
         *self = Self {
             snapshot_times: Default::default(),
+            bundles: Default::default(),
             cluster: Some(rebuilt.cluster),
             revision,
             given: LastIds {

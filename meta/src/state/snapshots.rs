@@ -19,6 +19,12 @@ pub struct NotedSnapshot {
     pub tables: Vec<TableId>,
     /// Set if it is an admin's snapshot of all tables.
     pub backup: Option<BackupStage>,
+    /// Whether there are bundles, and the client is of a release that does not know them.
+    #[serde(
+        deserialize_with = "mneme_proto::since::version::<7, _, _>",
+        skip_serializing_if = "mneme_proto::since::omits::<7, _>"
+    )]
+    pub lacks_bundles: bool,
 }
 
 /// The times of the newest snapshots, in milliseconds since 1970.
@@ -30,6 +36,12 @@ pub struct SnapshotTimes {
     pub backup_ms: Option<u64>,
     /// The tables that the last backup lacks, and that have had no snapshot since.
     pub left_out: Vec<TableId>,
+    /// Whether the last backup lacks the records of bundles.
+    #[serde(
+        deserialize_with = "mneme_proto::since::version::<7, _, _>",
+        skip_serializing_if = "mneme_proto::since::omits::<7, _>"
+    )]
+    pub lacks_bundles: bool,
 }
 
 impl SnapshotTimes {
@@ -43,6 +55,7 @@ impl SnapshotTimes {
             Some(BackupStage::Begun) => self.backup_ms = self.backup_ms.or(Some(noted.begun_ms)),
             Some(BackupStage::Complete(left_out)) => {
                 self.backup_ms = self.backup_ms.max(Some(noted.begun_ms));
+                self.lacks_bundles = noted.lacks_bundles;
                 self.left_out.extend(left_out);
                 self.left_out.sort_unstable();
                 self.left_out.dedup();

@@ -115,6 +115,13 @@ impl TableRegistry {
         own.filter_map(|(_, id)| self.get(*id))
     }
 
+    /// The tables of a tenant whose names begin with `start`, ordered by name.
+    pub(super) fn beginning_with(&self, tenant: &str, start: &str) -> Vec<&TableRecord> {
+        let from = self.names.range((tenant.to_owned(), start.to_owned())..);
+        let own = from.take_while(|((of, name), _)| of == tenant && name.starts_with(start));
+        own.filter_map(|(_, id)| self.get(*id)).collect()
+    }
+
     pub(super) fn mutable_shard(&mut self, shard: ShardId) -> Option<&mut ShardRecord> {
         let table = self.records.get_mut(&shard.table);
         let table = table.filter(|table| table.takes_pushes())?;

@@ -57,6 +57,8 @@ impl State {
         if self.tables.names().contains_key(&name) {
             return Err(Refusal::TableExists { table: spec.name });
         }
+        let is_admins_restore = options.restoring && creation.creator.is_none();
+        let inherited = self.bundles.admit(&spec, is_admins_restore)?;
         if placed.is_empty() && copies == 1 {
             placed = place_evenly(&self.nodes, spec.shards, candidates)?;
         }
@@ -68,7 +70,8 @@ impl State {
             return Err(Refusal::unavailable(why));
         }
         spec.shards = (placed.len() / copies) as u32;
-        self.tenants.check_max_tables(&spec.tenant, &self.tables)?;
+        self.tenants
+            .check_max_tables(&spec.tenant, self.tables_of(&spec.tenant))?;
         self.tables.check_limits(&spec)?;
 
         self.advance();
@@ -94,6 +97,7 @@ impl State {
             shards,
             tally: Tally::default(),
             grants: awaited
+                .chain(inherited)
                 .chain(creation.creator.iter().map(|c| (c.clone(), Level::Admin)))
                 .collect(),
             options,
@@ -128,7 +132,11 @@ impl State {
     /// Undoes a creation whose shards could not be made; its request number may be tried again.
     pub(super) fn abandon_table(&mut self, table: TableId) -> Result<Outcome, Refusal> {
         let record = self.tables.get(table);
-        if record.is_some_and(|t| t.state() == TableState::Creating) {
+        let may_go = |table: &&TableRecord| self.bundles.check_droppable(table).is_ok();
+        if record
+            .filter(may_go)
+            .is_some_and(|t| t.state() == TableState::Creating)
+        {
             self.tables.forget_creation(table);
             self.remove_table(table);
         }
@@ -137,6 +145,7 @@ impl State {
 
     pub(super) fn drop_table(&mut self, table: &TableRef) -> Result<Outcome, Refusal> {
         let record = self.table(table)?;
+        self.bundles.check_droppable(record)?;
         record.check_unprotected("dropped", false)?;
         self.remove_table(record.id);
         Ok(self.done())
@@ -144,6 +153,11 @@ impl State {
 
     fn remove_table(&mut self, id: TableId) {
         self.advance();
+        self.forget_table(id);
+    }
+
+    /// Removes a table at the current revision.
+    pub(super) fn forget_table(&mut self, id: TableId) {
         self.note(Change::Dropped(id));
         self.nodes.count_replicas(&self.tables[id], -1);
         self.tables.remove(id);

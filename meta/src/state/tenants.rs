@@ -18,7 +18,6 @@ use serde::{Deserialize, Serialize};
 use crate::limits::GRANTS_MAX;
 use crate::state::command::Outcome;
 use crate::state::record::TableRecord;
-use crate::state::table_registry::TableRegistry;
 use crate::state::{State, limit_reached};
 
 /// A tenant.
@@ -91,16 +90,16 @@ impl Tenants {
         }
     }
 
-    /// Refuses another table of a tenant that has as many as it may (I-12).
+    /// Refuses another table or bundle of a tenant that has as many as it may (I-12).
     pub(super) fn check_max_tables(
         &self,
         tenant: &str,
-        tables: &TableRegistry,
+        existing: impl Iterator,
     ) -> Result<(), Refusal> {
         let Some(limit) = self.0.get(tenant).and_then(|t| t.limits.max_tables) else {
             return Ok(());
         };
-        let used = tables.of_tenant(tenant).count() as u64;
+        let used = existing.count() as u64;
         if used < limit {
             return Ok(());
         }
@@ -204,6 +203,10 @@ impl State {
             let why = format!("drop its tables first, it has {tables}: see `mneme table list`");
             return Err(refused(name, why));
         }
+        if self.bundles().any(|bundle| bundle.name.tenant == name) {
+            let why = "drop its bundles first: see `mneme bundle list`";
+            return Err(refused(name, why));
+        }
         if self.tenants.0.remove(name).is_none() {
             return Err(refused(name, "none was created: see `mneme tenant list`"));
         }
@@ -223,6 +226,7 @@ impl State {
             tenant.admins.retain(|admin| !is_gone(admin));
         }
         self.awaited_grants.drop_tenant(name);
+        self.bundles.forget_grantees(is_gone);
         for grants in self.repositories.grants_mut() {
             grants.retain(|grant| !is_gone(&grant.principal));
         }

@@ -6,6 +6,7 @@
 #[macro_use]
 #[path = "../../../tests/src/assertions.rs"]
 mod assertions;
+mod bundles;
 mod conformance;
 mod fail_over;
 mod fixture;

@@ -68,6 +68,7 @@ fn a_version_with_a_base_replaces_no_other_until_it_has_been_published() {
     let note = VersionNote {
         base: Some(base),
         source_digest: Some(7),
+        ..VersionNote::default()
     };
     let [first, second] = [(); 2].map(|()| {
         let merge = loaded(&mut cluster, table, &mut nodes);

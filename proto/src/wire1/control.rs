@@ -66,6 +66,7 @@ frozen! {
         Today::NoteExport { .. } | Today::NoteSnapshot(_) | Today::LastSnapshot { .. } => None,
         Today::WatchTables { .. } | Today::UpdateMaps(_) => None,
         Today::PublishAll(_) | Today::NoteVersion { .. } => None,
+        Today::EditBundle(_) | Today::ReadBundles(_) => None,
         Today::SetReadOnly { .. } | Today::ListReadOnly => None,
     }
 
@@ -104,6 +105,7 @@ frozen! {
         Today::Tenants(_) | Today::Claimed { .. } => None,
         Today::Followed(_) | Today::Rejoins(_) | Today::Backup(_) | Today::Health(_) => None,
         Today::ReadOnly(_) | Today::LastSnapshot(_) | Today::MapUpdates(_) => None,
+        Today::Bundles(_) | Today::BundleBegun(_) => None,
     }
 
     enum TableRef = control::TableRef {
@@ -235,7 +237,7 @@ frozen! {
         Today::LeaseView { .. } | Today::RenewView { .. } | Today::CloseView { .. } => None,
         Today::TcpTicket | Today::Scrub { .. } | Today::TimeDisk { .. } => None,
         Today::CloseSessions { .. } | Today::Progress(()) | Today::CheckStateRoom { .. } => None,
-        Today::LocateRows { .. } | Today::MergeRows { .. } => None,
+        Today::LocateRows { .. } | Today::MergeRows { .. } | Today::LastUse(_) => None,
         Today::Snapshot { .. } | Today::Repository { .. } => None,
     }
 
@@ -259,7 +261,7 @@ frozen! {
         Today::Cache(_) | Today::Holders(_) | Today::ViewLease { .. } => None,
         Today::TcpTicket { .. } | Today::Scrubbed(_) | Today::Clients(_) => None,
         Today::Snapshot(_) | Today::Repository(_) | Today::DiskTimes { .. } => None,
-        Today::Progress(_) | Today::Slots(_) => None,
+        Today::Progress(_) | Today::Slots(_) | Today::LastUse(_) => None,
     }
     struct AttachedShard = control::AttachedShard {
         shard: ShardIndex,

@@ -44,7 +44,7 @@ frozen! {
         AwaitsRebuild { who: String },
         NodeRuns { node: String, address: String },
     } else {
-        Today::IdCollision { .. } | Today::Snapshot { .. } => None,
+        Today::IdCollision { .. } | Today::Snapshot { .. } | Today::UnknownBundle { .. } => None,
         over @ Today::OverQuota { .. } => over.released_quota().and_then(Self::freeze),
     }
 }

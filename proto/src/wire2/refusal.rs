@@ -45,7 +45,7 @@ frozen! {
         NodeRuns { node: String, address: String },
         IdCollision { stored: String, pushed: String },
     } else {
-        Today::Snapshot { .. } => None,
+        Today::Snapshot { .. } | Today::UnknownBundle { .. } => None,
         over @ Today::OverQuota { .. } => over.released_quota().and_then(Self::freeze),
     }
 }

@@ -28,7 +28,9 @@ fn who(request: &NodeRequest) -> String {
         }
         NodeRequest::Repository { .. } => "a grant on the repository, by the kind of request",
         NodeRequest::Holders { .. } => "every role; it concerns the tables with the grant `admin`",
-        NodeRequest::Traffic(_) => "`client`, `admin`, about the tables that they may read",
+        NodeRequest::Traffic(_) | NodeRequest::LastUse(_) => {
+            "`client`, `admin`, about the tables that they may read"
+        }
         other => panic!("say who may send {other:?}"),
     };
     who.to_owned()

@@ -14,6 +14,7 @@ from mneme import engram
 from mneme._mneme import Pushed, Registration, string_key
 from mneme._mneme import __version__ as __version__
 from mneme.arrow import Partition
+from mneme.bundles import Bundle, BundleVersion, OpenBundleVersion
 from mneme.caches import Cache
 from mneme.calls import Call
 from mneme.client import Client, connect
@@ -47,6 +48,8 @@ from mneme.versions import Receipt, VersionJob
 from mneme.views import View
 
 __all__ = [
+    "Bundle",
+    "BundleVersion",
     "Cache",
     "Call",
     "Client",
@@ -65,6 +68,7 @@ __all__ = [
     "NoTableError",
     "NotFiniteError",
     "NotPermittedError",
+    "OpenBundleVersion",
     "OutOfRangeError",
     "Partition",
     "PendingSnapshot",

@@ -14,6 +14,7 @@ from typing import Any, Literal, Optional, TypeVar, Union
 import numpy.typing as npt
 
 from mneme import _mneme, many, notices, shutdown, versions, views, words
+from mneme.bundles import Bundles
 from mneme.caches import Caches
 from mneme.calls import Call, Pushes, drain
 from mneme.cluster import Cluster
@@ -88,7 +89,7 @@ def _copies(name: str, given: object) -> int:
     return count
 
 
-class Client(Caches):
+class Client(Bundles, Caches):
     """A client of one cluster: `mneme.connect` makes one. Use it in a `with`, or `close` it.
 
     Make one for all threads of a process: every client costs each node a connection. A forked
@@ -429,8 +430,8 @@ class Client(Caches):
         """`publish` for several tables, each from its source: all switch at once, or none does.
 
         Returns each table's new version. Readers learn of each table separately, so one may briefly
-        see old and new ones. Before cluster version 4 the tables switch one after the other, and a
-        failure rolls them back.
+        see old and new ones: a bundle avoids that. Before cluster version 4 the tables switch one
+        after the other, and a failure rolls them back.
         """
         version = version_options(
             cast=cast,

@@ -141,6 +141,8 @@ class Snapshots:
         if not isinstance(place, str):
             place = os.path.join(os.path.abspath(paths.local("place", place)), "")
         self._native = _mneme.Snapshots(link, place, deadline)
+        #: The options of the bundle's version that `restore` makes, for `Client.publish_bundle`.
+        self._into: Optional[dict[str, Any]] = None
         self._link = link
 
     def __repr__(self) -> str:
@@ -264,7 +266,7 @@ class Snapshots:
             "nodes": None if nodes is None else _count("nodes", nodes),
             "tier": tier,
         }
-        report = dict(json.loads(self._native.restore(name, options)))
+        report = dict(json.loads(self._native.restore(name, options, self._into)))
         notices.of_new_tenants(self._link)
         for line in report["warnings"]:
             warnings.warn(words.in_python(line), stacklevel=2)

@@ -57,6 +57,7 @@ class Table(_mneme.Table):
 
     _client: Client
     _current: Optional[Table] = None
+    _is_of_bundle = False
 
     def __new__(
         cls,
@@ -105,6 +106,10 @@ class Table(_mneme.Table):
         and checkpoints ignore it.
         """
         return Table(self._client, self.name, True, 0 if seconds is None else seconds, self)
+
+    def _shape(self) -> dict[str, Any]:
+        """`describe`, but for the counts. A bundle's table cannot change, so nobody is asked."""
+        return dict(json.loads(self._settings())) if self._is_of_bundle else self.describe()
 
     def _without_staleness(self) -> Table:
         if self._current is None and self.max_staleness is not None:

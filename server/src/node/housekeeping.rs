@@ -87,7 +87,7 @@ impl Node {
                 let engine = self.engine();
                 gather_sealed(&tables, engine.has_pulls());
                 engine.disk_reads.borrow_from(self.pools(), engine.budget);
-                engine.traffic.tick(|id| engine.tables.get(id).is_some());
+                engine.traffic.tick(tables.iter().map(|table| table.id));
                 let counts = tables.iter().filter_map(|table| count(table)).collect();
                 *self.catalogue.counts() = Some(counts);
                 tables

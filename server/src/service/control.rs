@@ -164,6 +164,7 @@ impl<B: Background> Service<B> {
             NodeRequest::Progress(()) => NodeResponse::Progress(mneme_host::progress::steps()),
             NodeRequest::TcpTicket => self.tcp_ticket(caller)?,
             NodeRequest::Traffic(asked) => self.answer_traffic(peer, asked).await?,
+            NodeRequest::LastUse(tables) => self.answer_last_use(peer, tables).await?,
             NodeRequest::LocalHello { .. } => {
                 return Err(malformed(
                     "a hello belongs at the start of a local connection",
@@ -174,6 +175,7 @@ impl<B: Background> Service<B> {
                 request: SnapshotRequest::Read { .. },
                 ..
             } => {
+                self.engine.traffic.hold(table().id);
                 drop(named);
                 return self.read_in_background(context, request).await;
             }

@@ -11,6 +11,7 @@ use mneme_proto::cache::{Fetched, FillPart, FillView, ShardAt};
 use mneme_proto::control::NodeResponse;
 use mneme_proto::frame::{PullView, PushView};
 use mneme_proto::grant::Level;
+use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::refusal_code::EXPIRED;
 use mneme_proto::traffic::{Operation, TrafficPath, TrafficRequest};
@@ -141,6 +142,31 @@ impl<B: Background> Service<B> {
         self.engine.metrics.pulled_rows.inc_by(rows);
         self.engine.metrics.pulled_bytes.inc_by(bytes as u64);
         Some([rows, bytes as u64])
+    }
+
+    /// Says when each of the tables that `peer` may read was last used (I-13).
+    pub(super) async fn answer_last_use(
+        &self,
+        peer: &Certificate,
+        mut tables: Vec<TableId>,
+    ) -> Result<NodeResponse, Refusal> {
+        let engine = Arc::clone(&self.engine);
+        let sharing = Arc::clone(&self.sharing);
+        let peer = peer.clone();
+        self.in_background(async move {
+            tables.sort_unstable();
+            tables.dedup();
+            let may_read = |table: Arc<Table>| access::may(&peer, &table, Level::Read);
+            tables.retain(|id| engine.tables.get(*id).is_some_and(may_read));
+            let mut all = engine.traffic.last_use(tables);
+            for (id, last) in &mut all {
+                last.has_views = !sharing
+                    .view_holders(|viewed| viewed.id == *id, true)
+                    .is_empty();
+            }
+            Ok(NodeResponse::LastUse(all))
+        })
+        .await
     }
 
     /// Answers a query for traffic statistics. Tables that `peer` may not read are omitted like

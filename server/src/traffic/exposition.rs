@@ -40,6 +40,19 @@ fn write(out: &mut String, ledger: &Ledger, tables: &[(TableId, (String, String)
             writeln!(out, "{name}_total{{{labels}}} {}", tally.rows)?;
         }
     }
+    let name = "mneme_table_idle_seconds";
+    writeln!(
+        out,
+        "# HELP {name} Time since a table's last pull or push at this node."
+    )?;
+    writeln!(out, "# TYPE {name} gauge")?;
+    for (id, (tenant, table)) in tables {
+        let last = ledger.last_use(*id);
+        for (operation, idle_ms) in [("pull", last.pull_idle_ms), ("push", last.push_idle_ms)] {
+            let labels = format!(r#"tenant="{tenant}",table="{table}",operation="{operation}""#);
+            writeln!(out, "{name}{{{labels}}} {}", idle_ms / 1000)?;
+        }
+    }
     let name = "mneme_traffic_latency_seconds";
     writeln!(out, "# HELP {name} Latency of pulls and pushes, by path.")?;
     writeln!(out, "# TYPE {name} histogram")?;

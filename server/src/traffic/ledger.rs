@@ -6,8 +6,8 @@ use std::ops::Range;
 use mneme_net::Principal;
 use mneme_proto::ids::{ShardIndex, TableId};
 use mneme_proto::limits::{READS_REPORTED_EVERY_MS, TRAFFIC_WINDOW_MS};
-use mneme_proto::traffic::{Flows, TableTraffic};
-use rustc_hash::FxHashMap;
+use mneme_proto::traffic::{Flows, LastUse, Operation, TableTraffic};
+use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::clients::ClientRates;
 use crate::limits::{TRAFFIC_SLICES_MAX, TRAFFIC_TABLES_MAX};
@@ -26,11 +26,20 @@ struct Slice {
     counts: Counts,
 }
 
+/// When a table was last used.
+#[derive(Debug, Clone, Copy)]
+struct Used {
+    pulled_ms: u64,
+    pushed_ms: u64,
+    held_ms: Option<u64>,
+}
+
 /// A node's traffic since its start, and in slices for the time over which rates are taken.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     pub(super) of_node: Flows,
     pub(super) of_tables: FxHashMap<TableId, Flows>,
+    used: FxHashMap<TableId, Used>,
     recent: Vec<Slice>,
     collected_ms: u64,
 }
@@ -49,17 +58,50 @@ impl Ledger {
         self.collected_ms = now_ms;
         (self.recent).retain(|slice| slice.during_ms.end + TRAFFIC_WINDOW_MS > now_ms);
         for counts in all {
-            self.add(counts, since_ms..now_ms);
+            self.add(counts, since_ms..now_ms, now_ms);
         }
     }
 
     /// Adds a client's report. It is spread over the time until the next report, so that a steady
     /// reader has a steady rate whenever it is asked for.
     pub(super) fn add_reported(&mut self, counts: Counts, now_ms: u64) {
-        self.add(counts, now_ms..now_ms + READS_REPORTED_EVERY_MS);
+        self.add(counts, now_ms..now_ms + READS_REPORTED_EVERY_MS, now_ms);
     }
 
-    fn add(&mut self, counts: Counts, during_ms: Range<u64>) {
+    /// Notes that a client has a table open as part of a bundle, or scans it.
+    pub(super) fn hold(&mut self, table: TableId, now_ms: u64) {
+        self.used(table, now_ms).held_ms = Some(now_ms);
+    }
+
+    /// A table's last use. One that the ledger meets for the first time counts as used now.
+    fn used(&mut self, table: TableId, now_ms: u64) -> &mut Used {
+        self.used.entry(table).or_insert(Used {
+            pulled_ms: now_ms,
+            pushed_ms: now_ms,
+            held_ms: None,
+        })
+    }
+
+    /// The time from a table's last use to the last collection.
+    pub(super) fn last_use(&self, table: TableId) -> LastUse {
+        let used = self.used.get(&table);
+        let idle_ms = |then_ms: u64| self.collected_ms.saturating_sub(then_ms);
+        LastUse {
+            pull_idle_ms: used.map_or(0, |used| idle_ms(used.pulled_ms)),
+            push_idle_ms: used.map_or(0, |used| idle_ms(used.pushed_ms)),
+            handle_idle_ms: used.and_then(|used| used.held_ms).map_or(u64::MAX, idle_ms),
+            has_views: false,
+        }
+    }
+
+    fn add(&mut self, counts: Counts, during_ms: Range<u64>, now_ms: u64) {
+        let used = self.used(counts.total.table, now_ms);
+        for (operation, ..) in &counts.total.flows.0 {
+            match operation {
+                Operation::Pull => used.pulled_ms = now_ms,
+                Operation::Push => used.pushed_ms = now_ms,
+            }
+        }
         self.of_node.add(&counts.total.flows, 1.0);
         let total = self.of_tables.entry(counts.total.table).or_default();
         total.add(&counts.total.flows, 1.0);
@@ -68,9 +110,13 @@ impl Ledger {
         }
     }
 
-    /// Forgets the totals of the tables for which `keeps` is false.
-    pub(super) fn retain(&mut self, keeps: impl Fn(TableId) -> bool) {
-        self.of_tables.retain(|table, _| keeps(*table));
+    /// Follows the node's tables: meets the new ones, and forgets all others.
+    pub(super) fn retain(&mut self, tables: &FxHashSet<TableId>) {
+        self.of_tables.retain(|table, _| tables.contains(table));
+        self.used.retain(|table, _| tables.contains(table));
+        for table in tables {
+            self.used(*table, self.collected_ms);
+        }
     }
 
     /// Yields the counts of the last `TRAFFIC_WINDOW_MS` before the latest collection, each with a
@@ -129,7 +175,7 @@ impl Ledger {
 
 #[cfg(test)]
 mod tests {
-    use mneme_proto::traffic::{Operation, TrafficPath};
+    use mneme_proto::traffic::TrafficPath;
 
     use super::*;
 
@@ -178,8 +224,24 @@ mod tests {
         assert_eq!(rate(&ledger), 1000);
         ledger.add_served(Vec::new(), START_MS + 3000);
         assert_eq!(ledger.rates(|_| true), []);
-        ledger.retain(|_| false);
+        ledger.retain(&FxHashSet::default());
         assert_eq!(ledger.of_node.0[0].2.rows, 4000.0);
+    }
+
+    #[test]
+    fn a_table_is_idle_only_since_the_node_has_it() {
+        let mut ledger = Ledger::new(START_MS);
+        let idle = |ledger: &mut Ledger, after_ms| {
+            ledger.add_served(Vec::new(), START_MS + after_ms);
+            ledger.retain(&FxHashSet::from_iter([TableId(1)]));
+            let last = ledger.last_use(TableId(1));
+            (last.pull_idle_ms, last.push_idle_ms, last.handle_idle_ms)
+        };
+        assert_eq!(idle(&mut ledger, 9000), (0, 0, u64::MAX));
+        assert_eq!(idle(&mut ledger, 9500), (500, 500, u64::MAX));
+        ledger.add_reported(counts(1, 5), START_MS + 9600);
+        ledger.hold(TableId(1), START_MS + 9700);
+        assert_eq!(idle(&mut ledger, 9900), (300, 900, 200));
     }
 
     /// I-13: a principal is told nothing of the traffic of other tables.

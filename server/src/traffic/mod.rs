@@ -15,7 +15,7 @@ use mneme_net::{Certificate, Principal};
 use mneme_proto::ids::{ShardIndex, TableId};
 use mneme_proto::limits::LATENCY_BUCKETS;
 use mneme_proto::traffic::{
-    ClientTraffic, DirectReads, Flows, Operation, TableTraffic, TrafficPath,
+    ClientTraffic, DirectReads, Flows, LastUse, Operation, TableTraffic, TrafficPath,
 };
 use rustc_hash::FxHashMap;
 
@@ -98,8 +98,16 @@ impl Traffic {
         }
     }
 
+    /// Notes a use that is no pull, and that keeps the table from a prune of its bundle.
+    pub(crate) fn hold(&self, table: TableId) {
+        lock(&self.ledger).hold(table, now_ms());
+    }
+
     /// Counts what a client says that it has read of a table.
     pub(crate) fn report(&self, table: &Table, client: &Principal, reads: &DirectReads) {
+        if reads.shards.is_empty() {
+            return self.hold(table.id);
+        }
         let exists = |(shard, _): &&(ShardIndex, u64)| (shard.0 as usize) < table.places.len();
         let shards = reads.shards.iter().take(table.places.len()).filter(exists);
         let mut total = TableTraffic {
@@ -143,9 +151,15 @@ impl Traffic {
         ledger
     }
 
-    /// Collects the threads' counts, and forgets the tables that the node no longer `has`.
-    pub(crate) fn tick(&self, has: impl Fn(TableId) -> bool) {
-        self.collect().retain(has);
+    /// Collects the threads' counts, and follows the node's `tables`.
+    pub(crate) fn tick(&self, tables: impl Iterator<Item = TableId>) {
+        self.collect().retain(&tables.collect());
+    }
+
+    /// For how long each of these tables has not been used. It knows nothing of views.
+    pub(crate) fn last_use(&self, tables: Vec<TableId>) -> Vec<(TableId, LastUse)> {
+        let ledger = self.collect();
+        Vec::from_iter(tables.into_iter().map(|id| (id, ledger.last_use(id))))
     }
 
     /// The recent traffic per second of the tables that are `shown`.

@@ -167,6 +167,7 @@ const fn name_of(request: &NodeRequest) -> &'static str {
         NodeRequest::TimeDisk { .. } => "time the disk",
         NodeRequest::Salvage { .. } => "salvage",
         NodeRequest::Traffic(_) => "report or ask for traffic",
+        NodeRequest::LastUse(_) => "ask for the last use",
         NodeRequest::TcpTicket => "ask for a TCP ticket",
         NodeRequest::Snapshot { .. } => "take or restore a snapshot",
         NodeRequest::Repository { .. } => "use a repository",

@@ -137,6 +137,9 @@ fn a_client_sees_its_tables_and_their_reads_in_place() {
     shown.assign(&keys, &[1.0; 200]);
     secret.assign(&keys, &[2.0; 200]);
     trio.mneme().ok("grant shown ann read");
+    for line in ["begin secret", "begin shown", "grant shown ann read"] {
+        trio.mneme().ok(&format!("bundle {line}"));
+    }
     let (_console, page) = Page::of(&ann);
     let top = wait_for(SOON, "reads in place", || {
         assert_eq!(shown.pull(&keys), [1.0; 200]);
@@ -152,7 +155,7 @@ fn a_client_sees_its_tables_and_their_reads_in_place() {
         table["pulled_rows_per_s"],
         top["total"]["pulled_rows_per_s"]
     );
-    for route in ["overview?", "tables?", "history?by=table&"] {
+    for route in ["overview?", "tables?", "bundles?", "history?by=table&"] {
         wait_until(SOON, route, || {
             assert_eq!(shown.pull(&keys), [1.0; 200]);
             assert_eq!(secret.pull(&keys), [2.0; 200]);
@@ -161,6 +164,8 @@ fn a_client_sees_its_tables_and_their_reads_in_place() {
             body.contains("shown")
         });
     }
+    let of_bundle = |name| page.get(&format!("/api/bundles?bundle={name}&")).status;
+    assert!(of_bundle("shown") == 200 && of_bundle("secret") != 200);
     for part in ["shards", "settings", "snapshots", "keys", "row"] {
         let of = |rows: &Rows| page.get(&format!("/api/tables/{}/{part}?key=1&", rows.table.id()));
         let (own, other) = (of(&shown), of(&secret));

@@ -38,6 +38,7 @@ fn tells_nothing(request: &CatalogueRequest, answer: &CatalogueResponse, of: &Ta
         CatalogueResponse::Done { .. } => matches!(request, CatalogueRequest::NoteSnapshot(_)),
         CatalogueResponse::Maintenance(status) => status.moves.is_empty(),
         CatalogueResponse::Repositories(all) => all.is_empty(),
+        CatalogueResponse::Bundles(list) => list.bundles.is_empty(),
         CatalogueResponse::ReadOnly(all) => all.is_empty(),
         CatalogueResponse::Tables(tables) => tables.iter().all(|t| t.table != of.id),
         CatalogueResponse::Copies(tables) => tables.iter().all(|t| t.table != of.id),

@@ -2,6 +2,7 @@
 
 use mneme_proto::backup::SnapshotNote;
 use mneme_proto::batch;
+use mneme_proto::bundle::{BundleEdit, BundleName, BundleQuery};
 use mneme_proto::cache::CacheRequest;
 use mneme_proto::codec::encode_bytes;
 use mneme_proto::control::{CatalogueRequest, NodeRegistration, NodeRequest, TableRef};
@@ -147,6 +148,11 @@ every!(catalogue_requests(of: &Target) -> CatalogueRequest {
         generation: GENERATION,
         note: VersionNote::default(),
     },
+    CatalogueRequest::EditBundle(_) => CatalogueRequest::EditBundle(Box::new((
+        BundleName { tenant: of.spec.tenant.clone(), name: of.spec.name.clone() },
+        BundleEdit::DropAll,
+    ))),
+    CatalogueRequest::ReadBundles(_) => CatalogueRequest::ReadBundles(BundleQuery::List.into()),
     CatalogueRequest::Status => CatalogueRequest::Status,
     CatalogueRequest::Versions { .. } => CatalogueRequest::Versions { table: of.table.clone() },
     CatalogueRequest::SetTable { .. } => CatalogueRequest::SetTable {
@@ -390,6 +396,7 @@ every!(node_requests(of: &Target) -> NodeRequest {
     NodeRequest::MergeRows { .. } => {
         NodeRequest::MergeRows { table: of.id, generation: GENERATION, step: Box::default() }
     },
+    NodeRequest::LastUse(_) => NodeRequest::LastUse(vec![of.id]),
     NodeRequest::LocalAccess => NodeRequest::LocalAccess,
     NodeRequest::LocalHello { .. } => NodeRequest::LocalHello { ticket: [7; 32] },
     NodeRequest::Renew { .. } => NodeRequest::Renew { applied: 0 },

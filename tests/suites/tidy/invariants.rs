@@ -10,7 +10,7 @@ use crate::report;
 use crate::sources::{Source, read, rust_sources};
 
 /// The number of invariants in ARCHITECTURE.md.
-const INVARIANTS: usize = 15;
+const INVARIANTS: usize = 16;
 
 struct Row {
     number: usize,

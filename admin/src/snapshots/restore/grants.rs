@@ -22,7 +22,7 @@ impl Restore {
             let is_renamed = target.spec.full_name() != target.stored.spec.full_name();
             self.grants || target.is_first_fill && !is_renamed && !self.all
         };
-        let backup = match is_admin && targets.iter().any(is_wanted) {
+        let backup = match is_admin && (self.grants || targets.iter().any(is_wanted)) {
             true => read_backup(snapshots, manifest),
             false => Ok(None),
         };

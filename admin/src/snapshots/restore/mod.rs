@@ -4,9 +4,11 @@
 //! `target` checks each table before anything changes, and then creates or empties it. `fill` moves
 //! the rows, and `version` gives them to the loader of sealed versions, which are all published at
 //! the end. If that fails, the tables that the restore has created are dropped. A table that is
-//! created or emptied has the option `restoring` until all tables are complete.
+//! created or emptied has the option `restoring` until all tables are complete. `bundles`
+//! restores the records of bundles last.
 
 mod all;
+mod bundles;
 mod fill;
 mod grants;
 pub(super) mod staging;
@@ -19,6 +21,7 @@ use std::time::Instant;
 
 use mneme_client::blocking::Client;
 use mneme_client::{ClientError, Refusal};
+use mneme_proto::bundle::BundleRecord;
 use mneme_proto::schema::{TableSpec, TierChoice};
 use mneme_snapshot::{Manifest, StoredTable};
 
@@ -51,6 +54,7 @@ pub struct Restore {
     nodes: Option<u32>,
     tier: Option<TierChoice>,
     version: VersionOptions,
+    bundle: Option<bundles::IntoBundle>,
 }
 
 impl Restore {
@@ -70,6 +74,7 @@ impl Restore {
             nodes: None,
             tier: None,
             version: VersionOptions::default(),
+            bundle: None,
         }
     }
 
@@ -135,7 +140,8 @@ impl Restore {
         let snapshot = snapshots.reference(&manifest.name);
         let (has_catalogue, mut warnings) =
             self.begin_with_catalogue(client, &snapshots, &manifest)?;
-        let mut targets = self.targets(client, &manifest)?;
+        let bundles = self.saved_bundles(client, &snapshots, &manifest)?;
+        let mut targets = self.targets(client, &manifest, &bundles)?;
         if !has_catalogue {
             self.find_grants(client, &snapshots, &manifest, &mut targets)?;
         }
@@ -182,6 +188,7 @@ impl Restore {
         };
         let tables = targets.iter().map(table).collect();
         warnings.extend(targets.into_iter().flat_map(Target::into_warnings));
+        warnings.extend(self.restore_bundles(client, bundles, has_catalogue));
         Ok(Restored {
             snapshot,
             name: manifest.name.clone(),
@@ -202,12 +209,13 @@ impl Restore {
     ) -> Result<(), SnapshotError> {
         let client = filler.client;
         let mut room = Room::default();
+        let options = Vec::from_iter(targets.iter().map(|own| self.version_of(own.stored)));
         let mut loaded = Vec::new();
         // The largest shards go first, because small ones that are spread evenly leave no room for
         // them.
-        let mut order = Vec::from_iter(targets);
-        order.sort_by_key(|own| Reverse(own.copy_bytes() / u64::from(own.spec.shards.max(1))));
-        for target in order {
+        let mut order = Vec::from_iter(targets.iter_mut().zip(&options));
+        order.sort_by_key(|(own, _)| Reverse(own.copy_bytes() / u64::from(own.spec.shards.max(1))));
+        for (target, options) in order {
             room.take(client, target.copy_bytes())?;
             let table = target.open(client, by_turns)?;
             target.restore_grants(client, self.grants)?;
@@ -226,7 +234,7 @@ impl Restore {
                 target.warnings.extend(loader::staged_line(&table));
             }
             let into = loader::Target::Existing(table, target.began);
-            let mut version = NewVersion::new(client, &target.name, into, &self.version);
+            let mut version = NewVersion::new(client, &target.name, into, options);
             version.meaning = target.meaning();
             let mut rows = StoredRows {
                 filler: filler.clone(),
@@ -250,6 +258,7 @@ impl Restore {
         &self,
         client: &Client,
         manifest: &'a Manifest,
+        saved_bundles: &[BundleRecord],
     ) -> Result<Vec<Target<'a>>, SnapshotError> {
         let refuse = |why: String| Err(SnapshotError::Options(why));
         let named = |stored: &StoredTable| self.tables.iter().find(|name| stored.is_named(name));
@@ -298,17 +307,29 @@ impl Restore {
             }
         }
         let existing = client.list_tables()?;
+        let bundles = client.bundle_records()?.bundles;
         let mut targets = Vec::<Target<'a>>::new();
         for stored in chosen {
             let mut names = self.names.iter();
             let renamed =
                 names.find(|(old, _)| old.as_ref().is_none_or(|old| stored.is_named(old)));
             let is_in_full = named(stored).is_some_and(|name| *name != stored.spec.name);
-            let (name, warning) = match renamed {
-                Some((_, new)) => (new.clone(), None),
-                None => self.own_name(client, &stored.spec, is_in_full)?,
+            let renamed = renamed.map(|(_, new)| new);
+            let (name, warning) = match (&self.bundle, renamed) {
+                (Some(into), _) => {
+                    match Self::name_in_bundle(into, &bundles, &stored.spec, renamed) {
+                        Some(name) => (name, None),
+                        None => continue,
+                    }
+                }
+                (None, Some(new)) => (new.clone(), None),
+                (None, None) => self.own_name(client, &stored.spec, is_in_full)?,
             };
             let full = in_full(client, &name);
+            let mut same = existing.iter().filter(|own| own.spec.full_name() == full);
+            if same.any(|own| self.keeps([&bundles, saved_bundles], own)) {
+                continue;
+            }
             if targets.iter().any(|target| target.spec.full_name() == full) {
                 return refuse(format!("two tables would both be restored as '{full}'"));
             }

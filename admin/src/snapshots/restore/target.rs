@@ -16,12 +16,14 @@ use mneme_proto::quota::QuotaCost;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{RowSchema, TableKind, TableSpec, TierChoice};
 use mneme_proto::table_options::TableOptions;
+use mneme_proto::traffic::Operation;
 use mneme_proto::version::CLUSTER_VERSION_FOURTH;
 use mneme_snapshot::{StoredTable, group_of};
 
 use super::Restore;
 use crate::bulk::{elements, quantize_remedy};
 use crate::capacity::{self, Growth, check_cluster};
+use crate::limits::{LAST_USE_WAIT, SERVED_PULLS_PER_S};
 use crate::snapshots::SnapshotError;
 use crate::{ImportError, Meaning, Published, Refused};
 
@@ -93,7 +95,8 @@ impl<'a> Target<'a> {
         }
         .with_name_split();
         let origin = format!("table '{}' of the snapshot", stored.spec.full_name());
-        spec.schema = restore.version.schema_of(&stored.spec.schema, &origin)?;
+        let version = restore.version_of(stored);
+        spec.schema = version.schema_of(&stored.spec.schema, &origin)?;
         if spec.schema != stored.spec.schema {
             // These belong to the rows that were trained.
             let plain = TableSpec::new(name, spec.kind, spec.schema.clone());
@@ -160,7 +163,7 @@ impl<'a> Target<'a> {
             }
         }
         // The loader checks this too, but only after other tables may have changed.
-        check_version_rows(name, stored.rows(), 0, restore.version.min_rows)?;
+        check_version_rows(name, stored.rows(), 0, version.min_rows)?;
         if let Some(required) = restore.version.if_version {
             check_published(&target.spec, target.began, required.into())?;
         }
@@ -229,6 +232,13 @@ impl<'a> Target<'a> {
         self.warnings
             .extend(other_columns.filter(|_| !self.is_sealed));
         self.is_first_fill = table.map().options.restoring;
+        if !self.is_sealed && is_being_read(client, &table)? {
+            self.warnings.push(format!(
+                "table '{}' is being read, and those pulls fail while it is restored: resume \
+                 beside it, in a bundle's new version, as `mneme bundle publish --mutable` does",
+                self.spec.full_name()
+            ));
+        }
         self.warnings.extend(crate::engram::other_rule(
             &table.map(),
             self.stored.pad_ends_text,
@@ -567,6 +577,19 @@ impl<'a> Target<'a> {
             .saturating_sub(self.reused_bytes)
             .saturating_mul(copies.into())
     }
+}
+
+/// Whether a table has steady pulls and no pushes, so that its readers are not its trainers.
+fn is_being_read(client: &Client, table: &Table) -> Result<bool, ClientError> {
+    let rates = client.traffic(&client.status()?.nodes, LAST_USE_WAIT)?;
+    let rates = rates.into_iter().flatten().flatten();
+    let own = rates.filter(|own| own.table == table.id());
+    let mut requests = BTreeMap::<Operation, f64>::new();
+    for (operation, _, tally) in own.flat_map(|own| own.flows.0) {
+        *requests.entry(operation).or_default() += tally.requests();
+    }
+    let is_pulled = requests.get(&Operation::Pull) >= Some(&SERVED_PULLS_PER_S);
+    Ok(is_pulled && !requests.contains_key(&Operation::Push))
 }
 
 fn option(name: &str, value: impl ToString) -> (String, String) {

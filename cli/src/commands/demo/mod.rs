@@ -1,6 +1,7 @@
 //! `mneme demo`: the main job end to end on a real table, against a cluster that it starts
 //! itself. It fails when any row differs from its source.
 
+mod bundle;
 mod embeddings;
 mod engram;
 mod training;
@@ -31,11 +32,12 @@ const NODES: u32 = 2;
 /// Memory of each node: the demo's tables take about 100 MiB together.
 const NODE_BYTES: u64 = 1 << 30;
 
-/// Show the main job on a real table: import, seal, pull, train.
+/// Show the main job on a real table: import, seal, pull, train, roll back.
 ///
 /// Starts a cluster of two nodes in a temporary directory, imports and seals the tensor, pulls
 /// random rows of it and compares them with the file bit for bit; fills an Engram table of 264 B
-/// rows and looks 48 of them up for every token; trains a small hashed table with adagrad.
+/// rows and looks 48 of them up for every token; trains a small hashed table with adagrad;
+/// publishes a bundle of two tables under a reader, and rolls it back.
 #[derive(Debug, Args)]
 pub struct DemoArgs {
     /// A safetensors file with an embedding table.
@@ -199,6 +201,7 @@ fn tour(
     lines.extend(engram::show(&inside, &client)?);
     let trained = training::show(&inside, &client)?;
     lines.push(trained.line);
+    bundle::show(&inside, &client)?;
     let found = Whereabouts::of(&client.table(embeddings::TABLE)?, 1, path)?;
     if path != PathChoice::Auto {
         lines

@@ -48,6 +48,7 @@ fn lasting_commands(state: &State) -> Vec<Command> {
     commands.extend(Sickness::ALL.map(diagnosis).map(Command::Diagnose));
     for stage in [BackupStage::Begun, BackupStage::Complete(vec![TableId(3)])] {
         commands.push(Command::NoteSnapshot(NotedSnapshot {
+            lacks_bundles: false,
             begun_ms: 25,
             tables: vec![TableId(2)],
             backup: Some(stage),

@@ -1,6 +1,7 @@
 //! Messages about the catalogue's history and the health of nodes.
 
 use mneme_proto::backup::{BackupStage, LastSnapshot, SnapshotNote};
+use mneme_proto::bundle::{BundleEdit, BundleList, BundleName, BundleQuery};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::health::{ClusterHealth, NodeHealth};
 use mneme_proto::lineage::{Lineage, NodeCall, NodeReply, Position};
@@ -67,8 +68,15 @@ pub(super) fn requests() -> Vec<CatalogueRequest> {
             note: VersionNote {
                 base: Some(101.into()),
                 source_digest: Some(102),
+                non_finite_rows: 103,
+                published_ms: Some(104),
             },
         },
+        CatalogueRequest::EditBundle(Box::new((
+            BundleName::default(),
+            BundleEdit::Discard { number: 105 },
+        ))),
+        CatalogueRequest::ReadBundles(Box::new(BundleQuery::List)),
     ]
 }
 
@@ -88,5 +96,7 @@ pub(super) fn responses() -> Vec<CatalogueResponse> {
             age_ms: 96,
         }),
         CatalogueResponse::MapUpdates(vec![MapUpdate::Whole(vec![100])]),
+        CatalogueResponse::Bundles(BundleList::default()),
+        CatalogueResponse::BundleBegun(106),
     ]
 }

@@ -48,6 +48,7 @@ pub fn node_requests() -> Vec<NodeRequest> {
             generation: GENERATION,
             step: Box::default(),
         },
+        NodeRequest::LastUse(vec![TABLE]),
     ];
     [requests_of_wire_3(), later].concat()
 }
@@ -235,6 +236,7 @@ pub fn node_responses() -> Vec<NodeResponse> {
         },
         NodeResponse::Progress(87),
         NodeResponse::Slots(vec![90]),
+        NodeResponse::LastUse(Vec::new()),
     ]
 }
 

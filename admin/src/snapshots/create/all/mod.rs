@@ -12,7 +12,11 @@ use std::time::{Duration, Instant};
 
 use mneme_client::blocking::Client;
 use mneme_proto::backup::BackupStage;
+use mneme_proto::bundle::{BundleName, BundleRecord, LIVE};
+use mneme_proto::control::TableSummary;
 use mneme_proto::ids::TableId;
+use mneme_proto::map::TableState;
+use mneme_proto::schema::TableSpec;
 use mneme_proto::snapshot::PlaceRequest;
 use mneme_proto::version::CLUSTER_VERSION_FIRST;
 use mneme_snapshot::Coverage;
@@ -26,11 +30,14 @@ use rounds::Rounds;
 const NO_CATALOGUE_YET: &str = "the catalogue is not in the snapshot, and the ages of snapshots \
                                 are not recorded, before `mneme cluster finalize`";
 
+const NO_BUNDLES: &str = "only the snapshot of an admin has the versions and labels of bundles: \
+                          after a restore of this one, run `mneme bundle commit --adopt`";
+
 /// A snapshot of all tables, with the options of `mneme snapshot create --all`.
 ///
 /// For the role `admin` it holds the tables of all tenants, and a backup of the catalogue. Up to
 /// [`SNAPSHOT_ROUND_TABLES_MAX`](crate::limits::SNAPSHOT_ROUND_TABLES_MAX) tables are taken at one
-/// point in time, and more in rounds. Caches are skipped.
+/// point in time, and more in rounds. Caches are skipped, and so are the open versions of bundles.
 #[derive(Debug, Clone)]
 #[must_use]
 pub struct SnapshotAll {
@@ -163,7 +170,15 @@ impl SnapshotAll {
     fn take(&self, client: &Client, progress: OnProgress<'_>) -> Result<Committed, SnapshotError> {
         let options = &self.options;
         let snapshots = options.open(client)?;
-        let status = client.status()?;
+        // The backup comes first, so that the list has the tables of all versions that it names.
+        let backup = client
+            .name_unless_admin()
+            .is_none()
+            .then(|| catalogue_backup(client));
+        let mut status = client.status()?;
+        let bundles = client.bundle_records()?.bundles;
+        let is_skipped = |table: &mut TableSummary| is_uncommitted(&bundles, &table.spec);
+        let skipped = Vec::from_iter(status.tables.extract_if(.., is_skipped));
         let mut coverage = Coverage {
             cluster: format!("{:016x}", status.cluster.0),
             client: client.name_unless_admin(),
@@ -181,10 +196,20 @@ impl SnapshotAll {
         let mut job = options.job(client, snapshots, base.as_ref());
         let mut rounds = Rounds::new(client, options, base, &status, job.snapshots.takes_parts()?);
         let mut faults = Vec::new();
-        let mut write = || {
+        if backup.is_none() && !bundles.is_empty() {
+            job.warnings.push(NO_BUNDLES.into());
+        }
+        let trained = skipped
+            .iter()
+            .filter(|own| own.state == TableState::Mutable);
+        job.warnings.extend(trained.map(|table| {
+            let name = table.spec.full_name();
+            format!("it lacks the mutable table '{name}', whose version is not committed yet")
+        }));
+        let write = || {
             job.announce()?;
-            if coverage.client.is_none() {
-                match write_catalogue(client, &mut job) {
+            if let Some(backup) = backup {
+                match backup.and_then(|backup| write_catalogue(backup, &mut job)) {
                     Ok(checksum) => coverage.catalogue = checksum,
                     Err(error) => faults.push(format!("it lacks the catalogue: {error}")),
                 }
@@ -199,7 +224,9 @@ impl SnapshotAll {
             job.abandon();
             return Err(error.during("no snapshot was taken"));
         }
-        let (left_out_ids, left_out): (_, Vec<_>) = rounds.left_out.into_iter().unzip();
+        let (left_out_ids, left_out): (Vec<_>, Vec<_>) = rounds.left_out.into_iter().unzip();
+        let is_known = |id| rounds.taken.contains(&id) || left_out_ids.contains(&id);
+        faults.extend(bundles.iter().filter_map(|own| lost_live(own, is_known)));
         coverage.left_out = left_out.iter().map(|of| of.table.clone()).collect();
         job.manifest.all = Some(coverage.clone());
         job.warnings.extend(rounds.warnings);
@@ -221,14 +248,37 @@ impl SnapshotAll {
     }
 }
 
-/// Writes a backup of the catalogue beside the snapshot, and returns its checksum. Only warns if
-/// the cluster can still be downgraded to release 0.3.0, which would never delete the file.
-fn write_catalogue(client: &Client, job: &mut Job) -> Result<Option<u32>, SnapshotError> {
+/// Whether a table belongs to a version of a bundle that is open, or was discarded.
+fn is_uncommitted(bundles: &[BundleRecord], spec: &TableSpec) -> bool {
+    BundleName::of_table(&spec.tenant, &spec.name).is_some_and(|(name, number, _)| {
+        let mut own = bundles.iter().filter(|record| record.name == name);
+        own.any(|own| own.open_as(number).is_some() || own.ended.get(&number) == Some(&false))
+    })
+}
+
+/// Says so if the version that was live at the start was dropped before its tables were written.
+fn lost_live(bundle: &BundleRecord, is_known: impl Fn(TableId) -> bool) -> Option<String> {
+    let (name, number) = (&bundle.name, bundle.labels.get(LIVE)?);
+    let mut tables = bundle.versions.get(number)?.tables.values();
+    let why = || format!("it lacks {name}@{number}, which was live at its start: take it again");
+    tables.any(|table| !is_known(table.id)).then(why)
+}
+
+/// A backup of the catalogue. There is none while the cluster can still be downgraded to release
+/// 0.3.0, which would never delete its file.
+fn catalogue_backup(client: &Client) -> Result<Option<Vec<u8>>, SnapshotError> {
     if client.maintenance_status()?.version == CLUSTER_VERSION_FIRST {
-        job.warnings.push(NO_CATALOGUE_YET.into());
         return Ok(None);
     }
-    let backup = crate::backup::to_bytes(&client.catalogue_backup()?);
+    Ok(Some(crate::backup::to_bytes(&client.catalogue_backup()?)))
+}
+
+/// Writes the backup beside the snapshot, and returns its checksum. Warns if there is none.
+fn write_catalogue(backup: Option<Vec<u8>>, job: &mut Job) -> Result<Option<u32>, SnapshotError> {
+    let Some(backup) = backup else {
+        job.warnings.push(NO_CATALOGUE_YET.into());
+        return Ok(None);
+    };
     let id = job.manifest.id;
     let checksum = crc32c::crc32c(&backup);
     let request = PlaceRequest::WriteCatalogue { id, backup };
@@ -237,4 +287,24 @@ fn write_catalogue(client: &Client, job: &mut Job) -> Result<Option<u32>, Snapsh
         written => written,
     }
     .map(|_| Some(checksum))
+}
+
+#[cfg(test)]
+mod tests {
+    use mneme_proto::bundle::BundleTable;
+
+    use super::*;
+
+    #[test]
+    fn a_backup_without_the_version_that_was_live_is_incomplete() {
+        let mut bundle = BundleRecord::default();
+        for number in [1, 2] {
+            let (made_by, id) = (number, TableId(number));
+            let tables = &mut bundle.versions.entry(number).or_default().tables;
+            tables.insert("users".into(), BundleTable { made_by, id });
+        }
+        bundle.labels.insert(LIVE.into(), 2);
+        assert_eq!(lost_live(&bundle, |id| id == TableId(2)), None);
+        assert!(lost_live(&bundle, |id| id == TableId(1)).is_some());
+    }
 }

@@ -1,6 +1,7 @@
 //! Faults one at a time, with what must follow from each. Most of it is waiting for leases and
 //! timeouts, which takes no real time here. `MNEME_SIM_LOG=info` prints the logs.
 
+mod bundles;
 mod catch_up;
 mod expiry;
 mod optimizers;

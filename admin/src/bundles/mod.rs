@@ -1,0 +1,394 @@
+//! Writes versions of bundles. [`prune`] drops those that nobody reads.
+
+mod prune;
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+use mneme_client::ClientError;
+use mneme_client::blocking::Client;
+use mneme_proto::bundle::{
+    BundleEdit, BundleName, BundleRecord, LIVE, Selector, WEIGHTS, check_label,
+};
+use mneme_proto::control::TableSummary;
+use mneme_proto::map::TableState;
+use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::TableKind;
+use serde::Serialize;
+
+use crate::progress::OnProgress;
+use crate::reports::rows_of;
+use crate::setters::setters;
+use crate::snapshots::{Restore, Restored, SnapshotError};
+use crate::text::{count, of};
+pub use prune::{KeptVersion, Prune, Pruned};
+
+/// A new version of a bundle, with the options of `mneme bundle begin` and `commit`.
+///
+/// ```no_run
+/// # use mneme_admin::{Import, NewBundleVersion};
+/// # use mneme_client::blocking::Client;
+/// # fn publish(client: &Client) -> Result<(), Box<dyn std::error::Error>> {
+/// let new = NewBundleVersion::new("ranker").note("step 80000").begin(client)?;
+/// for name in ["users", "items"] {
+///     let table = format!("{}.{name}", new.prefix());
+///     Import::new(table, format!("{name}.parquet")).create(true).seal(true).run(client)?;
+/// }
+/// client.label_bundle("ranker", "canary", Some(new.commit()?))?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug, Clone, Default)]
+#[must_use]
+pub struct NewBundleVersion {
+    bundle: String,
+    note: String,
+    number: Option<u64>,
+    writers: Vec<String>,
+    replace_open: bool,
+    reuse: Vec<String>,
+    force: bool,
+    label: Option<String>,
+}
+
+/// A version that is being written. Dropping it discards the version and its tables.
+#[derive(Debug)]
+#[must_use]
+pub struct OpenBundleVersion<'a> {
+    client: &'a Client,
+    options: NewBundleVersion,
+    number: u64,
+    is_kept: bool,
+}
+
+/// A version that was made from a snapshot.
+#[derive(Debug, Serialize)]
+#[non_exhaustive]
+pub struct PublishedBundle {
+    /// The bundle.
+    pub bundle: String,
+    /// The version's number.
+    pub number: u64,
+    /// The tables that the version has made.
+    #[serde(flatten)]
+    pub restored: Restored,
+}
+
+impl NewBundleVersion {
+    /// A version of the bundle `name`, which is created if it does not exist.
+    pub fn new(name: impl Into<String>) -> Self {
+        Self {
+            bundle: name.into(),
+            ..Self::default()
+        }
+    }
+
+    setters! {
+        /// A text that readers get with the version, such as its training step.
+        pub fn note(impl Into<String>);
+        /// The version's number, above all earlier ones. By default it is the time in seconds.
+        pub fn number(impl Into<Option<u64>>);
+        /// Discards the version that is open, if there is one, with its tables.
+        pub fn replace_open(bool);
+        /// Commits even if the version lacks a table of `live`, has under half the rows of one, or
+        /// has a NaN or an infinity.
+        pub fn force(bool);
+        /// A label to point to the version after its commit.
+        pub fn label(impl Into<Option<String>>);
+    }
+
+    /// Further clients that may create the version's tables, named as in grants.
+    pub fn writers(self, writers: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        let writers = writers.into_iter().map(Into::into).collect();
+        Self { writers, ..self }
+    }
+
+    /// Tables that the version shares with another: `TABLE` for that of `live`, or `TABLE@NUMBER`.
+    pub fn reuse(self, tables: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        let reuse = tables.into_iter().map(Into::into).collect();
+        Self { reuse, ..self }
+    }
+
+    /// Opens the version. Create its tables under [`OpenBundleVersion::prefix`].
+    ///
+    /// # Errors
+    /// [`Refusal::Schema`] if another version is open, or an option is wrong;
+    /// [`Refusal::PermissionDenied`].
+    pub fn begin<'a>(&self, client: &'a Client) -> Result<OpenBundleVersion<'a>, ClientError> {
+        // These would otherwise fail only after all rows are loaded.
+        self.label.as_deref().map(check_label).transpose()?;
+        if !self.reuse.is_empty() {
+            self.reused(&client.bundle_record(&self.bundle)?.0)?;
+        }
+        let edit = BundleEdit::Begin {
+            number: self.number,
+            note: self.note.clone(),
+            writers: self.writers.clone(),
+            replace_open: self.replace_open,
+        };
+        let number = client.edit_bundle(&self.bundle, edit)?;
+        let number = number.ok_or_else(|| Refusal::internal("no version was begun"))?;
+        Ok(self.resume(client, number))
+    }
+
+    /// Takes a version back after [`OpenBundleVersion::keep`].
+    #[doc(hidden)]
+    pub fn resume<'a>(&self, client: &'a Client, number: u64) -> OpenBundleVersion<'a> {
+        OpenBundleVersion {
+            options: self.clone(),
+            is_kept: false,
+            client,
+            number,
+        }
+    }
+
+    /// Commits the open version `number`, which another process may have begun. Repeating it
+    /// changes nothing.
+    ///
+    /// # Errors
+    /// [`Refusal::Schema`] for what [`NewBundleVersion::force`] allows; [`Refusal::TableState`] if
+    /// a table is not served; [`Refusal::UnknownBundle`] if the version was discarded.
+    pub fn commit(&self, client: &Client, number: u64) -> Result<(), ClientError> {
+        self.label.as_deref().map(check_label).transpose()?;
+        let (record, _) = client.bundle_record(&self.bundle)?;
+        let is_open = record.open_as(number).is_some();
+        let reuse = match is_open {
+            true => self.reused(&record)?,
+            false => Vec::new(),
+        };
+        if let Some(committed) = record.versions.get(&number) {
+            let mut reused = self.reuse.iter().map(|table| split_reused(table).0);
+            if let Some(short) = reused.find(|short| !committed.tables.contains_key(*short)) {
+                let why =
+                    format!("version {number} is committed without '{short}': begin a new one");
+                return Err(record.name.refused(why).into());
+            }
+        }
+        if is_open && !self.force {
+            check(client, &record, number, &reuse)?;
+        }
+        self.finish(client, number, reuse, false)
+    }
+
+    /// Makes a version of the tables with its prefix, after its record was lost with the catalogue.
+    ///
+    /// # Errors
+    /// As [`NewBundleVersion::commit`]. It needs the grant `admin` on the bundle and the tables.
+    pub fn adopt(&self, client: &Client, number: u64) -> Result<(), ClientError> {
+        self.label.as_deref().map(check_label).transpose()?;
+        let reuse = match self.reuse.is_empty() {
+            true => Vec::new(),
+            false => self.reused(&client.bundle_record(&self.bundle)?.0)?,
+        };
+        self.finish(client, number, reuse, true)
+    }
+
+    fn finish(
+        &self,
+        client: &Client,
+        number: u64,
+        reuse: Vec<(String, u64)>,
+        adopt: bool,
+    ) -> Result<(), ClientError> {
+        let name = &self.bundle;
+        let edit = BundleEdit::Commit {
+            number,
+            reuse,
+            adopt,
+        };
+        client.edit_bundle(name, edit)?;
+        let Some(label) = &self.label else {
+            return Ok(());
+        };
+        match client.label_bundle(name, label, Some(number)) {
+            Ok(_) => Ok(()),
+            Err(ClientError::Interrupted) => Err(ClientError::Interrupted),
+            Err(error) => Err(Refusal::unavailable(format!(
+                "version {number} is committed, but `mneme bundle label {name} {label} {number}` \
+                 has failed: {error}"
+            ))
+            .into()),
+        }
+    }
+
+    /// Makes a whole version from the tables of a snapshot, as `mneme bundle publish` does. They
+    /// keep their names, without a version's prefix. Give `restore` the option `seal`, unless they
+    /// are to be trained.
+    ///
+    /// # Errors
+    /// Those of [`Restore::run`] and [`NewBundleVersion::commit`]. The version is then discarded.
+    pub fn publish(
+        &self,
+        client: &Client,
+        restore: Restore,
+    ) -> Result<PublishedBundle, SnapshotError> {
+        self.publish_with(client, restore, &mut |_| ControlFlow::Continue(()))
+    }
+
+    /// As [`NewBundleVersion::publish`]. `progress` is called meanwhile, and may stop it.
+    ///
+    /// # Errors
+    /// As [`NewBundleVersion::publish`].
+    pub fn publish_with(
+        &self,
+        client: &Client,
+        restore: Restore,
+        progress: OnProgress<'_>,
+    ) -> Result<PublishedBundle, SnapshotError> {
+        // A wrong snapshot must not cost the open version.
+        let restore = restore.pinned(client)?;
+        let new = self.begin(client)?;
+        let skipped = self.reuse.iter().map(|table| split_reused(table).0.into());
+        let restore = restore.into_bundle(new.prefix(), skipped.collect());
+        let restored = restore.run_with(client, progress)?;
+        self.commit(client, new.number)?;
+        Ok(PublishedBundle {
+            bundle: self.bundle.clone(),
+            number: new.keep(),
+            restored,
+        })
+    }
+
+    /// Each reused table with the version that has it.
+    fn reused(&self, record: &BundleRecord) -> Result<Vec<(String, u64)>, Refusal> {
+        let resolve = |table: &String| {
+            let (short, selector) = split_reused(table);
+            let (number, version) = record.resolve(&selector.parse()?)?;
+            let why = || format!("version {number} has no table '{short}' to reuse");
+            match version.tables.contains_key(short) {
+                true => Ok((short.to_owned(), number)),
+                false => Err(record.name.refused(why())),
+            }
+        };
+        self.reuse.iter().map(resolve).collect()
+    }
+}
+
+fn split_reused(table: &str) -> (&str, &str) {
+    table.split_once('@').unwrap_or((table, LIVE))
+}
+
+impl OpenBundleVersion<'_> {
+    /// The version's number.
+    #[must_use]
+    pub const fn number(&self) -> u64 {
+        self.number
+    }
+
+    /// `BUNDLE.NUMBER`. The names of the version's tables are this, a dot and their short names.
+    #[must_use]
+    pub fn prefix(&self) -> String {
+        format!("{}.{}", self.options.bundle, self.number)
+    }
+
+    /// Commits the version, and returns its number.
+    ///
+    /// # Errors
+    /// As [`NewBundleVersion::commit`]. The version is then discarded, unless it has mutable
+    /// tables.
+    pub fn commit(mut self) -> Result<u64, ClientError> {
+        let committed = self.options.commit(self.client, self.number);
+        self.is_kept = committed.is_ok() || self.may_have_mutable_tables();
+        committed.map(|()| self.number)
+    }
+
+    /// Leaves the version open, for [`NewBundleVersion::commit`]. Returns its number.
+    #[must_use]
+    pub fn keep(mut self) -> u64 {
+        self.is_kept = true;
+        self.number
+    }
+
+    fn may_have_mutable_tables(&self) -> bool {
+        let name = self.client.bundle_name(&self.options.bundle);
+        let tables = name.and_then(|name| tables_of(self.client, &name, self.number));
+        !tables.is_ok_and(|tables| !tables.values().any(is_mutable))
+    }
+}
+
+impl Drop for OpenBundleVersion<'_> {
+    fn drop(&mut self) {
+        if !self.is_kept {
+            // If this fails, `mneme status` shows the open version.
+            let discard = BundleEdit::Discard {
+                number: self.number,
+            };
+            let _ = self.client.edit_bundle(&self.options.bundle, discard);
+        }
+    }
+}
+
+/// Whether a table takes pushes, or did until it was lost.
+fn is_mutable(table: &TableSummary) -> bool {
+    table.generation.0 == 0 && table.state != TableState::Loading
+}
+
+/// The tables with the prefix of a version, by their short names.
+fn tables_of(
+    client: &Client,
+    bundle: &BundleName,
+    number: u64,
+) -> Result<BTreeMap<String, TableSummary>, ClientError> {
+    let own = client.list_tables()?.into_iter().filter_map(|table| {
+        let (name, of, short) = BundleName::of_table(&table.spec.tenant, &table.spec.name)?;
+        let short = (name == *bundle && of == number).then(|| short.to_owned())?;
+        Some((short, table))
+    });
+    Ok(own.collect())
+}
+
+/// Refuses a version that looks broken: by itself, or beside `live`.
+fn check(
+    client: &Client,
+    record: &BundleRecord,
+    number: u64,
+    reuse: &[(String, u64)],
+) -> Result<(), ClientError> {
+    let refuse = |why: String| {
+        let why = format!("version {number} {why} --force if that is meant");
+        Err(record.name.refused(why).into())
+    };
+    let own = tables_of(client, &record.name, number)?;
+    for (short, table) in &own {
+        let map = client.table_by_id(table.table)?.map();
+        let note = map.options.version_notes.get(&map.generation);
+        if let rows @ 1.. = note.map_or(0, |note| note.non_finite_rows) {
+            let rows = of(rows, "row");
+            return refuse(format!("has NaN or infinity in {rows} of '{short}': give"));
+        }
+    }
+    let live = record.resolve(&Selector::Label(LIVE.into()));
+    let Some((_, live)) = live.ok().filter(|_| !own.is_empty()) else {
+        return Ok(());
+    };
+    let listed = client.list_tables()?;
+    for (short, old) in &live.tables {
+        let new = match own.get(short) {
+            _ if reuse.iter().any(|(reused, _)| reused == short) => continue,
+            Some(_) if short == WEIGHTS => continue,
+            Some(new) => new,
+            None => {
+                let remedy = "share it by --reuse, or give";
+                return refuse(format!("lacks the table '{short}' of live: {remedy}"));
+            }
+        };
+        let rows = match new.spec.kind {
+            // The catalogue's count of these is a heartbeat old.
+            TableKind::Hashed if new.state == TableState::Mutable => {
+                let report = client.table_by_id(new.table)?.describe()?;
+                report.check_counted().map(|()| report.rows)?
+            }
+            _ if new.state == TableState::Loading => continue,
+            _ => rows_of(&new.spec.kind, new.rows),
+        };
+        let old = listed.iter().find(|table| table.table == old.id);
+        let before = old.map_or(0, |old| rows_of(&old.spec.kind, old.rows));
+        if rows < before.div_ceil(2) {
+            let (rows, before) = (of(rows, "row"), count(before));
+            return refuse(format!(
+                "has {rows} in '{short}', and live has {before}: give"
+            ));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,375 @@
+"""Bundles: the tables of a model as numbered versions, and labels that servers follow."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import datetime
+import json
+import logging
+import os
+import threading
+import weakref
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Callable, Literal, Optional, Union, cast
+
+from mneme import _mneme, notices, words
+from mneme.errors import MnemeError, NoTableError
+from mneme.table import Table
+
+if TYPE_CHECKING:
+    from mneme.client import Client
+
+#: The seconds between two looks at a label, which the client follows by itself. No request is sent.
+FOLLOW_INTERVAL_S = 0.05
+
+#: For how long the end of the interpreter waits for a version that is being loaded, in seconds.
+_EXIT_WAIT_S = 10.0
+
+_log = logging.getLogger("mneme")
+_is_exiting = threading.Event()
+_followers: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
+
+Names = Union[str, Iterable[str]]
+
+
+class BundleVersion(Mapping[str, Table]):
+    """The tables of one version, by their short names. `prune` keeps it while they are open."""
+
+    #: The version's number.
+    number: int
+    #: The text that its publisher has given it.
+    note: str
+    #: `BUNDLE.NUMBER`, with which the names of the tables begin that it has made.
+    prefix: str
+
+    def __init__(self, client: Client, bundle: str, native: _mneme.OpenedVersion) -> None:
+        self._client, self._bundle, self._native = client, bundle, native
+        self.number, self.note = native.number, native.note
+        self.prefix = f"{bundle}.{native.number}"
+        tenant = "".join(bundle.rpartition("/")[:2])
+        tables = native.tables
+        self._tables = {short: Table(client, tenant + own, False) for short, own, _ in tables}
+        #: A version that was dropped and restored has its old number, and other tables.
+        self._ids = frozenset(id for _, _, id in tables)
+        for short, table in self._tables.items():
+            native.open_as(short, table)
+            table._is_of_bundle = True
+
+    def __getitem__(self, name: str) -> Table:
+        if name not in self._tables:
+            line = f"{self._bundle}@{self.number} has no table {name!r}, but {', '.join(self)}"
+            raise _NoSuchTable(line)
+        return self._tables[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._tables)
+
+    def __len__(self) -> int:
+        return len(self._tables)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Bundle.current, (Bundle(self._client, f"{self._bundle}@{self.number}"),)
+
+    def __repr__(self) -> str:
+        return f"<mneme.BundleVersion {self._bundle}@{self.number} of {', '.join(self)}>"
+
+
+class _NoSuchTable(NoTableError, KeyError):
+    __str__ = Exception.__str__
+
+
+class Bundle:
+    """A version that is pinned, or a label that is followed: `Client.bundle` opens one.
+
+    Threads may share it. A forked child and an unpickled copy make connections of their own.
+    """
+
+    def __init__(self, client: Client, name: str) -> None:
+        self._client, self._name = client, name
+        self._reader = _mneme.BundleReader(client._link, name)
+        self._version: Optional[BundleVersion] = None
+        self._fault: Optional[str] = None
+        # Without it an idle process would keep its old version from `prune`.
+        self._follower = Follower(name, self._follow)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self._client, self._name)
+
+    def __repr__(self) -> str:
+        return f"<mneme.Bundle '{self._name}'>"
+
+    def current(self) -> BundleVersion:
+        """The version for one request. It is open and warm, so this does no I/O."""
+        version = self._version
+        found = self._reader.other_than(None if version is None else version._native)
+        if found is not None:
+            bundle = self._name.partition("@")[0]
+            version = self._version = BundleVersion(self._client, bundle, found)
+            self._follower.start()
+        assert version is not None
+        return version
+
+    @property
+    def fault(self) -> Optional[str]:
+        """Why it stays with its version although the label has moved or gone, if it does."""
+        return self._reader.fault()
+
+    def _follow(self) -> None:
+        self.current()
+        fault, before = self.fault, self._fault
+        self._fault = fault
+        if fault is not None and before is None:
+            _log.warning("%s", fault)
+
+
+class Follower:
+    """A thread that calls a method again and again, while its object lives and has a client."""
+
+    def __init__(self, name: str, method: Callable[[], None]) -> None:
+        self._method = weakref.WeakMethod(method)
+        self._process = 0
+        self._is_pinned = name.partition("@")[2].isdecimal()
+
+    def is_started(self) -> bool:
+        """Whether this process has called `start`. A forked child has not."""
+        return self._process == os.getpid()
+
+    def start(self) -> None:
+        """Starts the thread, unless this process has it, or the version is pinned."""
+        is_started, self._process = self.is_started(), os.getpid()
+        if not (is_started or self._is_pinned):
+            thread = threading.Thread(target=self._run, name="mneme-bundle", daemon=True)
+            _followers.add(thread)
+            thread.start()
+
+    def _run(self) -> None:
+        with contextlib.suppress(MnemeError):  # the client was closed
+            while not _is_exiting.wait(FOLLOW_INTERVAL_S) and (method := self._method()):
+                method()
+                del method
+
+
+@atexit.register
+def _end() -> None:
+    """A thread that the interpreter stops within torch would abort the process."""
+    _is_exiting.set()
+    for thread in list(_followers):
+        thread.join(_EXIT_WAIT_S)
+
+
+class OpenBundleVersion:
+    """A version that is being written: `Client.begin_bundle` begins one.
+
+    The end of a `with` commits it, and an exception discards it with its tables.
+    """
+
+    #: The version's number.
+    number: int
+    #: `BUNDLE.NUMBER`. Name each of its tables by this, a dot and a short name.
+    prefix: str
+
+    def __init__(self, link: _mneme.Link, options: dict[str, Any]) -> None:
+        self._native, self._options, self._has_ended = _mneme.BundleLink(link), options, False
+        self.number = self._native.begin(options)
+        self.prefix = f"{options['bundle']}.{self.number}"
+        notices.of_new_tenants(link)
+
+    def __repr__(self) -> str:
+        return f"<mneme.OpenBundleVersion {self._options['bundle']}@{self.number}>"
+
+    def __enter__(self) -> OpenBundleVersion:
+        return self
+
+    def __exit__(
+        self,
+        kind: Optional[type[BaseException]],
+        error: Optional[BaseException],
+        trace: Optional[TracebackType],
+    ) -> None:
+        if self._has_ended:
+            return
+        if kind is None:
+            self._native.commit_or_discard(self._options, self.number)
+        else:
+            with contextlib.suppress(MnemeError):  # `mneme status` shows the open version
+                self.discard()
+
+    def commit(self, *, force: bool = False) -> None:
+        """Commits the version, as `Client.commit_bundle` does. If that fails, it stays open."""
+        options = {**self._options, "force": force or self._options["force"]}
+        self._has_ended = True  # also if it fails, so that the end of a `with` drops nothing
+        self._native.commit(options, self.number, False)
+
+    def discard(self) -> None:
+        """Gives the version up, and drops its tables."""
+        self._native.discard(self._options["bundle"], self.number)
+        self._has_ended = True
+
+
+class Bundles:
+    """The calls of `Client` that concern bundles. `TENANT/BUNDLE` names one of another tenant."""
+
+    _link: _mneme.Link
+
+    def bundle(self, name: str) -> Bundle:
+        """Opens "ranker@live" to follow that label, or "ranker@5000" to pin that version.
+
+        Take `current()` once for each request. When the label moves, the new version is opened and
+        warmed in the background. Raises `NoTableError` if there is no such bundle, label or
+        version.
+        """
+        bundle = Bundle(cast("Client", self), name)
+        bundle.current()
+        return bundle
+
+    def begin_bundle(
+        self,
+        name: str,
+        *,
+        note: str = "",
+        reuse: Names = (),
+        label: Optional[str] = None,
+        number: Optional[int] = None,
+        writers: Names = (),
+        replace_open: bool = False,
+        force: bool = False,
+    ) -> OpenBundleVersion:
+        """Opens a new version, whose tables any call may then create under its `prefix`.
+
+        The bundle is created if it does not exist. Readers get `note` with the version. `number`
+        must exceed all earlier ones, and is by default the time in seconds. `writers` are further
+        clients that may create its tables. A bundle has one open version: `replace_open` discards
+        that of a publisher which has died. `reuse`, `label` and `force` are those of
+        `commit_bundle`.
+
+        Raises `InvalidError`, `NotPermittedError`, `LimitError`.
+        """
+        options = _options(name, reuse, label, force, note, number, writers, replace_open)
+        return OpenBundleVersion(self._link, options)
+
+    def commit_bundle(
+        self,
+        name: str,
+        number: int,
+        *,
+        reuse: Names = (),
+        label: Optional[str] = None,
+        force: bool = False,
+        adopt: bool = False,
+    ) -> None:
+        """Fixes and protects the tables of an open version, and then points `label` to it.
+
+        `reuse` names tables that it shares with `live`, or as "TABLE@NUMBER" with another version.
+        Without `force` it raises `InvalidError` if the version lacks a table of `live`, has under
+        half the rows of one, or has a NaN or an infinity. `adopt` makes a version of the tables
+        with its prefix, after its record was lost with the catalogue.
+        """
+        options = _options(name, reuse, label, force)
+        _mneme.BundleLink(self._link).commit(options, words.number(number), adopt)
+
+    def publish_bundle(
+        self,
+        name: str,
+        place: Union[str, os.PathLike[str]],
+        snapshot: str = "latest",
+        *,
+        note: str = "",
+        reuse: Names = (),
+        label: Optional[str] = None,
+        number: Optional[int] = None,
+        replace_open: bool = False,
+        force: bool = False,
+        mutable: bool = False,
+        **options: Any,
+    ) -> int:
+        """Makes a version from the tables of a snapshot, and returns its number.
+
+        The tables are sealed, unless they are `mutable` for a trainer. `options` are `tables`,
+        `rename`, `cast`, `quantize`, `shards`, `replicas`, `nodes` and `tier` of
+        `Snapshots.restore`, and the others are those of `begin_bundle`. If it fails, the version is
+        discarded.
+        """
+        known = {"tables", "rename", "cast", "quantize", "shards", "replicas", "nodes", "tier"}
+        if unknown := options.keys() - known:
+            raise TypeError(f"publish_bundle() got an unexpected keyword argument '{min(unknown)}'")
+        snapshots = cast("Client", self).snapshots(place)
+        snapshots._into = _options(name, reuse, label, force, note, number, (), replace_open)
+        return int(snapshots.restore(snapshot, seal=not mutable, **options)["number"])
+
+    def label_bundle(self, name: str, label: str, number: Optional[int]) -> Optional[int]:
+        """Points a label to a version, or with `None` removes it. Returns its former version.
+
+        When "live" moves, "previous" gets its old version. Raises `TableStateError` if a shard of
+        the version has no good copy.
+        """
+        return _mneme.BundleLink(self._link).label(name, label, words.number(number))
+
+    def rollback_bundle(self, name: str, from_version: Optional[int] = None) -> int:
+        """Moves "live" back to the version of "previous". Returns the version that is live now.
+
+        With `from_version` it changes nothing once "live" has left that version.
+        """
+        return _mneme.BundleLink(self._link).rollback(name, words.number(from_version))
+
+    def prune_bundle(
+        self,
+        name: str,
+        *,
+        idle: Union[float, datetime.timedelta, None] = None,
+        with_mutable: Iterable[int] = (),
+        dry_run: bool = False,
+    ) -> dict[str, Any]:
+        """Drops the versions that are older than "live", have no label and are not in use.
+
+        A version must have had no pull, push or open handle for `idle` seconds: 600 by default, and
+        at least 5. One with mutable tables goes only if `with_mutable` names it. Returns what
+        `mneme bundle prune --json` prints.
+        """
+        idle = idle.total_seconds() if isinstance(idle, datetime.timedelta) else idle
+        report = _mneme.BundleLink(self._link).prune(name, idle, [*with_mutable], dry_run)
+        return dict(json.loads(report))
+
+    def drop_bundle(self, name: str, number: Union[int, Literal["all"]]) -> None:
+        """Drops a version that has no label, even if it is read, or discards an open one.
+
+        Tables that other versions reuse stay. "all" drops a bundle without labels whole.
+        """
+        if number != "all" and not isinstance(words.number(number), int):
+            raise TypeError(f'number is {number!r:.60}: give that of a version, or "all"')
+        _mneme.BundleLink(self._link).remove(name, None if number == "all" else int(number))
+
+    def describe_bundle(self, name: str) -> dict[str, Any]:
+        """Labels, versions and the last use of each table: as `mneme bundle describe --json`."""
+        return dict(json.loads(_mneme.BundleLink(self._link).describe(name)))
+
+    def bundles(self) -> Sequence[dict[str, Any]]:
+        """The bundles that this client may read: as `mneme bundle list --json`."""
+        return [*json.loads(_mneme.BundleLink(self._link).list())]
+
+    def grant_bundle(
+        self, name: str, principal: str, level: Optional[Literal["read", "write", "admin"]]
+    ) -> Sequence[str]:
+        """`grant` for a bundle and the tables of all its versions. "write" allows publishing."""
+        return _mneme.BundleLink(self._link).grant(name, principal, level)
+
+
+def _options(
+    name: str,
+    reuse: Names,
+    label: Optional[str],
+    force: bool,
+    note: str = "",
+    number: Optional[int] = None,
+    writers: Names = (),
+    replace_open: bool = False,
+) -> dict[str, Any]:
+    options = {"bundle": name, "note": note, "number": words.number(number), "label": label}
+    options |= {"reuse": listed(reuse), "writers": listed(writers)}
+    return options | {"force": bool(force), "replace_open": bool(replace_open)}
+
+
+def listed(names: Names) -> list[str]:
+    """One name, or several."""
+    return [names] if isinstance(names, str) else [*names]

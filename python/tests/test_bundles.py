@@ -1,0 +1,128 @@
+"""Bundles from Python: writing versions, following labels, and what an idle process keeps."""
+
+from __future__ import annotations
+
+import pickle
+import time
+
+import mneme
+import pytest
+from programs import run
+
+
+def until(condition):
+    deadline = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+
+
+def fill(client, name, value):
+    table = client.create_table(name, "dense", 2, rows=4, init=f"constant:{value}")
+    table.seal()
+
+
+def publish(client, name, number, tables=("users", "items"), **options):
+    with client.begin_bundle(name, number=number, **{"label": "live", **options}) as new:
+        for short in tables:
+            fill(client, f"{new.prefix}.{short}", number)
+
+
+def values(client, version):
+    rows = client.pull_many({version["users"]: [0], version["items"]: [3]})
+    return [own[0, 0] for own in rows.values()]
+
+
+def test_a_label_is_followed_and_a_number_stays(cluster, name):
+    publish(cluster, name, 1, note="step 1")
+    live, pinned = cluster.bundle(f"{name}@live"), cluster.bundle(f"{name}@1")
+    first = live.current()
+    assert (first.number, first.note, [*first]) == (1, "step 1", ["items", "users"])
+    assert live.current() is first and first.get("shops") is None
+    with pytest.raises(mneme.NoTableError, match="no table 'shops', but items, users"):
+        first["shops"]
+
+    publish(cluster, name, 2, ["users"], reuse="items")
+    until(lambda: live.current().number == 2)
+    assert values(cluster, live.current()) == [2, 1]
+    assert values(cluster, first) == values(cluster, pinned.current()) == [1, 1]
+    assert pickle.loads(pickle.dumps(first))["users"].pull([0])[0, 0] == 1
+    assert pickle.loads(pickle.dumps(live)).current().number == 2
+
+    assert [cluster.rollback_bundle(name, 2) for _ in range(2)] == [1, 1]
+    until(lambda: live.current().number == 1)
+    assert cluster.describe_bundle(name)["labels"] == {"live": 1, "previous": 2}
+    assert name in [own["name"] for own in cluster.bundles()]
+
+
+def test_a_version_that_fails_leaves_nothing(cluster, name):
+    publish(cluster, name, 1)
+    with pytest.raises(KeyboardInterrupt), cluster.begin_bundle(name, number=2) as new:
+        fill(cluster, f"{new.prefix}.users", 2)
+        raise KeyboardInterrupt
+    with pytest.raises(mneme.InvalidError, match="lacks the table 'items' of live: .* by reuse"):
+        publish(cluster, name, 3, ["users"])
+    assert sum(own["name"].startswith(f"{name}.") for own in cluster.list()) == 2
+
+    new = cluster.begin_bundle(name, label="canary")
+    with pytest.raises(mneme.InvalidError, match="force"), new:
+        fill(cluster, f"{new.prefix}.users", 4)
+        new.commit()
+    new.commit(force=True)
+    assert [*cluster.bundle(f"{name}@canary").current()] == ["users"]
+    with pytest.raises(TypeError, match="all"):
+        cluster.drop_bundle(name, None)
+    for label in ("live", "canary"):
+        cluster.label_bundle(name, label, None)
+    cluster.drop_bundle(name, "all")
+    with pytest.raises(mneme.NoTableError):
+        cluster.bundle(name)
+
+
+def test_a_snapshot_becomes_a_version(cluster, name, tmp_path):
+    cluster.create_table(name, "dense", 2, rows=4, init="constant:3")
+    cluster.snapshots(tmp_path).create(name)
+    options = {"rename": "users", "label": "live"}
+    for more, state in (({"cast": "f16"}, "sealed"), ({"mutable": True}, "mutable")):
+        number = cluster.publish_bundle(f"{name}-model", tmp_path, **options, **more)
+        users = cluster.bundle(f"{name}-model@{number}").current()["users"]
+        assert (users.describe()["state"], users.pull([1])[0, 0]) == (state, 3)
+
+
+def test_prune_keeps_what_is_pinned_and_not_what_an_idle_follower_has_left(cluster, name):
+    publish(cluster, name, 1)
+    pinned = cluster.bundle(f"{name}@1")
+    publish(cluster, name, 2)
+    idle = cluster.bundle(name)
+    for number in (3, 4):
+        publish(cluster, name, number)
+    until(lambda: cluster.prune_bundle(name, idle=0, dry_run=True)["dropped"])
+    assert cluster.prune_bundle(name, idle=0)["dropped"] == [2]
+    assert values(cluster, pinned.current()) == [1, 1]
+    assert values(cluster, idle.current()) == [4, 4]
+
+
+def test_a_reader_says_why_it_stays_behind(cluster, name, caplog):
+    publish(cluster, name, 1, label="canary")
+    canary = cluster.bundle(f"{name}@canary")
+    cluster.label_bundle(name, "canary", None)
+    until(lambda: "stays at version 1" in caplog.text)
+    assert "no label 'canary'" in canary.fault and canary.current().number == 1
+
+
+def test_a_forked_child_follows_by_itself(cluster, name):
+    publish(cluster, name, 1)
+    publish(cluster, name, 2, label=None)
+    program = f"""
+        import os, mneme
+        client = mneme.connect(deadline=30)
+        live = client.bundle("{name}")
+        if os.fork() == 0:
+            assert live.current()["users"].pull([0])[0, 0] == 1
+            client.label_bundle("{name}", "live", 2)
+            while live.current()["users"].pull([0])[0, 0] != 2:
+                pass
+        else:
+            print(os.wait()[1])
+    """
+    assert run(cluster, program)[:2] == (0, "0\n")
