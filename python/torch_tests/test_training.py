@@ -305,9 +305,7 @@ def test_the_example_trains_publishes_and_serves(cluster, monkeypatch, capfd):
     assert "user 7 gets items" in capfd.readouterr().out
 
 
-@pytest.mark.parametrize(
-    ("page", "served"), [("torch", "live.0"), ("torch-modules", "items-serve")]
-)
+@pytest.mark.parametrize(("page", "served"), [("torch", ".0"), ("torch-modules", "items-serve")])
 def test_the_blocks_of_the_guide_run_in_order(cluster, monkeypatch, tmp_path, page, served):
     monkeypatch.setenv("MNEME_CONFIG", cluster.config)
     monkeypatch.chdir(tmp_path)
@@ -316,4 +314,5 @@ def test_the_blocks_of_the_guide_run_in_order(cluster, monkeypatch, tmp_path, pa
     for block in blocks:
         exec(block.split("```")[0], names)
     names["client"].close()
-    assert cluster.describe(served)["state"] == "sealed"
+    prefix = names["ranker"].current().version.prefix if page == "torch" else ""
+    assert cluster.describe(prefix + served)["state"] == "sealed"

@@ -4,7 +4,7 @@
 
 moves the weights of a model's embeddings into tables, and leaves them parameters of the model. The
 modules `Embedding`, `EmbeddingBag` and `EmbeddingBagCollection` take tables of any kind, and
-`Optimizer` trains those.
+`Optimizer` trains those. `publish_bundle` ships a whole model, and `serve` follows it in a server.
 
 A lookup pulls the rows of its batch, and a step pushes their gradients. The rest of the package
 does not import torch. This part is tested with torch 2.13 and 2.16, and `attach` also with 2.10.
@@ -20,6 +20,7 @@ except ModuleNotFoundError as _error:
 from mneme.torch.attached.attachment import AttachError
 from mneme.torch.attached.models import attach, detach
 from mneme.torch.attached.publishing import publish
+from mneme.torch.bundles import ModelVersion, Served, publish_bundle, serve
 from mneme.torch.checkpoint import load, save
 from mneme.torch.collection import EmbeddingBagCollection
 from mneme.torch.combined import CombinedOptimizer
@@ -37,7 +38,9 @@ __all__ = [
     "EmbeddingBag",
     "EmbeddingBagCollection",
     "Engram",
+    "ModelVersion",
     "Optimizer",
+    "Served",
     "as_tensor",
     "attach",
     "dense_state_dict",
@@ -45,6 +48,8 @@ __all__ = [
     "load",
     "offload",
     "publish",
+    "publish_bundle",
     "save",
+    "serve",
     "use_client",
 ]

@@ -205,7 +205,9 @@ def _attached(model: torch.nn.Module, entries: Any) -> dict[Rows, places.Entry]:
 def _saved(model: torch.nn.Module, folder: pathlib.Path, repository: Any, snapshot: Any) -> Saved:
     if (client := _client(model)) is None:
         raise InvalidError(f"rank 0 has no table through which to load {folder}: give it one")
-    return Saved(client, folder, repository or folder.absolute() / TABLES, snapshot)
+    users: list[Any] = [*places.attached(model).values(), *places.sources(model).values()]
+    has_read = any(own.is_in_use for own in users)
+    return Saved(client, folder, repository or folder.absolute() / TABLES, snapshot, has_read)
 
 
 def _dense(model: torch.nn.Module) -> dict[str, Any]:

@@ -99,11 +99,13 @@ class Source:
     negative_padding: Optional[int] = None
     #: Whether padding reads as its row in the table, because another module trains that row.
     pulls_padding = False
+    #: Whether its module has looked up a row.
+    is_in_use = False
 
     def __init__(self, table: Table, padding_idx: Union[int, str, None]) -> None:
         if not isinstance(table, Table):
             raise TypeError(f"{table!r:.60} is no mneme.Table: open one with client.table(name)")
-        described = table.describe()
+        described = table._shape()
         self.table = table
         #: Equal for all handles of one table.
         self.identity = (table._client._link.about(), described["id"])
@@ -164,6 +166,7 @@ class Source:
 
     def use(self, is_training: bool) -> Use:
         """How a lookup uses the table now. In training, missing rows are created."""
+        self.is_in_use = True
         changes = is_training and not self.is_sealed
         is_frozen = self.gradient is not None and not self.gradient.parameter.requires_grad
         is_trained = changes and not is_frozen and torch.is_grad_enabled()

@@ -32,6 +32,8 @@ class Saved:
     folder: object
     place: Any
     snapshot: str
+    #: Whether the model has looked up rows, so that the tables' reader may be this process.
+    has_read: bool = False
 
     def restore(self, names: dict[str, str], attached: dict[Rows, Entry], rows_only: bool) -> bool:
         """Restores tables under new names. Returns whether their state was left out."""
@@ -68,6 +70,8 @@ class Saved:
         options: dict[str, Any] = {"tables": list(names), "rename": names, "rows_only": rows_only}
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", ".* is longer than the snapshot")
+            if self.has_read:
+                warnings.filterwarnings("ignore", ".* is being read")
             try:
                 report = self.client.snapshots(self.place).restore(
                     self.snapshot, replace=True, **options

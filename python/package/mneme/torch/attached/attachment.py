@@ -9,6 +9,7 @@ from typing import Any, Optional
 
 from mneme.client import Client
 from mneme.errors import MnemeError
+from mneme.table import Table
 from mneme.torch.ranks import Ranks, is_distributed
 
 
@@ -31,6 +32,8 @@ class Attachment:
     is_hashed: bool
     #: The arguments of `create_table`, with the optimizer.
     table_options: dict[str, Any]
+    #: The tables of a bundle's version that it serves, by their names.
+    opened: dict[str, Table] = dataclasses.field(default_factory=dict)
     #: The `Rows` of its tables.
     tables: list[Any] = dataclasses.field(default_factory=list)
     #: The handles of hooks on parameters, which `detach` removes.

@@ -19,6 +19,7 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
+from mneme.bundles import BundleVersion
 from mneme.client import Client
 from mneme.errors import InvalidError, MnemeError, NoTableError, QuotaError, TableStateError
 from mneme.table import Table
@@ -46,7 +47,7 @@ _begun: set[str] = set()
 def attach(
     model: nn.Module,
     client: Client,
-    prefix: str,
+    prefix: Union[str, BundleVersion],
     *,
     filter: Optional[Callable[[str, nn.Module], bool]] = None,
     limit: int = 256 << 20,
@@ -69,8 +70,8 @@ def attach(
     A table has its module's name after `prefix`. A new one gets the module's weights, or on the
     meta device their distribution. One that exists keeps its rows, and takes only gradients:
     `overwrite=True` lets `load_state_dict` and other writes change it, and `fresh=True` drops it
-    first. With `serve=True` no table is created or changed. With `save_rows=False` a `state_dict`
-    leaves the rows out.
+    first. With `serve=True` no table is created or changed, and `prefix` may be a version of a
+    bundle. With `save_rows=False` a `state_dict` leaves the rows out.
 
     `kind`, `optimizer`, `options` and `table_options` are those of `Client.create_table`. A
     "hashed" table takes any 64-bit id, and has rows only for those that were trained. By default a
@@ -78,6 +79,10 @@ def attach(
     `process_group`, before `DistributedDataParallel`. If it raises, the model is as it was.
     """
     private.check()
+    version = prefix if isinstance(prefix, BundleVersion) else None
+    prefix = prefix.prefix if isinstance(prefix, BundleVersion) else prefix
+    if version is not None and not serve:
+        raise ValueError("a version is attached with serve=True: to train, give its prefix")
     naming.check_arguments(client, prefix, optimizer)
     if serve and (fresh or overwrite):
         raise ValueError("serve=True changes no table: leave fresh and overwrite out")
@@ -102,6 +107,9 @@ def attach(
     paths = [path for path in picked if path in firsts.values()]
     modules = {}
     for path, name in zip(paths, naming.table_names(prefix, paths)):
+        if version is not None:
+            name = (table := version[name[len(prefix) + 1 :]]).name  # it may be reused
+            attachment.opened[name] = table
         if rows := rows_of(picked[path].weight):
             _check_repeated(rows, name, attachment)
         else:
@@ -111,7 +119,8 @@ def attach(
     _move(model, attachment, modules, {**given, "options": options})
 
     _install_hooks(model)
-    steps.embeddings.update({own: own.weight.store.name for own in picked.values()})
+    if version is None:  # a server attaches those in a thread, perhaps during a step
+        steps.embeddings.update({own: own.weight.store.name for own in picked.values()})
     for rows in modules:
         parallel.watch(attachment, rows.weight)
         rows.weight.requires_grad &= not rows.is_served
@@ -120,7 +129,10 @@ def attach(
             f"attach: a state_dict or stock checkpoint cannot hold {', '.join(large)}, hashed or "
             f"over the limit of {limit} B: {state_dicts.HOW_TO_SAVE}"
         )
-    return {path: Table(client, own.weight.store.name, False) for path, own in picked.items()}
+    names = {path: own.weight.store.name for path, own in picked.items()}
+    return {
+        at: attachment.opened.get(own) or Table(client, own, False) for at, own in names.items()
+    }
 
 
 def _pick(model: nn.Module, filter: Any) -> dict[str, nn.Module]:
@@ -185,7 +197,7 @@ def _move(
                 for rows, own in modules.items()
             }
             if attachment.serve:
-                _check_published(attachment, list(modules))
+                _check_published(attachment, [] if attachment.opened else list(modules))
             elif not (attachment.awaits_rank_zero() or (ranks and ranks.rank)):
                 _prepare_existing(attachment, list(modules), given)
                 for rows, module in modules.items():

@@ -142,6 +142,11 @@ def is_called_by(package: str) -> bool:
     return next((own for own in names if not own.startswith(plumbing)), "").startswith(package)
 
 
+def is_within(package: str) -> bool:
+    """Whether any caller is in this package."""
+    return any(frame.f_globals.get("__name__", "").startswith(package) for frame in _frames())
+
+
 def _frames() -> Iterator[FrameType]:
     frame: Optional[FrameType] = sys._getframe()
     while frame is not None:

@@ -24,7 +24,7 @@ def publish(model: torch.nn.Module, prefix: str, **options: Any) -> dict[str, in
 
     All tables of a client switch at once or none does, also if this process is killed. Readers
     learn of each table separately, so one may briefly see old and new ones, and they keep their
-    dense weights. A new prefix avoids both.
+    dense weights. `publish_bundle` avoids both.
     """
     paths: dict[Rows, str] = {}
     for path, rows in places.attached(model).items():
@@ -43,8 +43,8 @@ def publish(model: torch.nn.Module, prefix: str, **options: Any) -> dict[str, in
         own.requires_grad and not rows_of(own) for own in model.parameters()
     ):
         warnings.warn(
-            f"the servers of '{prefix}' get these rows and keep their old dense weights: publish "
-            "under a new prefix, and give the servers both together",
+            f"the servers of '{prefix}' get these rows and keep their old dense weights: ship "
+            "both together, with mneme.torch.publish_bundle and serve",
             stacklevel=2,
         )
     for name, rows in tables.items():

@@ -4,6 +4,7 @@ the view spans, and what it changes is written back."""
 from __future__ import annotations
 
 import collections
+import warnings
 from collections.abc import Sequence
 from typing import Any, NoReturn, Optional
 
@@ -165,6 +166,12 @@ class Remote(torch.Tensor):
         """What a pickle or a deep copy holds."""
         rows = self.store.rows
         rows.check_limit(len(self._span()), "a copy", "call mneme.torch.save")
+        if rows.is_served and private.is_within("torch.export"):
+            warnings.warn(
+                f"this export holds a copy of table '{rows.name}', and misses later versions: to "
+                "look rows up, export a model with mneme.torch.Embedding",
+                stacklevel=1,
+            )
         if isinstance(self, torch.nn.Parameter):
             return torch.nn.Parameter(self.fetch("a copy"), self.requires_grad)
         return self.fetch("a copy").requires_grad_(self.requires_grad)

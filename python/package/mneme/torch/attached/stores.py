@@ -128,8 +128,9 @@ class Rows(Store):
                 f"this rank cannot know whether rank 0 has made table '{self.name}' afresh yet: "
                 "call init_process_group before you use the model"
             )
-        table = filling.when_created(self.attachment.client, self.name)
-        self.check_fit(table.describe())
+        table = self.attachment.opened.get(self.name)
+        table = table or filling.when_created(self.attachment.client, self.name)
+        self.check_fit(table._shape())
         return Source(table, None)
 
     def create_again(self, **changes: Any) -> None:
@@ -153,10 +154,11 @@ class Rows(Store):
         wanted |= {"dim": self.dim, "key_type": "u64", "padding_key": None}
         for what in (what for what in wanted if found[what] != wanted[what]):
             remedy = f'kind="{found[what]}", or ' if what == "kind" else ""
-            raise InvalidError(
-                f"table '{self.name}' exists with {what} {found[what]}, not {wanted[what]}: give "
-                f"attach {remedy}another prefix"
-            )
+            remedy = f"give attach {remedy}another prefix"
+            if self.attachment.opened:
+                remedy = "build the model that was published"
+            line = f"table '{self.name}' exists with {what} {found[what]}, not {wanted[what]}"
+            raise InvalidError(f"{line}: {remedy}")
 
     @property
     def is_served(self) -> bool:

@@ -1,0 +1,357 @@
+"""A whole model as a version of a bundle: `publish_bundle` in a trainer, `serve` in a server."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import math
+import re
+import time
+import weakref
+from collections.abc import Iterator, Mapping
+from typing import Any, Callable, NamedTuple, Optional, Union
+
+import torch
+from torch import nn
+
+from mneme import bundles
+from mneme.bundles import BundleVersion, Follower, Names
+from mneme.client import Client
+from mneme.errors import InvalidError, NotFiniteError, PushError
+from mneme.table import Table
+from mneme.torch import modules, naming, places
+from mneme.torch import weights as stored
+from mneme.torch.attached.models import attach
+from mneme.torch.attached.stores import Rows
+from mneme.torch.attached.weight import rows_of
+from mneme.torch.lookup import Source
+from mneme.torch.weights import Tensors
+from mneme.torch.wrappers import embeddings, plain_name, unwrapped
+
+#: The seconds before a version that could not be loaded is tried again. They double up to the last.
+RETRY_S = 1.0, 60.0
+
+#: Begins the names of what a `state_dict` lacks: buffers that are not persistent, and padding rows.
+_MORE = "mneme/"
+
+#: The key of the metadata with the digest of the weights, if they are not stored.
+_LEFT_OUT = "weights_sha256"
+
+_log = logging.getLogger("mneme")
+
+
+def publish_bundle(
+    model: nn.Module,
+    name: str,
+    *,
+    note: str = "",
+    label: Optional[str] = None,
+    reuse: Names = (),
+    number: Optional[int] = None,
+    replace_open: bool = False,
+    force: bool = False,
+    weights: Optional[Tensors] = None,
+    weights_limit: int = 2 << 30,
+    **options: Any,
+) -> int:
+    """Publishes a model's tables and dense weights as one version of a bundle, for `serve`.
+
+    Returns the version's number. Call it between two steps, on one rank. If it fails, the version
+    is discarded. An attached table has its module's name in the version, and the table of a module
+    of mneme has its own.
+
+    `weights` replaces the model's `dense_state_dict`, such as by an average. Of weights over
+    `weights_limit` bytes only a checksum is stored, and servers must be given them. `options` are
+    those of `Client.publish_all`, such as `quantize`, and apply to the tables alone. The others are
+    those of `Client.begin_bundle`; `force` also allows a NaN among the weights.
+    """
+    if not isinstance(model, nn.Module):
+        raise TypeError(f"{model!r:.60} is no nn.Module: call publish_bundle(model, name)")
+    model = unwrapped(model)
+    sources = _all_sources(model)
+    if not sources:
+        raise ValueError("the model has no table: call mneme.torch.attach first")
+    client = next(iter(sources.values())).table._client
+    if len({own.identity[0] for own in sources.values()}) > 1:
+        raise ValueError("the model has tables in several clusters, and a bundle is in one")
+    known = set(inspect.signature(Client.publish_all).parameters) - {"self", "sources"}
+    if unknown := options.keys() - known:
+        raise TypeError(f"publish_bundle() got an unexpected keyword argument '{min(unknown)}'")
+    _finish_step(model)
+    rows = _rows_of_weights(model, weights, weights_limit, force)
+
+    more: dict[str, Any] = {"number": number, "replace_open": replace_open, "force": force}
+    with client.begin_bundle(name, note=note, label=label, reuse=reuse, **more) as new:
+        tables = _tables(model, new.prefix)
+        for short in (own.partition("@")[0] for own in bundles.listed(reuse)):
+            tables.pop(f"{new.prefix}.{short}", None)
+        if tables:
+            client.publish_all(tables, **options)
+        replicas = max(own.table.describe()["replicas"] for own in sources.values())
+        stored.store(client, f"{new.prefix}.{stored.TABLE}", rows, replicas)
+    return new.number
+
+
+def _all_sources(model: nn.Module) -> dict[str, Source]:
+    return places.sources(model) | places.sources(model, sealed=True)
+
+
+def _finish_step(model: nn.Module) -> None:
+    for rows in places.attached(model).values():
+        rows.check_finished()
+    for pusher in places.pushers(model):
+        if pusher.is_synchronous and pusher.has_failed:
+            raise PushError("the last step has failed: call step() again before you publish")
+        pusher.flush()
+
+
+def _short_name(table: Table) -> str:
+    """Its name without a tenant and without the prefix of a version."""
+    return re.sub(r"^[^.]+\.\d+\.", "", table.name.rpartition("/")[2])
+
+
+def _tables(model: nn.Module, prefix: str) -> dict[str, Table]:
+    """Each table of the model, by its name under `prefix`."""
+    paths: dict[Rows, str] = {}
+    for path, rows in places.attached(model).items():
+        paths.setdefault(rows, path)
+    tables = dict(zip(naming.table_names(prefix, [*paths.values()]), (r.table() for r in paths)))
+    for table in (own.table for _, part in modules.table_modules(model) for own in part.sources):
+        short = _short_name(table)
+        if (other := tables.setdefault(f"{prefix}.{short}", table)).name != table.name:
+            line = f"tables '{other.name}' and '{table.name}' would both be '{short}' in a version"
+            raise InvalidError(f"{line}: give one of them another name")
+    return tables
+
+
+def _buffers(model: nn.Module) -> Iterator[tuple[str, nn.Module, str]]:
+    """The buffers that a `state_dict` leaves out: the stored name, the module and the attribute."""
+    for path, module in model.named_modules():
+        for own in module._non_persistent_buffers_set:
+            if getattr(module, own) is not None:
+                yield f"{_MORE}{plain_name(model, path)}.{own}", module, own
+
+
+def _rows_of_weights(model: nn.Module, given: Optional[Tensors], limit: int, force: bool) -> Any:
+    state = modules.dense_state_dict(model) if given is None else given
+    state = {plain_name(model, name): own for name, own in state.items()}
+    parameters = {
+        plain_name(model, name): own for name, own in model.named_parameters("", True, False)
+    }
+    state = {name: own for name, own in state.items() if not rows_of(parameters.get(name))}
+    more = {name: getattr(module, own) for name, module, own in _buffers(model)}
+    for place, source in _all_sources(model).items():
+        more |= {} if source.padding is None else {_MORE + place: source.padding_row}
+    stored.check(state | more)
+    for name in () if force else parameters.keys() & state.keys():
+        if state[name].element_size() > 1 and not state[name].isfinite().all():
+            line = f"parameter '{name}' has a NaN or an infinity"
+            raise NotFiniteError(f"{line}: give force=True if that is meant")
+    if sum(own.nbytes for own in state.values()) <= limit:
+        return stored.to_rows(state | more, {})
+    _log.warning("the dense weights are over %d B: give them to each server's serve()", limit)
+    return stored.to_rows(more, {_LEFT_OUT: stored.digest(state)})
+
+
+class ModelVersion(NamedTuple):
+    """A model with the version that its rows and weights are from."""
+
+    model: Any
+    version: BundleVersion
+
+
+class Served:
+    """The model of a pinned version or of a label: `serve` makes one. Threads may share it.
+
+    Calling it calls the current model. For several calls within one request, take `current()`.
+    """
+
+    def __init__(self, bundle: bundles.Bundle, load: Callable[[BundleVersion], Any]) -> None:
+        self._bundle, self._load = bundle, load
+        version = bundle.current()
+        self._current = ModelVersion(load(version), version)
+        #: The version that could not be loaded, why, the time of the next try, and the wait for it.
+        self._failed: Optional[tuple[int, str, float, float]] = None
+        self._follower = Follower(bundle._name, self._follow)
+        self._follower.start()
+
+    def __call__(self, *arguments: Any, **options: Any) -> Any:
+        return self.current().model(*arguments, **options)
+
+    def __repr__(self) -> str:
+        return f"<mneme.torch.Served '{self._bundle._name}' at {self._current.version.number}>"
+
+    def current(self) -> ModelVersion:
+        """The model for one request, and its version. Only the first call after a fork does I/O."""
+        if not self._follower.is_started():  # a forked child, whose model may be old by now
+            self._follow()
+            self._follower.start()
+        return self._current
+
+    @property
+    def fault(self) -> Optional[str]:
+        """Why it stays with its model although the label has moved or gone, if it does."""
+        failed = self._failed
+        return self._bundle.fault if failed is None else failed[1]
+
+    def _follow(self) -> None:
+        version, old = self._bundle.current(), self._current.version
+        if self._failed is not None and self._failed[0] != version.number:
+            self._failed = None
+        *_, due, wait = self._failed or (-math.inf, RETRY_S[0] / 2)
+        if (version.number, version._ids) == (old.number, old._ids) or time.monotonic() < due:
+            return
+        try:
+            self._current, self._failed = ModelVersion(self._load(version), version), None
+        except Exception as error:  # the program's own code runs here
+            why = f"version {version.number} cannot be loaded: {type(error).__name__}: {error}"
+            wait = min(2 * wait, RETRY_S[1])
+            self._failed = version.number, why, time.monotonic() + wait, wait
+            _log.warning("%s stays with version %d: %s", self._bundle._name, old.number, why)
+
+
+def serve(
+    build: Callable[..., nn.Module],
+    client: Client,
+    name: str,
+    *,
+    device: Union[torch.device, str] = "cpu",
+    weights: Union[Tensors, Callable[[BundleVersion], Tensors], None] = None,
+    prepare: Optional[Callable[[Any], Any]] = None,
+    limit: int = 256 << 20,
+) -> Served:
+    """The model of "ranker@5000", or one that follows "ranker@live" and swaps between requests.
+
+    `build()` makes the plain model. It runs on the meta device, so it allocates nothing. If it
+    needs an argument, it gets the `BundleVersion`, for its note or its tables. The model then gets
+    that version's rows and dense weights, and is in `eval()` mode without gradients.
+    `prepare(model)` may compile or warm it, and returns what is called. `limit` is that of
+    `attach`.
+
+    A version that has no dense weights needs `weights`: a `state_dict`, or a function that returns
+    that of a version. They are checked against the version's checksum, if it has one.
+
+    It raises if the first version cannot be loaded. Later ones are loaded in a thread: if that
+    fails, the old model serves on, the logger `mneme` and `fault` say why, and it is tried again.
+    """
+    naming.check_arguments(client, name, None)
+    if isinstance(build, nn.Module) or not callable(build):
+        raise TypeError("build is no class or function: give one that makes a new model each time")
+    if isinstance(weights, Mapping) and not name.partition("@")[2].isdecimal():
+        raise ValueError(
+            f"one state_dict does not fit all versions of '{name}': pin a number, or give weights "
+            "as a function of the version"
+        )
+
+    def load(version: BundleVersion) -> Any:
+        with torch.device("meta"):
+            model = build(version) if _needs_argument(build) else build()
+        if not isinstance(model, nn.Module):
+            raise TypeError(f"build has returned {model!r:.60}, which is no nn.Module")
+        _load(model, client, version, weights, torch.device(device), limit)
+        prepared = None if prepare is None else prepare(model)
+        return model if prepared is None else prepared
+
+    return Served(client.bundle(name), load)
+
+
+def _needs_argument(build: Callable[..., Any]) -> bool:
+    try:
+        inspect.signature(build).bind()
+    except TypeError:
+        return True
+    return False
+
+
+def _load(
+    model: nn.Module, client: Client, version: BundleVersion, given: Any, device: Any, limit: int
+) -> None:
+    """Gives a model on the meta device the rows and weights of a version."""
+    about = f"{version._bundle}@{version.number}"
+    has_table = stored.TABLE in version
+    tensors, metadata = stored.fetch(version[stored.TABLE]) if has_table else ({}, {_LEFT_OUT: ""})
+    more = {name: tensors.pop(name) for name in [*tensors] if name.startswith(_MORE)}
+    if _LEFT_OUT in metadata and given is not None:
+        tensors = dict(given(version) if callable(given) else given)
+
+    def is_in_table(path: str, _: nn.Module) -> bool:
+        has_rows = (
+            naming.table_names(version.prefix, [path])[0][len(version.prefix) + 1 :] in version
+        )
+        is_unknown = _LEFT_OUT in metadata and given is None
+        return has_rows or not (is_unknown or f"{path}.weight".lstrip(".") in tensors)
+
+    if any(is_in_table(*own) for own in embeddings(model)):
+        attach(model, client, version, serve=True, filter=is_in_table, limit=limit)
+    attached = [*places.attached(model).values()]
+    weakref.finalize(model, _release, attached).atexit = False
+    for place, source in _all_sources(model).items():
+        is_shipped = _short_name(source.table) in version or not source.is_sealed
+        if is_shipped and source.identity[1] not in version._ids:
+            raise InvalidError(
+                f"the model reads table '{source.name}', which is not of {about}: let build take "
+                "the version, and give the module version[NAME]"
+            )
+        source.padding_row = more.get(_MORE + place, source.padding_row).clone()
+
+    wanted = modules.dense_state_dict(model)
+    if _LEFT_OUT in metadata:
+        tensors = _checked(about, wanted, None if given is None else tensors, metadata[_LEFT_OUT])
+    _assign(about, model, wanted, tensors, device)
+    for name, module, own in _buffers(model):
+        if name in more or not getattr(module, own).numel():
+            old = getattr(module, own)
+            new = more.get(name, torch.empty(old.shape, device="cpu"))
+            setattr(module, own, new.to(device, old.dtype, copy=True))
+    _refuse_meta(model)
+    model.to(device).eval().requires_grad_(False)
+
+
+def _checked(about: str, wanted: Tensors, given: Optional[Tensors], digest: str) -> dict[str, Any]:
+    """The weights that the program has given, without the rows of tables."""
+    if given is None and wanted:
+        raise InvalidError(
+            f"{about} does not have the model's dense weights: give serve weights=, or publish it "
+            "with mneme.torch.publish_bundle, within its weights_limit"
+        )
+    tensors = {name: own for name, own in (given or {}).items() if name in wanted}
+    stored.check(tensors)
+    if digest and tensors.keys() == wanted.keys() and stored.digest(tensors) != digest:
+        raise InvalidError(f"these weights are not those of {about}: give the ones of its step")
+    return tensors
+
+
+def _assign(about: str, model: nn.Module, wanted: Tensors, found: Tensors, device: Any) -> None:
+    for name in sorted(wanted.keys() | found.keys()):
+        has, needs = (tuple(own[name].shape) if name in own else None for own in (found, wanted))
+        if has != needs:
+            has_it, needs_it = ("none" if own is None else f"shape {own}" for own in (has, needs))
+            raise InvalidError(
+                f"for '{name}' {about} has {has_it}, and the model {needs_it}: let build make the "
+                "model that was published"
+            )
+    state = {name: own.to(device, wanted[name].dtype, copy=True) for name, own in found.items()}
+    with modules.dense_only():
+        model.load_state_dict(state, assign=True)
+
+
+def _refuse_meta(model: nn.Module) -> None:
+    """Most operators take a tensor without values in silence."""
+    for path, module in model.named_modules():
+        for name, own in {**vars(module), **dict(module.named_buffers(recurse=False))}.items():
+            inner = (
+                own.values() if type(own) is dict else own if type(own) in (list, tuple) else [own]
+            )
+            is_own = name not in ("_parameters", "_buffers", "_flat_weights")
+            if is_own and any(isinstance(one, torch.Tensor) and one.is_meta for one in inner):
+                raise InvalidError(
+                    f"'{f'{path}.{name}'.lstrip('.')}' was made on the meta device, and has no "
+                    'values: make it with device="cpu", or publish it as a buffer'
+                )
+
+
+def _release(tables: list[Rows]) -> None:
+    """`Rows` wait for a collection of cycles, and their open tables would keep `prune` waiting."""
+    for rows in tables:
+        rows.attachment.opened.clear()
+        vars(rows).pop("source", None)
