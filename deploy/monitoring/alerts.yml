@@ -153,6 +153,14 @@ groups:
         annotations:
           summary: "Backups miss table {{ $labels.tenant }}/{{ $labels.table }}"
           runbook_url: docs/runbook.md#mnemetablenotbackedup
+      # It expects a new model daily. An age counts from the version's commit.
+      - alert: MnemeLabelStale
+        expr: max by (job, tenant, bundle) (mneme_catalogue_version_age_seconds{label="live"}) > 48 * 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The live version of bundle {{ $labels.tenant }}/{{ $labels.bundle }} is {{ $value | humanizeDuration }} old"
+          runbook_url: docs/runbook.md#mnemelabelstale
       - alert: MnemeCertificateExpiring
         expr: (mneme_cert_not_after_seconds or mneme_catalogue_cert_not_after_seconds) - time() < 30 * 86400
         for: 10m

@@ -319,3 +319,18 @@ tests:
             exp_annotations:
               summary: "Backups miss table b/never"
               runbook_url: docs/runbook.md#mnemetablenotbackedup
+  - name: MnemeLabelStale
+    interval: 1m
+    input_series:
+      - {series: 'mneme_catalogue_version_age_seconds{job="mneme",instance="m1",tenant="a",bundle="old",label="live"}', values: 172200+60x30}
+      - {series: 'mneme_catalogue_version_age_seconds{job="mneme",instance="m1",tenant="a",bundle="new",label="live"}', values: 0+60x30}
+      - {series: 'mneme_catalogue_version_age_seconds{job="mneme",instance="m1",tenant="a",bundle="new",label="previous"}', values: 999999x30}
+    alert_rule_test:
+      - {alertname: MnemeLabelStale, eval_time: 9m}
+      - alertname: MnemeLabelStale
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {job: mneme, tenant: a, bundle: old, severity: warning}
+            exp_annotations:
+              summary: "The live version of bundle a/old is 2d 0h 10m 0s old"
+              runbook_url: docs/runbook.md#mnemelabelstale
