@@ -85,6 +85,9 @@ snapshots: 6GiB
     benches/snapshots.py --only pulls --mib {256|128 --rounds 1}
 merge: namespace
     scripts/at_mtu 9000 benches/merge.py {|--rows 200000 --rounds 1}
+bundles: numpy
+    benches/bundles.py --rows {10000|1000 --rounds 1}
+    benches/bundles.py --rows {250000|2000 --rounds 1}
 s3: seaweedfs
     benches/s3.py {--mib 512|--mib 64 --rounds 1}
 caches: namespace numpy valkey
