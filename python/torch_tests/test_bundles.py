@@ -46,6 +46,12 @@ class Ranker(nn.Module):
         return self.head(self.norm(rows) * self.scale)
 
 
+def with_part(name, part):
+    model = Ranker()
+    setattr(model, name, part(model))
+    return model
+
+
 def step(model):
     """Trains one step, and returns the model's answer then."""
     optimizer = torch.optim.SGD(model.train().parameters(), lr=0.1)
@@ -122,7 +128,7 @@ def test_a_version_that_does_not_fit_leaves_the_old_model_serving(cluster, attac
     cluster.rollback_bundle(name)
     until(lambda: fixed.fault is None)
     with pytest.raises(mneme.InvalidError, match="for 'head.bias' .* the model none"):
-        serve(lambda: nn.ModuleDict({"users": Ranker().users}), cluster, name)
+        serve(functools.partial(with_part, "head", lambda _: nn.Identity()), cluster, name)
     with pytest.raises(TypeError, match="makes a new model"):
         serve(Ranker(), cluster, name)
 
@@ -192,17 +198,45 @@ def test_what_no_server_could_run_is_refused(cluster, attach, name):
     model = attach(Ranker())
     publish_bundle(model, name, label="live")
 
-    def with_attribute():
-        model = Ranker()
-        model.masks = [torch.ones(2)]
-        return model
-
-    with pytest.raises(mneme.InvalidError, match="'masks' was made on the meta device"):
-        serve(with_attribute, cluster, name)
+    shared = nn.Linear(4, 1)
+    serve(lambda: with_part("head", lambda _: shared), cluster, name)
+    for part, why in [
+        (("head", lambda _: shared), "'head' has the weights of another version"),
+        (("first", lambda model: model.users.weight.detach().sum()), "'first' is on the meta device"),
+    ]:
+        with pytest.raises(mneme.MnemeError, match=why):
+            serve(functools.partial(with_part, *part), cluster, name)
+    with pytest.raises(mneme.InvalidError, match="has rows for 'items'"):
+        serve(lambda: nn.ModuleDict({"users": Ranker().users}), cluster, name)
     model.head.bias.data.fill_(torch.nan)
     with pytest.raises(mneme.NotFiniteError, match="head.bias"):
         publish_bundle(model, name)
     assert len(cluster.describe_bundle(name)["versions"]) == 1
+
+
+def test_only_the_embeddings_of_a_model_are_built_without_values(cluster, attach, name, caplog):
+    class Net(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.rows, self.nested = nn.Embedding(8, 4), {"a": [torch.eye(4).flip(0)]}
+            self.rest = nn.Sequential(nn.utils.weight_norm(nn.Linear(4, 3)), nn.LazyLinear(2))
+
+        def forward(self, ids):
+            rows = self.rows(ids)
+            return self.rest(nn.functional.linear(rows, self.nested["a"][0].to(rows)))
+
+    def build():
+        model = Net().to("cpu", torch.float64).float()
+        assert model.rows.weight.is_meta
+        return model
+
+    model = attach(Net())
+    answer = model(IDS)
+    publish_bundle(model, name, label="live")
+    assert_close(serve(build, cluster, name, prepare=lambda own: own(IDS))(IDS), answer)
+    assert "converts" not in caplog.text
+    serve(lambda: Net().half(), cluster, name)
+    assert "as torch.float32, and the model converts it to torch.float16" in caplog.text
 
 
 def test_the_modules_of_mneme_take_their_tables_from_the_version(cluster, create, name):

@@ -365,6 +365,9 @@ def _options(
     writers: Names = (),
     replace_open: bool = False,
 ) -> dict[str, Any]:
+    for what, text in (("name", name), ("note", note), ("label", "" if label is None else label)):
+        if not isinstance(text, str):
+            raise TypeError(f"{what} is {text!r:.60}: give a string")
     options = {"bundle": name, "note": note, "number": words.number(number), "label": label}
     options |= {"reuse": listed(reuse), "writers": listed(writers)}
     return options | {"force": bool(force), "replace_open": bool(replace_open)}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import json
 import logging
 import math
 import re
@@ -21,6 +22,7 @@ from mneme.errors import InvalidError, NotFiniteError, PushError
 from mneme.table import Table
 from mneme.torch import modules, naming, places
 from mneme.torch import weights as stored
+from mneme.torch.attached import private
 from mneme.torch.attached.models import attach
 from mneme.torch.attached.stores import Rows
 from mneme.torch.attached.weight import rows_of
@@ -36,6 +38,12 @@ _MORE = "mneme/"
 
 #: The key of the metadata with the digest of the weights, if they are not stored.
 _LEFT_OUT = "weights_sha256"
+
+#: The key of the metadata with the modules whose rows are in attached tables.
+_ATTACHED = "attached"
+
+#: The modules with parameters or buffers that have been given those of a version.
+_loaded: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 
 _log = logging.getLogger("mneme")
 
@@ -105,6 +113,11 @@ def _finish_step(model: nn.Module) -> None:
         pusher.flush()
 
 
+def _paths(model: nn.Module) -> dict[Rows, str]:
+    """The first module of each attached table."""
+    return {rows: path for path, rows in reversed(places.attached(model).items())}
+
+
 def _short_name(table: Table) -> str:
     """Its name without a tenant and without the prefix of a version."""
     return re.sub(r"^[^.]+\.\d+\.", "", table.name.rpartition("/")[2])
@@ -112,9 +125,7 @@ def _short_name(table: Table) -> str:
 
 def _tables(model: nn.Module, prefix: str) -> dict[str, Table]:
     """Each table of the model, by its name under `prefix`."""
-    paths: dict[Rows, str] = {}
-    for path, rows in places.attached(model).items():
-        paths.setdefault(rows, path)
+    paths = _paths(model)
     tables = dict(zip(naming.table_names(prefix, [*paths.values()]), (r.table() for r in paths)))
     for table in (own.table for _, part in modules.table_modules(model) for own in part.sources):
         short = _short_name(table)
@@ -147,10 +158,11 @@ def _rows_of_weights(model: nn.Module, given: Optional[Tensors], limit: int, for
         if state[name].element_size() > 1 and not state[name].isfinite().all():
             line = f"parameter '{name}' has a NaN or an infinity"
             raise NotFiniteError(f"{line}: give force=True if that is meant")
+    metadata = {_ATTACHED: json.dumps(sorted(_paths(model).values()))}
     if sum(own.nbytes for own in state.values()) <= limit:
-        return stored.to_rows(state | more, {})
+        return stored.to_rows(state | more, metadata)
     _log.warning("the dense weights are over %d B: give them to each server's serve()", limit)
-    return stored.to_rows(more, {_LEFT_OUT: stored.digest(state)})
+    return stored.to_rows(more, metadata | {_LEFT_OUT: stored.digest(state)})
 
 
 class ModelVersion(NamedTuple):
@@ -222,11 +234,11 @@ def serve(
 ) -> Served:
     """The model of "ranker@5000", or one that follows "ranker@live" and swaps between requests.
 
-    `build()` makes the plain model. It runs on the meta device, so it allocates nothing. If it
-    needs an argument, it gets the `BundleVersion`, for its note or its tables. The model then gets
-    that version's rows and dense weights, and is in `eval()` mode without gradients.
-    `prepare(model)` may compile or warm it, and returns what is called. `limit` is that of
-    `attach`.
+    `build()` makes a new plain model, whose embeddings get no memory. If it needs an argument, it
+    gets the `BundleVersion`, for its note or its tables. The model then gets that version's rows
+    and dense weights, in its own dtypes, and is in `eval()` mode without gradients.
+    `prepare(model)` may warm it, or return what is called instead, as `torch.compile` does. `limit`
+    is that of `attach`.
 
     A version that has no dense weights needs `weights`: a `state_dict`, or a function that returns
     that of a version. They are checked against the version's checksum, if it has one.
@@ -244,15 +256,28 @@ def serve(
         )
 
     def load(version: BundleVersion) -> Any:
-        with torch.device("meta"):
+        with _WithoutRows():
             model = build(version) if _needs_argument(build) else build()
         if not isinstance(model, nn.Module):
             raise TypeError(f"build has returned {model!r:.60}, which is no nn.Module")
         _load(model, client, version, weights, torch.device(device), limit)
         prepared = None if prepare is None else prepare(model)
-        return model if prepared is None else prepared
+        return prepared if callable(prepared) else model
 
     return Served(client.bundle(name), load)
+
+
+class _WithoutRows(torch.overrides.TorchFunctionMode):
+    """Puts the weights of this thread's new embeddings on the meta device, where they stay."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if func is torch.empty and private.is_called_by("torch.nn.modules.sparse"):
+            kwargs = {**kwargs, "device": "meta"}
+        elif func in (torch.Tensor.to, torch.Tensor.cpu, torch.Tensor.cuda) and args[0].is_meta:
+            like = func(torch.empty(0, dtype=args[0].dtype, device="cpu"), *args[1:], **kwargs)
+            return args[0].to(like.dtype)
+        return func(*args, **kwargs)
 
 
 def _needs_argument(build: Callable[..., Any]) -> bool:
@@ -266,8 +291,9 @@ def _needs_argument(build: Callable[..., Any]) -> bool:
 def _load(
     model: nn.Module, client: Client, version: BundleVersion, given: Any, device: Any, limit: int
 ) -> None:
-    """Gives a model on the meta device the rows and weights of a version."""
+    """Gives a new model the rows and weights of a version."""
     about = f"{version._bundle}@{version.number}"
+    _claim(model)
     has_table = stored.TABLE in version
     tensors, metadata = stored.fetch(version[stored.TABLE]) if has_table else ({}, {_LEFT_OUT: ""})
     more = {name: tensors.pop(name) for name in [*tensors] if name.startswith(_MORE)}
@@ -285,6 +311,11 @@ def _load(
         attach(model, client, version, serve=True, filter=is_in_table, limit=limit)
     attached = [*places.attached(model).values()]
     weakref.finalize(model, _release, attached).atexit = False
+    if unused := set(json.loads(metadata.get(_ATTACHED, "[]"))) - {*_paths(model).values()}:
+        raise InvalidError(
+            f"{about} has rows for '{min(unused)}', and the model has no such table: let build "
+            "make the model that was published"
+        )
     for place, source in _all_sources(model).items():
         is_shipped = _short_name(source.table) in version or not source.is_sealed
         if is_shipped and source.identity[1] not in version._ids:
@@ -299,20 +330,33 @@ def _load(
         tensors = _checked(about, wanted, None if given is None else tensors, metadata[_LEFT_OUT])
     _assign(about, model, wanted, tensors, device)
     for name, module, own in _buffers(model):
-        if name in more or not getattr(module, own).numel():
-            old = getattr(module, own)
-            new = more.get(name, torch.empty(old.shape, device="cpu"))
-            setattr(module, own, new.to(device, old.dtype, copy=True))
+        if name in more:
+            setattr(module, own, more[name].to(device, getattr(module, own).dtype, copy=True))
     _refuse_meta(model)
     model.to(device).eval().requires_grad_(False)
+
+
+def _claim(model: nn.Module) -> None:
+    """Refuses a module that is part of a served model too, which would get the new weights."""
+    stateful = {
+        path or type(own).__name__: own
+        for path, own in model.named_modules()
+        if own._parameters or own._buffers
+    }
+    for path in (path for path, own in stateful.items() if own in _loaded):
+        raise InvalidError(
+            f"module '{path}' has the weights of another version: let build make all modules anew, "
+            "or copy.deepcopy them"
+        )
+    _loaded.update(stateful.values())
 
 
 def _checked(about: str, wanted: Tensors, given: Optional[Tensors], digest: str) -> dict[str, Any]:
     """The weights that the program has given, without the rows of tables."""
     if given is None and wanted:
         raise InvalidError(
-            f"{about} does not have the model's dense weights: give serve weights=, or publish it "
-            "with mneme.torch.publish_bundle, within its weights_limit"
+            f"{about} does not have the model's dense weights: give serve weights=lambda version: "
+            "state_dict, or publish it with mneme.torch.publish_bundle, within its weights_limit"
         )
     tensors = {name: own for name, own in (given or {}).items() if name in wanted}
     stored.check(tensors)
@@ -323,6 +367,8 @@ def _checked(about: str, wanted: Tensors, given: Optional[Tensors], digest: str)
 
 def _assign(about: str, model: nn.Module, wanted: Tensors, found: Tensors, device: Any) -> None:
     for name in sorted(wanted.keys() | found.keys()):
+        if name in found and nn.parameter.is_lazy(wanted.get(name)):
+            continue
         has, needs = (tuple(own[name].shape) if name in own else None for own in (found, wanted))
         if has != needs:
             has_it, needs_it = ("none" if own is None else f"shape {own}" for own in (has, needs))
@@ -330,6 +376,9 @@ def _assign(about: str, model: nn.Module, wanted: Tensors, found: Tensors, devic
                 f"for '{name}' {about} has {has_it}, and the model {needs_it}: let build make the "
                 "model that was published"
             )
+    for name in [name for name, own in found.items() if own.dtype != wanted[name].dtype][:1]:
+        dtypes = found[name].dtype, wanted[name].dtype
+        _log.warning("%s has '%s' as %s, and the model converts it to %s", about, name, *dtypes)
     state = {name: own.to(device, wanted[name].dtype, copy=True) for name, own in found.items()}
     with modules.dense_only():
         model.load_state_dict(state, assign=True)
@@ -338,16 +387,12 @@ def _assign(about: str, model: nn.Module, wanted: Tensors, found: Tensors, devic
 def _refuse_meta(model: nn.Module) -> None:
     """Most operators take a tensor without values in silence."""
     for path, module in model.named_modules():
-        for name, own in {**vars(module), **dict(module.named_buffers(recurse=False))}.items():
-            inner = (
-                own.values() if type(own) is dict else own if type(own) in (list, tuple) else [own]
+        own = {**vars(module), **dict(module.named_buffers(recurse=False))}
+        for name in (name for name in own if getattr(own[name], "is_meta", None) is True):
+            raise InvalidError(
+                f"'{f'{path}.{name}'.lstrip('.')}' is on the meta device, as are the embeddings "
+                "while the model is built: make it otherwise, or publish it as a buffer"
             )
-            is_own = name not in ("_parameters", "_buffers", "_flat_weights")
-            if is_own and any(isinstance(one, torch.Tensor) and one.is_meta for one in inner):
-                raise InvalidError(
-                    f"'{f'{path}.{name}'.lstrip('.')}' was made on the meta device, and has no "
-                    'values: make it with device="cpu", or publish it as a buffer'
-                )
 
 
 def _release(tables: list[Rows]) -> None:
