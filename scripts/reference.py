@@ -164,8 +164,8 @@ def metrics(exposition: str, old: str) -> str:
     rows = []
     for name, text, kind in re.findall(r"# HELP (\S+) (.*)\n# TYPE \S+ (\w+)", exposition):
         series = f"{name}_total" if kind == "counter" else name
-        sample = re.search(rf"^{series}(?:_count)?{{(.*)}} ", exposition, re.MULTILINE)
-        labels = re.findall(r'(\w+)="', sample[1]) if sample else []
+        samples = re.findall(rf"^{series}(?:_count)?{{(.*)}} ", exposition, re.MULTILINE)
+        labels = dict.fromkeys(re.findall(r'(\w+)="', " ".join(sorted(samples))))
         rows.append((f"`{series}`", kind, ", ".join(f"`{label}`" for label in labels), text))
     return annotated_table(("metric", "type", "labels", "meaning"), sorted(rows), old)
 

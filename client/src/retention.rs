@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use futures::future::try_join_all;
+use mneme_proto::bundle::BundleName;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::optimizer::Optimizer;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::retention::{Retention, Tightening, Ttl};
 use mneme_proto::schema::SchemaError;
+use mneme_proto::table_options::TableOptions;
 
 use crate::client::Client;
 use crate::error::ClientError;
@@ -41,6 +43,10 @@ impl Client {
             .iter()
             .any(|(option, _)| concerned.contains(&option.as_str()))
         {
+            // The catalogue wants it to unprotect a table of a bundle. The oldest ones refuse it.
+            let is_of_bundle = BundleName::of_table("", name).is_some();
+            let unprotects = options.iter().any(|own| own.0 == TableOptions::PROTECT);
+            options.extend(yes.into_iter().filter(|_| is_of_bundle && unprotects));
             return Ok(options);
         }
         let table = self.table(name).await?;

@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 use mneme_client::ClientError;
 use mneme_client::blocking::Client;
 use mneme_proto::bundle::{
-    BundleEdit, BundleName, BundleRecord, LIVE, Selector, WEIGHTS, check_label,
+    BundleEdit, BundleName, BundleRecord, LIVE, PREVIOUS, Selector, WEIGHTS, check_label,
 };
 use mneme_proto::control::TableSummary;
 use mneme_proto::map::TableState;
@@ -162,6 +162,17 @@ impl NewBundleVersion {
                 let why =
                     format!("version {number} is committed without '{short}': begin a new one");
                 return Err(record.name.refused(why).into());
+            }
+            let has = |label: &str| record.labels.get(label).copied();
+            let is_left = |label: &&String| {
+                has(label) > Some(number) || *label == LIVE && has(PREVIOUS) == Some(number)
+            };
+            if let Some(label) = self.label.as_ref().filter(is_left) {
+                let name = &self.bundle;
+                return Err(record.name.refused(format!(
+                    "version {number} is committed already, and {label} has moved on: if it is to \
+                     return, run `mneme bundle label {name} {label} {number}`"
+                )).into());
             }
         }
         if is_open && !self.force {

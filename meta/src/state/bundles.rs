@@ -65,25 +65,43 @@ impl Bundles {
         )))
     }
 
+    /// The first committed version that has a table.
+    fn version_with(&self, table: &TableRecord) -> Option<(BundleName, u64)> {
+        let (name, _, short) = BundleName::of_table(&table.spec.tenant, &table.spec.name)?;
+        let has_it = |own: &VersionRecord| own.tables.get(short).is_some_and(|t| t.id == table.id);
+        let mut versions = self.records.get(&name)?.versions.iter();
+        versions
+            .find(|(_, own)| has_it(own))
+            .map(|(number, _)| (name, *number))
+    }
+
+    /// Refuses to change a table of a committed version, for the reason that `remedy` gives.
+    fn check_unowned(
+        &self,
+        table: &TableRecord,
+        remedy: impl FnOnce(&BundleName) -> String,
+    ) -> Result<(), Refusal> {
+        self.version_with(table).map_or(Ok(()), |(name, number)| {
+            let state = format!("part of version {number} of bundle '{name}'");
+            Err(Refusal::table_state(&table.spec.name, state, remedy(&name)))
+        })
+    }
+
     /// Refuses to drop a table that a committed version has.
     pub(super) fn check_droppable(&self, table: &TableRecord) -> Result<(), Refusal> {
-        let spec = &table.spec;
-        let Some((name, _, short)) = BundleName::of_table(&spec.tenant, &spec.name) else {
-            return Ok(());
-        };
-        let mut versions = self
-            .records
-            .get(&name)
-            .into_iter()
-            .flat_map(|r| &r.versions);
-        match versions.find(|(_, v)| v.tables.get(short).is_some_and(|own| own.id == table.id)) {
-            Some((number, _)) => Err(Refusal::table_state(
-                &spec.name,
-                format!("part of version {number} of bundle '{name}'"),
-                format!("it goes with its versions: see `mneme bundle describe {name}`"),
-            )),
-            None => Ok(()),
-        }
+        self.check_unowned(table, |name| {
+            format!("it goes with its versions: see `mneme bundle describe {name}`")
+        })
+    }
+
+    /// Refuses to let a sealed table of a committed version get other rows.
+    pub(super) fn check_unprotectable(&self, table: &TableRecord) -> Result<(), Refusal> {
+        self.check_unowned(table, |name| {
+            format!(
+                "other rows would be mixed with the rest of that version, so put them into a new \
+                 one, with `mneme bundle begin {name}`; to restore lost rows, add --yes"
+            )
+        })
     }
 
     pub(super) fn forget_grantees(&mut self, is_gone: impl Fn(&String) -> bool) {

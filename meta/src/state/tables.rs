@@ -250,6 +250,14 @@ impl State {
         cache::validate(&spec, &settings)?;
         settings.check_disk_tier(record.takes_pushes())?;
         record.follow_retention(&spec, &mut settings, is_confirmed)?;
+        let is_strict = |own: &TableOptions| own.protected && !own.protected_from_drop;
+        if is_strict(&record.options)
+            && !is_strict(&settings)
+            && !is_confirmed
+            && !record.takes_pushes()
+        {
+            self.bundles.check_unprotectable(record)?;
+        }
         // A move's new copy is made for one durability, tier and state, so a change ends moves.
         let ends_moves = spec.durability != record.spec.durability
             || spec.state_bytes() != record.spec.state_bytes()

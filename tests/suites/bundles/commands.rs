@@ -48,10 +48,16 @@ fn a_snapshot_is_published_labelled_rolled_back_and_pruned() {
         assert_eq!(dev.ok(&line)["number"], first);
     }
     dev.refused("bundle rollback ranker", &["rolled back already"]);
+    dev.refused(
+        &format!("bundle commit ranker@{second} --label live"),
+        &["has moved on"],
+    );
     wait_until(SOON, "the first", || live.current().number() == first);
     dev.refused(&format!("bundle drop ranker@{first}"), &["label 'live'"]);
     dev.refused(&format!("table drop ranker.{first}.users"), &["ranker"]);
-    dev.ok(&format!("table set ranker.{first}.users --no-protect"));
+    let unprotect = format!("table set ranker.{first}.users --no-protect");
+    dev.refused(&unprotect, &["mneme bundle begin default/ranker"]);
+    dev.ok(&format!("{unprotect} --yes"));
     dev.refused(
         &format!("table drop ranker.{first}.users"),
         &["part of version"],

@@ -98,6 +98,7 @@ struct SetArgs {
     #[command(flatten)]
     retention: RetentionArgs,
     /// Confirm a change that removes rows. Without it such a change is refused with their number.
+    /// Also confirm --no-protect for a table of a bundle's version.
     #[arg(long)]
     yes: bool,
     /// What an acknowledged push survives. With disk, the command ends when all rows are on disk.

@@ -56,8 +56,15 @@ async fn request(version: &BundleVersion) {
 fn no_request_mixes_two_versions_or_fails() {
     play(3, 3, async |scene| {
         let label = async |number| {
-            let moved = async || scene.client.label_bundle("ranker", "live", Some(number)).await;
-            scene.within(30, "the label", async || moved().await.is_ok()).await;
+            let moved = async || {
+                scene
+                    .client
+                    .label_bundle("ranker", "live", Some(number))
+                    .await
+            };
+            scene
+                .within(30, "the label", async || moved().await.is_ok())
+                .await;
         };
         publish(scene, 1).await.unwrap();
         label(1).await;
@@ -72,7 +79,9 @@ fn no_request_mixes_two_versions_or_fails() {
         };
         let follow = async |number| {
             label(number).await;
-            scene.within(30, "the reader", async || seen.get() == number).await;
+            scene
+                .within(30, "the reader", async || seen.get() == number)
+                .await;
         };
         let changes = async {
             for (machine, fault) in [
@@ -96,13 +105,22 @@ fn no_request_mixes_two_versions_or_fails() {
                 }
                 scene.mend(machine).await;
                 sleep(Duration::from_secs(5)).await;
-                scene.within(60, "a repair", async || has_all_copies(scene).await).await;
-                scene.client.label_bundle("ranker", "previous", None).await.unwrap();
+                scene
+                    .within(60, "a repair", async || has_all_copies(scene).await)
+                    .await;
+                scene
+                    .client
+                    .label_bundle("ranker", "previous", None)
+                    .await
+                    .unwrap();
                 scene.client.drop_bundle("ranker", Some(old)).await.unwrap();
             }
             is_over.set(true);
         };
         tokio::join!(requests, changes);
-        assert_eq!(scene.client.list_tables().await.unwrap().len(), TABLES.len());
+        assert_eq!(
+            scene.client.list_tables().await.unwrap().len(),
+            TABLES.len()
+        );
     });
 }
