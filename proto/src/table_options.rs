@@ -109,6 +109,12 @@ pub struct TableOptions {
     #[rkyv(with = crate::tags::VersionNotes)]
     #[serde(default, with = "crate::tags::VersionNotes")]
     pub version_notes: BTreeMap<TableGeneration, VersionNote>,
+    /// What the initial rows of a dense table were computed from, if that has changed since: the
+    /// seed, and the bits of FTRL's learning rate. Only the catalogue sets it.
+    #[doc(hidden)]
+    #[rkyv(with = crate::tags::FilledFrom)]
+    #[serde(default, with = "crate::tags::FilledFrom")]
+    pub filled_from: Option<(RowSeed, Option<u64>)>,
     /// The most nodes that each copy of a new table with a given number of shards is spread over,
     /// or 0. It is a hint, and is not stored.
     #[doc(hidden)]

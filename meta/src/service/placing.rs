@@ -144,6 +144,7 @@ impl Member {
         options.replaced = None;
         options.was_replicated = false;
         options.version_notes.clear();
+        options.filled_from = None;
         options.row_seed.get_or_insert(RowSeed::of_new_table(&spec));
         let turn = self.placing.lock().await;
         let placed = self.leader.read(|view| {

@@ -11,6 +11,8 @@ use mneme_proto::optimizer::Optimizer;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::retention::{Retention, Tightening};
 use mneme_proto::schema::{Durability, SchemaError, TableSpec, TierChoice};
+use mneme_proto::schema::{Initializer, TableKind};
+use mneme_proto::table_options::RowSeed;
 use mneme_proto::table_options::TableOptions;
 use mneme_proto::version::{CLUSTER_VERSION_FOURTH, CLUSTER_VERSION_THIRD};
 
@@ -21,6 +23,21 @@ use crate::state::even_placement::place_evenly;
 use crate::state::moves::SetChanges;
 use crate::state::record::{MUTABLE, ReplicaRecord, ShardRecord, TableRecord, Tally};
 use crate::state::table_registry::{Creation, name_of};
+
+/// The settings that a dense table's initial rows and their state depend on, and that can be
+/// changed. No log entry has those rows, so a recovery or a new copy computes them again (I-10).
+fn filled_from(
+    id: TableId,
+    spec: &TableSpec,
+    options: &TableOptions,
+) -> Option<(RowSeed, Option<u64>)> {
+    let lr = match spec.optimizer {
+        Optimizer::Ftrl { lr, .. } => Some(lr.to_bits()),
+        _ => None,
+    };
+    let matters = spec.kind != TableKind::Hashed && spec.init != Initializer::Zeros;
+    matters.then(|| (options.row_seed_of(id, spec), lr))
+}
 
 impl State {
     /// Creates a table, with the creator as its admin. One command both checks and takes the name,
@@ -258,6 +275,12 @@ impl State {
         {
             self.bundles.check_unprotectable(record)?;
         }
+        let before = filled_from(record.id, &record.spec, &record.options);
+        if before != filled_from(record.id, &spec, &settings)
+            && self.upkeep.version >= CLUSTER_VERSION_FOURTH
+        {
+            settings.filled_from = settings.filled_from.or(before);
+        }
         // A move's new copy is made for one durability, tier and state, so a change ends moves.
         let ends_moves = spec.durability != record.spec.durability
             || spec.state_bytes() != record.spec.state_bytes()
@@ -397,6 +420,7 @@ impl TableRecord {
         self.previous = MUTABLE;
         self.loads.clear();
         self.options.replaced = None;
+        self.options.filled_from = None;
         self.changes.removed.clear();
         self.shards.iter_mut().for_each(ShardRecord::begin);
     }

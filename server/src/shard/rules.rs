@@ -61,6 +61,8 @@ pub struct TableRules {
     pub(crate) previous_on_disk: bool,
     optimizer: Optimizer,
     key_type: KeyType,
+    /// The rules by which a dense table was filled, if these would fill it otherwise (I-10).
+    first: Option<Box<Self>>,
 }
 
 impl TableRules {
@@ -75,7 +77,16 @@ impl TableRules {
     #[must_use]
     pub fn with_options(table: TableId, spec: &TableSpec, options: &TableOptions) -> Self {
         let seed = options.row_seed_of(table, spec);
+        let first = options.filled_from.map(|(seed, lr_bits)| {
+            let (mut spec, mut options) = (spec.clone(), options.clone());
+            (options.row_seed, options.filled_from) = (Some(seed), None);
+            if let (Optimizer::Ftrl { lr, .. }, Some(bits)) = (&mut spec.optimizer, lr_bits) {
+                *lr = f64::from_bits(bits);
+            }
+            Box::new(Self::with_options(table, &spec, &options))
+        });
         Self {
+            first,
             table,
             name: spec.full_name(),
             row_bytes: spec.row_bytes() as usize,
@@ -101,6 +112,11 @@ impl TableRules {
         }
     }
 
+    /// The rules that give a dense shard its initial rows.
+    pub(crate) fn of_first_rows(&self) -> &Self {
+        self.first.as_deref().unwrap_or(self)
+    }
+
     /// The name without the tenant, as the fields of refusals have it.
     pub(crate) fn bare_name(&self) -> &str {
         mneme_proto::tenant::split_name(&self.name, "").1
@@ -110,6 +126,8 @@ impl TableRules {
     #[must_use]
     pub fn are_those_of(&self, spec: &TableSpec, options: &TableOptions) -> bool {
         self.seed == options.row_seed_of(self.table, spec)
+            && self.first.is_none()
+            && options.filled_from.is_none()
             && (self.retention, self.age_resets) == (options.retention, options.age_resets)
             && self.is_restoring == options.restoring
             && self.on_disk == options.on_disk

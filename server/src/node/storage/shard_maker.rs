@@ -82,7 +82,7 @@ impl ShardMaker<'_> {
         shard: ShardIndex,
         numbers: &mut NumberBlock,
     ) -> Result<MutableWriter, PoolError> {
-        let rules = self.rules;
+        let rules = self.rules.of_first_rows();
         let (region, generation) = numbers.draw();
         let (state_region, _) = numbers.draw();
         let spec = MutableSpec {

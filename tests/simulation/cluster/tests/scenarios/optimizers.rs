@@ -125,3 +125,51 @@ fn a_comparison_finds_no_difference_while_the_optimizer_is_set() {
         }
     });
 }
+
+/// I-10: no log entry has the initial rows of a dense table, nor FTRL's state for them, which
+/// depends on the learning rate.
+#[test]
+fn rows_without_a_push_outlast_a_new_seed_and_a_new_rate() {
+    for change in [("row_seed", "5:6"), ("lr", "0.01")] {
+        play(1, 3, async move |scene| {
+            let mut spec = spec("t");
+            (spec.kind, spec.shards) = (TableKind::Dense { rows: KEYS as u64 }, 1);
+            spec.init = Initializer::Normal {
+                mean: 0.0,
+                std: 1.0,
+            };
+            spec.optimizer = mneme_client::Optimizer::ftrl(0.5);
+            let options = CreateOptions::default().replicas(2);
+            let table = scene.client.create_table_with(spec, options).await.unwrap();
+            let rows = async || {
+                let mut rows = [f32::NAN; KEYS];
+                let options = PullOptions::default();
+                table.pull_f32(&keys(), &mut rows, &options).await.unwrap();
+                rows
+            };
+            let before = rows().await;
+            let change = [(change.0.into(), change.1.into())];
+            scene.client.set_table("t", &change).await.unwrap();
+            let node = sets(&table).await[0][0].clone();
+            let drain = Maintenance::Drain { node, drains: true };
+            // The second round restarts a copy that was made after the change.
+            for drain in [None, Some(drain)] {
+                if let Some(drain) = drain {
+                    scene.client.maintain(drain).await.unwrap();
+                }
+                for node in NODES {
+                    sleep(TAKEN_OVER).await;
+                    scene.strike(node, Fault::Kill).await;
+                    scene.mend(node).await;
+                    sleep(TAKEN_OVER).await;
+                    scene
+                        .within(60, "all copies", async || has_all_copies(scene).await)
+                        .await;
+                    assert_eq!((rows().await, sets(&table).await[0].len()), (before, 2));
+                }
+            }
+            scene.client.reset_table("t").await.unwrap();
+            assert_eq!(rows().await == before, change[0].0 == "lr");
+        });
+    }
+}
