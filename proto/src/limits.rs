@@ -193,6 +193,10 @@ pub const EVICTED_AHEAD_ONE_IN: u64 = 100;
 pub const EVICTED_AHEAD_ROWS_MAX: u64 = 1 << 18;
 
 // A full pull answer of the largest rows must be splittable: one row always fits a frame.
+/// How often a catch-up is begun before the copy is made anew.
+#[doc(hidden)]
+pub const CATCH_UP_TRIES: u32 = 3;
+
 const _: () = assert!(ROW_BYTES_MAX < FRAME_BODY_BYTES_MAX / 4);
 // Keys of a full frame fit its body.
 const _: () = assert!((FRAME_KEYS_MAX as u64) * 8 < FRAME_BODY_BYTES_MAX as u64);

@@ -67,7 +67,7 @@ pub struct Observed {
     /// What the nodes have reported of their copies.
     #[doc(hidden)]
     pub copies: CopyReports,
-    /// The shards whose copying has failed more than once.
+    /// The shards whose copying has failed `CATCH_UP_TRIES` times.
     #[doc(hidden)]
     pub retried: BTreeSet<ShardId>,
 }
@@ -112,9 +112,10 @@ struct Shard<'a> {
     set: &'a ShardRecord,
     /// The size of one copy, with its previous version.
     bytes: u64,
-    /// Whether a removed copy is expected to catch up. If it cannot and its node is full, moves
-    /// fail.
-    may_catch_up: bool,
+    /// Whether a removed copy waits in its node's memory to catch up.
+    is_logged: bool,
+    /// Whether its attempts to catch up are used up.
+    is_retried: bool,
 }
 
 impl<'a> Shard<'a> {
@@ -182,7 +183,8 @@ pub fn plan(state: &State, observed: &Observed, rebalances: bool) -> Vec<Task> {
                 id,
                 set,
                 bytes,
-                may_catch_up: is_logged && !observed.retried.contains(&id),
+                is_logged,
+                is_retried: observed.retried.contains(&id),
             })
         })
     };

@@ -206,9 +206,20 @@ impl<'a> Planner<'a> {
             leaver: given_up.map(|copy| copy.node),
             successor: None,
         };
+        let copies = shard.table.options.copies() as usize;
+        let paused = self.nodes.0.values().filter(|node| {
+            node.facts.has_failed_joiner && node.is_fit() && node.keeps(shard) && !shard.is_retried
+        });
+        let paused = Vec::from_iter(paused);
         let obstacle = match awaited.iter().min() {
-            Some((left, node)) if live + awaited.len() >= shard.table.options.copies() as usize => {
+            Some((left, node)) if live + awaited.len() >= copies => {
                 Some(self.wait_line(*node, *left))
+            }
+            _ if live + awaited.len() + paused.len() >= copies && !paused.is_empty() => {
+                let name = &paused[0].record.entry.name;
+                Some(format!(
+                    "a catch-up of node '{name}' has just failed, and is tried again"
+                ))
             }
             _ => {
                 let chosen = self.nodes.choose(shard, plan.leaver);

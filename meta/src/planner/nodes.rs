@@ -72,18 +72,22 @@ impl Node<'_> {
         let bytes = shard.stored_bytes();
         // A tenth more, because the shard may grow while it is copied.
         let needed = bytes + bytes / 10 + JOINER_RESERVE_BYTES;
-        // A removed copy waits in its node's memory to catch up.
-        let has_it = shard.may_catch_up
-            && shard
-                .table
-                .removed_from(shard.id.shard)
-                .any(|node| node == self.record.entry.node);
-        let has_room = |free| has_it || free >= needed;
+        // A removed copy catches up in its own memory, or frees that for a whole one.
+        let has_room = |free: u64| match self.keeps(shard) {
+            true => !shard.is_retried || free.saturating_add(bytes) >= needed,
+            false => free >= needed,
+        };
         self.is_fit()
             && !self.facts.has_failed_joiner
             && !self.holds(shard)
             && (bytes == shard.bytes || self.facts.free_disk_bytes >= shard.bytes)
             && self.free(shard).is_some_and(has_room)
+    }
+
+    /// Whether the node has a removed copy of the shard that could catch up.
+    pub(super) fn keeps(&self, shard: Shard<'_>) -> bool {
+        let mut nodes = shard.table.removed_from(shard.id.shard);
+        shard.is_logged && nodes.any(|node| node == self.record.entry.node)
     }
 
     fn holds(&self, shard: Shard<'_>) -> bool {
@@ -186,7 +190,8 @@ impl<'a> Nodes<'a> {
     }
 
     /// Chooses the node for a new copy, which replaces the copy on `leaver` if given. A node that
-    /// held the shard before is preferred, so that a restart leaves the placement as it was.
+    /// held the shard before is preferred, so that a restart leaves the placement as it was. After
+    /// repeated failures it comes last.
     ///
     /// # Errors
     /// Why no node can take it.
@@ -200,7 +205,7 @@ impl<'a> Nodes<'a> {
             let returns = is_listed || shard.table.removed_from(shard.id.shard).any(|n| n == *id);
             let has_table = f64::from(u8::from(node.tables.contains(&shard.table.id)));
             let load = node.load_with(shard);
-            let preference = (!returns, self.beside(shard, *id, leaver));
+            let preference = (returns == shard.is_retried, self.beside(shard, *id, leaver));
             (preference, load - has_table * SAME_TABLE_PREFERENCE, *id)
         };
         let fit = self.0.iter().filter(|(_, node)| node.takes(shard));

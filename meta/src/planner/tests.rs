@@ -1,6 +1,6 @@
 //! Plans that are carried out on the real state machine, with nodes that do as they are told.
 
-use mneme_proto::control::{ShardReport, ShardStatus, TableRef};
+use mneme_proto::control::{CopyRemoval, ShardReport, ShardStatus, TableRef};
 use mneme_proto::maintenance::Maintenance;
 use mneme_proto::moves::{FinishedMove, MoveEnd};
 use mneme_proto::table_options::TableOptions;
@@ -8,6 +8,7 @@ use mneme_proto::table_options::TableOptions;
 use super::*;
 use crate::fixture::{self, place_command, region, registration, reset_command, shard_id, spec};
 use crate::state::command::{Command, Outcome};
+use crate::state::history::HistoryChange;
 use crate::state::sickness::Diagnosis;
 
 const GIB: u64 = 1 << 30;
@@ -59,8 +60,9 @@ impl Cluster {
 
     /// A table `on_disk` waits for its first version.
     fn create_in(&mut self, sets: &[&[u64]], on_disk: bool) -> TableId {
-        let id = TableId(self.observed.table_bytes.len() as u64 + 1);
-        self.apply(place_command(id.0, spec(&format!("t{id}")), sets, on_disk));
+        let number = self.observed.table_bytes.len() as u64 + 1;
+        let command = place_command(number, spec(&format!("t{number}")), sets, on_disk);
+        let id = fixture::table_of(&self.state.apply(command));
         self.observed
             .table_bytes
             .insert(id, sets.len() as u64 * GIB);
@@ -185,6 +187,37 @@ fn a_dead_node_is_waited_for_and_then_replaced_in_another_domain() {
     cluster.settle();
     assert_eq!(cluster.sets(table), [[1, 4], [4, 3]]);
     assert_eq!(cluster.plan(), []);
+}
+
+#[test]
+fn a_returning_node_keeps_its_turn_until_its_attempts_are_used_up() {
+    let mut cluster = Cluster::new(&[]);
+    cluster.state = State::default();
+    let found = HistoryChange::Found(1.into(), CLUSTER_VERSION_THIRD);
+    cluster.apply(Command::History(found));
+    for domain in ["a", "b", "c"] {
+        cluster.add_node(domain, 100);
+    }
+    let table = cluster.create(&[&[1, 2]]);
+    let set = cluster.table(table).shards[0].clone();
+    let (shard, epoch, node) = (0.into(), set.epoch, NodeId(2));
+    cluster.apply(Command::RemoveCopies {
+        by: (NodeId(1), set.replicas[0].incarnation),
+        table,
+        copies: vec![CopyRemoval { shard, epoch, node }],
+    });
+    let joiner = |cluster: &Cluster| startable(&cluster.plan()).pop()?.2.joiner;
+    cluster.facts(2).pools[0].used_bytes = 100 * GIB - GIB / 2;
+    cluster.facts(2).has_failed_joiner = true;
+    assert_eq!(joiner(&cluster), None);
+    cluster.facts(2).has_failed_joiner = false;
+    assert_eq!(joiner(&cluster), Some(node));
+
+    cluster.observed.retried.insert(ShardId { table, shard });
+    assert_eq!(joiner(&cluster), Some(NodeId(3)));
+    // Its removed copy makes room for a whole one.
+    cluster.lose(3, 301);
+    assert_eq!(joiner(&cluster), Some(node));
 }
 
 #[test]

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use mneme_proto::cache::CacheGeometry;
 use mneme_proto::ids::{NodeId, Revision, ShardId, TableGeneration, TableId};
+use mneme_proto::limits::CATCH_UP_TRIES;
 use mneme_proto::maintenance::{Maintenance, MoveCause};
 use mneme_proto::moves::Activity;
 use tokio::sync::Notify;
@@ -135,7 +136,7 @@ impl Leases {
             .moves
             .failed_shards
             .iter()
-            .filter(|(_, failures)| failures.count > 1);
+            .filter(|(_, failures)| failures.count >= CATCH_UP_TRIES);
         Observed {
             retried: retried.map(|(shard, _)| *shard).collect(),
             nodes,

@@ -32,8 +32,5 @@ pub(crate) const NOTED_DELETIONS_MIN: u64 = 4096;
 /// The most entries that a removed copy and its primary compare to find a common one.
 pub(crate) const COMPARED_ENTRIES_MAX: usize = 1024;
 
-/// How often a catch-up is begun before the copy is made anew.
-pub(crate) const CATCH_UP_TRIES: u32 = 3;
-
 /// How long removed copies stay in memory after their node has last been given a copy.
 pub(crate) const REMOVED_KEPT_MS: u64 = 600_000;

@@ -7,15 +7,14 @@ use std::collections::BTreeMap;
 use mneme_host::limit;
 use mneme_memory::Slot;
 use mneme_proto::ids::{LogIndex, NodeId};
+use mneme_proto::limits::CATCH_UP_TRIES;
 
 use super::effects::Effects;
 use super::entry::{Entry, EntryId};
 use super::rows::Rows;
 use super::work::Work;
 use super::{Shard, Unfit};
-use crate::limits::{
-    CATCH_UP_TRIES, COMPARED_ENTRIES_MAX, NOTED_DELETIONS_MIN, NOTED_DELETIONS_PART,
-};
+use crate::limits::{COMPARED_ENTRIES_MAX, NOTED_DELETIONS_MIN, NOTED_DELETIONS_PART};
 
 /// What has changed since one copy was removed.
 #[derive(Debug, Default)]

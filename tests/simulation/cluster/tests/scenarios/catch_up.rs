@@ -56,6 +56,23 @@ fn a_copy_catches_up_and_is_then_enough_alone() {
 }
 
 #[test]
+fn a_node_that_stalls_twice_in_its_catch_up_keeps_its_copies_beside_a_spare_node() {
+    play_with_limits(1, 3, &SLOW, async |scene| {
+        let table = halfway(scene, Fault::Kill).await;
+        for _ in 0..2 {
+            scene.strike("node2", Fault::Pause).await;
+            add(&table, TAKEN_OVER).await.unwrap();
+            sleep(Duration::from_millis(500)).await;
+            scene.mend("node2").await;
+            sleep(Duration::from_secs(7)).await;
+        }
+        heal(scene, &table).await;
+        assert!(scene.has_reached("a catch-up was interrupted"));
+        assert!(!scene.has_reached("a copy was made whole"));
+    });
+}
+
+#[test]
 fn a_copy_is_made_whole_after_its_primary_has_restarted() {
     play_with_limits(1, 2, &SLOW, async |scene| {
         let table = halfway(scene, Fault::Kill).await;
