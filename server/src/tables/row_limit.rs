@@ -59,8 +59,8 @@ pub fn keys_by_shard<'a>(
 /// One table's allowance on this node.
 #[derive(Debug)]
 pub struct Allowance {
-    /// The maximum number of rows on this node. Inserts hold the lock shared; counting holds it
-    /// exclusively.
+    /// This node's share by the newest map, for which alone there is credit. Inserts hold the lock
+    /// shared; counting holds it exclusively.
     share: RwLock<u64>,
     /// How many more rows may be admitted without counting.
     credit: AtomicU64,
@@ -199,15 +199,17 @@ impl Allowance {
         drop(shared);
         let alone = self.share.write().await;
         let mut rows = count_rows(table);
+        // The newest map may have other primaries than the table whose rows were counted.
+        let share = max.map_or(u64::MAX, |max| share(table, max));
         let evicts_at = eviction::limit(table, table.primaries().count());
         let is_tight = evicts_at.is_some_and(|limit| rows_to_evict(rows + all, limit) > 0);
         self.is_tight.store(is_tight, Ordering::Relaxed);
-        let all_fit = !is_plain && quota.is_none() && all <= alone.saturating_sub(rows);
+        let all_fit = !is_plain && quota.is_none() && all <= share.saturating_sub(rows);
         let found = (!all_fit).then(look_up);
         let new = found.as_ref().map_or(all, NewRows::rows);
         self.credit.store(0, Ordering::Relaxed);
         self.credit_limit.store(limit, Ordering::Relaxed);
-        let exceeded = max.filter(|_| new > alone.saturating_sub(rows));
+        let exceeded = max.filter(|_| new > share.saturating_sub(rows));
         let spare = match quota.zip(found) {
             // The claim comes before the eviction, since a refused frame must remove no row.
             Some(((quota, limit), found)) if exceeded.is_none() || evicts_at.is_some() => {
@@ -221,10 +223,10 @@ impl Allowance {
                     .map(|key| key.get())
                     .collect()
             };
-            let evicted = evict_for(table, max, rows, new, own)?;
-            rows -= evicted.ok_or_else(|| max.refusal(&table.spec.name, new, rows, *alone))?;
+            let evicted = evict_for(table, share, rows, new, own)?;
+            rows -= evicted.ok_or_else(|| max.refusal(&table.spec.name, new, rows, share))?;
         }
-        let credit = spare.min(alone.saturating_sub(rows + new));
+        let credit = spare.min(share.min(*alone).saturating_sub(rows + new));
         // Credit only half, so that a recount triggers eviction before the table is full.
         let credit = if evicts_at.is_some() {
             credit / 2
@@ -408,7 +410,7 @@ impl Granted {
 /// than the node's share of the limit.
 fn evict_for(
     table: &Table,
-    max: RowsMax,
+    share: u64,
     rows: u64,
     new: u64,
     own: impl FnOnce() -> FxHashSet<u64>,
@@ -416,8 +418,6 @@ fn evict_for(
     let Some(policy) = eviction::policy(table) else {
         return Ok(None);
     };
-    // The allowance's share may be of a newer map than the shards whose rows were counted.
-    let share = share(table, max);
     let own = own();
     if own.len() as u64 > share {
         return Ok(None);
@@ -455,6 +455,23 @@ mod tests {
     use super::*;
     use crate::tables::ShardRole;
     use crate::testing::{ended, spec, table};
+
+    /// In a hand-over the share shrinks before the table with fewer primaries is served.
+    #[test]
+    fn the_rows_of_a_table_count_against_the_share_of_that_table() {
+        let mut spec = spec("t");
+        spec.limits.set("max-rows", "10").unwrap();
+        let table = table(1, spec);
+        let admit = |count: u64| {
+            let keys = Vec::from_iter((0..count).map(U64::new));
+            let keys = std::iter::once((0, &keys[..]));
+            ended(table.allowance.admit(&table, PushMode::Assign, keys)).is_ok()
+        };
+        for stored in [5, 20] {
+            ended(table.allowance.set(stored));
+            assert_eq!([admit(8), admit(11)], [true, false], "{stored}");
+        }
+    }
 
     /// The serving thread that admits a push also answers the probes of the backup's primary.
     #[test]
