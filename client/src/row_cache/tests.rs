@@ -112,7 +112,10 @@ fn a_share_grows_back_once_no_more_tables_come_and_go() {
     let step_ns = ROW_CACHE_REVIEWED_EVERY.as_nanos() as u64;
     let all = RowCaches::new(BYTES);
     let map = (&version(TableKind::Hashed, 1), true);
-    let kept = TableCache::new(&all);
+    let [first, kept] = [(); 2].map(|()| TableCache::new(&all));
+    pull(&first, map, 0);
+    pull(&kept, map, 0);
+    drop(first);
     for step in 0..4 {
         pull(&TableCache::new(&all), map, step * step_ns);
         let asked = pull(&kept, map, step * step_ns).0;
