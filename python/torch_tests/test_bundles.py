@@ -202,7 +202,10 @@ def test_what_no_server_could_run_is_refused(cluster, attach, name):
     serve(lambda: with_part("head", lambda _: shared), cluster, name)
     for part, why in [
         (("head", lambda _: shared), "'head' has the weights of another version"),
-        (("first", lambda model: model.users.weight.detach().sum()), "'first' is on the meta device"),
+        (
+            ("first", lambda model: model.users.weight.detach().sum()),
+            "'first' is on the meta device",
+        ),
     ]:
         with pytest.raises(mneme.MnemeError, match=why):
             serve(functools.partial(with_part, *part), cluster, name)
