@@ -15,6 +15,7 @@ import subprocess
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import mneme
 import mneme.torch
@@ -266,14 +267,17 @@ def test_a_forked_server_begins_with_the_model_that_is_live_by_then(cluster, att
     model = attach(Ranker())
     publish_bundle(model, name, number=1, label="live")
     publish_bundle(model, name, number=2)
-    served = serve(Ranker, cluster, name)
+    builds = []
+    served = serve(lambda: builds.append(None) or Ranker(), cluster, name)
     if (child := os.fork()) == 0:
         try:
             cluster.label_bundle(name, "live", 2)
-            os._exit(served.current().version.number)
+            with ThreadPoolExecutor(8) as threads:
+                found = threads.map(lambda _: served.current().version.number, range(8))
+                os._exit(10 * min(found) + len(builds))
         finally:
             os._exit(99)
-    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 2
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 22, "version 2, after two builds"
 
 
 def test_a_trainer_resumes_beside_its_readers(cluster, name, tmp_path):

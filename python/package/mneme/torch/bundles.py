@@ -6,7 +6,9 @@ import inspect
 import json
 import logging
 import math
+import os
 import re
+import threading
 import time
 import weakref
 from collections.abc import Iterator, Mapping
@@ -184,6 +186,8 @@ class Served:
         self._current = ModelVersion(load(version), version)
         #: The version that could not be loaded, why, the time of the next try, and the wait for it.
         self._failed: Optional[tuple[int, str, float, float]] = None
+        #: Lets one thread of a forked child load the model. A parent's lock might be held for good.
+        self._first_calls: dict[int, threading.Lock] = {}
         self._follower = Follower(bundle._name, self._follow)
         self._follower.start()
 
@@ -196,8 +200,10 @@ class Served:
     def current(self) -> ModelVersion:
         """The model for one request, and its version. Only the first call after a fork does I/O."""
         if not self._follower.is_started():  # a forked child, whose model may be old by now
-            self._follow()
-            self._follower.start()
+            with self._first_calls.setdefault(os.getpid(), threading.Lock()):
+                if not self._follower.is_started():
+                    self._follow()
+                    self._follower.start()
         return self._current
 
     @property
