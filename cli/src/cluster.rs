@@ -63,6 +63,8 @@ pub struct ClusterOptions {
     pub metrics_names: bool,
     /// Bytes of log between two checkpoints of a shard, if not the default.
     pub checkpoint_after: Option<u64>,
+    /// Each node's bytes for hot rows of tables on disk, if not the default.
+    pub disk_cache: Option<u64>,
 }
 
 impl ClusterOptions {
@@ -88,6 +90,7 @@ impl ClusterOptions {
             links: LinkOptions::default(),
         });
         settings.tcp = self.tcp;
+        settings.disk_cache_bytes = self.disk_cache;
         settings.fair_service = self.fair_service;
         settings
     }

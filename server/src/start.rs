@@ -91,6 +91,9 @@ pub struct NodeSettings {
     pub socket_dir: Option<PathBuf>,
     /// The time between two checks of each sealed file and checkpoint. The default is a week.
     pub scrub_interval: Duration,
+    /// The most memory beside the pools for hot rows of tables on disk; 0 turns that cache off. The
+    /// default is up to 256 MiB.
+    pub disk_cache_bytes: Option<u64>,
     /// The bytes that the node may use beside its pools, if the process has a limit.
     #[doc(hidden)]
     pub bytes_beside_pools: Option<u64>,
@@ -107,6 +110,7 @@ impl From<NodeOptions> for NodeSettings {
             fair_service: true,
             socket_dir: None,
             scrub_interval: SCRUB_INTERVAL_DEFAULT,
+            disk_cache_bytes: None,
             bytes_beside_pools: None,
             is_host_checked: false,
         }
@@ -119,6 +123,15 @@ impl NodeSettings {
         let tcp = self.usable_tcp();
         let options = &self.options;
         options.validate()?;
+        let room = self.bytes_beside_pools.map(|bytes| bytes / 2);
+        if let Some((asked, room)) = self.disk_cache_bytes.zip(room.or_else(machine_bytes))
+            && asked > room
+        {
+            let [asked, room] = [asked, room].map(mneme_proto::readable::bytes);
+            return Err(NodeError::Options(format!(
+                "--disk-cache {asked}: this node has memory for {room}: give less"
+            )));
+        }
         if !self.is_host_checked && !cfg!(mneme_simulation) {
             let node = crate::preflight::Nodes {
                 count: 1,
@@ -157,6 +170,7 @@ impl NodeSettings {
         Budget {
             bytes: self.bytes_beside_pools.unwrap_or_else(of_host),
             serving_threads: self.options.threads,
+            disk_cache: self.disk_cache_bytes,
         }
     }
 

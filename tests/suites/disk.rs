@@ -291,3 +291,25 @@ fn released_clients_pull_a_table_on_disk() {
         assert_eq!(run("pull t --keys 7")["rows"][0]["values"][0], 71.0);
     }
 }
+
+#[test]
+fn the_cache_of_hot_rows_takes_memory_as_it_fills_and_can_be_turned_off() {
+    let mut fleet = with_copies(1);
+    let blocks = |fleet: &Fleet| http::total(&fleet.metrics(), "mneme_disk_pulled_blocks_total");
+    for (options, is_cached) in [("--disk-cache 256MiB", true), ("--disk-cache 0", false)] {
+        fleet.setup(0).options = options;
+        fleet.restart(0).line("ready");
+        let (rows, keys) = (Rows::open(&fleet.client(), "t"), Vec::from_iter(0..SMALL));
+        assert!(rows.pull(&[0]) == values(&[0], 1));
+        let idle_bytes = fleet.nodes[0].resident_bytes();
+        assert!(rows.pull(&keys) == values(&keys, 1));
+        let read = blocks(&fleet);
+        assert!(rows.pull(&keys) == values(&keys, 1));
+        assert_eq!(blocks(&fleet) == read, is_cached);
+        assert!(fleet.nodes[0].resident_bytes() < idle_bytes + (48 << 20));
+    }
+    fleet.setup(0).options = "--disk-cache 1024TiB";
+    fleet
+        .restart(0)
+        .assert_fails(&["--disk-cache", "give less"]);
+}

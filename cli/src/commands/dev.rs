@@ -86,6 +86,10 @@ pub struct DevArgs {
     /// and costs disk bandwidth [default: the size of a node's tables on disk, at least 256MiB].
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     checkpoint_after: Option<u64>,
+    /// The most memory, beside the pools, for hot rows of tables on disk; 0 turns that cache off
+    /// [default: up to 256MiB].
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    disk_cache: Option<u64>,
     #[command(flatten)]
     resp: DevGatewayArgs,
 }
@@ -140,6 +144,7 @@ pub fn run(args: DevArgs, session: &Session) -> anyhow::Result<()> {
             http: optional_addr(args.http.as_ref()).await?,
             metrics_names: !args.no_metrics_names,
             checkpoint_after: args.checkpoint_after,
+            disk_cache: args.disk_cache,
         };
         let console = optional_addr(Some(&args.console).filter(|_| !args.no_console)).await?;
         let terminated = terminated()?;

@@ -146,6 +146,10 @@ pub struct ServerArgs {
     /// and costs disk bandwidth [default: the size of a node's tables on disk, at least 256MiB].
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     checkpoint_after: Option<u64>,
+    /// The most memory, beside the pools, for hot rows of tables on disk; 0 turns that cache off
+    /// [default: up to 256MiB].
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    disk_cache: Option<u64>,
     /// The time between two checks of each sealed file and checkpoint in the background, such as
     /// 12h [default: 7d].
     #[arg(long, value_name = "TIME")]
@@ -350,6 +354,7 @@ pub fn server(mut args: ServerArgs, session: &Session) -> anyhow::Result<()> {
         loop {
             let mut settings = NodeSettings::from(options.clone());
             settings.tcp = args.tcp;
+            settings.disk_cache_bytes = args.disk_cache;
             settings.bytes_beside_pools = bytes_beside_pools;
             settings.fair_service = !args.no_fair_service;
             settings.socket_dir.clone_from(&args.socket_dir);

@@ -12,7 +12,7 @@
 //! alone.
 
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
-use std::sync::atomic::{AtomicU8, AtomicU64, fence};
+use std::sync::atomic::{AtomicU8, AtomicU32, AtomicU64, fence};
 
 use mneme_proto::mix64::mix64;
 use zerocopy::FromZeros;
@@ -28,8 +28,12 @@ const WAYS: usize = 6;
 /// The cache.
 pub struct RowCache {
     sets: ZeroedSlice<Set>,
-    /// The row of way `w` in set `s` is row `s * WAYS + w`. Rows are padded to whole words.
+    /// The row of way `w` in set `s` is row `s * WAYS + w`, or the one that `places` has at that
+    /// index. Rows are padded to whole words.
     rows: ZeroedSlice<AtomicU64>,
+    /// Empty unless rows take their memory in order. `placed` is then the number of those rows.
+    places: ZeroedSlice<[AtomicU32; WAYS]>,
+    placed: AtomicU32,
     row_bytes: usize,
     /// Counts the rows that were offered. It seeds the random choices of an insertion.
     offered: AtomicU64,
@@ -96,16 +100,39 @@ impl RowCache {
         rows.div_ceil(WAYS as u64).saturating_mul(set_bytes)
     }
 
-    /// Creates an empty cache within `bytes`. Its memory is not touched until rows arrive.
-    /// If the system refuses that much memory, the cache holds no rows.
+    /// Creates an empty cache within `bytes`. Its memory is not touched until rows arrive, but a
+    /// few rows are enough to touch all its huge pages. If the system refuses that much memory, the
+    /// cache holds no rows.
     pub fn new(bytes: u64, row_bytes: usize) -> Self {
-        let count = (bytes / Self::bytes_for(1, row_bytes)) as usize;
-        let rows = ZeroedSlice::new(count * WAYS * row_bytes.div_ceil(8));
-        let both = rows.and_then(|rows| Ok((rows, ZeroedSlice::new(count)?)));
-        let (rows, sets) = both.unwrap_or_default();
+        Self::with_sets(
+            (bytes / Self::bytes_for(1, row_bytes)) as usize,
+            0,
+            row_bytes,
+        )
+    }
+
+    /// Like [`RowCache::new`], but rows take memory only as they arrive. A lookup touches one more
+    /// cache line for that.
+    pub(crate) fn growing(bytes: u64, row_bytes: usize) -> Self {
+        let set_bytes = Self::bytes_for(1, row_bytes) + size_of::<[AtomicU32; WAYS]>() as u64;
+        let count = (bytes / set_bytes).min(u64::from(u32::MAX) / WAYS as u64) as usize;
+        Self::with_sets(count, count, row_bytes)
+    }
+
+    fn with_sets(count: usize, placed_sets: usize, row_bytes: usize) -> Self {
+        let all = ZeroedSlice::new(count * WAYS * row_bytes.div_ceil(8)).and_then(|rows| {
+            Ok((
+                rows,
+                ZeroedSlice::new(count)?,
+                ZeroedSlice::new(placed_sets)?,
+            ))
+        });
+        let (rows, sets, places) = all.unwrap_or_default();
         Self {
             sets,
             rows,
+            places,
+            placed: AtomicU32::new(0),
             row_bytes,
             offered: AtomicU64::new(0),
         }
@@ -114,6 +141,7 @@ impl RowCache {
     /// The memory that the cache takes when it is full.
     pub fn bytes(&self) -> u64 {
         self.sets.len() as u64 * Self::bytes_for(1, self.row_bytes)
+            + size_of_val(&*self.places) as u64
     }
 
     /// Copies cached rows to `out`. `place` gives the key and the row number of each of
@@ -135,7 +163,11 @@ impl RowCache {
         for positions in positions.chunks(ROW_CACHE_KEYS_PREFETCHED) {
             let keys = positions.iter().map(|at| place(*at).0);
             for key in keys.clone() {
-                words::prefetch((&raw const self.sets[self.set_of(key)]).cast(), 1);
+                let set = self.set_of(key);
+                words::prefetch((&raw const self.sets[set]).cast(), 1);
+                if let Some(places) = self.places.get(set) {
+                    words::prefetch(places.as_ptr().cast(), size_of_val(places));
+                }
             }
             for (key, hit) in keys.zip(&mut hits) {
                 *hit = self.find(key);
@@ -173,7 +205,11 @@ impl RowCache {
     #[inline]
     fn row(&self, set: usize, way: usize) -> &[AtomicU64] {
         let words = self.row_bytes.div_ceil(8);
-        &self.rows[(set * WAYS + way) * words..][..words]
+        let placed = self
+            .places
+            .get(set)
+            .map(|at| at[way].load(Relaxed) as usize);
+        &self.rows[placed.unwrap_or(set * WAYS + way) * words..][..words]
     }
 
     /// Looks for `key`, and prefetches its row.
@@ -229,6 +265,11 @@ impl RowCache {
         }
         // A reader that sees any of the following stores also sees the odd sequence.
         fence(Release);
+        if let Some(places) = self.places.get(at)
+            && set.uses[way].load(Relaxed) == 0
+        {
+            places[way].store(self.placed.fetch_add(1, Relaxed), Relaxed);
+        }
         set.keys[way].store(key, Relaxed);
         set.uses[way].store(1, Relaxed);
         let words = self.row(at, way);

@@ -44,6 +44,18 @@ fn hits_are_exact_and_memory_is_bounded() {
     }
 }
 
+/// I-5.
+#[test]
+fn a_growing_cache_writes_only_as_much_memory_as_it_has_rows() {
+    let cache = RowCache::growing(1 << 20, 16);
+    assert!(cache.bytes() <= 1 << 20);
+    assert_eq!([0; 2].map(|_| pull(&cache, 1..101)), [0, 100]);
+    let last = cache.rows.iter().rposition(|word| word.load(Relaxed) != 0);
+    assert_eq!(last, Some(2 * 100 - 1));
+    pull(&cache, 0..300_000);
+    assert!(pull(&cache, 0..300_000) >= cache.sets.len() * WAYS);
+}
+
 #[test]
 fn a_cache_that_the_system_refuses_holds_nothing() {
     let cache = RowCache::new(1 << 62, 264);

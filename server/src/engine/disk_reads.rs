@@ -66,11 +66,12 @@ impl DiskReads {
         }
     }
 
-    /// Lets hot rows use a pool's free memory too. A node that serves from disk may leave it all
-    /// unused.
+    /// Lets hot rows use a pool's free memory too, unless their size is set. A node that serves
+    /// from disk may leave it all unused.
     pub(crate) fn borrow_from(&self, pools: &Pools, budget: Budget) {
         let own = budget.hot_rows();
-        if let Some(pool) = pools.iter().find(|pool| pool.is_ordinary()) {
+        let lender = pools.iter().find(|pool| pool.is_ordinary());
+        if let Some(pool) = lender.filter(|_| budget.disk_cache.is_none()) {
             pool.lend(HOT_ROWS_BYTES_MAX - own, |lent| {
                 self.shared.keep_hot_rows(own + lent);
                 Loan(Arc::clone(&self.shared), own)

@@ -10,6 +10,8 @@ use super::{LOG_BACKLOG_BYTES_MAX, REPLY_BYTES_MAX, REPLY_IDLE_BYTES_MAX, SAVED_
 pub(crate) struct Budget {
     pub(crate) bytes: u64,
     pub(crate) serving_threads: usize,
+    /// The bytes for the hot rows of tables on disk, if an operator has set them.
+    pub(crate) disk_cache: Option<u64>,
 }
 
 impl Default for Budget {
@@ -18,6 +20,7 @@ impl Default for Budget {
         Self {
             bytes: 4 << 30,
             serving_threads: 1,
+            disk_cache: None,
         }
     }
 }
@@ -54,12 +57,12 @@ impl Budget {
 
     /// The hot rows of tables on disk.
     pub(crate) fn hot_rows(self) -> u64 {
-        (self.bytes / 8).min(HOT_ROWS_BYTES_MAX)
+        (self.disk_cache).unwrap_or((self.bytes / 8).min(HOT_ROWS_BYTES_MAX))
     }
 }
 
-/// The most memory for the hot rows of tables on disk. The page cache has the rest. It is tiny in
-/// the simulation, so that pulls there read from the faulty disks.
+/// The most memory by default for the hot rows of tables on disk. The page cache has the rest. It
+/// is tiny in the simulation, so that pulls there read from the faulty disks.
 pub(crate) const HOT_ROWS_BYTES_MAX: u64 = if cfg!(mneme_simulation) {
     256
 } else {

@@ -150,6 +150,7 @@ pub fn run(args: &DemoArgs, session: &Session) -> anyhow::Result<()> {
             http: None,
             metrics_names: true,
             checkpoint_after: None,
+            disk_cache: None,
         })
         .await?;
         cluster.served().await?;

@@ -99,7 +99,7 @@ impl SharedDisk {
             let share = self.hot_bytes.load(Ordering::Relaxed) / caches.len() as u64;
             cache
                 .upgrade()
-                .inspect(|cache| cache.store(RowCache::new(share, *row_bytes).into()));
+                .inspect(|cache| cache.store(RowCache::growing(share, *row_bytes).into()));
         }
     }
 
