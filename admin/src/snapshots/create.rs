@@ -11,6 +11,7 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use mneme_client::blocking::Client;
+use mneme_proto::refusal::Refusal;
 use mneme_proto::snapshot::{PlaceRequest, SnapshotId, SnapshotState, StoredShard, Written};
 use mneme_proto::tenant::split_name;
 use mneme_snapshot::{LATEST, Manifest, StoredTable, make_directory};
@@ -19,7 +20,7 @@ use super::lanes::RemoteLanes;
 use super::parallel::{Tally, no_thread};
 use super::{Created, Place, SnapshotError, SnapshotRef, Snapshots, THREAD_NAME};
 use crate::Progress;
-use crate::limits::ABANDON_WAIT;
+use crate::limits::{ABANDON_WAIT, HAND_OVER_PAUSES};
 
 /// A snapshot to be taken, with the options of `mneme snapshot create`.
 #[derive(Debug, Clone)]
@@ -98,23 +99,30 @@ impl Snapshot {
     }
 
     /// Starts the snapshot, and returns once every shard has fixed its point in time. The snapshot
-    /// has all pushes acknowledged before the call, and none made after it. A retry would break
-    /// that promise, so unlike [`Snapshot::run`] this never retries.
+    /// has all pushes acknowledged before the call, and none made after it. A later retry would
+    /// break that promise, so unlike [`Snapshot::run`] this outlasts only a hand-over
+    /// within the call.
     ///
     /// # Errors
     /// A table, the place or the base does not exist or is not granted; the name is taken; a shard
     /// is not served.
     pub fn begin(&self, client: &Client) -> Result<PendingSnapshot, SnapshotError> {
         let began = Instant::now();
-        let mut job = self.plan(client)?;
-        let name = job.manifest.name.clone();
-        let total_rows = match job.announce().and_then(|()| job.lanes.begin()) {
-            Ok(rows) => rows,
-            Err(error) => {
-                job.abandon();
-                return Err(error);
-            }
+        let mut pauses = HAND_OVER_PAUSES.into_iter();
+        let (job, total_rows) = loop {
+            let mut job = self.plan(client)?;
+            let error = match job.announce().and_then(|()| job.lanes.begin()) {
+                Ok(rows) => break (job, rows),
+                Err(error) => error,
+            };
+            job.abandon();
+            let has_moved = matches!(
+                error.refusal(),
+                Some(Refusal::Unavailable { .. } | Refusal::NotServed { .. })
+            );
+            thread::sleep(pauses.next().filter(|_| has_moved).ok_or(error)?);
         };
+        let name = job.manifest.name.clone();
         let shared = Arc::new(Shared {
             tally: Tally::new(total_rows),
             outcome: Mutex::default(),
