@@ -67,6 +67,8 @@ pub use export::{Export, Exported};
 pub use holders::{Views, holders_text, still_held};
 pub use import::{Import, Imported};
 pub use mneme_files::{FileError, OnDuplicate, RowKeys};
+#[doc(hidden)]
+pub use moves::set_cluster;
 pub use moves::{Awaited, MoveWait};
 pub use progress::Progress;
 #[doc(hidden)]

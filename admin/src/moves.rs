@@ -3,8 +3,9 @@
 use std::time::Instant;
 
 use mneme_client::blocking::Client;
-use mneme_client::{ClientError, MoveCause, MoveGroup, Refusal};
+use mneme_client::{ClientError, Maintenance, MaintenanceStatus, MoveCause, MoveGroup, Refusal};
 use mneme_proto::tenant::split_name;
+use mneme_proto::version::CLUSTER_VERSION_FOURTH;
 
 use crate::limits::{HEARTBEAT_AWAITED_MAX, MOVES_BLOCKED_MAX};
 
@@ -135,4 +136,32 @@ impl MoveWait {
 
 fn blocked(why: &str) -> ClientError {
     ClientError::Refused(Refusal::unavailable(why))
+}
+
+/// Makes the `change` of the cluster's settings and sets `even_primaries`, or refuses both.
+///
+/// # Errors
+/// As [`Client::maintain`] and [`Client::set_even_primaries`].
+#[doc(hidden)]
+pub fn set_cluster(
+    client: &Client,
+    change: Maintenance,
+    even_primaries: Option<bool>,
+) -> Result<MaintenanceStatus, ClientError> {
+    let Some(evens) = even_primaries else {
+        return client.maintain(change);
+    };
+    if client.maintenance_status()?.version < CLUSTER_VERSION_FOURTH {
+        return Err(
+            Refusal::needs_cluster_version("even-primaries", CLUSTER_VERSION_FOURTH).into(),
+        );
+    }
+    let nothing = Maintenance::Set {
+        repair_after_ms: None,
+        copy_bytes_per_s: None,
+    };
+    if change != nothing {
+        client.maintain(change)?;
+    }
+    client.set_even_primaries(evens)
 }

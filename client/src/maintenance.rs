@@ -56,8 +56,19 @@ impl Client {
         self.ask_status(CatalogueRequest::Maintain(change)).await
     }
 
-    /// Lists the tables that would have an unserved shard if this node stopped. If the list is
-    /// empty, the node can stop safely. The call needs the role `admin`.
+    /// Sets whether the cluster evens out its primaries after a node has returned, as it does by
+    /// default. It needs the role `admin` and cluster version 4.
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`] in an older cluster; [`ClientError::Catalogue`].
+    pub async fn set_even_primaries(&self, evens: bool) -> Result<MaintenanceStatus, ClientError> {
+        self.ask_status(CatalogueRequest::EvenPrimaries(evens))
+            .await
+    }
+
+    /// Lists the tables that would have an unserved shard if this node stopped, or whose copies
+    /// are returning to another node. If the list is empty, the node can stop safely. The call
+    /// needs the role `admin`.
     ///
     /// # Errors
     /// [`ClientError::Refused`] for an unknown node; [`ClientError::Catalogue`].

@@ -353,6 +353,10 @@ pub const JOINER_RESERVE_BYTES: u64 = 2 << 20;
 /// How long a node gets no joiner after one has failed on it.
 pub const MOVE_FAILURE_PAUSE: Duration = Duration::from_secs(5);
 
+/// How long a table's primaries stay after one has declined a hand-over. Each attempt makes the
+/// table's clients fetch its map.
+pub(crate) const HAND_OVER_PAUSE: Duration = Duration::from_secs(5);
+
 /// The longest pause before a shard whose copying keeps failing is tried again.
 pub const MOVE_FAILURE_PAUSE_MAX: Duration = Duration::from_secs(5 * 60);
 

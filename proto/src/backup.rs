@@ -48,6 +48,11 @@ pub struct CatalogueBackup {
     #[rkyv(with = crate::tags::Bundles)]
     #[serde(default, with = "crate::tags::Bundles")]
     pub bundles: Vec<BundleRecord>,
+    /// Whether the primaries stay where they are after a node has returned.
+    #[doc(hidden)]
+    #[rkyv(with = crate::tags::KeepsPrimaries)]
+    #[serde(default, with = "crate::tags::KeepsPrimaries")]
+    pub keeps_primaries: bool,
 }
 
 /// A tenant in a backup.

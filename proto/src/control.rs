@@ -398,6 +398,10 @@ pub enum CatalogueRequest {
     /// Read bundles, or wait for a label to move.
     #[doc(hidden)]
     ReadBundles(Box<BundleQuery>),
+    /// Set whether the primaries are evened out after a node has returned. The answer is
+    /// `Maintenance`.
+    #[doc(hidden)]
+    EvenPrimaries(bool),
 }
 
 /// A table's sealed generations.

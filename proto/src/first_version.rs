@@ -178,9 +178,11 @@ fn of_catalogue(request: CatalogueRequest) -> u16 {
         | Ask::NoteSnapshot(_)
         | Ask::LastSnapshot { .. } => 4,
         Ask::WatchTables { .. } | Ask::UpdateMaps(_) => 5,
-        Ask::PublishAll(_) | Ask::NoteVersion { .. } | Ask::EditBundle(_) | Ask::ReadBundles(_) => {
-            6
-        }
+        Ask::PublishAll(_)
+        | Ask::NoteVersion { .. }
+        | Ask::EditBundle(_)
+        | Ask::ReadBundles(_)
+        | Ask::EvenPrimaries(_) => 6,
     }
 }
 

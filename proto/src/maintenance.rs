@@ -195,9 +195,13 @@ pub struct MaintenanceStatus {
     pub nodes: Vec<(String, Versions)>,
     /// The versions of each member of the catalogue, by id.
     pub members: Vec<(u64, Versions)>,
+    /// Whether the primaries are evened out after a node has returned.
+    #[rkyv(with = crate::tags::EvensPrimaries)]
+    pub evens_primaries: bool,
 }
 
-/// A table that a node's stop would leave without service in some shards.
+/// A table that a node's stop would leave without service in some shards. If both counts are 0, the
+/// stop would only keep another node's copies from returning.
 #[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize)]
 pub struct StopObstacle {
     /// The table's name.

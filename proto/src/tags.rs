@@ -63,6 +63,8 @@ type CatchesUp = Tag<19>;
 pub(crate) type StateBytes = Tag<20>;
 pub(crate) type Bundles = Tag<21, 4>;
 pub(crate) type FilledFrom = Tag<22, 4>;
+pub(crate) type EvensPrimaries = Tag<23>;
+pub(crate) type KeepsPrimaries = Tag<24, 4>;
 
 /// Begins a section. No text begins with its first byte.
 const MAGIC: &[u8] = b"\xFFmnemetg";

@@ -59,14 +59,14 @@ impl ClusterLink {
         py: Python<'_>,
         repair_after_ms: Option<u64>,
         copy_bytes_per_s: Option<u64>,
-    ) -> PyResult<String> {
-        self.maintain(
-            py,
-            Maintenance::Set {
-                repair_after_ms,
-                copy_bytes_per_s,
-            },
-        )
+        even_primaries: Option<bool>,
+    ) -> PyResult<()> {
+        let change = Maintenance::Set {
+            repair_after_ms,
+            copy_bytes_per_s,
+        };
+        let set = |client: &_| mneme_admin::set_cluster(client, change, even_primaries).map(drop);
+        self.0.get().call(py, None, set)
     }
 
     fn finalize(&self, py: Python<'_>) -> PyResult<String> {

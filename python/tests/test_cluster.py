@@ -18,6 +18,12 @@ def test_a_table_is_copied_drained_rebalanced_and_compacted():
 
         cluster.set(repair_after=1.5, copy_bandwidth=1 << 24)
         assert cluster.show()["repair_after_s"] == 1.5
+        assert cluster.show()["even_primaries"]
+        with pytest.raises(mneme.MnemeError, match="copy-bandwidth"):
+            cluster.set(copy_bandwidth=1, even_primaries=False)
+        assert cluster.show()["even_primaries"]
+        cluster.set(even_primaries=False)
+        assert not cluster.show()["even_primaries"]
         table.set(replicas=2)
         cluster.wait()
         assert cluster.stop_obstacles(node) == []

@@ -302,6 +302,10 @@ pub const BACKUP_START_SILENCE: Duration = Duration::from_secs(15);
 /// cannot be unlimited.
 pub const BACKUP_IDLE_SILENCE: Duration = Duration::from_secs(600);
 
+/// How long a backup may be silent while expired or evicted rows wait for it. A node that restarts
+/// within this time keeps its copies.
+pub(crate) const BACKUP_REMOVALS_SILENCE: Duration = Duration::from_secs(15);
+
 /// How long requests wait for a backup whose node says that it is applying a new map. That can
 /// include reading or writing all rows of the table.
 pub const BACKUP_BUSY: Duration = Duration::from_secs(60);

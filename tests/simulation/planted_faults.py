@@ -70,6 +70,42 @@ FAULTS = [
         seeds_min=5,
     ),
     Fault(
+        "catch-up-fills-the-disk",
+        "server/src/node/local_copies/joining.rs",
+        "while !log.is_filling_disk() {",
+        "while $ON || !log.is_filling_disk() {",
+        scenario="before_its_log_fills_the_disk",
+    ),
+    Fault(
+        "node-locks-a-table-for-its-jobs",
+        "server/src/node/local_copies/preparing.rs",
+        "mneme_host::simulated::host().job_lag().await;",
+        "{ let _held = if $ON { Some(self.lock_table(table.id).await) } else { None };\n"
+        "mneme_host::simulated::host().job_lag().await; }",
+        scenario="while_a_job_of_the_table_hangs",
+    ),
+    Fault(
+        "node-hands-over-during-a-scan",
+        "server/src/node/replication/mover.rs",
+        "let may_decline =",
+        "let may_decline = !$ON &&",
+        scenario="even_out_around_a_scan",
+    ),
+    Fault(
+        "expiry-waits-for-a-stopped-node",
+        "server/src/replica/primary.rs",
+        "self.shard.has_uncommitted_removals();",
+        "!$ON && self.shard.has_uncommitted_removals();",
+        scenario="rows_expire_beside_a_stopped_node",
+    ),
+    Fault(
+        "catalogue-lets-a-node-stop-too-soon",
+        "meta/src/planner/returns.rs",
+        "&& good.contains(&stopping)",
+        "&& !$ON && good.contains(&stopping)",
+        scenario="a_rolling_restart_of_full_nodes",
+    ),
+    Fault(
         "node-does-not-sync-its-log",
         "server/src/log/segments.rs",
         "file.sync()?;\n        used.end = end;",

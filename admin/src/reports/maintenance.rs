@@ -20,6 +20,7 @@ pub struct Upkeep {
     processes: Vec<Process>,
     repair_after_s: f64,
     copy_bytes_per_s: u64,
+    even_primaries: bool,
     draining: Vec<String>,
     rebalancing: bool,
     moves: Vec<MoveGroup>,
@@ -104,6 +105,7 @@ impl From<MaintenanceStatus> for Upkeep {
             processes,
             repair_after_s: Duration::from_millis(status.settings.repair_after_ms).as_secs_f64(),
             copy_bytes_per_s: status.settings.copy_bytes_per_s,
+            even_primaries: status.evens_primaries,
             draining: status.draining,
             rebalancing: status.is_rebalancing,
             moves: status.moves,
@@ -210,6 +212,7 @@ impl Upkeep {
                 "copy bandwidth",
                 format!("{}/s for each node", bytes(self.copy_bytes_per_s)),
             ),
+            ("even primaries", self.even_primaries.to_string()),
         ];
         head.extend((!self.draining.is_empty()).then(|| ("draining", self.draining.join(", "))));
         let line = |process: &Process| {

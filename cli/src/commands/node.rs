@@ -54,7 +54,8 @@ enum NodeCommand {
         #[arg(long)]
         cancel: bool,
     },
-    /// Exit with 0 only if every shard is still served, and takes pushes, when this node stops.
+    /// Exit with 0 only if every shard is still served, and takes pushes, when this node stops, and
+    /// none of them waits for a copy on a node that has restarted.
     Stoppable {
         /// The node.
         name: String,
@@ -245,6 +246,8 @@ struct Stoppable<'a> {
 fn stoppable(node: &str, session: &Session) -> anyhow::Result<()> {
     let tables = &session.with_client(|client| Obstacle::all(client, node))?;
     let stoppable = tables.is_empty();
+    let shards = |t: &Obstacle| t.found.unserved_shards + t.found.shards_below_min_replicas;
+    let only_waits = tables.iter().all(|table| shards(table) == 0);
     let line = |table: &Obstacle| {
         let found = &table.found;
         let shards = [found.unserved_shards, found.shards_below_min_replicas];
@@ -259,10 +262,18 @@ fn stoppable(node: &str, session: &Session) -> anyhow::Result<()> {
     };
     session.print(&report, || match stoppable {
         true => format!("node '{node}' can stop: other nodes serve all its shards"),
+        false if only_waits => format!("node '{node}' cannot stop yet"),
         false => columns(&header, tables.iter().map(line)),
     })?;
     if !stoppable {
         let names = listed(tables.iter().map(|table| table.listed_name.as_str()));
+        if only_waits {
+            bail!(
+                "node '{node}' is needed until the copies of {names} are back on another node: \
+                 wait, or end the wait with `mneme node drain` of the node that `mneme status` \
+                 names"
+            );
+        }
         bail!(
             "node '{node}' is needed by {names}: wait for missing copies (`mneme cluster wait`), \
              give the tables more (`mneme table set --replicas`), or drain the node"

@@ -29,6 +29,9 @@ enum ClusterCommand {
         /// The most that one node copies in a second, sent and received together, such as 256MiB.
         #[arg(long, value_name = "SIZE", value_parser = parse_size, group = "change")]
         copy_bandwidth: Option<u64>,
+        /// Whether the primaries are evened out after a node has returned.
+        #[arg(long, value_name = "BOOL", group = "change")]
+        even_primaries: Option<bool>,
     },
     /// Wait until all repairs and moves have ended. It fails if they are blocked.
     Wait,
@@ -48,11 +51,15 @@ pub fn run(args: &ClusterArgs, session: &Session) -> anyhow::Result<()> {
         ClusterCommand::Set {
             repair_after,
             copy_bandwidth,
-        } => client.maintain(Maintenance::Set {
-            repair_after_ms: repair_after
-                .map(|span| span.0.as_millis().try_into().unwrap_or(u64::MAX)),
-            copy_bytes_per_s: copy_bandwidth,
-        })?,
+            even_primaries,
+        } => {
+            let change = Maintenance::Set {
+                repair_after_ms: repair_after
+                    .map(|span| span.0.as_millis().try_into().unwrap_or(u64::MAX)),
+                copy_bytes_per_s: copy_bandwidth,
+            };
+            mneme_admin::set_cluster(&client, change, even_primaries)?
+        }
         ClusterCommand::Wait => {
             moves::wait(&client, Awaited::All, session)?;
             return moves::print(session, "no copies move", client.maintenance_status()?);

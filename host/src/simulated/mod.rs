@@ -29,6 +29,8 @@ pub trait Host {
     /// Resolves when a node may see an answer of the catalogue, other than a lease renewal. The
     /// simulated network cannot delay single answers, because it sees only encrypted packets.
     fn catalogue_lag(&self) -> Pin<Box<dyn Future<Output = ()> + Send>>;
+    /// Resolves when a node's long work for a map may go on.
+    fn job_lag(&self) -> Pin<Box<dyn Future<Output = ()> + Send>>;
     fn listen(&self, addr: SocketAddr) -> Box<dyn Listener>;
     fn connect(&self, addr: SocketAddr) -> Box<dyn Stream>;
     fn generator(&self) -> RefMut<'_, StdRng>;

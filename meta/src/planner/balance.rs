@@ -22,6 +22,19 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// Plans the hand-overs that follow a node's return. It leaves out the shards that lack a copy,
+    /// whose primaries know what that has missed, and those whose primaries count admissions or are
+    /// being restored.
+    pub(super) fn even_primaries(&mut self, settled: &[Shard<'a>]) {
+        for &shard in settled.iter().filter(|shard| shard.table.takes_pushes()) {
+            let options = &shard.table.options;
+            let is_whole = (shard.set.members()).all(|copy| self.state.is_promotable(copy));
+            if is_whole && !options.retention.filters_keys() && !options.restoring {
+                self.balance_primary(shard);
+            }
+        }
+    }
+
     /// Plans moves that even out the nodes' use of `store`, and returns the shards that move.
     fn balance_store(&mut self, settled: &[Shard<'a>], store: Store) -> BTreeSet<ShardId> {
         let mut held = BTreeMap::<NodeId, Vec<Shard<'a>>>::new();
@@ -106,6 +119,7 @@ impl<'a> Planner<'a> {
         let primary = shard.set.primary().and_then(|copy| led(copy.node));
         if let (Some((most, _)), Some((fewest, node))) = (primary, fewest)
             && most > fewest + 1
+            && !self.observed.declined.contains(&shard.table.id)
         {
             let plan = MovePlan {
                 cause: MoveCause::Rebalance,

@@ -7,10 +7,12 @@
 //!   failure domain.
 //! * `nodes`: the load of each node, and the choice of a joiner's node.
 //! * `balance`: the moves that even out memory, disks and primaries.
+//! * `returns`: the copies that are about to be back on a node that was away.
 
 mod balance;
 mod needs;
 mod nodes;
+mod returns;
 #[cfg(test)]
 mod tests;
 
@@ -33,6 +35,7 @@ use crate::state::copy_health::{Condition, CopyReports};
 use crate::state::moves::{MovePlan, ShardMove};
 use crate::state::record::{ReplicaRecord, ShardRecord, TableRecord};
 use nodes::{Nodes, Store};
+pub(crate) use returns::awaiting_copies;
 
 /// What the leader knows of one node.
 #[derive(Debug, Clone, Default)]
@@ -70,6 +73,15 @@ pub struct Observed {
     /// The shards whose copying has failed `CATCH_UP_TRIES` times.
     #[doc(hidden)]
     pub retried: BTreeSet<ShardId>,
+    /// The nodes that keep ending before they have their copies back.
+    #[doc(hidden)]
+    pub relapsing: BTreeSet<NodeId>,
+    /// Whether a node has returned since the primaries were last evened out.
+    #[doc(hidden)]
+    pub has_return: bool,
+    /// The tables in which a primary has just declined a hand-over, for a scan or a snapshot.
+    #[doc(hidden)]
+    pub declined: BTreeSet<TableId>,
 }
 
 /// A move that is running or is wanted.
@@ -170,31 +182,9 @@ struct Planner<'a> {
 /// fewest copies come before all others. `rebalances` adds those that even out the nodes.
 #[must_use]
 pub fn plan(state: &State, observed: &Observed, rebalances: bool) -> Vec<Task> {
-    let shards = || {
-        let made = state.tables().filter(|t| t.state() != TableState::Creating);
-        made.flat_map(|table| {
-            let bytes = observed.table_bytes.get(&table.id).copied().unwrap_or(0);
-            let bytes = (bytes / table.shards.len().max(1) as u64).max(PLANNED_SHARD_BYTES_MIN);
-            let is_logged = table.takes_pushes()
-                && table.spec.durability == Durability::Disk
-                && state.upkeep().version >= CLUSTER_VERSION_THIRD;
-            table.replica_sets().map(move |(id, set)| Shard {
-                table,
-                id,
-                set,
-                bytes,
-                is_logged,
-                is_retried: observed.retried.contains(&id),
-            })
-        })
-    };
-    let mut planner = Planner {
-        state,
-        observed,
-        nodes: Nodes::new(state, observed, shards()),
-        domains: state.node_registry().domains(),
-        tasks: Vec::new(),
-    };
+    let shards = || shards(state, observed);
+    let mut planner = Planner::new(state, observed);
+    let evens = observed.has_return && state.upkeep().evens_primaries();
     for shard in shards() {
         if let Some(running) = shard.table.move_of(shard.id.shard) {
             planner.add(shard, running.plan, TaskState::Running);
@@ -204,16 +194,50 @@ pub fn plan(state: &State, observed: &Observed, rebalances: bool) -> Vec<Task> {
     for shard in shards().filter(|shard| shard.table.move_of(shard.id.shard).is_none()) {
         let before = planner.tasks.len();
         planner.plan_shard(shard);
-        if rebalances && planner.tasks.len() == before && planner.obstacle(shard).is_none() {
+        let is_balanced = rebalances || evens;
+        if is_balanced && planner.tasks.len() == before && planner.obstacle(shard).is_none() {
             settled.push(shard);
         }
     }
-    planner.balance(&settled);
+    match rebalances {
+        true => planner.balance(&settled),
+        false => planner.even_primaries(&settled),
+    }
     planner.tasks.sort_by_key(|t| (t.plan.cause, t.live));
     planner.tasks
 }
 
+/// The shards of all tables that have been made.
+fn shards<'a>(state: &'a State, observed: &'a Observed) -> impl Iterator<Item = Shard<'a>> {
+    let made = state.tables().filter(|t| t.state() != TableState::Creating);
+    made.flat_map(move |table| {
+        let bytes = observed.table_bytes.get(&table.id).copied().unwrap_or(0);
+        let bytes = (bytes / table.shards.len().max(1) as u64).max(PLANNED_SHARD_BYTES_MIN);
+        let is_logged = table.takes_pushes()
+            && table.spec.durability == Durability::Disk
+            && state.upkeep().version >= CLUSTER_VERSION_THIRD;
+        table.replica_sets().map(move |(id, set)| Shard {
+            table,
+            id,
+            set,
+            bytes,
+            is_logged,
+            is_retried: observed.retried.contains(&id),
+        })
+    })
+}
+
 impl<'a> Planner<'a> {
+    fn new(state: &'a State, observed: &'a Observed) -> Self {
+        Self {
+            state,
+            observed,
+            nodes: Nodes::new(state, observed, shards(state, observed)),
+            domains: state.node_registry().domains(),
+            tasks: Vec::new(),
+        }
+    }
+
     fn add(&mut self, shard: Shard<'a>, plan: MovePlan, mut state: TaskState) {
         if state == TaskState::Ready {
             state = self.risk(shard, plan).map_or(state, TaskState::Waits);
@@ -361,7 +385,7 @@ fn is_wanted(state: &State, table: &TableRecord, set: &ShardRecord, running: &Sh
     let has_cause = match running.plan.cause {
         MoveCause::Repair => live < table.options.copies() as usize || is_sick(running.plan.leaver),
         MoveCause::Drain => is_draining(running.plan.leaver),
-        MoveCause::Rebalance => {
+        MoveCause::Rebalance if running.plan.joiner.is_some() => {
             state.upkeep().is_rebalancing || nodes.shares_domain(set, nodes.domains())
         }
         _ => true,

@@ -148,7 +148,7 @@ impl<'a> Planner<'a> {
     }
 
     /// How much longer repairs wait for an absent or sick node to recover.
-    fn awaited_for(&self, node: NodeId) -> Option<Duration> {
+    pub(super) fn awaited_for(&self, node: NodeId) -> Option<Duration> {
         let node = self.nodes.0.get(&node)?;
         let patience = Duration::from_millis(self.state.upkeep().settings.repair_after_ms);
         let is_away = node.record.entry.dead || !node.facts.is_responsive;

@@ -69,6 +69,10 @@ impl Node<'_> {
 
     /// Whether the node `is_fit`, has no copy of the shard, and has space for one.
     pub(super) fn takes(&self, shard: Shard<'_>) -> bool {
+        self.is_fit() && !self.facts.has_failed_joiner && !self.holds(shard) && self.has_room(shard)
+    }
+
+    pub(super) fn has_room(&self, shard: Shard<'_>) -> bool {
         let bytes = shard.stored_bytes();
         // A tenth more, because the shard may grow while it is copied.
         let needed = bytes + bytes / 10 + JOINER_RESERVE_BYTES;
@@ -77,10 +81,7 @@ impl Node<'_> {
             true => !shard.is_retried || free.saturating_add(bytes) >= needed,
             false => free >= needed,
         };
-        self.is_fit()
-            && !self.facts.has_failed_joiner
-            && !self.holds(shard)
-            && (bytes == shard.bytes || self.facts.free_disk_bytes >= shard.bytes)
+        (bytes == shard.bytes || self.facts.free_disk_bytes >= shard.bytes)
             && self.free(shard).is_some_and(has_room)
     }
 
@@ -90,7 +91,7 @@ impl Node<'_> {
         shard.is_logged && nodes.any(|node| node == self.record.entry.node)
     }
 
-    fn holds(&self, shard: Shard<'_>) -> bool {
+    pub(super) fn holds(&self, shard: Shard<'_>) -> bool {
         let mut copies = shard.set.members();
         copies.any(|copy| copy.node == self.record.entry.node && !copy.gone)
     }

@@ -221,6 +221,37 @@ fn a_returning_node_keeps_its_turn_until_its_attempts_are_used_up() {
 }
 
 #[test]
+fn a_stop_waits_for_returning_copies_but_not_without_end() {
+    let mut cluster = Cluster::new(&["a", "b", "c", "d"]);
+    let table = cluster.create(&[&[1, 2, 3]]);
+    let waits = |cluster: &Cluster, name| {
+        !awaiting_copies(&cluster.state, &cluster.observed, name).is_empty()
+    };
+    assert!(!waits(&cluster, "n1"));
+    let set = cluster.table(table).shards[0].clone();
+    let (shard, epoch, node) = (0.into(), set.epoch, NodeId(2));
+    cluster.apply(Command::RemoveCopies {
+        by: (NodeId(1), set.replicas[0].incarnation),
+        table,
+        copies: vec![CopyRemoval { shard, epoch, node }],
+    });
+    let all = ["n1", "n2", "n3", "n4"].map(|name| waits(&cluster, name));
+    assert_eq!(all, [true, false, true, false]);
+    cluster.facts(2).fault = Some("it is full".into());
+    assert!(!waits(&cluster, "n1"));
+    cluster.facts(2).fault = None;
+    cluster.observed.retried.insert(ShardId { table, shard });
+    assert!(!waits(&cluster, "n1"));
+    cluster.observed.retried.clear();
+    cluster.lose(2, 301);
+    assert!(!waits(&cluster, "n1"));
+    cluster.lose(2, 10);
+    assert!(waits(&cluster, "n1"));
+    cluster.maintain(drain("n2", true));
+    assert!(!waits(&cluster, "n1"));
+}
+
+#[test]
 fn the_shards_with_the_fewest_copies_are_repaired_first() {
     let mut cluster = Cluster::new(&[""; 6]);
     cluster.create(&[&[1, 2, 4], &[1, 2, 4]]);

@@ -68,7 +68,9 @@ pub(super) fn word(request: &CatalogueRequest) -> &'static str {
         CatalogueRequest::FinishMoves { .. } => "finish_moves",
         CatalogueRequest::NodeStops { .. } => "node_stops",
         CatalogueRequest::AnnounceMember { .. } => "announce_member",
-        CatalogueRequest::Maintain(_) => "maintain_the_cluster",
+        CatalogueRequest::Maintain(_) | CatalogueRequest::EvenPrimaries(_) => {
+            "maintain_the_cluster"
+        }
         CatalogueRequest::ListMoves { .. } => "list_moves",
         CatalogueRequest::Stoppable { .. } => "check_a_stop",
         CatalogueRequest::ListRemovedCopies { .. } => "list_removed_copies",
@@ -117,6 +119,7 @@ pub(super) const fn takes_effect_once(request: &CatalogueRequest) -> bool {
             | CatalogueRequest::ChangeRepository(_)
             | CatalogueRequest::SetReadOnly { .. }
             | CatalogueRequest::Maintain(_)
+            | CatalogueRequest::EvenPrimaries(_)
             | CatalogueRequest::RestoreRemovedCopies { .. }
             | CatalogueRequest::Revoke(_)
             | CatalogueRequest::Unrevoke { .. }
@@ -205,6 +208,7 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
         | Ask::RemoveNode { .. }
         | Ask::RenameNode { .. }
         | Ask::Maintain(_)
+        | Ask::EvenPrimaries(_)
         | Ask::Stoppable { .. }
         | Ask::Members
         | Ask::Answering

@@ -394,6 +394,7 @@ impl Member {
                     .await
             }
             Ask::Maintain(change) => self.maintain(origin, change).await,
+            Ask::EvenPrimaries(evens) => self.set_even_primaries(origin, evens).await,
             Ask::ListMoves { with_rebalance } => Ok(self.moves_status(peer, with_rebalance)),
             Ask::Stoppable { node } => self.stop_obstacles(peer, &node).await,
             Ask::ListRemovedCopies { table } => self.removed_copies(peer, &table),

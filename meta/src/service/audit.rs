@@ -133,6 +133,7 @@ fn of_cluster(request: &CatalogueRequest) -> Option<String> {
             TenantEdit::Drop { name } => format!("dropped tenant {name}"),
         },
         Ask::Maintain(change) => of_maintenance(change),
+        Ask::EvenPrimaries(evens) => format!("changed cluster settings: even_primaries={evens}"),
         Ask::EditBundle(edit) => of_bundle(&edit.0, &edit.1),
         Ask::RejoinNode { name } => format!("let node {name} rejoin"),
         Ask::RemoveNode { name } => format!("removed node {name}"),

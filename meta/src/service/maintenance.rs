@@ -8,7 +8,7 @@ use mneme_net::catalogue::CatalogueLink;
 use mneme_net::{Endpoint, Role, cluster_versions};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, SealedReplica, TableRef};
 use mneme_proto::ids::{NodeId, ShardId, TableGeneration, TableId};
-use mneme_proto::maintenance::{Maintenance, MaintenanceStatus, MoveGroup};
+use mneme_proto::maintenance::{Maintenance, MaintenanceStatus, MoveGroup, StopObstacle};
 use mneme_proto::moves::{FinishedMove, MoveEnd};
 use mneme_proto::refusal::Refusal;
 use tokio::time::sleep;
@@ -77,11 +77,30 @@ impl Member {
         Ok(self.moves_status(origin.peer, false))
     }
 
+    pub(super) async fn set_even_primaries(
+        &self,
+        origin: &RequestOrigin<'_>,
+        evens: bool,
+    ) -> Answer {
+        self.write(origin.once(Command::EvenPrimaries(evens)))
+            .await?;
+        Ok(self.moves_status(origin.peer, false))
+    }
+
     pub(super) async fn stop_obstacles(&self, peer: &Caller, node: &str) -> Answer {
         let reports = self.leader.fresh_copy_reports().await;
-        let mut obstacles = self
-            .view
-            .read(|state| reports.stop_obstacles(state, node))?;
+        let (state, mut observed) = self.observe();
+        observed.copies.silent.extend(&reports.silent);
+        let mut obstacles = reports.stop_obstacles(&state, node)?;
+        for table in planner::awaiting_copies(&state, &observed, node) {
+            if obstacles.iter().all(|obstacle| obstacle.table != table) {
+                obstacles.push(StopObstacle {
+                    table,
+                    unserved_shards: 0,
+                    shards_below_min_replicas: 0,
+                });
+            }
+        }
         for obstacle in &mut obstacles {
             obstacle.table = peer.table_name(&obstacle.table);
         }
@@ -150,12 +169,13 @@ impl Member {
         for FinishedMove { shard, epoch, end } in moves {
             let joiner = self.view.read(|state| {
                 let running = state.table(&TableRef::Id(table)).ok()?.move_of(*shard)?;
-                running.plan.joiner.filter(|_| running.epoch == *epoch)
+                (running.epoch == *epoch).then_some(running.plan.joiner)
             });
             let shard = *shard;
             match (end, joiner) {
-                (_, None) => {}
-                (MoveEnd::Failed(why), Some(node)) => {
+                (MoveEnd::Failed(_), Some(None)) => leases.moves.note_declined(table, now),
+                (_, None | Some(None)) => {}
+                (MoveEnd::Failed(why), Some(Some(node))) => {
                     tracing::warn!(%table, %shard, %node, %why, "a copy was not made");
                     (leases.moves).note_failure(ShardId { table, shard }, node, why, now);
                 }
@@ -178,6 +198,7 @@ impl Member {
         status.settings = upkeep.settings;
         status.version = upkeep.version;
         status.is_rebalancing = upkeep.is_rebalancing;
+        status.evens_primaries = upkeep.evens_primaries();
         for node in state.nodes() {
             let name = &node.entry.name;
             status

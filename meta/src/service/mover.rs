@@ -6,16 +6,17 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use mneme_proto::cache::CacheGeometry;
-use mneme_proto::ids::{NodeId, Revision, ShardId, TableGeneration, TableId};
+use mneme_proto::ids::{Incarnation, NodeId, Revision, ShardId, TableGeneration, TableId};
 use mneme_proto::limits::CATCH_UP_TRIES;
 use mneme_proto::maintenance::{Maintenance, MoveCause};
+use mneme_proto::map::TableState;
 use mneme_proto::moves::Activity;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::limits::{
-    FAILURE_BYTES_MAX, MOVE_FAILURE_PAUSE, MOVE_FAILURE_PAUSE_MAX, MOVE_FAILURES_KEPT, MOVES_IDLE,
-    MOVES_INTERVAL, MOVES_INTERVAL_MIN, REPORTED_WITHIN,
+    FAILURE_BYTES_MAX, HAND_OVER_PAUSE, MOVE_FAILURE_PAUSE, MOVE_FAILURE_PAUSE_MAX,
+    MOVE_FAILURES_KEPT, MOVES_IDLE, MOVES_INTERVAL, MOVES_INTERVAL_MIN, REPORTED_WITHIN,
 };
 use crate::planner::{self, NodeFacts, Observed, Task, TaskState};
 use crate::service::leases::Leases;
@@ -35,6 +36,14 @@ pub(super) struct MoveReports {
     failed_shards: BTreeMap<ShardId, Failures>,
     /// The newest load of each table with open loads, and when the leader first saw it.
     loads: BTreeMap<TableId, (TableGeneration, Duration)>,
+    /// The process of each node that works, and `None` for a node that is dead or sick.
+    processes: BTreeMap<NodeId, Option<Incarnation>>,
+    /// How many returns of nodes were seen, and after how many the primaries were even.
+    returns: (u64, u64),
+    /// How often each node has returned since it last had all its mutable copies.
+    relapses: BTreeMap<NodeId, u32>,
+    /// Until when the primaries of each table are not asked again for a hand-over that can wait.
+    declined: BTreeMap<TableId, Duration>,
 }
 
 /// The failed moves of one shard since its last successful one.
@@ -60,7 +69,34 @@ impl MoveReports {
     }
 
     pub(super) fn note_success(&mut self, shard: ShardId) {
-        self.failed_shards.remove(&shard);
+        // The primaries may have been evened out without this shard, while it paused.
+        self.returns.0 += u64::from(self.failed_shards.remove(&shard).is_some());
+    }
+
+    pub(super) fn note_declined(&mut self, table: TableId, now: Duration) {
+        self.declined.insert(table, now + HAND_OVER_PAUSE);
+    }
+
+    /// Counts the nodes that have returned since the last call. A new leader also counts those that
+    /// have yet to get their copies back.
+    fn note_returns(&mut self, state: &State) {
+        let process = |node: &NodeRecord| {
+            let works =
+                !node.entry.dead && state.node_registry().sickness(node.entry.node).is_none();
+            (node.entry.node, works.then_some(node.entry.incarnation))
+        };
+        let before = std::mem::replace(&mut self.processes, state.nodes().map(process).collect());
+        for (node, now) in &self.processes {
+            if now.is_some() && before.get(node).is_some_and(|before| before != now) {
+                self.returns.0 += 1;
+                *self.relapses.entry(*node).or_default() += 1;
+            }
+        }
+        if before.is_empty() || !self.relapses.is_empty() {
+            let lacking = lacking_copies(state);
+            self.returns.0 += u64::from(before.is_empty() && !lacking.is_empty());
+            self.relapses.retain(|node, _| lacking.contains(node));
+        }
     }
 
     fn failing(&mut self, now: Duration) -> BTreeMap<ShardId, String> {
@@ -93,11 +129,31 @@ impl MoveReports {
     }
 }
 
+/// The nodes with a copy of a replicated mutable table that is removed, or not served yet.
+fn lacking_copies(state: &State) -> BTreeSet<NodeId> {
+    let mut nodes = BTreeSet::new();
+    let is_served = |t: &&TableRecord| t.takes_pushes() && t.state() != TableState::Creating;
+    for table in state
+        .tables()
+        .filter(is_served)
+        .filter(|t| t.is_replicated())
+    {
+        for (id, set) in table.replica_sets() {
+            let unserved = set.members().filter(|copy| !state.is_promotable(copy));
+            nodes.extend(unserved.map(|copy| copy.node));
+            nodes.extend(table.removed_from(id.shard));
+        }
+    }
+    nodes
+}
+
 impl Leases {
     /// What the planner needs to know beside the state.
     pub fn observe(&mut self, state: &State, now: Duration) -> Observed {
         let loading = self.moves.loading(state, now);
         let failing = self.moves.failing(now);
+        self.moves.note_returns(state);
+        self.moves.declined.retain(|_, until| now < *until);
         let facts = |node: &NodeRecord| {
             let id = node.entry.node;
             let failed_at = self.moves.failed_nodes.get(&id);
@@ -137,8 +193,16 @@ impl Leases {
             .failed_shards
             .iter()
             .filter(|(_, failures)| failures.count >= CATCH_UP_TRIES);
+        let relapsing = self
+            .moves
+            .relapses
+            .iter()
+            .filter(|(_, n)| **n > CATCH_UP_TRIES);
         Observed {
+            relapsing: relapsing.map(|(node, _)| *node).collect(),
             retried: retried.map(|(shard, _)| *shard).collect(),
+            has_return: self.moves.returns.0 > self.moves.returns.1,
+            declined: self.moves.declined.keys().copied().collect(),
             nodes,
             copies,
             table_bytes: state.tables().map(|t| (t.id, bytes(t))).collect(),
@@ -190,6 +254,7 @@ impl Member {
         if !obsolete.is_empty() {
             self.write(Command::CancelMoves(obsolete)).await?;
         }
+        let returns = self.leader.leases().0.moves.returns.0;
         let (mut state, mut observed) = self.observe();
         let is_rebalancing = state.upkeep().is_rebalancing;
         let mut tasks = planner::plan(&state, &observed, is_rebalancing);
@@ -203,7 +268,7 @@ impl Member {
             observed.copies.silent.extend(fresh.silent);
             tasks = planner::plan(&state, &observed, is_rebalancing);
         }
-        let is_idle = tasks.is_empty() && !is_rebalancing;
+        let is_idle = tasks.is_empty() && !is_rebalancing && !observed.has_return;
         // A new leader knows the sizes of mutable shards once their nodes have sent counts.
         let knows_sizes = {
             let (leases, now) = self.leader.leases();
@@ -222,11 +287,19 @@ impl Member {
         let is_settled = |node: &NodeFacts| {
             (node.is_responsive || node.silent > REPORTED_WITHIN) && !node.has_failed_joiner
         };
-        if is_rebalancing
-            && knows_sizes
+        let is_done = knows_sizes
             && !tasks.iter().any(is_busy)
-            && observed.nodes.values().all(is_settled)
-        {
+            && observed.declined.is_empty()
+            && observed.nodes.values().all(is_settled);
+        // A node that has returned may still be recovering its copies.
+        let is_recovering = |table: &TableRecord| {
+            let mut live = table.replicas().filter(|copy| state.is_live(copy));
+            table.takes_pushes() && table.is_replicated() && !live.all(|c| state.is_promotable(c))
+        };
+        if observed.has_return && is_done && !state.tables().any(is_recovering) {
+            self.leader.leases().0.moves.returns.1 = returns;
+        }
+        if is_rebalancing && is_done {
             let change = Maintenance::Rebalance { runs: false };
             let members = Vec::new();
             self.write(Command::Maintain { change, members }).await?;

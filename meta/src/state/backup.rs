@@ -84,6 +84,7 @@ impl State {
         backup.cluster = self.cluster.unwrap_or_default();
         backup.lineage = self.lineage(None);
         backup.settings = self.upkeep.settings;
+        backup.keeps_primaries = self.upkeep.keeps_primaries;
         backup.draining = draining.map(|node| node.entry.name.clone()).collect();
         backup.tenants = self.tenants.backup();
         backup.repositories = self.repositories().to_vec();
@@ -118,6 +119,7 @@ impl State {
     /// the same nodes and tables.
     fn take_backup(&mut self, backup: CatalogueBackup, is_new_cluster: bool) {
         self.upkeep.settings = backup.settings;
+        self.upkeep.keeps_primaries = backup.keeps_primaries;
         self.tenants.merge_backup(backup.tenants);
         let mut added = self.repositories.merge_backup(&backup.repositories);
         added.retain(|name| backup.read_only.contains(name));

@@ -339,6 +339,8 @@ pub enum Command {
         BundleEdit,
         Option<Vec<TableId>>,
     ),
+    /// Sets whether the primaries are evened out after a node has returned.
+    EvenPrimaries(#[serde(serialize_with = "mneme_proto::since::needs::<7, _, _>")] bool),
 }
 
 impl Command {

@@ -7,7 +7,7 @@ use mneme_proto::ids::{Incarnation, NodeId};
 use mneme_proto::maintenance::{ClusterSettings, Maintenance, StopObstacle, Versions};
 use mneme_proto::readable::bytes;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::version::{CLUSTER_VERSION_FIRST, CLUSTER_VERSION_SECOND};
+use mneme_proto::version::{CLUSTER_VERSION_FIRST, CLUSTER_VERSION_FOURTH, CLUSTER_VERSION_SECOND};
 use serde::{Deserialize, Serialize};
 
 use super::copy_health::CopyReports;
@@ -27,6 +27,12 @@ pub struct Upkeep {
     pub version: u32,
     /// What the members of the catalogue have announced, by id.
     members: BTreeMap<u64, Versions>,
+    /// Whether the primaries stay where they are after a node has returned.
+    #[serde(
+        deserialize_with = "mneme_proto::since::version::<7, _, _>",
+        skip_serializing_if = "mneme_proto::since::omits::<7, _>"
+    )]
+    pub(super) keeps_primaries: bool,
 }
 
 impl Default for Upkeep {
@@ -36,6 +42,7 @@ impl Default for Upkeep {
             is_rebalancing: false,
             version: CLUSTER_VERSION_FIRST,
             members: BTreeMap::new(),
+            keeps_primaries: false,
         }
     }
 }
@@ -54,6 +61,12 @@ impl Upkeep {
     #[must_use]
     pub fn member(&self, id: u64) -> Versions {
         self.members.get(&id).cloned().unwrap_or_default()
+    }
+
+    /// Whether the primaries are evened out after a node has returned. An older node would not put
+    /// its scans and snapshots first.
+    pub(crate) const fn evens_primaries(&self) -> bool {
+        !self.keeps_primaries && self.version >= CLUSTER_VERSION_FOURTH
     }
 
     /// Whether the cluster has version 2 or a later one.
@@ -169,6 +182,14 @@ impl State {
             self.upkeep = upkeep;
         }
         Ok(self.done())
+    }
+
+    pub(super) fn set_even_primaries(&mut self, evens: bool) -> Outcome {
+        if self.upkeep.keeps_primaries == evens {
+            self.advance();
+            self.upkeep.keeps_primaries = !evens;
+        }
+        self.done()
     }
 
     fn drain(&mut self, name: &str, drains: bool) -> Result<Outcome, Refusal> {

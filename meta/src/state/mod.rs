@@ -227,6 +227,7 @@ impl State {
             Command::CancelMoves(moves) => Ok(self.cancel_moves(&moves)),
             Command::RestoreRemoved { table, copies } => self.restore_removed(&table, &copies),
             Command::NodeStopped { node, incarnation } => self.node_stopped(node, incarnation),
+            Command::EvenPrimaries(evens) => Ok(self.set_even_primaries(evens)),
             Command::Maintain { change, members } => self.maintain(change, &members),
             Command::Announce { who, versions } => self.announce(who, versions),
             Command::Once {

@@ -66,7 +66,7 @@ frozen! {
         Today::NoteExport { .. } | Today::NoteSnapshot(_) | Today::LastSnapshot { .. } => None,
         Today::WatchTables { .. } | Today::UpdateMaps(_) => None,
         Today::PublishAll(_) | Today::NoteVersion { .. } => None,
-        Today::EditBundle(_) | Today::ReadBundles(_) => None,
+        Today::EditBundle(_) | Today::ReadBundles(_) | Today::EvenPrimaries(_) => None,
         Today::SetReadOnly { .. } | Today::ListReadOnly => None,
     }
 

@@ -33,17 +33,23 @@ class Cluster:
         return found
 
     def set(
-        self, *, repair_after: Optional[float] = None, copy_bandwidth: Optional[int] = None
+        self,
+        *,
+        repair_after: Optional[float] = None,
+        copy_bandwidth: Optional[int] = None,
+        even_primaries: Optional[bool] = None,
     ) -> None:
         """Changes the settings that are given.
 
         A node may be away for `repair_after` seconds before its copies are made again on other
-        nodes. Each node copies at most `copy_bandwidth` bytes in a second.
+        nodes. Each node copies at most `copy_bandwidth` bytes in a second. With `even_primaries`,
+        the primaries are evened out after a node has returned.
         """
         for name, value in (("repair_after", repair_after), ("copy_bandwidth", copy_bandwidth)):
             if value is not None and not 0 <= value < 2**53:
                 raise InvalidError(f"{name}: {value} is not a number from 0 to 2**53")
-        self._link.set(None if repair_after is None else round(repair_after * 1000), copy_bandwidth)
+        repair_after_ms = None if repair_after is None else round(repair_after * 1000)
+        self._link.set(repair_after_ms, copy_bandwidth, even_primaries)
 
     def drain(self, node: str, *, wait: bool = False, force: bool = False) -> None:
         """Moves all copies off a node, and gives it no new ones.
@@ -76,7 +82,10 @@ class Cluster:
         self._link.wait("all", "")
 
     def stop_obstacles(self, node: str) -> list[dict[str, Any]]:
-        """The tables that a stop of this node would leave without service; empty if it can stop."""
+        """The tables that a stop of this node would leave without service; empty if it can stop.
+
+        A table whose counts are both 0 waits for copies that are returning to another node.
+        """
         found: list[dict[str, Any]] = json.loads(self._link.stop_obstacles(node))
         return found
 

@@ -278,9 +278,7 @@ fn backup_for(
         None => {
             let joiner = local.joiner.as_ref().and_then(|slot| slot.get());
             let copy = local.mutable.as_ref().or(joiner);
-            copy.cloned()
-                .or_else(|| local.returning.as_ref()?.get()?.upgrade())
-                .ok_or_else(no_backup)
+            copy.cloned().ok_or_else(no_backup)
         }
     }
 }

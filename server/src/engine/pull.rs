@@ -95,7 +95,11 @@ pub fn layout(table: &Table, view: &PullView<'_>) -> Result<Layout, Refusal> {
 pub(super) fn is_known(table: &Table, view: &PullView<'_>, lease: &Lease) -> bool {
     let generation = TableGeneration(view.header.generation.get());
     if generation.0 != 0 || table.is_sealed() {
-        return table.knows_generation(generation);
+        // No map lists a joiner, so the client knows that its move has ended.
+        let mut places =
+            (view.groups.iter()).filter_map(|g| table.places.get(g.shard.get() as usize));
+        return table.knows_generation(generation)
+            && !(table.is_moving && places.any(|p| p.joins()));
     }
     let needs_map = view.header.max_staleness_ms().is_some() && table.has_lapsed();
     view.groups.iter().all(|group| {

@@ -34,3 +34,10 @@ pub(crate) const COMPARED_ENTRIES_MAX: usize = 1024;
 
 /// How long removed copies stay in memory after their node has last been given a copy.
 pub(crate) const REMOVED_KEPT_MS: u64 = 600_000;
+
+/// How long after its last page an unfinished scan still postpones a hand-over that can wait.
+pub(crate) const SCAN_IDLE_MS: u64 = 60_000;
+
+/// With less free disk space than this, in percent of the log's size, the copies that keep the log
+/// from being cut give up their catch-up. The space that is left takes their files.
+pub(crate) const FREE_PERCENT_OF_LOG_MIN: u64 = 50;

@@ -47,7 +47,7 @@ use mneme_proto::ids::LogIndex;
 use mneme_proto::refusal::Refusal;
 use rustc_hash::FxHashMap;
 
-use crate::limits::SEGMENT_BYTES_MIN;
+use crate::limits::{FREE_PERCENT_OF_LOG_MIN, SEGMENT_BYTES_MIN};
 use checkpointer::Checkpointer;
 use disk::{Disk, Folder};
 use found::Found;
@@ -343,7 +343,8 @@ impl Log {
     /// causes.
     pub(crate) fn is_filling_disk(&self) -> bool {
         let free = self.counters.free_bytes.load(Ordering::Relaxed);
-        (1..self.counters.log_bytes.load(Ordering::Relaxed) / 2).contains(&free)
+        let log_bytes = self.counters.log_bytes.load(Ordering::Relaxed);
+        (1..log_bytes / 100 * mneme_host::limit!(FREE_PERCENT_OF_LOG_MIN)).contains(&free)
     }
 
     /// Sets the most bytes that may wait for the disk.

@@ -4,6 +4,7 @@
 
 mod tenants;
 
+pub(crate) mod copies;
 pub(crate) mod disk;
 mod retention;
 mod scrape;

@@ -41,7 +41,7 @@ impl Node {
                 .await;
             for table in self.engine().tables.one_by_one() {
                 let freed = match table.is_sealed() {
-                    true => self.local_copies.move_replaced_to_disk(table.id).await,
+                    true => self.local_copies.save_closed(table.id).await,
                     false => self.local_copies.release_empty_shards(&table).await,
                 };
                 match freed {

@@ -117,7 +117,7 @@ fn scan_mutable(
 ) -> Result<Option<u64>, Refusal> {
     // Hashed rows have other slots in another copy and after a recovery from disk, so a cursor also
     // identifies the region that it belongs to.
-    let core = mutable.core();
+    let mut core = mutable.core();
     let mark = match rules.dense {
         Some(_) => 0,
         None => mix64(core.rows().header().generation.0) << CURSOR_SLOT_BITS,
@@ -129,5 +129,9 @@ fn scan_mutable(
             "it was reset or moved, or its node restarted, during the scan: begin again",
         ));
     }
-    Ok(visit_batch(core.rows(), slot, rows_max, visit).map(|next| mark | next))
+    let next = visit_batch(core.rows(), slot, rows_max, visit);
+    if rules.dense.is_none() {
+        (core.unlogged()).note_scan(cursor == 0, next.is_none(), now_ms());
+    }
+    Ok(next.map(|next| mark | next))
 }

@@ -14,7 +14,6 @@ use super::local_copies::LocalCopies;
 use super::storage::UnverifiedShard;
 use crate::limits::RETRY_PAUSE;
 use crate::sharing::Dropped;
-use crate::tables::Table;
 
 /// Verifies the adopted shards one at a time, after the node has loaded all its tables.
 pub(super) async fn verify_adopted(local_copies: Arc<LocalCopies>) {
@@ -50,7 +49,7 @@ pub(super) async fn replace_damaged(
         "a kept region is damaged and no longer served: its rows are loaded again"
     );
     let mut held = local_copies.lock_table(table).await;
-    let set = held.sealed.get_mut(&generation);
+    let set = held.versions.sealed.get_mut(&generation);
     let served = set.and_then(|set| {
         let same = set.get(&shard).is_some_and(|s| Arc::ptr_eq(s, &sealed));
         same.then(|| set.remove(&shard)).flatten()
@@ -59,16 +58,10 @@ pub(super) async fn replace_damaged(
         // The shard was dropped meanwhile.
         return;
     };
-    let files = held.files.entry(generation).or_default();
+    let files = held.versions.files.entry(generation).or_default();
     files.insert(shard, file);
     // Release the damaged shard first: there may not be enough memory for both copies.
-    if let Some(known) = local_copies.engine.tables.get(table) {
-        let mut without = Table::clone(&known);
-        if let Some(set) = held.sealed.get(&generation) {
-            without.sealed.insert(generation, Arc::new(set.clone()));
-        }
-        local_copies.engine.tables.put(Arc::new(without));
-    }
+    local_copies.republish(table, &held);
     drop((sealed, held));
     local_copies
         .storage

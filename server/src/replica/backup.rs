@@ -50,11 +50,6 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         self.is_turned_down
     }
 
-    /// Keeps a removed copy from catching up, because it is about to be put away.
-    pub(crate) const fn turn_down(&mut self) {
-        self.is_turned_down = true;
-    }
-
     /// Whether a joiner has some of its primary's rows, but not all.
     #[doc(hidden)]
     pub const fn is_mixed(&self) -> bool {

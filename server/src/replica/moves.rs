@@ -25,6 +25,8 @@ pub(super) struct Move {
     hands_over: bool,
     phase: Phase,
     source: Source,
+    /// Why the joiner's removed copy cannot catch up, until that is logged.
+    why_whole: Option<&'static str>,
     /// How far the joiner has confirmed the copy.
     stage: Stage,
     /// When the joiner last answered.
@@ -127,6 +129,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
                 hands_over,
                 phase: Phase::Probing,
                 source: Source::AllRows,
+                why_whole: None,
                 stage: Stage::Empty,
                 heard_ms: now_ms,
                 rows: (0, 0),
@@ -144,6 +147,11 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     /// The number of rows that the joiner has confirmed.
     pub fn rows_copied(&self) -> u64 {
         self.moving.as_ref().map_or(0, |moving| moving.rows.0)
+    }
+
+    /// Returns once why the joiner's removed copy was turned down.
+    pub(crate) fn take_why_whole(&mut self) -> Option<&'static str> {
+        self.moving.as_mut()?.why_whole.take()
     }
 
     /// Whether the joiner on `node` needs messages although no entry is due.
@@ -176,12 +184,16 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
                     && moving.source == Source::AllRows
                     && is_serving =>
             {
-                let Some(base) = self.shard.begin_catch_up(node, entries) else {
-                    moving.source = Source::AllRowsAgain;
-                    return;
-                };
-                moving.source = Source::Changes(base);
-                self.confirm_joiner(node, &Verdict::Empty, now_ms);
+                match self.shard.begin_catch_up(node, entries) {
+                    Ok(base) => {
+                        moving.source = Source::Changes(base);
+                        self.confirm_joiner(node, &Verdict::Empty, now_ms);
+                    }
+                    Err(why) => {
+                        moving.source = Source::AllRowsAgain;
+                        moving.why_whole = Some(why);
+                    }
+                }
             }
             // Fail the move: a joiner that is short of memory would make the primary refuse pushes.
             // A copy that returns may be as full as it was.
@@ -198,7 +210,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     }
 
     /// Fails the move and drops the joiner, unless the move is already being completed.
-    fn give_up(&mut self, why: String) {
+    pub(crate) fn give_up(&mut self, why: String) {
         if let Some(moving) = &mut self.moving
             && matches!(moving.phase, Phase::Probing | Phase::Copying(_))
         {

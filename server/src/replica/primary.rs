@@ -276,7 +276,9 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         // `max_staleness` wait for nothing, but need a new primary to open before their bound is
         // over.
         let is_awaited = is_awaited || self.is_moving() || self.lags_until_open();
+        let removes_rows = self.shard.has_uncommitted_removals();
         let backup = self.backup_mut(node)?;
+        let is_awaited = is_awaited || removes_rows && backup.silence.delays_removals();
         match is_owed {
             true => backup.check_silence(now_ms, is_awaited, is_starting),
             false => backup.acquit(),

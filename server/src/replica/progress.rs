@@ -7,8 +7,8 @@ use mneme_proto::ids::{LogIndex, NodeId};
 use mneme_proto::refusal::Refusal;
 
 use crate::limits::{
-    BACKUP_BUSY, BACKUP_IDLE_SILENCE, BACKUP_LOOK_INTERVAL, BACKUP_SILENCE, BACKUP_STALL,
-    BACKUP_START_SILENCE, JOINER_STALL,
+    BACKUP_BUSY, BACKUP_IDLE_SILENCE, BACKUP_LOOK_INTERVAL, BACKUP_REMOVALS_SILENCE,
+    BACKUP_SILENCE, BACKUP_STALL, BACKUP_START_SILENCE, JOINER_STALL,
 };
 use crate::shard::rows::Capacity;
 
@@ -100,6 +100,11 @@ impl Silence {
     /// Whether the backup has owed an answer for `BACKUP_IDLE_SILENCE`, the longest timeout.
     pub(super) fn is_too_long(&self) -> bool {
         self.unheard.max(self.stalled) >= BACKUP_IDLE_SILENCE
+    }
+
+    /// Whether rows that are due for removal have waited long enough for the backup.
+    pub(super) fn delays_removals(&self) -> bool {
+        self.unheard >= BACKUP_REMOVALS_SILENCE
     }
 
     /// For how long the backup has given no sign of life, not even a refusal, if that is long

@@ -199,9 +199,8 @@ impl<B: Background> Service<B> {
         let Some((id, needs)) = request.needs() else {
             return Ok(None);
         };
-        let known = self.engine.tables.get(id);
-        let known = known.filter(|table| knows_map(table, request));
-        let table = self.permitted(caller, id, known, needs).await?;
+        let known = || (self.engine.tables.get(id)).filter(|table| knows_map(table, request));
+        let table = self.permitted_once(caller, id, known, needs).await?;
         check_not_cache(&table, request)?;
         let shards = shards_of(request).into_iter();
         self.engine.until_open(&table, shards).await;

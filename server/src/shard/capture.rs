@@ -17,7 +17,7 @@ use super::effects::Effects;
 use super::rows::Rows;
 use super::walk::rows_from;
 use crate::contention::lock;
-use crate::limits::{CAPTURED_BYTES_AT_ONCE, ROWS_PER_COPY};
+use crate::limits::{CAPTURED_BYTES_AT_ONCE, ROWS_PER_COPY, SCAN_IDLE_MS};
 
 /// The rows that were saved from several shards and have not been taken yet.
 #[derive(Debug, Default)]
@@ -104,6 +104,22 @@ impl<R: Rows> Shard<R> {
     /// Whether a snapshot is still scanning the slots, so that rows must not change slots.
     pub(crate) fn is_captured(&self) -> bool {
         self.captures.iter().any(|c| !c.saved.is_closed())
+    }
+
+    /// Notes a page of a scan whose cursor is valid only in this copy.
+    pub(crate) fn note_scan(&mut self, is_first: bool, is_last: bool, now_ms: u64) {
+        let open = if self.is_scanned(now_ms) {
+            self.scans.0
+        } else {
+            0
+        };
+        let open = (open + u32::from(is_first)).saturating_sub(is_last.into());
+        self.scans = (open.max((!is_last).into()), now_ms);
+    }
+
+    /// Whether such a scan is under way. One that stays idle counts as abandoned.
+    pub(crate) const fn is_scanned(&self, now_ms: u64) -> bool {
+        self.scans.0 > 0 && now_ms < self.scans.1 + SCAN_IDLE_MS
     }
 
     /// Applies effects, after saving the rows that captures have yet to take.

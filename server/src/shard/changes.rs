@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use mneme_host::limit;
 use mneme_memory::Slot;
-use mneme_proto::ids::{LogIndex, NodeId};
+use mneme_proto::ids::{Epoch, LogIndex, NodeId};
 use mneme_proto::limits::CATCH_UP_TRIES;
 
 use super::effects::Effects;
@@ -22,6 +22,8 @@ pub(super) struct Changes {
     /// The commit point at the removal, and the entries that waited then. A former primary may have
     /// applied some of those.
     since: Vec<EntryId>,
+    /// The epoch of the removal. This primary has ordered all entries from then on.
+    epoch: Epoch,
     /// A sparse bitmap of slots. A tree grows without a pause.
     set: BTreeMap<u64, u64>,
     deleted: Vec<u64>,
@@ -60,6 +62,7 @@ impl<R: Rows> Shard<R> {
             node,
             Changes {
                 since,
+                epoch: self.epoch,
                 ..Changes::default()
             },
         );
@@ -92,14 +95,29 @@ impl<R: Rows> Shard<R> {
     }
 
     /// Begins the catch-up of the copy on `node`, whose recent entries are `held`. Returns the
-    /// entry from which it goes on, or `None` if it must be copied whole.
-    pub(crate) fn begin_catch_up(&mut self, node: NodeId, held: &[EntryId]) -> Option<LogIndex> {
-        let changes = self.changes.get_mut(&node)?;
-        let common = held.iter().find(|entry| changes.since.contains(entry))?;
+    /// entry from which it goes on, or why it must be copied whole.
+    pub(crate) fn begin_catch_up(
+        &mut self,
+        node: NodeId,
+        held: &[EntryId],
+    ) -> Result<LogIndex, &'static str> {
+        let changes = self.changes.get_mut(&node).ok_or(
+            "since its removal the primary has changed or restarted, the rows were relocated, or \
+             too many were deleted",
+        )?;
+        // An earlier attempt may have brought all rows, and failed before the copy was listed.
+        let own = changes.epoch..=self.epoch;
+        let is_later = |entry: &EntryId| changes.tries > 0 && own.contains(&entry.epoch);
+        let is_common = |entry: &&EntryId| changes.since.contains(entry) || is_later(entry);
+        let common = held.iter().find(is_common);
+        let common = common.filter(|entry| entry.index <= self.applied.index);
+        let common = common.ok_or("it has other entries than it had at its removal")?;
         changes.deleted_before = changes.deleted.len() as u64;
         changes.tries += 1;
-        (changes.tries <= CATCH_UP_TRIES && common.index <= self.applied.index)
-            .then_some(common.index)
+        match changes.tries <= CATCH_UP_TRIES {
+            true => Ok(common.index),
+            false => Err("its attempts to catch up are used up"),
+        }
     }
 
     /// Like [`Shard::copy_rows`], for the changes that `node` has missed, which must still be

@@ -129,6 +129,8 @@ pub struct Shard<R> {
     waiting: Waiting,
     /// The snapshots that have yet to take some rows.
     captures: Vec<Capture>,
+    /// The number of unfinished scans, and the time of their last page.
+    scans: (u32, u64),
     digest: Option<Box<digest::RunningDigest>>,
     /// What the copies that this primary has removed have missed.
     changes: BTreeMap<NodeId, changes::Changes>,
@@ -151,6 +153,7 @@ impl<R: Rows> Shard<R> {
             applied: Applied::default(),
             waiting: Waiting::default(),
             captures: Vec::new(),
+            scans: (0, 0),
             digest: None,
             changes: BTreeMap::new(),
             relocation: None,

@@ -267,6 +267,11 @@ impl<R: Rows> Shard<R> {
         self.order_removal(Body::EvictRows, next, now_ms, work)
     }
 
+    /// Whether rows that are to be removed wait for the commit of their entries.
+    pub(crate) fn has_uncommitted_removals(&self) -> bool {
+        self.waiting.removals() > 0
+    }
+
     /// Whether few enough removals are uncommitted that more may be ordered.
     fn takes_removals(&self) -> bool {
         self.waiting.removals() < REMOVALS_WAITING_MAX

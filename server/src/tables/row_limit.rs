@@ -441,10 +441,12 @@ pub fn check_load(table: &Table, rows: u64) -> Result<(), Refusal> {
     }
 }
 
-/// This node's share of the row limit, in proportion to the shards whose primary it is.
+/// This node's share of the row limit, in proportion to the shards whose primary it is. The rows of
+/// one that is being made cannot be counted yet, so no other may use its part.
 #[must_use]
 pub fn share(table: &Table, max: RowsMax) -> u64 {
-    let here = table.places.iter().filter(|p| p.is_primary()).count();
+    let primaries = table.places.iter().filter(|p| p.is_primary());
+    let here = primaries.filter(|p| !p.is_being_made()).count();
     max.share(here as u32, table.places.len() as u32)
 }
 
@@ -471,6 +473,21 @@ mod tests {
             ended(table.allowance.set(stored));
             assert_eq!([admit(8), admit(11)], [true, false], "{stored}");
         }
+    }
+
+    #[test]
+    fn a_shard_that_is_being_made_has_no_share_and_is_awaited() {
+        let mut spec = spec("t");
+        spec.shards = 2;
+        spec.limits.set("max-rows", "1000").unwrap();
+        let mut table = table(1, spec);
+        table.is_replicated = true;
+        let max = table.spec.rows_max().unwrap();
+        (table.places[1].mutable, table.places[1].is_ahead_of_map) = (None, true);
+        assert_eq!(
+            (share(&table, max), table.awaited_copies()),
+            (max.share(1, 2), 1)
+        );
     }
 
     /// The serving thread that admits a push also answers the probes of the backup's primary.

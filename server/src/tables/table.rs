@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 
 use mneme_memory::SealedShard;
 use mneme_memory::sealed::disk::BadBlock;
@@ -51,9 +51,9 @@ pub struct LocalShard {
     pub moving: Option<Arc<MoveRole>>,
     /// The new copy that a move is filling on this node, once it is created.
     pub joiner: Option<JoinerSlot>,
-    /// The removed copy that takes the joiner's messages until that slot is filled.
+    /// Whether the move only evens out the primaries, so that it can wait.
     #[doc(hidden)]
-    pub returning: Option<Arc<OnceLock<Weak<MutableShard>>>>,
+    pub is_move_optional: bool,
     /// The id of a removed copy that this node keeps until the replica set is complete.
     pub kept: Option<Epoch>,
     /// Whether that copy has no live one to catch up with.
@@ -114,6 +114,11 @@ impl LocalShard {
     #[must_use]
     pub const fn is_primary(&self) -> bool {
         self.mine && matches!(self.role, ShardRole::Primary(_))
+    }
+
+    /// Whether the node has yet to make the mutable copy that the map lists here.
+    pub(crate) const fn is_being_made(&self) -> bool {
+        self.is_ahead_of_map && self.mutable.is_none() && self.outage.is_none()
     }
 
     /// Whether a move is copying the shard to this node.
@@ -496,7 +501,7 @@ impl Table {
     #[must_use]
     pub fn awaited_copies(&self) -> usize {
         let is_awaited = |local: &&LocalShard| match local.mine {
-            true => local.lost || local.outage.is_some(),
+            true => local.lost || local.outage.is_some() || local.is_being_made(),
             false => local.kept.is_some(),
         };
         match self.is_replicated && !self.is_lost {

@@ -233,6 +233,7 @@ every!(catalogue_requests(of: &Target) -> CatalogueRequest {
     },
     CatalogueRequest::Maintain(_) => CatalogueRequest::Maintain(Maintenance::Finalize),
     CatalogueRequest::ListMoves { .. } => CatalogueRequest::ListMoves { with_rebalance: true },
+    CatalogueRequest::EvenPrimaries(_) => CatalogueRequest::EvenPrimaries(true),
     CatalogueRequest::Stoppable { .. } => CatalogueRequest::Stoppable { node: "n1".into() },
     CatalogueRequest::ListRemovedCopies { .. } => CatalogueRequest::ListRemovedCopies {
         table: of.table.clone(),

@@ -3,9 +3,9 @@
 use std::time::Instant;
 
 use mneme_tests::fleet::Fleet;
-use mneme_tests::limits::{SOON, promised};
+use mneme_tests::limits::{SOON, promised, short_or_soak};
 use mneme_tests::rows::Rows;
-use mneme_tests::wait_until;
+use mneme_tests::{http, wait_until};
 use rustix::process::Signal;
 
 use super::{create, equal_copies, heal, revive, rounds, three_nodes, under_load, workload};
@@ -13,11 +13,15 @@ use super::{create, equal_copies, heal, revive, rounds, three_nodes, under_load,
 /// Makes a process of an unoptimized build speak one version more.
 const NEWER: &str = "export MNEME_TEST_CLUSTER_VERSION=5";
 
-fn restart_node(fleet: &mut Fleet, node: usize, before: &str) {
+fn until_stoppable(fleet: &Fleet, node: usize) {
     let stoppable = ["node", "stoppable", &format!("n{node}")];
     wait_until(SOON, "a node that can stop", || {
         fleet.mneme().run(&stoppable).code == 0
     });
+}
+
+fn restart_node(fleet: &mut Fleet, node: usize, before: &str) {
+    until_stoppable(fleet, node);
     fleet.stop(node);
     fleet.setup(node).before = Some(before.into());
     revive(fleet, node);
@@ -63,6 +67,64 @@ fn all_processes_are_upgraded_one_by_one_under_load() {
     older.assert_fails(&["start the newer release again"]);
 }
 
+/// The procedure of the manual on nodes that are three quarters full. Each returning node is frozen
+/// until its primaries have given up on it.
+#[test]
+fn a_rolling_restart_copies_nothing_whole_and_leaves_the_primaries_even() {
+    let mut fleet = Fleet::start(&[64; 4]);
+    create(&fleet, "t", "--replicas 3");
+    let rows = "--kind dense --rows 60000 --dtype f32 --dim 256";
+    fleet.ok(&format!("table create big {rows} --shards 16 --replicas 3"));
+    let big = Rows::open(&fleet.client(), "big");
+    let keys = Vec::from_iter((0..60_000).step_by(97));
+    let total = |fleet: &Fleet, name| http::total(&fleet.metrics(), name);
+    under_load(&mut fleet, |fleet, progress| {
+        for node in 0..short_or_soak(2, 4) {
+            until_stoppable(fleet, node);
+            assert_eq!(total(fleet, "mneme_copies_made_whole_total"), 0.0);
+            fleet.stop(node);
+            big.assign(&keys, &vec![node as f32; 256 * keys.len()]);
+            progress.wait();
+            let next = format!("node stoppable n{}", (node + 1) % 4);
+            let refused = fleet.mneme().run(next.as_str());
+            assert!(refused.code == 1 && refused.stderr.contains("mneme node drain"));
+            fleet.ok("cluster set --copy-bandwidth 64KiB");
+            revive(fleet, node);
+            wait_until(SOON, "rows that flow", || {
+                fleet.ok("cluster show")["copied_bytes_per_s"] != 0
+            });
+            fleet.nodes[node].pause();
+            big.assign(&keys, &vec![9.0; 256 * keys.len()]);
+            progress.wait();
+            fleet.nodes[node].resume();
+            fleet.ok("cluster set --copy-bandwidth 256MiB");
+            for name in ["t", "big"] {
+                let sets = fleet.ok(&format!("table describe {name}"))["replica_sets"].take();
+                let mut sets = sets.as_array().unwrap().iter();
+                assert!(sets.all(|set| set["live"].as_array().unwrap().len() >= 2));
+            }
+        }
+        until_stoppable(fleet, 2);
+        heal(fleet);
+    });
+    assert_eq!(total(&fleet, "mneme_copies_made_whole_total"), 0.0);
+    assert!(total(&fleet, "mneme_copies_caught_up_total") >= 2.0 * 18.0);
+    assert!(fleet.node(0)["used_bytes"].as_u64() >= Some(48 << 20));
+    wait_until(SOON, "even primaries", || {
+        let mut led = [0; 4];
+        for table in ["t", "big"].map(|name| fleet.client().table(name).unwrap()) {
+            let map = table.map();
+            for copy in map.shards.iter().filter_map(|set| set.primary()) {
+                led[map.nodes[copy.node as usize].name[1..]
+                    .parse::<usize>()
+                    .unwrap()] += 1;
+            }
+        }
+        led.iter().all(|count| (5..=7).contains(count))
+    });
+    assert_eq!(equal_copies(&fleet, "big"), (3, 3));
+}
+
 #[test]
 fn all_nodes_stop_at_once_and_keep_their_copies() {
     let mut fleet = three_nodes();
@@ -86,7 +148,10 @@ fn all_nodes_stop_at_once_and_keep_their_copies() {
         }
         assert_eq!(workload::pull(&rows, &keys), [1.0; 100]);
         assert_eq!(equal_copies(&fleet, "t"), (2, 2));
-        assert!(!fleet.meta.stderr().contains("moves of copies"));
+        for counter in ["caught_up", "made_whole"] {
+            let name = format!("mneme_copies_{counter}_total");
+            assert_eq!(http::total(&fleet.metrics(), &name), 0.0);
+        }
     }
 }
 

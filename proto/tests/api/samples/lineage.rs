@@ -77,6 +77,7 @@ pub(super) fn requests() -> Vec<CatalogueRequest> {
             BundleEdit::Discard { number: 105 },
         ))),
         CatalogueRequest::ReadBundles(Box::new(BundleQuery::List)),
+        CatalogueRequest::EvenPrimaries(true),
     ]
 }
 

@@ -142,22 +142,6 @@ impl CatalogueConnection {
         }
     }
 
-    /// Takes the copies that `next` replaces out of the served table. Their requests wait until
-    /// `next` is served. Returns the old table, to be freed outside the lock that renewals need.
-    pub(crate) fn release_reset(&self, next: &Table) -> Option<Arc<Table>> {
-        let _alone = lock(&self.assigned.0);
-        let old = self.engine.tables.get(next.id)?;
-        let mut table = Table::clone(&old);
-        for (local, next) in table.places.iter_mut().zip(&next.places) {
-            if local.began < next.began && !next.joins() {
-                local.is_ahead_of_map |= local.mutable.take().is_some();
-                (local.joiner, local.returning) = (None, None);
-            }
-        }
-        self.engine.tables.replace(&[Arc::new(table)]);
-        Some(old)
-    }
-
     /// Marks all tables with [`Table::note_lapse`], also those whose older maps are being applied.
     pub(super) fn note_lapse(&self, renewed_ms: u64, revision: Revision) {
         let mut heard = lock(&self.assigned.0);
@@ -188,9 +172,9 @@ impl CatalogueConnection {
         }
     }
 
-    /// Starts serving a table built from the map of `revision`, without the shards that were
-    /// reassigned while it was being built.
-    pub(crate) fn serve(&self, table: Arc<Table>, revision: Revision) -> Arc<Table> {
+    /// Starts serving a table, without the shards that were reassigned since its map.
+    pub(crate) fn serve(&self, table: Arc<Table>) -> Arc<Table> {
+        let revision = table.revision;
         let mut heard = lock(&self.assigned.0);
         heard.served.insert(table.id, revision);
         let mut table = heard.cut(&table).unwrap_or(table);

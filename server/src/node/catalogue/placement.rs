@@ -69,6 +69,7 @@ impl Registration {
         let own = (self.node, self.incarnation());
         let joiner = entry.joiner.as_ref();
         if local.mine {
+            local.is_move_optional = joiner.is_none() && entry.leaver.is_none();
             local.moving = Some(Arc::new(MoveRole::Member {
                 joiner: joiner.map(|node| peer(node, false)),
                 hands_over: entry.hands_over,

@@ -48,14 +48,6 @@ pub(super) fn list(table: &Path) -> Result<BTreeMap<ShardIndex, ReplacedFile>, D
 }
 
 impl DataDir {
-    /// Lists a table's replaced shards.
-    pub(crate) fn replaced_files(
-        &self,
-        table: TableId,
-    ) -> Result<BTreeMap<ShardIndex, ReplacedFile>, DataError> {
-        list(&self.table_dir(table))
-    }
-
     /// Returns the folder of a table's replaced shards.
     pub(crate) fn replaced_path(&self, table: TableId) -> PathBuf {
         self.table_dir(table).join(FOLDER)

@@ -63,17 +63,17 @@ impl Loads {
         let mut held = self.local_copies.lock_table(table.id).await;
         let saved = held.record.as_ref().ok_or_else(unknown).and(saved);
         if let Err(refusal) = saved {
-            if !held.sealed.contains_key(&generation) {
+            if !held.versions.sealed.contains_key(&generation) {
                 self.storage.drop_sealed_files(table.id, generation);
             }
             return Err(refusal);
         }
-        held.staged.insert(generation);
+        held.versions.staged.insert(generation);
         // If it was published without this node, a repair may have brought some shards meanwhile.
-        let own = held.sealed.entry(generation).or_default();
+        let own = held.versions.sealed.entry(generation).or_default();
         *own = sealed.into_iter().chain(std::mem::take(own)).collect();
         block_in_place(|| self.storage.record_pools(table.id, &mut held));
-        let replicas = self.replicas(&held.sealed[&generation]);
+        let replicas = self.replicas(&held.versions.sealed[&generation]);
         let report = |replica: &SealedReplica| {
             let status = ShardStatus::Serving(replica.region.clone());
             table.report(replica.shard, generation, status)
@@ -91,7 +91,7 @@ impl Loads {
 
     /// Waits until no version of the table is being written. Maps are followed meanwhile.
     async fn lock_staging(&self, table: TableId) -> OwnedMutexGuard<()> {
-        let staging = Arc::clone(&self.local_copies.lock_table(table).await.staging);
+        let staging = Arc::clone(&self.local_copies.lock_table(table).await.versions.staging);
         staging.lock_owned().await
     }
 
@@ -103,7 +103,10 @@ impl Loads {
     ) -> Option<Vec<SealedReplica>> {
         let _staging = self.lock_staging(table.id).await;
         let held = self.local_copies.lock_table(table.id).await;
-        held.sealed.get(&generation).map(|set| self.replicas(set))
+        held.versions
+            .sealed
+            .get(&generation)
+            .map(|set| self.replicas(set))
     }
 
     fn replicas(&self, set: &SealedSet) -> Vec<SealedReplica> {
@@ -145,7 +148,7 @@ impl Loads {
             self.catalogue.report(vec![report]).await?;
         }
         // A publish may have come first, or the report may have named an old epoch.
-        if held.staged.contains(&generation) {
+        if held.versions.staged.contains(&generation) {
             let map = self.catalogue.map_of(table.id).await?;
             let is_stale = |(shard, _): (ShardIndex, _)| {
                 map.shards[shard.0 as usize].epoch != table.epoch_of(shard)
@@ -159,13 +162,9 @@ impl Loads {
                 ));
             }
         }
-        if held.staged.remove(&generation) {
-            if let Some(set) = held.sealed.remove(&generation) {
-                self.storage.drop_set(table.id, set);
-            }
-            held.files.remove(&generation);
-            held.unloaded.retain(|(of, _), _| *of != generation);
-            block_in_place(|| self.storage.drop_sealed_files(table.id, generation));
+        if held.versions.staged.remove(&generation) {
+            let versions = &mut held.versions;
+            block_in_place(|| self.storage.drop_version(table.id, versions, generation));
         }
         let was_sealing = self.open.end_seal(key);
         // Release the table's lock first, because a full disk may keep the log waiting.

@@ -15,11 +15,12 @@ use mneme_proto::ids::{RegionId, TableId};
 use mneme_proto::refusal::Refusal;
 
 use super::LocalCopies;
-use crate::node::storage::HeldTable;
+use crate::node::storage::{HeldTable, Rows};
 use crate::shard::refusal_of;
-use crate::tables::{MutableShard, Table};
+use crate::shard::rules::TableRules;
+use crate::tables::Table;
 
-type Prepared = Vec<(Arc<MutableShard>, AddedState)>;
+pub(super) type AddedStates = Vec<(Rows, AddedState)>;
 
 impl LocalCopies {
     /// Checks that the table's copies have their state, or could get state of this size now.
@@ -46,7 +47,8 @@ impl LocalCopies {
             .wait_for_memory(&table, bytes * u64::from(state_bytes))
             .await;
 
-        // The lock waits for state that is being added, which must not count twice.
+        // State that is being added must not count twice.
+        let _idle = self.lock_preparing(table.id).await;
         let held = self.lock_table(table.id).await;
         let mut charges = Vec::new();
         for (_, shard) in held.copies.loaded() {
@@ -66,38 +68,24 @@ impl LocalCopies {
         Ok(NodeResponse::Done)
     }
 
-    /// Makes the state that copies lack for `table`. They serve as before meanwhile.
+    /// Makes the state that `shards` lack. They serve as before meanwhile.
     pub(super) async fn prepare_state(
         &self,
-        table: &Table,
-        held: &HeldTable,
-    ) -> Result<Prepared, Refusal> {
-        let mut shards = Vec::new();
-        for (index, local) in table.own_shards().filter(|_| table.is_mutable()) {
-            let rows = held
-                .copies
-                .rows(index)
-                .filter(|rows| rows.began == local.began);
-            shards.extend(
-                rows.filter(|rows| rows.core().check_state_of(&table.rules).is_err())
-                    .cloned(),
-            );
-        }
-        if shards.is_empty() {
-            return Ok(Vec::new());
-        }
+        rules: &TableRules,
+        shards: Vec<Rows>,
+    ) -> Result<AddedStates, Refusal> {
         let have_none = shards
             .iter()
             .all(|shard| shard.core().rows().state_bytes() == 0);
-        let Some(initial) = table.rules.added_state().filter(|_| have_none) else {
+        let Some(initial) = rules.added_state().filter(|_| have_none) else {
             return Err(Refusal::unavailable(format!(
                 "the catalogue has lost the optimizer of table '{}': set it again",
-                table.rules.name
+                rules.name
             )));
         };
 
         let mut numbers = self.catalogue.numbers(shards.len() as u64).await?;
-        let mut prepared = Prepared::from_iter(shards.into_iter().map(|shard| {
+        let mut prepared = Vec::from_iter(shards.into_iter().map(|shard| {
             let added = shard
                 .core()
                 .rows()
@@ -111,7 +99,7 @@ impl LocalCopies {
 }
 
 /// Reserves all memory before the long work, in which other tables could take it.
-fn fill(prepared: &mut Prepared) -> Result<(), PoolError> {
+fn fill(prepared: &mut AddedStates) -> Result<(), PoolError> {
     prepared
         .iter_mut()
         .try_for_each(|(_, added)| added.reserve())?;
@@ -123,11 +111,30 @@ fn fill(prepared: &mut Prepared) -> Result<(), PoolError> {
     Ok(())
 }
 
+/// The listed copies whose optimizer state is not that of `table`.
+pub(super) fn lacking_state(table: &Table, held: &HeldTable) -> Vec<Rows> {
+    let own = table.own_shards().filter(|_| table.is_mutable());
+    let lacking = own.filter_map(|(index, local)| {
+        let rows = held.copies.state(index).open()?;
+        let core = rows.core();
+        let stays = rows.began == local.began && !core.is_replaced();
+        (stays && core.check_state_of(&table.rules).is_err()).then(|| Arc::clone(rows))
+    });
+    lacking.collect()
+}
+
 /// Switches the copies to the table's optimizer.
-pub(super) fn add_state(table: &Table, prepared: Prepared) -> Result<(), Refusal> {
-    for (shard, added) in prepared {
-        let relocation = shard.core().unlogged().add_state(&table.rules, added)?;
-        drop(relocation);
+pub(super) fn add_state(
+    table: &Table,
+    held: &HeldTable,
+    added: AddedStates,
+) -> Result<(), Refusal> {
+    let lacking = lacking_state(table, held);
+    for (shard, added) in added {
+        if lacking.iter().any(|rows| Arc::ptr_eq(rows, &shard)) {
+            let relocation = shard.core().unlogged().add_state(&table.rules, added)?;
+            drop(relocation);
+        }
     }
     Ok(())
 }

@@ -8,7 +8,6 @@ use mneme_proto::refusal::Refusal;
 
 use super::LocalCopies;
 use crate::log::Primary;
-use crate::node::error::internal;
 use crate::tables::Table;
 
 impl LocalCopies {
@@ -23,30 +22,19 @@ impl LocalCopies {
         table: &Table,
         shards: Vec<ShardIndex>,
     ) -> Result<(), Refusal> {
-        let rows = |shard: &ShardIndex| table.places[shard.0 as usize].mutable.as_deref();
-        let rows = Vec::from_iter(shards.iter().filter_map(rows));
-        let held = self.lock_unless_replaced(table.id, &rows).await;
-        let mut held = held.ok_or_else(|| Refusal::unavailable("the shard is being replaced"))?;
-        let mut records = held.records.clone();
-        for shard in &shards {
-            if let Some(record) = records.get_mut(shard) {
-                record.touched = true;
-            }
-        }
-        if records != held.recorded {
-            block_in_place(|| self.storage.directory.put_mutable(table.id, &records))
-                .map_err(internal)?;
-            held.recorded.clone_from(&records);
-            held.records = records;
-        }
+        let mut held = self.lock_table(table.id).await;
+        let mut changes = Vec::new();
         for shard in shards {
-            let recorded = held.records.get(&shard).filter(|record| record.touched);
-            let mutable = held.copies.rows(shard);
-            if let (Some(record), Some(mutable)) = (recorded, mutable)
-                && record.began == mutable.began
-            {
-                mutable.set_touched();
-            }
+            let copy = table.places[shard.0 as usize].began;
+            let rows = held.copies.state(shard).open().filter(|r| r.began == copy);
+            let mut record = rows.and(held.copies.record(shard));
+            let replaced = || Refusal::unavailable("the shard is being replaced");
+            record.as_mut().ok_or_else(replaced)?.touched = true;
+            changes.push((shard, record));
+        }
+        block_in_place(|| self.storage.store_records(table.id, &mut held, &changes))?;
+        for (shard, _) in changes {
+            (held.copies.state(shard).open()).inspect(|rows| rows.set_touched());
         }
         Ok(())
     }
@@ -63,7 +51,7 @@ impl LocalCopies {
     pub(crate) async fn persist(&self, table: TableId) -> Result<NodeResponse, Refusal> {
         self.refresh(table).await?.check_in_service()?;
         self.storage.log.failure().map_or(Ok(()), Err)?;
-        let journals = self.lock_table(table).await.journals();
+        let journals = Vec::from_iter(self.lock_table(table).await.copies.journals());
         for (_, journal) in journals {
             self.storage.log.based(journal.id).await?;
         }

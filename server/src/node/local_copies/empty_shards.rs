@@ -6,12 +6,11 @@
 
 use std::sync::Arc;
 
-use mneme_host::blocking::block_in_place;
 use mneme_proto::ids::ShardIndex;
 use mneme_proto::refusal::Refusal;
 
 use super::LocalCopies;
-use crate::node::storage::{CopyState, Failures};
+use crate::node::storage::{Event, State};
 use crate::shard::refusal_of;
 use crate::sharing::Dropped;
 use crate::tables::Table;
@@ -46,30 +45,17 @@ impl LocalCopies {
         let stores: Vec<_> = stores
             .collect::<Result<_, _>>()
             .map_err(|error| refusal_of(&error))?;
-        let mut table = Table::clone(&served);
         let mut drained = Vec::new();
         for (index, store) in stores {
-            let Some(shard) = &mut table.places[index.0 as usize].mutable else {
-                continue;
-            };
-            // If applying a map failed halfway, the served shard may have been replaced.
-            let is_held = held.copies.has(index, shard);
-            if is_held && let Some((moved, old)) = shard.move_if_empty(store, &served.rules, index)
+            if let State::Listed(rows) = held.copies.state(index)
+                && let Some((moved, old)) = rows.move_if_empty(store, &served.rules, index)
             {
-                *shard = Arc::new(moved);
-                held.copies.set(index, CopyState::Loaded(Arc::clone(shard)));
+                let relocated = Event::Relocated(Arc::new(moved));
+                self.storage.change(table.id, &mut held, index, relocated);
                 drained.push(Dropped::Mutable(Arc::new(old)));
             }
         }
-        // Until the new table is served here, pulls of the moved shards are refused, and their
-        // clients retry.
-        let table = self.catalogue.serve(Arc::new(table), held.revision);
-        block_in_place(|| {
-            for old in drained {
-                self.storage.sharing.retire(table.id, old);
-            }
-            self.storage.record_pools(table.id, &mut held);
-        });
-        self.report(&table, &mut held, &Failures::new()).await
+        // Until the new table is served, pulls of the moved shards are refused, and retried.
+        self.publish_regions(table.id, &mut held, drained).await
     }
 }

@@ -3,6 +3,9 @@
 //!
 //! A new mutable shard serves only after the catalogue has acknowledged its report: from then on
 //! the catalogue knows that there are rows that can be lost.
+//!
+//! Some maps need long work, which `preparing` does while the table is not locked. A mutable table
+//! follows further maps meanwhile, so that no promotion waits for another shard's rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,139 +23,194 @@ use tokio::task::yield_now;
 use tokio::time::sleep;
 
 use super::LocalCopies;
-use super::added_state::{add_state, has_no_state};
+use super::added_state::{add_state, has_no_state, lacking_state};
+use super::preparing::{Prepared, Work};
 use super::unexplained::loses_rows;
 use crate::clock::now_ms;
 use crate::log::LogError;
 use crate::node::directory::DataError;
 use crate::node::error::internal;
-use crate::node::storage::{Failures, HeldTable};
+use crate::node::storage::{Event, Failures, HeldTable, State};
 use crate::shard::rules::{TableRules, check_spec};
 use crate::tables::access::Grants;
 use crate::tables::row_limit::{Allowance, share};
 use crate::tables::{LocalShard, Outage, Table};
+
+/// How far a map is applied.
+pub(super) enum Applied {
+    Wholly(Arc<Table>),
+    /// The table, without its rows, needs this work first.
+    Partly(Box<Table>, Work),
+}
 
 impl LocalCopies {
     /// Applies `map`, unless a newer one was applied already. Returns when its shards are created,
     /// reported and served.
     ///
     /// # Errors
-    /// [`Refusal`]; the table stays as it was, and the map may be followed again.
-    pub(crate) async fn follow(&self, mut map: TableMap) -> Result<Arc<Table>, Refusal> {
+    /// [`Refusal`]; the map may be followed again.
+    pub(crate) async fn follow(&self, map: TableMap) -> Result<Arc<Table>, Refusal> {
         if self.table_cell(map.table).try_lock().is_err() {
-            // The lock's holder may be reading all rows, which a revocation must not wait for
+            // The lock's holder may be reading a version, which a revocation must not wait for
             // (I-13).
             self.catalogue.apply_grants(&map);
         }
+        let map = Arc::new(map);
+        let applied = self.apply(&map, &mut Prepared::default()).await?;
+        match applied {
+            Applied::Wholly(table) => Ok(table),
+            partly @ Applied::Partly(..) => {
+                drop(partly);
+                self.catalogue.apply_grants(&map);
+                self.finish(map).await
+            }
+        }
+    }
+
+    /// Applies as much of `map`, or of a newer one that is partly applied, as `prepared` allows.
+    pub(super) async fn apply(
+        &self,
+        map: &Arc<TableMap>,
+        prepared: &mut Prepared,
+    ) -> Result<Applied, Refusal> {
         let mut held = self.lock_table(map.table).await;
+        let newer = held.unfinished.as_ref();
+        let mut map = Arc::clone(newer.filter(|m| m.revision > map.revision).unwrap_or(map));
+        let served = || self.engine.tables.get(map.table);
         if map.revision < held.revision {
-            let table = map.spec.name;
-            return self
-                .engine
-                .tables
-                .get(map.table)
-                .ok_or(Refusal::UnknownTable { table });
+            let table = map.spec.name.clone();
+            return (served().map(Applied::Wholly)).ok_or(Refusal::UnknownTable { table });
         }
         let mut table = self.table_of(&map)?;
-        self.engine
-            .given_away
-            .follow(self.engine.tables.get(table.id), &table);
+        let is_in_service = table.is_mutable() && served().is_some_and(|t| t.is_mutable());
+        self.engine.given_away.follow(served(), &table);
         let is_here = |local: &LocalShard| local.mine || local.joins() || local.kept.is_some();
         let may_be_last = loses_rows(&map, &table, &held);
         if !table.places.iter().any(is_here) {
             block_in_place(|| self.drop_held(map.table, &mut held, map.revision, may_be_last));
-            return Ok(Arc::new(table));
+            return Ok(Applied::Wholly(Arc::new(table)));
         }
+        held.unfinished = Some(Arc::clone(&map));
         if may_be_last {
             block_in_place(|| self.storage.copy_aside(map.table, &mut held, map.revision))?;
         }
-        block_in_place(|| self.storage.follow_membership(&table, &mut held));
+        block_in_place(|| {
+            self.storage.follow_membership(&table, &mut held);
+            self.take_made(&table, &mut held, prepared);
+        });
         self.catalogue.skip_numbers_below(table.regions_from).await;
-        if map.options.replaced.is_none() {
-            self.end_replacing(&table, &mut held).await?;
-        }
-        let numbers = self
-            .catalogue
-            .numbers(numbers_needed(&table, &held))
-            .await?;
-        let begins = begins(&table, &held);
-        let is_new = begins && map.state == TableState::Creating;
-        let _promised = match is_new.then(|| self.can_make(&table, &held)).transpose() {
-            Ok(promised) => promised,
-            Err(why) => return Err(self.report_unmade(&table, why).await),
-        };
-        let prepared = match self.prepare_state(&table, &held).await {
-            Ok(prepared) => prepared,
-            // The rows stay in service. The next map or gradient tries again.
-            Err(why) if has_no_state(&held) => {
-                tracing::warn!(
-                    "table '{}' cannot get its optimizer state: {why}",
-                    table.rules.name
-                );
-                map.spec.optimizer = Optimizer::None;
-                table = self.table_of(&map)?;
-                Vec::new()
+        if map.state == TableState::Creating && held.promised.is_none() {
+            match self.can_make(&table, &held) {
+                Ok(promised) => held.promised = promised,
+                Err(why) => return Err(self.report_unmade(&table, why).await),
             }
-            Err(why) => return Err(why),
-        };
+        }
+        let mut work = None;
+        let lacking = lacking_state(&table, &held);
+        if !prepared.has_state_for(&lacking) {
+            let adding = Work::AddState(Arc::clone(&table.rules), lacking);
+            if !has_no_state(&held) {
+                return Ok(Applied::Partly(table.into(), adding));
+            }
+            // The rows stay in service. After a failure, the next map or gradient tries again.
+            work = Some(adding).filter(|_| !prepared.is_state_refused);
+            Arc::make_mut(&mut map).spec.optimizer = Optimizer::None;
+            table = self.table_of(&map)?;
+        }
         block_in_place(|| {
             self.put_record(&map, &table, &mut held)?;
-            add_state(&table, prepared)
+            add_state(&table, &held, std::mem::take(&mut prepared.state))?;
+            self.drop_unwanted_loads(&map, &mut held);
+            (held.versions).find_staged(&map.loads, table.own_shards().count());
+            // Old versions go first, because the new shards may need their memory.
+            self.storage.drop_superseded(&table, &mut held.versions);
+            self.storage.reconcile_mutable(&table, &mut held);
+            self.storage.reconcile_journals(&table, &mut held)
         })?;
+        let Some(work) = work.or_else(|| self.due_work(&table, &held, prepared)) else {
+            let served = self.serve(&map, table, &mut held, prepared, None).await?;
+            held.unfinished = None;
+            held.promised = None;
+            return Ok(Applied::Wholly(served));
+        };
+        if is_in_service {
+            (self.serve(&map, table.clone(), &mut held, prepared, Some(&work))).await?;
+        }
+        Ok(Applied::Partly(table.into(), work))
+    }
+
+    /// Gives the copies their roles, reports them and publishes the table. Requests for the shards
+    /// that need `work` wait for it.
+    async fn serve(
+        &self,
+        map: &TableMap,
+        mut table: Table,
+        held: &mut HeldTable,
+        prepared: &Prepared,
+        work: Option<&Work>,
+    ) -> Result<Arc<Table>, Refusal> {
+        // A file may need a number for each attempt: to adopt a kept region, to load the file, and
+        // to open it on disk.
+        let files: usize = held.versions.files.values().map(BTreeMap::len).sum();
+        let mut numbers = self.catalogue.numbers(3 * files as u64).await?;
+        held.show(&mut table);
+        let mut ready = Vec::new();
+        let is_mutable = table.is_mutable();
+        let places = (0..).map(ShardIndex).zip(&mut table.places);
+        for (index, local) in places.filter(|(_, local)| is_mutable && local.mine) {
+            match held.copies.state(index) {
+                State::Listed(_) => {}
+                State::Ready(rows) if self.awaited_checkpoint(held, index).is_none() => {
+                    local.mutable = Some(Arc::clone(rows));
+                    ready.push(index);
+                }
+                State::Unmade(_, error) => local.outage = Some(Outage::Failed(Arc::clone(error))),
+                other => {
+                    local.outage = other.outage();
+                    local.is_ahead_of_map = local.outage.is_none() && !local.lost;
+                }
+            }
+        }
         let share = table.spec.rows_max().map(|max| share(&table, max));
         table.allowance.set(share.unwrap_or(u64::MAX)).await;
-        self.make_room(&table, &mut held).await;
-        let mut failures = block_in_place(|| {
-            self.drop_unwanted_loads(&map, &mut held);
-            let mine = table.own_shards().count();
-            held.find_staged(&map.loads, mine);
-            let failures = self.storage.reconcile(&mut table, &mut held, numbers)?;
-            end_unwanted_seals(&map, &table);
-            Ok::<_, Refusal>(failures)
-        })?;
-        if map.state != TableState::Creating {
-            // A shard's only copy that fails is out of service: a report would make the catalogue
-            // mark the table as lost. One of several copies is reported, so that another serves.
-            failures.retain(|(generation, _), _| generation.0 != 0);
-            failures.extend(failed_copies(&table));
-        }
+        // A shard's only copy that fails is out of service: a report would make the catalogue mark
+        // the table as lost. One of several copies is reported, so that another serves.
+        let mut failures = match map.state {
+            TableState::Creating => prepared.failures.clone(),
+            _ => failed_copies(&table),
+        };
+        block_in_place(|| {
+            self.storage.assign_roles(&table);
+            (self.storage).load_sealed(&mut table, held, &mut numbers, &mut failures);
+            // Shards that are yet to be made return to the pools on record.
+            if work.is_none() {
+                self.storage.record_pools(table.id, held);
+            }
+            end_unwanted_seals(map, &table);
+        });
         if held.revision == Revision::default() {
             self.log_lost_shards(&table);
         }
-        if begins {
+        if !ready.is_empty() {
             self.outwait_readers().await;
         }
-        self.delete_replaced(&table, &mut held).await?;
-        self.report(&table, &mut held, &failures).await?;
-        self.begin_joins(&mut table, &mut held);
+        self.delete_replaced(&table, held).await?;
+        self.report(&table, held, &failures).await?;
+        for index in ready {
+            self.storage.change(table.id, held, index, Event::Reported);
+        }
+        // A joiner would be made without the state that its primary sends.
+        if !matches!(work, Some(Work::AddState(..))) {
+            self.begin_joins(&table, held);
+        }
         held.revision = map.revision;
-        let table = self.catalogue.serve(Arc::new(table), map.revision);
+        let table = self.publish(table, held);
         self.replication.follow(&table);
         if table.is_sealed() || table.regions_from.0 > 0 || table.spec.tier != TierChoice::Auto {
             self.relocation_due.notify_one();
         }
         table.allowance.recount();
         Ok(table)
-    }
-
-    /// Frees the old rows of a dense table that was reset, so that it does not need its memory
-    /// twice, and waits for the memory of all dropped shards.
-    async fn make_room(&self, table: &Table, held: &mut HeldTable) {
-        let bytes = bytes_needed(table, held);
-        if bytes > 0 {
-            let had_rows = held.copies.loaded().next().is_some();
-            block_in_place(|| {
-                // A lease renewal must not become the last owner, and free the rows under its lock.
-                let _served = self.engine.tables.get(table.id);
-                self.storage.drop_reset_copies(table, held);
-                drop(self.catalogue.release_reset(table));
-            });
-            // Ample room may be in a slower pool than the one that the old rows occupy.
-            match had_rows && self.storage.pools.choice(table.spec.tier).count() > 1 {
-                true => self.storage.until_released().await,
-                false => self.storage.wait_for_memory(table, bytes).await,
-            }
-        }
     }
 
     /// Whether a dense shard that could not be created for lack of memory would fit by now.
@@ -168,22 +226,24 @@ impl LocalCopies {
             ];
             let parts = strides.map(|stride| stride * layout.rows_of_shard(index.0));
             let choice = self.storage.pools.choice(table.spec.tier);
-            // A held copy with an outage has rows on disk, which only a recovery reads.
             let cell = self.table_cell(table.id);
+            let is_unmade =
+                |held: &HeldTable| matches!(held.copies.state(index), State::Unmade(..));
             matches!(**error, LogError::Memory(_))
                 && choice.iter().any(|pool| choice.admits(pool, &parts))
-                && cell
-                    .try_lock()
-                    .is_ok_and(|held| held.copies.outage(index).is_none())
+                && cell.try_lock().is_ok_and(|held| is_unmade(&held))
         })
     }
 
     /// Sleeps until clients can no longer be reading the memory of the node's previous process.
     /// This must precede the report of new shards, since a table's creator then pushes at once.
     async fn outwait_readers(&self) {
-        // Yield first: a stopped node has no timers, so its tasks must end here before they sleep.
-        yield_now().await;
-        sleep(self.engine.lease.begins_in(now_ms())).await;
+        let left = self.engine.lease.begins_in(now_ms());
+        if !left.is_zero() {
+            // A stopped node has no timers, so its tasks must end here before they sleep.
+            yield_now().await;
+            sleep(left).await;
+        }
     }
 
     /// Builds the `Table` that a map describes, without rows yet.
@@ -231,11 +291,16 @@ impl LocalCopies {
     }
 
     /// Checks that there are enough disk space, files and mappings for a new table.
-    fn can_make(&self, table: &Table, held: &HeldTable) -> Result<Arc<u64>, String> {
-        let shards = table.own_shards().count();
+    fn can_make(&self, table: &Table, held: &HeldTable) -> Result<Option<Arc<u64>>, String> {
+        let own = || table.own_shards().filter(|(_, local)| !local.lost);
+        let recorded = |at| held.copies.record(at).map(|record| record.began);
+        if !table.is_mutable() || own().all(|(at, local)| recorded(at) == Some(local.began)) {
+            return Ok(None);
+        }
+        // The shards of a reset take the places of those before.
+        let shards = own().count().saturating_sub(held.copies.loaded().count()) as u64;
         let regions = 1 + u64::from(table.rules.state_bytes > 0);
-        let new_shards = shards.saturating_sub(held.copies.loaded().count()) as u64;
-        self.check_resources(new_shards * regions)
+        self.check_resources(shards * regions).map(Some)
     }
 
     /// Logs how many shards the catalogue expects here that the data directory lacks.
@@ -316,7 +381,7 @@ impl LocalCopies {
     /// Drops the loads that the catalogue has aborted or never knew. Loads newer than the map are
     /// kept, because their loaders may reach the node before the next map does.
     pub(crate) fn drop_unwanted_loads(&self, map: &TableMap, held: &mut HeldTable) {
-        held.staged.retain(|load| is_wanted(map, *load));
+        held.versions.staged.retain(|load| is_wanted(map, *load));
         self.open_loads.keep(map.table, |load| is_wanted(map, load));
     }
 }
@@ -359,54 +424,4 @@ fn failed_copies(table: &Table) -> Failures {
         Some(Outage::Recovering) | None => None,
     });
     failed.collect()
-}
-
-/// Whether the node must create mutable shards that the data directory has no record of. This is
-/// the case for a new table and for a table that was reset.
-fn begins(table: &Table, held: &HeldTable) -> bool {
-    let known = |shard: u32, local: &LocalShard| {
-        let record = held.records.get(&ShardIndex(shard));
-        record.is_some_and(|record| record.began == local.began)
-    };
-    let mut places = (0..).zip(&table.places);
-    table.is_mutable() && places.any(|(shard, p)| p.mine && !p.lost && !known(shard, p))
-}
-
-/// The bytes of rows and state that the missing dense shards take when they are created. Hashed
-/// shards allocate memory only as rows arrive.
-fn bytes_needed(table: &Table, held: &HeldTable) -> u64 {
-    let Some(layout) = table.rules.dense.as_ref().filter(|_| table.is_mutable()) else {
-        return 0;
-    };
-    let made = |shard: &u32, local: &LocalShard| {
-        let held = held.copies.rows(ShardIndex(*shard));
-        held.is_some_and(|mutable| mutable.began == local.began)
-    };
-    let places = (0..).zip(&table.places);
-    let rows: u64 = places
-        .filter(|(shard, local)| local.mine && !local.lost && !made(shard, local))
-        .map(|(shard, _)| layout.rows_of_shard(shard))
-        .sum();
-    rows * (table.rules.row_bytes + table.rules.state_bytes) as u64
-}
-
-/// An upper bound on the region ids needed to create and load the table: two for each new mutable
-/// shard, and three for each sealed file.
-fn numbers_needed(table: &Table, held: &HeldTable) -> u64 {
-    let shards = table.own_shards().count();
-    let mutable = if table.is_mutable() {
-        shards.saturating_sub(held.copies.loaded().count())
-    } else {
-        0
-    };
-    let replaced = held.copies.loaded().filter(|(shard, mutable)| {
-        table
-            .places
-            .get(shard.0 as usize)
-            .is_some_and(|p| p.began != mutable.began)
-    });
-    let files: usize = held.files.values().map(BTreeMap::len).sum();
-    // A file may need a number for each attempt: to adopt a kept region, to load the file, and to
-    // open it on disk.
-    (2 * (mutable + replaced.count()) + 3 * files) as u64
 }

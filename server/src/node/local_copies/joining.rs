@@ -10,24 +10,27 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mneme_host::blocking::block_in_place;
-use mneme_proto::ids::{Epoch, ShardIndex};
+use mneme_proto::ids::{Epoch, ShardIndex, TableId};
 use mneme_proto::moves::{FinishedMove, MoveEnd};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::Durability;
+use tokio::sync::OwnedMutexGuard;
+use tokio::time::sleep;
 
 use super::LocalCopies;
+use crate::limits::TICK_INTERVAL;
 use crate::log::Primary;
+use crate::metrics::copies::WhyWhole;
 use crate::node::directory::MutableRecord;
-use crate::node::error::internal;
 use crate::node::retry::until_done;
-use crate::node::storage::{HeldTable, Join};
+use crate::node::storage::{Event, HeldTable, Join, State};
 use crate::replica::Stage;
 use crate::shard::refusal_of;
-use crate::tables::{LocalShard, MutableShard, Table};
+use crate::tables::{LocalShard, Table};
 
 impl LocalCopies {
-    /// Spawns a task for each new joiner in the map, and exposes its shard to the engine.
-    pub(super) fn begin_joins(&self, table: &mut Table, held: &mut HeldTable) {
+    /// Spawns a task for each new joiner in the map.
+    pub(super) fn begin_joins(&self, table: &Table, held: &mut HeldTable) {
         if held.revision.0 == 0
             && let Err(error) = block_in_place(|| self.storage.directory.clear_joining(table.id))
         {
@@ -37,20 +40,27 @@ impl LocalCopies {
             return;
         };
         let described = Arc::new(without_rows(table));
-        let places = (0..).map(ShardIndex).zip(&mut table.places);
+        let places = (0..).map(ShardIndex).zip(&table.places);
         for (index, local) in places.filter(|(_, local)| local.joins()) {
-            let join = held.joins.entry(index).or_insert_with(|| Join {
+            held.joins.entry(index).or_insert_with(|| Join {
                 epoch: local.epoch,
-                mutable: Arc::default(),
-                kept: None,
-                returning: Arc::default(),
                 sealed: Vec::new(),
                 task: tokio::spawn(Arc::clone(&this).join(Arc::clone(&described), index))
                     .abort_handle(),
             });
-            local.joiner = Some(Arc::clone(&join.mutable));
-            local.returning = Some(Arc::clone(&join.returning));
         }
+    }
+
+    /// Locks the table, unless the shard's move of `epoch` has ended.
+    pub(super) async fn lock_for_move(
+        &self,
+        table: TableId,
+        shard: ShardIndex,
+        epoch: Epoch,
+    ) -> Result<OwnedMutexGuard<HeldTable>, Refusal> {
+        let mut held = self.lock_table(table).await;
+        held.join(shard, epoch)?;
+        Ok(held)
     }
 
     /// Builds this node's new copy of `shard`. The task is aborted when a map ends the move.
@@ -86,126 +96,133 @@ impl LocalCopies {
         index: ShardIndex,
         epoch: Epoch,
     ) -> Result<(), Refusal> {
-        if self.catch_up(table, index, epoch).await? {
+        let id = table.id;
+        let name = table.spec.full_name();
+        let Some(why) = self.catch_up(table, index, epoch).await? else {
+            mneme_host::reached("a removed copy caught up");
+            self.metrics.caught_up.inc();
+            tracing::info!("the copy of shard {index} of '{name}' has caught up");
             return Ok(());
-        }
+        };
+        tracing::info!(
+            "shard {index} of '{name}' is copied whole: {}",
+            why.sentence
+        );
         // The removed copy occupies the shard's record on disk, and memory that the new one needs.
-        self.put_removed_away(table.id, |removed| removed == index)
-            .await;
-        let checked = self.check_resources(2);
-        checked.map_err(Refusal::unavailable)?;
+        self.put_removed_away(id, |removed| removed == index)
+            .await?;
+        self.check_resources(2).map_err(Refusal::unavailable)?;
         let mut numbers = self.catalogue.numbers(2).await?;
         let maker = self.storage.shard_maker(&table.spec, &table.rules);
         let turn = self.engine.pacer.turn().await;
         let made = block_in_place(|| maker.mutable(index, epoch, epoch, &mut numbers));
         drop(turn);
-        let shard = made.map_err(|error| refusal_of(&error))?;
-        shard.change(Primary::begin_joining);
-        let cell = self.table_cell(table.id);
-        let slot = Arc::clone(&cell.lock().await.join(index, epoch)?.mutable);
-        slot.get_or_init(|| Arc::clone(&shard));
-
-        let is_filled = |core: &mut Primary| (core.stage() == Stage::Filled).then_some(());
-        shard.until(is_filled).await?;
-        self.make_durable(table, index, &shard).await?;
-        mneme_host::reached("a copy was made whole");
-        shard.change(Primary::finish_joining);
-        Ok(())
-    }
-
-    /// Brings the shard's removed copy up to date. Returns false if it must be copied whole.
-    async fn catch_up(
-        &self,
-        table: &Table,
-        index: ShardIndex,
-        epoch: Epoch,
-    ) -> Result<bool, Refusal> {
-        self.read_interrupted(table.id).await;
-        let log = &self.storage.log;
-        let cell = self.table_cell(table.id);
-        let mut held = cell.lock().await;
-        held.join(index, epoch)?;
-        let may_return = |rows: &MutableShard| {
-            let journal = rows.core().journal_id();
-            let has_state = rows.core().check_state_of(&table.rules).is_ok();
-            self.may_catch_up(table)
-                && has_state
-                && journal.is_some_and(|id| log.is_based(id))
-                && rows.change(|core| core.begin_return(epoch))
-        };
-        let Some(shard) = held.copies.take_removed(index, may_return) else {
-            return Ok(false);
-        };
-        shard.core().unlogged().set_rules(Arc::clone(&table.rules));
-        let join = held.join(index, epoch)?;
-        join.returning.get_or_init(|| Arc::downgrade(&shard));
-        join.kept = Some(Arc::clone(&shard));
+        let rows = made.map_err(|error| refusal_of(&error))?;
+        rows.change(Primary::begin_joining);
+        let mut held = self.lock_for_move(id, index, epoch).await?;
+        self.change_joiner(id, &mut held, index, Event::Fill(Arc::clone(&rows)));
         drop(held);
 
-        let has_ended = |core: &mut Primary| match core.stage() {
-            Stage::Filled => Some(true),
-            _ => core.is_turned_down().then_some(false),
-        };
-        if !shard.until(has_ended).await? {
-            let mut held = cell.lock().await;
-            held.join(index, epoch)?.kept = None;
-            held.end_catch_up(index, shard, epoch);
-            return Ok(false);
-        }
-        log.admit().await?;
-        log.flush().await?;
-        let mut held = cell.lock().await;
-        held.join(index, epoch)?;
-        held.records
-            .entry(index)
-            .and_modify(|record| record.began = epoch);
-        block_in_place(|| self.storage.directory.put_mutable(table.id, &held.records))
-            .map_err(internal)?;
-        held.recorded = held.records.clone();
-        shard.change(Primary::finish_joining);
-        mneme_host::reached("a removed copy caught up");
-        tracing::info!(
-            "the copy of shard {index} of '{}' has caught up",
-            table.spec.full_name()
-        );
-        Ok(true)
-    }
-
-    /// Records a filled joiner, so that a restart finds it if it has entered the replica set.
-    async fn make_durable(
-        &self,
-        table: &Table,
-        index: ShardIndex,
-        shard: &MutableShard,
-    ) -> Result<(), Refusal> {
-        let cell = self.table_cell(table.id);
+        let is_filled = |core: &mut Primary| (core.stage() == Stage::Filled).then_some(());
+        rows.until(is_filled).await?;
+        // Record the copy, so that a restart finds it if it has entered the replica set.
         let log = &self.storage.log;
         let on_disk = table.spec.durability == Durability::Disk;
-        let mut held = cell.lock().await;
-        held.join(index, shard.began)?;
+        let mut held = self.lock_for_move(id, index, epoch).await?;
         let record = MutableRecord {
-            began: shard.began,
+            began: epoch,
             touched: true,
-            journal: on_disk.then(|| log.begin(shard.primary())),
+            journal: on_disk.then(|| log.begin(rows.primary())),
         };
         // A removed copy that could not be read again still has its journal.
-        if let Some(old) = held
-            .records
-            .insert(index, record)
-            .and_then(|old| old.journal)
-        {
+        if let Some(old) = held.copies.note(index, record).and_then(|old| old.journal) {
             log.discard(old.id);
         }
-        let directory = &self.storage.directory;
-        block_in_place(|| directory.put_mutable(table.id, &held.records)).map_err(internal)?;
-        held.recorded = held.records.clone();
+        block_in_place(|| self.storage.store_records(id, &mut held, &[]))?;
         drop(held);
         if let Some(journal) = record.journal {
             log.based(journal.id).await?;
             log.admit().await?;
             log.flush().await?;
         }
+        mneme_host::reached("a copy was made whole");
+        self.metrics.count_whole(why);
+        rows.change(Primary::finish_joining);
         Ok(())
+    }
+
+    /// Brings the shard's removed copy up to date, or returns why it must be copied whole.
+    async fn catch_up(
+        &self,
+        table: &Table,
+        index: ShardIndex,
+        epoch: Epoch,
+    ) -> Result<Option<WhyWhole>, Refusal> {
+        let id = table.id;
+        let log = &self.storage.log;
+        self.read_interrupted(id).await;
+        if table.places[index.0 as usize].kept.is_none() {
+            return Ok(Some(WhyWhole::NEW));
+        } else if !self.may_catch_up(table) {
+            return Ok(Some(WhyWhole::NOT_LOGGED));
+        } else if log.is_filling_disk() {
+            return Ok(Some(WhyWhole::LOG_SPACE));
+        }
+        let is_due = |at, state: &State| at == index && matches!(state, State::Removed(_));
+        let Some((mut held, _)) = self.begin_job(id, is_due).await else {
+            return Ok(Some(WhyWhole::UNLOADED));
+        };
+        held.join(index, epoch)?;
+        let rows = Arc::clone(held.copies.state(index).closed().expect("it is removed"));
+        let journal = rows.core().journal_id();
+        if rows.core().check_state_of(&table.rules).is_err() {
+            return Ok(Some(WhyWhole::OPTIMIZER));
+        } else if !journal.is_some_and(|id| log.is_based(id)) {
+            return Ok(Some(WhyWhole::NOT_LOGGED));
+        } else if !rows.change(|core| core.begin_return(epoch)) {
+            return Ok(Some(WhyWhole::CHANGES_UNKNOWN));
+        }
+        rows.core().unlogged().set_rules(Arc::clone(&table.rules));
+        self.change_joiner(id, &mut held, index, Event::CatchUp);
+        drop(held);
+
+        let has_ended = |core: &mut Primary| match core.stage() {
+            Stage::Filled => Some(true),
+            _ => core.is_turned_down().then_some(false),
+        };
+        // No checkpoint is written during a catch-up, so the log cannot be cut.
+        let fills_disk = async {
+            while !log.is_filling_disk() {
+                sleep(TICK_INTERVAL).await;
+            }
+        };
+        let has_caught_up = tokio::select! {
+            biased;
+            ended = rows.until(has_ended) => ended?,
+            () = fills_disk => return Err(Refusal::unavailable(WhyWhole::LOG_SPACE.sentence)),
+        };
+        if !has_caught_up {
+            let mut held = self.lock_for_move(id, index, epoch).await?;
+            self.change_joiner(id, &mut held, index, Event::MoveEnded(epoch));
+            return Ok(Some(WhyWhole::CHANGES_UNKNOWN));
+        }
+        log.admit().await?;
+        log.flush().await?;
+        let mut held = self.lock_for_move(id, index, epoch).await?;
+        let mut record = held.copies.record(index);
+        record.iter_mut().for_each(|record| record.began = epoch);
+        block_in_place(|| {
+            self.storage
+                .store_records(id, &mut held, &[(index, record)])
+        })?;
+        rows.change(Primary::finish_joining);
+        Ok(None)
+    }
+
+    /// Changes the copy that takes the primary's messages.
+    fn change_joiner(&self, table: TableId, held: &mut HeldTable, at: ShardIndex, event: Event) {
+        block_in_place(|| self.storage.change(table, held, at, event));
+        self.republish(table, held);
     }
 }
 

@@ -1,6 +1,7 @@
 //! The tables of a node. [`LocalCopies`] follows the catalogue's maps: it has [`Storage`] create
 //! and drop shards, reports them to the catalogue and hands them to the engine. It works in the
-//! background, and makes one change of a table at a time.
+//! background, and makes one change of a table at a time. No table is locked while its mutable rows
+//! are made, copied, saved or read.
 
 mod added_state;
 mod durability;
@@ -11,12 +12,14 @@ mod offers;
 mod on_record;
 mod open_loads;
 mod other_versions;
+mod preparing;
+mod publish;
 mod recovering;
 mod refresh;
 mod relocation;
 mod removed;
 mod replaced;
-mod report;
+mod saving;
 mod sealed_copies;
 mod unexplained;
 
@@ -27,7 +30,7 @@ use std::sync::{Arc, Mutex, Weak};
 use mneme_host::blocking::block_in_place;
 use mneme_host::sync::lock;
 use mneme_net::Endpoint;
-use mneme_proto::ids::{Revision, TableId};
+use mneme_proto::ids::{Revision, ShardIndex, TableId};
 use mneme_proto::map::NodeEntry;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::Durability;
@@ -36,11 +39,12 @@ use tokio::sync::{Notify, OwnedMutexGuard, watch};
 
 use super::catalogue::CatalogueConnection;
 use super::replication::Replication;
-use super::storage::{HeldTable, Storage};
+use super::storage::{HeldTable, Job, State, Storage};
 use crate::engine::Engine;
 use crate::limits::MAPPINGS_PER_REGION;
+use crate::metrics::copies::CopyMetrics;
 use crate::resources::{check_disk, check_files, check_mappings};
-use crate::tables::{MutableShard, Table};
+use crate::tables::Table;
 use offers::Offers;
 use refresh::Lookups;
 
@@ -65,11 +69,10 @@ pub(crate) struct LocalCopies {
     /// The numbers of regions that have passed [`LocalCopies::check_resources`] and are being made.
     promised: Mutex<Vec<Weak<u64>>>,
     pub(super) offers: Offers,
-    /// Locked while the file of a replaced shard is written. It holds the tables whose last such
-    /// write failed, with the reason.
-    writing_replaced: tokio::sync::Mutex<FxHashMap<TableId, String>>,
-    /// Locked while a removed copy is written. Other such writes wait here, holding no table lock.
-    writing_removed: tokio::sync::Mutex<()>,
+    /// Locked while a copy is saved or read again. It holds the tables whose last save of a
+    /// replaced shard failed, with the reason.
+    saving: tokio::sync::Mutex<FxHashMap<TableId, String>>,
+    pub(crate) metrics: CopyMetrics,
     /// Whether every table's map has been applied at least once.
     pub(super) followed: watch::Sender<bool>,
     /// Tables whose record a full disk has kept from being written.
@@ -115,8 +118,8 @@ impl LocalCopies {
             lookups: Lookups::default(),
             promised: Mutex::default(),
             offers: Offers::default(),
-            writing_replaced: tokio::sync::Mutex::default(),
-            writing_removed: tokio::sync::Mutex::default(),
+            saving: tokio::sync::Mutex::default(),
+            metrics: CopyMetrics::new(),
             followed: watch::Sender::new(false),
             unwritten: Mutex::default(),
         })
@@ -132,18 +135,21 @@ impl LocalCopies {
         self.table_cell(table).lock_owned().await
     }
 
-    /// Like [`Self::lock_table`], but gives up when one of `shards` is replaced. The lock's holder
-    /// may be waiting for its memory, which the caller keeps from being freed.
-    async fn lock_unless_replaced(
+    /// Locks the table and begins a job of the first copy that `is_due`, after the job before it.
+    async fn begin_job(
         &self,
         table: TableId,
-        shards: &[&MutableShard],
-    ) -> Option<OwnedMutexGuard<HeldTable>> {
-        let replaced = || shards.iter().find(|shard| shard.core().is_replaced());
-        tokio::select! {
-            biased;
-            held = self.lock_table(table) => Some(held),
-            _ = self.engine.tables.until_some(replaced) => None,
+        is_due: impl Fn(ShardIndex, &State) -> bool,
+    ) -> Option<(OwnedMutexGuard<HeldTable>, Job)> {
+        loop {
+            let mut held = self.known_cell(table)?.lock_owned().await;
+            let (shard, _) = held.copies.states().find(|(at, s)| is_due(*at, s))?;
+            let running = match held.copies.begin_job(shard) {
+                Ok(job) => return Some((held, job)),
+                Err(running) => running,
+            };
+            drop(held);
+            running.ended().await;
         }
     }
 

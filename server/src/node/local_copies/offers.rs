@@ -230,7 +230,7 @@ impl LocalCopies {
     ) -> (Versions, Option<(ReplacedShard, Option<ShardFile>)>) {
         let are_kept = map.generation.0 != 0 && map.options.replaced.is_some();
         let replaced = |held: &HeldTable| {
-            let file = held.replaced_file(shard, began);
+            let file = held.copies.file_of(shard, began);
             let file = file.map(|file| ShardFile::Replaced {
                 began,
                 rows: file.rows,
@@ -240,13 +240,13 @@ impl LocalCopies {
         let loaded =
             |of, rows: &Arc<SealedShard>| (of, rows.digests().combined, Some(Arc::clone(rows)));
         let unloaded = |held: &HeldTable| -> Versions {
-            let sets = held.files.iter();
+            let sets = held.versions.files.iter();
             sets.filter_map(|(of, set)| Some((*of, set.get(&shard)?.digest, None)))
                 .collect()
         };
         let cell = self.table_cell(map.table);
         if let Ok(held) = timeout(OFFER_LOCK_WAIT, cell.lock()).await {
-            let sets = held.sealed.iter();
+            let sets = held.versions.sealed.iter();
             let versions = sets.filter_map(|(of, set)| Some(loaded(*of, set.get(&shard)?)));
             return (
                 versions.chain(unloaded(&held)).collect(),
@@ -278,7 +278,7 @@ impl LocalCopies {
         versions.append(&mut on_disk);
         let replaced = are_kept.then(|| match replaced(&held) {
             // The file is missing only because the rows are still in memory.
-            (ReplacedShard::Missing(_), _) if held.records.contains_key(&shard) => {
+            (ReplacedShard::Missing(_), _) if held.copies.record(shard).is_some() => {
                 (ReplacedShard::Writing, None)
             }
             found => found,

@@ -21,7 +21,7 @@ impl LocalCopies {
         }
         for table in self.table_ids() {
             let mut held = self.lock_table(table).await;
-            held.defers_versions &= self.catalogue.registration.is_registered();
+            held.versions.defers_versions &= self.catalogue.registration.is_registered();
             drop(held);
             self.follow_record(table).await;
             yield_now().await;
@@ -53,6 +53,6 @@ impl LocalCopies {
             self.storage
                 .load_sealed(&mut table, &mut held, numbers, failures)
         });
-        Some(self.catalogue.serve(Arc::new(table), map.revision))
+        Some(self.publish(table, &held))
     }
 }

@@ -15,11 +15,12 @@ impl LocalCopies {
         for id in self.table_ids() {
             let held = self.lock_table(id).await;
             let unread = held
+                .versions
                 .files
                 .iter()
-                .filter(|(_, files)| held.defers_versions && !files.is_empty());
+                .filter(|(_, files)| held.versions.defers_versions && !files.is_empty());
             let unread = Vec::from_iter(unread.map(|(version, _)| *version));
-            let mut wanted = held.staged.clone();
+            let mut wanted = held.versions.staged.clone();
             drop(held);
             if let Some(table) = self.engine.tables.get(id).map(|table| without_rows(&table)) {
                 wanted.insert(table.previous);
@@ -30,7 +31,7 @@ impl LocalCopies {
                     self.load_version(&table, *version).await;
                 }
             }
-            self.lock_table(id).await.defers_versions = false;
+            self.lock_table(id).await.versions.defers_versions = false;
             if !unread.is_empty() {
                 // This serves and reports them. It tries failed files again, and notes their
                 // errors.
@@ -41,7 +42,7 @@ impl LocalCopies {
 
     async fn load_version(&self, table: &Table, version: TableGeneration) {
         let held = self.lock_table(table.id).await;
-        let files = held.files.get(&version).cloned().unwrap_or_default();
+        let files = held.versions.unread(version);
         let maker = self
             .storage
             .shard_maker(&table.spec, &table.rules)
@@ -55,13 +56,10 @@ impl LocalCopies {
             Ok::<_, Infallible>(rows.map(|rows| (*shard, rows)))
         });
         let mut held = self.lock_table(table.id).await;
+        let unread = held.versions.unread(version);
         for (shard, rows) in read.into_iter().flatten() {
-            if held
-                .files
-                .get(&version)
-                .is_some_and(|files| files.contains_key(&shard))
-            {
-                held.add_sealed(version, shard, rows);
+            if unread.contains_key(&shard) {
+                held.versions.add(version, shard, rows);
             }
         }
     }

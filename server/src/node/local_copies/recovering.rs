@@ -13,11 +13,11 @@ use tokio::time::{Instant, timeout_at};
 use super::LocalCopies;
 use crate::limits::RECOVERY_WAIT;
 use crate::log::{JournalId, LogError, Targets};
-use crate::node::storage::{CopyState, HeldTable};
+use crate::node::storage::{Event, HeldTable, Rows};
 use crate::parallel::parallel_map;
 use crate::shard::refusal_of;
 use crate::shard::rules::TableRules;
-use crate::tables::{MutableShard, Outage};
+use crate::tables::Outage;
 
 /// Tables that have shards on disk and are not served yet.
 #[derive(Debug)]
@@ -66,7 +66,7 @@ impl RecoveringTables {
 }
 
 /// A copy that is read from its journal, or why that has failed.
-pub(crate) type Recovered = (ShardIndex, JournalId, Result<Arc<MutableShard>, LogError>);
+pub(crate) type Recovered = (ShardIndex, JournalId, Result<Rows, LogError>);
 
 /// The journals to read into those `copies` that have not failed.
 pub(crate) fn targets<'a>(copies: impl IntoIterator<Item = &'a Recovered>) -> Targets<'a> {
@@ -115,7 +115,7 @@ impl LocalCopies {
         // The journals of a sealed table are those of the mutable table that it replaced.
         spec.kind = options.replaced.map_or(spec.kind, |replaced| replaced.kind);
         let wanted = Vec::from_iter(held.copies.out().filter_map(|index| {
-            let record = held.records.get(&index).filter(|_| is_wanted(index))?;
+            let record = held.copies.record(index).filter(|_| is_wanted(index))?;
             Some((index, record.began, record.journal?.id))
         }));
         let pools = held.pools.clone();
@@ -137,28 +137,17 @@ impl LocalCopies {
     }
 
     /// Stores the recovered copies that are still wanted. They serve once the next map is applied.
-    pub(crate) fn hold_recovered(&self, held: &mut HeldTable, recovered: Vec<Recovered>) {
-        for (index, journal, shard) in recovered {
-            match shard {
-                _ if !self.storage.log.holds(journal) => {}
-                Err(LogError::Interrupted) => {}
-                Ok(shard) => {
-                    let began = held
-                        .records
-                        .get(&index)
-                        .map_or(shard.began, |record| record.began);
-                    held.copies
-                        .set(index, CopyState::Loaded(shard.renamed(began)));
-                }
-                Err(error) => {
-                    let outage = Outage::Failed(error.into());
-                    let name = held.record.as_ref().map(|record| record.spec.full_name());
-                    let name = &name.unwrap_or_default();
+    pub(crate) fn hold_recovered(&self, id: TableId, held: &mut HeldTable, read: Vec<Recovered>) {
+        let name = held.record.as_ref().map(|record| record.spec.full_name());
+        let name = &name.unwrap_or_default();
+        for (index, journal, rows) in read {
+            if self.storage.log.holds(journal) {
+                self.storage.change(id, held, index, Event::Read(rows));
+                if let Some(outage @ Outage::Failed(_)) = held.copies.state(index).outage() {
                     tracing::error!(
                         "shard {index} of '{name}' is {}",
                         outage.explain(name, false)
                     );
-                    held.copies.set(index, CopyState::Out(outage));
                 }
             }
         }

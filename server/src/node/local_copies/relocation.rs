@@ -28,7 +28,7 @@ use super::LocalCopies;
 use super::joining::without_rows;
 use crate::limits::{RETRY_PAUSE, TICK_INTERVAL};
 use crate::node::directory::SealedFile;
-use crate::node::storage::{CopyState, Failures, HeldTable, load_error};
+use crate::node::storage::{Event, HeldTable, Job, Rows, State, load_error};
 use crate::shard::refusal_of;
 use crate::shard::work::Work;
 use crate::sharing::Dropped;
@@ -135,7 +135,7 @@ impl LocalCopies {
                 let mut served = table.shards().filter(|(_, s)| !s.core().is_replaced());
                 let found =
                     block_in_place(|| served.find(|s| self.is_shard_misplaced(&table, s.1)));
-                found.map(|(index, shard)| (index, Arc::downgrade(shard)))
+                found.map(|(index, _)| index)
             });
             let mutable = mutable.flatten();
             let sealed = self.misplaced_sealed(&table);
@@ -151,12 +151,15 @@ impl LocalCopies {
                 self.storage.wait_for_memory(&table, bytes).await;
             }
             self.catalogue.skip_numbers_below(table.regions_from).await;
-            if let Some((index, shard)) = mutable {
+            if let Some(index) = mutable {
+                let is_due = |at, state: &State| at == index && matches!(state, State::Listed(_));
                 // A reset may have freed it during the wait.
-                let Some(shard) = shard.upgrade() else {
-                    continue;
+                let Some((held, job)) = self.begin_job(id, is_due).await else {
+                    break;
                 };
-                let relocated = self.relocate_mutable(&table, index, &shard).await;
+                let shard = Arc::clone(held.copies.state(index).open().expect("it is listed"));
+                drop(held);
+                let relocated = self.relocate_mutable(&table, &job, &shard).await;
                 // A store that is left over is freed outside the shard's lock.
                 let left = shard.core().unlogged().end_relocation();
                 block_in_place(|| drop(left));
@@ -186,16 +189,13 @@ impl LocalCopies {
     async fn relocate_mutable(
         &self,
         table: &Table,
-        index: ShardIndex,
-        shard: &Arc<MutableShard>,
+        job: &Job,
+        shard: &Rows,
     ) -> Result<(), Refusal> {
-        let owned = [&**shard];
-        let lock_table = || self.lock_unless_replaced(table.id, &owned);
+        let index = job.shard;
         let pacer = &self.engine.pacer;
         let mut numbers = self.catalogue.numbers(2).await?;
-        let Some(pools) = lock_table().await.map(|held| held.pools.clone()) else {
-            return Ok(());
-        };
+        let pools = self.lock_table(table.id).await.pools.clone();
         let maker = self
             .storage
             .shard_maker(&table.spec, &table.rules)
@@ -218,7 +218,7 @@ impl LocalCopies {
         let mut copied = 0;
         let mut work = Work::default();
         while let Some(from) = cursor {
-            if !self.is_still_wanted(table, index, shard) {
+            if !self.is_still_wanted(table, job, shard) {
                 return Ok(());
             }
             let began = clock::now();
@@ -236,74 +236,49 @@ impl LocalCopies {
             sleep_until((began + pacer.receive(bytes, began)).into()).await;
         }
         loop {
-            let held = lock_table().await;
-            let Some(mut held) = held.filter(|_| self.is_still_wanted(table, index, shard)) else {
+            let mut held = self.lock_table(table.id).await;
+            if !self.is_still_wanted(table, job, shard) {
                 return Ok(());
-            };
-            if let Some(served) = self.switch_region(table.id, &mut held, index, shard)? {
-                return self.report(&served, &mut held, &Failures::new()).await;
+            }
+            if let Some(old) = self.switch_region(table, &mut held, index, shard)? {
+                return self.publish_regions(table.id, &mut held, vec![old]).await;
             }
             drop(held);
             sleep(RETRY_PAUSE[0]).await;
         }
     }
 
-    /// Whether the same shard is still served, and its table still wants the same relocation.
-    fn is_still_wanted(
-        &self,
-        before: &Table,
-        index: ShardIndex,
-        shard: &Arc<MutableShard>,
-    ) -> bool {
-        self.engine.tables.get(before.id).is_some_and(|table| {
-            let served = table.places[index.0 as usize].mutable.as_ref();
-            served.is_some_and(|served| Arc::ptr_eq(served, shard))
-                && (table.spec.tier, table.regions_from) == (before.spec.tier, before.regions_from)
-        })
+    /// Whether the shard is still served, and its table still wants the same relocation.
+    fn is_still_wanted(&self, before: &Table, job: &Job, shard: &Rows) -> bool {
+        let wants = |table: &Table| (table.spec.tier, table.regions_from);
+        let table = self.engine.tables.get(before.id);
+        table.is_some_and(|table| wants(&table) == wants(before))
+            && !job.is_cancelled()
+            && !shard.core().is_replaced()
     }
 
-    /// Serves a shard from the store that its rows were copied to. Returns `None` while the shard's
-    /// slots are being scanned, because slot numbers differ in the new store.
+    /// Switches a shard to the store that its rows were copied to, and returns the old one. Returns
+    /// `None` while its slots are being scanned, because slot numbers differ in the new store.
     fn switch_region(
         &self,
-        id: TableId,
+        table: &Table,
         held: &mut HeldTable,
         index: ShardIndex,
-        shard: &Arc<MutableShard>,
-    ) -> Result<Option<Arc<Table>>, Refusal> {
-        let is_held = held.copies.has(index, shard);
-        let served = self.engine.tables.get(id);
+        shard: &Rows,
+    ) -> Result<Option<Dropped>, Refusal> {
         let mut core = shard.core();
         let is_walked = core.is_moving() || core.is_captured() || !core.pending_seals().is_empty();
-        let Some(served) = served.filter(|_| is_held && !is_walked && !core.is_replaced()) else {
+        if is_walked || core.is_replaced() {
             return Ok(None);
-        };
+        }
         let rows = core.unlogged().end_relocation()?;
-        let (moved, old) = shard.exchange_rows(&mut core, rows, &served.rules, index);
+        let (moved, old) = shard.exchange_rows(&mut core, rows, &table.rules, index);
         // RDMA READs ignore the region's header, so they must fail before the next push (I-4).
         let region = shard.reader.header().region;
-        block_in_place(|| self.storage.sharing.rdma().deregister(id, region));
+        block_in_place(|| self.storage.sharing.rdma().deregister(table.id, region));
         drop(core);
-        let moved = Arc::new(moved);
-        let mut table = Table::clone(&served);
-        held.copies
-            .set(index, CopyState::Loaded(Arc::clone(&moved)));
-        table.places[index.0 as usize].mutable = Some(moved);
-        Ok(Some(self.serve_relocated(
-            table,
-            held,
-            Dropped::Mutable(Arc::new(old)),
-        )))
-    }
-
-    fn serve_relocated(&self, table: Table, held: &mut HeldTable, old: Dropped) -> Arc<Table> {
-        let table = self.catalogue.serve(Arc::new(table), held.revision);
-        self.lookups.forget(table.id);
-        block_in_place(|| {
-            self.storage.sharing.retire(table.id, old);
-            self.storage.record_pools(table.id, held);
-        });
-        table
+        (self.storage).change(table.id, held, index, Event::Relocated(Arc::new(moved)));
+        Ok(Some(Dropped::Mutable(Arc::new(old))))
     }
 
     /// Loads or opens the file of the table's next misplaced sealed shard, if it has one.
@@ -378,22 +353,13 @@ impl LocalCopies {
         let pause = self.engine.pacer.receive(loaded.bytes() as usize, began);
 
         let mut held = cell.lock().await;
-        let own = held
-            .sealed
-            .get_mut(&generation)
-            .filter(|set| set.contains_key(&index));
-        let (Some(set), Some(served)) = (own, self.engine.tables.get(table.id)) else {
+        let set = held.versions.sealed.get_mut(&generation);
+        let Some(own) = set.and_then(|set| set.get_mut(&index)) else {
             block_in_place(remove_checksums);
             return Err(Refusal::NotServed { shard: index });
         };
-        let old = set.insert(index, loaded);
-        let mut table = Table::clone(&served);
-        if let Some(readable) = table.sealed.get_mut(&generation) {
-            *readable = Arc::new(set.clone());
-        }
-        let old = Dropped::Sealed(old.expect("the set has the shard"));
-        let table = self.serve_relocated(table, &mut held, old);
-        self.report(&table, &mut held, &Failures::new()).await?;
+        let old = Dropped::Sealed(std::mem::replace(own, loaded));
+        self.publish_regions(table.id, &mut held, vec![old]).await?;
         Ok(began + pause)
     }
 }

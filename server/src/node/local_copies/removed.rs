@@ -18,9 +18,9 @@ use super::LocalCopies;
 use super::recovering::{note_results, targets};
 use crate::clock::now_ms;
 use crate::limits::REMOVED_KEPT_MS;
-use crate::log::Log;
-use crate::node::error::internal;
+use crate::log::{Log, LogError};
 use crate::node::retry::until_done;
+use crate::node::storage::{Event, State};
 use crate::tables::{LocalShard, Table};
 
 impl LocalCopies {
@@ -60,8 +60,10 @@ impl LocalCopies {
         let due = Vec::from_iter(tables.iter().map(due_in));
         drop(tables);
         for (table, are_all_due, alone) in due {
-            self.put_removed_away(table, |shard| are_all_due || alone.contains(&shard))
-                .await;
+            let is_due = |shard| are_all_due || alone.contains(&shard);
+            if let Err(refusal) = self.put_removed_away(table, is_due).await {
+                tracing::debug!(%table, %refusal, "a removed copy stays in memory");
+            }
         }
         if is_over {
             *waiting_ms = now_ms();
@@ -70,91 +72,51 @@ impl LocalCopies {
 
     /// Reads the copies whose catch-up was interrupted from the disk, as they were before it.
     pub(super) async fn read_interrupted(&self, table: TableId) {
-        let cell = self.table_cell(table);
-        while !cell.lock().await.interrupted.is_empty() {
-            let _alone = self.writing_removed.lock().await;
-            let shards = cell.lock().await.interrupted.clone();
-            self.storage.sharing.until_drained().await;
-            let make = || self.empty_copies(table, |shard| shards.contains(&shard));
+        let is_due = |_, state: &State| matches!(state, State::Interrupted);
+        while let Some((mut held, first)) = self.begin_job(table, is_due).await {
+            // One pass over the log reads them all.
+            let others = Vec::from_iter(held.copies.out());
+            let mut jobs = vec![first];
+            for shard in others {
+                if is_due(shard, held.copies.state(shard)) {
+                    jobs.extend(held.copies.begin_job(shard).ok());
+                }
+            }
+            drop(held);
+            let _alone = self.saving.lock().await;
+            self.storage.until_released().await;
+            let make = || self.empty_copies(table, |at| jobs.iter().any(|job| job.shard == at));
             let mut copies = until_done("reading removed copies", make).await;
             match self.storage.log.recover_again(targets(&copies)).await {
                 Ok(results) => note_results(&mut copies, results),
                 Err(error) => note_results(&mut copies, std::iter::repeat(Err(error))),
             }
-            let mut held = cell.lock().await;
-            self.hold_recovered(&mut held, copies);
-            for shard in shards {
-                if held.interrupted.remove(&shard)
-                    && let Some(rows) = held.copies.rows(shard).cloned()
-                {
-                    let epoch = rows.began;
-                    held.end_catch_up(shard, rows, epoch);
-                }
+            let mut held = self.lock_table(table).await;
+            self.hold_recovered(table, &mut held, copies);
+            for job in jobs.iter().filter(|job| !job.is_cancelled()) {
+                let unread = Event::Read(Err(LogError::Interrupted));
+                self.storage.change(table, &mut held, job.shard, unread);
             }
         }
     }
 
-    /// Writes the table's removed copies that are due to their files. The table is not locked
-    /// meanwhile. A copy that cannot be written is discarded, because its journal would fill the
-    /// disk further.
-    pub(crate) async fn put_removed_away(
+    /// Writes the table's removed copies that are due to their files.
+    pub(super) async fn put_removed_away(
         &self,
         table: TableId,
-        is_due: impl Fn(ShardIndex) -> bool,
-    ) {
-        let Some(cell) = self.known_cell(table) else {
-            return;
-        };
+        is_due: impl Fn(ShardIndex) -> bool + Sync,
+    ) -> Result<(), Refusal> {
         self.read_interrupted(table).await;
-        while cell
-            .lock()
-            .await
-            .copies
-            .removed()
-            .any(|(index, _)| is_due(index))
-        {
-            let _alone = self.writing_removed.lock().await;
-            let held = cell.lock().await;
-            let Some((index, shard)) = held.copies.removed().find(|(index, _)| is_due(*index))
-            else {
-                return;
-            };
-            let shard = Arc::clone(shard);
-            shard.core().turn_down();
-            let writing = self.writing_replaced.lock().await;
-            drop(held);
-            let written = self.write_closed(table, index, &shard).await;
-            drop(writing);
-            let file = written.unwrap_or_else(|refusal| {
-                tracing::warn!(%table, shard = %index, %refusal, "a removed copy is not kept");
-                None
-            });
-            let mut held = cell.lock().await;
-            let is_held = held.copies.removed().any(|(_, s)| Arc::ptr_eq(s, &shard));
-            let finished = block_in_place(|| match file {
-                _ if is_held => self.storage.finish_removed(table, &mut held, index, file),
-                // The replica set is complete again, so the file is not needed.
-                Some(file) if held.replaced.get(&index) != Some(&file) => {
-                    let removed = self
-                        .storage
-                        .directory
-                        .remove_replaced(table, &file.name(index));
-                    removed.map_err(internal)
-                }
-                _ => Ok(()),
-            });
-            if let Err(refusal) = finished {
-                tracing::debug!(%table, %refusal, "the files of a removed copy are not in order");
-            }
-        }
+        let is_due = |at, state: &State| matches!(state, State::Removed(_)) && is_due(at);
+        self.save(table, is_due).await
     }
 
     /// Answers `NodeRequest::RemovedRows`.
     pub(crate) async fn removed_rows(&self, id: TableId) -> Result<NodeResponse, Refusal> {
         self.recovering.emptied().await;
         let table = self.refresh(id).await?;
-        self.put_removed_away(id, |_| true).await;
-        let files = self.lock_table(id).await.replaced.clone();
+        self.put_removed_away(id, |_| true).await?;
+        let files = self.lock_table(id).await.copies.files().clone();
         let folder = self.storage.directory.replaced_path(id);
         let places = (0..).map(ShardIndex).zip(&table.places);
         let readable = places.filter_map(|(shard, local)| {

@@ -420,8 +420,7 @@ impl LocalCopies {
         checked.map_err(Refusal::unavailable)?;
         self.check_room(bytes)?;
         // The table's lock keeps the folder from being made again after a drop.
-        let mut held = self.lock_table(table).await;
-        held.join(shard, source.epoch)?;
+        let _held = self.lock_for_move(table, shard, source.epoch).await?;
         block_in_place(|| self.storage.directory.joining_folder(table)).map_err(internal)
     }
 
@@ -469,9 +468,8 @@ impl LocalCopies {
         has_mutable: bool,
     ) -> Result<MoveEnd, Refusal> {
         let directory = &self.storage.directory;
-        let mut held = self.lock_table(table).await;
+        let mut held = self.lock_for_move(table, shard, epoch).await?;
         let mut versions = Vec::new();
-        held.join(shard, epoch)?;
         for (file, temporary, rows) in arrived {
             let path = match file {
                 ShardFile::Version { generation, digest } => {
@@ -483,7 +481,7 @@ impl LocalCopies {
                 }
                 ShardFile::Replaced { rows, .. } => {
                     let own = ReplacedFile { began: epoch, rows };
-                    held.replaced.insert(shard, own);
+                    block_in_place(|| self.storage.set_file(table, &mut held, shard, Some(own)))?;
                     directory
                         .replaced_folder(table)
                         .map(|folder| folder.join(own.name(shard)))
@@ -499,12 +497,11 @@ impl LocalCopies {
         if has_mutable {
             let record = MutableRecord {
                 began: epoch,
-                touched: held.replaced.contains_key(&shard),
+                touched: held.copies.file(shard).is_some(),
                 journal: None,
             };
-            held.records.insert(shard, record);
-            block_in_place(|| directory.put_mutable(table, &held.records)).map_err(internal)?;
-            held.recorded = held.records.clone();
+            let changes = [(shard, Some(record))];
+            block_in_place(|| self.storage.store_records(table, &mut held, &changes))?;
         }
         Ok(MoveEnd::Copied {
             versions,

@@ -4,7 +4,7 @@
 //! a live copy. A catalogue that was rebuilt without this node has not known it. If a shard has no
 //! live copy, an old copy may be the best one left.
 
-use mneme_proto::ids::{ShardIndex, TableGeneration};
+use mneme_proto::ids::ShardIndex;
 use mneme_proto::map::TableMap;
 
 use super::follow::is_wanted;
@@ -24,24 +24,20 @@ pub(super) fn loses_rows(map: &TableMap, table: &Table, held: &HeldTable) -> boo
         (is_rebuilt || map.live_copies(set).next().is_none()) && !is_kept(local)
     };
     let has_mutable = table.is_mutable() || map.options.replaced.is_some();
-    let journals = held.records.iter().filter(|(_, r)| r.journal.is_some());
+    let copies = &held.copies;
+    let journals = copies.records().iter().filter(|(_, r)| r.journal.is_some());
     let journals = journals.map(|(shard, record)| (shard, record.began));
-    let files = held.replaced.iter().map(|(shard, f)| (shard, f.began));
+    let files = copies.files().iter().map(|(shard, f)| (shard, f.began));
     let loses_mutable = journals.chain(files).any(|(shard, began)| {
         is_lost(shard, &|local| {
             local.mine && has_mutable && local.began == began
                 || local
                     .kept
-                    .is_some_and(|kept| kept == began || held.succeeds(*shard, kept))
+                    .is_some_and(|kept| kept == began || copies.succeeds(*shard, kept))
                 || local.joins() && local.epoch == began
         })
     });
-    let loses_sealed = |generation: &TableGeneration, shard| {
-        is_lost(shard, &|local| local.mine && is_wanted(map, *generation))
-    };
-    let mut unread = held.files.iter();
-    let mut loaded = held.sealed.iter();
-    loses_mutable
-        || unread.any(|(generation, set)| set.keys().any(|s| loses_sealed(generation, s)))
-        || loaded.any(|(generation, set)| set.keys().any(|s| loses_sealed(generation, s)))
+    let loses_sealed =
+        |(generation, shard, _)| is_lost(&shard, &|local| local.mine && is_wanted(map, generation));
+    loses_mutable || held.versions.shards().any(loses_sealed)
 }

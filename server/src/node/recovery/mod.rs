@@ -103,7 +103,7 @@ impl Recovery {
         self.storage.known_positions.get_or_init(by_shard);
         for copy in copies.iter().filter(|c| tables.contains(&c.shard.table)) {
             let cell = self.local_copies.table_cell(copy.shard.table);
-            let record = cell.lock().await.records.get(&copy.shard.shard).copied();
+            let record = cell.lock().await.copies.record(copy.shard.shard);
             if let Some(journal) = record
                 .filter(|r| r.began == copy.began)
                 .and_then(|r| r.journal)
@@ -122,10 +122,9 @@ impl Recovery {
         let tables = self.local_copies.recovering.ids();
         let mut sized = Vec::new();
         for table in tables {
-            let journals = self.local_copies.lock_table(table).await.journals();
-            let bytes = journals
-                .iter()
-                .map(|(_, j)| self.storage.log.bytes_to_recover(j.id));
+            let held = self.local_copies.lock_table(table).await;
+            let bytes =
+                (held.copies.journals()).map(|(_, j)| self.storage.log.bytes_to_recover(j.id));
             sized.push((bytes.sum::<u64>(), table));
         }
         let all = sized.iter().map(|(bytes, _)| bytes).sum();
@@ -137,7 +136,8 @@ impl Recovery {
         // Wait until clients can no longer be reading the previous process's rows in place (I-3).
         sleep(self.local_copies.engine.lease.begins_in(now_ms())).await;
         let mut held = self.local_copies.lock_table(table).await;
-        self.local_copies.hold_recovered(&mut held, recovered);
+        self.local_copies
+            .hold_recovered(table, &mut held, recovered);
         // The client of an interrupted seal got no answer, so start the seal's idle timeout.
         for (_, shard) in held.copies.loaded() {
             for seal in shard.core().seals() {

@@ -19,9 +19,8 @@ use crate::clock::now_ms;
 use crate::log::{JournalId, JournalRecord, LogError, NO_JOURNAL};
 use crate::node::catalogue::NumberBlock;
 use crate::node::directory::MutableRecord;
-use crate::node::error::internal;
 use crate::node::positions::position_of;
-use crate::node::storage::{CopyState, ShardMaker};
+use crate::node::storage::{Event, ShardMaker};
 use crate::parallel::parallel_map;
 use crate::shard::refusal_of;
 use crate::tables::{MutableShard, Outage, Table};
@@ -113,7 +112,7 @@ impl Recovery {
                 .iter()
                 .find(|c| c.shard == id && c.began == local.began);
             let known = copy.map(|copy| copy.position).unwrap_or_default();
-            let recorded = held.records.get(&shard).and_then(|record| record.journal);
+            let recorded = held.copies.record(shard).and_then(|record| record.journal);
             let source = self.source(recorded, known);
             wanted.push(Wanted {
                 shard,
@@ -222,7 +221,7 @@ impl Recovery {
             log.flush().await?;
         }
         let mut held = self.local_copies.lock_table(table.id).await;
-        let mut records = held.records.clone();
+        let mut changes = Vec::new();
         let mut replaced = Vec::new();
         for ((shard, rows), &journal) in shards.iter().zip(journals) {
             let current = held.record.as_ref().filter(|r| r.generation.0 == 0);
@@ -237,18 +236,15 @@ impl Recovery {
                 touched: true,
                 journal,
             };
-            replaced.extend(records.insert(*shard, record).and_then(|old| old.journal));
+            replaced.extend(held.copies.record(*shard).and_then(|old| old.journal));
+            changes.push((*shard, Some(record)));
         }
-        if records != held.recorded {
-            block_in_place(|| self.storage.directory.put_mutable(table.id, &records))
-                .map_err(internal)?;
-        }
-        held.recorded = records.clone();
-        held.records = records;
+        block_in_place(|| self.storage.store_records(table.id, &mut held, &changes))?;
         replaced.iter().for_each(|old| log.discard(old.id));
         for (shard, rows) in shards {
             tracing::warn!(table = %table.spec.full_name(), %shard, "a shard was salvaged");
-            held.copies.set(*shard, CopyState::Loaded(Arc::clone(rows)));
+            let made = Event::Made(Arc::clone(rows));
+            self.storage.change(table.id, &mut held, *shard, made);
         }
         Ok(())
     }

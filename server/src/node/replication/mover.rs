@@ -7,6 +7,7 @@ use std::time::Instant;
 use mneme_host::clock;
 use mneme_proto::ids::{Epoch, ShardIndex, TableId};
 use mneme_proto::moves::FinishedMove;
+use mneme_proto::version::CLUSTER_VERSION_FOURTH;
 use tokio::time::sleep;
 
 use super::Shared;
@@ -62,16 +63,27 @@ fn advance(
     let Some(table) = shared.engine.tables.get(id) else {
         return ended;
     };
+    // An older leader would ask again at once.
+    let may_decline = shared.catalogue.cluster_version() >= CLUSTER_VERSION_FOURTH;
     let is_moving = |index: &ShardIndex| table.places[index.0 as usize].moving.is_some();
     for (index, shard) in table.primaries().filter(|(index, _)| is_moving(index)) {
         let was_serving = shard.is_serving();
-        let (end, epoch, copied) = shard.change(|core| {
-            (
-                core.advance_move(now_ms()),
-                core.epoch(),
-                core.rows_copied(),
-            )
+        let local = &table.places[index.0 as usize];
+        let (end, epoch, copied, why_whole) = shard.change(|core| {
+            if local.is_move_optional
+                && may_decline
+                && (core.is_captured() || core.is_scanned(now_ms()))
+            {
+                core.give_up("a scan or a snapshot is reading the shard".into());
+            }
+            let end = core.advance_move(now_ms());
+            (end, core.epoch(), core.rows_copied(), core.take_why_whole())
         });
+        if let (Some(why), Some(peer)) = (why_whole, local.joining_peer()) {
+            let name = table.spec.full_name();
+            let node = &peer.name;
+            tracing::info!("shard {index} of '{name}' on node '{node}' cannot catch up: {why}");
+        }
         if !shard.is_serving() && (was_serving || end.is_some()) {
             // RDMA READs ignore region headers, so deregister before the successor serves.
             let region = shard.core().rows().header().region;

@@ -47,8 +47,12 @@ impl Scrubber {
     /// Returns the table's sealed files that failed to load because they are damaged.
     pub(super) async fn unloadable(&self, table: TableId) -> Vec<PathBuf> {
         let held = self.local_copies.lock_table(table).await;
-        let damaged = held.unloaded.iter().filter(|(_, error)| error.is_damage());
-        let files = damaged.filter_map(|((of, shard), _)| held.files.get(of)?.get(shard));
+        let damaged = held
+            .versions
+            .unloaded
+            .iter()
+            .filter(|(_, error)| error.is_damage());
+        let files = damaged.filter_map(|((of, shard), _)| held.versions.files.get(of)?.get(shard));
         files.map(|file| file.path.clone()).collect()
     }
 
@@ -67,6 +71,7 @@ impl Scrubber {
                 // A copy that lacks the published version may be the only one of a staged version.
                 for file in versions_of(held, shard) {
                     if held
+                        .versions
                         .staged
                         .iter()
                         .any(|load| file.part() == Part::Version(*load))
@@ -81,20 +86,21 @@ impl Scrubber {
             };
             let versions = versions_of(held, shard);
             let staged = held
+                .versions
                 .staged_elsewhere
                 .iter()
-                .filter(|load| local.mine && held.open_loads.contains(load));
+                .filter(|load| local.mine && held.versions.open_loads.contains(load));
             for &version in staged.chain([&record.previous]) {
                 let part = Part::Version(version);
                 if version.0 != 0 && !versions.iter().any(|file| file.part() == part) {
                     add_missing(part, storage.directory.sealed_dir(id, version));
                 }
             }
-            let mutable = held.records.get(&shard);
-            let replaced = held.replaced.get(&shard);
+            let mutable = held.copies.record(shard);
+            let replaced = held.copies.file(shard);
             let needs_file = mutable.is_some_and(|r| r.touched && r.journal.is_none())
                 && held.keeps_replaced()
-                && held.copies.rows(shard).is_none();
+                && held.copies.state(shard).loaded().is_none();
             if needs_file && replaced.is_none() {
                 add_missing(Part::Replaced, storage.directory.replaced_path(id));
             }
@@ -112,7 +118,7 @@ impl Scrubber {
                 add(kind, local_copies.path_of(id, shard, file));
             }
             if let Some(journal) = mutable.and_then(|record| record.journal)
-                && held.copies.outage(shard).is_none()
+                && held.copies.state(shard).outage().is_none()
                 && let Some(path) = storage.log.checkpoint_path(journal.id)
             {
                 add(Kind::Checkpoint(journal.id), path);
@@ -148,9 +154,9 @@ impl Scrubber {
 
 /// The files of a shard's published, previous and staged versions, in memory or not.
 fn versions_of(held: &HeldTable, shard: ShardIndex) -> Vec<ShardFile> {
-    let loaded = held.sealed.iter();
+    let loaded = held.versions.sealed.iter();
     let loaded = loaded.filter_map(|(of, set)| Some((*of, set.get(&shard)?.digests().combined)));
-    let unloaded = held.files.iter();
+    let unloaded = held.versions.files.iter();
     let unloaded = unloaded.filter_map(|(of, files)| Some((*of, files.get(&shard)?.digest)));
     let file = |(generation, digest)| ShardFile::Version { generation, digest };
     loaded.chain(unloaded).map(file).collect()

@@ -4,6 +4,7 @@
 //! the old one's place under the table's lock, if the table still needs it.
 
 use std::io::{self, Write};
+use std::path::Path;
 
 use mneme_host::blocking::block_in_place;
 use mneme_host::disk;
@@ -14,7 +15,7 @@ use mneme_proto::ids::{ShardId, TableId};
 use super::blocks::OnDisk;
 use super::files::{Kind, OwnFile};
 use super::{Pass, Scrubber};
-use crate::node::directory::{DataDir, DataError, ReplacedFile, SealedFile};
+use crate::node::directory::{DataDir, ReplacedFile, SealedFile};
 use crate::node::local_copies::{Part, ShardFile, Temporary};
 use crate::node::storage::{HeldTable, UnverifiedShard};
 use crate::node::verify_sealed::replace_damaged;
@@ -50,7 +51,8 @@ impl Scrubber {
             }
         };
         let cell = local_copies.table_cell(table);
-        let in_memory = |held: &HeldTable| held.sealed.get(&generation)?.get(&shard).cloned();
+        let in_memory =
+            |held: &HeldTable| held.versions.sealed.get(&generation)?.get(&shard).cloned();
         let Some(rows) = in_memory(&*cell.lock().await) else {
             return self
                 .fetch(table, file, Part::Version(generation), pass)
@@ -171,36 +173,31 @@ impl Scrubber {
         }
         let directory = &self.local_copies.storage.directory;
         let shard = old.shard;
-        let placed = block_in_place(|| match new {
+        let install = |path: &Path| DataDir::install_file(&temporary.0, path).map_err(line);
+        block_in_place(|| match new {
             ShardFile::Version { generation, digest } => {
-                let path = directory.sealed_path(table, generation, shard, digest)?;
-                DataDir::install_file(&temporary.0, &path)?;
-                let loaded = held.sealed.get(&generation);
+                let path = directory.sealed_path(table, generation, shard, digest);
+                let path = path.map_err(line)?;
+                install(&path)?;
+                let loaded = held.versions.sealed.get(&generation);
                 if !loaded.is_some_and(|set| set.contains_key(&shard)) {
-                    held.unloaded.remove(&(generation, shard));
-                    let files = held.files.entry(generation).or_default();
+                    held.versions.unloaded.remove(&(generation, shard));
+                    let files = held.versions.files.entry(generation).or_default();
                     files.insert(shard, SealedFile { digest, path });
                 }
-                Ok::<_, DataError>(())
+                Ok(())
             }
             ShardFile::Replaced { began, rows } => {
                 // The name has the id of this node's copy.
-                let own = held.replaced.get(&shard).map(|file| file.began);
-                let began = own
-                    .or(held.records.get(&shard).map(|r| r.began))
-                    .unwrap_or(began);
+                let own = held.copies.file(shard).map(|file| file.began);
+                let recorded = held.copies.record(shard).map(|record| record.began);
+                let began = own.or(recorded).unwrap_or(began);
                 let file = ReplacedFile { began, rows };
-                let path = directory.replaced_folder(table)?.join(file.name(shard));
-                DataDir::install_file(&temporary.0, &path)?;
-                let older = held
-                    .replaced
-                    .insert(shard, file)
-                    .filter(|older| *older != file);
-                older.map_or(Ok(()), |older| {
-                    directory.remove_replaced(table, &older.name(shard))
-                })
+                let folder = directory.replaced_folder(table).map_err(line)?;
+                install(&folder.join(file.name(shard)))?;
+                let storage = &self.local_copies.storage;
+                (storage.set_file(table, &mut held, shard, Some(file))).map_err(line)
             }
-        });
-        placed.map_err(line)
+        })
     }
 }

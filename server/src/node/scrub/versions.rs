@@ -114,15 +114,15 @@ impl Scrubber {
             let at = block_in_place(|| folder.metadata()?.modified()).ok()?;
             Some(((id, *load), at.duration_since(UNIX_EPOCH).ok()?.as_secs()))
         };
-        let staged_at_s = Vec::from_iter(held.staged.iter().filter_map(stored_at));
+        let staged_at_s = Vec::from_iter(held.versions.staged.iter().filter_map(stored_at));
         let mut on_disk = BTreeSet::new();
-        for (version, set) in held.sealed.iter().filter(|_| table.is_replicated) {
+        for (version, set) in held.versions.sealed.iter().filter(|_| table.is_replicated) {
             let shards = set.iter().filter(|(_, rows)| rows.disk().is_some());
             on_disk.extend(shards.map(|(shard, _)| (table.rules.shard_id(shard.0), *version)));
         }
         let copies = |id: ShardId| record.shards[id.shard.0 as usize].replicas.len() as u32;
         // No copy is removed while a version is staged, and a check would grow old meanwhile.
-        let has_surplus = |id| copies(id) > table.copies && held.staged.is_empty();
+        let has_surplus = |id| copies(id) > table.copies && held.versions.staged.is_empty();
         local_copies.catalogue.health.versions(|health| {
             health.staged_at_s.retain(|(of, _), _| *of != id);
             health.staged_at_s.extend(staged_at_s);
@@ -134,10 +134,11 @@ impl Scrubber {
                     || has_surplus(key.0) && !health.checked.contains(key)
             });
         });
-        let lacks =
-            |load| held.sealed.get(load).map_or(0, BTreeMap::len) < table.own_shards().count();
+        let lacks = |load| {
+            held.versions.sealed.get(load).map_or(0, BTreeMap::len) < table.own_shards().count()
+        };
         let lacks_load = table.is_replicated
-            && held.open_loads.iter().any(lacks)
+            && held.versions.open_loads.iter().any(lacks)
             && !local_copies.open_loads.tables().contains(&id);
         (lacks_load || !on_disk.is_empty()).then_some(Work {
             sets: (record.revision, table.lacks_copies),
@@ -155,6 +156,7 @@ impl Scrubber {
             self.local_copies
                 .lock_table(table)
                 .await
+                .versions
                 .staged_elsewhere
                 .clone_from(&staged);
         }

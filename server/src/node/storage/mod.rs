@@ -5,6 +5,7 @@
 mod copies;
 mod freeing;
 mod held_table;
+mod job;
 mod membership;
 mod mutable;
 mod replaced;
@@ -23,7 +24,6 @@ use mneme_proto::recovery::CopyPosition;
 use mneme_proto::refusal::Refusal;
 use rustc_hash::FxHashMap;
 
-use super::catalogue::NumberBlock;
 use super::directory::{DataDir, DataError};
 use super::error::internal;
 use crate::log::Log;
@@ -31,8 +31,9 @@ use crate::pools::Pools;
 use crate::sharing::SharedRegions;
 use crate::tables::Table;
 
-pub(crate) use copies::CopyState;
+pub(crate) use copies::{Event, Rows, State};
 pub(crate) use held_table::{HeldTable, Join};
+pub(crate) use job::Job;
 pub(crate) use sealed::{check_version, load_error};
 pub(crate) use shard_maker::ShardMaker;
 pub(crate) use unverified::{Unverified, UnverifiedShard};
@@ -84,27 +85,6 @@ impl Storage {
         }
     }
 
-    /// Creates, loads and drops shards until `held` matches `table`, and puts them into `table`.
-    ///
-    /// # Errors
-    /// [`Refusal::Internal`] if the record of the mutable shards cannot be written.
-    pub(super) fn reconcile(
-        &self,
-        table: &mut Table,
-        held: &mut HeldTable,
-        mut numbers: NumberBlock,
-    ) -> Result<Failures, Refusal> {
-        let mut failures = Failures::new();
-        // Old versions go first, because the new shards may need their memory.
-        self.drop_superseded(table, held);
-        self.reconcile_mutable(table, held, &mut numbers, &mut failures);
-        self.reconcile_journals(table, held)?;
-        self.assign_roles(table);
-        self.load_sealed(table, held, &mut numbers, &mut failures);
-        self.record_pools(table.id, held);
-        Ok(failures)
-    }
-
     /// Waits until dropped regions have released their memory, unless the pools have much more
     /// than `bytes` free already.
     pub(super) async fn wait_for_memory(&self, table: &Table, bytes: u64) {
@@ -134,14 +114,15 @@ impl Storage {
         let mut shards = self.pools.recorded(&held.pools);
         // Shards that are on disk but not in memory keep the pools that they had.
         shards.retain(|(generation, shard), _| match generation.0 {
-            0 => held.copies.outage(*shard).is_some(),
+            0 => held.copies.state(*shard).outage().is_some(),
             _ => held
+                .versions
                 .files
                 .get(generation)
                 .is_some_and(|files| files.contains_key(shard)),
         });
         shards.extend(mutable.iter().map(|(shard, pool)| (*shard, pool)));
-        for (generation, set) in &held.sealed {
+        for (generation, set) in &held.versions.sealed {
             let in_memory = set.iter().filter(|(_, shard)| shard.disk().is_none());
             shards.extend(in_memory.map(|(index, shard)| ((*generation, *index), shard.pool())));
         }
@@ -162,17 +143,14 @@ impl Storage {
         mut held: HeldTable,
         kept_in: Option<Revision>,
     ) {
-        let unfinished = held.end_joins(|_, _| false);
+        self.end_moves(table, &mut held, |_, _| true);
         let has_run = held.copies.loaded().next().is_some();
-        let copies = std::mem::take(&mut held.copies.0).into_values();
-        let in_memory = copies.filter_map(|state| state.in_memory().cloned());
-        for rows in in_memory.chain(unfinished) {
-            self.drop_shard(table, rows, None);
+        for shard in Vec::from_iter(held.copies.states().map(|(shard, _)| shard)) {
+            self.change(table, &mut held, shard, Event::Dropped);
         }
-        for set in std::mem::take(&mut held.sealed).into_values() {
+        for set in std::mem::take(&mut held.versions.sealed).into_values() {
             self.drop_set(table, set);
         }
-        let journals = held.journals();
         if let Some(revision) = kept_in.filter(|_| self.directory.has_table(table)) {
             let copied = self.copy_log_aside(&held, has_run, revision);
             match copied.and_then(|()| self.directory.set_aside(table)) {
@@ -186,7 +164,7 @@ impl Storage {
         } else if let Err(error) = self.directory.drop_table(table) {
             tracing::warn!(%table, %error, "a dropped table's files could not be removed");
         }
-        for (_, journal) in journals {
+        for (_, journal) in held.copies.journals() {
             self.log.discard(journal.id);
         }
     }
@@ -223,7 +201,7 @@ impl Storage {
     ) -> Result<(), DataError> {
         let mut copied = lock(&self.log_is_aside);
         let is_old = has_run || copied.is_none_or(|copied| copied <= held.revision);
-        if is_old && !held.journals().is_empty() {
+        if is_old && held.copies.journals().next().is_some() {
             self.directory.copy_log_aside()?;
             *copied = Some(revision);
         }

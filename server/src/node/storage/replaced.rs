@@ -1,17 +1,14 @@
-//! The mutable shards of a table that a sealed version replaced.
+//! The files of saved copies: of removed ones, and of those that a sealed version replaced.
 //!
-//! When the version is published, these shards stop accepting pushes. Each shard is then written to
-//! a file of its own, and releases its memory and its journal in the write-ahead log. A rollback
-//! reads the file back. The file is deleted before the restored shard accepts a push, so that a
-//! later start cannot bring back older rows.
-
-use std::sync::Arc;
+//! A saved copy releases its memory and its journal in the write-ahead log. A rollback or a
+//! recovery reads the file back. The file is deleted before the restored copy accepts a push, so
+//! that a later start cannot bring back older rows.
 
 use mneme_proto::ids::{ShardIndex, TableId};
 use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::Durability;
 
-use super::{CopyState, HeldTable, Storage};
-use crate::log::{Log, LogError};
+use super::{Event, HeldTable, State, Storage};
 use crate::node::directory::ReplacedFile;
 use crate::node::error::internal;
 use crate::tables::{MutableShard, Table};
@@ -39,67 +36,47 @@ impl Storage {
         Ok(Some(file))
     }
 
-    /// Frees the memory and the journal of a shard that [`Storage::write_replaced`] has written.
-    pub(crate) fn finish_replaced(
+    /// Notes a shard's new file, or that it has none, and deletes the one before.
+    pub(crate) fn set_file(
         &self,
         table: TableId,
         held: &mut HeldTable,
         index: ShardIndex,
         file: Option<ReplacedFile>,
     ) -> Result<(), Refusal> {
-        if let Some(file) = file
-            && let Some(older) = held
-                .replaced
-                .insert(index, file)
-                .filter(|older| *older != file)
-        {
-            self.directory
-                .remove_replaced(table, &older.name(index))
-                .map_err(internal)?;
+        if let Some(older) = held.copies.file(index).filter(|old| Some(*old) != file) {
+            let removed = self.directory.remove_replaced(table, &older.name(index));
+            removed.map_err(internal)?;
         }
-        let mut records = held.records.clone();
-        let mut journal = None;
-        if let Some(record) = records.get_mut(&index) {
-            journal = record.journal.take();
-            record.touched = file.is_some();
-        }
-        self.directory
-            .put_mutable(table, &records)
-            .map_err(internal)?;
-        held.recorded.clone_from(&records);
-        held.records = records;
-        if let Some(CopyState::Loaded(shard)) = held.copies.0.remove(&index) {
-            self.drop_shard(table, shard, None);
-        }
-        journal.inspect(|journal| self.log.discard(journal.id));
+        held.copies.set_file(index, file);
         Ok(())
     }
 
-    /// Lists the files of replaced shards again, because a write may have completed a file that
-    /// `held` does not list.
-    pub(crate) fn list_replaced(
+    /// Frees the memory and the journal of a copy that [`Storage::write_replaced`] has written.
+    pub(crate) fn finish_save(
         &self,
         table: TableId,
         held: &mut HeldTable,
-    ) -> Result<(), Refusal> {
-        held.replaced = self.directory.replaced_files(table).map_err(internal)?;
-        Ok(())
-    }
-
-    /// Fills a new shard from the saved file of the same copy. Returns false if there is none.
-    pub(super) fn restore_replaced(
-        &self,
-        table: TableId,
-        held: &HeldTable,
         index: ShardIndex,
-        shard: &Arc<MutableShard>,
-    ) -> Result<bool, LogError> {
-        let Some(file) = held.replaced_file(index, shard.began) else {
-            return Ok(false);
-        };
-        let folder = self.directory.replaced_path(table);
-        Log::read_standalone(&folder, &file.name(index), shard.primary())?;
-        Ok(true)
+        file: Option<ReplacedFile>,
+    ) -> Result<(), Refusal> {
+        if file.is_some() {
+            self.set_file(table, held, index, file)?;
+        }
+        let is_removed = matches!(held.copies.state(index), State::Removed(_));
+        let mut record = held.copies.record(index);
+        let journal = record.as_mut().and_then(|record| {
+            record.touched = file.is_some();
+            record.journal.take()
+        });
+        let stored = self.store_records(table, held, &[(index, record.filter(|_| !is_removed))]);
+        // A removed copy's journal goes even on a full disk, where it blocks all other shards.
+        if !is_removed {
+            stored?;
+        }
+        self.change(table, held, index, Event::Saved);
+        journal.inspect(|journal| self.log.discard(journal.id));
+        Ok(())
     }
 
     /// Deletes the files of copies that were restored, and those that the catalogue has dropped.
@@ -108,28 +85,26 @@ impl Storage {
         table: &Table,
         held: &mut HeldTable,
     ) -> Result<(), Refusal> {
-        if held.replaced.is_empty() || held.keeps_replaced() {
-            return Ok(());
-        }
-        for (index, file) in held.replaced.clone() {
-            let local = &table.places[index.0 as usize];
+        // `follow_membership` decides about the files of removed copies.
+        for (index, local) in table.own_shards() {
             let is_unread =
-                table.is_mutable() && local.began == file.began && local.mutable.is_none();
-            // `follow_membership` decides about the files of removed copies.
-            let is_wanted = is_unread || !local.mine;
-            if !is_wanted {
-                self.directory
-                    .remove_replaced(table.id, &file.name(index))
-                    .map_err(internal)?;
-                held.replaced.remove(&index);
+                local.mutable.is_none() && held.copies.file_of(index, local.began).is_some();
+            if !(table.is_mutable() && (is_unread || needs_file(table, held, index))) {
+                self.set_file(table.id, held, index, None)?;
             }
         }
-        match held.replaced.is_empty() && held.copies.removed().next().is_none() {
-            true => self
-                .directory
-                .remove_all_replaced(table.id)
-                .map_err(internal),
-            false => Ok(()),
+        let is_saving = held.copies.states().any(|(_, s)| s.closed().is_some());
+        if held.copies.files().is_empty() && !is_saving {
+            let removed = self.directory.remove_all_replaced(table.id);
+            removed.map_err(internal)?;
         }
+        Ok(())
     }
+}
+
+/// Whether a copy of durability `disk` was made from its file, and has got no journal (I-1).
+pub(super) fn needs_file(table: &Table, held: &HeldTable, index: ShardIndex) -> bool {
+    let record = held.copies.record(index).filter(|r| r.journal.is_none());
+    table.spec.durability == Durability::Disk
+        && record.is_some_and(|record| held.copies.file_of(index, record.began).is_some())
 }

@@ -192,6 +192,22 @@ fn a_primary_that_lacks_committed_entries_never_serves() {
 }
 
 #[test]
+fn a_copy_that_has_caught_up_without_being_listed_catches_up_again() {
+    let (mut primary, backup) = pair(1, None);
+    primary.lead(Epoch(2), &[], 1, 0);
+    primary.unlogged().note_changes_for(OTHER);
+    add_one(&mut primary, 2);
+    let (removed, caught_up) = (backup.held(), primary.applied());
+    let mut begin = |held| primary.unlogged().begin_catch_up(OTHER, &[held]).ok();
+    assert_eq!(begin(caught_up), None, "no attempt has brought that entry");
+    assert_eq!(begin(removed), Some(removed.index));
+    assert_eq!(begin(caught_up), Some(caught_up.index));
+    let mut foreign = caught_up;
+    foreign.epoch = EPOCH;
+    assert_eq!(begin(foreign), None);
+}
+
+#[test]
 fn a_message_that_is_cut_off_is_not_parsed() {
     let ((mut primary, _), mut bytes) = (pair(1, None), Vec::new());
     add_one(&mut primary, 2);

@@ -211,6 +211,14 @@ pub fn strike(world: &mut World, machine: Rc<Machine>, fault: Fault, until: Dura
             machine.busy_for.set(Some(Duration::ZERO));
             return Box::new(move |_| machine.busy_for.set(None));
         }
+        Fault::TightDisk => {
+            let before = machine.free_bytes.replace(16 << 20);
+            return Box::new(move |_| machine.free_bytes.set(before));
+        }
+        Fault::HungJobs => {
+            machine.has_hung_jobs.set(true);
+            return Box::new(move |_| machine.has_hung_jobs.set(false));
+        }
         Fault::Pause => {
             machine.is_paused.set(true);
             return Box::new(move |_| machine.is_paused.set(false));

@@ -32,6 +32,8 @@ use crate::stacks;
 pub const PACKET_TIME: Duration = Duration::from_micros(400);
 const HANDSHAKE_TIME: Duration = Duration::from_millis(10);
 
+const FREE_BYTES: u64 = 1 << 30;
+
 /// What a process does from its start to its end.
 pub type Program = Box<dyn Fn(Rc<Machine>) -> Pin<Box<dyn Future<Output = ()>>>>;
 
@@ -64,6 +66,9 @@ pub struct Machine {
     pub fails_in_snapshot: Cell<bool>,
     /// The number of faults that keep the catalogue's answers, but for renewals, from its node.
     pub lags: Cell<u32>,
+    pub has_hung_jobs: Cell<bool>,
+    /// The free space that its disk reports while it is not full.
+    pub free_bytes: Cell<u64>,
     /// Asks the process to shut down gracefully.
     pub stop: RefCell<Rc<Notify>>,
     pub disk: RefCell<Disk>,
@@ -155,6 +160,8 @@ impl Machine {
             syncs_until_power_cut: None.into(),
             fails_in_snapshot: false.into(),
             lags: 0.into(),
+            has_hung_jobs: false.into(),
+            free_bytes: FREE_BYTES.into(),
             stop: RefCell::default(),
             network,
             ledger,
@@ -373,6 +380,17 @@ impl Host for Answers {
         })
     }
 
+    fn job_lag(&self) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+        // Such work takes no virtual time otherwise, and no map would arrive during it.
+        let time = Duration::from_millis([0, 0, 5, 150][random::<u64>() as usize % 4]);
+        Box::pin(async move {
+            sleep(time).await;
+            while current().is_some_and(|machine| machine.has_hung_jobs.get()) {
+                sleep(Duration::from_millis(50)).await;
+            }
+        })
+    }
+
     fn listen(&self, addr: SocketAddr) -> Box<dyn Listener> {
         current()
             .expect("only a process binds")
@@ -415,7 +433,7 @@ impl Host for Answers {
     fn free_bytes(&self, _: &Path) -> u64 {
         match current().and_then(|machine| machine.disk_fault.get()) {
             Some(DiskFault::Full) => 0,
-            _ => 1 << 30,
+            _ => current().map_or(FREE_BYTES, |machine| machine.free_bytes.get()),
         }
     }
 

@@ -85,6 +85,10 @@ pub enum Fault {
     Distance,
     /// Its process has a tenth of a core, so that packets and handshakes take time.
     SlowProcessor,
+    /// The long work that a map needs of a node does not end.
+    HungJobs,
+    /// Its disk has 16 MiB free.
+    TightDisk,
     Pause,
     Restart,
     Kill,

@@ -100,7 +100,9 @@ impl Site {
     fn pools(&self, node: &Machine) -> Vec<PoolSpec> {
         let own = self.folder.join(format!("{}.device", node.name));
         let shared = format!("dax:{},trust=shared,coherence=multi-host", own.display());
-        let pools = ["dram:256MiB"].into_iter();
+        let mib = self.ledger.plan.limits.get("POOL_MIB").unwrap_or(&256);
+        let dram = format!("dram:{mib}MiB");
+        let pools = [&*dram].into_iter();
         let pools = pools.chain(own.exists().then_some(&*shared));
         pools.map(|pool| pool.parse().expect("a pool")).collect()
     }

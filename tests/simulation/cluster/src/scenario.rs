@@ -45,7 +45,12 @@ impl Scene {
 
     /// Whether the simulation has counted `event`.
     pub fn has_reached(&self, event: &str) -> bool {
-        self.ledger.counts.borrow().contains_key(event)
+        self.times(event) > 0
+    }
+
+    /// How often the simulation has counted `event`.
+    pub fn times(&self, event: &str) -> u64 {
+        self.ledger.counts.borrow().get(event).copied().unwrap_or(0)
     }
 
     async fn order(&self, machine: &str, order: Order) {

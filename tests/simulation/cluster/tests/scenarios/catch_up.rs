@@ -106,3 +106,16 @@ fn an_interrupted_catch_up_leaves_the_old_rows_to_a_recovery() {
         });
     }
 }
+
+#[test]
+fn a_catch_up_ends_before_its_log_fills_the_disk() {
+    let limits = [SLOW[0], ("FREE_PERCENT_OF_LOG_MIN", 25_600)];
+    play_with_limits(1, 2, &limits, async |scene| {
+        let table = halfway(scene, Fault::Kill).await;
+        scene.strike("node2", Fault::TightDisk).await;
+        heal(scene, &table).await;
+        assert!(scene.has_reached("a catch-up was interrupted"));
+        assert!(scene.has_reached("a copy was made whole") && !scene.has_reached(CAUGHT_UP));
+        assert_eq!(count(&table).await, 3.0);
+    });
+}

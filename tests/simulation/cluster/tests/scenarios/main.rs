@@ -6,6 +6,7 @@ mod catch_up;
 mod expiry;
 mod optimizers;
 mod readers;
+mod restarts;
 mod time_bounds;
 
 use std::collections::BTreeSet;

@@ -173,3 +173,18 @@ fn rows_without_a_push_outlast_a_new_seed_and_a_new_rate() {
         });
     }
 }
+
+#[test]
+fn a_promotion_finishes_while_a_job_of_the_table_hangs() {
+    play(1, 2, async |scene| {
+        let table = create(scene, "t", 2, 1).await;
+        scene.strike("node2", Fault::HungJobs).await;
+        let given = timeout(Duration::from_secs(3), give(scene)).await;
+        assert!(given.is_err(), "node2 has yet to add the state");
+        scene.strike("node1", Fault::Kill).await;
+        assert_eq!(count(&table).await, 2.0);
+        scene.mend("node2").await;
+        step(&scene.client.table("t").await.unwrap(), 4.0).await;
+        assert_eq!(pull(&table).await.unwrap(), 2.0 - 5.0 * 4.0 / 5.0);
+    });
+}

@@ -53,6 +53,8 @@ fn a_frozen_copy_fails_no_pull_with_a_short_deadline() {
     play(1, 2, async |scene| {
         let table = create(scene, "t", 2, 1).await;
         table.seal(None).await.unwrap();
+        // Many pulls that wait for a handshake would spend the client's budget for hedges.
+        pull(&table).await.unwrap();
         assert_eq!(served_within(&table, TAKEN_OVER).await, 16);
         let node = table.where_key(0).await.unwrap().node;
         scene.strike(&node, Fault::Pause).await;
@@ -243,9 +245,7 @@ fn a_drain_is_not_felt_by_the_readers_of_a_sealed_table_with_one_copy() {
                 .await;
         };
         let times = pulls_during(&table, drain).await;
-        // One pull may reach a new copy's node before the map does, and is sent again.
-        let median = times[times.len() / 2];
-        assert!(times[0] < 8 * median && times[1] < 3 * median, "{times:?}");
+        assert!(times[0] < 3 * times[times.len() / 2], "{times:?}");
     });
 }
 
@@ -307,7 +307,8 @@ async fn longest_pull_beside_a_fleet(scene: &Scene) -> Duration {
             .within(60, "all are back", async || handles.iter().all(has_heard))
             .await;
     };
-    times_during(fleet, async || _ = pull(&table).await.unwrap()).await[0]
+    let call = async || _ = pull(&table).await.expect("the node has its lease");
+    times_during(fleet, call).await[0]
 }
 
 #[test]

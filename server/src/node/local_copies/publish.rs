@@ -1,5 +1,8 @@
-//! Reports this node's shards of a table to the catalogue.
+//! Makes this node's shards of a table known: to requests, and to the catalogue.
 
+use std::sync::Arc;
+
+use mneme_host::blocking::block_in_place;
 use mneme_proto::control::{ShardReport, ShardStatus};
 use mneme_proto::ids::{TableGeneration, TableId};
 use mneme_proto::map::Descriptor;
@@ -7,9 +10,47 @@ use mneme_proto::refusal::Refusal;
 
 use super::LocalCopies;
 use crate::node::storage::{Failures, HeldTable};
+use crate::sharing::Dropped;
 use crate::tables::Table;
 
 impl LocalCopies {
+    /// Serves `table` with the rows in `held`. Nothing else gives rows to requests.
+    pub(super) fn publish(&self, mut table: Table, held: &HeldTable) -> Arc<Table> {
+        held.show(&mut table);
+        // The last owner of dropped rows frees them, which must not delay a lease renewal.
+        let before = self.engine.tables.get(table.id);
+        let table = self.catalogue.serve(Arc::new(table));
+        block_in_place(|| drop(before));
+        table
+    }
+
+    /// Serves the table's last map again, because `held` has other rows.
+    pub(crate) fn republish(&self, id: TableId, held: &HeldTable) -> Option<Arc<Table>> {
+        let table = Arc::unwrap_or_clone(self.engine.tables.get(id)?);
+        self.lookups.forget(id);
+        Some(self.publish(table, held))
+    }
+
+    /// Serves and reports the shards that have new regions, and drains their `old` ones (I-6).
+    pub(super) async fn publish_regions(
+        &self,
+        id: TableId,
+        held: &mut HeldTable,
+        old: Vec<Dropped>,
+    ) -> Result<(), Refusal> {
+        let table = self.republish(id, held);
+        block_in_place(|| {
+            for old in old {
+                self.storage.sharing.retire(id, old);
+            }
+            self.storage.record_pools(id, held);
+        });
+        match table {
+            Some(table) => self.report(&table, held, &Failures::new()).await,
+            None => Ok(()),
+        }
+    }
+
     /// Reports the table's shards if they have changed since the last report.
     pub(super) async fn report(
         &self,
@@ -65,9 +106,9 @@ impl LocalCopies {
         // Staged generations are reported too, because a rebuilt catalogue does not know their
         // regions.
         let known = |g: &TableGeneration| {
-            [table.generation, table.previous].contains(g) || held.staged.contains(g)
+            [table.generation, table.previous].contains(g) || held.versions.staged.contains(g)
         };
-        let sets = held.sealed.iter().filter(|(g, _)| known(g));
+        let sets = held.versions.sealed.iter().filter(|(g, _)| known(g));
         let sealed = sets.flat_map(|(generation, set)| {
             set.iter()
                 .map(|(shard, s)| report(*shard, *generation, pools.describe_sealed(s)))

@@ -1,0 +1,87 @@
+//! Writes copies that take no more entries to their files.
+
+use std::sync::Arc;
+
+use mneme_host::blocking::block_in_place;
+use mneme_proto::ids::{ShardIndex, TableId};
+use mneme_proto::refusal::Refusal;
+
+use super::LocalCopies;
+use crate::node::directory::ReplacedFile;
+use crate::node::storage::{Rows, State};
+
+impl LocalCopies {
+    /// Moves the shards that a version has replaced from memory to disk.
+    ///
+    /// # Errors
+    /// The disk is full or fails. The shard stays in memory, and the next call tries again.
+    pub(crate) async fn save_closed(&self, table: TableId) -> Result<(), Refusal> {
+        let is_due = |_, state: &State| matches!(state, State::Closed(_));
+        self.save(table, is_due).await
+    }
+
+    /// Saves the closed or removed copies that are due. A removed copy that cannot be written is
+    /// discarded, because its journal would fill the disk further.
+    pub(super) async fn save(
+        &self,
+        table: TableId,
+        is_due: impl Fn(ShardIndex, &State) -> bool + Sync,
+    ) -> Result<(), Refusal> {
+        while let Some((held, job)) = self.begin_job(table, &is_due).await {
+            let shard = job.shard;
+            let state = held.copies.state(shard);
+            let is_removed = matches!(state, State::Removed(_));
+            let rows = Arc::clone(state.closed().expect("only closed copies are due"));
+            drop(held);
+            let written = job.run(self.write(table, shard, rows, is_removed)).await;
+            let mut held = self.lock_table(table).await;
+            block_in_place(|| match written {
+                Ok(Some(file)) if job.is_cancelled() && held.copies.file(shard) != Some(file) => {
+                    // The table's folder may be gone.
+                    let _ = self
+                        .storage
+                        .directory
+                        .remove_replaced(table, &file.name(shard));
+                    Ok(())
+                }
+                _ if job.is_cancelled() => Ok(()),
+                Err(refusal) if is_removed => {
+                    tracing::warn!(%table, %shard, %refusal, "a removed copy is not kept");
+                    self.storage.finish_save(table, &mut held, shard, None)
+                }
+                file => self.storage.finish_save(table, &mut held, shard, file?),
+            })?;
+        }
+        Ok(())
+    }
+
+    async fn write(
+        &self,
+        table: TableId,
+        shard: ShardIndex,
+        rows: Rows,
+        is_removed: bool,
+    ) -> Result<Option<ReplacedFile>, Refusal> {
+        let mut failures = self.saving.lock().await;
+        // Pushes that were ordered before a publish may be acknowledged, so the file needs them.
+        let flush = rows.core().flush();
+        let written = async {
+            if let Some(flush) = flush {
+                flush.wait().await?;
+            }
+            rows.commit();
+            block_in_place(|| self.storage.write_replaced(table, shard, &rows))
+        };
+        let written = written.await;
+        match &written {
+            Err(refusal) if !is_removed => failures.insert(table, refusal.to_string()),
+            _ => failures.remove(&table),
+        };
+        written
+    }
+
+    /// Why the last save of a replaced shard of the table failed, unless one is under way.
+    pub(super) fn write_failure(&self, table: TableId) -> Option<String> {
+        self.saving.try_lock().ok()?.get(&table).cloned()
+    }
+}
