@@ -434,3 +434,7 @@ pub(crate) const NODE_PROBLEMS_MAX: usize = 8;
 /// A copy moves to another failure domain only while that leaves its new node at most this full.
 /// A small domain would otherwise fill up, and refuse the pushes of all its tables.
 pub(crate) const SPREAD_LOAD_MAX: f64 = 0.75;
+
+/// How long a table's hand-overs are asked for while its primaries decline them. A table that is
+/// always scanned must not keep a rebalancing from ending.
+pub(crate) const HAND_OVER_WAIT_MS: u64 = 600_000;

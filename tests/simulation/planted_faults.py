@@ -8,6 +8,7 @@ class Fault(NamedTuple):
 
     In `wrong`, `$ON` is a `bool` that is true in the runs that try this fault. If it is false, the
     code must do what `right` does. Such faults share one build, and any other needs its own.
+    Those of one name are switched on together, and the last says what must find them.
     """
 
     name: str
@@ -85,6 +86,26 @@ FAULTS = [
         scenario="while_a_job_of_the_table_hangs",
     ),
     Fault(
+        "node-ignores-its-failed-log",
+        "server/src/node/storage/replaced.rs",
+        "    table.spec.durability == Durability::Disk\n",
+        "    !$ON && table.spec.durability == Durability::Disk\n",
+    ),
+    Fault(
+        "node-ignores-its-failed-log",
+        "server/src/node/storage/mutable.rs",
+        "filter(|_| is_on_disk)",
+        "filter(|_| !$ON && is_on_disk)",
+        scenario="a_rollback_beside_a_failed_log",
+    ),
+    Fault(
+        "catalogue-always-evens-primaries",
+        "meta/src/service/mover.rs",
+        "before.is_empty() && !lacking.is_empty()",
+        "before.is_empty() && ($ON || !lacking.is_empty())",
+        scenario="even_out_around_a_scan",
+    ),
+    Fault(
         "node-hands-over-during-a-scan",
         "server/src/node/replication/mover.rs",
         "let may_decline =",
@@ -97,6 +118,13 @@ FAULTS = [
         "self.shard.has_uncommitted_removals();",
         "!$ON && self.shard.has_uncommitted_removals();",
         scenario="rows_expire_beside_a_stopped_node",
+    ),
+    Fault(
+        "catalogue-waits-for-scans-without-end",
+        "meta/src/service/mover.rs",
+        "self.last - self.first >=",
+        "!$ON && self.last - self.first >=",
+        scenario="although_a_table_is_always_scanned",
     ),
     Fault(
         "catalogue-lets-a-node-stop-too-soon",

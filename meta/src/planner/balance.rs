@@ -119,7 +119,7 @@ impl<'a> Planner<'a> {
         let primary = shard.set.primary().and_then(|copy| led(copy.node));
         if let (Some((most, _)), Some((fewest, node))) = (primary, fewest)
             && most > fewest + 1
-            && !self.observed.declined.contains(&shard.table.id)
+            && !self.observed.declined.contains_key(&shard.table.id)
         {
             let plan = MovePlan {
                 cause: MoveCause::Rebalance,

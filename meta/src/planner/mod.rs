@@ -79,9 +79,10 @@ pub struct Observed {
     /// Whether a node has returned since the primaries were last evened out.
     #[doc(hidden)]
     pub has_return: bool,
-    /// The tables in which a primary has just declined a hand-over, for a scan or a snapshot.
+    /// The tables in which a primary has just declined a hand-over, for a scan or a snapshot, and
+    /// whether they have done so for too long to wait for them.
     #[doc(hidden)]
-    pub declined: BTreeSet<TableId>,
+    pub declined: BTreeMap<TableId, bool>,
 }
 
 /// A move that is running or is wanted.
@@ -131,6 +132,12 @@ struct Shard<'a> {
 }
 
 impl<'a> Shard<'a> {
+    /// The nodes with a copy that is listed, or was removed.
+    fn nodes(self) -> impl Iterator<Item = NodeId> {
+        let listed = self.set.members().map(|copy| copy.node);
+        listed.chain(self.table.removed_from(self.id.shard))
+    }
+
     /// Whether a copy of this shard counts against a node's memory or its disk.
     const fn store(&self) -> Store {
         match self.table.options.on_disk {

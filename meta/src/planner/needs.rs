@@ -208,7 +208,9 @@ impl<'a> Planner<'a> {
         };
         let copies = shard.table.options.copies() as usize;
         let paused = self.nodes.0.values().filter(|node| {
-            node.facts.has_failed_joiner && node.is_fit() && node.keeps(shard) && !shard.is_retried
+            let returns =
+                shard.nodes().any(|own| own == node.record.entry.node) && !node.holds(shard);
+            node.facts.has_failed_joiner && node.is_fit() && returns && !shard.is_retried
         });
         let paused = Vec::from_iter(paused);
         let obstacle = match awaited.iter().min() {
@@ -218,7 +220,7 @@ impl<'a> Planner<'a> {
             _ if live + awaited.len() + paused.len() >= copies && !paused.is_empty() => {
                 let name = &paused[0].record.entry.name;
                 Some(format!(
-                    "a catch-up of node '{name}' has just failed, and is tried again"
+                    "a copy to node '{name}' has just failed, and is tried again"
                 ))
             }
             _ => {

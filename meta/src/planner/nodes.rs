@@ -202,8 +202,7 @@ impl<'a> Nodes<'a> {
         leaver: Option<NodeId>,
     ) -> Result<NodeId, String> {
         let rank = |(id, node): (&NodeId, &Node<'_>)| {
-            let is_listed = shard.set.members().any(|copy| copy.node == *id);
-            let returns = is_listed || shard.table.removed_from(shard.id.shard).any(|n| n == *id);
+            let returns = shard.nodes().any(|own| own == *id);
             let has_table = f64::from(u8::from(node.tables.contains(&shard.table.id)));
             let load = node.load_with(shard);
             let preference = (returns == shard.is_retried, self.beside(shard, *id, leaver));

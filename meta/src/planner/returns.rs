@@ -27,8 +27,7 @@ impl<'a> Planner<'a> {
             self.condition(shard, copy, table.generation) > Condition::Absent
         };
         let good = Vec::from_iter(shard.set.members().filter(is_good).map(|copy| copy.node));
-        let listed = shard.set.members().map(|copy| copy.node);
-        let mut away = listed.chain(table.removed_from(shard.id.shard));
+        let mut away = shard.nodes();
         table.takes_pushes()
             && good.contains(&stopping)
             && good.len() < table.options.copies() as usize
@@ -44,13 +43,15 @@ impl<'a> Planner<'a> {
         let running = shard.table.move_of(shard.id.shard);
         if running.is_some_and(|running| running.plan.joiner == Some(id)) {
             true
-        } else if shard.is_retried || node.facts.sickness.is_some() {
+        } else if shard.is_retried {
             false
-        } else if !node.is_open() {
+        } else if !node.is_open() || node.facts.sickness.is_some() {
             self.awaited_for(id).is_some()
         } else {
+            // No copy is made beside a stand-in until its version is published or released.
+            let is_blocked = shard.set.replicas.iter().any(|copy| copy.stand_in);
             // A listed copy is being recovered.
-            node.is_fit() && (node.holds(shard) || node.has_room(shard))
+            node.is_fit() && (node.holds(shard) || node.has_room(shard) && !is_blocked)
         }
     }
 }

@@ -8,6 +8,7 @@ use mneme_proto::table_options::TableOptions;
 use super::*;
 use crate::fixture::{self, place_command, region, registration, reset_command, shard_id, spec};
 use crate::state::command::{Command, Outcome};
+use crate::state::fail_over::Promotion;
 use crate::state::history::HistoryChange;
 use crate::state::sickness::Diagnosis;
 
@@ -106,6 +107,18 @@ impl Cluster {
         (facts.is_responsive, facts.silent) = (false, Duration::from_secs(silent_s));
     }
 
+    /// The primary of the first shard removes a backup.
+    fn remove_copy(&mut self, table: TableId, node: u64) -> ShardId {
+        let set = self.table(table).shards[0].clone();
+        let (shard, epoch, node) = (0.into(), set.epoch, NodeId(node));
+        self.apply(Command::RemoveCopies {
+            by: (set.replicas[0].node, set.replicas[0].incarnation),
+            table,
+            copies: vec![CopyRemoval { shard, epoch, node }],
+        });
+        ShardId { table, shard }
+    }
+
     fn maintain(&mut self, change: Maintenance) {
         self.apply(Command::Maintain {
             change,
@@ -199,13 +212,8 @@ fn a_returning_node_keeps_its_turn_until_its_attempts_are_used_up() {
         cluster.add_node(domain, 100);
     }
     let table = cluster.create(&[&[1, 2]]);
-    let set = cluster.table(table).shards[0].clone();
-    let (shard, epoch, node) = (0.into(), set.epoch, NodeId(2));
-    cluster.apply(Command::RemoveCopies {
-        by: (NodeId(1), set.replicas[0].incarnation),
-        table,
-        copies: vec![CopyRemoval { shard, epoch, node }],
-    });
+    let shard = cluster.remove_copy(table, 2);
+    let node = NodeId(2);
     let joiner = |cluster: &Cluster| startable(&cluster.plan()).pop()?.2.joiner;
     cluster.facts(2).pools[0].used_bytes = 100 * GIB - GIB / 2;
     cluster.facts(2).has_failed_joiner = true;
@@ -213,11 +221,76 @@ fn a_returning_node_keeps_its_turn_until_its_attempts_are_used_up() {
     cluster.facts(2).has_failed_joiner = false;
     assert_eq!(joiner(&cluster), Some(node));
 
-    cluster.observed.retried.insert(ShardId { table, shard });
+    cluster.observed.retried.insert(shard);
     assert_eq!(joiner(&cluster), Some(NodeId(3)));
     // Its removed copy makes room for a whole one.
     cluster.lose(3, 301);
     assert_eq!(joiner(&cluster), Some(node));
+}
+
+#[test]
+fn a_returning_node_keeps_its_turn_for_a_copy_that_cannot_catch_up() {
+    let mut cluster = Cluster::new(&["a", "b", "c"]);
+    let mut spec = spec("t");
+    spec.durability = Durability::Memory;
+    let table = fixture::table_of(
+        &cluster
+            .state
+            .apply(place_command(1, spec, &[&[1, 2]], false)),
+    );
+    cluster.report(table);
+    let shard = cluster.remove_copy(table, 2);
+    let joiner = |cluster: &Cluster| startable(&cluster.plan()).pop()?.2.joiner;
+    cluster.facts(2).has_failed_joiner = true;
+    assert_eq!(joiner(&cluster), None);
+    cluster.observed.retried.insert(shard);
+    assert_eq!(joiner(&cluster), Some(NodeId(3)));
+}
+
+#[test]
+fn a_stop_waits_for_a_sick_node_as_long_as_repairs_do() {
+    let mut cluster = Cluster::new(&["a", "b", "c", "d"]);
+    let table = cluster.create(&[&[1, 2, 3]]);
+    cluster.remove_copy(table, 2);
+    for (sickness, sick_s, waits) in [
+        (Sickness::DiskHung, 10, true),
+        (Sickness::DiskHung, 301, false),
+        (Sickness::DiskFailed, 10, false),
+    ] {
+        cluster.facts(2).sickness = Some((sickness, Duration::from_secs(sick_s)));
+        let awaiting = awaiting_copies(&cluster.state, &cluster.observed, "n1");
+        assert_eq!(!awaiting.is_empty(), waits, "{sickness:?} for {sick_s} s");
+    }
+}
+
+#[test]
+fn no_stop_waits_for_a_repair_that_a_staged_version_blocks() {
+    let mut cluster = Cluster::new(&["a", "b", "c", "d"]);
+    let table = cluster.create(&[&[1, 2, 3]]);
+    let shard = cluster.remove_copy(table, 2);
+    cluster.lose(1, 10);
+    cluster.lose(3, 10);
+    cluster.apply(Command::BeginLoad {
+        table: TableRef::Id(table),
+        stand_ins: vec![(0.into(), NodeId(4))],
+    });
+    cluster.observed.loading.insert(table);
+    for node in [1, 3] {
+        let incarnation = cluster.state.node(NodeId(node)).unwrap().entry.incarnation;
+        cluster.facts(node).is_responsive = true;
+        let node = NodeId(node);
+        cluster.apply(Command::NodeReturned { node, incarnation });
+    }
+    let set = cluster.table(table).shards[0].clone();
+    cluster.apply(Command::Promote(vec![Promotion {
+        shard,
+        epoch: set.epoch,
+        node: set.replicas[0].node,
+        incarnation: set.replicas[0].incarnation,
+    }]));
+    let tasks = cluster.plan();
+    assert!(format!("{tasks:?}").contains("--staged"), "{tasks:?}");
+    assert!(awaiting_copies(&cluster.state, &cluster.observed, "n1").is_empty());
 }
 
 #[test]
@@ -228,19 +301,13 @@ fn a_stop_waits_for_returning_copies_but_not_without_end() {
         !awaiting_copies(&cluster.state, &cluster.observed, name).is_empty()
     };
     assert!(!waits(&cluster, "n1"));
-    let set = cluster.table(table).shards[0].clone();
-    let (shard, epoch, node) = (0.into(), set.epoch, NodeId(2));
-    cluster.apply(Command::RemoveCopies {
-        by: (NodeId(1), set.replicas[0].incarnation),
-        table,
-        copies: vec![CopyRemoval { shard, epoch, node }],
-    });
+    let shard = cluster.remove_copy(table, 2);
     let all = ["n1", "n2", "n3", "n4"].map(|name| waits(&cluster, name));
     assert_eq!(all, [true, false, true, false]);
     cluster.facts(2).fault = Some("it is full".into());
     assert!(!waits(&cluster, "n1"));
     cluster.facts(2).fault = None;
-    cluster.observed.retried.insert(ShardId { table, shard });
+    cluster.observed.retried.insert(shard);
     assert!(!waits(&cluster, "n1"));
     cluster.observed.retried.clear();
     cluster.lose(2, 301);

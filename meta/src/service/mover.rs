@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use mneme_host::limit;
 use mneme_proto::cache::CacheGeometry;
 use mneme_proto::ids::{Incarnation, NodeId, Revision, ShardId, TableGeneration, TableId};
 use mneme_proto::limits::CATCH_UP_TRIES;
@@ -15,8 +16,9 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::limits::{
-    FAILURE_BYTES_MAX, HAND_OVER_PAUSE, MOVE_FAILURE_PAUSE, MOVE_FAILURE_PAUSE_MAX,
-    MOVE_FAILURES_KEPT, MOVES_IDLE, MOVES_INTERVAL, MOVES_INTERVAL_MIN, REPORTED_WITHIN,
+    FAILURE_BYTES_MAX, HAND_OVER_PAUSE, HAND_OVER_WAIT_MS, MOVE_FAILURE_PAUSE,
+    MOVE_FAILURE_PAUSE_MAX, MOVE_FAILURES_KEPT, MOVES_IDLE, MOVES_INTERVAL, MOVES_INTERVAL_MIN,
+    REPORTED_WITHIN,
 };
 use crate::planner::{self, NodeFacts, Observed, Task, TaskState};
 use crate::service::leases::Leases;
@@ -42,8 +44,21 @@ pub(super) struct MoveReports {
     returns: (u64, u64),
     /// How often each node has returned since it last had all its mutable copies.
     relapses: BTreeMap<NodeId, u32>,
-    /// Until when the primaries of each table are not asked again for a hand-over that can wait.
-    declined: BTreeMap<TableId, Duration>,
+    declined: BTreeMap<TableId, Declines>,
+}
+
+/// When the primaries of a table have declined hand-overs, one attempt after the other.
+#[derive(Debug, Clone, Copy)]
+struct Declines {
+    first: Duration,
+    last: Duration,
+}
+
+impl Declines {
+    /// Whether the table keeps its primaries until the other tables are even.
+    fn is_final(self) -> bool {
+        self.last - self.first >= Duration::from_millis(limit!(HAND_OVER_WAIT_MS))
+    }
 }
 
 /// The failed moves of one shard since its last successful one.
@@ -74,7 +89,12 @@ impl MoveReports {
     }
 
     pub(super) fn note_declined(&mut self, table: TableId, now: Duration) {
-        self.declined.insert(table, now + HAND_OVER_PAUSE);
+        let first = self.declined.get(&table).map_or(now, |own| own.first);
+        let declines = Declines { first, last: now };
+        self.declined.insert(table, declines);
+        if declines.is_final() {
+            tracing::warn!(%table, "its primaries stay uneven: scans or snapshots keep reading it");
+        }
     }
 
     /// Counts the nodes that have returned since the last call. A new leader also counts those that
@@ -153,7 +173,8 @@ impl Leases {
         let loading = self.moves.loading(state, now);
         let failing = self.moves.failing(now);
         self.moves.note_returns(state);
-        self.moves.declined.retain(|_, until| now < *until);
+        let is_within = |own: &Declines, pause| own.is_final() || now < own.last + pause;
+        (self.moves.declined).retain(|_, own| is_within(own, 2 * HAND_OVER_PAUSE));
         let facts = |node: &NodeRecord| {
             let id = node.entry.node;
             let failed_at = self.moves.failed_nodes.get(&id);
@@ -202,7 +223,10 @@ impl Leases {
             relapsing: relapsing.map(|(node, _)| *node).collect(),
             retried: retried.map(|(shard, _)| *shard).collect(),
             has_return: self.moves.returns.0 > self.moves.returns.1,
-            declined: self.moves.declined.keys().copied().collect(),
+            declined: (self.moves.declined.iter())
+                .filter(|(_, own)| is_within(own, HAND_OVER_PAUSE))
+                .map(|(table, own)| (*table, own.is_final()))
+                .collect(),
             nodes,
             copies,
             table_bytes: state.tables().map(|t| (t.id, bytes(t))).collect(),
@@ -289,7 +313,7 @@ impl Member {
         };
         let is_done = knows_sizes
             && !tasks.iter().any(is_busy)
-            && observed.declined.is_empty()
+            && observed.declined.values().all(|is_final| *is_final)
             && observed.nodes.values().all(is_settled);
         // A node that has returned may still be recovering its copies.
         let is_recovering = |table: &TableRecord| {
@@ -298,6 +322,9 @@ impl Member {
         };
         if observed.has_return && is_done && !state.tables().any(is_recovering) {
             self.leader.leases().0.moves.returns.1 = returns;
+        }
+        if is_done {
+            self.leader.leases().0.moves.declined.clear();
         }
         if is_rebalancing && is_done {
             let change = Maintenance::Rebalance { runs: false };

@@ -156,6 +156,18 @@ fn a_node_takes_no_more_shards_than_it_can_map() {
 }
 
 #[test]
+fn one_table_may_take_most_of_the_mappings_that_are_left() {
+    let cores = std::thread::available_parallelism().unwrap().get();
+    let fleet = large_node(&format!("LEFT_MAPPINGS={}", 4200 + 64 * cores));
+    let options = "--optimizer adagrad --durability memory --shards";
+    fleet.refused(
+        &format!("table create t {HASHED} {options} 4096"),
+        &["--shards"],
+    );
+    fleet.ok(&format!("table create t {HASHED} {options} 512"));
+}
+
+#[test]
 fn sessions_end_with_their_client_on_all_copies() {
     let fleet = Fleet::start(&[64, 64]);
     fleet.ok(&format!("table create t {HASHED} --shards 4 --replicas 2"));

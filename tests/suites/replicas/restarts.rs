@@ -73,7 +73,7 @@ fn all_processes_are_upgraded_one_by_one_under_load() {
 fn a_rolling_restart_copies_nothing_whole_and_leaves_the_primaries_even() {
     let mut fleet = Fleet::start(&[64; 4]);
     create(&fleet, "t", "--replicas 3");
-    let rows = "--kind dense --rows 60000 --dtype f32 --dim 256";
+    let rows = "--kind dense --rows 60000 --dtype f32 --dim 256 --init zeros --deadline 2m";
     fleet.ok(&format!("table create big {rows} --shards 16 --replicas 3"));
     let big = Rows::open(&fleet.client(), "big");
     let keys = Vec::from_iter((0..60_000).step_by(97));

@@ -56,15 +56,11 @@ impl LocalCopies {
             self.catalogue.apply_grants(&map);
         }
         let map = Arc::new(map);
-        let applied = self.apply(&map, &mut Prepared::default()).await?;
-        match applied {
-            Applied::Wholly(table) => Ok(table),
-            partly @ Applied::Partly(..) => {
-                drop(partly);
-                self.catalogue.apply_grants(&map);
-                self.finish(map).await
-            }
+        if let Applied::Wholly(table) = self.apply(&map, &mut Prepared::default()).await? {
+            return Ok(table);
         }
+        self.catalogue.apply_grants(&map);
+        self.finish(map).await
     }
 
     /// Applies as much of `map`, or of a newer one that is partly applied, as `prepared` allows.

@@ -6,7 +6,6 @@
 //! still in memory catches up instead, in the journal that it has. `sealed_copies` has the sealed
 //! joiner.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mneme_host::blocking::block_in_place;
@@ -26,7 +25,7 @@ use crate::node::retry::until_done;
 use crate::node::storage::{Event, HeldTable, Join, State};
 use crate::replica::Stage;
 use crate::shard::refusal_of;
-use crate::tables::{LocalShard, Table};
+use crate::tables::Table;
 
 impl LocalCopies {
     /// Spawns a task for each new joiner in the map.
@@ -228,14 +227,7 @@ impl LocalCopies {
 
 /// Clones `table` without its shards, so that a long task does not keep their memory alive.
 pub(super) fn without_rows(table: &Table) -> Table {
-    let empty = |local: &LocalShard| LocalShard {
-        mutable: None,
-        joiner: None,
-        ..local.clone()
-    };
-    Table {
-        places: table.places.iter().map(empty).collect(),
-        sealed: BTreeMap::new(),
-        ..table.clone()
-    }
+    let mut table = table.clone();
+    HeldTable::default().show(&mut table);
+    table
 }

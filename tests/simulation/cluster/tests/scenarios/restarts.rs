@@ -107,6 +107,15 @@ fn the_primaries_even_out_around_a_scan_unless_that_is_switched_off() {
             let expected: &[_] = if evens { &[4, 4] } else { &[8] };
             assert_eq!(primaries(&table).await, expected);
 
+            // A new table and a new leader are no returns.
+            scene.client.set_even_primaries(true).await.unwrap();
+            scene.strike("member1", Fault::Restart).await;
+            sleep(TAKEN_OVER).await;
+            create(scene, "u", 2, 1).await;
+            heal(scene).await;
+            assert_eq!(primaries(&table).await, expected);
+            scene.client.drop_table("u").await.unwrap();
+
             let mut scan = table.scan(None).await.unwrap();
             scan.next(1).await.unwrap();
             let rebalance = Maintenance::Rebalance { runs: true };
@@ -119,6 +128,32 @@ fn the_primaries_even_out_around_a_scan_unless_that_is_switched_off() {
             assert_eq!(primaries(&table).await, [4, 4]);
         });
     }
+}
+
+#[test]
+fn a_rebalancing_ends_although_a_table_is_always_scanned() {
+    play_with_limits(1, 2, &[("HAND_OVER_WAIT_MS", 20_000)], async |scene| {
+        let table = create(scene, "t", 2, 1).await;
+        scene.client.set_even_primaries(false).await.unwrap();
+        scene.strike("node1", Fault::Restart).await;
+        heal(scene).await;
+        let has_ended = async || {
+            for partition in table.partitions().await.unwrap() {
+                let mut scan = table.scan_partition(&partition, None).await.unwrap();
+                scan.next(1).await.unwrap();
+            }
+            let status = scene.client.maintenance_status().await.unwrap();
+            sleep(Duration::from_secs(5)).await;
+            !status.is_rebalancing
+        };
+        assert!(has_ended().await);
+        let rebalance = Maintenance::Rebalance { runs: true };
+        scene.client.maintain(rebalance).await.unwrap();
+        scene
+            .within(60, "the end of the rebalancing", has_ended)
+            .await;
+        assert_eq!(primaries(&table).await, [8]);
+    });
 }
 
 #[test]
@@ -171,5 +206,26 @@ fn no_stop_waits_for_a_node_that_keeps_crashing() {
             sleep(Duration::from_millis(500)).await;
         }
         assert_eq!((waits[0], waits[5]), (true, false));
+    });
+}
+
+/// I-1: a failed log takes no new journal, so the files are all that holds the rows.
+#[test]
+fn a_rollback_beside_a_failed_log_keeps_the_files_of_its_rows() {
+    play(1, 1, async |scene| {
+        let [table, other] = [
+            create(scene, "t", 1, 1).await,
+            create(scene, "u", 1, 1).await,
+        ];
+        table.seal(None).await.unwrap();
+        sleep(TAKEN_OVER).await;
+        scene.strike("node1", Fault::FailedDisk).await;
+        add(&other, Duration::from_secs(1)).await.unwrap_err();
+        scene.mend("node1").await;
+        let _ = table.rollback_to_mutable(Some(TAKEN_OVER)).await;
+        assert!(!table.map().is_sealed());
+        scene.strike("node1", Fault::Kill).await;
+        scene.mend("node1").await;
+        assert_eq!(count(&table).await, 2.0);
     });
 }
