@@ -44,8 +44,7 @@ pub const VERIFY_DEADLINE: Duration = Duration::from_secs(60);
 pub const SNAPSHOT_REQUESTS_PER_NODE: usize = 4;
 
 /// The pause before each further attempt to begin a snapshot while a shard changes its primary.
-pub(crate) const HAND_OVER_PAUSES: [Duration; 2] =
-    [Duration::from_millis(100), Duration::from_millis(400)];
+pub(crate) const HAND_OVER_PAUSE: Duration = Duration::from_millis(200);
 
 /// The pause before each retry of a snapshot. Their sum exceeds the time of a fail-over, and the
 /// time that a stopping node needs to hand its shards over.

@@ -8,7 +8,8 @@ import signal
 import subprocess
 import sys
 import textwrap
-from typing import Any, NamedTuple
+import time
+from typing import Any, Callable, NamedTuple
 
 import mneme
 
@@ -58,3 +59,10 @@ def freeze(process: subprocess.Popen[Any]) -> None:
     """Sends SIGSTOP, and waits until it has worked. Before that, some threads may still answer."""
     process.send_signal(signal.SIGSTOP)
     os.waitpid(process.pid, os.WUNTRACED)
+
+
+def until(condition: Callable[[], Any], seconds: float = 60) -> None:
+    end = time.monotonic() + seconds
+    while not condition():
+        assert time.monotonic() < end, "the condition never held"
+        time.sleep(0.02)

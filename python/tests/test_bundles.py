@@ -7,14 +7,7 @@ import time
 
 import mneme
 import pytest
-from programs import run
-
-
-def until(condition):
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
+from programs import run, until
 
 
 def fill(client, name, value):

@@ -18,6 +18,7 @@ import mneme
 import numpy as np
 import pytest
 from mneme.adapters import Store
+from programs import until
 from mneme.lmcache import Connector
 from nodes import MNEME, Nodes
 
@@ -33,13 +34,6 @@ def cache(cluster: mneme.Embedded, name: str) -> Iterator[mneme.Cache]:
 
 def value_of(number: int, length: int) -> bytes:
     return np.random.default_rng(number).bytes(length)
-
-
-def until(what: Callable[[], Any]) -> None:
-    end = time.monotonic() + 60
-    while not what():
-        assert time.monotonic() < end
-        time.sleep(0.01)
 
 
 @pytest.mark.parametrize("path", ["local", "tcp", "quic"])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import concurrent.futures
 import pathlib
 import pickle
 import subprocess
@@ -10,6 +11,7 @@ import mneme
 import numpy as np
 import pytest
 from nodes import MNEME, Nodes
+from programs import until
 
 
 def test_copies_are_made_compared_and_sealed(tmp_path: pathlib.Path) -> None:
@@ -66,3 +68,20 @@ def test_max_staleness_serves_without_a_primary_or_a_catalogue(tmp_path: pathlib
         assert table.pull(keys).all() and table.pull_async(keys).result().all()
         with pytest.raises(mneme.UnavailableError):
             table.pull(keys, missing="init", deadline=0.2)
+
+
+def test_snapshots_begin_while_the_primaries_even_out(tmp_path: pathlib.Path) -> None:
+    with Nodes(tmp_path, 2) as nodes, mneme.connect(nodes.config, deadline=60) as client:
+        table = client.create_table("t", dim=1, shards=64, replicas=2, durability="memory")
+        table.push(np.arange(500), np.ones((500, 1), np.float32))
+        client.cluster.set(even_primaries=False)
+        nodes.kill("n0")
+        nodes.start("n0")
+        table.push([1], [[1.0]])
+        until(lambda: not client.cluster.stop_obstacles("n1"))
+        snapshots = client.snapshots(tmp_path / "kept")
+        with concurrent.futures.ThreadPoolExecutor() as pool:
+            planned = pool.submit(client.cluster.rebalance)
+            for _ in range(10):
+                assert snapshots.begin("t").wait().rows == 500
+        assert planned.result()

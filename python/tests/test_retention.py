@@ -8,6 +8,7 @@ import time
 import mneme
 import numpy as np
 import pytest
+from programs import until
 
 
 def keys_of(table):
@@ -16,13 +17,6 @@ def keys_of(table):
 
 def add(table, keys):
     table.push(keys, np.ones((len(keys), table.dim), np.float32), mode="add")
-
-
-def until(condition, seconds=30):
-    end = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < end, "the condition never held"
-        time.sleep(0.02)
 
 
 @pytest.mark.parametrize("keys", [[7, 8], ["a", "b"]])

@@ -11,6 +11,7 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use mneme_client::blocking::Client;
+use mneme_proto::ids::{Epoch, TableId};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::snapshot::{PlaceRequest, SnapshotId, SnapshotState, StoredShard, Written};
 use mneme_proto::tenant::split_name;
@@ -20,7 +21,7 @@ use super::lanes::RemoteLanes;
 use super::parallel::{Tally, no_thread};
 use super::{Created, Place, SnapshotError, SnapshotRef, Snapshots, THREAD_NAME};
 use crate::Progress;
-use crate::limits::{ABANDON_WAIT, HAND_OVER_PAUSES};
+use crate::limits::{ABANDON_WAIT, HAND_OVER_PAUSE};
 
 /// A snapshot to be taken, with the options of `mneme snapshot create`.
 #[derive(Debug, Clone)]
@@ -56,6 +57,8 @@ struct Job {
     /// The manifest, still without shards.
     manifest: Manifest,
     lanes: RemoteLanes,
+    /// The tables, with the epochs of their shards when the lanes were planned.
+    epochs: Vec<(TableId, Vec<Epoch>)>,
     warnings: Vec<String>,
 }
 
@@ -108,7 +111,6 @@ impl Snapshot {
     /// is not served.
     pub fn begin(&self, client: &Client) -> Result<PendingSnapshot, SnapshotError> {
         let began = Instant::now();
-        let mut pauses = HAND_OVER_PAUSES.into_iter();
         let (job, total_rows) = loop {
             let mut job = self.plan(client)?;
             let error = match job.announce().and_then(|()| job.lanes.begin()) {
@@ -116,11 +118,15 @@ impl Snapshot {
                 Err(error) => error,
             };
             job.abandon();
-            let has_moved = matches!(
+            let is_refused = matches!(
                 error.refusal(),
                 Some(Refusal::Unavailable { .. } | Refusal::NotServed { .. })
             );
-            thread::sleep(pauses.next().filter(|_| has_moved).ok_or(error)?);
+            let is_in_time = began.elapsed() < client.config().deadline;
+            if !(is_refused && is_in_time && job.has_met_hand_over(client)) {
+                return Err(error);
+            }
+            thread::sleep(HAND_OVER_PAUSE);
         };
         let name = job.manifest.name.clone();
         let shared = Arc::new(Shared {
@@ -188,6 +194,8 @@ impl Snapshot {
             let each = RemoteLanes::per_node(&job.snapshots, self.tables.len(), nodes.len());
             job.lanes.add(position, &map, nodes, each, bases);
             job.manifest.tables.push(table);
+            let epochs = map.shards.iter().map(|set| set.epoch);
+            job.epochs.push((map.table, epochs.collect()));
         }
         Ok(job)
     }
@@ -215,6 +223,7 @@ impl Snapshot {
                 all: None,
             },
             lanes: RemoteLanes::new(client, id, self.deadline),
+            epochs: Vec::new(),
             warnings: Vec::new(),
         }
     }
@@ -280,6 +289,17 @@ fn base_shards<'a>(
 }
 
 impl Job {
+    /// Whether a shard is changing its primary, or may have since the lanes were planned.
+    fn has_met_hand_over(&self, client: &Client) -> bool {
+        self.epochs.iter().any(|(table, planned)| {
+            client.table_by_id(*table).is_ok_and(|table| {
+                let map = table.map();
+                map.moves.moves.iter().any(|running| running.hands_over)
+                    || map.shards.iter().map(|set| &set.epoch).ne(planned)
+            })
+        })
+    }
+
     /// Records in the place that the snapshot has begun.
     fn announce(&self) -> Result<(), SnapshotError> {
         let request = PlaceRequest::Begin {
