@@ -10,7 +10,7 @@ use mneme_proto::control::{
 };
 use mneme_proto::grant::{Grant, Level};
 use mneme_proto::health::ClusterHealth;
-use mneme_proto::ids::TableId;
+use mneme_proto::ids::{Revision, TableId};
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Durability, Optimizer, TableKind, TableSpec};
@@ -69,6 +69,12 @@ impl Client {
         Ok(Self(Tables::new(cluster, revision)))
     }
 
+    /// A client that has not heard from the catalogue yet. Its links connect in the background.
+    pub(crate) fn unconnected(settings: ClientSettings) -> Result<Self, ClientError> {
+        let cluster = ClusterLinks::new(settings)?;
+        Ok(Self(Tables::new(cluster, Revision::default())))
+    }
+
     pub(crate) fn cluster(&self) -> &ClusterLinks {
         &self.0.cluster
     }
@@ -121,7 +127,7 @@ impl Client {
     /// [`Refusal::UnknownTable`]; [`ClientError::Catalogue`].
     #[tracing::instrument(level = "debug", skip_all, fields(table = name))]
     pub async fn table(&self, name: &str) -> Result<Table, ClientError> {
-        self.open_table(self.named(name)).await
+        self.open_table(self.named(name), None).await
     }
 
     /// Opens a table of any tenant by id. An admin's table list includes the tables of all tenants.
@@ -130,12 +136,16 @@ impl Client {
     /// As [`Client::table`].
     #[tracing::instrument(level = "debug", skip_all, fields(table = %id))]
     pub async fn table_by_id(&self, id: TableId) -> Result<Table, ClientError> {
-        self.open_table(TableRef::Id(id)).await
+        self.open_table(TableRef::Id(id), None).await
     }
 
-    async fn open_table(&self, table: TableRef) -> Result<Table, ClientError> {
+    pub(crate) async fn open_table(
+        &self,
+        table: TableRef,
+        deadline: Option<Duration>,
+    ) -> Result<Table, ClientError> {
         let request = CatalogueRequest::GetMap { table };
-        let deadline = self.0.cluster.deadline(None);
+        let deadline = self.0.cluster.deadline(deadline);
         let map = self.0.cluster.ask_map(request, deadline).await?;
         self.0.open(&map)
     }
@@ -531,7 +541,7 @@ impl Client {
         self.0.cluster.close(deadline).await;
     }
 
-    fn named(&self, name: &str) -> TableRef {
+    pub(crate) fn named(&self, name: &str) -> TableRef {
         let (tenant, name) = split_name(name, &self.0.cluster.config.tenant);
         TableRef::Name {
             tenant: tenant.into(),

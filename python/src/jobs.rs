@@ -8,37 +8,30 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
-use futures::future::{AbortHandle, Abortable};
-use mneme_client::{
-    ClientError, PullOptions, PushMode, PushReport, PushSettings, Status, Table, TablePull, Values,
-    pull_many, together,
-};
+use futures::future::{AbortHandle, Abortable, BoxFuture};
+use mneme_client::{ClientError, PushMode, PushReport, PushSettings, Table, Values, together};
 use mneme_host::sync::lock;
 use mneme_proto::schema::Dtype;
 use pyo3::prelude::*;
 
-use crate::arrays::{Shape, byte_array, status_array};
 use crate::errors;
 use crate::fork::ProcessLocal;
 use crate::keys::Keys;
 use crate::limits::SIGNALS_EVERY;
+use crate::link::Live;
 use crate::notifier::{Notifier, NotifySender};
+use crate::pulling::Part;
+use crate::pulls::Delivery;
 use crate::resume::Origin;
 use crate::table::{Opened, Pushed};
 
-/// A background call. It owns copies of the caller's arrays, so the caller may change them.
+/// A background push. It owns copies of the caller's arrays, so the caller may change them.
 #[derive(Debug)]
-pub enum Call {
-    Pull {
-        keys: Keys,
-        options: PullOptions,
-    },
-    Push {
-        mode: PushMode,
-        keys: Keys,
-        values: OwnedValues,
-        settings: PushSettings,
-    },
+pub struct Push {
+    pub mode: PushMode,
+    pub keys: Keys,
+    pub values: OwnedValues,
+    pub settings: PushSettings,
 }
 
 /// [`Values`] of a call that outlives its caller's arrays.
@@ -73,36 +66,15 @@ impl OwnedValues {
 }
 
 #[derive(Debug)]
-enum CallOutput {
-    Rows(Vec<u8>, Vec<Status>),
-    Report(PushReport),
+enum Outcome {
+    Pulled(Vec<Part>),
+    Pushed(Result<PushReport, ClientError>),
 }
 
-/// Makes the calls of one job. Pulls of several tables are one call of the client.
-async fn make_all(calls: Vec<(Table, Call)>) -> Vec<Result<CallOutput, ClientError>> {
-    let mut buffers = vec![Vec::new(); calls.len()];
-    let mut pulls = Vec::new();
-    for ((table, call), rows) in calls.iter().zip(&mut buffers) {
-        if let Call::Pull { keys, options } = call {
-            *rows = vec![0; keys.len() * table.pulled_row_bytes(options)];
-            pulls.push(TablePull::new(table, keys.lend(), rows).options(*options));
-        }
-    }
-    if pulls.is_empty() {
-        return together(calls.into_iter().map(|(table, call)| call.push(table))).await;
-    }
-    let pulled = pull_many(pulls).await.into_iter().zip(buffers);
-    pulled
-        .map(|(statuses, rows)| Ok(CallOutput::Rows(rows, statuses?)))
-        .collect()
-}
-
-impl Call {
-    /// The memory that a push's copies take.
+impl Push {
+    /// The memory that its copies take.
     fn bytes(&self) -> usize {
-        let Self::Push { keys, values, .. } = self else {
-            return 0;
-        };
+        let Self { keys, values, .. } = self;
         let ids: usize = keys.strings.iter().flatten().map(String::len).sum();
         ids + keys.len() * size_of::<u64>()
             + match values {
@@ -112,18 +84,15 @@ impl Call {
             }
     }
 
-    async fn push(self, table: Table) -> Result<CallOutput, ClientError> {
-        let Self::Push {
+    async fn run(self, table: Table) -> Result<PushReport, ClientError> {
+        let Self {
             mode,
             keys,
             values,
             settings,
-        } = &self
-        else {
-            unreachable!("a job has pulls or pushes")
-        };
+        } = &self;
         let values = values.lend();
-        let pushed = match &keys.strings {
+        match &keys.strings {
             Some(ids) => {
                 table
                     .push_strings_with_settings(*mode, ids, values, settings)
@@ -134,49 +103,49 @@ impl Call {
                     .push_with_settings(*mode, &keys.numbers, values, settings)
                     .await
             }
-        };
-        pushed.map(CallOutput::Report)
+        }
     }
 }
 
-/// Begins pulls, or pushes, on tables of one client, which may share frames. Their jobs end
-/// together and in order, and cancelling one cancels all.
+/// What starts a job of `live`. A job that only pulls names its number of keys.
 ///
 /// # Errors
 /// The operating system cannot start the thread for background calls.
-pub fn begin(py: Python<'_>, calls: Vec<(Arc<Opened>, Call)>) -> PyResult<Vec<Job>> {
-    let Some(live) = calls.first().map(|(opened, _)| Arc::clone(&opened.live)) else {
+pub fn spawner(
+    py: Python<'_>,
+    live: &Live,
+    pulled_keys: Option<usize>,
+) -> PyResult<impl Fn(BoxFuture<'static, ()>)> {
+    live.own(py)?.spawner_for(pulled_keys).map_err(|error| {
+        let line = format!("no thread for background calls: {error}");
+        errors::plain(py, "UnavailableError", line)
+    })
+}
+
+/// Begins pushes to tables of one client, which may share frames. Their jobs end together and in
+/// order, and cancelling one cancels all.
+pub fn begin_pushes(py: Python<'_>, pushes: Vec<(Arc<Opened>, Push)>) -> PyResult<Vec<Job>> {
+    let Some(live) = pushes.first().map(|(opened, _)| Arc::clone(&opened.live)) else {
         return Ok(Vec::new());
     };
-    let pulled_keys = calls.iter().map(|(_, call)| match call {
-        Call::Pull { keys, .. } => Some(keys.len()),
-        Call::Push { .. } => None,
-    });
-    let spawn = live
-        .own(py)?
-        .spawner_for(pulled_keys.sum())
-        .map_err(|error| {
-            let line = format!("no thread for background calls: {error}");
-            errors::plain(py, "UnavailableError", line)
-        })?;
+    let spawn = spawner(py, &live, None)?;
     let (abort, aborted) = AbortHandle::new_pair();
     let mut jobs = Vec::new();
     let mut guards = Vec::new();
     let mut running = Vec::new();
-    for (opened, call) in calls {
+    for (opened, push) in pushes {
         let state = Arc::<State>::default();
         guards.push(EndGuard(Arc::clone(&state)));
         jobs.push(Job {
             own: ProcessLocal::new((state, abort.clone())),
-            origin: opened.origin(),
-            bytes: call.bytes(),
+            kind: Kind::Push(opened.origin()),
+            bytes: push.bytes(),
         });
-        running.push((opened.table(py)?.to_async(), call));
+        running.push(push.run(opened.table(py)?.to_async()));
     }
     let all = async move {
-        let outcomes = make_all(running).await;
-        for (guard, outcome) in guards.iter().zip(outcomes) {
-            guard.0.end(Some(outcome));
+        for (guard, outcome) in guards.iter().zip(together(running).await) {
+            guard.0.end(Some(Outcome::Pushed(outcome)));
         }
     };
     spawn(Abortable::new(all, aborted).map(drop).boxed());
@@ -194,12 +163,12 @@ struct State {
 struct Progress {
     ended: bool,
     /// `None` after the outcome was taken, or if the call was cancelled.
-    outcome: Option<Result<CallOutput, ClientError>>,
+    outcome: Option<Outcome>,
     waiters: Vec<(NotifySender, u64)>,
 }
 
 impl State {
-    fn end(&self, outcome: Option<Result<CallOutput, ClientError>>) {
+    fn end(&self, outcome: Option<Outcome>) {
         let mut progress = lock(&self.progress);
         if !progress.ended {
             progress.ended = true;
@@ -228,13 +197,39 @@ impl Drop for EndGuard {
 #[derive(Debug)]
 pub struct Job {
     own: ProcessLocal<(Arc<State>, AbortHandle)>,
-    origin: Origin,
+    kind: Kind,
     /// The memory that a push's copies of its arrays take.
     #[pyo3(get)]
     bytes: usize,
 }
 
+#[derive(Debug)]
+enum Kind {
+    Pull(Delivery),
+    Push(Origin),
+}
+
 impl Job {
+    /// Begins a pull of so many `keys`.
+    pub fn pull(
+        py: Python<'_>,
+        live: &Live,
+        keys: usize,
+        pull: impl Future<Output = Vec<Part>> + Send + 'static,
+        delivery: Delivery,
+    ) -> PyResult<Self> {
+        let (abort, aborted) = AbortHandle::new_pair();
+        let state = Arc::<State>::default();
+        let guard = EndGuard(Arc::clone(&state));
+        let pull = pull.map(move |parts| guard.0.end(Some(Outcome::Pulled(parts))));
+        spawner(py, live, Some(keys))?(Abortable::new(pull, aborted).map(drop).boxed());
+        Ok(Self {
+            own: ProcessLocal::new((state, abort)),
+            kind: Kind::Pull(delivery),
+            bytes: 0,
+        })
+    }
+
     fn state(&self, py: Python<'_>) -> PyResult<&Arc<State>> {
         let own = self.own.get().map(|(state, _)| state);
         own.ok_or_else(|| {
@@ -251,10 +246,10 @@ impl Job {
         Ok(lock(&self.state(py)?.progress).ended)
     }
 
-    /// Whether it ended without success.
+    /// Whether a push has ended without success.
     fn failed(&self, py: Python<'_>) -> PyResult<bool> {
         let progress = lock(&self.state(py)?.progress);
-        Ok(progress.ended && !matches!(progress.outcome, Some(Ok(_))))
+        Ok(progress.ended && !matches!(progress.outcome, Some(Outcome::Pushed(Ok(_)))))
     }
 
     /// Waits at most `timeout` seconds for the call, and returns whether it has ended. Signal
@@ -299,24 +294,21 @@ impl Job {
         }
     }
 
-    /// Takes the result, which is possible once: a pull's bytes and statuses, or a push's report.
-    fn take<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        let Some(outcome) = lock(&self.state(py)?.progress).outcome.take() else {
-            let line = format!(
-                "the call on table '{}' was given up: it was cancelled, or its client closed",
-                self.origin.table
-            );
-            return Err(errors::plain(py, "MnemeError", line));
-        };
-        match outcome.map_err(|error| self.origin.exception(py, &error))? {
-            CallOutput::Rows(rows, statuses) => {
-                let shape = Shape::of_keys(py, &[statuses.len()])?;
-                let statuses = status_array(py, &statuses, &shape)?;
-                (byte_array(py, rows), statuses)
-                    .into_pyobject(py)
-                    .map(Bound::into_any)
+    /// Takes the result, which is possible once: a pull's rows, or a push's report.
+    pub fn take<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
+        let outcome = lock(&self.state(py)?.progress).outcome.take();
+        let table = match (&self.kind, outcome) {
+            (Kind::Pull(to), Some(Outcome::Pulled(parts))) => return to.deliver(py, parts),
+            (Kind::Push(origin), Some(Outcome::Pushed(pushed))) => {
+                let report = pushed.map_err(|error| origin.exception(py, &error))?;
+                return Ok(Pushed::from(report).into_pyobject(py)?.into_any());
             }
-            CallOutput::Report(report) => Ok(Pushed::from(report).into_pyobject(py)?.into_any()),
-        }
+            (Kind::Pull(to), _) => to.table(py),
+            (Kind::Push(origin), _) => origin.table.clone(),
+        };
+        let line = format!(
+            "the call on table '{table}' was given up: it was cancelled, or its client closed"
+        );
+        Err(errors::plain(py, "MnemeError", line))
     }
 }

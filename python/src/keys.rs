@@ -4,6 +4,7 @@ use mneme_client::{
     ClientError, KeyType, PullOptions, PushMode, PushReport, PushSettings, Status, Values, blocking,
 };
 use pyo3::prelude::*;
+use pyo3::types::{PyIterator, PyList};
 
 use crate::arrays::{Shape, read_keys};
 
@@ -36,6 +37,42 @@ impl Keys {
         let (ids, sizes): (Vec<String>, Vec<usize>) = made.extract()?;
         self.strings = Some(ids);
         Shape::of_keys(given.py(), &sizes)
+    }
+
+    /// Like [`Keys::read`] for a table whose type is not certain. An error is that of `likely`.
+    pub fn read_any(
+        &mut self,
+        given: &Bound<'_, PyAny>,
+        likely: Option<KeyType>,
+    ) -> PyResult<Shape> {
+        let given = Self::repeatable(given)?;
+        let [first, second] = match likely {
+            Some(KeyType::String) => [KeyType::String, KeyType::U64],
+            _ => [KeyType::U64, KeyType::String],
+        };
+        (self.read(&given, first)).or_else(|error| self.read(&given, second).map_err(|_| error))
+    }
+
+    /// A caller's keys in a form that can be read twice.
+    pub fn repeatable<'py>(given: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
+        match given.is_instance_of::<PyIterator>() {
+            true => given.py().get_type::<PyList>().call1((given,)),
+            false => Ok(given.clone()),
+        }
+    }
+
+    pub const fn key_type(&self) -> KeyType {
+        match self.strings {
+            Some(_) => KeyType::String,
+            None => KeyType::U64,
+        }
+    }
+
+    /// No keys are keys of any type.
+    pub fn retype_if_empty(&mut self, key_type: KeyType) {
+        if self.len() == 0 {
+            self.strings = (key_type == KeyType::String).then(Vec::new);
+        }
     }
 
     /// Adds keys of the same type at the end.

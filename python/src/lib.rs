@@ -36,8 +36,11 @@ mod keys;
 mod limits;
 mod link;
 mod many;
+mod names;
 mod normalize;
 mod notifier;
+mod pulling;
+mod pulls;
 mod registered;
 mod resume;
 mod rows;
@@ -75,9 +78,10 @@ mod _mneme {
         jobs::Job,
         keys::string_key,
         link::{Link, configuration},
-        many::{begin_pulls, begin_pushes, pull_many, push_many},
+        many::{begin_pushes, push_many},
         normalize::normalize,
         notifier::Notifier,
+        pulls::{begin_pulls, pull_many},
         registered::Registration,
         resume::FailedPush,
         rows::Decoder,

@@ -22,3 +22,15 @@ pub const SPAN_PER_ID_MAX: u64 = 256;
 
 /// How many bags ahead a backward pass prefetches a gradient: about the latency of memory.
 pub const GRADIENTS_AHEAD: usize = 8;
+
+/// How many tables a client keeps open for pulls by name. Each costs a map, and a place in the
+/// client's watch of the catalogue.
+pub const NAMES_KEPT: usize = 4096;
+
+/// How long a pull by name that has failed asks whether its table was made again. Without a
+/// catalogue, a wrong key must not take the whole deadline to be reported.
+pub const RECHECK_WITHIN: Duration = Duration::from_secs(1);
+
+/// Rows of a background pull up to this size are copied into a new array. That is cheaper than the
+/// three arrays that it takes to hand their buffer to numpy.
+pub const COPIED_BYTES_MAX: usize = 32 << 10;

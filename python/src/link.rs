@@ -16,6 +16,7 @@ use serde::Serialize;
 
 use crate::errors::{self, SIGNALS};
 use crate::fork::ProcessLocal;
+use crate::names::Names;
 use crate::registered::Registration;
 use crate::spec::Wanted;
 use crate::table::deadline_of;
@@ -28,6 +29,7 @@ pub struct Link {
     /// Locked only while the GIL is held, and never across its release, so a fork finds it
     /// unlocked.
     live: Mutex<Connection>,
+    pub names: Names,
 }
 
 /// The state of a client's connection.
@@ -48,6 +50,15 @@ impl Link {
     /// # Errors
     /// The client is closed, or connecting fails.
     pub fn live(&self, py: Python<'_>) -> PyResult<Arc<Live>> {
+        self.live_by(py, blocking::Client::connect_with_settings)
+    }
+
+    /// Like [`Link::live`], but leaves the wait for the catalogue to the first request.
+    pub fn live_at_once(&self, py: Python<'_>) -> PyResult<Arc<Live>> {
+        self.live_by(py, blocking::Client::unconnected)
+    }
+
+    fn live_by(&self, py: Python<'_>, make: Connect) -> PyResult<Arc<Live>> {
         let connection = lock(&self.live).clone();
         match connection {
             Connection::Made(live) if live.get().is_some() => return Ok(live),
@@ -56,7 +67,7 @@ impl Link {
             }
             Connection::Made(_) | Connection::Later => (),
         }
-        let made = connect(py, &self.settings)?;
+        let made = connect(py, &self.settings, make)?;
         let mut connection = lock(&self.live);
         match &*connection {
             // Another thread has connected meanwhile.
@@ -107,8 +118,10 @@ impl Link {
     }
 }
 
-fn connect(py: Python<'_>, settings: &ClientSettings) -> PyResult<Arc<Live>> {
-    let connected = py.detach(|| blocking::Client::connect_with_settings(settings.clone()));
+type Connect = fn(ClientSettings) -> Result<blocking::Client, ClientError>;
+
+fn connect(py: Python<'_>, settings: &ClientSettings, make: Connect) -> PyResult<Arc<Live>> {
+    let connected = py.detach(|| make(settings.clone()));
     let client = connected.map_err(|error| errors::of_client(py, None, &error))?;
     Ok(Arc::new(ProcessLocal::new(client)))
 }
@@ -131,12 +144,17 @@ impl Link {
         settings.config.interrupt = Some(SIGNALS);
         settings.full_names = true;
         let connection = match now {
-            true => Connection::Made(connect(py, &settings)?),
+            true => Connection::Made(connect(
+                py,
+                &settings,
+                blocking::Client::connect_with_settings,
+            )?),
             false => Connection::Later,
         };
         Ok(Self {
             settings,
             live: Mutex::new(connection),
+            names: Names::default(),
         })
     }
 
@@ -167,6 +185,7 @@ impl Link {
     /// Closes the links, if this process made them, and tells the peers.
     fn close(&self, py: Python<'_>) {
         let connection = std::mem::replace(&mut *lock(&self.live), Connection::Closed);
+        self.names.clear();
         let Connection::Made(live) = connection else {
             return;
         };
@@ -209,7 +228,9 @@ impl Link {
     }
 
     fn drop_table(&self, py: Python<'_>, name: &str) -> PyResult<()> {
-        self.call(py, Some(name), |client| client.drop_table(name))
+        let dropped = self.call(py, Some(name), |client| client.drop_table(name));
+        self.names.forget(name);
+        dropped
     }
 
     fn reset_table(&self, py: Python<'_>, name: &str) -> PyResult<()> {

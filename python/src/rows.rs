@@ -15,7 +15,7 @@ use pyo3::types::PyTuple;
 use crate::arrays::{Plain, Shape, is_f32, is_writeable};
 use crate::errors;
 
-/// Decodes the rows of a quantized table that a scan or a background pull has brought.
+/// Decodes the rows of a quantized table that a scan has brought.
 #[pyclass(frozen, module = "mneme._mneme")]
 #[derive(Debug)]
 pub struct Decoder(pub Arc<TableSpec>);

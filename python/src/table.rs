@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mneme_admin::import::elements;
 use mneme_admin::reports::Settings;
@@ -17,14 +17,15 @@ use numpy::PyArrayDescr;
 use pyo3::prelude::*;
 use pyo3::types::PyList;
 
-use crate::arrays::{Plain, Shape, read_keys, status_array};
+use crate::arrays::{Plain, Shape, byte_array, read_keys, status_array};
 use crate::errors;
 use crate::files::{from_json, json};
 use crate::fork::ProcessLocal;
-use crate::jobs::{Call, Job, begin};
+use crate::jobs::{Job, Push, begin_pushes};
 use crate::keys::Keys;
-use crate::limits::{DEADLINE_MAX_S, KEYS_KEPT};
+use crate::limits::{COPIED_BYTES_MAX, DEADLINE_MAX_S, KEYS_KEPT};
 use crate::link::{Link, Live};
+use crate::pulls::{self, Form, Wanted};
 use crate::resume::Origin;
 use crate::rows::{Decoder, RowType};
 use crate::scan::Scan;
@@ -61,34 +62,44 @@ pub struct Table {
     /// `None` until the first call of an unpickled table. Locked only under the GIL, as
     /// `Link::live`.
     opened: Mutex<Option<Arc<Opened>>>,
-    max_staleness: Option<Duration>,
+    /// See `max_staleness`.
+    pub bound: Option<Duration>,
 }
 
 /// The table as this process has opened it.
 #[derive(Debug)]
 pub struct Opened {
     pub live: Arc<Live>,
-    id: TableId,
+    pub id: TableId,
     table: ProcessLocal<blocking::Table>,
     pub rows: RowType,
     pub key_type: KeyType,
 }
 
 impl Opened {
+    /// `deadline` includes the time to connect.
     fn new(
         py: Python<'_>,
         link: &Link,
         name: &str,
         bound: Option<Duration>,
+        deadline: Option<Duration>,
     ) -> PyResult<Arc<Self>> {
-        let live = link.live(py)?;
+        let live = match deadline {
+            Some(_) => link.live_at_once(py)?,
+            None => link.live(py)?,
+        };
         let client = live.own(py)?;
-        let found = py.detach(|| client.table(name)?.with_max_staleness(bound));
+        let found = py.detach(|| {
+            client
+                .table_within(name, deadline)?
+                .with_max_staleness(bound)
+        });
         let table = found.map_err(|error| errors::of_lookup(py, client, Some(name), &error))?;
         Self::of(py, live, table)
     }
 
-    fn of(py: Python<'_>, live: Arc<Live>, table: blocking::Table) -> PyResult<Arc<Self>> {
+    pub fn of(py: Python<'_>, live: Arc<Live>, table: blocking::Table) -> PyResult<Arc<Self>> {
         let rows = RowType::new(py, &table.spec())?;
         Ok(Arc::new(Self {
             id: table.id(),
@@ -105,6 +116,36 @@ impl Opened {
 
     pub const fn rows(&self) -> &RowType {
         &self.rows
+    }
+
+    /// Puts rows as they are stored into `out`, or into a new array.
+    pub fn rows_into<'py>(
+        &self,
+        py: Python<'py>,
+        stored: Vec<u8>,
+        out: Option<&Bound<'py, PyAny>>,
+        keys: &Shape,
+    ) -> PyResult<Plain<'py>> {
+        let is_large = stored.len() > COPIED_BYTES_MAX;
+        if is_large && out.is_none() && self.rows.quantized.is_none() {
+            let rows = byte_array(py, stored).call_method1("view", (&self.rows.dtype,))?;
+            let rows = rows.call_method1("reshape", (keys.of_rows(self.rows.dim).sizes(),))?;
+            return self.rows.out_for(py, Some(&rows), keys);
+        }
+        let mut out = self.rows.out_for(py, out, keys)?;
+        if !self
+            .rows
+            .is_stored(&out, stored.len() / self.rows.row_bytes)
+        {
+            let (spec, to) = (self.table(py)?.spec(), out.floats_mut().unwrap_or_default());
+            py.detach(|| spec.widen_rows(&stored, to));
+        } else if is_large {
+            let to = out.bytes_mut();
+            py.detach(|| to.copy_from_slice(&stored));
+        } else {
+            out.bytes_mut().copy_from_slice(&stored);
+        }
+        Ok(out)
     }
 
     pub fn origin(&self) -> Origin {
@@ -156,14 +197,36 @@ impl Table {
     /// # Errors
     /// The client is closed, or the table cannot be opened.
     pub fn opened(&self, py: Python<'_>) -> PyResult<Arc<Opened>> {
+        self.opened_within(py, &mut None)
+    }
+
+    /// Like [`Table::opened`]. The time that it takes to open the table is taken off `deadline`.
+    pub fn opened_within(
+        &self,
+        py: Python<'_>,
+        deadline: &mut Option<Duration>,
+    ) -> PyResult<Arc<Opened>> {
         let link = self.link.get();
         let found = lock(&self.opened).clone();
-        let id = found.as_ref().map(|opened| opened.id);
         if let Some(opened) = found.filter(|opened| link.is_live(&opened.live)) {
             return Ok(opened);
         }
-        let made = Opened::new(py, link, &self.name, self.max_staleness)?;
-        if id.is_some_and(|id| id != made.id) {
+        let began = Instant::now();
+        let made = Opened::new(py, link, &self.name, self.bound, *deadline)?;
+        *deadline = deadline.map(|all| all.saturating_sub(began.elapsed()));
+        self.keep(py, made)
+    }
+
+    /// The table, if `live` has opened it for this handle.
+    pub fn opened_by(&self, live: &Arc<Live>) -> Option<Arc<Opened>> {
+        let found = lock(&self.opened).clone();
+        found.filter(|opened| Arc::ptr_eq(&opened.live, live))
+    }
+
+    /// Keeps a table that was opened by this handle's name, unless the handle is another table's.
+    pub fn keep(&self, py: Python<'_>, made: Arc<Opened>) -> PyResult<Arc<Opened>> {
+        let before = lock(&self.opened).clone();
+        if before.is_some_and(|before| before.id != made.id) {
             let replaced = Refusal::UnknownTable {
                 table: self.name.clone(),
             };
@@ -171,6 +234,17 @@ impl Table {
         }
         *lock(&self.opened) = Some(made.clone());
         Ok(made)
+    }
+
+    /// Refuses a handle in a call of another client.
+    pub fn check_link(&self, py: Python<'_>, link: &Link) -> PyResult<()> {
+        if std::ptr::eq(self.link.get(), link) {
+            return Ok(());
+        }
+        let opened = lock(&self.opened).clone();
+        let name = opened.as_ref().map_or(&self.name, |o| &o.rows.listed_name);
+        let line = format!("table '{name}' was opened by another client");
+        Err(errors::plain(py, "InvalidError", line))
     }
 
     /// Makes this a handle of a table that is open already.
@@ -245,17 +319,16 @@ pub fn pull_options(
 }
 
 pub fn push_settings(
-    py: Python<'_>,
     step: Option<u64>,
     lr: Option<f64>,
-    deadline: Option<f64>,
-) -> PyResult<PushSettings> {
+    deadline: Option<Duration>,
+) -> PushSettings {
     let options = PushOptions {
         step: step.unwrap_or(0),
-        deadline: deadline_of(py, deadline)?,
+        deadline,
         ..PushOptions::default()
     };
-    Ok(PushSettings::from(options).with_lr(lr))
+    PushSettings::from(options).with_lr(lr)
 }
 
 pub fn push_mode(py: Python<'_>, mode: Option<&str>) -> PyResult<PushMode> {
@@ -289,7 +362,7 @@ impl Table {
                 let table = table.map_err(|error| like.error(py, &error))?;
                 Some(Opened::of(py, opened.live.clone(), table)?)
             }
-            None if now => Some(Opened::new(py, link.get(), &name, max_staleness)?),
+            None if now => Some(Opened::new(py, link.get(), &name, max_staleness, None)?),
             None => None,
         };
         let opened = Mutex::new(opened);
@@ -297,14 +370,14 @@ impl Table {
             link,
             name,
             opened,
-            max_staleness,
+            bound: max_staleness,
         })
     }
 
     /// The seconds by which its pulls of mutable rows may lag, or `None`: see `with_max_staleness`.
     #[getter]
     fn max_staleness(&self) -> Option<f64> {
-        self.max_staleness
+        self.bound
             .filter(|bound| !bound.is_zero())
             .map(|bound| bound.as_secs_f64())
     }
@@ -336,7 +409,7 @@ impl Table {
 
     /// Its name.
     #[getter]
-    fn name(&self) -> &str {
+    pub fn name(&self) -> &str {
         &self.name
     }
 
@@ -538,7 +611,7 @@ impl Table {
         let opened = self.opened(py)?;
         let table = opened.table(py)?;
         let mode = push_mode(py, mode)?;
-        let settings = push_settings(py, step, lr, deadline)?;
+        let settings = push_settings(step, lr, deadline_of(py, deadline)?);
         let mut buffers = BUFFERS.take();
         let shape = buffers.keys.read(keys, opened.key_type)?;
         let plain = values.map(|values| opened.rows.values_for(values, &shape));
@@ -556,23 +629,30 @@ impl Table {
     }
 
     /// Begins a pull in the background.
-    fn begin_pull(
-        &self,
-        py: Python<'_>,
-        keys: &Bound<'_, PyAny>,
+    #[pyo3(signature = (keys, missing, deadline, out=None, with_status=false))]
+    fn begin_pull<'py>(
+        this: &Bound<'py, Self>,
+        keys: Bound<'py, PyAny>,
         missing: Option<&str>,
         deadline: Option<f64>,
-    ) -> PyResult<(Job, Vec<usize>)> {
-        let opened = self.opened(py)?;
-        let options = pull_options(py, missing, deadline)?;
-        let mut copied = Keys::NONE;
-        let shape = copied.read(keys, opened.key_type)?.of_rows(opened.rows.dim);
-        let call = Call::Pull {
-            keys: copied,
-            options,
-        };
-        let job = begin(py, vec![(opened, call)])?.remove(0);
-        Ok((job, shape.sizes().to_vec()))
+        out: Option<Bound<'py, PyAny>>,
+        with_status: bool,
+    ) -> PyResult<Job> {
+        let py = this.py();
+        let wanted = vec![Wanted {
+            target: this.clone().into_any(),
+            keys,
+            out,
+            options: pull_options(py, missing, deadline)?,
+        }];
+        let form = Form::Alone { with_status };
+        pulls::begin(
+            this.get().link.bind(py),
+            wanted,
+            Instant::now(),
+            deadline,
+            form,
+        )
     }
 
     /// Begins a push in the background.
@@ -588,18 +668,19 @@ impl Table {
         deadline: Option<f64>,
         lr: Option<f64>,
     ) -> PyResult<Job> {
-        let opened = self.opened(py)?;
+        let mut left = deadline_of(py, deadline)?;
+        let opened = self.opened_within(py, &mut left)?;
         let mut copied = Keys::NONE;
         let shape = copied.read(keys, opened.key_type)?;
         let plain = values.map(|values| opened.rows.values_for(values, &shape));
         let plain = plain.transpose()?;
-        let call = Call::Push {
+        let call = Push {
             mode: push_mode(py, mode)?,
             keys: copied,
             values: opened.rows.lend(plain.as_ref()).into(),
-            settings: push_settings(py, step, lr, deadline)?,
+            settings: push_settings(step, lr, left),
         };
-        Ok(begin(py, vec![(opened, call)])?.remove(0))
+        Ok(begin_pushes(py, vec![(opened, call)])?.remove(0))
     }
 
     /// The table's partitions, each as JSON.

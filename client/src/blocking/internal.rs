@@ -49,6 +49,24 @@ impl Client {
         });
     }
 
+    /// [`Client::table`] with a deadline of its own.
+    #[doc(hidden)]
+    pub fn table_within(&self, name: &str, time: Option<Duration>) -> Result<Table, ClientError> {
+        self.driver.call(self.open_in_job(name, time))
+    }
+
+    /// [`Client::table_within`] for a job: see [`Client::spawner`].
+    #[doc(hidden)]
+    pub async fn open_in_job(
+        &self,
+        name: &str,
+        time: Option<Duration>,
+    ) -> Result<Table, ClientError> {
+        let inner = self.inner.open_table(self.inner.named(name), time).await?;
+        let driver = Arc::clone(&self.driver);
+        Ok(Table { inner, driver })
+    }
+
     /// [`crate::Table::resume`] for bindings that have no handle of the table.
     #[doc(hidden)]
     pub fn resume(

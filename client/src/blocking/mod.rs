@@ -118,12 +118,25 @@ impl Client {
     /// # Errors
     /// As [`Client::connect`].
     pub fn connect_with_settings(settings: ClientSettings) -> Result<Self, ClientError> {
+        let interrupts = Interrupts::of(&settings.config);
+        Self::start(interrupts, crate::Client::connect_with_settings(settings))
+    }
+
+    /// A client for bindings that must not wait. Its first calls wait for the catalogue instead.
+    #[doc(hidden)]
+    pub fn unconnected(settings: ClientSettings) -> Result<Self, ClientError> {
+        let interrupts = Interrupts::of(&settings.config);
+        Self::start(interrupts, async { crate::Client::unconnected(settings) })
+    }
+
+    fn start(
+        interrupts: Interrupts,
+        connecting: impl Future<Output = Result<crate::Client, ClientError>>,
+    ) -> Result<Self, ClientError> {
         let runtime = Builder::new_current_thread()
             .enable_all()
             .build()
             .map_err(|e| ConfigError::value("runtime", e))?;
-        let interrupts = Interrupts::of(&settings.config);
-        let connecting = crate::Client::connect_with_settings(settings);
         let inner = interrupts.block_on(&runtime, &|| (), connecting)?;
         let driver = Arc::new(Driver::new(runtime, inner.cluster()));
         Ok(Self { inner, driver })

@@ -198,14 +198,6 @@ def out_array(out: object, dtype: np.dtype[Any], shape: tuple[int, ...], table: 
     raise refuse_out(array, dtype, shape, table)
 
 
-def copy_rows(rows: Array, out: Array) -> None:
-    """Copies pulled rows into the result of `out_array`."""
-    if rows.dtype.names is None or out.dtype == rows.dtype:
-        out[...] = rows
-    else:
-        out[...] = np.concatenate([rows[n].astype(np.float32) for n in rows.dtype.names], -1)
-
-
 def refuse_out(out: object, dtype: np.dtype[Any], shape: tuple[int, ...], table: str) -> Exception:
     """Why a pull cannot write to `out`."""
     if not isinstance(out, np.ndarray):

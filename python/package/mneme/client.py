@@ -184,13 +184,13 @@ class Client(Bundles, Caches):
         """Pulls from several tables at once: `pull_many({users: [7], items: [1, 2]})`.
 
         The tables' requests to a node share frames. Returns the rows by table. A table is one that
-        this client has opened, or a name, which costs a request to the catalogue. `out` and
-        `missing` are those of `Table.pull`, as dicts by table; one `missing` counts for all.
+        this client has opened, or a name. The client keeps the tables of the last 4,096 names open,
+        and opens one anew if it was made again. `out` and `missing` are those of `Table.pull`, as
+        dicts by table; one `missing` counts for all.
 
         Raises the error of the first table that failed; its `others` has the rest.
         """
-        pulls = many.pulls(self, keys, out, missing)
-        return many.collect(keys, _mneme.pull_many(self._link, pulls, deadline))
+        return _mneme.pull_many(self._link, *many.pulls(keys, out, missing), deadline)
 
     def pull_many_async(
         self,
@@ -201,11 +201,8 @@ class Client(Bundles, Caches):
         deadline: Optional[float] = None,
     ) -> Call[dict[Target, Any]]:
         """`pull_many` in the background: await it, or take its `result()`."""
-        pulls = many.pulls(self, keys, out, missing)
-        many.check_disjoint(to for _, _, to, _ in pulls)
-        begun = zip(pulls, _mneme.begin_pulls(self._link, pulls, deadline))
-        calls = [table._pulling(job, tuple(shape), to) for (table, _, to, _), (job, shape) in begun]
-        return many.Calls(keys, calls)
+        job = _mneme.begin_pulls(self._link, *many.pulls(keys, out, missing), deadline)
+        return Call(job, lambda rows: rows)
 
     def push_many(
         self,

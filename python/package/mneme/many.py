@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Optional, TypeVar, Union
 
-import numpy as np
-
-from mneme import dlpack
 from mneme.calls import Call
 from mneme.errors import InvalidError, MnemeError
 from mneme.table import Table
@@ -26,22 +22,18 @@ PerTable = Union[T, Mapping[Any, T]]
 
 
 def pulls(
-    client: Client, keys: Mapping[Target, Any], out: Optional[Mapping[Target, Any]], missing: Any
-) -> list[tuple[Any, ...]]:
-    """The arguments of each table's pull."""
-    if not isinstance(out, (Mapping, type(None))):
+    keys: Mapping[Target, Any], out: Optional[Mapping[Target, Any]], missing: Any
+) -> tuple[dict[Target, Any], list[Any], Any]:
+    """The keys by table, each table's `out` if any has one, and one `missing` or each table's."""
+    if type(keys) is not dict:
+        keys = dict(_mapping(keys))
+    if not (out is None or isinstance(out, Mapping)):
         raise TypeError(
             f"out is {type(out).__name__}: a dict with an array for each table is wanted"
         )
-    outs, policies = _each("out", out, keys, None), _each("missing", missing, keys, "default")
-    return list(zip(_tables(client, keys), keys.values(), outs, policies))
-
-
-def check_disjoint(outs: Iterable[Any]) -> None:
-    """Refuses the `out` arrays of background pulls if two of them share memory."""
-    given = [dlpack.as_array(out) for out in outs if out is not None]
-    if any(np.shares_memory(*pair) for pair in itertools.combinations(given, 2)):
-        raise InvalidError("out: the arrays of two tables overlap")
+    outs = [] if out is None else _each("out", out, keys, None)
+    is_one = isinstance(missing, str)
+    return keys, outs, missing if is_one else _each("missing", missing, keys, "default")
 
 
 def pushes(
@@ -57,13 +49,17 @@ def pushes(
     return [(table, *pair, *own) for table, pair, own in zip(tables, given.values(), options)]
 
 
-def _tables(client: Client, given: Mapping[Any, Any]) -> list[Table]:
+def _mapping(given: Mapping[Target, Any]) -> Mapping[Target, Any]:
     if not isinstance(given, Mapping):
         raise TypeError(f"{type(given).__name__} is no dict with an entry for each table")
-    for table in given:
+    return given
+
+
+def _tables(client: Client, given: Mapping[Any, Any]) -> list[Table]:
+    for table in _mapping(given):
         if not isinstance(table, (str, Table)):
             raise TypeError(f"the dict's key {table!r} is no table: give a Table or its name")
-    return [client.table(table) if isinstance(table, str) else table for table in given]
+    return [Table(client, table, False) if isinstance(table, str) else table for table in given]
 
 
 def _each(name: str, option: Any, tables: Mapping[Any, Any], default: Any) -> list[Any]:
@@ -98,7 +94,7 @@ class _NoJob:
 
 
 class Calls(Call[dict[Target, Any]]):
-    """The calls of several tables as one. Their jobs end in order, and are cancelled together."""
+    """The pushes to several tables as one call. Their jobs end in order, and are cancelled together."""
 
     def __init__(self, tables: Iterable[Target], calls: Sequence[Call[Any]]) -> None:
         ended: Any = _NoJob()

@@ -175,39 +175,17 @@ class Table(_mneme.Table):
         With `out` the rows are copied there once they have arrived, so that a pull that is
         cancelled never writes.
         """
-        job, shape = self.begin_pull(keys, missing, deadline)
-        return self._pulling(job, tuple(shape), out, return_status, (default, default_rows))
-
-    def _pulling(
-        self,
-        job: _mneme.Job,
-        shape: tuple[int, ...],
-        out: Any,
-        return_status: bool = False,
-        defaults: tuple[Any, Any] = (None, None),
-    ) -> Call[Any]:
-        """The call of a background pull whose rows have this shape."""
-        dtype = self.dtype
-        decoder = self._decoder()
-        try:
-            target = None if out is None else arrays.out_array(out, dtype, shape, self.name)
-        except Exception:
-            job.cancel()
-            raise
+        has_defaults = default is not None or default_rows is not None
 
         def finish(brought: tuple[Array, Array]) -> Any:
-            rows = brought[0].view(dtype) if decoder is None else decoder.decode(brought[0])
-            rows = rows.reshape(shape)
-            if target is not None:
-                arrays.copy_rows(rows, target)
-                rows = target
-            status = brought[1].reshape(shape[:-1] if dtype.fields is None else shape)
-            if any(default is not None for default in defaults):
-                arrays.fill_defaults(rows, status, *defaults)
+            rows, status = brought
+            if has_defaults:
+                arrays.fill_defaults(rows, status, default, default_rows)
             result = rows if out is None else out
             return (result, status) if return_status else result
 
-        return Call(job, finish)
+        with_status = return_status or has_defaults
+        return Call(self.begin_pull(keys, missing, deadline, out, with_status), finish)
 
     def _pushing(self, job: _mneme.Job) -> Call[_mneme.Pushed]:
         """The call of a background push, which `flush` waits for."""

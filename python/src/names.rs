@@ -1,0 +1,132 @@
+//! The tables that a client keeps open for pulls that name them.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::channel::oneshot;
+use futures::future::Shared;
+use mneme_client::{ClientError, blocking};
+use mneme_host::sync::lock;
+use pyo3::prelude::*;
+
+use crate::fork::ProcessLocal;
+use crate::jobs::spawner;
+use crate::limits::NAMES_KEPT;
+use crate::link::Live;
+use crate::table::Opened;
+
+/// A table that a job is opening. All calls that name it wait for this job. It outlasts their
+/// deadlines, so that a slow catalogue fails only the first calls.
+pub type Opening = Shared<oneshot::Receiver<Result<blocking::Table, Arc<ClientError>>>>;
+
+/// What a name stands for.
+#[derive(Debug, Clone)]
+pub enum Named {
+    /// It may have been dropped or made again since.
+    Open(Arc<Opened>),
+    /// `is_own` unless an earlier call began it, when the table may not have existed.
+    Opening { table: Opening, is_own: bool },
+}
+
+#[derive(Debug)]
+enum Entry {
+    Open(Arc<Opened>),
+    Opening(ProcessLocal<Opening>),
+}
+
+/// The most recently used names. Locked only under the GIL, as `Link::live`.
+#[derive(Debug, Default)]
+pub struct Names(Mutex<Entries>);
+
+#[derive(Debug, Default)]
+struct Entries {
+    /// Each with the value of `uses` at its last use.
+    by_name: HashMap<Arc<str>, (Entry, u64)>,
+    uses: u64,
+}
+
+impl Names {
+    /// The table of this name, if `live` has it open.
+    pub fn open(&self, live: &Arc<Live>, name: &str) -> Option<Arc<Opened>> {
+        let Entries { by_name, uses } = &mut *lock(&self.0);
+        let (Entry::Open(opened), used) = by_name.get_mut(name)? else {
+            return None;
+        };
+        *uses += 1;
+        *used = *uses;
+        Arc::ptr_eq(&opened.live, live).then(|| Arc::clone(opened))
+    }
+
+    /// Like [`Names::open`], but else begins to open the table. That may take `deadline` at least.
+    pub fn get(
+        &self,
+        py: Python<'_>,
+        live: &Arc<Live>,
+        name: &str,
+        deadline: Duration,
+    ) -> PyResult<Named> {
+        if let Some(opened) = self.open(live, name) {
+            return Ok(Named::Open(opened));
+        }
+        let earlier = match lock(&self.0).by_name.get(name) {
+            Some((Entry::Opening(table), _)) => table.get().cloned(),
+            _ => None,
+        };
+        match earlier.map(|table| (table.clone().now_or_never(), table)) {
+            Some((Some(Ok(Ok(table))), _)) => {
+                let opened = Opened::of(py, Arc::clone(live), table)?;
+                self.keep(name, &opened);
+                return Ok(Named::Open(opened));
+            }
+            Some((None, table)) => {
+                let is_own = false;
+                return Ok(Named::Opening { table, is_own });
+            }
+            _ => {}
+        }
+        let client = live.own(py)?.clone();
+        let config = client.config();
+        let deadline = deadline.max(config.deadline).max(config.connect_timeout);
+        let (sender, table) = oneshot::channel();
+        let (table, own_name) = (table.shared(), name.to_owned());
+        let open = async move {
+            let opened = client.open_in_job(&own_name, Some(deadline)).await;
+            drop(sender.send(opened.map_err(Arc::new)));
+        };
+        spawner(py, live, Some(0))?(open.boxed());
+        self.insert(name, Entry::Opening(ProcessLocal::new(table.clone())));
+        let is_own = true;
+        Ok(Named::Opening { table, is_own })
+    }
+
+    pub fn keep(&self, name: &str, opened: &Arc<Opened>) {
+        self.insert(name, Entry::Open(Arc::clone(opened)));
+    }
+
+    pub fn forget(&self, name: &str) {
+        let forgotten = lock(&self.0).by_name.remove(name);
+        drop(forgotten);
+    }
+
+    pub fn clear(&self) {
+        let all = std::mem::take(&mut *lock(&self.0));
+        drop(all);
+    }
+
+    /// Entries are dropped after the lock, because that may run Python code.
+    fn insert(&self, name: &str, entry: Entry) {
+        let mut entries = lock(&self.0);
+        let Entries { by_name, uses } = &mut *entries;
+        *uses += 1;
+        let mut dropped = by_name.insert(name.into(), (entry, *uses));
+        if by_name.len() > NAMES_KEPT {
+            let oldest = by_name.iter().min_by_key(|(_, (_, used))| *used);
+            let oldest = oldest.map(|(name, _)| Arc::clone(name));
+            dropped = oldest.and_then(|name| by_name.remove(&name));
+        }
+        drop(entries);
+        drop(dropped);
+    }
+}

@@ -1,0 +1,139 @@
+"""Pulls that name their tables, and background calls on tables that are not open yet."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+import signal
+import time
+
+import mneme
+import numpy as np
+import pytest
+from nodes import Nodes
+from programs import freeze, until
+
+DEFAULT_DEADLINE_S = 120
+
+
+def awaited(client, keys, **options):
+    async def pull():
+        return await client.pull_many_async(keys, **options)
+
+    return asyncio.run(pull())
+
+
+both_forms = pytest.mark.parametrize("pull", [mneme.Client.pull_many, awaited])
+
+
+@both_forms
+def test_a_name_follows_its_table_when_that_is_made_again(cluster, name, pull) -> None:
+    with mneme.connect(cluster.config, deadline=30) as reader:
+        other = reader.create_table(f"{name}-other", dim=1, default=-1)
+        for settings, keys, out in [
+            ({"kind": "dense", "rows": 2, "dim": 2}, [1], None),
+            ({"kind": "dense", "rows": 2, "dim": 3}, [1], None),
+            ({"kind": "dense", "rows": 9, "dim": 3}, [8], None),
+            ({"dim": 4, "dtype": "f16"}, [8], np.zeros((1, 4), np.float32)),
+            ({"dim": 4, "key_type": "string"}, ["a"], None),
+            ({"dim": 5}, [3], None),
+        ]:
+            values = np.full((1, settings["dim"]), keys == [1] or 7, np.float32)
+            cluster.create_table(name, **settings).push(keys, values, mode="assign")
+            for _ in range(2):
+                rows = pull(reader, {other: iter([1]), name: iter(keys)}, out={name: out})
+                assert (rows[name].tolist(), rows[other].tolist()) == (values.tolist(), [[-1]])
+                assert out is None or rows[name] is out
+            cluster.drop(name)
+        with pytest.raises(mneme.NoTableError, match=name):
+            pull(reader, {name: [3]})
+
+
+@both_forms
+def test_slips_with_names(cluster, name, pull) -> None:
+    cluster.create_table(name, "dense", rows=2, dim=2)
+    cluster.create_table(f"{name}-s", key_type="string", dim=2)
+    one, both = np.zeros((1, 2), np.float32), {name: [1], f"{name}-s": ["a"]}
+    for keys, options, kind, said in [
+        ({name: [2]}, {}, mneme.OutOfRangeError, "2"),
+        ({name: [1.5]}, {}, TypeError, "1.5"),
+        ({name: ["a"]}, {}, TypeError, "ints are wanted"),
+        ({f"{name}-s": [1]}, {"missing": "init"}, TypeError, "string ids"),
+        ({name: [0, 1]}, {"out": {name: one}}, mneme.InvalidError, "shape"),
+        (both, {"out": dict.fromkeys(both, one)}, mneme.InvalidError, "overlap"),
+        ({"none": [1], name: [1]}, {}, mneme.NoTableError, "in tenant"),
+    ]:
+        with mneme.connect(cluster.config, deadline=30) as client:
+            for _ in range(2):
+                with pytest.raises(kind, match=said):
+                    pull(client, keys, **options)
+            assert pull(client, {f"{name}-s": []})[f"{name}-s"].shape == (0, 2)
+    assert len(cluster.table(f"{name}-s")) == 0
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory):
+    with Nodes(tmp_path_factory.mktemp("names"), 1) as nodes:
+        with mneme.connect(nodes.config, deadline=30) as client:
+            for name in "warm", "cold":
+                client.create_table(name, "dense", rows=2, dim=1, init="constant:3").seal()
+            client.create_table("mutable", dim=1)
+        yield nodes
+
+
+@pytest.fixture
+def hung(nodes):
+    """A client that has pulled from 'warm', beside a catalogue that hangs."""
+    with mneme.connect(nodes.config, deadline=DEFAULT_DEADLINE_S, path="tcp") as client:
+        client.pull_many({"warm": [1]})
+        freeze(nodes.processes["meta"])
+        try:
+            yield client
+        finally:
+            nodes.processes["meta"].send_signal(signal.SIGCONT)
+
+
+@both_forms
+def test_only_new_names_need_the_catalogue(hung, pull) -> None:
+    with pytest.raises(mneme.DeadlineError, match="catalogue") as raised:
+        pull(hung, {"warm": [1], "cold": [1]}, deadline=2)
+    assert (raised.value.table, raised.value.others) == ("cold", [])
+    with pytest.raises(mneme.OutOfRangeError):
+        pull(hung, {"warm": [2]})
+    assert pull(hung, {"warm": [1]})["warm"].tolist() == [[3]]
+
+
+def test_a_background_pull_opens_its_table_in_the_background(nodes, hung) -> None:
+    unpickled = pickle.loads(pickle.dumps(mneme.Table(hung, "cold", False)))
+    calls = [unpickled.pull_async([1]), hung.pull_many_async({"cold": [1]})]
+    with pytest.raises(mneme.DeadlineError):
+        unpickled.pull_async([1], deadline=0.1).result()
+    assert not any(call.done() for call in calls)
+    nodes.processes["meta"].send_signal(signal.SIGCONT)
+    assert calls[0].result().tolist() == calls[1].result()["cold"].tolist() == [[3]]
+
+
+def test_a_push_opens_its_table_within_its_deadline(hung) -> None:
+    push = ([1], [[1.0]])
+    unpickled = pickle.loads(pickle.dumps(mneme.Table(hung, "mutable", False)))
+    for call in [
+        lambda: hung.push_many({"mutable": push}, deadline=0.1),
+        lambda: hung.push_many_async({"mutable": push}, deadline=0.1),
+        lambda: unpickled.push_async(*push, deadline=0.1),
+    ]:
+        began = time.monotonic()
+        with pytest.raises(mneme.DeadlineError):
+            call()
+        assert time.monotonic() - began < DEFAULT_DEADLINE_S / 2
+
+
+def test_a_name_that_a_call_gave_up_on_is_open_for_the_next(nodes, hung) -> None:
+    def pulls_without_the_catalogue():
+        try:
+            return hung.pull_many({"cold": [1]}, deadline=0.5)
+        except mneme.DeadlineError:
+            nodes.processes["meta"].send_signal(signal.SIGCONT)
+            hung.list()
+            freeze(nodes.processes["meta"])
+
+    until(pulls_without_the_catalogue)
