@@ -223,7 +223,7 @@ fn a_rollback_beside_a_failed_log_keeps_the_files_of_its_rows() {
         add(&other, Duration::from_secs(1)).await.unwrap_err();
         scene.mend("node1").await;
         let _ = table.rollback_to_mutable(Some(TAKEN_OVER)).await;
-        assert!(!table.map().is_sealed());
+        assert_ne!(table.state(), TableState::Sealed);
         scene.strike("node1", Fault::Kill).await;
         scene.mend("node1").await;
         assert_eq!(count(&table).await, 2.0);
