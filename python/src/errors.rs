@@ -9,7 +9,7 @@ use mneme_admin::text::tenant_note;
 use mneme_client::blocking::Client;
 use mneme_client::{ClientError, Interrupt, PushFailure};
 use mneme_proto::refusal::Refusal;
-use pyo3::exceptions::PyKeyboardInterrupt;
+use pyo3::exceptions::{PyKeyboardInterrupt, PyTypeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyString};
 
@@ -244,4 +244,9 @@ fn of_push(about: &About<'_>, failure: &PushFailure) -> PyErr {
         Ok(parts) => about.raise_with("PushError", &[], &[("parts", Some(parts))]),
         Err(failed) => failed,
     }
+}
+
+/// Whether an argument does not fit, which it may for another table. An interrupt is no such error.
+pub fn is_slip(py: Python<'_>, error: &PyErr) -> bool {
+    error.is_instance_of::<PyTypeError>(py) || error.is_instance_of::<PyValueError>(py)
 }

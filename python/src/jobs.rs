@@ -13,6 +13,7 @@ use mneme_client::{ClientError, PushMode, PushReport, PushSettings, Table, Value
 use mneme_host::sync::lock;
 use mneme_proto::schema::Dtype;
 use pyo3::prelude::*;
+use pyo3::{PyTraverseError, PyVisit};
 
 use crate::errors;
 use crate::fork::ProcessLocal;
@@ -241,6 +242,13 @@ impl Job {
 
 #[pymethods]
 impl Job {
+    fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
+        match &self.kind {
+            Kind::Pull(delivery) => delivery.traverse(&visit),
+            Kind::Push(_) => Ok(()),
+        }
+    }
+
     /// Whether the call has ended.
     fn done(&self, py: Python<'_>) -> PyResult<bool> {
         Ok(lock(&self.state(py)?.progress).ended)

@@ -7,6 +7,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyIterator, PyList};
 
 use crate::arrays::{Shape, read_keys};
+use crate::errors::is_slip;
 
 /// The keys of one call.
 #[derive(Debug, Clone, Default)]
@@ -39,18 +40,23 @@ impl Keys {
         Shape::of_keys(given.py(), &sizes)
     }
 
-    /// Like [`Keys::read`] for a table whose type is not certain. An error is that of `likely`.
-    pub fn read_any(
-        &mut self,
-        given: &Bound<'_, PyAny>,
-        likely: Option<KeyType>,
-    ) -> PyResult<Shape> {
+    /// Like [`Keys::read`] for a table whose type is not certain.
+    pub fn read_any(&mut self, given: &Bound<'_, PyAny>, likely: KeyType) -> PyResult<Shape> {
+        let py = given.py();
         let given = Self::repeatable(given)?;
-        let [first, second] = match likely {
-            Some(KeyType::String) => [KeyType::String, KeyType::U64],
-            _ => [KeyType::U64, KeyType::String],
-        };
-        (self.read(&given, first)).or_else(|error| self.read(&given, second).map_err(|_| error))
+        match self.read(&given, likely) {
+            Err(error) if is_slip(py, &error) => {
+                let arrays = py.import("mneme.arrays")?;
+                match arrays
+                    .call_method1("begin_with_text", (&given,))?
+                    .extract()?
+                {
+                    true => self.read(&given, KeyType::String),
+                    false => self.read(&given, KeyType::U64),
+                }
+            }
+            read => read,
+        }
     }
 
     /// A caller's keys in a form that can be read twice.

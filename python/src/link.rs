@@ -165,7 +165,7 @@ impl Link {
     }
 
     /// A human-readable description of the cluster that this client connects to.
-    fn about(&self) -> String {
+    pub fn about(&self) -> String {
         let members = self
             .settings
             .config

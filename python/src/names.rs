@@ -24,7 +24,7 @@ pub type Opening = Shared<oneshot::Receiver<Result<blocking::Table, Arc<ClientEr
 /// What a name stands for.
 #[derive(Debug, Clone)]
 pub enum Named {
-    /// It may have been dropped or made again since.
+    /// It may have been dropped a moment ago.
     Open(Arc<Opened>),
     /// `is_own` unless an earlier call began it, when the table may not have existed.
     Opening { table: Opening, is_own: bool },
@@ -56,7 +56,7 @@ impl Names {
         };
         *uses += 1;
         *used = *uses;
-        Arc::ptr_eq(&opened.live, live).then(|| Arc::clone(opened))
+        (Arc::ptr_eq(&opened.live, live) && !opened.is_gone()).then(|| Arc::clone(opened))
     }
 
     /// Like [`Names::open`], but else begins to open the table. That may take `deadline` at least.
@@ -75,7 +75,7 @@ impl Names {
             _ => None,
         };
         match earlier.map(|table| (table.clone().now_or_never(), table)) {
-            Some((Some(Ok(Ok(table))), _)) => {
+            Some((Some(Ok(Ok(table))), _)) if !table.is_gone() => {
                 let opened = Opened::of(py, Arc::clone(live), table)?;
                 self.keep(name, &opened);
                 return Ok(Named::Open(opened));
@@ -120,11 +120,13 @@ impl Names {
         let mut entries = lock(&self.0);
         let Entries { by_name, uses } = &mut *entries;
         *uses += 1;
-        let mut dropped = by_name.insert(name.into(), (entry, *uses));
+        let is_gone = |_: &_, (entry, _): &mut _| matches!(entry, Entry::Open(o) if o.is_gone());
+        let mut dropped = Vec::from_iter(by_name.extract_if(is_gone).map(|(_, entry)| entry));
+        dropped.extend(by_name.insert(name.into(), (entry, *uses)));
         if by_name.len() > NAMES_KEPT {
             let oldest = by_name.iter().min_by_key(|(_, (_, used))| *used);
             let oldest = oldest.map(|(name, _)| Arc::clone(name));
-            dropped = oldest.and_then(|name| by_name.remove(&name));
+            dropped.extend(oldest.and_then(|name| by_name.remove(&name)));
         }
         drop(entries);
         drop(dropped);

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::{join, join_all};
-use mneme_client::{ClientError, PullOptions, Refusal, Status, TablePull, blocking, pull_many};
+use mneme_client::{
+    ClientError, PullOptions, Refusal, Status, TableId, TablePull, blocking, pull_many,
+};
 use tokio::time::timeout_at;
 
 use crate::keys::Keys;
@@ -22,6 +24,8 @@ pub struct Part {
     pub unchecked: Option<Arc<str>>,
     /// That of a handle, in place of the client's.
     pub max_staleness: Option<Option<Duration>>,
+    /// The only table that a handle may be opened as.
+    pub id: Option<TableId>,
     pub keys: Keys,
     pub options: PullOptions,
     pub rows: Vec<u8>,
@@ -90,13 +94,19 @@ impl Part {
         self.unchecked.is_some() && matches!(&self.outcome, Some(Err(e)) if may_be_outdated(e))
     }
 
-    /// Whether the keys are of the table's type. If not, that is the outcome.
+    /// Whether the table is the wanted one, and has keys of this type. If not, that is the outcome.
     fn fits(&mut self) -> bool {
-        let Some(key_type) = self.table.as_ref().map(|table| table.spec().key_type) else {
+        let Some(table) = &self.table else {
             return false;
         };
-        self.keys.retype_if_empty(key_type);
-        let refusal = key_type.check(self.keys.key_type()).err();
+        let spec = table.spec();
+        self.keys.retype_if_empty(spec.key_type);
+        let refusal = match self.id.is_some_and(|id| id != table.id()) {
+            true => Some(Refusal::UnknownTable {
+                table: spec.name.clone(),
+            }),
+            false => spec.key_type.check(self.keys.key_type()).err(),
+        };
         self.outcome = refusal.map(|refusal| Err(Arc::new(refusal.into())));
         self.outcome.is_none()
     }

@@ -10,8 +10,9 @@ use mneme_client::{ClientError, KeyType, PullOptions, Status, TablePull};
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyString};
+use pyo3::{IntoPyObjectExt, PyTraverseError, PyVisit};
 
-use crate::arrays::{Plain, Shape, check_disjoint, status_array};
+use crate::arrays::{Shape, check_disjoint, status_array};
 use crate::errors;
 use crate::jobs::Job;
 use crate::keys::Keys;
@@ -143,7 +144,7 @@ fn pull_open<'py>(
         let shape = keys.read(&own.keys, opened.key_type);
         match shape.and_then(|shape| opened.rows.out_for(py, own.out.as_ref(), &shape)) {
             Ok(out) => all.push((opened, keys, out)),
-            Err(_) if is_name(own) => return Ok(None),
+            Err(error) if is_name(own) && errors::is_slip(py, &error) => return Ok(None),
             Err(error) => return Err(error),
         }
     }
@@ -161,14 +162,14 @@ fn pull_open<'py>(
     }
     let client = live.own(py)?;
     let pulled = py.detach(|| client.pull_many(lent));
+    if (pulled.iter()).any(|own| matches!(own, Err(ClientError::Interrupted))) {
+        return Err(errors::of_client(py, None, &ClientError::Interrupted));
+    }
     let mut results = Results::new(py);
     for (((opened, _, out), own), pulled) in all.into_iter().zip(wanted).zip(pulled) {
         let rows = match pulled {
             Ok(_) => Ok((own.out.clone()).unwrap_or_else(|| out.into_array().into_any())),
             Err(error) if is_name(own) && may_be_outdated(&error) => return Ok(None),
-            Err(error @ ClientError::Interrupted) => {
-                return Err(errors::of_client(py, None, &error));
-            }
             Err(error) => Err(opened.origin().exception(py, &error)),
         };
         results.add(&own.target, rows)?;
@@ -226,18 +227,21 @@ pub fn begin(
             Named::Opening { table, is_own } => (None, Some(table), is_own),
         };
         // A handle keeps its table. Anything else is checked when the rows have come.
-        let (certain, max_staleness) = match &target {
-            Target::Handle(table) => (table.opened_by(&live), Some(table.bound)),
-            Target::Name(_) => (None, None),
+        let (certain, max_staleness, id) = match &target {
+            Target::Handle(table) => (table.opened_by(&live), Some(table.bound), table.id()),
+            Target::Name(_) => (None, None, None),
         };
         let mut keys = Keys::NONE;
         let shape = match &certain {
             Some(opened) => keys.read(&own.keys, opened.key_type)?,
-            None => keys.read_any(&own.keys, opened.as_ref().map(|opened| opened.key_type))?,
+            None => keys.read_any(
+                &own.keys,
+                opened.as_ref().map_or(KeyType::U64, |o| o.key_type),
+            )?,
         };
         if let (Some(opened), Some(out)) = (&opened, &own.out) {
             match opened.rows.out_for(py, Some(out), &shape) {
-                Err(_) if certain.is_none() => {}
+                Err(error) if certain.is_none() && errors::is_slip(py, &error) => {}
                 out => outs.push(out?),
             }
         }
@@ -252,6 +256,7 @@ pub fn begin(
             opening,
             unchecked: (certain.is_none() && !is_own).then(|| target.name().into()),
             max_staleness,
+            id,
             keys,
             options: PullOptions {
                 deadline,
@@ -294,6 +299,9 @@ pub struct Delivery {
     form: Form,
 }
 
+/// A table, with its rows as they are stored and their statuses.
+type Pulled = (Arc<Opened>, Vec<u8>, Vec<Status>);
+
 #[derive(Debug)]
 struct Receiver {
     target: Py<PyAny>,
@@ -313,44 +321,52 @@ impl Delivery {
         target.map_or_else(String::new, |target| target.name().into())
     }
 
+    /// Shows the garbage collector the caller's objects.
+    pub fn traverse(&self, visit: &PyVisit<'_>) -> Result<(), PyTraverseError> {
+        let mut objects =
+            (self.receivers.iter()).flat_map(|own| own.out.iter().chain([&own.target]));
+        objects.try_for_each(|object| visit.call(object))
+    }
+
     pub fn deliver<'py>(&self, py: Python<'py>, parts: Vec<Part>) -> PyResult<Any<'py>> {
+        let settled = self.receivers.iter().zip(parts);
+        let settled = Vec::from_iter(settled.map(|(own, part)| (own, self.settle(py, own, part))));
+        if (self.receivers.iter()).any(|own| own.out.is_some() && !own.is_certain) {
+            let out = |(own, pulled): &(&Receiver, PyResult<Pulled>)| {
+                let (opened, out) = (&pulled.as_ref().ok()?.0, own.out.as_ref()?);
+                Some(opened.rows.out_for(py, Some(out.bind(py)), &own.shape))
+            };
+            let outs: Vec<_> = settled.iter().filter_map(out).collect::<PyResult<_>>()?;
+            check_disjoint(py, outs.iter(), OVERLAP)?;
+        }
         let mut results = Results::new(py);
-        let mut outs = Vec::new();
-        for (receiver, part) in self.receivers.iter().zip(parts) {
-            let given = receiver.out.as_ref().map(|out| out.bind(py));
-            let filled = self.fill(py, receiver, part);
+        for (own, pulled) in settled {
+            let given = own.out.as_ref().map(|out| out.bind(py));
+            let filled = pulled.and_then(|(opened, stored, statuses)| {
+                let rows = opened.rows_into(py, stored, given, &own.shape)?;
+                Ok((rows.into_array().into_any(), statuses))
+            });
             if let Form::Alone { with_status } = self.form {
                 let (rows, statuses) = filled?;
-                let status = with_status.then(|| status_array(py, &statuses, &receiver.shape));
-                let both = (rows.into_array(), status.transpose()?);
-                return both.into_pyobject(py).map(Bound::into_any);
+                let status = with_status.then(|| status_array(py, &statuses, &own.shape));
+                return (rows, status.transpose()?).into_bound_py_any(py);
             }
-            let rows = filled.map(|(rows, _)| match given {
-                Some(given) => {
-                    outs.push(rows);
-                    given.clone()
-                }
-                None => rows.into_array().into_any(),
-            });
-            results.add(receiver.target.bind(py), rows)?;
+            let rows = filled.map(|(rows, _)| given.cloned().unwrap_or(rows));
+            results.add(own.target.bind(py), rows)?;
         }
-        check_disjoint(py, outs.iter(), OVERLAP)?;
         results.finish()
     }
 
-    fn fill<'py>(
-        &self,
-        py: Python<'py>,
-        receiver: &Receiver,
-        part: Part,
-    ) -> PyResult<(Plain<'py>, Vec<Status>)> {
+    /// Keeps the table that the job has opened, and returns the outcome of its pull.
+    fn settle(&self, py: Python<'_>, receiver: &Receiver, part: Part) -> PyResult<Pulled> {
         let target = Target::of(receiver.target.bind(py))?;
         let name = target.name();
         let names = &self.link.get().names;
         let Some(outcome) = part.outcome else {
             let line = format!(
-                "table '{name}' was not opened within {:?}: the catalogue has not answered yet",
-                self.deadline
+                "table '{name}' was not opened within {:?}: no answer yet from the catalogue at {}",
+                self.deadline,
+                self.link.get().about()
             );
             let table = Some(PyString::new(py, name).into_any());
             return Err(errors::exception(
@@ -375,6 +391,8 @@ impl Delivery {
         };
         let opened = match (&receiver.opened, &target) {
             (Some(opened), _) if receiver.is_certain || is_gone => Arc::clone(opened),
+            // Without keys, no node has confirmed that the table still exists.
+            (Some(opened), Target::Handle(_)) if part.keys.len() == 0 => Arc::clone(opened),
             (_, Target::Handle(handle)) => {
                 handle.keep(py, Opened::of(py, Arc::clone(&self.live), table)?)?
             }
@@ -394,11 +412,7 @@ impl Delivery {
             }));
         }
         let statuses = outcome.map_err(|error| opened.origin().exception(py, &error))?;
-        let out = receiver.out.as_ref().map(|out| out.bind(py));
-        Ok((
-            opened.rows_into(py, part.rows, out, &receiver.shape)?,
-            statuses,
-        ))
+        Ok((opened, part.rows, statuses))
     }
 }
 

@@ -114,6 +114,11 @@ impl Opened {
         self.table.own(py)
     }
 
+    /// Whether this process can no longer use it, as far as it has heard.
+    pub fn is_gone(&self) -> bool {
+        self.table.get().is_none_or(blocking::Table::is_gone)
+    }
+
     pub const fn rows(&self) -> &RowType {
         &self.rows
     }
@@ -223,10 +228,14 @@ impl Table {
         found.filter(|opened| Arc::ptr_eq(&opened.live, live))
     }
 
+    /// The id of its table, if this process or its parent has opened that.
+    pub fn id(&self) -> Option<TableId> {
+        lock(&self.opened).as_ref().map(|opened| opened.id)
+    }
+
     /// Keeps a table that was opened by this handle's name, unless the handle is another table's.
     pub fn keep(&self, py: Python<'_>, made: Arc<Opened>) -> PyResult<Arc<Opened>> {
-        let before = lock(&self.opened).clone();
-        if before.is_some_and(|before| before.id != made.id) {
+        if self.id().is_some_and(|id| id != made.id) {
             let replaced = Refusal::UnknownTable {
                 table: self.name.clone(),
             };

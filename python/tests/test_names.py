@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import gc
+import multiprocessing
+import pathlib
 import pickle
 import signal
 import time
+import weakref
 
 import mneme
 import numpy as np
@@ -39,12 +44,15 @@ def test_a_name_follows_its_table_when_that_is_made_again(cluster, name, pull) -
             ({"dim": 5}, [3], None),
         ]:
             values = np.full((1, settings["dim"]), keys == [1] or 7, np.float32)
-            cluster.create_table(name, **settings).push(keys, values, mode="assign")
+            table = cluster.create_table(name, **settings)
+            table.push(keys, values, mode="assign")
             for _ in range(2):
                 rows = pull(reader, {other: iter([1]), name: iter(keys)}, out={name: out})
                 assert (rows[name].tolist(), rows[other].tolist()) == (values.tolist(), [[-1]])
                 assert out is None or rows[name] is out
             cluster.drop(name)
+            with pytest.raises(mneme.NoTableError):  # once its node has heard
+                until(lambda table=table, keys=keys: table.pull(keys) is None)
         with pytest.raises(mneme.NoTableError, match=name):
             pull(reader, {name: [3]})
 
@@ -53,10 +61,11 @@ def test_a_name_follows_its_table_when_that_is_made_again(cluster, name, pull) -
 def test_slips_with_names(cluster, name, pull) -> None:
     cluster.create_table(name, "dense", rows=2, dim=2)
     cluster.create_table(f"{name}-s", key_type="string", dim=2)
-    one, both = np.zeros((1, 2), np.float32), {name: [1], f"{name}-s": ["a"]}
+    one, both = np.ones((1, 2), np.float32), {name: [1], f"{name}-s": ["a"]}
     for keys, options, kind, said in [
         ({name: [2]}, {}, mneme.OutOfRangeError, "2"),
         ({name: [1.5]}, {}, TypeError, "1.5"),
+        ({f"{name}-s": ["a", None]}, {}, TypeError, "None: the table has string ids"),
         ({name: ["a"]}, {}, TypeError, "ints are wanted"),
         ({f"{name}-s": [1]}, {"missing": "init"}, TypeError, "string ids"),
         ({name: [0, 1]}, {"out": {name: one}}, mneme.InvalidError, "shape"),
@@ -68,7 +77,83 @@ def test_slips_with_names(cluster, name, pull) -> None:
                 with pytest.raises(kind, match=said):
                     pull(client, keys, **options)
             assert pull(client, {f"{name}-s": []})[f"{name}-s"].shape == (0, 2)
-    assert len(cluster.table(f"{name}-s")) == 0
+    assert len(cluster.table(f"{name}-s")) == 0 and one.all()
+
+
+def test_an_interrupt_is_not_taken_for_a_slip(cluster, name) -> None:
+    class Key:
+        interrupts = iter([KeyboardInterrupt])
+
+        def __index__(self):
+            for interrupt in self.interrupts:
+                raise interrupt
+            return 1
+
+    cluster.create_table(name, dim=1)
+    cluster.pull_many({name: [1]})
+    with pytest.raises(KeyboardInterrupt):
+        cluster.pull_many({name: [Key()]})
+
+
+def test_a_name_keeps_nothing_of_a_dropped_table_or_an_old_version(cluster, name) -> None:
+    def mapped():
+        return pathlib.Path("/proc/self/maps").read_text().count("sealed")
+
+    def is_gone():
+        with contextlib.suppress(mneme.NoTableError):
+            return not reader.pull_many({name: []})
+        return True
+
+    source = cluster.create_table(f"{name}-source", "dense", rows=9, dim=1, shards=1)
+    gc.collect()
+    before = mapped()
+    with mneme.connect(cluster.config, path="local", deadline=30) as reader:
+        cluster.publish(name, source=source)
+        for change in [lambda: cluster.publish(name, source=source), lambda: cluster.drop(name)]:
+            until(lambda: reader.pull_many({name: [1]}) and mapped() > before)
+            change()
+            until(lambda: mapped() <= before)
+        until(is_gone)
+
+
+def test_a_name_holds_no_version_of_a_bundle(cluster, name) -> None:
+    def publish():
+        with cluster.begin_bundle(name, label="live", force=True) as version:
+            cluster.create_table(f"{version.prefix}.t", "dense", rows=4, dim=1).seal()
+        return version.number
+
+    first = publish()
+    with mneme.connect(cluster.config, deadline=30) as reader:
+        bundle = reader.bundle(name)
+        reader.pull_many({bundle.current()["t"].name: [1]})
+        last = [publish(), publish()][-1]
+        until(lambda: bundle.current().number == last)
+        until(lambda: first in cluster.prune_bundle(name, idle=5, dry_run=True)["dropped"])
+
+
+def test_a_forked_handle_never_pulls_from_a_new_table_of_its_name(cluster, name) -> None:
+    table = cluster.create_table(name, dim=1)
+    cluster.drop(name)
+    new = cluster.create_table(name, dim=1)
+
+    def pull():
+        with pytest.raises(mneme.NoTableError):
+            table.pull_async([1], missing="init").result()
+
+    child = multiprocessing.get_context("fork").Process(target=pull)
+    child.start()
+    child.join()
+    assert (child.exitcode, len(new)) == (0, 0)
+
+
+def test_a_table_that_keeps_its_call_is_collected(cluster, name) -> None:
+    table = cluster.create_table(name, dim=1)
+    table.next = table.pull_async([1])
+    table.next.result()
+    kept = weakref.ref(table)
+    del table
+    gc.collect()
+    assert kept() is None
 
 
 @pytest.fixture(scope="module")

@@ -80,6 +80,13 @@ impl Client {
 }
 
 impl Table {
+    /// Whether the client has heard that the table was dropped, or is no longer granted.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_gone(&self) -> bool {
+        self.inner.cached().is_gone()
+    }
+
     /// Drops the handle. If it was the last one, returns what is left, for the caller to drop.
     #[doc(hidden)]
     #[must_use]

@@ -188,7 +188,7 @@ impl Reader {
             let request = CatalogueRequest::GetMap { table };
             let map = client.cluster().ask_map(request, client.patient_deadline());
             let named = |error: ClientError| error.of_table(&short);
-            let table = client.tables().open(&map.await.map_err(named)?)?;
+            let mut table = client.tables().open(&map.await.map_err(named)?)?;
             table.hold();
             table.warm(client.patient_deadline()).await?;
             Ok::<_, ClientError>((short, table))

@@ -64,6 +64,8 @@ pub(crate) struct CachedMap {
     replaced: Notify,
     /// How often `router` has changed to another version.
     switches: AtomicU64,
+    /// The maps before this revision are those of a table that was dropped, or is no longer granted.
+    gone_at: AtomicU64,
 }
 
 impl CachedMap {
@@ -81,6 +83,7 @@ impl CachedMap {
             distances: distances::Schedule::new(),
             replaced: Notify::new(),
             switches: AtomicU64::new(0),
+            gone_at: AtomicU64::new(0),
             refreshing: Mutex::new(()),
             soon: AtomicBool::new(false),
             following: std::sync::Mutex::default(),
@@ -173,6 +176,16 @@ impl CachedMap {
     pub(crate) fn switches(&self) -> u64 {
         let _no_change = self.preference();
         self.switches.load(Ordering::SeqCst)
+    }
+
+    /// Notes that the catalogue no longer has the table for this client at `revision`.
+    pub(crate) fn note_gone(&self, revision: Revision) {
+        self.gone_at.fetch_max(revision.0, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_gone(&self) -> bool {
+        let gone_at = self.gone_at.load(Ordering::Relaxed);
+        gone_at > 0 && self.router().revision.0 < gone_at
     }
 
     fn preference(&self) -> MutexGuard<'_, Preference> {
@@ -339,6 +352,7 @@ async fn follow(map: Weak<CachedMap>) {
                     Ok(fresh) if fresh.revision > seen.revision => {}
                     // The table was dropped or the grant revoked. Calls will report that.
                     Err(ClientError::Refused(refusal)) if !refusal.is_transient() => {
+                        map.note_gone(Revision(seen.revision.0 + 1));
                         return following.stop();
                     }
                     _ => following.failed(),

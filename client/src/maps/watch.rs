@@ -24,6 +24,10 @@ pub(crate) struct Announcement {
 }
 
 impl Announcement {
+    pub(crate) fn drops(&self, table: TableId) -> bool {
+        (self.changes.iter().flatten()).any(|change| *change == Change::Dropped(table))
+    }
+
     /// Whether the map of this router may have changed.
     pub(crate) fn concerns(&self, router: &Router) -> bool {
         let concerns = |change: &Change| match change {

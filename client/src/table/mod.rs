@@ -20,7 +20,6 @@ mod warm;
 
 use std::num::NonZeroU16;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -53,6 +52,7 @@ use open::TableShared;
 pub struct Table {
     shared: Arc<TableShared>,
     max_staleness_ms: Option<NonZeroU16>,
+    hold: Option<Arc<()>>,
 }
 
 #[mneme_macros::blocking]
@@ -67,7 +67,14 @@ impl Table {
         Self {
             shared,
             max_staleness_ms,
+            hold: None,
         }
+    }
+
+    fn with_bound(&self, max_staleness: Option<Duration>) -> Self {
+        let mut table = Self::new(self.shared.clone(), max_staleness);
+        table.hold.clone_from(&self.hold);
+        table
     }
 
     /// Returns a handle whose pulls of mutable rows any copy may answer, also during a fail-over or
@@ -89,13 +96,13 @@ impl Table {
     pub fn with_max_staleness(&self, bound: Option<Duration>) -> Result<Table, ClientError> {
         let field = "max_staleness".into();
         check_staleness(bound).map_err(|why| Refusal::Schema { field, why })?;
-        Ok(Self::new(self.shared.clone(), bound))
+        Ok(self.with_bound(bound))
     }
 
     /// Returns a handle whose pulls see every acknowledged push, whatever the client's settings.
     #[must_use]
     pub fn without_staleness(&self) -> Table {
-        Self::new(self.shared.clone(), None)
+        self.with_bound(None)
     }
 
     /// The bound of [`Table::with_max_staleness`], or else that of the client's settings.
@@ -105,9 +112,9 @@ impl Table {
             .map(|ms| Duration::from_millis(ms.get().into()))
     }
 
-    /// Has the table reported as in use for as long as this client has it open.
-    pub(crate) fn hold(&self) {
-        self.shared.is_held.store(true, Ordering::Relaxed);
+    /// Has the table reported as in use for as long as this handle or a copy of it exists.
+    pub(crate) fn hold(&mut self) {
+        self.hold = Some(Arc::clone(&self.shared.hold));
     }
 
     /// What all handles share, if this is the last one.

@@ -1,7 +1,6 @@
 //! A client's open tables. All handles to one table share its map, puller and pusher, and the maps
 //! are refreshed when the catalogue announces a change.
 
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Instant;
 
@@ -31,8 +30,8 @@ pub(crate) struct TableShared {
     pub(super) pusher: Arc<Pusher>,
     /// Keeps the catalogue watch running while the table is in use, even if the client is dropped.
     pub(super) all: Arc<Tables>,
-    /// Whether the table was opened as part of a bundle.
-    pub(super) is_held: AtomicBool,
+    /// Each handle that was opened as part of a bundle has a clone.
+    pub(super) hold: Arc<()>,
 }
 
 impl Drop for TableShared {
@@ -113,7 +112,7 @@ impl Tables {
             pusher,
             map,
             all: self.clone(),
-            is_held: false.into(),
+            hold: Arc::default(),
         });
         *entry = Arc::downgrade(&shared);
         drop(entry);
@@ -139,7 +138,11 @@ impl Tables {
         let revision = announcement.revision;
 
         for table in self.in_use() {
-            if announcement.concerns(&table.map.router()) {
+            let router = table.map.router();
+            if announcement.drops(router.table) {
+                table.map.note_gone(revision);
+            }
+            if announcement.concerns(&router) {
                 table.map.follow(revision);
             }
         }

@@ -3,7 +3,6 @@
 //! of open bundles are reported even without reads, so that a prune keeps them.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -28,7 +27,8 @@ use crate::router::NodeRoute;
 /// The reports that are due, by node.
 type Due = BTreeMap<NodeId, (Arc<NodeRoute>, Vec<DirectReads>)>;
 
-/// Reports at every interval until the client is closed or dropped.
+/// Reports at every interval until the client is closed or dropped. It also gives back the memory
+/// that idle tables have mapped in vain.
 pub(super) async fn keep_reporting(tables: Weak<Tables>) {
     let period = Duration::from_millis(READS_REPORTED_EVERY_MS);
     let mut tick = interval_at((clock::now() + period).into(), period);
@@ -38,6 +38,9 @@ pub(super) async fn keep_reporting(tables: Weak<Tables>) {
         tick.tick().await;
         let open = tables.upgrade().filter(|own| !own.cluster.is_closed());
         let Some(own) = open else { return };
+        for table in own.in_use() {
+            table.puller.mapped.unmap_outdated(&table.map);
+        }
         let mut due = take_due(&own);
         if turn % HANDLES_REPORTED_EVERY == 0 {
             add_held(&own, salt, &mut due);
@@ -82,7 +85,7 @@ fn take_due(tables: &Tables) -> Due {
 /// same nodes for all its tables, and other clients choose others.
 fn add_held(tables: &Tables, salt: u64, due: &mut Due) {
     let in_use = tables.in_use().into_iter();
-    for table in in_use.filter(|table| table.is_held.load(Ordering::Relaxed)) {
+    for table in in_use.filter(|table| Arc::strong_count(&table.hold) > 1) {
         let router = table.map.router();
         let mut nodes = Vec::from_iter(router.nodes.iter().filter(|node| !node.dead));
         nodes.sort_by_key(|node| mix64(node.id.0 ^ salt));

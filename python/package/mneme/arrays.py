@@ -134,6 +134,16 @@ def strings(given: object) -> tuple[list[str], tuple[int, ...]]:
     return ids, array.shape
 
 
+def begin_with_text(given: object) -> bool:
+    """Whether the first of some keys is a string."""
+    while isinstance(given, Iterable) and not isinstance(given, str):
+        try:
+            given = next(iter(given), None)
+        except TypeError:  # an array without axes
+            return False
+    return isinstance(given, str)
+
+
 def values(given: object, dtype: np.dtype[Any], shape: tuple[int, ...], table: str) -> Array:
     """Values of a push as a plain array of the table's dtype or f32, in `shape`."""
     if dtype.fields is not None and isinstance(given, Mapping):
