@@ -183,6 +183,10 @@ pub(crate) const KEYS_PER_RANGE: usize = 4;
 /// How many keys the row cache prefetches together: first their associative sets, then their rows.
 pub(crate) const ROW_CACHE_KEYS_PREFETCHED: usize = 32;
 
+/// A growing row cache begins with at least this many sets, and fewer than four times as many. They
+/// fit the two huge pages that its first row touches anyway.
+pub(crate) const ROW_CACHE_FIRST_SETS: usize = 8192;
+
 /// A full associative set of the row cache admits one new row in this many. Most missed keys never
 /// come again, and a hot one soon gets another chance.
 pub(crate) const ROW_CACHE_ADMITTED_EVERY: u64 = 4;

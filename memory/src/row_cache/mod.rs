@@ -18,12 +18,16 @@ use mneme_proto::mix64::mix64;
 use zerocopy::FromZeros;
 
 use crate::limits::{
-    ROW_CACHE_ADMITTED_EVERY, ROW_CACHE_AGED_EVERY, ROW_CACHE_KEYS_PREFETCHED, ROW_CACHE_USES_MAX,
+    ROW_CACHE_ADMITTED_EVERY, ROW_CACHE_AGED_EVERY, ROW_CACHE_FIRST_SETS,
+    ROW_CACHE_KEYS_PREFETCHED, ROW_CACHE_USES_MAX,
 };
 use crate::{ZeroedSlice, words};
 
 /// Rows in one set: as many keys and counts as fit a cache line.
 const WAYS: usize = 6;
+
+/// A growing cache uses four times as many sets once a quarter of their ways is taken.
+const GROWTH_BITS: u32 = 2;
 
 /// The cache.
 pub struct RowCache {
@@ -34,6 +38,10 @@ pub struct RowCache {
     /// Empty unless rows take their memory in order. `placed` is then the number of those rows.
     places: ZeroedSlice<[AtomicU32; WAYS]>,
     placed: AtomicU32,
+    /// New rows go to the first `sets.len() >> shift` sets. Earlier ones stay where a larger shift
+    /// has put them, up to `first_shift`.
+    shift: AtomicU32,
+    first_shift: u32,
     row_bytes: usize,
     /// Counts the rows that were offered. It seeds the random choices of an insertion.
     offered: AtomicU64,
@@ -111,8 +119,8 @@ impl RowCache {
         )
     }
 
-    /// Like [`RowCache::new`], but rows take memory only as they arrive. A lookup touches one more
-    /// cache line for that.
+    /// Like [`RowCache::new`], but rows and sets take memory only as rows arrive. A lookup touches
+    /// more cache lines for that.
     pub(crate) fn growing(bytes: u64, row_bytes: usize) -> Self {
         let set_bytes = Self::bytes_for(1, row_bytes) + size_of::<[AtomicU32; WAYS]>() as u64;
         let count = (bytes / set_bytes).min(u64::from(u32::MAX) / WAYS as u64) as usize;
@@ -128,7 +136,11 @@ impl RowCache {
             ))
         });
         let (rows, sets, places) = all.unwrap_or_default();
+        let growths = (places.len() / ROW_CACHE_FIRST_SETS).max(1).ilog2() / GROWTH_BITS;
+        let first_shift = growths * GROWTH_BITS;
         Self {
+            shift: AtomicU32::new(first_shift),
+            first_shift,
             sets,
             rows,
             places,
@@ -160,17 +172,19 @@ impl RowCache {
         }
         let mut misses = Vec::with_capacity(positions.len());
         let mut hits = [None; ROW_CACHE_KEYS_PREFETCHED];
+        let shift = self.shift.load(Relaxed);
         for positions in positions.chunks(ROW_CACHE_KEYS_PREFETCHED) {
             let keys = positions.iter().map(|at| place(*at).0);
             for key in keys.clone() {
-                let set = self.set_of(key);
+                let set = self.set_of(key, shift);
                 words::prefetch((&raw const self.sets[set]).cast(), 1);
                 if let Some(places) = self.places.get(set) {
                     words::prefetch(places.as_ptr().cast(), size_of_val(places));
                 }
             }
             for (key, hit) in keys.zip(&mut hits) {
-                *hit = self.find(key);
+                let mut shifts = (shift..self.first_shift + 1).step_by(GROWTH_BITS as usize);
+                *hit = shifts.find_map(|shift| self.find(key, shift));
             }
             for (&position, hit) in positions.iter().zip(&hits) {
                 let at = place(position).1;
@@ -196,10 +210,10 @@ impl RowCache {
     }
 
     #[inline]
-    fn set_of(&self, key: u64) -> usize {
+    fn set_of(&self, key: u64, shift: u32) -> usize {
         // Avoid the hash's upper bits: they choose the shard, and only remote shards are cached.
         let bits = mix64(key).rotate_left(32);
-        ((u128::from(bits) * self.sets.len() as u128) >> 64) as usize
+        ((u128::from(bits) * (self.sets.len() >> shift) as u128) >> 64) as usize
     }
 
     #[inline]
@@ -214,8 +228,8 @@ impl RowCache {
 
     /// Looks for `key`, and prefetches its row.
     #[inline]
-    fn find(&self, key: u64) -> Option<Hit> {
-        let set = self.set_of(key);
+    fn find(&self, key: u64, shift: u32) -> Option<Hit> {
+        let set = self.set_of(key, shift);
         let sequence = self.sets[set].sequence.load(Acquire);
         let way = self.sets[set].way_of(key)?;
         words::prefetch(self.row(set, way).as_ptr().cast(), self.row_bytes);
@@ -248,7 +262,8 @@ impl RowCache {
     }
 
     fn offer(&self, key: u64, row: &[u8], random: u64) {
-        let at = self.set_of(key);
+        let shift = self.shift.load(Relaxed);
+        let at = self.set_of(key, shift);
         let set = &self.sets[at];
         let sequence = set.sequence.load(Acquire);
         if !sequence.is_multiple_of(2) || set.way_of(key).is_some() {
@@ -268,7 +283,11 @@ impl RowCache {
         if let Some(places) = self.places.get(at)
             && set.uses[way].load(Relaxed) == 0
         {
-            places[way].store(self.placed.fetch_add(1, Relaxed), Relaxed);
+            let place = self.placed.fetch_add(1, Relaxed);
+            places[way].store(place, Relaxed);
+            if shift > 0 && place as usize >= (self.sets.len() >> (shift + GROWTH_BITS)) * WAYS {
+                self.shift.fetch_min(shift - GROWTH_BITS, Relaxed);
+            }
         }
         set.keys[way].store(key, Relaxed);
         set.uses[way].store(1, Relaxed);

@@ -46,6 +46,18 @@ fn hits_are_exact_and_memory_is_bounded() {
 
 /// I-5.
 #[test]
+fn the_sets_of_a_growing_cache_follow_its_rows_and_lose_none() {
+    let cache = RowCache::growing(64 << 20, 16);
+    for rows in [5000, 100_000] {
+        pull(&cache, 0..rows);
+        assert!(pull(&cache, 0..rows) as u64 >= rows * 99 / 100);
+        let is_used = |set: &Set| set.uses[0].load(Relaxed) > 0;
+        let last = cache.sets.iter().rposition(is_used).unwrap() as u64;
+        assert!(last <= 5 * rows, "{last} sets for {rows} rows");
+    }
+}
+
+#[test]
 fn a_growing_cache_writes_only_as_much_memory_as_it_has_rows() {
     let cache = RowCache::growing(1 << 20, 16);
     assert!(cache.bytes() <= 1 << 20);
@@ -69,7 +81,7 @@ fn a_cache_that_the_system_refuses_holds_nothing() {
 fn a_row_that_is_being_replaced_is_a_miss() {
     let cache = RowCache::new(RowCache::bytes_for(1, 8), 8);
     pull(&cache, 0..WAYS as u64);
-    let hit = cache.find(0).unwrap();
+    let hit = cache.find(0, 0).unwrap();
     assert!(cache.copy(hit, &mut [0; 8]));
     pull(&cache, 100..200);
     assert!(!cache.copy(hit, &mut [0; 8]));
