@@ -289,6 +289,11 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
         "MiB" => 1 << 20,
         "GiB" => 1 << 30,
         "TiB" => 1 << 40,
+        _ if unit.starts_with(['.', ',', '-']) => {
+            return Err(format!(
+                "size '{text}': give a whole number with a unit, such as 1536MiB"
+            ));
+        }
         _ => {
             return Err(format!("size '{text}': units are B, KiB, MiB, GiB and TiB"));
         }
@@ -344,6 +349,7 @@ mod tests {
             ("file:/dev/shm/x", "',size=' must follow"),
             ("file:,size=8GiB", "names no folder"),
             ("file:/dev/shm/x,size=8GB", "units are"),
+            ("dram:1.5GiB", "a whole number"),
             ("file:/dev/shm/x,size=8GiB,numa=0", "units are"),
             ("file:/dev/shm/x,size=1MiB", "at least"),
             ("dax:", "names no device"),
@@ -358,7 +364,7 @@ mod tests {
             ("ram:1GiB", "'ram' is unknown"),
             ("dram:", "not a number"),
             ("dram:8GB", "units are"),
-            ("dram:-1", "units are"),
+            ("dram:-1", "a whole number"),
             ("dram:64KiB", "at least"),
             ("dram:18446744073709551616", "below 2^64"),
             ("dram:17000000TiB", "below 2^64"),

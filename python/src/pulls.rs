@@ -407,7 +407,7 @@ impl Delivery {
         };
         if part.keys.key_type() != opened.key_type && !is_gone {
             return Err(PyTypeError::new_err(match opened.key_type {
-                KeyType::U64 => format!("the keys of table '{name}' are strings: ints are wanted"),
+                KeyType::U64 => format!("a key is a string: table '{name}' has int keys"),
                 KeyType::String => format!("a key is an int: table '{name}' has string ids"),
             }));
         }

@@ -22,6 +22,8 @@ def test_a_table_is_copied_drained_rebalanced_and_compacted():
         with pytest.raises(mneme.MnemeError, match="copy-bandwidth"):
             cluster.set(copy_bandwidth=1, even_primaries=False)
         assert cluster.show()["even_primaries"]
+        with pytest.raises(TypeError, match="even_primaries: 0"):
+            cluster.set(even_primaries=0)
         cluster.set(even_primaries=False)
         assert not cluster.show()["even_primaries"]
         table.set(replicas=2)

@@ -66,7 +66,7 @@ def test_slips_with_names(cluster, name, pull) -> None:
         ({name: [2]}, {}, mneme.OutOfRangeError, "2"),
         ({name: [1.5]}, {}, TypeError, "1.5"),
         ({f"{name}-s": ["a", None]}, {}, TypeError, "None: the table has string ids"),
-        ({name: ["a"]}, {}, TypeError, "ints are wanted"),
+        ({name: ["a"]}, {}, TypeError, "has int keys"),
         ({f"{name}-s": [1]}, {"missing": "init"}, TypeError, "string ids"),
         ({name: [0, 1]}, {"out": {name: one}}, mneme.InvalidError, "shape"),
         (both, {"out": dict.fromkeys(both, one)}, mneme.InvalidError, "overlap"),

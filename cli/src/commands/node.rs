@@ -270,8 +270,8 @@ fn stoppable(node: &str, session: &Session) -> anyhow::Result<()> {
         if only_waits {
             bail!(
                 "node '{node}' is needed until the copies of {names} are back on another node: \
-                 wait, or end the wait with `mneme node drain` of the node that `mneme status` \
-                 names"
+                 wait, or start the node that `mneme status` names. If that one stays away, `mneme \
+                 node drain` it, and `mneme cluster wait` until its copies are made elsewhere"
             );
         }
         bail!(

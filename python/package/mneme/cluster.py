@@ -48,6 +48,8 @@ class Cluster:
         for name, value in (("repair_after", repair_after), ("copy_bandwidth", copy_bandwidth)):
             if value is not None and not 0 <= value < 2**53:
                 raise InvalidError(f"{name}: {value} is not a number from 0 to 2**53")
+        if not isinstance(even_primaries, (bool, type(None))):
+            raise TypeError(f"even_primaries: {even_primaries!r} is not True or False")
         repair_after_ms = None if repair_after is None else round(repair_after * 1000)
         self._link.set(repair_after_ms, copy_bandwidth, even_primaries)
 

@@ -87,7 +87,7 @@ fn a_rolling_restart_copies_nothing_whole_and_leaves_the_primaries_even() {
             progress.wait();
             let next = format!("node stoppable n{}", (node + 1) % 4);
             let refused = fleet.mneme().run(next.as_str());
-            assert!(refused.code == 1 && refused.stderr.contains("mneme node drain"));
+            assert!(refused.code == 1 && refused.stderr.contains("mneme cluster wait"));
             fleet.ok("cluster set --copy-bandwidth 64KiB");
             revive(fleet, node);
             wait_until(SOON, "rows that flow", || {

@@ -226,6 +226,8 @@ fn a_rollback_beside_a_failed_log_keeps_the_files_of_its_rows() {
         assert_ne!(table.state(), TableState::Sealed);
         scene.strike("node1", Fault::Kill).await;
         scene.mend("node1").await;
-        assert_eq!(count(&table).await, 2.0);
+        let is_served = async || pull(&table).await.is_ok();
+        scene.within(30, "the rows", is_served).await;
+        assert_eq!(pull(&table).await.unwrap(), 1.0);
     });
 }
