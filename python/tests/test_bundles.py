@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pickle
-import time
 
 import mneme
 import pytest

@@ -10,7 +10,6 @@ import pickle
 import random
 import select
 import subprocess
-import time
 from collections.abc import Iterator
 from typing import Any, Callable
 
@@ -18,9 +17,9 @@ import mneme
 import numpy as np
 import pytest
 from mneme.adapters import Store
-from programs import until
 from mneme.lmcache import Connector
 from nodes import MNEME, Nodes
+from programs import until
 
 LAYOUT = {"engine": "test", "dtype": "bf16", "parallel": {"tp": 2}}
 PIECE = 4096

@@ -94,7 +94,7 @@ class _NoJob:
 
 
 class Calls(Call[dict[Target, Any]]):
-    """The pushes to several tables as one call. Their jobs end in order, and are cancelled together."""
+    """Pushes to several tables as one call. Their jobs end in order, and are cancelled together."""
 
     def __init__(self, tables: Iterable[Target], calls: Sequence[Call[Any]]) -> None:
         ended: Any = _NoJob()

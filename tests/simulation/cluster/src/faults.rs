@@ -203,6 +203,10 @@ pub fn strike(world: &mut World, machine: Rc<Machine>, fault: Fault, until: Dura
         Fault::HungDisk => return spoil(machine, DiskFault::Hangs),
         Fault::FullDisk => return spoil(machine, DiskFault::Full),
         Fault::FailedDisk => return spoil(machine, DiskFault::Fails),
+        Fault::UnnoticedDiskFailure => {
+            machine.disk_fault.set(Some(DiskFault::Fails));
+            return Box::new(move |_| machine.disk_fault.set(None));
+        }
         Fault::Distance => {
             world.network.state().distant.insert(machine.ip);
             return Box::new(move |world| _ = world.network.state().distant.remove(&machine.ip));

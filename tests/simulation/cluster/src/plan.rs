@@ -103,6 +103,8 @@ pub enum Fault {
     HungDisk,
     FullDisk,
     FailedDisk,
+    /// Like [`Fault::FailedDisk`], but nobody restarts the node afterwards.
+    UnnoticedDiskFailure,
     /// A node runs over a damaged file, until the file is put back.
     FlippedBit,
     /// Like [`Fault::FlippedBit`], in the record of a table's mutable copies.

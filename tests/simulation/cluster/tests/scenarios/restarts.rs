@@ -219,7 +219,7 @@ fn a_rollback_beside_a_failed_log_keeps_the_files_of_its_rows() {
         ];
         table.seal(None).await.unwrap();
         sleep(TAKEN_OVER).await;
-        scene.strike("node1", Fault::FailedDisk).await;
+        scene.strike("node1", Fault::UnnoticedDiskFailure).await;
         add(&other, Duration::from_secs(1)).await.unwrap_err();
         scene.mend("node1").await;
         let _ = table.rollback_to_mutable(Some(TAKEN_OVER)).await;
