@@ -212,22 +212,29 @@ fn no_stop_waits_for_a_node_that_keeps_crashing() {
 /// I-1: a failed log takes no new journal, so the files are all that holds the rows.
 #[test]
 fn a_rollback_beside_a_failed_log_keeps_the_files_of_its_rows() {
-    play(1, 1, async |scene| {
-        let [table, other] = [
-            create(scene, "t", 1, 1).await,
-            create(scene, "u", 1, 1).await,
-        ];
-        table.seal(None).await.unwrap();
-        sleep(TAKEN_OVER).await;
-        scene.strike("node1", Fault::UnnoticedDiskFailure).await;
-        add(&other, Duration::from_secs(1)).await.unwrap_err();
-        scene.mend("node1").await;
-        let _ = table.rollback_to_mutable(Some(TAKEN_OVER)).await;
-        assert_ne!(table.state(), TableState::Sealed);
-        scene.strike("node1", Fault::Kill).await;
-        scene.mend("node1").await;
-        let is_served = async || pull(&table).await.is_ok();
-        scene.within(30, "the rows", is_served).await;
-        assert_eq!(pull(&table).await.unwrap(), 1.0);
-    });
+    // The log fails shortly before or after the rows are read.
+    for after_ms in [1000, 1012, 1024, 1036] {
+        play(1, 1, async move |scene| {
+            let table = create(scene, "t", 1, 1).await;
+            let other = create(scene, "u", 1, 1).await;
+            table.seal(None).await.unwrap();
+            sleep(Duration::from_secs(5)).await;
+            scene.strike("node1", Fault::HungJobs).await;
+            let fail = async {
+                sleep(Duration::from_millis(after_ms)).await;
+                scene.strike("node1", Fault::UnnoticedDiskFailure).await;
+                scene.mend("node1").await;
+            };
+            let push = async { while add(&other, Duration::from_secs(1)).await.is_ok() {} };
+            let rollback = table.rollback_to_mutable(Some(Duration::from_secs(5)));
+            let _ = tokio::join!(rollback, fail, timeout(Duration::from_secs(3), push));
+            assert_ne!(table.state(), TableState::Sealed);
+            sleep(Duration::from_secs(5)).await;
+            scene.strike("node1", Fault::Kill).await;
+            scene.mend("node1").await;
+            let is_served = async || pull(&table).await.is_ok();
+            scene.within(30, "the rows", is_served).await;
+            assert_eq!(pull(&table).await.unwrap(), 1.0);
+        });
+    }
 }
