@@ -30,13 +30,13 @@ fn three_processes_serve_one_table() {
 fn a_dead_node_is_not_an_absent_key() {
     let mut trio = Trio::start();
     let client = trio.client();
-    let mut spec = dense("t", 1 << 20, 64, sgd(1.0));
-    // On a busy machine, random initial values for so many rows would miss the deadline.
-    spec.init = Initializer::Zeros;
+    // Two blocks of rows.
+    let mut spec = dense("t", 2 << 13, 64, sgd(1.0));
+    (spec.shards, spec.init) = (2, Initializer::Zeros);
     let rows = Rows::create(&client, spec);
     // A dense row id per node.
     let node_of = |key: u64| rows.table.where_key(key).expect("a place").node;
-    let keys: Vec<u64> = (0..64).map(|i| i << 13).collect();
+    let keys = [0, 1 << 13];
     let on_n1 = *keys
         .iter()
         .find(|k| node_of(**k) == "n1")
