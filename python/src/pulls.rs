@@ -1,6 +1,7 @@
 //! Pulls of several tables in one call, and all background pulls: their arguments and results.
 //!
-//! A background pull never waits for the catalogue on the caller's thread. Its job opens the tables.
+//! A background pull never waits for the catalogue on the caller's thread: its job opens the
+//! tables.
 
 use std::borrow::Cow;
 use std::sync::Arc;

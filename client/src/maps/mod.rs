@@ -64,7 +64,7 @@ pub(crate) struct CachedMap {
     replaced: Notify,
     /// How often `router` has changed to another version.
     switches: AtomicU64,
-    /// The maps before this revision are those of a table that was dropped, or is no longer granted.
+    /// Maps before this revision are those of a table that was dropped or is no longer granted.
     gone_at: AtomicU64,
 }
 

@@ -27,8 +27,8 @@ use crate::router::NodeRoute;
 /// The reports that are due, by node.
 type Due = BTreeMap<NodeId, (Arc<NodeRoute>, Vec<DirectReads>)>;
 
-/// Reports at every interval until the client is closed or dropped. It also gives back the memory
-/// that idle tables have mapped in vain.
+/// Reports at every interval until the client is closed or dropped. It also unmaps the rows of
+/// dropped tables and earlier versions, which an idle client would otherwise keep.
 pub(super) async fn keep_reporting(tables: Weak<Tables>) {
     let period = Duration::from_millis(READS_REPORTED_EVERY_MS);
     let mut tick = interval_at((clock::now() + period).into(), period);
@@ -39,7 +39,12 @@ pub(super) async fn keep_reporting(tables: Weak<Tables>) {
         let open = tables.upgrade().filter(|own| !own.cluster.is_closed());
         let Some(own) = open else { return };
         for table in own.in_use() {
-            table.puller.mapped.unmap_outdated(&table.map);
+            let mapped = &table.puller.mapped;
+            if table.map.is_gone() {
+                mapped.unmap();
+            } else if mapped.was_mapped() {
+                mapped.follow(&table.map.router());
+            }
         }
         let mut due = take_due(&own);
         if turn % HANDLES_REPORTED_EVERY == 0 {

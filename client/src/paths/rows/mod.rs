@@ -28,7 +28,6 @@ use mneme_memory::device::SharedDevice;
 use mneme_net::{Breaker, SingleFlight};
 use mneme_proto::ids::RegionId;
 
-use crate::maps::CachedMap;
 use crate::paths::choice::Chooser;
 use crate::router::{NodeRoute, PoolOffer, Router};
 use attach_policy::ReachableNodes;
@@ -144,16 +143,12 @@ impl MappedTable {
         self.of(router)
     }
 
-    /// Unmaps the rows of a dropped table or an earlier version, without waiting for a pull.
-    pub(crate) fn unmap_outdated(&self, map: &CachedMap) {
-        if map.is_gone() {
-            self.replace(|current| {
-                let current = current.filter(|mapped| !mapped.nodes.is_empty())?;
-                Some(MappedShards::empty(current.router.clone(), Vec::new()))
-            });
-        } else if self.was_mapped() {
-            self.follow(&map.router());
-        }
+    /// Unmaps all rows, without waiting for a pull.
+    pub(crate) fn unmap(&self) {
+        self.replace(|current| {
+            let current = current.filter(|mapped| !mapped.nodes.is_empty())?;
+            Some(MappedShards::empty(current.router.clone(), Vec::new()))
+        });
     }
 
     /// The node's shared pools whose devices this host has.
