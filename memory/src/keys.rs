@@ -12,6 +12,17 @@ pub trait KeySource {
     fn key(&self, index: usize) -> u64;
 }
 
+/// What a shard prefetches for a later read. The rows of a hashed shard are found through its
+/// index, so a caller with many shards prefetches all their indices first.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Prefetch {
+    /// The buckets of a hashed shard's keys.
+    Index,
+    /// The rows.
+    Rows,
+}
+
 impl KeySource for [u64] {
     #[inline(always)]
     fn count(&self) -> usize {

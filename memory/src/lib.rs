@@ -58,7 +58,7 @@ mod mapped {
     pub use crate::system::sysfs;
     pub use crate::system::zeroed::ZeroedSlice;
     #[doc(hidden)]
-    pub use crate::{limits::REGION_FILE_BYTES, pool::trial, system::addresses};
+    pub use crate::{keys::Prefetch, limits::REGION_FILE_BYTES, pool::trial, system::addresses};
 }
 #[cfg(not(loom))]
 pub use mapped::*;

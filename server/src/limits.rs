@@ -373,9 +373,15 @@ pub(crate) const COPY_PAUSE_MAX: Duration = Duration::from_millis(50);
 /// A new copy goes on without a turn after this time, so that a large shard does not stop others.
 pub(crate) const COPY_TURN_WAIT: Duration = Duration::from_millis(500);
 
-/// A pull of up to this many bytes prefetches its rows from all its shards. This much fits the
-/// processor's L1 cache.
+/// Pulls of up to this many bytes in all prefetch their rows together, from all their shards. This
+/// much fits the processor's L1 cache.
 pub(crate) const PREFETCHED_PULL_BYTES_MAX: usize = 32 << 10;
+
+/// Of more keys than this, a dense shard's own read overlaps the cache misses just as well.
+pub(crate) const PREFETCHED_DENSE_KEYS_MAX: usize = 8;
+
+/// The same for a hashed shard, where a prefetch costs a second lookup in the index.
+pub(crate) const PREFETCHED_HASHED_KEYS_MAX: usize = 2;
 
 /// How long a primary that hands over waits for its last entries to commit. Clients retry the
 /// pushes that are still uncommitted then.

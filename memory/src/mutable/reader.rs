@@ -9,7 +9,7 @@ use mneme_proto::ids::Generation;
 
 use super::{MutableKind, Shared, Slot};
 use crate::index::Table;
-use crate::keys::KeySource;
+use crate::keys::{KeySource, Prefetch};
 use crate::layout::buckets::CandidateBuckets;
 use crate::layout::header::RegionHeader;
 use crate::layout::slot::SlotRead;
@@ -125,6 +125,20 @@ impl MutableReader {
         Ok(outcome)
     }
 
+    /// Prefetches what [`MutableReader::read_batch`] needs to begin with these keys.
+    #[doc(hidden)]
+    #[inline]
+    pub fn prefetch_for(&self, keys: impl Iterator<Item = u64>, what: Prefetch) {
+        let shared = &*self.shared;
+        let keys = keys.take(PREFETCH_ROWS);
+        let row = |slot| words::prefetch(shared.rows.address(slot), shared.slot_bytes());
+        if let MutableKind::Dense { rows } = shared.kind {
+            keys.filter(|key| *key < rows).for_each(row);
+        } else if let Some(table) = shared.index.table().as_deref() {
+            table.prefetch_for(keys, what, row);
+        }
+    }
+
     /// Reads one row into `out`; false when the key has none.
     ///
     /// # Errors
@@ -205,7 +219,7 @@ impl MutableReader {
         })
     }
 
-    /// Reads through a pipeline of three stages, [`PREFETCH_ROWS`] keys apart: prefetch the
+    /// Reads through a pipeline of three stages, up to [`PREFETCH_ROWS`] keys apart: prefetch the
     /// buckets, prefetch the likely slot, copy the row.
     fn read_hashed<K: KeySource + ?Sized>(
         &self,
@@ -227,13 +241,14 @@ impl MutableReader {
         let mut prefetched: [Option<CandidateBuckets>; RING] = [None; RING];
         let mut guesses = [None; RING];
         let mut found = 0;
-        for turn in 0..count + RING {
+        let apart = count.min(PREFETCH_ROWS);
+        for turn in 0..count + 2 * apart {
             if turn < count {
                 let candidates = table.candidates(keys.key(turn));
                 table.prefetch(&candidates);
                 prefetched[turn % RING] = Some(candidates);
             }
-            let turn = turn.wrapping_sub(PREFETCH_ROWS);
+            let turn = turn.wrapping_sub(apart);
             if turn < count
                 && let Some(candidates) = &prefetched[turn % RING]
             {
@@ -243,7 +258,7 @@ impl MutableReader {
                 }
                 guesses[turn % RING] = guess;
             }
-            let turn = turn.wrapping_sub(PREFETCH_ROWS);
+            let turn = turn.wrapping_sub(apart);
             if turn < count {
                 let out = &mut out[turn * shared.row_bytes..][..shared.row_bytes];
                 let hit = self.read_guessed(table, keys.key(turn), guesses[turn % RING], out);

@@ -33,7 +33,7 @@ pub use error::SealError;
 use self::disk::{BadBlock, DiskRows};
 use crate::ids::StringIds;
 use crate::index::Table;
-use crate::keys::KeySource;
+use crate::keys::{KeySource, Prefetch};
 use crate::layout::buckets::{CandidateBuckets, Probe};
 use crate::layout::header::{LiveHeader, PlaneLayout, RegionHeader, RegionState};
 use crate::layout::words;
@@ -358,6 +358,23 @@ impl SealedShard {
         }
     }
 
+    /// Prefetches what [`SealedShard::read_batch`] needs to begin with these keys.
+    #[doc(hidden)]
+    #[inline]
+    pub fn prefetch_for(&self, keys: impl Iterator<Item = u64>, what: Prefetch) {
+        let inner = &*self.inner;
+        let keys = keys.take(PREFETCH_ROWS);
+        let row = |slot| {
+            if slot < inner.rows && inner.disk.is_none() {
+                words::prefetch(inner.slot(slot), inner.stride);
+            }
+        };
+        match &inner.index {
+            Some(table) => table.prefetch_for(keys, what, row),
+            None => keys.for_each(row),
+        }
+    }
+
     /// Reads one row into `out`; false when the key has none.
     ///
     /// # Errors
@@ -464,7 +481,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Reads through a pipeline of three stages, [`PREFETCH_ROWS`] keys apart: prefetch the
+    /// Reads through a pipeline of three stages, up to [`PREFETCH_ROWS`] keys apart: prefetch the
     /// buckets, prefetch the likely slot, copy the row.
     fn read_keyed<K: KeySource + ?Sized>(
         &self,
@@ -484,13 +501,14 @@ impl Inner {
         let mut prefetched: [Option<CandidateBuckets>; RING] = [None; RING];
         let mut guesses = [None; RING];
         let mut found = 0;
-        for turn in 0..count + RING {
+        let apart = count.min(PREFETCH_ROWS);
+        for turn in 0..count + 2 * apart {
             if turn < count {
                 let candidates = table.candidates(keys.key(turn));
                 table.prefetch(&candidates);
                 prefetched[turn % RING] = Some(candidates);
             }
-            let turn = turn.wrapping_sub(PREFETCH_ROWS);
+            let turn = turn.wrapping_sub(apart);
             if turn < count
                 && let Some(candidates) = &prefetched[turn % RING]
             {
@@ -500,7 +518,7 @@ impl Inner {
                 }
                 guesses[turn % RING] = guess;
             }
-            let turn = turn.wrapping_sub(PREFETCH_ROWS);
+            let turn = turn.wrapping_sub(apart);
             if turn < count {
                 let out = &mut out[turn * self.row_bytes..][..self.row_bytes];
                 let slot = self.find(table, keys.key(turn), guesses[turn % RING]);

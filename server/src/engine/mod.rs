@@ -9,6 +9,7 @@ mod caches;
 mod disk_reads;
 mod pieces;
 pub(crate) mod plain_reads;
+mod prefetch;
 pub mod pull;
 pub mod push;
 mod rates;

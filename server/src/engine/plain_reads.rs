@@ -13,12 +13,14 @@ use mneme_proto::grant::Level;
 use mneme_proto::ids::TableId;
 use mneme_proto::limits::BATCH_PULLED_BYTES_MAX;
 
-use super::pull::{self, Layout, PullContext};
+use super::prefetch::prefetch;
+use super::pull::{self, Layout, PullContext, Pulled};
 use super::replies::ReplyPermit;
 use super::{Engine, Scratch};
+use crate::Moment;
 use crate::clock::Lease;
 use crate::gate::RequestScheduler;
-use crate::limits::{GATHER_COST_PART, GATHER_PIECE_BYTES};
+use crate::limits::{GATHER_COST_PART, GATHER_PIECE_BYTES, PREFETCHED_PULL_BYTES_MAX};
 use crate::tables::{Table, TablesById, access};
 
 /// A pull of a batch, checked against its table.
@@ -26,6 +28,33 @@ pub(crate) struct PlainRead<'a> {
     pub(crate) table: &'a Table,
     pub(crate) view: PullView<'a>,
     pub(crate) layout: Layout,
+}
+
+impl PlainRead<'_> {
+    const fn at(&self, moment: Moment) -> PullContext<'_> {
+        PullContext {
+            table: self.table,
+            view: &self.view,
+            layout: self.layout,
+            moment,
+        }
+    }
+}
+
+/// Takes off the first pulls that are prefetched together, at least one, with their answers' size.
+fn split_off_run<'r, 'a>(
+    reads: &mut &'r [Option<PlainRead<'a>>],
+) -> (&'r [Option<PlainRead<'a>>], usize) {
+    let (mut count, mut bytes) = (0, 0);
+    for read in *reads {
+        let more = read.as_ref().map_or(0, |read| read.layout.bytes);
+        if count > 0 && bytes + more > PREFETCHED_PULL_BYTES_MAX {
+            break;
+        }
+        count += 1;
+        bytes += more;
+    }
+    (reads.split_off(..count).unwrap_or_default(), bytes)
 }
 
 /// Checks the requests of a batch. Returns `None` unless all are plain reads, and some can be
@@ -82,24 +111,11 @@ impl Engine {
         let mut items = vec![None; reads.len()];
         let [mut filled, mut in_turn, mut found, mut missing] = [0; 4];
         let moment = self.moment();
-        // The cache misses of single rows overlap only if all are begun before the first is read.
-        for read in reads
-            .iter()
-            .flatten()
-            .filter(|read| read.view.keys.len() == 1)
-        {
-            pull::prefetch(read.table, &read.view);
-        }
-        for (read, item) in reads.iter().zip(&mut items) {
-            let &Some(PlainRead {
-                table,
-                ref view,
-                layout,
-            }) = read
-            else {
-                continue;
-            };
-            in_turn += layout.bytes;
+        let mut rest = reads;
+        let mut items_left = items.iter_mut();
+        while !rest.is_empty() {
+            let (run, bytes) = split_off_run(&mut rest);
+            in_turn += bytes;
             if let Some(scheduler) = scheduler
                 && in_turn > GATHER_PIECE_BYTES
             {
@@ -108,24 +124,24 @@ impl Engine {
                     .await;
                 in_turn -= GATHER_PIECE_BYTES;
             }
-            let own = &mut reply.bytes_mut()[filled..][..layout.bytes];
-            let pulled = pull::answer(
-                PullContext {
-                    table,
-                    view,
-                    layout,
-                    moment,
-                },
-                &[],
-                own,
-                &mut scratch.borrow_mut(),
-            );
-            if pulled.refusals.is_empty() && pulled.on_disk.is_none() {
-                pull::finish(view, layout, 0, own);
-                *item = Some((FrameKind::Pulled, layout.bytes));
-                filled += layout.bytes;
-                found += pulled.found;
-                missing += pulled.missing;
+            let scratch = &mut *scratch.borrow_mut();
+            let groups = prefetch(run.iter().flatten().map(|read| read.at(moment)));
+            let mut groups = &groups[..];
+            for (read, item) in run.iter().zip(&mut items_left) {
+                let Some(read @ PlainRead { view, layout, .. }) = read else {
+                    continue;
+                };
+                let own = &mut reply.bytes_mut()[filled..][..layout.bytes];
+                let (all, mut pulled) = (0..view.keys.len(), Pulled::default());
+                pull::answer_piece(read.at(moment), groups, &[], all, own, scratch, &mut pulled);
+                groups = groups.get(view.groups.len()..).unwrap_or_default();
+                if pulled.refusals.is_empty() && pulled.on_disk.is_none() {
+                    pull::finish(view, *layout, 0, own);
+                    *item = Some((FrameKind::Pulled, layout.bytes));
+                    filled += layout.bytes;
+                    found += pulled.found;
+                    missing += pulled.missing;
+                }
             }
         }
         // If the process was paused meanwhile, it may have a successor by now (I-3).

@@ -19,8 +19,8 @@ use mneme_proto::views::pad_to_8;
 use zerocopy::little_endian::U64;
 use zerocopy::{FromBytes, IntoBytes};
 
+use super::prefetch::{Prefetched, prefetch};
 use crate::clock::Lease;
-use crate::limits::PREFETCHED_PULL_BYTES_MAX;
 use crate::shard::rows::Rows;
 use crate::shard::rules::TableRules;
 use crate::tables::row_limit::Admission;
@@ -154,14 +154,24 @@ pub fn answer(
 ) -> Pulled {
     let mut pulled = Pulled::default();
     let all = 0..ask.view.keys.len();
-    answer_piece(ask, made, all, reply, scratch, &mut pulled);
+    answer_piece(
+        ask,
+        &prefetch([ask]),
+        made,
+        all,
+        reply,
+        scratch,
+        &mut pulled,
+    );
     pulled
 }
 
 /// Like [`answer`], but only for the key range `piece`; adds the outcome to `pulled`. Ranges must
-/// come in order. If any range refuses a group, the whole group is refused.
-pub(super) fn answer_piece(
-    ask: PullContext<'_>,
+/// come in order. If any range refuses a group, the whole group is refused. `prefetched` begins
+/// with the pull's groups, or is empty.
+pub(super) fn answer_piece<'t>(
+    ask: PullContext<'t>,
+    prefetched: &[Prefetched<'t>],
     made: &[Result<(), Refusal>],
     piece: Range<usize>,
     reply: &mut [u8],
@@ -169,9 +179,6 @@ pub(super) fn answer_piece(
     pulled: &mut Pulled,
 ) {
     let PullContext { view, layout, .. } = ask;
-    if view.groups.len() > 1 && layout.bytes <= PREFETCHED_PULL_BYTES_MAX {
-        prefetch(ask.table, view);
-    }
     let (head, rows) = reply.split_at_mut(layout.rows_at);
     let (head, statuses) = head.split_at_mut(layout.statuses_at);
     let keys = view.keys.len();
@@ -202,8 +209,18 @@ pub(super) fn answer_piece(
             offset: layout.rows_at + at * layout.row_bytes,
             on_disk: &mut pulled.on_disk,
         };
-        let made = made.get(number).cloned().unwrap_or(Ok(()));
-        match made.and_then(|()| read_group(ask, group, part, scratch)) {
+        let source = match (made.get(number), prefetched.get(number)) {
+            (Some(Err(refusal)), _) => Err(refusal.clone()),
+            (
+                _,
+                Some(&Prefetched {
+                    source: Some(source),
+                    ..
+                }),
+            ) => Ok(source),
+            _ => source_of(ask, group),
+        };
+        match source.and_then(|source| read_group(ask, group, source, part, scratch)) {
             Ok(read) => {
                 pulled.found += read.found;
                 pulled.missing += read.missing;
@@ -245,20 +262,6 @@ pub(super) fn refuse_group(
         .count();
     statuses.fill(0);
     reply[layout.rows_at..][first * layout.row_bytes..end * layout.row_bytes].fill(0);
-}
-
-/// Prefetches the rows of a sealed dense table. A small pull has few rows in each shard, so reading
-/// shard by shard would wait for one cache miss after the other.
-pub(super) fn prefetch(table: &Table, view: &PullView<'_>) {
-    let generation = TableGeneration(view.header.generation.get());
-    let (Some(dense), Some(set)) = (table.rules.dense, table.sealed.get(&generation)) else {
-        return;
-    };
-    for (shard, row) in view.keys.iter().filter_map(|key| dense.locate(key.get())) {
-        if let Some(sealed) = set.get(&ShardIndex(shard)) {
-            sealed.prefetch(row);
-        }
-    }
 }
 
 /// Creates rows for the keys that `reply` marks as missing, if the table's limits allow it
@@ -325,7 +328,10 @@ struct GroupReply<'a> {
 
 /// The rows that a group reads. Mutable ones need the primary's lease (I-3), or a bound (I-15).
 #[inline]
-fn source_of<'t>(ask: PullContext<'t>, group: &PullGroup) -> Result<Source<'t>, Refusal> {
+pub(super) fn source_of<'t>(
+    ask: PullContext<'t>,
+    group: &PullGroup,
+) -> Result<Source<'t>, Refusal> {
     let PullContext { table, view, .. } = ask;
     if view.header.max_staleness_ms().is_some() {
         if let Some(copy) = table.recent_copy(view, group, || ask.moment) {
@@ -344,13 +350,13 @@ fn source_of<'t>(ask: PullContext<'t>, group: &PullGroup) -> Result<Source<'t>, 
 fn read_group(
     ask: PullContext<'_>,
     group: &PullGroup,
+    source: Source<'_>,
     mut part: GroupReply<'_>,
     scratch: &mut Scratch,
 ) -> Result<BatchOutcome, Refusal> {
     let PullContext { table, view, .. } = ask;
     let shard = group.shard.get();
     let generation = TableGeneration(view.header.generation.get());
-    let source = source_of(ask, group)?;
     let rules = &*table.rules;
     let local_keys = match (&source, rules.dense) {
         (Source::Sealed(sealed), Some(layout)) if generation != table.generation => {

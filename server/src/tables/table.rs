@@ -235,7 +235,7 @@ pub struct Table {
 }
 
 /// Where a pull's rows come from.
-#[derive(Debug)]
+#[derive(Debug, Clone, Copy)]
 pub enum Source<'a> {
     /// A mutable shard.
     Mutable(&'a MutableShard),
