@@ -9,7 +9,6 @@ use mneme_proto::batch::{self, Item};
 use mneme_proto::frame::FrameKind;
 use mneme_proto::limits::BATCH_PULLED_BYTES_MAX;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::traffic::Operation;
 
 use super::{Answer, Answered, Background, RequestContext, Service, malformed};
 use crate::engine::Sent;
@@ -76,12 +75,12 @@ impl<B: Background> Service<B> {
             .engine
             .read_all(reads, permit, &self.scratch, context.scheduler.get())
             .await;
-        let served = context.caller.served(Operation::Pull, 0);
-        for (read, item) in reads.iter().zip(&items) {
-            if let (Some(read), Some(_)) = (read, item) {
-                self.count_pull(served, read.table, &read.view);
-            }
-        }
+        let answered = reads.iter().zip(&items).filter(|(_, item)| item.is_some());
+        let answered = answered.filter_map(|(read, _)| read.as_ref());
+        self.count_pulls(
+            context.caller,
+            answered.map(|read| (read.table, &read.view)),
+        );
         Ok(Answer::new(
             FrameKind::Batch,
             vec![batch::head(items.into_iter()), rows],

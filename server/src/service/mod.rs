@@ -33,7 +33,6 @@ use mneme_proto::grant::Level;
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::refusal_code::Code;
-use mneme_proto::traffic::Operation;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use zerocopy::FromBytes;
@@ -289,7 +288,7 @@ impl<B: Background> Service<B> {
             self.engine
                 .pull_scheduled(&table, &view, layout, permit, &self.scratch, turns);
         let body = pulling.await?;
-        self.count_pull(context.caller.served(Operation::Pull, 0), &table, &view);
+        self.count_pulls(context.caller, [(&*table, &view)]);
         Ok(Answer::new(FrameKind::Pulled, body))
     }
 

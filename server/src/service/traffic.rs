@@ -19,7 +19,7 @@ use tokio::time::timeout_at;
 
 use super::{Background, Caller, Service};
 use crate::tables::{Table, access};
-use crate::traffic::Served;
+use crate::traffic::{Counter, Served};
 
 /// How and when a request has reached the node.
 #[derive(Debug, Clone, Copy)]
@@ -45,12 +45,11 @@ impl Arrival {
 }
 
 impl<'a> Caller<'a> {
-    pub(super) fn served(self, operation: Operation, bytes: usize) -> Served<'a> {
+    fn served(self, operation: Operation) -> Served<'a> {
         Served {
             client: self.certificate,
             operation,
             path: self.arrival.path,
-            bytes,
             took_ns: clock::since(self.arrival.at).as_nanos() as u64,
         }
     }
@@ -90,28 +89,35 @@ impl<B: Background> Service<B> {
         ended.map_err(|_| expired())
     }
 
-    pub(super) fn count_pull(&self, served: Served<'_>, table: &Table, view: &PullView<'_>) {
-        let served = Served {
-            bytes: view.keys.len() * table.rules.row_bytes,
-            ..served
-        };
-        let groups = view.groups.iter().map(|g| (g.shard.get(), g.keys.get()));
-        self.engine.traffic.count(table, served, groups);
+    /// Records the pulls of one frame.
+    pub(super) fn count_pulls<'p>(
+        &self,
+        caller: Caller<'_>,
+        pulls: impl IntoIterator<Item = (&'p Table, &'p PullView<'p>)>,
+    ) {
+        let mut counter = self.counter(caller, Operation::Pull);
+        for (table, view) in pulls {
+            let groups = view.groups.iter().map(|g| (g.shard.get(), g.keys.get()));
+            counter.count(table, view.keys.len() * table.rules.row_bytes, groups);
+        }
+    }
+
+    fn counter<'a>(&'a self, caller: Caller<'a>, operation: Operation) -> Counter<'a> {
+        self.engine.traffic.counter(caller.served(operation))
     }
 
     pub(super) fn count_push(&self, caller: Caller<'_>, table: &Table, view: &PushView<'_>) {
-        let served = caller.served(Operation::Push, view.payload.len());
         let parts = view.parts.iter().map(|p| (p.shard.get(), p.keys.get()));
-        self.engine.traffic.count(table, served, parts);
+        (self.counter(caller, Operation::Push)).count(table, view.payload.len(), parts);
     }
 
     /// Records a cache write as a push, with one row for each row-sized piece of a value.
     pub(super) fn count_fill(&self, caller: Caller<'_>, table: &Table, view: &FillView<'_>) {
         let bytes = |part: &FillPart| part.bytes.get() as usize;
-        let served = caller.served(Operation::Push, view.parts.iter().map(bytes).sum());
+        let total = view.parts.iter().map(bytes).sum();
         let pieces = |part| bytes(part).div_ceil(table.rules.row_bytes) as u32;
         let parts = view.parts.iter().map(|p| (p.shard.get(), pieces(p)));
-        self.engine.traffic.count(table, served, parts);
+        (self.counter(caller, Operation::Push)).count(table, total, parts);
     }
 
     /// Records the cache values returned inline as a pull, with one row for each row-sized piece.
@@ -137,8 +143,7 @@ impl<B: Background> Service<B> {
         if rows == 0 {
             return None;
         }
-        let served = caller.served(Operation::Pull, bytes);
-        self.engine.traffic.count(table, served, groups.into_iter());
+        (self.counter(caller, Operation::Pull)).count(table, bytes, groups.into_iter());
         self.engine.metrics.pulled_rows.inc_by(rows);
         self.engine.metrics.pulled_bytes.inc_by(bytes as u64);
         Some([rows, bytes as u64])

@@ -32,23 +32,73 @@ pub(crate) struct Served<'a> {
     pub(crate) client: &'a Certificate,
     pub(crate) operation: Operation,
     pub(crate) path: TrafficPath,
-    pub(crate) bytes: usize,
     pub(crate) took_ns: u64,
 }
 
 /// What one thread has counted of one table since the last collection.
 #[derive(Debug, Default)]
 struct Pending {
-    flows: Flows,
+    /// The traffic of the clients that `clients` had no room for.
+    others: Flows,
     /// Rows by shard index.
     shards: Vec<u64>,
-    clients: FxHashMap<Certificate, Flows>,
+    /// By the client's number in [`Counted::clients`].
+    clients: FxHashMap<usize, Flows>,
+}
+
+/// What one thread has counted since the last collection.
+#[derive(Debug, Default)]
+struct Counted {
+    tables: FxHashMap<TableId, Pending>,
+    /// A number for each client, so that a frame of many tables hashes its certificate once.
+    clients: FxHashMap<Certificate, usize>,
+}
+
+/// Counts the requests of one frame.
+pub(crate) struct Counter<'a> {
+    own: MutexGuard<'a, Counted>,
+    client: Option<usize>,
+    served: Served<'a>,
+}
+
+impl Counter<'_> {
+    /// Counts a request. `groups` has each of its shards with the number of keys.
+    pub(crate) fn count(
+        &mut self,
+        table: &Table,
+        bytes: usize,
+        groups: impl Iterator<Item = (u32, u32)>,
+    ) {
+        let Counted { tables, clients } = &mut *self.own;
+        let pending = tables.entry(table.id).or_default();
+        let mut rows = 0;
+        pending.shards.resize(table.places.len(), 0);
+        for (shard, keys) in groups {
+            if let Some(count) = pending.shards.get_mut(shard as usize) {
+                *count += u64::from(keys);
+                rows += keys as usize;
+            }
+        }
+        let has_room = pending.clients.len() < TRAFFIC_CLIENTS_COUNTED_MAX;
+        let flows = match self.client.and_then(|own| pending.clients.get_mut(&own)) {
+            Some(flows) => flows,
+            None if has_room => {
+                let next = clients.len();
+                let number = || *clients.entry(self.served.client.clone()).or_insert(next);
+                let own = *self.client.get_or_insert_with(number);
+                pending.clients.entry(own).or_default()
+            }
+            None => &mut pending.others,
+        };
+        let tally = flows.of(self.served.operation, self.served.path);
+        tally.count(rows, bytes, self.served.took_ns);
+    }
 }
 
 /// One thread's counts, in cache lines of their own.
 #[derive(Debug, Default)]
 #[repr(align(128))]
-struct Stripe(Mutex<FxHashMap<TableId, Pending>>);
+struct Stripe(Mutex<Counted>);
 
 /// The traffic of a node.
 #[derive(Debug)]
@@ -69,32 +119,13 @@ impl Default for Traffic {
 }
 
 impl Traffic {
-    /// Counts a request. `groups` has each of its shards with the number of keys.
-    pub(crate) fn count(
-        &self,
-        table: &Table,
-        served: Served<'_>,
-        groups: impl Iterator<Item = (u32, u32)>,
-    ) {
-        let mut own = lock(&self.stripes[stripe()].0);
-        let pending = own.entry(table.id).or_default();
-        let mut rows = 0;
-        pending.shards.resize(table.places.len(), 0);
-        for (shard, keys) in groups {
-            if let Some(count) = pending.shards.get_mut(shard as usize) {
-                *count += u64::from(keys);
-                rows += keys as usize;
-            }
-        }
-        let count_in = |flows: &mut Flows| {
-            let tally = flows.of(served.operation, served.path);
-            tally.count(rows, served.bytes, served.took_ns);
-        };
-        count_in(&mut pending.flows);
-        if let Some(flows) = pending.clients.get_mut(served.client) {
-            count_in(flows);
-        } else if pending.clients.len() < TRAFFIC_CLIENTS_COUNTED_MAX {
-            count_in(pending.clients.entry(served.client.clone()).or_default());
+    /// Locks this thread's counts until the counter is dropped.
+    pub(crate) fn counter<'a>(&'a self, served: Served<'a>) -> Counter<'a> {
+        let own = lock(&self.stripes[stripe()].0);
+        Counter {
+            client: own.clients.get(served.client).copied(),
+            own,
+            served,
         }
     }
 
@@ -135,15 +166,20 @@ impl Traffic {
         let mut all = Vec::new();
         for stripe in &self.stripes {
             let taken = std::mem::take(&mut *lock(&stripe.0));
-            all.extend(taken.into_iter().map(|(table, pending)| {
+            let named = |(client, number): (Certificate, usize)| (number, client.qualified());
+            let names = FxHashMap::from_iter(taken.clients.into_iter().map(named));
+            all.extend(taken.tables.into_iter().map(|(table, pending)| {
                 let used = (0..).zip(pending.shards).filter(|(_, rows)| *rows > 0);
-                let total = TableTraffic {
+                let mut total = TableTraffic {
                     table,
-                    flows: pending.flows,
+                    flows: pending.others,
                     shards: (used.map(|(at, rows)| (ShardIndex(at), rows as f64))).collect(),
                 };
-                let clients = pending.clients.into_iter();
-                let clients = clients.map(|(of, flows)| (of.qualified(), flows)).collect();
+                let mut clients = Vec::with_capacity(pending.clients.len());
+                for (number, flows) in pending.clients {
+                    total.flows.add(&flows, 1.0);
+                    clients.push((names[&number].clone(), flows));
+                }
                 Counts { total, clients }
             }));
         }
