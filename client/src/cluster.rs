@@ -41,6 +41,8 @@ pub(crate) struct ClusterLinks {
     pub(crate) budget: Budget,
     /// The budget for asking other copies beside a late one.
     pub(crate) hedges: Budget,
+    /// Decides among equal copies. All tables share it, so that a call of many asks few nodes.
+    pub(crate) salt: u64,
     /// That of new handles to tables.
     pub(crate) max_staleness: Option<Duration>,
     /// The runtime for tasks that outlive a call.
@@ -76,6 +78,7 @@ impl ClusterLinks {
             row_caches: RowCaches::new(settings.cache_bytes),
             budget: Budget::new(clock::now()),
             hedges: Budget::with_share(HEDGE_SHARE, clock::now()),
+            salt: mneme_host::random(),
             max_staleness: settings.max_staleness,
             runtime: Handle::current(),
             full_names: settings.full_names,

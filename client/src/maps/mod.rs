@@ -72,7 +72,7 @@ impl CachedMap {
     pub(crate) fn new(cluster: Arc<ClusterLinks>, router: Router) -> Self {
         let preference = Preference {
             host: cluster.nodes.host().map(str::to_owned),
-            salt: mneme_host::random(),
+            salt: cluster.salt,
             ..Preference::default()
         };
         let router = localized(with_preference(router, &preference), &cluster);
@@ -359,5 +359,41 @@ async fn follow(map: Weak<CachedMap>) {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use mneme_net::{init_authority, issue};
+    use mneme_proto::codec;
+    use mneme_proto::ids::TableGeneration;
+    use mneme_proto::schema::TableKind;
+
+    use super::*;
+    use crate::config::ClientConfig;
+    use crate::testing::{replicated_map, spec};
+
+    #[tokio::test]
+    async fn a_client_reads_all_its_tables_from_one_of_five_equal_nodes() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let identity = folder.path().join("client");
+        init_authority(folder.path()).expect("an authority");
+        issue(folder.path(), mneme_net::Role::Client, "c", &identity).expect("a certificate");
+        let mut map = replicated_map(spec(TableKind::Hashed, 1, 1), 5, 5);
+        (map.state, map.generation) = (TableState::Sealed, TableGeneration(1));
+        let nodes_of_a_client = |_| {
+            let config =
+                ClientConfig::new(vec!["127.0.0.1:1".parse().expect("an address")], &identity);
+            let cluster = Arc::new(ClusterLinks::new(config.into()).expect("it dials nothing"));
+            BTreeSet::from_iter((0..12).map(|_| {
+                let router = Router::new(&codec::encode(&map)).expect("a good map");
+                CachedMap::new(cluster.clone(), router).router().node_of(0)
+            }))
+        };
+        let choices = BTreeSet::from_iter((0..20).map(nodes_of_a_client));
+        assert!(choices.iter().all(|nodes| nodes.len() == 1), "{choices:?}");
+        assert!(choices.len() > 1, "clients choose differently");
     }
 }
