@@ -35,6 +35,10 @@ pub(crate) struct Driver {
     pub(super) jobs: Jobs,
     /// Busy polling outside the runtime, for each stripe of threads.
     polling: Vec<Arc<BusyPoll>>,
+    /// Each pull that waits outside the runtime has a clone.
+    pub(super) waiting: Arc<()>,
+    /// The cores on which the callers may run.
+    pub(super) cores: usize,
     /// Asks the background thread to drive until no task is left. At most one request waits.
     thread: SyncSender<Background>,
     pub(super) pause: Arc<Pause>,
@@ -87,6 +91,8 @@ impl Driver {
             busy,
             jobs: Jobs::default(),
             polling: (0..THREAD_STRIPES).map(|_| polling()).collect(),
+            waiting: Arc::default(),
+            cores: mneme_host::blocking::cores(),
             interrupts: Interrupts::of(&cluster.config),
             background: cluster.endpoint.background().clone(),
             pause,
@@ -206,6 +212,8 @@ mod tests {
             busy: BusyPoll::new(Duration::ZERO),
             jobs: Jobs::default(),
             polling: Vec::new(),
+            waiting: Arc::default(),
+            cores: 1,
             pause,
         }
     }

@@ -1,6 +1,7 @@
 //! The blocking driver of pulls. While a call needs only mapped memory, the row cache and open TCP
 //! connections, the caller's thread does all its work and never enters the runtime.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::task::{Context, Waker};
 
@@ -11,7 +12,7 @@ use tokio::time::timeout;
 
 use super::Table;
 use super::driver::Driver;
-use crate::limits::{DIRECT_WAIT, FRAME_ROWS_BYTES, IN_PLACE_PIECE_BYTES};
+use crate::limits::{DIRECT_WAIT, FRAME_ROWS_BYTES, IN_PLACE_PIECE_BYTES, THREAD_SWITCH};
 use crate::pull::call::Call;
 use crate::pull::{Outcome, PullArgs};
 use crate::signal::Signal;
@@ -23,16 +24,29 @@ impl Driver {
         let waker = Waker::from(Arc::clone(&signal));
         let busy = self.polling_of_thread();
         let mut _within = None;
+        let mut waiting = None;
+        let has_given_way = Cell::new(false);
         busy.begin_direct();
         while call.poll(&mut Context::from_waker(&waker)).is_pending() {
             let Some(mut wait) = call.direct_wait() else {
                 tracing::debug!("the pull goes on with the runtime");
+                drop(waiting.take());
                 _within = Some(self.runtime.enter());
                 self.pull_with_runtime(call);
                 break;
             };
             let spins = || wait.spins_until.is_some_and(|at| clock::now() < at) && busy.may_poll();
-            let polls = || busy.poll_again(|| wait.coalescer.arrivals());
+            let callers = waiting.get_or_insert_with(|| Arc::clone(&self.waiting));
+            let is_crowded = Arc::strong_count(callers) - 1 > self.cores;
+            // If a yield lets other callers run, more polls would only take the core from them.
+            let polls = || {
+                let began = is_crowded.then(clock::now);
+                let polled = !has_given_way.get() && busy.poll_again(|| wait.coalescer.arrivals());
+                if polled && began.is_some_and(|began| clock::since(began) > THREAD_SWITCH) {
+                    has_given_way.set(true);
+                }
+                polled
+            };
             if !wait.sockets.is_empty() {
                 SentCall::wait_for_any(&mut wait.sockets, || spins() || polls(), wait.until);
                 continue;

@@ -33,7 +33,7 @@ use crate::limits::{
 };
 use crate::options::PathChoice;
 use crate::paths::frames::batch::is_joining;
-use crate::paths::frames::coalescer::{Admission, Coalescer, InFlight, Share};
+use crate::paths::frames::coalescer::{Admission, Awaited, Coalescer, InFlight, Share};
 use crate::paths::frames::flight::{Flight, SharedFlight};
 use crate::paths::frames::links::NodeLink;
 use crate::paths::frames::message::{Answers, Exchanged, Pulls, Reply};
@@ -48,6 +48,7 @@ pub(crate) struct Call<'a> {
     latest: usize,
     /// The shared frames that this call has opened, while it is direct.
     shared: Vec<SharedFlight>,
+    awaited: Awaited,
     /// Whether the caller's thread does the I/O itself, without the runtime.
     is_direct: bool,
     begun: Instant,
@@ -110,6 +111,7 @@ impl<'a> Call<'a> {
             nodes: Vec::new(),
             latest: 0,
             shared: Vec::new(),
+            awaited: Awaited::default(),
             is_direct: true,
             begun: clock::now(),
             review_at: None,
@@ -241,7 +243,13 @@ impl<'a> Call<'a> {
                 Slot::Running(pull) => match pull.step(now) {
                     Step::Send => pull.begin_frames(),
                     Step::Wait(wait) => slot.wait(wait),
-                    Step::Done(outcome) => *slot = Slot::Done(outcome),
+                    Step::Done(outcome) => {
+                        if outcome.is_err() {
+                            // Its frames at other nodes may be unanswered.
+                            self.awaited.wake_at_each();
+                        }
+                        *slot = Slot::Done(outcome);
+                    }
                 },
             }
         }
@@ -317,6 +325,7 @@ impl<'a> Call<'a> {
 
     /// Encodes and sends the queued requests of a node, without the frames that were given up.
     fn send(&mut self, node: usize, now: Instant, cx: &Context<'_>) {
+        let has_other_nodes = self.nodes.len() > 1;
         let node = &mut self.nodes[node];
         let Node { to, path, sent, .. } = node;
         while sent.len() < FRAMES_IN_FLIGHT
@@ -361,7 +370,10 @@ impl<'a> Call<'a> {
                 false => 1,
             };
             let coalescer = &to.coalescers[*path as usize];
-            let way = match coalescer.enter(pulls, [now, deadline], (alone_max, wait), cx.waker()) {
+            // An answer that makes room for a queued request must not wait for other nodes.
+            let awaited = (has_other_nodes && node.queued.is_empty()).then_some(&mut self.awaited);
+            let times = [now, deadline];
+            let way = match coalescer.enter(pulls, times, (alone_max, wait), cx.waker(), awaited) {
                 Admission::Alone(pulls, counted) => alone(pulls, Some(counted)),
                 Admission::Shared(share, sender) => {
                     match sender.map(|sender| SharedFlight::new(to, *path, sender)) {
@@ -378,6 +390,7 @@ impl<'a> Call<'a> {
     /// Lets each table look at its unanswered frames, and drops the requests that none wants.
     #[cold]
     fn review(&mut self, now: Instant) {
+        self.awaited.wake_at_each();
         for node in &mut self.nodes {
             let answers = node.to.quic.answers.load(Ordering::Relaxed);
             if answers != node.heard.0 {
@@ -437,36 +450,41 @@ impl Node<'_> {
     /// Hands the answers that have come to their tables. Returns whether there were any.
     fn receive(&mut self, tables: &mut [Slot<'_>], cx: &mut Context<'_>, is_direct: bool) -> bool {
         let before = self.sent.len();
-        let mut deliver = |item: &Item, sent, reply: Reply<'_>| match (item.pull(tables), reply) {
-            (Some(_), Reply::Unanswered) => self.queued.push_back(Request {
-                items: vec![*item],
-                bytes: BATCH_BYTES,
-            }),
-            (Some(pull), reply) => {
-                if matches!(reply, Reply::Item(_) | Reply::Frame(Exchanged::Answered(_))) {
-                    pull.record_latency(sent, clock::now);
+        let mut deliver =
+            |item: &Item, sent, came: Option<_>, reply: Reply<'_>| match (item.pull(tables), reply)
+            {
+                (Some(_), Reply::Unanswered) => self.queued.push_back(Request {
+                    items: vec![*item],
+                    bytes: BATCH_BYTES,
+                }),
+                (Some(pull), reply) => {
+                    if matches!(reply, Reply::Item(_) | Reply::Frame(Exchanged::Answered(_))) {
+                        pull.record_latency(sent, || came.unwrap_or_else(clock::now));
+                    }
+                    pull.receive(item.frame, reply);
                 }
-                pull.receive(item.frame, reply);
-            }
-            (None, _) => {}
-        };
+                (None, _) => {}
+            };
         let mut poll = |items: &[Item], sent: Sent, way: &mut Way| {
             let own;
-            let (answers, first) = match way {
-                Way::Shared(share) => ready!(share.poll(cx.waker())),
+            let (answers, first, came) = match way {
+                Way::Shared(share) => {
+                    let (answers, first, came) = ready!(share.poll(cx.waker()));
+                    (answers, first, Some(came))
+                }
                 Way::Alone(alone) => match ready!(alone.0.poll(cx, is_direct)) {
                     Answers::All(reply) if items.len() == 1 => {
-                        deliver(&items[0], sent, reply);
+                        deliver(&items[0], sent, None, reply);
                         return Poll::Ready(());
                     }
                     answers => {
                         own = answers;
-                        (&own, 0)
+                        (&own, 0, None)
                     }
                 },
             };
             for (item, at) in items.iter().zip(first..) {
-                deliver(item, sent, answers.get(at, FrameKind::Pull));
+                deliver(item, sent, came, answers.get(at, FrameKind::Pull));
             }
             Poll::Ready(())
         };

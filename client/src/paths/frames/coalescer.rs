@@ -4,9 +4,11 @@
 //! Pulls that find the node idle are sent at once. Others collect in the open frame until it is
 //! full, the node is idle, or the frame has waited `coalesce_us` for each frame in flight. Frames
 //! thus grow with the load, and none waits for the end of a slow one.
+//!
+//! A call with shares in the frames of several nodes is not woken by each: see [`Awaited`].
 
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -35,7 +37,8 @@ struct Frames {
 #[derive(Debug, Default)]
 struct SharedFrame {
     state: Mutex<State>,
-    answers: OnceLock<Answers>,
+    /// With the time at which they came.
+    answers: OnceLock<(Answers, Instant)>,
 }
 
 #[derive(Debug, Default)]
@@ -53,6 +56,43 @@ struct Caller {
     waker: Waker,
     /// The index of its first pull in the frame that was sent.
     first: usize,
+    /// Its part in its call's [`Awaited`].
+    awaited: Option<Arc<AtomicBool>>,
+}
+
+/// The shares that one call waits for together. Only the last answer wakes the call, or a fault.
+/// Each unanswered share holds a reference to a flag, which says if every answer must wake it.
+#[derive(Default)]
+pub(crate) struct Awaited {
+    flag: Weak<AtomicBool>,
+    wakes_at_each: bool,
+}
+
+impl Awaited {
+    /// Has every later answer wake the call, which may no longer need all of them. The call must
+    /// then look for those that it has not been told of.
+    pub(crate) fn wake_at_each(&mut self) {
+        self.wakes_at_each = true;
+        if let Some(flag) = self.flag.upgrade() {
+            flag.store(true, Ordering::SeqCst);
+        }
+    }
+
+    fn add(&mut self) -> Option<Arc<AtomicBool>> {
+        let flag = (!self.wakes_at_each).then(|| self.flag.upgrade().unwrap_or_default())?;
+        self.flag = Arc::downgrade(&flag);
+        Some(flag)
+    }
+}
+
+impl Caller {
+    /// Ends its wait, and returns its waker unless a later answer is to wake the call.
+    fn answered(&mut self, is_fault: bool) -> Option<Waker> {
+        let is_due =
+            |flag: Arc<AtomicBool>| flag.load(Ordering::SeqCst) || Arc::into_inner(flag).is_some();
+        let is_due = self.awaited.take().is_none_or(is_due) || is_fault;
+        is_due.then(|| std::mem::replace(&mut self.waker, Waker::noop().clone()))
+    }
 }
 
 /// How a caller's pulls travel.
@@ -92,6 +132,7 @@ impl Coalescer {
         [now, deadline]: [Instant; 2],
         (alone_max, wait): (u32, Duration),
         waker: &Waker,
+        awaited: Option<&mut Awaited>,
     ) -> Admission {
         let most = [
             BATCH_ITEMS_MAX as u64,
@@ -129,6 +170,7 @@ impl Coalescer {
             deadline,
             waker: waker.clone(),
             first: 0,
+            awaited: awaited.and_then(Awaited::add),
         }));
         drop((state, frames));
         full.inspect(|(full, _)| full.close());
@@ -161,15 +203,15 @@ impl Drop for InFlight {
 }
 
 impl Share {
-    /// Returns the frame's answers, and the index of this caller's first one.
-    pub(crate) fn poll(&self, waker: &Waker) -> Poll<(&Answers, usize)> {
+    /// Returns the frame's answers, the index of this caller's first one, and when they came.
+    pub(crate) fn poll(&self, waker: &Waker) -> Poll<(&Answers, usize, Instant)> {
         let mut state = lock(&self.frame.state);
         let caller = state.callers[self.caller].as_mut().expect("it waits");
-        let Some(answers) = self.frame.answers.get() else {
+        let Some((answers, at)) = self.frame.answers.get() else {
             caller.waker.clone_from(waker);
             return Poll::Pending;
         };
-        Poll::Ready((answers, caller.first))
+        Poll::Ready((answers, caller.first, *at))
     }
 }
 
@@ -220,8 +262,8 @@ impl Sender {
         is_sole.then(|| lock(&self.frame.state).callers.len() as u32)
     }
 
-    pub(super) fn deliver(&self, answers: Answers) {
-        self.frame.answers.get_or_init(|| answers);
+    pub(super) fn deliver(&self, answers: Answers, now: Instant) {
+        self.frame.answers.get_or_init(|| (answers, now));
     }
 
     fn stop_admitting(&self) {
@@ -235,15 +277,13 @@ impl Drop for Sender {
     fn drop(&mut self) {
         self.stop_admitting();
         let lost = || Exchanged::InDoubt(NodeFault::Lost("the client is shutting down".into()));
-        self.frame
-            .answers
-            .get_or_init(|| Answers::All(Reply::Frame(lost())));
+        let lost = || (Answers::All(Reply::Frame(lost())), self.due);
+        let is_fault = !self.frame.answers.get_or_init(lost).0.are_all_pulled();
         // The next frame is sent before these callers run.
         self.in_flight = None;
-        let take =
-            |caller: &mut Caller| std::mem::replace(&mut caller.waker, Waker::noop().clone());
         let mut state = lock(&self.frame.state);
-        let wakers = Vec::from_iter(state.callers.iter_mut().flatten().map(take));
+        let callers = state.callers.iter_mut().flatten();
+        let wakers = Vec::from_iter(callers.filter_map(|caller| caller.answered(is_fault)));
         drop(state);
         wakers.into_iter().for_each(Waker::wake);
     }
@@ -251,13 +291,95 @@ impl Drop for Sender {
 
 #[cfg(test)]
 mod tests {
+    use std::task::Wake;
+
+    use bytes::Bytes;
+    use mneme_proto::frame::PulledHeader;
+    use zerocopy::{FromZeros, IntoBytes};
+
     use super::*;
+
+    const ROWS: Option<u32> = Some(0);
+    const REFUSED_SHARD: Option<u32> = Some(8);
+    const LOST: Option<u32> = None;
+
+    #[derive(Default)]
+    struct Wakes(AtomicU64);
+
+    impl Wake for Wakes {
+        fn wake(self: Arc<Self>) {
+            self.0.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// A call with a share at each of three nodes.
+    struct Waiting {
+        wakes: Arc<Wakes>,
+        awaited: Awaited,
+        shares: Vec<Share>,
+        senders: Vec<Sender>,
+    }
+
+    impl Waiting {
+        fn new() -> Self {
+            let (wakes, mut awaited) = (Arc::<Wakes>::default(), Awaited::default());
+            let (now, waker) = ([Instant::now(); 2], Waker::from(wakes.clone()));
+            let enter = |_| {
+                let (node, shares) = (Arc::<Coalescer>::default(), (0, Duration::ZERO));
+                match node.enter(Pulls::default(), now, shares, &waker, Some(&mut awaited)) {
+                    Admission::Shared(share, Some(sender)) => (share, sender),
+                    _ => panic!("the first opens a frame"),
+                }
+            };
+            let (shares, senders) = (0..3).map(enter).unzip();
+            Self {
+                wakes,
+                awaited,
+                shares,
+                senders,
+            }
+        }
+
+        /// Ends the first frame that is left. Returns how often the call has been woken.
+        fn end(&mut self, refusals_bytes: Option<u32>) -> u64 {
+            let sender = self.senders.remove(0);
+            if let Some(bytes) = refusals_bytes {
+                let mut head = PulledHeader::new_zeroed();
+                head.refusals_bytes = bytes.into();
+                let answer = Exchanged::Answered(Bytes::copy_from_slice(head.as_bytes()).into());
+                sender.deliver(Answers::All(Reply::Frame(answer)), sender.due);
+            }
+            drop(sender);
+            self.wakes.0.load(Ordering::Relaxed)
+        }
+    }
+
+    #[test]
+    fn a_call_is_woken_by_its_last_answer_or_by_a_fault() {
+        let mut call = Waiting::new();
+        assert_eq!([ROWS; 3].map(|own| call.end(own)), [0, 0, 1]);
+        for fault in [LOST, REFUSED_SHARD] {
+            let mut call = Waiting::new();
+            assert_eq!([fault, ROWS, ROWS].map(|own| call.end(own)), [1, 1, 2]);
+        }
+    }
+
+    #[test]
+    fn a_call_waits_for_no_frame_that_it_may_not_need() {
+        let mut call = Waiting::new();
+        call.shares.pop();
+        assert_eq!([ROWS; 2].map(|own| call.end(own)), [0, 1]);
+        let mut call = Waiting::new();
+        call.awaited.wake_at_each();
+        assert_eq!([ROWS; 3].map(|own| call.end(own)), [1, 2, 3]);
+        assert!(call.awaited.add().is_none());
+    }
 
     #[test]
     fn nobody_joins_a_frame_that_its_sender_has_given_up() {
         let coalescer = Arc::<Coalescer>::default();
         let (now, waker) = ([Instant::now(); 2], Waker::noop());
-        let enter = || coalescer.enter(Pulls::default(), now, (0, Duration::ZERO), waker);
+        let enter = || coalescer.enter(Pulls::default(), now, (0, Duration::ZERO), waker, None);
         let Admission::Shared(share, Some(sender)) = enter() else {
             panic!("the first opens a frame")
         };

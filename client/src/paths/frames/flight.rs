@@ -141,7 +141,8 @@ impl SharedFlight {
         let Some(flight) = &mut self.flight else {
             return Poll::Pending;
         };
-        self.sender.deliver(ready!(flight.poll(cx, is_direct)));
+        let answers = ready!(flight.poll(cx, is_direct));
+        self.sender.deliver(answers, clock::now());
         Poll::Ready(())
     }
 

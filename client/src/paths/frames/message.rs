@@ -2,13 +2,14 @@
 
 use std::ops::Range;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use mneme_net::{Body, CallError, NetError};
 use mneme_proto::batch::{self, Item};
 use mneme_proto::control::{NodeRequest, NodeResponse};
-use mneme_proto::frame::{FrameKind, PullGroup, PullHeader};
+use mneme_proto::frame::{FrameKind, PullGroup, PullHeader, PulledHeader};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::refusal_code::Code;
+use zerocopy::FromBytes;
 
 use crate::error::NodeFault;
 
@@ -212,6 +213,20 @@ impl Answers {
             Err(error) => error.to_string(),
         };
         Self::All(Reply::Frame(Exchanged::InDoubt(NodeFault::Malformed(why))))
+    }
+
+    /// Whether the node has answered each pull of the frame, and refused none of their shards.
+    pub(super) fn are_all_pulled(&self) -> bool {
+        let is_whole = |answer: &[u8]| {
+            PulledHeader::ref_from_prefix(answer).is_ok_and(|(head, _)| head.refusals_bytes == 0)
+        };
+        match self {
+            Self::Each(body, items) => items.iter().all(|item| {
+                matches!(item, Some((FrameKind::Pulled, own)) if is_whole(&body[own.clone()]))
+            }),
+            Self::All(Reply::Frame(Exchanged::Answered(body))) => is_whole(body.chunk()),
+            Self::All(_) => false,
+        }
     }
 
     /// The reply to the request at `index`, which was of the kind `asked`.
