@@ -97,6 +97,7 @@ def numpy() -> None:
 
 def redis_py() -> None:
     _pip("redis~=8.0")
+    _pip("hiredis~=3.0")
 
 
 def valkey_py() -> None:

@@ -1,14 +1,15 @@
 #!/usr/bin/env python3
 """A ranking server: threads that share one C client, and ask many tables within a short deadline.
 
-Valkey and memcached have a connection for each thread and no TLS, and a call is one multi-get for
-them. ranking.c has the callers.
+Valkey and memcached have as many servers as mneme has nodes, and no TLS. Each thread has a
+connection to each server, and a call sends it one multi-get. ranking.c has the callers.
 """
 
 from __future__ import annotations
 
 import statistics
 import subprocess
+import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
@@ -19,98 +20,153 @@ from harness import Cluster, Options, alternate, ratio, row, spread, table
 # As in ranking.c.
 KEYS, ROW_BYTES, TABLES = 520_000, 264, 26
 LONG_US = 5_000_000
+# A tail needs more calls than a rate does, so its rounds are longer.
+OFFERED_ROUND_FACTOR = 5
 
 
 class Figures(NamedTuple):
     per_s: float
     p50_us: float
     p99_us: float
+    calls: float
 
 
 class Systems:
-    """All servers with the same rows, and the program that calls them."""
+    """Servers with the same rows, and the program that calls them. Each system has `nodes`."""
 
-    def __init__(self, options: Options, stack: ExitStack) -> None:
-        self.options = options
-        self.clusters = {"mneme": self._cluster(stack, 1), "4 nodes": self._cluster(stack, 4)}
-        self.program = self.clusters["mneme"].folder / "ranking"
+    def __init__(self, options: Options, stack: ExitStack, nodes: int = 1) -> None:
+        self.options, self.stack, self.nodes = options, stack, nodes
+        self.clusters: dict[str, Cluster] = {}
+        self.ports: dict[str, list[int]] = {}
+        self.program = Path(stack.enter_context(tempfile.TemporaryDirectory())) / "ranking"
         prefix = options.prefix.resolve()
         flags = [f"-I{prefix}/include", f"-L{prefix}/lib", f"-Wl,-rpath,{prefix}/lib", "-lmneme"]
         source = Path(__file__).with_suffix(".c")
         subprocess.check_call(["cc", "-O2", "-pthread", source, "-o", self.program, *flags])
-        (port,) = harness.free_ports(1)
-        line = f"memcached -u root -l 127.0.0.1 -p {port} -m 2000 -t {len(harness.SERVER_CORES)}"
-        harness.serve(stack, line.split(), port)
-        self.ports = {"valkey": harness.Valkey(stack).port, "memcached": port}
-        commands = {"valkey": b"SET %06d %s\r\n", "memcached": b"set %06d 0 0 264\r\n%s\r\n"}
-        for peer, command in commands.items():
-            link = harness.connect(stack, self.ports[peer])
+
+    def add_peer(self, peer: str) -> None:
+        self.ports[peer] = [self._start_peer(peer) for _ in range(self.nodes)]
+        command = b"SET %06d %s\r\n" if peer == "valkey" else b"set %06d 0 0 264\r\n%s\r\n"
+        for number, port in enumerate(self.ports[peer]):
+            link = harness.connect(self.stack, port)
             answers = link.makefile("rb")
-            for first in range(0, KEYS, 1000):
-                keys = range(first, first + 1000)
+            own = range(number, KEYS, self.nodes)
+            for first in range(0, len(own), 1000):
+                keys = own[first : first + 1000]
                 link.sendall(b"".join(command % (key, b"x" * ROW_BYTES) for key in keys))
                 if any(answers.readline().strip() not in (b"+OK", b"STORED") for _ in keys):
                     raise OSError(f"{peer} has not stored a row")
 
-    def _cluster(self, stack: ExitStack, nodes: int) -> Cluster:
+    def _start_peer(self, peer: str) -> int:
+        if peer == "valkey":
+            return harness.Valkey(self.stack).port
+        (port,) = harness.free_ports(1)
+        line = f"memcached -u root -l 127.0.0.1 -p {port} -m 2000 -t {len(harness.SERVER_CORES)}"
+        harness.serve(self.stack, line.split(), port)
+        return port
+
+    def add_cluster(self, name: str, polls: bool) -> Cluster:
+        flags = f"--no-local --nodes {self.nodes} --memory dram:2GiB"
+        flags += "" if polls else " --busy-poll-us 0"
+        self.clusters[name] = Cluster(self.stack, self.options.mneme, flags)
+        return self.clusters[name]
+
+    def add_mneme(self) -> None:
         # Nodes that share a core would take it from each other by polling.
-        polling = "--busy-poll-us 0" if nodes > len(harness.SERVER_CORES) else ""
-        flags = f"--no-local --nodes {nodes} --memory dram:2GiB {polling}"
-        cluster = Cluster(stack, self.options.mneme, flags)
+        cluster = self.add_cluster("mneme", polls=self.nodes <= len(harness.SERVER_CORES))
         for name, rows in [("all", KEYS), *((f"t{n}", KEYS // TABLES) for n in range(TABLES))]:
             cluster.create(name, rows, ROW_BYTES // 4, "--shards 16")
             cluster.run(f"table seal {name}")
-        return cluster
 
     def call(
         self, system: str, shape: tuple[int, int], threads: int, deadline_us: float, rate: int = 0
     ) -> Figures:
         """`shape` is the number of tables in a call, and of the rows of each."""
-        numbers = (self.ports.get(system, 0), threads, *shape, self.options.ms, deadline_us, rate)
-        config = self.clusters.get(system, self.clusters["mneme"]).config
+        length_ms = self.options.ms * (OFFERED_ROUND_FACTOR if rate else 1)
+        numbers = (threads, *shape, length_ms, deadline_us, rate, *self.ports.get(system, ()))
+        cluster = self.clusters.get(system)
         command = [self.program, system, *(str(int(number)) for number in numbers)]
-        printed = subprocess.check_output(command, env={"MNEME_CONFIG": str(config)})
-        return Figures(*map(float, printed.split()))
+        environment = {"MNEME_CONFIG": str(cluster.config)} if cluster else {}
+        return Figures(*map(float, subprocess.check_output(command, env=environment).split()))
 
 
-def throughput(systems: Systems, options: Options) -> None:
-    names = [*systems.ports, *systems.clusters]
-    table("thousand calls/s", *names, "mneme / better peer", "4 nodes / better peer")
-    for shape in (1, 1), (1, 48), (TABLES, 1), (TABLES, 40):
+def throughput(options: Options, _: ExitStack) -> None:
+    def per_s(name: str, systems: Systems, shape: tuple[int, int]) -> float:
         # The peers have no deadline, so their late answers count too.
-        def per_s(name: str, shape: tuple[int, int]) -> float:
-            deadline_us = LONG_US if name in systems.ports else 50_000
-            return systems.call(name, shape, options.threads, deadline_us).per_s / 1000
+        deadline_us = LONG_US if name in systems.ports else 50_000
+        return systems.call(name, shape, options.threads, deadline_us).per_s / 1000
 
-        found = alternate(options.rounds, names, per_s, shape)
-        better = list(map(max, found["valkey"], found["memcached"]))
-        ratios = (ratio(found[name], better) for name in systems.clusters)
-        row("{} x {}".format(*shape), *(spread(found[name], 1) for name in names), *ratios)
+    names = ["valkey", "memcached", "mneme"]
+    table("thousand calls/s", "nodes", *names, "mneme / better peer")
+    for nodes in 1, 4, 8:
+        with ExitStack() as stack:
+            systems = Systems(options, stack, nodes)
+            systems.add_mneme()
+            systems.add_peer("valkey")
+            systems.add_peer("memcached")
+            for shape in (1, 1), (1, 48), (TABLES, 1), (TABLES, 40):
+                found = alternate(options.rounds, names, per_s, systems, shape)
+                better = map(max, found["valkey"], found["memcached"])
+                cells = (spread(found[name], 1) for name in names)
+                row("{} x {}".format(*shape), nodes, *cells, ratio(found["mneme"], better))
 
 
-def deadlines_and_tables(systems: Systems, options: Options) -> None:
-    def goodput(name: str, factor: float) -> float:
-        free = systems.call(name, (1, 1024), options.threads, LONG_US)
-        hasty = systems.call(name, (1, 1024), options.threads, free.p50_us * factor)
+def kinds(options: Options, stack: ExitStack) -> None:
+    """Mutable hashed tables, beside sealed dense ones, each with its default shards."""
+    systems = Systems(options, stack)
+    hashed, dense = (systems.add_cluster(name, polls=False) for name in ("hashed", "dense"))
+    rows, dim = KEYS // TABLES, ROW_BYTES // 4
+    (hashed.folder / "keys").write_text("\n".join(map(str, range(rows))))
+    for name in (f"t{n}" for n in range(TABLES)):
+        hashed.run(f"table create {name} --kind hashed --dtype f32 --dim {dim} --durability memory")
+        hashed.run(f"pull {name} --keys-file keys --missing init --out {name}.npy")
+        dense.create(name, rows, dim)
+        dense.run(f"table seal {name}")
+
+    def node_us(name: str, shape: tuple[int, int]) -> float:
+        pid = systems.clusters[name].node.pid
+        before_s = harness.processor_s(pid)
+        calls = systems.call(name, shape, options.threads, LONG_US).calls
+        return (harness.processor_s(pid) - before_s) * 1e6 / calls
+
+    table("the node's us per call", "mutable hashed", "sealed dense", "dense / hashed")
+    for shape in (TABLES, 1), (TABLES, 40):
+        found = alternate(options.rounds, systems.clusters, node_us, shape)
+        cells = (spread(own, 1) for own in found.values())
+        row("{} x {}".format(*shape), *cells, ratio(found["dense"], found["hashed"]))
+
+
+def deadlines_and_tables(options: Options, stack: ExitStack) -> None:
+    def goodput(systems: Systems, factor: float) -> float:
+        free = systems.call("mneme", (1, 1024), options.threads, LONG_US)
+        hasty = systems.call("mneme", (1, 1024), options.threads, free.p50_us * factor)
         return hasty.per_s / free.per_s
 
-    def more_tables(name: str) -> float:
-        many, one = (systems.call(name, shape, 1, 50_000) for shape in [(TABLES, 1), (1, TABLES)])
+    def more_tables(systems: Systems) -> float:
+        many, one = (
+            systems.call("mneme", shape, 1, 50_000) for shape in [(TABLES, 1), (1, TABLES)]
+        )
         return many.p50_us / one.p50_us
 
-    table("", *systems.clusters)
+    both = [Systems(options, stack, nodes) for nodes in (1, 4)]
+    for systems in both:
+        systems.add_mneme()
+    table("", "1 node", "4 nodes")
     for factor in 3, 1.5:
-        found = alternate(options.rounds, systems.clusters, goodput, factor)
+        found = alternate(options.rounds, both, goodput, factor)
         row(f"goodput left with a deadline of {factor} medians", *map(spread, found.values()))
-    found = alternate(options.rounds, systems.clusters, more_tables)
+    found = alternate(options.rounds, both, more_tables)
     row(f"time of one caller, {TABLES} x 1 against 1 x {TABLES}", *map(spread, found.values()))
 
 
-def offered_load(systems: Systems, options: Options) -> None:
+def offered_load(options: Options, stack: ExitStack) -> None:
+    systems = Systems(options, stack)
+    systems.add_mneme()
+    systems.add_peer("valkey")
     names = ["mneme", "valkey"]
     heads = (f"{name} {what}" for name in names for what in ("p99 ms", "% in time"))
     table(f"offered calls/s of {TABLES} x 1", *heads)
-    for rate in 2_000, 5_000, 10_000, 15_000, 20_000, 30_000, 40_000, 60_000:
+    for rate in 2_000, 5_000, 10_000, 15_000, 20_000, 40_000:
         more = ((TABLES, 1), 2 * options.threads, 20_000, rate)
         cells = []
         for found in alternate(options.rounds, names, systems.call, *more).values():
@@ -119,13 +175,7 @@ def offered_load(systems: Systems, options: Options) -> None:
         row(f"{rate:,}", *cells)
 
 
-def run(options: Options, stack: ExitStack) -> None:
-    systems = Systems(options, stack)
-    for part in throughput, deadlines_and_tables, offered_load:
-        part(systems, options)
-
-
 if __name__ == "__main__":
     parser = harness.parser(__doc__, threads=32, rounds=3, ms=1000)
     parser.add_argument("--prefix", type=Path, default=harness.TARGET / "c", help="of `make c`")
-    harness.main(parser, run)
+    harness.main(parser, throughput, kinds, deadlines_and_tables, offered_load)

@@ -39,7 +39,7 @@ console:
     benches/console.py {|--nodes 2 --tables 30}
 ranking: namespace valkey memcached
     scripts/install_c "$BUILT/libmneme_c.a" "$OUT"
-    scripts/at_mtu 1500 benches/ranking.py --prefix "$OUT" {--rounds 5|--rounds 1 --ms 200}
+    scripts/at_mtu 1500 benches/ranking.py --prefix "$OUT" {|--rounds 1 --ms 200}
 faults: valkey valkey_py
     benches/faults.py --only longest stalls hedges --trials {10|1}
     benches/faults.py --only valkey --trials {3|1}

@@ -15,6 +15,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -62,8 +63,14 @@ class Server:
         self.process.kill()
         self.process.wait()
 
-    def rclone_s(self, *words: Any) -> float:
-        return timed(lambda: subprocess.check_call(["rclone", *words], stderr=self.log))
+    def rclone_s(self, cores: Sequence[int], *words: Any) -> float:
+        with ExitStack() as stack:
+            command = ["rclone", *words]
+            rclone = harness.start(stack, command, cores, stderr=self.log)
+            seconds = timed(rclone.wait)
+            if rclone.returncode:
+                raise subprocess.CalledProcessError(rclone.returncode, command)
+            return seconds
 
 
 def measure(cluster: Cluster, server: Server, rounds: int) -> None:
@@ -71,24 +78,26 @@ def measure(cluster: Cluster, server: Server, rounds: int) -> None:
     rates: dict[str, list[tuple[float, float]]] = {}
     peaks = []
 
-    def beside_rclone(prefix: str, **up_and_down_s: float) -> None:
-        down_s = server.rclone_s("copy", f":s3:bucket/{prefix}", copy)
-        up_s = server.rclone_s("copy", copy, ":s3:bucket/copy")
+    def beside_rclone(prefix: str, cores: Sequence[int], **up_and_down_s: float) -> None:
+        """`cores` are those of the process of mneme that moves the same bytes."""
+        down_s = server.rclone_s(cores, "copy", f":s3:bucket/{prefix}", copy)
+        up_s = server.rclone_s(cores, "copy", copy, ":s3:bucket/copy")
         mb = sum(path.stat().st_size for path in copy.rglob("*") if path.is_file()) / 1e6
         for (name, own_s), peer_s in zip(up_and_down_s.items(), (up_s, down_s)):
             rates.setdefault(name, []).append((mb / own_s, mb / peer_s))
         shutil.rmtree(copy)
-        server.rclone_s("delete", ":s3:bucket/copy")
+        server.rclone_s(cores, "delete", ":s3:bucket/copy")
 
     for _ in range(rounds):
         taken = snapshot(cluster, "cloud", "--name full")
         peaks.append(taken["node_mib"])
         cluster.run("table drop t")
         restore_s = timed(cluster.run, "snapshot restore cloud@full")
-        beside_rclone("cloud", snapshot=taken["seconds"], restore=restore_s)
+        beside_rclone("cloud", SERVER_CORES, snapshot=taken["seconds"], restore=restore_s)
         cluster.run("snapshot delete cloud@full")
         verbs = "export", "import"
-        beside_rclone("files", **{verb: timed(cluster.run, f"{verb} t {file}") for verb in verbs})
+        took_s = {verb: timed(cluster.run, f"{verb} t {file}") for verb in verbs}
+        beside_rclone("files", harness.CLIENT_CORES, **took_s)
     table("MB/s", "mneme", "`rclone copy`", "ratio")
     for name, pairs in rates.items():
         own, peer = zip(*pairs)
