@@ -7,8 +7,8 @@ use mneme_client::{ClientSettings, Missing, PathChoice, TcpMode, Transport};
 use mneme_proto::frame::Status;
 use mneme_tests::hosts::Hosts;
 use mneme_tests::limits::SOON;
-use mneme_tests::rows::{Rows, dense, hashed, in_memory, pull_within, sgd};
-use mneme_tests::{Dev, Fleet, Trio, http, wait_until};
+use mneme_tests::rows::{Rows, dense, hashed, in_memory, pull_within, sgd, with_shards};
+use mneme_tests::{Dev, Fleet, Process, Trio, http, wait_until};
 use tracing_subscriber::fmt::format::FmtSpan;
 
 /// A node whose clients are like those of another host.
@@ -151,6 +151,28 @@ fn a_killed_node_is_reached_by_tcp_again() {
             .observed_us
             .is_some()
     });
+}
+
+/// The link to a node outlasts the node's TCP port for a moment. That does not show that the node
+/// lacks the path.
+#[test]
+fn a_node_that_has_just_gone_is_not_taken_for_one_without_tcp() {
+    let mut trio = Trio::start();
+    let spec = with_shards(1, hashed("t", 1, sgd(1.0)));
+    let rows = Rows::create(&trio.client_by(PathChoice::Quic), spec);
+    rows.assign(&[1], &[3.0]);
+    trio.nodes.iter_mut().for_each(Process::kill);
+    let by_tcp = |within| {
+        let mut options = pull_within(within);
+        options.path = Some(PathChoice::Tcp);
+        rows.table.pull_f32(&[1], &mut [0.0], &options)
+    };
+    let said = by_tcp(Duration::from_millis(300)).unwrap_err().to_string();
+    assert!(!said.contains("no `tcp` path"), "{said}");
+    for node in 0..2 {
+        trio.start_again(node).line("ready");
+    }
+    by_tcp(SOON).unwrap();
 }
 
 /// I-5: warm pulls of a blocking client, which need no runtime, have the rows and statuses of any

@@ -1,6 +1,7 @@
 //! The client's links to all nodes, each with the state of all paths to its node.
 
 use std::fmt;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
@@ -40,6 +41,8 @@ pub(crate) struct NodeLink {
     pub(crate) coalescers: [Arc<Coalescer>; PathChoice::Tcp as usize + 1],
     /// The choice among all paths for frames.
     pub(super) chooser: Mutex<Chooser>,
+    /// Whether the node has lacked a required path on a new link.
+    pub(super) lacks_path: AtomicBool,
     pub(crate) probes: Probes,
     pub(crate) strikes: Mutex<Strikes>,
     pub(crate) quic: Arc<QuicNode>,
@@ -148,6 +151,7 @@ impl NodeLinks {
             route: route.clone(),
             coalescers: Default::default(),
             chooser: Mutex::default(),
+            lacks_path: false.into(),
             probes: Probes::default(),
             strikes: Mutex::default(),
             quic,

@@ -8,6 +8,7 @@
 //! on the path in use include queueing, which those on an unused path do not.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use mneme_host::clock;
@@ -212,6 +213,29 @@ impl NodeLink {
     /// # Errors
     /// The caller has asked for a path that cannot be used, or the deadline has passed.
     pub(super) async fn reserve(
+        &self,
+        path: PathChoice,
+        send: &Outgoing,
+        deadline: Instant,
+    ) -> Reserved {
+        let lacking = match self.reserve_chosen(path, send, deadline).await {
+            Err(why) if why.is_final() && !self.lacks_path.load(Ordering::Relaxed) => why,
+            reserved => return reserved,
+        };
+        // The link to a node that stops or dies outlasts its other paths. So a node lacks a path
+        // only if it does so on a new link too.
+        (self.quic.links.iter()).for_each(|link| link.forget(&link.last()));
+        let again = Box::pin(self.reserve_chosen(path, send, deadline)).await;
+        let is_confirmed =
+            |why: &NodeFault| why.is_final() || why.is_deadline() && self.quic.is_connected();
+        if !again.as_ref().is_err_and(is_confirmed) {
+            return again;
+        }
+        self.lacks_path.store(true, Ordering::Relaxed);
+        Err(lacking)
+    }
+
+    async fn reserve_chosen(
         &self,
         path: PathChoice,
         send: &Outgoing,
