@@ -63,8 +63,8 @@ pub struct ClientConfig {
     /// Longest attempt to reach a node.
     #[serde(default = "connect_default", with = "duration")]
     pub connect_timeout: Duration,
-    /// How long a small pull may wait for others to share its frame, in µs for each frame in
-    /// flight; 0 turns it off.
+    /// How long a small pull or push may wait for others to share its frame, in µs for each frame
+    /// in flight; 0 turns it off.
     #[serde(default = "coalesce_default")]
     pub coalesce_us: u64,
     /// How long a blocking client busy-polls for an answer before it sleeps, µs; 0 turns that off.

@@ -204,6 +204,14 @@ pub(crate) const THREAD_SWITCH: Duration = Duration::from_micros(3);
 /// A shared frame waits `coalesce_us` for each frame in flight, up to this many.
 pub(crate) const COALESCE_WAITS_MAX: u32 = 16;
 
+/// After this time, or a quarter of its deadline, a small push no longer waits for the shards of
+/// the others in its frame. It is far above a round trip with an fsync.
+pub(crate) const SHARED_PUSH_LATE_AFTER: Duration = Duration::from_millis(10);
+
+/// For how long after a late frame a node's small pushes share frames only within a shard. While
+/// the node stays slow, each further late frame renews this.
+pub(crate) const PUSHES_APART_FOR: Duration = Duration::from_millis(100);
+
 /// Unused. It remains for programs that name it.
 pub const JOINT_SLOW_AFTER: Duration = Duration::from_millis(20);
 

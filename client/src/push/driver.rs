@@ -2,10 +2,11 @@
 //!
 //! Whoever has an input takes the lock, passes the input in, and starts the actions that follow.
 //! A push that succeeds thus costs one task for each frame, and frames of different callers are
-//! sent in parallel.
+//! sent in parallel. While requests are in flight, a small push leaves its start to the next input
+//! or to a task, so that the pushes which come meanwhile share its frame.
 
 use std::sync::{Arc, Mutex, TryLockError, Weak};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use futures::future::{AbortHandle, AbortRegistration, Abortable};
@@ -21,7 +22,10 @@ use super::dispatcher::{Action, Context, Dispatcher, PushId, RequestId};
 use super::part::{Outcome, Push};
 use super::request::Request;
 use super::transport::{close_sessions, perform};
+use crate::limits::COALESCE_WAITS_MAX;
 use crate::maps::CachedMap;
+use crate::paths::frames::batch::{in_one_batch, is_joining};
+use crate::paths::frames::flight::sleep_precisely;
 
 /// Receives the outcomes of a push's parts. It is closed if the client's runtime ends first.
 pub(super) type Completion = oneshot::Receiver<Vec<Outcome>>;
@@ -44,6 +48,8 @@ struct State {
     requests: FxHashMap<RequestId, AbortHandle>,
     /// The timer's due time and handle. It is reset only to an earlier time, which few pushes need.
     timer: Option<(Instant, AbortHandle)>,
+    /// The task that starts the small pushes which wait for others.
+    collector: Option<AbortHandle>,
     /// Whether somebody waits for `Pusher::progress`.
     is_watched: bool,
     /// A task was lost with its runtime, so no push can complete.
@@ -55,6 +61,7 @@ enum Effect {
     Send(RequestId, Request, AbortRegistration),
     Finish(oneshot::Sender<Vec<Outcome>>, Vec<Outcome>),
     SetTimer(Instant, AbortRegistration),
+    Collect(Instant, AbortRegistration),
 }
 
 impl Pusher {
@@ -64,6 +71,7 @@ impl Pusher {
             callers: FxHashMap::default(),
             requests: FxHashMap::default(),
             timer: None,
+            collector: None,
             is_watched: false,
             is_stopped: false,
         };
@@ -100,13 +108,16 @@ impl Pusher {
         self.step(|state, cx| input(&mut state.dispatcher, cx))
     }
 
-    /// Passes in an input that returns a push, and subscribes to that push's end.
+    /// Passes in an input that returns a push, and subscribes to that push's end. If it
+    /// `is_small`, it may wait for other pushes.
     pub(super) fn subscribe(
         self: &Arc<Self>,
+        is_small: bool,
         input: impl FnOnce(&mut Dispatcher, &Context<'_>) -> PushId,
     ) -> (PushId, Completion) {
         let (sender, completion) = oneshot::channel();
-        let id = self.step(|state, cx| {
+        let wait = Duration::from_micros(self.map.cluster.config.coalesce_us * u64::from(is_small));
+        let id = self.step_within(wait, |state, cx| {
             let id = input(&mut state.dispatcher, cx);
             if !state.is_stopped {
                 state.callers.insert(id, sender);
@@ -141,26 +152,50 @@ impl Pusher {
     }
 
     fn step<T>(self: &Arc<Self>, input: impl FnOnce(&mut State, &Context<'_>) -> T) -> T {
+        self.step_within(Duration::ZERO, input)
+    }
+
+    /// Passes an input in. Its actions may be delayed by `wait` for each request in flight.
+    fn step_within<T>(
+        self: &Arc<Self>,
+        wait: Duration,
+        input: impl FnOnce(&mut State, &Context<'_>) -> T,
+    ) -> T {
         let cluster = &self.map.cluster;
         let chance = mneme_host::random();
         let mut state = lock(&self.state);
-        let cx = Context::new(clock::now(), chance, &cluster.budget);
+        let now = clock::now();
+        let cx = Context::new(now, chance, &cluster.budget);
         state.dispatcher.set_router(self.map.router());
         if cluster.is_closed() {
             state.dispatcher.close();
         }
+        // The pushes of other callers must not wait for the other tables of this one.
+        let of_others = (state.collector.is_some() && is_joining()).then(|| state.poll(&cx));
         let output = input(&mut state, &cx);
-        let effects = state.poll(&cx);
+        let wait = wait * COALESCE_WAITS_MAX.min(state.requests.len() as u32);
+        let effects = match wait.is_zero() || is_joining() {
+            true => state.poll(&cx),
+            false => Vec::from_iter(state.collect_until(now + wait)),
+        };
         drop(state);
+        if let Some(effects) = of_others {
+            in_one_batch(|| self.carry_out(effects));
+        }
+        self.carry_out(effects);
+        output
+    }
+
+    fn carry_out(self: &Arc<Self>, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
                 Effect::Send(id, request, abort) => self.spawn_request(id, request, abort),
                 Effect::SetTimer(at, abort) => self.spawn_timer(at, abort),
+                Effect::Collect(until, abort) => self.spawn_collector(until, abort),
                 // The caller may have gone.
                 Effect::Finish(caller, outcomes) => drop(caller.send(outcomes)),
             }
         }
-        output
     }
 
     /// A caller holds the lock for long while it orders millions of keys. A task that blocked on it
@@ -193,6 +228,19 @@ impl Pusher {
         background.spawn(task.in_current_span());
     }
 
+    /// Polls the dispatcher at `until`, but not before the tasks that are ready have run.
+    fn spawn_collector(self: &Arc<Self>, until: Instant, abort: AbortRegistration) {
+        let guard = StopGuard::new(self);
+        let waiting = tokio::task::yield_now().then(move |()| sleep_precisely(until));
+        self.map.cluster.endpoint.background().spawn(async move {
+            let is_due = Abortable::new(waiting, abort).await.is_ok();
+            if let Some(pusher) = guard.disarm().upgrade().filter(|_| is_due) {
+                pusher.until_unlocked().await;
+                pusher.step(|_, _| ());
+            }
+        });
+    }
+
     /// Spawns a timer that polls the dispatcher at `at`. The timer does not keep the pusher alive.
     /// Nor does it count as background work, or a blocking client would wake its background thread
     /// after every push.
@@ -209,7 +257,17 @@ impl Pusher {
 }
 
 impl State {
+    /// Has a task poll the dispatcher at `until`, unless one is already waiting to.
+    fn collect_until(&mut self, until: Instant) -> Option<Effect> {
+        self.collector.is_none().then(|| {
+            let (handle, abort) = AbortHandle::new_pair();
+            self.collector = Some(handle);
+            Effect::Collect(until, abort)
+        })
+    }
+
     fn poll(&mut self, cx: &Context<'_>) -> Vec<Effect> {
+        self.collector.take().inspect(AbortHandle::abort);
         let mut effects = Vec::new();
         for action in self.dispatcher.poll(cx) {
             match action {

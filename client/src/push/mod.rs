@@ -85,7 +85,7 @@ pub(crate) async fn push(
     let peer = pushers.peer(router.table);
     let peer = peer.filter(|peer| peer.has_voids_before(&push, deadline));
     let is_ready = peer.is_none() && is_admitted(&router, &push);
-    let (id, completion) = pusher.subscribe(|dispatcher, cx| {
+    let (id, completion) = pusher.subscribe(push.is_small(), |dispatcher, cx| {
         let id = dispatcher.submit(push.clone(), cx);
         if is_ready {
             dispatcher.start(id, deadline);
@@ -137,13 +137,13 @@ pub(crate) async fn resume(
     let _resuming =
         resuming.map_err(|_| Refusal::unavailable("another call is still resuming this push"))?;
     let _running = OnDrop::new(pusher, id, Dispatcher::cancel);
-    let (_, resolved) = pusher.subscribe(|dispatcher, _| {
+    let (_, resolved) = pusher.subscribe(false, |dispatcher, _| {
         dispatcher.resolve(id, deadline);
         id
     });
     let mut parts = outcomes(resolved).await?;
     if !parts.iter().any(Outcome::is_in_doubt) && !parts.iter().all(Outcome::is_applied) {
-        let (_, sent) = pusher.subscribe(|dispatcher, cx| {
+        let (_, sent) = pusher.subscribe(false, |dispatcher, cx| {
             dispatcher.resubmit(id, cx);
             id
         });

@@ -8,6 +8,7 @@ use mneme_proto::ids::SessionId;
 
 use super::merge::{Merged, PartKeys};
 use crate::error::Fate;
+use crate::limits::{COALESCE_KEYS_MAX, COALESCED_FRAME_BYTES};
 use crate::options::PathChoice;
 
 /// What all parts of a push share. It never changes, so a retry sends the same bytes (I-10).
@@ -21,10 +22,17 @@ pub(crate) struct Push {
 }
 
 impl Push {
+    /// Whether it may wait for the pushes of other callers, and travel with them.
+    pub(super) fn is_small(&self) -> bool {
+        let Merged { keys, values, .. } = &self.merged;
+        keys.len() / 8 <= COALESCE_KEYS_MAX && values.len() as u64 <= COALESCED_FRAME_BYTES / 2
+    }
+
     /// Whether parts of both pushes may be sent in one frame, which has one header.
     pub(super) fn shares_frames_with(&self, other: &Self) -> bool {
         let header = |push: &Self| (push.mode, push.step, push.merged.value_bytes, push.path);
         header(self) == header(other)
+            && self.is_small() == other.is_small()
             && self.lr == other.lr
             && self.merged.by_key == other.merged.by_key
             && self.merged.assigned == other.merged.assigned

@@ -161,7 +161,7 @@ impl SharedFlight {
 
 /// Sleeps until `at`. The runtime's timer has millisecond steps, so the last part is spent
 /// yielding, which lets other tasks read answers meanwhile.
-async fn sleep_precisely(at: Instant) {
+pub(crate) async fn sleep_precisely(at: Instant) {
     let left = at.saturating_duration_since(clock::now());
     if left > TIMER_STEP {
         tokio::time::sleep(left - TIMER_STEP).await;

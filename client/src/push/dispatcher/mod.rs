@@ -16,6 +16,10 @@
 //! it, and reports whether it already had. Later parts with one of its keys wait until that is
 //! done, however long it takes, because an earlier frame could still arrive.
 //!
+//! Small pushes that are queued together share a frame, each under its own sequence. A node answers
+//! a frame as a whole. If that is late, the parts are sent again so that none waits for another's
+//! shard, and the node recognizes them as duplicates.
+//!
 //! * [`send`]: turns queued parts into requests.
 //! * [`receive`]: takes replies in, and decides about retries.
 //! * [`finish`]: ends parts and pushes.
@@ -93,6 +97,8 @@ pub(super) struct Dispatcher {
     requests: FxHashMap<RequestId, InFlight>,
     /// The deadlines of the running pushes.
     deadlines: BTreeSet<(Instant, PushId)>,
+    /// When the frames of small pushes are late.
+    late: BTreeSet<(Instant, RequestId)>,
     // The next two lists may name parts that have moved on; `PartState::stage` is authoritative.
     delayed: BTreeSet<(Instant, u64)>,
     awaiting_map: Vec<u64>,
@@ -117,6 +123,7 @@ impl Dispatcher {
             nodes: FxHashMap::default(),
             requests: FxHashMap::default(),
             deadlines: BTreeSet::new(),
+            late: BTreeSet::new(),
             delayed: BTreeSet::new(),
             awaiting_map: Vec::new(),
             map_due: None,
@@ -273,6 +280,13 @@ impl Dispatcher {
 
     /// Handles the timeouts that are due, and returns what has to be done.
     pub(super) fn poll(&mut self, cx: &Context<'_>) -> Vec<Action> {
+        // First, because a push that expires relies on its requests to end.
+        while let Some(&(at, id)) = self.late.first()
+            && at <= cx.now
+        {
+            self.late.pop_first();
+            self.handle_late(id, cx);
+        }
         while let Some(&(deadline, id)) = self.deadlines.first()
             && deadline <= cx.now
         {
@@ -299,7 +313,11 @@ impl Dispatcher {
     pub(super) fn next_timeout(&self) -> Option<Instant> {
         let deadline = self.deadlines.first().map(|(at, _)| *at);
         let delay = self.delayed.first().map(|(at, _)| *at);
-        deadline.into_iter().chain(delay).chain(self.map_due).min()
+        let late = self.late.first().map(|(at, _)| *at);
+        [deadline, delay, late, self.map_due]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Forgets the sessions that no unfinished or doubtful part may still need, and returns them.

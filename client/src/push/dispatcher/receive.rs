@@ -7,7 +7,7 @@ use mneme_proto::refusal::Refusal;
 use super::state::{RequestId, Stage, Subject};
 use super::{Context, Dispatcher};
 use crate::error::{Fate, NodeFault};
-use crate::limits::CONNECT_TIMEOUT;
+use crate::limits::{CONNECT_TIMEOUT, PUSHES_APART_FOR};
 use crate::options::PathChoice;
 use crate::push::part::Applied;
 use crate::push::request::Reply;
@@ -30,6 +30,25 @@ impl Dispatcher {
             }
             Some(Subject::Sessions(shards, path)) => self.handle_sessions(&shards, path, reply, cx),
             Some(Subject::Map) => self.handle_map(&reply, cx),
+        }
+    }
+
+    /// Notes that a node is slow, and sends the parts of its late frame apart if they may hold each
+    /// other up. The frame is not aborted, which would cost its connection. Its reply is ignored.
+    pub(super) fn handle_late(&mut self, id: RequestId, cx: &Context<'_>) {
+        let request = &self.requests[&id];
+        self.nodes.entry(request.node).or_default().slow_until = Some(cx.now + PUSHES_APART_FOR);
+        if let Some((_, true)) = request.late
+            && let Some(Subject::Parts(numbers)) = self.end_request(id)
+        {
+            mneme_host::reached("a late frame of several pushes");
+            for number in numbers {
+                if self.is_at(number, Stage::InFlight(id)) {
+                    let late = NodeFault::Deadline("the answer");
+                    self.part_mut(number).doubt.get_or_insert(late);
+                    self.schedule(number);
+                }
+            }
         }
     }
 

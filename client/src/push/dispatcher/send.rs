@@ -1,6 +1,7 @@
 //! Turns the queued parts of one node into requests: push frames, *voids* (which cancel a part's
 //! sequence number at its shard), and one request to open sessions.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use mneme_host::limit;
@@ -12,7 +13,9 @@ use mneme_proto::refusal::Refusal;
 use super::state::{InFlight, RequestId, Stage, Subject};
 use super::{Action, Context, Dispatcher};
 use crate::error::NodeFault;
-use crate::limits::{FRAMES_IN_FLIGHT, PUSH_FRAME_BYTES, VOID_TIMEOUT};
+use crate::limits::{
+    COALESCED_FRAME_BYTES, FRAMES_IN_FLIGHT, PUSH_FRAME_BYTES, SHARED_PUSH_LATE_AFTER, VOID_TIMEOUT,
+};
 use crate::push::order::FrameDependents;
 use crate::push::part::{Part, Sequence};
 use crate::push::request::{Operation, Request};
@@ -28,17 +31,32 @@ struct Frame {
     bytes: usize,
     keys: usize,
     dependents: FrameDependents,
+    /// Whether it has parts of several pushes, and of several shards.
+    has_several: [bool; 2],
+    is_node_slow: bool,
 }
 
 impl Frame {
     /// Whether `part` may be added. An empty frame takes any part.
     fn accepts(&self, part: &Part) -> bool {
         self.parts.first().is_none_or(|(first, _)| {
+            let bytes = self.bytes + part.frame_bytes();
+            let holds_up = self.is_node_slow && self.has_several_with(part) == [true; 2];
             first.push.shares_frames_with(&part.push)
-                && self.bytes + part.frame_bytes() <= limit!(PUSH_FRAME_BYTES)
+                && !(part.push.is_small() && (holds_up || bytes as u64 > COALESCED_FRAME_BYTES))
+                && bytes <= limit!(PUSH_FRAME_BYTES)
                 && self.keys + part.keys() <= FRAME_KEYS_MAX as usize
                 && self.parts.len() < FRAME_GROUPS_MAX as usize
         })
+    }
+
+    fn has_several_with(&self, part: &Part) -> [bool; 2] {
+        let first = self.parts.first().map_or(part, |(first, _)| first);
+        let [pushes, shards] = self.has_several;
+        [
+            pushes || !Arc::ptr_eq(&first.push, &part.push),
+            shards || first.shard() != part.shard(),
+        ]
     }
 }
 
@@ -47,6 +65,7 @@ impl Frame {
 struct NodeRequests {
     /// How many more frames and voids the node may get.
     allowed: usize,
+    is_slow: bool,
     frames: Vec<Frame>,
     /// The first queued part of each shard that needs a session.
     sessionless: Vec<u64>,
@@ -67,9 +86,10 @@ impl Dispatcher {
     pub(super) fn dispatch(&mut self, node: Option<NodeId>, cx: &Context<'_>) {
         // Each running push may have its own frames in flight.
         let limit = FRAMES_IN_FLIGHT * self.deadlines.len().max(1);
-        let in_flight = self.nodes.entry(node).or_default().in_flight;
+        let state = self.nodes.entry(node).or_default();
         let mut batch = NodeRequests {
-            allowed: limit.saturating_sub(in_flight),
+            allowed: limit.saturating_sub(state.in_flight),
+            is_slow: Some(cx.now) < state.slow_until,
             ..NodeRequests::default()
         };
         let mut from = (0, false, 0);
@@ -93,11 +113,24 @@ impl Dispatcher {
             }
         }
         for frame in batch.frames {
+            let late = self.late_at(&frame, cx);
             let operation = Operation::Push(frame.parts);
             let subject = Subject::Parts(frame.numbers);
             self.send(frame.id, node, frame.timeout, operation, subject);
+            if let Some((at, request)) = late.zip(self.requests.get_mut(&frame.id)) {
+                request.late = Some((at, frame.has_several == [true; 2]));
+                self.late.insert((at, frame.id));
+            }
         }
         self.open_sessions(node, &batch.sessionless);
+    }
+
+    /// When a frame of small pushes is late. A lone push is not watched, as it holds up no other.
+    fn late_at(&self, frame: &Frame, cx: &Context<'_>) -> Option<Instant> {
+        (self.deadlines.len() > 1 && frame.parts[0].0.push.is_small()).then_some(())?;
+        let deadlines = frame.numbers.iter().map(|own| self.parts[own].deadline);
+        let left = deadlines.min()?.saturating_duration_since(cx.now);
+        Some(cx.now + SHARED_PUSH_LATE_AFTER.min(left / 4))
     }
 
     /// Fails if the map shows that no node serves the shard, or that a reset has not ended.
@@ -144,6 +177,8 @@ impl Dispatcher {
             bytes: 0,
             keys: 0,
             dependents: FrameDependents::default(),
+            has_several: [false; 2],
+            is_node_slow: batch.is_slow,
         };
         self.fill(&mut frame, number);
         batch.frames.push(frame);
@@ -177,6 +212,7 @@ impl Dispatcher {
         frame.timeout = frame.timeout.max(state.deadline);
         frame.bytes += state.part.frame_bytes();
         frame.keys += state.part.keys();
+        frame.has_several = frame.has_several_with(&state.part);
         frame.numbers.push(number);
         frame.parts.push((state.part.clone(), sequence));
         self.order.followers(number, &mut frame.dependents)
@@ -243,6 +279,7 @@ impl Dispatcher {
             node,
             timeout,
             subject,
+            late: None,
         };
         self.requests.insert(id, in_flight);
         let request = Request {
@@ -258,6 +295,9 @@ impl Dispatcher {
         let request = self.requests.remove(&id)?;
         self.nodes.entry(request.node).or_default().in_flight -= 1;
         self.dirty.insert(request.node);
+        if let Some((at, _)) = request.late {
+            self.late.remove(&(at, id));
+        }
         Some(request.subject)
     }
 

@@ -18,7 +18,7 @@ use crate::retry::Backoff;
 pub(in crate::push) struct PushId(pub(super) u64);
 
 /// Names a request until its reply.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(in crate::push) struct RequestId(pub(super) u64);
 
 /// An unfinished part.
@@ -98,6 +98,8 @@ pub(super) struct NodeState {
     /// the session's window waits for them. As in `Dispatcher::delayed`, entries may be stale.
     pub(super) queue: BTreeSet<(u32, bool, u64)>,
     pub(super) in_flight: usize,
+    /// Until then the node counts as slow, so that small pushes share frames only within a shard.
+    pub(super) slow_until: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -105,6 +107,9 @@ pub(super) struct InFlight {
     pub(super) node: Option<NodeId>,
     pub(super) timeout: Instant,
     pub(super) subject: Subject,
+    /// When a frame of small pushes is late, and whether one of them may be waiting for a shard
+    /// that only another needs.
+    pub(super) late: Option<(Instant, bool)>,
 }
 
 /// What a request is about.

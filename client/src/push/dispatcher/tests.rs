@@ -77,6 +77,12 @@ impl World {
 
     /// Pushes `label` as the first value of each key.
     fn push(&mut self, label: u64, keys: &[u64], within: Duration) -> PushId {
+        let id = self.queue(label, keys, within);
+        self.step(|_, _| id)
+    }
+
+    /// Like `push`, but leaves the sending to the next step.
+    fn queue(&mut self, label: u64, keys: &[u64], within: Duration) -> PushId {
         let (router, mode) = (&self.dispatcher.router, PushMode::Add);
         let values = vec![label as f32; keys.len() * router.spec.schema.dim() as usize];
         let merged = merge(router, mode, keys, Values::F32(&values), Extras::default());
@@ -87,12 +93,10 @@ impl World {
             lr: None,
             path: PathChoice::Auto,
         };
-        let deadline = self.now + within;
-        self.step(|dispatcher, cx| {
-            let id = dispatcher.submit(Arc::new(push), cx);
-            dispatcher.start(id, deadline);
-            id
-        })
+        let cx = Context::new(self.now, 0.5, &self.budget);
+        let id = self.dispatcher.submit(Arc::new(push), &cx);
+        self.dispatcher.start(id, self.now + within);
+        id
     }
 
     /// What the shards and the catalogue do with a request.
@@ -296,6 +300,56 @@ fn a_slow_node_holds_back_only_its_own_frames() {
     assert!(world.succeeded(id));
 }
 
+/// I-2: the late frame arrives too, and no push is applied twice.
+#[test]
+fn small_pushes_share_a_frame_but_no_stalled_shard() {
+    let mut world = World::new(1, 2, 1);
+    let router = world.dispatcher.router.clone();
+    let is_first = |key: &u64| router.shard(*key).is_ok_and(|shard| shard == 0);
+    let (stalled, healthy): (Vec<_>, Vec<_>) = (0..20).partition(is_first);
+    world.push(0, &[stalled[0], healthy[0]], SECOND);
+    world.heal();
+    let within = Duration::from_millis(20);
+    let queue = |world: &mut World, at: usize| {
+        let ids = [stalled[at], healthy[at]].map(|key| world.queue(1, &[key], within));
+        world.step(|_, _| ids)
+    };
+    let first = queue(&mut world, 0);
+    assert_eq!(world.requests.len(), 1);
+    world.silence(within / 4);
+    assert_eq!(world.requests.len(), 3, "each shard gets a frame");
+    world.answer(2);
+    assert!(world.succeeded(first[1]) && !world.finished.contains_key(&first[0]));
+    let second = queue(&mut world, 1);
+    world.answer(3);
+    assert!(
+        world.succeeded(second[1]),
+        "later pushes do not wait at all"
+    );
+    world.heal();
+    assert!(world.succeeded(first[0]) && world.succeeded(second[0]));
+    assert!(
+        world
+            .applied
+            .values()
+            .all(|all| all == &[0, 1] || all == &[1])
+    );
+
+    world.silence(SECOND);
+    queue(&mut world, 0);
+    assert_eq!(world.requests.len(), 1, "they share again");
+}
+
+#[test]
+fn a_small_push_does_not_travel_with_a_large_one() {
+    let mut world = World::new(1, 1, 1);
+    world.push(0, &[0], SECOND);
+    world.heal();
+    world.queue(1, &[0], SECOND);
+    world.push(2, &Vec::from_iter(1..1000), SECOND);
+    assert_eq!(world.requests.len(), 2);
+}
+
 /// I-2: pushes are lost, delayed, timed out, cancelled and resumed at random. No key gets a push
 /// twice or out of order, reports are true, and resuming applies exactly what was missing.
 #[test]
@@ -313,7 +367,10 @@ fn pushes_apply_once_and_in_order() {
                         (0..3).map(|_| rng.random_range(0..keys_max)).collect();
                     let (keys, within) =
                         (Vec::from_iter(keys), SECOND * rng.random_range(1..40) / 4);
-                    pushes.push((world.push(pushes.len() as u64, &keys, within), keys));
+                    pushes.push((world.queue(pushes.len() as u64, &keys, within), keys));
+                    if rng.random_bool(0.7) {
+                        world.step(|_, _| ());
+                    }
                 }
                 8..14 if requests > 0 => world.answer(rng.random_range(0..requests)),
                 14..16 if requests > 0 => world.lose(rng.random_range(0..requests)),
@@ -328,6 +385,7 @@ fn pushes_apply_once_and_in_order() {
                 _ => drop(world.silence(SECOND / 20)),
             }
         }
+        world.step(|_, _| ());
         world.heal();
         world.deliver_strays();
         check_reports(&world, &pushes, seed);
