@@ -108,6 +108,7 @@ pub struct Connection {
 impl Connection {
     fn open(settings: ClientSettings) -> Result<Arc<Self>> {
         handle::watch_forks()?;
+        ::mneme_client::log_queue::install();
         Ok(Arc::new(Self {
             client: blocking::Client::connect_with_settings(settings)?,
             pushes: PushQueue::default(),

@@ -13,8 +13,8 @@
 //!
 //! # Where what is
 //!
-//! * `error`, `client`, `table`, `bundle`, `pull`, `job`, `push`, `engram`, `view`, `cache`: the
-//!   sections of the header.
+//! * `error`, `client`, `table`, `bundle`, `pull`, `job`, `push`, `engram`, `view`, `cache`,
+//!   `log`: the sections of the header.
 //! * `foreign`: checks pointers and turns them into references. `handle`: handles, and forks.
 //! * `background`, `push_queue`: callbacks and background pushes, in safe code.
 
@@ -30,6 +30,7 @@ mod foreign;
 mod handle;
 mod job;
 mod limits;
+mod log;
 mod pull;
 mod push;
 mod push_queue;

@@ -62,13 +62,6 @@ pub const MEMBERS_DEADLINE: Duration = Duration::from_secs(60);
 /// How long one member may take to report which members it can reach, when there is no leader.
 pub const MEMBER_DEADLINE: Duration = Duration::from_secs(2);
 
-/// The largest burst of log lines from one call site. It is enough to name the nodes of a failed
-/// rack.
-pub const LOG_LINES_AT_ONCE: u32 = 10;
-
-/// After a burst, a call site logs one line per this interval. That keeps a year's log small.
-pub const LOG_LINES_APART: Duration = Duration::from_secs(10);
-
 /// The most nodes of one `mneme dev`. All of them share one process and its memory.
 pub const DEV_NODES_MAX: u32 = 64;
 

@@ -16,7 +16,7 @@ use mneme_client::{ClientConfig, ClientSettings};
 use mneme_proto::repository::check_local;
 
 /// Keys of the file that configure clients rather than stand for an option.
-const CLIENT_KEYS: [&str; 16] = [
+const CLIENT_KEYS: [&str; 17] = [
     "catalogue",
     "identity",
     "tenant",
@@ -33,6 +33,7 @@ const CLIENT_KEYS: [&str; 16] = [
     "tcp",
     "cache_bytes",
     "max_staleness",
+    "slow_after",
 ];
 
 /// A parsed TOML file.
@@ -322,7 +323,11 @@ mod tests {
         let error = toml::from_str::<ClientConfig>("other = 1").unwrap_err();
         let taken: Vec<_> = error.message().split('`').skip(3).step_by(2).collect();
         assert_eq!(
-            [&taken[..], &["tcp", "cache_bytes", "max_staleness"]].concat(),
+            [
+                &taken[..],
+                &["tcp", "cache_bytes", "max_staleness", "slow_after"]
+            ]
+            .concat(),
             CLIENT_KEYS
         );
     }

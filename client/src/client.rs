@@ -26,6 +26,7 @@ use crate::options::ChangeReport;
 use crate::push::PushOrder;
 use crate::row_cache::CacheStats;
 use crate::settings::ClientSettings;
+use crate::stats::ClientStats;
 use crate::table::Table;
 use crate::table::existing::check_same;
 use crate::table::open::Tables;
@@ -102,6 +103,13 @@ impl Client {
     #[must_use]
     pub fn cache_stats(&self) -> CacheStats {
         self.0.cluster.row_caches.stats()
+    }
+
+    /// Counts this client's pulls and pushes by table, and its requests by node, since it
+    /// connected. It does no I/O. A table's counts outlast its handles, for the last 1,024 tables.
+    #[must_use]
+    pub fn stats(&self) -> ClientStats {
+        self.0.stats()
     }
 
     /// Pairs two clients that a language binding presents as one. A push of either client then

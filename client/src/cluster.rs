@@ -15,12 +15,15 @@ use mneme_net::catalogue::MapFetcher;
 use mneme_net::{CatalogueError, CatalogueLink, Endpoint, Identity, LinkOptions};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
 use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::TableSpec;
 use mneme_proto::tenant::TenantRequest;
 use tokio::runtime::Handle;
 use tokio::time::timeout_at;
 
+use crate::call_log::CallLog;
 use crate::clock::halfway;
 use crate::config::{ClientConfig, TENANT_DEFAULT};
+use crate::counts::{ClientCounts, TableCounts};
 use crate::error::ClientError;
 use crate::limits::{HEDGE_SHARE, LAST_WORD, LINKS_CLOSED_WITHIN};
 use crate::paths::frames::io_threads::IoEndpoint;
@@ -49,6 +52,8 @@ pub(crate) struct ClusterLinks {
     pub(crate) runtime: Handle,
     /// See [`ClientSettings::full_names`].
     pub(crate) full_names: bool,
+    pub(crate) calls: CallLog,
+    pub(crate) counts: Mutex<ClientCounts>,
     used_tenants: Mutex<BTreeMap<String, Option<String>>>,
     is_closed: AtomicBool,
 }
@@ -82,6 +87,8 @@ impl ClusterLinks {
             max_staleness: settings.max_staleness,
             runtime: Handle::current(),
             full_names: settings.full_names,
+            calls: CallLog::new(settings.slow_after),
+            counts: Mutex::default(),
             used_tenants: Mutex::default(),
             is_closed: AtomicBool::new(false),
             endpoint,
@@ -154,6 +161,15 @@ impl ClusterLinks {
             true => format!("{tenant}/{name}"),
             false => name.into(),
         }
+    }
+
+    /// The counts of a table that is being opened.
+    pub(crate) fn counts_of(&self, table: &TableSpec) -> Arc<TableCounts> {
+        let name = match table.tenant == self.config.tenant {
+            true => table.name.clone(),
+            false => table.full_name(),
+        };
+        lock(&self.counts).open(name, table.padding_key)
     }
 
     /// Sends a request that the catalogue answers with a table map, and returns the encoded map.

@@ -48,6 +48,8 @@
 //!   `snapshots`: repositories, and the requests by which `mneme_admin` takes snapshots.
 //! * `maps`: the cached map of each table, and how it follows the catalogue. `router`: routes a key
 //!   to its shard and node.
+//! * `counts`, `stats`: what calls have done. `call_log`: the event of a slow or failed one.
+//!   `log_queue`: the log of Python and C.
 //! * `retry`: whether a failed call is tried again.
 //! * `paths`: which path a call takes, and the paths: frames by QUIC, RDMA or a Unix socket, rows
 //!   read in place or by RDMA READ.
@@ -75,10 +77,12 @@ mod backups;
 pub mod blocking;
 mod bundles;
 mod caches;
+mod call_log;
 mod client;
 mod clock;
 mod cluster;
 mod config;
+mod counts;
 mod create_options;
 #[doc(hidden)] // shared with the command line
 pub mod discovery;
@@ -87,6 +91,8 @@ mod error;
 mod interrupt;
 mod lateness;
 pub mod limits;
+#[doc(hidden)] // for bindings
+pub mod log_queue;
 mod maintenance;
 mod many;
 mod maps;
@@ -106,6 +112,7 @@ mod settings;
 mod shared_map;
 mod signal;
 mod snapshots;
+mod stats;
 mod table;
 mod task;
 mod tenants;
@@ -182,6 +189,7 @@ pub use registered::Registered;
 pub use router::MapError;
 pub use row_cache::CacheStats;
 pub use settings::{ClientSettings, PushSettings};
+pub use stats::{CallStats, ClientStats, NodeStats, TableStats};
 pub use table::Table;
 pub use table::describe::{ShardReport, TableReport};
 pub use table::missing::MissingShard;

@@ -456,6 +456,26 @@ pub(crate) const RDMA_ATTACHES_APART: Duration = Duration::from_secs(1);
 /// The default number of slot hints (cached row positions for RDMA) per table: 34 MiB when full.
 pub(crate) const RDMA_HINTS_DEFAULT: usize = 1_500_000;
 
+/// The default of `slow_after`. It is far above any healthy call of a serving path.
+pub(crate) const SLOW_AFTER_DEFAULT: Duration = Duration::from_millis(100);
+
+/// A client logs at most one slow and one failed call in this time.
+pub(crate) const CALLS_LOGGED_EVERY: Duration = Duration::from_secs(1);
+
+/// The largest burst of log lines from one call site. It is enough to name the nodes of a failed
+/// rack.
+pub(crate) const LOG_LINES_AT_ONCE: u32 = 10;
+
+/// After a burst, a call site logs one line per this interval. That keeps a year's log small.
+pub(crate) const LOG_LINES_APART: Duration = Duration::from_secs(10);
+
+/// The most events that wait for a binding to take them. Older ones are dropped.
+pub(crate) const LOG_EVENTS_QUEUED: usize = 1024;
+
+/// The statistics of so many tables are kept after their last handle, at 1 KiB each. A server that
+/// follows a bundle opens new tables every day.
+pub(crate) const CLOSED_TABLES_COUNTED: usize = 1024;
+
 /// Threads beyond this number share their counters and their state of busy polling with others.
 pub(crate) const THREAD_STRIPES: usize = 128;
 

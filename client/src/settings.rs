@@ -10,6 +10,7 @@ use mneme_net::tcp::TcpMode;
 use mneme_proto::limits::MAX_STALENESS;
 
 use crate::config::{self, ClientConfig, ConfigError, Span};
+use crate::limits::SLOW_AFTER_DEFAULT;
 use crate::options::PushOptions;
 
 /// All settings of a client, for [`crate::Client::connect_with_settings`]. In TOML they are the
@@ -19,6 +20,7 @@ use crate::options::PushOptions;
 /// tcp = "tls"                      # or "off"; "clear": no encryption, if a node allows it too
 /// cache_bytes = 0                  # memory for hot rows of sealed tables, such as "1GiB"
 /// max_staleness = "0s"             # or 1s to 30s: any copy may answer for mutable rows
+/// slow_after = "100ms"             # a pull or push that takes longer is logged
 /// ```
 #[derive(Debug, Clone)]
 #[non_exhaustive]
@@ -31,6 +33,9 @@ pub struct ClientSettings {
     pub cache_bytes: u64,
     /// The bound with which tables are opened: see [`crate::Table::with_max_staleness`].
     pub max_staleness: Option<Duration>,
+    /// A pull or push that takes this long leaves an event of the level INFO and the target
+    /// `mneme::calls`, as one that fails does. It also counts in [`crate::CallStats::slow_calls`].
+    pub slow_after: Duration,
     /// Whether errors name the client's own tables as `TENANT/TABLE` too, so that the commands
     /// which they suggest mean the same table to everybody. [`Client::stop_obstacles`] then names
     /// all tables in that form. It cannot be set in TOML.
@@ -49,6 +54,7 @@ impl From<ClientConfig> for ClientSettings {
             tcp: TcpMode::default(),
             cache_bytes: 0,
             max_staleness: None,
+            slow_after: SLOW_AFTER_DEFAULT,
             full_names: false,
             connect_deadline: None,
         }
@@ -95,10 +101,12 @@ impl ClientSettings {
         let tcp = keys.remove("tcp");
         let cache_bytes = keys.remove("cache_bytes");
         let max_staleness = keys.remove("max_staleness");
+        let slow_after = keys.remove("slow_after");
         let settings = Self {
+            slow_after: parse_time("slow_after", slow_after)?.unwrap_or(SLOW_AFTER_DEFAULT),
             tcp: tcp.map_or(Ok(TcpMode::default()), parse_tcp)?,
             cache_bytes: cache_bytes.map_or(Ok(0), parse_cache_bytes)?,
-            max_staleness: max_staleness.map(parse_staleness).transpose()?,
+            max_staleness: parse_time("max_staleness", max_staleness)?,
             ..Self::from(keys.try_into::<ClientConfig>().map_err(invalid)?)
         };
         settings.validate()?;
@@ -120,6 +128,9 @@ impl ClientSettings {
         }
         if let Some(bound) = self.max_staleness {
             text += &format!("max_staleness = \"{}\"\n", Span(bound));
+        }
+        if self.slow_after != SLOW_AFTER_DEFAULT {
+            text += &format!("slow_after = \"{}\"\n", Span(self.slow_after));
         }
         Ok(text)
     }
@@ -161,11 +172,17 @@ fn parse_cache_bytes(value: toml::Value) -> Result<u64, ConfigError> {
     })
 }
 
-fn parse_staleness(value: toml::Value) -> Result<Duration, ConfigError> {
-    let span = value.as_str().and_then(|text| text.parse::<Span>().ok());
-    let why = || format!("{value} is no time: give one such as \"10s\"");
-    span.map(|span| span.0)
-        .ok_or_else(|| ConfigError::value("max_staleness", why()))
+fn parse_time(
+    key: &'static str,
+    value: Option<toml::Value>,
+) -> Result<Option<Duration>, ConfigError> {
+    let parse = |value: toml::Value| {
+        let span = value.as_str().and_then(|text| text.parse::<Span>().ok());
+        let why = || format!("{value} is no time: give one such as \"10s\"");
+        span.map(|span| span.0)
+            .ok_or_else(|| ConfigError::value(key, why()))
+    };
+    value.map(parse).transpose()
 }
 
 pub(crate) fn check_staleness(bound: Option<Duration>) -> Result<(), String> {
@@ -230,13 +247,15 @@ mod tests {
 
     #[test]
     fn later_keys_are_read_and_written() {
-        let text = format!("{BASE}tcp = 'clear'\ncache_bytes = '2MiB'");
+        let text = format!("{BASE}tcp = 'clear'\ncache_bytes = '2MiB'\nslow_after = '5ms'");
         let written = ClientSettings::from_toml(&text).unwrap().to_toml().unwrap();
         let settings = ClientSettings::from_toml(&written).unwrap();
         assert_eq!(
             (settings.tcp, settings.cache_bytes),
             (TcpMode::Clear, 2 << 20)
         );
+
+        assert_eq!(settings.slow_after, Duration::from_millis(5));
 
         let plain = ClientSettings::from_toml(BASE).unwrap();
         assert_eq!((plain.tcp, plain.cache_bytes), (TcpMode::Tls, 0));
@@ -249,6 +268,7 @@ mod tests {
             ("tcp = true", "tcp: true is none of"),
             ("cache_bytes = -1", "cache_bytes: -1 is no size"),
             ("cache_bytes = '1000TiB'", "more than this host's"),
+            ("slow_after = 5", "slow_after: 5 is no time"),
             ("cache = 1", "unknown field `cache`"),
             ("deadline = '0s'", "deadline"),
         ] {

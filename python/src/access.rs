@@ -34,9 +34,3 @@ pub fn remaining_access(
         Ok(remaining.lines)
     })
 }
-
-/// Takes the warnings about tenants that this client created implicitly by creating a table.
-#[pyfunction]
-pub fn take_warnings(py: Python<'_>, link: &Link) -> PyResult<Vec<String>> {
-    link.call(py, None, |client| Ok(client.take_warnings()))
-}

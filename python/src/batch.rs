@@ -21,6 +21,7 @@ use crate::arrays::read_keys;
 use crate::bags::{Bags, Mode, Rows, Stored, distinct, distinct_numbers};
 use crate::errors;
 use crate::keys::Keys;
+use crate::log::detached;
 use crate::table::{Opened, Table};
 
 type Any<'py> = Bound<'py, PyAny>;
@@ -319,7 +320,10 @@ impl Batch {
                 origins.push(opened);
             }
             let client = first.live.own(py)?;
-            for (pulled, opened) in py.detach(|| client.pull_many(pulls)).iter().zip(origins) {
+            for (pulled, opened) in detached(py, || client.pull_many(pulls))?
+                .iter()
+                .zip(origins)
+            {
                 let Err(error) = pulled else { continue };
                 let exception = opened.origin().exception(py, error);
                 if matches!(error, ClientError::Interrupted) {

@@ -16,6 +16,7 @@ use crate::arrays::{Plain, check_disjoint, is_writeable};
 use crate::errors;
 use crate::fork::ProcessLocal;
 use crate::link::{Link, Live, json};
+use crate::log::detached;
 use crate::table::deadline_of;
 
 /// For each value, its buffers.
@@ -58,7 +59,7 @@ impl CacheLink {
             }
         };
         let cache = cache.own(py)?;
-        let done = py.detach(|| call(cache));
+        let done = detached(py, || call(cache))?;
         if let Err(ClientError::Refused(Refusal::UnknownTable { .. })) = &done {
             // The next call finds a cache that is created again under this name.
             *lock(&self.opened) = None;

@@ -12,6 +12,7 @@ use serde::Deserialize;
 use crate::arrays::{Shape, read_keys};
 use crate::errors;
 use crate::fork::ProcessLocal;
+use crate::log::detached;
 use crate::table::{Opened, Table, deadline_of};
 
 /// Looks up a table's rows by tokens. `mneme.engram.Engram` wraps it.
@@ -165,7 +166,7 @@ impl Lookup {
         let texts = Texts::read(tokens)?;
         let engram = engram.own(py)?;
         let texts = texts.last(wanted.last);
-        let ticket = py.detach(|| engram.prefetch(&texts, wanted.layer));
+        let ticket = detached(py, || engram.prefetch(&texts, wanted.layer))?;
         let ticket = ticket.map_err(|error| self.table.get().error(py, &error))?;
         Ok(Ticket {
             table: self.table.clone_ref(py),

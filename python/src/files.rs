@@ -20,6 +20,7 @@ use serde::Deserialize;
 
 use crate::errors::{self, OnProgress};
 use crate::link::Link;
+use crate::log::detached;
 use crate::table::deadline_of;
 
 /// The options that every source of a version has: see `mneme.files.version_options`.
@@ -237,7 +238,7 @@ pub fn export_file(
     let deadline = deadline_of(py, deadline)?;
     let live = link.live(py)?;
     let client = live.own(py)?;
-    let exported = py.detach(|| {
+    let exported = detached(py, || {
         let table = client.table(name)?;
         Export::new(path)
             .state(state)
@@ -247,7 +248,7 @@ pub fn export_file(
             .cast(cast)
             .deadline(deadline)
             .run(&table)
-    });
+    })?;
     let report = exported.map_err(|error| export_error(py, name, &error))?;
     json(py, &report)
 }

@@ -304,6 +304,7 @@ impl Job {
 
     /// Takes the result, which is possible once: a pull's rows, or a push's report.
     pub fn take<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
+        crate::log::forward(py)?;
         let outcome = lock(&self.state(py)?.progress).outcome.take();
         let table = match (&self.kind, outcome) {
             (Kind::Pull(to), Some(Outcome::Pulled(parts))) => return to.deliver(py, parts),

@@ -6,6 +6,7 @@
 //! * `batch`: the forward and backward passes of `mneme.torch`. `bags`: their arithmetic.
 //! * `jobs`, `notifier`: background calls, and notifying an event loop of their end.
 //! * `engram`: row lookup by tokens. `files`: import and export. `snapshots`: also repositories.
+//! * `log`: the client's log.
 //! * `errors`: the client's errors as the package's exceptions. `resume`: failed pushes.
 //! * `spec`: the specs of new tables. `versions`: versions that many processes write.
 //! * `caches`: values by name. `views`: sealed rows without a copy. `bundles`: whole models.
@@ -35,6 +36,7 @@ mod jobs;
 mod keys;
 mod limits;
 mod link;
+mod log;
 mod many;
 mod names;
 mod normalize;
@@ -62,7 +64,7 @@ use pyo3::prelude::*;
 mod _mneme {
     #[pymodule_export]
     use crate::{
-        access::{remaining_access, table_access, take_warnings},
+        access::{remaining_access, table_access},
         batch::{Batch, is_finite, keys_to_pull, look_up},
         bundles::{BundleLink, BundleReader, OpenedVersion},
         caches::{CacheLink, create_cache, list_caches},

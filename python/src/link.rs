@@ -16,6 +16,7 @@ use serde::Serialize;
 
 use crate::errors::{self, SIGNALS};
 use crate::fork::ProcessLocal;
+use crate::log::detached;
 use crate::names::Names;
 use crate::registered::Registration;
 use crate::spec::Wanted;
@@ -98,7 +99,7 @@ impl Link {
     ) -> PyResult<T> {
         let live = self.live(py)?;
         let client = live.own(py)?;
-        let done = py.detach(|| call(client));
+        let done = detached(py, || call(client))?;
         done.map_err(|error| errors::of_lookup(py, client, table, &error))
     }
 
@@ -121,7 +122,8 @@ impl Link {
 type Connect = fn(ClientSettings) -> Result<blocking::Client, ClientError>;
 
 fn connect(py: Python<'_>, settings: &ClientSettings, make: Connect) -> PyResult<Arc<Live>> {
-    let connected = py.detach(|| make(settings.clone()));
+    mneme_client::log_queue::install();
+    let connected = detached(py, || make(settings.clone()))?;
     let client = connected.map_err(|error| errors::of_client(py, None, &error))?;
     Ok(Arc::new(ProcessLocal::new(client)))
 }
@@ -183,15 +185,15 @@ impl Link {
     }
 
     /// Closes the links, if this process made them, and tells the peers.
-    fn close(&self, py: Python<'_>) {
+    fn close(&self, py: Python<'_>) -> PyResult<()> {
         let connection = std::mem::replace(&mut *lock(&self.live), Connection::Closed);
         self.names.clear();
-        let Connection::Made(live) = connection else {
-            return;
-        };
-        if let Some(client) = live.get() {
-            py.detach(|| client.clone().close());
+        if let Connection::Made(live) = connection
+            && let Some(client) = live.get()
+        {
+            detached(py, || client.clone().close())?;
         }
+        Ok(())
     }
 
     fn create_table(
@@ -362,6 +364,12 @@ impl Link {
 
     fn rdma_stats(&self, py: Python<'_>) -> PyResult<String> {
         self.call(py, None, |client| json(&client.rdma_stats()))
+    }
+
+    /// A forked child that has not connected yet does not wait for the catalogue here.
+    fn stats(&self, py: Python<'_>) -> PyResult<String> {
+        self.live_at_once(py)?;
+        self.call(py, None, |client| json(&client.stats()))
     }
 
     fn cache_stats(&self, py: Python<'_>) -> PyResult<String> {

@@ -9,6 +9,7 @@ use crate::arrays::Plain;
 use crate::jobs::{self, Job};
 use crate::keys::Keys;
 use crate::link::Link;
+use crate::log::detached;
 use crate::table::{Opened, Pushed, Table, deadline_of, push_mode, push_settings};
 
 type Any<'py> = Bound<'py, PyAny>;
@@ -90,10 +91,10 @@ pub fn push_many<'py>(
         lent.push(one.settings(push.settings.clone()));
     }
     let client = first.opened.live.own(py)?;
-    let pushed = py.detach(|| {
+    let pushed = detached(py, || {
         client.wait_for_jobs_to_begin();
         client.push_many(lent)
-    });
+    })?;
     let results = pushes
         .iter()
         .zip(pushed)

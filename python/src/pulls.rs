@@ -18,6 +18,7 @@ use crate::errors;
 use crate::jobs::Job;
 use crate::keys::Keys;
 use crate::link::{Link, Live};
+use crate::log::detached;
 use crate::names::Named;
 use crate::pulling::{self, Part, is_gone, may_be_outdated};
 use crate::table::{Opened, Table, deadline_of, pull_options};
@@ -162,7 +163,7 @@ fn pull_open<'py>(
         lent.push(pull.options(own.options));
     }
     let client = live.own(py)?;
-    let pulled = py.detach(|| client.pull_many(lent));
+    let pulled = detached(py, || client.pull_many(lent))?;
     if (pulled.iter()).any(|own| matches!(own, Err(ClientError::Interrupted))) {
         return Err(errors::of_client(py, None, &ClientError::Interrupted));
     }

@@ -11,6 +11,7 @@ use pyo3::types::{PyTuple, PyType};
 use crate::errors;
 use crate::fork::ProcessLocal;
 use crate::link::Live;
+use crate::log::detached;
 use crate::table::{Pushed, deadline_of};
 
 /// The client and the table of a call. It does not keep the client alive.
@@ -76,7 +77,7 @@ impl FailedPush {
             return Err(errors::plain(py, "MnemeError", line));
         };
         let deadline = deadline_of(py, deadline)?;
-        let resumed = py.detach(|| client.resume(failure, deadline));
+        let resumed = detached(py, || client.resume(failure, deadline))?;
         resumed
             .map(Pushed::from)
             .map_err(|error| self.origin.exception(py, &error))

@@ -10,6 +10,7 @@ use pyo3::prelude::*;
 use crate::arrays::byte_array;
 use crate::errors;
 use crate::fork::ProcessLocal;
+use crate::log::detached;
 
 /// A scan under way.
 #[pyclass(frozen, module = "mneme._mneme")]
@@ -41,7 +42,7 @@ impl Scan {
         };
         let slot = self.scan.get().ok_or_else(busy)?;
         let mut scan = lock(slot).take().ok_or_else(busy)?;
-        let next = py.detach(|| scan.next(rows_max));
+        let next = detached(py, || scan.next(rows_max))?;
         *lock(slot) = Some(scan);
         let next = next.map_err(|error| errors::of_client(py, Some(&self.table), &error))?;
         let Some(piece) = next else { return Ok(None) };

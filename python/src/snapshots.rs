@@ -21,6 +21,7 @@ use crate::errors::{self, OnProgress};
 use crate::files::{VersionOptions, json, line, with_version};
 use crate::fork::ProcessLocal;
 use crate::link::Link;
+use crate::log::detached;
 use crate::table::deadline_of;
 
 fn raise(py: Python<'_>, error: &SnapshotError) -> PyErr {
@@ -44,7 +45,7 @@ fn call<T: Send>(
 ) -> PyResult<T> {
     let live = link.live(py)?;
     let client = live.own(py)?;
-    py.detach(|| errors::interruptible(|check| work(client, check)))?
+    detached(py, || errors::interruptible(|check| work(client, check)))??
         .map_err(|error| raise(py, &error))
 }
 

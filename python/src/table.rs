@@ -25,6 +25,7 @@ use crate::jobs::{Job, Push, begin_pushes};
 use crate::keys::Keys;
 use crate::limits::{COPIED_BYTES_MAX, DEADLINE_MAX_S, KEYS_KEPT};
 use crate::link::{Link, Live};
+use crate::log::detached;
 use crate::pulls::{self, Form, Wanted};
 use crate::resume::Origin;
 use crate::rows::{Decoder, RowType};
@@ -90,11 +91,11 @@ impl Opened {
             None => link.live(py)?,
         };
         let client = live.own(py)?;
-        let found = py.detach(|| {
+        let found = detached(py, || {
             client
                 .table_within(name, deadline)?
                 .with_max_staleness(bound)
-        });
+        })?;
         let table = found.map_err(|error| errors::of_lookup(py, client, Some(name), &error))?;
         Self::of(py, live, table)
     }
@@ -489,10 +490,10 @@ impl Table {
         let statuses = &mut buffers.statuses;
         let done = if opened.rows.is_stored(&rows, keys.len()) {
             let bytes = rows.bytes_mut();
-            py.detach(|| keys.pull(table, bytes, statuses, &options))
+            detached(py, || keys.pull(table, bytes, statuses, &options))?
         } else {
             let numbers = rows.floats_mut().unwrap_or_default();
-            let pulled = py.detach(|| keys.pull_f32(table, numbers, &options));
+            let pulled = detached(py, || keys.pull_f32(table, numbers, &options))?;
             pulled.map(|found| *statuses = found)
         };
         done.map_err(|error| self.error(py, &error))?;
@@ -538,7 +539,7 @@ impl Table {
         let mut rows = Plain::new(&numpy::dtype::<u8>(py), &shape)?;
         let bytes = rows.bytes_mut();
         let mut statuses = vec![Status::Missing; copied.len()];
-        let pulled = py.detach(|| copied.pull(table, bytes, &mut statuses, &options));
+        let pulled = detached(py, || copied.pull(table, bytes, &mut statuses, &options))?;
         pulled.map_err(|error| self.error(py, &error))?;
         Ok(rows.into_array().into_any())
     }
@@ -560,7 +561,7 @@ impl Table {
             with_state: true,
             ..PullOptions::default()
         };
-        py.detach(|| copied.pull(table, bytes, &mut statuses, &options))
+        detached(py, || copied.pull(table, bytes, &mut statuses, &options))?
             .map_err(|error| self.error(py, &error))?;
         Ok(records.into_array().into_any())
     }
@@ -576,8 +577,9 @@ impl Table {
             with_state: true,
             ..PushOptions::default()
         });
-        let done =
-            py.detach(|| copied.push(table, PushMode::Assign, Values::Rows(records), &settings));
+        let done = detached(py, || {
+            copied.push(table, PushMode::Assign, Values::Rows(records), &settings)
+        })?;
         done.map(Pushed::from)
             .map_err(|error| opened.origin().exception(py, &error))
     }
@@ -628,10 +630,10 @@ impl Table {
         let keys = &buffers.keys;
         let lent = opened.rows.lend(plain.as_ref());
         let client = opened.live.own(py)?;
-        let done = py.detach(|| {
+        let done = detached(py, || {
             client.wait_for_jobs_to_begin();
             keys.push(table, mode, lent, &settings)
-        });
+        })?;
         buffers.give_back();
         done.map(Pushed::from)
             .map_err(|error| opened.origin().exception(py, &error))

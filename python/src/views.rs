@@ -16,6 +16,7 @@ use crate::errors;
 use crate::files::report_import;
 use crate::fork::ProcessLocal;
 use crate::link::{Link, json};
+use crate::log::detached;
 use crate::table::{Table, deadline_of};
 
 /// The memory of a view. It is the base of the view's arrays, and lasts as long as they do.
@@ -33,10 +34,10 @@ impl Mapping {
     fn new(py: Python<'_>, table: &Table, partial: bool) -> PyResult<Self> {
         let opened = table.opened(py)?;
         let own = opened.table(py)?;
-        let view = py.detach(|| match partial {
+        let view = detached(py, || match partial {
             true => own.partial_view(),
             false => own.view(),
-        });
+        })?;
         let view = Arc::new(view.map_err(|error| table.error(py, &error))?);
         let _kept = ProcessLocal::new(Arc::clone(&view));
         Ok(Self { view, _kept })

@@ -20,10 +20,10 @@ use tokio::sync::{Notify, oneshot};
 
 use super::jobs::Jobs;
 use crate::cluster::ClusterLinks;
+use crate::counts::stripe;
 use crate::error::ClientError;
 use crate::interrupt::Interrupts;
 use crate::limits::{TENDED_EVERY, THREAD_STRIPES};
-use crate::pull::counts::stripe;
 
 /// A runtime on the callers' thread. All handles of a client share it.
 pub(crate) struct Driver {

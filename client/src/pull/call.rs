@@ -24,7 +24,8 @@ use tokio::time::sleep_until;
 
 use super::frames::Sent;
 use super::stages::{Pull, Stage, Step, Wait};
-use super::{Outcome, PullArgs};
+use super::trouble::{Trouble, Waited};
+use super::{Outcome, PullArgs, Puller};
 use crate::cluster::ClusterLinks;
 use crate::error::{ClientError, NodeFault};
 use crate::limits::{
@@ -55,12 +56,24 @@ pub(crate) struct Call<'a> {
     review_at: Option<Instant>,
     /// Whether it has dropped a request that was unanswered.
     has_abandoned: bool,
+    /// Whether all its tables have ended.
+    has_ended: bool,
+    trouble: Option<Box<Trouble<'a>>>,
 }
 
 enum Slot<'a> {
     Running(Pull<'a>),
-    Waiting(BoxFuture<'a, Pull<'a>>),
+    Waiting(BoxFuture<'a, Pull<'a>>, Waiting<'a>),
     Done(Outcome),
+}
+
+/// What is known of a pull while its future has it.
+#[derive(Clone, Copy)]
+struct Waiting<'a> {
+    /// Its table and the number of its keys.
+    pull: (&'a Puller, usize),
+    on: Waited,
+    since: Instant,
 }
 
 /// The call's requests to one node.
@@ -72,6 +85,10 @@ struct Node<'a> {
     sent: Vec<(Vec<Item>, Sent, Way)>,
     /// The node's count of answers, and when it was last seen to change.
     heard: (u64, Instant),
+    /// When the call's latest wait for the node began, and when its last answer came.
+    awaited: [Instant; 2],
+    /// The time of its earlier waits.
+    waited: Duration,
 }
 
 struct Request {
@@ -116,6 +133,8 @@ impl<'a> Call<'a> {
             begun: clock::now(),
             review_at: None,
             has_abandoned: false,
+            has_ended: false,
+            trouble: None,
         }
     }
 
@@ -163,6 +182,7 @@ impl<'a> Call<'a> {
             let now = clock::now();
             let unfinished = (0..self.tables.len()).filter(|at| !self.advance(*at, now, cx));
             if unfinished.count() == 0 {
+                self.has_ended = true;
                 return Poll::Ready(());
             }
             (0..self.nodes.len()).for_each(|node| self.send(node, now, cx));
@@ -170,7 +190,7 @@ impl<'a> Call<'a> {
                 .retain_mut(|shared| shared.poll(cx, true).is_pending());
             let mut has_answers = false;
             for node in &mut self.nodes {
-                has_answers |= node.receive(&mut self.tables, cx, self.is_direct);
+                has_answers |= node.receive(&mut self.tables, now, cx, self.is_direct);
             }
             if self.review_at.take_if(|at| *at <= now).is_some() {
                 self.review(now);
@@ -201,7 +221,7 @@ impl<'a> Call<'a> {
                 None => until = until.min(shared.sender.due),
             }
         }
-        let waits = (self.tables.iter()).any(|slot| matches!(slot, Slot::Waiting(_)));
+        let waits = (self.tables.iter()).any(|slot| matches!(slot, Slot::Waiting(..)));
         let until = until.min(late);
         (!waits && clock::now() < late).then_some(DirectWait {
             sockets,
@@ -213,11 +233,36 @@ impl<'a> Call<'a> {
 
     /// Leaves unanswered requests to the runtime. Returns whether there have been any.
     pub(crate) fn abandon_requests(&mut self) -> bool {
+        if !self.has_ended {
+            self.give_up_tables();
+        }
+        if let Some(trouble) = self.trouble.take() {
+            let now = clock::now();
+            let waits = self.nodes.iter().map(|node| (&node.to, node.waited(now)));
+            trouble.log(waits.max_by_key(|(_, waited)| *waited));
+        }
         let has_any =
             !self.shared.is_empty() || self.nodes.iter().any(|node| !node.sent.is_empty());
         self.nodes.clear();
         self.shared.drain(..).for_each(SharedFlight::spawn);
         has_any || self.has_abandoned
+    }
+
+    /// Counts the tables of a call that its caller has given up.
+    #[cold]
+    fn give_up_tables(&mut self) {
+        self.has_ended = true;
+        let (trouble, took) = (&mut self.trouble, clock::since(self.begun));
+        for slot in &self.tables {
+            match slot {
+                Slot::Running(pull) => Trouble::count(trouble, pull.size(), Some(pull), None, took),
+                Slot::Waiting(_, Waiting { pull, on, since }) => {
+                    Trouble::add_wait(trouble, pull.0, *on, clock::since(*since));
+                    Trouble::count(trouble, *pull, None, None, took);
+                }
+                Slot::Done(_) => {}
+            }
+        }
     }
 
     /// Takes a table through its stages as far as possible. Returns whether it has ended.
@@ -226,13 +271,14 @@ impl<'a> Call<'a> {
             let slot = &mut self.tables[table];
             match slot {
                 Slot::Done(_) => return true,
-                Slot::Waiting(_) if self.is_direct => return false,
-                Slot::Waiting(waiting) => {
-                    let Poll::Ready(pull) = waiting.poll_unpin(cx) else {
+                Slot::Waiting(..) if self.is_direct => return false,
+                Slot::Waiting(future, Waiting { on, since, .. }) => {
+                    let Poll::Ready(pull) = future.poll_unpin(cx) else {
                         return false;
                     };
-                    *slot = Slot::Running(pull);
                     now = clock::now();
+                    Trouble::add_wait(&mut self.trouble, pull.args.puller, *on, now - *since);
+                    *slot = Slot::Running(pull);
                 }
                 Slot::Running(pull) if pull.unsettled > 0 => {
                     match pull.queued..pull.plan.cuts.len() {
@@ -242,12 +288,14 @@ impl<'a> Call<'a> {
                 }
                 Slot::Running(pull) => match pull.step(now) {
                     Step::Send => pull.begin_frames(),
-                    Step::Wait(wait) => slot.wait(wait),
+                    Step::Wait(wait) => slot.wait(wait, now),
                     Step::Done(outcome) => {
                         if outcome.is_err() {
                             // Its frames at other nodes may be unanswered.
                             self.awaited.wake_at_each();
                         }
+                        let (trouble, took) = (&mut self.trouble, now - self.begun);
+                        Trouble::count(trouble, pull.size(), Some(pull), Some(&outcome), took);
                         *slot = Slot::Done(outcome);
                     }
                 },
@@ -290,6 +338,8 @@ impl<'a> Call<'a> {
                     queued: VecDeque::new(),
                     sent: Vec::new(),
                     heard: (0, now),
+                    awaited: [now; 2],
+                    waited: Duration::ZERO,
                 });
                 self.nodes.len() - 1
             });
@@ -356,6 +406,10 @@ impl<'a> Call<'a> {
             let when = Sent { at: now, bytes };
             if sent.is_empty() {
                 node.heard = (to.quic.answers.load(Ordering::Relaxed), now);
+                let [began, ended] = std::mem::replace(&mut node.awaited, [now; 2]);
+                if ended > began {
+                    node.waited += ended - began;
+                }
             }
             let start = |pulls| Flight::start(to, *path, pulls, deadline, self.is_direct);
             let alone = |pulls, counted| Way::Alone(Box::new((start(pulls), counted)));
@@ -418,7 +472,10 @@ impl<'a> Call<'a> {
             }
             let mut is_wanted = |item: &Item| item.pull(&mut self.tables).is_some();
             let unwanted = (node.sent).extract_if(.., |sent| !sent.0.iter().any(&mut is_wanted));
-            self.has_abandoned |= unwanted.count() > 0;
+            if unwanted.count() > 0 {
+                self.has_abandoned = true;
+                node.awaited[1] = now;
+            }
         }
     }
 }
@@ -434,21 +491,39 @@ impl Drop for Call<'_> {
 }
 
 impl Slot<'_> {
-    fn wait(&mut self, wait: Wait) {
+    fn wait(&mut self, wait: Wait, since: Instant) {
         if let Self::Running(mut pull) = std::mem::replace(self, Self::Done(Ok(Vec::new()))) {
-            *self = Self::Waiting(boxed_from(|| async move {
+            let waiting = Waiting {
+                pull: pull.size(),
+                on: Waited::of(&wait),
+                since,
+            };
+            let future = boxed_from(|| async move {
                 if let Err(error) = pull.wait(wait).await {
                     pull.stage = Stage::Failed(error.into());
                 }
                 pull
-            }));
+            });
+            *self = Self::Waiting(future, waiting);
         }
     }
 }
 
 impl Node<'_> {
+    /// For how long the call has waited for this node's answers.
+    fn waited(&self, now: Instant) -> Duration {
+        let [began, ended] = self.awaited;
+        self.waited + (if self.sent.is_empty() { ended } else { now } - began)
+    }
+
     /// Hands the answers that have come to their tables. Returns whether there were any.
-    fn receive(&mut self, tables: &mut [Slot<'_>], cx: &mut Context<'_>, is_direct: bool) -> bool {
+    fn receive(
+        &mut self,
+        tables: &mut [Slot<'_>],
+        now: Instant,
+        cx: &mut Context<'_>,
+        is_direct: bool,
+    ) -> bool {
         let before = self.sent.len();
         let mut deliver =
             |item: &Item, sent, came: Option<_>, reply: Reply<'_>| match (item.pull(tables), reply)
@@ -465,11 +540,13 @@ impl Node<'_> {
                 }
                 (None, _) => {}
             };
+        let mut came_at = now;
         let mut poll = |items: &[Item], sent: Sent, way: &mut Way| {
             let own;
             let (answers, first, came) = match way {
                 Way::Shared(share) => {
                     let (answers, first, came) = ready!(share.poll(cx.waker()));
+                    came_at = came;
                     (answers, first, Some(came))
                 }
                 Way::Alone(alone) => match ready!(alone.0.poll(cx, is_direct)) {
@@ -490,7 +567,11 @@ impl Node<'_> {
         };
         self.sent
             .retain_mut(|(items, sent, way)| poll(items, *sent, way).is_pending());
-        self.sent.len() < before
+        let has_answers = self.sent.len() < before;
+        if has_answers {
+            self.awaited[1] = came_at;
+        }
+        has_answers
     }
 }
 

@@ -17,6 +17,7 @@ use mneme_proto::refusal::Refusal;
 use super::plan::FramePlan;
 use super::scatter::{Failed, head_bytes, scatter};
 use super::stages::{Pull, permanent};
+use crate::call_log::fault_text;
 use crate::error::NodeFault;
 use crate::limits::{
     COALESCED_FRAME_KEYS, COPY_SILENT_AFTER, HEDGES_AWAITED_MAX, LATE_AFTER_MIN,
@@ -162,6 +163,9 @@ impl Pull<'_> {
             keys,
             ..self.plan.cuts[frame].clone()
         };
+        if let Some(route) = self.router.nodes.get(cut.node as usize) {
+            self.fault = Some(Box::new((route.clone(), fault_text(&route.name, &why))));
+        }
         let is_final = permanent(&why).is_some();
         let is_gone = matches!(why, NodeFault::Refused(Refusal::GenerationGone { .. }));
         let is_busy = why.throttled().is_some() || why.is_deadline();
@@ -200,7 +204,7 @@ impl Pull<'_> {
     /// Adds a frame for each shard of `cut`, to its next copy. Returns the positions that have
     /// none.
     fn ask_next_copies(&mut self, cut: &FramePlan, hedge_of: Option<usize>) -> Vec<u32> {
-        let mut left = Vec::new();
+        let (mut left, frames) = (Vec::new(), self.plan.cuts.len());
         let groups = Vec::from_iter(cut.groups.clone().zip(self.plan.groups_of(cut)));
         for (at, group) in groups.into_iter().filter(|(_, own)| !own.keys.is_empty()) {
             let Some(&node) = self.routes().others(group.shard).get(cut.copy) else {
@@ -219,6 +223,9 @@ impl Pull<'_> {
                 copy: cut.copy + 1,
                 ..FramePlan::default()
             });
+        }
+        if self.plan.cuts.len() > frames {
+            self.count_retry(cut.node);
         }
         left
     }

@@ -37,14 +37,21 @@ impl PullArgs<'_> {
             // A later stage reports a row that is out of range.
             fits.then(|| mapped.read(keys, missing, out).ok())?
         })?;
-        Some(check_missing(keys, self.out.statuses, missing).map(|()| Vec::new()))
+        let outcome = check_missing(keys, self.out.statuses, missing).map(|()| Vec::new());
+        if !self.has_call {
+            self.puller.counts.count_missing(keys, self.out.statuses);
+            if let Err(error) = &outcome {
+                self.count_failure_in_place(error);
+            }
+        }
+        Some(outcome)
     }
 
     /// Reads all rows in place, as many at a time as the buffers take, and gives each piece to
     /// `take` with its first position. Unless it returns true, what `take` got is incomplete or
     /// invalid.
     pub(crate) fn read_pieces(&mut self, mut take: impl FnMut(usize, &[u8])) -> bool {
-        let keys = self.keys;
+        let (keys, counts) = (self.keys, &self.puller.counts);
         let read = self.checked_read(
             |mapped,
              Out {
@@ -63,6 +70,7 @@ impl PullArgs<'_> {
                         .read(keys, Missing::Default, &mut piece)
                         .ok()
                         .filter(Vec::is_empty)?;
+                    counts.count_missing(keys, piece.statuses);
                     take(number * step, piece.rows);
                 }
                 Some(Vec::new())
@@ -102,7 +110,11 @@ impl PullArgs<'_> {
         }
         let took_ns = ended_ns - begun_ns;
         let key_at = |at: usize| rest.binary_search(&(at as u32)).is_err().then(|| keys[at]);
-        if (puller.read_in_place).count(router, keys.len(), key_at, took_ns) {
+        let counts = match rest.is_empty() && !self.has_call {
+            true => &puller.counts.in_place,
+            false => &puller.read_in_place,
+        };
+        if counts.count(router, keys.len(), key_at, took_ns) {
             mapped.observe(keys.len(), out.row_bytes, took_ns);
         }
         if rest.is_empty() {

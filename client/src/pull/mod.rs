@@ -9,20 +9,20 @@
 //! * [`plan`]: the other keys without duplicates, by shard and node, cut into frames.
 //! * [`scatter`]: from an answer into the caller's buffer.
 //! * [`widen`]: rows as f32.
-//! * [`counts`]: counts the reads that no node sees.
+//! * [`trouble`]: counts the tables' pulls, and explains a call that was slow or has failed.
 //!
 //! A pull of a sealed table uses one generation for all its frames and attempts. If that generation
 //! is gone, or the map names another, the whole pull starts over (I-8). A pull contacts the
 //! catalogue only after a node's refusal shows that the map is stale (I-9).
 
 pub(crate) mod call;
-pub(crate) mod counts;
 mod frames;
 mod in_place;
 mod one_sided;
 pub(crate) mod plan;
 mod scatter;
 mod stages;
+mod trouble;
 mod waits;
 pub(crate) mod widen;
 
@@ -36,6 +36,7 @@ use mneme_proto::refusal::Refusal;
 use rustc_hash::FxHashSet;
 
 use crate::cluster::ClusterLinks;
+use crate::counts::{ReadCounts, TableCounts};
 use crate::error::{ClientError, UnavailableKeys};
 use crate::lateness::Latencies;
 use crate::maps::CachedMap;
@@ -44,7 +45,6 @@ use crate::paths::remote::RemoteTable;
 use crate::paths::rows::{MappedTable, MappedTables};
 use crate::router::Router;
 use crate::row_cache::TableCache;
-use counts::ReadCounts;
 use plan::FrameOptions;
 
 /// Pulls rows of one table.
@@ -56,6 +56,8 @@ pub(crate) struct Puller {
     pub(crate) mapped: Arc<MappedTable>,
     /// The table's shards that are read by RDMA READ.
     pub(crate) remote: RemoteTable,
+    pub(crate) counts: Arc<TableCounts>,
+    /// The reads in place that were only a part of their pull.
     pub(crate) read_in_place: ReadCounts,
     pub(crate) read_by_rdma: ReadCounts,
     row_cache: TableCache,
@@ -77,6 +79,8 @@ pub(crate) struct PullArgs<'a> {
     pub(crate) is_partial: bool,
     /// Whether the row cache is neither read nor given memory for the table.
     pub(crate) skips_cache: bool,
+    /// Whether it is part of a [`call::Call`], which counts it.
+    pub(crate) has_call: bool,
     /// The map with which some rows were read in place, and the positions that remain.
     pub(crate) read: Option<(Arc<Router>, Vec<u32>)>,
 }
@@ -91,6 +95,7 @@ impl Puller {
             map: map.clone(),
             mapped: MappedTable::new(all, map.cluster.config.devices.clone()),
             remote: RemoteTable::default(),
+            counts: map.cluster.counts_of(&map.router().spec),
             read_in_place: ReadCounts::new(),
             read_by_rdma: ReadCounts::new(),
             row_cache: TableCache::new(&map.cluster.row_caches),

@@ -17,14 +17,14 @@ use mneme_proto::refusal::Refusal;
 
 use super::plan::PooledPlan;
 use super::scatter::{Failed, fill_duplicates_but, named};
-use super::{Outcome, PullArgs, check_missing};
+use super::{Outcome, PullArgs, Puller, check_missing};
 use crate::clock::now_ns;
 use crate::error::{ClientError, NodeFault, Unavailable, UnavailableKeys};
 use crate::limits::{CALL_KEYS_MAX, LATE_AFTER_UNKNOWN, READS_MAX, RENEWAL_WITHIN};
 use crate::paths::remote::RemoteShards;
 use crate::paths::remote::hints::SlotHints;
 use crate::retry::{Backoff, Retry, fault_to_report};
-use crate::router::Router;
+use crate::router::{NodeRoute, Router};
 use crate::row_cache::Lookup;
 
 /// One table's pull that mapped memory alone has not answered.
@@ -49,6 +49,8 @@ pub(super) struct Pull<'a> {
     pub(super) backoff: Backoff,
     /// The faults of the attempt before, by node.
     causes: Vec<(u32, NodeFault)>,
+    /// The latest fault of a request, for the log.
+    pub(super) fault: Option<Box<(Arc<NodeRoute>, String)>>,
     /// Whether a node has refused the version of an earlier attempt.
     was_withdrawn: bool,
     was_out_of_range: bool,
@@ -95,6 +97,7 @@ impl<'a> Pull<'a> {
             .map
             .measure_distances(args.options.routes(&router));
         args.puller.cluster.budget.earn();
+        args.has_call = true;
         Self {
             deadline: now + args.within,
             args,
@@ -110,9 +113,15 @@ impl<'a> Pull<'a> {
             failed: Vec::new(),
             backoff: Backoff::default(),
             causes: Vec::new(),
+            fault: None,
             was_withdrawn: false,
             was_out_of_range: false,
         }
+    }
+
+    /// Its table, and the number of its keys.
+    pub(super) const fn size(&self) -> (&'a Puller, usize) {
+        (self.args.puller, self.args.keys.len())
     }
 
     /// The routes of its frames.
@@ -348,6 +357,7 @@ impl<'a> Pull<'a> {
     /// Tries the keys that have failed again with the map `fresh`, or all keys of another version.
     pub(super) fn retry(&mut self, fresh: Arc<Router>) {
         let failed = std::mem::take(&mut self.failed);
+        failed.iter().for_each(|own| self.count_retry(own.node));
         if failed.is_empty()
             || fresh.generation != self.router.generation
             || failed.iter().any(is_gone)

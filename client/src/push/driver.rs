@@ -5,6 +5,7 @@
 //! sent in parallel. While requests are in flight, a small push leaves its start to the next input
 //! or to a task, so that the pushes which come meanwhile share its frame.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, TryLockError, Weak};
 use std::time::{Duration, Instant};
 
@@ -19,7 +20,7 @@ use tokio::time::{sleep_until, timeout_at};
 use tracing::Instrument;
 
 use super::dispatcher::{Action, Context, Dispatcher, PushId, RequestId};
-use super::part::{Outcome, Push};
+use super::part::{Finished, Push};
 use super::request::Request;
 use super::transport::{close_sessions, perform};
 use crate::limits::COALESCE_WAITS_MAX;
@@ -28,7 +29,7 @@ use crate::paths::frames::batch::{in_one_batch, is_joining};
 use crate::paths::frames::flight::sleep_precisely;
 
 /// Receives the outcomes of a push's parts. It is closed if the client's runtime ends first.
-pub(super) type Completion = oneshot::Receiver<Vec<Outcome>>;
+pub(super) type Completion = oneshot::Receiver<Finished>;
 
 /// Sends the pushes of one client to one table.
 #[derive(Debug)]
@@ -44,7 +45,7 @@ pub(crate) struct Pusher {
 #[derive(Debug)]
 struct State {
     dispatcher: Dispatcher,
-    callers: FxHashMap<PushId, oneshot::Sender<Vec<Outcome>>>,
+    callers: FxHashMap<PushId, oneshot::Sender<Finished>>,
     requests: FxHashMap<RequestId, AbortHandle>,
     /// The timer's due time and handle. It is reset only to an earlier time, which few pushes need.
     timer: Option<(Instant, AbortHandle)>,
@@ -59,9 +60,10 @@ struct State {
 /// What is done after the lock is released.
 enum Effect {
     Send(RequestId, Request, AbortRegistration),
-    Finish(oneshot::Sender<Vec<Outcome>>, Vec<Outcome>),
+    Finish(oneshot::Sender<Finished>, Finished),
     SetTimer(Instant, AbortRegistration),
     Collect(Instant, AbortRegistration),
+    CountRetry(u32),
 }
 
 impl Pusher {
@@ -192,6 +194,12 @@ impl Pusher {
                 Effect::Send(id, request, abort) => self.spawn_request(id, request, abort),
                 Effect::SetTimer(at, abort) => self.spawn_timer(at, abort),
                 Effect::Collect(until, abort) => self.spawn_collector(until, abort),
+                Effect::CountRetry(shard) => {
+                    if let Some(route) = self.map.router().node(shard) {
+                        let to = self.map.cluster.nodes.to(route);
+                        to.counts.retries.fetch_add(1, Ordering::Relaxed);
+                    }
+                }
                 // The caller may have gone.
                 Effect::Finish(caller, outcomes) => drop(caller.send(outcomes)),
             }
@@ -281,6 +289,7 @@ impl State {
                     .remove(&id)
                     .iter()
                     .for_each(AbortHandle::abort),
+                Action::CountRetry(shard) => effects.push(Effect::CountRetry(shard)),
                 Action::Finish(id, outcomes) => {
                     let caller = self.callers.remove(&id);
                     effects.extend(caller.map(|caller| Effect::Finish(caller, outcomes)));

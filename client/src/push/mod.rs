@@ -10,7 +10,7 @@
 //! With I/O:
 //!
 //! * [`driver`]: runs a dispatcher. [`transport`] makes each [`request`] of it.
-//! * [`pushers`]: the drivers of one client.
+//! * [`pushers`]: the drivers of one client. [`trouble`]: counts and logs pushes.
 //!
 //! A part whose answer never came is in doubt. Its sequence is voided, which tells whether it was
 //! applied. Only a part that is known not to be applied is ever sent under a second sequence.
@@ -24,6 +24,7 @@ mod pushers;
 mod report;
 mod request;
 mod transport;
+mod trouble;
 mod window;
 
 use std::any::Any;
@@ -38,6 +39,7 @@ use mneme_proto::table_limits::RowsMax;
 use rustc_hash::FxHashMap;
 use tracing::Instrument;
 
+use crate::counts::TableCounts;
 use crate::error::{ClientError, PushFailure, PushSource};
 use crate::maps::CachedMap;
 use crate::options::PushReport;
@@ -47,9 +49,10 @@ use dispatcher::{Context, Dispatcher, PushId};
 use driver::Completion;
 pub(crate) use driver::Pusher;
 pub(crate) use part::Push;
-use part::{Outcome, Part};
+use part::{Finished, Outcome, Part};
 pub use pushers::PushOrder;
 pub(crate) use pushers::Pushers;
+use trouble::Counted;
 
 /// Why a push was not applied as a whole.
 #[derive(Debug)]
@@ -75,6 +78,27 @@ impl<E: Into<ClientError>> From<E> for NotPushed {
 pub(crate) async fn push(
     pushers: &Arc<Pushers>,
     pusher: &Arc<Pusher>,
+    counts: &TableCounts,
+    push: Push,
+    deadline: Instant,
+    deleted: Option<&mut FxHashMap<u64, bool>>,
+) -> Result<PushReport, NotPushed> {
+    let mut counted = Counted::new(counts, &pusher.map, push.merged.keys.len() / 8, deadline);
+    let pushed = run(pushers, pusher, &mut counted, push, deadline, deleted).await;
+    match &pushed {
+        Ok(_) => counted.end(None),
+        Err(NotPushed::Failed(error)) => counted.end(Some(error)),
+        Err(NotPushed::OverLimit(max, rows)) => {
+            counted.end(Some(&max.refusal(&counts.name, *rows, 0, max.rows).into()));
+        }
+    }
+    pushed
+}
+
+async fn run(
+    pushers: &Arc<Pushers>,
+    pusher: &Arc<Pusher>,
+    counted: &mut Counted<'_>,
     push: Push,
     deadline: Instant,
     deleted: Option<&mut FxHashMap<u64, bool>>,
@@ -102,7 +126,9 @@ pub(crate) async fn push(
         };
         start_after(pusher, id, deadline, admission).await?;
     }
-    let outcomes = outcomes(completion).await?;
+    let mut finished = finished(completion).await?;
+    counted.note(&mut finished, |at| push.merged.parts[at].shard);
+    let outcomes = finished.outcomes;
     if let Some(deleted) = deleted {
         deleted.extend(report::deleted(&push, &outcomes));
     }
@@ -141,7 +167,7 @@ pub(crate) async fn resume(
         dispatcher.resolve(id, deadline);
         id
     });
-    let mut parts = outcomes(resolved).await?;
+    let mut parts = finished(resolved).await?.outcomes;
     if !parts.iter().any(Outcome::is_in_doubt) && !parts.iter().all(Outcome::is_applied) {
         let (_, sent) = pusher.subscribe(false, |dispatcher, cx| {
             dispatcher.resubmit(id, cx);
@@ -152,7 +178,7 @@ pub(crate) async fn resume(
         let admission =
             async move { Ok::<_, ClientError>(wait_for_peer(peer, &push, deadline).await) };
         start_after(pusher, id, deadline, admission).await?;
-        parts = outcomes(sent).await?;
+        parts = finished(sent).await?.outcomes;
     }
     report::success(&parts)
         .ok_or_else(|| report::failure(&pusher.map.router(), &failed.push, parts, failed.clone()))
@@ -180,7 +206,7 @@ async fn start_after<E: From<ClientError> + Send + 'static>(
     ended.await.unwrap_or(Err(ClientError::Interrupted.into()))
 }
 
-async fn outcomes(completion: Completion) -> Result<Vec<Outcome>, ClientError> {
+async fn finished(completion: Completion) -> Result<Finished, ClientError> {
     completion.await.map_err(|_| ClientError::Interrupted)
 }
 

@@ -1,13 +1,14 @@
 //! A push as it is sent, and its parts: the keys of one shard, which take effect atomically.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
 use mneme_proto::frame::{PushMode, PushPart};
 use mneme_proto::ids::SessionId;
 
 use super::merge::{Merged, PartKeys};
-use crate::error::Fate;
+use crate::error::{Fate, NodeFault};
 use crate::limits::{COALESCE_KEYS_MAX, COALESCED_FRAME_BYTES};
 use crate::options::PathChoice;
 
@@ -109,6 +110,23 @@ pub(super) struct Outcome {
     pub(super) fate: Fate,
     /// Keys of an applied part that were ignored.
     pub(super) ignored: u32,
+}
+
+/// How a push has ended.
+#[derive(Debug)]
+pub(super) struct Finished {
+    /// One for each part.
+    pub(super) outcomes: Vec<Outcome>,
+    pub(super) last: Option<LastPart>,
+}
+
+/// The part for which a push has waited longest.
+#[derive(Debug)]
+pub(super) struct LastPart {
+    pub(super) shard: u32,
+    /// When it was first sent, and how often.
+    pub(super) sent: Option<(Instant, u32)>,
+    pub(super) fault: Option<NodeFault>,
 }
 
 impl Outcome {

@@ -80,6 +80,7 @@ impl Table {
         match push(
             &own.all.pushers,
             &own.pusher,
+            &own.puller.counts,
             prepared,
             deadline,
             Some(deleted),

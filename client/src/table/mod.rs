@@ -274,6 +274,7 @@ impl Table {
             within: options.deadline.unwrap_or(self.cluster().config.deadline),
             is_partial: false,
             skips_cache: false,
+            has_call: false,
             read: None,
         }
     }
@@ -457,6 +458,7 @@ impl Table {
             let pushing = push(
                 &self.shared.all.pushers,
                 &self.shared.pusher,
+                &self.shared.puller.counts,
                 prepared,
                 deadline,
                 None,

@@ -21,6 +21,7 @@ use crate::pull::Puller;
 use crate::push::{Pusher, Pushers};
 use crate::router::Router;
 use crate::shared_map::SharedMap;
+use crate::stats::ClientStats;
 
 /// What all handles to a table share.
 #[derive(Debug)]
@@ -153,6 +154,17 @@ impl Tables {
         self.by_id.retain(|_, table| table.strong_count() > 0);
         let tables = self.by_id.iter();
         tables.filter_map(|entry| entry.upgrade()).collect()
+    }
+
+    pub(crate) fn stats(&self) -> ClientStats {
+        let mut tables = lock(&self.cluster.counts).tables();
+        for table in self.in_use().iter().filter(|own| !own.map.is_gone()) {
+            if let Some(stats) = tables.get_mut(&table.puller.counts.name) {
+                stats.version = Some(table.map.router().generation.0).filter(|own| *own != 0);
+            }
+        }
+        let nodes = self.cluster.nodes.stats();
+        ClientStats { tables, nodes }
     }
 
     /// Ends the watch of the catalogue.

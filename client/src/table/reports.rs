@@ -76,7 +76,8 @@ fn take_due(tables: &Tables) -> Due {
         let puller = &table.puller;
         let in_place = puller.read_in_place.take(&router, false);
         let by_rdma = puller.read_by_rdma.take(&router, true);
-        for (node, reads) in in_place.into_iter().chain(by_rdma) {
+        let whole = puller.counts.take_in_place(&router);
+        for (node, reads) in [whole, in_place, by_rdma].into_iter().flatten() {
             if let Some(route) = router.nodes.get(node as usize).filter(|node| !node.dead) {
                 let empty = || (route.clone(), Vec::new());
                 due.entry(route.id).or_insert_with(empty).1.push(reads);

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Callable, Literal, Optional, Union, cast
 
-from mneme import _mneme, notices, words
+from mneme import _mneme, words
 from mneme.errors import MnemeError, NoTableError
 from mneme.table import Table
 
@@ -174,7 +174,6 @@ class OpenBundleVersion:
         self._native, self._options, self._has_ended = _mneme.BundleLink(link), options, False
         self.number = self._native.begin(options)
         self.prefix = f"{options['bundle']}.{self.number}"
-        notices.of_new_tenants(link)
 
     def __repr__(self) -> str:
         return f"<mneme.OpenBundleVersion {self._options['bundle']}@{self.number}>"

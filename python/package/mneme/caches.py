@@ -9,7 +9,7 @@ from typing import Any, Literal, Optional, Union
 import numpy as np
 import numpy.typing as npt
 
-from mneme import _mneme, dlpack, notices, words
+from mneme import _mneme, dlpack, words
 from mneme.errors import InvalidError
 
 Name = Union[str, bytes]
@@ -158,7 +158,6 @@ class Caches:
             "exist_ok": bool(exist_ok),
         }
         _mneme.create_cache(self._link, name, new)
-        notices.of_new_tenants(self._link)
         return self.cache(name, layout)
 
     def caches(self) -> list[dict[str, Any]]:

@@ -53,7 +53,8 @@ def connect(config: Union[str, os.PathLike[str], None] = None, **options: Any) -
     `busy_poll_us`, `segmentation_offload`, and `io_threads`: threads that carry the connections to
     nodes, where one core is too slow for all rows of a process.
     `devices` lists where shared CXL pools are sought, if not on all DAX devices. `max_staleness`
-    is that of all tables: see `Table.with_max_staleness`.
+    is that of all tables: see `Table.with_max_staleness`. A call that takes `slow_after` seconds
+    (0.1), or fails, leaves a record of the level INFO in the logger `mneme`.
 
     Raises `ConfigError` for what cannot be used, by name; `UnavailableError` if no member of the
     catalogue answers.
@@ -68,7 +69,8 @@ def _configuration(config: Union[str, os.PathLike[str], None], options: Mapping[
 
 def _toml(name: str, value: Any) -> str:
     value = 0 if name == "max_staleness" and value is None else words.number(value)
-    if name in ("deadline", "connect_timeout", "max_staleness") and isinstance(value, (int, float)):
+    is_time = name in ("deadline", "connect_timeout", "max_staleness", "slow_after")
+    if is_time and isinstance(value, (int, float)):
         return json.dumps(f"{round(value * 1e6)}us")
     if isinstance(value, os.PathLike):
         value = os.fspath(value)
@@ -160,6 +162,16 @@ class Client(Bundles, Caches):
         Raises `InvalidError` for an array that is not C-contiguous and writeable.
         """
         return self._link.register(array)
+
+    def stats(self) -> dict[str, Any]:
+        """Counts this process's calls since the client connected. It does no I/O.
+
+        `["tables"][name]` has `version`, `pulls` and `pushes`. The last two have `calls`, `keys`,
+        `missing_keys`, `failures`, `slow_calls`, `seconds`, `p50_us`, `p99_us` and `latencies_ns`.
+        `["nodes"][name]` has `path`, `quic_requests`, `retries` and `slow_calls`.
+        `mneme.prometheus.Collector` exports them.
+        """
+        return dict(json.loads(self._link.stats()))
 
     def rdma_stats(self) -> dict[str, int]:
         """Counts `rows_read`, `rows_rejected`, `frames` and `fallbacks` of this process's calls."""
@@ -361,7 +373,6 @@ class Client(Bundles, Caches):
         flags = [bool(protect) and protect != "drop", protect == "drop", bool(signed_keys)]
         flags += [bool(padded), type(max_bytes) is int and max_bytes in _UNFILLED]
         self._link.create_table(text, flags, (*copies, _nodes(nodes)), expected, bool(exist_ok))
-        notices.of_new_tenants(self._link)
         return self.table(name)
 
     def publish(
@@ -458,7 +469,6 @@ class Client(Bundles, Caches):
         options: dict[str, Any] = {"through": through, "tier": tier, "nodes": _nodes(nodes)}
         options |= {"version": version, "deadline": deadline}
         reports = json.loads(_mneme.publish_from(self._link, pairs, options))
-        notices.of_new_tenants(self._link)
         for report in reports:
             prefix = f"table '{report['table']}': " if len(reports) > 1 else ""
             for line in report.get("warnings", ()):

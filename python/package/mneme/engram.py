@@ -21,7 +21,7 @@ from typing import Any, Literal, Optional, Union
 import numpy as np
 import numpy.typing as npt
 
-from mneme import _mneme, arrays, files, notices, words
+from mneme import _mneme, arrays, files, words
 from mneme.client import Client, _nodes
 from mneme.table import Table
 
@@ -179,7 +179,6 @@ def import_checkpoint(
     )
     link = client._link
     report = json.loads(_mneme.import_engram(link, name, os.fspath(path), text, version, deadline))
-    notices.of_new_tenants(client._link)
     for line in report.get("warnings", ()):
         warnings.warn(line, stacklevel=2)
     return files.Imported(**report)

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Optional, Union
 
-from mneme import _mneme, arrays, notices, words
+from mneme import _mneme, arrays, words
 
 
 @dataclass(frozen=True)
@@ -138,7 +138,6 @@ def import_file(
         options["dtype"] = words.dtype(options["dtype"])
     deleted = keys_to_delete(options["delete_keys"])
     report = json.loads(_mneme.import_file(link, name, os.fspath(path), options, deleted))
-    notices.of_new_tenants(link)
     return Imported(**{**report, "warnings": warn(report.get("warnings", ()))})
 
 

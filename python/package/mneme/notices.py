@@ -1,7 +1,7 @@
-"""What a call that has succeeded says about access, tenants and repositories.
+"""The client's log, and what a call that has succeeded says about access and repositories.
 
-It goes to the logger `mneme`, which prints to stderr by default. As Python warnings these would
-fail the programs that turn warnings into errors.
+Both go to the logger `mneme`, which prints warnings to stderr by default. As Python warnings these
+would fail the programs that turn warnings into errors.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ def of_remaining(
         _log.warning("access remains: %s", line)
 
 
-def of_new_tenants(link: _mneme.Link) -> None:
-    """Logs each tenant that a new table has brought into being."""
-    of_each(_mneme.take_warnings(link))
+def of_client(level: int, line: str) -> None:
+    """Logs an event of the client."""
+    _log.log(level, "%s", line)
 
 
 def of_each(warnings: Iterable[str]) -> None:

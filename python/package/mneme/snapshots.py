@@ -267,7 +267,6 @@ class Snapshots:
             "tier": tier,
         }
         report = dict(json.loads(self._native.restore(name, options, self._into)))
-        notices.of_new_tenants(self._link)
         for line in report["warnings"]:
             warnings.warn(words.in_python(line), stacklevel=2)
         return report

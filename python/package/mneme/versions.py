@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Optional, Union
 import numpy as np
 import numpy.typing as npt
 
-from mneme import _mneme, arrays, arrow, files, frames, notices, words
+from mneme import _mneme, arrays, arrow, files, frames, words
 from mneme.columns import Column, Faults, columns_of
 from mneme.errors import InvalidError, MnemeError, NoTableError, NotFiniteError, NotPermittedError
 
@@ -276,7 +276,6 @@ class VersionJob:
         meaning = (bool(defined.get("signed_keys", is_signed)), names)
         tokens = [receipt._token for receipt in receipts]
         report = json.loads(self._job.commit(link, tokens, deleted, meaning))
-        notices.of_new_tenants(link)
         lines = {line for choice in choices for line in choice.warnings}
         merged = report.get("merged")
         rows = merged["replaced_rows"] + merged["added_rows"] if merged else report["rows"]

@@ -11,6 +11,7 @@ use mneme_host::clock;
 use mneme_net::background::boxed_from;
 use mneme_net::{Answer, CallError, NetError, PeerLink};
 use mneme_proto::control::{NodeRequest, NodeResponse};
+use mneme_proto::frame::FrameKind;
 use tokio::time::timeout_at;
 
 use super::links::NodeLink;
@@ -20,7 +21,7 @@ use super::repeat::of_repeated;
 use crate::clock::now_ns;
 use crate::error::NodeFault;
 use crate::limits::HEDGE_RETRIED_EVERY;
-use crate::options::PathChoice;
+use crate::options::{PathChoice, Transport};
 use crate::paths::cost::{Observed, SOCKET_COST};
 use crate::retry::{rate_pause, retry_at};
 
@@ -89,11 +90,26 @@ impl Exchange {
         }
     }
 
+    /// Counts the frame as a request on this path, unless it is a control request.
+    pub(super) fn count(&self, path: Transport) {
+        if self.send.kind != FrameKind::Control {
+            self.to.counts.count_request(path);
+        }
+    }
+
     /// Sends the frame and waits for its answer, until the deadline.
     pub(super) async fn run(self) -> Exchanged {
         let deadline = self.deadline;
         let reserved = self.to.reserve(self.path, &self.send, deadline).await;
         let at = clock::now();
+        if let Ok(reserved) = &reserved {
+            self.count(match reserved {
+                None => Transport::Quic,
+                Some((_, ChosenPath::Local(_))) => Transport::Local,
+                Some((_, ChosenPath::Rdma(..))) => Transport::Rdma,
+                Some((_, ChosenPath::Tcp(_))) => self.to.tcp.transport(),
+            });
+        }
         let (connection, chosen) = match reserved {
             Err(why) => return Exchanged::NotSent(why),
             Ok(_) if at >= deadline => {
@@ -176,7 +192,12 @@ impl Begun {
                 mneme_host::reached("an answer after its request was repeated by QUIC");
                 self.answered(answer)
             }
-            second = boxed_from(|| to.quic.exchange(send.clone(), deadline)) => second,
+            second = boxed_from(|| to.quic.exchange(send.clone(), deadline)) => {
+                if matches!(second, Exchanged::Answered(_)) {
+                    self.of.count(Transport::Quic);
+                }
+                second
+            }
         };
         match &exchanged {
             _ if first.is_terminated() => {}

@@ -62,6 +62,7 @@ impl Flight {
                 tcp.send_direct(of.send.kind, to.quic.next_request(), body, Some(deadline))
         {
             let chosen = ChosenPath::Tcp(endpoint);
+            of.count(to.tcp.transport());
             flight.direct = Some((call, Begun { of, chosen, at }));
         } else {
             flight.driven = Some(boxed_from(|| Sending::new(of).outcome()));

@@ -1,7 +1,8 @@
 //! The client's links to all nodes, each with the state of all paths to its node.
 
+use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
@@ -18,12 +19,13 @@ use super::rdma_path::RdmaNode;
 use super::socket::LocalNode;
 use super::tcp::TcpNode;
 use crate::lateness::Strikes;
-use crate::options::PathChoice;
+use crate::options::{PathChoice, Transport};
 use crate::paths::adapter::Adapter;
 use crate::paths::choice::Chooser;
 use crate::router::NodeRoute;
 use crate::settings::ClientSettings;
 use crate::shared_map::SharedMap;
+use crate::stats::NodeStats;
 
 /// The links to all nodes. Each incarnation (process) of a node has its own entry.
 #[derive(Debug)]
@@ -50,6 +52,38 @@ pub(crate) struct NodeLink {
     pub(crate) local: Arc<LocalNode>,
     pub(crate) rdma: RdmaNode,
     pub(crate) tcp: TcpNode,
+    /// All incarnations of the node share them.
+    pub(crate) counts: Arc<NodeCounts>,
+}
+
+/// What [`NodeStats`] are made from.
+#[derive(Debug, Default)]
+pub(crate) struct NodeCounts {
+    /// One more than the [`Transport`] of the latest pull or push request; 0 before the first.
+    path: AtomicU8,
+    quic_requests: AtomicU64,
+    pub(crate) retries: AtomicU64,
+    pub(crate) slow_calls: AtomicU64,
+}
+
+impl NodeCounts {
+    /// Records the path of a pull or push request.
+    pub(super) fn count_request(&self, path: Transport) {
+        if self.path.load(Ordering::Relaxed) != path as u8 + 1 {
+            self.path.store(path as u8 + 1, Ordering::Relaxed);
+        }
+        if path == Transport::Quic {
+            self.quic_requests.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn path(&self) -> Option<&'static str> {
+        use Transport::{Local, Quic, Rdma, Tcp, TcpClear};
+        let latest = self.path.load(Ordering::Relaxed);
+        let mut all = [Local, Rdma, Quic, Tcp, TcpClear].into_iter();
+        all.find(|own| *own as u8 + 1 == latest)
+            .map(Transport::word)
+    }
 }
 
 impl fmt::Debug for NodeLink {
@@ -107,6 +141,19 @@ impl NodeLinks {
         join_all(nodes.into_iter().map(close)).await;
     }
 
+    /// The statistics of each node, by its name.
+    pub(crate) fn stats(&self) -> BTreeMap<String, NodeStats> {
+        let stats = |counts: &NodeCounts| NodeStats {
+            path: counts.path(),
+            quic_requests: counts.quic_requests.load(Ordering::Relaxed),
+            retries: counts.retries.load(Ordering::Relaxed),
+            slow_calls: counts.slow_calls.load(Ordering::Relaxed),
+        };
+        let all = self.by_node.iter();
+        all.map(|node| (node.route.name.to_string(), stats(&node.counts)))
+            .collect()
+    }
+
     /// Closes the idle TCP connections to all nodes.
     pub(crate) fn close_tcp(&self) {
         for node in self.by_node.iter() {
@@ -158,6 +205,7 @@ impl NodeLinks {
             local: Arc::default(),
             rdma: RdmaNode::new(route, earlier.as_ref().map(|link| &link.rdma)),
             tcp,
+            counts: earlier.map(|link| link.counts.clone()).unwrap_or_default(),
         });
         made.local.offered(route, self.host.as_deref());
         // Threads that race here must end up with the same links.

@@ -7,7 +7,7 @@ use super::state::{PushId, Slot, Stage};
 use super::{Action, Context, Dispatcher};
 use crate::error::NodeFault;
 use crate::limits::VOID_WITHIN;
-use crate::push::part::Outcome;
+use crate::push::part::{Finished, LastPart, Outcome};
 use crate::retry::Backoff;
 
 impl Dispatcher {
@@ -104,12 +104,17 @@ impl Dispatcher {
         if std::mem::take(&mut slot.is_awaited) {
             push.awaited -= 1;
             if push.awaited == 0 {
-                self.finish_push(part.push);
+                let last = LastPart {
+                    shard: part.part.shard(),
+                    sent: part.sent,
+                    fault: part.fault.clone().or_else(|| part.doubt.clone()),
+                };
+                self.finish_push(part.push, Some(last));
             }
         }
     }
 
-    pub(super) fn finish_push(&mut self, id: PushId) {
+    pub(super) fn finish_push(&mut self, id: PushId, last: Option<LastPart>) {
         let push = self.pushes.get_mut(&id).expect("the push is known");
         if let Some(deadline) = push.deadline.take() {
             self.deadlines.remove(&(deadline, id));
@@ -120,6 +125,7 @@ impl Dispatcher {
         if !push.has_failed {
             self.pushes.remove(&id);
         }
-        self.actions.push(Action::Finish(id, outcomes));
+        self.actions
+            .push(Action::Finish(id, Finished { outcomes, last }));
     }
 }

@@ -40,7 +40,7 @@ use mneme_proto::ids::{NodeId, SessionId};
 use rustc_hash::FxHashMap;
 
 use super::order::Order;
-use super::part::{Outcome, Part, Push};
+use super::part::{Finished, Outcome, Part, Push};
 use super::request::Request;
 use crate::error::Fate;
 use crate::limits::PRIMARY_CHECKED_EVERY;
@@ -57,7 +57,9 @@ pub(super) enum Action {
     /// Drop this request. Its reply would be ignored.
     Abort(RequestId),
     /// Tell the caller what became of each part of this push.
-    Finish(PushId, Vec<Outcome>),
+    Finish(PushId, Finished),
+    /// Count that a request to this shard's primary is a repeat.
+    CountRetry(u32),
 }
 
 /// The time and the randomness for one input and the poll after it.
@@ -181,7 +183,7 @@ impl Dispatcher {
             return;
         };
         if state.awaited == 0 {
-            return self.finish_push(id);
+            return self.finish_push(id, None);
         }
         state.deadline = Some(deadline);
         self.deadlines.insert((deadline, id));

@@ -26,6 +26,8 @@ struct Frame {
     id: RequestId,
     /// The latest deadline of its parts.
     timeout: Instant,
+    made_at: Instant,
+    is_retry: bool,
     numbers: Vec<u64>,
     parts: Vec<(Part, Sequence)>,
     bytes: usize,
@@ -114,6 +116,10 @@ impl Dispatcher {
         }
         for frame in batch.frames {
             let late = self.late_at(&frame, cx);
+            if frame.is_retry {
+                let shard = frame.parts[0].0.shard();
+                self.actions.push(Action::CountRetry(shard));
+            }
             let operation = Operation::Push(frame.parts);
             let subject = Subject::Parts(frame.numbers);
             self.send(frame.id, node, frame.timeout, operation, subject);
@@ -172,6 +178,8 @@ impl Dispatcher {
         let mut frame = Frame {
             id: RequestId(self.next_id()),
             timeout: cx.now,
+            made_at: cx.now,
+            is_retry: false,
             numbers: Vec::new(),
             parts: Vec::new(),
             bytes: 0,
@@ -209,6 +217,8 @@ impl Dispatcher {
             Sequence { session, number }
         });
         state.stage = Stage::InFlight(frame.id);
+        frame.is_retry |= state.sent.is_some() || state.fault.is_some();
+        state.sent.get_or_insert((frame.made_at, 0)).1 += 1;
         frame.timeout = frame.timeout.max(state.deadline);
         frame.bytes += state.part.frame_bytes();
         frame.keys += state.part.keys();

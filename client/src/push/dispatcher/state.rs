@@ -37,6 +37,8 @@ pub(super) struct PartState {
     pub(super) doubt: Option<NodeFault>,
     /// Why the part has not been applied so far.
     pub(super) fault: Option<NodeFault>,
+    /// When it was first sent, and how often.
+    pub(super) sent: Option<(Instant, u32)>,
 }
 
 /// What a part is waiting for.
@@ -133,6 +135,7 @@ impl PartState {
             sequence: None,
             doubt: None,
             fault: None,
+            sent: None,
         }
     }
 

@@ -69,7 +69,8 @@ impl World {
                     let (_, request) = self.requests.remove(at.expect("it was sent"));
                     self.strays.push(request.operation);
                 }
-                Action::Finish(id, outcomes) => drop(self.finished.insert(id, outcomes)),
+                Action::Finish(id, own) => drop(self.finished.insert(id, own.outcomes)),
+                Action::CountRetry(_) => {}
             }
         }
         output

@@ -1,0 +1,97 @@
+//! Counts a push, and logs it if it was slow or has failed.
+
+use std::time::Instant;
+
+use mneme_host::clock;
+
+use super::part::{Finished, LastPart};
+use crate::call_log::{CANCELLED, CallEvent, error_kind, fault_text};
+use crate::counts::TableCounts;
+use crate::error::{ClientError, Fate, NodeFault};
+use crate::maps::CachedMap;
+
+/// A running push. Dropping it counts the push, so that a cancelled one is counted too.
+pub(super) struct Counted<'a> {
+    counts: &'a TableCounts,
+    map: &'a CachedMap,
+    keys: usize,
+    begun: Instant,
+    deadline: Instant,
+    last: Option<LastPart>,
+    /// `None` until the push ends.
+    outcome: Option<Result<(), String>>,
+}
+
+impl<'a> Counted<'a> {
+    pub(super) fn new(
+        counts: &'a TableCounts,
+        map: &'a CachedMap,
+        keys: usize,
+        deadline: Instant,
+    ) -> Self {
+        Self {
+            counts,
+            map,
+            keys,
+            begun: clock::now(),
+            deadline,
+            last: None,
+            outcome: None,
+        }
+    }
+
+    /// Takes the part that explains the push: one that was refused, or else the last one.
+    pub(super) fn note(&mut self, finished: &mut Finished, shard_of: impl Fn(usize) -> u32) {
+        self.last = finished.last.take();
+        let mut fates = finished.outcomes.iter().map(|own| &own.fate).enumerate();
+        if let Some(last) = self.last.as_mut().filter(|last| last.fault.is_none())
+            && let Some((at, Fate::Refused(refusal))) =
+                fates.find(|(_, fate)| matches!(fate, Fate::Refused(_)))
+        {
+            last.shard = shard_of(at);
+            last.fault = Some(NodeFault::Refused(refusal.clone()));
+        }
+    }
+
+    pub(super) fn end(&mut self, error: Option<&ClientError>) {
+        self.outcome = Some(error.map(error_kind).map_or(Ok(()), Err));
+    }
+
+    #[cold]
+    fn log(&mut self, now: Instant, is_slow: bool) {
+        let last = self.last.take();
+        let sent = last.as_ref().and_then(|last| last.sent);
+        let router = self.map.router();
+        let route = last.as_ref().and_then(|last| router.node(last.shard));
+        let fault = route.zip(last.and_then(|last| last.fault));
+        let sent_at = sent.map_or(now, |(at, _)| at);
+        let outcome = self.outcome.take();
+        let event = CallEvent {
+            table: self.counts.name.clone(),
+            keys: self.keys,
+            took: now - self.begun,
+            is_slow,
+            attempts: sent.map_or(0, |(_, attempts)| attempts),
+            node: route.map(|route| (self.map.cluster.nodes.to(route), now - sent_at)),
+            fault: fault.map(|(route, fault)| fault_text(&route.name, &fault)),
+            set_up: route.map(|_| sent_at - self.begun).unwrap_or_default(),
+            error: outcome.map_or_else(|| Some(CANCELLED.into()), Result::err),
+            ..CallEvent::default()
+        };
+        self.map.cluster.calls.log("push", &event);
+    }
+}
+
+impl Drop for Counted<'_> {
+    fn drop(&mut self) {
+        let now = clock::now();
+        let took = now - self.begun;
+        self.counts.pushes.count(self.keys, took);
+        let is_slow = took >= self.map.cluster.calls.slow_after || now >= self.deadline;
+        let has_failed = matches!(self.outcome, Some(Err(_)));
+        if is_slow || has_failed {
+            self.counts.pushes.count_trouble(is_slow, has_failed);
+            self.log(now, is_slow);
+        }
+    }
+}
