@@ -151,7 +151,7 @@ pub struct ServerArgs {
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     disk_cache: Option<u64>,
     /// The time between two checks of each sealed file and checkpoint in the background, such as
-    /// 12h [default: 7d].
+    /// 12h. The log's files are replaced as often, so that deleted rows leave them [default: 7d].
     #[arg(long, value_name = "TIME")]
     scrub_interval: Option<Span>,
     /// Turn off segmentation offload, for network cards that lose batched packets.

@@ -5,11 +5,13 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use mneme_host::sync::lock;
 use mneme_host::{blocking, clock};
 
 use super::checkpoint::{self, Between, TEMPORARY};
 use super::disk::Result;
 use super::journal::Journal;
+use super::queue::Renewal;
 use super::schedule::{JournalUsage, Plan, Schedule};
 use super::segments::Cut;
 use super::{Log, LogError, Position};
@@ -38,12 +40,13 @@ impl Checkpointer {
     pub(super) fn run(mut self) {
         while !self.log.is_closed() {
             let (plan, due) = self.plan(now_ms());
+            let before = self.log.checkpoint_progress();
             let made = self.make_paced(&plan, &due);
             if let Err(error) = &made {
                 tracing::warn!("a checkpoint was not made and is tried again: {error}");
             }
             let queue = &self.log.queue;
-            let rests = due.is_empty() || made.is_err();
+            let rests = self.log.checkpoint_progress() == before || made.is_err();
             queue.announce(|state| state.no_checkpoint = made.err());
             if rests {
                 queue.checkpointer.wait(LOG_TICK);
@@ -60,6 +63,10 @@ impl Checkpointer {
         // Read the log's end before each shard's pin (its oldest needed position): a record that no
         // pin covers yet then lies after `end`.
         let end = log.queue.state().end;
+        let renewed_at = match log.queue.state().renewal {
+            Some(Renewal::Begun(position)) => position,
+            _ => 0,
+        };
         let journals = log.journals();
         let mut usages = Vec::new();
         let mut checkpoints = Vec::new();
@@ -73,7 +80,7 @@ impl Checkpointer {
                 pin: state.pin,
                 shard_bytes: state.shard_bytes,
                 is_live: state.shard.strong_count() > 0 && can_advance,
-                lacks_base,
+                is_wanted: lacks_base || state.pin.is_some_and(|pin| pin < renewed_at),
             });
             if state.checkpointed.0 > 0 {
                 checkpoints.push((journal.id, state.checkpointed));
@@ -108,11 +115,20 @@ impl Checkpointer {
     }
 
     fn remove_garbage(&self) {
-        let garbage = std::mem::take(&mut self.log.queue.state().garbage);
+        let Log { queue, disk, .. } = &*self.log;
+        let has_unclaimed = lock(&self.log.unclaimed).is_some();
+        let mut state = queue.state();
+        let ends_renewal = matches!(state.renewal, Some(Renewal::Cut)) && !has_unclaimed;
+        let garbage = std::mem::take(&mut state.garbage);
+        drop(state);
         for name in garbage {
-            if let Err(error) = self.log.disk.remove(&name) {
+            if let Err(error) = disk.remove(&name) {
                 tracing::warn!("a file stays until the next start: {error}");
             }
+        }
+        if ends_renewal {
+            let synced = disk.sync();
+            queue.announce(|state| state.renewal = Some(Renewal::Ended(synced)));
         }
     }
 

@@ -37,7 +37,7 @@ mod unclaimed;
 mod writer;
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
@@ -53,7 +53,7 @@ use disk::{Disk, Folder};
 use found::Found;
 use journal::Journal;
 use manifest::{Manifest, SegmentFile};
-use queue::Queue;
+use queue::{Queue, Renewal};
 use unclaimed::Unclaimed;
 use writer::Writer;
 
@@ -324,6 +324,32 @@ impl Log {
     pub(crate) async fn flush(&self) -> Result<(), LogError> {
         let last = self.queue.state().last_record_end;
         self.queue.flush(last).await
+    }
+
+    /// Replaces all files of the log, so that none has a record from before this call. Each shard
+    /// with such a record gets a checkpoint. A shard that is not recovered makes it wait.
+    ///
+    /// # Errors
+    /// The disk is full, or the log has failed.
+    pub(crate) async fn renew(&self) -> Result<(), LogError> {
+        self.queue.state().renewal = Some(Renewal::Asked);
+        self.queue.writer.ring();
+        let outcome = || {
+            let mut state = self.queue.state();
+            match state
+                .renewal
+                .take_if(|own| matches!(own, Renewal::Ended(_)))
+            {
+                Some(Renewal::Ended(outcome)) => Some(outcome),
+                _ => state.failed.clone().map(Err),
+            }
+        };
+        self.queue.until(outcome).await
+    }
+
+    /// The folder of its files.
+    pub(crate) fn folder(&self) -> &Path {
+        self.disk.path()
     }
 
     /// Back-pressure: waits until the disk has caught up enough for a request to add entries.

@@ -27,6 +27,17 @@ pub(super) struct Queued {
     pub(super) end: Position,
 }
 
+/// How far the replacement of all the log's files has got.
+#[derive(Debug)]
+pub(super) enum Renewal {
+    Asked,
+    /// The log goes on in a new file. The records before this position are in older ones.
+    Begun(Position),
+    /// The older files have left the log, and are yet to be removed.
+    Cut,
+    Ended(Result<(), LogError>),
+}
+
 #[derive(Debug, Default)]
 pub(super) struct State {
     pub(super) records: Vec<Queued>,
@@ -46,6 +57,7 @@ pub(super) struct State {
     pub(super) asked_segments: Vec<(Position, oneshot::Sender<(Manifest, u64)>)>,
     /// The next truncation for the writer to carry out.
     pub(super) cut: Option<Cut>,
+    pub(super) renewal: Option<Renewal>,
     /// Files for the checkpointer to remove.
     pub(super) garbage: Vec<String>,
     /// Why there is no spare segment.

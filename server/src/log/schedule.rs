@@ -26,8 +26,9 @@ pub(super) struct JournalUsage {
     /// Whether a checkpoint can move its pin: its shard is in memory, and the entry at the pin does
     /// not wait for other copies.
     pub(super) is_live: bool,
-    /// Whether it waits for its first checkpoint, or for one in place of a damaged one.
-    pub(super) lacks_base: bool,
+    /// Whether it waits for its first checkpoint or for one in place of a damaged one, or holds up
+    /// a renewal of the log.
+    pub(super) is_wanted: bool,
 }
 
 #[derive(Debug, Default)]
@@ -93,7 +94,7 @@ impl Schedule {
         let is_due = |at: &usize| {
             let journal = &journals[*at];
             let is_old = journal.pin.is_some_and(|pin| pin + age <= end);
-            journal.is_live && (is_old || journal.lacks_base)
+            journal.is_live && (is_old || journal.is_wanted)
         };
         let mut due: Vec<_> = (0..journals.len()).filter(is_due).collect();
         due.sort_by_key(|at| journals[*at].pin.unwrap_or(end));
@@ -153,7 +154,7 @@ mod tests {
             pin: Some(pin),
             shard_bytes: GB,
             is_live: true,
-            lacks_base: false,
+            is_wanted: false,
         }
     }
 

@@ -3,6 +3,7 @@
 //! A segment's disk space is allocated before the manifest lists it, so a write never finds the
 //! disk full. Segments that are truncated from the front are recycled at the back: overwriting a
 //! file is faster than filling a new one, because no fsync has to record where its blocks are.
+//! Old records thus stay in the files until the log is renewed.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,11 +13,11 @@ use mneme_proto::ids::LogIndex;
 use zerocopy::IntoBytes;
 
 use super::disk::{Disk, DiskFile, Result};
-use super::group::{HEADER_BYTES, Header, PAGE_BYTES, RESTART_STEP, span};
+use super::group::{self, HEADER_BYTES, Header, Kind, PAGE_BYTES, RESTART_STEP, span};
 use super::manifest::{Manifest, SegmentFile};
 use super::runs::Location;
 use super::scan::Scan;
-use super::{JournalId, LogError, Opened, Position};
+use super::{JournalId, LogError, NO_JOURNAL, Opened, Position};
 use crate::limits::SEGMENT_BYTES_MIN;
 
 static ZEROS: [u8; PAGE_BYTES as usize] = [0; _];
@@ -62,8 +63,8 @@ pub(super) struct Segments {
     used: VecDeque<Used>,
     /// Whether the manifest on disk is missing, damaged or out of date.
     must_store_manifest: bool,
-    /// Ids of segments that are missing or too short.
-    short_segments: Vec<u64>,
+    /// Ids of segments that are never reused: they are missing, too short, or older than a renewal.
+    retired: Vec<u64>,
     file: Option<Box<dyn DiskFile>>,
     offset: u64,
     next_group: u64,
@@ -93,7 +94,7 @@ impl Segments {
         let ids = manifest.segments.iter().map(|segment| segment.id);
         Self {
             must_store_manifest: opened.manifest_fault.is_some(),
-            short_segments: scan.short_segments.clone(),
+            retired: scan.short_segments.clone(),
             used: used.collect(),
             file: None,
             unlisted: None,
@@ -230,19 +231,48 @@ impl Segments {
         {
             return Ok(());
         }
-        // Sizes double, so that a node with few pushes takes little of its disk.
-        let grown = self
-            .bytes()
-            .clamp(limit!(SEGMENT_BYTES_MIN), self.segment_bytes);
+        self.make_next(needed)
+    }
+
+    fn make_next(&mut self, needed_bytes: u64) -> std::result::Result<(), WriteFailure> {
         let segment = SegmentFile {
             id: self.next_id,
-            bytes: grown.max(needed).next_multiple_of(PAGE_BYTES),
+            bytes: (self.next_bytes().max(needed_bytes)).next_multiple_of(PAGE_BYTES),
         };
         let made = self
             .make(segment)
             .inspect_err(|_| drop(self.disk.remove(&segment.name())));
         self.unlisted = made.is_ok().then_some(segment);
         made.map_err(WriteFailure::Transient)
+    }
+
+    /// Sizes double, so that a node with few pushes takes little of its disk.
+    fn next_bytes(&self) -> u64 {
+        (self.bytes()).clamp(limit!(SEGMENT_BYTES_MIN), self.segment_bytes)
+    }
+
+    /// Goes on in a new file, and has the next cuts remove all others instead of reusing them.
+    /// Returns the position before which records are in those.
+    pub(super) fn renew(&mut self) -> std::result::Result<Position, WriteFailure> {
+        // Pushes are refused unless there is also room for a new spare segment.
+        let room = self.disk.check_room(2 * self.next_bytes());
+        room.map_err(WriteFailure::Transient)?;
+        let old = Vec::from_iter(self.manifest.segments.iter().map(|segment| segment.id));
+        self.make_next(0)?;
+        self.advance(0)?;
+        // Segments are ordered by their first groups, so this one gets a group even on an idle
+        // node.
+        let end = self.used.back().map_or(0, |used| used.end);
+        let record = group::record(NO_JOURNAL, Kind::Entry, LogIndex(0), 0, |_| {});
+        self.write(&[&record], end).map_err(WriteFailure::Fatal)?;
+        self.retired = old;
+        Ok(end)
+    }
+
+    /// Whether the log still has a segment from before its last renewal.
+    pub(super) fn has_retired(&self) -> bool {
+        let mut all = self.manifest.segments.iter();
+        all.any(|segment| self.retired.contains(&segment.id))
     }
 
     /// Ensures that the next segment exists and has space for at least `record_bytes`.
@@ -279,7 +309,7 @@ impl Segments {
         segments.rotate_left(count);
         let mut unlisted = Vec::new();
         for at in (self.used.len() - count..segments.len()).rev() {
-            if self.short_segments.contains(&segments[at].id) {
+            if self.retired.contains(&segments[at].id) {
                 unlisted.push(segments.remove(at).name());
             }
         }

@@ -25,7 +25,9 @@ impl Log {
         let Some(found) = self.found.get() else {
             return;
         };
-        let Some(unclaimed) = lock(&self.unclaimed).take() else {
+        // The lock is held until the files are garbage, so that no renewal ends without them.
+        let mut kept = lock(&self.unclaimed);
+        let Some(unclaimed) = kept.take() else {
             return;
         };
         lock(&found.records).retain(|id, _| self.holds(*id));

@@ -12,7 +12,7 @@ use super::disk::Result;
 use super::found::Found;
 use super::group::PAGE_BYTES;
 use super::journal::Journal;
-use super::queue::Queued;
+use super::queue::{Queued, Renewal};
 use super::scan::scan;
 use super::segments::{Segments, WriteFailure};
 use super::{JournalId, Log, Opened};
@@ -127,11 +127,21 @@ impl Writer {
         for (position, answer) in asked {
             let _ = answer.send(self.segments.from(position));
         }
+        if written.is_ok() && matches!(log.queue.state().renewal, Some(Renewal::Asked)) {
+            let begun = split_fatal(self.segments.renew())?;
+            let renewal = begun.map_or_else(|error| Renewal::Ended(Err(error)), Renewal::Begun);
+            log.queue.announce(|state| state.renewal = Some(renewal));
+            log.queue.checkpointer.ring();
+        }
         // A truncation that fails for lack of space is planned again.
         if let Some(cut) = cut
             && let Ok(unlisted) = split_fatal(self.segments.cut(log.sparing_unclaimed(cut)))?
         {
-            log.queue.state().garbage.extend(unlisted);
+            let mut state = log.queue.state();
+            state.garbage.extend(unlisted);
+            if matches!(state.renewal, Some(Renewal::Begun(_))) && !self.segments.has_retired() {
+                state.renewal = Some(Renewal::Cut);
+            }
         }
         let no_segment = written.and(split_fatal(self.provide_spare())?).err();
         let bytes = self.segments.bytes();

@@ -1,5 +1,7 @@
 //! The metrics of the checks of files.
 
+use std::time::Duration;
+
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
@@ -14,6 +16,7 @@ pub(crate) struct ScrubMetrics {
     pub(crate) found: Counter,
     pub(crate) repaired: Counter,
     remaining: Gauge,
+    log_age: Gauge,
 }
 
 impl ScrubMetrics {
@@ -30,12 +33,18 @@ impl ScrubMetrics {
                 "damaged_files",
                 "Files that are still damaged or missing",
             ),
+            log_age: metric(
+                r,
+                "log_age_seconds",
+                "Time since the files of the log were replaced",
+            ),
             registry,
         }
     }
 
     /// The metrics as Prometheus text, without the closing `# EOF` line.
-    pub(crate) fn text(&self, remaining: usize) -> String {
+    pub(crate) fn text(&self, remaining: usize, log_age: Duration) -> String {
+        self.log_age.set(log_age.as_secs() as i64);
         self.remaining.set(remaining as i64);
         text_of(&self.registry)
     }

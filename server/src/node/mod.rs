@@ -217,6 +217,7 @@ impl Node {
             Box::pin(Arc::clone(self).remove_rows()),
             Box::pin(Arc::clone(&self.local_copies).relocate()),
             Box::pin(Arc::clone(&self.scrubber).run(scrub_interval)),
+            Box::pin(Arc::clone(&self.scrubber).renew_log(scrub_interval)),
             Box::pin(Arc::clone(self).watch_for_rebuild()),
         ];
         for task in of_registered {

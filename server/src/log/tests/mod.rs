@@ -142,6 +142,35 @@ fn damage_is_named_or_harmless() {
     }
 }
 
+/// I-1: the second renewal is of an idle log.
+#[test]
+fn a_renewal_leaves_no_earlier_segment_and_loses_nothing() {
+    let (disk, mut rig) = worked(0);
+    rig.log.release_unclaimed();
+    let mut checkpointer = Checkpointer::new(&rig.log, None);
+    let segments = || {
+        let names = disk.list().unwrap().into_iter();
+        Vec::from_iter(names.filter_map(|(name, _)| SegmentFile::id_in(&name)))
+    };
+    for _ in 0..2 {
+        let before = segments();
+        rig.log.queue.state().renewal = Some(Renewal::Asked);
+        for _ in 0..4 {
+            rig.writer.turn().unwrap();
+            for journal in checkpointer.plan(0).1 {
+                checkpointer.make(&journal, &mut |_| Ok(())).unwrap();
+            }
+            restart(&rig, &disk.after_kill(), &Model::new(), "in a renewal");
+        }
+        let renewal = rig.log.queue.state().renewal.take();
+        assert!(
+            matches!(renewal, Some(Renewal::Ended(Ok(())))),
+            "{renewal:?}"
+        );
+        assert!(segments().iter().all(|id| !before.contains(id)));
+    }
+}
+
 #[test]
 fn a_log_that_was_removed_is_no_empty_one_and_takes_new_shards() {
     let (old, disk) = (worked(0).1.records, FakeDisk::default());

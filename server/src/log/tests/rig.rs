@@ -18,6 +18,7 @@ use zerocopy::little_endian::U64;
 use crate::limits::SEGMENT_BYTES_MIN;
 use crate::log::checkpointer::Checkpointer;
 use crate::log::disk::{Disk, Result};
+use crate::log::queue::Renewal;
 use crate::log::writer::Writer;
 use crate::log::{JournalRecord, Log, Primary};
 use crate::shard::Shard;
@@ -28,6 +29,8 @@ use crate::shard::work::Work;
 use crate::testing::{self, EPOCH};
 
 pub(super) const SHARDS: usize = 2;
+/// Not so few that no segment is reused in between.
+const ROUNDS_PER_RENEWAL: u64 = 15;
 const DIM: usize = 16;
 const SESSION: u64 = 9;
 
@@ -180,7 +183,10 @@ impl Rig {
     pub(super) fn work(&mut self, rounds: u64, seed: u64) -> Result<()> {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut checkpointer = Checkpointer::new(&self.log, Some(SEGMENT_BYTES_MIN));
-        for _ in 0..rounds {
+        for round in 1..=rounds {
+            if round % ROUNDS_PER_RENEWAL == 0 {
+                self.log.queue.state().renewal = Some(Renewal::Asked);
+            }
             for _ in 0..rng.random_range(1..4) {
                 self.push(rng.random_range(0..self.shards.len()));
             }

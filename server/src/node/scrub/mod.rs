@@ -5,9 +5,11 @@
 //! interval. A damaged version's file gets the time 0, so that a restart remembers the damage.
 //! `files` lists and checks the files, and `rewrite` replaces the damaged ones. `blocks` mends the
 //! files that rows are served from. `versions` has the work that cannot wait for the interval.
+//! `renewal` replaces the log's files at the same interval.
 
 mod blocks;
 mod files;
+mod renewal;
 mod rewrite;
 mod versions;
 
@@ -16,7 +18,7 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use mneme_host::blocking::{self, block_in_place};
 use mneme_host::clock;
@@ -48,6 +50,8 @@ pub(super) struct Scrubber {
     turn: tokio::sync::Mutex<()>,
     /// A progress counter, incremented for each chunk that is read or written.
     steps: AtomicU64,
+    /// When the last complete renewal of the log began.
+    renewed: Mutex<Option<SystemTime>>,
 }
 
 /// Which files a scrub checks, and how fast.
@@ -95,7 +99,8 @@ impl Node {
 
     /// The metrics of the scrubs as text.
     pub(crate) fn scrub_metrics(&self) -> String {
-        self.scrubber.metrics.text(self.scrubber.remaining())
+        let scrubber = &self.scrubber;
+        (scrubber.metrics).text(scrubber.remaining(), scrubber.log_age())
     }
 }
 
@@ -107,15 +112,20 @@ impl Scrubber {
             damaged: Mutex::default(),
             turn: tokio::sync::Mutex::default(),
             steps: AtomicU64::new(0),
+            renewed: Mutex::default(),
         }
     }
 
-    /// Checks each file once in `interval`.
-    pub(super) async fn run(self: Arc<Self>, interval: Duration) {
+    async fn until_recovered(&self) {
         let mut followed = self.local_copies.followed.subscribe();
         // The sender lives as long as `LocalCopies`.
         let _ = followed.wait_for(|followed| *followed).await;
         self.local_copies.recovering.emptied().await;
+    }
+
+    /// Checks each file once in `interval`.
+    pub(super) async fn run(self: Arc<Self>, interval: Duration) {
+        self.until_recovered().await;
         let pass = Pass {
             interval,
             bytes_per_s: SCRUB_BYTES_PER_S,

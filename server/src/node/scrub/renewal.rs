@@ -1,0 +1,64 @@
+//! Renews the write-ahead log once in each interval, so that a deleted row leaves the node's files
+//! in bounded time.
+//!
+//! The modification time of an empty file says when the last complete renewal began. A crash thus
+//! only repeats the work.
+
+use std::fs::File;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use mneme_host::blocking::block_in_place;
+use mneme_host::clock;
+use mneme_host::sync::lock;
+use tokio::time::sleep;
+
+use super::Scrubber;
+use crate::limits::SCRUB_PAUSE;
+
+const MARK: &str = "renewed";
+
+impl Scrubber {
+    pub(in crate::node) async fn renew_log(self: Arc<Self>, interval: Duration) {
+        let found = block_in_place(|| self.mark().metadata()?.modified());
+        // A new log, or one of an earlier release, waits a whole interval.
+        match found {
+            Ok(renewed) if renewed <= clock::wall() => *lock(&self.renewed) = Some(renewed),
+            _ => self.note_renewal(clock::wall()),
+        }
+        self.until_recovered().await;
+        loop {
+            let (began, age) = (clock::wall(), self.log_age());
+            if age >= interval {
+                match self.local_copies.storage.log.renew().await {
+                    Ok(()) => self.note_renewal(began),
+                    Err(error) => tracing::warn!("deleted rows stay in the log for now: {error}"),
+                }
+            }
+            let left = Some(interval.saturating_sub(self.log_age())).filter(|own| !own.is_zero());
+            sleep(
+                left.unwrap_or(interval)
+                    .clamp(SCRUB_PAUSE[0], SCRUB_PAUSE[1]),
+            )
+            .await;
+        }
+    }
+
+    /// The time since the last complete renewal began. The log has no older record.
+    pub(super) fn log_age(&self) -> Duration {
+        let renewed = *lock(&self.renewed);
+        let age = renewed.and_then(|at| clock::wall().duration_since(at).ok());
+        age.unwrap_or_default()
+    }
+
+    fn mark(&self) -> PathBuf {
+        self.local_copies.storage.log.folder().join(MARK)
+    }
+
+    fn note_renewal(&self, began: SystemTime) {
+        *lock(&self.renewed) = Some(began);
+        // If this fails, the next process only renews the log too early.
+        let _ = block_in_place(|| File::create(self.mark())?.set_modified(began));
+    }
+}
