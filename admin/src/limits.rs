@@ -30,6 +30,10 @@ pub const MEMORY_DRAINED_WITHIN: Duration = Duration::from_secs(60);
 /// A scan may restart shards this many times its shard count: enough for a move and a fail-over.
 pub(crate) const SCAN_RESTARTS_PER_SHARD: u32 = 2;
 
+/// By default, every so many-th snapshot since `latest` is a full one. With a daily backup of which
+/// seven are kept, a deleted row is then gone after 20 days.
+pub(crate) const FULL_SNAPSHOT_EVERY: u32 = 14;
+
 /// Rows that a dry run shows.
 pub const PREVIEW_ROWS: u64 = 5;
 

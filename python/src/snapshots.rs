@@ -76,9 +76,18 @@ pub struct RestoreOptions {
 }
 
 impl Snapshots {
-    fn snapshot(&self, tables: Vec<String>, [name, since, group]: [Option<&str>; 3]) -> Snapshot {
+    fn snapshot(
+        &self,
+        tables: Vec<String>,
+        [name, since, group]: [Option<&str>; 3],
+        full_every: Option<NonZeroU32>,
+    ) -> Snapshot {
         let snapshot = Snapshot::new(tables, self.place.clone()).deadline(self.deadline);
-        snapshot.name(name).since(since).group(group)
+        snapshot
+            .name(name)
+            .since(since)
+            .full_every(full_every)
+            .group(group)
     }
 
     /// Calls `work` as [`call`] does, and returns its report as JSON.
@@ -130,8 +139,9 @@ impl Snapshots {
         name: Option<&str>,
         since: Option<&str>,
         group: Option<&str>,
+        full_every: Option<NonZeroU32>,
     ) -> PyResult<PendingSnapshot> {
-        let snapshot = self.snapshot(tables, [name, since, group]);
+        let snapshot = self.snapshot(tables, [name, since, group], full_every);
         let pending = call(py, self.link.get(), |client, _| snapshot.begin(client))?;
         Ok(PendingSnapshot {
             name: pending.name().to_owned(),
@@ -146,8 +156,9 @@ impl Snapshots {
         name: Option<&str>,
         since: Option<&str>,
         group: Option<&str>,
+        full_every: Option<NonZeroU32>,
     ) -> PyResult<String> {
-        let snapshot = self.snapshot(tables, [name, since, group]);
+        let snapshot = self.snapshot(tables, [name, since, group], full_every);
         self.run(py, |client, check| snapshot.run_with(client, check))
     }
 
@@ -157,11 +168,13 @@ impl Snapshots {
         name: Option<&str>,
         since: Option<&str>,
         group: Option<&str>,
+        full_every: Option<NonZeroU32>,
         keep: Option<NonZeroU32>,
     ) -> PyResult<String> {
         let snapshot = SnapshotAll::new(self.place.clone())
             .name(name)
             .since(since)
+            .full_every(full_every)
             .group(group)
             .keep(keep)
             .deadline(self.deadline);

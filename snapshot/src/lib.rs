@@ -41,7 +41,7 @@ mod write;
 
 pub use error::Error;
 pub use index::{Index, RowHashes};
-pub use manifest::{Manifest, StoredTable, group_of};
+pub use manifest::{Chain, Manifest, StoredTable, group_of};
 pub use place::LATEST;
 pub use read::{Files, Row, read_rows, runs};
 pub use series::{Coverage, surplus};

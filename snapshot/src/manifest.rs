@@ -38,6 +38,19 @@ pub struct Manifest {
     /// Present if the snapshot covers all tables that its creator could read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub all: Option<Coverage>,
+    /// For an incremental snapshot, unless its chain has one of release 0.5.0 or older.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub chain: Option<Chain>,
+}
+
+/// A full snapshot, and the incremental ones that build on it one after the other. Their files
+/// may hold any row that the tables have had since it began.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Chain {
+    /// Its snapshots so far.
+    pub length: u32,
+    /// When the full snapshot was begun, in milliseconds since 1970.
+    pub began_ms: u64,
 }
 
 /// One table of a snapshot.
@@ -195,6 +208,18 @@ pub fn group_of(spec: &TableSpec, shard: u32, other_count: u32) -> u32 {
 }
 
 impl Manifest {
+    /// The chain that ends with this snapshot, if that is known.
+    #[must_use]
+    pub const fn own_chain(&self) -> Option<Chain> {
+        match self.since {
+            Some(_) => self.chain,
+            None => Some(Chain {
+                length: 1,
+                began_ms: self.created_ms,
+            }),
+        }
+    }
+
     /// Whether both snapshots hold the same tables. Two tables are the same if their tenant, name,
     /// columns and kind of keys agree.
     pub(crate) fn has_tables_like(&self, other: &Self) -> bool {

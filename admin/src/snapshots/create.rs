@@ -6,6 +6,7 @@
 pub(super) mod all;
 mod attempts;
 
+use std::num::NonZeroU32;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -15,13 +16,13 @@ use mneme_proto::ids::{Epoch, TableId};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::snapshot::{PlaceRequest, SnapshotId, SnapshotState, StoredShard, Written};
 use mneme_proto::tenant::split_name;
-use mneme_snapshot::{LATEST, Manifest, StoredTable, make_directory};
+use mneme_snapshot::{Chain, LATEST, Manifest, StoredTable, make_directory};
 
 use super::lanes::RemoteLanes;
 use super::parallel::{Tally, no_thread};
 use super::{Created, Place, SnapshotError, SnapshotRef, Snapshots, THREAD_NAME};
 use crate::Progress;
-use crate::limits::{ABANDON_WAIT, HAND_OVER_PAUSE};
+use crate::limits::{ABANDON_WAIT, FULL_SNAPSHOT_EVERY, HAND_OVER_PAUSE};
 
 /// A snapshot to be taken, with the options of `mneme snapshot create`.
 #[derive(Debug, Clone)]
@@ -31,6 +32,7 @@ pub struct Snapshot {
     place: Place,
     name: Option<String>,
     since: Option<String>,
+    full_every: Option<NonZeroU32>,
     group: Option<String>,
     deadline: Option<Duration>,
 }
@@ -70,6 +72,7 @@ impl Snapshot {
             place: to,
             name: None,
             since: None,
+            full_every: None,
             group: None,
             deadline: None,
         }
@@ -86,6 +89,19 @@ impl Snapshot {
     pub fn since<'a>(self, since: impl Into<Option<&'a str>>) -> Self {
         let since = since.into().map(str::to_owned);
         Self { since, ..self }
+    }
+
+    /// Makes every so many-th snapshot since `latest` a full one, 14 by default. Deleted rows stay
+    /// in the files that incremental snapshots share, until those before a full one are deleted.
+    pub fn full_every(self, full_every: impl Into<Option<NonZeroU32>>) -> Self {
+        let full_every = full_every.into();
+        Self { full_every, ..self }
+    }
+
+    /// Whether `latest`, the newest snapshot, may be the base of one more.
+    fn continues(&self, latest: &Manifest) -> bool {
+        let most = self.full_every.map_or(FULL_SNAPSHOT_EVERY, NonZeroU32::get);
+        latest.own_chain().is_some_and(|chain| chain.length < most)
     }
 
     /// Opens the place to a group of users first: see [`Snapshots::share`]. Files in a directory
@@ -179,14 +195,14 @@ impl Snapshot {
             served
         };
         let served: Vec<_> = self.tables.iter().map(serving).collect::<Result<_, _>>()?;
-        let since = match self.prepare_place(&snapshots)? {
+        let read = |name: String| snapshots.manifest(Some(&name), &[]);
+        let base = match self.prepare_place(&snapshots)? {
             Some(SnapshotRef { name: None, .. }) => {
-                snapshots.newest_of(snapshots.list()?, &self.tables)
+                let latest = snapshots.newest_of(snapshots.list()?, &self.tables);
+                (latest.map(read).transpose()?).filter(|latest| self.continues(latest))
             }
-            named => named.and_then(|since| since.name),
+            named => named.and_then(|since| since.name).map(read).transpose()?,
         };
-        let base = since.map(|name| snapshots.manifest(Some(&name), &[]));
-        let base = base.transpose()?;
         let mut job = self.job(client, snapshots, base.as_ref());
         for (position, (map, nodes)) in served.into_iter().enumerate() {
             let table = StoredTable::of(&map);
@@ -221,6 +237,10 @@ impl Snapshot {
                 written_bytes: 0,
                 tables: Vec::new(),
                 all: None,
+                chain: base.and_then(Manifest::own_chain).map(|chain| Chain {
+                    length: chain.length.saturating_add(1),
+                    ..chain
+                }),
             },
             lanes: RemoteLanes::new(client, id, self.deadline),
             epochs: Vec::new(),
@@ -232,6 +252,10 @@ impl Snapshot {
     fn prepare_place(&self, snapshots: &Snapshots) -> Result<Option<SnapshotRef>, SnapshotError> {
         let since = self.since.as_deref().map(|since| self.base_of(since));
         let since = since.transpose()?;
+        if self.full_every.is_some() && since.as_ref().is_none_or(|since| since.name.is_some()) {
+            let why = "--full-every needs --since latest";
+            return Err(SnapshotError::Options(why.into()));
+        }
         if let Place::Directory(path) = &self.place {
             let file = path.display().to_string();
             make_directory(path).map_err(|cause| mneme_snapshot::Error::Io { file, cause })?;

@@ -253,7 +253,16 @@ impl Snapshots {
             // Read the manifest: `info` has only the first table's tenant, and does not say whether
             // this is a snapshot of all tables.
             let read = || Manifest::read(self, &info.name).ok().flatten();
-            let tables = match (info.state == SnapshotState::Complete).then(read).flatten() {
+            let manifest = (info.state == SnapshotState::Complete).then(read).flatten();
+            let mut since = info.since.clone();
+            if let Some((since, chain)) = since
+                .as_mut()
+                .zip(manifest.as_ref().and_then(|own| own.chain))
+            {
+                let began = utc(UNIX_EPOCH + Duration::from_millis(chain.began_ms));
+                *since += &format!(" (full on {began:.10})");
+            }
+            let tables = match manifest {
                 Some(manifest) => listed_names(&manifest, own),
                 None => Vec::from_iter(
                     info.tables
@@ -263,6 +272,7 @@ impl Snapshots {
             };
             SnapshotInfo {
                 tables,
+                since,
                 ..info.clone()
             }
         };

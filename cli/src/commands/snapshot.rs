@@ -80,6 +80,10 @@ struct CreateArgs {
     /// Write only the rows that differ from this snapshot in the same place: a name, or `latest`.
     #[arg(long, value_name = "SNAPSHOT")]
     since: Option<String>,
+    /// With --since latest: make every N-th snapshot a full one, so that deleted rows go with the
+    /// snapshots before it [default: 14].
+    #[arg(long, value_name = "N", requires = "since")]
+    full_every: Option<NonZeroU32>,
     /// Share the place's directory with this group of users, by name or number. They may then
     /// read, add and delete its snapshots, also later ones [default: files are private].
     #[arg(long)]
@@ -203,6 +207,7 @@ fn create(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
     let snapshot = Snapshot::new(&args.tables, args.to.clone())
         .name(args.name.as_deref())
         .since(args.since.as_deref())
+        .full_every(args.full_every)
         .group(args.group.as_deref())
         .deadline(session.deadline);
     let created = interruptible(session, &interrupt, |show| snapshot.run_with(&client, show))?;
@@ -216,6 +221,7 @@ fn create_all(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
     let snapshot = SnapshotAll::new(args.to.clone())
         .name(args.name.as_deref())
         .since(args.since.as_deref())
+        .full_every(args.full_every)
         .group(args.group.as_deref())
         .keep(args.keep)
         .deadline(session.deadline);

@@ -343,13 +343,28 @@ class Snapshots:
     def __new__(cls, link: Link, place: str, deadline: Optional[float]) -> Snapshots: ...
     def place(self) -> str: ...
     def begin(
-        self, tables: Sequence[str], name: Optional[str], since: Optional[str], group: Optional[str]
+        self,
+        tables: Sequence[str],
+        name: Optional[str],
+        since: Optional[str],
+        group: Optional[str],
+        full_every: Optional[int],
     ) -> PendingSnapshot: ...
     def create(
-        self, tables: Sequence[str], name: Optional[str], since: Optional[str], group: Optional[str]
+        self,
+        tables: Sequence[str],
+        name: Optional[str],
+        since: Optional[str],
+        group: Optional[str],
+        full_every: Optional[int],
     ) -> str: ...
     def create_all(
-        self, name: Optional[str], since: Optional[str], group: Optional[str], keep: Optional[int]
+        self,
+        name: Optional[str],
+        since: Optional[str],
+        group: Optional[str],
+        full_every: Optional[int],
+        keep: Optional[int],
     ) -> str: ...
     def restore(
         self, name: str, options: dict[str, Any], into: Optional[dict[str, Any]]

@@ -128,6 +128,10 @@ def _count(name: str, given: Any) -> int:
     return count
 
 
+def _every(given: Optional[int]) -> Optional[int]:
+    return None if given is None else _count("full_every", given)
+
+
 class Snapshots:
     """The snapshots in one place. `Client.snapshots` makes one.
 
@@ -155,18 +159,20 @@ class Snapshots:
         name: Optional[str] = None,
         since: Optional[str] = None,
         group: Union[str, int, None] = None,
+        full_every: Optional[int] = None,
     ) -> PendingSnapshot:
         """Begins a snapshot, and returns as soon as the point of every shard is fixed.
 
         It has every push that was acknowledged before the call, and none that is made afterwards.
         Call `Client.flush` first if there are background pushes. `name` must be new; by default it
         is made from the time. With `since` only the rows that differ from that snapshot are
-        written; "latest" gives a full snapshot if there is none yet.
+        written; "latest" gives a full snapshot if there is none yet, and every `full_every`-th time
+        (14), so that deleted rows go with the snapshots before it.
 
         Files in a directory are private to their owner. `group` shares the directory with a group
         of users, who may then read, add and delete its snapshots, also later ones.
         """
-        begun = self._native.begin(_names(tables), name, since, _group(group))
+        begun = self._native.begin(_names(tables), name, since, _group(group), _every(full_every))
         return PendingSnapshot(self._link, begun)
 
     def create(
@@ -176,15 +182,15 @@ class Snapshots:
         name: Optional[str] = None,
         since: Optional[str] = None,
         group: Union[str, int, None] = None,
+        full_every: Optional[int] = None,
     ) -> Created:
         """Takes a snapshot with the options of `begin`, and waits until it is complete.
 
         It is taken again, up to four times, if pushes had to wait for it too long, or if a node
         fails or a shard moves meanwhile. The result's `warnings` say so.
         """
-        return Created(
-            **json.loads(self._native.create(_names(tables), name, since, _group(group)))
-        )
+        report = self._native.create(_names(tables), name, since, _group(group), _every(full_every))
+        return Created(**json.loads(report))
 
     def create_all(
         self,
@@ -192,6 +198,7 @@ class Snapshots:
         name: Optional[str] = None,
         since: Optional[str] = None,
         group: Union[str, int, None] = None,
+        full_every: Optional[int] = None,
         keep: Optional[int] = None,
     ) -> dict[str, Any]:
         """Takes a snapshot of all tables, and returns what `snapshot create --all --json` prints.
@@ -202,7 +209,8 @@ class Snapshots:
         If a table cannot be taken, the snapshot has the others, and `SnapshotError` names it.
         """
         kept = None if keep is None else _count("keep", keep)
-        return dict(json.loads(self._native.create_all(name, since, _group(group), kept)))
+        report = self._native.create_all(name, since, _group(group), _every(full_every), kept)
+        return dict(json.loads(report))
 
     def restore(
         self,

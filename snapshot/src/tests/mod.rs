@@ -115,6 +115,7 @@ fn write(store: &Store, number: u64, since: Option<u64>, model: &Model) -> Resul
     table.shards = written.shards;
     Ok(Manifest {
         all: None,
+        chain: None,
         name,
         id,
         created_ms: number,

@@ -75,6 +75,12 @@ impl SnapshotAll {
         Self { options, ..self }
     }
 
+    /// How often `latest` gives a full snapshot: see [`Snapshot::full_every`].
+    pub fn full_every(self, full_every: impl Into<Option<NonZeroU32>>) -> Self {
+        let options = self.options.full_every(full_every);
+        Self { options, ..self }
+    }
+
     /// Gives this Unix group access to the directory before writing: see [`Snapshots::share`].
     pub fn group<'a>(self, group: impl Into<Option<&'a str>>) -> Self {
         let options = self.options.group(group);
@@ -157,7 +163,7 @@ impl SnapshotAll {
         if created.since.is_none() || !error.is_damage() {
             return Err(error.during(format!("snapshot {} was not verified", created.snapshot)));
         }
-        let full = self.clone().since(None);
+        let full = self.clone().since(None).full_every(None);
         snapshots.delete(std::slice::from_ref(&created.name))?;
         let again = full.take(client, progress)?;
         let mut again = full.verified(client, again, progress)?;
@@ -189,7 +195,9 @@ impl SnapshotAll {
         let since = options.prepare_place(&snapshots)?;
         let base = match since.map(|since| since.name) {
             Some(Some(name)) => Some(snapshots.manifest(Some(&name), &[])?),
-            Some(None) => snapshots.newest_in_series(&coverage)?,
+            Some(None) => {
+                (snapshots.newest_in_series(&coverage)?).filter(|own| options.continues(own))
+            }
             None => None,
         };
         // The job only commits the manifest. `rounds` writes the rows.
