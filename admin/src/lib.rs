@@ -19,6 +19,7 @@
 //! * [`Publish`] makes a sealed version from the rows of another table, and a [`VersionJob`] from
 //!   the rows that many processes write.
 //! * [`NewBundleVersion`] ships the tables of a model together, and [`Prune`] drops old ones.
+//! * [`Erase`] removes rows from tables and all their versions.
 //! * [`snapshots`] takes, restores and deletes snapshots, and writes the delta between two.
 //! * [`backup`] writes and reads backups of the catalogue.
 //! * [`reports`] describes the cluster, its tables and the place of a row. [`text`] formats them.
@@ -37,6 +38,7 @@ mod bundles;
 pub mod capacity;
 mod definition;
 mod engram;
+mod erase;
 mod error;
 pub mod export;
 mod holders;
@@ -62,6 +64,7 @@ pub use bundles::{
 #[doc(hidden)]
 pub use definition::{Definition, Meaning};
 pub use engram::{EngramExport, EngramImport};
+pub use erase::{Erase, Erased, ErasedTable};
 pub use error::{ExportError, ImportError, Refused};
 pub use export::{Export, Exported};
 pub use holders::{Views, holders_text, still_held};

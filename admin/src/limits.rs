@@ -34,6 +34,9 @@ pub(crate) const SCAN_RESTARTS_PER_SHARD: u32 = 2;
 /// seven are kept, a deleted row is then gone after 20 days.
 pub(crate) const FULL_SNAPSHOT_EVERY: u32 = 14;
 
+/// How often an erasure goes through a table again because that has got another version meanwhile.
+pub(crate) const ERASURE_ROUNDS_MAX: u32 = 3;
+
 /// Rows that a dry run shows.
 pub const PREVIEW_ROWS: u64 = 5;
 

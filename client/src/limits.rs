@@ -456,6 +456,9 @@ pub(crate) const RDMA_ATTACHES_APART: Duration = Duration::from_secs(1);
 /// The default number of slot hints (cached row positions for RDMA) per table: 34 MiB when full.
 pub(crate) const RDMA_HINTS_DEFAULT: usize = 1_500_000;
 
+/// The keys of one search for an erasure: half a megabyte, which fits a control frame.
+pub(crate) const KEYS_SEARCHED_AT_ONCE: usize = 1 << 16;
+
 /// The default of `slow_after`. It is far above any healthy call of a serving path.
 pub(crate) const SLOW_AFTER_DEFAULT: Duration = Duration::from_millis(100);
 

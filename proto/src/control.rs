@@ -28,7 +28,7 @@ use crate::maintenance::{ClusterSettings, Maintenance, MaintenanceStatus, StopOb
 use crate::map::{Descriptor, Medium};
 use crate::map_update::MapUpdate;
 use crate::moves::{FinishedMove, RemovedCopy};
-use crate::publish::{Switch, VersionNote};
+use crate::publish::{EraseStep, Switch, VersionNote};
 use crate::records::{NodeRecords, RebuildPlan};
 use crate::recovery::{CopyPosition, NodeState};
 use crate::refusal::Refusal;
@@ -402,6 +402,9 @@ pub enum CatalogueRequest {
     /// `Maintenance`.
     #[doc(hidden)]
     EvenPrimaries(bool),
+    /// Take a step of an erasure. The answer is `Load` for a `BeginLoad`, and else `Done`.
+    #[doc(hidden)]
+    Erase(Box<(TableRef, EraseStep)>),
 }
 
 /// A table's sealed generations.

@@ -182,7 +182,8 @@ fn of_catalogue(request: CatalogueRequest) -> u16 {
         | Ask::NoteVersion { .. }
         | Ask::EditBundle(_)
         | Ask::ReadBundles(_)
-        | Ask::EvenPrimaries(_) => 6,
+        | Ask::EvenPrimaries(_)
+        | Ask::Erase(_) => 6,
     }
 }
 
@@ -275,6 +276,8 @@ fn of_node(request: NodeRequest) -> u16 {
         | Ask::CloseView { .. }
         | Ask::TimeDisk { .. } => 4,
         Ask::CloseSessions { .. } | Ask::Progress(()) | Ask::CheckStateRoom { .. } => 5,
-        Ask::LocateRows { .. } | Ask::MergeRows { .. } | Ask::LastUse(_) => 6,
+        Ask::LocateRows { .. } | Ask::MergeRows { .. } | Ask::LastUse(_) | Ask::FindRows { .. } => {
+            6
+        }
     }
 }

@@ -94,6 +94,7 @@ impl NodeRequest {
             | Self::CountIdleRows { table, .. }
             | Self::CheckStateRoom { table, .. }
             | Self::Scrub { table }
+            | Self::FindRows { table, .. }
             | Self::Salvage { table, .. } => (table, Level::Admin),
             Self::Rdma(
                 RdmaRequest::Connect {

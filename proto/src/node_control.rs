@@ -14,7 +14,7 @@ use crate::holders::ViewHolder;
 use crate::ids::{Epoch, RegionId, SessionId, ShardIndex, TableGeneration, TableId};
 use crate::map::Descriptor;
 use crate::moves::RemovedRows;
-use crate::publish::MergeStep;
+use crate::publish::{FoundRows, MergeStep};
 use crate::rdma::{RdmaRequest, RdmaResponse};
 use crate::recovery::{CopyDigest, Inspection, Salvaged};
 use crate::refusal::Refusal;
@@ -214,6 +214,14 @@ pub enum NodeRequest {
     /// Ask when these tables were last used at this node.
     #[doc(hidden)]
     LastUse(Vec<TableId>),
+    /// Ask which of these keys a published, previous or staged version has. Version 0 stands for
+    /// the mutable rows that the first version replaced.
+    #[doc(hidden)]
+    FindRows {
+        table: TableId,
+        generation: TableGeneration,
+        keys: Vec<u64>,
+    },
 }
 
 /// A response from a node.
@@ -306,4 +314,7 @@ pub enum NodeResponse {
     /// The answer to `LastUse`, for the tables that the node has and the principal may read.
     #[doc(hidden)]
     LastUse(Vec<(TableId, LastUse)>),
+    /// The answer to `FindRows`.
+    #[doc(hidden)]
+    Found(Box<FoundRows>),
 }

@@ -28,6 +28,31 @@ pub struct Switch {
     pub replicas: Vec<SealedReplica>,
 }
 
+/// A step of an erasure. It passes the table's protection, and needs the grant `admin`.
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum EraseStep {
+    /// Only writes to the audit log that so many keys are being erased.
+    Announce(u64),
+    /// As `BeginLoad` with stand-ins, for a table that has a version.
+    BeginLoad,
+    /// Puts a load in the place of the published version, which is deleted. The previous one stays.
+    Replace(Switch),
+    /// Deletes this version, if it is still the previous one.
+    ReleasePrevious(TableGeneration),
+    /// As `ReleaseMutable`.
+    ReleaseMutable,
+}
+
+/// What a node has found in the shards of a version.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct FoundRows {
+    /// The shards that it has searched.
+    pub shards: Vec<ShardIndex>,
+    /// The keys that have a row there. A dense version's default row counts as none.
+    pub keys: Vec<u64>,
+}
+
 /// Checks that the table `spec`, which has published the version `found`, still has `expected`.
 ///
 /// # Errors

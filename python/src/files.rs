@@ -137,6 +137,28 @@ pub fn import_file(
     })
 }
 
+/// Erases rows. Returns what `mneme table erase --json` prints.
+#[pyfunction]
+pub fn erase(
+    py: Python<'_>,
+    link: &Link,
+    tables: Vec<String>,
+    keys: Keys<'_>,
+    dry_run: bool,
+    release_mutable: bool,
+    deadline: Option<f64>,
+) -> PyResult<String> {
+    let erase = mneme_admin::Erase::new(&tables)
+        .keys(keys)
+        .dry_run(dry_run)
+        .release_mutable(release_mutable)
+        .deadline(deadline_of(py, deadline)?);
+    let first = tables.first().map_or("", String::as_str);
+    report_import(py, link, first, |client, check| {
+        erase.run_with(client, check)
+    })
+}
+
 /// The options of `mneme engram import`, as JSON.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]

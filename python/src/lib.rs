@@ -72,8 +72,8 @@ mod _mneme {
         dlpack::{export_dlpack, read_dlpack},
         engram::{Lookup, Ticket, engram_numbers},
         files::{
-            definition, export_engram, export_file, import_engram, import_file, publish_from,
-            record_meaning,
+            definition, erase, export_engram, export_file, import_engram, import_file,
+            publish_from, record_meaning,
         },
         fork::reseed,
         frames::{choose_columns, kind_of_strings, parse_vector},

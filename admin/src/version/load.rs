@@ -37,10 +37,15 @@ impl Load {
     ) -> Result<Self, ClientError> {
         let spec = table.spec();
         let deadline = Some(options.deadline());
+        let rows = match spec.kind {
+            TableKind::Dense { .. } => LoadRows::Dense,
+            TableKind::Hashed => LoadRows::PerShard(&incoming.counts),
+        };
         Ok(Self {
             loader: match spec.kind {
+                _ if options.is_erasure => table.load_to_erase(rows, deadline)?,
                 TableKind::Dense { .. } => table.load_dense(incoming.rows, deadline)?,
-                TableKind::Hashed => table.load(LoadRows::PerShard(&incoming.counts), deadline)?,
+                TableKind::Hashed => table.load(rows, deadline)?,
             },
             spec,
             converter: None,

@@ -239,6 +239,7 @@ impl<'a> NewVersion<'a> {
                 replicas: Vec::new(),
             },
             is_conditional: required.is_some(),
+            is_erasure: self.options.is_erasure,
             deadline: self.options.deadline(),
             meaning: self.meaning.clone(),
             is_held: false,

@@ -22,6 +22,9 @@ pub(crate) struct VersionOptions {
     pub(crate) no_publish: bool,
     pub(crate) replace_previous: bool,
     pub(crate) deadline: Option<Duration>,
+    /// Whether the version takes the place of the published one, even in a protected table.
+    #[serde(skip)]
+    pub(crate) is_erasure: bool,
 }
 
 impl VersionOptions {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use mneme_client::ClientError;
 use mneme_client::blocking::{Client, Table};
 use mneme_proto::ids::TableGeneration;
-use mneme_proto::publish::{Switch, check_published};
+use mneme_proto::publish::{EraseStep, Switch, check_published};
 use mneme_proto::refusal::Refusal;
 
 use super::Published;
@@ -20,6 +20,7 @@ pub(crate) struct Loaded<'a> {
     pub(super) switch: Switch,
     /// Whether it is refused if the table has got another version. Otherwise it wins, and warns.
     pub(super) is_conditional: bool,
+    pub(super) is_erasure: bool,
     pub(super) deadline: Duration,
     /// What the table has yet to record.
     pub(super) meaning: Meaning,
@@ -125,7 +126,11 @@ fn switch(all: &mut [&mut Loaded<'_>]) -> Result<(), ImportError> {
     let mut tries = 1..PUBLISH_TRIES;
     loop {
         let switches = all.iter().map(|loaded| loaded.switch.clone()).collect();
-        let published = all[0].client.publish_all(switches, Some(all[0].deadline));
+        let (first, deadline) = (&all[0], Some(all[0].deadline));
+        let published = match first.is_erasure {
+            true => (first.table).erase_step(EraseStep::Replace(first.switch.clone()), deadline),
+            false => first.client.publish_all(switches, deadline),
+        };
         if let Err(ClientError::Refused(Refusal::Conflict { .. })) = published {
             let mut has_changed = false;
             for loaded in all.iter_mut() {

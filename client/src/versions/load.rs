@@ -108,7 +108,18 @@ impl Table {
         deadline: Option<Duration>,
     ) -> Result<Loader, ClientError> {
         let dense = self.cached().router().dense().copied();
-        self.begin_load(rows, dense, deadline).await
+        self.begin_load(rows, dense, false, deadline).await
+    }
+
+    /// Like [`Table::load`], for the version that an erasure makes. It passes the protection.
+    #[doc(hidden)]
+    pub async fn load_to_erase(
+        &self,
+        rows: LoadRows<'_>,
+        deadline: Option<Duration>,
+    ) -> Result<Loader, ClientError> {
+        let dense = self.cached().router().dense().copied();
+        self.begin_load(rows, dense, true, deadline).await
     }
 
     /// Like [`Table::load`] for a dense table, but the new version has `rows` rows, which may
@@ -127,7 +138,7 @@ impl Table {
             spec.kind = TableKind::Dense { rows };
             spec.validate().map_err(Refusal::from)?;
         }
-        self.begin_load(LoadRows::Dense, spec.dense_layout(), deadline)
+        self.begin_load(LoadRows::Dense, spec.dense_layout(), false, deadline)
             .await
     }
 
@@ -136,12 +147,13 @@ impl Table {
         &self,
         rows: LoadRows<'_>,
         dense: Option<DenseLayout>,
+        is_erasure: bool,
         deadline: Option<Duration>,
     ) -> Result<Loader, ClientError> {
         let counts = self.load_counts(rows, dense)?;
 
         let (generation, router) = self
-            .begin_generation(true, self.cluster().deadline(deadline))
+            .begin_generation(true, is_erasure, self.cluster().deadline(deadline))
             .await?;
         // A live node stands in for a shard whose nodes are all dead. A lost copy is recreated.
         let nodes = router.copies_by_node(|node, _| !node.dead);

@@ -4,6 +4,7 @@
 //! ([`seal`]), published by one command of the catalogue, and can be rolled back (I-8).
 
 mod copies;
+mod erase;
 mod frame;
 pub(crate) mod load;
 mod replaced;

@@ -11,6 +11,7 @@ use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, NodeRequest, NodeResponse, SealedReplica, TableRef,
 };
 use mneme_proto::ids::TableGeneration;
+use mneme_proto::publish::EraseStep;
 use mneme_proto::refusal::Refusal;
 
 use super::copies::Participants;
@@ -48,7 +49,9 @@ impl Table {
             deadline,
             made_within(self.describe().await?.bytes),
         );
-        let (generation, router) = self.begin_generation(false, patience.until()).await?;
+        let (generation, router) = self
+            .begin_generation(false, false, patience.until())
+            .await?;
         let table = router.table;
         let nodes = Participants::new(self.cached(), router.live_copies());
         let request = NodeRequest::SealShards { table, generation };
@@ -115,12 +118,14 @@ impl Table {
     pub(crate) async fn begin_generation(
         &self,
         stand_ins: bool,
+        is_erasure: bool,
         until: Instant,
     ) -> Result<(TableGeneration, Arc<Router>), ClientError> {
         let cached = self.cached();
-        let request = CatalogueRequest::BeginLoad {
-            table: TableRef::Id(self.id()),
-            stand_ins,
+        let table = TableRef::Id(self.id());
+        let request = match is_erasure {
+            true => self.erase_request(EraseStep::BeginLoad),
+            false => CatalogueRequest::BeginLoad { table, stand_ins },
         };
         match cached.ask(request, until).await? {
             CatalogueResponse::Load { generation, map } => {

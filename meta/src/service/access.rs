@@ -88,6 +88,7 @@ pub(super) fn word(request: &CatalogueRequest) -> &'static str {
         CatalogueRequest::NoteExport { .. } => "note_export",
         CatalogueRequest::NoteSnapshot(_) => "note_snapshot",
         CatalogueRequest::LastSnapshot { .. } => "last_snapshot",
+        CatalogueRequest::Erase(_) => "erase",
         CatalogueRequest::EditBundle(_) => "edit_bundle",
         CatalogueRequest::ReadBundles(_) => "read_bundles",
     }
@@ -105,6 +106,7 @@ pub(super) const fn takes_effect_once(request: &CatalogueRequest) -> bool {
             | CatalogueRequest::PublishAll(_)
             | CatalogueRequest::NoteVersion { .. }
             | CatalogueRequest::EditBundle(_)
+            | CatalogueRequest::Erase(_)
             | CatalogueRequest::SetTable { .. }
             | CatalogueRequest::Grant { .. }
             | CatalogueRequest::Rebuild { .. }
@@ -221,6 +223,7 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
         Ask::BeginLoad { table, .. } | Ask::ReleasePrevious { table } => Rule::NewVersion(table),
         Ask::Publish { table, .. } | Ask::NoteVersion { table, .. } => Rule::Publish(vec![*table]),
         Ask::PublishAll(all) => Rule::Publish(all.iter().map(|switch| switch.table).collect()),
+        Ask::Erase(erase) => Rule::Table(&mut erase.0, Level::Admin),
         Ask::DropTable { table }
         | Ask::SetTable { table, .. }
         | Ask::ResetTable { table }

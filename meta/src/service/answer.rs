@@ -12,6 +12,7 @@ use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
 use mneme_proto::ids::TableId;
 use mneme_proto::lineage::Lineage;
 use mneme_proto::map_update::MapUpdate;
+use mneme_proto::publish::EraseStep;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::refusal_code::NOT_FOUNDED;
 use mneme_proto::version::CLUSTER_VERSION_FOURTH;
@@ -487,6 +488,17 @@ impl LeaderView<'_> {
                     false => Vec::new(),
                 };
                 Command::BeginLoad { table, stand_ins }
+            }
+            Ask::Erase(erase) => {
+                let (table, step) = *erase;
+                let stand_ins = match step {
+                    EraseStep::BeginLoad => {
+                        check_loadable(self.state, &table)?;
+                        self.moves(&table)?
+                    }
+                    _ => Vec::new(),
+                };
+                Command::Erase(table, step, stand_ins)
             }
             Ask::ReleasePrevious { table } => Command::ReleasePrevious { table },
             Ask::RestoreMutable { table } => Command::RestoreMutable { table },

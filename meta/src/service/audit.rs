@@ -8,6 +8,7 @@ use mneme_proto::control::{CatalogueRequest, TableRef};
 use mneme_proto::grant::{AUDIT_TARGET, Level};
 use mneme_proto::grantee::Grantee;
 use mneme_proto::maintenance::Maintenance;
+use mneme_proto::publish::{EraseStep, Switch};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::repository::{RepositoryChange, normal_url};
 use mneme_proto::table_options::TableOptions;
@@ -58,6 +59,19 @@ pub(super) fn describe(request: &CatalogueRequest, state: &State) -> Option<Stri
             let versions = Vec::from_iter(all.iter().map(|own| version(own.table, own.to)));
             format!("published {}", versions.join(", "))
         }
+        Ask::Erase(erase) => match &**erase {
+            (table, EraseStep::Announce(keys)) => {
+                format!("started to erase rows of {} (keys: {keys})", named(table))
+            }
+            (_, EraseStep::BeginLoad) => return None,
+            (table, EraseStep::Replace(Switch { from, to, .. })) => {
+                format!(
+                    "replaced version {from} of {} by {to} to erase rows",
+                    named(table)
+                )
+            }
+            (table, _) => format!("released a version of {} to erase rows", named(table)),
+        },
         Ask::RestoreMutable { table } => format!("restored the mutable rows of {}", named(table)),
         Ask::RestoreRemovedCopies { table, .. } => {
             format!("restored removed copies of {}", named(table))

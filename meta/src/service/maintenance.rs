@@ -10,6 +10,7 @@ use mneme_proto::control::{CatalogueRequest, CatalogueResponse, SealedReplica, T
 use mneme_proto::ids::{NodeId, ShardId, TableGeneration, TableId};
 use mneme_proto::maintenance::{Maintenance, MaintenanceStatus, MoveGroup, StopObstacle};
 use mneme_proto::moves::{FinishedMove, MoveEnd};
+use mneme_proto::publish::EraseStep;
 use mneme_proto::refusal::Refusal;
 use tokio::time::sleep;
 
@@ -123,6 +124,13 @@ impl Member {
                     .map(|own| publish(own.table, own.to, &own.replicas)),
             ),
             Ask::BeginLoad { table, .. } => vec![(table.clone(), Reliance::Load)],
+            Ask::Erase(erase) => match &erase.1 {
+                EraseStep::BeginLoad => vec![(erase.0.clone(), Reliance::Load)],
+                EraseStep::Replace(own) => {
+                    vec![(erase.0.clone(), Reliance::Version(own.to, &own.replicas))]
+                }
+                _ => return Ok(()),
+            },
             Ask::RestoreMutable { table } => vec![(table.clone(), Reliance::Mutable)],
             _ => return Ok(()),
         };

@@ -15,7 +15,7 @@ use mneme_proto::ids::{
 };
 use mneme_proto::maintenance::{Maintenance, Versions};
 use mneme_proto::moves::FinishedMove;
-use mneme_proto::publish::{Switch, VersionNote};
+use mneme_proto::publish::{EraseStep, Switch, VersionNote};
 use mneme_proto::recovery::CopyPosition;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::repository::RepositoryChange;
@@ -341,6 +341,12 @@ pub enum Command {
     ),
     /// Sets whether the primaries are evened out after a node has returned.
     EvenPrimaries(#[serde(serialize_with = "mneme_proto::since::needs::<7, _, _>")] bool),
+    /// Takes a step of an erasure. A load has these stand-ins.
+    Erase(
+        #[serde(serialize_with = "mneme_proto::since::needs::<7, _, _>")] TableRef,
+        EraseStep,
+        Vec<Move>,
+    ),
 }
 
 impl Command {
@@ -363,6 +369,7 @@ impl Command {
             | Self::ResetTable { .. }
             | Self::Publish { .. }
             | Self::PublishAll(_)
+            | Self::Erase(..)
             | Self::AbandonTable { .. }
             | Self::ReleasePrevious { .. }
             | Self::ReleaseMutable { .. }

@@ -15,6 +15,7 @@ pub mod compact;
 #[doc(hidden)]
 pub mod copy_health;
 mod dead_nodes;
+mod erase;
 mod even_placement;
 pub mod events;
 pub mod fail_over;
@@ -193,6 +194,7 @@ impl State {
             } => self.publish(table, generation, replicas, keep_mutable, now_ms),
             Command::PublishAll(switches) => self.publish_all(switches, now_ms),
             Command::NoteVersion(table, version, note) => self.note_version(table, version, note),
+            Command::Erase(table, step, stand_ins) => self.erase(&table, step, &stand_ins),
             Command::RestoreMutable { table } => self.restore_mutable(&table),
             Command::ReleaseMutable { table } => self.release_mutable(&table),
             Command::ReleasePrevious { table } => self.release_previous(&table),

@@ -43,7 +43,7 @@ impl State {
         keep_mutable: bool,
         now_ms: Option<u64>,
     ) -> Result<Outcome, Refusal> {
-        let checked = self.check_publish(table, generation, replicas)?;
+        let checked = self.check_publish(table, generation, replicas, false)?;
         Ok(self.flip_all(Vec::from_iter(checked), keep_mutable, now_ms))
     }
 
@@ -64,10 +64,39 @@ impl State {
             }
             if switch.to == MUTABLE || record.generation != switch.to {
                 check_published(&record.spec, record.generation, switch.from)?;
-                checked.extend(self.check_publish(switch.table, switch.to, switch.replicas)?);
+                checked.extend(self.check_publish(
+                    switch.table,
+                    switch.to,
+                    switch.replicas,
+                    false,
+                )?);
             }
         }
         Ok(self.flip_all(checked, true, now_ms))
+    }
+
+    /// Puts a load in the place of the published version, whose age it takes over. The previous
+    /// version stays.
+    pub(super) fn replace_published(&mut self, id: TableId, switch: Switch) -> Result<(), Refusal> {
+        let record = self.table(&TableRef::Id(id))?;
+        if record.generation == switch.to {
+            return Ok(());
+        }
+        check_published(&record.spec, record.generation, switch.from)?;
+        if !record.loads.contains(&switch.to) {
+            return Err(record.given_up(switch.to));
+        }
+        if let Some(checked) = self.check_publish(id, switch.to, switch.replicas, true)? {
+            self.advance();
+            self.reshape(id, |record| {
+                let notes = &mut record.options.version_notes;
+                let published_ms = notes.get(&switch.from).and_then(|note| note.published_ms);
+                notes.entry(switch.to).or_default().published_ms = published_ms;
+                record.spec = checked.spec;
+                record.flip(switch.to, record.previous, checked.named);
+            });
+        }
+        Ok(())
     }
 
     /// Returns `None` if the version is published already.
@@ -76,6 +105,7 @@ impl State {
         table: TableId,
         generation: TableGeneration,
         replicas: Vec<SealedReplica>,
+        is_erasure: bool,
     ) -> Result<Option<Checked>, Refusal> {
         let mut named = by_replica(replicas)?;
         let record = self.table(&TableRef::Id(table))?;
@@ -92,7 +122,9 @@ impl State {
         if record.generation == generation {
             return Ok(None);
         }
-        record.check_replaceable()?;
+        if !is_erasure {
+            record.check_replaceable()?;
+        }
         let note = record.options.version_notes.get(&generation);
         if let Some(base) = note.and_then(|note| note.base) {
             check_published(&record.spec, record.generation, base)?;
@@ -121,7 +153,7 @@ impl State {
                     notes.entry(checked.generation).or_default().published_ms = now_ms;
                 }
                 record.spec = checked.spec;
-                record.flip(checked.generation, checked.named);
+                record.flip(checked.generation, record.generation, checked.named);
             });
         }
         self.done()
@@ -274,7 +306,8 @@ impl TableRecord {
         Ok(spec)
     }
 
-    fn flip(&mut self, generation: TableGeneration, named: Named) {
+    /// Publishes `generation`, and keeps `previous` for a rollback.
+    fn flip(&mut self, generation: TableGeneration, previous: TableGeneration, named: Named) {
         for (shard, index) in self.shards.iter_mut().zip(0..) {
             let is_named = |r: &ReplicaRecord| named.contains_key(&(ShardIndex(index), r.node));
             if shard.has_several_copies() && !shard.members().all(is_named) {
@@ -294,7 +327,7 @@ impl TableRecord {
         let took_pushes = self.takes_pushes();
         self.changes.removed.clear();
         let whole = self.generation != MUTABLE && !self.shards.iter().any(ShardRecord::is_lost);
-        self.previous = if whole { self.generation } else { MUTABLE };
+        self.previous = if whole { previous } else { MUTABLE };
         self.generation = generation;
         self.loading = false;
         self.loads.remove(&generation);

@@ -4,6 +4,7 @@
 //! its copy under that id for as long as `TableOptions::replaced` is set.
 
 use mneme_proto::control::{Change, TableRef};
+use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
 
 use crate::state::State;
@@ -49,12 +50,15 @@ impl State {
         let record = self.table(table)?;
         if record.options.replaced.is_some() {
             record.check_unprotected("left without its mutable rows", false)?;
-            let id = record.id;
-            self.advance();
-            self.tables[id].options.replaced = None;
-            self.note(Change::Table(id));
+            self.forget_mutable(record.id);
         }
         Ok(self.done())
+    }
+
+    pub(super) fn forget_mutable(&mut self, id: TableId) {
+        self.advance();
+        self.tables[id].options.replaced = None;
+        self.note(Change::Table(id));
     }
 }
 

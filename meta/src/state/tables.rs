@@ -338,7 +338,10 @@ impl State {
         if record.state() == TableState::Creating {
             return Err(record.wrong_state("try again when its nodes have made its shards"));
         }
-        let id = record.id;
+        Ok(self.open_load(record.id, stand_ins))
+    }
+
+    pub(super) fn open_load(&mut self, id: TableId, stand_ins: &[Move]) -> Outcome {
         let revision = self.advance();
         let record = &mut self.tables[id];
         let oldest = record.loads.first().copied();
@@ -354,11 +357,11 @@ impl State {
         }
         self.add_stand_ins(id, stand_ins);
         self.leave_out_sick_copies(id);
-        Ok(Outcome::Load {
+        Outcome::Load {
             table: id,
             generation,
             revision,
-        })
+        }
     }
 }
 

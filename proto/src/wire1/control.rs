@@ -65,7 +65,7 @@ frozen! {
         Today::Backup | Today::RebuildFrom { .. } | Today::Health => None,
         Today::NoteExport { .. } | Today::NoteSnapshot(_) | Today::LastSnapshot { .. } => None,
         Today::WatchTables { .. } | Today::UpdateMaps(_) => None,
-        Today::PublishAll(_) | Today::NoteVersion { .. } => None,
+        Today::PublishAll(_) | Today::NoteVersion { .. } | Today::Erase(_) => None,
         Today::EditBundle(_) | Today::ReadBundles(_) | Today::EvenPrimaries(_) => None,
         Today::SetReadOnly { .. } | Today::ListReadOnly => None,
     }
@@ -238,6 +238,7 @@ frozen! {
         Today::TcpTicket | Today::Scrub { .. } | Today::TimeDisk { .. } => None,
         Today::CloseSessions { .. } | Today::Progress(()) | Today::CheckStateRoom { .. } => None,
         Today::LocateRows { .. } | Today::MergeRows { .. } | Today::LastUse(_) => None,
+        Today::FindRows { .. } => None,
         Today::Snapshot { .. } | Today::Repository { .. } => None,
     }
 
@@ -261,7 +262,7 @@ frozen! {
         Today::Cache(_) | Today::Holders(_) | Today::ViewLease { .. } => None,
         Today::TcpTicket { .. } | Today::Scrubbed(_) | Today::Clients(_) => None,
         Today::Snapshot(_) | Today::Repository(_) | Today::DiskTimes { .. } => None,
-        Today::Progress(_) | Today::Slots(_) | Today::LastUse(_) => None,
+        Today::Progress(_) | Today::Slots(_) | Today::LastUse(_) | Today::Found(_) => None,
     }
     struct AttachedShard = control::AttachedShard {
         shard: ShardIndex,

@@ -31,6 +31,14 @@ def export_engram(
     link: Link, name: str, folder: str, model: Optional[str], deadline: Optional[float]
 ) -> str: ...
 def import_file(link: Link, name: str, path: str, options: dict[str, Any], deleted: Any) -> str: ...
+def erase(
+    link: Link,
+    tables: list[str],
+    keys: Any,
+    dry_run: bool,
+    release_mutable: bool,
+    deadline: Optional[float],
+) -> str: ...
 def export_file(
     link: Link,
     name: str,

@@ -18,8 +18,8 @@ from mneme.bundles import Bundles
 from mneme.caches import Caches
 from mneme.calls import Call, Pushes, drain
 from mneme.cluster import Cluster
-from mneme.errors import InvalidError
-from mneme.files import Imported, import_file, version_options
+from mneme.errors import InvalidError, TableStateError
+from mneme.files import Imported, import_file, keys_to_delete, version_options
 from mneme.many import PerTable, Target
 from mneme.snapshots import Repositories, Snapshots, finish_snapshots
 from mneme.table import Table
@@ -698,6 +698,38 @@ class Client(Bundles, Caches):
         and then raises an error that names their holders. `force` makes the views invalid.
         """
         views.drop(self._link, name, force, timeout)
+
+    def erase(
+        self,
+        tables: Union[str, Sequence[str]],
+        keys: Any,
+        *,
+        dry_run: bool = False,
+        release_mutable: bool = False,
+        deadline: Optional[float] = None,
+    ) -> dict[str, Any]:
+        """Erases rows from tables and all their versions. Returns what `table erase --json` prints.
+
+        Name each table before those that are published from it. "BUNDLE:TABLE" stands for that
+        table in all versions of a bundle. A previous version that has one of the rows is deleted,
+        so a table may lose its rollback. The mutable rows that a sealed version replaced are
+        deleted only with `release_mutable`. It needs the grant admin, and passes the protection.
+
+        Raises `TableStateError` while anything in the cluster may still hold the rows. Do what it
+        says, and call it again. A dry run lists that under `remaining` instead.
+        """
+        if keys is None:
+            raise TypeError("keys: an array or a list of keys is wanted")
+        names = [tables] if isinstance(tables, str) else list(tables)
+        wanted = keys_to_delete(keys, "keys")
+        report = json.loads(
+            _mneme.erase(self._link, names, wanted, dry_run, release_mutable, deadline)
+        )
+        notices.of_each(report["warnings"])
+        if report["remaining"] and not dry_run:
+            remaining = words.in_python("; ".join(report["remaining"]))
+            raise TableStateError(f"the rows may not be gone yet; erase them again after this: {remaining}")
+        return dict(report)
 
     def grant(
         self,

@@ -115,10 +115,10 @@ def version_options(
     }
 
 
-def keys_to_delete(given: Any) -> Any:
-    """The keys of `delete_keys`: integers as an array, or string ids as a list."""
+def keys_to_delete(given: Any, argument: str = "delete_keys") -> Any:
+    """The keys of an argument: integers as an array, or string ids as a list."""
     if isinstance(given, (str, bytes, os.PathLike)):
-        raise TypeError("delete_keys: an array or a list of keys is wanted")
+        raise TypeError(f"{argument}: an array or a list of keys is wanted")
     if hasattr(given, "to_numpy"):
         given = given.to_numpy()
     keys = given if hasattr(given, "shape") else list(() if given is None else given)

@@ -456,6 +456,20 @@ class Table(_mneme.Table):
             raise ValueError("say what to release: mutable=True, previous=True or staged=True")
         self._client._link.release(self._checked_name(), mutable, previous, staged)
 
+    def erase(
+        self,
+        keys: npt.ArrayLike,
+        *,
+        dry_run: bool = False,
+        release_mutable: bool = False,
+        deadline: Optional[float] = None,
+    ) -> dict[str, Any]:
+        """Erases rows from this table and all its versions: see `Client.erase`."""
+        name = self._checked_name()
+        return self._client.erase(
+            name, keys, dry_run=dry_run, release_mutable=release_mutable, deadline=deadline
+        )
+
     def recover(
         self, *, accept_loss: bool = False, deadline: Optional[float] = None
     ) -> dict[str, Any]:

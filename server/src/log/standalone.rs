@@ -60,6 +60,22 @@ impl Log {
             .map_or(Ok(readable.index.max(readable.seen)), Err)
     }
 
+    /// Passes the local keys of a standalone checkpoint to `take`, some at a time.
+    pub(crate) fn keys_of_standalone(
+        &self,
+        path: &Path,
+        mut take: impl FnMut(&[u64]),
+    ) -> Result<()> {
+        let folder = Folder::read_only(path.parent().unwrap_or(path).to_owned())?;
+        let file = folder.expect(&path.file_name().unwrap_or_default().to_string_lossy())?;
+        let readable = checkpoint::read_intact(&*file, NO_JOURNAL, &mut |work| {
+            take(work.entry.effects.local_keys());
+            self.check_open()
+        })?;
+        file.evict();
+        readable.damage.map_or(Ok(()), Err)
+    }
+
     /// Reads a standalone checkpoint into a shard that has had no entry.
     ///
     /// # Errors

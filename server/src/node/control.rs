@@ -68,6 +68,11 @@ impl Node {
                 generation,
                 keys,
             } => self.loads.locate_rows(table, generation, &keys).await,
+            NodeRequest::FindRows {
+                table,
+                generation,
+                keys,
+            } => self.local_copies.find_rows(table, generation, &keys).await,
             NodeRequest::MergeRows {
                 table,
                 generation,

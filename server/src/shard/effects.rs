@@ -43,6 +43,11 @@ pub struct Effects {
 }
 
 impl Effects {
+    /// The key of each row, or its local row number in a dense table.
+    pub(crate) fn local_keys(&self) -> &[u64] {
+        &self.local_keys
+    }
+
     /// How many rows change.
     #[must_use]
     pub fn len(&self) -> usize {

@@ -74,6 +74,11 @@ fn frames(client: &Client, session: SessionId) -> Vec<(Level, &'static str, Resu
             generation,
             keys: vec![7],
         }),
+        control(NodeRequest::FindRows {
+            table,
+            generation,
+            keys: vec![7],
+        }),
         control(NodeRequest::MergeRows {
             table,
             generation,
@@ -139,6 +144,7 @@ const fn name_of(request: &NodeRequest) -> &'static str {
         NodeRequest::RefreshTable { .. } => "refresh a table",
         NodeRequest::BeginLoad { .. } => "begin a load",
         NodeRequest::LocateRows { .. } => "locate rows",
+        NodeRequest::FindRows { .. } => "find rows",
         NodeRequest::MergeRows { .. } => "merge rows",
         NodeRequest::FinishLoad { .. } => "finish a load",
         NodeRequest::AbandonLoad { .. } => "abandon a load",

@@ -15,7 +15,7 @@ use mneme_proto::ids::{
 use mneme_proto::lineage::{NodeCall, Position};
 use mneme_proto::maintenance::{Maintenance, Versions};
 use mneme_proto::map::NodeEntry;
-use mneme_proto::publish::{Switch, VersionNote};
+use mneme_proto::publish::{EraseStep, Switch, VersionNote};
 use mneme_proto::rdma::RdmaRequest;
 use mneme_proto::records::NodeRecords;
 use mneme_proto::repository::RepositoryChange;
@@ -234,6 +234,9 @@ every!(catalogue_requests(of: &Target) -> CatalogueRequest {
     CatalogueRequest::Maintain(_) => CatalogueRequest::Maintain(Maintenance::Finalize),
     CatalogueRequest::ListMoves { .. } => CatalogueRequest::ListMoves { with_rebalance: true },
     CatalogueRequest::EvenPrimaries(_) => CatalogueRequest::EvenPrimaries(true),
+    CatalogueRequest::Erase(_) => {
+        CatalogueRequest::Erase((of.table.clone(), EraseStep::Announce(1)).into())
+    },
     CatalogueRequest::Stoppable { .. } => CatalogueRequest::Stoppable { node: "n1".into() },
     CatalogueRequest::ListRemovedCopies { .. } => CatalogueRequest::ListRemovedCopies {
         table: of.table.clone(),
@@ -396,6 +399,9 @@ every!(node_requests(of: &Target) -> NodeRequest {
     },
     NodeRequest::MergeRows { .. } => {
         NodeRequest::MergeRows { table: of.id, generation: GENERATION, step: Box::default() }
+    },
+    NodeRequest::FindRows { .. } => {
+        NodeRequest::FindRows { table: of.id, generation: GENERATION, keys: vec![7] }
     },
     NodeRequest::LastUse(_) => NodeRequest::LastUse(vec![of.id]),
     NodeRequest::LocalAccess => NodeRequest::LocalAccess,

@@ -2,6 +2,7 @@
 
 mod compact;
 pub mod create;
+mod erase;
 pub mod plan;
 mod publish;
 mod recover;
@@ -51,6 +52,7 @@ enum TableCommand {
     Publish(publish::PublishArgs),
     Rollback(versions::RollbackArgs),
     Release(versions::ReleaseArgs),
+    Erase(erase::EraseArgs),
     Scan(scan::ScanArgs),
     Recover(recover::RecoverArgs),
     /// Compare the copies of each shard: keys, rows, optimizer state and string ids. It fails
@@ -287,6 +289,7 @@ pub fn run(args: &TableArgs, session: &Session) -> anyhow::Result<()> {
         TableCommand::Publish(args) => publish::run(args, session),
         TableCommand::Rollback(args) => versions::rollback(args, session),
         TableCommand::Release(args) => versions::release(args, session),
+        TableCommand::Erase(args) => erase::run(args, session),
         TableCommand::Scan(args) => scan::run(args, session),
         TableCommand::Recover(args) => recover::run(args, session),
         TableCommand::Verify(args) => verify(&args.name, session),

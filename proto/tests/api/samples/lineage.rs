@@ -6,7 +6,7 @@ use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::health::{ClusterHealth, NodeHealth};
 use mneme_proto::lineage::{Lineage, NodeCall, NodeReply, Position};
 use mneme_proto::map_update::MapUpdate;
-use mneme_proto::publish::{Switch, VersionNote};
+use mneme_proto::publish::{EraseStep, Switch, VersionNote};
 
 use super::{GENERATION, REVISION, TABLE, records};
 
@@ -78,6 +78,10 @@ pub(super) fn requests() -> Vec<CatalogueRequest> {
         ))),
         CatalogueRequest::ReadBundles(Box::new(BundleQuery::List)),
         CatalogueRequest::EvenPrimaries(true),
+        CatalogueRequest::Erase(Box::new((
+            super::by_name(),
+            EraseStep::ReleasePrevious(106.into()),
+        ))),
     ]
 }
 

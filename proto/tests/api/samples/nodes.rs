@@ -49,6 +49,11 @@ pub fn node_requests() -> Vec<NodeRequest> {
             step: Box::default(),
         },
         NodeRequest::LastUse(vec![TABLE]),
+        NodeRequest::FindRows {
+            table: TABLE,
+            generation: GENERATION,
+            keys: vec![91],
+        },
     ];
     [requests_of_wire_3(), later].concat()
 }
@@ -237,6 +242,7 @@ pub fn node_responses() -> Vec<NodeResponse> {
         NodeResponse::Progress(87),
         NodeResponse::Slots(vec![90]),
         NodeResponse::LastUse(Vec::new()),
+        NodeResponse::Found(Box::default()),
     ]
 }
 

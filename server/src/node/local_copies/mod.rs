@@ -21,6 +21,7 @@ mod removed;
 mod replaced;
 mod saving;
 mod sealed_copies;
+mod search;
 mod unexplained;
 
 use std::collections::BTreeSet;

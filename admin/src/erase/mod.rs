@@ -1,0 +1,236 @@
+//! Erases rows from tables, with all their versions, and names what may still hold them.
+//!
+//! No list of erased keys is kept: it would be personal data itself. Every step can be repeated.
+
+mod report;
+mod table;
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use mneme_client::blocking::{Client, Table};
+use mneme_client::{ClientError, KeyType, NodeProblem, Refusal};
+use mneme_files::RowKeys;
+use mneme_proto::bundle::BundleName;
+use mneme_proto::cache::not_for_caches;
+use mneme_proto::version::CLUSTER_VERSION_FOURTH;
+
+use crate::ImportError;
+use crate::progress::OnProgress;
+use crate::setters::setters;
+use crate::text::joined;
+pub use report::{Erased, ErasedTable};
+use table::TableErasure;
+
+/// An erasure, with the options of `mneme table erase`.
+///
+/// ```no_run
+/// # fn erase(client: &mneme_client::blocking::Client) -> Result<(), mneme_admin::ImportError> {
+/// let erased = mneme_admin::Erase::new(["users", "users-live", "ranker:users"])
+///     .keys(vec![7, 42])
+///     .run(client)?;
+/// assert!(erased.remaining.is_empty(), "{}", erased.text());
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug, Clone)]
+#[must_use]
+pub struct Erase {
+    tables: Vec<String>,
+    keys: RowKeys,
+    dry_run: bool,
+    release_mutable: bool,
+    deadline: Option<Duration>,
+}
+
+impl Erase {
+    /// An erasure from these tables, in this order. Name a table before those that are published
+    /// from it. `BUNDLE:TABLE` stands for that table in all versions of a bundle.
+    pub fn new(tables: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        Self {
+            tables: tables.into_iter().map(Into::into).collect(),
+            keys: RowKeys::default(),
+            dry_run: false,
+            release_mutable: false,
+            deadline: None,
+        }
+    }
+
+    setters! {
+        /// The keys or string ids whose rows are erased.
+        pub fn keys(impl Into<RowKeys>);
+        /// Changes nothing, and says what would go.
+        pub fn dry_run(bool);
+        /// Deletes all the mutable rows that a sealed version replaced, if they have one of the
+        /// keys. They may be the only copy of a training's state.
+        pub fn release_mutable(bool);
+        /// The deadline of each step. `None` stands for
+        /// [`LONG_STEP_DEADLINE`](crate::limits::LONG_STEP_DEADLINE).
+        pub fn deadline(Option<Duration>);
+    }
+
+    /// The type of the tables' keys, for a caller that has them as text.
+    #[doc(hidden)]
+    pub fn key_type(&self, client: &Client) -> Result<KeyType, ImportError> {
+        key_type_of(&self.open(client, &mut Vec::new())?)
+    }
+
+    /// Erases the rows. They are gone from the tables only if [`Erased::remaining`] is empty.
+    ///
+    /// # Errors
+    /// An unknown table, a missing grant `admin` or keys of the wrong type, before anything is
+    /// changed. After any other error, repeat the erasure.
+    pub fn run(&self, client: &Client) -> Result<Erased, ImportError> {
+        self.run_with(client, &mut |_| ControlFlow::Continue(()))
+    }
+
+    /// As [`Erase::run`]. `progress` is called meanwhile, and may stop the erasure.
+    ///
+    /// # Errors
+    /// As [`Erase::run`].
+    pub fn run_with(
+        &self,
+        client: &Client,
+        progress: OnProgress<'_>,
+    ) -> Result<Erased, ImportError> {
+        let mut warnings = Vec::new();
+        let tables = self.open(client, &mut warnings)?;
+        let keys = self.keys.clone().into_type(key_type_of(&tables)?);
+        let keys = keys.map_err(ImportError::Mismatch)?;
+        let mut seen = BTreeSet::new();
+        let firsts = (0..keys.numbers.len()).filter(|at| seen.insert(keys.numbers[*at]));
+        let keys = keys.select(Vec::from_iter(firsts).into_iter());
+        let mut erased = Erased {
+            keys: keys.numbers.len() as u64,
+            dry_run: self.dry_run,
+            warnings,
+            ..Erased::default()
+        };
+        if keys.numbers.is_empty() {
+            return Ok(erased);
+        }
+        for table in &tables {
+            let erasure = TableErasure::new(self, client, table, &keys);
+            let done = erasure.run(&mut erased.remaining, progress);
+            let about = format!(
+                "erasing stopped at table '{}', so run it again",
+                name_of(table)
+            );
+            erased.tables.push(done.map_err(|error| match error {
+                ImportError::Interrupted => {
+                    ImportError::from(ClientError::Interrupted).about(about)
+                }
+                other => other.about(about),
+            })?);
+        }
+        erased.remaining.extend(of_nodes(client)?);
+        let repositories = client.repositories()?;
+        erased.repositories = repositories.into_iter().map(|own| own.name).collect();
+        Ok(erased)
+    }
+
+    /// Opens all tables, each once, and checks that the client may erase their rows.
+    fn open(&self, client: &Client, warnings: &mut Vec<String>) -> Result<Vec<Table>, ImportError> {
+        if !client.has_cluster_version(CLUSTER_VERSION_FOURTH)? {
+            return Err(
+                Refusal::needs_cluster_version("an erasure", CLUSTER_VERSION_FOURTH).into(),
+            );
+        }
+        let mut tables = Vec::new();
+        for name in &self.tables {
+            match name.split_once(':') {
+                Some((bundle, short)) => tables.extend(of_bundle(client, bundle, short, warnings)?),
+                None => tables.push(client.table(name).map_err(|error| {
+                    let line = format!("'{name}' is a bundle: name its table, as {name}:TABLE");
+                    match client.bundle_record(name) {
+                        Ok(_) => ImportError::Options(line),
+                        Err(_) => error.into(),
+                    }
+                })?),
+            }
+        }
+        let mut seen = BTreeSet::new();
+        tables.retain(|table| seen.insert(table.id()));
+        for table in &tables {
+            if table.map().options.cache.is_some() {
+                return Err(not_for_caches("an erasure", &name_of(table)).into());
+            }
+            // Only the table's admins may list its grants.
+            client.grants(&name_of(table))?;
+        }
+        Ok(tables)
+    }
+}
+
+fn name_of(table: &Table) -> String {
+    table.spec().full_name()
+}
+
+fn key_type_of(tables: &[Table]) -> Result<KeyType, ImportError> {
+    let first = tables.first();
+    let first = first.ok_or_else(|| ImportError::Options("an erasure needs a table".into()))?;
+    let key_type = first.spec().key_type;
+    match tables.iter().find(|own| own.spec().key_type != key_type) {
+        None => Ok(key_type),
+        Some(other) => Err(ImportError::Options(format!(
+            "only one of the tables '{}' and '{}' has string ids: erase them one after the other",
+            name_of(first),
+            name_of(other)
+        ))),
+    }
+}
+
+/// The table `short` of each version of a bundle, the open one included.
+fn of_bundle(
+    client: &Client,
+    bundle: &str,
+    short: &str,
+    warnings: &mut Vec<String>,
+) -> Result<Vec<Table>, ImportError> {
+    let (record, _) = client.bundle_record(bundle)?;
+    let all = record.versions.values().flat_map(|own| &own.tables);
+    let mut all = Vec::from_iter(all.map(|(name, table)| (name.clone(), table.id)));
+    if let Some(open) = &record.open {
+        for table in client.list_tables()? {
+            if let Some((name, number, own)) =
+                BundleName::of_table(&table.spec.tenant, &table.spec.name)
+                && (&name, number) == (&record.name, open.number)
+            {
+                all.push((own.into(), table.table));
+            }
+        }
+        warnings.push(format!(
+            "version {} of bundle '{bundle}' is open, and may still get the rows: erase them again \
+             once it is committed",
+            open.number
+        ));
+    }
+    let ids = Vec::from_iter(all.iter().filter(|own| own.0 == short).map(|own| own.1));
+    if ids.is_empty() {
+        let names = joined(BTreeSet::from_iter(all.iter().map(|own| &own.0)), ", ");
+        return Err(ImportError::Options(format!(
+            "no version of bundle '{bundle}' has a table '{short}'; they have: {names}"
+        )));
+    }
+    let tables = ids.into_iter().map(|id| client.table_by_id(id));
+    Ok(tables.collect::<Result<_, _>>()?)
+}
+
+/// Names the nodes that may hold rows of any table, of which the catalogue does not know.
+fn of_nodes(client: &Client) -> Result<Vec<String>, ClientError> {
+    let mut lines = Vec::new();
+    for node in client.status()?.nodes.iter().filter(|node| node.entry.dead) {
+        let name = &node.entry.name;
+        lines.push(format!(
+            "node '{name}' is dead, and its disk may hold the rows: start it, or wipe its disk and \
+             run `mneme node remove {name}`"
+        ));
+    }
+    for problem in client.health()?.nodes {
+        if problem.cause == NodeProblem::FILES_ASIDE {
+            lines.push(format!("node '{}': {}", problem.node, problem.what));
+        }
+    }
+    Ok(lines)
+}

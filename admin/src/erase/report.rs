@@ -1,0 +1,108 @@
+//! What an erasure has done. It names no key.
+
+use serde::Serialize;
+
+use crate::text::{joined, of, warning_lines};
+
+/// What an erasure has done, or in a dry run would do.
+#[derive(Debug, Clone, Default, Serialize)]
+#[non_exhaustive]
+pub struct Erased {
+    /// The number of distinct keys.
+    pub keys: u64,
+    /// The tables, in the order in which they were erased.
+    pub tables: Vec<ErasedTable>,
+    /// What in the cluster may still hold the rows, each with its remedy. Unless this is empty,
+    /// apply those and repeat the erasure.
+    pub remaining: Vec<String>,
+    /// The repositories that the client may see. Their snapshots, and the files that bulk jobs have
+    /// staged there, keep rows until they are deleted.
+    pub repositories: Vec<String>,
+    /// What the user should check.
+    pub warnings: Vec<String>,
+    /// Whether nothing was changed.
+    pub dry_run: bool,
+}
+
+/// What an erasure has done to one table.
+#[derive(Debug, Clone, Default, Serialize)]
+#[non_exhaustive]
+pub struct ErasedTable {
+    /// The table, as `TENANT/TABLE`.
+    pub table: String,
+    /// The rows that were erased from its mutable rows or its published version.
+    pub rows: u64,
+    /// The published version, if it held a row and was deleted.
+    pub replaced_version: Option<u64>,
+    /// The version that has taken its place.
+    pub new_version: Option<u64>,
+    /// The previous version, if it held a row. The table has lost its rollback then.
+    pub released_previous: Option<u64>,
+    /// The staged versions that held a row.
+    pub released_staged: Vec<u64>,
+    /// The versions that were still being loaded.
+    pub ended_loads: Vec<u64>,
+    /// Whether the mutable rows that its first version replaced were deleted.
+    pub released_mutable: bool,
+}
+
+impl ErasedTable {
+    fn text(&self, dry_run: bool) -> String {
+        let did = |done: &str, wanted: &str| match dry_run {
+            true => format!("would {wanted}"),
+            false => done.to_owned(),
+        };
+        let deleted = did("deleted", "delete");
+        let mut parts = vec![match self.rows {
+            0 => "it serves none of the keys".into(),
+            rows => format!("{} {}", did("erased", "erase"), of(rows, "row")),
+        }];
+        if let Some(old) = self.replaced_version {
+            let by = self.new_version.map(|new| format!(" by {new}"));
+            let replaced = did("replaced", "replace");
+            parts.push(format!(
+                "{replaced} version {old}{}",
+                by.unwrap_or_default()
+            ));
+        }
+        if let Some(previous) = self.released_previous {
+            parts.push(format!(
+                "{deleted} version {previous}, so the table loses its rollback"
+            ));
+        }
+        let staged = self.released_staged.iter();
+        parts.extend(staged.map(|version| format!("{deleted} staged version {version}")));
+        let ended = did("ended", "end");
+        let loads = self.ended_loads.iter();
+        parts.extend(loads.map(|version| format!("{ended} the load of version {version}")));
+        if self.released_mutable {
+            parts.push(format!("{deleted} its kept mutable rows"));
+        }
+        format!("table '{}': {}", self.table, parts.join("; "))
+    }
+}
+
+impl Erased {
+    /// The report as human-readable text.
+    #[must_use]
+    pub fn text(&self) -> String {
+        if self.keys == 0 {
+            return "no keys were given, so nothing was erased".into();
+        }
+        let mut lines = Vec::from_iter(self.tables.iter().map(|own| own.text(self.dry_run)));
+        lines.extend(
+            self.remaining
+                .iter()
+                .map(|line| format!("not erased: {line}")),
+        );
+        let places = match &self.repositories[..] {
+            [] => String::new(),
+            names => format!(" (repositories: {})", joined(names, ", ")),
+        };
+        lines.push(format!(
+            "the nodes' logs keep deleted rows for up to one --scrub-interval; snapshots, exports \
+             and staged files of bulk jobs keep them until they are deleted{places}"
+        ));
+        lines.join("\n") + &warning_lines(&self.warnings)
+    }
+}

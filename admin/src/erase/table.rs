@@ -1,0 +1,315 @@
+//! Erases rows from one table and its versions.
+
+use std::collections::BTreeSet;
+
+use mneme_client::blocking::{Client, Table};
+use mneme_client::{PullOptions, PushMode, PushOptions, Status, Values};
+use mneme_files::RowKeys;
+use mneme_proto::ids::TableGeneration;
+use mneme_proto::map::{TableMap, TableState};
+use mneme_proto::publish::EraseStep;
+use mneme_proto::schema::TableKind;
+
+use super::{Erase, ErasedTable, name_of};
+use crate::bulk::{self, Batch, ConvertedRows, Keys, RowSink, RowSource};
+use crate::limits::ERASURE_ROUNDS_MAX;
+use crate::progress::{OnProgress, report};
+use crate::version::{Changes, MergedRows, NewVersion, Target, VersionOptions};
+use crate::{ImportError, Progress, holders_text, keyed};
+
+/// The version under which nodes search the mutable rows that the first version replaced.
+const KEPT_MUTABLE: TableGeneration = TableGeneration(0);
+
+pub(super) struct TableErasure<'a> {
+    erase: &'a Erase,
+    client: &'a Client,
+    table: &'a Table,
+    keys: &'a RowKeys,
+    options: VersionOptions,
+    done: ErasedTable,
+}
+
+impl<'a> TableErasure<'a> {
+    pub(super) fn new(
+        erase: &'a Erase,
+        client: &'a Client,
+        table: &'a Table,
+        keys: &'a RowKeys,
+    ) -> Self {
+        let options = VersionOptions {
+            deadline: erase.deadline,
+            is_erasure: true,
+            ..VersionOptions::default()
+        };
+        let done = ErasedTable {
+            table: name_of(table),
+            ..ErasedTable::default()
+        };
+        Self {
+            erase,
+            client,
+            table,
+            keys,
+            options,
+            done,
+        }
+    }
+
+    /// Erases the rows, and adds to `remaining` what may still hold them.
+    pub(super) fn run(
+        mut self,
+        remaining: &mut Vec<String>,
+        progress: OnProgress<'_>,
+    ) -> Result<ErasedTable, ImportError> {
+        self.step(EraseStep::Announce(self.keys.numbers.len() as u64))?;
+        let name = self.done.table.clone();
+        let mut rounds = 0..ERASURE_ROUNDS_MAX;
+        // A publish, a seal or a rollback may bring the rows back during a round.
+        loop {
+            let mut left = Vec::new();
+            let is_settled = self.round(&mut left, progress)? || self.erase.dry_run;
+            if !is_settled && rounds.next().is_some() {
+                continue;
+            }
+            remaining.append(&mut left);
+            if !is_settled {
+                remaining.push(format!(
+                    "table '{name}' keeps getting other versions: stop what publishes them"
+                ));
+            }
+            break;
+        }
+        for node in self.table.confirm_erasure()? {
+            remaining.push(format!(
+                "node '{node}' keeps a removed copy of table '{name}', until the table has all its \
+                 copies again: see `mneme status`"
+            ));
+        }
+        remaining.extend(self.views()?);
+        Ok(self.done)
+    }
+
+    /// Goes through all that the table has. Returns false if it has another version afterwards.
+    fn round(
+        &mut self,
+        left: &mut Vec<String>,
+        progress: OnProgress<'_>,
+    ) -> Result<bool, ImportError> {
+        report(progress, Progress::new(0, 0), ImportError::Interrupted)?;
+        let before = self.map()?;
+        self.release_unpublished(&before, left)?;
+        let map = self.map()?;
+        if map.options.replaced.is_some() {
+            self.release_mutable(left)?;
+        }
+        if map.previous.0 != 0 && self.holds(map.previous, "--previous", left)? {
+            self.step(EraseStep::ReleasePrevious(map.previous))?;
+            self.done.released_previous = Some(map.previous.0);
+        }
+        match map.state {
+            TableState::Loading => {}
+            _ if map.generation.0 == 0 => self.delete(progress)?,
+            _ => self.replace_published(map.generation, progress)?,
+        }
+        let after = self.map()?;
+        Ok(after.generation == before.generation
+            && [map.previous, TableGeneration(0)].contains(&after.previous)
+            && after.loads.iter().all(|load| before.loads.contains(load)))
+    }
+
+    fn map(&self) -> Result<TableMap, ImportError> {
+        Ok(self.client.table_by_id(self.table.id())?.map())
+    }
+
+    fn step(&self, step: EraseStep) -> Result<(), ImportError> {
+        if !self.erase.dry_run {
+            self.table.erase_step(step, None)?;
+        }
+        Ok(())
+    }
+
+    fn find(&self, version: TableGeneration) -> Result<(BTreeSet<u64>, bool), ImportError> {
+        let deadline = Some(self.options.deadline());
+        let (mut found, is_whole) =
+            (self.table).find_rows(version, &self.keys.numbers, deadline)?;
+        found.retain(|key| Some(*key) != self.table.spec().padding_key);
+        Ok((found, is_whole))
+    }
+
+    /// Whether a version is known to hold a key. One that could not be searched is named in `left`,
+    /// with the `option` of `table release` that deletes it.
+    fn holds(
+        &self,
+        version: TableGeneration,
+        option: &str,
+        left: &mut Vec<String>,
+    ) -> Result<bool, ImportError> {
+        let (found, is_whole) = self.find(version)?;
+        if found.is_empty() && !is_whole {
+            let name = &self.done.table;
+            let what = match version {
+                KEPT_MUTABLE => "the kept mutable rows".into(),
+                _ => format!("version {version}"),
+            };
+            left.push(format!(
+                "{what} of table '{name}' could not be searched in full: bring its nodes back, or \
+                 run `mneme table release {name} {option}`"
+            ));
+        }
+        Ok(!found.is_empty())
+    }
+
+    /// Ends the running loads, whose rows are not known, and the staged versions that hold a key.
+    fn release_unpublished(
+        &mut self,
+        map: &TableMap,
+        left: &mut Vec<String>,
+    ) -> Result<(), ImportError> {
+        let staged = self.table.versions()?.staged;
+        for &load in &map.loads {
+            let is_staged = staged.iter().any(|version| version.generation == load);
+            if is_staged && !self.holds(load, "--staged", left)? {
+                continue;
+            }
+            if !self.erase.dry_run {
+                self.table.abandon_load(load)?;
+                if self.map()?.loads.contains(&load) {
+                    let name = &self.done.table;
+                    left.push(format!(
+                        "no node has released version {load} of table '{name}'"
+                    ));
+                    continue;
+                }
+            }
+            match is_staged {
+                true => self.done.released_staged.push(load.0),
+                false => self.done.ended_loads.push(load.0),
+            }
+        }
+        Ok(())
+    }
+
+    fn release_mutable(&mut self, left: &mut Vec<String>) -> Result<(), ImportError> {
+        if !self.holds(KEPT_MUTABLE, "--mutable", left)? {
+            return Ok(());
+        }
+        if self.erase.release_mutable {
+            self.done.released_mutable = true;
+            return self.step(EraseStep::ReleaseMutable);
+        }
+        left.push(format!(
+            "table '{}' keeps them among the mutable rows that its first version replaced: \
+             --release-mutable deletes all of those, with their optimizer state",
+            self.done.table
+        ));
+        Ok(())
+    }
+
+    fn delete(&mut self, progress: OnProgress<'_>) -> Result<(), ImportError> {
+        let (spec, all) = (self.table.spec(), &self.keys.numbers);
+        let rows = spec.dense_layout().map(|layout| layout.rows());
+        let may_have_row = |at: &usize| rows.is_none_or(|rows| all[*at] < rows);
+        let deadline = Some(self.options.deadline());
+        let stride = spec.row_bytes() as usize;
+        for batch in bulk::batch_ranges(all.len(), stride) {
+            let now = Progress::new(batch.start as u64, all.len() as u64);
+            report(progress, now, ImportError::Interrupted)?;
+            let keys = self.keys.select(batch.filter(may_have_row));
+            self.done.rows += if self.erase.dry_run {
+                let options = PullOptions {
+                    deadline,
+                    ..PullOptions::default()
+                };
+                let mut rows = vec![0; keys.numbers.len() * stride];
+                let statuses =
+                    keyed::pull(&self.table.without_staleness(), &keys, &mut rows, &options)?;
+                statuses.iter().filter(|own| **own == Status::Found).count() as u64
+            } else {
+                let options = PushOptions {
+                    deadline,
+                    ..PushOptions::default()
+                };
+                keyed::push(self.table, PushMode::Delete, &keys, Values::None, options)?.rows
+            };
+        }
+        Ok(())
+    }
+
+    /// Replaces the published version by a merge without the rows, if it has any.
+    fn replace_published(
+        &mut self,
+        base: TableGeneration,
+        progress: OnProgress<'_>,
+    ) -> Result<(), ImportError> {
+        let (found, is_whole) = self.find(base)?;
+        if found.is_empty() && is_whole {
+            return Ok(());
+        }
+        // Rows that were not searched cannot be merged either, which gives the better error.
+        let all = &self.keys.numbers;
+        let keys = (self.keys).select((0..all.len()).filter(|at| found.contains(&all[*at])));
+        let spec = self.table.spec();
+        let (deleted, reset) = match spec.kind {
+            TableKind::Hashed => (keys, Vec::new()),
+            TableKind::Dense { .. } => (RowKeys::default(), keys.numbers),
+        };
+        let mut reset = DefaultRows(reset, spec.default_row());
+        let changes = Changes {
+            base,
+            rows: ConvertedRows::new(&mut reset, None),
+            deleted: &deleted,
+            dense_rows: None,
+            deadline: self.options.deadline(),
+        };
+        let mut rows = MergedRows::plan(self.client, self.table, changes, progress)?;
+        let target = Target::Existing(self.table.clone(), base);
+        let version = NewVersion::new(self.client, &self.done.table, target, &self.options);
+        if self.erase.dry_run {
+            version.check_merge(self.table, &rows)?;
+        } else {
+            self.done.new_version = Some(version.publish(&mut rows, progress)?.generation);
+        }
+        self.done.replaced_version = Some(base.0);
+        self.done.rows += found.len() as u64;
+        Ok(())
+    }
+
+    /// Names the views of versions that are gone, or in a dry run would be.
+    fn views(&self) -> Result<Option<String>, ImportError> {
+        let map = self.map()?;
+        if map.spec.kind == TableKind::Hashed {
+            return Ok(None);
+        }
+        let mut holders = self.client.view_holders(Some(map.table), None, false)?;
+        let given_up = [self.done.replaced_version, self.done.released_previous];
+        holders.retain(|view| {
+            ![map.generation, map.previous].contains(&view.generation)
+                || given_up.contains(&Some(view.generation.0))
+        });
+        let name = &self.done.table;
+        Ok((!holders.is_empty()).then(|| {
+            format!(
+                "views of {} read old versions of table '{name}': close them, or end them with \
+                 `mneme table views {name} --force`",
+                holders_text(&holders)
+            )
+        }))
+    }
+}
+
+/// Row ids of a dense table, and the row that each gets.
+struct DefaultRows(Vec<u64>, Vec<u8>);
+
+impl RowSource<ImportError> for DefaultRows {
+    fn total_rows(&self) -> u64 {
+        self.0.len() as u64
+    }
+
+    fn send_to(&mut self, sink: RowSink<'_, ImportError>) -> Result<(), ImportError> {
+        let Self(ids, row) = self;
+        bulk::batch_ranges(ids.len(), row.len()).try_for_each(|batch| {
+            let rows = row.repeat(batch.len());
+            sink(&Batch::new(Keys::Integers(ids[batch].to_vec()), rows))
+        })
+    }
+}

@@ -1,0 +1,74 @@
+//! `mneme table erase`: remove rows from tables and all their versions.
+
+use std::path::PathBuf;
+
+use anyhow::bail;
+use clap::Args;
+use mneme_admin::Erase;
+
+use crate::commands::progress::interruptible;
+use crate::commands::{Session, keys};
+use crate::files::RowKeys;
+use crate::interrupt::Interrupt;
+
+/// Erase rows from tables and all their versions, even protected ones. It needs the grant admin.
+///
+/// A published version that has one of the rows is replaced by a copy without them. A previous or
+/// staged one is deleted, so the table may lose its rollback. Running loads are ended. The command
+/// fails while anything in the cluster may still hold the rows, names that, and can be repeated.
+#[derive(Debug, Args)]
+pub struct EraseArgs {
+    /// The tables, each before those that are published from it. BUNDLE:TABLE stands for that table
+    /// in all versions of a bundle.
+    #[arg(required = true, value_name = "TABLE")]
+    tables: Vec<String>,
+    /// The keys or string ids, separated by commas.
+    #[arg(
+        long,
+        value_name = "K,..",
+        allow_hyphen_values = true,
+        required_unless_present = "keys_file"
+    )]
+    keys: Option<String>,
+    /// A file of keys instead: text with one on each line, an npy array, or `keys` of an export.
+    #[arg(long, value_name = "FILE", conflicts_with = "keys")]
+    keys_file: Option<PathBuf>,
+    /// Delete all the mutable rows that a sealed version replaced, if they have one of the keys.
+    #[arg(long)]
+    release_mutable: bool,
+    /// Change nothing, and say what would go.
+    #[arg(long)]
+    dry_run: bool,
+}
+
+/// Runs `table erase`.
+pub(super) fn run(args: &EraseArgs, session: &Session) -> anyhow::Result<()> {
+    let client = session.client()?;
+    let erase = Erase::new(&args.tables)
+        .release_mutable(args.release_mutable)
+        .dry_run(args.dry_run)
+        .deadline(session.deadline);
+    let key_type = erase.key_type(&client)?;
+    let erase = erase.keys(match &args.keys_file {
+        // A daily list may be empty.
+        Some(path)
+            if path
+                .metadata()
+                .is_ok_and(|file| file.is_file() && file.len() == 0) =>
+        {
+            RowKeys::default()
+        }
+        Some(path) => keys::of_file(path, key_type)?,
+        None => keys::of_argument(args.keys.as_deref().unwrap_or_default(), key_type)?,
+    });
+    let interrupt = Interrupt::watch()?;
+    let erased = interruptible(session, &interrupt, |show| erase.run_with(&client, show))?;
+    client.close();
+    session.print(&erased, || erased.text())?;
+    match erased.remaining.first() {
+        Some(first) if !args.dry_run => {
+            bail!("the rows may not be gone yet; erase them again after this: {first}")
+        }
+        _ => Ok(()),
+    }
+}

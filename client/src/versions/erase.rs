@@ -1,0 +1,91 @@
+//! The requests of an erasure, which `mneme_admin` directs.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use mneme_proto::control::{
+    CatalogueRequest, CatalogueResponse, NodeRequest, NodeResponse, TableRef,
+};
+use mneme_proto::ids::TableGeneration;
+use mneme_proto::publish::EraseStep;
+
+use crate::cluster::{done, unexpected};
+use crate::error::ClientError;
+use crate::limits::KEYS_SEARCHED_AT_ONCE;
+use crate::maps;
+use crate::table::Table;
+
+#[mneme_macros::blocking]
+impl Table {
+    /// Takes a step other than `BeginLoad`, and fetches the map that follows from it.
+    #[doc(hidden)]
+    #[blocking(uninterrupted)]
+    pub async fn erase_step(
+        &self,
+        step: EraseStep,
+        deadline: Option<Duration>,
+    ) -> Result<(), ClientError> {
+        let until = self.cluster().deadline(deadline);
+        done(self.cached().ask(self.erase_request(step), until).await?)?;
+        self.fetch_published(until).await;
+        Ok(())
+    }
+
+    pub(super) fn erase_request(&self, step: EraseStep) -> CatalogueRequest {
+        CatalogueRequest::Erase((TableRef::Id(self.id()), step).into())
+    }
+
+    /// The keys that a version has, and whether all its shards were searched. Version 0 stands for
+    /// the mutable rows that the first version replaced.
+    #[doc(hidden)]
+    pub async fn find_rows(
+        &self,
+        generation: TableGeneration,
+        keys: &[u64],
+        deadline: Option<Duration>,
+    ) -> Result<(BTreeSet<u64>, bool), ClientError> {
+        let (cached, router) = (self.cached(), self.cached().router());
+        let (mut found, mut is_whole) = (BTreeSet::new(), true);
+        for keys in keys.chunks(KEYS_SEARCHED_AT_ONCE) {
+            let until = self.cluster().deadline(deadline);
+            let request = NodeRequest::FindRows {
+                table: router.table,
+                generation,
+                keys: keys.to_vec(),
+            };
+            let live = Vec::from_iter(router.nodes.iter().filter(|node| !node.dead));
+            let mut asking = Vec::new();
+            for node in &live {
+                asking.push(cached.ask_node_with_retries(node, &request, until));
+            }
+            let mut searched = BTreeSet::new();
+            for (node, answer) in live.iter().zip(try_join_all(asking).await?) {
+                let NodeResponse::Found(own) = answer else {
+                    return Err(maps::nodes::unexpected(node, &answer));
+                };
+                searched.extend(own.shards);
+                found.extend(own.keys);
+            }
+            is_whole &= searched.len() == router.shards() as usize;
+        }
+        Ok((found, is_whole))
+    }
+
+    /// Waits until the live nodes have applied the table's map. Returns the nodes that keep copies
+    /// which were removed from its replica sets.
+    #[doc(hidden)]
+    pub async fn confirm_erasure(&self) -> Result<BTreeSet<String>, ClientError> {
+        let (cached, until) = (self.cached(), self.cluster().deadline(None));
+        cached.fetch(until).await?;
+        cached.confirm(until).await?;
+        let table = TableRef::Id(self.id());
+        let request = CatalogueRequest::ListRemovedCopies { table };
+        match cached.ask(request, self.cluster().deadline(None)).await? {
+            CatalogueResponse::RemovedCopies(all) => {
+                Ok(all.into_iter().map(|copy| copy.node.name).collect())
+            }
+            other => Err(unexpected(&other)),
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! Finds keys in the versions of a table that no pull reads, so that an erasure gives up only those
+//! that hold one.
+
+use std::collections::BTreeMap;
+
+use mneme_host::blocking::block_in_place;
+use mneme_memory::SealedShard;
+use mneme_proto::control::NodeResponse;
+use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
+use mneme_proto::mix64::shard_of_key;
+use mneme_proto::publish::FoundRows;
+use mneme_proto::refusal::Refusal;
+use mneme_proto::table_options::ReplacedShard;
+
+use super::replaced::state_of;
+use super::{LocalCopies, ShardFile};
+use crate::tables::Table;
+
+/// The keys of one shard, by their local keys: their row numbers there, if the table is dense.
+type Wanted = BTreeMap<u64, u64>;
+
+impl LocalCopies {
+    /// Answers `NodeRequest::FindRows`. A shard that cannot be read counts as not searched.
+    pub(crate) async fn find_rows(
+        &self,
+        table: TableId,
+        generation: TableGeneration,
+        keys: &[u64],
+    ) -> Result<NodeResponse, Refusal> {
+        let table = self.refresh(table).await?;
+        let wanted = by_shard(&table, keys);
+        let searched = match generation.0 {
+            0 => self.search_replaced(&table, &wanted).await?,
+            _ => {
+                let held = self.lock_table(table.id).await;
+                let set = held.versions.sealed.get(&generation).cloned();
+                drop(held);
+                let search = |(index, rows): (&ShardIndex, &_)| {
+                    Some((*index, search(&table, rows, &wanted[index.0 as usize])?))
+                };
+                let shards = set.iter().flat_map(|set| set.iter());
+                let shards = shards.map(|(index, rows)| (index, &**rows));
+                block_in_place(|| shards.filter_map(search).collect())
+            }
+        };
+        let (shards, keys): (_, Vec<_>) = searched.into_iter().unzip();
+        let keys = keys.concat();
+        Ok(NodeResponse::Found(FoundRows { shards, keys }.into()))
+    }
+
+    async fn search_replaced(
+        &self,
+        table: &Table,
+        wanted: &[Wanted],
+    ) -> Result<Vec<(ShardIndex, Vec<u64>)>, Refusal> {
+        let held = self.lock_table(table.id).await;
+        let (mut searched, mut files) = (Vec::new(), Vec::new());
+        for (index, local) in table.own_shards() {
+            let began = local.began;
+            match state_of(&held, index, began) {
+                _ if wanted[index.0 as usize].is_empty() => searched.push((index, Vec::new())),
+                ReplacedShard::Kept(_) if held.copies.file_of(index, began).is_none() => {
+                    searched.push((index, Vec::new()));
+                }
+                ReplacedShard::Kept(rows) => {
+                    files.push((index, ShardFile::Replaced { began, rows }))
+                }
+                ReplacedShard::Writing => {
+                    let why = "the node is still writing the table's mutable rows to disk";
+                    return Err(Refusal::unavailable(why));
+                }
+                ReplacedShard::Missing(_) => {}
+            }
+        }
+        drop(held);
+        for (index, file) in files {
+            let (wanted, mut found) = (&wanted[index.0 as usize], Vec::new());
+            let take = |keys: &[u64]| found.extend(keys.iter().filter_map(|key| wanted.get(key)));
+            let path = self.path_of(table.id, index, file);
+            if block_in_place(|| self.storage.log.keys_of_standalone(&path, take)).is_ok() {
+                searched.push((index, found));
+            }
+        }
+        Ok(searched)
+    }
+}
+
+fn by_shard(table: &Table, keys: &[u64]) -> Vec<Wanted> {
+    // Another version of a dense table may have more rows.
+    let dense = table.spec.dense_layout().map(|own| own.with_rows(u64::MAX));
+    let mut wanted = vec![Wanted::new(); table.spec.shards as usize];
+    for &key in keys {
+        let hashed = || Some((shard_of_key(key, table.spec.shards), key));
+        if let Some((shard, local)) = dense.map_or_else(hashed, |dense| dense.locate(key)) {
+            wanted[shard as usize].insert(local, key);
+        }
+    }
+    wanted
+}
+
+fn search(table: &Table, rows: &SealedShard, wanted: &Wanted) -> Option<Vec<u64>> {
+    let default_row = table.spec.default_row();
+    let mut found = Vec::new();
+    for (&local, &key) in wanted {
+        if rows.keyed() {
+            let slot = (rows.disk()).map_or_else(|| rows.locate(key), |disk| disk.locate(key));
+            found.extend(slot.map(|_| key));
+        } else if local < rows.rows() {
+            let take = |_, row: &[u8]| found.extend((row != default_row).then_some(key));
+            rows.each_from(local, 1, take).ok()?;
+        }
+    }
+    Some(found)
+}
