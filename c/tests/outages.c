@@ -93,3 +93,24 @@ void cold_client(void) {
     ask("resume");
     mneme_client_close(hasty);
 }
+
+/* A failed call is logged without its key, and counted. */
+void monitoring(void) {
+    const uint64_t absent = 987654321;
+    float row[DIM];
+    char line[1024] = "", json[8192];
+    uint32_t level;
+    size_t needed;
+    CHECK(mneme_pull_f32(items, &absent, 1, row, DIM, NULL,
+                         WITH(pull_options, .missing = MNEME_MISSING_ERROR)));
+    while (!strstr(line, "a pull failed table=\"items\"")) {
+        OK(mneme_log_next(&level, line, sizeof line));
+        CHECK(level != MNEME_LOG_NONE);
+    }
+    CHECK(level == MNEME_LOG_INFO && strstr(line, "MissingKeys") && !strstr(line, "987654321"));
+    while (level != MNEME_LOG_NONE) OK(mneme_log_next(&level, line, 1));
+    CHECK(!*line);
+    FAILS(BUFFER_TOO_SMALL, "json", mneme_client_stats(client, json, 8, &needed));
+    OK(mneme_client_stats(client, json, sizeof json, NULL));
+    CHECK(needed == strlen(json) + 1 && strstr(json, "\"missing_keys\":1,\"failures\":1"));
+}

@@ -141,19 +141,13 @@ impl Erase {
         for name in &self.tables {
             match name.split_once(':') {
                 Some((bundle, short)) => tables.extend(of_bundle(client, bundle, short, warnings)?),
-                None => tables.push(client.table(name).map_err(|error| {
-                    let line = format!("'{name}' is a bundle: name its table, as {name}:TABLE");
-                    match client.bundle_record(name) {
-                        Ok(_) => ImportError::Options(line),
-                        Err(_) => error.into(),
-                    }
-                })?),
+                None => tables.push(by_name(client, name, warnings)?),
             }
         }
         let mut seen = BTreeSet::new();
         tables.retain(|table| seen.insert(table.id()));
         for table in &tables {
-            if table.map().options.cache.is_some() {
+            if table.map().options.cache_layout.is_some() {
                 return Err(not_for_caches("an erasure", &name_of(table)).into());
             }
             // Only the table's admins may list its grants.
@@ -179,6 +173,22 @@ fn key_type_of(tables: &[Table]) -> Result<KeyType, ImportError> {
             name_of(other)
         ))),
     }
+}
+
+fn by_name(client: &Client, name: &str, warnings: &mut Vec<String>) -> Result<Table, ImportError> {
+    let table = client.table(name).map_err(|error| {
+        let line = format!("'{name}' is a bundle: name its table, as {name}:TABLE");
+        (client.bundle_record(name)).map_or(error.into(), |_| ImportError::Options(line))
+    })?;
+    let spec = table.spec();
+    if let Some((bundle, _, short)) = BundleName::of_table(&spec.tenant, &spec.name)
+        && client.bundle_record(&bundle.to_string()).is_ok()
+    {
+        warnings.push(format!(
+            "table '{name}' is of one version of a bundle: {bundle}:{short} stands for all"
+        ));
+    }
+    Ok(table)
 }
 
 /// The table `short` of each version of a bundle, the open one included.

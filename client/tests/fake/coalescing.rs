@@ -4,8 +4,9 @@ use mneme_client::{Table, TablePull, pull_many};
 use mneme_net::LinkOptions;
 use mneme_proto::schema::TableKind;
 
-use crate::calls::{assign, pull_within, rows};
+use crate::calls::{add, assign, pull_within, rows};
 use crate::cluster::{Cluster, until};
+use crate::node::Seen;
 
 async fn table_of(cluster: &Cluster, coalesce_us: u64) -> Table {
     cluster.table(TableKind::Hashed, 1, 4);
@@ -169,5 +170,25 @@ async fn a_small_stream_limit_holds_nobody_for_ever() {
     cluster.nodes[0].hold(false);
     for task in stuck {
         task.await.expect("delivered");
+    }
+}
+
+/// I-2: each push is a part of its own.
+#[tokio::test]
+async fn small_pushes_of_concurrent_calls_share_a_frame() {
+    for (coalesce_us, most_parts) in [(20, 20), (0, 1)] {
+        let cluster = Cluster::start(1).await;
+        let table = &table_of(&cluster, coalesce_us).await;
+        let before = cluster.nodes[0].seen().len();
+        let pushes = (0..21).map(async |key| add(table, &[key], &[1.0]).await);
+        let reports = futures::future::try_join_all(pushes).await;
+        assert!(reports.expect("applied").iter().all(|own| own.rows == 1));
+        let seen = cluster.nodes[0].seen().split_off(before).into_iter();
+        let parts = seen.map(|seen| match seen {
+            Seen::Push(parts) => parts.len(),
+            _ => 0,
+        });
+        assert_eq!(parts.max(), Some(most_parts));
+        assert_eq!(rows(table, &[0, 20]).await.expect("pulled"), [1.0, 21.0]);
     }
 }

@@ -2,10 +2,10 @@
 
 use mneme_meta::limits::LOADS_OPEN_MAX;
 use mneme_meta::state::command::{Command, Outcome};
-use mneme_proto::control::{SealedReplica, ShardReport, ShardStatus};
+use mneme_proto::control::{SealedReplica, ShardReport, ShardStatus, TableRef};
 use mneme_proto::ids::{Epoch, Generation, ShardIndex, TableGeneration, TableId};
 use mneme_proto::map::TableState;
-use mneme_proto::publish::{Switch, VersionNote};
+use mneme_proto::publish::{EraseStep, Switch, VersionNote};
 use mneme_proto::refusal::Refusal;
 
 use crate::fixture::{Cluster, Process, refusal_of, shard_id, spec};
@@ -234,4 +234,44 @@ fn open_loads_are_bounded_and_the_oldest_gives_way() {
     let named = cluster.sealed(table, &mut nodes);
     let refused = refusal_of(cluster.publish(table, first, named));
     assert_contains!(refused, "load it again");
+}
+
+#[test]
+fn an_erasure_passes_the_protection_and_keeps_the_previous_version() {
+    let (mut cluster, mut nodes, table) = Cluster::with_table(["n1"]);
+    let previous = cluster.import(table, &mut nodes);
+    let published = cluster.import(table, &mut nodes);
+    let options = vec![("protect".into(), "true".into())];
+    let by_id = || TableRef::Id(table);
+    cluster.state.apply(Command::SetTable {
+        table: by_id(),
+        options,
+    });
+    let erase =
+        |cluster: &mut Cluster, step| cluster.state.apply(Command::Erase(by_id(), step, vec![]));
+    let Outcome::Load { generation: to, .. } = erase(&mut cluster, EraseStep::BeginLoad) else {
+        panic!("no load")
+    };
+    let replicas = cluster.sealed(table, &mut nodes);
+    let switch = Switch {
+        table,
+        from: published,
+        to,
+        replicas,
+    };
+    let refusal = refusal_of(publish_all(&mut cluster, &[&switch]));
+    assert!(refusal.to_string().contains("protected"), "{refusal}");
+    let late = Switch {
+        from: previous,
+        ..switch.clone()
+    };
+    refusal_of(erase(&mut cluster, EraseStep::Replace(late)));
+
+    erase(&mut cluster, EraseStep::Replace(switch));
+    erase(&mut cluster, EraseStep::ReleasePrevious(published));
+    let versions = cluster.state.versions(cluster.record(table));
+    assert_eq!(versions.published, to);
+    assert_eq!(versions.previous.map(|own| own.generation), Some(previous));
+    erase(&mut cluster, EraseStep::ReleasePrevious(previous));
+    assert_eq!(cluster.map(table).previous.0, 0);
 }

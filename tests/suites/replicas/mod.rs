@@ -5,6 +5,7 @@
 //! * [`links`]: the paths between a primary and its backups.
 //! * [`sealed`]: versions, and reads of them while a node fails.
 //! * [`merges`]: versions that the nodes make from the published one.
+//! * [`erasure`]: rows that must leave all versions, logs and backups.
 //! * [`scrub`]: damaged files, found by a scrub or met by a repair.
 //! * [`commands`]: what users ask for and are shown.
 //! * [`repairs`]: copies that are made again, and removed ones that an operator falls back on.
@@ -14,6 +15,7 @@
 //! * [`released`]: the clients of earlier releases.
 
 mod commands;
+mod erasure;
 mod faults;
 mod links;
 mod merges;

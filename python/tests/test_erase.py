@@ -1,0 +1,39 @@
+"""Erasing rows, and the backups that forget them."""
+
+from __future__ import annotations
+
+import mneme
+import pytest
+
+
+def test_rows_are_erased_from_a_table_and_its_versions(cluster, name):
+    users, live = cluster.create_table(name, dim=1), f"{name}-live"
+    users.push([7, 8], [[1], [2]], mode="assign")
+    for _ in range(2):
+        cluster.publish(live, source=name)
+    planned = cluster.erase([name, live], [7], dry_run=True)
+    assert [table["rows"] for table in planned["tables"]] == [1, 1]
+    assert 7 in users and planned["tables"][1]["released_previous"] == 1
+
+    assert cluster.erase([name, live], [7])["remaining"] == []
+    assert cluster.table(live).pull([7, 8]).tolist() == [[0], [2]] and 7 not in users
+    with pytest.raises(mneme.TableStateError, match="no version"):
+        cluster.table(live).rollback()
+
+    users.seal()
+    with pytest.raises(mneme.TableStateError, match="release_mutable"):
+        users.erase([8])
+    assert users.erase([8], release_mutable=True)["tables"][0]["released_mutable"]
+    with pytest.raises(mneme.InvalidError, match="no integer"):
+        users.erase(["user-8"])
+    with pytest.raises(TypeError, match="keys: an array"):
+        users.erase("gone.txt")
+
+
+def test_every_nth_snapshot_since_the_latest_is_a_full_one(cluster, name, tmp_path):
+    cluster.create_table(name, dim=1, shards=1).push([7], [[1]])
+    snapshots = cluster.snapshots(tmp_path)
+    taken = [snapshots.create(name, since="latest", full_every=3) for _ in range(5)]
+    assert [own.since is None for own in taken] == [True, False, False, True, False]
+    with pytest.raises(mneme.MnemeError, match="latest"):
+        snapshots.create(name, since=taken[0].name, full_every=3)

@@ -1,0 +1,201 @@
+//! Rows that are erased from tables, their versions, the nodes' files and the backups.
+
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use mneme_client::blocking::{Client, Table};
+use mneme_client::{PathChoice, PushMode, PushOptions, Status};
+use mneme_tests::files::{f32_bytes, files_below, write_f32_npy};
+use mneme_tests::fleet::{Fleet, NodeSetup};
+use mneme_tests::limits::SOON;
+use mneme_tests::rows::{Rows, pull_within};
+use mneme_tests::{Dev, wait_until};
+use serde_json::json;
+
+use super::{heal, revive};
+
+const DIM: usize = 8;
+const MARKED: &str = "erika.mustermann";
+const MARKED_ROW: [f32; DIM] = [0.123, -4.56, 7.89, 1.357, -2.468, 3.579, 6.543, -7.654];
+
+/// The rows of these ids, with `None` for an id without one.
+fn rows_of(table: &Table, ids: &[String]) -> Vec<Option<Vec<f32>>> {
+    let mut rows = vec![0.0; ids.len() * DIM];
+    let statuses = table.pull_strings_f32(ids, &mut rows, &pull_within(SOON));
+    let rows = statuses.unwrap().into_iter().zip(rows.chunks(DIM));
+    Vec::from_iter(rows.map(|(status, row)| (status == Status::Found).then(|| row.to_vec())))
+}
+
+fn assign(table: &Table, ids: &[String], rows: &[f32]) {
+    let pushed = table.push_strings(PushMode::Assign, ids, rows, &PushOptions::default());
+    pushed.unwrap();
+}
+
+/// The files of the nodes and of the repository that have any of these byte strings.
+fn holders(fleet: &Fleet, traces: &[Vec<u8>]) -> Vec<PathBuf> {
+    let folders = ["n0", "n1", "n2", "m1", "backups"].map(|name| fleet.path(name));
+    let has_trace = |file: &PathBuf| {
+        let bytes = std::fs::read(file).unwrap_or_default();
+        (traces.iter()).any(|trace| memchr::memmem::find(&bytes, trace).is_some())
+    };
+    let files = folders.iter().flat_map(|folder| files_below(folder));
+    files.filter(has_trace).collect()
+}
+
+/// Makes a training table, its int8 serving table with two versions, and a bundle with two.
+fn ship(fleet: &Fleet, client: &Client, others: &[String]) -> [&'static str; 4] {
+    let row = "--kind hashed --key-type string --dtype f32 --dim 8 --optimizer adagrad";
+    fleet.ok(&format!("table create users {row} --shards 2 --replicas 2"));
+    let users = client.table("users").unwrap();
+    let rows = Vec::from_iter((0..others.len() * DIM).map(|at| at as f32));
+    assign(&users, others, &rows);
+    assign(&users, &[MARKED.into()], &MARKED_ROW);
+    std::fs::create_dir(fleet.path("backups")).unwrap();
+    let place = fleet.path("backups");
+    fleet.ok(&format!("repository add backups {}", place.display()));
+    fleet.ok("snapshot create users --to backups --name step");
+    for number in [1, 2] {
+        fleet.ok("table publish live --from users --quantize int8 --replicas 2");
+        let from = "--from backups@step --replicas 2";
+        fleet.ok(&format!("bundle publish ranker {from} --number {number}"));
+        fleet.ok(&format!("bundle label ranker live {number}"));
+    }
+    fleet.ok("snapshot delete backups@step");
+    fleet.ok("table set live --protect");
+    ["users", "live", "ranker.1.users", "ranker.2.users"]
+}
+
+#[test]
+fn an_erased_row_leaves_all_files_and_never_returns() {
+    let mut fleet = Fleet::start(&[]);
+    for _ in 0..3 {
+        fleet.add_ready(NodeSetup::with_mib(256).options("--scrub-interval 2s"));
+    }
+    let client = fleet.client();
+    let others = Vec::from_iter((0..200).map(|user| format!("user-{user}")));
+    let marked = [MARKED.to_owned()];
+    let names = ship(&fleet, &client, &others);
+    let tables = names.map(|name| client.table(name).unwrap());
+    let before = tables.each_ref().map(|table| rows_of(table, &others));
+    let mut quantized = vec![0; tables[1].spec().row_bytes() as usize];
+    (tables[1].pull_strings(&marked, &mut quantized, &pull_within(SOON))).unwrap();
+    let key = mneme_client::string_key(MARKED).to_le_bytes().to_vec();
+    let traces = [MARKED.into(), key, f32_bytes(&MARKED_ROW), quantized];
+    let back_up = "snapshot create --all --to backups --since latest --full-every 3 --keep 2";
+    fleet.ok(back_up);
+    for trace in traces.chunks(1) {
+        assert!(!holders(&fleet, trace).is_empty());
+    }
+
+    let erase = format!("table erase users live ranker:users --keys {MARKED}");
+    let planned = fleet.mneme().ok(&format!("{erase} --dry-run")).stdout;
+    assert_contains!(planned, "the table loses its rollback");
+    assert!(tables.iter().all(|own| rows_of(own, &marked) != [None]));
+
+    fleet.nodes[2].kill();
+    wait_until(SOON, "a dead node", || fleet.node(2)["state"] == "dead");
+    let is_over = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        for path in [PathChoice::Auto, PathChoice::Tcp] {
+            let client = fleet.client_by(path);
+            let tables = names.map(|name| client.table(name).unwrap());
+            let (is_over, others, before) = (&is_over, &others, &before);
+            scope.spawn(move || {
+                while !is_over.load(Ordering::Relaxed) {
+                    assert!(&tables.each_ref().map(|table| rows_of(table, others)) == before);
+                }
+            });
+        }
+        let ended = fleet.mneme().run(&erase);
+        is_over.store(true, Ordering::Relaxed);
+        assert_contains!(ended.stderr, "the rows may not be gone yet");
+        assert_contains!(ended.stdout, "node 'n2' is dead");
+    });
+    revive(&mut fleet, 2);
+    heal(&fleet);
+    wait_until(SOON, "no removed copy", || {
+        fleet.mneme().run(&erase).code == 0
+    });
+    assert!(!fleet.meta.stderr().contains(MARKED));
+    assert_contains!(fleet.meta.stderr(), "to erase rows of table default/live");
+
+    for _ in 0..4 {
+        fleet.ok(back_up);
+    }
+    wait_until(SOON, "files without the row", || {
+        let left = holders(&fleet, &traces);
+        println!("{left:?}");
+        left.is_empty()
+    });
+    fleet.ok("table set live --no-protect");
+    fleet.refused("table rollback live", &["no version"]);
+    fleet.ok("bundle rollback ranker --from 2");
+    fleet.restart_all();
+    for (table, before) in tables.iter().zip(before) {
+        assert_eq!(rows_of(table, &marked), [None]);
+        assert!(rows_of(table, &others) == before);
+    }
+}
+
+/// Imports a dense version whose rows have one element.
+fn import(dev: &Fleet, rows: &[f32], options: &str) {
+    write_f32_npy(&dev.path("rows.npy"), &[rows.len(), 1], rows);
+    dev.ok(&format!("import t rows.npy --seal {options}"));
+}
+
+fn served(dev: &Fleet) -> Vec<f32> {
+    Rows::open(&dev.client(), "t").pull(&[0, 1])
+}
+
+#[test]
+fn only_versions_that_hold_a_row_are_given_up() {
+    for tier in ["auto", "disk"] {
+        let dev = Dev::start_with(&["--nodes", "1"]);
+        import(&dev, &[1.0, 0.0], &format!("--create --tier {tier}"));
+        dev.ok("table set t --previous-on-disk true");
+        import(&dev, &[2.0, 7.0], "");
+        import(&dev, &[3.0, 7.0], "--no-publish");
+        let erased = &dev.ok("table erase t --keys 1,1,99")["tables"][0];
+        assert_eq!(erased["released_previous"], json!(null));
+        assert_eq!(erased["released_staged"], json!([3]));
+        assert_eq!(served(&dev), [2.0, 0.0]);
+
+        import(&dev, &[4.0, 0.0], "--no-publish");
+        let again = &dev.ok("table erase t --keys 1")["tables"][0];
+        assert_eq!(
+            [&again["rows"], &again["new_version"]],
+            [&json!(0), &json!(null)]
+        );
+        dev.ok("table rollback t");
+        assert_eq!(served(&dev), [1.0, 0.0]);
+        dev.ok("table publish t");
+        assert_eq!(served(&dev), [4.0, 0.0]);
+    }
+}
+
+#[test]
+fn kept_mutable_rows_and_views_are_named() {
+    let dev = Dev::start_with(&["--nodes", "1"]);
+    dev.ok("table create h --kind hashed --dtype f32 --dim 1");
+    let rows = Rows::open(&dev.client(), "h");
+    rows.assign(&[1, 2], &[1.0, 2.0]);
+    dev.ok("table seal h");
+    let erase = |line: &str| dev.mneme().run(&format!("table erase {line}"));
+    wait_until(SOON, "the kept rows' files", || {
+        erase("h --keys 3 --release-mutable").code == 0
+    });
+    dev.refused("table erase h nothing --keys 1", &["nothing"]);
+    assert_eq!(rows.pull(&[1]), [1.0], "a wrong name changes nothing");
+    let named = erase("h --keys 1");
+    assert_contains!(named.stderr, "--release-mutable");
+    assert_eq!(named.code, 1);
+    dev.ok("table erase h --keys 1 --release-mutable");
+    dev.refused("table rollback h", &["no version"]);
+    assert_eq!(Rows::open(&dev.client(), "h").pull(&[1, 2]), [0.0, 2.0]);
+
+    import(&dev, &[1.0, 7.0], "--create");
+    let view = dev.client().table("t").unwrap().view().unwrap();
+    assert_contains!(erase("t --keys 1").stderr, "views of");
+    drop(view);
+    wait_until(SOON, "the view's end", || erase("t --keys 1").code == 0);
+}
