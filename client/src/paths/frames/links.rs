@@ -43,8 +43,8 @@ pub(crate) struct NodeLink {
     pub(crate) coalescers: [Arc<Coalescer>; PathChoice::Tcp as usize + 1],
     /// The choice among all paths for frames.
     pub(super) chooser: Mutex<Chooser>,
-    /// Whether the node has lacked a required path on a new link.
-    pub(super) lacks_path: AtomicBool,
+    /// For each [`PathChoice`], whether the node has lacked that path on a new link.
+    pub(super) lacks_path: [AtomicBool; PathChoice::Tcp as usize + 1],
     pub(crate) probes: Probes,
     pub(crate) strikes: Mutex<Strikes>,
     pub(crate) quic: Arc<QuicNode>,
@@ -198,7 +198,7 @@ impl NodeLinks {
             route: route.clone(),
             coalescers: Default::default(),
             chooser: Mutex::default(),
-            lacks_path: false.into(),
+            lacks_path: Default::default(),
             probes: Probes::default(),
             strikes: Mutex::default(),
             quic,

@@ -218,21 +218,43 @@ impl NodeLink {
         send: &Outgoing,
         deadline: Instant,
     ) -> Reserved {
-        let lacking = match self.reserve_chosen(path, send, deadline).await {
-            Err(why) if why.is_final() && !self.lacks_path.load(Ordering::Relaxed) => why,
-            reserved => return reserved,
-        };
-        // The link to a node that stops or dies outlasts its other paths. So a node lacks a path
-        // only if it does so on a new link too.
-        (self.quic.links.iter()).for_each(|link| link.forget(&link.last()));
-        let again = Box::pin(self.reserve_chosen(path, send, deadline)).await;
-        let is_confirmed =
-            |why: &NodeFault| why.is_final() || why.is_deadline() && self.quic.is_connected();
-        if !again.as_ref().is_err_and(is_confirmed) {
-            return again;
+        match self.reserve_chosen(path, send, deadline).await {
+            Err(why) if why.is_final() && self.may_have_path(path) => {
+                Box::pin(self.reserve_on_new_link(why, path, send, deadline)).await
+            }
+            reserved => reserved,
         }
-        self.lacks_path.store(true, Ordering::Relaxed);
-        Err(lacking)
+    }
+
+    /// Whether both ends offer this path, and it has not been found missing on a new link.
+    fn may_have_path(&self, path: PathChoice) -> bool {
+        let is_offered = match path {
+            PathChoice::Tcp => self.tcp.path.mode() != TcpMode::Off,
+            PathChoice::Local => self.local.offer().is_some(),
+            PathChoice::Rdma => self.route.rdma.is_some() && !self.quic.adapter().is_absent(),
+            PathChoice::Auto | PathChoice::Quic => false,
+        };
+        is_offered && !self.lacks_path[path as usize].load(Ordering::Relaxed)
+    }
+
+    /// The link to a node that stops or dies outlasts its other paths. So a node is `lacking` a
+    /// path only if it does so on a new link too.
+    async fn reserve_on_new_link(
+        &self,
+        lacking: NodeFault,
+        path: PathChoice,
+        send: &Outgoing,
+        deadline: Instant,
+    ) -> Reserved {
+        (self.quic.links.iter()).for_each(|link| link.forget(&link.last()));
+        self.quic.link(0, deadline).await?;
+        match self.reserve_chosen(path, send, deadline).await {
+            Err(why) if why.is_final() || why.is_deadline() => {
+                self.lacks_path[path as usize].store(true, Ordering::Relaxed);
+                Err(lacking)
+            }
+            reserved => reserved,
+        }
     }
 
     async fn reserve_chosen(
