@@ -145,7 +145,12 @@ pub fn begin_pushes(py: Python<'_>, pushes: Vec<(Arc<Opened>, Push)>) -> PyResul
         running.push(push.run(opened.table(py)?.to_async()));
     }
     let all = async move {
-        for (guard, outcome) in guards.iter().zip(together(running).await) {
+        // A push that is alone may share a frame with those of other callers.
+        let outcomes = match running.len() {
+            1 => vec![running.remove(0).await],
+            _ => together(running).await,
+        };
+        for (guard, outcome) in guards.iter().zip(outcomes) {
             guard.0.end(Some(Outcome::Pushed(outcome)));
         }
     };

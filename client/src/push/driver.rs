@@ -25,8 +25,9 @@ use super::request::Request;
 use super::transport::{close_sessions, perform};
 use crate::limits::COALESCE_WAITS_MAX;
 use crate::maps::CachedMap;
-use crate::paths::frames::batch::{in_one_batch, is_joining};
+use crate::paths::frames::batch::is_joining;
 use crate::paths::frames::flight::sleep_precisely;
+use crate::router::NodeRoute;
 
 /// Receives the outcomes of a push's parts. It is closed if the client's runtime ends first.
 pub(super) type Completion = oneshot::Receiver<Finished>;
@@ -49,8 +50,8 @@ struct State {
     requests: FxHashMap<RequestId, AbortHandle>,
     /// The timer's due time and handle. It is reset only to an earlier time, which few pushes need.
     timer: Option<(Instant, AbortHandle)>,
-    /// The task that starts the small pushes which wait for others.
-    collector: Option<AbortHandle>,
+    /// The task that starts the small pushes which wait for others, with its due time.
+    collector: Option<(Instant, AbortHandle)>,
     /// Whether somebody waits for `Pusher::progress`.
     is_watched: bool,
     /// A task was lost with its runtime, so no push can complete.
@@ -63,7 +64,7 @@ enum Effect {
     Finish(oneshot::Sender<Finished>, Finished),
     SetTimer(Instant, AbortRegistration),
     Collect(Instant, AbortRegistration),
-    CountRetry(u32),
+    CountRetry(Arc<NodeRoute>),
 }
 
 impl Pusher {
@@ -110,16 +111,15 @@ impl Pusher {
         self.step(|state, cx| input(&mut state.dispatcher, cx))
     }
 
-    /// Passes in an input that returns a push, and subscribes to that push's end. If it
-    /// `is_small`, it may wait for other pushes.
+    /// Passes in an input that returns a push, and subscribes to that push's end. A small push
+    /// gives its deadline, and may then wait for other pushes.
     pub(super) fn subscribe(
         self: &Arc<Self>,
-        is_small: bool,
+        small_until: Option<Instant>,
         input: impl FnOnce(&mut Dispatcher, &Context<'_>) -> PushId,
     ) -> (PushId, Completion) {
         let (sender, completion) = oneshot::channel();
-        let wait = Duration::from_micros(self.map.cluster.config.coalesce_us * u64::from(is_small));
-        let id = self.step_within(wait, |state, cx| {
+        let id = self.step_before(small_until, |state, cx| {
             let id = input(&mut state.dispatcher, cx);
             if !state.is_stopped {
                 state.callers.insert(id, sender);
@@ -154,13 +154,14 @@ impl Pusher {
     }
 
     fn step<T>(self: &Arc<Self>, input: impl FnOnce(&mut State, &Context<'_>) -> T) -> T {
-        self.step_within(Duration::ZERO, input)
+        self.step_before(None, input)
     }
 
-    /// Passes an input in. Its actions may be delayed by `wait` for each request in flight.
-    fn step_within<T>(
+    /// Passes an input in. With a `deadline`, its actions may be delayed by `coalesce_us` for each
+    /// request in flight.
+    fn step_before<T>(
         self: &Arc<Self>,
-        wait: Duration,
+        deadline: Option<Instant>,
         input: impl FnOnce(&mut State, &Context<'_>) -> T,
     ) -> T {
         let cluster = &self.map.cluster;
@@ -173,32 +174,33 @@ impl Pusher {
             state.dispatcher.close();
         }
         // The pushes of other callers must not wait for the other tables of this one.
-        let of_others = (state.collector.is_some() && is_joining()).then(|| state.poll(&cx));
+        let is_joining = is_joining();
+        let of_others = is_joining.then(|| state.poll(&cx));
         let output = input(&mut state, &cx);
-        let wait = wait * COALESCE_WAITS_MAX.min(state.requests.len() as u32);
-        let effects = match wait.is_zero() || is_joining() {
-            true => state.poll(&cx),
-            false => Vec::from_iter(state.collect_until(now + wait)),
+        let waits = COALESCE_WAITS_MAX.min(state.requests.len() as u32);
+        let wait = Duration::from_micros(cluster.config.coalesce_us) * waits;
+        let effects = match deadline.filter(|_| !wait.is_zero() && !is_joining) {
+            Some(deadline) => {
+                Vec::from_iter(state.collect_until(now + wait.min((deadline - now) / 4)))
+            }
+            None => state.poll(&cx),
         };
         drop(state);
-        if let Some(effects) = of_others {
-            in_one_batch(|| self.carry_out(effects));
-        }
-        self.carry_out(effects);
+        self.carry_out(of_others.unwrap_or_default(), false);
+        self.carry_out(effects, is_joining);
         output
     }
 
-    fn carry_out(self: &Arc<Self>, effects: Vec<Effect>) {
+    /// If it `joins`, its frames enter the batch of the caller's other tables.
+    fn carry_out(self: &Arc<Self>, effects: Vec<Effect>, joins: bool) {
         for effect in effects {
             match effect {
-                Effect::Send(id, request, abort) => self.spawn_request(id, request, abort),
+                Effect::Send(id, request, abort) => self.spawn_request(id, request, abort, joins),
                 Effect::SetTimer(at, abort) => self.spawn_timer(at, abort),
                 Effect::Collect(until, abort) => self.spawn_collector(until, abort),
-                Effect::CountRetry(shard) => {
-                    if let Some(route) = self.map.router().node(shard) {
-                        let to = self.map.cluster.nodes.to(route);
-                        to.counts.retries.fetch_add(1, Ordering::Relaxed);
-                    }
+                Effect::CountRetry(node) => {
+                    let to = self.map.cluster.nodes.to(&node);
+                    to.counts.retries.fetch_add(1, Ordering::Relaxed);
                 }
                 // The caller may have gone.
                 Effect::Finish(caller, outcomes) => drop(caller.send(outcomes)),
@@ -214,10 +216,16 @@ impl Pusher {
         }
     }
 
-    fn spawn_request(self: &Arc<Self>, id: RequestId, request: Request, abort: AbortRegistration) {
+    fn spawn_request(
+        self: &Arc<Self>,
+        id: RequestId,
+        request: Request,
+        abort: AbortRegistration,
+        joins: bool,
+    ) {
         let pusher = self.clone();
         let guard = StopGuard::new(self);
-        let performing = Abortable::new(boxed_from(|| perform(&self.map, request)), abort);
+        let performing = Abortable::new(boxed_from(|| perform(&self.map, request, joins)), abort);
         let task = async move {
             if let Ok(reply) = performing.await {
                 pusher.until_unlocked().await;
@@ -265,17 +273,17 @@ impl Pusher {
 }
 
 impl State {
-    /// Has a task poll the dispatcher at `until`, unless one is already waiting to.
+    /// Has a task poll the dispatcher at `until`, unless one does so earlier.
     fn collect_until(&mut self, until: Instant) -> Option<Effect> {
-        self.collector.is_none().then(|| {
+        (self.collector.as_ref().is_none_or(|(set, _)| until < *set)).then(|| {
             let (handle, abort) = AbortHandle::new_pair();
-            self.collector = Some(handle);
+            (self.collector.replace((until, handle))).inspect(|(_, later)| later.abort());
             Effect::Collect(until, abort)
         })
     }
 
     fn poll(&mut self, cx: &Context<'_>) -> Vec<Effect> {
-        self.collector.take().inspect(AbortHandle::abort);
+        self.collector.take().inspect(|(_, task)| task.abort());
         let mut effects = Vec::new();
         for action in self.dispatcher.poll(cx) {
             match action {
@@ -289,7 +297,7 @@ impl State {
                     .remove(&id)
                     .iter()
                     .for_each(AbortHandle::abort),
-                Action::CountRetry(shard) => effects.push(Effect::CountRetry(shard)),
+                Action::CountRetry(node) => effects.push(Effect::CountRetry(node)),
                 Action::Finish(id, outcomes) => {
                     let caller = self.callers.remove(&id);
                     effects.extend(caller.map(|caller| Effect::Finish(caller, outcomes)));

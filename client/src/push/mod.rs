@@ -109,13 +109,14 @@ async fn run(
     let peer = pushers.peer(router.table);
     let peer = peer.filter(|peer| peer.has_voids_before(&push, deadline));
     let is_ready = peer.is_none() && is_admitted(&router, &push);
-    let (id, completion) = pusher.subscribe(push.is_small(), |dispatcher, cx| {
-        let id = dispatcher.submit(push.clone(), cx);
-        if is_ready {
-            dispatcher.start(id, deadline);
-        }
-        id
-    });
+    let (id, completion) =
+        pusher.subscribe(push.is_small().then_some(deadline), |dispatcher, cx| {
+            let id = dispatcher.submit(push.clone(), cx);
+            if is_ready {
+                dispatcher.start(id, deadline);
+            }
+            id
+        });
     let mut owner = OnDrop::new(pusher, id, Dispatcher::release);
     if !is_ready {
         let map = pusher.map.clone();
@@ -126,9 +127,8 @@ async fn run(
         };
         start_after(pusher, id, deadline, admission).await?;
     }
-    let mut finished = finished(completion).await?;
-    counted.note(&mut finished, |at| push.merged.parts[at].shard);
-    let outcomes = finished.outcomes;
+    let Finished { outcomes, cause } = finished(completion).await?;
+    counted.cause = cause;
     if let Some(deleted) = deleted {
         deleted.extend(report::deleted(&push, &outcomes));
     }
@@ -163,13 +163,13 @@ pub(crate) async fn resume(
     let _resuming =
         resuming.map_err(|_| Refusal::unavailable("another call is still resuming this push"))?;
     let _running = OnDrop::new(pusher, id, Dispatcher::cancel);
-    let (_, resolved) = pusher.subscribe(false, |dispatcher, _| {
+    let (_, resolved) = pusher.subscribe(None, |dispatcher, _| {
         dispatcher.resolve(id, deadline);
         id
     });
     let mut parts = finished(resolved).await?.outcomes;
     if !parts.iter().any(Outcome::is_in_doubt) && !parts.iter().all(Outcome::is_applied) {
-        let (_, sent) = pusher.subscribe(false, |dispatcher, cx| {
+        let (_, sent) = pusher.subscribe(None, |dispatcher, cx| {
             dispatcher.resubmit(id, cx);
             id
         });

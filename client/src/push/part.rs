@@ -11,6 +11,7 @@ use super::merge::{Merged, PartKeys};
 use crate::error::{Fate, NodeFault};
 use crate::limits::{COALESCE_KEYS_MAX, COALESCED_FRAME_BYTES};
 use crate::options::PathChoice;
+use crate::router::Router;
 
 /// What all parts of a push share. It never changes, so a retry sends the same bytes (I-10).
 #[derive(Debug)]
@@ -117,16 +118,23 @@ pub(super) struct Outcome {
 pub(super) struct Finished {
     /// One for each part.
     pub(super) outcomes: Vec<Outcome>,
-    pub(super) last: Option<LastPart>,
+    pub(super) cause: Option<Cause>,
 }
 
-/// The part for which a push has waited longest.
+/// The part that explains why a push was slow or has failed.
 #[derive(Debug)]
-pub(super) struct LastPart {
+pub(super) struct Cause {
     pub(super) shard: u32,
-    /// When it was first sent, and how often.
-    pub(super) sent: Option<(Instant, u32)>,
+    pub(super) sent: Option<Sent>,
     pub(super) fault: Option<NodeFault>,
+}
+
+/// When and by which map a part was first sent, and how often.
+#[derive(Debug, Clone)]
+pub(super) struct Sent {
+    pub(super) at: Instant,
+    pub(super) router: Arc<Router>,
+    pub(super) times: u32,
 }
 
 impl Outcome {

@@ -30,14 +30,15 @@ use crate::paths::frames::links::NodeLink;
 use crate::paths::frames::message::{Exchanged, Outgoing};
 use crate::router::Router;
 
-/// Returns a future that sends `request` and decodes the reply. A push frame is encoded before this
-/// returns, so that it can join the caller's batch of frames for several tables.
+/// Returns a future that sends `request` and decodes the reply. If a push frame `joins` the
+/// caller's batch of frames for several tables, it is encoded before this returns.
 pub(super) fn perform(
     map: &Arc<CachedMap>,
     request: Request,
+    joins: bool,
 ) -> impl Future<Output = Reply> + use<> {
     let frame = match &request.operation {
-        Operation::Push(parts) => Call::of(map, &request).begin_push(parts).ok(),
+        Operation::Push(parts) if joins => Call::of(map, &request).begin_push(parts).ok(),
         _ => None,
     };
     let map = Arc::clone(map);

@@ -4,10 +4,10 @@ use std::time::Instant;
 
 use mneme_host::clock;
 
-use super::part::{Finished, LastPart};
+use super::part::Cause;
 use crate::call_log::{CANCELLED, CallEvent, error_kind, fault_text};
 use crate::counts::TableCounts;
-use crate::error::{ClientError, Fate, NodeFault};
+use crate::error::ClientError;
 use crate::maps::CachedMap;
 
 /// A running push. Dropping it counts the push, so that a cancelled one is counted too.
@@ -17,7 +17,7 @@ pub(super) struct Counted<'a> {
     keys: usize,
     begun: Instant,
     deadline: Instant,
-    last: Option<LastPart>,
+    pub(super) cause: Option<Cause>,
     /// `None` until the push ends.
     outcome: Option<Result<(), String>>,
 }
@@ -35,21 +35,8 @@ impl<'a> Counted<'a> {
             keys,
             begun: clock::now(),
             deadline,
-            last: None,
+            cause: None,
             outcome: None,
-        }
-    }
-
-    /// Takes the part that explains the push: one that was refused, or else the last one.
-    pub(super) fn note(&mut self, finished: &mut Finished, shard_of: impl Fn(usize) -> u32) {
-        self.last = finished.last.take();
-        let mut fates = finished.outcomes.iter().map(|own| &own.fate).enumerate();
-        if let Some(last) = self.last.as_mut().filter(|last| last.fault.is_none())
-            && let Some((at, Fate::Refused(refusal))) =
-                fates.find(|(_, fate)| matches!(fate, Fate::Refused(_)))
-        {
-            last.shard = shard_of(at);
-            last.fault = Some(NodeFault::Refused(refusal.clone()));
         }
     }
 
@@ -59,19 +46,20 @@ impl<'a> Counted<'a> {
 
     #[cold]
     fn log(&mut self, now: Instant, is_slow: bool) {
-        let last = self.last.take();
-        let sent = last.as_ref().and_then(|last| last.sent);
-        let router = self.map.router();
-        let route = last.as_ref().and_then(|last| router.node(last.shard));
-        let fault = route.zip(last.and_then(|last| last.fault));
-        let sent_at = sent.map_or(now, |(at, _)| at);
+        let cause = self.cause.take();
+        let sent = cause.as_ref().and_then(|cause| cause.sent.clone());
+        let router = sent.as_ref().map(|sent| sent.router.clone());
+        let router = router.unwrap_or_else(|| self.map.router());
+        let route = cause.as_ref().and_then(|cause| router.node(cause.shard));
+        let fault = route.zip(cause.and_then(|cause| cause.fault));
+        let sent_at = sent.as_ref().map_or(now, |sent| sent.at);
         let outcome = self.outcome.take();
         let event = CallEvent {
             table: self.counts.name.clone(),
             keys: self.keys,
             took: now - self.begun,
             is_slow,
-            attempts: sent.map_or(0, |(_, attempts)| attempts),
+            attempts: sent.map_or(0, |sent| sent.times),
             node: route.map(|route| (self.map.cluster.nodes.to(route), now - sent_at)),
             fault: fault.map(|(route, fault)| fault_text(&route.name, &fault)),
             set_up: route.map(|_| sent_at - self.begun).unwrap_or_default(),

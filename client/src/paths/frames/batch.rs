@@ -36,10 +36,13 @@ pub async fn together<F: Future>(calls: impl IntoIterator<Item = F>) -> Vec<F::O
     // With many calls, `join_all` may yield before it has polled each. A later push could then
     // overtake the rest.
     poll_fn(|cx| {
-        in_one_batch(|| {
+        OPEN.sync_scope(RefCell::default(), || {
             for call in &mut all {
                 let _ = call.as_mut().poll(cx);
             }
+            OPEN.with(RefCell::take)
+                .into_iter()
+                .for_each(FrameBatch::send);
         });
         Poll::Ready(())
     })
@@ -48,15 +51,6 @@ pub async fn together<F: Future>(calls: impl IntoIterator<Item = F>) -> Vec<F::O
     all.iter_mut()
         .map(|call| call.as_mut().take_output().expect("the call has ended"))
         .collect()
-}
-
-/// Joins the frames that `begin` makes, and no others.
-pub(crate) fn in_one_batch(begin: impl FnOnce()) {
-    OPEN.sync_scope(RefCell::default(), || {
-        begin();
-        let batches = OPEN.with(RefCell::take);
-        batches.into_iter().for_each(FrameBatch::send);
-    });
 }
 
 /// Whether this is the first poll of [`together`].

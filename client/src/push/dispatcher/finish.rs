@@ -5,9 +5,9 @@ use std::time::Instant;
 
 use super::state::{PushId, Slot, Stage};
 use super::{Action, Context, Dispatcher};
-use crate::error::NodeFault;
+use crate::error::{Fate, NodeFault};
 use crate::limits::VOID_WITHIN;
-use crate::push::part::{Finished, LastPart, Outcome};
+use crate::push::part::{Cause, Finished, Outcome};
 use crate::retry::Backoff;
 
 impl Dispatcher {
@@ -55,7 +55,8 @@ impl Dispatcher {
             return self.finish_part(number, fate.into());
         }
         if let Stage::InFlight(_) = stage {
-            part.doubt.get_or_insert(NodeFault::Deadline(awaited));
+            let earlier = part.doubt.take();
+            part.add_doubt(earlier.unwrap_or(NodeFault::Deadline(awaited)));
         }
         part.is_voiding = true;
         part.backoff = Backoff::default();
@@ -69,15 +70,8 @@ impl Dispatcher {
     /// Removes a part that can no longer take effect, and unblocks its dependents.
     pub(super) fn finish_part(&mut self, number: u64, outcome: Outcome) {
         self.record(number, outcome);
+        self.release_sequence(number);
         let part = self.parts.remove(&number).expect("the part is unfinished");
-        let shard = part.part.shard();
-        let state = self.shards.entry(shard).or_default();
-        if let (Some((session, window)), Some(sequence)) = (&mut state.session, part.sequence)
-            && *session == sequence.session
-            && window.release(sequence.number)
-        {
-            self.mark_dirty(shard);
-        }
         let push = self.pushes.get_mut(&part.push);
         if let Some(slot) = push.map(|push| &mut push.slots[part.part.index]) {
             slot.number.take_if(|own| *own == number);
@@ -86,6 +80,19 @@ impl Dispatcher {
             if self.is_at(dependent, Stage::Blocked) {
                 self.schedule(dependent);
             }
+        }
+    }
+
+    /// Lets the session's window move past a part's sequence, which has its final outcome.
+    pub(super) fn release_sequence(&mut self, number: u64) {
+        let part = &self.parts[&number];
+        let shard = part.part.shard();
+        let state = self.shards.entry(shard).or_default();
+        if let (Some((session, window)), Some(sequence)) = (&mut state.session, part.sequence)
+            && *session == sequence.session
+            && window.release(sequence.number)
+        {
+            self.mark_dirty(shard);
         }
     }
 
@@ -99,33 +106,38 @@ impl Dispatcher {
         if slot.number != Some(number) {
             return; // The part was submitted again.
         }
+        let is_awaited = std::mem::take(&mut slot.is_awaited);
+        push.awaited -= usize::from(is_awaited);
+        if is_awaited && (push.awaited == 0 || !outcome.is_applied()) {
+            push.cause.get_or_insert_with(|| Cause {
+                shard: part.part.shard(),
+                sent: part.sent.clone(),
+                fault: match &outcome.fate {
+                    Fate::Refused(refusal) => Some(NodeFault::Refused(refusal.clone())),
+                    _ => part.fault.clone().or_else(|| part.doubt.clone()),
+                },
+            });
+        }
         slot.outcome = Some(outcome);
         slot.sequence = part.sequence;
-        if std::mem::take(&mut slot.is_awaited) {
-            push.awaited -= 1;
-            if push.awaited == 0 {
-                let last = LastPart {
-                    shard: part.part.shard(),
-                    sent: part.sent,
-                    fault: part.fault.clone().or_else(|| part.doubt.clone()),
-                };
-                self.finish_push(part.push, Some(last));
-            }
+        if is_awaited && push.awaited == 0 {
+            self.finish_push(part.push);
         }
     }
 
-    pub(super) fn finish_push(&mut self, id: PushId, last: Option<LastPart>) {
+    pub(super) fn finish_push(&mut self, id: PushId) {
         let push = self.pushes.get_mut(&id).expect("the push is known");
         if let Some(deadline) = push.deadline.take() {
             self.deadlines.remove(&(deadline, id));
         }
         let outcome = |slot: &Slot| slot.outcome.clone().expect("no part is awaited");
         let outcomes: Vec<Outcome> = push.slots.iter().map(outcome).collect();
+        let cause = push.cause.take();
         push.has_failed |= !outcomes.iter().all(Outcome::is_applied);
         if !push.has_failed {
             self.pushes.remove(&id);
         }
         self.actions
-            .push(Action::Finish(id, Finished { outcomes, last }));
+            .push(Action::Finish(id, Finished { outcomes, cause }));
     }
 }

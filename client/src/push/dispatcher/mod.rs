@@ -45,7 +45,7 @@ use super::request::Request;
 use crate::error::Fate;
 use crate::limits::PRIMARY_CHECKED_EVERY;
 use crate::retry::{Backoff, Budget};
-use crate::router::Router;
+use crate::router::{NodeRoute, Router};
 use state::{InFlight, NodeState, PartState, PushState, ShardState, Slot, Stage};
 pub(super) use state::{PushId, RequestId};
 
@@ -58,8 +58,8 @@ pub(super) enum Action {
     Abort(RequestId),
     /// Tell the caller what became of each part of this push.
     Finish(PushId, Finished),
-    /// Count that a request to this shard's primary is a repeat.
-    CountRetry(u32),
+    /// Count that a request to this node is repeated.
+    CountRetry(Arc<NodeRoute>),
 }
 
 /// The time and the randomness for one input and the poll after it.
@@ -101,6 +101,8 @@ pub(super) struct Dispatcher {
     deadlines: BTreeSet<(Instant, PushId)>,
     /// When the frames of small pushes are late.
     late: BTreeSet<(Instant, RequestId)>,
+    /// The late frames whose parts were sent again, until their replies.
+    repeated: FxHashMap<RequestId, Vec<u64>>,
     // The next two lists may name parts that have moved on; `PartState::stage` is authoritative.
     delayed: BTreeSet<(Instant, u64)>,
     awaiting_map: Vec<u64>,
@@ -126,6 +128,7 @@ impl Dispatcher {
             requests: FxHashMap::default(),
             deadlines: BTreeSet::new(),
             late: BTreeSet::new(),
+            repeated: FxHashMap::default(),
             delayed: BTreeSet::new(),
             awaiting_map: Vec::new(),
             map_due: None,
@@ -146,6 +149,7 @@ impl Dispatcher {
             awaited: 0,
             deadline: None,
             has_failed: false,
+            cause: None,
         };
         self.pushes.insert(id, state);
         self.resubmit(id, cx);
@@ -183,7 +187,7 @@ impl Dispatcher {
             return;
         };
         if state.awaited == 0 {
-            return self.finish_push(id, None);
+            return self.finish_push(id);
         }
         state.deadline = Some(deadline);
         self.deadlines.insert((deadline, id));

@@ -17,14 +17,21 @@ use crate::retry::{Retry, fault_to_report, rate_pause, retry_at, wants_new_map};
 impl Dispatcher {
     /// Handles the reply to a request, or its failure.
     pub(in crate::push) fn handle_reply(&mut self, id: RequestId, reply: Reply, cx: &Context<'_>) {
+        let is_shared = (self.requests.get(&id)).is_some_and(|request| request.has_several[0]);
         match self.end_request(id) {
-            None => {} // It was aborted.
+            None => self.handle_repeated(id, &reply), // Or it was aborted.
             Some(Subject::Parts(numbers)) => {
+                let is_over_limit = is_shared && is_over_limit(&reply);
                 for (at, number) in numbers.into_iter().enumerate() {
                     if self.is_at(number, Stage::InFlight(id)) {
                         // Leave `InFlight` first, or giving the part up would put it in doubt.
-                        self.part_mut(number).stage = Stage::Held;
-                        self.handle_part(number, at, &reply, cx);
+                        let part = self.part_mut(number);
+                        part.stage = Stage::Held;
+                        if is_over_limit && part.doubt.is_none() && cx.now < part.deadline {
+                            self.send_alone(number);
+                        } else {
+                            self.handle_part(number, at, &reply, cx);
+                        }
                     }
                 }
             }
@@ -33,21 +40,48 @@ impl Dispatcher {
         }
     }
 
+    /// Queues a part again under a new sequence, for a frame without other pushes.
+    fn send_alone(&mut self, number: u64) {
+        self.release_sequence(number);
+        let part = self.part_mut(number);
+        (part.sequence, part.is_alone) = (None, true);
+        self.schedule(number);
+    }
+
     /// Notes that a node is slow, and sends the parts of its late frame apart if they may hold each
-    /// other up. The frame is not aborted, which would cost its connection. Its reply is ignored.
+    /// other up. The frame is not aborted, which would cost its connection.
     pub(super) fn handle_late(&mut self, id: RequestId, cx: &Context<'_>) {
         let request = &self.requests[&id];
         self.nodes.entry(request.node).or_default().slow_until = Some(cx.now + PUSHES_APART_FOR);
-        if let Some((_, true)) = request.late
+        if request.has_several == [true; 2]
             && let Some(Subject::Parts(numbers)) = self.end_request(id)
         {
             mneme_host::reached("a late frame of several pushes");
-            for number in numbers {
+            for &number in &numbers {
                 if self.is_at(number, Stage::InFlight(id)) {
-                    let late = NodeFault::Deadline("the answer");
-                    self.part_mut(number).doubt.get_or_insert(late);
+                    let part = self.part_mut(number);
+                    part.late_frame = part.doubt.is_none().then_some(id);
+                    part.doubt.get_or_insert(NodeFault::Deadline("the answer"));
                     self.schedule(number);
                 }
+            }
+            self.repeated.insert(id, numbers);
+        }
+    }
+
+    /// Ends the doubt about the parts that a late frame has not applied.
+    fn handle_repeated(&mut self, id: RequestId, reply: &Reply) {
+        let numbers = self.repeated.remove(&id).unwrap_or_default();
+        for (at, number) in numbers.iter().enumerate() {
+            let has_no_effect = match reply {
+                Reply::Pushed(results) => results[at].is_err(),
+                other => matches!(other, Reply::Failed(_)),
+            };
+            if let Some(part) = self.parts.get_mut(number)
+                && part.late_frame.take_if(|own| *own == id).is_some()
+                && has_no_effect
+            {
+                part.doubt = None;
             }
         }
     }
@@ -71,7 +105,7 @@ impl Dispatcher {
             },
             Reply::Voided(applied) => self.handle_voided(number, *applied),
             Reply::Unanswered(fault) if !self.parts[&number].is_voiding => {
-                self.part_mut(number).doubt = Some(fault.clone());
+                self.part_mut(number).add_doubt(fault.clone());
                 self.retry(number, fault.clone(), cx);
             }
             Reply::Failed(fault) | Reply::Unanswered(fault) => {
@@ -136,7 +170,9 @@ impl Dispatcher {
     /// Schedules the retry of a failed part. The part waits for a newer map if that may help, then
     /// for its back-off, and is then queued again.
     pub(super) fn retry(&mut self, number: u64, fault: NodeFault, cx: &Context<'_>) {
-        if matches!(fault, NodeFault::Refused(Refusal::UnknownSession { .. })) {
+        // The reply to a late frame may yet show that a new session is safe.
+        let is_decided = self.parts[&number].late_frame.is_none() || self.parts[&number].is_voiding;
+        if is_decided && matches!(fault, NodeFault::Refused(Refusal::UnknownSession { .. })) {
             self.end_session(number);
             let state = self.part_mut(number);
             if state.doubt.is_some() || state.is_voiding {
@@ -247,4 +283,13 @@ fn consumes_sequence(refusal: &Refusal) -> bool {
             | Refusal::Internal { .. }
     );
     !(is_unused || refusal.wants_new_map() || refusal.is_transient())
+}
+
+/// Whether a node has refused a whole frame for its new rows, which may be those of one push only.
+fn is_over_limit(reply: &Reply) -> bool {
+    let is_limit = |result: &Result<Applied, Refusal>| {
+        matches!(result, Err(why @ (Refusal::TableLimit { .. } | Refusal::OverQuota { .. }))
+            if consumes_sequence(why))
+    };
+    matches!(reply, Reply::Pushed(results) if results.iter().all(is_limit))
 }

@@ -10,15 +10,16 @@ use mneme_proto::limits::{FRAME_GROUPS_MAX, FRAME_KEYS_MAX};
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 
-use super::state::{InFlight, RequestId, Stage, Subject};
+use super::state::{InFlight, PartState, RequestId, Stage, Subject};
 use super::{Action, Context, Dispatcher};
 use crate::error::NodeFault;
 use crate::limits::{
     COALESCED_FRAME_BYTES, FRAMES_IN_FLIGHT, PUSH_FRAME_BYTES, SHARED_PUSH_LATE_AFTER, VOID_TIMEOUT,
 };
 use crate::push::order::FrameDependents;
-use crate::push::part::{Part, Sequence};
+use crate::push::part::{Part, Sent, Sequence};
 use crate::push::request::{Operation, Request};
+use crate::router::NodeRoute;
 
 /// A frame that is being filled.
 #[derive(Debug)]
@@ -27,7 +28,10 @@ struct Frame {
     /// The latest deadline of its parts.
     timeout: Instant,
     made_at: Instant,
-    is_retry: bool,
+    /// The node that one of its parts was sent to before, or has failed at.
+    retry_of: Option<Arc<NodeRoute>>,
+    /// Whether it takes no part of another push.
+    is_alone: bool,
     numbers: Vec<u64>,
     parts: Vec<(Part, Sequence)>,
     bytes: usize,
@@ -39,12 +43,15 @@ struct Frame {
 }
 
 impl Frame {
-    /// Whether `part` may be added. An empty frame takes any part.
-    fn accepts(&self, part: &Part) -> bool {
+    /// Whether a part may be added. An empty frame takes any part.
+    fn accepts(&self, state: &PartState) -> bool {
+        let part = &state.part;
         self.parts.first().is_none_or(|(first, _)| {
             let bytes = self.bytes + part.frame_bytes();
-            let holds_up = self.is_node_slow && self.has_several_with(part) == [true; 2];
+            let [has_pushes, has_shards] = self.has_several_with(part);
+            let holds_up = self.is_node_slow && has_pushes && has_shards;
             first.push.shares_frames_with(&part.push)
+                && !(has_pushes && (self.is_alone || state.is_alone))
                 && !(part.push.is_small() && (holds_up || bytes as u64 > COALESCED_FRAME_BYTES))
                 && bytes <= limit!(PUSH_FRAME_BYTES)
                 && self.keys + part.keys() <= FRAME_KEYS_MAX as usize
@@ -115,18 +122,15 @@ impl Dispatcher {
             }
         }
         for frame in batch.frames {
-            let late = self.late_at(&frame, cx);
-            if frame.is_retry {
-                let shard = frame.parts[0].0.shard();
-                self.actions.push(Action::CountRetry(shard));
-            }
+            let late_at = self.late_at(&frame, cx);
+            self.actions.extend(frame.retry_of.map(Action::CountRetry));
             let operation = Operation::Push(frame.parts);
             let subject = Subject::Parts(frame.numbers);
             self.send(frame.id, node, frame.timeout, operation, subject);
-            if let Some((at, request)) = late.zip(self.requests.get_mut(&frame.id)) {
-                request.late = Some((at, frame.has_several == [true; 2]));
-                self.late.insert((at, frame.id));
+            if let Some(request) = self.requests.get_mut(&frame.id) {
+                (request.late_at, request.has_several) = (late_at, frame.has_several);
             }
+            self.late.extend(late_at.map(|at| (at, frame.id)));
         }
         self.open_sessions(node, &batch.sessionless);
     }
@@ -162,7 +166,7 @@ impl Dispatcher {
             }
             return Admission::ShardIsBusy;
         }
-        let fits = |frame: &Frame| !state.is_voiding && frame.accepts(&state.part);
+        let fits = |frame: &Frame| !state.is_voiding && frame.accepts(state);
         if let Some(frame) = batch.frames.iter_mut().find(|frame| fits(frame)) {
             self.fill(frame, number);
             return Admission::Sent;
@@ -179,7 +183,8 @@ impl Dispatcher {
             id: RequestId(self.next_id()),
             timeout: cx.now,
             made_at: cx.now,
-            is_retry: false,
+            retry_of: None,
+            is_alone: false,
             numbers: Vec::new(),
             parts: Vec::new(),
             bytes: 0,
@@ -198,7 +203,7 @@ impl Dispatcher {
         let mut followers = self.add(frame, first);
         while let Some(number) = followers.pop() {
             if self.is_at(number, Stage::Blocked)
-                && frame.accepts(&self.parts[&number].part)
+                && frame.accepts(&self.parts[&number])
                 && self.can_have_sequence(number)
             {
                 followers.extend(self.add(frame, number));
@@ -217,8 +222,16 @@ impl Dispatcher {
             Sequence { session, number }
         });
         state.stage = Stage::InFlight(frame.id);
-        frame.is_retry |= state.sent.is_some() || state.fault.is_some();
-        state.sent.get_or_insert((frame.made_at, 0)).1 += 1;
+        let sent = state.sent.get_or_insert_with(|| Sent {
+            at: frame.made_at,
+            router: self.router.clone(),
+            times: 0,
+        });
+        if sent.times > 0 || state.fault.is_some() {
+            frame.retry_of = sent.router.node(state.part.shard()).cloned();
+        }
+        sent.times += 1;
+        frame.is_alone |= state.is_alone;
         frame.timeout = frame.timeout.max(state.deadline);
         frame.bytes += state.part.frame_bytes();
         frame.keys += state.part.keys();
@@ -289,7 +302,8 @@ impl Dispatcher {
             node,
             timeout,
             subject,
-            late: None,
+            late_at: None,
+            has_several: [false; 2],
         };
         self.requests.insert(id, in_flight);
         let request = Request {
@@ -305,7 +319,7 @@ impl Dispatcher {
         let request = self.requests.remove(&id)?;
         self.nodes.entry(request.node).or_default().in_flight -= 1;
         self.dirty.insert(request.node);
-        if let Some((at, _)) = request.late {
+        if let Some(at) = request.late_at {
             self.late.remove(&(at, id));
         }
         Some(request.subject)

@@ -9,7 +9,7 @@ use mneme_proto::ids::{NodeId, SessionId};
 
 use crate::error::{Fate, NodeFault};
 use crate::options::PathChoice;
-use crate::push::part::{Outcome, Part, Push, Sequence};
+use crate::push::part::{Cause, Outcome, Part, Push, Sent, Sequence};
 use crate::push::window::Window;
 use crate::retry::Backoff;
 
@@ -37,8 +37,11 @@ pub(super) struct PartState {
     pub(super) doubt: Option<NodeFault>,
     /// Why the part has not been applied so far.
     pub(super) fault: Option<NodeFault>,
-    /// When it was first sent, and how often.
-    pub(super) sent: Option<(Instant, u32)>,
+    /// A late frame that has not been answered yet, if that is the only reason for `doubt`.
+    pub(super) late_frame: Option<RequestId>,
+    /// Whether it shares no frame with other pushes.
+    pub(super) is_alone: bool,
+    pub(super) sent: Option<Sent>,
 }
 
 /// What a part is waiting for.
@@ -71,6 +74,8 @@ pub(super) struct PushState {
     pub(super) deadline: Option<Instant>,
     /// A push that has failed once is kept until `Dispatcher::release`.
     pub(super) has_failed: bool,
+    /// The first part of this run that was not applied, or else its last one.
+    pub(super) cause: Option<Cause>,
 }
 
 /// What a push knows of one of its parts.
@@ -109,9 +114,10 @@ pub(super) struct InFlight {
     pub(super) node: Option<NodeId>,
     pub(super) timeout: Instant,
     pub(super) subject: Subject,
-    /// When a frame of small pushes is late, and whether one of them may be waiting for a shard
-    /// that only another needs.
-    pub(super) late: Option<(Instant, bool)>,
+    /// When a frame of small pushes is late.
+    pub(super) late_at: Option<Instant>,
+    /// Whether a frame has parts of several pushes, and of several shards.
+    pub(super) has_several: [bool; 2],
 }
 
 /// What a request is about.
@@ -135,8 +141,16 @@ impl PartState {
             sequence: None,
             doubt: None,
             fault: None,
+            late_frame: None,
+            is_alone: false,
             sent: None,
         }
+    }
+
+    /// Notes that a frame with this part has gone unanswered.
+    pub(super) fn add_doubt(&mut self, why: NodeFault) {
+        self.doubt = Some(why);
+        self.late_frame = None;
     }
 
     /// The fate of a part that was given up.

@@ -341,6 +341,63 @@ fn small_pushes_share_a_frame_but_no_stalled_shard() {
     assert_eq!(world.requests.len(), 1, "they share again");
 }
 
+/// Has sessions on two shards, and a frame in flight with a push to each.
+fn two_pushes_in_a_frame() -> (World, [PushId; 2]) {
+    let mut world = World::new(1, 2, 1);
+    let router = world.dispatcher.router.clone();
+    let is_of = |shard, key: &u64| router.shard(*key).is_ok_and(|own| own == shard);
+    let keys = [0, 1].map(|shard| (0..20).find(|key| is_of(shard, key)).expect("a key"));
+    world.push(0, &keys, SECOND);
+    world.heal();
+    let ids = keys.map(|key| world.queue(1, &[key], SECOND));
+    world.step(|_, _| ());
+    (world, ids)
+}
+
+/// Refuses each part of the request at `at`.
+fn refuse(world: &mut World, at: usize, why: &Refusal) {
+    let (id, request) = world.requests.remove(at);
+    let Operation::Push(parts) = request.operation else {
+        panic!("it is no push")
+    };
+    let reply = Reply::Pushed(vec![Err(why.clone()); parts.len()]);
+    world.step(|dispatcher, cx| dispatcher.handle_reply(id, reply, cx));
+}
+
+#[test]
+fn a_full_table_fails_only_the_push_that_it_has_no_room_for() {
+    let (mut world, [insert, update]) = two_pushes_in_a_frame();
+    let mut spec = spec(TableKind::Hashed, 1, 2);
+    spec.limits.max_rows = Some(1);
+    let full = spec.rows_max().expect("a limit").refusal("t", 1, 1, 1);
+    refuse(&mut world, 0, &full);
+    assert_eq!(world.requests.len(), 2);
+    refuse(&mut world, 0, &full);
+    world.heal();
+    assert_eq!(world.finished[&insert][0].fate, Fate::Refused(full));
+    assert!(world.succeeded(update));
+}
+
+/// I-2: neither frame has applied anything, so the pushes go on in new sessions.
+#[test]
+fn a_late_frame_of_expired_sessions_leaves_no_doubt() {
+    for late_is_answered_first in [true, false] {
+        let (mut world, ids) = two_pushes_in_a_frame();
+        world.silence(SECOND / 50);
+        let expired = Refusal::UnknownSession {
+            session: SessionId(1),
+        };
+        let order = if late_is_answered_first {
+            [0, 0, 0]
+        } else {
+            [1, 1, 0]
+        };
+        (order.into_iter()).for_each(|at| refuse(&mut world, at, &expired));
+        world.heal();
+        assert!(ids.iter().all(|id| world.succeeded(*id)));
+    }
+}
+
 #[test]
 fn a_small_push_does_not_travel_with_a_large_one() {
     let mut world = World::new(1, 1, 1);
