@@ -8,7 +8,7 @@ use std::fmt;
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
-use mneme_client::log_queue::LogLimit;
+use mneme_client::log_queue::{CALLS_TARGET, LogLimit};
 use mneme_proto::grant::AUDIT_TARGET;
 use tracing::callsite::Identifier;
 use tracing::{Event, Level, Subscriber};
@@ -39,7 +39,7 @@ pub(crate) fn start(filter: &str) -> Result<(), String> {
 }
 
 /// The default log format with a rate limit for each call site. Audit, debug and trace lines are
-/// not limited.
+/// not limited, nor those about calls, which have their own limit.
 #[derive(Default)]
 struct RateLimitedFormat {
     format: format::Format,
@@ -59,7 +59,7 @@ where
     ) -> fmt::Result {
         let level = event.metadata().level();
         let target = event.metadata().target();
-        if *level <= Level::INFO && target != AUDIT_TARGET {
+        if *level <= Level::INFO && ![AUDIT_TARGET, CALLS_TARGET].contains(&target) {
             let now = Instant::now();
             let mut kinds = self.kinds.lock().unwrap_or_else(PoisonError::into_inner);
             let kind = kinds.entry(event.metadata().callsite());

@@ -199,15 +199,27 @@ impl TableCounts {
     /// Counts the keys of a pull that had no row.
     #[inline]
     pub(crate) fn count_missing(&self, keys: &[u64], statuses: &[Status]) {
+        self.add_missing(self.missing(keys, statuses));
+    }
+
+    /// The number of keys without a row.
+    #[inline]
+    pub(crate) fn missing(&self, keys: &[u64], statuses: &[Status]) -> usize {
         // Without an early exit, the compiler checks many statuses at once.
-        let all = statuses.iter().fold(0, |all, own| all | *own as u8);
-        if all > Status::Found as u8 {
-            let is_missing = |(key, status): &(&u64, &Status)| {
-                **status != Status::Found && Some(**key) != self.padding_key
-            };
-            let missing = keys.iter().zip(statuses).filter(is_missing).count();
+        if statuses.iter().fold(0, |all, own| all | *own as u8) <= Status::Found as u8 {
+            return 0;
+        }
+        let is_missing = |(key, status): &(&u64, &Status)| {
+            **status != Status::Found && Some(**key) != self.padding_key
+        };
+        keys.iter().zip(statuses).filter(is_missing).count()
+    }
+
+    #[inline]
+    pub(crate) fn add_missing(&self, keys: usize) {
+        if keys > 0 {
             let own = self.missing_keys[stripe()].get_or_init(Box::default);
-            add(&own.0, missing as u64);
+            add(&own.0, keys as u64);
         }
     }
 

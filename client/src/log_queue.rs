@@ -24,7 +24,7 @@ use tracing::{Event, Metadata, Subscriber};
 use crate::limits::{LOG_EVENTS_QUEUED, LOG_LINES_APART, LOG_LINES_AT_ONCE};
 
 /// The target of the events about slow and failed calls, which limit their own rate.
-pub(crate) const CALLS_TARGET: &str = "mneme::calls";
+pub const CALLS_TARGET: &str = "mneme::calls";
 
 /// The events, with the id of their process.
 static QUEUE: ArcSwapOption<(u32, Mutex<Events>)> = ArcSwapOption::const_empty();

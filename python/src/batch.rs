@@ -278,7 +278,7 @@ impl Input {
                 }
             };
             if spec.schema.dim() as usize != given.dim
-                || !py.detach(|| table.read_in_place(ids, pool))
+                || !detached(py, || table.read_in_place(ids, pool))?
             {
                 return Ok(false);
             }

@@ -12,7 +12,7 @@ use serde::Deserialize;
 use crate::arrays::{Shape, read_keys};
 use crate::errors;
 use crate::fork::ProcessLocal;
-use crate::log::detached;
+use crate::log::{detached, forward};
 use crate::table::{Opened, Table, deadline_of};
 
 /// Looks up a table's rows by tokens. `mneme.engram.Engram` wraps it.
@@ -151,6 +151,7 @@ impl Lookup {
                 .pull_into(&texts, wanted.layer, bytes, deadline)
                 .map(drop)
         });
+        forward(py)?;
         pulled.map_err(|error| table.error(py, &error))?;
         Ok(rows.into_array())
     }
@@ -207,6 +208,7 @@ impl Ticket {
         let waited = self.opened.rows.fill(py, &mut rows, |bytes| {
             ticket.wait_into(bytes, within).map(drop)
         });
+        forward(py)?;
         waited.map_err(|error| table.error(py, &error))?;
         Ok(rows.into_array())
     }

@@ -10,7 +10,6 @@ use pyo3::prelude::*;
 use crate::arrays::byte_array;
 use crate::errors;
 use crate::fork::ProcessLocal;
-use crate::log::detached;
 
 /// A scan under way.
 #[pyclass(frozen, module = "mneme._mneme")]
@@ -42,8 +41,9 @@ impl Scan {
         };
         let slot = self.scan.get().ok_or_else(busy)?;
         let mut scan = lock(slot).take().ok_or_else(busy)?;
-        let next = detached(py, || scan.next(rows_max))?;
+        let next = py.detach(|| scan.next(rows_max));
         *lock(slot) = Some(scan);
+        crate::log::forward(py)?;
         let next = next.map_err(|error| errors::of_client(py, Some(&self.table), &error))?;
         let Some(piece) = next else { return Ok(None) };
         let rows = match piece.stride_bytes {

@@ -155,7 +155,7 @@ impl TaskWriter {
         let writer = self.1.take().expect(UNFINISHED);
         json(
             py,
-            &py.detach(|| writer.finish())
+            &crate::log::detached(py, || writer.finish())?
                 .map_err(|error| import_error(py, &self.0, error))?,
         )
     }

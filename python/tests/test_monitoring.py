@@ -128,6 +128,28 @@ def test_a_warning_of_the_client_is_logged(cluster, tmp_path, caplog):
     assert (record.name, record.levelno) == ("mneme", logging.WARNING)
 
 
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+def test_a_log_handler_may_call_mneme_or_fail(cluster, name, caplog):
+    cluster.create_table(name, dim=1, shards=1)
+    caplog.set_level(logging.INFO, "mneme")
+    with mneme.connect(cluster.config, path="quic", slow_after=0, deadline=30) as client:
+        table, handled = client.table(name), []
+
+        def handle(record):
+            handled.append(record)
+            # Each new client logs its first call.
+            with mneme.connect(cluster.config, path="quic", slow_after=0, deadline=30) as other:
+                other.table(name).pull([1])
+            raise RuntimeError("the handler is broken")
+
+        logging.getLogger("mneme").addFilter(handle)
+        try:
+            assert table.push([1], [[1]], mode="add").rows == 1
+        finally:
+            logging.getLogger("mneme").removeFilter(handle)
+        assert 1 <= len(handled) < 10
+
+
 def test_a_forked_child_has_its_own_events_and_counts(cluster, name):
     cluster.create_table(name, dim=1)
     program = f"""

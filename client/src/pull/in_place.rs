@@ -52,6 +52,7 @@ impl PullArgs<'_> {
     /// invalid.
     pub(crate) fn read_pieces(&mut self, mut take: impl FnMut(usize, &[u8])) -> bool {
         let (keys, counts) = (self.keys, &self.puller.counts);
+        let mut missing = 0;
         let read = self.checked_read(
             |mapped,
              Out {
@@ -70,13 +71,13 @@ impl PullArgs<'_> {
                         .read(keys, Missing::Default, &mut piece)
                         .ok()
                         .filter(Vec::is_empty)?;
-                    counts.count_missing(keys, piece.statuses);
+                    missing += counts.missing(keys, piece.statuses);
                     take(number * step, piece.rows);
                 }
                 Some(Vec::new())
             },
         );
-        read.is_some()
+        read.map(|()| counts.add_missing(missing)).is_some()
     }
 
     /// Runs `read` under a valid lease and map. That returns the positions which it could not read.
