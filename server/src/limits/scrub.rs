@@ -15,6 +15,10 @@ pub(crate) const SCRUB_REQUESTED_BYTES_PER_S: u64 = 512 << 20;
 /// damaged.
 pub(crate) const SCRUB_PAUSE: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(600)];
 
+/// How often a node warns of a renewal of its log that has not ended. Checkpoints of a few
+/// terabytes take less.
+pub(crate) const RENEWAL_WARNED_EVERY: Duration = Duration::from_secs(6 * 3600);
+
 /// A requested scrub that makes no progress for this long is aborted.
 pub(crate) const SCRUB_STALL: Duration = Duration::from_secs(60);
 

@@ -25,6 +25,8 @@ pub(super) struct Checkpointer {
     schedule: Schedule,
     /// Held by the thread whose temporary file has the plain name.
     plain_name: Mutex<()>,
+    /// The files whose removal has failed.
+    not_removed: Vec<String>,
 }
 
 impl Checkpointer {
@@ -33,6 +35,7 @@ impl Checkpointer {
             log: Arc::clone(log),
             schedule: Schedule::new(budget_bytes),
             plain_name: Mutex::new(()),
+            not_removed: Vec::new(),
         }
     }
 
@@ -114,21 +117,29 @@ impl Checkpointer {
         (plan, due)
     }
 
-    fn remove_garbage(&self) {
+    fn remove_garbage(&mut self) {
         let Log { queue, disk, .. } = &*self.log;
-        let has_unclaimed = lock(&self.log.unclaimed).is_some();
+        let unclaimed = lock(&self.log.unclaimed);
+        let has_unclaimed = unclaimed.as_ref().is_some_and(|own| !own.files.is_empty());
+        drop(unclaimed);
         let mut state = queue.state();
         let ends_renewal = matches!(state.renewal, Some(Renewal::Cut)) && !has_unclaimed;
-        let garbage = std::mem::take(&mut state.garbage);
+        let mut garbage = std::mem::take(&mut state.garbage);
         drop(state);
+        if ends_renewal {
+            garbage.append(&mut self.not_removed);
+        }
+        let mut removed = Ok(());
         for name in garbage {
             if let Err(error) = disk.remove(&name) {
-                tracing::warn!("a file stays until the next start: {error}");
+                tracing::warn!("a file stays until the log is renewed: {error}");
+                self.not_removed.push(name);
+                removed = Err(error);
             }
         }
         if ends_renewal {
-            let synced = disk.sync();
-            queue.announce(|state| state.renewal = Some(Renewal::Ended(synced)));
+            let outcome = removed.and_then(|()| disk.sync());
+            queue.announce(|state| state.renewal = Some(Renewal::Ended(outcome)));
         }
     }
 

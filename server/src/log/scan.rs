@@ -7,7 +7,7 @@ use super::disk::{Disk, DiskFile, Result};
 use super::group::{HEADER_BYTES, Header, PAGE_BYTES, RESTART_STEP, Record, span};
 use super::manifest::Manifest;
 use super::runs::{Location, Runs};
-use super::{JournalId, Log, LogError, checkpoint};
+use super::{JournalId, Log, LogError, NO_JOURNAL, checkpoint};
 use crate::limits::REPLAY_BYTES;
 use crate::shard::entry::Entry;
 
@@ -199,7 +199,8 @@ impl Scanner<'_> {
 
     fn take(&mut self, group: Location, behind: u64, records: &[Record<'_>]) {
         let gap = self.scan.gap.as_ref().map(|gap| gap.end);
-        for record in records {
+        // A renewal begins its segment with a record that belongs to no journal.
+        for record in records.iter().filter(|own| own.journal != NO_JOURNAL) {
             let runs = self.scan.records.entry(record.journal).or_insert_with(|| {
                 let mut runs = Runs::default();
                 // Recovery reports a checkpoint that cannot be read.

@@ -223,6 +223,8 @@ impl Segments {
     pub(super) fn prepare(&mut self, record_bytes: u64) -> std::result::Result<(), WriteFailure> {
         let needed = span(record_bytes) + PAGE_BYTES;
         let spare = self.manifest.segments.get(self.used.len());
+        // A spare segment may be retired and still wait for its cut.
+        let spare = spare.filter(|spare| !self.retired.contains(&spare.id));
         if self
             .unlisted
             .as_ref()

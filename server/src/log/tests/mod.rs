@@ -171,6 +171,37 @@ fn a_renewal_leaves_no_earlier_segment_and_loses_nothing() {
     }
 }
 
+/// No cut comes during a long checkpoint.
+#[test]
+fn a_renewed_log_does_not_go_on_in_an_old_spare_segment() {
+    let (disk, mut rig) = worked(0);
+    rig.log.queue.state().renewal = Some(Renewal::Asked);
+    rig.log.queue.state().cut = None;
+    let old = disk.list().unwrap();
+    let contents = |disk: &FakeDisk| {
+        let read = |(name, bytes): &(String, u64)| {
+            let mut contents = vec![0; *bytes as usize];
+            disk.expect(name).unwrap().read(0, &mut contents).unwrap();
+            contents
+        };
+        Vec::from_iter(
+            old.iter()
+                .filter(|own| SegmentFile::id_in(&own.0).is_some())
+                .map(read),
+        )
+    };
+    rig.writer.turn().unwrap();
+    let before = contents(&disk);
+    for _ in 0..30 {
+        (0..SHARDS).for_each(|shard| rig.push(shard));
+        rig.writer.turn().unwrap();
+    }
+    assert!(contents(&disk) == before);
+    let again = restart(&rig, &disk.after_kill(), &Model::new(), "renewed");
+    let found = again.log.found.get().unwrap();
+    assert!(!lock(&found.records).contains_key(&NO_JOURNAL));
+}
+
 #[test]
 fn a_log_that_was_removed_is_no_empty_one_and_takes_new_shards() {
     let (old, disk) = (worked(0).1.records, FakeDisk::default());

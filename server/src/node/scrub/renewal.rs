@@ -6,16 +6,18 @@
 
 use std::fs::File;
 use std::path::PathBuf;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use mneme_host::blocking::block_in_place;
 use mneme_host::clock;
 use mneme_host::sync::lock;
-use tokio::time::sleep;
+use mneme_proto::version::CLUSTER_VERSION_FOURTH;
+use tokio::time::{sleep, timeout};
 
 use super::Scrubber;
-use crate::limits::SCRUB_PAUSE;
+use crate::limits::{RENEWAL_WARNED_EVERY, SCRUB_PAUSE};
 
 const MARK: &str = "renewed";
 
@@ -29,12 +31,10 @@ impl Scrubber {
         }
         self.until_recovered().await;
         loop {
-            let (began, age) = (clock::wall(), self.log_age());
-            if age >= interval {
-                match self.local_copies.storage.log.renew().await {
-                    Ok(()) => self.note_renewal(began),
-                    Err(error) => tracing::warn!("deleted rows stay in the log for now: {error}"),
-                }
+            // Release 0.5.0 would take a renewal's record for that of a missing shard.
+            let may_renew = self.local_copies.catalogue.cluster_version() >= CLUSTER_VERSION_FOURTH;
+            if may_renew && self.log_age() >= interval {
+                self.renew().await;
             }
             let left = Some(interval.saturating_sub(self.log_age())).filter(|own| !own.is_zero());
             sleep(
@@ -42,6 +42,21 @@ impl Scrubber {
                     .clamp(SCRUB_PAUSE[0], SCRUB_PAUSE[1]),
             )
             .await;
+        }
+    }
+
+    async fn renew(&self) {
+        let began = clock::wall();
+        let mut renewing = pin!(self.local_copies.storage.log.renew());
+        loop {
+            match timeout(RENEWAL_WARNED_EVERY, &mut renewing).await {
+                Ok(Ok(())) => return self.note_renewal(began),
+                Ok(Err(error)) => return tracing::warn!("deleted rows stay in the log: {error}"),
+                Err(_) => tracing::warn!(
+                    "deleted rows stay in the log until each shard has a checkpoint: see `mneme \
+                     status` for shards that are lost or not recovered"
+                ),
+            }
         }
     }
 
