@@ -51,6 +51,9 @@ pub struct FoundRows {
     pub shards: Vec<ShardIndex>,
     /// The keys that have a row there. A dense version's default row counts as none.
     pub keys: Vec<u64>,
+    /// Whether the node has finished its load of the version, even if it has not read it since it
+    /// started.
+    pub has_files: bool,
 }
 
 /// Checks that the table `spec`, which has published the version `found`, still has `expected`.

@@ -14,6 +14,7 @@ use mneme_client::{ClientError, KeyType, NodeProblem, Refusal};
 use mneme_files::RowKeys;
 use mneme_proto::bundle::BundleName;
 use mneme_proto::cache::not_for_caches;
+use mneme_proto::health::Sickness;
 use mneme_proto::version::CLUSTER_VERSION_FOURTH;
 
 use crate::ImportError;
@@ -73,7 +74,7 @@ impl Erase {
     /// The type of the tables' keys, for a caller that has them as text.
     #[doc(hidden)]
     pub fn key_type(&self, client: &Client) -> Result<KeyType, ImportError> {
-        key_type_of(&self.open(client, &mut Vec::new())?)
+        key_type_of(&self.open(client, &mut Erased::default())?)
     }
 
     /// Erases the rows. They are gone from the tables only if [`Erased::remaining`] is empty.
@@ -94,35 +95,23 @@ impl Erase {
         client: &Client,
         progress: OnProgress<'_>,
     ) -> Result<Erased, ImportError> {
-        let mut warnings = Vec::new();
-        let tables = self.open(client, &mut warnings)?;
+        let mut erased = Erased::default();
+        let tables = self.open(client, &mut erased)?;
         let keys = self.keys.clone().into_type(key_type_of(&tables)?);
         let keys = keys.map_err(ImportError::Mismatch)?;
         let mut seen = BTreeSet::new();
         let firsts = (0..keys.numbers.len()).filter(|at| seen.insert(keys.numbers[*at]));
         let keys = keys.select(Vec::from_iter(firsts).into_iter());
-        let mut erased = Erased {
-            keys: keys.numbers.len() as u64,
-            dry_run: self.dry_run,
-            warnings,
-            ..Erased::default()
-        };
+        (erased.keys, erased.dry_run) = (keys.numbers.len() as u64, self.dry_run);
         if keys.numbers.is_empty() {
+            erased.remaining.clear();
             return Ok(erased);
         }
         for table in &tables {
-            let erasure = TableErasure::new(self, client, table, &keys);
-            let done = erasure.run(&mut erased.remaining, progress);
-            let about = format!(
-                "erasing stopped at table '{}', so run it again",
-                name_of(table)
-            );
-            erased.tables.push(done.map_err(|error| match error {
-                ImportError::Interrupted => {
-                    ImportError::from(ClientError::Interrupted).about(about)
-                }
-                other => other.about(about),
-            })?);
+            let mut erasure = TableErasure::new(self, client, table, &keys);
+            let ended = erasure.run(&mut erased.remaining, progress);
+            erased.tables.push(erasure.done);
+            ended.map_err(|error| stopped(error, &erased))?;
         }
         erased.remaining.extend(of_nodes(client)?);
         let repositories = client.repositories()?;
@@ -131,7 +120,7 @@ impl Erase {
     }
 
     /// Opens all tables, each once, and checks that the client may erase their rows.
-    fn open(&self, client: &Client, warnings: &mut Vec<String>) -> Result<Vec<Table>, ImportError> {
+    fn open(&self, client: &Client, erased: &mut Erased) -> Result<Vec<Table>, ImportError> {
         if !client.has_cluster_version(CLUSTER_VERSION_FOURTH)? {
             return Err(
                 Refusal::needs_cluster_version("an erasure", CLUSTER_VERSION_FOURTH).into(),
@@ -140,8 +129,10 @@ impl Erase {
         let mut tables = Vec::new();
         for name in &self.tables {
             match name.split_once(':') {
-                Some((bundle, short)) => tables.extend(of_bundle(client, bundle, short, warnings)?),
-                None => tables.push(by_name(client, name, warnings)?),
+                Some((bundle, short)) => {
+                    tables.extend(of_bundle(client, bundle, short, &mut erased.remaining)?)
+                }
+                None => tables.push(by_name(client, name, &mut erased.warnings)?),
             }
         }
         let mut seen = BTreeSet::new();
@@ -154,6 +145,21 @@ impl Erase {
             client.grants(&name_of(table))?;
         }
         Ok(tables)
+    }
+}
+
+/// The error of an erasure that has stopped at the last of its tables, with what it has given up.
+fn stopped(error: ImportError, erased: &Erased) -> ImportError {
+    let last = erased.tables.last().map_or("", |own| &own.table);
+    let mut about = format!("erasing stopped at table '{last}', so run it again");
+    let changed = (erased.tables.iter()).filter(|own| own.has_changed() && !erased.dry_run);
+    let changes = joined(changed.map(|own| own.text(false)), ". ");
+    if !changes.is_empty() {
+        about += &format!(" (done so far: {changes})");
+    }
+    match error {
+        ImportError::Interrupted => ImportError::from(ClientError::Interrupted).about(about),
+        other => other.about(about),
     }
 }
 
@@ -196,7 +202,7 @@ fn of_bundle(
     client: &Client,
     bundle: &str,
     short: &str,
-    warnings: &mut Vec<String>,
+    remaining: &mut Vec<String>,
 ) -> Result<Vec<Table>, ImportError> {
     let (record, _) = client.bundle_record(bundle)?;
     let all = record.versions.values().flat_map(|own| &own.tables);
@@ -210,9 +216,9 @@ fn of_bundle(
                 all.push((own.into(), table.table));
             }
         }
-        warnings.push(format!(
-            "version {} of bundle '{bundle}' is open, and may still get the rows: erase them again \
-             once it is committed",
+        remaining.push(format!(
+            "version {} of bundle '{bundle}' is open, and may still get the rows: wait until it is \
+             committed or dropped",
             open.number
         ));
     }
@@ -233,12 +239,16 @@ fn of_nodes(client: &Client) -> Result<Vec<String>, ClientError> {
     for node in client.status()?.nodes.iter().filter(|node| node.entry.dead) {
         let name = &node.entry.name;
         lines.push(format!(
-            "node '{name}' is dead, and its disk may hold the rows: start it, or wipe its disk and \
-             run `mneme node remove {name}`"
+            "node '{name}' is dead, and its disk may hold the rows: start it; if it is gone for \
+             good, see in `mneme status` what only it has, before you remove it and wipe its disk"
         ));
     }
     for problem in client.health()?.nodes {
-        if problem.cause == NodeProblem::FILES_ASIDE {
+        // A node cannot delete files from a sick disk, or renew its log there.
+        let of_disk = [Sickness::DiskHung, Sickness::DiskFull, Sickness::DiskFailed];
+        if problem.cause == NodeProblem::FILES_ASIDE
+            || of_disk.iter().any(|own| own.word() == problem.cause)
+        {
             lines.push(format!("node '{}': {}", problem.node, problem.what));
         }
     }

@@ -47,16 +47,21 @@ pub struct ErasedTable {
 }
 
 impl ErasedTable {
-    fn text(&self, dry_run: bool) -> String {
+    pub(super) fn has_changed(&self) -> bool {
+        self.rows > 0
+            || self.released_previous.is_some()
+            || self.released_mutable
+            || self.released_staged.len() + self.ended_loads.len() > 0
+    }
+
+    pub(super) fn text(&self, dry_run: bool) -> String {
         let did = |done: &str, wanted: &str| match dry_run {
             true => format!("would {wanted}"),
             false => done.to_owned(),
         };
         let deleted = did("deleted", "delete");
-        let mut parts = vec![match self.rows {
-            0 => "it serves none of the keys".into(),
-            rows => format!("{} {}", did("erased", "erase"), of(rows, "row")),
-        }];
+        let rows = of(self.rows, "served row");
+        let mut parts = vec![format!("{} {rows}", did("erased", "erase"))];
         if let Some(old) = self.replaced_version {
             let by = self.new_version.map(|new| format!(" by {new}"));
             let replaced = did("replaced", "replace");

@@ -1,13 +1,11 @@
 //! Erases rows from one table and its versions.
 
-use std::collections::BTreeSet;
-
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{PullOptions, PushMode, PushOptions, Status, Values};
+use mneme_client::{PullOptions, PushMode, PushOptions, Refusal, Status, Values};
 use mneme_files::RowKeys;
 use mneme_proto::ids::TableGeneration;
 use mneme_proto::map::{TableMap, TableState};
-use mneme_proto::publish::EraseStep;
+use mneme_proto::publish::{EraseStep, FoundRows};
 use mneme_proto::schema::TableKind;
 
 use super::{Erase, ErasedTable, name_of};
@@ -26,7 +24,8 @@ pub(super) struct TableErasure<'a> {
     table: &'a Table,
     keys: &'a RowKeys,
     options: VersionOptions,
-    done: ErasedTable,
+    /// What it has done so far.
+    pub(super) done: ErasedTable,
 }
 
 impl<'a> TableErasure<'a> {
@@ -57,10 +56,10 @@ impl<'a> TableErasure<'a> {
 
     /// Erases the rows, and adds to `remaining` what may still hold them.
     pub(super) fn run(
-        mut self,
+        &mut self,
         remaining: &mut Vec<String>,
         progress: OnProgress<'_>,
-    ) -> Result<ErasedTable, ImportError> {
+    ) -> Result<(), ImportError> {
         self.step(EraseStep::Announce(self.keys.numbers.len() as u64))?;
         let name = self.done.table.clone();
         let mut rounds = 0..ERASURE_ROUNDS_MAX;
@@ -86,7 +85,7 @@ impl<'a> TableErasure<'a> {
             ));
         }
         remaining.extend(self.views()?);
-        Ok(self.done)
+        Ok(())
     }
 
     /// Goes through all that the table has. Returns false if it has another version afterwards.
@@ -102,7 +101,9 @@ impl<'a> TableErasure<'a> {
         if map.options.replaced.is_some() {
             self.release_mutable(left)?;
         }
-        if map.previous.0 != 0 && self.holds(map.previous, "--previous", left)? {
+        if map.previous.0 != 0
+            && self.holds(map.previous, &self.find(map.previous)?, "--previous", left)
+        {
             self.step(EraseStep::ReleasePrevious(map.previous))?;
             self.done.released_previous = Some(map.previous.0);
         }
@@ -128,12 +129,13 @@ impl<'a> TableErasure<'a> {
         Ok(())
     }
 
-    fn find(&self, version: TableGeneration) -> Result<(BTreeSet<u64>, bool), ImportError> {
+    fn find(&self, version: TableGeneration) -> Result<FoundRows, ImportError> {
         let deadline = Some(self.options.deadline());
-        let (mut found, is_whole) =
-            (self.table).find_rows(version, &self.keys.numbers, deadline)?;
-        found.retain(|key| Some(*key) != self.table.spec().padding_key);
-        Ok((found, is_whole))
+        Ok((self.table).find_rows(version, &self.keys.numbers, deadline)?)
+    }
+
+    fn is_whole(&self, found: &FoundRows) -> bool {
+        found.shards.len() == self.table.spec().shards as usize
     }
 
     /// Whether a version is known to hold a key. One that could not be searched is named in `left`,
@@ -141,22 +143,23 @@ impl<'a> TableErasure<'a> {
     fn holds(
         &self,
         version: TableGeneration,
+        found: &FoundRows,
         option: &str,
         left: &mut Vec<String>,
-    ) -> Result<bool, ImportError> {
-        let (found, is_whole) = self.find(version)?;
-        if found.is_empty() && !is_whole {
+    ) -> bool {
+        if found.keys.is_empty() && !self.is_whole(found) {
             let name = &self.done.table;
             let what = match version {
                 KEPT_MUTABLE => "the kept mutable rows".into(),
                 _ => format!("version {version}"),
             };
             left.push(format!(
-                "{what} of table '{name}' could not be searched in full: bring its nodes back, or \
-                 run `mneme table release {name} {option}`"
+                "{what} of table '{name}' could not be searched in full: wait until its nodes are \
+                 up and have read their files, or give all those rows up with `mneme table release \
+                 {name} {option}`"
             ));
         }
-        Ok(!found.is_empty())
+        !found.keys.is_empty()
     }
 
     /// Ends the running loads, whose rows are not known, and the staged versions that hold a key.
@@ -167,8 +170,10 @@ impl<'a> TableErasure<'a> {
     ) -> Result<(), ImportError> {
         let staged = self.table.versions()?.staged;
         for &load in &map.loads {
-            let is_staged = staged.iter().any(|version| version.generation == load);
-            if is_staged && !self.holds(load, "--staged", left)? {
+            // The catalogue does not list a staged version while one of its nodes restarts.
+            let found = self.find(load)?;
+            let is_staged = found.has_files || staged.iter().any(|own| own.generation == load);
+            if is_staged && !self.holds(load, &found, "--staged", left) {
                 continue;
             }
             if !self.erase.dry_run {
@@ -190,7 +195,7 @@ impl<'a> TableErasure<'a> {
     }
 
     fn release_mutable(&mut self, left: &mut Vec<String>) -> Result<(), ImportError> {
-        if !self.holds(KEPT_MUTABLE, "--mutable", left)? {
+        if !self.holds(KEPT_MUTABLE, &self.find(KEPT_MUTABLE)?, "--mutable", left) {
             return Ok(());
         }
         if self.erase.release_mutable {
@@ -241,13 +246,20 @@ impl<'a> TableErasure<'a> {
         base: TableGeneration,
         progress: OnProgress<'_>,
     ) -> Result<(), ImportError> {
-        let (found, is_whole) = self.find(base)?;
-        if found.is_empty() && is_whole {
+        let found = self.find(base)?;
+        if !self.is_whole(&found) {
+            // This names a dead node or a lost shard, if that is the cause.
+            self.table.serving_nodes()?;
+            let why = "its nodes have not read all of its published version: see `mneme status`";
+            return Err(Refusal::unavailable(why).into());
+        } else if found.keys.is_empty() {
             return Ok(());
         }
-        // Rows that were not searched cannot be merged either, which gives the better error.
         let all = &self.keys.numbers;
-        let keys = (self.keys).select((0..all.len()).filter(|at| found.contains(&all[*at])));
+        let is_found = |at: &usize| found.keys.binary_search(&all[*at]).is_ok();
+        let keys = self.keys.select((0..all.len()).filter(is_found));
+        // A dry run has not released the previous version, whose room the new one would get.
+        self.options.replace_previous = self.erase.dry_run && self.done.released_previous.is_some();
         let spec = self.table.spec();
         let (deleted, reset) = match spec.kind {
             TableKind::Hashed => (keys, Vec::new()),
@@ -270,7 +282,7 @@ impl<'a> TableErasure<'a> {
             self.done.new_version = Some(version.publish(&mut rows, progress)?.generation);
         }
         self.done.replaced_version = Some(base.0);
-        self.done.rows += found.len() as u64;
+        self.done.rows += found.keys.len() as u64;
         Ok(())
     }
 

@@ -7,8 +7,8 @@ use futures::future::try_join_all;
 use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, NodeRequest, NodeResponse, TableRef,
 };
-use mneme_proto::ids::TableGeneration;
-use mneme_proto::publish::EraseStep;
+use mneme_proto::ids::{ShardIndex, TableGeneration};
+use mneme_proto::publish::{EraseStep, FoundRows};
 
 use crate::cluster::{done, unexpected};
 use crate::error::ClientError;
@@ -36,17 +36,18 @@ impl Table {
         CatalogueRequest::Erase((TableRef::Id(self.id()), step).into())
     }
 
-    /// The keys that a version has, and whether all its shards were searched. Version 0 stands for
-    /// the mutable rows that the first version replaced.
+    /// Searches a version at all live nodes. The result has the shards that were searched for all
+    /// keys. Version 0 stands for the mutable rows that the first version replaced.
     #[doc(hidden)]
     pub async fn find_rows(
         &self,
         generation: TableGeneration,
         keys: &[u64],
         deadline: Option<Duration>,
-    ) -> Result<(BTreeSet<u64>, bool), ClientError> {
+    ) -> Result<FoundRows, ClientError> {
         let (cached, router) = (self.cached(), self.cached().router());
-        let (mut found, mut is_whole) = (BTreeSet::new(), true);
+        let mut found = FoundRows::default();
+        found.shards.extend((0..router.shards()).map(ShardIndex));
         for keys in keys.chunks(KEYS_SEARCHED_AT_ONCE) {
             let until = self.cluster().deadline(deadline);
             let request = NodeRequest::FindRows {
@@ -65,11 +66,17 @@ impl Table {
                     return Err(maps::nodes::unexpected(node, &answer));
                 };
                 searched.extend(own.shards);
-                found.extend(own.keys);
+                found.keys.extend(own.keys);
+                found.has_files |= own.has_files;
             }
-            is_whole &= searched.len() == router.shards() as usize;
+            found.shards.retain(|shard| searched.contains(shard));
         }
-        Ok((found, is_whole))
+        found.keys.sort_unstable();
+        found.keys.dedup();
+        found
+            .keys
+            .retain(|key| Some(*key) != router.spec.padding_key);
+        Ok(found)
     }
 
     /// Waits until the live nodes have applied the table's map. Returns the nodes that keep copies

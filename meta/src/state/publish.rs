@@ -92,6 +92,14 @@ impl State {
                 let notes = &mut record.options.version_notes;
                 let published_ms = notes.get(&switch.from).and_then(|note| note.published_ms);
                 notes.entry(switch.to).or_default().published_ms = published_ms;
+                // A staged version that may replace the old one may replace its successor.
+                for base in notes.values_mut().filter_map(|note| note.base.as_mut()) {
+                    *base = if *base == switch.from {
+                        switch.to
+                    } else {
+                        *base
+                    };
+                }
                 record.spec = checked.spec;
                 record.flip(switch.to, record.previous, checked.named);
             });

@@ -160,7 +160,6 @@ fn only_versions_that_hold_a_row_are_given_up() {
         assert_eq!(erased["released_staged"], json!([3]));
         assert_eq!(served(&dev), [2.0, 0.0]);
 
-        import(&dev, &[4.0, 0.0], "--no-publish");
         let again = &dev.ok("table erase t --keys 1")["tables"][0];
         assert_eq!(
             [&again["rows"], &again["new_version"]],
@@ -168,9 +167,29 @@ fn only_versions_that_hold_a_row_are_given_up() {
         );
         dev.ok("table rollback t");
         assert_eq!(served(&dev), [1.0, 0.0]);
+
+        import(&dev, &[0.0, 5.0], "--no-publish --if-version 1");
+        dev.ok("table erase t --keys 0");
+        assert_eq!(served(&dev), [0.0, 0.0]);
         dev.ok("table publish t");
-        assert_eq!(served(&dev), [4.0, 0.0]);
+        assert_eq!(served(&dev), [0.0, 5.0]);
     }
+}
+
+#[test]
+fn a_staged_version_is_kept_while_one_of_its_nodes_is_away() {
+    let mut fleet = Fleet::start(&[256; 2]);
+    let rows = |value| vec![value; 1 << 16];
+    import(&fleet, &rows(0.0), "--create --shards 2");
+    import(&fleet, &[&[0.0], &rows(1.0)[1..]].concat(), "--no-publish");
+    fleet.restart(1).line("ready");
+    wait_until(SOON, "an erasure", || {
+        fleet.mneme().run("table erase t --keys 0").code == 0
+    });
+    wait_until(SOON, "the staged version", || {
+        fleet.mneme().run("table publish t").code == 0
+    });
+    assert_eq!(served(&fleet), [0.0, 1.0]);
 }
 
 #[test]

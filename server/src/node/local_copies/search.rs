@@ -29,11 +29,13 @@ impl LocalCopies {
     ) -> Result<NodeResponse, Refusal> {
         let table = self.refresh(table).await?;
         let wanted = by_shard(&table, keys);
+        let mut has_files = true;
         let searched = match generation.0 {
             0 => self.search_replaced(&table, &wanted).await?,
             _ => {
                 let held = self.lock_table(table.id).await;
                 let set = held.versions.sealed.get(&generation).cloned();
+                has_files = set.is_some() || held.versions.files.contains_key(&generation);
                 drop(held);
                 let search = |(index, rows): (&ShardIndex, &_)| {
                     Some((*index, search(&table, rows, &wanted[index.0 as usize])?))
@@ -45,7 +47,12 @@ impl LocalCopies {
         };
         let (shards, keys): (_, Vec<_>) = searched.into_iter().unzip();
         let keys = keys.concat();
-        Ok(NodeResponse::Found(FoundRows { shards, keys }.into()))
+        let found = FoundRows {
+            shards,
+            keys,
+            has_files,
+        };
+        Ok(NodeResponse::Found(found.into()))
     }
 
     async fn search_replaced(
