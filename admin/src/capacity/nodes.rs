@@ -287,8 +287,12 @@ pub(crate) fn plan_version(
     }
     beyond_previous.check(client, spec, remedy)?;
     if !replace_previous {
-        let remedy = "--replace-previous releases the version that is kept for a rollback first";
-        return wanted.check(client, spec, remedy).map(|()| (wanted, None));
+        let remedy = format!(
+            "--replace-previous releases the version that is kept for a rollback first, as `mneme \
+             table release {} --previous` does",
+            spec.full_name()
+        );
+        return wanted.check(client, spec, &remedy).map(|()| (wanted, None));
     }
     Ok((beyond_previous, Some(wanted)))
 }

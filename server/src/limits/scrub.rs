@@ -19,6 +19,11 @@ pub(crate) const SCRUB_PAUSE: [Duration; 2] = [Duration::from_secs(1), Duration:
 /// terabytes take less.
 pub(crate) const RENEWAL_WARNED_EVERY: Duration = Duration::from_secs(6 * 3600);
 
+/// How long a search for an erasure waits until a table that was just sealed has its mutable rows
+/// on disk, and how often it looks.
+pub(crate) const REPLACED_WRITTEN_WITHIN: Duration = Duration::from_secs(60);
+pub(crate) const REPLACED_WRITTEN_POLL: Duration = Duration::from_millis(50);
+
 /// A requested scrub that makes no progress for this long is aborted.
 pub(crate) const SCRUB_STALL: Duration = Duration::from_secs(60);
 

@@ -55,13 +55,13 @@ fn ship(fleet: &Fleet, client: &Client, others: &[String]) -> [&'static str; 4] 
     fleet.ok(&format!("repository add backups {}", place.display()));
     fleet.ok("snapshot create users --to backups --name step");
     for number in [1, 2] {
-        fleet.ok("table publish live --from users --quantize int8 --replicas 2");
+        fleet.ok("table publish live --from users --quantize int8");
         let from = "--from backups@step --replicas 2";
         fleet.ok(&format!("bundle publish ranker {from} --number {number}"));
         fleet.ok(&format!("bundle label ranker live {number}"));
     }
     fleet.ok("snapshot delete backups@step");
-    fleet.ok("table set live --protect");
+    fleet.ok("table set live --protect --replicas 2 --wait");
     ["users", "live", "ranker.1.users", "ranker.2.users"]
 }
 
@@ -200,9 +200,7 @@ fn kept_mutable_rows_and_views_are_named() {
     rows.assign(&[1, 2], &[1.0, 2.0]);
     dev.ok("table seal h");
     let erase = |line: &str| dev.mneme().run(&format!("table erase {line}"));
-    wait_until(SOON, "the kept rows' files", || {
-        erase("h --keys 3 --release-mutable").code == 0
-    });
+    dev.ok("table erase h --keys 3 --release-mutable");
     dev.refused("table erase h nothing --keys 1", &["nothing"]);
     assert_eq!(rows.pull(&[1]), [1.0], "a wrong name changes nothing");
     let named = erase("h --keys 1");

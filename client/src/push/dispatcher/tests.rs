@@ -384,9 +384,7 @@ fn a_late_frame_of_expired_sessions_leaves_no_doubt() {
     for late_is_answered_first in [true, false] {
         let (mut world, ids) = two_pushes_in_a_frame();
         world.silence(SECOND / 50);
-        let expired = Refusal::UnknownSession {
-            session: SessionId(1),
-        };
+        let expired = Refusal::UnknownSession { shard: 0.into() };
         let order = if late_is_answered_first {
             [0, 0, 0]
         } else {

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use mneme_host::blocking::block_in_place;
+use mneme_host::clock;
 use mneme_memory::SealedShard;
 use mneme_proto::control::NodeResponse;
 use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
@@ -11,9 +12,12 @@ use mneme_proto::mix64::shard_of_key;
 use mneme_proto::publish::FoundRows;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::table_options::ReplacedShard;
+use tokio::time::sleep;
 
 use super::replaced::state_of;
 use super::{LocalCopies, ShardFile};
+use crate::limits::{REPLACED_WRITTEN_POLL, REPLACED_WRITTEN_WITHIN};
+use crate::node::storage::HeldTable;
 use crate::tables::Table;
 
 /// The keys of one shard, by their local keys: their row numbers there, if the table is dense.
@@ -60,7 +64,16 @@ impl LocalCopies {
         table: &Table,
         wanted: &[Wanted],
     ) -> Result<Vec<(ShardIndex, Vec<u64>)>, Refusal> {
-        let held = self.lock_table(table.id).await;
+        let (begun, mut held) = (clock::now(), self.lock_table(table.id).await);
+        let is_writing = |held: &HeldTable| {
+            let mut own = table.own_shards();
+            own.any(|(index, local)| state_of(held, index, local.began) == ReplacedShard::Writing)
+        };
+        while is_writing(&held) && clock::since(begun) < REPLACED_WRITTEN_WITHIN {
+            drop(held);
+            sleep(REPLACED_WRITTEN_POLL).await;
+            held = self.lock_table(table.id).await;
+        }
         let (mut searched, mut files) = (Vec::new(), Vec::new());
         for (index, local) in table.own_shards() {
             let began = local.began;
