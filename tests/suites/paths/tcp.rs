@@ -303,12 +303,15 @@ fn a_firewall_that_drops_tcp_costs_no_call() {
 
         for from in [hosts.address(1), hosts.address(2)] {
             hosts.filter("");
-            let rows = Rows::open(&dev.client_by(PathChoice::Tcp), "t");
+            let client = dev.client_by(PathChoice::Tcp);
+            let rows = Rows::open(&client, "t");
             step(&rows, &mut steps);
             assert_eq!(chosen(&rows), Some(Transport::Tcp));
             hosts.filter(&format!("ip saddr {from} ip protocol tcp drop;"));
             step(&rows, &mut steps);
             assert_eq!(chosen(&rows), Some(Transport::Quic));
+            let (_, node) = client.stats().nodes.pop_first().unwrap();
+            assert!(node.path == Some("quic") && node.quic_requests > 0);
         }
     });
 }

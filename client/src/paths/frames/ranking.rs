@@ -24,7 +24,7 @@ use super::message::Outgoing;
 use super::rdma_path::Call;
 use super::rdma_session::RdmaSession;
 use super::socket::{open_session, start};
-use crate::clock::now_ns;
+use crate::clock::{halfway, now_ns};
 use crate::error::NodeFault;
 use crate::options::{PathChoice, Transport};
 use crate::paths::choice::PathEstimate;
@@ -248,9 +248,10 @@ impl NodeLink {
     ) -> Reserved {
         (self.quic.links.iter()).for_each(|link| link.forget(&link.last()));
         self.quic.link(0, deadline).await?;
-        match self.reserve_chosen(path, send, deadline).await {
+        // Behind a firewall, the caller must learn the cause before its deadline hides that.
+        match self.reserve_chosen(path, send, halfway(deadline)).await {
             Err(why) if why.is_final() || why.is_deadline() => {
-                self.lacks_path[path as usize].store(true, Ordering::Relaxed);
+                self.lacks_path[path as usize].fetch_or(why.is_final(), Ordering::Relaxed);
                 Err(lacking)
             }
             reserved => reserved,
