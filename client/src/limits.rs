@@ -191,8 +191,9 @@ pub const COALESCE_KEYS_MAX: usize = 256;
 /// The number of keys at which a coalesced frame takes no further pull.
 pub const COALESCED_FRAME_KEYS: usize = 2048;
 
-/// A thread's small pull goes alone while fewer frames than this are in flight to its node. With so
-/// few callers, waking one costs more than a frame. Tasks share frames from the second one on.
+/// A thread's small pull goes alone while fewer frames than this are in flight to its node, and so
+/// does any small push to its table. With so few callers, waking one costs more than a frame. Tasks
+/// share the frames of pulls from the second one on.
 pub const COALESCED_IN_FLIGHT: u32 = 2;
 
 /// The most bytes of rows in a frame that callers share. A larger one would save little more.

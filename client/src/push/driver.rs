@@ -23,7 +23,7 @@ use super::dispatcher::{Action, Context, Dispatcher, PushId, RequestId};
 use super::part::{Finished, Push};
 use super::request::Request;
 use super::transport::{close_sessions, perform};
-use crate::limits::COALESCE_WAITS_MAX;
+use crate::limits::{COALESCE_WAITS_MAX, COALESCED_IN_FLIGHT};
 use crate::maps::CachedMap;
 use crate::paths::frames::batch::is_joining;
 use crate::paths::frames::flight::sleep_precisely;
@@ -179,7 +179,8 @@ impl Pusher {
         let output = input(&mut state, &cx);
         let waits = COALESCE_WAITS_MAX.min(state.requests.len() as u32);
         let wait = Duration::from_micros(cluster.config.coalesce_us) * waits;
-        let effects = match deadline.filter(|_| !wait.is_zero() && !is_joining) {
+        let may_wait = waits >= COALESCED_IN_FLIGHT && !wait.is_zero() && !is_joining;
+        let effects = match deadline.filter(|_| may_wait) {
             Some(deadline) => {
                 Vec::from_iter(state.collect_until(now + wait.min((deadline - now) / 4)))
             }

@@ -176,7 +176,7 @@ async fn a_small_stream_limit_holds_nobody_for_ever() {
 /// I-2: each push is a part of its own.
 #[tokio::test]
 async fn small_pushes_of_concurrent_calls_share_a_frame() {
-    for (coalesce_us, most_parts) in [(20, 20), (0, 1)] {
+    for (coalesce_us, most_parts) in [(20, 19), (0, 1)] {
         let cluster = Cluster::start(1).await;
         let table = &table_of(&cluster, coalesce_us).await;
         let before = cluster.nodes[0].seen().len();
