@@ -728,7 +728,9 @@ class Client(Bundles, Caches):
         notices.of_each(report["warnings"])
         if report["remaining"] and not dry_run:
             remaining = words.in_python("; ".join(report["remaining"]))
-            raise TableStateError(f"the rows may not be gone yet; erase them again after this: {remaining}")
+            raise TableStateError(
+                f"the rows may not be gone yet; erase them again after this: {remaining}"
+            )
         return dict(report)
 
     def grant(
