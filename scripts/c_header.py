@@ -12,7 +12,19 @@ import re
 import textwrap
 
 SOURCES = pathlib.Path(__file__).resolve().parents[1] / "c/src"
-SECTIONS = "error client table bundle pull job push engram view cache log".split()
+SECTIONS = [
+    "error",
+    "client",
+    "table",
+    "bundle",
+    "pull",
+    "job",
+    "push",
+    "engram",
+    "view",
+    "cache",
+    "log",
+]
 COLUMNS = 100
 TYPES = {
     "c_char": "char",

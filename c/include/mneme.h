@@ -545,6 +545,29 @@ int mneme_cache_touch(const mneme_cache *cache, const mneme_bytes *names, size_t
 int mneme_cache_delete(const mneme_cache *cache, const mneme_bytes *names, size_t count,
                        uint8_t *found, uint64_t deadline_us);
 
+/* ---- The log and the statistics -------------------------------------------------------------- */
+
+/* No event waits. */
+#define MNEME_LOG_NONE 0
+/* The library has given something up. */
+#define MNEME_LOG_ERROR 1
+/* Something needs attention, such as a certificate that expires. */
+#define MNEME_LOG_WARNING 2
+/* A slow or failed call, or a change that needs no action. */
+#define MNEME_LOG_INFO 3
+
+/* Takes the oldest event of this process's log. `level` gets one of MNEME_LOG_*, and `line` the
+ * text with its NUL, cut to `line_bytes`; 1,024 is enough. Call it now and then, from any
+ * thread, until `level` is MNEME_LOG_NONE. The latest 1,024 events are kept. None has a key or a
+ * row. */
+int mneme_log_next(uint32_t *level, char *line, size_t line_bytes);
+
+/* Writes the client's statistics to `json`, as text with a NUL: its pulls and pushes by table,
+ * and its requests by node. It does no I/O. `needed_bytes`, unless it is NULL, gets the size of
+ * that text with its NUL, even if `json_bytes` is too small. The size grows with the counts. */
+int mneme_client_stats(const mneme_client *client, char *json, size_t json_bytes,
+                       size_t *needed_bytes);
+
 #ifdef __cplusplus
 }
 #endif

@@ -25,7 +25,15 @@ def test_on_each_path(cluster: Cluster, scenarios: pathlib.Path, name: str, path
 
 @pytest.mark.parametrize(
     "name",
-    "mistakes shapes callbacks close_during_wait close_at_exit panics monitoring".split(),
+    [
+        "mistakes",
+        "shapes",
+        "callbacks",
+        "close_during_wait",
+        "close_at_exit",
+        "panics",
+        "monitoring",
+    ],
 )
 def test_on_any_path(cluster: Cluster, scenarios: pathlib.Path, name: str) -> None:
     cluster.play([scenarios, name, "auto"])

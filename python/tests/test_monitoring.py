@@ -12,8 +12,8 @@ import mneme
 import programs
 import pytest
 from mneme.prometheus import Collector
-from prometheus_client import CollectorRegistry
 from programs import freeze, until
+from prometheus_client import CollectorRegistry
 
 SECRET = 987654321
 
