@@ -5,6 +5,7 @@
 //! only repeats the work.
 
 use std::fs::File;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
@@ -73,7 +74,9 @@ impl Scrubber {
 
     fn note_renewal(&self, began: SystemTime) {
         *lock(&self.renewed) = Some(began);
+        let mut options = File::options();
+        options.write(true).create(true).truncate(true).mode(0o600);
         // If this fails, the next process only renews the log too early.
-        let _ = block_in_place(|| File::create(self.mark())?.set_modified(began));
+        let _ = block_in_place(|| options.open(self.mark())?.set_modified(began));
     }
 }
