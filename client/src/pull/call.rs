@@ -180,7 +180,8 @@ impl<'a> Call<'a> {
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
             let now = clock::now();
-            let unfinished = (0..self.tables.len()).filter(|at| !self.advance(*at, now, cx));
+            let (tables, took) = (0..self.tables.len(), &mut None);
+            let unfinished = tables.filter(|at| !self.advance(*at, now, took, cx));
             if unfinished.count() == 0 {
                 self.has_ended = true;
                 return Poll::Ready(());
@@ -266,7 +267,14 @@ impl<'a> Call<'a> {
     }
 
     /// Takes a table through its stages as far as possible. Returns whether it has ended.
-    fn advance(&mut self, table: usize, mut now: Instant, cx: &mut Context<'_>) -> bool {
+    /// `took` keeps the call's duration for the other tables that end at this time.
+    fn advance(
+        &mut self,
+        table: usize,
+        mut now: Instant,
+        took: &mut Option<Duration>,
+        cx: &mut Context<'_>,
+    ) -> bool {
         loop {
             let slot = &mut self.tables[table];
             match slot {
@@ -276,7 +284,7 @@ impl<'a> Call<'a> {
                     let Poll::Ready(pull) = future.poll_unpin(cx) else {
                         return false;
                     };
-                    now = clock::now();
+                    (now, *took) = (clock::now(), None);
                     Trouble::add_wait(&mut self.trouble, pull.args.puller, *on, now - *since);
                     *slot = Slot::Running(pull);
                 }
@@ -294,7 +302,8 @@ impl<'a> Call<'a> {
                             // Its frames at other nodes may be unanswered.
                             self.awaited.wake_at_each();
                         }
-                        let (trouble, took) = (&mut self.trouble, now - self.begun);
+                        let took = *took.get_or_insert_with(|| now - self.begun);
+                        let trouble = &mut self.trouble;
                         Trouble::count(trouble, pull.size(), Some(pull), Some(&outcome), took);
                         *slot = Slot::Done(outcome);
                     }
