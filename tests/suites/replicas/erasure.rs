@@ -193,7 +193,7 @@ fn a_staged_version_is_kept_while_one_of_its_nodes_is_away() {
 }
 
 #[test]
-fn kept_mutable_rows_and_views_are_named() {
+fn kept_mutable_rows_views_and_open_versions_are_named() {
     let dev = Dev::start_with(&["--nodes", "1"]);
     dev.ok("table create h --kind hashed --dtype f32 --dim 1");
     let rows = Rows::open(&dev.client(), "h");
@@ -215,4 +215,32 @@ fn kept_mutable_rows_and_views_are_named() {
     assert_contains!(erase("t --keys 1").stderr, "views of");
     drop(view);
     wait_until(SOON, "the view's end", || erase("t --keys 1").code == 0);
+
+    dev.ok("bundle begin ranker --number 1");
+    dev.ok("import ranker.1.t rows.npy --create --seal");
+    assert_contains!(erase("ranker:t --keys 1").stderr, "is open");
+    dev.ok("bundle commit ranker@1");
+    dev.ok("table erase ranker:t --keys 1");
+    let committed = Rows::open(&dev.client(), "ranker.1.t");
+    assert_eq!(committed.pull(&[0, 1]), [1.0, 0.0]);
+}
+
+#[test]
+fn an_erasure_counts_on_the_room_that_it_frees_and_reports_what_it_did_before_an_error() {
+    let fleet = Fleet::start(&[32]);
+    let import_rows = |count: usize, options: &str| {
+        let rows = vec![1.0; count * 256];
+        write_f32_npy(&fleet.path("rows.npy"), &[count, 256], &rows);
+        fleet.ok(&format!("import {options} rows.npy --seal"));
+    };
+    import_rows(12_000, "t --create");
+    import_rows(12_000, "t");
+    fleet.ok("table erase t --keys 0 --dry-run");
+    fleet.ok("table erase t --keys 0");
+
+    import_rows(12_000, "other --create");
+    fleet.ok("table create h --kind hashed --dtype f32 --dim 1 --shards 1");
+    Rows::open(&fleet.client(), "h").assign(&[1], &[1.0]);
+    let told = ["stopped at table 'default/t'", "'default/h': erased 1"];
+    fleet.refused("table erase h t --keys 1", &told);
 }

@@ -106,6 +106,8 @@ fn a_node_with_a_full_disk_gives_way_and_can_be_drained() {
     wait_until(TAKEN_OVER, "other primaries", || !leads(&fleet, "t"));
     assert_eq!(count(&rows), 2.0);
     assert_eq!(fleet.problems(), ["n0 disk_full"]);
+    let erasure = fleet.mneme().run("table erase t --keys 99");
+    assert_contains!(erasure.stdout, "not erased: node 'n0': ");
     fleet.ok("node drain n0 --wait");
     heal(&fleet);
     assert_eq!(count(&rows), 3.0);

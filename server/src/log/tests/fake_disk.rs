@@ -28,6 +28,7 @@ pub(super) struct State {
     /// The calls that fail, by their numbers.
     pub(super) failing: std::ops::Range<usize>,
     pub(super) is_full: bool,
+    pub(super) fails_removals: bool,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -67,7 +68,7 @@ impl FakeDisk {
     /// The disk as the next process finds it after kill -9.
     pub(super) fn after_kill(&self) -> Self {
         let mut state = self.state().clone();
-        (state.calls, state.failing) = (Vec::new(), 0..0);
+        (state.calls, state.failing, state.fails_removals) = (Vec::new(), 0..0, false);
         Self(Arc::new(Mutex::new(state)))
     }
 
@@ -100,7 +101,8 @@ impl FakeDisk {
     fn call(&self, what: &str, path: impl AsRef<Path>) -> Result<MutexGuard<'_, State>> {
         let (mut state, path) = (self.state(), path.as_ref());
         state.calls.push(format!("{what} {}", path.display()));
-        match state.failing.contains(&(state.calls.len() - 1)) {
+        let is_refused = state.fails_removals && what == "remove";
+        match is_refused || state.failing.contains(&(state.calls.len() - 1)) {
             true => Err(LogError::file(path, io::Error::other(what.to_owned()))),
             false => Ok(state),
         }

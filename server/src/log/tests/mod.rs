@@ -142,7 +142,7 @@ fn damage_is_named_or_harmless() {
     }
 }
 
-/// I-1: the second renewal is of an idle log.
+/// I-1: the later renewals are of an idle log. One fails, because it cannot remove files.
 #[test]
 fn a_renewal_leaves_no_earlier_segment_and_loses_nothing() {
     let (disk, mut rig) = worked(0);
@@ -152,7 +152,8 @@ fn a_renewal_leaves_no_earlier_segment_and_loses_nothing() {
         let names = disk.list().unwrap().into_iter();
         Vec::from_iter(names.filter_map(|(name, _)| SegmentFile::id_in(&name)))
     };
-    for _ in 0..2 {
+    for fails in [false, true, false] {
+        disk.state().fails_removals = fails;
         let before = segments();
         rig.log.queue.state().renewal = Some(Renewal::Asked);
         for _ in 0..4 {
@@ -164,10 +165,10 @@ fn a_renewal_leaves_no_earlier_segment_and_loses_nothing() {
         }
         let renewal = rig.log.queue.state().renewal.take();
         assert!(
-            matches!(renewal, Some(Renewal::Ended(Ok(())))),
+            matches!(&renewal, Some(Renewal::Ended(outcome)) if outcome.is_err() == fails),
             "{renewal:?}"
         );
-        assert!(segments().iter().all(|id| !before.contains(id)));
+        assert_eq!(segments().iter().any(|id| before.contains(id)), fails);
     }
 }
 
