@@ -37,6 +37,9 @@ pub(crate) const FULL_SNAPSHOT_EVERY: u32 = 14;
 /// How often an erasure goes through a table again because that has got another version meanwhile.
 pub(crate) const ERASURE_ROUNDS_MAX: u32 = 3;
 
+/// The default deadline of an erasure's pushes. It outlasts a fail-over, but not a dead node.
+pub(crate) const ERASURE_PUSH_DEADLINE: Duration = Duration::from_secs(20);
+
 /// Rows that a dry run shows.
 pub const PREVIEW_ROWS: u64 = 5;
 

@@ -20,7 +20,7 @@ use mneme_proto::version::CLUSTER_VERSION_FOURTH;
 use crate::ImportError;
 use crate::progress::OnProgress;
 use crate::setters::setters;
-use crate::text::joined;
+use crate::text::{joined, of};
 pub use report::{Erased, ErasedTable};
 use table::TableErasure;
 
@@ -67,7 +67,8 @@ impl Erase {
         /// keys. They may be the only copy of a training's state.
         pub fn release_mutable(bool);
         /// The deadline of each step. `None` stands for
-        /// [`LONG_STEP_DEADLINE`](crate::limits::LONG_STEP_DEADLINE).
+        /// [`LONG_STEP_DEADLINE`](crate::limits::LONG_STEP_DEADLINE), and for 20 s where mutable
+        /// rows are deleted.
         pub fn deadline(Option<Duration>);
     }
 
@@ -106,6 +107,14 @@ impl Erase {
         if keys.numbers.is_empty() {
             erased.remaining.clear();
             return Ok(erased);
+        }
+        let is_padded = |id: &&String| id.trim().trim_matches('"') != id.as_str();
+        if let padded @ 1.. = keys.strings.iter().flatten().filter(is_padded).count() {
+            erased.warnings.push(format!(
+                "blanks or quotes around {} count as part of the id: if they are not, erase \
+                 again without them",
+                of(padded as u64, "id")
+            ));
         }
         for table in &tables {
             let mut erasure = TableErasure::new(self, client, table, &keys);

@@ -94,7 +94,8 @@ impl Erased {
         if self.keys == 0 {
             return "no keys were given, so nothing was erased".into();
         }
-        let mut lines = Vec::from_iter(self.tables.iter().map(|own| own.text(self.dry_run)));
+        let mut lines = vec![format!("looked for {}", of(self.keys, "key"))];
+        lines.extend(self.tables.iter().map(|own| own.text(self.dry_run)));
         lines.extend(
             self.remaining
                 .iter()

@@ -10,7 +10,7 @@ use mneme_proto::schema::TableKind;
 
 use super::{Erase, ErasedTable, name_of};
 use crate::bulk::{self, Batch, ConvertedRows, Keys, RowSink, RowSource};
-use crate::limits::ERASURE_ROUNDS_MAX;
+use crate::limits::{ERASURE_PUSH_DEADLINE, ERASURE_ROUNDS_MAX};
 use crate::progress::{OnProgress, report};
 use crate::version::{Changes, MergedRows, NewVersion, Target, VersionOptions};
 use crate::{ImportError, Progress, holders_text, keyed};
@@ -214,7 +214,7 @@ impl<'a> TableErasure<'a> {
         let (spec, all) = (self.table.spec(), &self.keys.numbers);
         let rows = spec.dense_layout().map(|layout| layout.rows());
         let may_have_row = |at: &usize| rows.is_none_or(|rows| all[*at] < rows);
-        let deadline = Some(self.options.deadline());
+        let deadline = self.erase.deadline.or(Some(ERASURE_PUSH_DEADLINE));
         let stride = spec.row_bytes() as usize;
         for batch in bulk::batch_ranges(all.len(), stride) {
             let now = Progress::new(batch.start as u64, all.len() as u64);
@@ -234,7 +234,13 @@ impl<'a> TableErasure<'a> {
                     deadline,
                     ..PushOptions::default()
                 };
-                keyed::push(self.table, PushMode::Delete, &keys, Values::None, options)?.rows
+                let pushed =
+                    keyed::push(self.table, PushMode::Delete, &keys, Values::None, options);
+                if pushed.is_err() {
+                    // This names a dead node, if that is the cause.
+                    self.table.serving_nodes()?;
+                }
+                pushed?.rows
             };
         }
         Ok(())

@@ -244,3 +244,35 @@ fn an_erasure_counts_on_the_room_that_it_frees_and_reports_what_it_did_before_an
     let told = ["stopped at table 'default/t'", "'default/h': erased 1"];
     fleet.refused("table erase h t --keys 1", &told);
 }
+
+#[test]
+fn an_erasure_guesses_no_keys() {
+    let dev = Dev::start_with(&["--nodes", "1"]);
+    dev.ok("table create h --kind hashed --dtype f32 --dim 1");
+    dev.ok("table create s --kind hashed --key-type string --dtype f32 --dim 1");
+    let rows = Rows::open(&dev.client(), "h");
+    rows.assign(&[1, 2, 3], &[1.0, 2.0, 3.0]);
+    let erase = |table: &str, file: &str, text: &str| {
+        std::fs::write(dev.path(file), text).unwrap();
+        format!("table erase {table} --keys-file {file}")
+    };
+    dev.refused(&erase("h", "a.csv", "1,2\n"), &["no column `keys`"]);
+    dev.refused(&erase("s", "a.csv", "id\na\n"), &["no column `keys`"]);
+    dev.refused(&erase("h", "a.txt", "1\n2 3\n"), &["'2 3' is no integer"]);
+    assert_eq!(rows.pull(&[1, 2, 3]), [1.0, 2.0, 3.0]);
+
+    dev.ok(&erase("h", "a.csv", "count,keys\n2,1\n"));
+    let said = dev.mneme().ok(&erase("h", "a.txt", "3 \r\n\n9\n")).stdout;
+    assert_contains!(said, "looked for 2 keys");
+    assert_eq!(rows.pull(&[1, 2, 3]), [0.0, 2.0, 0.0]);
+    let erased = dev.ok(&erase("s", "a.txt", "\"a\"\nb \nc\n"));
+    assert_contains!(erased["warnings"].to_string(), "around 2 ids");
+}
+
+#[test]
+fn an_erasure_names_the_dead_node_of_mutable_rows_instead_of_waiting_for_it() {
+    let mut fleet = Fleet::start(&[64]);
+    fleet.ok("table create h --kind hashed --dtype f32 --dim 1");
+    fleet.lose(0);
+    fleet.refused("table erase h --keys 1", &["'n0'", "dead"]);
+}

@@ -58,7 +58,7 @@ pub(super) fn run(args: &EraseArgs, session: &Session) -> anyhow::Result<()> {
         {
             RowKeys::default()
         }
-        Some(path) => keys::of_file(path, key_type)?,
+        Some(path) => keys::of_plain_file(path, key_type)?,
         None => keys::of_argument(args.keys.as_deref().unwrap_or_default(), key_type)?,
     });
     let interrupt = Interrupt::watch()?;
