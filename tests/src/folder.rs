@@ -5,11 +5,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mneme_client::blocking::Client;
-use mneme_client::{ClientConfig, PathChoice};
+use mneme_client::{CatalogueError, ClientConfig, ClientError, PathChoice};
 use tempfile::TempDir;
 
 use crate::command::Mneme;
 use crate::limits::SOON;
+use crate::wait::wait_for;
 
 /// The files of one cluster. `Fleet` adds the processes, and dereferences to this.
 pub struct ClusterFolder {
@@ -169,5 +170,14 @@ pub fn connect(file: &Path) -> Client {
 pub fn connect_with(file: &Path, change: impl FnOnce(&mut ClientConfig)) -> Client {
     let mut config = ClientConfig::load(file).expect("a valid client.toml");
     change(&mut config);
-    Client::connect(config).expect("the catalogue answers")
+    // On a busy host, dozens of handshakes at once can take longer than one attempt may.
+    wait_for(SOON, "the catalogue's answer", || {
+        match Client::connect(config.clone()) {
+            Err(ClientError::Catalogue(error @ CatalogueError::Unreachable { .. })) => {
+                eprintln!("{error}");
+                None
+            }
+            connected => Some(connected.expect("the catalogue answers")),
+        }
+    })
 }

@@ -25,7 +25,7 @@ fn a_value_of_the_command_line_is_read_by_the_library() {
     assert_eq!(touched["touched"], serde_json::json!([true, false]));
     assert_eq!(mneme.json("cache describe kv"), described);
 
-    mneme.ok("cache clear kv");
+    mneme.ok("cache clear kv --deadline 30s");
     assert_eq!(cache.exists(&["block"], None).unwrap(), [false]);
 }
 
