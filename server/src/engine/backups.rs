@@ -18,7 +18,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::{Engine, Scratch};
 use crate::clock::now_ms;
-use crate::limits::{REPLICATION_FRAME_BYTES, REPLICATION_PIECES_KEPT};
+use crate::limits::{BACKUP_ROOM_ROWS_MAX, REPLICATION_FRAME_BYTES, REPLICATION_PIECES_KEPT};
 use crate::log::Flush;
 use crate::replica::{Append, Reply, Verdict};
 use crate::shard::work::Work;
@@ -52,33 +52,35 @@ pub(crate) struct Pieces(Mutex<FxHashMap<(TableId, String), Partial>>);
 
 #[derive(Debug, Default)]
 struct Partial {
-    bytes: Vec<u8>,
+    pieces: Vec<Bytes>,
+    bytes: u64,
     extended_ms: u64,
 }
 
 impl Pieces {
-    /// Adds a piece, and returns the message if it is complete.
+    /// Adds a piece, and returns all of the message if it is complete.
     fn add(
         &self,
         sender: &str,
         header: &PieceHeader,
-        piece: &[u8],
+        piece: Bytes,
         now_ms: u64,
-    ) -> Result<Option<Bytes>, Refusal> {
+    ) -> Result<Option<Vec<Bytes>>, Refusal> {
         let key = (TableId(header.table.get()), sender.to_owned());
         let mut all = lock(&self.0);
         let earlier = all.remove(&key).filter(|_| header.offset != 0);
-        let mut bytes = earlier.unwrap_or_default().bytes;
-        if header.offset != bytes.len() as u64 {
+        let mut partial = earlier.unwrap_or_default();
+        if header.offset != partial.bytes {
             let why = "the earlier pieces of the message are missing";
             return Err(Refusal::unavailable(why));
         }
-        bytes.extend_from_slice(piece);
-        if bytes.len() as u64 >= header.bytes.get() {
-            return Ok(Some(bytes.into()));
+        partial.bytes += piece.len() as u64;
+        partial.pieces.push(piece);
+        if partial.bytes >= header.bytes.get() {
+            return Ok(Some(partial.pieces));
         }
-        let extended_ms = now_ms;
-        all.insert(key, Partial { bytes, extended_ms });
+        partial.extended_ms = now_ms;
+        all.insert(key, partial);
         Ok(None)
     }
 
@@ -97,7 +99,7 @@ impl Engine {
     /// # Errors
     /// [`Refusal::Malformed`] without a header; [`Refusal::Unavailable`] for a piece that does not
     /// continue a message of one of the table's primaries.
-    pub(crate) fn message_of(
+    pub(crate) async fn message_of(
         &self,
         sender: &str,
         body: &Bytes,
@@ -117,10 +119,14 @@ impl Engine {
             let why = "the sender is not known as a primary of the table";
             return Err(Refusal::unavailable(why));
         }
-        let message = self
-            .pieces
-            .add(sender, header, piece, self.moment().now_ms)?;
-        Ok(message.map(|message| (id, message)))
+        let (piece, now_ms) = (body.slice_ref(piece), self.moment().now_ms);
+        let Some(pieces) = self.pieces.add(sender, header, piece, now_ms)? else {
+            return Ok(None);
+        };
+        // This thread must answer the primary's probes meanwhile.
+        let joined = spawn_blocking(move || pieces.concat()).await;
+        let message = joined.map_err(|panic| Refusal::internal(panic.to_string()))?;
+        Ok(Some((id, message.into())))
     }
 
     /// Hands each of a message's `appends` to its backup, and returns the replies once the entries
@@ -166,7 +172,11 @@ impl Engine {
             Ok(shard)
         };
         let backups = Vec::from_iter(appends.iter().map(backup));
-        let (mut verdicts, flush) = if is_quick(message, &backups) {
+        let wanted_rows =
+            (appends.iter()).map(|own| own.wanted.rows.min(BACKUP_ROOM_ROWS_MAX) as usize);
+        let row_bytes = table.map_or(0, |table| table.rules.row_bytes + table.rules.state_bytes);
+        let bytes = message.len().max(wanted_rows.sum::<usize>() * row_bytes);
+        let (mut verdicts, flush) = if is_quick(bytes, &backups) {
             accept(backups, appends, &mut scratch.borrow_mut().work)
         } else {
             // This thread must answer the primary's probes meanwhile, or the backups are removed
@@ -214,15 +224,16 @@ impl Engine {
 /// The local copy that an [`Append`] is for, or the verdict if none can take it.
 type Backup = Result<Arc<MutableShard>, Verdict>;
 
-/// Whether a message is little work, and need not wait for a lock. Even a short message may commit
-/// all entries that its backups hold.
-fn is_quick(message: &[u8], backups: &[Backup]) -> bool {
+/// Whether a message is little work, and need not wait for a lock. `bytes` is its size, or the
+/// memory that it wants ready if that is more. Even a short message may commit all entries that its
+/// backups hold.
+fn is_quick(bytes: usize, backups: &[Backup]) -> bool {
     let held = backups.iter().flatten().map(|shard| {
         let core = shard.primary().try_lock().ok()?;
         Some(core.uncommitted_bytes())
     });
     let held: Option<usize> = held.sum();
-    held.is_some_and(|held| held.max(message.len()) < limit!(REPLICATION_FRAME_BYTES))
+    held.is_some_and(|held| held.max(bytes) < limit!(REPLICATION_FRAME_BYTES))
 }
 
 /// Returns the verdict of each backup, and the flush that must end before they are sent.
@@ -299,13 +310,21 @@ mod tests {
 
     /// Sends a message to the backup in `table`. Returns whether the serving thread was free for
     /// other requests before the backup had taken it.
-    fn leaves_thread_free(table: &Table, previous: EntryId, entry: Option<&Entry>) -> bool {
+    fn leaves_thread_free(
+        table: &Table,
+        previous: EntryId,
+        entry: Option<&Entry>,
+        wanted: u64,
+    ) -> bool {
         let append = Append {
             shard: ShardIndex(0),
             epoch: EPOCH,
             previous,
             commit: previous.index,
-            wanted: Capacity::NONE,
+            wanted: Capacity {
+                rows: wanted,
+                id_bytes: 0,
+            },
             part: CopyPart::None,
             entries: Vec::new(),
         };
@@ -329,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_entry_and_its_commit_leave_the_serving_thread_free_for_probes() {
+    fn a_large_entry_its_memory_and_its_commit_leave_the_serving_thread_free_for_probes() {
         for (rows, is_large) in [(8, false), (REPLICATION_FRAME_BYTES as u64 / 4096, true)] {
             let mut spec = spec("t");
             spec.schema = RowSchema::single(Dtype::F32, 1024);
@@ -346,32 +365,43 @@ mod tests {
             assert_eq!(ordered, Ok(true));
 
             let start = copy.core().applied();
+            assert_eq!(leaves_thread_free(&backup, start, None, rows), is_large);
             assert_eq!(
-                leaves_thread_free(&backup, start, Some(&work.entry)),
+                leaves_thread_free(&backup, start, Some(&work.entry), 0),
                 is_large
             );
             assert_eq!(copy.core().last(), LogIndex(0));
-            assert_eq!(leaves_thread_free(&backup, work.entry.id(), None), is_large);
+            assert_eq!(
+                leaves_thread_free(&backup, work.entry.id(), None, 0),
+                is_large
+            );
             assert_eq!(copy.core().rows().len(), rows);
         }
     }
 
-    fn add(pieces: &Pieces, offset: u64, piece: &[u8]) -> Result<Option<Bytes>, Refusal> {
+    fn add(
+        pieces: &Pieces,
+        offset: u64,
+        piece: &'static [u8],
+    ) -> Result<Option<Vec<Bytes>>, Refusal> {
         let header = PieceHeader {
             table: 1.into(),
             offset: offset.into(),
             bytes: 4.into(),
             kind: 0.into(),
         };
-        pieces.add("n1", &header, piece, 0)
+        pieces.add("n1", &header, piece.into(), 0)
     }
 
     #[test]
-    fn pieces_are_joined_in_order_and_a_first_piece_starts_again() {
+    fn pieces_are_kept_in_order_and_a_first_piece_starts_again() {
         let pieces = Pieces::default();
         assert_eq!(add(&pieces, 0, b"xx"), Ok(None));
         assert_eq!(add(&pieces, 0, b"ab"), Ok(None));
-        assert_eq!(add(&pieces, 2, b"cd"), Ok(Some(Bytes::from("abcd"))));
+        assert_eq!(
+            add(&pieces, 2, b"cd"),
+            Ok(Some(vec!["ab".into(), "cd".into()]))
+        );
         assert!(add(&pieces, 2, b"cd").is_err());
         assert_eq!(add(&pieces, 0, b"ab"), Ok(None));
         pieces.forget_old(REPLICATION_PIECES_KEPT.as_millis() as u64);

@@ -38,7 +38,7 @@ impl<B: Background> Service<B> {
                 () = hangs => Err(Refusal::unavailable(DISK_HANGS)),
             };
         }
-        let message = self.engine.message_of(sender, body)?;
+        let message = self.engine.message_of(sender, body).await?;
         let Some((id, message)) = message.filter(|(_, message)| !message.is_empty()) else {
             return Ok(Answer::new(FrameKind::Member, Vec::new()));
         };

@@ -143,12 +143,15 @@ fn pushes_stop_below_min_replicas_and_reads_go_on() {
 }
 
 /// The entry of this push, with the state of each row, is larger than a frame between nodes. It
-/// assigns, because gradients would keep a busy debug build from renewing its lease.
+/// assigns, because gradients would keep a busy debug build from renewing its lease. It needs all
+/// copies, so that none is removed if the host keeps its node from running.
 #[test]
 fn a_very_large_push_reaches_every_copy() {
     let fleet = three_nodes();
     let table = "--kind hashed --dtype f32 --dim 1024 --optimizer adam --shards 1";
-    fleet.ok(&format!("table create t {table} --replicas 3"));
+    fleet.ok(&format!(
+        "table create t {table} --replicas 3 --min-replicas 3"
+    ));
     let (rows, keys) = (Rows::open(&fleet.client(), "t"), Vec::from_iter(0..2200));
     let options = push_within(SOON);
     let values = vec![1.0; keys.len() * 1024];
