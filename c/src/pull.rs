@@ -126,71 +126,51 @@ pub unsafe extern "C" fn mneme_pull_many(
     // SAFETY: the conventions.
     boundary(|| unsafe {
         let codes = foreign::slice_mut("codes", codes, if codes.is_null() { 0 } else { count })?;
-        let parts = foreign::slice("pulls", pulls, count)?.iter().map(|own| {
+        let given = foreign::slice("pulls", pulls, count)?;
+        let (mut pulls, mut client) = (Vec::with_capacity(count), None);
+        // Each table's statuses, or what is wrong with its arguments.
+        let parts = Vec::from_iter(given.iter().map(|own| {
             let table = handle::get("table", own.table)?;
             let keys = foreign::slice("keys", own.keys, own.count)?;
             let options = foreign::options("options", own.options)?;
             if options.flags & MNEME_PULL_PARTIAL != 0 {
                 return Err(Error::invalid("a partial pull needs a call of its own"));
             }
-            let format = &table.format;
-            let pull = Pull::new(
-                format,
+            let mut pull = Pull::new(
+                &table.format,
                 own.count,
                 own.rows,
                 own.rows_bytes,
                 own.statuses,
                 &options,
             )?;
-            Ok(Part {
-                table,
-                keys,
-                pull,
-                stored: Vec::new(),
-            })
-        });
-        pull_many(parts.collect(), codes)
-    })
-}
-
-/// One table's part of [`pull_many`].
-struct Part<'a> {
-    table: &'a Table,
-    keys: &'a [u64],
-    pull: Pull,
-    /// Rows as they are stored, before their conversion to f32.
-    stored: Vec<u8>,
-}
-
-fn pull_many(mut parts: Vec<Result<Part<'_>>>, codes: &mut [c_int]) -> Result {
-    let first = parts.iter().flatten().next().map(|part| part.table);
-    let mut answers = Vec::with_capacity(parts.len());
-    let mut pulls = Vec::with_capacity(parts.len());
-    for part in parts.iter_mut().flatten() {
-        let options = part.pull.options;
-        let rows = part.pull.rows(&part.table.format, &mut part.stored);
-        pulls.push(TablePull::new(&part.table.inner, part.keys, rows).options(options));
-    }
-    let statuses = &mut Vec::new();
-    if let Some(table) = first {
-        let pulled = table.connection.client.pull_many_into(pulls, statuses);
-        answers.extend(pulled.map(|own| own.map_err(Error::from)));
-    }
-    let mut answers = answers.into_iter();
-    let mut outcome = Ok(());
-    for (index, part) in parts.into_iter().enumerate() {
-        let result = part.and_then(|mut part| {
-            let statuses = answers.next().expect("every pull has an answer")?;
-            part.pull
-                .finish(&part.table.format, &part.stored, statuses, None);
-            Ok(())
-        });
-        if let Some(code) = codes.get_mut(index) {
-            *code = code_of(&result);
+            let rows = pull.rows.as_mut();
+            let made = match pull.converts {
+                true => TablePull::f32(&table.inner, keys, as_f32(rows)),
+                false => TablePull::new(&table.inner, keys, rows),
+            };
+            pulls.push(made.options(pull.options));
+            client.get_or_insert(&table.connection.client);
+            Ok(pull.statuses.as_mut())
+        }));
+        let statuses = &mut Vec::new();
+        let mut answers = client.map(|client| client.pull_many_into(pulls, statuses));
+        let mut outcome = Ok(());
+        for (index, part) in parts.into_iter().enumerate() {
+            let result = part.and_then(|to| {
+                let answer = answers.as_mut().and_then(Iterator::next);
+                copy_statuses(answer.expect("every pull has an answer")?, to);
+                Ok(())
+            });
+            if let Some(code) = codes.get_mut(index) {
+                *code = code_of(&result);
+            }
+            if let (Ok(()), Err(error)) = (&outcome, result) {
+                outcome = Err(error.context(&format!("pulls[{index}]")));
+            }
         }
-        outcome = outcome.and(result.map_err(|error| error.context(&format!("pulls[{index}]"))));
-    }
-    outcome
+        outcome
+    })
 }
 
 /// The working memory of a pull.
@@ -361,19 +341,11 @@ impl Pull {
         scratch: &'a mut Scratch,
     ) -> (&'a mut [u8], &'a mut [Status]) {
         scratch.statuses.resize(self.count, Status::Missing);
-        (
-            self.rows(format, &mut scratch.stored),
-            &mut scratch.statuses,
-        )
-    }
-
-    #[inline]
-    fn rows<'a>(&'a mut self, format: &RowFormat, stored: &'a mut Vec<u8>) -> &'a mut [u8] {
         if !self.converts {
-            return self.outputs().0;
+            return (self.outputs().0, &mut scratch.statuses);
         }
-        stored.resize(self.count * format.row_bytes, 0);
-        stored
+        scratch.stored.resize(self.count * format.row_bytes, 0);
+        (&mut scratch.stored, &mut scratch.statuses)
     }
 
     /// Moves the answer to the caller.
@@ -390,8 +362,7 @@ impl Pull {
         } = *self;
         let (rows, statuses) = self.outputs();
         if converts {
-            let values = <[f32]>::mut_from_bytes(rows).expect("`new` has checked the alignment");
-            format.spec.widen_rows(stored, values);
+            format.spec.widen_rows(stored, as_f32(rows));
         }
         let Some(partial) = partial else {
             return copy_statuses(found, statuses);
@@ -404,6 +375,10 @@ impl Pull {
             }
         }
     }
+}
+
+fn as_f32(rows: &mut [u8]) -> &mut [f32] {
+    <[f32]>::mut_from_bytes(rows).expect("`Pull::new` has checked the alignment")
 }
 
 fn copy_statuses(statuses: &[Status], codes: &mut [u8]) {

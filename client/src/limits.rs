@@ -230,7 +230,7 @@ pub const REFUSALS_BYTES: usize = 512 << 10;
 /// The most keys of one call, because their positions are 32-bit.
 pub const CALL_KEYS_MAX: usize = u32::MAX as usize;
 
-/// The number of pull plans that a thread keeps for later pulls. A call needs one for each table.
+/// The number of plans that a thread keeps for later pulls. Each of its running calls needs one.
 pub const PLANS_KEPT: usize = 512;
 
 /// The most keys that the plans which a thread keeps have room for.

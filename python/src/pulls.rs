@@ -53,16 +53,20 @@ fn wanted<'py>(
     let py = keys.py();
     let mut outs = outs.into_iter();
     let mut all = Vec::with_capacity(keys.len());
+    let (of_all, of_each) = match missing {
+        Policies::All(policy) => (Some(policy.as_str()), &[][..]),
+        Policies::Each(policies) => (None, &policies[..]),
+    };
+    let options = pull_options(py, of_all, deadline)?;
     for (at, (target, keys)) in keys.iter().enumerate() {
-        let missing = match missing {
-            Policies::All(policy) => Some(policy.as_str()),
-            Policies::Each(policies) => policies.get(at).map(String::as_str),
-        };
         all.push(Wanted {
             target,
             keys: Keys::repeatable(&keys)?,
             out: outs.next().flatten(),
-            options: pull_options(py, missing, deadline)?,
+            options: match of_each.get(at) {
+                Some(policy) => pull_options(py, Some(policy), deadline)?,
+                None => options,
+            },
         });
     }
     Ok(all)

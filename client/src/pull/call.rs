@@ -1,11 +1,11 @@
 //! A call: the pulls of some tables, whose frames for one node travel as one request.
 //!
-//! Each table goes through its stages and retries by itself, and has its own deadline. A node has
-//! at most [`FRAMES_IN_FLIGHT`] requests of a call, so a slow node holds back only its own.
+//! The tables share one plan. Each goes through its stages and retries by itself, and has its own
+//! deadline. A node has at most [`FRAMES_IN_FLIGHT`] requests of a call, so a slow node holds back
+//! only its own.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
-use std::ops::Range;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,6 +23,7 @@ use mneme_proto::refusal::Refusal;
 use tokio::time::sleep_until;
 
 use super::frames::Sent;
+use super::plan::{Plan, Plans};
 use super::stages::{Pull, Stage, Step, Wait};
 use super::trouble::{Trouble, Waited};
 use super::{Outcome, PullArgs, Puller};
@@ -42,6 +43,7 @@ use crate::paths::frames::message::{Answers, Exchanged, Pulls, Reply};
 /// Dropping a call cancels it. Nothing writes to its buffers afterwards.
 pub(crate) struct Call<'a> {
     tables: Vec<Slot<'a>>,
+    plans: Plans,
     /// The size of the keys and rows of all tables.
     pub(crate) bytes: usize,
     nodes: Vec<Node<'a>>,
@@ -124,6 +126,7 @@ impl<'a> Call<'a> {
     pub(crate) fn new(tables: usize) -> Self {
         Self {
             tables: Vec::with_capacity(tables),
+            plans: Plans::new(),
             bytes: 0,
             nodes: Vec::new(),
             latest: 0,
@@ -139,6 +142,7 @@ impl<'a> Call<'a> {
     }
 
     /// Adds a table that [`PullArgs::read_in_place`] has not finished.
+    #[inline]
     pub(crate) fn add(&mut self, args: PullArgs<'a>) {
         self.bytes += size_of_val(args.keys) + args.out.rows.len();
         self.tables.push(Slot::Running(Pull::new(args, self.begun)));
@@ -191,7 +195,8 @@ impl<'a> Call<'a> {
                 .retain_mut(|shared| shared.poll(cx, true).is_pending());
             let mut has_answers = false;
             for node in &mut self.nodes {
-                has_answers |= node.receive(&mut self.tables, now, cx, self.is_direct);
+                has_answers |=
+                    node.receive(&mut self.tables, &mut self.plans, now, cx, self.is_direct);
             }
             if self.review_at.take_if(|at| *at <= now).is_some() {
                 self.review(now);
@@ -288,14 +293,12 @@ impl<'a> Call<'a> {
                     Trouble::add_wait(&mut self.trouble, pull.args.puller, *on, now - *since);
                     *slot = Slot::Running(pull);
                 }
-                Slot::Running(pull) if pull.unsettled > 0 => {
-                    match pull.queued..pull.plan.cuts.len() {
-                        frames if frames.is_empty() => return false,
-                        frames => self.queue(table, frames, now),
-                    }
-                }
-                Slot::Running(pull) => match pull.step(now) {
-                    Step::Send => pull.begin_frames(),
+                Slot::Running(pull) if pull.unsettled > 0 => match pull.next_unqueued() {
+                    Some(frame) => self.queue(table, frame, now),
+                    None => return false,
+                },
+                Slot::Running(pull) => match pull.step(&mut self.plans, now) {
+                    Step::Send => {}
                     Step::Wait(wait) => slot.wait(wait, now),
                     Step::Done(outcome) => {
                         if outcome.is_err() {
@@ -306,37 +309,34 @@ impl<'a> Call<'a> {
                         let trouble = &mut self.trouble;
                         Trouble::count(trouble, pull.size(), Some(pull), Some(&outcome), took);
                         *slot = Slot::Done(outcome);
+                        return true;
                     }
                 },
             }
         }
     }
 
-    /// Puts frames of a table into the requests for their nodes, and schedules its next review.
-    fn queue(&mut self, table: usize, frames: Range<usize>, now: Instant) {
+    /// Puts a frame of a table into a request for its node.
+    fn queue(&mut self, table: usize, frame: usize, now: Instant) {
         let tables = self.tables.len();
         let Slot::Running(pull) = &mut self.tables[table] else {
             return;
         };
-        pull.queued = frames.end;
-        advance_to(
-            &mut self.review_at,
-            pull.deadline.min(now + PULL_REVIEWED_EVERY),
-        );
+        advance_to(&mut self.review_at, pull.deadline);
+        let plan = self.plans.get(pull.plan);
         let cluster = &*pull.args.puller.cluster;
         let path = pull.args.options.path;
-        for frame in frames {
-            let cut = &pull.plan.cuts[frame];
-            let Some(route) = pull.router.nodes.get(cut.node as usize) else {
-                let why = Refusal::unavailable("its shard has no primary at present");
-                pull.fail(frame, NodeFault::Refused(why));
-                continue;
-            };
-            let is_own = |node: &Node<'_>| {
-                node.to.route.is_process_of(route)
-                    && node.path == path
-                    && std::ptr::eq(node.cluster, cluster)
-            };
+        let cut = &plan.cuts[frame];
+        let Some(route) = pull.router.nodes.get(cut.node as usize) else {
+            let why = Refusal::unavailable("its shard has no primary at present");
+            return pull.fail(plan, frame, NodeFault::Refused(why));
+        };
+        let is_own = |node: &Node<'_>| {
+            node.to.route.is_process_of(route)
+                && node.path == path
+                && std::ptr::eq(node.cluster, cluster)
+        };
+        if !self.nodes.get(self.latest).is_some_and(is_own) {
             let mut known = (self.latest..self.nodes.len()).chain(0..self.latest);
             let found = known.find(|at| is_own(&self.nodes[*at]));
             self.latest = found.unwrap_or_else(|| {
@@ -352,32 +352,31 @@ impl<'a> Call<'a> {
                 });
                 self.nodes.len() - 1
             });
-            let node = &mut self.nodes[self.latest];
-            if route.dead && pull.wants(frame) && pull.skips(&pull.router, &node.to) {
-                pull.fail(frame, NodeFault::Dead);
-                continue;
+        }
+        let node = &mut self.nodes[self.latest];
+        if route.dead && pull.wants(plan, frame) && pull.skips(&pull.router, &node.to) {
+            return pull.fail(plan, frame, NodeFault::Dead);
+        }
+        let item = Item {
+            table,
+            attempt: pull.attempt,
+            frame,
+        };
+        let bytes = (cut.keys.len() * pull.args.out.row_bytes) as u64;
+        match node.queued.back_mut() {
+            // The frames of one table were cut apart on purpose.
+            Some(last)
+                if last.bytes + bytes <= BATCH_BYTES
+                    && last.items.len() < BATCH_ITEMS_MAX as usize
+                    && (cut.copy > 0 || last.items[last.items.len() - 1].table != table) =>
+            {
+                last.items.push(item);
+                last.bytes += bytes;
             }
-            let item = Item {
-                table,
-                attempt: pull.attempt,
-                frame,
-            };
-            let bytes = (cut.keys.len() * pull.args.out.row_bytes) as u64;
-            match node.queued.back_mut() {
-                // The frames of one table were cut apart on purpose.
-                Some(last)
-                    if last.bytes + bytes <= BATCH_BYTES
-                        && last.items.len() < BATCH_ITEMS_MAX as usize
-                        && (cut.copy > 0 || last.items[last.items.len() - 1].table != table) =>
-                {
-                    last.items.push(item);
-                    last.bytes += bytes;
-                }
-                _ => {
-                    let mut items = Vec::with_capacity(tables - table);
-                    items.push(item);
-                    node.queued.push_back(Request { items, bytes });
-                }
+            _ => {
+                let mut items = Vec::with_capacity(tables - table);
+                items.push(item);
+                node.queued.push_back(Request { items, bytes });
             }
         }
     }
@@ -386,6 +385,10 @@ impl<'a> Call<'a> {
     fn send(&mut self, node: usize, now: Instant, cx: &Context<'_>) {
         let has_other_nodes = self.nodes.len() > 1;
         let node = &mut self.nodes[node];
+        if node.queued.is_empty() {
+            return;
+        }
+        advance_to(&mut self.review_at, now + PULL_REVIEWED_EVERY);
         let Node { to, path, sent, .. } = node;
         while sent.len() < FRAMES_IN_FLIGHT
             && let Some(Request { mut items, bytes }) = node.queued.pop_front()
@@ -396,12 +399,14 @@ impl<'a> Call<'a> {
             let mut deadline = now;
             let mut late = None;
             items.retain(|item| {
-                let Some(pull) = item.pull(&mut self.tables) else {
+                let Some((pull, plan)) = item.pull(&mut self.tables, &mut self.plans) else {
                     return false;
                 };
-                pull.encode(item.frame, &mut pulls);
+                pull.encode(plan, item.frame, &mut pulls);
                 may_share &= pull.may_share();
-                late = late.into_iter().chain(pull.late_after(bytes)).min();
+                if let Some(own) = pull.late_after(bytes) {
+                    late = Some(own.min(late.unwrap_or(own)));
+                }
                 deadline = deadline.max(pull.deadline);
                 true
             });
@@ -472,14 +477,15 @@ impl<'a> Call<'a> {
             });
             for (items, sent) in node.sent.iter().map(|own| (&own.0, own.1)).chain(queued) {
                 for item in items {
-                    let Some(pull) = item.pull(&mut self.tables) else {
+                    let Some((pull, plan)) = item.pull(&mut self.tables, &mut self.plans) else {
                         continue;
                     };
-                    pull.review(item.frame, &node.to, sent, now - at, now);
+                    pull.review(plan, item.frame, &node.to, sent, now - at, now);
                     advance_to(&mut self.review_at, pull.next_review(sent, now));
                 }
             }
-            let mut is_wanted = |item: &Item| item.pull(&mut self.tables).is_some();
+            let mut is_wanted =
+                |item: &Item| item.pull(&mut self.tables, &mut self.plans).is_some();
             let unwanted = (node.sent).extract_if(.., |sent| !sent.0.iter().any(&mut is_wanted));
             if unwanted.count() > 0 {
                 self.has_abandoned = true;
@@ -529,26 +535,28 @@ impl Node<'_> {
     fn receive(
         &mut self,
         tables: &mut [Slot<'_>],
+        plans: &mut Plans,
         now: Instant,
         cx: &mut Context<'_>,
         is_direct: bool,
     ) -> bool {
         let before = self.sent.len();
-        let mut deliver =
-            |item: &Item, sent, came: Option<_>, reply: Reply<'_>| match (item.pull(tables), reply)
-            {
-                (Some(_), Reply::Unanswered) => self.queued.push_back(Request {
-                    items: vec![*item],
-                    bytes: BATCH_BYTES,
-                }),
-                (Some(pull), reply) => {
-                    if matches!(reply, Reply::Item(_) | Reply::Frame(Exchanged::Answered(_))) {
-                        pull.record_latency(sent, || came.unwrap_or_else(clock::now));
-                    }
-                    pull.receive(item.frame, reply);
+        let mut deliver = |item: &Item, sent, came: Option<_>, reply: Reply<'_>| match (
+            item.pull(tables, plans),
+            reply,
+        ) {
+            (Some(_), Reply::Unanswered) => self.queued.push_back(Request {
+                items: vec![*item],
+                bytes: BATCH_BYTES,
+            }),
+            (Some((pull, plan)), reply) => {
+                if matches!(reply, Reply::Item(_) | Reply::Frame(Exchanged::Answered(_))) {
+                    pull.record_latency(sent, || came.unwrap_or_else(clock::now));
                 }
-                (None, _) => {}
-            };
+                pull.receive(plan, item.frame, reply);
+            }
+            (None, _) => {}
+        };
         let mut came_at = now;
         let mut poll = |items: &[Item], sent: Sent, way: &mut Way| {
             let own;
@@ -585,11 +593,17 @@ impl Node<'_> {
 }
 
 impl Item {
-    /// The item's pull, if that still wants the answer.
-    fn pull<'t, 'a>(&self, tables: &'t mut [Slot<'a>]) -> Option<&'t mut Pull<'a>> {
+    /// The item's pull with its plan, if it still wants the answer.
+    #[inline(always)]
+    fn pull<'t, 'a>(
+        &self,
+        tables: &'t mut [Slot<'a>],
+        plans: &'t mut Plans,
+    ) -> Option<(&'t mut Pull<'a>, &'t mut Plan)> {
         let Slot::Running(pull) = &mut tables[self.table] else {
             return None;
         };
-        (pull.attempt == self.attempt && pull.wants(self.frame)).then_some(pull)
+        let plan = plans.get(pull.plan);
+        (pull.attempt == self.attempt && pull.wants(plan, self.frame)).then_some((pull, plan))
     }
 }

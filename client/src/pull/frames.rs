@@ -14,8 +14,8 @@ use mneme_host::sync::lock;
 use mneme_proto::frame::Missing;
 use mneme_proto::refusal::Refusal;
 
-use super::plan::FramePlan;
-use super::scatter::{Failed, head_bytes, scatter};
+use super::plan::{FramePlan, Plan};
+use super::scatter::{Failed, Malformed, RefusedGroup, head_bytes, scatter};
 use super::stages::{Pull, permanent};
 use crate::call_log::fault_text;
 use crate::error::NodeFault;
@@ -27,7 +27,7 @@ use crate::maps::fail_over::REROUTED;
 use crate::paths::frames::links::NodeLink;
 use crate::paths::frames::message::{Exchanged, Pulls, Reply};
 use crate::retry::{Retry, wants_new_map};
-use crate::router::{Avoided, Router};
+use crate::router::{Avoided, OutOfRange, Router};
 
 /// When the request of a frame was sent, and the size of the rows of all its frames.
 #[derive(Clone, Copy)]
@@ -37,14 +37,18 @@ pub(super) struct Sent {
 }
 
 impl Pull<'_> {
-    /// Begins an attempt.
-    pub(super) fn begin_frames(&mut self) {
-        let row_bytes = self.args.out.row_bytes;
+    /// Begins an attempt, and adds its frames to `plan`.
+    #[inline]
+    pub(super) fn begin_frames(&mut self, plan: &mut Plan) -> Result<(), OutOfRange> {
+        let (keys, row_bytes) = (self.args.keys, self.args.out.row_bytes);
+        let mut part = plan.group(self.routes(), keys, self.pending.as_deref(), row_bytes)?;
         let bytes_max = mneme_host::limit!(TCP_FRAME_ROWS_BYTES);
         // Over TCP, smaller frames overlap the work of both ends. But cutting a frame only in two
         // was measured to cost a quarter more processor time.
-        let is_large = |cut: &&FramePlan| cut.keys.len() * row_bytes > 2 * bytes_max;
-        if let Some(large) = self.plan.cuts.iter().find(is_large)
+        let is_large = |keys: usize| keys * row_bytes > 2 * bytes_max;
+        if is_large(keys.len())
+            && let mut cuts = plan.cuts[part.cuts.clone()].iter()
+            && let Some(large) = cuts.find(|cut| is_large(cut.keys.len()))
             && let Some(route) = self.router.nodes.get(large.node as usize)
             && let to = self.args.puller.cluster.nodes.to(route)
             && to.may_take_tcp(self.args.options.path)
@@ -53,16 +57,28 @@ impl Pull<'_> {
             // Frames of equal size, so that none is left with a few keys.
             let keys = large.keys.len();
             let frames = keys.div_ceil((bytes_max / row_bytes).max(1));
-            self.plan.cut(keys.div_ceil(frames));
+            plan.cuts.truncate(part.cuts.start);
+            part.cuts = plan.cut(part.groups, keys.div_ceil(frames));
         }
-        self.unsettled = self.plan.cuts.len();
-        self.queued = 0;
+        self.attempt += 1;
+        self.duplicates = part.duplicates;
+        self.unsettled = part.cuts.len();
+        self.unqueued = part.cuts;
+        if let Some(faults) = &mut self.faults {
+            faults.unqueued.clear();
+        }
+        Ok(())
     }
 
-    pub(super) fn encode(&self, frame: usize, pulls: &mut Pulls) {
-        let Self {
-            plan, router, args, ..
-        } = self;
+    /// The next frame that the call has to put into a request.
+    #[inline]
+    pub(super) fn next_unqueued(&mut self) -> Option<usize> {
+        (self.unqueued.next()).or_else(|| self.faults.as_mut()?.unqueued.pop_front())
+    }
+
+    #[inline]
+    pub(super) fn encode(&self, plan: &Plan, frame: usize, pulls: &mut Pulls) {
+        let Self { router, args, .. } = self;
         let cut = &plan.cuts[frame];
         let size = plan.encode(
             router,
@@ -75,7 +91,7 @@ impl Pull<'_> {
         pulls.rows += cut.keys.len() as u64;
         pulls.bytes += (cut.keys.len() * args.out.row_bytes) as u64;
         pulls.reads_disk |= router.is_on_disk;
-        pulls.needs_node |= !self.has_others(frame);
+        pulls.needs_node |= !self.has_others(plan, frame);
     }
 
     /// Whether other callers may share its frames. It must not make them wait, here or at the node.
@@ -100,14 +116,14 @@ impl Pull<'_> {
     }
 
     /// Whether an answer to this frame of the current attempt is still of use.
-    pub(super) fn wants(&self, frame: usize) -> bool {
-        let cut = &self.plan.cuts[frame];
-        self.unsettled > 0 && !cut.is_settled && cut.hedge_of.is_none_or(|first| self.wants(first))
+    #[inline]
+    pub(super) fn wants(&self, plan: &Plan, frame: usize) -> bool {
+        self.unsettled > 0 && plan.is_wanted(frame)
     }
 
     /// Copies the rows of a wanted frame's answer to the caller's buffer.
-    pub(super) fn receive(&mut self, frame: usize, reply: Reply<'_>) {
-        let plan = &*self.plan;
+    #[inline]
+    pub(super) fn receive(&mut self, plan: &mut Plan, frame: usize, reply: Reply<'_>) {
         let cut = &plan.cuts[frame];
         let hints = self.hints.as_deref();
         let out = &mut self.args.out;
@@ -124,47 +140,60 @@ impl Pull<'_> {
                 scatter(plan, cut, (&head, body), hints, out)
             }
             Reply::Frame(Exchanged::Refused(why)) => {
-                return self.fail(frame, NodeFault::Refused(why));
+                return self.fail(plan, frame, NodeFault::Refused(why));
             }
             Reply::Frame(Exchanged::NotSent(why) | Exchanged::InDoubt(why)) => {
-                return self.fail(frame, why);
+                return self.fail(plan, frame, why);
             }
             Reply::Unanswered => unreachable!("the call sends such a pull again"),
         };
         match scattered {
+            Ok(refused) if refused.is_empty() => self.settle(plan, frame),
+            other => self.fail_in_part(plan, frame, other),
+        }
+    }
+
+    /// Ends a frame whose answer refuses some shards, or is malformed.
+    #[cold]
+    fn fail_in_part(
+        &mut self,
+        plan: &mut Plan,
+        frame: usize,
+        scattered: Result<Vec<RefusedGroup>, Malformed>,
+    ) {
+        match scattered {
             Ok(refused) => {
                 for group in refused {
                     if self.unsettled > 0 {
-                        self.fail_keys(frame, group.keys, NodeFault::Refused(group.refusal));
+                        self.fail_keys(plan, frame, group.keys, NodeFault::Refused(group.refusal));
                     }
                 }
-                self.settle(frame);
+                self.settle(plan, frame);
             }
-
             Err(error) => {
-                let node = &self.router.nodes[cut.node as usize].name;
+                let node = &self.router.nodes[plan.cuts[frame].node as usize].name;
                 tracing::warn!(%node, %error, "a pull was answered with something else");
-                self.fail(frame, NodeFault::Malformed(error.to_string()));
+                self.fail(plan, frame, NodeFault::Malformed(error.to_string()));
             }
         }
     }
 
     /// Fails all keys of a wanted frame.
     #[cold]
-    pub(super) fn fail(&mut self, frame: usize, why: NodeFault) {
-        self.fail_keys(frame, self.plan.cuts[frame].keys.clone(), why);
-        self.settle(frame);
+    pub(super) fn fail(&mut self, plan: &mut Plan, frame: usize, why: NodeFault) {
+        self.fail_keys(plan, frame, plan.cuts[frame].keys.clone(), why);
+        self.settle(plan, frame);
     }
 
     /// Asks the next copies for some keys of a frame, and fails those that have none. A node that
     /// is only busy keeps its reads.
-    fn fail_keys(&mut self, frame: usize, keys: Range<usize>, why: NodeFault) {
+    fn fail_keys(&mut self, plan: &mut Plan, frame: usize, keys: Range<usize>, why: NodeFault) {
         let cut = FramePlan {
             keys,
-            ..self.plan.cuts[frame].clone()
+            ..plan.cuts[frame].clone()
         };
         if let Some(route) = self.router.nodes.get(cut.node as usize) {
-            self.fault = Some(Box::new((route.clone(), fault_text(&route.name, &why))));
+            self.faults().latest = Some((route.clone(), fault_text(&route.name, &why)));
         }
         let is_final = permanent(&why).is_some();
         let is_gone = matches!(why, NodeFault::Refused(Refusal::GenerationGone { .. }));
@@ -178,18 +207,18 @@ impl Pull<'_> {
             }
         }
         let positions = match goes_on {
-            true => self.ask_next_copies(&cut, cut.hedge_of),
-            false => self.plan.positions[cut.keys].to_vec(),
+            true => self.ask_next_copies(plan, &cut, cut.hedge_of),
+            false => plan.positions[cut.keys].to_vec(),
         };
         match cut.hedge_of {
             _ if positions.is_empty() => {}
             // These keys are never served by a hedge, so the first request has to go on.
             Some(first) => {
-                self.plan.cuts[first].hedges += 1;
-                self.plan.cuts[first].has_failed_hedge = true;
+                plan.cuts[first].hedges += 1;
+                plan.cuts[first].has_failed_hedge = true;
             }
             None => {
-                self.failed.push(Failed {
+                self.faults().failed.push(Failed {
                     node: cut.node,
                     positions,
                     why,
@@ -203,19 +232,25 @@ impl Pull<'_> {
 
     /// Adds a frame for each shard of `cut`, to its next copy. Returns the positions that have
     /// none.
-    fn ask_next_copies(&mut self, cut: &FramePlan, hedge_of: Option<usize>) -> Vec<u32> {
-        let (mut left, frames) = (Vec::new(), self.plan.cuts.len());
-        let groups = Vec::from_iter(cut.groups.clone().zip(self.plan.groups_of(cut)));
+    fn ask_next_copies(
+        &mut self,
+        plan: &mut Plan,
+        cut: &FramePlan,
+        hedge_of: Option<usize>,
+    ) -> Vec<u32> {
+        let (mut left, frames) = (Vec::new(), plan.cuts.len());
+        let groups = Vec::from_iter(cut.groups.clone().zip(plan.groups_of(cut)));
         for (at, group) in groups.into_iter().filter(|(_, own)| !own.keys.is_empty()) {
             let Some(&node) = self.routes().others(group.shard).get(cut.copy) else {
-                left.extend(&self.plan.positions[group.keys]);
+                left.extend(&plan.positions[group.keys]);
                 continue;
             };
             match hedge_of {
-                Some(first) => self.plan.cuts[first].hedges += 1,
+                Some(first) => plan.cuts[first].hedges += 1,
                 None => self.unsettled += 1,
             }
-            self.plan.cuts.push(FramePlan {
+            self.faults().unqueued.push_back(plan.cuts.len());
+            plan.cuts.push(FramePlan {
                 node,
                 groups: at..at + 1,
                 keys: group.keys,
@@ -224,33 +259,33 @@ impl Pull<'_> {
                 ..FramePlan::default()
             });
         }
-        if self.plan.cuts.len() > frames {
+        if plan.cuts.len() > frames {
             self.count_retry(cut.node);
         }
         left
     }
 
     /// Whether all shards of a frame have a further copy to ask.
-    fn has_others(&self, frame: usize) -> bool {
-        let cut = &self.plan.cuts[frame];
+    #[inline]
+    fn has_others(&self, plan: &Plan, frame: usize) -> bool {
+        let cut = &plan.cuts[frame];
         let routes = self.routes();
         routes.reads_any_copy()
-            && self
-                .plan
+            && plan
                 .groups_of(cut)
                 .all(|group| routes.others(group.shard).len() > cut.copy)
     }
 
-    fn settle(&mut self, frame: usize) {
-        self.plan.cuts[frame].is_settled = true;
-        let Some(first) = self.plan.cuts[frame].hedge_of else {
+    fn settle(&mut self, plan: &mut Plan, frame: usize) {
+        plan.cuts[frame].is_settled = true;
+        let Some(first) = plan.cuts[frame].hedge_of else {
             self.unsettled = self.unsettled.saturating_sub(1);
             return;
         };
-        self.plan.cuts[first].hedges -= 1;
-        if self.plan.cuts[first].hedges == 0 {
+        plan.cuts[first].hedges -= 1;
+        if plan.cuts[first].hedges == 0 {
             mneme_host::reached("a frame that its hedges have settled");
-            self.settle(first);
+            self.settle(plan, first);
         }
     }
 
@@ -266,6 +301,7 @@ impl Pull<'_> {
     }
 
     /// After how long a request for this many bytes is late, if other copies may answer.
+    #[inline]
     pub(super) fn late_after(&self, bytes: u64) -> Option<Duration> {
         self.routes().reads_any_copy().then(|| {
             let third = self.args.within / 3;
@@ -289,6 +325,7 @@ impl Pull<'_> {
     /// Reviews a wanted frame whose node has been `silent` for some time. It may add frames.
     pub(super) fn review(
         &mut self,
+        plan: &mut Plan,
         frame: usize,
         to: &NodeLink,
         sent: Sent,
@@ -297,8 +334,8 @@ impl Pull<'_> {
     ) {
         let current = self.args.puller.map.router();
         let current = self.args.options.routes(&current);
-        let cut = &self.plan.cuts[frame];
-        let shards = || self.plan.groups_of(cut).map(|group| group.shard);
+        let cut = &plan.cuts[frame];
+        let shards = || plan.groups_of(cut).map(|group| group.shard);
         if silent >= COPY_SILENT_AFTER.min(self.args.within / 2) {
             self.args.puller.cluster.catalogue.hurry();
         }
@@ -314,7 +351,7 @@ impl Pull<'_> {
         let why = if now >= self.deadline {
             self.record_latency(sent, || now);
             // The deadline is over for the other copies too.
-            self.plan.cuts[frame].copy = usize::MAX;
+            plan.cuts[frame].copy = usize::MAX;
             to.quic.why_late(silent)
         } else if shards().any(|shard| current.has_left(shard, &to.route)) {
             NodeFault::Lost(REROUTED.into())
@@ -323,7 +360,7 @@ impl Pull<'_> {
         } else if cut.hedges + cut.copy > 0 && silent > HEDGES_AWAITED_MAX
             || cut.has_failed_hedge && self.attempt == 1 && silent >= COPY_SILENT_AFTER
             || holds_others_up
-                && !self.has_others(frame)
+                && !self.has_others(plan, frame)
                 && shards().any(|shard| self.routes().others(shard).len() > cut.copy)
         {
             NodeFault::Lost("it is silent".into())
@@ -334,15 +371,16 @@ impl Pull<'_> {
         {
             NodeFault::Deadline("the answer")
         } else {
-            return self.hedge_if_late(frame, to, sent, silent, now);
+            return self.hedge_if_late(plan, frame, to, sent, silent, now);
         };
-        self.fail(frame, why);
+        self.fail(plan, frame, why);
     }
 
     /// Counts a strike against the node of a late frame, and asks other copies if the budget
     /// allows.
     fn hedge_if_late(
         &mut self,
+        plan: &mut Plan,
         frame: usize,
         to: &NodeLink,
         sent: Sent,
@@ -355,7 +393,7 @@ impl Pull<'_> {
         else {
             return;
         };
-        let cut = self.plan.cuts[frame].clone();
+        let cut = plan.cuts[frame].clone();
         if cut.hedges > 0 {
             return;
         }
@@ -371,17 +409,16 @@ impl Pull<'_> {
         let current = puller.map.router();
         let current = self.args.options.routes(&current);
         let has_moved = cut.copy == 0
-            && (self.plan.groups_of(&cut)).all(|own| !current.routes_to(own.shard, &to.route));
+            && (plan.groups_of(&cut)).all(|own| !current.routes_to(own.shard, &to.route));
         let is_next_late = |shard| {
             let next = &self.router.nodes[self.routes().others(shard)[cut.copy] as usize];
             lock(&puller.cluster.nodes.to(next).strikes).is_late(now, late)
         };
         let is_free = || {
-            (has_stopped || has_moved)
-                && !self.plan.groups_of(&cut).any(|own| is_next_late(own.shard))
+            (has_stopped || has_moved) && !plan.groups_of(&cut).any(|own| is_next_late(own.shard))
         };
-        if self.has_others(frame) && (is_free() || puller.cluster.hedges.spend(now)) {
-            self.ask_next_copies(&cut, Some(frame));
+        if self.has_others(plan, frame) && (is_free() || puller.cluster.hedges.spend(now)) {
+            self.ask_next_copies(plan, &cut, Some(frame));
         }
     }
 }

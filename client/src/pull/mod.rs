@@ -6,7 +6,7 @@
 //!   [`frames`] has its frames' answers and hedges, and [`waits`] does what it has to wait for.
 //! * [`in_place`]: reads rows of nodes on this host directly from memory.
 //! * [`one_sided`]: rows of other hosts, by RDMA READ.
-//! * [`plan`]: the other keys without duplicates, by shard and node, cut into frames.
+//! * [`plan`]: the other keys of all tables without duplicates, by shard and node, cut into frames.
 //! * [`scatter`]: from an answer into the caller's buffer.
 //! * [`widen`]: rows as f32.
 //! * [`trouble`]: counts the tables' pulls, and explains a call that was slow or has failed.
@@ -109,10 +109,16 @@ impl Puller {
 ///
 /// # Errors
 /// [`Refusal::MissingKeys`], if that is what `missing` asks for.
+#[inline]
 fn check_missing(keys: &[u64], statuses: &[Status], missing: Missing) -> Result<(), ClientError> {
-    if missing != Missing::Error || !statuses.contains(&Status::Missing) {
-        return Ok(());
+    match missing == Missing::Error && statuses.contains(&Status::Missing) {
+        true => Err(missing_keys(keys, statuses)),
+        false => Ok(()),
     }
+}
+
+#[cold]
+fn missing_keys(keys: &[u64], statuses: &[Status]) -> ClientError {
     let mut seen = FxHashSet::default();
     let absent = keys
         .iter()
@@ -124,5 +130,5 @@ fn check_missing(keys: &[u64], statuses: &[Status], missing: Missing) -> Result<
         .collect();
     let total = named.len() as u64;
     named.truncate(ERROR_KEYS_NAMED_MAX);
-    Err(Refusal::MissingKeys { keys: named, total }.into())
+    Refusal::MissingKeys { keys: named, total }.into()
 }

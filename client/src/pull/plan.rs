@@ -1,7 +1,8 @@
-//! The plan of a pull: its keys without duplicates, grouped by shard and node, cut into frames.
+//! The plan of a call: each table's keys without duplicates, grouped by shard and node, and cut
+//! into frames.
 //!
 //! Planning does no I/O. The vectors of a [`Plan`] are reused from call to call, so that grouping
-//! allocates nothing per row. A position is an index into the caller's keys.
+//! allocates nothing per row or table. A position is an index into the caller's keys of one table.
 
 use std::cell::RefCell;
 use std::num::NonZeroU16;
@@ -75,7 +76,15 @@ pub(crate) struct FramePlan {
     pub(crate) copy: usize,
 }
 
-/// A pull's keys in frame order.
+/// The ranges of a [`Plan`] that one table's keys have filled.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Part {
+    pub(crate) duplicates: Range<usize>,
+    pub(crate) groups: Range<usize>,
+    pub(crate) cuts: Range<usize>,
+}
+
+/// The keys of some tables in frame order, one table after the other.
 #[derive(Debug, Default)]
 pub(crate) struct Plan {
     /// Keys without duplicates, by node, then shard, then request order.
@@ -92,42 +101,60 @@ pub(crate) struct Plan {
     firsts: Vec<u32>,
     /// For each requested key, the rank of its shard in frame order, or [`DUPLICATE`].
     ranks: Vec<u32>,
-    /// For each rank, its number of keys. `lay_groups` turns that into the index for its next key.
+    /// For each rank, its number of keys. `lay_groups` turns that into the index for its next key,
+    /// counted from the table's first.
     counts: Vec<u32>,
 }
 
 const DUPLICATE: u32 = u32::MAX;
 
 impl Plan {
-    /// Plans a pull of `keys`, or of those at `pending` only.
+    /// Adds a table's `keys`, or those at `pending` only.
     ///
     /// # Errors
     /// The first row id that a dense table does not have; nothing is to be sent then.
+    #[inline]
     pub(crate) fn group(
         &mut self,
         router: &Router,
         keys: &[u64],
         pending: Option<&[u32]>,
         row_bytes: usize,
-    ) -> Result<(), OutOfRange> {
+    ) -> Result<Part, OutOfRange> {
+        let (&[key], None) = (keys, pending) else {
+            return self.group_many(router, keys, pending, row_bytes);
+        };
+        let shard = router.shard(key)?;
+        let node = router.node_of(shard);
+        let next = |at: usize| at..at + 1;
+        let (keys, groups) = (next(self.keys.len()), next(self.groups.len()));
+        let cuts = next(self.cuts.len());
+        self.keys.push(key.into());
+        self.positions.push(0);
+        self.cuts.push(FramePlan {
+            node,
+            groups: groups.clone(),
+            keys: keys.clone(),
+            ..FramePlan::default()
+        });
+        self.groups.push(Group { shard, node, keys });
+        Ok(Part {
+            duplicates: 0..0,
+            groups,
+            cuts,
+        })
+    }
+
+    fn group_many(
+        &mut self,
+        router: &Router,
+        keys: &[u64],
+        pending: Option<&[u32]>,
+        row_bytes: usize,
+    ) -> Result<Part, OutOfRange> {
         let wanted = pending.map_or(keys.len(), <[u32]>::len);
-        self.duplicates.clear();
-        self.groups.clear();
-        self.keys.clear();
-        self.positions.clear();
-        if let (&[key], None) = (keys, pending) {
-            let shard = router.shard(key)?;
-            let node = router.node_of(shard);
-            self.groups.push(Group {
-                shard,
-                node,
-                keys: 0..1,
-            });
-            self.keys.push(key.into());
-            self.positions.push(0);
-            self.cut(1);
-            return Ok(());
-        }
+        let (first_key, first_group) = (self.keys.len(), self.groups.len());
+        let first_duplicate = self.duplicates.len();
         let slots = (wanted * 2).next_power_of_two();
         self.ranks.clear();
         self.ranks.reserve(wanted);
@@ -141,11 +168,15 @@ impl Plan {
         }
         self.lay_groups(router);
         match pending {
-            None => self.arrange(keys, 0..keys.len() as u32),
-            Some(positions) => self.arrange(keys, positions.iter().copied()),
+            None => self.arrange(first_key, keys, 0..keys.len() as u32),
+            Some(positions) => self.arrange(first_key, keys, positions.iter().copied()),
         }
-        self.cut(pull_frame_keys(row_bytes));
-        Ok(())
+        let groups = first_group..self.groups.len();
+        Ok(Part {
+            duplicates: first_duplicate..self.duplicates.len(),
+            cuts: self.cut(groups.clone(), pull_frame_keys(row_bytes)),
+            groups,
+        })
     }
 
     /// First pass: finds each key's shard, and the repeats.
@@ -183,10 +214,11 @@ impl Plan {
 
     /// Builds the groups from `counts`, and turns each count into the index for its next key.
     fn lay_groups(&mut self, router: &Router) {
-        let mut next = 0;
+        let first = self.keys.len();
+        let mut next = first;
         for (rank, count) in self.counts.iter_mut().enumerate() {
             let keys = next..next + *count as usize;
-            *count = next as u32;
+            *count = (next - first) as u32;
             next = keys.end;
             if !keys.is_empty() {
                 let shard = router.shard_at(rank as u32);
@@ -202,26 +234,27 @@ impl Plan {
     }
 
     /// Second pass: puts keys and positions into frame order.
-    fn arrange(&mut self, keys: &[u64], positions: impl Iterator<Item = u32>) {
+    fn arrange(&mut self, first: usize, keys: &[u64], positions: impl Iterator<Item = u32>) {
+        let (to_keys, to_positions) = (&mut self.keys[first..], &mut self.positions[first..]);
         for (position, &rank) in positions.zip(&self.ranks) {
             if rank == DUPLICATE {
                 continue;
             }
             let next = &mut self.counts[rank as usize];
-            self.keys[*next as usize] = keys[position as usize].into();
-            self.positions[*next as usize] = position;
+            to_keys[*next as usize] = keys[position as usize].into();
+            to_positions[*next as usize] = position;
             *next += 1;
         }
     }
 
-    /// Cuts the groups into frames of at most `keys_max` keys, one node each. Frames of different
-    /// nodes are interleaved, so that all nodes work from the start.
-    pub(super) fn cut(&mut self, keys_max: usize) {
-        self.cuts.clear();
-        let mut at = 0;
-        while at < self.groups.len() {
+    /// Adds the frames of a table's groups, of at most `keys_max` keys and one node each. Frames of
+    /// different nodes are interleaved, so that all nodes work from the start.
+    pub(super) fn cut(&mut self, groups: Range<usize>, keys_max: usize) -> Range<usize> {
+        let first_cut = self.cuts.len();
+        let (mut at, mut nodes) = (groups.start, 0);
+        while at < groups.end {
             let node = self.groups[at].node;
-            let more = self.groups[at..]
+            let more = self.groups[at..groups.end]
                 .iter()
                 .take_while(|g| g.node == node)
                 .count();
@@ -248,10 +281,24 @@ impl Plan {
                 start = stop;
             }
             at = last;
+            nodes += 1;
         }
-        if self.cuts.len() > 2 {
-            interleave(&mut self.cuts);
+        if self.cuts.len() - first_cut > nodes {
+            interleave(&mut self.cuts, first_cut);
         }
+        first_cut..self.cuts.len()
+    }
+
+    /// Whether a frame is not settled, and neither is the one that it is a hedge of.
+    #[inline]
+    pub(super) fn is_wanted(&self, mut frame: usize) -> bool {
+        while !self.cuts[frame].is_settled {
+            match self.cuts[frame].hedge_of {
+                Some(first) => frame = first,
+                None => return true,
+            }
+        }
+        false
     }
 
     /// The groups of a frame, trimmed to the frame's keys.
@@ -263,6 +310,7 @@ impl Plan {
     }
 
     /// Appends the body of a frame to `body`, and returns its size.
+    #[inline]
     pub(crate) fn encode(
         &self,
         router: &Router,
@@ -304,19 +352,27 @@ impl Plan {
         bytes
     }
 
+    pub(super) fn clear(&mut self) {
+        self.keys.clear();
+        self.positions.clear();
+        self.duplicates.clear();
+        self.groups.clear();
+        self.cuts.clear();
+    }
+
     /// The number of keys that the plan has room for.
     fn room(&self) -> usize {
-        self.keys.capacity().max(self.firsts.capacity() / 4)
+        (self.keys.capacity() + self.duplicates.capacity()).max(self.firsts.capacity() / 4)
     }
 }
 
 thread_local! {
-    /// The plans of this thread's earlier pulls, and the keys that they have room for.
-    #[expect(clippy::vec_box, reason = "a plan moves with its pull")]
+    /// The plans of this thread's earlier calls, and the keys that they have room for.
+    #[expect(clippy::vec_box, reason = "a plan moves with its call")]
     static KEPT: RefCell<(Vec<Box<Plan>>, usize)> = const { RefCell::new((Vec::new(), 0)) };
 }
 
-/// A plan whose allocations the thread keeps for its next pull.
+/// An empty plan, whose allocations the thread keeps for its next call.
 pub(crate) struct PooledPlan(Option<Box<Plan>>);
 
 impl PooledPlan {
@@ -350,16 +406,55 @@ impl Drop for PooledPlan {
             let (plans, room) = &mut *kept.borrow_mut();
             if plans.len() < PLANS_KEPT && *room + self.room() <= PLAN_KEYS_KEPT {
                 *room += self.room();
+                self.clear();
                 plans.extend(self.0.take());
             }
         });
     }
 }
 
-/// Orders frames round-robin: the first frame of each node, then the second of each, and so on.
-fn interleave(cuts: &mut Vec<FramePlan>) {
-    let mut turns: Vec<(usize, FramePlan)> = Vec::with_capacity(cuts.len());
-    for cut in cuts.drain(..) {
+/// The plans of a call. The first attempts of all its tables share one. A table that is tried again
+/// gets its own, so that retries do not pile up.
+pub(super) struct Plans {
+    shared: PooledPlan,
+    of_retries: Vec<Plan>,
+}
+
+/// Which of a call's [`Plans`] a table uses. By default that is the shared one.
+#[derive(Clone, Copy, Default)]
+pub(super) struct PlanId(Option<u32>);
+
+impl Plans {
+    pub(super) fn new() -> Self {
+        Self {
+            shared: PooledPlan::take(),
+            of_retries: Vec::new(),
+        }
+    }
+
+    #[inline]
+    pub(super) fn get(&mut self, id: PlanId) -> &mut Plan {
+        match id.0 {
+            None => &mut self.shared,
+            Some(at) => &mut self.of_retries[at as usize],
+        }
+    }
+
+    /// Gives a table an empty plan for its next attempt.
+    #[cold]
+    pub(super) fn renew(&mut self, id: &mut PlanId) {
+        id.0.get_or_insert_with(|| {
+            self.of_retries.push(Plan::default());
+            self.of_retries.len() as u32 - 1
+        });
+        self.get(*id).clear();
+    }
+}
+
+/// Orders the frames from `first` on by turns: the first of each node, then the second, and so on.
+fn interleave(cuts: &mut Vec<FramePlan>, first: usize) {
+    let mut turns: Vec<(usize, FramePlan)> = Vec::with_capacity(cuts.len() - first);
+    for cut in cuts.drain(first..) {
         let turn = match turns.last() {
             Some((turn, before)) if before.node == cut.node => turn + 1,
             _ => 0,

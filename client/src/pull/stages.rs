@@ -7,6 +7,8 @@
 //!  +------------------ after a back-off -----------------+
 //! ```
 
+use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -15,7 +17,7 @@ use mneme_proto::frame::{Missing, Status};
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 
-use super::plan::PooledPlan;
+use super::plan::{Plan, PlanId, Plans};
 use super::scatter::{Failed, fill_duplicates_but, named};
 use super::{Outcome, PullArgs, Puller, check_missing};
 use crate::clock::now_ns;
@@ -40,17 +42,28 @@ pub(super) struct Pull<'a> {
     pub(super) hints: Option<Arc<SlotHints>>,
     /// The number of attempts by frames so far.
     pub(super) attempt: u32,
-    /// The frames of this attempt, how many of them are not settled, and the keys that have failed.
-    pub(super) plan: PooledPlan,
+    /// The plan of this attempt, and the table's duplicate keys in it.
+    pub(super) plan: PlanId,
+    pub(super) duplicates: Range<usize>,
+    /// The number of its frames that are not settled.
     pub(super) unsettled: usize,
-    /// How many of the frames the call has taken over.
-    pub(super) queued: usize,
+    /// The attempt's first frames that the call has not queued yet.
+    pub(super) unqueued: Range<usize>,
+    pub(super) faults: Option<Box<Faults>>,
+}
+
+/// The state of retries and hedges. A pull that needs neither has none.
+#[derive(Default)]
+pub(super) struct Faults {
+    /// The keys that have failed in this attempt.
     pub(super) failed: Vec<Failed>,
+    /// The frames for other copies that the call has not taken over yet.
+    pub(super) unqueued: VecDeque<usize>,
     pub(super) backoff: Backoff,
     /// The faults of the attempt before, by node.
     causes: Vec<(u32, NodeFault)>,
     /// The latest fault of a request, for the log.
-    pub(super) fault: Option<Box<(Arc<NodeRoute>, String)>>,
+    pub(super) latest: Option<(Arc<NodeRoute>, String)>,
     /// Whether a node has refused the version of an earlier attempt.
     was_withdrawn: bool,
     was_out_of_range: bool,
@@ -70,7 +83,7 @@ pub(super) enum Stage {
 
 /// What the driver has to do before the next step.
 pub(super) enum Step {
-    /// Send the frames of the plan, and pass their answers in until none is unsettled.
+    /// Send the frames that are not queued, and pass their answers in until all are settled.
     Send,
     Wait(Wait),
     Done(Outcome),
@@ -90,6 +103,7 @@ pub(super) enum Wait {
 }
 
 impl<'a> Pull<'a> {
+    #[inline]
     pub(super) fn new(mut args: PullArgs<'a>, now: Instant) -> Self {
         let (router, pending) = args.read.take().unzip();
         let router = router.unwrap_or_else(|| args.puller.map.router());
@@ -107,16 +121,21 @@ impl<'a> Pull<'a> {
             cached: None,
             hints: None,
             attempt: 0,
-            plan: PooledPlan::take(),
+            plan: PlanId::default(),
+            duplicates: 0..0,
             unsettled: 0,
-            queued: 0,
-            failed: Vec::new(),
-            backoff: Backoff::default(),
-            causes: Vec::new(),
-            fault: None,
-            was_withdrawn: false,
-            was_out_of_range: false,
+            unqueued: 0..0,
+            faults: None,
         }
+    }
+
+    pub(super) fn faults(&mut self) -> &mut Faults {
+        self.faults.get_or_insert_default()
+    }
+
+    /// The keys that have failed in this attempt.
+    pub(super) fn failed(&self) -> &[Failed] {
+        self.faults.as_ref().map_or(&[], |faults| &faults.failed)
     }
 
     /// Its table, and the number of its keys.
@@ -129,20 +148,27 @@ impl<'a> Pull<'a> {
         self.args.options.routes(&self.router)
     }
 
-    pub(super) fn step(&mut self, now: Instant) -> Step {
-        self.run_stages(now).unwrap_or_else(|error| {
-            let is_beyond = matches!(error, ClientError::Refused(Refusal::RowOutOfRange { .. }));
-            if !is_beyond || self.router.state != TableState::Sealed || self.was_out_of_range {
-                return Step::Done(Err(error));
-            }
-            // The caller may know of a larger version before this client does.
-            self.was_out_of_range = true;
-            self.stage = Stage::Failed(error.into());
-            Step::Wait(Wait::NewerVersion)
-        })
+    #[inline]
+    pub(super) fn step(&mut self, plans: &mut Plans, now: Instant) -> Step {
+        (self.run_stages(plans, now)).unwrap_or_else(|error| self.after_error(error))
     }
 
-    fn run_stages(&mut self, now: Instant) -> Result<Step, ClientError> {
+    #[cold]
+    fn after_error(&mut self, error: ClientError) -> Step {
+        let is_beyond = matches!(error, ClientError::Refused(Refusal::RowOutOfRange { .. }));
+        if !is_beyond
+            || self.router.state != TableState::Sealed
+            || std::mem::replace(&mut self.faults().was_out_of_range, true)
+        {
+            return Step::Done(Err(error));
+        }
+        // The caller may know of a larger version before this client does.
+        self.stage = Stage::Failed(error.into());
+        Step::Wait(Wait::NewerVersion)
+    }
+
+    #[inline]
+    fn run_stages(&mut self, plans: &mut Plans, now: Instant) -> Result<Step, ClientError> {
         loop {
             let wait = match std::mem::replace(&mut self.stage, Stage::Cache) {
                 Stage::Map => {
@@ -164,25 +190,16 @@ impl<'a> Pull<'a> {
                     return self.complete(false);
                 }
                 Stage::Frames => {
-                    let PullArgs { keys, out, .. } = &self.args;
-                    let planned = (self.plan).group(
-                        self.args.options.routes(&self.router),
-                        keys,
-                        self.pending.as_deref(),
-                        out.row_bytes,
-                    );
-                    planned.map_err(Refusal::from)?;
-                    self.attempt += 1;
+                    if self.attempt > 0 {
+                        plans.renew(&mut self.plan);
+                    }
+                    (self.begin_frames(plans.get(self.plan))).map_err(Refusal::from)?;
                     self.stage = Stage::Answers;
                     return Ok(Step::Send);
                 }
                 Stage::Answers => {
-                    fill_duplicates_but(
-                        &self.plan.duplicates,
-                        &mut self.failed,
-                        &mut self.args.out,
-                    );
-                    if self.failed.is_empty() {
+                    self.fill_duplicates(plans.get(self.plan));
+                    if self.failed().is_empty() {
                         return self.complete(true);
                     }
                     self.after_failure(now)?
@@ -297,7 +314,16 @@ impl<'a> Pull<'a> {
         shards.filter(|_| may_read).map(Wait::Reads)
     }
 
+    fn fill_duplicates(&mut self, plan: &Plan) {
+        if !self.duplicates.is_empty() {
+            let failed = self.faults.as_mut().map(|faults| &mut faults.failed[..]);
+            let duplicates = &plan.duplicates[self.duplicates.clone()];
+            fill_duplicates_but(duplicates, failed.unwrap_or_default(), &mut self.args.out);
+        }
+    }
+
     /// Ends a pull that has all its rows, and caches them. `by_node` says if a node answered.
+    #[inline]
     fn complete(&self, by_node: bool) -> Result<Step, ClientError> {
         let PullArgs { keys, out, .. } = &self.args;
         if let Some(cached) = &self.cached {
@@ -311,25 +337,28 @@ impl<'a> Pull<'a> {
     #[cold]
     fn after_failure(&mut self, now: Instant) -> Result<Option<Wait>, Refusal> {
         self.stage = Stage::GivenUp;
-        if let Some(refusal) = self.failed.iter().find_map(|failed| permanent(&failed.why)) {
+        let Faults { failed, causes, .. } = &mut **self.faults.get_or_insert_default();
+        if let Some(refusal) = failed.iter().find_map(|failed| permanent(&failed.why)) {
             return Err(refusal.clone().of_table(&self.router.name));
         }
-        let failed: usize = self.failed.iter().map(|f| f.positions.len()).sum();
+        (failed.iter_mut()).for_each(|failed| failed.positions.sort_unstable());
+        let asked = (self.pending.as_ref()).map_or(self.args.keys.len(), Vec::len);
         if let Some(cached) = &self.cached
-            && failed < self.plan.keys.len() + self.plan.duplicates.len()
+            && failed.iter().map(|f| f.positions.len()).sum::<usize>() < asked
         {
             cached.confirm();
         }
         if self.args.puller.cluster.is_closed() {
-            (self.failed.iter_mut()).for_each(|failed| failed.why = NodeFault::ClientClosed);
+            (failed.iter_mut()).for_each(|failed| failed.why = NodeFault::ClientClosed);
             return Ok(None);
         }
-        keep_causes(&mut self.causes, &mut self.failed);
-        if now >= self.deadline || !self.backoff.failed(self.patience()) {
+        keep_causes(causes, failed);
+        let patience = self.patience();
+        if now >= self.deadline || !self.faults().backoff.failed(patience) {
             return Ok(None);
         }
-        let is_withdrawn =
-            self.failed.iter().any(is_gone) && !std::mem::replace(&mut self.was_withdrawn, true);
+        let is_withdrawn = self.failed().iter().any(is_gone)
+            && !std::mem::replace(&mut self.faults().was_withdrawn, true);
         Ok(Some(match is_withdrawn {
             true => Wait::Successor,
             false => Wait::BackOff,
@@ -339,7 +368,7 @@ impl<'a> Pull<'a> {
     /// How long the keys that have failed are retried.
     pub(super) fn patience(&self) -> Retry {
         let router = self.routes();
-        let retries = self.failed.iter().map(|failed| {
+        let retries = self.failed().iter().map(|failed| {
             let is_dead = (router.nodes.get(failed.node as usize)).is_some_and(|node| node.dead);
             let has_spare = router.has_spare_for(failed.node);
             match self.args.is_partial && !has_spare && (is_dead || failed.why == NodeFault::Dead) {
@@ -356,7 +385,7 @@ impl<'a> Pull<'a> {
 
     /// Tries the keys that have failed again with the map `fresh`, or all keys of another version.
     pub(super) fn retry(&mut self, fresh: Arc<Router>) {
-        let failed = std::mem::take(&mut self.failed);
+        let failed = std::mem::take(&mut self.faults().failed);
         failed.iter().for_each(|own| self.count_retry(own.node));
         if failed.is_empty()
             || fresh.generation != self.router.generation
@@ -369,7 +398,7 @@ impl<'a> Pull<'a> {
             self.pending.insert(positions.collect()).sort_unstable();
         }
         if fresh.epochs != self.router.epochs {
-            self.backoff = Backoff::after_fail_over();
+            self.faults().backoff = Backoff::after_fail_over();
         }
         self.router = fresh;
         self.stage = Stage::Map;
@@ -378,8 +407,8 @@ impl<'a> Pull<'a> {
     /// Lists the keys that the pull could not deliver, including expired hits of the row cache.
     #[cold]
     fn give_up(&mut self) -> Outcome {
-        let Self { args, failed, .. } = self;
-        let router = &self.router;
+        let mut failed = std::mem::take(&mut self.faults().failed);
+        let Self { args, router, .. } = self;
         let throttled: Option<Vec<_>> = failed.iter().map(|f| f.why.throttled()).collect();
         if let Some(refusals) = throttled.filter(|_| !args.is_partial) {
             return Err(refusals[0].clone().into());
@@ -387,7 +416,7 @@ impl<'a> Pull<'a> {
         if let Some(cached) = &mut self.cached {
             failed[0].positions.extend(cached.take_expired_hits());
         }
-        let faults = Vec::from_iter(failed.drain(..).map(|failed| named(router, failed)));
+        let faults = Vec::from_iter(failed.into_iter().map(|failed| named(router, failed)));
         if !args.is_partial {
             return Err(unavailable(router.name.clone(), faults));
         }

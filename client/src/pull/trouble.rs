@@ -131,7 +131,7 @@ fn add_table(
     event.took = took;
     event.is_slow |= is_slow;
     event.attempts = event.attempts.max(pull.map_or(0, |pull| pull.attempt));
-    if let Some((route, fault)) = pull.and_then(|pull| pull.fault.as_deref()) {
+    if let Some((route, fault)) = pull.and_then(|pull| pull.faults.as_ref()?.latest.as_ref()) {
         event.node = Some((puller.cluster.nodes.to(route), Duration::ZERO));
         event.fault = Some(fault.clone());
     }

@@ -75,7 +75,7 @@ impl Pull<'_> {
     /// Waits until the next attempt is due, or until the deadline if there is no time for one.
     /// Returns false at once if a rate limit allows none before the deadline.
     async fn back_off(&self) -> Result<bool, ClientError> {
-        let Self { router, failed, .. } = self;
+        let (router, failed) = (&self.router, self.failed());
         let deadline = self.deadline;
         let (map, budget) = (&self.args.puller.map, &self.args.puller.cluster.budget);
         let now = clock::now();
@@ -90,7 +90,12 @@ impl Pull<'_> {
             return Ok(at < deadline);
         }
 
-        let pause = |is_paid| self.backoff.pause(is_paid, mneme_host::random());
+        let backoff = self.faults.as_ref().map(|own| own.backoff);
+        let pause = |is_paid| {
+            backoff
+                .unwrap_or_default()
+                .pause(is_paid, mneme_host::random())
+        };
         let mut at = retry_at(now, pause(true), deadline);
         if at < deadline && !budget.spend(now) {
             at = retry_at(now, pause(false), deadline);

@@ -279,6 +279,44 @@ fn answers_that_are_none_are_refused() {
     assert!(try_with(status).is_err());
 }
 
+/// I-5: each table gets the rows that it would get with a plan of its own.
+#[test]
+fn tables_that_share_a_plan_get_their_own_rows() {
+    let router = router(TableKind::Hashed, 2, 8, 3);
+    let tables: [&[u64]; 4] = [&[4, 9, 4, 1, 9], &[7], &[3, 3], &[8, 1, 5, 2, 8, 6]];
+    let mut plan = Plan::default();
+    let parts = tables.map(|keys| plan.group(&router, keys, None, 8).expect("hashed"));
+    for (keys, part) in tables.into_iter().zip(parts) {
+        let (mut rows, mut statuses) = (vec![0; 8 * keys.len()], vec![Status::Missing; keys.len()]);
+        let mut out = Out {
+            rows: &mut rows,
+            statuses: &mut statuses,
+            row_bytes: 8,
+        };
+        for cut in &plan.cuts[part.cuts] {
+            let answered = answer(&body(&plan, &router, cut), 8, &[]);
+            let answered = answered.split_at(head_bytes(cut));
+            assert_eq!(scatter(&plan, cut, answered, None, &mut out), Ok(vec![]));
+        }
+        fill_duplicates_but(&plan.duplicates[part.duplicates], &mut [], &mut out);
+        assert_eq!(
+            (rows, statuses, HashSet::new()),
+            round(&router, keys, 8, &[])
+        );
+    }
+}
+
+#[test]
+fn a_thread_keeps_no_plan_of_very_many_repeated_keys() {
+    let (router, keys) = (router(TableKind::Hashed, 1, 1, 1), [7; 1 << 14]);
+    let mut plan = PooledPlan::take();
+    while plan.duplicates.len() <= PLAN_KEYS_KEPT {
+        plan.group(&router, &keys, None, 4).expect("hashed");
+    }
+    drop(plan);
+    assert_eq!(PooledPlan::take().duplicates.capacity(), 0);
+}
+
 fn body(plan: &Plan, router: &Router, cut: &FramePlan) -> Vec<u8> {
     let mut body = Vec::new();
     assert_eq!(plan.encode(router, cut, ASK, false, &mut body), body.len());
