@@ -199,7 +199,7 @@ sim-cluster: ## Simulate whole clusters of real members, nodes and clients: SEED
 sim-planted: ## Plant faults in a copy of the tree, and count the seeds that find each: PLANTED=--help lists the options.
 	python3 tests/simulation/planted.py --folder $(TARGET)/planted $(PLANTED)
 
-soak: vm debug soak-upgrade soak-faults soak-s3 sim-planted ## Long runs, not in CI: property tests with many cases, deeper loom, process tests repeated, random faults, an upgrade.
+soak: vm debug test-address soak-upgrade soak-faults soak-s3 sim-planted ## Long runs, not in CI: property tests with many cases, deeper loom, process tests repeated, random faults, an upgrade.
 	PROPTEST_CASES=20000 $(CARGO) test --locked --release -p mneme-proto -p mneme-memory -p mneme-net -p mneme-meta -p mneme-server -p mneme-client
 	LOOM_MAX_PREEMPTIONS=5 RUSTFLAGS="--cfg loom -A dead_code -A unused" $(CARGO) test --locked --release -p mneme-memory --lib --target-dir $(TARGET)/loom
 	$(MAKE) test-released
