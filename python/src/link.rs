@@ -166,6 +166,14 @@ impl Link {
         text.map_err(|error| errors::plain(py, "ConfigError", error))
     }
 
+    /// The deadline of a call in seconds: the checked one that is `given`, or the client's. Raises
+    /// if the client is closed.
+    fn deadline(&self, py: Python<'_>, given: Option<f64>) -> PyResult<f64> {
+        self.live_at_once(py)?;
+        let deadline = deadline_of(py, given)?.unwrap_or(self.settings.config.deadline);
+        Ok(deadline.as_secs_f64())
+    }
+
     /// A human-readable description of the cluster that this client connects to.
     pub fn about(&self) -> String {
         let members = self

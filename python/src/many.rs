@@ -20,7 +20,7 @@ pub struct PushArguments<'py>(
     Bound<'py, Table>,
     Any<'py>,
     Option<Any<'py>>,
-    String,
+    Option<String>,
     Option<u64>,
     Option<f64>,
 );
@@ -51,7 +51,7 @@ impl<'py> Push<'py> {
             let shape = keys.read(&given, opened.key_type)?;
             let values = values.map(|values| opened.rows.values_for(&values, &shape));
             Ok(Self {
-                mode: push_mode(py, Some(&mode))?,
+                mode: push_mode(py, mode.as_deref())?,
                 values: values.transpose()?,
                 settings: push_settings(step, lr, left),
                 opened,

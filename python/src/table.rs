@@ -21,7 +21,7 @@ use crate::arrays::{Plain, Shape, byte_array, read_keys, status_array};
 use crate::errors;
 use crate::files::{from_json, json};
 use crate::fork::ProcessLocal;
-use crate::jobs::{Job, Push, begin_pushes};
+use crate::jobs::Job;
 use crate::keys::Keys;
 use crate::limits::{COPIED_BYTES_MAX, DEADLINE_MAX_S, KEYS_KEPT};
 use crate::link::{Link, Live};
@@ -666,32 +666,10 @@ impl Table {
         )
     }
 
-    /// Begins a push in the background.
-    #[pyo3(signature = (keys, values, mode, step, deadline, lr=None))]
-    #[allow(clippy::too_many_arguments)] // named ones, in Python
-    fn begin_push<'py>(
-        &self,
-        py: Python<'py>,
-        keys: &Bound<'py, PyAny>,
-        values: Option<&Bound<'py, PyAny>>,
-        mode: Option<&str>,
-        step: Option<u64>,
-        deadline: Option<f64>,
-        lr: Option<f64>,
-    ) -> PyResult<Job> {
-        let mut left = deadline_of(py, deadline)?;
-        let opened = self.opened_within(py, &mut left)?;
-        let mut copied = Keys::NONE;
-        let shape = copied.read(keys, opened.key_type)?;
-        let plain = values.map(|values| opened.rows.values_for(values, &shape));
-        let plain = plain.transpose()?;
-        let call = Push {
-            mode: push_mode(py, mode)?,
-            keys: copied,
-            values: opened.rows.lend(plain.as_ref()).into(),
-            settings: push_settings(step, lr, left),
-        };
-        Ok(begin_pushes(py, vec![(opened, call)])?.remove(0))
+    /// Whether a call can begin without the catalogue.
+    fn _is_open(&self) -> bool {
+        let opened = lock(&self.opened).clone();
+        opened.is_some_and(|opened| self.link.get().is_live(&opened.live))
     }
 
     /// The table's partitions, each as JSON.

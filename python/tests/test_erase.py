@@ -15,7 +15,7 @@ def test_rows_are_erased_from_a_table_and_its_versions(cluster, name):
     assert [table["rows"] for table in planned["tables"]] == [1, 1]
     assert 7 in users and planned["tables"][1]["released_previous"] == 1
 
-    assert cluster.erase([name, live], [7])["remaining"] == []
+    assert cluster.erase([users, live], [7])["remaining"] == []
     assert cluster.table(live).pull([7, 8]).tolist() == [[0], [2]] and 7 not in users
     with pytest.raises(mneme.TableStateError, match="no version"):
         cluster.table(live).rollback()

@@ -212,6 +212,91 @@ def test_a_push_opens_its_table_within_its_deadline(hung) -> None:
         assert time.monotonic() - began < DEFAULT_DEADLINE_S / 2
 
 
+def test_a_push_holds_up_no_event_loop_while_its_table_is_opened(nodes, hung) -> None:
+    def by_name(value, **options):
+        return hung.push_many_async({"mutable": ([7], value)}, mode="assign", **options)
+
+    async def pushes():
+        values, handle = np.ones((1, 1), np.float32), mneme.Table(hung, "mutable", False)
+        first = handle.push_async([5], values, "assign")
+        values[:] = 2
+        calls = [first, by_name(values), by_name([[3]]), by_name([[8]]), by_name([[1, 2]])]
+        with pytest.raises(mneme.DeadlineError, match="nothing was sent"):
+            await by_name([[9]], deadline=0.1)
+        with pytest.raises(mneme.DeadlineError, match="nothing was sent"):
+            handle.push([7], [[9]], "assign", deadline=0.1)
+        assert not any(call.done() for call in calls)
+        calls[3].cancel()
+        calls[3].cancel()
+        nodes.processes["meta"].send_signal(signal.SIGCONT)
+        return await asyncio.gather(*calls, return_exceptions=True)
+
+    *pushed, cancelled, slip = asyncio.run(pushes())
+    assert not any(isinstance(outcome, Exception) for outcome in pushed)
+    assert "cancelled" in str(cancelled) and isinstance(slip, mneme.InvalidError)
+    assert hung.table("mutable").pull([5, 7]).tolist() == [[1], [3]]
+
+
+@pytest.mark.parametrize("later", ["push", "push_async", "push_many"])
+def test_no_push_overtakes_one_whose_table_is_being_opened(cluster, name, later) -> None:
+    table = cluster.create_table(name, dim=1)
+
+    async def pushes():
+        for _ in range(20):
+            cluster.push_many_async({f"default/{name}": ([1], [[1]])}, mode="assign")
+        if later == "push_many":
+            cluster.push_many({table: ([1], [[2]])}, mode="assign")
+        else:
+            getattr(table, later)([1], [[2]], "assign")
+
+    asyncio.run(pushes())
+    cluster.flush()
+    assert table.pull([1]).tolist() == [[2]]
+
+
+def test_pushes_by_name_belong_to_the_table_of_their_time(cluster, name) -> None:
+    async def pushes():
+        for _ in range(2):
+            table = cluster.create_table(name, dim=1)
+            add = {name: ([1], [[1]])}
+            await asyncio.gather(*(cluster.push_many_async(add, mode="add") for _ in range(300)))
+            assert table.pull([1]).tolist() == [[300]]
+            calls = [cluster.push_many_async(add, mode="add") for _ in range(300)]
+            cluster.drop(name)
+        table = cluster.create_table(name, dim=1)
+        await asyncio.gather(*calls, return_exceptions=True)
+        assert len(table) == 0
+
+    cluster = mneme.connect(cluster.config)
+    asyncio.run(pushes())
+    with contextlib.suppress(mneme.MnemeError):
+        cluster.flush()
+    cluster.close()
+
+
+def test_a_closed_client_refuses_a_push_from_an_event_loop_at_once(nodes) -> None:
+    async def push():
+        client.push_many_async({"mutable": ([1], [[1]])})
+
+    with mneme.connect(nodes.config) as client:
+        pass
+    with pytest.raises(mneme.MnemeError, match="closed"):
+        asyncio.run(push())
+
+
+def test_a_flush_reports_a_push_whose_table_was_not_found(cluster, name) -> None:
+    table = cluster.create_table(name, dim=1)
+
+    async def push():
+        cluster.push_many_async({table: ([1], [[1]]), f"{name}-2": ([1], [[1]])})
+        cluster.push_many_async({name: ([1.5], [[1]])})
+        cluster.flush()
+
+    with pytest.raises(mneme.NoTableError) as raised:
+        asyncio.run(push())
+    assert ([*map(type, raised.value.others)], len(table)) == ([TypeError], 0)
+
+
 def test_a_name_that_a_call_gave_up_on_is_open_for_the_next(nodes, hung) -> None:
     def pulls_without_the_catalogue():
         try:

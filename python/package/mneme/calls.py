@@ -11,13 +11,15 @@ import time
 import warnings
 from collections import deque
 from collections.abc import Coroutine, Generator, Iterable
-from typing import Any, Callable, Generic, Optional, TypeVar
+from typing import Any, Callable, Generic, Optional, TypeVar, Union
 from weakref import WeakKeyDictionary
 
 from mneme import _mneme
-from mneme.errors import DeadlineError, MnemeError
+from mneme.deferred import Deferred, DeferredJob
+from mneme.errors import DeadlineError
 
 T = TypeVar("T")
+Job = Union[_mneme.Job, DeferredJob]
 
 #: Calls that nobody has asked about are kept for `flush`. From this many on, and whenever there are
 #: twice as many again, those that went well are forgotten.
@@ -43,7 +45,7 @@ class Call(Coroutine[Any, Any, T], Generic[T]):
     other: a pull brings nothing, each part of a push is applied once or not at all.
     """
 
-    def __init__(self, job: _mneme.Job, finish: Callable[[Any], T]) -> None:
+    def __init__(self, job: Job, finish: Callable[[Any], T]) -> None:
         self._job = job
         self._finish = finish
         self._asked = False
@@ -113,6 +115,13 @@ class Call(Coroutine[Any, Any, T], Generic[T]):
             self._steps.close()
 
 
+def raise_first(errors: list[Any]) -> None:
+    """Raises the first error, with the rest in its `others`. A shared one is listed once."""
+    if errors:
+        errors[0].others = list(dict.fromkeys(errors))[1:]
+        raise errors[0]
+
+
 def _raiser(error: Exception) -> Callable[[], Any]:
     def again() -> Any:
         raise error
@@ -129,9 +138,10 @@ class Pushes:
 
     def __init__(self) -> None:
         self._calls: dict[Call[_mneme.Pushed], str] = {}
-        self._queued: dict[str, deque[tuple[_mneme.Job, int]]] = {}
+        self._queued: dict[str, deque[tuple[Job, int]]] = {}
         """Each table's latest pushes, each with the bytes of all up to it."""
         self._full = KEPT
+        self.deferred = Deferred()
 
     def wait_for_room(self, table: str) -> None:
         """Waits, without the GIL, until another push to the table may begin."""
@@ -173,18 +183,16 @@ class Pushes:
             if call.done() and not self._is_over(call):
                 try:
                     call.result()
-                except MnemeError as error:
+                except Exception as error:
                     errors.append(error)
         self.is_empty()
-        if errors:
-            errors[0].others = errors[1:]
-            raise errors[0]
+        raise_first(errors)
         if running:
             raise DeadlineError(f"{running} of the pushes have not ended within {timeout} s")
 
     def forget(self) -> None:
         """They belong to the process that this one was forked from."""
-        self._calls, self._queued = {}, {}
+        self._calls, self._queued, self.deferred = {}, {}, Deferred()
 
     def is_empty(self) -> bool:
         """Forgets what went well. Whether nothing is left to wait for or to tell."""
@@ -221,7 +229,7 @@ def drain(clients: Iterable[Pushes]) -> bool:
 def _why(call: Call[Any]) -> str:
     try:
         call.result(0)
-    except MnemeError as error:
+    except Exception as error:
         return str(error)
     return "it ended in time after all"
 
@@ -247,8 +255,11 @@ _loops: WeakKeyDictionary[asyncio.AbstractEventLoop, _Loop] = WeakKeyDictionary(
 os.register_at_fork(after_in_child=_loops.clear)
 
 
-async def _ended(job: _mneme.Job) -> None:
+async def _ended(given: Job) -> None:
     """Waits until a call has ended."""
+    job = await given.begun() if isinstance(given, DeferredJob) else given
+    if job is None:
+        return
     loop = asyncio.get_running_loop()
     own = _loops.get(loop)
     if own is None:

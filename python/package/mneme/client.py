@@ -234,6 +234,7 @@ class Client(Bundles, Caches):
         has the rest; each has its `table` and its own `resume()`. All other tables are applied.
         """
         wanted = many.pushes(self, pushes, mode, step, lr)
+        deadline = self._pushes.deferred.wait(self._link, [own[0].name for own in wanted], deadline)
         return many.collect(pushes, _mneme.push_many(self._link, wanted, deadline))
 
     def push_many_async(
@@ -251,10 +252,19 @@ class Client(Bundles, Caches):
         `Table.push_async` does.
         """
         wanted = many.pushes(self, pushes, mode, step, lr)
-        for push in wanted:
-            self._pushes.wait_for_room(push[0].name)
-        begun = zip(wanted, _mneme.begin_pushes(self._link, wanted, deadline))
-        return many.Calls(pushes, [push[0]._pushing(job) for push, job in begun])
+        return many.Calls(pushes, self._begin_pushes(wanted, deadline))
+
+    def _begin_pushes(
+        self, pushes: Sequence[tuple[Any, ...]], deadline: Optional[float]
+    ) -> Sequence[Call[_mneme.Pushed]]:
+        """The calls of background pushes, which `flush` waits for."""
+        for table, *_ in pushes:
+            self._pushes.wait_for_room(table.name)
+        jobs = self._pushes.deferred.begin(self._link, pushes, deadline)
+        calls = [Call(job, lambda pushed: pushed) for job in jobs]
+        for (table, *_), call in zip(pushes, calls):
+            self._pushes_on(table.name, call)
+        return calls
 
     def create_table(
         self,
@@ -697,11 +707,13 @@ class Client(Bundles, Caches):
         It waits `timeout` seconds, or the client's deadline, for the table's views to be closed,
         and then raises an error that names their holders. `force` makes the views invalid.
         """
+        # An earlier push by name must not open a later table of this name.
+        self._pushes.deferred.wait(self._link, [name], None)
         views.drop(self._link, name, force, timeout)
 
     def erase(
         self,
-        tables: Union[str, Sequence[str]],
+        tables: Union[str, Table, Sequence[Union[str, Table]]],
         keys: Any,
         *,
         dry_run: bool = False,
@@ -720,7 +732,8 @@ class Client(Bundles, Caches):
         """
         if keys is None:
             raise TypeError("keys: an array or a list of keys is wanted")
-        names = [tables] if isinstance(tables, str) else list(tables)
+        given = [tables] if isinstance(tables, (str, Table)) else tables
+        names = [own._checked_name() if isinstance(own, Table) else own for own in given]
         wanted = keys_to_delete(keys, "keys")
         report = json.loads(
             _mneme.erase(self._link, names, wanted, dry_run, release_mutable, deadline)

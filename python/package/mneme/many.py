@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Optional, TypeVar, Union
 
-from mneme.calls import Call
-from mneme.errors import InvalidError, MnemeError
+from mneme.calls import Call, raise_first
+from mneme.errors import InvalidError
 from mneme.table import Table
 
 if TYPE_CHECKING:
@@ -59,7 +59,13 @@ def _tables(client: Client, given: Mapping[Any, Any]) -> list[Table]:
     for table in _mapping(given):
         if not isinstance(table, (str, Table)):
             raise TypeError(f"the dict's key {table!r} is no table: give a Table or its name")
-    return [Table(client, table, False) if isinstance(table, str) else table for table in given]
+    return [_named(client, table) if isinstance(table, str) else table for table in given]
+
+
+def _named(client: Client, name: str) -> Table:
+    table = Table(client, name, False)
+    table._is_name = True
+    return table
 
 
 def _each(name: str, option: Any, tables: Mapping[Any, Any], default: Any) -> list[Any]:
@@ -73,10 +79,7 @@ def _each(name: str, option: Any, tables: Mapping[Any, Any], default: Any) -> li
 
 def collect(tables: Iterable[Target], outcomes: Sequence[Any]) -> dict[Target, Any]:
     """The results by table. Raises the first error, with the rest in its `others`."""
-    errors = [outcome for outcome in outcomes if isinstance(outcome, MnemeError)]
-    if errors:
-        errors[0].others = errors[1:]
-        raise errors[0]
+    raise_first([outcome for outcome in outcomes if isinstance(outcome, Exception)])
     return dict(zip(tables, outcomes))
 
 
@@ -115,5 +118,5 @@ class Calls(Call[dict[Target, Any]]):
 def _outcome(call: Call[Any]) -> Any:
     try:
         return call.result()
-    except MnemeError as error:
+    except Exception as error:
         return error

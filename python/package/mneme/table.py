@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 Array = npt.NDArray[Any]
 
-#: What `mneme.Table` has from its Rust half for this package alone.
+#: What `mneme.Table` has for this package alone.
 _INNER = frozenset({"begin_pull", "begin_push", "begin_scan", "locate"})
 
 
@@ -58,6 +58,8 @@ class Table(_mneme.Table):
     _client: Client
     _current: Optional[Table] = None
     _is_of_bundle = False
+    #: Whether it stands for a name in one call.
+    _is_name = False
 
     def __new__(
         cls,
@@ -187,11 +189,27 @@ class Table(_mneme.Table):
         with_status = return_status or has_defaults
         return Call(self.begin_pull(keys, missing, deadline, out, with_status), finish)
 
-    def _pushing(self, job: _mneme.Job) -> Call[_mneme.Pushed]:
-        """The call of a background push, which `flush` waits for."""
-        call: Call[_mneme.Pushed] = Call(job, lambda pushed: pushed)
-        self._client._pushes_on(self.name, call)
-        return call
+    def push(
+        self,
+        keys: npt.ArrayLike,
+        values: Optional[npt.ArrayLike] = None,
+        mode: Mode = "gradient",
+        step: Optional[int] = None,
+        deadline: Optional[float] = None,
+        *,
+        lr: Optional[float] = None,
+    ) -> _mneme.Pushed:
+        deadline = self._client._pushes.deferred.wait(self._client._link, [self.name], deadline)
+        return super().push(keys, values, mode, step, deadline, lr=lr)
+
+    push.__doc__ = _mneme.Table.push.__doc__
+
+    def begin_push(
+        self, keys: Any, values: Any, mode: Any, step: Any, deadline: Any, lr: Any = None
+    ) -> Any:
+        """Begins a push in the background. Use `push_async`, which `flush` knows of."""
+        push = (self, keys, values, mode, step, lr)
+        return _mneme.begin_pushes(self._client._link, [push], deadline)[0]
 
     def push_async(
         self,
@@ -208,8 +226,7 @@ class Table(_mneme.Table):
         The arrays are copied first: they may be changed at once. While 64 MiB of earlier pushes to
         the table have not ended, it first waits for them, which also holds up an event loop.
         """
-        self._client._pushes.wait_for_room(self.name)
-        return self._pushing(self.begin_push(keys, values, mode, step, deadline, lr))
+        return self._client._begin_pushes([(self, keys, values, mode, step, lr)], deadline)[0]
 
     def flush(self, timeout: Optional[float] = None) -> None:
         """Waits until all background pushes to this table have ended.
@@ -465,9 +482,8 @@ class Table(_mneme.Table):
         deadline: Optional[float] = None,
     ) -> dict[str, Any]:
         """Erases rows from this table and all its versions: see `Client.erase`."""
-        name = self._checked_name()
         return self._client.erase(
-            name, keys, dry_run=dry_run, release_mutable=release_mutable, deadline=deadline
+            self, keys, dry_run=dry_run, release_mutable=release_mutable, deadline=deadline
         )
 
     def recover(

@@ -1,0 +1,229 @@
+"""Background pushes from an event loop to tables that are not open yet.
+
+Their arguments can be checked only once the catalogue has described the table. A thread waits for
+that instead of the loop, and then begins the pushes as their caller would have.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextlib
+import os
+import threading
+import time
+import weakref
+from collections.abc import Iterable, Mapping, Sequence
+from concurrent.futures import Future
+from queue import SimpleQueue
+from typing import Any, Optional, Union
+
+import numpy as np
+
+from mneme import _mneme, dlpack
+from mneme.errors import DeadlineError, MnemeError
+
+#: What is counted for each number or string in a list.
+ITEM_BYTES = 32
+
+
+class DeferredCall:
+    """The pushes of one call: each is a table, keys, values, a mode, a step and a rate."""
+
+    def __init__(self, link: _mneme.Link, given: Sequence[Any], deadline: Optional[float]) -> None:
+        self.link, self.seconds = link, link.deadline(deadline)
+        self.pushes = [(table, *map(_copy, arguments)) for table, *arguments in given]
+        self.called_at = time.monotonic()
+        self.until = self.called_at + self.seconds
+        self.process = os.getpid()
+        self.is_cancelled = False
+        #: The pushes' jobs, or why none has begun.
+        self.begun: Future[Union[list[_mneme.Job], Exception]] = Future()
+
+    def begin(self, opened: dict[str, tuple[float, Any]]) -> None:
+        """`opened` has the tables that earlier calls have named, and when they were asked for."""
+        pushes, self.pushes, now = self.pushes, [], time.monotonic()
+        if now >= self.until:
+            self.begun.cancel()
+        if not self.begun.set_running_or_notify_cancel():
+            return
+        for at, (table, *arguments) in enumerate(pushes):
+            if table._is_name:
+                asked_at, earlier = opened.get(table.name, (0.0, table))
+                if asked_at > self.called_at and earlier._is_open():
+                    pushes[at] = (earlier, *arguments)
+                else:
+                    opened[table.name] = now, table
+        try:
+            self.begun.set_result(_mneme.begin_pushes(self.link, pushes, self.until - now))
+        except Exception as error:
+            self.begun.set_result(error)
+
+    def is_settled(self) -> bool:
+        """Whether its pushes have begun, or never will."""
+        if time.monotonic() >= self.until:
+            self.begun.cancel()  # It may be queued behind a call with a longer deadline.
+        return self.begun.done()
+
+    def left(self) -> float:
+        """For how long to wait before `is_settled` is asked again."""
+        left = self.until - time.monotonic()
+        return self.seconds if self.begun.running() else max(left, 0.0)
+
+    def wait(self, until: float) -> bool:
+        """Waits until it is settled, and returns whether it is."""
+        ended = concurrent.futures.CancelledError, concurrent.futures.TimeoutError
+        while not self.is_settled() and (left := until - time.monotonic()) > 0:
+            with contextlib.suppress(*ended):
+                self.begun.result(min(left, self.left()))
+        return self.begun.done()
+
+
+class DeferredJob:
+    """Stands for the job of one push of a deferred call."""
+
+    def __init__(self, call: DeferredCall, at: int) -> None:
+        self._call, self._at, self._table = call, at, call.pushes[at][0].name
+        self.bytes = _bytes(call.pushes[at][1:3])
+
+    def _job(self) -> Union[_mneme.Job, Exception, None]:
+        """The job, or why there will be none. `None` while that is not known."""
+        call = self._call
+        if call.process != os.getpid():
+            raise MnemeError("the call was begun by the process that this one was forked from")
+        if not call.is_settled():
+            return None
+        if not call.begun.cancelled():
+            begun = call.begun.result()
+            return begun[self._at] if isinstance(begun, list) else begun
+        if call.is_cancelled:
+            return MnemeError(f"the push to table '{self._table}' was cancelled")
+        return _not_sent(self._table, call.seconds)
+
+    async def begun(self) -> Optional[_mneme.Job]:
+        """Waits for the job. `None` if there is none."""
+        while (job := self._job()) is None:
+            await asyncio.wait([asyncio.wrap_future(self._call.begun)], timeout=self._call.left())
+        return None if isinstance(job, Exception) else job
+
+    def done(self) -> bool:
+        job = self._job()
+        return job is not None and (isinstance(job, Exception) or job.done())
+
+    def failed(self) -> bool:
+        job = self._job()
+        return job is not None and (isinstance(job, Exception) or job.failed())
+
+    def wait(self, timeout: Optional[float] = None) -> bool:
+        until = float("inf") if timeout is None else time.monotonic() + timeout
+        if self._job() is None:
+            self._call.wait(until)
+        if isinstance(job := self._job(), _mneme.Job):
+            return job.wait(None if timeout is None else max(0.0, until - time.monotonic()))
+        return job is not None
+
+    def cancel(self) -> None:
+        def cancel_job(_: object) -> None:
+            if isinstance(job := self._job(), _mneme.Job):
+                job.cancel()
+
+        if self._call.process == os.getpid():
+            self._call.is_cancelled |= not self._call.is_settled()
+            self._call.begun.cancel()
+            self._call.begun.add_done_callback(cancel_job)
+
+    def take(self) -> Any:
+        job = self._job()
+        if isinstance(job, _mneme.Job):
+            return job.take()
+        raise job or MnemeError("the push has not begun")
+
+
+class Deferred:
+    """The calls of one client that wait for its thread, which begins them in their order."""
+
+    def __init__(self) -> None:
+        self._queue: Optional[SimpleQueue[Optional[DeferredCall]]] = None
+        self._waiting: dict[Future[Any], tuple[DeferredCall, set[str]]] = {}
+
+    def begin(
+        self, link: _mneme.Link, pushes: Sequence[Any], deadline: Optional[float]
+    ) -> Sequence[Union[_mneme.Job, DeferredJob]]:
+        """Begins a call's pushes now, unless that would hold up an event loop."""
+        names = [push[0].name for push in pushes]
+        is_ready = all(push[0]._is_open() for push in pushes) and not self._before(names)
+        if is_ready or asyncio._get_running_loop() is None or not (queue := self._start()):
+            return _mneme.begin_pushes(link, list(pushes), self.wait(link, names, deadline))
+        call, waiting = DeferredCall(link, pushes, deadline), self._waiting
+        jobs = [DeferredJob(call, at) for at in range(len(pushes))]
+        waiting[call.begun] = call, _without_tenants(names)
+        call.begun.add_done_callback(waiting.pop)
+        queue.put(call)
+        return jobs
+
+    def wait(
+        self, link: _mneme.Link, names: Sequence[str], deadline: Optional[float]
+    ) -> Optional[float]:
+        """Waits until earlier pushes to these tables have begun. Returns the deadline's rest."""
+        if not self._waiting or not self._before(names):
+            return deadline
+        seconds = link.deadline(deadline)
+        until = time.monotonic() + seconds
+        for call in self._before(names):
+            call.wait(until)
+        if (left := until - time.monotonic()) <= 0:
+            raise _not_sent(names[0], seconds)
+        return left
+
+    def _before(self, names: Sequence[str]) -> list[DeferredCall]:
+        own = _without_tenants(names) if self._waiting else set()
+        waiting = self._waiting.copy().values()
+        return [call for call, tables in waiting if not own.isdisjoint(tables)]
+
+    def _start(self) -> Optional[SimpleQueue[Optional[DeferredCall]]]:
+        """The thread's queue. `None` if no thread can be started, as when the interpreter ends."""
+        if self._queue is None:
+            queue: SimpleQueue[Optional[DeferredCall]] = SimpleQueue()
+            with contextlib.suppress(RuntimeError):
+                threading.Thread(None, _begin_all, "mneme-open", [queue], daemon=True).start()
+                weakref.finalize(self, queue.put, None).atexit = False
+                self._queue = self._queue or queue
+        return self._queue
+
+
+def _begin_all(queue: SimpleQueue[Optional[DeferredCall]]) -> None:
+    opened: dict[str, tuple[float, Any]] = {}
+    while call := queue.get():
+        call.begin(opened)
+        del call
+        if queue.empty():
+            opened.clear()
+
+
+def _not_sent(table: str, seconds: float) -> DeadlineError:
+    why = f"no answer from the catalogue within {seconds:g} s"
+    error = DeadlineError(f"nothing was sent to table '{table}': {why}")
+    error.table = table
+    return error
+
+
+def _without_tenants(names: Iterable[str]) -> set[str]:
+    """A table may be named with or without its tenant."""
+    return {name.rpartition("/")[2] for name in names}
+
+
+def _copy(given: Any) -> Any:
+    """Copies an argument, so that the caller may change the original."""
+    if given is None or isinstance(given, (int, float, str, bytes, np.generic)):
+        return given
+    if hasattr(given, "__array__") or dlpack.is_tensor(given):
+        return dlpack.as_array(given).copy()
+    if isinstance(given, Mapping):
+        return {name: _copy(own) for name, own in given.items()}
+    return [_copy(own) for own in given] if isinstance(given, Iterable) else given
+
+
+def _bytes(copied: Any) -> int:
+    if isinstance(copied, (list, tuple, dict)):
+        return sum(map(_bytes, copied.values() if isinstance(copied, dict) else copied))
+    return copied.nbytes if isinstance(copied, np.ndarray) else ITEM_BYTES
