@@ -274,6 +274,15 @@ def test_pushes_by_name_belong_to_the_table_of_their_time(cluster, name) -> None
     cluster.close()
 
 
+def test_a_push_that_a_close_leaves_behind_names_the_catalogue(hung) -> None:
+    async def push():
+        hung.push_many_async({"mutable": ([1], [[1]])})
+
+    asyncio.run(push())
+    with pytest.warns(RuntimeWarning, match="the catalogue does not answer"):
+        hung.close()
+
+
 def test_a_closed_client_refuses_a_push_from_an_event_loop_at_once(nodes) -> None:
     async def push():
         client.push_many_async({"mutable": ([1], [[1]])})

@@ -221,12 +221,16 @@ def drain(clients: Iterable[Pushes]) -> bool:
     lost = len(waiting) + len(unheard)
     if lost:
         what = "a background push was" if lost == 1 else f"{lost} background pushes were"
-        why = _why(unheard[0]) if unheard else "its node does not answer"
+        why = _why((unheard or waiting)[0])
         warnings.warn(f"{what} not confirmed: {why}", RuntimeWarning, stacklevel=2)
     return not waiting
 
 
 def _why(call: Call[Any]) -> str:
+    if isinstance(call._job, DeferredJob) and not call._job.is_settled():
+        return "the catalogue does not answer, so its table is not open yet"
+    if not call.done():
+        return "its node does not answer"
     try:
         call.result(0)
     except Exception as error:

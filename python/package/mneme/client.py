@@ -232,6 +232,7 @@ class Client(Bundles, Caches):
 
         The call is not atomic. It raises the error of the first table that failed, whose `others`
         has the rest; each has its `table` and its own `resume()`. All other tables are applied.
+        But nothing is sent if a table cannot be opened, or an array has the wrong type or shape.
         """
         wanted = many.pushes(self, pushes, mode, step, lr)
         deadline = self._pushes.deferred.wait(self._link, [own[0].name for own in wanted], deadline)

@@ -100,6 +100,9 @@ class DeferredJob:
             return MnemeError(f"the push to table '{self._table}' was cancelled")
         return _not_sent(self._table, call.seconds)
 
+    def is_settled(self) -> bool:
+        return self._call.is_settled()
+
     async def begun(self) -> Optional[_mneme.Job]:
         """Waits for the job. `None` if there is none."""
         while (job := self._job()) is None:
