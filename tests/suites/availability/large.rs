@@ -43,9 +43,12 @@ fn large_node(variables: &str) -> Fleet {
 #[test]
 fn a_restarted_node_writes_only_what_it_has_missed() {
     let mut fleet = Fleet::start(&[24, 24]);
-    write_rows(&fleet, "rows", 16_000, 256, 1.0);
-    fleet.ok("import t rows.npy --keys keys.npy --create --replicas 2 --shards 2");
+    fleet.ok("table create t --kind hashed --dtype f32 --dim 256 --replicas 2 --shards 2");
     let rows = Rows::open(&fleet.client(), "t");
+    // In small pushes, because a backup keeps twice the memory of a push ready.
+    for keys in Vec::from_iter(0..16_000).chunks(1000) {
+        rows.assign(keys, &vec![1.0; 256_000]);
+    }
     for node in [1, 0] {
         fleet.stop(node);
         rows.assign(&Vec::from_iter(0..100), &[node as f32; 25_600]);
