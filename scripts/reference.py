@@ -277,11 +277,11 @@ def members(cls: type) -> Iterator[tuple[str, Any]]:
     """The public methods and properties that a class or its native base defines."""
     hidden = getattr(sys.modules.get(cls.__module__), "_INNER", ())
     owners = [cls, *(base for base in cls.__bases__ if base.__name__ == cls.__name__)]
-    for owner in reversed(owners):
-        for name, member in sorted(vars(owner).items()):
-            is_member = inspect.isroutine(member) or inspect.isdatadescriptor(member)
-            if is_member and not name.startswith("_") and name not in hidden:
-                yield name, member
+    listed = {name: own for base in reversed(owners) for name, own in sorted(vars(base).items())}
+    for name, member in listed.items():
+        is_member = inspect.isroutine(member) or inspect.isdatadescriptor(member)
+        if is_member and not name.startswith("_") and name not in hidden:
+            yield name, member
 
 
 def class_text(cls: type) -> Iterator[str]:
