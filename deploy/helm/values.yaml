@@ -1,7 +1,8 @@
-# docs/kubernetes.md explains these values.
+# docs/kubernetes.md explains certificates, clients, updates and scaling.
 
 image:
-  # Build it from deploy/Containerfile, and push it to a registry that your cluster can reach.
+  # A released chart names the released image. In a checkout, build deploy/Containerfile, and push
+  # the image to a registry that your cluster can reach.
   repository: mneme
   # The default is the chart's appVersion. Put it in quotes: YAML reads 1.10 and 012345 as other numbers.
   tag: ""
@@ -13,7 +14,8 @@ clusterDomain: cluster.local
 # The number of the pods' user and group. With `auto` the cluster must assign them, as OpenShift does.
 user: 7400
 
-# For all pods, including those of jobs. Such as sidecar.istio.io/inject: "false".
+# For all pods, including those of jobs. Such as sidecar.istio.io/inject: "false": the sidecar of a
+# service mesh keeps a job from completing.
 podLabels: {}
 podAnnotations: {}
 
@@ -66,9 +68,11 @@ nodes:
   storage:
     size: 20Gi
     className: ""
-  # Keep rows in huge pages of 2 MiB, which the Kubernetes node must have reserved.
+  # Keep rows in huge pages of 2 MiB, which the Kubernetes node must have reserved. They are requested
+  # as hugepages-2Mi. The pod's memory limit includes them too, because some hosts count them against it.
   hugePages: false
   rdma:
+    # The pod then runs as root, with IPC_LOCK.
     enabled: false
     # The value of --rdma.
     device: auto
@@ -88,7 +92,8 @@ nodes:
   # Further volumes, such as a directory repository or the authority of an S3 server.
   extraVolumes: []
   extraVolumeMounts: []
-  # The resources of each init container.
+  # The resources of each init container. Nodes have no CPU limit, so add a LimitRange if the
+  # namespace has a quota on limits.cpu.
   initResources:
     requests: {cpu: 100m, memory: 64Mi}
   nodeSelector: {}
@@ -106,6 +111,8 @@ console:
   extraVolumeMounts: []
 
 # The Redis gateway. It acts as the client `resp`, which needs a grant on each of its tables.
+# It needs passwordSecret and tlsSecret. A deleted pod serves for 5 s more, so that the Service can
+# stop routing to it.
 resp:
   enabled: false
   replicas: 2

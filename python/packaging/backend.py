@@ -49,7 +49,11 @@ def get_requires_for_build_wheel(config_settings=None):
 def build_wheel(wheel_directory, config_settings=None, metadata_directory=None):
     import maturin
 
-    return maturin.build_wheel(wheel_directory, config_settings, metadata_directory)
+    name = maturin.build_wheel(wheel_directory, config_settings, metadata_directory)
+    notices = pathlib.Path(__file__).with_name("notices.py")
+    wheel = pathlib.Path(wheel_directory, name)
+    subprocess.run([sys.executable, notices, wheel], check=True)
+    return name
 
 
 def prepare_metadata_for_build_wheel(metadata_directory, config_settings=None):

@@ -18,6 +18,7 @@ cc -include "$includedir"/mneme.h /run/user.c "$libdir"/libmneme.so -o /run/user
 systemd-analyze verify "$prefix"/lib/systemd/system/mneme-{meta,server}.service 2>&1
 systemd-analyze verify "$prefix"/lib/systemd/system/mneme-backup.{service,timer} 2>&1
 grep -q "^ExecStart=$prefix/bin/mneme " "$prefix"/lib/systemd/system/mneme-server.service
+grep -q "Apache Arrow" "$prefix"/share/doc/mneme/THIRD-PARTY-NOTICES
 zgrep -q "optimizer" "$prefix"/share/man/man1/mneme-table-create.1.gz
 source "$prefix"/share/bash-completion/completions/mneme
 COMP_WORDS=(mneme table desc) COMP_CWORD=2
@@ -54,6 +55,7 @@ def test_the_deb_installs_and_leaves_the_data(
     # Images of Debian often tell dpkg to leave documentation out.
     install = f"dpkg --path-include='*' --install {packages}/*.deb >&2\n"
     end = """
+    ls /usr/share/doc/libmneme{0,-dev}/THIRD-PARTY-NOTICES >&2
     touch /var/lib/mneme/rows
     dpkg --purge mneme >&2
     test ! -e /usr/bin/mneme -a -e /var/lib/mneme/rows
