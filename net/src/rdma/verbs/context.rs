@@ -79,7 +79,7 @@ impl Context {
                         continue;
                     }
                     if (*device).transport_type.cast_unsigned() != IBV_TRANSPORT_IB {
-                        why = format!("{name} is neither InfiniBand nor RoCE: use QUIC");
+                        why = format!("{name} is neither InfiniBand nor RoCE: use TCP");
                         continue;
                     }
                     match Self::open(library, device, &name) {
