@@ -178,6 +178,10 @@ impl TableRules {
 
     /// Writes the initial row and state of `key`. `words` is scratch space.
     pub fn fresh(&self, key: u64, row: &mut [u8], state: &mut [u8], words: &mut Vec<f32>) {
+        if self.cache.is_some() {
+            // A piece holds no numbers, and computing each byte would take most of a creation.
+            return row.copy_from_slice(&self.default_row);
+        }
         words.resize(self.dim + self.state_bytes / 4, 0.0);
         let (values, made) = words.split_at_mut(self.dim);
         self.init.fill(key, values);
