@@ -3,8 +3,8 @@
 usage: python3 scripts/book_sources.py FOLDER
 
 FOLDER/src gets the README and every file that links lead to from there. Each keeps its path in
-the repository, so the same relative links work in both places. The table of contents is the
-README's section "Documentation".
+the repository, so the same relative links work in both places. The table of contents is that
+of docs/README.md.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import shutil
 import sys
 
 ROOT = pathlib.Path(__file__).resolve().parents[1]
+INDEX = "docs/README.md"
 
 
 def without_code(markdown: str) -> str:
@@ -44,11 +45,12 @@ def linked_files() -> set[pathlib.Path]:
 
 
 def summary() -> str:
-    """mdBook's SUMMARY.md: a part for each heading, and a chapter for each row of its table."""
-    section = (ROOT / "README.md").read_text().split("\n## Documentation\n")[1]
-    lines = ["# Summary", "", "[mneme](README.md)"]
-    for part, chapter in re.findall(r"^### (.*)|^\| (\[.*?\]\(.*?\))", section, re.MULTILINE):
-        lines.append(f"\n# {part}\n" if part else f"- {chapter}")
+    """mdBook's SUMMARY.md: a part for each heading, and a chapter for each item of its list."""
+    index = (ROOT / INDEX).read_text()
+    lines = ["# Summary", "", "[mneme](README.md)", f"[The manual]({INDEX})"]
+    for part, title, link in re.findall(r"^## (.*)|^\* \[(.*?)\]\((.*?)\)", index, re.MULTILINE):
+        path = os.path.normpath(f"docs/{link}")
+        lines.append(f"\n# {part}\n" if part else f"- [{title}]({path})")
     return "\n".join(lines) + "\n"
 
 

@@ -1,4 +1,4 @@
-//! The Rust program of the README. It needs a `mneme dev` with the table `items` made there.
+//! One push and one pull. It needs a `mneme dev` with a table `items` of 4 f32 and an optimizer.
 
 use mneme_client::{ClientSettings, PullOptions, PushMode, PushOptions, blocking::Client};
 

@@ -6,14 +6,13 @@ import dataclasses
 import json
 import pathlib
 import re
-import shlex
 import socket
 from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
 import pytest
-from pages import BUILT, ROOT, Block, Terminal, blocks, shows
+from pages import ROOT, Block, Terminal, blocks, shows
 
 
 @pytest.fixture
@@ -38,10 +37,6 @@ def check_installation(block: Block) -> None:
 def follow(terminal: Terminal, block: Block) -> None:
     if block.directive == "install":
         check_installation(block)
-    elif block.directive.startswith("example "):
-        name = block.directive.removeprefix("example ")
-        assert text(f"client/examples/{name}.rs").endswith(block.code), block.place
-        assert terminal.run(shlex.quote(str(BUILT / "examples" / name)), block.place)
     elif block.directive != "demo" and not block.directive.startswith("needs "):
         terminal.follow(block)
 

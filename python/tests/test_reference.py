@@ -48,8 +48,8 @@ def test_links_lead_to_files_and_headings() -> None:
     assert not broken
 
 
-def test_the_readme_lists_every_page() -> None:
-    """The site has only the pages that the README's section "Documentation" lists."""
+def test_the_index_lists_every_page() -> None:
+    """The site has only the pages that docs/README.md lists."""
     pages = {*(ROOT / "docs").rglob("*.md"), *BOOK["linked_files"]()}
     names = (str(page.relative_to(ROOT)) for page in pages if page.suffix == ".md")
     summary = BOOK["summary"]()

@@ -103,7 +103,7 @@ fn every_key_of_the_deployment_exists() {
     }
 }
 
-/// The README's Rust program calls `ClientSettings::discover`.
+/// The example `quickstart` calls `ClientSettings::discover`.
 #[test]
 fn a_rust_program_finds_the_named_cluster_or_else_the_last_dev() {
     let dev = Dev::start();
