@@ -1,4 +1,4 @@
-"""Runs `vllm_rank.Rank` or `sglang_rank.Rank` in one process for each tensor-parallel rank."""
+"""Runs the `Rank` of a module such as `vllm_rank` in one process for each tensor-parallel rank."""
 
 from __future__ import annotations
 

@@ -18,6 +18,7 @@ without_gpu.stub("torchvision", "sgl_kernel", "jsonschema", "referencing")
 sys.modules["sglang.srt.configs.utils"] = mock.Mock()
 
 from sglang.srt import distributed, runtime_context  # noqa: E402
+from sglang.srt.model_executor.runner_backend_utils import breakable_cuda_graph  # noqa: E402
 from sglang.srt.model_loader.weight_utils import safetensors_weights_iterator  # noqa: E402
 from sglang.srt.models import qwen4_exp  # noqa: E402
 from sglang.srt.plugins import load_plugins  # noqa: E402
@@ -66,3 +67,10 @@ class Rank:
             for module in self.model.children()
         ]
         return torch.stack(rows).flatten(2).float().numpy()
+
+    def breaks(self, offloads: bool) -> int:
+        """How often a step interrupts the capture of a breakable graph."""
+        self.model.config.ple_offload_embedding = offloads
+        with breakable_cuda_graph.use_breakable_capture_recorder(recorder := mock.Mock()):
+            self.step(1)
+        return recorder.register_eager_call.call_count

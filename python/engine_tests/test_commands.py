@@ -46,7 +46,9 @@ def test_sglang(monkeypatch: pytest.MonkeyPatch) -> None:
         if parsed.enable_hi_engram:
             options = json.loads(parsed.hi_engram_config)
             assert options["backend"] == "mneme"
-            assert engram._NO_GRAPHS in " ".join(words)
+            if engram._NO_GRAPHS not in words:
+                assert engram._BREAKABLE in " ".join(words)
+                assert parsed.ple_offload_embedding is False
             assert not parsed.disable_prefill_cuda_graph
             if options.get("load_rows", True):
                 assert parsed.watchdog_timeout >= engram._LOAD_SECONDS

@@ -179,6 +179,14 @@ def test_sglang_that_loads_its_rows_compares_or_uploads_them(cluster, engines, m
     assert cluster.describe("own.layer1.rank1of2")["state"] == "sealed"
 
 
+def test_sglang_breaks_its_graph_at_each_lookup_on_the_main_stream(engines, model):
+    folder, ranks = model("bf16"), engines("sglang")
+    ranks("load", folder, folder.name)
+    assert ranks("breaks", offloads=False) == [2]
+    with pytest.raises(mneme.InvalidError, match="--no-ple-offload-embedding"):
+        ranks("breaks", offloads=True)
+
+
 def test_naming_a_table_is_all_that_vllm_needs(engines):
     qwen4 = ("resolve", "Qwen4ExpForCausalLM", [2])
     assert engines("vllm", plain=True)(*qwen4) == [False]

@@ -9,6 +9,7 @@ import sys
 import time
 from contextlib import ExitStack
 from typing import Any
+from unittest import mock
 
 import mneme
 import numpy as np
@@ -16,6 +17,7 @@ import pytest
 import torch
 from engine import weights
 from sglang.srt.mem_cache import engram as storages
+from sglang.srt.model_executor.runner_backend_utils import breakable_cuda_graph as graphs
 from sglang.srt.plugins import load_plugins
 
 load_plugins()
@@ -43,6 +45,19 @@ def test_looked_up_rows_equal_the_table_s(cluster: mneme.Embedded, name: str) ->
         while time.monotonic() < end:
             assert storage.lookup(torch.tensor([1])).any()
     storage.close()
+
+
+def test_each_replay_of_a_breakable_graph_pulls_into_the_captured_buffer(name: str) -> None:
+    storage, ids = create(name), torch.tensor([[0, 1]])
+    storage.initialize(weights(1))
+    recorder = mock.Mock(retain_for_replay=lambda value: value)
+    with graphs.use_breakable_capture_recorder(recorder):
+        rows = storage.lookup(ids)
+    (replay,) = recorder.register_eager_call.call_args.args
+    for step in ([3, 999], [7, 7]):
+        ids[0] = torch.tensor(step)
+        replay()
+        assert torch.equal(rows, weights(1)[ids])
 
 
 def test_the_table_wins(name: str) -> None:

@@ -1,4 +1,4 @@
-"""The plug-in by which vLLM reads Qwen4's n-gram rows from a table. See docs/engram-models.md.
+"""The plug-in by which vLLM reads a model's n-gram rows from a table. See docs/engram-models.md.
 
 Every process of vLLM imports this module. It stands outside the package `mneme`, so that a process
 without a table loads nothing else.
@@ -14,9 +14,10 @@ def register() -> None:
     if not os.environ.get(VARIABLE):
         return
     try:
-        from mneme_vllm import embedding
+        from mneme_vllm import deepseek, embedding
 
         embedding.install()
+        deepseek.install()
     except (ImportError, AttributeError) as error:
         raise unsupported(error) from error
 

@@ -1,5 +1,5 @@
-"""Takes the place of vLLM's `disk_offload`, which allocates no rows and stages those of each step
-outside its CUDA graphs."""
+"""Refuses the models that would not read the table. For Qwen4 it takes the place of vLLM's
+`disk_offload`, which allocates no rows and stages those of each step outside its CUDA graphs."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _OVERRIDDEN = (
 #: Lists the variables that vLLM hands to its workers under Ray.
 _RAY_PREFIXES = "VLLM_RAY_EXTRA_ENV_VAR_PREFIXES_TO_COPY"
 
-_log = init_logger("vllm.mneme")
+log = init_logger("vllm.mneme")
 
 
 @functools.cache
@@ -45,20 +45,30 @@ def install() -> None:
     for name in _OVERRIDDEN:
         getattr(_DiskOffload, name)
     _DiskOffload.register_oot(TableEmbedding)
-    qwen4.wrap(VllmConfig, "_resolve_and_verify_engram_config", _choose_disk_offload)
+    qwen4.wrap(VllmConfig, "_resolve_and_verify_engram_config", _configure)
     qwen4.wrap(_ngrams.Qwen4ExpNGramEmbedding, "__init__", _build)
     os.environ[_RAY_PREFIXES] = f"{os.environ.get(_RAY_PREFIXES, '')},MNEME_".lstrip(",")
 
 
-def _choose_disk_offload(verify: Callable[[Any], None], config: Any) -> None:
-    """A draft model's configuration inherits the choice, and is left alone."""
-    chosen = config.engram_config or EngramConfig()
-    if config.model_config is not None and not chosen.disk_offload:
-        if not getattr(config.model_config.hf_text_config, "ple_layer_ids", None):
-            raise _unused(f"{config.model_config.architecture} has no n-gram rows of Qwen4")
+def _configure(verify: Callable[[Any], None], config: Any) -> None:
+    """Chooses the `--engram-config` with which the model reads the table."""
+    model, chosen = config.model_config, config.engram_config or EngramConfig()
+    if (drafts := config.speculative_config) and model is drafts.draft_model_config:
+        model = drafts.target_model_config
+    if model is not None and not chosen.disk_offload:
+        is_deepseek = model.architecture == "DeepseekV41ForCausalLM"
+        layers = "engram_layer_ids" if is_deepseek else "ple_layer_ids"
+        if not getattr(model.hf_text_config, layers, None):
+            raise _unused(f"{model.architecture} has no n-gram rows of Qwen4 or DeepSeek-V4.1")
         if chosen.peer_group_size:
             raise _unused("--engram-config has peer_group_size")
-        config.engram_config = dataclasses.replace(chosen, disk_offload=True)
+        if is_deepseek and not current_platform.is_cuda():
+            raise _unused("mneme serves DeepSeek-V4.1 only on NVIDIA GPUs")
+        # DeepSeek's two settings prepare host memory for rows.
+        changes = {"dp_shared_memory": False, "use_thp": False}
+        config.engram_config = dataclasses.replace(
+            chosen, **(changes if is_deepseek else {"disk_offload": True})
+        )
     verify(config)
 
 
@@ -86,13 +96,19 @@ def _unused(why: str) -> InvalidError:
 _steps: weakref.WeakValueDictionary[str, Step] = weakref.WeakValueDictionary()
 
 
+def shared_step() -> Step:
+    """The step of the table that the environment names."""
+    name = os.environ[VARIABLE]
+    step = _steps[name] = _steps.get(name) or Step(connect().table(name))
+    return step
+
+
 class TableEmbedding(_DiskOffload):
     """The n-gram rows of one layer. Every rank reads all the rows of its step."""
 
     def attach(self, module: Any, config: Any, index: int) -> None:
         """Opens and checks the table, before any weights are loaded."""
-        name = os.environ[VARIABLE]
-        self._step = _steps[name] = _steps.get(name) or Step(connect().table(name))
+        self._step = shared_step()
         self._table = qwen4.ModelTable(self._step.table)
         self._table.check_config(config)
         buffers = [host for _, host in self._planes.values()]
@@ -116,7 +132,7 @@ class TableEmbedding(_DiskOffload):
         # This finds a missing grant or a lost shard at the start, and opens the connections.
         rows = self._layer.rows
         self._step.table.pull(np.random.default_rng(0).integers(rows.start, rows.stop, 1 << 12))
-        _log.info("%s reads mneme table '%s'", self.prefix, self._step.table.name)
+        log.info("%s reads mneme table '%s'", self.prefix, self._step.table.name)
 
     def copy_ids_to_host(self, ids: torch.Tensor) -> None:
         """vLLM calls this for all layers of a step, and awaits the copies, before it gathers."""

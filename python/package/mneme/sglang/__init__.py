@@ -5,10 +5,12 @@ SGLang calls `register` in each of its processes, through the entry point of thi
 
 from __future__ import annotations
 
-import importlib
+import importlib.util
 import json
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Optional
+
+from mneme.adapters import log
 
 if TYPE_CHECKING:
     from mneme.sglang.engram import EngramStorage
@@ -30,17 +32,78 @@ def register() -> None:
     """Makes `--hi-engram-config` accept the back end "mneme"."""
     from sglang.srt.plugins.hook_registry import HookRegistry, HookType
 
-    target = "sglang.srt.mem_cache.engram.create_storage"
-    HookRegistry.register(target, _create_storage, HookType.AROUND)
+    # An earlier SGLang has no `--hi-engram-config`, which the hooks read.
+    if importlib.util.find_spec("sglang.srt.mem_cache.engram") is None:
+        return
+    loader = "model_executor.model_runner_components.load_model_utils"
+    hooks: dict[str, Callable[..., Any]] = {
+        "mem_cache.engram.create_storage": _create_storage,
+        "layers.engram.EngramEmbedding.__init__": _build_embedding,
+        "layers.engram.Engram.__init__": _build_engram,
+        f"{loader}.load_model_with_memory_saver": _load_model,
+    }
+    for target, hook in hooks.items():
+        HookRegistry.register(f"sglang.srt.{target}", hook, HookType.AROUND)
 
 
-def _create_storage(original: Callable[..., Any], config: Optional[str] = None) -> Any:
+def _options(config: Optional[str]) -> Optional[dict[str, Any]]:
+    """The other options of a `--hi-engram-config` whose back end is mneme."""
     try:
         options = json.loads(config or "{}")
     except (TypeError, ValueError):
-        options = None
-    if not isinstance(options, dict) or options.pop("backend", None) != "mneme":
+        return None
+    return options if isinstance(options, dict) and options.pop("backend", 0) == "mneme" else None
+
+
+def _selected() -> Optional[dict[str, Any]]:
+    """The options, if this server reads its Engram rows from mneme."""
+    from sglang.srt.runtime_context import get_memory
+
+    return _options(get_memory().hi_engram_config) if get_memory().enable_hi_engram else None
+
+
+def _create_storage(original: Callable[..., Any], config: Optional[str] = None) -> Any:
+    if (options := _options(config)) is None:
         return original(config)
     from mneme.sglang.engram import from_options
 
     return from_options(options)
+
+
+def _build_embedding(construct: Callable[..., None], embed: Any, *given: Any, **named: Any) -> None:
+    """SGLang does not ask `create_storage` for the rows of DeepSeek."""
+    if (options := _selected()) is None:
+        construct(embed, *given, **named)
+        return
+    from mneme.sglang.deepseek import TableBackend
+
+    TableBackend(options, *given, **named).install_params(embed)
+
+
+def _build_engram(
+    construct: Callable[..., None], module: Any, config: Any, *given: Any, **named: Any
+) -> None:
+    """SGLang does not tell DeepSeek's embedding the size of the vocabulary."""
+    construct(module, config, *given, **named)
+    if _selected() is not None:
+        module.embed._offload_backend.check_config(config)
+
+
+def _load_model(load: Callable[..., Any], **named: Any) -> Any:
+    """Warns if mneme was named for Engram rows, and the model will not read them from it."""
+    from sglang.srt.runtime_context import get_memory
+
+    options, why = _options(get_memory().hi_engram_config), None
+    if options is not None and not named["is_draft_worker"]:
+        text = named["model_config"].hf_text_config
+        layers = "engram_layer_ids" if "deepseek_v4" in text.model_type else "ple_layer_ids"
+        if not get_memory().enable_hi_engram:
+            why = "--enable-hi-engram is missing: add it"
+        elif not getattr(text, layers, None):
+            why = (
+                f"this {text.model_type} model has no n-gram rows of Qwen4 or DeepSeek-V4.1: "
+                "leave --hi-engram-config out"
+            )
+    if why:
+        log.warning("SGLang loads the model's own rows, and none from mneme, because %s", why)
+    return load(**named)

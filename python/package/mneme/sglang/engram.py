@@ -15,6 +15,9 @@ import numpy as np
 import numpy.typing as npt
 import torch
 from sglang.srt.mem_cache.hicache_storage import HiCacheEngramStorage
+from sglang.srt.model_executor.runner_backend_utils.breakable_cuda_graph import (
+    breakable_cuda_graph as graphs,
+)
 
 from mneme import _mneme, qwen4
 from mneme.adapters import log
@@ -41,6 +44,7 @@ _POLL_SECONDS = 0.1
 
 #: Prefill graphs of the default kind, `breakable`, leave the lookup out of their capture.
 _NO_GRAPHS = "--disable-decode-cuda-graph"
+_BREAKABLE = "--cuda-graph-backend-decode breakable"
 
 
 def from_options(options: Mapping[str, Any]) -> EngramStorage:
@@ -129,10 +133,23 @@ class EngramStorage(HiCacheEngramStorage):
         """The rows of `ids`, on their device; zeros for -1. A failure is an exception."""
         if ids.dtype not in (torch.int32, torch.int64):
             raise TypeError(f"ids have dtype {ids.dtype}: int32 or int64 is wanted")
+        # With this setting Qwen4 looks rows up on a side stream, where a graph cannot break.
+        is_captured = self._module and graphs.get_breakable_capture_recorder() is not None
+        if is_captured and self._module.config.ple_offload_embedding:
+            raise InvalidError(f"with mneme, {_BREAKABLE} needs --no-ple-offload-embedding")
+        return self._read(ids)
+
+    def _new_rows(self, ids: torch.Tensor) -> torch.Tensor:
+        """The buffer that each replay of a breakable graph fills."""
+        table, _, _ = self._rows or self._open()
+        return torch.empty(*ids.shape, _row_bytes(table), dtype=torch.uint8, device=ids.device)
+
+    @graphs.eager_on_graph(output_factory=_new_rows)
+    def _read(self, ids: torch.Tensor) -> torch.Tensor:
         if ids.is_cuda and torch.cuda.is_current_stream_capturing():
             raise InvalidError(
-                f"a lookup in mneme cannot be captured: use {_NO_GRAPHS}, and no other "
-                "--cuda-graph-backend-prefill than breakable"
+                f"a lookup in mneme cannot be captured: use {_NO_GRAPHS} or {_BREAKABLE}, and no "
+                "other --cuda-graph-backend-prefill than breakable"
             )
         table, first, count = self._rows or self._open()
         local = ids.cpu().numpy().reshape(-1).astype(np.int64)
