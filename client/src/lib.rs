@@ -179,9 +179,9 @@ pub use options::{
     Transport, Values, WhereReport,
 };
 pub use paths::adapter::RdmaStats;
-#[doc(hidden)]
-pub use paths::frames::batch::together;
 pub use paths::frames::rdma_test::RdmaPortTest;
+#[doc(hidden)]
+pub use paths::frames::together::together;
 #[doc(hidden)] // the simulation counts leases with it
 pub use paths::lease;
 pub use push::PushOrder;

@@ -6,7 +6,7 @@ use zerocopy::IntoBytes;
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::options::{PullOptions, PushReport, Values};
-use crate::paths::frames::batch::together;
+use crate::paths::frames::together::together;
 use crate::pull::call::Call;
 use crate::pull::widen::Widening;
 use crate::pull::{Outcome, PullArgs};

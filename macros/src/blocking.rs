@@ -72,7 +72,9 @@ fn blocking_method(method: &mut ImplItemFn) -> syn::Result<TokenStream> {
             let statements = &method.block.stmts;
             without_awaits(quote!(#(#statements)*))
         }
-        Some(run) if is("busy_poll") || is("uninterrupted") => quote!(self.driver.#run(#call)),
+        Some(run) if is("busy_poll") || is("push") || is("uninterrupted") => {
+            quote!(self.driver.#run(#call))
+        }
         Some(other) if !is("hidden") => return Err(Error::new_spanned(other, "unknown option")),
         _ if is_async => quote!(self.driver.call(#call)),
         _ if output.to_string() == "Self" => quote!(Self { inner: #call, ..self }),

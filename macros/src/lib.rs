@@ -19,7 +19,7 @@ use syn::{Error, parse_macro_input};
 ///
 /// One `#[blocking(OPTION)]` on a method changes that:
 ///
-/// * `busy_poll`, `uninterrupted`: this method of the driver runs the call.
+/// * `busy_poll`, `push`, `uninterrupted`: this method of the driver runs the call.
 /// * `same_body`: it has the same body. Methods that this awaits are those of the blocking type.
 /// * `hidden`: a `pub(crate)` method gets a public blocking form that rustdoc does not show.
 /// * `skip`: nothing is generated.

@@ -73,7 +73,11 @@ impl Background {
         // Each wrapper would otherwise double the size of the future, and of its copies on the
         // stack.
         let work = boxed(work);
-        self.unfinished.send_modify(|unfinished| *unfinished += 1);
+        // Only the end of the last task is of interest to a waiter.
+        self.unfinished.send_if_modified(|unfinished| {
+            *unfinished += 1;
+            false
+        });
         let done = TaskGuard(Arc::clone(&self.unfinished));
         self.runtime.spawn(boxed(async move {
             let _done = done;
@@ -100,7 +104,10 @@ struct TaskGuard(Arc<watch::Sender<usize>>);
 
 impl Drop for TaskGuard {
     fn drop(&mut self) {
-        self.0.send_modify(|unfinished| *unfinished -= 1);
+        self.0.send_if_modified(|unfinished| {
+            *unfinished -= 1;
+            *unfinished == 0 && self.0.receiver_count() > 0
+        });
     }
 }
 

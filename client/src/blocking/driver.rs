@@ -6,6 +6,7 @@
 //! while, so that links survive a slow training step, and stops when the next call comes.
 
 use std::fmt;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
@@ -24,6 +25,7 @@ use crate::counts::stripe;
 use crate::error::ClientError;
 use crate::interrupt::Interrupts;
 use crate::limits::{TENDED_EVERY, THREAD_STRIPES};
+use crate::paths::frames::push::DIRECT;
 
 /// A runtime on the callers' thread. All handles of a client share it.
 pub(crate) struct Driver {
@@ -35,7 +37,7 @@ pub(crate) struct Driver {
     pub(super) jobs: Jobs,
     /// Busy polling outside the runtime, for each stripe of threads.
     polling: Vec<Arc<BusyPoll>>,
-    /// Each pull that waits outside the runtime has a clone.
+    /// Each pull that waits outside the runtime has a clone, and so has each single push.
     pub(super) waiting: Arc<()>,
     /// The cores on which the callers may run.
     pub(super) cores: usize,
@@ -107,6 +109,27 @@ impl Driver {
         self.busy.begin();
         let output = self.call(call);
         self.busy.end();
+        output
+    }
+
+    /// Drives one push. While each caller has a core, a small push first waits for its answer on
+    /// the caller's thread. With more callers, it is better off sharing a frame.
+    pub(crate) fn push<T>(
+        &self,
+        push: impl Future<Output = Result<T, ClientError>>,
+    ) -> Result<T, ClientError> {
+        let callers = Arc::clone(&self.waiting);
+        if Arc::strong_count(&callers) - 1 > self.cores {
+            return self.busy_poll(push);
+        }
+        let output = {
+            let _within = self.runtime.enter();
+            let mut push = pin!(push);
+            let polling = Arc::clone(&self.polling[stripe()]);
+            let begun = DIRECT.sync_scope(polling, || push.as_mut().now_or_never());
+            begun.unwrap_or_else(|| self.busy_poll(push))
+        };
+        self.hand_over_tasks();
         output
     }
 

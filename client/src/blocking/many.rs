@@ -9,7 +9,7 @@ use super::{Client, Table};
 use crate::error::ClientError;
 use crate::many::{TablePull, TablePush};
 use crate::options::PushReport;
-use crate::paths::frames::batch::together;
+use crate::paths::frames::together::together;
 
 impl Client {
     /// Pulls from several tables in shared frames, and returns the result of each pull in order:

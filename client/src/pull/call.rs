@@ -34,11 +34,11 @@ use crate::limits::{
     FRAMES_IN_FLIGHT, PULL_REVIEWED_EVERY,
 };
 use crate::options::PathChoice;
-use crate::paths::frames::batch::is_joining;
 use crate::paths::frames::coalescer::{Admission, Awaited, Coalescer, InFlight, Share};
 use crate::paths::frames::flight::{Flight, SharedFlight};
 use crate::paths::frames::links::NodeLink;
-use crate::paths::frames::message::{Answers, Exchanged, Pulls, Reply};
+use crate::paths::frames::message::{Answers, Exchanged, Reply, Requests};
+use crate::paths::frames::together::{is_joining, join, may_join};
 
 /// Dropping a call cancels it. Nothing writes to its buffers afterwards.
 pub(crate) struct Call<'a> {
@@ -395,7 +395,7 @@ impl<'a> Call<'a> {
         {
             let wait = Duration::from_micros(node.cluster.config.coalesce_us);
             let mut may_share = bytes <= COALESCED_FRAME_BYTES / 2 && !wait.is_zero();
-            let mut pulls = Pulls::with_capacity(items.len());
+            let mut pulls = Requests::with_capacity(items.len());
             let mut deadline = now;
             let mut late = None;
             items.retain(|item| {
@@ -424,6 +424,11 @@ impl<'a> Call<'a> {
                 if ended > began {
                     node.waited += ended - began;
                 }
+            }
+            if may_join(to, *path, pulls.bytes) {
+                let share = join(to, *path, pulls, deadline, cx.waker());
+                sent.push((items, when, Way::Shared(share)));
+                continue;
             }
             let start = |pulls| Flight::start(to, *path, pulls, deadline, self.is_direct);
             let alone = |pulls, counted| Way::Alone(Box::new((start(pulls), counted)));

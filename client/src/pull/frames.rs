@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Buf;
 use mneme_host::sync::lock;
-use mneme_proto::frame::Missing;
+use mneme_proto::frame::{FrameKind, Missing};
 use mneme_proto::refusal::Refusal;
 
 use super::plan::{FramePlan, Plan};
@@ -25,7 +25,7 @@ use crate::limits::{
 };
 use crate::maps::fail_over::REROUTED;
 use crate::paths::frames::links::NodeLink;
-use crate::paths::frames::message::{Exchanged, Pulls, Reply};
+use crate::paths::frames::message::{Exchanged, Reply, Requests};
 use crate::retry::{Retry, wants_new_map};
 use crate::router::{Avoided, OutOfRange, Router};
 
@@ -77,7 +77,7 @@ impl Pull<'_> {
     }
 
     #[inline]
-    pub(super) fn encode(&self, plan: &Plan, frame: usize, pulls: &mut Pulls) {
+    pub(super) fn encode(&self, plan: &Plan, frame: usize, pulls: &mut Requests) {
         let Self { router, args, .. } = self;
         let cut = &plan.cuts[frame];
         let size = plan.encode(
@@ -87,7 +87,7 @@ impl Pull<'_> {
             self.hints.is_some(),
             &mut pulls.bodies,
         );
-        pulls.sizes.push(size);
+        pulls.items.push((FrameKind::Pull, size));
         pulls.rows += cut.keys.len() as u64;
         pulls.bytes += (cut.keys.len() * args.out.row_bytes) as u64;
         pulls.reads_disk |= router.is_on_disk;

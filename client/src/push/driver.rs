@@ -3,17 +3,18 @@
 //! Whoever has an input takes the lock, passes the input in, and starts the actions that follow.
 //! A push that succeeds thus costs one task for each frame, and frames of different callers are
 //! sent in parallel. While requests are in flight, a small push leaves its start to the next input
-//! or to a task, so that the pushes which come meanwhile share its frame.
+//! or to a task, so that the pushes which come meanwhile share its frame. A blocking caller's
+//! small push that has a single frame needs no task: its thread sends it, and reads the answer.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, TryLockError, Weak};
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
-use futures::future::{AbortHandle, AbortRegistration, Abortable};
+use futures::future::{AbortHandle, AbortRegistration, Abortable, Either};
 use mneme_host::clock;
 use mneme_host::sync::lock;
-use mneme_net::background::{boxed, boxed_from};
+use mneme_net::background::boxed;
 use rustc_hash::FxHashMap;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{sleep_until, timeout_at};
@@ -21,12 +22,13 @@ use tracing::Instrument;
 
 use super::dispatcher::{Action, Context, Dispatcher, PushId, RequestId};
 use super::part::{Finished, Push};
-use super::request::Request;
+use super::request::{Reply, Request};
 use super::transport::{close_sessions, perform};
 use crate::limits::{COALESCE_WAITS_MAX, COALESCED_IN_FLIGHT};
 use crate::maps::CachedMap;
-use crate::paths::frames::batch::is_joining;
 use crate::paths::frames::flight::sleep_precisely;
+use crate::paths::frames::push::may_wait_directly;
+use crate::paths::frames::together::is_joining;
 use crate::router::NodeRoute;
 
 /// Receives the outcomes of a push's parts. It is closed if the client's runtime ends first.
@@ -180,7 +182,7 @@ impl Pusher {
         let waits = COALESCE_WAITS_MAX.min(state.requests.len() as u32);
         let wait = Duration::from_micros(cluster.config.coalesce_us) * waits;
         let may_wait = waits >= COALESCED_IN_FLIGHT && !wait.is_zero() && !is_joining;
-        let effects = match deadline.filter(|_| may_wait) {
+        let mut effects = match deadline.filter(|_| may_wait) {
             Some(deadline) => {
                 Vec::from_iter(state.collect_until(now + wait.min((deadline - now) / 4)))
             }
@@ -188,15 +190,26 @@ impl Pusher {
         };
         drop(state);
         self.carry_out(of_others.unwrap_or_default(), false);
-        self.carry_out(effects, is_joining);
+        let is_direct = match &effects[..] {
+            // A frame with another caller's retry may have a later deadline.
+            [Effect::Send(_, request, _)] | [Effect::Send(_, request, _), Effect::SetTimer(..)] => {
+                Some(request.timeout) <= deadline && may_wait_directly()
+            }
+            _ => false,
+        };
+        if is_direct {
+            // The send blocks, so the timer is set first.
+            effects.reverse();
+        }
+        self.carry_out(effects, is_joining || is_direct);
         output
     }
 
-    /// If it `joins`, its frames enter the batch of the caller's other tables.
-    fn carry_out(self: &Arc<Self>, effects: Vec<Effect>, joins: bool) {
+    /// With `by_caller`, push frames begin on this thread instead of in their tasks.
+    fn carry_out(self: &Arc<Self>, effects: Vec<Effect>, by_caller: bool) {
         for effect in effects {
             match effect {
-                Effect::Send(id, request, abort) => self.spawn_request(id, request, abort, joins),
+                Effect::Send(id, request, abort) => self.send(id, request, abort, by_caller),
                 Effect::SetTimer(at, abort) => self.spawn_timer(at, abort),
                 Effect::Collect(until, abort) => self.spawn_collector(until, abort),
                 Effect::CountRetry(node) => {
@@ -217,27 +230,34 @@ impl Pusher {
         }
     }
 
-    fn spawn_request(
+    fn handle_reply(self: &Arc<Self>, id: RequestId, reply: Reply) {
+        let is_watched = self.step(|state, cx| {
+            state.requests.remove(&id);
+            state.dispatcher.handle_reply(id, reply, cx);
+            std::mem::take(&mut state.is_watched)
+        });
+        if is_watched {
+            self.progress.notify_waiters();
+        }
+    }
+
+    fn send(
         self: &Arc<Self>,
         id: RequestId,
         request: Request,
         abort: AbortRegistration,
-        joins: bool,
+        by_caller: bool,
     ) {
+        let performing = match perform(&self.map, request, by_caller) {
+            Either::Left(reply) => return self.handle_reply(id, reply),
+            Either::Right(performing) => Abortable::new(performing, abort),
+        };
         let pusher = self.clone();
         let guard = StopGuard::new(self);
-        let performing = Abortable::new(boxed_from(|| perform(&self.map, request, joins)), abort);
         let task = async move {
             if let Ok(reply) = performing.await {
                 pusher.until_unlocked().await;
-                let is_watched = pusher.step(|state, cx| {
-                    state.requests.remove(&id);
-                    state.dispatcher.handle_reply(id, reply, cx);
-                    std::mem::take(&mut state.is_watched)
-                });
-                if is_watched {
-                    pusher.progress.notify_waiters();
-                }
+                pusher.handle_reply(id, reply);
             }
             guard.disarm();
         };

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use futures::future::{BoxFuture, join_all};
+use futures::future::{BoxFuture, Either, join_all};
 use mneme_host::clock;
 use mneme_net::Body;
+use mneme_net::background::boxed_from;
 use mneme_proto::codec;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::{
@@ -24,28 +25,31 @@ use crate::error::{ClientError, NodeFault};
 use crate::limits::SESSIONS_CLOSED_WITHIN;
 use crate::maps::CachedMap;
 use crate::options::PathChoice;
-use crate::paths::frames::batch::Sending;
 use crate::paths::frames::exchange::{Exchange, control};
 use crate::paths::frames::links::NodeLink;
 use crate::paths::frames::message::{Exchanged, Outgoing};
+use crate::paths::frames::push::Sending;
 use crate::router::Router;
 
-/// Returns a future that sends `request` and decodes the reply. If a push frame `joins` the
-/// caller's batch of frames for several tables, it is encoded before this returns.
+/// Returns a future that sends `request` and decodes the reply. A push frame that goes `by_caller`
+/// begins before this returns ([`Sending::begin`]), and may have its reply already.
 pub(super) fn perform(
     map: &Arc<CachedMap>,
     request: Request,
-    joins: bool,
-) -> impl Future<Output = Reply> + use<> {
+    by_caller: bool,
+) -> Either<Reply, BoxFuture<'static, Reply>> {
     let frame = match &request.operation {
-        Operation::Push(parts) if joins => Call::of(map, &request).begin_push(parts).ok(),
+        Operation::Push(parts) if by_caller => match Call::of(map, &request).begin_push(parts) {
+            Ok(Sending::Ended(exchanged)) => return Either::Left(pushed(exchanged, parts)),
+            begun => begun.ok(),
+        },
         _ => None,
     };
     let map = Arc::clone(map);
-    async move {
+    Either::Right(boxed_from(|| async move {
         let made = Call::of(&map, &request).make_at_primary(&request.operation, frame);
         made.await.unwrap_or_else(Reply::Failed)
-    }
+    }))
 }
 
 /// Asks each node once to end its sessions. Those that remain expire.
@@ -135,7 +139,7 @@ impl<'a> Call<'a> {
         let first = &parts[0].0;
         let node = self.node(first.shard())?;
         let frame = encode(self.router, parts);
-        Ok(Sending::new(Exchange::new(
+        Ok(Sending::begin(Exchange::new(
             &node,
             first.push.path,
             frame,
@@ -149,15 +153,7 @@ impl<'a> Call<'a> {
         frame: Option<Sending>,
     ) -> Result<Reply, NodeFault> {
         let frame = frame.map_or_else(|| self.begin_push(parts), Ok)?;
-        Ok(match frame.outcome().await {
-            Exchanged::Answered(body) => match decode(body, parts) {
-                Ok(results) => Reply::Pushed(results),
-                Err(why) => Reply::Unanswered(NodeFault::Malformed(why)),
-            },
-            Exchanged::Refused(refusal) => Reply::Failed(NodeFault::Refused(refusal)),
-            Exchanged::NotSent(fault) => Reply::Failed(fault),
-            Exchanged::InDoubt(fault) => Reply::Unanswered(fault),
-        })
+        Ok(pushed(frame.outcome().await, parts))
     }
 
     async fn open(self, shards: &[u32], path: PathChoice) -> Result<Reply, NodeFault> {
@@ -234,6 +230,18 @@ impl<'a> Call<'a> {
             Err(error) => tracing::debug!(table = %self.router.spec.name, %error, "no newer map"),
         }
         Ok(Reply::Refreshed)
+    }
+}
+
+fn pushed(exchanged: Exchanged, parts: &[(Part, Sequence)]) -> Reply {
+    match exchanged {
+        Exchanged::Answered(body) => match decode(body, parts) {
+            Ok(results) => Reply::Pushed(results),
+            Err(why) => Reply::Unanswered(NodeFault::Malformed(why)),
+        },
+        Exchanged::Refused(refusal) => Reply::Failed(NodeFault::Refused(refusal)),
+        Exchanged::NotSent(fault) => Reply::Failed(fault),
+        Exchanged::InDoubt(fault) => Reply::Unanswered(fault),
     }
 }
 

@@ -370,7 +370,7 @@ impl Table {
     /// and [`ClientError::Unavailable`] mean that nothing was applied.
     /// [`ClientError::PartlyRefused`] means that some parts were applied. [`ClientError::InDoubt`]
     /// means that the outcome is unknown.
-    #[blocking(busy_poll)]
+    #[blocking(push)]
     pub async fn push<'v>(
         &self,
         mode: PushMode,
@@ -386,7 +386,7 @@ impl Table {
     ///
     /// # Errors
     /// As [`Table::push`].
-    #[blocking(busy_poll)]
+    #[blocking(push)]
     pub async fn push_with_settings<'v>(
         &self,
         mode: PushMode,

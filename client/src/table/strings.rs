@@ -137,7 +137,7 @@ impl Table {
     ///
     /// # Errors
     /// As `Table::push`; [`Refusal::IdCollision`] if an id has the same hash as another id.
-    #[blocking(busy_poll)]
+    #[blocking(push)]
     pub async fn push_strings<'v>(
         &self,
         mode: PushMode,
@@ -153,7 +153,7 @@ impl Table {
     ///
     /// # Errors
     /// As [`Table::push_strings`].
-    #[blocking(busy_poll)]
+    #[blocking(push)]
     pub async fn push_strings_with_settings<'v>(
         &self,
         mode: PushMode,

@@ -5,6 +5,8 @@
 //! full, the node is idle, or the frame has waited `coalesce_us` for each frame in flight. Frames
 //! thus grow with the load, and none waits for the end of a slow one.
 //!
+//! The calls of [`together`](super::together) have coalescers of their own, which also take pushes.
+//!
 //! A call with shares in the frames of several nodes is not woken by each: see [`Awaited`].
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,13 +17,15 @@ use std::time::{Duration, Instant};
 use mneme_host::sync::lock;
 use mneme_proto::limits::BATCH_ITEMS_MAX;
 
-use super::message::{Answers, Exchanged, Pulls, Reply};
+use super::message::{Answers, Exchanged, Reply, Requests};
 use crate::error::NodeFault;
-use crate::limits::{COALESCE_WAITS_MAX, COALESCED_FRAME_BYTES, COALESCED_FRAME_KEYS};
+use crate::limits::{BATCH_BYTES, COALESCE_WAITS_MAX, COALESCED_FRAME_BYTES, COALESCED_FRAME_KEYS};
 
-/// The small pulls to one node.
+/// The requests to one node that may share frames.
 #[derive(Debug, Default)]
 pub(crate) struct Coalescer {
+    /// Whether all requests are one caller's. Its frames may then be larger.
+    is_private: bool,
     frames: Mutex<Frames>,
     arrivals: AtomicU64,
 }
@@ -51,7 +55,7 @@ struct State {
 
 #[derive(Debug)]
 struct Caller {
-    pulls: Pulls,
+    requests: Requests,
     deadline: Instant,
     waker: Waker,
     /// The index of its first pull in the frame that was sent.
@@ -95,9 +99,9 @@ impl Caller {
     }
 }
 
-/// How a caller's pulls travel.
+/// How a caller's requests travel.
 pub(crate) enum Admission {
-    Alone(Pulls, InFlight),
+    Alone(Requests, InFlight),
     /// The caller that opens a frame must also see to it that the frame is sent.
     Shared(Share, Option<Sender>),
 }
@@ -105,7 +109,7 @@ pub(crate) enum Admission {
 /// Counts a frame until it is dropped.
 pub(crate) struct InFlight(Arc<Coalescer>);
 
-/// A caller's part in a shared frame. Dropping it withdraws pulls that have not been sent.
+/// A caller's part in a shared frame. Dropping it withdraws requests that have not been sent.
 pub(crate) struct Share {
     frame: Arc<SharedFrame>,
     caller: usize,
@@ -120,31 +124,43 @@ pub(crate) struct Sender {
 }
 
 impl Coalescer {
+    /// A coalescer for the calls of one caller.
+    pub(super) fn private() -> Self {
+        Self {
+            is_private: true,
+            ..Self::default()
+        }
+    }
+
     /// The number of callers that have entered so far.
     pub(crate) fn arrivals(&self) -> u64 {
         self.arrivals.load(Ordering::Relaxed)
     }
 
-    /// Admits a caller's pulls. They go alone while fewer than `alone_max` frames are in flight.
+    /// Admits a caller's requests. They go alone while fewer than `alone_max` frames are in flight.
     pub(crate) fn enter(
         self: &Arc<Self>,
-        pulls: Pulls,
+        requests: Requests,
         [now, deadline]: [Instant; 2],
         (alone_max, wait): (u32, Duration),
         waker: &Waker,
         awaited: Option<&mut Awaited>,
     ) -> Admission {
-        let most = [
-            BATCH_ITEMS_MAX as u64,
-            COALESCED_FRAME_KEYS as u64,
-            COALESCED_FRAME_BYTES,
-        ];
-        let size = [pulls.sizes.len() as u64, pulls.rows, pulls.bytes];
+        let items_max = u64::from(BATCH_ITEMS_MAX);
+        let most = match self.is_private {
+            true => [items_max, u64::MAX, BATCH_BYTES],
+            false => [
+                items_max,
+                COALESCED_FRAME_KEYS as u64,
+                COALESCED_FRAME_BYTES,
+            ],
+        };
+        let size = [requests.items.len() as u64, requests.rows, requests.bytes];
         let mut frames = lock(&self.frames);
         self.arrivals.fetch_add(1, Ordering::Relaxed);
         if frames.open.is_none() && frames.count < alone_max {
             frames.count += 1;
-            return Admission::Alone(pulls, InFlight(Arc::clone(self)));
+            return Admission::Alone(requests, InFlight(Arc::clone(self)));
         }
         let Frames { count, open } = &mut *frames;
         let full = open.take_if(|(_, used)| (0..3).any(|at| used[at] + size[at] > most[at]));
@@ -166,7 +182,7 @@ impl Coalescer {
         let mut state = lock(&frame.state);
         let caller = state.callers.len();
         state.callers.push(Some(Caller {
-            pulls,
+            requests,
             deadline,
             waker: waker.clone(),
             first: 0,
@@ -239,21 +255,21 @@ impl Sender {
         }
     }
 
-    /// Once the frame is due, returns the pulls that are still wanted and their latest deadline.
-    pub(super) fn take(&self, now: Instant) -> Option<(Pulls, Instant)> {
+    /// Once the frame is due, returns the requests that are still wanted and their latest deadline.
+    pub(super) fn take(&self, now: Instant) -> Option<(Requests, Instant)> {
         if now < self.due && !lock(&self.frame.state).is_closed {
             return None;
         }
         self.stop_admitting();
         let callers = &mut lock(&self.frame.state).callers;
-        let mut pulls = Pulls::with_capacity(callers.len());
+        let mut requests = Requests::with_capacity(callers.len());
         let mut deadline = now;
         for caller in callers.iter_mut().flatten() {
-            caller.first = pulls.sizes.len();
-            pulls.append(&caller.pulls);
+            caller.first = requests.items.len();
+            requests.append(&caller.requests);
             deadline = deadline.max(caller.deadline);
         }
-        Some((pulls, deadline))
+        Some((requests, deadline))
     }
 
     /// The number of the frame's callers, if no other frame is under way.
@@ -326,7 +342,7 @@ mod tests {
             let (now, waker) = ([Instant::now(); 2], Waker::from(wakes.clone()));
             let enter = |_| {
                 let (node, shares) = (Arc::<Coalescer>::default(), (0, Duration::ZERO));
-                match node.enter(Pulls::default(), now, shares, &waker, Some(&mut awaited)) {
+                match node.enter(Requests::default(), now, shares, &waker, Some(&mut awaited)) {
                     Admission::Shared(share, Some(sender)) => (share, sender),
                     _ => panic!("the first opens a frame"),
                 }
@@ -379,7 +395,7 @@ mod tests {
     fn nobody_joins_a_frame_that_its_sender_has_given_up() {
         let coalescer = Arc::<Coalescer>::default();
         let (now, waker) = ([Instant::now(); 2], Waker::noop());
-        let enter = || coalescer.enter(Pulls::default(), now, (0, Duration::ZERO), waker, None);
+        let enter = || coalescer.enter(Requests::default(), now, (0, Duration::ZERO), waker, None);
         let Admission::Shared(share, Some(sender)) = enter() else {
             panic!("the first opens a frame")
         };

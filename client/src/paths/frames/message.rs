@@ -52,6 +52,10 @@ impl Outgoing {
             || self.kind == FrameKind::Batch && !batch::has_push(&self.body)
     }
 
+    pub(super) fn body_bytes(&self) -> usize {
+        self.body.iter().map(Bytes::len).sum()
+    }
+
     pub(super) fn control(request: &NodeRequest) -> Self {
         Self::new(FrameKind::Control, vec![request.to_bytes()], 0, 0)
     }
@@ -125,12 +129,14 @@ pub(crate) fn response(exchanged: Exchanged) -> Result<NodeResponse, NodeFault> 
     }
 }
 
-/// Encoded pulls for one node.
+/// Encoded pulls and pushes for one node.
 #[derive(Debug, Default)]
-pub(crate) struct Pulls {
-    /// Their bodies, one after the other, and the size of each.
+pub(crate) struct Requests {
+    /// The kind and the size of each.
+    pub(crate) items: Vec<(FrameKind, usize)>,
+    /// Their bodies are `parts` and then `bodies`. Pulls are copied, and pushes are not.
+    parts: Vec<Bytes>,
     pub(crate) bodies: Vec<u8>,
-    pub(crate) sizes: Vec<usize>,
     /// The number and the size of the rows that they ask for.
     pub(crate) rows: u64,
     pub(crate) bytes: u64,
@@ -157,31 +163,57 @@ pub(crate) enum Reply<'a> {
     Unanswered,
 }
 
-impl Pulls {
+impl Requests {
     /// Has room for `count` pulls of one key.
     pub(crate) fn with_capacity(count: usize) -> Self {
         let bytes = size_of::<(PullHeader, PullGroup, u64)>();
         Self {
             bodies: Vec::with_capacity(bytes * count),
-            sizes: Vec::with_capacity(count),
+            items: Vec::with_capacity(count),
             ..Self::default()
         }
     }
 
+    pub(super) fn of(frame: &Outgoing) -> Self {
+        Self {
+            items: vec![(frame.kind, frame.body_bytes())],
+            parts: frame.body.clone(),
+            bodies: Vec::new(),
+            rows: frame.rows,
+            bytes: frame.bytes,
+            reads_disk: frame.reads_disk,
+            needs_node: !frame.has_others,
+        }
+    }
+
     pub(super) fn append(&mut self, other: &Self) {
+        if !other.parts.is_empty() {
+            self.end_part();
+            self.parts.extend_from_slice(&other.parts);
+        }
         self.bodies.extend_from_slice(&other.bodies);
-        self.sizes.extend_from_slice(&other.sizes);
+        self.items.extend_from_slice(&other.items);
         self.rows += other.rows;
         self.bytes += other.bytes;
+        self.reads_disk |= other.reads_disk;
         self.needs_node |= other.needs_node;
     }
 
-    pub(super) fn into_frame(self) -> Outgoing {
-        let bodies = self.bodies.into();
-        let items = self.sizes.iter().map(|size| Some((FrameKind::Pull, *size)));
-        let (kind, body) = match items.len() {
-            1 => (FrameKind::Pull, vec![bodies]),
-            _ => (FrameKind::Batch, vec![batch::head(items), bodies]),
+    fn end_part(&mut self) {
+        if !self.bodies.is_empty() {
+            self.parts.push(std::mem::take(&mut self.bodies).into());
+        }
+    }
+
+    pub(super) fn into_frame(mut self) -> Outgoing {
+        self.end_part();
+        let mut body = self.parts;
+        let kind = match self.items[..] {
+            [(kind, _)] => kind,
+            _ => {
+                body.insert(0, batch::head(self.items.into_iter().map(Some)));
+                FrameKind::Batch
+            }
         };
         let mut frame = Outgoing::new(kind, body, self.rows, self.bytes);
         frame.reads_disk = self.reads_disk;

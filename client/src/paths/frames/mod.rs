@@ -1,12 +1,12 @@
 //! Sends one frame to a node and receives its answer, over the cheapest path that carries frames.
 //! All requests to nodes go through this module. Each file imports only those listed below it.
 //!
-//! * [`flight`]: a frame of pulls on its way, with or without the runtime.
-//! * [`batch`]: joins the push frames of several tables.
+//! * [`push`]: a push frame on its way. [`together`]: lets the calls of one caller share frames.
+//! * [`flight`]: a frame on its way, with or without the runtime.
 //! * [`exchange`]: sends a frame, and hedges it over QUIC. [`repeat`] gives the outcome then.
 //! * [`ranking`]: chooses a frame's path.
 //! * [`links`]: one entry for each incarnation of a node, with the state of all its paths.
-//! * [`coalescer`]: lets the pulls of several callers share a frame.
+//! * [`coalescer`]: joins requests into shared frames.
 //! * [`tcp`]: frames over TCP connections beside the QUIC links.
 //! * [`socket`]: frames over the Unix socket of a node on this host, and the lease on its memory.
 //! * [`pool`]: the lease on a pool that a node on another host shares with this one.
@@ -15,7 +15,6 @@
 //! * [`quic`]: the links that every node has, and that set the other paths up.
 //! * [`io_threads`]: the threads that drive these links. [`message`]: frames and their outcomes.
 
-pub(crate) mod batch;
 pub(crate) mod coalescer;
 pub(crate) mod exchange;
 pub(crate) mod flight;
@@ -24,6 +23,7 @@ pub(crate) mod links;
 pub(crate) mod message;
 pub(crate) mod pool;
 mod probes;
+pub(crate) mod push;
 mod quic;
 mod ranking;
 pub(crate) mod rdma_path;
@@ -34,3 +34,4 @@ pub(crate) mod rdma_test;
 mod repeat;
 pub(crate) mod socket;
 mod tcp;
+pub(crate) mod together;
