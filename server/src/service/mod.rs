@@ -19,6 +19,7 @@ mod views;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::os::fd::OwnedFd;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -253,8 +254,11 @@ impl<B: Background> Service<B> {
         let id = TableId(view.header.table.get());
         let known = || self.engine.table_of_pull(&view);
         let needs = Level::of_pull(view.missing);
-        let permitted = self.permitted_once(context.caller, id, known, needs);
-        let table = self.until_deadline(context.caller, permitted).await??;
+        // These futures are large, so they are made where they are polled, and never moved.
+        let table = {
+            let permitted = pin!(self.permitted_once(context.caller, id, known, needs));
+            self.until_deadline(context.caller, permitted).await??
+        };
         let layout = pull::layout(&table, &view)?;
         if let Some(bytes_left) = bytes_left {
             batch::reserve(bytes_left, layout.bytes)?;
@@ -274,8 +278,8 @@ impl<B: Background> Service<B> {
             .iter()
             .filter(needs_primary)
             .map(|group| group.shard.get());
-        let opened = self.engine.until_open(&table, shards);
-        self.until_deadline(context.caller, opened).await?;
+        self.until_deadline(context.caller, pin!(self.engine.until_open(&table, shards)))
+            .await?;
         let permit = match own.tenant.replies.try_reserve(layout.bytes) {
             Ok(permit) => permit,
             // Do not wait: this batch may hold the memory. The client retries the pull alone.

@@ -1,6 +1,6 @@
 //! Counts the pulls and pushes that are answered, and answers requests about these counts.
 
-use std::pin::pin;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -74,10 +74,9 @@ impl<B: Background> Service<B> {
     pub(super) async fn until_deadline<T>(
         &self,
         caller: Caller<'_>,
-        wait: impl Future<Output = T>,
+        mut wait: Pin<&mut impl Future<Output = T>>,
     ) -> Result<T, Refusal> {
         // Most pulls wait for nothing, and need no timer.
-        let mut wait = pin!(wait);
         if let Some(output) = poll_immediate(&mut wait).await {
             return Ok(output);
         }
