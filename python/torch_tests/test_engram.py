@@ -65,6 +65,15 @@ def test_fp8_is_dequantised_with_its_scales(cluster: mneme.Embedded) -> None:
     assert torch.equal(codes.float(), weight.float()) and torch.equal(whole[:, 32:], scale)
 
 
+def test_mxfp4_has_two_values_in_each_byte(cluster: mneme.Embedded) -> None:
+    table = filled(cluster, planes=[("weight", "u8", 16), ("scale", "u8", 1)])
+    weight = torch.full((len(table), 16), 0xB7, dtype=torch.uint8)
+    scale = torch.full((len(table), 1), 128, dtype=torch.uint8)
+    table.push(np.arange(len(table)), {"weight": weight, "scale": scale}, mode="assign")
+    got = mneme.torch.Engram(table, 1, freeze=True)(torch.tensor([[7]]))
+    assert got[0, 0, 0].tolist() == [12, -3] * 16
+
+
 def test_no_n_gram_reaches_back_to_the_end_of_a_text(cluster: mneme.Embedded) -> None:
     table = filled(cluster, dim=4, init="normal:0:1")
     plain, module = mneme.torch.Engram(table, 1), mneme.torch.Engram(table, 1, eos=2)

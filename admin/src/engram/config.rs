@@ -8,6 +8,7 @@ use mneme_proto::limits::ENGRAM_ORDER_MAX;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use super::deepseek::{self, Layout};
 use crate::ImportError;
 use crate::limits::MODEL_CONFIG_BYTES_MAX;
 
@@ -30,6 +31,8 @@ pub(super) struct ModelConfig {
     pub(super) parts: u64,
     /// The values in all rows of a token in one layer, if the configuration says so.
     pub(super) embed_dim: Option<u64>,
+    /// The tensors of a DeepSeek model. `None` for Qwen4.
+    pub(super) deepseek: Option<Layout>,
 }
 
 impl ModelConfig {
@@ -43,9 +46,19 @@ impl ModelConfig {
             .map_err(|why| ImportError::Mismatch(format!("{}: {why}", path.display())))
     }
 
-    /// Parses a `config.json`, with defaults from transformers' `Qwen4ExpTextConfig`.
+    /// Parses a `config.json`. Qwen4's defaults are those of transformers' `Qwen4ExpTextConfig`.
     fn parse(json: &[u8]) -> Result<Option<Self>, String> {
         let whole: Value = serde_json::from_slice(json).map_err(|error| error.to_string())?;
+        if deepseek::is_model(&whole) {
+            let (numbers, layout) = deepseek::parse(&whole)?;
+            return Ok(Some(Self {
+                numbers,
+                row_multiple: 1,
+                parts: 1,
+                embed_dim: None,
+                deepseek: Some(layout),
+            }));
+        }
         let text = whole.get("text_config").unwrap_or(&whole);
         let model_type = text["model_type"].as_str().or(whole["model_type"].as_str());
         if !model_type.is_some_and(|name| QWEN4_TYPES.contains(&name.trim_end_matches("_text"))) {
@@ -85,33 +98,56 @@ impl ModelConfig {
                 "make_ngram_vocab_size_divisible_by",
                 QWEN4_ROW_MULTIPLE,
             )?,
+            deepseek: None,
         }))
     }
 
     /// Names a setting that makes the model's row ids differ from those of `other`, if any. The
-    /// numbers of the layers may differ, because the hash does not use them.
+    /// numbers of Qwen4's layers may differ, because its hash does not use them.
     pub(super) fn difference(&self, other: &EngramSpec) -> Option<&'static str> {
         let own = &self.numbers;
         let layers = || own.layers.iter().zip(&other.layers);
+        let is_deepseek = self.deepseek.is_some();
+        // DeepSeek's configuration lacks the vocabulary map, which also compresses the pad id.
+        let adds_map = is_deepseek && other.vocabulary.is_some();
+        // Each setting has its name in Qwen4, and in DeepSeek.
         let settings = [
-            ("vocab_size", own.vocab != other.vocab),
-            ("eos_token_id", own.pad != other.pad),
-            ("ngram_size", own.orders != other.orders),
-            ("heads_per_ngram", own.heads != other.heads),
-            ("ple_layer_ids", own.layers.len() != other.layers.len()),
             (
-                "ngram_vocab_size_base",
+                ["vocab_size", "engram_compressed_vocab_size"],
+                own.vocab != other.vocab,
+            ),
+            (
+                ["eos_token_id", "engram_pad_token_id"],
+                own.pad != other.pad && !adds_map,
+            ),
+            (
+                ["ngram_size", "engram_max_ngram_size"],
+                own.orders != other.orders,
+            ),
+            (
+                ["heads_per_ngram", "engram_n_heads"],
+                own.heads != other.heads,
+            ),
+            (
+                ["ple_layer_ids", "engram_layer_ids"],
+                own.layers.len() != other.layers.len(),
+            ),
+            (
+                ["ngram_vocab_size_base", "engram_vocab_size"],
                 layers().any(|(a, b)| a.primes != b.primes),
             ),
             (
-                "seed or model_type",
+                ["seed or model_type", "engram_layer_ids or model_type"],
                 layers().any(|(a, b)| a.multipliers != b.multipliers),
             ),
-            ("vocabulary map", own.vocabulary != other.vocabulary),
+            (
+                ["vocabulary map"; 2],
+                own.vocabulary != other.vocabulary && !adds_map,
+            ),
         ];
         settings
             .into_iter()
-            .find_map(|(name, differs)| differs.then_some(name))
+            .find_map(|(names, differs)| differs.then_some(names[usize::from(is_deepseek)]))
     }
 }
 

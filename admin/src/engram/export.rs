@@ -138,6 +138,7 @@ impl<'a> Model<'a> {
         };
         let config = ModelConfig::read(&folder.join("config.json"))
             .map_err(|error| ExportError::Options(error.to_string()))?
+            .filter(|config| config.deepseek.is_none())
             .ok_or_else(|| lacks("config.json of a Qwen4 model"))?;
         let checkpoint = Checkpoint::open(folder)?
             .ok_or_else(|| lacks("model.safetensors or model.safetensors.index.json"))?;

@@ -4,6 +4,7 @@
 //! `export` is the way back.
 
 mod config;
+mod deepseek;
 mod export;
 mod qwen4;
 mod source;
@@ -45,7 +46,7 @@ pub struct EngramImport {
 
 impl EngramImport {
     /// An import of `file` as a sealed version of the table `name`, which is created if it does not
-    /// exist. The folder of a Qwen4 model, as transformers saves it, needs no options.
+    /// exist. The folder of a Qwen4 or DeepSeek-V4.1 model needs no options.
     pub fn new(name: impl Into<String>, file: impl Into<PathBuf>) -> Self {
         Self {
             base: Import::new(name, file).seal(true),

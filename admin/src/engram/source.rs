@@ -10,6 +10,7 @@ use mneme_proto::schema::{Dtype, Plane, RowSchema};
 
 use super::EngramImport;
 use super::config::{ModelConfig, QWEN4_ROW_MULTIPLE};
+use super::deepseek::{self, LayerTensors, Layout};
 use super::qwen4::{self, split_shard, whole_name};
 use crate::ImportError;
 use crate::bulk::{Batch, Keys, RowSink, RowSource};
@@ -51,9 +52,15 @@ impl<'a> EngramRows<'a> {
             .as_ref()
             .map(qwen4::modules_with_rows)
             .unwrap_or_default();
+        let of_deepseek = source
+            .checkpoint
+            .as_ref()
+            .map(deepseek::tensors)
+            .unwrap_or_default();
+        let is_model = !modules.is_empty() || !of_deepseek.is_empty();
         // Ignore `config.json` for an unrelated tensor file that merely lies in a model's folder.
         let reads_config = !import.raw_index
-            && (source.numbers.is_none() || !modules.is_empty() || import.base.file.is_dir());
+            && (source.numbers.is_none() || is_model || import.base.file.is_dir());
         let relies_on_config = source.numbers.is_none();
         let config = if reads_config {
             source.apply_config()?
@@ -61,6 +68,7 @@ impl<'a> EngramRows<'a> {
             None
         };
         let row_multiple = config.as_ref().map(|config| config.row_multiple);
+        let layout = config.as_ref().and_then(|config| config.deepseek.as_ref());
         if source.numbers.is_none() && !import.raw_index {
             let lacks = match &source.checkpoint {
                 None => "model.safetensors or model.safetensors.index.json",
@@ -68,8 +76,9 @@ impl<'a> EngramRows<'a> {
             };
             return Err(source.mismatch(format!(
                 "multipliers, primes and offsets are missing, and there is no {lacks} of a Qwen4 \
-                 model: name the model's folder, or give --metadata FILE or its parameters \
-                 (--vocab and so on), or --raw-index for rows that are read by row ids alone"
+                 or DeepSeek-V4.1 model: name the model's folder, or give --metadata FILE or its \
+                 parameters (--vocab and so on), or --raw-index for rows that are read by row ids \
+                 alone"
             )));
         }
         if !import.tensors.is_empty() {
@@ -77,6 +86,8 @@ impl<'a> EngramRows<'a> {
                 source.check_modules(&modules)?;
             }
             source.open_named()?;
+        } else if layout.is_some() || (config.is_none() && !of_deepseek.is_empty()) {
+            source.open_deepseek(of_deepseek, layout)?;
         } else if modules.is_empty() && row_multiple.is_none() {
             source.add(None, None)?;
         } else {
@@ -133,8 +144,42 @@ impl<'a> EngramRows<'a> {
             }
             self.warnings.push(why);
         }
+        if self.numbers.is_none() && config.deepseek.is_some() {
+            self.warnings
+                .extend(deepseek::pad_warning(config.numbers.pad));
+        }
         self.numbers.get_or_insert_with(|| config.numbers.clone());
         Ok(Some(config))
+    }
+
+    /// Opens the layers in the order of the hash parameters, and checks them against `layout`.
+    fn open_deepseek(
+        &mut self,
+        mut found: Vec<LayerTensors>,
+        layout: Option<&Layout>,
+    ) -> Result<(), ImportError> {
+        if let Some(numbers) = &self.numbers {
+            let wanted = Vec::from_iter(numbers.layers.iter().map(|own| own.layer));
+            found.sort_by_key(|own| wanted.iter().position(|layer| *layer == own.layer));
+            let layers = Vec::from_iter(found.iter().map(|own| own.layer));
+            if layers != wanted {
+                return Err(self.mismatch(format!(
+                    "it has layers.N.engram.embed.weight for the layers {layers:?}, not for \
+                     {wanted:?}: name the whole checkpoint, or its tensors by --tensor"
+                )));
+            }
+        }
+        for (at, own) in found.iter().enumerate() {
+            self.add(Some(own.codes.as_str()), own.scales.as_deref())?;
+            if let (Some(layout), Some(numbers)) = (layout, &self.numbers) {
+                let tensor = &self.tensors[at];
+                if let Some(why) = layout.misfit(at, tensor.rows, &schema_of(&tensor.shards[0])) {
+                    return Err(self.mismatch(format!("tensor '{}' {why}", own.codes)));
+                }
+                self.tensors[at].rows = numbers.layers[at].rows;
+            }
+        }
+        Ok(())
     }
 
     fn open_qwen4(&mut self, modules: &[String]) -> Result<(), ImportError> {

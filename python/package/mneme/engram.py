@@ -143,7 +143,7 @@ def import_checkpoint(
 ) -> files.Imported:
     """Publishes a model's n-gram rows as a version of a table, as `mneme engram import` does.
 
-    The folder of a Qwen4 model, as `save_pretrained` writes it, needs no options. For other files
+    The folder of a Qwen4 or DeepSeek-V4.1 model needs no options. For other files
     `metadata` is a `Geometry` or its numbers, unless the table exists. With `optimizer` and its
     `options` the rows go into a new, mutable table, for training. `cast`, `quantize`, `min_rows`
     and `if_version` are those of `Client.publish`.

@@ -41,7 +41,7 @@ fn config() -> Value {
 }
 
 /// Writes a checkpoint of several files, and returns its folder.
-fn save(dev: &Fleet, config: &Value, tensors: &[Tensor]) -> String {
+pub(super) fn save(dev: &Fleet, config: &Value, tensors: &[Tensor]) -> String {
     let folder = dev.path("model");
     std::fs::create_dir_all(&folder).expect("writable");
     let mut files = Map::new();

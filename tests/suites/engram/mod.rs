@@ -2,6 +2,7 @@
 //! the refusal of inconsistent hash parameters.
 
 mod checkpoints;
+mod deepseek;
 mod files;
 mod lookups;
 mod refused;

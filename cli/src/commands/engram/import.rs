@@ -17,8 +17,8 @@ use crate::interrupt::Interrupt;
 
 /// Load the Engram rows of a model into a table and publish them whole.
 ///
-/// The folder of a Qwen4 model, as transformers saves it, needs no options. A table that is there
-/// (`engram create`, or an earlier import) gets a new version; else it is made, with the numbers of
+/// The folder of a Qwen4 or DeepSeek-V4.1 model needs no options. A table that is there (`engram
+/// create`, or an earlier import) gets a new version; else it is made, with the numbers of
 /// config.json, of --metadata or of the parameters. FILE is read as `mneme import` reads it:
 /// .safetensors, a .safetensors.index.json, a folder, .npz or .npy. Codes and scales in two tensors
 /// become one row each, the codes first. Everything is checked before the first row is stored.
@@ -29,7 +29,7 @@ pub struct ImportArgs {
     /// The file or folder.
     file: PathBuf,
     /// The tensor with the rows (or their codes); one for each layer, or one for all. `a.weight`
-    /// also stands for the shards `a.shard_N.weight` [default: a Qwen4 model's n-gram rows,
+    /// also stands for the shards `a.shard_N.weight` [default: the model's n-gram rows,
     /// `weight`, or the only 2-D one].
     #[arg(
         long,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Optional, Union
 
@@ -43,6 +44,7 @@ class Engram(torch.nn.Module):
 
     Rows with the planes `weight` and `scale` are dequantised on the device. Each scale counts for
     an equal run of the weights, and a scale of dtype u8 is the exponent of a power of two (E8M0).
+    16 weights of dtype u8 for each such scale are MXFP4.
     The result has `dtype`. With `eos`, n-grams do not reach back to or over that token. A table
     of Qwen4-Exp needs that only if release 0.3.0 has created it.
     """
@@ -67,7 +69,7 @@ class Engram(torch.nn.Module):
         self._step: Optional[_Step] = None
         planes = arrays.pulled_planes(table.describe())
         self._widths = {plane["name"]: plane["width"] for plane in planes}
-        self._is_nvfp4 = qwen4.is_nvfp4(planes)
+        self._is_fp4 = qwen4.is_nvfp4(planes) or _is_mxfp4(planes)
         widths = self._widths
         is_scaled = set(widths) == {"weight", "scale"} and widths["weight"] % widths["scale"] == 0
         if len(widths) > 1 and not is_scaled:
@@ -204,11 +206,17 @@ class Engram(torch.nn.Module):
                 return found.to(device).to(self.dtype)
             found = dict(zip(self._widths, found.split(list(self._widths.values()), -1)))
         weight, scale = found["weight"].to(device), found["scale"].to(device)
-        weight = _from_e2m1(weight) if self._is_nvfp4 else weight.float()
+        weight = _from_e2m1(weight) if self._is_fp4 else weight.float()
         is_exponent = scale.dtype == torch.uint8
         scale = torch.exp2(scale.float() - _SCALE_BIAS) if is_exponent else scale.float()
         runs = weight.unflatten(-1, (scale.shape[-1], weight.shape[-1] // scale.shape[-1]))
         return (runs * scale.unsqueeze(-1)).flatten(-2).to(self.dtype)
+
+
+def _is_mxfp4(planes: Sequence[Mapping[str, Any]]) -> bool:
+    """Whether rows have two 4-bit codes per byte, and an exponent for every 32 codes."""
+    dtypes = [plane["dtype"] for plane in planes]
+    return dtypes == ["u8", "u8"] and planes[0]["width"] == 16 * planes[1]["width"]
 
 
 def _from_e2m1(packed: torch.Tensor) -> torch.Tensor:
