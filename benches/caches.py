@@ -2,13 +2,15 @@
 """Puts and gets of a cache in calls of 64 MiB, beside memcpy, valkey and Mooncake Store.
 
 All run on the loopback of a network namespace of their own. `--threads` are those of servers and of
-clients' I/O. The part `small` times mneme's gets of one small value.
+clients' I/O. The part `small` times mneme's gets of one small value, and `disk` those of a cache
+with a disk, beside fio.
 """
 
 from __future__ import annotations
 
 import argparse
 import importlib.util
+import json
 import os
 import socket
 import statistics
@@ -193,6 +195,51 @@ def small(options: Options, stack: ExitStack) -> None:
         row(store[0], *(round(get_us(store, size, memory)) for size in SMALL_SIZES.values()))
 
 
+def fio_gb_s(folder: Path) -> float:
+    """Direct reads of 2 MiB from a file of the cache's size, with as many at once as a call has."""
+    job = f"--name=reads --filename=fio --size={STORE_BYTES} --rw=randread --bs=2M --direct=1"
+    depth = f"--ioengine=libaio --iodepth={CALL_BYTES // SIZES['2 MiB']}"
+    fio = ["fio", *job.split(), *depth.split(), "--output-format=json"]
+    report = subprocess.run(fio, cwd=folder, check=True, stdout=subprocess.PIPE).stdout
+    return float(json.loads(report)["jobs"][0]["read"]["bw_bytes"]) / 1e9
+
+
+def disk(options: Options, stack: ExitStack) -> None:
+    """Gets of 2 MiB in place. Cold ones go round four times as many values as the memory holds."""
+    cluster = Cluster(stack, options.mneme, f"--threads {options.threads} --cache-dir caches")
+    client = stack.enter_context(mneme.connect(cluster.config, path="local"))
+    memory = np.random.default_rng(1).integers(0, 256, (2, CALL_BYTES), np.uint8)
+    values, into = (list(half.reshape(-1, SIZES["2 MiB"])) for half in memory)
+    calls = [[f"{call}.{n}" for n in range(len(values))] for call in range(16)]
+    plain = client.create_cache("plain", STORE_BYTES // 4, shards=1)
+    cold = client.create_cache("cold", STORE_BYTES // 4, disk_bytes=2 * STORE_BYTES, shards=1)
+    for names in calls[:2]:
+        plain.put(names, values)
+    while not all(all(cold.exists(names)) for names in calls):
+        for names in calls:
+            cold.put(names, values)
+
+    def rate(cache: mneme.Cache, batches: list[list[str]]) -> float:
+        times = []
+        for names in batches:
+            memory[1].fill(0)
+            times.append(timed(cache.get, names, into))
+            if not np.array_equal(*memory.view(np.uint64)):
+                raise OSError("a get has missed, or returned other bytes than were put")
+        return CALL_BYTES / statistics.median(times) / 1e9
+
+    def one_round() -> list[float]:
+        warm = [rate(cache, calls[:2] * 8) for cache in (plain, cold)]
+        rates = [*warm, fio_gb_s(cluster.folder), rate(cold, calls[::-1])]
+        return [*rates, rates[1] / rates[0], rates[3] / rates[2]]
+
+    rate(cold, calls)
+    os.sync()
+    rounds = [one_round() for _ in range(options.calls)]
+    table("GB/s without a disk", "warm", "fio", "cold", "warm x without", "cold x fio")
+    row(*map(statistics.median, zip(*rounds)))
+
+
 if __name__ == "__main__":
     parser = harness.parser(__doc__, calls=7, threads=min(2, len(SERVER_CORES)), mtu=9000)
     parser.add_argument("--store", nargs="+", choices=STORES, default=["memcpy", "mneme", "valkey"])
@@ -203,7 +250,7 @@ if __name__ == "__main__":
         sys.stdin.read()
         held.close()
     elif {"--inside", "--help", "-h"} & set(sys.argv):
-        harness.main(parser, large, small)
+        harness.main(parser, large, small, disk)
     else:
         # Mooncake's client listens on all addresses.
         at_mtu = [harness.ROOT / "scripts/at_mtu", str(parser.parse_known_args()[0].mtu)]

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
-"""The share of prompt tokens that hit in a cache, beside plain LRU. Timing has no part in it.
+"""The share of prompt tokens that hit in a cache, beside plain LRU. Timing matters only for
+the cache with a disk, which loses the values that it cannot write in time.
 
 Blocks have equally many tokens, and only a prompt's leading blocks count. An engine looks the
 prompt up, gets those blocks, and puts the others in several calls, as a chunked prefill does.
@@ -25,6 +26,7 @@ PIECE_BYTES = 64 << 10
 CACHE_BLOCKS = 1024
 PUT_BLOCKS = 32
 SHARDS = (1, 4, 16)
+SHARD_BYTES_MIN = 2 << 20
 
 
 class PlainLru:
@@ -81,7 +83,8 @@ def share_of_hits(cache: Any, prompts: list[list[str]]) -> float:
     hits = []
     for prompt in prompts:
         usable = [*cache.exists(prompt), False].index(False)
-        assert all(cache.get(prompt[:usable], values[:usable]))
+        got = cache.get(prompt[:usable], values[:usable])
+        usable = [*map(bool, got), False].index(False)
         for first in range(usable, len(prompt), PUT_BLOCKS):
             names = prompt[first : first + PUT_BLOCKS]
             assert all(cache.put(names, values[: len(names)]))
@@ -96,8 +99,10 @@ def compare(options: Options, stack: ExitStack) -> None:
         "8 conversations, 48 blocks a turn": conversations(8, 48),
         "32 conversations, 12 blocks a turn": conversations(32, 12),
     }
-    config = str(Cluster(stack, options.mneme, "--nodes 2 --memory dram:512MiB").config)
-    table("prompts", "shards", "plain LRU", "mneme, without `touch`", "mneme, by an adapter")
+    flags = "--nodes 2 --memory dram:512MiB --cache-dir caches"
+    config = str(Cluster(stack, options.mneme, flags).config)
+    of_mneme = ["mneme, without `touch`", "mneme, by an adapter", "the same, 7/8 on disk"]
+    table("prompts", "shards", "plain LRU", *of_mneme)
     with mneme.connect(config) as client:
         for title, workload in workloads.items():
             prompts = list(itertools.islice(workload, options.prompts))
@@ -107,10 +112,18 @@ def compare(options: Options, stack: ExitStack) -> None:
                 client.create_cache("adapted", size, layout, shards=shards)
                 store = Store({}, "adapted", layout=layout, config=config, deadline=60)
                 shares = [share_of_hits(c, prompts) for c in (PlainLru(shards), plain, store)]
-                row(title, shards, *(f"{share:.3f}" for share in shares))
                 store.close()
                 client.drop("plain")
                 client.drop("adapted")
+                cells = [f"{share:.3f}" for share in shares] + [""]
+                if size // 8 >= shards * SHARD_BYTES_MIN:
+                    on_disk = size - size // 8
+                    client.create_cache("cold", size // 8, layout, disk_bytes=on_disk, shards=shards)
+                    store = Store({}, "cold", layout=layout, config=config, deadline=60)
+                    cells[-1] = f"{share_of_hits(store, prompts):.3f}"
+                    store.close()
+                    client.drop("cold")
+                row(title, shards, *cells)
 
 
 if __name__ == "__main__":

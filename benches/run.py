@@ -90,7 +90,7 @@ bundles: numpy
     benches/bundles.py --rows {250000|2000 --rounds 1}
 s3: seaweedfs
     benches/s3.py {--mib 512|--mib 64 --rounds 1}
-caches: namespace numpy valkey
+caches: namespace numpy valkey fio
     benches/caches.py --calls {5|1}
 mooncake: namespace mooncake
     benches/caches.py --calls {5|1} --only large --store mooncake

@@ -65,6 +65,8 @@ pub struct ClusterOptions {
     pub checkpoint_after: Option<u64>,
     /// Each node's bytes for hot rows of tables on disk, if not the default.
     pub disk_cache: Option<u64>,
+    /// Where the nodes keep the cold values of caches.
+    pub cache_dir: Option<PathBuf>,
 }
 
 impl ClusterOptions {
@@ -91,6 +93,7 @@ impl ClusterOptions {
         });
         settings.tcp = self.tcp;
         settings.disk_cache_bytes = self.disk_cache;
+        settings.cache_dir.clone_from(&self.cache_dir);
         settings.fair_service = self.fair_service;
         settings
     }

@@ -302,6 +302,10 @@ pub(crate) const CACHE_SHARD_BYTES: u64 = 1 << 30;
 /// A cache put reserves node memory in batches of at most this size. A larger value goes alone.
 pub(crate) const CACHE_RESERVED_BYTES: u64 = 32 << 20;
 
+/// A get from a cache with a disk asks for at most one part in this many of a shard at once. The
+/// values of a request must be in memory together, beside those of other clients.
+pub(crate) const CACHE_GOT_PART: u64 = 4;
+
 /// The most bytes that a cache get reads in one pull. With [`FRAMES_IN_FLIGHT`] it bounds the bytes
 /// in flight from a node, on every path.
 pub(crate) const CACHE_READ_BYTES: usize = TCP_FRAME_ROWS_BYTES;
@@ -386,7 +390,7 @@ pub(crate) const HEDGE_RETRIED_EVERY: Duration = Duration::from_millis(20);
 /// cache.
 pub(crate) const TCP_FRAME_ROWS_BYTES: usize = 256 << 10;
 
-/// After this long a blocking pull goes on with the runtime, to notice closed links and interrupts.
+/// After this long a blocking call goes on with the runtime, to notice closed links and interrupts.
 pub(crate) const DIRECT_WAIT: Duration = Duration::from_millis(50);
 
 /// A pull starts over when a node has been silent this long, and its hedges have not served it.

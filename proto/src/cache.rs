@@ -31,7 +31,12 @@ use crate::limits::{
 use crate::refusal::Refusal;
 use crate::schema::{Dtype, Durability, Optimizer, SchemaError, TableSpec};
 use crate::table_options::TableOptions;
+use crate::tags;
 use crate::views::{malformed, take};
+
+/// The name of a cache's room on disk in errors.
+#[doc(hidden)]
+pub const DISK_BYTES: &str = "disk bytes";
 
 /// The SHA-256 of a value's name.
 pub type Digest = [u8; 32];
@@ -42,6 +47,7 @@ pub struct CacheGeometry {
     rows: DenseLayout,
     shards: u32,
     piece_bytes: u32,
+    disk_bytes: u64,
 }
 
 impl CacheGeometry {
@@ -49,11 +55,8 @@ impl CacheGeometry {
     #[must_use]
     pub fn of(spec: &TableSpec, options: &TableOptions) -> Option<Self> {
         options.cache_layout.as_ref()?;
-        Some(Self::new(
-            spec.dense_layout()?,
-            spec.shards,
-            spec.row_bytes(),
-        ))
+        let memory = Self::new(spec.dense_layout()?, spec.shards, spec.row_bytes());
+        Some(memory.with_disk(options.cache_disk_bytes))
     }
 
     /// The geometry of a cache with `shards` equal shards. `rows` maps its pieces to the shards.
@@ -63,7 +66,35 @@ impl CacheGeometry {
             rows,
             shards,
             piece_bytes,
+            disk_bytes: 0,
         }
+    }
+
+    /// The same cache with this much room on disk.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn with_disk(self, disk_bytes: u64) -> Self {
+        Self { disk_bytes, ..self }
+    }
+
+    /// The cache's room on disk, over all shards; 0 if it has none.
+    #[must_use]
+    pub const fn disk_bytes(&self) -> u64 {
+        self.disk_bytes
+    }
+
+    /// Whether cold values are kept on disk.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn has_disk(&self) -> bool {
+        self.disk_bytes > 0
+    }
+
+    /// The number of pieces that one shard's file has room for.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn shard_blocks(&self) -> u64 {
+        self.disk_bytes / self.shards as u64 / self.piece_bytes as u64
     }
 
     /// The size of a piece.
@@ -116,10 +147,13 @@ impl CacheGeometry {
 /// # Errors
 /// [`SchemaError`] naming what a cache cannot have.
 pub fn validate(spec: &TableSpec, options: &TableOptions) -> Result<(), SchemaError> {
-    let Some(layout) = &options.cache_layout else {
-        return Ok(());
-    };
     let wrong = |field: &str, why: &str| Err(SchemaError::new(field, why));
+    let Some(layout) = &options.cache_layout else {
+        return match options.cache_disk_bytes {
+            0 => Ok(()),
+            _ => wrong(DISK_BYTES, "it is for caches"),
+        };
+    };
     if layout.len() > CACHE_LAYOUT_BYTES_MAX {
         let bytes = layout.len();
         let why = format!("{bytes} B are over the limit of {CACHE_LAYOUT_BYTES_MAX} B");
@@ -130,7 +164,7 @@ pub fn validate(spec: &TableSpec, options: &TableOptions) -> Result<(), SchemaEr
         return wrong(TableOptions::REPLICAS, "a cache has one copy");
     }
     if spec.durability != Durability::Memory {
-        return wrong(Durability::OPTION, "a cache is in memory only");
+        return wrong(Durability::OPTION, "a cache does not survive a restart");
     }
     let is_plain = spec.schema.dtype() == Some(Dtype::U8)
         && spec.optimizer == Optimizer::None
@@ -141,9 +175,20 @@ pub fn validate(spec: &TableSpec, options: &TableOptions) -> Result<(), SchemaEr
         rows.rows().is_multiple_of(rows.block_rows() * shards)
             && rows.rows() / shards <= u32::MAX.into()
     };
-    match is_plain && rows.is_some_and(is_even) {
-        true => Ok(()),
-        false => wrong("cache", "it is a dense table of u8 rows in equal shards"),
+    if !is_plain || !rows.is_some_and(is_even) {
+        return wrong("cache", "it is a dense table of u8 rows in equal shards");
+    }
+    match CacheGeometry::of(spec, options).filter(CacheGeometry::has_disk) {
+        Some(cache) if cache.disk_bytes < cache.bytes() => {
+            let [disk, memory] = [cache.disk_bytes, cache.bytes()].map(crate::readable::bytes);
+            let why = format!("{disk} is less than the cache's memory: give at least {memory}");
+            wrong(DISK_BYTES, &why)
+        }
+        Some(cache) if cache.shard_blocks() > u32::MAX.into() => wrong(
+            DISK_BYTES,
+            "a shard's file has at most 2^32 pieces: give less, more shards or larger pieces",
+        ),
+        _ => Ok(()),
     }
 }
 
@@ -287,6 +332,10 @@ pub struct Located {
     pub ticket: Ticket,
     /// The value's pieces in order; empty if the value is longer than the client accepts.
     pub pieces: Vec<u32>,
+    /// Whether the value is only on disk. It then has no pieces, and its ticket has ended.
+    #[doc(hidden)]
+    #[rkyv(with = tags::ValueOnDisk)]
+    pub is_on_disk: bool,
 }
 
 /// A value that `Fetch` has found.
@@ -315,7 +364,7 @@ impl Fetched {
 )]
 #[non_exhaustive]
 pub struct CacheUsage {
-    /// Complete values.
+    /// Complete values in memory.
     pub values: u64,
     /// The pieces of values and of puts under way, in bytes.
     pub used_bytes: u64,
@@ -325,8 +374,24 @@ pub struct CacheUsage {
     pub hits: u64,
     /// Lookups that found none.
     pub misses: u64,
-    /// Values that were dropped to make room.
+    /// Values that were dropped from memory to make room.
     pub evictions: u64,
+    /// Values on disk. Some of them are in memory too.
+    #[rkyv(with = tags::DiskValues)]
+    pub disk_values: u64,
+    /// The room that these take, in bytes.
+    #[rkyv(with = tags::DiskUsedBytes)]
+    pub disk_used_bytes: u64,
+    /// Values that were read back from disk.
+    #[rkyv(with = tags::DiskHits)]
+    pub disk_hits: u64,
+    /// Failed writes, and values that could not be read back or were damaged.
+    #[rkyv(with = tags::DiskErrors)]
+    pub disk_errors: u64,
+    /// Values of a cache with a disk that were lost, because they left memory before they were on
+    /// disk.
+    #[rkyv(with = tags::EvictedUnwritten)]
+    pub evicted_unwritten: u64,
 }
 
 impl std::ops::AddAssign for CacheUsage {
@@ -337,6 +402,11 @@ impl std::ops::AddAssign for CacheUsage {
         self.hits += other.hits;
         self.misses += other.misses;
         self.evictions += other.evictions;
+        self.disk_values += other.disk_values;
+        self.disk_used_bytes += other.disk_used_bytes;
+        self.disk_hits += other.disk_hits;
+        self.disk_errors += other.disk_errors;
+        self.evicted_unwritten += other.evicted_unwritten;
     }
 }
 

@@ -63,6 +63,10 @@ pub struct NodeHealth {
     #[doc(hidden)]
     #[rkyv(with = tags::NodeProgress)]
     pub progress: u64,
+    /// The bytes that the files of caches may take on the node; 0 without `--cache-dir`.
+    #[doc(hidden)]
+    #[rkyv(with = tags::CacheDirBytes)]
+    pub cache_dir_bytes: u64,
 }
 
 /// What only a node knows of its sealed versions.
@@ -109,6 +113,8 @@ impl NodeProblem {
     pub const FILES_ASIDE: &str = "files_aside";
     /// The node has a damaged file that it could not repair.
     pub const DAMAGED_FILE: &str = "damaged_file";
+    /// A cache cannot use its file in the node's `--cache-dir`.
+    pub const CACHE_DISK: &str = "cache_disk";
 
     /// A problem of `node`.
     #[must_use]

@@ -38,7 +38,8 @@ impl TableSpec {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct QuotaCost {
-    /// The cost of the empty table: the minimum size of each shard, and the admission sketch.
+    /// The cost of the empty table: the minimum size of each shard, the admission sketch, and a
+    /// cache's room on disk.
     pub fixed_bytes: u64,
     /// The bytes of each row.
     pub row_bytes: u64,
@@ -67,11 +68,12 @@ impl QuotaCost {
             true => retention.effective_sketch_bytes(),
             false => 0,
         };
+        let beside = sketch.saturating_add(options.cache_disk_bytes);
         let shard_bytes = HEADER_PAGE_BYTES + parts * page;
         let shards = shard_bytes * u64::from(spec.shards.max(1));
         Self {
             shard_bytes,
-            fixed_bytes: shards.saturating_mul(copies).saturating_add(sketch),
+            fixed_bytes: shards.saturating_mul(copies).saturating_add(beside),
             row_bytes: spec.quota_row_bytes(is_sealed).max(1) * copies,
         }
     }

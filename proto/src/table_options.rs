@@ -115,6 +115,10 @@ pub struct TableOptions {
     #[rkyv(with = crate::tags::FilledFrom)]
     #[serde(default, with = "crate::tags::FilledFrom")]
     pub filled_from: Option<(RowSeed, Option<u64>)>,
+    /// The room for a cache's cold values on the disks of its nodes, or 0. It is fixed at creation.
+    #[rkyv(with = crate::tags::CacheDiskBytes)]
+    #[serde(default, with = "crate::tags::CacheDiskBytes")]
+    pub cache_disk_bytes: u64,
     /// The most nodes that each copy of a new table with a given number of shards is spread over,
     /// or 0. It is a hint, and is not stored.
     #[doc(hidden)]
@@ -249,7 +253,8 @@ impl TableOptions {
     /// [`SchemaError`] with the remedy.
     pub fn check_disk_tier(&self, is_mutable: bool) -> Result<(), SchemaError> {
         let why = if self.cache_layout.is_some() && (self.on_disk || self.previous_on_disk) {
-            "a cache is never on disk: choose auto, dram or cxl"
+            "a cache is served from memory: choose auto, dram or cxl, and give it disk bytes for \
+             its cold values"
         } else if self.on_disk && is_mutable {
             "disk is for sealed tables: run `mneme table seal` first, or publish the rows with \
              `mneme table publish NAME --from TABLE --tier disk`"

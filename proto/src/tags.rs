@@ -65,6 +65,14 @@ pub(crate) type Bundles = Tag<21, 4>;
 pub(crate) type FilledFrom = Tag<22, 4>;
 pub(crate) type EvensPrimaries = Tag<23>;
 pub(crate) type KeepsPrimaries = Tag<24, 4>;
+pub(crate) type CacheDiskBytes = Tag<25, 4>;
+pub(crate) type CacheDirBytes = Tag<26>;
+pub(crate) type ValueOnDisk = Tag<27>;
+pub(crate) type DiskValues = Tag<28>;
+pub(crate) type DiskUsedBytes = Tag<29>;
+pub(crate) type DiskHits = Tag<30>;
+pub(crate) type DiskErrors = Tag<31>;
+pub(crate) type EvictedUnwritten = Tag<32>;
 
 /// Begins a section. No text begins with its first byte.
 const MAGIC: &[u8] = b"\xFFmnemetg";

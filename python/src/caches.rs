@@ -160,7 +160,9 @@ impl CacheLink {
         let deadline = deadline_of(py, deadline)?;
         self.call(py, |cache| {
             let places = cache.locate(&names, deadline)?.into_iter();
-            json(&Vec::from_iter(places.map(|p| p.map(ValuePlace::from))))
+            json(&Vec::from_iter(
+                places.map(|p| p.as_ref().map(ValuePlace::json)),
+            ))
         })
     }
 
@@ -193,6 +195,7 @@ impl CacheLink {
 #[pyo3(from_item_all)]
 pub struct NewCache {
     bytes: String,
+    disk_bytes: String,
     layout: String,
     piece: String,
     shards: Option<u32>,
@@ -206,6 +209,7 @@ pub fn create_cache(py: Python<'_>, link: &Link, name: &str, new: NewCache) -> P
     let invalid = |line: String| errors::plain(py, "InvalidError", line);
     let size = |field, text| parse_size(text).map_err(|why| invalid(format!("{field}: {why}")));
     let mut options = CacheOptions::new(size("bytes", &new.bytes)?);
+    options.disk_bytes = size("disk_bytes", &new.disk_bytes)?;
     options.piece_bytes = size("piece", &new.piece)?;
     options.tier = new.tier.parse().map_err(|e| invalid(format!("{e}")))?;
     options.shards = new.shards;

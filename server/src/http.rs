@@ -120,7 +120,9 @@ impl Probe for NodeProbe {
         tables.sort_unstable_by_key(|table| table.id);
         let labelled = tables.iter().take(METRIC_TABLES_MAX);
         let labelled: Vec<_> = labelled.map(|t| (t.id, self.labels(t))).collect();
-        let files = self.node.scrub_metrics() + &engine.disk_reads.metrics.text();
+        let files = self.node.scrub_metrics()
+            + &engine.disk_reads.metrics.text()
+            + &crate::metrics::disk::text_of_caches(&engine.cache_dir.metrics);
         let copies = self.node.local_copies().metrics.text();
         let figures = block_in_place(|| self.figures(&tables));
         engine.traffic.text(&labelled) + &files + &copies + &engine.metrics.text(&figures)

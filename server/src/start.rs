@@ -26,6 +26,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use crate::caches::files::CacheDir;
 use crate::http::{NodeProbe, StartupProbe};
 use crate::limits::{
     BACKGROUND_THREADS, Budget, CLOSE_WAIT, SCRUB_INTERVAL_DEFAULT, SERVING_THREADS_MAX,
@@ -94,6 +95,9 @@ pub struct NodeSettings {
     /// The most memory beside the pools for hot rows of tables on disk; 0 turns that cache off. The
     /// default is up to 256 MiB.
     pub disk_cache_bytes: Option<u64>,
+    /// The directory in which caches keep their cold values. Without it the node takes no shards of
+    /// caches that have a disk.
+    pub cache_dir: Option<PathBuf>,
     /// The bytes that the node may use beside its pools, if the process has a limit.
     #[doc(hidden)]
     pub bytes_beside_pools: Option<u64>,
@@ -111,6 +115,7 @@ impl From<NodeOptions> for NodeSettings {
             socket_dir: None,
             scrub_interval: SCRUB_INTERVAL_DEFAULT,
             disk_cache_bytes: None,
+            cache_dir: None,
             bytes_beside_pools: None,
             is_host_checked: false,
         }
@@ -139,6 +144,13 @@ impl NodeSettings {
                 pools: &options.pools,
             };
             node.check()?;
+        }
+        if let Some(dir) = &self.cache_dir {
+            CacheDir::check(dir).map_err(|error| {
+                let dir = dir.display();
+                let why = format!("--cache-dir {dir}: {error}: give a directory that takes files");
+                NodeError::Options(why)
+            })?;
         }
         let pools = options.pools.iter().cloned().map(Pool::open);
         let pools = pools.collect::<Result<Vec<_>, _>>()?;
@@ -243,6 +255,7 @@ impl Node {
         let (pools, directory, listen) = settings.open()?;
         let budget = settings.budget();
         let options = settings.options;
+        let cache_dir = settings.cache_dir;
         let background = Builder::new_multi_thread()
             .worker_threads(
                 BACKGROUND_THREADS + options.threads / SERVING_THREADS_PER_SENDING_THREAD,
@@ -256,7 +269,7 @@ impl Node {
         background.spawn({
             let bound = bound.clone();
             async move {
-                let started = enter(budget, options, pools, directory, &bound).await;
+                let started = enter(budget, options, pools, directory, cache_dir, &bound).await;
                 // The send fails only if the thread that waits below has ended.
                 let _ = done.send(started);
             }
@@ -308,6 +321,7 @@ pub fn run_simulated(
             settings.options,
             pools,
             directory,
+            settings.cache_dir,
             &bound,
         )
         .await?;
@@ -344,6 +358,7 @@ async fn enter(
     options: NodeOptions,
     pools: Vec<Arc<Pool>>,
     directory: DataDir,
+    cache_dir: Option<PathBuf>,
     bound: &Bound,
 ) -> Result<(Arc<Node>, Option<HttpServer>), NodeError> {
     let endpoint = &bound.endpoint;
@@ -367,6 +382,7 @@ async fn enter(
         rdma: RdmaSharing::open(&options.rdma),
         pools,
         directory,
+        cache_dir,
         checkpoint_after: options.checkpoint_after,
         budget,
         catalogue: CatalogueLink::new(dialer.clone(), options.catalogue),

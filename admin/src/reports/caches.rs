@@ -15,6 +15,7 @@ pub struct CacheDescription {
     name: String,
     tenant: String,
     bytes: u64,
+    disk_bytes: u64,
     piece_bytes: usize,
     shards: u32,
     value_bytes_max: u64,
@@ -38,6 +39,7 @@ impl CacheDescription {
             name: spec.name.clone(),
             tenant: spec.tenant.clone(),
             bytes: geometry.bytes(),
+            disk_bytes: geometry.disk_bytes(),
             piece_bytes: geometry.piece_bytes(),
             shards: spec.shards,
             value_bytes_max: geometry.value_bytes_max(),
@@ -82,6 +84,16 @@ impl CacheDescription {
             ("lookups", lookups),
             ("evictions", count(usage.evictions)),
         ];
+        if self.disk_bytes > 0 {
+            lines.extend([
+                ("disk", bytes(self.disk_bytes)),
+                ("values on disk", count(usage.disk_values)),
+                ("used on disk", bytes(usage.disk_used_bytes)),
+                ("read from disk", count(usage.disk_hits)),
+                ("disk errors", count(usage.disk_errors)),
+                ("evicted unwritten", count(usage.evicted_unwritten)),
+            ]);
+        }
         if !self.unreached.is_empty() {
             lines.push(("not reached", self.unreached.join(", ")));
         }
@@ -199,6 +211,19 @@ pub struct ValuePlace {
     pub path: &'static str,
     /// The predicted time of a get.
     pub predicted_us: f64,
+}
+
+impl ValuePlace {
+    /// A location as JSON, whose `tier` is `disk` for a value that is only there.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn json(location: &ValueLocation) -> Value {
+        let mut place = serde_json::json!(Self::from(location.clone()));
+        if location.is_on_disk {
+            place["tier"] = "disk".into();
+        }
+        place
+    }
 }
 
 impl From<ValueLocation> for ValuePlace {

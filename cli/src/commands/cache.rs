@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use mneme_admin::reports::{CacheDescription, ValuePlace};
-use mneme_client::CacheOptions;
 use mneme_client::blocking::{Cache, Client};
+use mneme_client::{CacheOptions, ValueLocation};
 use mneme_memory::parse_size;
 use mneme_proto::limits::CACHE_LAYOUT_BYTES_MAX;
 use mneme_proto::schema::TierChoice;
@@ -19,7 +19,8 @@ use crate::output::{bytes, columns, of};
 
 /// Create and use caches: values of any size, put once by name, evicted by least recent use.
 ///
-/// A cache is in memory, with one copy. It shares its name and its grants with tables.
+/// A cache has one copy, in memory and optionally on disk. It shares its name and its grants with
+/// tables.
 #[derive(Debug, Args)]
 pub struct CacheArgs {
     #[command(subcommand)]
@@ -44,7 +45,7 @@ enum Command {
     Locate(Names),
     /// Count a use of values, so that they are evicted last. The first name stays longest.
     Touch(Names),
-    /// Delete values. Their bytes stay in memory until other values overwrite them.
+    /// Delete values. Their bytes stay in memory and on disk until other values overwrite them.
     Delete(Names),
     /// Delete all values, and clear their memory.
     Clear {
@@ -66,6 +67,10 @@ struct CreateArgs {
     /// The room for values on all nodes together, such as 512GiB.
     #[arg(long, value_name = "B", value_parser = parse_size)]
     bytes: u64,
+    /// The room for cold values on disk, such as 8TiB: at least --bytes. The cache then goes only
+    /// to nodes with --cache-dir [default: none].
+    #[arg(long, value_name = "B", value_parser = parse_size)]
+    disk_bytes: Option<u64>,
     /// A file with a JSON object that says what the values mean, such as engine, model and dtype.
     /// A client with another layout cannot open the cache [default: an empty object].
     #[arg(long, value_name = "FILE")]
@@ -158,6 +163,7 @@ pub fn run(args: &CacheArgs, session: &Session) -> anyhow::Result<()> {
 
 fn create(client: &Client, args: &CreateArgs) -> anyhow::Result<Cache> {
     let mut options = CacheOptions::new(args.bytes);
+    options.disk_bytes = args.disk_bytes.unwrap_or(0);
     options.piece_bytes = args.piece;
     options.shards = args.shards;
     options.tier = args.tier;
@@ -235,21 +241,24 @@ fn get(cache: &Cache, args: &Transfer) -> anyhow::Result<Report> {
 }
 
 fn locate(cache: &Cache, names: &[String]) -> anyhow::Result<Report> {
-    let places = cache.locate(names, None)?.into_iter();
-    let places = Vec::from_iter(places.map(|place| place.map(ValuePlace::from)));
+    let places = cache.locate(names, None)?;
     check_answered(cache)?;
-    let line = |(name, place): (&String, &Option<ValuePlace>)| match place {
+    let line = |(name, place): (&String, &Option<ValueLocation>)| match place {
         Some(place) => vec![
             name.clone(),
             bytes(place.length),
             place.node.clone(),
-            json!(place.tier).as_str().unwrap_or_default().into(),
-            place.path.into(),
+            ValuePlace::json(place)["tier"]
+                .as_str()
+                .unwrap_or_default()
+                .into(),
+            place.path.word().into(),
             format!("{:.0} us", place.predicted_us),
         ],
         None => vec![name.clone(), "no value".into()],
     };
     let header = ["name", "length", "node", "tier", "path", "predicted"];
     let text = columns(&header, names.iter().zip(&places).map(line));
+    let places = Vec::from_iter(places.iter().map(|own| own.as_ref().map(ValuePlace::json)));
     Ok((json!({ "names": names, "places": places }), text))
 }

@@ -90,6 +90,10 @@ pub struct DevArgs {
     /// [default: up to 256MiB].
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     disk_cache: Option<u64>,
+    /// A directory on a fast local drive, in which caches with --disk-bytes keep their cold values
+    /// [default: none, and such caches are refused].
+    #[arg(long, value_name = "DIR")]
+    cache_dir: Option<PathBuf>,
     #[command(flatten)]
     resp: DevGatewayArgs,
 }
@@ -145,6 +149,7 @@ pub fn run(args: DevArgs, session: &Session) -> anyhow::Result<()> {
             metrics_names: !args.no_metrics_names,
             checkpoint_after: args.checkpoint_after,
             disk_cache: args.disk_cache,
+            cache_dir: args.cache_dir,
         };
         let console = optional_addr(Some(&args.console).filter(|_| !args.no_console)).await?;
         let terminated = terminated()?;

@@ -150,6 +150,10 @@ pub struct ServerArgs {
     /// [default: up to 256MiB].
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     disk_cache: Option<u64>,
+    /// A directory on a fast local drive, in which caches with --disk-bytes keep their cold values
+    /// [default: none, and such caches are placed elsewhere].
+    #[arg(long, value_name = "DIR")]
+    cache_dir: Option<PathBuf>,
     /// The time between two checks of each sealed file and checkpoint in the background, such as
     /// 12h. The log's files are replaced as often, so that deleted rows leave them [default: 7d].
     #[arg(long, value_name = "TIME")]
@@ -355,6 +359,7 @@ pub fn server(mut args: ServerArgs, session: &Session) -> anyhow::Result<()> {
             let mut settings = NodeSettings::from(options.clone());
             settings.tcp = args.tcp;
             settings.disk_cache_bytes = args.disk_cache;
+            settings.cache_dir.clone_from(&args.cache_dir);
             settings.bytes_beside_pools = bytes_beside_pools;
             settings.fair_service = !args.no_fair_service;
             settings.socket_dir.clone_from(&args.socket_dir);

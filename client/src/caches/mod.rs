@@ -90,6 +90,9 @@ pub struct ValueLocation {
     pub node: String,
     /// The kind of memory, if the node has reported it.
     pub tier: Option<Tier>,
+    /// Whether it is only on the node's disk. A get then first waits until the node has read it,
+    /// which `predicted_us` does not include.
+    pub is_on_disk: bool,
     /// The path that its pieces would take.
     pub path: Transport,
     /// The predicted time of a get over a connected path, µs.
@@ -227,7 +230,7 @@ impl Cache {
         names: &[impl AsRef<[u8]>],
         deadline: Option<Duration>,
     ) -> Result<Vec<bool>, ClientError> {
-        let tasks = self.tasks(names, Vec::from_iter(names.iter().map(|_| Find)))?;
+        let tasks = self.tasks(names, Vec::from_iter(names.iter().map(|_| Find(None))))?;
         Ok(are_some(&self.run(tasks, deadline).await?))
     }
 
@@ -256,13 +259,14 @@ impl Cache {
         names: &[impl AsRef<[u8]>],
         deadline: Option<Duration>,
     ) -> Result<Vec<Option<ValueLocation>>, ClientError> {
-        let tasks = self.tasks(names, Vec::from_iter(names.iter().map(|_| Find)))?;
+        let mut on_disk = vec![false; names.len()];
+        let tasks = self.tasks(names, on_disk.iter_mut().map(Some).map(Find).collect())?;
         let shards = Vec::from_iter(tasks.iter().map(|task| task.at.shard));
         let lengths = self.run(tasks, deadline).await?;
         let regions = self.regions();
         let mut paths = BTreeMap::new();
         let mut found = Vec::new();
-        for (shard, length) in shards.into_iter().zip(lengths) {
+        for ((shard, length), is_on_disk) in shards.into_iter().zip(lengths).zip(on_disk) {
             let Some((length, route)) = length.zip(regions.router.node(shard.0)) else {
                 found.push(None);
                 continue;
@@ -278,6 +282,7 @@ impl Cache {
                 length,
                 node: route.name.to_string(),
                 tier: regions.get(shard).map(|(_, tier)| tier),
+                is_on_disk,
                 path,
                 predicted_us: predicted_ns as f64 / 1000.0,
             }));

@@ -33,6 +33,9 @@ const PLANE: &str = "piece";
 pub struct CacheOptions {
     /// The capacity in bytes. It is rounded down to a multiple of 2 MiB in each shard.
     pub bytes: u64,
+    /// The room for cold values on the disks of nodes with a `--cache-dir`: 0 for none, or at least
+    /// `bytes`.
+    pub disk_bytes: u64,
     /// A JSON object that says what the values mean, such as engine, model and dtype.
     pub layout: String,
     /// The unit in which values take memory: a power of two from 4 KiB to 64 KiB.
@@ -51,6 +54,7 @@ impl CacheOptions {
     pub fn new(bytes: u64) -> Self {
         Self {
             bytes,
+            disk_bytes: 0,
             layout: "{}".into(),
             piece_bytes: *CACHE_PIECE_BYTES.end(),
             shards: None,
@@ -117,6 +121,7 @@ impl Client {
     ) -> Result<Cache, ClientError> {
         let mut settings = TableOptions::default();
         settings.cache_layout = Some(Value::Object(parse_layout(&options.layout)?).to_string());
+        settings.cache_disk_bytes = options.disk_bytes;
         cache::validate_piece(options.piece_bytes).map_err(Refusal::from)?;
         let shards = match options.shards {
             Some(shards) => shards,

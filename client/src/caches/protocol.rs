@@ -14,7 +14,7 @@ use mneme_proto::refusal::Refusal;
 
 use super::buffers::{Read, Reads, append_range, scatter};
 use crate::error::Unavailable;
-use crate::limits::{CACHE_RESERVED_BYTES, FRAMES_IN_FLIGHT};
+use crate::limits::{CACHE_GOT_PART, CACHE_RESERVED_BYTES, FRAMES_IN_FLIGHT};
 
 /// Why a name was not served.
 #[derive(Debug, Clone, PartialEq)]
@@ -367,7 +367,19 @@ impl Get<'_, '_> {
 impl Operation for Get<'_, '_> {
     fn weight(&self, geometry: &CacheGeometry) -> (u64, u64) {
         let longest = self.capacity().min(geometry.value_bytes_max());
-        (geometry.pieces_of(longest), CACHE_LOCATED_PIECES_MAX)
+        let most = match geometry.has_disk() {
+            true => CACHE_LOCATED_PIECES_MAX.min(geometry.shard_pieces() / CACHE_GOT_PART),
+            false => CACHE_LOCATED_PIECES_MAX,
+        };
+        (geometry.pieces_of(longest), most)
+    }
+
+    /// Returns true if the get needs several batches that may wait for a disk. In request order it
+    /// has the first values even if it times out.
+    fn goes_forwards(tasks: &[&mut Task<Self>], geometry: &CacheGeometry) -> bool {
+        let weights = tasks.iter().map(|task| task.work.weight(geometry));
+        let (pieces, batch) = weights.fold((0, 0), |(sum, _), (own, most)| (sum + own, most));
+        geometry.has_disk() && pieces > batch
     }
 
     async fn run(peer: &impl Peer, tasks: &mut [&mut Task<Self>]) -> Result<(), Fault> {
@@ -403,15 +415,18 @@ impl Operation for Get<'_, '_> {
     }
 }
 
-/// Finds the length of a value.
+/// Finds the length of a value, and notes whether it is only on disk.
 #[derive(Debug)]
-pub struct Find;
+pub struct Find<'a>(pub Option<&'a mut bool>);
 
-impl Operation for Find {
+impl Operation for Find<'_> {
     async fn run(peer: &impl Peer, tasks: &mut [&mut Task<Self>]) -> Result<(), Fault> {
         let wanted = Vec::from_iter(tasks.iter().map(|task| (task.at, task.digest, 0)));
         let found = locate(peer, wanted).await?;
         for (task, value) in tasks.iter_mut().zip(found) {
+            if let Some((is_on_disk, value)) = task.work.0.as_deref_mut().zip(value.as_ref()) {
+                *is_on_disk = value.is_on_disk;
+            }
             task.outcome = Ok(value.map(|value| value.length));
         }
         Ok(())

@@ -48,6 +48,9 @@ pub struct NodeFacts {
     pub pools: Vec<PoolReport>,
     /// The free space on its disk.
     pub free_disk_bytes: u64,
+    /// The unclaimed room for the files of caches.
+    #[doc(hidden)]
+    pub free_cache_dir_bytes: u64,
     /// What is wrong with its disk.
     pub fault: Option<String>,
     /// The node's sickness and how long it has lasted, if the cluster replaces sick nodes.

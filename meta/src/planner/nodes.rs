@@ -39,6 +39,8 @@ pub(super) struct Node<'a> {
     /// The number of mutable shards whose primary is on this node.
     pub(super) primaries: u64,
     tables: BTreeSet<TableId>,
+    /// The room for the files of caches, less that of the shards that are moving to the node.
+    free_cache_dir_bytes: u64,
 }
 
 impl Node<'_> {
@@ -82,6 +84,7 @@ impl Node<'_> {
             false => free >= needed,
         };
         (bytes == shard.bytes || self.facts.free_disk_bytes >= shard.bytes)
+            && self.free_cache_dir_bytes >= shard.table.cache_file_bytes()
             && self.free(shard).is_some_and(has_room)
     }
 
@@ -131,6 +134,7 @@ impl<'a> Nodes<'a> {
                 }),
                 primaries: 0,
                 tables: BTreeSet::new(),
+                free_cache_dir_bytes: facts.free_cache_dir_bytes,
             };
             Some((record.entry.node, node))
         };
@@ -171,6 +175,8 @@ impl<'a> Nodes<'a> {
             usage.promised = usage
                 .promised
                 .saturating_add(shard.stored_bytes() + JOINER_RESERVE_BYTES);
+            node.free_cache_dir_bytes =
+                (node.free_cache_dir_bytes).saturating_sub(shard.table.cache_file_bytes());
             node.tables.insert(shard.table.id);
         }
         if let (Some(successor), Some(primary)) = (plan.successor, shard.set.primary()) {
@@ -232,9 +238,14 @@ impl<'a> Nodes<'a> {
         }
         let tier = shard.table.spec.tier;
         let needed = bytes(shard.bytes);
+        let file_bytes = shard.table.cache_file_bytes();
         match (others().next(), others().find_map(|node| node.free(shard))) {
             (None, _) => "no other node can take a copy: add a node, or undrain one".into(),
             (Some(_), None) => format!("no other node has memory of tier {tier}: add one"),
+            _ if others().all(|node| node.free_cache_dir_bytes < file_bytes) => {
+                let needed = bytes(file_bytes);
+                format!("no other node has a --cache-dir with {needed} free: add one")
+            }
             (Some(_), Some(_)) if shard.store() == Store::Disk => {
                 format!("no other node has disk space for a shard of {needed}: add some, or a node")
             }

@@ -229,6 +229,22 @@ impl Leases {
         }
     }
 
+    /// For each node with a `--cache-dir`, the room there that no shard on the node has claimed.
+    pub(super) fn free_cache_dirs(&self, state: &State) -> BTreeMap<NodeId, u64> {
+        let room = |node: &NodeRecord| {
+            let bytes = self.health_of(node.entry.node)?.cache_dir_bytes;
+            (bytes > 0).then_some((node.entry.node, bytes))
+        };
+        let mut free = BTreeMap::from_iter(state.nodes().filter_map(room));
+        for table in state.tables().filter(|table| table.cache_file_bytes() > 0) {
+            for copy in table.shards.iter().flat_map(|set| set.members()) {
+                let claim = |free: &mut u64| *free = free.saturating_sub(table.cache_file_bytes());
+                free.entry(copy.node).and_modify(claim);
+            }
+        }
+        free
+    }
+
     /// The nodes that may take shards of a tier: those alive, well and not drained.
     pub(super) fn targets<'a>(
         &self,

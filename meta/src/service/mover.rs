@@ -175,6 +175,7 @@ impl Leases {
         self.moves.note_returns(state);
         let is_within = |own: &Declines, pause| own.is_final() || now < own.last + pause;
         (self.moves.declined).retain(|_, own| is_within(own, 2 * HAND_OVER_PAUSE));
+        let cache_dirs = self.free_cache_dirs(state);
         let facts = |node: &NodeRecord| {
             let id = node.entry.node;
             let failed_at = self.moves.failed_nodes.get(&id);
@@ -183,6 +184,7 @@ impl Leases {
                 is_responsive: self.is_responsive(id, node.entry.incarnation, now),
                 pools: self.pools(node).to_vec(),
                 free_disk_bytes: self.disk(id).map_or(0, |disk| disk.free_bytes),
+                free_cache_dir_bytes: cache_dirs.get(&id).copied().unwrap_or(0),
                 fault: self.fault(id).map(Into::into),
                 sickness: self.sickness(state, id, now),
                 has_failed_joiner: failed_at.is_some_and(|at| now < *at + MOVE_FAILURE_PAUSE),

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use mneme_net::Role;
+use mneme_proto::cache::{self, CacheGeometry, DISK_BYTES};
 use mneme_proto::control::TableRef;
 use mneme_proto::health::Sickness;
 use mneme_proto::ids::{NodeId, ShardIndex, TableId};
@@ -16,7 +17,9 @@ use mneme_proto::table_options::{RowSeed, TableOptions};
 use mneme_proto::version::CLUSTER_VERSION_THIRD;
 
 use crate::limits::UNSIZED_NODES_MAX;
-use crate::placement::{check_tier, free_bytes, place_again, place_with, refill, too_few_nodes};
+use crate::placement::{
+    Target, check_tier, free_bytes, place_again, place_with, refill, too_few_nodes,
+};
 use crate::service::access;
 use crate::service::answer::{Answer, unexpected};
 use crate::service::caller::Caller;
@@ -122,6 +125,7 @@ impl Member {
         self.check_no_rebuild_pending()?;
         spec.validate().map_err(Refusal::from)?;
         options.validate().map_err(Refusal::from)?;
+        cache::validate(&spec, &options).map_err(Refusal::from)?;
         let tier = options.tier_of(&spec);
         options.set_tier(&mut spec, tier);
         let upkeep = self.view.read(|state| state.upkeep().clone());
@@ -148,15 +152,17 @@ impl Member {
         options.row_seed.get_or_insert(RowSeed::of_new_table(&spec));
         let turn = self.placing.lock().await;
         let placed = self.leader.read(|view| {
-            let targets = view.leases.targets(view.state, tier, view.now);
             let table = TableRef::Name {
                 tenant: spec.tenant.clone(),
                 name: spec.name.clone(),
             };
-            let placed = match place_with(&spec, &options, expected_rows, &targets) {
+            let choose = |targets: &[Target<'_>]| {
+                Ok(place_with(&spec, &options, expected_rows, targets)?.concat())
+            };
+            let placed = match view.place(&spec, &options, choose) {
                 // The request is a retry, or it is refused because the name is taken.
                 Err(_) if view.state.table(&table).is_ok() => Vec::new(),
-                sets => sets?.concat(),
+                placed => placed?,
             };
             view.check_creation(&spec, &options, loading, &placed)?;
             Ok::<_, Refusal>(placed)
@@ -208,6 +214,57 @@ impl Member {
 }
 
 impl LeaderView<'_> {
+    /// Lets `choose` pick the nodes of a table's shards among those that may take them. A cache
+    /// with a disk goes only where its files have room.
+    fn place(
+        &self,
+        spec: &TableSpec,
+        options: &TableOptions,
+        choose: impl FnOnce(&[Target<'_>]) -> Result<Vec<NodeId>, Refusal>,
+    ) -> Result<Vec<NodeId>, Refusal> {
+        let Self { state, leases, now } = *self;
+        let mut targets = leases.targets(state, options.tier_of(spec), now);
+        let cache = CacheGeometry::of(spec, options).filter(CacheGeometry::has_disk);
+        let Some(cache) = cache.filter(|_| !targets.is_empty()) else {
+            return choose(&targets);
+        };
+        let is_unheard = |target: &Target<'_>| leases.health_of(target.node).is_none();
+        if targets.iter().any(is_unheard) {
+            return Err(Refusal::unavailable(
+                "a node has not reported its disks yet",
+            ));
+        }
+        let mut free = leases.free_cache_dirs(state);
+        targets.retain(|target| free.contains_key(&target.node));
+        if targets.is_empty() {
+            let why = "no node that takes shards has a --cache-dir: start one with it, or create \
+                       the cache without a disk";
+            return Err(Refusal::schema(DISK_BYTES, why));
+        }
+        let file_bytes = (cache.disk_bytes() / u64::from(spec.shards)).max(1);
+        for target in &mut targets {
+            let files = free[&target.node] / file_bytes;
+            let for_these = files.saturating_mul(cache.bytes() / u64::from(spec.shards));
+            target.free_bytes = target.free_bytes.min(for_these);
+        }
+        let nodes = choose(&targets)?;
+        for node in &nodes {
+            // The refusal omits the free bytes, which would reveal other tenants' usage (I-13).
+            let lacks_room = || {
+                let why = format!(
+                    "the nodes' --cache-dir have no room for {} files of {}: give less, or more \
+                     shards, or add disks",
+                    nodes.len(),
+                    bytes(file_bytes)
+                );
+                Refusal::schema(DISK_BYTES, why)
+            };
+            let free = free.entry(*node).or_default();
+            *free = free.checked_sub(file_bytes).ok_or_else(lacks_room)?;
+        }
+        Ok(nodes)
+    }
+
     /// Explains why a table's shards cannot be placed: there are fewer nodes than copies, no node
     /// has the tier, or a live node has a disk fault, in which case the refusal names it.
     fn no_nodes(&self, table: &str, tier: TierChoice, copies: u32) -> Refusal {
@@ -272,15 +329,14 @@ impl LeaderView<'_> {
     /// # Errors
     /// [`Refusal::UnknownTable`]; [`Refusal::NoNodes`] if there are such shards and no such nodes.
     pub(super) fn moves(&self, table: &TableRef) -> Result<Vec<Move>, Refusal> {
-        let Self { state, leases, now } = *self;
-        let table = state.table(table)?;
-        let shards = state.shards_on_dead_nodes(table);
+        let table = self.state.table(table)?;
+        let shards = self.state.shards_on_dead_nodes(table);
         let bytes = table.tally.bytes / table.shards.len().max(1) as u64 * shards.len() as u64;
-        let nodes = place_again(
-            shards.len(),
-            bytes,
-            &leases.targets(state, table.tier(), now),
-        );
+        if shards.is_empty() {
+            return Ok(Vec::new());
+        }
+        let choose = |targets: &[Target<'_>]| Ok(place_again(shards.len(), bytes, targets));
+        let nodes = self.place(&table.spec, &table.options, choose)?;
         if nodes.len() < shards.len() {
             return Err(Refusal::NoNodes);
         }

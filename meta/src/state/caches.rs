@@ -15,6 +15,11 @@ impl TableRecord {
         self.options.cache_layout.is_some()
     }
 
+    /// The size of each shard's file, if the table is a cache with a disk, or else 0.
+    pub(crate) fn cache_file_bytes(&self) -> u64 {
+        self.options.cache_disk_bytes / self.shards.len().max(1) as u64
+    }
+
     /// Refuses `what` for a cache.
     pub(super) fn check_not_cache(&self, what: &str) -> Result<(), Refusal> {
         match self.is_cache() {

@@ -104,7 +104,7 @@ class Cache:
         self, names: Iterable[Name], deadline: Optional[float] = None
     ) -> list[Optional[dict[str, Any]]]:
         """For each value its `length`, `node` and `tier`, and the `path` and `predicted_us` of a
-        get by this client; None for a miss."""
+        get by this client; None for a miss. The prediction leaves out a read from tier `disk`."""
         return list(json.loads(self._link.locate(_names(names), deadline)))
 
     def delete(self, names: Iterable[Name], deadline: Optional[float] = None) -> list[bool]:
@@ -136,6 +136,7 @@ class Caches:
         bytes: Union[int, str],
         layout: Optional[Layout] = None,
         *,
+        disk_bytes: Union[int, str, None] = None,
         piece: Union[int, str] = "64KiB",
         shards: Optional[int] = None,
         tier: Literal["auto", "dram", "cxl"] = "auto",
@@ -147,10 +148,13 @@ class Caches:
         bytes. With `exist_ok=True` a cache of this name is opened if it has these settings.
         `Client.drop` removes it.
 
+        `disk_bytes`, at least `bytes`, is room for cold values on nodes with a `--cache-dir`.
+
         Raises `InvalidError`, `TableExistsError`, `LimitError`.
         """
         new = {
             "bytes": str(words.number(bytes)),
+            "disk_bytes": str(words.number(disk_bytes or 0)),
             "layout": _json({} if layout is None else layout),
             "piece": str(words.number(piece)),
             "shards": shards,

@@ -5,6 +5,8 @@
 //! own values.
 
 use std::borrow::Cow;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use mneme_memory::Slot;
 use mneme_proto::cache::{
@@ -15,35 +17,68 @@ use mneme_proto::limits::{CACHE_LOCATED_PIECES_MAX, CACHE_NAMES_MAX};
 use mneme_proto::refusal::Refusal;
 
 use super::Engine;
+use super::cache_transfers::Mover;
 use crate::caches::Directory;
+use crate::caches::files::ShardFile;
+use crate::clock::now_ms;
 use crate::limits::{INLINE_ANSWER_BYTES_MAX, INLINE_VALUE_BYTES_MAX};
 use crate::log::Primary;
 use crate::tables::{MutableShard, Table};
 
 /// A shard of a cache that this node serves.
 #[derive(Clone, Copy)]
-struct CacheShard<'a> {
-    rows: &'a MutableShard,
-    geometry: CacheGeometry,
+pub(super) struct CacheShard<'a> {
+    pub(super) rows: &'a Arc<MutableShard>,
+    pub(super) geometry: CacheGeometry,
+    /// `None` if the cache has no disk.
+    pub(super) file: Option<&'a Arc<ShardFile>>,
 }
 
 impl CacheShard<'_> {
     /// Calls `work` with the directory and the rows, under the shard's lock. Returns `None` if the
     /// shard was dropped or has moved to another region, of which this directory knows nothing.
-    fn locked<T>(self, work: impl FnOnce(&mut Directory, &mut Primary) -> T) -> Option<T> {
+    /// Starts the writer of the shard's file if that has work afterwards.
+    pub(super) fn locked<T>(
+        self,
+        work: impl FnOnce(&mut Directory, &mut Primary) -> T,
+    ) -> Option<T> {
         let mut core = self.rows.core();
         let generation = self.rows.generation;
         if core.is_replaced() || core.rows().header().generation != generation {
             return None;
         }
-        let mut directory = self.rows.directory();
+        let mut guard = self.rows.directory();
         let new = || Box::new(Directory::new(self.geometry, generation));
-        Some(work(directory.get_or_insert_with(new), &mut core))
+        let directory = guard.get_or_insert_with(new);
+        let Some(file) = self.file else {
+            return Some(work(directory, &mut core));
+        };
+        let is_usable = file.is_usable(now_ms());
+        directory.set_file_usable(is_usable && file.exists());
+        directory.limit_index(file.index_bytes_max());
+        let before = directory.evicted_unwritten();
+        let outcome = work(directory, &mut core);
+        let unwritten = directory.evicted_unwritten() - before;
+        let has_work = is_usable && !file.exists() || directory.wants_spill();
+        let starts = has_work && !file.has_writer.swap(true, Ordering::Relaxed);
+        drop((guard, core));
+        if unwritten > 0 {
+            file.dir.metrics.evicted_unwritten.inc_by(unwritten);
+        }
+        if starts {
+            Mover::of(self, file).start_writer();
+        }
+        Some(outcome)
     }
 
     /// Writes part of a value, locking the shard once per piece. The writer's reservation (ticket)
     /// is rechecked each time, so a piece reassigned to another value is never overwritten (I-14).
-    fn fill(self, part: &FillPart, bytes: &[u8], now_ms: u64) -> Result<Filled, Refusal> {
+    pub(super) fn fill(
+        self,
+        part: &FillPart,
+        bytes: &[u8],
+        now_ms: u64,
+    ) -> Result<Filled, Refusal> {
         let piece_bytes = self.geometry.piece_bytes();
         let mut filled = Filled::Gone;
         for (position, row) in part.pieces(bytes, piece_bytes) {
@@ -132,7 +167,7 @@ impl Engine {
     ///
     /// # Errors
     /// The table is no cache, the node has no lease, or the client's map is outdated (I-3).
-    fn cache_shards<'a>(
+    pub(super) fn cache_shards<'a>(
         &self,
         table: &'a Table,
         targets: &[ShardAt],
@@ -141,8 +176,17 @@ impl Engine {
         let geometry = geometry.ok_or_else(|| cache::no_cache(&table.spec.full_name()))?;
         check_limit("names", targets.len() as u64, CACHE_NAMES_MAX as u64)?;
         self.moment().check_lease()?;
-        let shard = |at: &ShardAt| match table.mutable(at.shard.0, at.epoch) {
-            Ok(rows) => Ok(Some(CacheShard { rows, geometry })),
+        let new_file = || {
+            let bytes = geometry.shard_blocks() * geometry.piece_bytes() as u64;
+            let indexes_bytes = self.budget.cache_indexes();
+            Arc::new(ShardFile::new(&self.cache_dir, bytes, indexes_bytes))
+        };
+        let shard = |at: &ShardAt| match table.shared_mutable(at.shard.0, at.epoch) {
+            Ok(rows) => Ok(Some(CacheShard {
+                rows,
+                geometry,
+                file: (geometry.has_disk()).then(|| rows.cache_file.get_or_init(new_file)),
+            })),
             Err(refusal) if refusal.is_transient() => Ok(None),
             Err(refusal) => Err(refusal),
         };

@@ -5,6 +5,7 @@
 
 pub(crate) mod backups;
 mod bulk;
+mod cache_transfers;
 mod caches;
 mod disk_reads;
 mod pieces;
@@ -109,6 +110,7 @@ pub struct Engine {
     /// Counts of pulls and pushes by table, path and shard.
     pub(crate) traffic: crate::traffic::Traffic,
     pub(crate) disk_reads: disk_reads::DiskReads,
+    pub(crate) cache_dir: Arc<crate::caches::files::CacheDir>,
     /// Notified when a table nears its row limit and should evict in the background.
     pub(crate) eviction_due: Notify,
     /// What the node has found out about its disk.

@@ -23,8 +23,8 @@ use super::replies::Replies;
 use crate::contention::{Striped, lock};
 use crate::gate::Share;
 use crate::limits::{
-    Budget, DISK_THREADS_PER_TENANT, LOG_SHARED_BYTES, RATE_HOLD_MAX, TENANT_ACTIVE,
-    TENANT_REPORTS_APART,
+    Budget, CACHE_THREADS_PER_TENANT, DISK_THREADS_PER_TENANT, LOG_SHARED_BYTES, RATE_HOLD_MAX,
+    TENANT_ACTIVE, TENANT_REPORTS_APART,
 };
 use crate::metrics::TenantFigures;
 use crate::tables::quota::{ByteQuota, Claims};
@@ -40,6 +40,8 @@ pub(crate) struct Tenant {
     pub(crate) log: Arc<Replies>,
     /// Permits for disk threads, per tenant so that its pulls wait for no other tenant's (I-13).
     pub(crate) disk_threads: Arc<Semaphore>,
+    /// The same for the loads of caches, whose disk may hang by itself.
+    pub(crate) cache_threads: Arc<Semaphore>,
     /// Permits for pages of scans, which are held until the page is sent.
     pub(crate) scans: Arc<Semaphore>,
     /// Whether another tenant is active on the node.
@@ -214,6 +216,7 @@ impl Known {
             log: Arc::default(),
             scans: Arc::new(Semaphore::new(engine.budget.scans())),
             disk_threads: Arc::new(Semaphore::new(DISK_THREADS_PER_TENANT)),
+            cache_threads: Arc::new(Semaphore::new(CACHE_THREADS_PER_TENANT)),
             has_neighbours: AtomicBool::new(false),
             served: Default::default(),
             throttled: AtomicU64::new(0),

@@ -55,6 +55,11 @@ impl Budget {
         (self.bytes as usize / 8).min(SAVED_BYTES_MAX)
     }
 
+    /// The indexes of the files of all caches.
+    pub(crate) const fn cache_indexes(self) -> u64 {
+        self.bytes / 8
+    }
+
     /// The hot rows of tables on disk.
     pub(crate) fn hot_rows(self) -> u64 {
         (self.disk_cache).unwrap_or((self.bytes / 8).min(HOT_ROWS_BYTES_MAX))
@@ -68,6 +73,9 @@ pub(crate) const HOT_ROWS_BYTES_MAX: u64 = if cfg!(mneme_simulation) {
 } else {
     256 << 20
 };
+
+/// The memory that the index of a cache's file takes for a value, without the list of its blocks.
+pub(crate) const CACHE_COPY_INDEX_BYTES: u64 = 256;
 
 /// The rows of a sealed table that get huge pages at each tick while pulls wait for that.
 pub(crate) const GATHERED_BYTES_BESIDE_PULLS: u64 = 8 << 20;

@@ -1,9 +1,10 @@
-//! The metrics of rows that are served from the disk.
+//! The metrics of rows that are served from the disk, and of the files of caches.
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 
 use super::{SharedCounter, metric, text_of};
+use crate::caches::files::CacheMetrics;
 
 #[derive(Debug)]
 pub(crate) struct DiskMetrics {
@@ -29,4 +30,29 @@ impl DiskMetrics {
     pub(crate) fn text(&self) -> String {
         text_of(&self.registry)
     }
+}
+
+/// As [`DiskMetrics::text`], for the files of caches.
+pub(crate) fn text_of_caches(own: &CacheMetrics) -> String {
+    let mut registry = Registry::with_prefix("mneme_cache");
+    let bytes = own.bytes.clone();
+    registry.register("disk_bytes", "The size of the files in --cache-dir", bytes);
+    let mut add = |name, help, counter: &Counter| registry.register(name, help, counter.clone());
+    add(
+        "disk_written_bytes",
+        "Bytes written to these files",
+        &own.written_bytes,
+    );
+    add("disk_hits", "Values read back from them", &own.hits);
+    add(
+        "disk_errors",
+        "Failed writes, and values that could not be read back",
+        &own.errors,
+    );
+    add(
+        "evicted_unwritten",
+        "Values lost because they left memory before they were on disk",
+        &own.evicted_unwritten,
+    );
+    text_of(&registry)
 }

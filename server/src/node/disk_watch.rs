@@ -27,6 +27,7 @@ impl Node {
         let mut probed = None;
         let mut syncs = 0;
         let mut probe: Option<JoinHandle<Fault>> = None;
+        let mut measuring: Option<JoinHandle<()>> = None;
         let mut due = clock::now();
         let mut has_synced = false;
         loop {
@@ -35,11 +36,17 @@ impl Node {
                 let is_proven = has_synced && probed.is_none();
                 let directory = Arc::clone(&self.storage.directory);
                 probe = Some(spawn_blocking(move || check(&directory, !is_proven)));
+                let caches = Arc::clone(&self.engine().cache_dir);
+                if caches.is_open() && measuring.as_ref().is_none_or(JoinHandle::is_finished) {
+                    measuring = Some(spawn_blocking(move || caches.measure()));
+                }
             }
             sleep(DISK_LOOK_INTERVAL).await;
             self.catalogue
                 .health
                 .set_progress(self.storage.progress.load(Ordering::Relaxed));
+            let of_caches = self.engine().cache_dir.problem();
+            (self.catalogue.health).set_problem(NodeProblem::CACHE_DISK, of_caches);
             if let Some(ended) = probe.take_if(|probe| probe.is_finished()) {
                 probed = ended.await.ok().flatten();
             }

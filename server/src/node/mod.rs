@@ -103,6 +103,7 @@ pub(crate) struct Process {
     pub(crate) rdma: RdmaSharing,
     pub(crate) pools: Vec<Arc<Pool>>,
     pub(crate) directory: DataDir,
+    pub(crate) cache_dir: Option<std::path::PathBuf>,
     pub(crate) budget: Budget,
     /// The bytes of log between two checkpoints of a shard, if an operator has set them.
     pub(crate) checkpoint_after: Option<u64>,
@@ -169,6 +170,9 @@ impl Node {
             process.rdma,
         ));
         let engine = Arc::new(Engine::within(process.budget, lease, Arc::clone(&log)));
+        if let Some(path) = process.cache_dir {
+            engine.cache_dir.open(path);
+        }
         let catalogue =
             CatalogueConnection::new(registered, revoked, link, &engine, &sharing, &directory);
         let catalogue = Arc::new(catalogue);

@@ -50,11 +50,17 @@ impl<B: Background> Service<B> {
         table: &Table,
         request: &CacheRequest,
     ) -> Result<CacheResponse, Refusal> {
-        if !matches!(request, CacheRequest::Fetch(_)) {
+        let (CacheRequest::Fetch(items) | CacheRequest::Locate(items)) = request else {
             return self.engine.answer_cache(table, request);
-        }
+        };
         let own = self.tenant_of(context.caller.certificate);
-        self.admit(context, &own, [0, 0], 0).await?;
+        if matches!(request, CacheRequest::Fetch(_)) {
+            self.admit(context, &own, [0, 0], 0).await?;
+        }
+        let has_disk = table.rules.cache.is_some_and(|cache| cache.has_disk());
+        if has_disk && items.iter().any(|(_, _, room)| *room > 0) {
+            Box::pin(self.engine.load_values(table, items, &own.tenant)).await?;
+        }
         let answer = self.engine.answer_cache(table, request)?;
         if let CacheResponse::Fetched(found) = &answer
             && let Some(sent) = self.count_fetch(context.caller, table, &request.shards(), found)

@@ -1,13 +1,14 @@
 //! A mutable shard on this node: its *core* (the replica state machine) behind a lock, and readers.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use mneme_memory::{MutableReader, MutableWriter};
 use mneme_proto::ids::{Epoch, Generation, ShardIndex};
 use tokio::sync::Notify;
 
 use crate::caches::Directory;
+use crate::caches::files::ShardFile;
 use crate::limits::ROWS_PER_COPY;
 use crate::log::{LogError, Primary};
 use crate::shard::Shard;
@@ -31,6 +32,8 @@ pub struct MutableShard {
     signals: Arc<Signals>,
     /// The values in this region, if the table is a cache and the shard has had a request.
     directory: Mutex<Option<Box<Directory>>>,
+    /// Likewise the file for its cold values, if the cache has a disk.
+    pub(crate) cache_file: OnceLock<Arc<ShardFile>>,
 }
 
 /// Connects the requests that wait for a core with the tasks that send its entries to backups.
@@ -72,6 +75,7 @@ impl MutableShard {
             core: Arc::new(Mutex::new(Primary::new(core))),
             touched: AtomicBool::new(false),
             directory: Mutex::default(),
+            cache_file: OnceLock::new(),
             signals: Arc::new(Signals {
                 is_serving: true.into(),
                 ..Signals::default()
@@ -91,6 +95,7 @@ impl MutableShard {
             core: Arc::clone(&self.core),
             touched: self.is_touched().into(),
             directory: Mutex::default(),
+            cache_file: OnceLock::new(),
             signals: Arc::clone(&self.signals),
         })
     }
@@ -292,6 +297,7 @@ impl MutableShard {
             core: Arc::clone(&self.core),
             touched: self.is_touched().into(),
             directory: Mutex::default(),
+            cache_file: OnceLock::new(),
             signals: Arc::clone(&self.signals),
         };
         let old = core.unlogged().exchange_rows(rows);

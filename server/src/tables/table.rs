@@ -388,6 +388,15 @@ impl Table {
     /// # Errors
     /// As [`Table::source`].
     pub fn mutable(&self, shard: u32, asked: Epoch) -> Result<&MutableShard, Refusal> {
+        Ok(self.shared_mutable(shard, asked)?)
+    }
+
+    #[inline]
+    pub(crate) fn shared_mutable(
+        &self,
+        shard: u32,
+        asked: Epoch,
+    ) -> Result<&Arc<MutableShard>, Refusal> {
         let local = self.local_shard(shard)?;
         let index = ShardIndex(shard);
         // Another copy may take over from a lost one, and the client then finds it in the map.
@@ -401,7 +410,7 @@ impl Table {
                 current: local.epoch,
             });
         }
-        match local.mutable.as_deref() {
+        match &local.mutable {
             _ if !local.is_primary() => Err(not_serving(&self.rules.name, index)),
             Some(mutable) if mutable.is_serving() => Ok(mutable),
             Some(_) => Err(not_serving(&self.rules.name, index)),

@@ -2,5 +2,6 @@
 //! the tests with several processes.
 
 mod commands;
+mod disk;
 mod simulation;
 mod world;

@@ -2,9 +2,11 @@
 //! late messages. `MNEME_CACHE_SEEDS` is the number of histories, and `MNEME_CACHE_SEED` runs one.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use mneme_client::cache_protocol::{Fault, Find, Forget, Get, Operation, Put, Task, Touch, run};
+use mneme_proto::cache::CacheUsage;
 use mneme_tests::limits::{env_number, short_or_soak};
 
 use super::world::{GEOMETRY, INLINE, Map, Mistake, World};
@@ -21,6 +23,9 @@ type Outcome = Result<Option<u64>, Fault>;
 struct History {
     /// The name and the bytes of every put that was begun. Puts of one name differ.
     puts: RefCell<Vec<(u8, Vec<u8>)>>,
+    /// The indexes of the puts that have returned, and of those that were deleted afterwards.
+    returned: RefCell<BTreeSet<usize>>,
+    deleted: RefCell<BTreeSet<usize>>,
     hits: Cell<u64>,
     wrong: RefCell<Option<String>>,
 }
@@ -73,7 +78,20 @@ impl Client {
         let puts = (first..)
             .zip(&buffers)
             .map(|(id, value)| Put::new(id, value));
-        self.call(names, puts).await
+        let outcomes = self.call(names, puts).await;
+        (self.history.returned.borrow_mut()).extend((first as usize..).take(names.len()));
+        outcomes
+    }
+
+    async fn delete(&mut self, names: &[u8]) -> Vec<Outcome> {
+        let before = self.history.returned.borrow().clone();
+        let outcomes = self.call(names, names.iter().map(|_| Forget)).await;
+        let puts = self.history.puts.borrow();
+        for (name, _) in names.iter().zip(&outcomes).filter(|own| own.1.is_ok()) {
+            let own = before.iter().filter(|put| puts[**put].0 == *name);
+            self.history.deleted.borrow_mut().extend(own);
+        }
+        outcomes
     }
 
     async fn put_zeros(&mut self, names: &[u8], length: usize) {
@@ -89,13 +107,16 @@ impl Client {
         let cuts = values.iter_mut();
         let halves = cuts.map(|value| value.split_at_mut(self.world.below(room + 1)));
         let mut buffers = Vec::from_iter(halves.map(<[&mut [u8]; 2]>::from));
+        let deleted = self.history.deleted.borrow().clone();
         let outcomes = self.call(names, buffers.iter_mut().map(|b| Get(b))).await;
         for ((name, value), outcome) in names.iter().zip(&values).zip(&outcomes) {
             let Ok(Some(length)) = outcome else { continue };
             let got = (*name, value[..*length as usize].to_vec());
             self.history.hits.set(self.history.hits.get() + 1);
-            if !self.history.puts.borrow().contains(&got) {
-                let line = format!("a get returned {got:?}, which no put has stored");
+            let puts = self.history.puts.borrow();
+            if !(0..puts.len()).any(|put| puts[put] == got && !deleted.contains(&put)) {
+                let line =
+                    format!("a get returned {got:?}, which no put has stored since a delete");
                 self.history.wrong.replace(Some(line));
             }
         }
@@ -109,9 +130,9 @@ impl Client {
             let outcomes = match self.world.below(11) {
                 0..4 => self.put(&names).await,
                 4..8 => self.get(&names).await,
-                8 => self.call(&names, names.iter().map(|_| Find)).await,
+                8 => self.call(&names, names.iter().map(|_| Find(None))).await,
                 9 => self.call(&names, names.iter().map(|_| Touch)).await,
-                _ => self.call(&names, names.iter().map(|_| Forget)).await,
+                _ => self.delete(&names).await,
             };
             if let Some(Err(Fault::Refused(why))) = outcomes.into_iter().find(Result::is_err) {
                 self.history.wrong.replace(Some(why.to_string()));
@@ -122,6 +143,8 @@ impl Client {
     /// Once the faults have ended, no name is stuck and no piece is lost.
     async fn recover(mut self) {
         for name in 0..NAMES as u8 {
+            // This finds a damaged copy, which would keep the put from storing anything.
+            self.get(&[name]).await;
             let (put, got) = (self.put(&[name]).await, self.get(&[name]).await);
             if !matches!((&put[0], &got[0]), (Ok(Some(_)), Ok(Some(_)))) {
                 let line = format!("without faults, name {name} ends in {put:?} and {got:?}");
@@ -131,19 +154,20 @@ impl Client {
     }
 }
 
-/// The hits and evictions of a history with faults, or the rule that it has broken.
-fn simulate(seed: u64, mistake: Option<Mistake>) -> Result<(u64, u64), String> {
-    let (world, history) = (World::new(seed, mistake), Rc::<History>::default());
+/// The hits of a history with faults, or the rule that it has broken.
+fn simulate(seed: u64, mistake: Option<Mistake>, usage: &mut CacheUsage) -> Result<u64, String> {
+    let world = World::new(seed, seed % 4 > 1, mistake);
+    let history = Rc::<History>::default();
     for _ in 0..CLIENTS {
         world.spawn(Client::new(&world, &history).work());
     }
     world.run();
-    let counts = (history.hits.get(), world.evictions());
-    world.has_faults.set(false);
-    world.pass(10_000);
+    let hits = history.hits.get();
+    world.count(usage);
+    world.heal();
     world.spawn(Client::new(&world, &history).recover());
     world.run();
-    history.wrong.take().map_or(Ok(counts), Err)
+    history.wrong.take().map_or(Ok(hits), Err)
 }
 
 /// I-14: a get returns all bytes of one put of its name, or a miss.
@@ -151,29 +175,36 @@ fn simulate(seed: u64, mistake: Option<Mistake>) -> Result<(u64, u64), String> {
 fn no_seed_gets_other_bytes_than_those_of_its_name() {
     let all = 0..env_number::<u64>("MNEME_CACHE_SEEDS").unwrap_or(short_or_soak(SEEDS / 2, SEEDS));
     let seeds = env_number::<u64>("MNEME_CACHE_SEED").map_or(all, |seed| seed..seed + 1);
-    let (count, mut hits, mut evictions) = (seeds.end - seeds.start, 0, 0);
+    let (count, mut hits, mut usage) = (seeds.end - seeds.start, 0, CacheUsage::default());
     for seed in seeds {
-        let counts = simulate(seed, None);
-        let counts = counts.unwrap_or_else(|why| panic!("MNEME_CACHE_SEED={seed}: {why}"));
-        (hits, evictions) = (hits + counts.0, evictions + counts.1);
+        let own = simulate(seed, None, &mut usage);
+        hits += own.unwrap_or_else(|why| panic!("MNEME_CACHE_SEED={seed}: {why}"));
     }
-    println!("{count} seeds: {hits} hits, {evictions} evictions");
-    assert!(count == 1 || (hits > 10 * count && evictions > count));
+    println!("{count} seeds: {hits} hits, {usage:?}");
+    assert!(count == 1 || (hits > 10 * count && usage.evictions > count));
+    assert!(count == 1 || (usage.disk_hits > count / 4 && usage.disk_errors > 0));
 }
 
 #[test]
 fn each_planted_mistake_is_found() {
-    use Mistake::{AnyRegion, LateFillWrites, NoConfirm, SameGeneration};
-    for mistake in [NoConfirm, AnyRegion, LateFillWrites, SameGeneration] {
+    use Mistake::{AnyRegion, LateFillWrites, NoChecksum, NoConfirm, SameGeneration};
+    for mistake in [
+        NoConfirm,
+        AnyRegion,
+        LateFillWrites,
+        SameGeneration,
+        NoChecksum,
+    ] {
         let is_wrong = |why: String| why.contains("no put has stored");
-        let found = (0..SEEDS).find(|seed| simulate(*seed, Some(mistake)).is_err_and(is_wrong));
+        let run = |seed| simulate(seed, Some(mistake), &mut CacheUsage::default());
+        let found = (0..2 * SEEDS).find(|seed| run(*seed).is_err_and(is_wrong));
         assert!(found.is_some(), "{mistake:?} is not found");
     }
 }
 
-/// Runs one client without faults. The node of an odd seed speaks wire 3.
+/// Runs one client without faults.
 fn alone<F: Future<Output = ()> + 'static>(seed: u64, work: impl FnOnce(Client) -> F) {
-    let world = World::new(seed, None);
+    let world = World::new(seed, false, None);
     world.has_faults.set(false);
     world.spawn(work(Client::new(&world, &Rc::default())));
     world.run();
@@ -211,7 +242,7 @@ fn the_last_names_of_a_call_are_evicted_first() {
             }
             let evicted = 1 + seed as usize % 8;
             client.put_zeros(&others[..evicted], 1).await;
-            let found = client.call(prompt, prompt.iter().map(|_| Find)).await;
+            let found = client.call(prompt, prompt.iter().map(|_| Find(None))).await;
             let usable = found.iter().position(|outcome| *outcome == Ok(None));
             assert_eq!(usable, Some(32 - evicted), "seed {seed}");
         });

@@ -1,6 +1,7 @@
 //! A simulated cache: the real directory and the real protocol of the client, with a seeded
 //! scheduler between them. Anything may happen between two steps, and a step is as small as half a
-//! piece of a read.
+//! piece of a read. In half of the histories the cache has a disk, which is late, fails and damages
+//! bytes.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -10,12 +11,12 @@ use std::task::{Context, Poll, Waker};
 
 use mneme_client::cache_protocol::{Fault, Peer};
 use mneme_proto::cache::{
-    CacheGeometry, CacheRequest, CacheResponse, Digest, FillPart, Filled, ShardAt,
+    CacheGeometry, CacheRequest, CacheResponse, CacheUsage, Digest, FillPart, Filled, ShardAt,
 };
 use mneme_proto::dense::DenseLayout;
 use mneme_proto::ids::{Epoch, Generation, ShardIndex};
 use mneme_proto::refusal::Refusal;
-use mneme_server::caches::Directory;
+use mneme_server::caches::{Directory, Transfer};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -38,6 +39,8 @@ pub enum Mistake {
     LateFillWrites,
     /// A restarted shard has its earlier generation, so its tickets repeat.
     SameGeneration,
+    /// A load trusts what it has read from disk.
+    NoChecksum,
 }
 
 /// What a map says of a shard, and the memory that a client has mapped by it.
@@ -48,12 +51,20 @@ struct Region {
     memory: Rc<RefCell<Vec<u8>>>,
 }
 
+/// The file of a shard, until the shard restarts.
+struct File {
+    shard: usize,
+    bytes: RefCell<Vec<u8>>,
+    has_writer: Cell<bool>,
+}
+
 type Process = Pin<Box<dyn Future<Output = ()>>>;
 
 pub struct World {
     rng: RefCell<StdRng>,
     mistake: Option<Mistake>,
-    shards: RefCell<Vec<(Region, Directory)>>,
+    geometry: CacheGeometry,
+    shards: RefCell<Vec<(Region, Directory, Rc<File>)>>,
     /// Where each piece of each ticket was written, for [`Mistake::LateFillWrites`].
     written: RefCell<HashMap<(u32, u64, u64, u64), u32>>,
     spawned: RefCell<Vec<Process>>,
@@ -81,20 +92,35 @@ async fn pause() {
     std::future::poll_fn(once).await;
 }
 
+fn empty(shard: usize, geometry: CacheGeometry, generation: Generation) -> (Directory, Rc<File>) {
+    let mut directory = Directory::new(geometry, generation);
+    directory.set_file_usable(geometry.has_disk());
+    let file = File {
+        shard,
+        bytes: vec![0; geometry.shard_blocks() as usize * PIECE].into(),
+        has_writer: false.into(),
+    };
+    (directory, file.into())
+}
+
 impl World {
-    pub fn new(seed: u64, mistake: Option<Mistake>) -> Rc<Self> {
-        let shard = |_| {
+    /// An odd seed's node speaks wire 3.
+    pub fn new(seed: u64, has_disk: bool, mistake: Option<Mistake>) -> Rc<Self> {
+        let geometry = GEOMETRY.with_disk(u64::from(has_disk) * GEOMETRY.bytes() * 5 / 4);
+        let shard = |shard| {
             let region = Region {
                 generation: Generation(1),
                 epoch: Epoch(1),
                 memory: Rc::new(RefCell::new(vec![0; SHARD_PIECES * PIECE])),
             };
-            (region, Directory::new(GEOMETRY, Generation(1)))
+            let (directory, file) = empty(shard, geometry, region.generation);
+            (region, directory, file)
         };
         Rc::new(Self {
             rng: RefCell::new(StdRng::seed_from_u64(seed)),
             mistake,
-            shards: RefCell::new((0..SHARDS).map(shard).collect()),
+            geometry,
+            shards: RefCell::new((0..SHARDS as usize).map(shard).collect()),
             written: RefCell::default(),
             spawned: RefCell::default(),
             now_ms: Cell::new(0),
@@ -118,9 +144,10 @@ impl World {
     }
 
     /// Runs all processes to their ends.
-    pub fn run(&self) {
+    pub fn run(self: &Rc<Self>) {
         let (mut running, mut context) = (Vec::new(), Context::from_waker(Waker::noop()));
         loop {
+            self.start_writers();
             running.append(&mut self.spawned.borrow_mut());
             if running.is_empty() {
                 return;
@@ -135,6 +162,13 @@ impl World {
             if self.fault(1500) {
                 self.restart();
             }
+            if self.geometry.has_disk() && self.fault(150) {
+                let (_, directory, file) = &mut self.shards.borrow_mut()[self.below(2)];
+                directory.set_file_usable(self.below(4) > 0);
+                let bytes = &mut *file.bytes.borrow_mut();
+                let at = self.below(bytes.len());
+                bytes[at] ^= 1;
+            }
         }
     }
 
@@ -142,14 +176,25 @@ impl World {
         self.now_ms.set(self.now_ms.get() + ms);
     }
 
-    pub fn evictions(&self) -> u64 {
-        let (mut shards, now_ms) = (self.shards.borrow_mut(), self.now_ms.get());
-        shards.iter_mut().map(|s| s.1.usage(now_ms).evictions).sum()
+    /// Adds the counters of all shards to `sum`.
+    pub fn count(&self, sum: &mut CacheUsage) {
+        for (_, directory, _) in &mut *self.shards.borrow_mut() {
+            *sum += directory.usage(self.now_ms.get());
+        }
+    }
+
+    /// Ends all faults. The files keep their damage.
+    pub fn heal(&self) {
+        self.has_faults.set(false);
+        self.pass(10_000);
+        for (_, directory, _) in &mut *self.shards.borrow_mut() {
+            directory.set_file_usable(self.geometry.has_disk());
+        }
     }
 
     /// A shard comes back empty: in new memory or in its earlier extent, and perhaps elsewhere.
     fn restart(&self) {
-        let (region, directory) = &mut self.shards.borrow_mut()[self.below(SHARDS as usize)];
+        let (region, directory, file) = &mut self.shards.borrow_mut()[self.below(SHARDS as usize)];
         if self.mistake != Some(Mistake::SameGeneration) {
             region.generation.0 += 1;
         }
@@ -157,7 +202,109 @@ impl World {
         if self.below(2) == 0 {
             region.memory = Rc::new(RefCell::new(vec![0; SHARD_PIECES * PIECE]));
         }
-        *directory = Directory::new(GEOMETRY, region.generation);
+        (*directory, *file) = empty(file.shard, self.geometry, region.generation);
+    }
+
+    /// Works on the directory and the memory of a file's shard, unless that has restarted.
+    fn beside<T>(
+        &self,
+        file: &Rc<File>,
+        work: impl FnOnce(&mut Directory, &mut [u8]) -> T,
+    ) -> Option<T> {
+        let (region, directory, own) = &mut self.shards.borrow_mut()[file.shard];
+        Rc::ptr_eq(own, file).then(|| work(directory, &mut region.memory.borrow_mut()))
+    }
+
+    fn checksum(&self, value: &[u8]) -> u32 {
+        let sum = |sum: u32, byte: &u8| (sum ^ u32::from(*byte)).wrapping_mul(0x0100_0193);
+        match self.mistake {
+            Some(Mistake::NoChecksum) => 0,
+            _ => value.iter().fold(1, sum),
+        }
+    }
+
+    fn start_writers(self: &Rc<Self>) {
+        for (_, directory, file) in &mut *self.shards.borrow_mut() {
+            if directory.wants_spill() && !file.has_writer.replace(true) {
+                let (world, file) = (Rc::clone(self), Rc::clone(file));
+                self.spawn(async move {
+                    while let Some(spill) = world.beside(&file, |d, _| d.begin_spill()).flatten() {
+                        let checksum = world.spill(&file, &spill).await;
+                        world.beside(&file, |d, _| d.end_spill(spill, checksum));
+                    }
+                    file.has_writer.set(false);
+                });
+            }
+        }
+    }
+
+    async fn spill(&self, file: &Rc<File>, spill: &Transfer) -> Option<u32> {
+        let mut value = Vec::new();
+        for extent in spill.extents(2 * PIECE) {
+            let start = value.len();
+            for (position, done) in (extent.first..).zip((0..extent.bytes).step_by(PIECE)) {
+                self.step().await;
+                self.beside(file, |directory, memory| {
+                    let piece = &memory[directory.piece_of(spill, position)? as usize * PIECE..];
+                    value.extend_from_slice(&piece[..PIECE.min(extent.bytes - done)]);
+                    Some(())
+                })??;
+            }
+            self.step().await;
+            file.bytes.borrow_mut()[extent.offset as usize..][..extent.bytes]
+                .copy_from_slice(&value[start..]);
+        }
+        (!self.fault(30)).then(|| self.checksum(&value))
+    }
+
+    async fn load(&self, file: &Rc<File>, at: ShardAt, load: &Transfer) -> Option<u32> {
+        let mut value = Vec::new();
+        for extent in load.extents(2 * PIECE) {
+            self.step().await;
+            let bytes = file.bytes.borrow()[extent.offset as usize..][..extent.bytes].to_vec();
+            let part = FillPart::new(at, load.ticket, extent.first, bytes.len() as u64);
+            for (position, piece) in part.pieces(&bytes, PIECE) {
+                self.step().await;
+                let filled = self.beside(file, |directory, memory| {
+                    let write = |slot: u32| {
+                        memory[slot as usize * PIECE..][..piece.len()].copy_from_slice(piece);
+                    };
+                    directory.fill(
+                        load.ticket,
+                        (position, piece.len()),
+                        self.now_ms.get(),
+                        write,
+                    )
+                })?;
+                (filled == Ok(Filled::Partly)).then_some(())?;
+            }
+            value.extend(bytes);
+        }
+        (!self.fault(30)).then(|| self.checksum(&value))
+    }
+
+    /// Loads the values that a lookup wants, and waits for them.
+    async fn load_all(self: &Rc<Self>, items: &[(ShardAt, Digest, u64)]) -> Result<(), Fault> {
+        for &(at, name, room) in items {
+            let begin = |d: &mut Directory| {
+                d.pieces_to_load(&name, room)?;
+                d.begin_load(&name, self.now_ms.get())
+            };
+            if let Some(load) = self.with(at, begin)? {
+                let file = Rc::clone(&self.shards.borrow()[at.shard.0 as usize].2);
+                let world = Rc::clone(self);
+                self.spawn(async move {
+                    let checksum = world.load(&file, at, &load).await;
+                    world.beside(&file, |d, _| d.end_load(&load, checksum));
+                });
+            }
+        }
+        for (at, name, _) in items.iter().filter(|item| item.2 > 0) {
+            while self.with(*at, |d| d.is_loading(name, self.now_ms.get()))? {
+                pause().await;
+            }
+        }
+        Ok(())
     }
 
     /// One step of a process, which now and then stalls for long.
@@ -169,7 +316,7 @@ impl World {
     }
 
     fn with<T>(&self, at: ShardAt, work: impl FnOnce(&mut Directory) -> T) -> Result<T, Fault> {
-        let (region, directory) = &mut self.shards.borrow_mut()[at.shard.0 as usize];
+        let (region, directory, _) = &mut self.shards.borrow_mut()[at.shard.0 as usize];
         match region.epoch == at.epoch {
             true => Ok(work(directory)),
             false => Err(Fault::Stale),
@@ -192,6 +339,9 @@ impl World {
 
     async fn answer(self: Rc<Self>, request: CacheRequest) -> Result<CacheResponse, Fault> {
         let trusts = self.mistake == Some(Mistake::NoConfirm);
+        if let CacheRequest::Fetch(all) | CacheRequest::Locate(all) = &request {
+            self.load_all(all).await?;
+        }
         Ok(match request {
             CacheRequest::Reserve(all) => {
                 let each = self.each(all, |i| i.0, |d, i| d.reserve(&i.1, self.now_ms.get()));
@@ -314,7 +464,7 @@ impl Map {
 
 impl Peer for Map {
     fn geometry(&self) -> CacheGeometry {
-        GEOMETRY
+        self.world.geometry
     }
 
     fn batch_bytes(&self) -> (usize, usize) {

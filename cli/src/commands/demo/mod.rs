@@ -151,6 +151,7 @@ pub fn run(args: &DemoArgs, session: &Session) -> anyhow::Result<()> {
             metrics_names: true,
             checkpoint_after: None,
             disk_cache: None,
+            cache_dir: None,
         })
         .await?;
         cluster.served().await?;

@@ -77,7 +77,7 @@ impl HealthBoard {
     }
 
     /// The report for a heartbeat.
-    pub(super) fn report(&self, disk: Option<Sickness>) -> NodeHealth {
+    pub(super) fn report(&self, disk: Option<Sickness>, cache_dir_bytes: u64) -> NodeHealth {
         let mut board = lock(&self.0);
         board
             .reached
@@ -85,6 +85,7 @@ impl HealthBoard {
         let problem = |(cause, what): (&&str, &String)| ((*cause).into(), what.clone());
         NodeHealth {
             disk,
+            cache_dir_bytes,
             versions: board.versions.clone(),
             progress: board.progress,
             unreached: board.unreached.iter().copied().collect(),

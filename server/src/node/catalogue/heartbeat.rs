@@ -67,7 +67,10 @@ impl CatalogueConnection {
             },
         };
         let deadline = clock::now() + NODE_LEASE_HELD;
-        let health = self.health.report(self.engine.disk_fault().map(|f| f.0));
+        let fault = self.engine.disk_fault().map(|f| f.0);
+        let health = self
+            .health
+            .report(fault, self.engine.cache_dir.room_bytes());
         let unreached = health.unreached.clone();
         let answer = self.follower.ask_with(beat, Some(health), deadline).await;
         let (answer, probe) = answer.map_err(|error| self.refusal_of(error))?;

@@ -4,8 +4,14 @@
 //! A piece belongs to at most one ticket, and is written only while that ticket is being filled. A
 //! ticket that has ended never returns. So if a ticket exists after its pieces were read, they
 //! held its value all the time (I-14).
+//!
+//! `disk` adds the values that have a copy in the shard's file, and `files` does the I/O for that.
+
+mod disk;
+pub(crate) mod files;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::replace;
 
 use mneme_host::random::HashMap;
 use mneme_proto::cache::{
@@ -16,6 +22,9 @@ use mneme_proto::refusal::Refusal;
 use rustc_hash::FxHashMap;
 
 use crate::limits::RESERVATION_IDLE_MS;
+use disk::Copies;
+#[doc(hidden)]
+pub use disk::{Extent, Transfer};
 
 /// The values of one region.
 #[derive(Debug)]
@@ -28,6 +37,10 @@ pub struct Directory {
     entries: FxHashMap<u64, Entry>,
     /// The ticket numbers of complete values, by the time of their last use.
     by_use: BTreeMap<u64, u64>,
+    /// The oldest values, taken out of `by_use` once they have a copy on disk, and their pieces.
+    cold: BTreeMap<u64, u64>,
+    cold_pieces: u64,
+    copies: Copies,
     /// When each reservation ends, with its ticket number.
     expiries: BTreeSet<(u64, u64)>,
     /// Pieces that no ticket has. The last is taken first.
@@ -53,12 +66,20 @@ struct Entry {
 #[derive(Debug)]
 enum State {
     Reserved {
-        put: u64,
+        by: Filler,
         is_written: Box<[bool]>,
         missing: usize,
         until_ms: u64,
     },
     Published,
+}
+
+/// What fills the pieces of a reservation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Filler {
+    /// A client's put, with its random number.
+    Put(u64),
+    Load,
 }
 
 impl Directory {
@@ -71,6 +92,9 @@ impl Directory {
             names: HashMap::default(),
             entries: FxHashMap::default(),
             by_use: BTreeMap::new(),
+            cold: BTreeMap::new(),
+            cold_pieces: 0,
+            copies: Copies::in_file(geometry.shard_blocks()),
             expiries: BTreeSet::new(),
             free: (0..geometry.shard_pieces() as u32).rev().collect(),
             reserved: 0,
@@ -83,30 +107,49 @@ impl Directory {
     /// Nothing is evicted unless the answer is a new ticket.
     pub fn reserve(&mut self, wanted: &Reservation, now_ms: u64) -> Reserved {
         self.expire(now_ms);
-        if let Some(&number) = self.names.get(&wanted.digest) {
-            self.mark_used(number);
+        let number = self.mark_used(&wanted.digest);
+        if self.copies.has(&wanted.digest) {
+            return Reserved::Present;
+        }
+        let put = Filler::Put(wanted.put);
+        if let Some(number) = number {
             let entry = &self.entries[&number];
             return match entry.state {
-                State::Reserved { put, .. }
-                    if (put, entry.length) == (wanted.put, wanted.length) =>
-                {
+                State::Reserved { by, .. } if (by, entry.length) == (put, wanted.length) => {
                     Reserved::Ticket(self.ticket(number))
                 }
                 State::Reserved { .. } => Reserved::Busy,
                 State::Published => Reserved::Present,
             };
         }
-        let count = self.geometry.pieces_of(wanted.length);
-        if wanted.length > self.geometry.value_bytes_max()
+        // A copy that cannot be read at present must not come back beside the new value.
+        self.copies.remove(&wanted.digest);
+        let ticket = self.allocate(&wanted.digest, wanted.length, put, now_ms);
+        ticket.map_or(Reserved::Full, Reserved::Ticket)
+    }
+
+    /// Makes a reservation for a name that has no ticket.
+    fn allocate(
+        &mut self,
+        digest: &Digest,
+        length: u64,
+        by: Filler,
+        now_ms: u64,
+    ) -> Option<Ticket> {
+        let count = self.geometry.pieces_of(length);
+        if length > self.geometry.value_bytes_max()
             || self.reserved + count > self.geometry.shard_pieces()
         {
-            return Reserved::Full;
+            return None;
         }
         while self.free.len() < count as usize {
-            let oldest = self.by_use.first_key_value();
+            let oldest = (self.cold.first_key_value()).or_else(|| self.by_use.first_key_value());
             let (_, &oldest) = oldest.expect("pieces that are not free or reserved have a value");
-            self.remove(oldest);
+            let is_unwritten =
+                self.geometry.has_disk() && !self.copies.has(&self.entries[&oldest].digest);
+            self.usage.evicted_unwritten += u64::from(is_unwritten);
             self.usage.evictions += 1;
+            self.remove(oldest);
         }
         let pieces = self.free.drain(self.free.len() - count as usize..);
         let pieces: Box<[u32]> = pieces.rev().collect();
@@ -114,22 +157,22 @@ impl Directory {
         let number = self.counter;
         let until_ms = now_ms + RESERVATION_IDLE_MS;
         let entry = Entry {
-            digest: wanted.digest,
-            length: wanted.length,
+            digest: *digest,
+            length,
             used: number,
             state: State::Reserved {
-                put: wanted.put,
+                by,
                 is_written: vec![false; pieces.len()].into(),
                 missing: pieces.len(),
                 until_ms,
             },
             pieces,
         };
-        self.names.insert(wanted.digest, number);
+        self.names.insert(*digest, number);
         self.entries.insert(number, entry);
         self.expiries.insert((until_ms, number));
         self.reserved += count;
-        Reserved::Ticket(self.ticket(number))
+        Some(self.ticket(number))
     }
 
     /// Accepts piece number `position` of a value, which is `bytes` long. Calls `write` with the
@@ -158,51 +201,69 @@ impl Directory {
             return Err(Refusal::malformed(why));
         }
         let State::Reserved {
+            by,
             is_written,
             missing,
             until_ms,
-            ..
         } = &mut entry.state
         else {
             return Ok(Filled::Published);
         };
-        if std::mem::replace(&mut is_written[position as usize], true) {
+        if replace(&mut is_written[position as usize], true) {
             return Ok(Filled::Partly);
         }
         write(entry.pieces[position as usize]);
-        self.expiries.remove(&(*until_ms, ticket.number));
         *missing -= 1;
-        if *missing > 0 {
+        // A load is published only when its checksum is known.
+        if *missing > 0 || *by == Filler::Load {
+            self.expiries.remove(&(*until_ms, ticket.number));
             *until_ms = now_ms + RESERVATION_IDLE_MS;
             self.expiries.insert((*until_ms, ticket.number));
             return Ok(Filled::Partly);
         }
-        entry.state = State::Published;
-        self.by_use.insert(entry.used, ticket.number);
-        self.reserved -= entry.pieces.len() as u64;
+        self.publish(ticket.number);
         self.usage.puts += 1;
         Ok(Filled::Published)
     }
 
+    fn publish(&mut self, number: u64) {
+        let entry = self.entries.get_mut(&number);
+        let entry = entry.expect("every list names existing entries");
+        if let State::Reserved { until_ms, .. } = replace(&mut entry.state, State::Published) {
+            self.expiries.remove(&(until_ms, number));
+            self.by_use.insert(entry.used, number);
+            self.reserved -= entry.pieces.len() as u64;
+        }
+    }
+
     /// Looks up a complete value and marks it as recently used. The result lists the value's pieces
-    /// only if the value is at most `room` bytes long.
+    /// only if the value is at most `room` bytes long. Such a value is found only in memory.
     pub fn locate(&mut self, digest: &Digest, room: u64) -> Option<Located> {
         let number = self.names.get(digest).copied();
-        let Some(number) = number.filter(|number| self.is_published(*number)) else {
+        let found = match number.filter(|number| self.is_published(*number)) {
+            Some(number) => Some(self.located(number, room)),
+            None => self.locate_copy(digest, room),
+        };
+        if found.is_none() {
             self.usage.misses += 1;
             return None;
-        };
+        }
         self.usage.hits += 1;
-        self.mark_used(number);
+        self.mark_used(digest);
+        found
+    }
+
+    fn located(&self, number: u64, room: u64) -> Located {
         let entry = &self.entries[&number];
-        Some(Located {
+        Located {
             length: entry.length,
             ticket: self.ticket(number),
             pieces: match entry.length <= room {
                 true => entry.pieces.to_vec(),
                 false => Vec::new(),
             },
-        })
+            is_on_disk: false,
+        }
     }
 
     /// Like [`Directory::locate`], but copies a value of at most `inline_bytes` out of its pieces,
@@ -231,11 +292,8 @@ impl Directory {
     /// Marks a name as recently used, counting no hit or miss. Returns whether it has a complete
     /// value.
     pub fn touch(&mut self, digest: &Digest) -> bool {
-        let Some(&number) = self.names.get(digest) else {
-            return false;
-        };
-        self.mark_used(number);
-        self.is_published(number)
+        let number = self.mark_used(digest);
+        number.is_some_and(|number| self.is_published(number)) || self.copies.has(digest)
     }
 
     /// Whether the value of a ticket is complete and has not been dropped.
@@ -244,23 +302,28 @@ impl Directory {
         ticket.generation == self.generation && self.is_published(ticket.number)
     }
 
-    /// Drops a name's value, or ends its put. Returns whether it had a complete value. The bytes
-    /// stay until they are overwritten.
+    /// Drops a name's value and copy, or ends its put or load. Returns whether it had a complete
+    /// value. The bytes stay until they are overwritten.
     pub fn forget(&mut self, digest: &Digest) -> bool {
+        let had_copy = self.copies.remove(digest);
         let Some(&number) = self.names.get(digest) else {
-            return false;
+            return had_copy;
         };
         let was_published = self.is_published(number);
         self.remove(number);
-        was_published
+        was_published || had_copy
     }
 
     /// Ends expired reservations, and returns the shard's occupancy and counters.
     pub fn usage(&mut self, now_ms: u64) -> CacheUsage {
         self.expire(now_ms);
         let used = self.geometry.shard_pieces() - self.free.len() as u64;
-        self.usage.values = self.by_use.len() as u64;
-        self.usage.used_bytes = used * self.geometry.piece_bytes() as u64;
+        let used_blocks = self.geometry.shard_blocks() - self.copies.free_blocks() as u64;
+        let piece_bytes = self.geometry.piece_bytes() as u64;
+        self.usage.values = (self.cold.len() + self.by_use.len()) as u64;
+        self.usage.used_bytes = used * piece_bytes;
+        self.usage.disk_values = self.copies.count() as u64;
+        self.usage.disk_used_bytes = used_blocks * piece_bytes;
         self.usage
     }
 
@@ -274,15 +337,27 @@ impl Directory {
         entry.is_some_and(|entry| matches!(entry.state, State::Published))
     }
 
-    /// Makes a value, or a put under way, the most recently used one.
-    fn mark_used(&mut self, number: u64) {
+    /// Makes a name's value, copy or reservation the most recently used one. Returns its ticket's
+    /// number.
+    fn mark_used(&mut self, digest: &Digest) -> Option<u64> {
+        self.counter += 1;
+        self.copies.mark_used(digest, self.counter);
+        let number = *self.names.get(digest)?;
         let entry = self.entries.get_mut(&number);
         let entry = entry.expect("every list names existing entries");
-        self.counter += 1;
-        if self.by_use.remove(&entry.used).is_some() {
+        let before = replace(&mut entry.used, self.counter);
+        let pieces = entry.pieces.len();
+        if self.unlist(before, pieces) {
             self.by_use.insert(self.counter, number);
         }
-        entry.used = self.counter;
+        Some(number)
+    }
+
+    /// Takes a value out of the order of use. Returns false for a reservation, which is not in it.
+    fn unlist(&mut self, used: u64, pieces: usize) -> bool {
+        let was_cold = self.cold.remove(&used).is_some();
+        self.cold_pieces -= u64::from(was_cold) * pieces as u64;
+        was_cold || self.by_use.remove(&used).is_some()
     }
 
     /// Ends the reservations that have made no progress for too long.
@@ -300,7 +375,7 @@ impl Directory {
         let entry = entry.expect("every list names existing entries");
         self.names.remove(&entry.digest);
         match entry.state {
-            State::Published => drop(self.by_use.remove(&entry.used)),
+            State::Published => _ = self.unlist(entry.used, entry.pieces.len()),
             State::Reserved { until_ms, .. } => {
                 self.expiries.remove(&(until_ms, number));
                 self.reserved -= entry.pieces.len() as u64;
