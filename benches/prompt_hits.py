@@ -118,7 +118,9 @@ def compare(options: Options, stack: ExitStack) -> None:
                 cells = [f"{share:.3f}" for share in shares] + [""]
                 if size // 8 >= shards * SHARD_BYTES_MIN:
                     on_disk = size - size // 8
-                    client.create_cache("cold", size // 8, layout, disk_bytes=on_disk, shards=shards)
+                    client.create_cache(
+                        "cold", size // 8, layout, disk_bytes=on_disk, shards=shards
+                    )
                     store = Store({}, "cold", layout=layout, config=config, deadline=60)
                     cells[-1] = f"{share_of_hits(store, prompts):.3f}"
                     store.close()

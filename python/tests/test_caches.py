@@ -31,6 +31,23 @@ def cache(cluster: mneme.Embedded, name: str) -> Iterator[mneme.Cache]:
     cluster.drop(name)
 
 
+def test_an_existing_cache_gains_no_disk_in_silence(name: str, tmp_path: pathlib.Path) -> None:
+    flags = f"dev --data {tmp_path}/data --cache-dir {tmp_path}/cold --listen 127.0.0.1:0"
+    command = [*MNEME, *flags.split(), "--no-console"]
+    environment = {**os.environ, "XDG_STATE_HOME": str(tmp_path)}
+    with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE) as dev:
+        try:
+            assert dev.stdout.readline().startswith(b"ready")
+            with mneme.connect(tmp_path / "data/client.toml", deadline=60) as client:
+                cold = client.create_cache("cold", "2MiB", disk_bytes="4MiB")
+                assert cold.describe()["disk_bytes"] == 4 << 20
+                client.create_cache(name, "2MiB")
+                with pytest.warns(UserWarning, match="without a disk"):
+                    client.create_cache(name, "2MiB", disk_bytes="4MiB", exist_ok=True)
+        finally:
+            dev.terminate()
+
+
 def value_of(number: int, length: int) -> bytes:
     return np.random.default_rng(number).bytes(length)
 

@@ -67,9 +67,8 @@ def test_fp8_is_dequantised_with_its_scales(cluster: mneme.Embedded) -> None:
 
 def test_mxfp4_has_two_values_in_each_byte(cluster: mneme.Embedded) -> None:
     table = filled(cluster, planes=[("weight", "u8", 16), ("scale", "u8", 1)])
-    weight = torch.full((len(table), 16), 0xB7, dtype=torch.uint8)
-    scale = torch.full((len(table), 1), 128, dtype=torch.uint8)
-    table.push(np.arange(len(table)), {"weight": weight, "scale": scale}, mode="assign")
+    rows = np.tile(np.array([0xB7] * 16 + [128], np.uint8), (len(table), 1))
+    table.push(np.arange(len(table)), rows, mode="assign")
     got = mneme.torch.Engram(table, 1, freeze=True)(torch.tensor([[7]]))
     assert got[0, 0, 0].tolist() == [12, -3] * 16
 

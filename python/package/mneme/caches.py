@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import warnings
 from collections.abc import Iterable, Mapping
 from typing import Any, Literal, Optional, Union
 
@@ -145,7 +146,7 @@ class Caches:
         """Makes a cache of `bytes`, such as "512GiB", and opens it. It takes its memory at once.
 
         `layout` says what the values are, and never changes. Values take whole pieces of `piece`
-        bytes. With `exist_ok=True` a cache of this name is opened if it has these settings.
+        bytes. With `exist_ok=True` a cache of this name and layout is opened, whatever its size.
         `Client.drop` removes it.
 
         `disk_bytes`, at least `bytes`, is room for cold values on nodes with a `--cache-dir`.
@@ -162,7 +163,11 @@ class Caches:
             "exist_ok": bool(exist_ok),
         }
         _mneme.create_cache(self._link, name, new)
-        return self.cache(name, layout)
+        cache = self.cache(name, layout)
+        if exist_ok and disk_bytes and not cache.describe()["disk_bytes"]:
+            why = "drop it and create it again to give it one"
+            warnings.warn(f"cache '{name}' exists without a disk: {why}", stacklevel=2)
+        return cache
 
     def caches(self) -> list[dict[str, Any]]:
         """The caches that this client may read: as `mneme cache list --json`."""
