@@ -152,7 +152,8 @@ fn torn_rows_are_rejected(dev: &Fleet) {
 /// I-5, I-8: the card fills memory whose address the CPU cannot use.
 #[test]
 fn rows_land_in_device_memory() {
-    const ROWS: u64 = 1000;
+    // More than one block, so that two shards have rows.
+    const ROWS: u64 = 50_000;
     const KEYS: u64 = 3000;
     const BYTES: usize = KEYS as usize * 64;
     Guest::new().rdma().run(|| {
