@@ -204,8 +204,8 @@ impl Leases {
         Some((sickness, now.saturating_sub(since.unwrap_or(now))))
     }
 
-    /// Returns the nodes that `node` should probe: the peers that it failed to reach, and other
-    /// backups of its shards whose primary reaches no backup.
+    /// Returns the nodes that `node` should probe: the peers that it failed to reach, and those
+    /// that show whether a primary of its shards is cut off.
     #[must_use]
     pub fn probes(&self, state: &State, node: NodeId) -> Vec<NodeEntry> {
         let unreached = self.health_of(node).into_iter().flat_map(|h| &h.unreached);
@@ -299,7 +299,8 @@ impl Leases {
     }
 
     /// Returns the shards whose primary is cut off: it reaches no backup, yet two backups reach
-    /// each other. Also updates the probes by which backups test their links to each other.
+    /// each other. In a set that needs a repair, any node that the primary does not reach may stand
+    /// in for the second backup. Also updates the probes by which backups test these links.
     fn cut_off_primaries(&mut self, state: &State, now: Duration) -> Vec<(ShardId, Epoch, NodeId)> {
         let mut found = Vec::new();
         let mut probes = BTreeMap::<_, BTreeSet<_>>::new();
@@ -307,17 +308,26 @@ impl Leases {
         let is_any = reports.any(|(n, w)| !w.health.unreached.is_empty() && !state.is_dead(*n));
         for (id, set, primary) in led_sets(state).take_while(|_| is_any) {
             let unreached = self.health_of(primary).map_or(&[][..], |h| &h.unreached);
-            let mut live = set.members().skip(1).filter(|copy| state.is_live(copy));
-            if !live.all(|copy| unreached.contains(&copy.node)) {
+            let live = || set.members().skip(1).filter(|copy| state.is_live(copy));
+            if !live().all(|copy| unreached.contains(&copy.node)) {
                 continue;
             }
+            let table = state.table(&TableRef::Id(id.table));
+            // If a sick backup counted, the two halves of a network would depose each other.
+            let needs_repair = live().count() == 1
+                && live().all(|copy| state.node_registry().sickness(copy.node).is_none())
+                && table.is_ok_and(|table| table.options.copies() > 2);
             let backups = Vec::from_iter(self.successors(state, set, now).map(|copy| copy.node));
             let mut are_linked = false;
             for (at, node) in backups.iter().enumerate() {
-                let others = &backups[at + 1..];
+                let others = match needs_repair {
+                    true => unreached,
+                    false => &backups[at + 1..],
+                };
+                let mut others = others.iter().filter(|other| *other != node);
                 let health = self.health_of(*node);
-                probes.entry(*node).or_default().extend(others);
-                are_linked |= health.is_some_and(|h| others.iter().any(|o| h.reached.contains(o)));
+                probes.entry(*node).or_default().extend(others.clone());
+                are_linked |= health.is_some_and(|h| others.any(|o| h.reached.contains(o)));
             }
             found.extend(are_linked.then_some((id, set.epoch, primary)));
         }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mneme_meta::log_store::format::{decode, encode};
-use mneme_meta::service::Leases;
+use mneme_meta::service::{Leases, diagnose};
 use mneme_meta::state::State;
 use mneme_meta::state::command::{Command, Outcome};
 use mneme_meta::state::events::Since;
@@ -494,6 +494,32 @@ fn a_primary_on_a_sick_disk_drops_only_a_copy_that_cannot_take_over() {
     let diagnosis = Diagnosis::Node(primary.0, primary.1, Some(DiskHung));
     set.apply(Command::Diagnose(diagnosis));
     assert!(!may_remove(&set, &[]));
+}
+
+#[test]
+fn the_halves_of_a_network_do_not_depose_each_other_in_turn() {
+    let mut set = Set::of(of_version(2), Durability::Disk);
+    set.remove(0, set.shard().epoch, &[2]);
+    let now = Duration::ZERO;
+    let mut leases = Leases::new(now);
+    let ids = Vec::from_iter(set.nodes.iter().map(Process::id));
+    // The even nodes reach each other, and so do the odd ones.
+    for (at, &(node, incarnation)) in ids.iter().enumerate() {
+        let health = NodeHealth {
+            reached: vec![ids[(at + 2) % 4].0],
+            unreached: vec![ids[(at + 1) % 4].0, ids[(at + 3) % 4].0],
+            ..NodeHealth::default()
+        };
+        leases.hear(node, incarnation, now, vec![]);
+        leases.record_health(node, incarnation, 0.into(), health, now);
+    }
+    let commands = diagnose(&set.cluster.state, &mut leases, now);
+    set.apply(Command::Batch(commands));
+    assert_eq!(set.primary(), None);
+    set.promote(1);
+    let commands = diagnose(&set.cluster.state, &mut leases, now);
+    set.apply(Command::Batch(commands));
+    assert_eq!((set.primary(), set.members()), (Some(1), vec![1, 0]));
 }
 
 /// A copy that has moved lacks the mutable rows of a rollback, which this table does not keep.

@@ -235,8 +235,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             }
             // A recovery may take minutes. Only a primary that has not served yet waits for it.
             Verdict::Recovering if is_starting => backup.silence.note_alive(),
-            Verdict::Recovering => backup.silence.refusal = Some("its node has restarted".into()),
-            Verdict::Unready(why) => backup.silence.refusal = Some(why),
+            Verdict::Recovering => backup.silence.note_refusal("its node has restarted".into()),
+            Verdict::Unready(why) => backup.silence.note_refusal(why),
             Verdict::Unfit(why) => backup.removal = Some(Removal::Unfit(why)),
             Verdict::Ahead if backup.is_joiner => {
                 backup.removal = Some(Removal::Unfit("it has other entries".into()));

@@ -86,8 +86,10 @@ pub(super) struct Silence {
     stalled: Duration,
     /// Whether the backup has said that it is applying a new map, which may take a long time.
     pub(super) is_busy: bool,
-    /// Why the backup refused the last message.
-    pub(super) refusal: Option<String>,
+    /// Why the backup last refused a message.
+    refusal: Option<String>,
+    /// The time since then in which a request waited. Only then is a message repeated at once.
+    since_refusal: Duration,
 }
 
 impl Silence {
@@ -95,6 +97,12 @@ impl Silence {
     pub(super) const fn note_alive(&mut self) {
         self.unheard = Duration::ZERO;
         self.unheard_awaited = Duration::ZERO;
+    }
+
+    /// Notes a refusal. It shows that the link works, but does not delay the backup's removal.
+    pub(super) fn note_refusal(&mut self, why: String) {
+        self.refusal = Some(why);
+        self.since_refusal = Duration::ZERO;
     }
 
     /// Whether the backup has owed an answer for `BACKUP_IDLE_SILENCE`, the longest timeout.
@@ -110,7 +118,11 @@ impl Silence {
     /// For how long the backup has given no sign of life, not even a refusal, if that is long
     /// enough to suspect the link.
     pub(super) fn unreached_for(&self) -> Option<Duration> {
-        (self.refusal.is_none() && self.unheard >= BACKUP_SILENCE / 4).then_some(self.unheard)
+        let time = match self.refusal {
+            Some(_) => self.since_refusal.min(self.unheard),
+            None => self.unheard,
+        };
+        (time >= BACKUP_SILENCE / 4).then_some(time)
     }
 
     fn add(&mut self, now_ms: u64, is_awaited: bool) {
@@ -121,6 +133,7 @@ impl Silence {
         if is_awaited {
             self.unheard_awaited += passed;
             self.stalled += passed;
+            self.since_refusal += passed;
         }
     }
 }
@@ -158,7 +171,10 @@ impl Progress {
         } else if is_awaited && self.absence.is_some() {
             self.absence.clone()
         } else if is_silent && is_awaited || silence.unheard >= BACKUP_IDLE_SILENCE {
-            Some(Removal::Silent(silence.refusal.clone()))
+            let is_reached = silence.unreached_for().is_none();
+            Some(Removal::Silent(
+                silence.refusal.clone().filter(|_| is_reached),
+            ))
         } else if silence.stalled >= stall && is_awaited {
             Some(Removal::Stalled)
         } else {

@@ -161,6 +161,35 @@ fn a_silent_backup_is_removed_sooner_while_a_request_waits() {
     );
 }
 
+/// A backup refuses messages until it has the map of a new epoch. If the primary is cut off just
+/// then, it must not take that refusal for an answer and remove a healthy copy.
+#[test]
+fn a_refusal_shows_only_briefly_that_a_backup_is_reached() {
+    let third = Member {
+        node: NodeId(3),
+        ..MEMBER
+    };
+    for is_cut_off in [true, false] {
+        let (mut primary, mut bytes) = (copy(None), Vec::new());
+        primary.lead(EPOCH, &[MEMBER, third], 1, 0);
+        primary.write_append(OTHER, usize::MAX, &mut bytes);
+        let append = &Append::parse_all(&bytes).expect("a message")[0];
+        let why = || "it is no backup".to_owned();
+        for now_ms in (0..=2000).step_by(100) {
+            if now_ms == 0 || !is_cut_off {
+                primary.confirm(OTHER, append.reply(Verdict::Unready(why())), now_ms);
+            }
+            primary.check_backup(third.node, now_ms, true);
+            let removal = primary.check_backup(OTHER, now_ms, true);
+            if now_ms >= BACKUP_SILENCE.as_millis() as u64 {
+                assert_eq!(primary.awaits_verdict(OTHER), is_cut_off);
+                assert_eq!(primary.unreached_backups().len() == 2, is_cut_off);
+                assert_eq!(removal, Some(Removal::Silent((!is_cut_off).then(why))));
+            }
+        }
+    }
+}
+
 /// I-1: nothing is acknowledged with fewer copies than the minimum.
 #[test]
 fn a_silent_backup_is_kept_at_the_minimum_and_pushes_go_on_when_it_is_back() {

@@ -140,6 +140,43 @@ fn a_primary_that_is_cut_off_drops_no_backups() {
     });
 }
 
+/// A primary that is cut off cannot fill the copy that its shard lacks. Its backup can.
+#[test]
+fn a_primary_that_is_cut_off_gives_way_to_its_only_backup_for_a_repair() {
+    play(1, 3, async |scene| {
+        let (short, whole) = (
+            create(scene, "t", 2, 2).await,
+            create(scene, "u", 2, 2).await,
+        );
+        let witness = create(scene, "v", 3, 1).await;
+        let before = sets(&whole).await;
+        assert!(before.iter().any(|set| set[0] == "node1"));
+        assert!(sets(&short).await.iter().any(|set| set[0] == "node1"));
+        scene.strike("node1", Fault::CutFromNodes).await;
+        let replicas = ("replicas".into(), "3".into());
+        scene.client.set_table("t", &[replicas]).await.unwrap();
+        assert_eq!(count(&witness).await, 2.0);
+        assert_eq!(count(&short).await, 2.0);
+        // No repair would follow a fail-over of these sets, so it would not help their pushes.
+        assert_eq!(sets(&whole).await, before);
+    });
+}
+
+#[test]
+fn a_primary_that_is_cut_off_does_not_give_way_to_another_such_node() {
+    play(1, 4, async |scene| {
+        let table = create(scene, "t", 3, 2).await;
+        scene.strike("node1", Fault::CutFromNodes).await;
+        scene.strike("node2", Fault::CutFromNodes).await;
+        assert!(add(&table, 2 * TAKEN_OVER).await.is_err());
+        let map = scene.client.table("t").await.unwrap().map();
+        for set in &map.shards {
+            let mut names = (set.replicas.iter()).map(|copy| &map.nodes[copy.node as usize].name);
+            assert!(names.any(|name| name == "node3" || name == "node4"));
+        }
+    });
+}
+
 #[test]
 fn a_restart_of_the_whole_cluster_keeps_all_copies() {
     play(1, 3, async |scene| {
