@@ -222,7 +222,8 @@ soak: vm debug test-address soak-upgrade soak-faults soak-s3 sim-planted ## Long
 # Both need root. `make soak-faults SOAK_SEED=7 SOAK_SECONDS=300 FAULTS=hung_disk,flip` repeats a part.
 SOAK_SECONDS ?= 1800
 SOAK_SEED ?= $$RANDOM
-SOAK := PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=$$(scripts/python_site $(TARGET)) $$(scripts/python_env $(TARGET))/bin/python
+# The mounts are private: a copy in another program's namespace would keep a failed disk from being mounted afresh.
+SOAK := PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=$$(scripts/python_site $(TARGET)) unshare --mount $$(scripts/python_env $(TARGET))/bin/python
 soak-faults: debug build ## Random faults against real processes with checking clients, for SOAK_SECONDS=1800 (as root).
 	$(SOAK) tests/soak/random_faults.py --mneme $(BUILT)/mneme $(if $(FAULTS),--faults $(FAULTS)) $(SOAK_SEED) $(SOAK_SECONDS)
 
