@@ -298,9 +298,17 @@ impl Leases {
         })
     }
 
+    /// Whether `node` is fit for a new copy, and does not seem to be cut off.
+    fn may_join(&self, state: &State, node: NodeId) -> bool {
+        let is_well = |h: &NodeHealth| h.disk.is_none() && h.unreached.is_empty();
+        (state.node(node)).is_some_and(|node| !node.is_draining && node.sickness.is_none())
+            && self.health_of(node).is_none_or(is_well)
+    }
+
     /// Returns the shards whose primary is cut off: it reaches no backup, yet two backups reach
-    /// each other. In a set that needs a repair, any node that the primary does not reach may stand
-    /// in for the second backup. Also updates the probes by which backups test these links.
+    /// each other. In a set that needs a repair, a node that the primary does not reach may stand
+    /// in for the second backup, if the repair could go there. Also updates the probes by which
+    /// backups test these links.
     fn cut_off_primaries(&mut self, state: &State, now: Duration) -> Vec<(ShardId, Epoch, NodeId)> {
         let mut found = Vec::new();
         let mut probes = BTreeMap::<_, BTreeSet<_>>::new();
@@ -324,7 +332,9 @@ impl Leases {
                     true => unreached,
                     false => &backups[at + 1..],
                 };
-                let mut others = others.iter().filter(|other| *other != node);
+                let counts =
+                    |other| other != *node && (!needs_repair || self.may_join(state, other));
+                let mut others = others.iter().filter(|other| counts(**other));
                 let health = self.health_of(*node);
                 probes.entry(*node).or_default().extend(others.clone());
                 are_linked |= health.is_some_and(|h| others.any(|o| h.reached.contains(o)));

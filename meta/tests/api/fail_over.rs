@@ -15,8 +15,10 @@ use mneme_meta::state::record::{ShardRecord, TableRecord};
 use mneme_meta::state::sickness::Diagnosis;
 use mneme_proto::control::{Change, CopyRemoval, Held, HeldShard, ShardStatus, TableRef};
 use mneme_proto::health::{NodeHealth, Sickness};
-use mneme_proto::ids::{ClusterId, Epoch, LogIndex, NodeId, ShardId, ShardIndex, TableId};
-use mneme_proto::maintenance::MoveCause;
+use mneme_proto::ids::{
+    ClusterId, Epoch, Incarnation, LogIndex, NodeId, ShardId, ShardIndex, TableId,
+};
+use mneme_proto::maintenance::{Maintenance, MoveCause};
 use mneme_proto::map::TableState;
 use mneme_proto::moves::{FinishedMove, MoveEnd};
 use mneme_proto::records::{self, Fate, NodeRecords, RememberedTable};
@@ -496,18 +498,25 @@ fn a_primary_on_a_sick_disk_drops_only_a_copy_that_cannot_take_over() {
     assert!(!may_remove(&set, &[]));
 }
 
-#[test]
-fn the_halves_of_a_network_do_not_depose_each_other_in_turn() {
+/// A set of nodes 0 and 1 that needs a repair.
+fn short_set() -> Set {
     let mut set = Set::of(of_version(2), Durability::Disk);
     set.remove(0, set.shard().epoch, &[2]);
+    set
+}
+
+/// Lets the leader judge a network in which the even nodes reach each other, and so do the odd
+/// ones. Only `reporters` have noticed the split.
+fn judge_halves(set: &mut Set, reporters: &[usize], disk_of_3: Option<Sickness>) {
     let now = Duration::ZERO;
     let mut leases = Leases::new(now);
     let ids = Vec::from_iter(set.nodes.iter().map(Process::id));
-    // The even nodes reach each other, and so do the odd ones.
     for (at, &(node, incarnation)) in ids.iter().enumerate() {
+        let across = [1, 3].into_iter().filter(|_| reporters.contains(&at));
         let health = NodeHealth {
+            disk: disk_of_3.filter(|_| at == 3),
             reached: vec![ids[(at + 2) % 4].0],
-            unreached: vec![ids[(at + 1) % 4].0, ids[(at + 3) % 4].0],
+            unreached: across.map(|by| ids[(at + by) % 4].0).collect(),
             ..NodeHealth::default()
         };
         leases.hear(node, incarnation, now, vec![]);
@@ -515,11 +524,48 @@ fn the_halves_of_a_network_do_not_depose_each_other_in_turn() {
     }
     let commands = diagnose(&set.cluster.state, &mut leases, now);
     set.apply(Command::Batch(commands));
+}
+
+#[test]
+fn the_halves_of_a_network_do_not_depose_each_other_in_turn() {
+    let mut set = short_set();
+    judge_halves(&mut set, &[0], None);
     assert_eq!(set.primary(), None);
     set.promote(1);
-    let commands = diagnose(&set.cluster.state, &mut leases, now);
-    set.apply(Command::Batch(commands));
+    judge_halves(&mut set, &[0, 1], None);
     assert_eq!((set.primary(), set.members()), (Some(1), vec![1, 0]));
+}
+
+/// Node 0 can fill a copy on node 2, while its backup reaches only node 3.
+#[test]
+fn a_primary_does_not_give_way_to_a_backup_that_could_not_repair_the_set() {
+    let stays = |change: fn(NodeId, Incarnation) -> Vec<Command>, reporters: &[usize], disk| {
+        let mut set = short_set();
+        let (node, incarnation) = set.nodes[3].id();
+        set.apply(Command::Batch(change(node, incarnation)));
+        judge_halves(&mut set, reporters, disk);
+        set.primary() == Some(0)
+    };
+    let none = |_, _| vec![];
+    let sick = |node, incarnation| {
+        let diagnosis = Diagnosis::Node(node, incarnation, Some(Sickness::CutOff));
+        vec![Command::Diagnose(diagnosis)]
+    };
+    let drain = |_, _| {
+        let change = Maintenance::Drain {
+            node: "n3".into(),
+            drains: true,
+        };
+        vec![Command::Maintain {
+            change,
+            members: vec![],
+        }]
+    };
+    assert!(!stays(none, &[0], None));
+    assert!(stays(none, &[0, 3], None));
+    assert!(stays(none, &[0], Some(Sickness::DiskFull)));
+    assert!(stays(sick, &[0], None));
+    assert!(stays(drain, &[0], None));
 }
 
 /// A copy that has moved lacks the mutable rows of a rollback, which this table does not keep.

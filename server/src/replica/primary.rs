@@ -295,8 +295,10 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         }
         // When all nodes stop at once, a backup that was a little faster must stay in its set.
         let removal = removal.filter(|_| !self.has_stopped)?;
-        // A joiner cannot be completed while entries wait for the backup that it replaces.
-        let is_replaced = self.backups.iter().any(|backup| backup.is_joiner);
+        // A joiner cannot be completed while entries wait for the backup that it replaces. If
+        // the joiner does not answer either, the primary may be the one that is cut off.
+        let replaces = |b: &Progress| b.is_joiner && b.silence.unreached_for().is_none();
+        let is_replaced = self.backups.iter().any(replaces);
         let may_return = !removal.is_final() && !is_too_long && !is_replaced;
         // Keep a backup that may return if the set is below `min_copies`: pushes fail either way.
         // The exception is a new primary, which serves no reads while it waits for the backup.

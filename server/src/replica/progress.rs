@@ -8,7 +8,7 @@ use mneme_proto::refusal::Refusal;
 
 use crate::limits::{
     BACKUP_BUSY, BACKUP_IDLE_SILENCE, BACKUP_LOOK_INTERVAL, BACKUP_REMOVALS_SILENCE,
-    BACKUP_SILENCE, BACKUP_STALL, BACKUP_START_SILENCE, JOINER_STALL,
+    BACKUP_SILENCE, BACKUP_STALL, BACKUP_START_SILENCE, JOINER_STALL, RETRY_PAUSE,
 };
 use crate::shard::rows::Capacity;
 
@@ -88,7 +88,10 @@ pub(super) struct Silence {
     pub(super) is_busy: bool,
     /// Why the backup last refused a message.
     refusal: Option<String>,
-    /// The time since then in which a request waited. Only then is a message repeated at once.
+    /// The time since then.
+    refusal_age: Duration,
+    /// The part of `refusal_age` in which another answer was due. A message is repeated at once
+    /// while a request waits, and else after a pause.
     since_refusal: Duration,
 }
 
@@ -102,6 +105,7 @@ impl Silence {
     /// Notes a refusal. It shows that the link works, but does not delay the backup's removal.
     pub(super) fn note_refusal(&mut self, why: String) {
         self.refusal = Some(why);
+        self.refusal_age = Duration::ZERO;
         self.since_refusal = Duration::ZERO;
     }
 
@@ -130,9 +134,12 @@ impl Silence {
         let passed = Duration::from_millis(now_ms.saturating_sub(checked_ms));
         let passed = passed.min(2 * BACKUP_LOOK_INTERVAL);
         self.unheard += passed;
+        self.refusal_age += passed;
         if is_awaited {
             self.unheard_awaited += passed;
             self.stalled += passed;
+        }
+        if is_awaited || self.refusal_age > 2 * RETRY_PAUSE[1] {
             self.since_refusal += passed;
         }
     }

@@ -6,6 +6,7 @@ use mneme_proto::ids::NodeId;
 use super::*;
 use crate::limits::{
     BACKUP_IDLE_SILENCE, BACKUP_LOOK_INTERVAL, BACKUP_SHORTAGE_KEPT, BACKUP_SILENCE, BACKUP_STALL,
+    RETRY_PAUSE,
 };
 
 const OTHER: NodeId = NodeId(2);
@@ -187,6 +188,54 @@ fn a_refusal_shows_only_briefly_that_a_backup_is_reached() {
                 assert_eq!(removal, Some(Removal::Silent((!is_cut_off).then(why))));
             }
         }
+    }
+}
+
+/// While no request waits, a refused message is repeated only after a pause.
+#[test]
+fn an_idle_primary_that_is_cut_off_after_a_refusal_says_so() {
+    let third = Member {
+        node: NodeId(3),
+        ..MEMBER
+    };
+    let pause_ms = RETRY_PAUSE[1].as_millis() as u64;
+    for is_cut_off in [true, false] {
+        let (mut primary, mut bytes) = (copy(None), Vec::new());
+        primary.lead(EPOCH, &[MEMBER, third], 1, 0);
+        primary.write_append(OTHER, usize::MAX, &mut bytes);
+        let append = &Append::parse_all(&bytes).expect("a message")[0];
+        let is_reported = (0..5 * pause_ms).step_by(100).any(|now_ms| {
+            if now_ms == 0 || !is_cut_off && now_ms % pause_ms == 0 {
+                let refusal = Verdict::Unready("it is no backup".into());
+                primary.confirm(OTHER, append.reply(refusal), now_ms);
+            }
+            let removals = [OTHER, third.node].map(|n| primary.check_backup(n, now_ms, false));
+            assert_eq!(removals, [None, None]);
+            !primary.unreached_backups().is_empty()
+        });
+        assert_eq!(is_reported, is_cut_off);
+    }
+}
+
+/// A primary that is cut off during a repair must keep the backup that can take over.
+#[test]
+fn only_a_joiner_that_answers_replaces_a_silent_backup_at_the_minimum() {
+    let joiner = NodeId(3);
+    for is_cut_off in [true, false] {
+        let ((mut primary, _), mut bytes) = (pair(2, None), Vec::new());
+        primary.begin_move(EPOCH, Some(joiner), false, 0);
+        primary.write_append(OTHER, usize::MAX, &mut bytes);
+        let append = &Append::parse_all(&bytes).expect("a message")[0];
+        primary.confirm(joiner, append.reply(Verdict::Empty), 0);
+        add_one(&mut primary, 2);
+        let is_removed = (0..1500).step_by(100).any(|now_ms| {
+            if !is_cut_off {
+                primary.note_alive(joiner);
+            }
+            primary.check_backup(joiner, now_ms, true);
+            primary.check_backup(OTHER, now_ms, true).is_some()
+        });
+        assert_eq!(is_removed, !is_cut_off);
     }
 }
 
