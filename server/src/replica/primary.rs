@@ -336,12 +336,12 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     }
 
     /// Whether the backup on `node` is to be kept although it is overdue, until the catalogue has
-    /// had time to depose this primary instead.
+    /// had time to depose this primary instead. That time begins when the last backup falls silent,
+    /// since nothing is reported before.
     #[must_use]
     pub fn awaits_verdict(&self, node: NodeId) -> bool {
-        let unreached_for = self.backup(node).and_then(|b| b.silence.unreached_for());
-        unreached_for.is_some_and(|time| time < CUT_OFF_WAIT)
-            && self.all_unreached_for(Duration::ZERO).contains(&node)
+        self.all_unreached_for(Duration::ZERO).contains(&node)
+            && self.all_unreached_for(CUT_OFF_WAIT).is_empty()
     }
 
     fn working_copies(&self) -> usize {

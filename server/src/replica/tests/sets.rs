@@ -6,7 +6,7 @@ use mneme_proto::ids::NodeId;
 use super::*;
 use crate::limits::{
     BACKUP_IDLE_SILENCE, BACKUP_LOOK_INTERVAL, BACKUP_SHORTAGE_KEPT, BACKUP_SILENCE, BACKUP_STALL,
-    RETRY_PAUSE,
+    CUT_OFF_WAIT, RETRY_PAUSE,
 };
 
 const OTHER: NodeId = NodeId(2);
@@ -215,6 +215,28 @@ fn an_idle_primary_that_is_cut_off_after_a_refusal_says_so() {
         });
         assert_eq!(is_reported, is_cut_off);
     }
+}
+
+/// A backup that owes nothing is not asked, so the primary reports nothing until a push comes.
+#[test]
+fn the_wait_for_a_verdict_begins_when_the_last_backup_falls_silent() {
+    let third = Member {
+        node: NodeId(3),
+        ..MEMBER
+    };
+    let mut primary = copy(None);
+    primary.lead(EPOCH, &[MEMBER, third], 1, 0);
+    let wait_ms = CUT_OFF_WAIT.as_millis() as u64;
+    let push_ms = 2 * wait_ms;
+    let removed_ms = (0..4 * wait_ms).step_by(100).find(|now_ms| {
+        let is_awaited = *now_ms >= push_ms;
+        if is_awaited {
+            primary.check_backup(third.node, *now_ms, true);
+        }
+        let removal = primary.check_backup(OTHER, *now_ms, is_awaited);
+        removal.is_some() && !primary.awaits_verdict(OTHER)
+    });
+    assert_eq!(removed_ms, Some(push_ms + wait_ms));
 }
 
 /// A primary that is cut off during a repair must keep the backup that can take over.
