@@ -49,7 +49,7 @@ pub enum Refusal {
     #[error("no table '{table}': see `mneme table list`{OPEN_AGAIN}")]
     UnknownTable { table: String },
     /// The name is taken.
-    #[error("table '{table}' exists already: drop it or choose another name")]
+    #[error("table '{table}' exists already: choose another name, or drop it")]
     TableExists { table: String },
     /// The table is not in a state that allows this.
     #[error("table '{table}' is {state}: {remedy}")]
@@ -175,8 +175,8 @@ pub enum Refusal {
     /// All disks of the catalogue were lost. The new catalogue must be rebuilt from the nodes'
     /// records before anything is allocated.
     #[error(
-        "nothing is allocated until `mneme catalogue rebuild`: the catalogue lost its disks, and \
-         {who} remembers what was on them"
+        "nothing is allocated until `mneme catalogue rebuild`: {who} remembers an earlier \
+         catalogue; check the catalogue's --data first, and rebuild only if its disks are lost"
     )]
     AwaitsRebuild {
         /// The waiting node, or the first of several.

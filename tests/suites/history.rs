@@ -364,3 +364,30 @@ fn a_node_that_was_away_keeps_such_a_copy_too() {
     let logs = names.filter(|entry| entry.file_name().to_string_lossy().starts_with("wal"));
     assert_eq!(logs.count(), 2);
 }
+
+/// A rebuild cannot be undone, and the old directory has more than the nodes remember.
+#[test]
+fn advice_to_rebuild_begins_with_a_check_of_the_catalogues_directory() {
+    let mut fleet = pair();
+    fleet.ok("tenant create red");
+    fleet.meta.kill();
+    copy(&fleet, "m1", "right");
+    swap_catalogue(&mut fleet, None);
+    until_awaited(&fleet, 2);
+    let check = "check the catalogue's --data";
+    fleet.refused(&format!("table create u {ROW}"), &[check]);
+    wait_until(SOON, "advice in the node's log", || {
+        let log = fleet.nodes[0].stderr();
+        let mut advice = log.lines().filter(|l| l.contains("catalogue rebuild"));
+        advice.clone().count() > 0 && advice.all(|line| line.contains(check))
+    });
+    let plan = fleet.mneme().ok("catalogue rebuild --dry-run").stdout;
+    assert!(plan.contains("without --from, tenants"), "{plan}");
+
+    swap_catalogue(&mut fleet, Some("right"));
+    add(&fleet, "t");
+    assert_eq!(count(&fleet, "t"), 2.0);
+    fleet.refused("tenant create red", &["exists"]);
+    let again = format!("table create t {ROW}");
+    fleet.refused(&again, &["choose another name, or drop it"]);
+}

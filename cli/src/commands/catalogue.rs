@@ -120,7 +120,12 @@ impl Rebuild {
                  the command again once `mneme status` lists them"
             );
         }
-        let backup = backup.map_or(String::new(), |backup| format!("\n\nwith {backup}"));
+        let backup = match backup {
+            Some(backup) => format!("\n\nwith {backup}"),
+            None => "\n\nwithout --from, tenants, quotas, bundles, repositories, settings and \
+                     drains do not come back"
+                .into(),
+        };
         let not_found = match self.not_found.join(", ") {
             names if names.is_empty() => names,
             names => format!(

@@ -30,7 +30,7 @@ pub(crate) fn check_same(
     Err(Refusal::schema(
         field,
         format!(
-            "table '{}' exists with {has}, not {wants}: drop it or choose another name",
+            "table '{}' exists with {has}, not {wants}: choose another name, or drop it",
             wanted.full_name()
         ),
     ))

@@ -93,8 +93,8 @@ fn of_catalogue(now: &Overview, seen: &Observation, found: &mut Found) {
         found.add(
             Severity::Critical,
             waiting.says(&format!("remembers {what}"), &format!("remember {what}")),
-            "Check `mneme catalogue rebuild --dry-run`, then run it without the option. Create no \
-             table before.",
+            "Check the catalogue's `--data` first. If its disks are lost, check `mneme catalogue \
+             rebuild --dry-run`, then run it without the option. Create no table before.",
         );
     } else if now.nodes.is_empty() {
         let what = "The cluster has no storage node.".into();

@@ -94,8 +94,8 @@ pub struct CatalogueOptions {
 pub enum CatalogueOpenError {
     /// The directory holds no cluster, and neither `init` nor `join` was given.
     #[error(
-        "{path} holds no catalogue: give --init to found a cluster there, or --join to be a member \
-         of one"
+        "{path} holds no catalogue: check --data, or give --init to found a new cluster there, or \
+         --join to be a member of one"
     )]
     NotInitialised {
         /// The data directory.

@@ -143,6 +143,7 @@ async fn directories_are_founded_once_and_used_by_one() {
     let empty = site.try_open(false).await.unwrap_err();
     assert!(matches!(empty, CatalogueOpenError::NotInitialised { .. }));
     assert_contains!(empty, "--init");
+    assert_contains!(empty, "check --data");
 
     let catalogue = site.open(true).await;
     let cluster = catalogue.cluster();

@@ -484,7 +484,8 @@ impl CatalogueLink {
         }
         let why = if hello.young {
             format!(
-                "{at} is a new catalogue: if the old one is lost, run `mneme catalogue rebuild`"
+                "{at} is a new catalogue: check the catalogue's --data, and only if the old one is \
+                 lost run `mneme catalogue rebuild`"
             )
         } else {
             format!("{at} belongs to another cluster: it is not asked")

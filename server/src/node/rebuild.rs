@@ -19,8 +19,8 @@ use crate::limits::REMEMBER_INTERVAL;
 /// Logs that the node waits for a rebuild of the catalogue.
 pub(super) fn log_awaiting_rebuild() {
     tracing::error!(
-        "the catalogue is a new one and knows nothing of this node's tables: if the old one is \
-         lost, run `mneme catalogue rebuild`"
+        "the catalogue is a new one and knows nothing of this node's tables: check the \
+         catalogue's --data, and only if the old one is lost run `mneme catalogue rebuild`"
     );
 }
 
