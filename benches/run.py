@@ -43,7 +43,7 @@ ranking: namespace valkey memcached
 faults: valkey valkey_py
     benches/faults.py --only longest stalls hedges --trials {10|1}
     benches/faults.py --only valkey --trials {3|1}
-fleet: 8GiB
+fleet: 8GiB numpy
     benches/fleet.py {|--clients 20 --tables 20}
 mtu-1500: namespace valkey memcached
     scripts/at_mtu 1500 peers --only network {|--rounds 1 --rows 100000 --seconds 0.2}
@@ -65,7 +65,7 @@ rdma: guest
     tests/vm/guest/boot --rdma --folder . --folder "$BUILT" -- benches/rdma.py --rounds {3|1}
 scaling: cgroups
     benches/scaling.py {--seconds 2 --rows 500000|--seconds 1 --rows 50000}
-life: memory_cgroups 18GiB
+life: memory_cgroups 18GiB numpy
     benches/life.py {--seconds 30|--mib 16 --seconds 3}
 tenants: 6GiB
     benches/tenants.py {|--seconds 1 --import-mib 128}

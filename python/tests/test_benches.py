@@ -43,6 +43,26 @@ def test_every_program_has_a_section(tmp_path: Path) -> None:
     assert programs <= set(run(tmp_path, "--list").stdout.split())
 
 
+def imports_numpy(name: str) -> bool:
+    text = (BENCHES / f"{name}.py").read_text()
+    imported = set(re.findall(r"^(?:import|from) (\w+)", text, re.M))
+    own = imported & {path.stem for path in BENCHES.glob("*.py")}
+    return bool(imported & {"mneme", "numpy"}) or any(map(imports_numpy, own))
+
+
+def test_a_section_that_imports_numpy_installs_it() -> None:
+    """A fresh machine's own Python has no packages."""
+    installs = "numpy|_py|rocksdict|mooncake|torch|fbgemm|recbole|engines"
+    sections = re.findall(r"^(\S+:.*)\n((?: .*\n)+)", (BENCHES / "run.py").read_text(), re.M)
+    lacking = [
+        head
+        for head, commands in sections
+        if any(map(imports_numpy, re.findall(r"(?<!bulk_python) benches/(\w+)\.py", commands)))
+        and not re.search(f":.*({installs})", head)
+    ]
+    assert not lacking
+
+
 def test_the_simulated_nodes_of_map_scale_fit_the_catalogue_and_the_client() -> None:
     target = BENCHES.parent / os.environ.get("CARGO_TARGET_DIR", "target")
     command = [target / "debug/map_scale", "--nodes", "4", "--tables", "1", "--keys", "10"]
