@@ -379,6 +379,18 @@ mod tests {
         }
     }
 
+    /// The primaries of thousands of tables repeat their messages. To fetch and apply a map for
+    /// each would starve the recovery.
+    #[test]
+    fn a_backup_that_is_being_recovered_needs_no_map_to_say_so() {
+        let mut table = table(1, spec("t"));
+        table.places[0].mutable = None;
+        table.places[0].outage = Some(Outage::Recovering);
+        assert!(table.knows_set(0, EPOCH));
+        assert!(!table.knows_set(0, (EPOCH.0 + 1).into()));
+        assert!(!table.knows_epoch(0, EPOCH.0), "clients wait for it");
+    }
+
     fn add(
         pieces: &Pieces,
         offset: u64,

@@ -279,11 +279,13 @@ impl Table {
         })
     }
 
-    /// Like [`Table::knows_epoch`], for a primary's message, which a joiner takes too.
+    /// Like [`Table::knows_epoch`], for a primary's message. A joiner takes that too, and a copy
+    /// that is being recovered refuses it at once.
     #[must_use]
     pub fn knows_set(&self, shard: u32, epoch: Epoch) -> bool {
         let local = self.places.get(shard as usize);
-        local.is_some_and(|p| p.joins() && p.epoch == epoch) || self.knows_epoch(shard, epoch.0)
+        let answers = |p: &LocalShard| p.joins() || matches!(p.outage, Some(Outage::Recovering));
+        local.is_some_and(|p| answers(p) && p.epoch == epoch) || self.knows_epoch(shard, epoch.0)
     }
 
     /// The rows that a pull of `shard` reads: those of the generation that it names (I-8), or of
