@@ -122,18 +122,22 @@ def idle(options: Options, stack: ExitStack) -> None:
 
 def storms(options: Options, stack: ExitStack) -> None:
     def measure(what: str, method: str, first: Callable[[], None] = lambda: None) -> None:
-        took = []
+        if float("inf") in took:  # the clients are still busy with the last event
+            return
         seen = observe({"pull": fleet.reader}, lambda: (first(), took.append(fleet.tell(method))))
-        row(what, *took, seen["pull"].longest_ms, seen["pull"].failures)
+        row(what, took[-1], seen["pull"].longest_ms, seen["pull"].failures)
 
+    def kill_leader() -> None:
+        next(own for own in fleet.members if fleet.metric([own], "catalogue_leads")).kill()
+
+    took: list[float] = []
     fleet = Fleet(stack, options)
     time.sleep(2)
     fork(stack, partial(throttle, fleet.members))
     table("members at a tenth of a core", "all clients are done, s", "longest pull, ms", "failed")
     measure("all clients start at once", "connect")
     measure("their table changes", "hear_of_a_change")
-    leader = next(own for own in fleet.members if fleet.metric([own], "catalogue_leads"))
-    measure("the leader is killed, and their table changes", "hear_of_a_change", leader.kill)
+    measure("the leader is killed, and their table changes", "hear_of_a_change", kill_leader)
 
 
 def restart(options: Options, stack: ExitStack) -> None:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import importlib
 import os
 import re
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 BENCHES = Path(__file__).resolve().parents[2] / "benches"
 
@@ -61,6 +63,19 @@ def test_a_section_that_imports_numpy_installs_it() -> None:
         and not re.search(f":.*({installs})", head)
     ]
     assert not lacking
+
+
+def test_a_storm_that_does_not_end_is_a_result_and_the_last_one(monkeypatch, capsys) -> None:
+    monkeypatch.syspath_prepend(BENCHES)
+    fleet = importlib.import_module("fleet")
+    clients = Mock(members=[Mock()], tell=Mock(return_value=float("inf")))
+    monkeypatch.setattr(fleet, "Fleet", lambda *_: clients)
+    monkeypatch.setattr(fleet, "time", Mock())
+    monkeypatch.setattr(fleet, "fork", Mock())
+    seen = {"pull": fleet.Seen(300.0, 0.0, 7, 9)}
+    monkeypatch.setattr(fleet, "observe", lambda _, event: event() and seen)
+    fleet.storms(None, None)
+    assert capsys.readouterr().out.endswith("| all clients start at once | inf | 300.00 | 7 |\n")
 
 
 def test_the_simulated_nodes_of_map_scale_fit_the_catalogue_and_the_client() -> None:
