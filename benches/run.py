@@ -45,7 +45,6 @@ faults: valkey valkey_py
     benches/faults.py --only valkey --trials {3|1}
 fleet: 8GiB numpy
     benches/fleet.py --only idle storms {|--clients 20}
-    benches/fleet.py --only storms --clients {500|10}
     benches/fleet.py --only restart tables {|--clients 20 --tables 20}
 mtu-1500: namespace valkey memcached
     scripts/at_mtu 1500 peers --only network {|--rounds 1 --rows 100000 --seconds 0.2}

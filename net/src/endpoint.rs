@@ -322,7 +322,7 @@ impl Endpoint {
             _ => self.0.to_nodes.towards(addr),
         });
         if identity.principal().role.may_serve() {
-            config.initial_dst_cid_provider(Arc::new(accept::id_with_hint));
+            config.initial_dst_cid_provider(Arc::new(crate::backlog::id_with_hint));
         }
         // The server name is ignored: the verifier checks principals, not host names.
         let socket = self.0.socket_towards(addr)?.clone();

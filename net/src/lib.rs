@@ -38,6 +38,7 @@
 pub mod addr;
 pub mod advertise;
 pub mod background;
+mod backlog;
 #[doc(hidden)]
 pub mod batcher;
 pub mod body;

@@ -139,6 +139,10 @@ pub(crate) const HANDSHAKES_BURST: usize = 9;
 /// turn to another member, and the signatures would be wasted.
 pub(crate) const HANDSHAKE_WAIT: Duration = Duration::from_millis(500);
 
+/// A socket whose queue has not drained for this long drops the first packets of clients. It is a
+/// tenth of the time in which a member must answer Raft's heartbeat.
+pub(crate) const BACKLOG_TOLERATED: Duration = Duration::from_millis(10);
+
 /// The least time between two bursts of paced work: one tick of tokio's timers.
 pub(crate) const PACE_STEP: Duration = Duration::from_millis(1);
 

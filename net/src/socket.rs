@@ -1,18 +1,22 @@
 //! Adapters between quinn and tokio: a UDP socket whose receive buffers are no larger than the
-//! kernel can fill and whose sends are batched, and the runtime that drives it.
+//! kernel can fill, whose sends are batched and whose [backlog](crate::backlog) is limited, and the
+//! runtime that drives it.
 
 use std::cell::Cell;
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Instant;
 
+use mneme_host::clock;
+use mneme_host::sync::lock;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
 use tokio::runtime::Handle;
 
+use crate::backlog::Backlog;
 use crate::limits::RECEIVE_SEGMENTS_MAX;
 use crate::options::LinkOptions;
 use crate::send_batch::BatchSender;
@@ -54,6 +58,7 @@ pub(crate) fn bind(
 struct Socket {
     inner: Arc<dyn AsyncUdpSocket>,
     sender: Arc<BatchSender>,
+    backlog: Mutex<Backlog>,
 }
 
 impl AsyncUdpSocket for Socket {
@@ -71,7 +76,19 @@ impl AsyncUdpSocket for Socket {
         bufs: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        self.inner.poll_recv(cx, bufs, meta)
+        let read = self.inner.poll_recv(cx, bufs, meta);
+        let count = match read {
+            Poll::Ready(Ok(count)) => count,
+            _ => 0,
+        };
+        let dropped = lock(&self.backlog).shed(bufs, &mut meta[..count], clock::now);
+        if dropped > 0 {
+            tracing::warn!(
+                dropped,
+                "too many clients connect at once: some have to try again"
+            );
+        }
+        read
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -128,7 +145,11 @@ impl Runtime for SocketRuntime {
         let _within = self.0.enter();
         let inner = TokioRuntime.wrap_udp_socket(socket)?;
         let sender = BatchSender::new(Arc::clone(&inner), self.0.clone());
-        Ok(Arc::new(Socket { inner, sender }))
+        Ok(Arc::new(Socket {
+            inner,
+            sender,
+            backlog: Mutex::default(),
+        }))
     }
 
     fn now(&self) -> Instant {

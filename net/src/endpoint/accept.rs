@@ -14,12 +14,13 @@ use std::sync::{Arc, OnceLock, RwLock};
 
 use mneme_host::sync::{read_lock, write_lock};
 use quinn::crypto::rustls::QuicServerConfig;
-use quinn::{Connecting, ConnectionId, Incoming, ServerConfig};
+use quinn::{Connecting, Incoming, ServerConfig};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::background::boxed;
+use crate::backlog::SERVER_HINT;
 use crate::cert::{CertError, Role};
 use crate::guard::Guard;
 use crate::handshake::greet;
@@ -37,13 +38,6 @@ use crate::semaphore::{FairSemaphore, Party};
 use crate::socket::{Driver, with_driver};
 use crate::steering::{Steering, redirect};
 use crate::tls;
-
-/// The end of the first connection id of a dialer that says it is a node or a member.
-const SERVER_HINT: &[u8] = b"server";
-
-pub(super) fn id_with_hint() -> ConnectionId {
-    ConnectionId::new(&[&mneme_host::random::<[u8; 14]>(), SERVER_HINT].concat())
-}
 
 fn has_hint(incoming: &Incoming) -> bool {
     incoming.orig_dst_cid().ends_with(SERVER_HINT)
