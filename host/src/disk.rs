@@ -64,13 +64,13 @@ pub fn write_at(file: &File, mut offset: u64, parts: &[&[u8]]) -> io::Result<()>
     Ok(())
 }
 
-/// Fills `out` from `offset` on.
+/// Fills `out` from `offset` on. If `out` is empty, the disk is not asked and nothing can fail.
 ///
 /// # Errors
 /// The operating system's error, or `UnexpectedEof`.
 pub fn read_at(file: &File, out: &mut [u8], offset: u64) -> io::Result<()> {
     #[cfg(mneme_simulation)]
-    if let Some(host) = crate::simulated::installed() {
+    if let Some(host) = crate::simulated::installed().filter(|_| !out.is_empty()) {
         host.will_read()?;
     }
     file.read_exact_at(out, offset)

@@ -330,3 +330,23 @@ fn a_fleet_whose_handshakes_are_not_paced_ends_a_lease() {
         );
     });
 }
+
+/// A read of no bytes reaches no disk, so it finds no bad block that the node would try to mend.
+#[test]
+fn an_empty_shard_is_scanned_on_a_failed_disk() {
+    play(1, 1, async |scene| {
+        let mut spec = spec("t");
+        (spec.shards, spec.tier) = (2, TierChoice::Disk);
+        let options = CreateOptions::default().to_load(true);
+        let table = scene.client.create_table_with(spec, options).await.unwrap();
+        let mut loader = table.load(LoadRows::Keys(&[7]), None).await.unwrap();
+        loader.put(LoadAt::Keys(&[7]), &[0; 4]).await.unwrap();
+        loader.publish().await.unwrap();
+        let empty = u32::from(table.rows_per_shard(&[7]).unwrap()[0] > 0);
+
+        scene.strike("node1", Fault::FailedDisk).await;
+        let step = async |shard| table.scan_shard(shard, None).next(1).await;
+        assert!(step(1 - empty).await.is_err());
+        assert!(step(empty).await.unwrap().is_none());
+    });
+}
