@@ -218,9 +218,12 @@ def test_a_bad_update_stops_at_its_first_pod_and_is_rolled_back(release: Release
     assert release.pods("node")[:2] == nodes[:2]
     # This node is not ready, but has last copies until the first one is back.
     nodes[0].fails_probes = True
+    # The upgrade's job runs until the rollback deletes it, so either job may replace the bad pod.
+    upgrading = release.pod("update")
     release.helm("rollback", "1", "--wait").succeed()
-    replaced = re.findall(r"replacing .*-(\d), which is (\w+)", release.pod("update").log())
-    assert [number for number, _ in replaced] == ["2", "0", "1"] and replaced[1][1] == "unready"
+    logs = upgrading.log() + release.pod("update").log()
+    numbers, states = zip(*re.findall(r"replacing .*-(\d), which is (\w+)", logs), strict=True)
+    assert numbers == ("2", "2", "0", "1") and states[2] == "unready"
     assert release.old("node") == []
     release.check_rows()
 
