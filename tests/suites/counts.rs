@@ -1,6 +1,8 @@
 //! Counts of rows and waits for repairs, just after a node has stopped answering.
 
 use mneme_tests::fleet::Fleet;
+use mneme_tests::limits::SOON;
+use mneme_tests::wait_until;
 use serde_json::{Value, json};
 
 /// Three nodes, and the table `t` with 64 rows. Returns the name of the first node.
@@ -32,13 +34,19 @@ fn a_count_during_a_fail_over_is_whole_or_names_the_node_that_failed() {
 #[test]
 fn counts_name_a_dead_node() {
     let (mut fleet, name) = filled(1);
+    // While a node is dead, `list` takes the counts from heartbeats, and also names each living
+    // node that has sent none yet.
+    let client = fleet.client();
+    wait_until(SOON, "heartbeats with all rows", || {
+        client.list_tables().unwrap()[0].rows == 64
+    });
     fleet.lose(0);
     assert_eq!(fleet.ok("table describe t")["uncounted"], json!([name]));
     assert_eq!(
         fleet.ok("table list")["tables"][0]["uncounted"],
         json!([name])
     );
-    let report = fleet.client().table("t").unwrap().describe().unwrap();
+    let report = client.table("t").unwrap().describe().unwrap();
     assert!(report.check_counted().is_err());
 }
 
