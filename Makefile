@@ -181,11 +181,11 @@ lint: ## Format, clippy, rustdoc, the house rules, ruff and mypy, all without wa
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc $(ALL) --no-deps
 	$(CARGO) test $(ALL) --test tidy
 
-# What libFuzzer finds goes to the target directory; corpora are kept in fuzz/corpus. The sanitizer
+# What libFuzzer finds goes to the target directory; corpora are kept in tests/fuzz/corpus. The sanitizer
 # is an unstable option: RUSTC_BOOTSTRAP lets the stable compiler take it, for this run only.
 FUZZ_SECONDS ?= 60
 fuzz: ## Fuzz every decoder with libFuzzer, FUZZ_SECONDS=60 each (needs: cargo install --locked cargo-fuzz).
-	for target in $(notdir $(wildcard fuzz/corpus/*)); do mkdir -p $(TARGET)/found/$$target; RUSTC_BOOTSTRAP=1 $(CARGO) fuzz run $$target $(TARGET)/found/$$target fuzz/corpus/$$target -- -max_total_time=$(FUZZ_SECONDS); done
+	for target in $(notdir $(wildcard tests/fuzz/corpus/*)); do mkdir -p $(TARGET)/found/$$target; RUSTC_BOOTSTRAP=1 $(CARGO) fuzz run --fuzz-dir tests/fuzz $$target $(TARGET)/found/$$target tests/fuzz/corpus/$$target -- -max_total_time=$(FUZZ_SECONDS); done
 
 # A failure names its seed: MNEME_SIM_SEED=N runs that one again. Run where its configuration is.
 SEEDS ?= 10000

@@ -1,8 +1,8 @@
 //! Entry points for fuzzers, which run every decoder of this crate on arbitrary bytes. A decoder
 //! must never panic, and must not allocate more than the input's size justifies (I-12).
 //!
-//! `fuzz/` has a libFuzzer target for each, and the tests run all of them over the kept corpora
-//! with seeded mutations.
+//! `tests/fuzz` has a libFuzzer target for each, and the tests run all of them over the kept
+//! corpora with seeded mutations.
 
 use crate::codec;
 use crate::control::{CatalogueRequest, CatalogueResponse, NodeRequest, NodeResponse};

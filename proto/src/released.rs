@@ -12,8 +12,9 @@
 //! `tests/api/released.rs` compares it with the bytes that the release wrote.
 //!
 //! Messages that only nodes and members send have no frozen copy. Nodes and members of
-//! releases up to 0.2.0 are turned away before their first request (`net/src/versions.rs`). From
-//! wire 3 on, the cluster version decides what they speak: see `CONTRIBUTING.md`.
+//! releases up to 0.2.0 are turned away before their first request
+//! (`crates/net/src/versions.rs`). From wire 3 on, the cluster version decides what they speak: see
+//! `CONTRIBUTING.md`.
 //!
 //! # When a version is released
 //!

@@ -86,7 +86,8 @@ def _sources_only(member):
 def build_sdist(sdist_directory, config_settings=None):
     """The whole workspace. maturin would leave members out, and the lock file would not fit."""
     members = re.search(r"members = \[(.*?)\]", (ROOT / "Cargo.toml").read_text(), re.DOTALL)
-    sources = [*re.findall(r'"(.*?)"', members[1]), "Cargo.toml", "Cargo.lock", "LICENSE"]
+    folders = re.findall(r'"([^"/]+)[^"]*"', members[1])  # of `crates/*`, the folder `crates`
+    sources = [*folders, "Cargo.toml", "Cargo.lock", "LICENSE"]
     # pyproject.toml stands at the top of an sdist: its paths start one folder higher.
     paths = r'^((?:backend-path|readme|manifest-path|python-source) = \[?")'
     project = (ROOT / "python/pyproject.toml").read_text()

@@ -1,5 +1,5 @@
-//! Every fuzz target over its kept corpus (`fuzz/corpus`) and seeded mutations of it: a bounded
-//! run on any toolchain of what `make fuzz` does without end.
+//! Every fuzz target over its kept corpus (`tests/fuzz/corpus`) and seeded mutations of it: a
+//! bounded run on any toolchain of what `make fuzz` does without end.
 //!
 //! The seed is printed; `MNEME_FUZZ_SEED=N` runs it again, `MNEME_FUZZ_RUNS=N` makes it longer. An
 //! input that fails is kept in the temporary directory and named.
@@ -19,7 +19,7 @@ const INPUT_BYTES_MAX: usize = 1 << 16;
 
 fn corpus(target: &str) -> Vec<Vec<u8>> {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
-        .join("../fuzz/corpus")
+        .join("fuzz/corpus")
         .join(target);
     let entries = std::fs::read_dir(&folder).unwrap_or_else(|e| panic!("{target}: {e}"));
     let mut paths: Vec<PathBuf> = entries.map(|e| e.expect("an entry").path()).collect();

@@ -251,7 +251,7 @@ fn batches_come_from_files() {
     write_npy(&named("keys.npy"), "<u8", &[2], &keys);
     let tensor = Tensor::new("keys", "U64", &[2], keys);
     write_safetensors(&named("keys.safetensors"), &[tensor]);
-    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus");
+    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus");
     std::fs::copy(corpus.join("npz/keys"), named("keys.npz")).expect("a file of the corpus");
     mneme.ok(&["export", "a", named("a.parquet").to_str().expect("UTF-8")]);
     for name in ["keys.npy", "keys.safetensors", "keys.npz", "a.parquet"] {

@@ -83,6 +83,6 @@ impl Site {
 
 /// A file of the kept corpora, written by another program: numpy, pyarrow.
 fn kept(format: &str, name: &str) -> Vec<u8> {
-    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus");
+    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus");
     std::fs::read(path.join(format).join(name)).expect("a file of the corpus")
 }

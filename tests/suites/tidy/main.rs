@@ -175,8 +175,8 @@ fn names_say_something() {
 #[test]
 fn unsafe_code_stays_where_it_may_be() {
     let allowed = [
-        "memory/",
-        "net/src/rdma",
+        "crates/memory/",
+        "crates/net/src/rdma",
         "python/",
         "c/",
         "tests/simulation/cluster/src/stacks.rs",
@@ -189,7 +189,7 @@ fn unsafe_code_stays_where_it_may_be() {
         (code && words.iter().any(|w| bare.contains(w))).then(|| bare.to_owned())
     });
     report(
-        "unsafe code is in memory/, net/src/rdma/, python/, c/ and the simulation's stacks only",
+        "unsafe code is only in memory, net's rdma, python, c and the simulation's stacks",
         &found,
     );
 }
@@ -232,7 +232,8 @@ fn imports_run_one_way() {
     };
     let mut findings = Vec::new();
     for name in crates() {
-        let own = layer(&name).unwrap_or_else(|| panic!("{name} has no layer in tidy"));
+        let own = layer(name.trim_start_matches("crates/"));
+        let own = own.unwrap_or_else(|| panic!("{name} has no layer in tidy"));
         let manifest = sources::read(&format!("{name}/Cargo.toml"));
         let used = manifest.lines().filter_map(|l| l.strip_prefix("mneme-"));
         for other in used.filter_map(|l| l.split(['.', ' ', '=']).next()) {
@@ -252,7 +253,7 @@ fn imports_run_one_way() {
 #[test]
 fn the_admin_library_is_light() {
     let mut findings = Vec::new();
-    for name in ["admin", "files", "client"] {
+    for name in ["admin", "crates/files", "client"] {
         let manifest = sources::read(&format!("{name}/Cargo.toml"));
         let required = manifest.lines().filter(|l| !l.contains("optional = true"));
         let heavy = ["clap.", "clap = {", "mneme-server", "mneme-meta"];
@@ -316,7 +317,8 @@ fn no_page_installs_the_other_project_of_this_name() {
 fn every_crate_states_its_bounds() {
     // `host` only passes calls on, and `macros` runs in the compiler.
     let none = |name: &String| {
-        name != "host" && name != "macros" && !root().join(name).join("src/limits.rs").is_file()
+        !["crates/host", "crates/macros"].contains(&name.as_str())
+            && !root().join(name).join("src/limits.rs").is_file()
     };
     report(
         "every crate has a limits.rs",

@@ -40,17 +40,19 @@ pub fn read(path: &str) -> String {
     std::fs::read_to_string(root().join(path)).unwrap_or_else(|e| panic!("{path}: {e}"))
 }
 
-/// Crates of the workspace: folders with a manifest. `fuzz` stands apart from it.
+/// The folders of the workspace's crates: those with a manifest, at the top and in `crates`.
 pub fn crates() -> Vec<String> {
-    let entries = std::fs::read_dir(root()).expect("the workspace is readable");
-    let with_manifest = entries
-        .flatten()
-        .filter(|e| e.path().join("Cargo.toml").is_file() && e.file_name() != "fuzz");
-    let mut names: Vec<String> = with_manifest
-        .map(|e| e.file_name().to_string_lossy().into_owned())
-        .collect();
-    names.sort();
-    names
+    let mut folders = Vec::new();
+    for parent in ["", "crates/"] {
+        let entries = std::fs::read_dir(root().join(parent)).expect("a readable folder");
+        let with_manifest = entries
+            .flatten()
+            .filter(|entry| entry.path().join("Cargo.toml").is_file());
+        folders
+            .extend(with_manifest.map(|entry| format!("{parent}{}", entry.file_name().display())));
+    }
+    folders.sort();
+    folders
 }
 
 fn walk(folder: &Path, found: &mut Vec<PathBuf>) {

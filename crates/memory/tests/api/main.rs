@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic is a failed test")]
 
 #[macro_use]
-#[path = "../../../tests/src/assertions.rs"]
+#[path = "../../../../tests/src/assertions.rs"]
 mod assertions;
 mod attached;
 mod device;

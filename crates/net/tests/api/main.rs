@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic is a failed test")]
 
 #[macro_use]
-#[path = "../../../tests/src/assertions.rs"]
+#[path = "../../../../tests/src/assertions.rs"]
 mod assertions;
 mod calls;
 mod expiry;
@@ -16,6 +16,6 @@ mod peers;
 mod reload;
 mod support;
 mod tcp;
-#[path = "../../../tests/src/tls_client.rs"]
+#[path = "../../../../tests/src/tls_client.rs"]
 mod tls_client;
 mod versions;

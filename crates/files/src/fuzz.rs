@@ -1,8 +1,8 @@
 //! Fuzz targets that run each file parser on arbitrary bytes. A parser must refuse or read them
 //! without a panic, and must not allocate more than the input's size justifies (I-12).
 //!
-//! `fuzz/` has a libFuzzer target for each, and the tests run all of them over the kept corpora
-//! with seeded mutations.
+//! `tests/fuzz` has a libFuzzer target for each, and the tests run all of them over the kept
+//! corpora with seeded mutations.
 
 use std::path::Path;
 
