@@ -28,16 +28,16 @@ use std::cell::RefCell;
 use std::mem::{ManuallyDrop, replace};
 
 use bytes::Bytes;
+use rkyv::Place;
 use rkyv::rancor::{Fallible, ResultExt, Source};
 use rkyv::util::AlignedVec;
 use rkyv::with::{ArchiveWith, DeserializeWith, SerializeWith};
-use rkyv::{Archive as _, Archived, Place};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::limits::TAGS_MAX;
+use crate::since;
 use crate::version::CATALOGUE_VERSION_TAGGED;
-use crate::{optimizer, since};
 
 /// The codes of a [`Refusal::Unavailable`](crate::refusal::Refusal::Unavailable).
 pub(crate) const UNAVAILABLE_CODES: u16 = 1;
@@ -59,7 +59,7 @@ pub(crate) type SignedKeys = Tag<15, 4>;
 pub(crate) type Columns = Tag<16, 4>;
 pub(crate) type VersionNotes = Tag<17, 4>;
 pub(crate) type NodesMax = Tag<18>;
-type CatchesUp = Tag<19>;
+pub(crate) type CatchesUp = Tag<19>;
 pub(crate) type StateBytes = Tag<20>;
 pub(crate) type Bundles = Tag<21, 4>;
 pub(crate) type FilledFrom = Tag<22, 4>;
@@ -209,7 +209,7 @@ impl Section {
         if self.0.is_empty() && !archive.starts_with(MAGIC) {
             return archive;
         }
-        let mut message = crate::codec::align(&[MAGIC, &self.to_bytes()].concat());
+        let mut message = align(&[MAGIC, &self.to_bytes()].concat());
         message.resize(message.len().next_multiple_of(<AlignedVec>::ALIGNMENT), 0);
         message.extend_from_slice(&archive);
         message
@@ -226,7 +226,7 @@ pub fn cluster_version(message: &[u8]) -> u32 {
 #[must_use]
 pub fn untagged(archive: Bytes) -> Bytes {
     match archive.starts_with(MAGIC) {
-        true => Bytes::from_owner(Section::default().prepend_to(crate::codec::align(&archive))),
+        true => Bytes::from_owner(Section::default().prepend_to(align(&archive))),
         false => archive,
     }
 }
@@ -340,31 +340,12 @@ where
     }
 }
 
-/// Archives an optimizer's momentum as a plain number, and the mark of `step=catch_up` within it as
-/// a tagged field. An older client then sees a rule that it knows.
-#[derive(Debug)]
-pub struct Momentum;
-
-impl ArchiveWith<f64> for Momentum {
-    type Archived = Archived<f64>;
-    type Resolver = ();
-
-    fn resolve_with(field: &f64, (): (), out: Place<Self::Archived>) {
-        optimizer::split(*field).0.resolve((), out);
-    }
-}
-
-impl<S: Fallible<Error: Source> + ?Sized> SerializeWith<f64, S> for Momentum {
-    fn serialize_with(field: &f64, _: &mut S) -> Result<(), S::Error> {
-        CatchesUp::put(&optimizer::split(*field).1).into_error()
-    }
-}
-
-impl<D: Fallible<Error: Source> + ?Sized> DeserializeWith<Archived<f64>, f64, D> for Momentum {
-    fn deserialize_with(field: &Archived<f64>, _: &mut D) -> Result<f64, D::Error> {
-        let catches_up = CatchesUp::take().into_error()?;
-        Ok(optimizer::join(field.to_native(), catches_up))
-    }
+/// Copies bytes to the alignment that archives need.
+#[must_use]
+pub fn align(bytes: &[u8]) -> AlignedVec {
+    let mut aligned = AlignedVec::with_capacity(bytes.len());
+    aligned.extend_from_slice(bytes);
+    aligned
 }
 
 /// In this build alone, a table has one more option, and the request `ListMoves` one more field.

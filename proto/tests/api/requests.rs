@@ -75,8 +75,8 @@ fn every_request_to_a_node_has_its_row() {
 #[test]
 fn no_request_is_without_a_sample() {
     let source = concat!(
-        include_str!("../../src/control.rs"),
-        include_str!("../../src/node_control.rs")
+        include_str!("../../src/messages/control.rs"),
+        include_str!("../../src/messages/node_control.rs")
     );
     let variants = |of: &str| -> Vec<String> {
         let body = source

@@ -12,7 +12,6 @@ use mneme_macros::serializable;
 use crate::limits::{
     DENSE_ROW_OVERHEAD_BYTES, HASHED_ROW_OVERHEAD_BYTES, SHARDS_MAX, SHARE_DEVIATIONS,
 };
-use crate::refusal::Refusal;
 use crate::schema::{SchemaError, TableKind, TableSpec};
 
 /// The limits on a table's size. `None` means no limit.
@@ -26,7 +25,7 @@ pub struct TableLimits {
 }
 
 /// Names of the options, as `table set` and errors have them.
-const MAX_ROWS: &str = "max-rows";
+pub(crate) const MAX_ROWS: &str = "max-rows";
 pub(crate) const MAX_BYTES: &str = "max-bytes";
 
 impl TableLimits {
@@ -66,7 +65,7 @@ pub struct RowsMax {
     /// Rows that the whole table may have.
     pub rows: u64,
     /// The bytes counted per row, if the stricter limit is the byte limit.
-    row_bytes: Option<u64>,
+    pub(crate) row_bytes: Option<u64>,
 }
 
 impl RowsMax {
@@ -82,26 +81,6 @@ impl RowsMax {
         let deviation = (mean * (1.0 - part)).sqrt();
         // Beyond 2^53 rows the last digits do not matter.
         ((mean + SHARE_DEVIATIONS * deviation).ceil() as u64).min(self.rows)
-    }
-
-    /// Builds the refusal of `asked` more rows on a node that holds `used` rows and may hold
-    /// `share`.
-    #[must_use]
-    pub fn refusal(&self, table: &str, asked: u64, used: u64, share: u64) -> Refusal {
-        let unit = self.row_bytes.unwrap_or(1);
-        let option = if self.row_bytes.is_some() {
-            MAX_BYTES
-        } else {
-            MAX_ROWS
-        };
-        Refusal::TableLimit {
-            table: table.into(),
-            option: option.into(),
-            asked: asked.saturating_mul(unit),
-            used: used.saturating_mul(unit),
-            share: share.saturating_mul(unit),
-            limit: self.rows.saturating_mul(unit),
-        }
     }
 }
 

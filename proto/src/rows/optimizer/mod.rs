@@ -10,6 +10,8 @@
 // rkyv's resolver enums repeat the fields of struct variants without their docs.
 #![allow(missing_docs)]
 
+pub(crate) mod momentum;
+
 use mneme_macros::serializable;
 
 use crate::schema_error::SchemaError;
@@ -55,7 +57,7 @@ pub struct Adam {
     pub lr: f64,
     /// The decay rate of the first moment. If the rule [catches up](Optimizer::catches_up), read
     /// it by [`Optimizer::options`].
-    #[rkyv(with = crate::tags::Momentum)]
+    #[rkyv(with = momentum::Momentum)]
     pub beta1: f64,
     /// The decay rate of the second moment.
     pub beta2: f64,
@@ -83,7 +85,7 @@ pub enum Optimizer {
         lr: f64,
         /// Momentum; 0 keeps no state. If the rule [catches up](Optimizer::catches_up), read it by
         /// [`Optimizer::options`].
-        #[rkyv(with = crate::tags::Momentum)]
+        #[rkyv(with = momentum::Momentum)]
         momentum: f64,
         /// L2 weight decay, on rows in the push only.
         weight_decay: f64,
@@ -174,13 +176,13 @@ const MARK: f64 = -1_048_576.0;
 const CATCH_UP_MOMENTUM_MIN: f64 = 0.001;
 
 /// A stored momentum as its value, and whether the rule catches up.
-pub(crate) fn split(stored: f64) -> (f64, bool) {
+fn split(stored: f64) -> (f64, bool) {
     let is_marked = stored <= MARK * CATCH_UP_MOMENTUM_MIN;
     (if is_marked { stored / MARK } else { stored }, is_marked)
 }
 
 /// The inverse of `split`.
-pub(crate) fn join(momentum: f64, catches_up: bool) -> f64 {
+fn join(momentum: f64, catches_up: bool) -> f64 {
     if catches_up {
         momentum * MARK
     } else {

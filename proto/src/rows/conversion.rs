@@ -4,7 +4,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::numeric::all_finite;
 use crate::quantization::Quantization;
-use crate::refusal::Refusal;
 use crate::schema::RowSchema;
 
 /// The absolute errors of quantized values.
@@ -75,24 +74,6 @@ impl RowSchema {
 }
 
 impl Conversion {
-    /// The field of the [`Refusal::Schema`] by which a node refuses to convert a row.
-    pub const FIELD: &str = "values";
-
-    /// Checks schemas that a peer has sent, for rows of `row_bytes`.
-    ///
-    /// # Errors
-    /// [`Refusal::Schema`], [`Refusal::Malformed`].
-    pub fn checked(from: RowSchema, to: RowSchema, row_bytes: u32) -> Result<Self, Refusal> {
-        from.validate()?;
-        to.validate()?;
-        match from.dim() == to.dim() && from.row_bytes() == row_bytes {
-            true => Ok(Self::new(from, to)),
-            false => Err(Refusal::malformed(
-                "the schemas of a conversion do not fit its rows",
-            )),
-        }
-    }
-
     /// A conversion between valid schemas.
     #[must_use]
     pub fn new(from: RowSchema, to: RowSchema) -> Self {

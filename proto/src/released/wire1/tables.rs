@@ -48,7 +48,7 @@ frozen! {
 
     enum Optimizer = optimizer::Optimizer {
         None,
-        Sgd { lr: f64, #[rkyv(with = crate::tags::Momentum)] momentum: f64, weight_decay: f64 },
+        Sgd { lr: f64, #[rkyv(with = crate::optimizer::momentum::Momentum)] momentum: f64, weight_decay: f64 },
         Adagrad { lr: f64, eps: f64, acc0: f64 },
         RowwiseAdagrad { lr: f64, eps: f64, acc0: f64, weight_decay: f64, decay: Decay },
         Adam(options: Adam),
@@ -57,7 +57,7 @@ frozen! {
     }
     struct Adam = optimizer::Adam {
         lr: f64,
-        #[rkyv(with = crate::tags::Momentum)]
+        #[rkyv(with = crate::optimizer::momentum::Momentum)]
         beta1: f64,
         beta2: f64,
         eps: f64,

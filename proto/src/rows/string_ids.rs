@@ -6,7 +6,6 @@
 use mneme_macros::{Word, serializable};
 
 use crate::limits::ID_BYTES_MAX;
-use crate::refusal::Refusal;
 
 /// The type of the keys by which callers address the rows of a hashed table.
 #[serializable]
@@ -18,23 +17,6 @@ pub enum KeyType {
     U64,
     /// Strings. Nodes store each string with its row.
     String,
-}
-
-impl KeyType {
-    /// Checks that a table of this type takes the keys of a call.
-    ///
-    /// # Errors
-    /// [`Refusal::Shape`].
-    pub fn check(self, given: Self) -> Result<(), Refusal> {
-        if given == self {
-            return Ok(());
-        }
-        Err(Refusal::Shape {
-            what: "the call".into(),
-            found: format!("{given} keys"),
-            wanted: format!("{self} keys"),
-        })
-    }
 }
 
 /// The key of a string id.
@@ -103,7 +85,7 @@ mod tests {
     /// The keys match a file made by the reference implementation of XXH3.
     #[test]
     fn keys_are_frozen() {
-        let golden = include_str!("../golden/string_ids.json");
+        let golden = include_str!("../../golden/string_ids.json");
         let golden: Vec<(String, String)> = serde_json::from_str(golden).expect("pairs");
         assert!(golden.len() > 10);
         for (id, key) in golden {

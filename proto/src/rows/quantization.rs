@@ -18,7 +18,6 @@ use zerocopy::IntoBytes;
 
 use crate::numeric::narrow;
 pub use crate::numeric::rowwise::Quantization;
-use crate::refusal::Refusal;
 use crate::schema::{Dtype, Plane, RowSchema, SchemaError, TableSpec};
 
 impl Quantization {
@@ -163,23 +162,6 @@ impl TableSpec {
         let mut values = vec![0.0; count * self.schema.dim() as usize];
         self.widen_rows(rows, &mut values);
         values.as_bytes().to_vec().into()
-    }
-
-    /// Checks that the table could take pushes.
-    ///
-    /// # Errors
-    /// [`Refusal::TableState`] if it is quantized.
-    pub fn check_not_quantized(&self) -> Result<(), Refusal> {
-        let Some(quantization) = self.schema.quantization() else {
-            return Ok(());
-        };
-        Err(Refusal::table_state(
-            self.name.clone(),
-            "quantized",
-            format!(
-                "it has only sealed versions; publish or import one with --quantize {quantization}"
-            ),
-        ))
     }
 }
 

@@ -32,7 +32,7 @@ fn widen_one(dtype: Dtype, bits: u32) -> f32 {
 #[test]
 fn golden_formats() {
     let golden: Value =
-        serde_json::from_str(include_str!("../../golden/formats.json")).expect("golden file");
+        serde_json::from_str(include_str!("../../../golden/formats.json")).expect("golden file");
     let bits = |case: &Value, name: &str| {
         let text = case[name].as_str().expect("bits");
         u32::from_str_radix(text.trim_start_matches("0x"), 16).expect("hex")

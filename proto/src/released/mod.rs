@@ -21,9 +21,20 @@
 //! Raise `WIRE_VERSION_RELEASED` in `tests/api/golden.rs`. Then
 //! `MNEME_BLESS=1 cargo test -p mneme-proto --test api golden` writes `golden/*_vN.bin`.
 
+#[doc(hidden)]
+pub mod first_version;
+pub(crate) mod frozen;
+pub mod translation;
+pub mod wire1;
+pub mod wire2;
+pub mod wire3;
+#[doc(hidden)]
+pub mod wire4;
+#[doc(hidden)]
+pub mod wire5;
+
 use crate::translation::Translation;
 use crate::version::{LAYOUT_VERSION, WIRE_VERSION, WIRE_VERSION_MIN};
-use crate::{wire1, wire2, wire3, wire5};
 
 /// The earlier versions that clients may still speak and that need translation, the newest first.
 pub const RELEASED: [&Translation; 2] = [&wire2::TRANSLATION, &wire1::TRANSLATION];

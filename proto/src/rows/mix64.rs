@@ -37,7 +37,7 @@ mod tests {
     #[test]
     fn golden_vectors() {
         let vectors: Vec<Vector> =
-            serde_json::from_str(include_str!("../golden/mix64.json")).expect("golden file");
+            serde_json::from_str(include_str!("../../golden/mix64.json")).expect("golden file");
         assert_eq!(vectors.len(), 10);
         for v in vectors {
             let key: u64 = v.key.parse().expect("u64");

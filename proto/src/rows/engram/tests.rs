@@ -7,7 +7,7 @@ use super::*;
 use crate::codec;
 
 fn golden(which: &str) -> Value {
-    let text = include_str!("../../golden/engram.json");
+    let text = include_str!("../../../golden/engram.json");
     let all: Value = serde_json::from_str(text).expect("golden file");
     all[which].clone()
 }

@@ -14,6 +14,7 @@ use crate::control::{CatalogueRequest, CatalogueResponse, NodeRequest, NodeRespo
 use crate::map::TableMap;
 use crate::refusal::Refusal;
 use crate::tags::Section;
+pub use crate::tags::align;
 
 /// Bytes that are no valid archive of the wanted message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -131,14 +132,6 @@ where
         what: short_name::<T>(),
         why: error.to_string(),
     })
-}
-
-/// Copies bytes to the alignment that archives need.
-#[must_use]
-pub fn align(bytes: &[u8]) -> AlignedVec {
-    let mut aligned = AlignedVec::with_capacity(bytes.len());
-    aligned.extend_from_slice(bytes);
-    aligned
 }
 
 /// Gives a large message the methods `to_bytes` and `from_bytes`. [`encode_bytes`] and [`decode`]
