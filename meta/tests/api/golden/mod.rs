@@ -28,16 +28,16 @@ use crate::fixture;
 use crate::fixture::{Cluster, registration};
 
 const STATES: [&[u8]; 4] = [
-    include_bytes!("../../golden/state-1.bin"),
-    include_bytes!("../../golden/state-2.bin"),
-    include_bytes!("../../golden/state-3.bin"),
-    include_bytes!("../../golden/state-4.bin"),
+    include_bytes!("../../../golden/state-1.bin"),
+    include_bytes!("../../../golden/state-2.bin"),
+    include_bytes!("../../../golden/state-3.bin"),
+    include_bytes!("../../../golden/state-4.bin"),
 ];
 const LOGS: [&[u8]; 4] = [
-    include_bytes!("../../golden/log-1.bin"),
-    include_bytes!("../../golden/log-2.bin"),
-    include_bytes!("../../golden/log-3.bin"),
-    include_bytes!("../../golden/log-4.bin"),
+    include_bytes!("../../../golden/log-1.bin"),
+    include_bytes!("../../../golden/log-2.bin"),
+    include_bytes!("../../../golden/log-3.bin"),
+    include_bytes!("../../../golden/log-4.bin"),
 ];
 
 /// A table as all versions can have it: those before 3 kept rows in memory alone.
@@ -390,11 +390,11 @@ fn cluster_of_3() -> State {
 fn what_format_3_added_opens() {
     let commands = commands_of_3();
     let state = cluster_of_3();
-    let golden = include_bytes!("../../golden/added-log-3.bin");
+    let golden = include_bytes!("../../../golden/added-log-3.bin");
     assert_eq!(
         format::decode::<Vec<Command>>("commands", golden).unwrap(),
         commands
     );
-    let golden = include_bytes!("../../golden/added-state-3.bin");
+    let golden = include_bytes!("../../../golden/added-state-3.bin");
     assert_eq!(format::decode::<State>("the state", golden).unwrap(), state);
 }
