@@ -45,13 +45,14 @@ impl Meaning {
             listed(&self.columns)
         );
         let rename = format!("`mneme table set {name} --columns` renames the table's");
-        match BTreeSet::from_iter(own) == BTreeSet::from_iter(&self.columns) {
-            true => Err(ImportError::Mismatch(format!(
+        if BTreeSet::from_iter(own) == BTreeSet::from_iter(&self.columns) {
+            Err(ImportError::Mismatch(format!(
                 "{line}: its readers would get the wrong features, so use another table"
-            ))),
-            false => Ok(Some(format!(
+            )))
+        } else {
+            Ok(Some(format!(
                 "{line}, which are taken in this order: {rename}"
-            ))),
+            )))
         }
     }
 

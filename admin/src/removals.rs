@@ -61,9 +61,10 @@ impl Removals {
             Some(rows) => format!("removes about {}", of(rows, "row")),
             None => "may remove rows".into(),
         };
-        let option = match map.spec.limits.max_rows == Some(max.rows) {
-            true => "max-rows",
-            false => "max-bytes",
+        let option = if map.spec.limits.max_rows == Some(max.rows) {
+            "max-rows"
+        } else {
+            "max-bytes"
         };
         lines.push(format!(
             "table '{name}' {removes} by --evict {policy}, to stay below its --{option} ({} rows): \

@@ -172,9 +172,10 @@ pub unsafe extern "C" fn mneme_pull_many(
                 &options,
             )?;
             let rows = pull.rows.as_mut();
-            let made = match pull.converts {
-                true => TablePull::f32(&table.inner, keys, as_f32(rows)),
-                false => TablePull::new(&table.inner, keys, rows),
+            let made = if pull.converts {
+                TablePull::f32(&table.inner, keys, as_f32(rows))
+            } else {
+                TablePull::new(&table.inner, keys, rows)
             };
             pulls.push(made.options(pull.options));
             client.get_or_insert(&table.connection.client);
@@ -308,9 +309,10 @@ impl Pull {
         let is_partial = self.is_partial;
         let (rows, statuses) = self.buffers(&table.format, scratch);
         let mut partial = None;
-        match is_partial {
-            true => partial = Some(table.inner.pull_partial(keys, rows, &options)?),
-            false => table.inner.pull_into(keys, rows, statuses, &options)?,
+        if is_partial {
+            partial = Some(table.inner.pull_partial(keys, rows, &options)?)
+        } else {
+            table.inner.pull_into(keys, rows, statuses, &options)?
         }
         self.finish(&table.format, &scratch.stored, &scratch.statuses, partial);
         Ok(())
@@ -328,9 +330,10 @@ impl Pull {
         let mut scratch = Scratch::new();
         let (rows, statuses) = self.buffers(format, &mut scratch);
         let mut partial = None;
-        match is_partial {
-            true => partial = Some(table.pull_partial(keys, rows, &options).await?),
-            false => table.pull_into(keys, rows, statuses, &options).await?,
+        if is_partial {
+            partial = Some(table.pull_partial(keys, rows, &options).await?)
+        } else {
+            table.pull_into(keys, rows, statuses, &options).await?
         }
         self.finish(format, &scratch.stored, &scratch.statuses, partial);
         Ok(())

@@ -407,9 +407,10 @@ fn write_client_config(
     let own = |(key, _): &(String, _)| matches!(key.as_str(), "catalogue" | "identity");
     let mut new = old.clone();
     new.extend(fresh.parse::<toml::Table>()?.into_iter().filter(own));
-    match new == *old {
-        true => Ok(()),
-        false => write_whole(path, &new.to_string()),
+    if new == *old {
+        Ok(())
+    } else {
+        write_whole(path, &new.to_string())
     }
 }
 

@@ -111,9 +111,12 @@ impl Members {
         http: Option<SocketAddr>,
         identity: Identity,
     ) -> anyhow::Result<()> {
-        let own_port = |addr: SocketAddr| match self.0.is_empty() {
-            true => addr,
-            false => SocketAddr::new(addr.ip(), 0),
+        let own_port = |addr: SocketAddr| {
+            if self.0.is_empty() {
+                addr
+            } else {
+                SocketAddr::new(addr.ip(), 0)
+            }
         };
         let options = CatalogueOptions {
             id,

@@ -253,9 +253,10 @@ pub fn without_urls(command: Command) -> Command {
     let local = PathBufValueParser::new().try_map(|path| check_local(&path).map(|()| path));
     let refusing = |argument: Arg| {
         let is_path = argument.get_value_parser().type_id() == TypeId::of::<PathBuf>();
-        match is_path && !of_s3.contains(&argument.get_id().as_str()) {
-            true => argument.value_parser(local.clone()),
-            false => argument,
+        if is_path && !of_s3.contains(&argument.get_id().as_str()) {
+            argument.value_parser(local.clone())
+        } else {
+            argument
         }
     };
     command.mut_args(refusing).mut_subcommands(without_urls)

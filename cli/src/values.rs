@@ -49,9 +49,12 @@ impl RowValues<'_> {
             rest = after;
             let dtype = plane.dtype;
             let chunks = own.chunks_exact(dtype.bytes() as usize);
-            chunks.map(move |chunk| match dtype.is_float() {
-                true => Element::Float(dtype, bits_of(chunk)),
-                false => Element::Whole(dtype, chunk[0]),
+            chunks.map(move |chunk| {
+                if dtype.is_float() {
+                    Element::Float(dtype, bits_of(chunk))
+                } else {
+                    Element::Whole(dtype, chunk[0])
+                }
             })
         })
     }
@@ -67,9 +70,12 @@ impl StateValues<'_> {
     fn elements(&self) -> impl Iterator<Item = Element> {
         let count = self.part.count;
         let chunks = self.bytes.chunks_exact(4);
-        chunks.map(move |chunk| match count {
-            true => Element::Count(bits_of(chunk)),
-            false => Element::Float(Dtype::F32, bits_of(chunk)),
+        chunks.map(move |chunk| {
+            if count {
+                Element::Count(bits_of(chunk))
+            } else {
+                Element::Float(Dtype::F32, bits_of(chunk))
+            }
         })
     }
 

@@ -234,9 +234,10 @@ impl Client {
                 map
             }
         };
-        let table = match to_load {
-            true => self.0.open(&map),
-            false => self.0.open_served(&map, deadline).await,
+        let table = if to_load {
+            self.0.open(&map)
+        } else {
+            self.0.open_served(&map, deadline).await
         }?;
         if pad_ends_text && !table.map().options.pad_ends_text {
             tracing::warn!(

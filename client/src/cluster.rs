@@ -157,17 +157,19 @@ impl ClusterLinks {
 
     /// The name of a table in errors, with its tenant where needed. Peers omit the tenant.
     pub(crate) fn table_name(&self, tenant: &str, name: &str) -> String {
-        match self.full_names || tenant != self.config.tenant {
-            true => format!("{tenant}/{name}"),
-            false => name.into(),
+        if self.full_names || tenant != self.config.tenant {
+            format!("{tenant}/{name}")
+        } else {
+            name.into()
         }
     }
 
     /// The counts of a table that is being opened.
     pub(crate) fn counts_of(&self, table: &TableSpec) -> Arc<TableCounts> {
-        let name = match table.tenant == self.config.tenant {
-            true => table.name.clone(),
-            false => table.full_name(),
+        let name = if table.tenant == self.config.tenant {
+            table.name.clone()
+        } else {
+            table.full_name()
         };
         lock(&self.counts).open(name, table.padding_key)
     }

@@ -144,9 +144,10 @@ impl Backoff {
     /// deadline.
     pub(crate) fn timeout(self, now: Instant, deadline: Instant) -> Instant {
         let left = deadline.saturating_duration_since(now);
-        match left > TRY_HALVED_ABOVE {
-            true => now + left / 2,
-            false => deadline,
+        if left > TRY_HALVED_ABOVE {
+            now + left / 2
+        } else {
+            deadline
         }
     }
 
@@ -160,17 +161,19 @@ impl Backoff {
     /// The pause before the next try. A retry that the [`Budget`] has not paid for waits longer.
     /// `chance` is uniform in `[0, 1)`.
     pub(crate) fn pause(self, is_paid: bool, chance: f64) -> Duration {
-        match is_paid || self.failures <= self.free_failures {
-            true => jittered(exponential([PAUSE_FIRST, PAUSE_MAX], self.failures), chance),
-            false => jittered(PAUSE_OVER_BUDGET, chance),
+        if is_paid || self.failures <= self.free_failures {
+            jittered(exponential([PAUSE_FIRST, PAUSE_MAX], self.failures), chance)
+        } else {
+            jittered(PAUSE_OVER_BUDGET, chance)
         }
     }
 
     /// Like [`Backoff::timeout`] for a limited call, whose last try gets all the remaining time.
     pub(crate) fn limited_timeout(self, now: Instant, deadline: Instant) -> Instant {
-        match self.failures + 1 < TRIES_MAX {
-            true => self.timeout(now, deadline),
-            false => deadline,
+        if self.failures + 1 < TRIES_MAX {
+            self.timeout(now, deadline)
+        } else {
+            deadline
         }
     }
 
@@ -191,9 +194,10 @@ impl Backoff {
 
 /// When a retry after `pause` begins. It is `deadline` if too little time would be left for it.
 pub(crate) fn retry_at(now: Instant, pause: Duration, deadline: Instant) -> Instant {
-    match now + pause + pause.min(RETRY_TIME_MIN) < deadline {
-        true => now + pause,
-        false => deadline,
+    if now + pause + pause.min(RETRY_TIME_MIN) < deadline {
+        now + pause
+    } else {
+        deadline
     }
 }
 

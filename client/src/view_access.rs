@@ -65,9 +65,10 @@ impl ViewAccess {
         if now_ns < next_check_ns {
             return next_check_ns != ENDED;
         }
-        let next_ns = match self.has_certificate() && !self.links.iter().any(HeldLink::has_notice) {
-            true => now_ns + VIEW_ACCESS_KEPT.as_nanos() as u64,
-            false => ENDED,
+        let next_ns = if self.has_certificate() && !self.links.iter().any(HeldLink::has_notice) {
+            now_ns + VIEW_ACCESS_KEPT.as_nanos() as u64
+        } else {
+            ENDED
         };
         let before_ns = self.next_check_ns.fetch_max(next_ns, Ordering::Relaxed);
         before_ns.max(next_ns) != ENDED

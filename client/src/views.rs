@@ -241,9 +241,10 @@ fn out_of_reach(router: &Router, shard: u32) -> ClientError {
         let why = format!("no node has shard {shard} of '{name}' in memory at present");
         return Refusal::unavailable(why).into();
     };
-    let remedy = match route.shared.is_empty() {
-        true => "keep them in a dax: pool with a `coherence` that lets hosts share it",
-        false => "keep all of them on a shared device that this user can read, within `devices`",
+    let remedy = if route.shared.is_empty() {
+        "keep them in a dax: pool with a `coherence` that lets hosts share it"
+    } else {
+        "keep all of them on a shared device that this user can read, within `devices`"
     };
     refused(format!(
         "'{name}' has shards on node '{}', which is on another host or has --no-local: \

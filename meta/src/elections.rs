@@ -118,9 +118,10 @@ impl Elections {
     pub async fn advise(&self, candidate: LogEnd) -> Reply {
         // Use the metrics instead of asking Raft's core, which may be waiting for the disk.
         if self.leads() {
-            return match self.gives_way() {
-                true => Reply::Votes(true),
-                false => Reply::Leads,
+            return if self.gives_way() {
+                Reply::Votes(true)
+            } else {
+                Reply::Leads
             };
         }
         // Refuse the vote if Raft has stopped or the log cannot be read.

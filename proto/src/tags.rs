@@ -225,9 +225,10 @@ pub fn cluster_version(message: &[u8]) -> u32 {
 /// Turns the archive of a release without tags into a message, whatever bytes it begins with.
 #[must_use]
 pub fn untagged(archive: Bytes) -> Bytes {
-    match archive.starts_with(MAGIC) {
-        true => Bytes::from_owner(Section::default().prepend_to(align(&archive))),
-        false => archive,
+    if archive.starts_with(MAGIC) {
+        Bytes::from_owner(Section::default().prepend_to(align(&archive)))
+    } else {
+        archive
     }
 }
 
@@ -306,9 +307,10 @@ impl<const NUMBER: u16, const CLUSTER_VERSION: u32> Tag<NUMBER, CLUSTER_VERSION>
         T: DeserializeOwned + Default,
         D: Deserializer<'de>,
     {
-        match from.is_human_readable() {
-            true => T::deserialize(from),
-            false => Self::take().map_err(serde::de::Error::custom),
+        if from.is_human_readable() {
+            T::deserialize(from)
+        } else {
+            Self::take().map_err(serde::de::Error::custom)
         }
     }
 }

@@ -293,8 +293,9 @@ pub fn check_disjoint<'a, 'py: 'a>(
     let mut ranges: Vec<_> = arrays.map(|array| array.bytes().as_ptr_range()).collect();
     ranges.retain(|range| !range.is_empty());
     ranges.sort_unstable_by_key(|range| range.start);
-    match ranges.windows(2).any(|pair| pair[0].end > pair[1].start) {
-        true => Err(errors::plain(py, "InvalidError", line)),
-        false => Ok(()),
+    if ranges.windows(2).any(|pair| pair[0].end > pair[1].start) {
+        Err(errors::plain(py, "InvalidError", line))
+    } else {
+        Ok(())
     }
 }

@@ -53,9 +53,12 @@ pub fn distinct_numbers(ids: &[i64], padding: &[i64]) -> (Vec<i64>, Vec<usize>) 
             bits &= bits - 1;
         }
     }
-    let position = |&id: &i64| match padding.contains(&id) {
-        true => keys.len(),
-        false => keys_before[word(id)] + (words[word(id)] & (bit(id) - 1)).count_ones() as usize,
+    let position = |&id: &i64| {
+        if padding.contains(&id) {
+            keys.len()
+        } else {
+            keys_before[word(id)] + (words[word(id)] & (bit(id) - 1)).count_ones() as usize
+        }
     };
     let index = ids.iter().map(position).collect();
     (keys, index)

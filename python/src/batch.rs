@@ -459,9 +459,10 @@ pub fn look_up<'py>(
     let outs = outs.iter_mut().map(|out| out.as_slice_mut());
     let mut outs: Vec<_> = outs.collect::<Result<_, _>>()?;
     if pulled.is_none() && input.pool_in_place(py, &tables, &mut outs)? {
-        return match tables.iter().any(|table| table.is_trained) {
-            true => Ok(Batch::new(input, &tables)?.0),
-            false => Ok(Batch::default()),
+        return if tables.iter().any(|table| table.is_trained) {
+            Ok(Batch::new(input, &tables)?.0)
+        } else {
+            Ok(Batch::default())
         };
     }
     let (mut batch, opened) = Batch::new(input, &tables)?;

@@ -155,9 +155,12 @@ impl BundleLink {
 
     fn commit(&self, py: Python<'_>, new: NewVersion, number: u64, adopt: bool) -> PyResult<()> {
         let new = NewBundleVersion::from(new);
-        self.0.get().call(py, None, |client| match adopt {
-            true => new.adopt(client, number),
-            false => new.commit(client, number),
+        self.0.get().call(py, None, |client| {
+            if adopt {
+                new.adopt(client, number)
+            } else {
+                new.commit(client, number)
+            }
         })
     }
 

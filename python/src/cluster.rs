@@ -34,9 +34,10 @@ impl ClusterLink {
 
     fn show(&self, py: Python<'_>, with_rebalance: bool) -> PyResult<String> {
         self.0.get().call(py, None, |client| {
-            json(&Upkeep::from(match with_rebalance {
-                true => client.plan_rebalance()?,
-                false => client.maintenance_status()?,
+            json(&Upkeep::from(if with_rebalance {
+                client.plan_rebalance()?
+            } else {
+                client.maintenance_status()?
             }))
         })
     }

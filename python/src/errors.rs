@@ -46,9 +46,10 @@ pub fn interruptible<T>(work: impl FnOnce(OnProgress<'_>) -> T) -> PyResult<T> {
         let raised = RAISED.take();
         let has_raised = raised.is_some();
         RAISED.set(raised);
-        match has_raised || (SIGNALS.0)() {
-            true => ControlFlow::Break(()),
-            false => ControlFlow::Continue(()),
+        if has_raised || (SIGNALS.0)() {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
         }
     });
     RAISED.take().map_or(Ok(done), Err)

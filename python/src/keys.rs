@@ -47,12 +47,13 @@ impl Keys {
         match self.read(&given, likely) {
             Err(error) if is_slip(py, &error) => {
                 let arrays = py.import("mneme.arrays")?;
-                match arrays
+                if arrays
                     .call_method1("begin_with_text", (&given,))?
                     .extract()?
                 {
-                    true => self.read(&given, KeyType::String),
-                    false => self.read(&given, KeyType::U64),
+                    self.read(&given, KeyType::String)
+                } else {
+                    self.read(&given, KeyType::U64)
                 }
             }
             read => read,
@@ -61,9 +62,10 @@ impl Keys {
 
     /// A caller's keys in a form that can be read twice.
     pub fn repeatable<'py>(given: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
-        match given.is_instance_of::<PyIterator>() {
-            true => given.py().get_type::<PyList>().call1((given,)),
-            false => Ok(given.clone()),
+        if given.is_instance_of::<PyIterator>() {
+            given.py().get_type::<PyList>().call1((given,))
+        } else {
+            Ok(given.clone())
         }
     }
 

@@ -145,13 +145,14 @@ impl Link {
         let mut settings = read.map_err(|error| errors::plain(py, "ConfigError", error))?;
         settings.config.interrupt = Some(SIGNALS);
         settings.full_names = true;
-        let connection = match now {
-            true => Connection::Made(connect(
+        let connection = if now {
+            Connection::Made(connect(
                 py,
                 &settings,
                 blocking::Client::connect_with_settings,
-            )?),
-            false => Connection::Later,
+            )?)
+        } else {
+            Connection::Later
         };
         Ok(Self {
             settings,

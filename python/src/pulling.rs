@@ -109,11 +109,12 @@ impl Part {
         };
         let spec = table.spec();
         self.keys.retype_if_empty(spec.key_type);
-        let refusal = match self.id.is_some_and(|id| id != table.id()) {
-            true => Some(Refusal::UnknownTable {
+        let refusal = if self.id.is_some_and(|id| id != table.id()) {
+            Some(Refusal::UnknownTable {
                 table: spec.name.clone(),
-            }),
-            false => spec.key_type.check(self.keys.key_type()).err(),
+            })
+        } else {
+            spec.key_type.check(self.keys.key_type()).err()
         };
         self.outcome = refusal.map(|refusal| Err(Arc::new(refusal.into())));
         self.outcome.is_none()

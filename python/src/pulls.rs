@@ -134,9 +134,10 @@ fn pull_open<'py>(
     wanted: &[Wanted<'py>],
     has_deadline: bool,
 ) -> PyResult<Option<Any<'py>>> {
-    let live = match has_deadline {
-        true => link.live_at_once(py)?,
-        false => link.live(py)?,
+    let live = if has_deadline {
+        link.live_at_once(py)?
+    } else {
+        link.live(py)?
     };
     let is_name = |own: &Wanted<'_>| own.target.is_instance_of::<PyString>();
     let mut all = Vec::with_capacity(wanted.len());
@@ -161,9 +162,10 @@ fn pull_open<'py>(
     let mut lent = Vec::with_capacity(all.len());
     for ((opened, keys, out), own) in all.iter_mut().zip(wanted) {
         let table = opened.table(py)?;
-        let pull = match opened.rows.is_stored(out, keys.len()) {
-            true => TablePull::new(table, keys.lend(), out.bytes_mut()),
-            false => TablePull::f32(table, keys.lend(), out.floats_mut().unwrap_or_default()),
+        let pull = if opened.rows.is_stored(out, keys.len()) {
+            TablePull::new(table, keys.lend(), out.bytes_mut())
+        } else {
+            TablePull::f32(table, keys.lend(), out.floats_mut().unwrap_or_default())
         };
         lent.push(pull.options(own.options));
     }

@@ -80,12 +80,13 @@ impl RowType {
     /// The array, if it holds one row for each key in C order: as stored, or as f32.
     fn fitting<'py>(&self, given: &Bound<'py, PyAny>, keys: &Shape) -> Option<Plain<'py>> {
         let array = given.cast::<PyUntypedArray>().ok()?;
-        let dim = match is_f32(array) {
-            true => array.is_aligned().then_some(Some(self.width))?,
-            false => array
+        let dim = if is_f32(array) {
+            array.is_aligned().then_some(Some(self.width))?
+        } else {
+            array
                 .dtype()
                 .is_equiv_to(self.dtype.bind(given.py()))
-                .then_some(self.dim)?,
+                .then_some(self.dim)?
         };
         Plain::of(array).filter(|_| array.shape() == keys.of_rows(dim).sizes())
     }

@@ -227,9 +227,12 @@ impl Snapshots {
     }
 
     fn prune(&self, py: Python<'_>, keep: u32, dry_run: bool) -> PyResult<String> {
-        self.report(py, |snapshots, _| match dry_run {
-            true => snapshots.plan_prune(keep),
-            false => snapshots.prune(keep),
+        self.report(py, |snapshots, _| {
+            if dry_run {
+                snapshots.plan_prune(keep)
+            } else {
+                snapshots.prune(keep)
+            }
         })
     }
 

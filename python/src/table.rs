@@ -516,9 +516,10 @@ impl Table {
         done.map_err(|error| this.get().error(py, &error))?;
         let rows = rows.into_array();
         let made_up = default.is_some() || default_rows.is_some();
-        let status = match return_status || made_up {
-            true => Some(status_array(py, &buffers.statuses, &shape)?),
-            false => None,
+        let status = if return_status || made_up {
+            Some(status_array(py, &buffers.statuses, &shape)?)
+        } else {
+            None
         };
         buffers.give_back();
         if made_up {

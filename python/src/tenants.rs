@@ -48,14 +48,18 @@ impl TenantLink {
             };
         }
         for (principal, is_admin) in admins {
-            change = match is_admin {
-                true => change.admin(principal),
-                false => change.remove_admin(principal),
+            change = if is_admin {
+                change.admin(principal)
+            } else {
+                change.remove_admin(principal)
             };
         }
-        self.0.get().call(py, None, |client| match creates {
-            true => client.create_tenant(name, change),
-            false => client.set_tenant(name, change),
+        self.0.get().call(py, None, |client| {
+            if creates {
+                client.create_tenant(name, change)
+            } else {
+                client.set_tenant(name, change)
+            }
         })
     }
 

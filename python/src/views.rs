@@ -34,9 +34,12 @@ impl Mapping {
     fn new(py: Python<'_>, table: &Table, partial: bool) -> PyResult<Self> {
         let opened = table.opened(py)?;
         let own = opened.table(py)?;
-        let view = detached(py, || match partial {
-            true => own.partial_view(),
-            false => own.view(),
+        let view = detached(py, || {
+            if partial {
+                own.partial_view()
+            } else {
+                own.view()
+            }
         })?;
         let view = Arc::new(view.map_err(|error| table.error(py, &error))?);
         let _kept = ProcessLocal::new(Arc::clone(&view));
@@ -120,10 +123,11 @@ pub fn wait_for_views(
     while link.call(py, None, |client| {
         let holders = views.holders(client, force)?;
         let is_late = begun.elapsed() >= timeout.unwrap_or(client.config().deadline);
-        match holders.is_empty() {
-            false if is_late => Err(still_held(&holders)),
-            is_free => Ok(!is_free),
+        let is_held = !holders.is_empty();
+        if is_held && is_late {
+            return Err(still_held(&holders));
         }
+        Ok(is_held)
     })? {
         py.detach(|| std::thread::sleep(MOVES_POLL_INTERVAL));
         py.check_signals()?;

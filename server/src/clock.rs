@@ -79,9 +79,10 @@ impl Lease {
     pub fn left_ms(&self, now_ms: u64) -> u64 {
         // `Acquire`: a thread that sees a renewal also sees the demotions that preceded it.
         let until_ms = self.until_ms.load(Ordering::Acquire);
-        match now_ms < self.from_ms.load(Ordering::Acquire) {
-            true => 0,
-            false => until_ms.saturating_sub(now_ms),
+        if now_ms < self.from_ms.load(Ordering::Acquire) {
+            0
+        } else {
+            until_ms.saturating_sub(now_ms)
         }
     }
 

@@ -23,9 +23,10 @@ pub(crate) struct NodeProbe {
 impl NodeProbe {
     /// The labels `tenant` and `table` of a table's series.
     fn labels(&self, table: &Table) -> (String, String) {
-        match self.names {
-            true => (table.spec.tenant.clone(), table.spec.name.clone()),
-            false => (String::new(), format!("#{}", table.id)),
+        if self.names {
+            (table.spec.tenant.clone(), table.spec.name.clone())
+        } else {
+            (String::new(), format!("#{}", table.id))
         }
     }
 

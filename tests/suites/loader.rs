@@ -280,9 +280,10 @@ impl<'a> Case<'a> {
             assert_contains!(refusal, "another version");
             assert_eq!(self.served(), OTHER, "{source:?}");
             self.reset();
-            let said = match has_base {
-                true => self.refused(plain, self.competitor(is_late)),
-                false => self.run(plain, self.competitor(is_late)).unwrap(),
+            let said = if has_base {
+                self.refused(plain, self.competitor(is_late))
+            } else {
+                self.run(plain, self.competitor(is_late)).unwrap()
             };
             assert_contains!(
                 said,
@@ -393,9 +394,10 @@ fn a_restore_switches_all_tables_or_says_which_it_has() {
         // It is stopped once the first table has switched, or else once all rows are loaded.
         let mut stop = |now: Progress| {
             let is_loaded = !is_by_turns && now.done_rows == now.total_rows;
-            match is_loaded || versions() != before {
-                true => ControlFlow::Break(()),
-                false => ControlFlow::Continue(()),
+            if is_loaded || versions() != before {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
             }
         };
         let error = restore.run_with(&client, &mut stop).unwrap_err();

@@ -92,9 +92,10 @@ fn unpack(version: &str, folder: &str) -> TempDir {
     let target = TempDir::new().expect("a temporary directory");
     let mut tar = Command::new("tar");
     let own = released(version, &format!("{folder}.tar.gz"));
-    tar.arg("-xzf").arg(match own.exists() {
-        true => own,
-        false => released(version, "cluster.tar.gz"),
+    tar.arg("-xzf").arg(if own.exists() {
+        own
+    } else {
+        released(version, "cluster.tar.gz")
     });
     tar.args(["--strip-components=1", "-C"])
         .arg(target.path())

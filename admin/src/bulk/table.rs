@@ -36,12 +36,13 @@ impl<'a> ReadVersion<'a> {
     /// Fails if a call since then may have read another version, even one that is rolled back
     /// (I-8).
     pub(crate) fn check(&self) -> Result<(), String> {
-        match self.table.version_switches() == self.switches {
-            true => Ok(()),
-            false => Err(format!(
+        if self.table.version_switches() == self.switches {
+            Ok(())
+        } else {
+            Err(format!(
                 "table '{}' got another version while it was read: try again",
                 self.map.spec.full_name()
-            )),
+            ))
         }
     }
 }

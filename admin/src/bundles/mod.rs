@@ -152,9 +152,10 @@ impl NewBundleVersion {
         self.label.as_deref().map(check_label).transpose()?;
         let (record, _) = client.bundle_record(&self.bundle)?;
         let is_open = record.open_as(number).is_some();
-        let reuse = match is_open {
-            true => self.reused(&record)?,
-            false => Vec::new(),
+        let reuse = if is_open {
+            self.reused(&record)?
+        } else {
+            Vec::new()
         };
         if let Some(committed) = record.versions.get(&number) {
             let mut reused = self.reuse.iter().map(|table| split_reused(table).0);
@@ -187,9 +188,10 @@ impl NewBundleVersion {
     /// As [`NewBundleVersion::commit`]. It needs the grant `admin` on the bundle and the tables.
     pub fn adopt(&self, client: &Client, number: u64) -> Result<(), ClientError> {
         self.label.as_deref().map(check_label).transpose()?;
-        let reuse = match self.reuse.is_empty() {
-            true => Vec::new(),
-            false => self.reused(&client.bundle_record(&self.bundle)?.0)?,
+        let reuse = if self.reuse.is_empty() {
+            Vec::new()
+        } else {
+            self.reused(&client.bundle_record(&self.bundle)?.0)?
         };
         self.finish(client, number, reuse, true)
     }
@@ -266,9 +268,10 @@ impl NewBundleVersion {
             let (short, selector) = split_reused(table);
             let (number, version) = record.resolve(&selector.parse()?)?;
             let why = || format!("version {number} has no table '{short}' to reuse");
-            match version.tables.contains_key(short) {
-                true => Ok((short.to_owned(), number)),
-                false => Err(record.name.refused(why())),
+            if version.tables.contains_key(short) {
+                Ok((short.to_owned(), number))
+            } else {
+                Err(record.name.refused(why()))
             }
         };
         self.reuse.iter().map(resolve).collect()

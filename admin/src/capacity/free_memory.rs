@@ -120,9 +120,10 @@ pub(crate) fn retry_if_emptied<T>(
     is_emptied: bool,
     mut check: impl FnMut() -> Result<T, ImportError>,
 ) -> Result<T, ImportError> {
-    match is_emptied {
-        true => wait_for_memory(MEMORY_DRAINED_WITHIN, check),
-        false => check(),
+    if is_emptied {
+        wait_for_memory(MEMORY_DRAINED_WITHIN, check)
+    } else {
+        check()
     }
 }
 

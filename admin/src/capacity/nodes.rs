@@ -238,9 +238,12 @@ pub(crate) fn plan_version(
             |d| d.rows_of_shard(shard),
         );
         let ids = rows * incoming.id_bytes;
-        let bytes = |page| match on_disk {
-            true => disk_index_bytes(rows, dense.is_none()) + ids,
-            false => sealed_bytes_on(page, rows, spec.row_bytes(), dense.is_none()) + ids,
+        let bytes = |page| {
+            if on_disk {
+                disk_index_bytes(rows, dense.is_none()) + ids
+            } else {
+                sealed_bytes_on(page, rows, spec.row_bytes(), dense.is_none()) + ids
+            }
         };
         for node in nodes_of(&map, shard) {
             files.add(
@@ -275,9 +278,10 @@ pub(crate) fn plan_version(
         let region = &replica.region;
         let index = disk_index_bytes(region.rows, dense.is_none());
         let node = map.nodes.iter().find(|node| node.node == replica.node);
-        let held = match node.is_some_and(|node| node.has_on_disk(region)) {
-            true => index,
-            false => region.bytes,
+        let held = if node.is_some_and(|node| node.has_on_disk(region)) {
+            index
+        } else {
+            region.bytes
         };
         beyond_previous.subtract(replica.node, held);
         if map.options.previous_on_disk {
@@ -397,9 +401,10 @@ pub(crate) fn for_replacement(
         let spare = Vec::from_iter(takers.iter().copied().filter(is_spare));
         let added = spare.len().min(map.options.copies() as usize - nodes.len());
         check_copies_left(&map, nodes.len() + added, map.options.min_copies())?;
-        match added == spare.len() {
-            true => nodes.extend(spare),
-            false => wanted.unplaced += added as u64 * bytes(1),
+        if added == spare.len() {
+            nodes.extend(spare)
+        } else {
+            wanted.unplaced += added as u64 * bytes(1)
         }
         let has_copy = |node| {
             let mut live = map.live_copies(set);

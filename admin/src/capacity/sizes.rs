@@ -22,16 +22,20 @@ pub fn table_bytes(spec: &TableSpec, rows: u64, sealed: bool, page_bytes: u64) -
                 each + u64::from(u64::from(shard) < rest)
             }
         })
-        .map(|shard_rows| match sealed {
-            _ if spec.tier == TierChoice::Disk => disk_index_bytes(shard_rows, hashed),
-            true => sealed_bytes_on(page_bytes, shard_rows, spec.row_bytes(), hashed),
-            false => mutable_bytes_on(
-                page_bytes,
-                shard_rows,
-                spec.row_bytes(),
-                spec.state_bytes(),
-                hashed,
-            ),
+        .map(|shard_rows| {
+            if spec.tier == TierChoice::Disk {
+                disk_index_bytes(shard_rows, hashed)
+            } else if sealed {
+                sealed_bytes_on(page_bytes, shard_rows, spec.row_bytes(), hashed)
+            } else {
+                mutable_bytes_on(
+                    page_bytes,
+                    shard_rows,
+                    spec.row_bytes(),
+                    spec.state_bytes(),
+                    hashed,
+                )
+            }
         })
         .fold(0, u64::saturating_add)
 }

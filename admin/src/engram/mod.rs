@@ -268,9 +268,10 @@ impl EngramImport {
             return Err(ImportError::Mismatch(line));
         }
         let own = elements(&spec.schema);
-        let found = match *stored == source.schema(self.one_plane) {
-            true => [false, true].map(|one_plane| elements(&source.schema(one_plane))),
-            false => [stored, stored].map(elements),
+        let found = if *stored == source.schema(self.one_plane) {
+            [false, true].map(|one_plane| elements(&source.schema(one_plane)))
+        } else {
+            [stored, stored].map(elements)
         };
         if !found.contains(&own) {
             let line = format!("{file} has rows of {}, table '{name}' of {own}", found[0]);

@@ -103,9 +103,10 @@ impl<'a> EngramRows<'a> {
     /// The schema of a row: one named plane for each column, or a single plane of bytes.
     pub(super) fn schema(&self, one_plane: bool) -> RowSchema {
         let planes = schema_of(&self.tensors[0].shards[0]);
-        match one_plane {
-            true => RowSchema::single(Dtype::U8, planes.row_bytes()),
-            false => planes,
+        if one_plane {
+            RowSchema::single(Dtype::U8, planes.row_bytes())
+        } else {
+            planes
         }
     }
 
@@ -256,13 +257,13 @@ impl<'a> EngramRows<'a> {
         };
         let rest = checkpoint.names().filter(|name| !taken.contains(name));
         for name in BTreeSet::from_iter(rest.map(whole_name).filter(is_related)) {
-            let fate = match name.contains("scale") {
-                true if qwen4::is_scalar(checkpoint, &name) => {
-                    "is a global scale and stays with the model's weights: a checkpoint with \
-                     another value of it needs another table"
-                }
-                true => "is not imported: to store it with each row, give --tensor and --scale",
-                false => "is not imported, and stays with the model's weights",
+            let fate = if !name.contains("scale") {
+                "is not imported, and stays with the model's weights"
+            } else if qwen4::is_scalar(checkpoint, &name) {
+                "is a global scale and stays with the model's weights: a checkpoint with \
+                 another value of it needs another table"
+            } else {
+                "is not imported: to store it with each row, give --tensor and --scale"
             };
             self.warnings.push(format!("tensor '{name}' {fate}"));
         }

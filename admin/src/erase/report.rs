@@ -55,9 +55,12 @@ impl ErasedTable {
     }
 
     pub(super) fn text(&self, dry_run: bool) -> String {
-        let did = |done: &str, wanted: &str| match dry_run {
-            true => format!("would {wanted}"),
-            false => done.to_owned(),
+        let did = |done: &str, wanted: &str| {
+            if dry_run {
+                format!("would {wanted}")
+            } else {
+                done.to_owned()
+            }
         };
         let deleted = did("deleted", "delete");
         let rows = of(self.rows, "served row");

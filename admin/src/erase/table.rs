@@ -186,9 +186,10 @@ impl<'a> TableErasure<'a> {
                     continue;
                 }
             }
-            match is_staged {
-                true => self.done.released_staged.push(load.0),
-                false => self.done.ended_loads.push(load.0),
+            if is_staged {
+                self.done.released_staged.push(load.0)
+            } else {
+                self.done.ended_loads.push(load.0)
             }
         }
         Ok(())

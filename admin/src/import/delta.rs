@@ -126,9 +126,10 @@ impl Delta {
     ) -> Result<Imported, ImportError> {
         let table = client.table(&import.name)?;
         let is_converted = elements(&self.note.schema) != elements(&table.spec().schema);
-        let (generation, digest) = match is_converted {
-            true => self.source_digest(import, &table)?,
-            false => self.digest(client, &table)?,
+        let (generation, digest) = if is_converted {
+            self.source_digest(import, &table)?
+        } else {
+            self.digest(client, &table)?
         };
         let mut report = Imported::of_delta(import, &self.note, generation.0 != 0);
         report.generation = generation.0;
@@ -351,9 +352,10 @@ impl Delta {
         rows.source_digest = source_digest;
         let target = Target::Existing(table.clone(), base);
         let version = NewVersion::new(client, &import.name, target, &import.version);
-        match import.dry_run {
-            true => version.check_merge(table, &rows),
-            false => version.publish(&mut rows, progress),
+        if import.dry_run {
+            version.check_merge(table, &rows)
+        } else {
+            version.publish(&mut rows, progress)
         }
     }
 }

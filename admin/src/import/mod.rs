@@ -284,9 +284,10 @@ impl Import {
         if self.dry_run {
             report.first_rows = report::preview(&mut source)?;
         }
-        match self.seal {
-            true => self.store_version(client, existing, source, &mut report, progress)?,
-            false => self.assign_rows(client, existing, source, &mut report, progress)?,
+        if self.seal {
+            self.store_version(client, existing, source, &mut report, progress)?
+        } else {
+            self.assign_rows(client, existing, source, &mut report, progress)?
         }
         Ok(report)
     }
@@ -319,9 +320,10 @@ impl Import {
                     deadline: self.version.deadline(),
                 };
                 let mut rows = MergedRows::plan(client, &own.table, changes, progress)?;
-                match self.dry_run {
-                    true => version.check_merge(&own.table, &rows)?,
-                    false => version.publish(&mut rows, progress)?,
+                if self.dry_run {
+                    version.check_merge(&own.table, &rows)?
+                } else {
+                    version.publish(&mut rows, progress)?
                 }
             }
             None if self.dry_run => {
@@ -394,15 +396,16 @@ impl Import {
         if stored.is_err() && self.create {
             bulk::drop_if_unpublished(client, &self.name, &table);
         }
-        report
-            .warnings
-            .extend(stored.map_err(|error| match self.replace {
-                true => error.about(format!(
+        report.warnings.extend(stored.map_err(|error| {
+            if self.replace {
+                error.about(format!(
                     "table '{}' was emptied and is incomplete, import again",
                     in_full(client, &self.name)
-                )),
-                false => error,
-            })?);
+                ))
+            } else {
+                error
+            }
+        })?);
         report.warnings.extend(removals.warnings(&table));
         Ok(())
     }

@@ -181,9 +181,10 @@ impl Download<'_> {
             Some("CROSSSLOT" | "MOVED") => ": a Redis cluster cannot be imported".into(),
             _ => String::new(),
         };
-        let source = std::io::Error::other(match error.is_timeout() {
-            true => "it did not answer in time: check that it runs, or raise --deadline".into(),
-            false => format!("{error}{advice}"),
+        let source = std::io::Error::other(if error.is_timeout() {
+            "it did not answer in time: check that it runs, or raise --deadline".into()
+        } else {
+            format!("{error}{advice}")
         });
         io_error(&self.server)(source).into()
     }

@@ -198,11 +198,14 @@ fn listed_paths(paths: &[PathBuf]) -> String {
 impl Import {
     /// The value of [`Imported::state`] after this import.
     pub(crate) const fn state_word(&self, is_sealed: bool) -> &'static str {
-        match is_sealed {
-            _ if self.dry_run => DRY_RUN,
-            _ if self.version.no_publish => "waiting",
-            true => "sealed",
-            false => "mutable",
+        if self.dry_run {
+            DRY_RUN
+        } else if self.version.no_publish {
+            "waiting"
+        } else if is_sealed {
+            "sealed"
+        } else {
+            "mutable"
         }
     }
 }
@@ -234,9 +237,10 @@ impl Imported {
         let state = import.state_word(import.seal);
         let rows = source.rows();
         let schema = &source.schema;
-        let record_bytes = match import.seal {
-            true => schema.row_bytes().into(),
-            false => source.file.row_bytes() as u64,
+        let record_bytes = if import.seal {
+            schema.row_bytes().into()
+        } else {
+            source.file.row_bytes() as u64
         };
         let selection = source.file.selection().clone();
         Self {

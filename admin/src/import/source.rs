@@ -289,9 +289,10 @@ impl FileRows {
 
     /// An integer key as the file has it: -1, and not its two's complement.
     fn as_given(&self, key: u64) -> String {
-        match self.is_signed {
-            true => key.cast_signed().to_string(),
-            false => key.to_string(),
+        if self.is_signed {
+            key.cast_signed().to_string()
+        } else {
+            key.to_string()
         }
     }
 
@@ -416,9 +417,10 @@ impl FileRows {
                 Ok(())
             }
             (TableKind::Hashed, None) => {
-                let keys = match self.file.left_out().iter().any(|name| name == PANDAS_INDEX) {
-                    true => format!("--keys {PANDAS_INDEX} for its pandas index"),
-                    false => "--keys FILE.npy or a column of it".into(),
+                let keys = if self.file.left_out().iter().any(|name| name == PANDAS_INDEX) {
+                    format!("--keys {PANDAS_INDEX} for its pandas index")
+                } else {
+                    "--keys FILE.npy or a column of it".into()
                 };
                 refuse!(
                     Mismatch,
@@ -502,9 +504,12 @@ impl FileRows {
         if let Some(ids) = self.keys.take().filter(|_| !is_in_order) {
             let mut ids = ids.reader();
             let mut keeps = dropped.keeps();
-            self.file.order_by(|at| match keeps(at)? {
-                true => Ok(ids.advance()?.map(|entry| entry.key)),
-                false => Ok(None),
+            self.file.order_by(|at| {
+                if keeps(at)? {
+                    Ok(ids.advance()?.map(|entry| entry.key))
+                } else {
+                    Ok(None)
+                }
             })?;
         }
         Ok(())

@@ -130,9 +130,10 @@ impl VersionRows for JobRows<'_> {
     }
 
     fn confirm(&self) -> Result<(), ImportError> {
-        match self.staging.exists()? {
-            true => Ok(()),
-            false => Err(ImportError::Options(ENDED.into())),
+        if self.staging.exists()? {
+            Ok(())
+        } else {
+            Err(ImportError::Options(ENDED.into()))
         }
     }
 }

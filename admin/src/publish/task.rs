@@ -62,12 +62,15 @@ impl VersionJob {
     /// [`ImportError::Options`] if the job has no such shard.
     pub fn writer(&self, shards: impl IntoIterator<Item = u32>) -> Result<TaskWriter, ImportError> {
         let spec = &self.spec;
-        let empty = |shard| match shard < spec.shards {
-            true => Ok((shard, WrittenShard::default())),
-            false => Err(ImportError::Options(format!(
-                "the job has no shard {shard}: it has {}, from 0 on",
-                spec.shards
-            ))),
+        let empty = |shard| {
+            if shard < spec.shards {
+                Ok((shard, WrittenShard::default()))
+            } else {
+                Err(ImportError::Options(format!(
+                    "the job has no shard {shard}: it has {}, from 0 on",
+                    spec.shards
+                )))
+            }
         };
         let order = spec
             .dense_layout()
@@ -228,9 +231,10 @@ impl TaskWriter {
         let mut done = 0;
         rows.for_each(|row| {
             if last.replace(row.key) == Some(row.key) {
-                return Err(match last_id == row.id {
-                    true => job.refuse(row, "occurs several times: leave one row of each key"),
-                    false => job.refuse(row, &format!("has the hash of '{last_id}': rename one")),
+                return Err(if last_id == row.id {
+                    job.refuse(row, "occurs several times: leave one row of each key")
+                } else {
+                    job.refuse(row, &format!("has the hash of '{last_id}': rename one"))
                 });
             }
             row.id.clone_into(&mut last_id);

@@ -132,9 +132,10 @@ impl Access {
         let table = client.table(name)?;
         let spec = table.spec();
         let admins = admins_of(client, &spec.tenant)?;
-        let views = match Views::are_possible(&table) {
-            true => Views::OfTable(table.id()).holders(client, false)?,
-            false => Vec::new(),
+        let views = if Views::are_possible(&table) {
+            Views::OfTable(table.id()).holders(client, false)?
+        } else {
+            Vec::new()
         };
         let revocations = match client.revocations() {
             Err(ClientError::Refused(
@@ -179,12 +180,13 @@ impl Access {
             &["principal", "level", "reason"],
             self.access.iter().map(line),
         );
-        match self.has_tenant_admins {
-            true => text,
-            false => format!(
+        if self.has_tenant_admins {
+            text
+        } else {
+            format!(
                 "{text}\nany admins of tenant '{}' have access too; this client may not list them",
                 self.tenant
-            ),
+            )
         }
     }
 }

@@ -121,9 +121,10 @@ impl SetLine {
                 if copy.role == ReplicaRole::Primary && map.generation.0 == 0 {
                     line.primary = Some(node.name.clone());
                 }
-                match !is_live(map, copy) {
-                    true => line.missing.push(node.name.clone()),
-                    false => line.live.push(node.name.clone()),
+                if !is_live(map, copy) {
+                    line.missing.push(node.name.clone())
+                } else {
+                    line.live.push(node.name.clone())
                 }
             }
             lines.push(line);

@@ -351,9 +351,10 @@ impl Description {
         let Some(outage) = &self.outage else {
             return [self.state.into(), rows, memory];
         };
-        let counted = match self.out_of_service.is_empty() {
-            true => " on live nodes",
-            false => " in the shards that are served",
+        let counted = if self.out_of_service.is_empty() {
+            " on live nodes"
+        } else {
+            " in the shards that are served"
         };
         // The rows of a dense table are not counted: its spec has their number.
         if self.kind == "hashed" {

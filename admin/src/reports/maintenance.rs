@@ -147,9 +147,12 @@ impl Upkeep {
                 .or_default() += 1;
         }
         let is_mixed = releases.len() > 1;
-        let release = |((release, max), processes): ((&String, u32), u64)| match is_mixed {
-            true => format!(", {processes} x release {release} (up to version {max})"),
-            false => format!(", release {release}"),
+        let release = |((release, max), processes): ((&String, u32), u64)| {
+            if is_mixed {
+                format!(", {processes} x release {release} (up to version {max})")
+            } else {
+                format!(", release {release}")
+            }
         };
         let mut text = self.cluster_version.to_string();
         text.extend(releases.into_iter().map(release));

@@ -77,9 +77,10 @@ impl Recovery {
         accept_loss: bool,
         deadline: Option<Duration>,
     ) -> Result<Self, ClientError> {
-        let report = match accept_loss {
-            true => table.recover_accepting_loss(deadline)?,
-            false => table.plan_recovery(deadline)?,
+        let report = if accept_loss {
+            table.recover_accepting_loss(deadline)?
+        } else {
+            table.plan_recovery(deadline)?
         };
         Ok(Self {
             table: table.spec().name.clone(),

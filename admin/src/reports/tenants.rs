@@ -86,13 +86,15 @@ impl TenantLine {
     #[must_use]
     pub fn text(&self) -> String {
         let [stored, tables, rows_per_s, bytes_per_s] = self.figures();
-        let admins = match self.admins.is_empty() {
-            true => "none".into(),
-            false => self.admins.join(", "),
+        let admins = if self.admins.is_empty() {
+            "none".into()
+        } else {
+            self.admins.join(", ")
         };
-        let creators = match self.open {
-            true => "also clients without a tenant",
-            false => "its own clients and its admins",
+        let creators = if self.open {
+            "also clients without a tenant"
+        } else {
+            "its own clients and its admins"
         };
         fields([
             ("tenant", self.name.clone()),

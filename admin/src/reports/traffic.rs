@@ -197,9 +197,10 @@ impl ClientRates {
     pub fn uses(&self) -> String {
         let tables = listed(self.tables.iter().map(|table| table.name.as_str()));
         let nodes = listed(self.nodes.iter().map(|node| node.name.as_str()));
-        match self.tables.is_empty() {
-            true => format!("idle at {nodes}"),
-            false => format!("{tables} at {nodes}"),
+        if self.tables.is_empty() {
+            format!("idle at {nodes}")
+        } else {
+            format!("{tables} at {nodes}")
         }
     }
 }
@@ -365,12 +366,13 @@ impl Traffic {
             1 if table.tenant == TENANT_DEFAULT => table.name.clone(),
             _ => format!("{}/{}", table.tenant, table.name),
         };
-        let mut parts = vec![match self.tables.is_empty() {
-            true => "no pulls or pushes in the last seconds".into(),
-            false => list(
+        let mut parts = vec![if self.tables.is_empty() {
+            "no pulls or pushes in the last seconds".into()
+        } else {
+            list(
                 "table",
                 Vec::from_iter(self.tables.iter().map(|t| (name(t), &t.rates))),
-            ),
+            )
         }];
         if !self.caches.is_empty() {
             let line = |cache: &CacheLine| {

@@ -32,9 +32,10 @@ impl Tally {
     /// [`SnapshotError::Interrupted`] once the operation was stopped.
     pub(super) fn add(&self, rows: u64) -> Result<(), SnapshotError> {
         self.done_rows.fetch_add(rows, Ordering::Relaxed);
-        match self.is_stopped.load(Ordering::Relaxed) {
-            true => Err(SnapshotError::Interrupted),
-            false => Ok(()),
+        if self.is_stopped.load(Ordering::Relaxed) {
+            Err(SnapshotError::Interrupted)
+        } else {
+            Ok(())
         }
     }
 

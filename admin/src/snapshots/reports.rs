@@ -236,9 +236,10 @@ pub(super) fn listed_names(manifest: &Manifest, own: &str) -> Vec<String> {
     } else {
         listed(&names)
     };
-    let text = match all.left_out.is_empty() {
-        true => format!("all tables ({has})"),
-        false => format!("all tables ({has}; without {})", listed(&all.left_out)),
+    let text = if all.left_out.is_empty() {
+        format!("all tables ({has})")
+    } else {
+        format!("all tables ({has}; without {})", listed(&all.left_out))
     };
     let catalogue = all.catalogue.map(|_| "the catalogue".into());
     [text].into_iter().chain(catalogue).collect()

@@ -26,11 +26,15 @@ fn rival(all: &[Manifest], at: usize) -> Option<(&str, &'static str)> {
     let mut others = all[..=oldest].iter().enumerate();
     others.find_map(|(position, other)| {
         let its = other.all.as_ref()?;
-        let why = match its.continues(own) {
-            false if !other.tables.is_empty() => "is of another cluster that ran at the same time",
-            true if position < at => "has a newer catalogue and no table",
-            true if its.catalogue.is_some() && own.catalogue.is_none() => "has the catalogue",
-            _ => return None,
+        let continues = its.continues(own);
+        let why = if !continues && !other.tables.is_empty() {
+            "is of another cluster that ran at the same time"
+        } else if continues && position < at {
+            "has a newer catalogue and no table"
+        } else if continues && its.catalogue.is_some() && own.catalogue.is_none() {
+            "has the catalogue"
+        } else {
+            return None;
         };
         Some((&*other.name, why))
     })

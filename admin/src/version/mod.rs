@@ -261,9 +261,10 @@ impl<'a> NewVersion<'a> {
         loaded.switch.to = load.loader.generation();
         loaded.report.generation = loaded.switch.to.0;
         loaded.is_held = true;
-        match replaces_staged || self.options.no_publish {
-            true => drop(load.loader.stage()?),
-            false => load.loader.keep(),
+        if replaces_staged || self.options.no_publish {
+            load.loader.stage()?;
+        } else {
+            load.loader.keep();
         }
         Ok(loaded)
     }
@@ -344,11 +345,12 @@ pub(crate) fn not_begun(error: ClientError, name: &str) -> ImportError {
         })
     );
     let error = ImportError::from(error);
-    match ends_pushes {
-        true => error.about(format!(
+    if ends_pushes {
+        error.about(format!(
             "the first version of table '{name}' ends its pushes"
-        )),
-        false => error,
+        ))
+    } else {
+        error
     }
 }
 

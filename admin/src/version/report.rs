@@ -112,18 +112,19 @@ impl Published {
 
 /// Says what has become of the mutable rows that a version of the table `name` replaced.
 pub(crate) fn replaced_line(name: &str, rows: u64, is_incomplete: bool) -> String {
-    match is_incomplete {
-        true => format!(
+    if is_incomplete {
+        format!(
             "it replaced a mutable table with shards that were lost or on dead nodes, so there is \
              no rollback; `mneme table release {name} --mutable` frees the disk space of its other \
              shards"
-        ),
-        false => format!(
+        )
+    } else {
+        format!(
             "it replaced a mutable table of {}, which is kept on disk with its optimizer state: \
              `mneme table rollback {name}` brings it back, `mneme table release {name} --mutable` \
              deletes it",
             of(rows, "row")
-        ),
+        )
     }
 }
 

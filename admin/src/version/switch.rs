@@ -127,9 +127,10 @@ fn switch(all: &mut [&mut Loaded<'_>]) -> Result<(), ImportError> {
     loop {
         let switches = all.iter().map(|loaded| loaded.switch.clone()).collect();
         let (first, deadline) = (&all[0], Some(all[0].deadline));
-        let published = match first.is_erasure {
-            true => (first.table).erase_step(EraseStep::Replace(first.switch.clone()), deadline),
-            false => first.client.publish_all(switches, deadline),
+        let published = if first.is_erasure {
+            (first.table).erase_step(EraseStep::Replace(first.switch.clone()), deadline)
+        } else {
+            first.client.publish_all(switches, deadline)
         };
         if let Err(ClientError::Refused(Refusal::Conflict { .. })) = published {
             let mut has_changed = false;

@@ -72,9 +72,10 @@ fn measure(fleet: &Fleet, all: u64, what: &str, has_clients: bool, event: impl F
         while !is_over.load(Ordering::Relaxed) {
             let keys = Vec::from_iter((0..BATCH).map(|_| rand::random_range(0..all)));
             let began = Instant::now();
-            match pushes {
-                true => drop(rows.push(PushMode::Add, &keys, &values).expect("a push")),
-                false => drop(rows.pull(&keys)),
+            if *pushes {
+                rows.push(PushMode::Add, &keys, &values).expect("a push");
+            } else {
+                drop(rows.pull(&keys));
             }
             times.push(began.elapsed());
         }
@@ -99,13 +100,14 @@ fn measure(fleet: &Fleet, all: u64, what: &str, has_clients: bool, event: impl F
     let rate = |calls: &[Duration]| calls.len() as f64 / seconds;
     let [p99, slowest] = [pushes.get(pushes.len() * 99 / 100), pushes.last()]
         .map(|time| time.copied().unwrap_or_default());
-    let calls = match has_clients {
-        true => format!(
+    let calls = if has_clients {
+        format!(
             "{:.0} | {:.0} | {p99:.1?} | {slowest:.1?}",
             rate(&pulls),
             rate(&pushes)
-        ),
-        false => "| | |".into(),
+        )
+    } else {
+        "| | |".into()
     };
     println!(
         "| {what} | {seconds:.1} | {:.0} | {calls} | {after:?} |",

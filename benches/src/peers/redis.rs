@@ -269,9 +269,10 @@ impl Connection {
         }
         self.encode_mset(keys, |_, _| {});
         let (wanted, timeout_ms) = (replicas.to_string(), "30000");
-        let wait: &[&str] = match is_synced {
-            true => &["WAITAOF", "1", &wanted, timeout_ms],
-            false => &["WAIT", &wanted, timeout_ms],
+        let wait: &[&str] = if is_synced {
+            &["WAITAOF", "1", &wanted, timeout_ms]
+        } else {
+            &["WAIT", &wanted, timeout_ms]
         };
         self.push_header(b'*', wait.len());
         wait.iter().for_each(|word| self.argument(word.as_bytes()));
@@ -280,9 +281,10 @@ impl Connection {
         if is_synced && [self.header()?, self.header()?] != [(b'*', 2), (b':', 1)] {
             return Err(bad("redis did not sync its own file"));
         }
-        match self.header()? == (b':', replicas.into()) {
-            true => Ok(()),
-            false => Err(bad("redis: too few replicas confirmed")),
+        if self.header()? == (b':', replicas.into()) {
+            Ok(())
+        } else {
+            Err(bad("redis: too few replicas confirmed"))
         }
     }
 

@@ -249,9 +249,12 @@ pub fn run(args: &BundleArgs, session: &Session) -> anyhow::Result<()> {
         } => {
             let (bundle, number) = split_version(version)?;
             let new = commit.add_to(NewBundleVersion::new(bundle));
-            session.with_client(|client| match adopt {
-                true => new.adopt(client, number),
-                false => new.commit(client, number),
+            session.with_client(|client| {
+                if *adopt {
+                    new.adopt(client, number)
+                } else {
+                    new.commit(client, number)
+                }
             })?;
             let label = String::from_iter(commit.label.iter().map(|own| format!(", and {own}")));
             let report = json!({ "bundle": bundle, "number": number, "label": commit.label });
@@ -281,9 +284,10 @@ pub fn run(args: &BundleArgs, session: &Session) -> anyhow::Result<()> {
             (json!(pruned), pruned.text())
         }
         Command::Drop { version, all } => {
-            let (bundle, number) = match all {
-                true => (version.as_str(), None),
-                false => split_version(version).map(|(bundle, number)| (bundle, Some(number)))?,
+            let (bundle, number) = if *all {
+                (version.as_str(), None)
+            } else {
+                split_version(version).map(|(bundle, number)| (bundle, Some(number)))?
             };
             session.with_client(|client| client.drop_bundle(bundle, number))?;
             let report = json!({ "bundle": bundle, "number": number });

@@ -213,9 +213,10 @@ fn put(cache: &Cache, args: &Transfer) -> anyhow::Result<Report> {
         check_answered(cache)?;
         bail!("other puts leave no room for '{name}' at present: try again");
     }
-    let text = match was_present {
-        true => format!("'{name}' has a value already, which stays"),
-        false => format!("'{name}' stored: {}", bytes(value.len() as u64)),
+    let text = if was_present {
+        format!("'{name}' has a value already, which stays")
+    } else {
+        format!("'{name}' stored: {}", bytes(value.len() as u64))
     };
     let report = json!({ "cache": args.cache, "name": name, "stored": !was_present });
     Ok((report, text))

@@ -75,9 +75,10 @@ fn directories(data: &Path) -> Vec<PathBuf> {
     let nodes = data.join("nodes").read_dir().into_iter().flatten();
     let mut nodes: Vec<_> = nodes.flatten().map(|entry| entry.path()).collect();
     nodes.sort();
-    match nodes.is_empty() {
-        true => vec![data.to_owned()],
-        false => nodes,
+    if nodes.is_empty() {
+        vec![data.to_owned()]
+    } else {
+        nodes
     }
 }
 

@@ -13,9 +13,10 @@ use crate::output::{plain, print_stderr};
 pub(super) fn warn(client: &Client, views: &Views, force: bool) -> anyhow::Result<()> {
     let holders = views.holders(client, false)?;
     if !holders.is_empty() {
-        let what = match force {
-            true => "these views will be invalid",
-            false => "these views keep their rows in memory until they are closed, or --force",
+        let what = if force {
+            "these views will be invalid"
+        } else {
+            "these views keep their rows in memory until they are closed, or --force"
         };
         print_stderr(&format!("{what}: {}", plain(&holders_text(&holders))));
     }

@@ -213,9 +213,10 @@ fn drain(
 
 fn plan_rebalance(session: &Session) -> anyhow::Result<()> {
     let status = session.with_client(|client| client.plan_rebalance())?;
-    let line = match status.moves.iter().any(|m| m.cause == MoveCause::Rebalance) {
-        true => "a rebalancing would make these moves; nothing was changed",
-        false => "no move would make the nodes more even",
+    let line = if status.moves.iter().any(|m| m.cause == MoveCause::Rebalance) {
+        "a rebalancing would make these moves; nothing was changed"
+    } else {
+        "no move would make the nodes more even"
     };
     moves::print(session, line, status)
 }
@@ -260,10 +261,14 @@ fn stoppable(node: &str, session: &Session) -> anyhow::Result<()> {
         stoppable,
         tables,
     };
-    session.print(&report, || match stoppable {
-        true => format!("node '{node}' can stop: other nodes serve all its shards"),
-        false if only_waits => format!("node '{node}' cannot stop yet"),
-        false => columns(&header, tables.iter().map(line)),
+    session.print(&report, || {
+        if stoppable {
+            format!("node '{node}' can stop: other nodes serve all its shards")
+        } else if only_waits {
+            format!("node '{node}' cannot stop yet")
+        } else {
+            columns(&header, tables.iter().map(line))
+        }
     })?;
     if !stoppable {
         let names = listed(tables.iter().map(|table| table.listed_name.as_str()));

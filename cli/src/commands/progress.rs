@@ -18,9 +18,10 @@ pub fn interruptible<T>(
     with_progress(session, |show| {
         work(&mut |progress| {
             show(progress);
-            match interrupt.is_set() {
-                true => ControlFlow::Break(()),
-                false => ControlFlow::Continue(()),
+            if interrupt.is_set() {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
             }
         })
     })

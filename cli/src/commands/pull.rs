@@ -126,9 +126,12 @@ pub fn run(args: &PullArgs, session: &Session) -> anyhow::Result<()> {
         .zip(rows.chunks_exact(stride));
     // JSON keeps its unsigned keys.
     let is_signed = table.map().options.signed_keys && !session.json;
-    let key = |at: usize| match is_signed {
-        true => keys.numbers[at].cast_signed().to_string(),
-        false => keys.text(at),
+    let key = |at: usize| {
+        if is_signed {
+            keys.numbers[at].cast_signed().to_string()
+        } else {
+            keys.text(at)
+        }
     };
     let pulled = Pulled {
         table: &args.name,

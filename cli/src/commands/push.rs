@@ -310,9 +310,12 @@ fn failed(failure: &PushFailure, mode: PushMode) -> Failed<'_> {
         },
         why: part.fate.why(),
     };
-    let named = |ids: Vec<String>, keys: Vec<u64>| match ids.is_empty() {
-        true => keys.iter().map(u64::to_string).collect(),
-        false => ids,
+    let named = |ids: Vec<String>, keys: Vec<u64>| {
+        if ids.is_empty() {
+            keys.iter().map(u64::to_string).collect()
+        } else {
+            ids
+        }
     };
     Failed {
         not_applied: named(failure.ids_not_applied(), failure.keys_not_applied()),

@@ -285,9 +285,10 @@ fn serve_member(mut args: MemberArgs, session: &Session) -> anyhow::Result<()> {
         tokio::pin!(terminated);
         let catalogue = Catalogue::start(options).await?;
         let ready = async {
-            match founds {
-                true => catalogue.ready_or_found().await?,
-                false => catalogue.ready().await?,
+            if founds {
+                catalogue.ready_or_found().await?
+            } else {
+                catalogue.ready().await?
             }
             Ready::print(session, catalogue.local_addr(), catalogue.http_addr())
         };

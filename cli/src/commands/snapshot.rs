@@ -180,9 +180,12 @@ pub fn run(args: &SnapshotArgs, session: &Session) -> anyhow::Result<()> {
             keep,
             dry_run,
         } => {
-            let removed = in_place(session, place, |snapshots| match dry_run {
-                true => snapshots.plan_prune(keep.get()),
-                false => snapshots.prune(keep.get()),
+            let removed = in_place(session, place, |snapshots| {
+                if *dry_run {
+                    snapshots.plan_prune(keep.get())
+                } else {
+                    snapshots.prune(keep.get())
+                }
             })?;
             session.print(&removed, || removed_text(&removed, *dry_run))
         }

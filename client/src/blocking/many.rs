@@ -59,15 +59,16 @@ impl Client {
 
     /// Returns the async handle of `table`. Fails if it belongs to another client's runtime.
     fn own<'t>(&self, table: &'t Table) -> Result<&'t crate::Table, Refusal> {
-        match Arc::ptr_eq(&self.driver, &table.driver) {
-            true => Ok(&table.inner),
-            false => Err(Refusal::Mode {
+        if Arc::ptr_eq(&self.driver, &table.driver) {
+            Ok(&table.inner)
+        } else {
+            Err(Refusal::Mode {
                 mode: "a call of several tables".into(),
                 why: format!(
                     "table '{}' was opened by another client",
                     table.spec().full_name()
                 ),
-            }),
+            })
         }
     }
 

@@ -108,9 +108,10 @@ impl<'a> Reads<'a> {
                 offset = self.stage(owner, rows[0]);
                 rows = &rows[1..];
             }
-            let bytes = match is_direct {
-                true => whole * self.piece_bytes,
-                false => due.min(current.len()),
+            let bytes = if is_direct {
+                whole * self.piece_bytes
+            } else {
+                due.min(current.len())
             };
             let (target, rest) = take(&mut current).split_at_mut(bytes);
             current = rest;

@@ -551,9 +551,10 @@ fn predict_ns(link: &NodeLink, path: Transport, pieces: u64, bytes: u64) -> u64 
         _ => (&link.route.cost, &link.quic.observed),
     };
     let [by_socket, by_quic] = link.estimate_frames(0, 0);
-    let request = match path == Transport::Local && link.local.offer().is_some() {
-        true => by_socket,
-        false => by_quic,
+    let request = if path == Transport::Local && link.local.offer().is_some() {
+        by_socket
+    } else {
+        by_quic
     };
     observed.expect_ns(cost, pieces, bytes) + 2 * request.call_ns
 }

@@ -369,9 +369,10 @@ impl Get<'_, '_> {
 impl Operation for Get<'_, '_> {
     fn weight(&self, geometry: &CacheGeometry) -> (u64, u64) {
         let longest = self.capacity().min(geometry.value_bytes_max());
-        let most = match geometry.has_disk() {
-            true => CACHE_LOCATED_PIECES_MAX.min(geometry.shard_pieces() / CACHE_GOT_PART),
-            false => CACHE_LOCATED_PIECES_MAX,
+        let most = if geometry.has_disk() {
+            CACHE_LOCATED_PIECES_MAX.min(geometry.shard_pieces() / CACHE_GOT_PART)
+        } else {
+            CACHE_LOCATED_PIECES_MAX
         };
         (geometry.pieces_of(longest), most)
     }

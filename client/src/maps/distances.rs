@@ -64,9 +64,10 @@ async fn measure(map: Weak<CachedMap>) -> Option<()> {
     for route in nodes.iter().filter(|route| !route.dead) {
         let link = open()?.cluster.nodes.to(route);
         let shares_pool = !route.shared.is_empty() && link.local.load_cost().is_some();
-        let distance = match shares_pool || link.local.offer().is_some() {
-            true => Some(Duration::ZERO),
-            false => link.probes.distance(&link.quic, interval / 4).await,
+        let distance = if shares_pool || link.local.offer().is_some() {
+            Some(Duration::ZERO)
+        } else {
+            link.probes.distance(&link.quic, interval / 4).await
         };
         distances.extend(distance.map(|distance| (route.id, distance)));
     }

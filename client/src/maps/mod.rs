@@ -323,9 +323,10 @@ fn localized(mut router: Router, cluster: &ClusterLinks) -> Router {
 }
 
 fn with_preference(router: Router, preference: &Preference) -> Router {
-    match router.reads_any_copy() || preference.has_staleness {
-        true => router.preferring(preference),
-        false => router,
+    if router.reads_any_copy() || preference.has_staleness {
+        router.preferring(preference)
+    } else {
+        router
     }
 }
 

@@ -125,9 +125,10 @@ impl CachedMap {
     ) -> Result<NodeResponse, ClientError> {
         let ask = |until| {
             Box::pin(async move {
-                match is_idempotent {
-                    true => self.ask_node_with_retries(route, request, until).await,
-                    false => self.ask_node(route, request, until).await,
+                if is_idempotent {
+                    self.ask_node_with_retries(route, request, until).await
+                } else {
+                    self.ask_node(route, request, until).await
                 }
             })
         };

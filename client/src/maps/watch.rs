@@ -71,13 +71,14 @@ pub(crate) async fn watch(
         let wait_ms = IDLE_WATCH_WAIT.as_millis() as u32;
         let deadline = clock::now() + 2 * IDLE_WATCH_WAIT;
         let is_older = catalogue.is_older();
-        let request = match is_older {
-            true => CatalogueRequest::Watch { from, wait_ms },
-            false => CatalogueRequest::WatchTables {
+        let request = if is_older {
+            CatalogueRequest::Watch { from, wait_ms }
+        } else {
+            CatalogueRequest::WatchTables {
                 from,
                 wait_ms,
                 tables: open(),
-            },
+            }
         };
         let answer = tokio::select! {
             biased;

@@ -23,9 +23,10 @@ impl Router {
     #[inline]
     pub(crate) fn named_revision(&self) -> Revision {
         let until_ns = self.tolerated_until_ns.load(Ordering::Relaxed);
-        match self.generation.0 == 0 || until_ns != 0 && now_ns() < until_ns {
-            true => Revision(0),
-            false => self.revision,
+        if self.generation.0 == 0 || until_ns != 0 && now_ns() < until_ns {
+            Revision(0)
+        } else {
+            self.revision
         }
     }
 }

@@ -260,9 +260,10 @@ impl Adapter {
     /// Counts and logs a failed set-up. Only the first is logged as a warning.
     pub(crate) fn setup_failed(&self, node: &str, why: impl Display) {
         self.fell_back();
-        match self.has_warned.swap(true, Ordering::Relaxed) {
-            false => tracing::warn!(node, "calls take another path: {why}"),
-            true => tracing::debug!(node, "calls take another path: {why}"),
+        if self.has_warned.swap(true, Ordering::Relaxed) {
+            tracing::debug!(node, "calls take another path: {why}")
+        } else {
+            tracing::warn!(node, "calls take another path: {why}")
         }
     }
 

@@ -54,9 +54,10 @@ impl Chooser {
         let chosen = self.cheapest(ways)?;
         for way in ways.iter().flatten() {
             let spared_ns = &mut self.spared_ns[way.path as usize];
-            *spared_ns = match way.setup_ns == 0 || way.path == chosen.path {
-                true => 0, // the set-up is paid
-                false => *spared_ns + chosen.call_ns.saturating_sub(way.call_ns),
+            *spared_ns = if way.setup_ns == 0 || way.path == chosen.path {
+                0 // the set-up is paid
+            } else {
+                *spared_ns + chosen.call_ns.saturating_sub(way.call_ns)
             };
         }
         self.taken = Some(chosen.path);
@@ -72,9 +73,10 @@ impl Chooser {
         let cost = |way: &PathEstimate| {
             let spared_ns = self.spared_ns[way.path as usize];
             let cost = way.setup_ns.saturating_sub(spared_ns) + way.call_ns;
-            match self.taken == Some(way.path) {
-                true => cost - cost / 5,
-                false => cost,
+            if self.taken == Some(way.path) {
+                cost - cost / 5
+            } else {
+                cost
             }
         };
         ways.iter().flatten().copied().min_by_key(cost)

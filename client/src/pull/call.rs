@@ -438,9 +438,10 @@ impl<'a> Call<'a> {
                 sent.push((items, when, alone(pulls, None)));
                 continue;
             }
-            let alone_max = match self.is_direct {
-                true => COALESCED_IN_FLIGHT,
-                false => 1,
+            let alone_max = if self.is_direct {
+                COALESCED_IN_FLIGHT
+            } else {
+                1
             };
             let coalescer = &to.coalescers[*path as usize];
             // An answer that makes room for a queued request must not wait for other nodes.

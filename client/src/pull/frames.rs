@@ -206,9 +206,10 @@ impl Pull<'_> {
                 map.refresh_soon(&self.router);
             }
         }
-        let positions = match goes_on {
-            true => self.ask_next_copies(plan, &cut, cut.hedge_of),
-            false => plan.positions[cut.keys].to_vec(),
+        let positions = if goes_on {
+            self.ask_next_copies(plan, &cut, cut.hedge_of)
+        } else {
+            plan.positions[cut.keys].to_vec()
         };
         match cut.hedge_of {
             _ if positions.is_empty() => {}

@@ -111,9 +111,10 @@ impl PullArgs<'_> {
         }
         let took_ns = ended_ns - begun_ns;
         let key_at = |at: usize| rest.binary_search(&(at as u32)).is_err().then(|| keys[at]);
-        let counts = match rest.is_empty() && !self.has_call {
-            true => &puller.counts.in_place,
-            false => &puller.read_in_place,
+        let counts = if rest.is_empty() && !self.has_call {
+            &puller.counts.in_place
+        } else {
+            &puller.read_in_place
         };
         if counts.count(router, keys.len(), key_at, took_ns) {
             mapped.observe(keys.len(), out.row_bytes, took_ns);

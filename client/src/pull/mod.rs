@@ -112,9 +112,10 @@ impl Puller {
 /// [`Refusal::MissingKeys`], if that is what `missing` asks for.
 #[inline]
 fn check_missing(keys: &[u64], statuses: &[Status], missing: Missing) -> Result<(), ClientError> {
-    match missing == Missing::Error && statuses.contains(&Status::Missing) {
-        true => Err(missing_keys(keys, statuses)),
-        false => Ok(()),
+    if missing == Missing::Error && statuses.contains(&Status::Missing) {
+        Err(missing_keys(keys, statuses))
+    } else {
+        Ok(())
     }
 }
 

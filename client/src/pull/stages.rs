@@ -272,10 +272,12 @@ impl<'a> Pull<'a> {
     /// Until when the pull waits to read in place. That leaves time for frames and hedges.
     fn set_up_until(&self, now: Instant) -> Instant {
         let half = self.deadline.saturating_duration_since(now) / 2;
-        match self.routes().reads_any_copy() {
-            _ if self.args.is_partial && self.router.nodes.iter().any(|node| node.dead) => now,
-            true => now + half.min(LATE_AFTER_UNKNOWN),
-            false => now + half,
+        if self.args.is_partial && self.router.nodes.iter().any(|node| node.dead) {
+            now
+        } else if self.routes().reads_any_copy() {
+            now + half.min(LATE_AFTER_UNKNOWN)
+        } else {
+            now + half
         }
     }
 
@@ -359,9 +361,10 @@ impl<'a> Pull<'a> {
         }
         let is_withdrawn = self.failed().iter().any(is_gone)
             && !std::mem::replace(&mut self.faults().was_withdrawn, true);
-        Ok(Some(match is_withdrawn {
-            true => Wait::Successor,
-            false => Wait::BackOff,
+        Ok(Some(if is_withdrawn {
+            Wait::Successor
+        } else {
+            Wait::BackOff
         }))
     }
 
@@ -371,15 +374,17 @@ impl<'a> Pull<'a> {
         let retries = self.failed().iter().map(|failed| {
             let is_dead = (router.nodes.get(failed.node as usize)).is_some_and(|node| node.dead);
             let has_spare = router.has_spare_for(failed.node);
-            match self.args.is_partial && !has_spare && (is_dead || failed.why == NodeFault::Dead) {
-                true => Retry::Never,
-                false => Retry::of_copy(&failed.why, has_spare),
+            if self.args.is_partial && !has_spare && (is_dead || failed.why == NodeFault::Dead) {
+                Retry::Never
+            } else {
+                Retry::of_copy(&failed.why, has_spare)
             }
         });
         // A partial pull retries while any failure is retryable, a full pull only while all are.
-        match self.args.is_partial {
-            true => retries.max().unwrap_or(Retry::Never),
-            false => retries.min().unwrap_or(Retry::Never),
+        if self.args.is_partial {
+            retries.max().unwrap_or(Retry::Never)
+        } else {
+            retries.min().unwrap_or(Retry::Never)
         }
     }
 

@@ -145,9 +145,10 @@ impl DevicePull<'_> {
 
     /// Until when nodes may take to become ready.
     const fn limit(&self) -> Instant {
-        match self.has_written {
-            true => self.deadline,
-            false => self.half,
+        if self.has_written {
+            self.deadline
+        } else {
+            self.half
         }
     }
 
@@ -194,12 +195,13 @@ impl DevicePull<'_> {
     /// The error for rows that cannot come by READ. It is `NotDirect` only before any write.
     fn refusal(&self, router: &Router, why: String) -> ClientError {
         let table = router.name.clone();
-        match self.has_written {
-            false => ClientError::NotDirect { table, why },
-            true => Refusal::unavailable(format!(
+        if self.has_written {
+            Refusal::unavailable(format!(
                 "table '{table}' has changed during a pull into device memory, and {why}"
             ))
-            .into(),
+            .into()
+        } else {
+            ClientError::NotDirect { table, why }
         }
     }
 
@@ -251,9 +253,10 @@ impl DevicePull<'_> {
             }
         }
         // A silent copy must leave time for the next one.
-        let until = match nodes.iter().any(|own| router.has_spare_for(own.node)) {
-            true => halfway(self.deadline),
-            false => self.deadline,
+        let until = if nodes.iter().any(|own| router.has_spare_for(own.node)) {
+            halfway(self.deadline)
+        } else {
+            self.deadline
         };
         self.has_written = true;
         let mut has_landed = vec![false; keys.len()];
@@ -315,9 +318,10 @@ impl DevicePull<'_> {
             let until_ns = now_ns() + left.as_nanos() as u64;
             // A pull that can no longer be refused also waits for the set-up's next try.
             let is_awaited = is_required || self.has_written && !path.set_up.is_suspended(until_ns);
-            return Err(match is_awaited && !path.flapping.is_suspended(until_ns) {
-                true => NodeFault::Deadline("an RDMA session"),
-                false => no_path("it has failed recently: try `mneme doctor --rdma-test NODE`"),
+            return Err(if is_awaited && !path.flapping.is_suspended(until_ns) {
+                NodeFault::Deadline("an RDMA session")
+            } else {
+                no_path("it has failed recently: try `mneme doctor --rdma-test NODE`")
             });
         }
         let ready = node.ready(shards.rows, call).await;

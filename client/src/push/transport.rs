@@ -261,9 +261,10 @@ fn encode(router: &Router, parts: &[(Part, Sequence)]) -> Outgoing {
         value_bytes: (push.merged.value_bytes as u32).into(),
         mode: push.mode as u8,
         assigned: push.merged.assigned as u8,
-        flags: match push.merged.by_key {
-            true => PUSH_BY_KEY,
-            false => push.lr.map_or(0, |_| PUSH_WITH_LR),
+        flags: if push.merged.by_key {
+            PUSH_BY_KEY
+        } else {
+            push.lr.map_or(0, |_| PUSH_WITH_LR)
         },
         reserved: 0,
     };

@@ -107,13 +107,13 @@ pub(super) fn routes(map: &TableMap, preference: &Preference, any_copy: bool) ->
         let node_of = |copy: &ReplicaEntry| &map.nodes[copy.node as usize];
         let ranked = reads_any.then(|| preference.rank(map, index, domain));
         let mut ranked = ranked.into_iter().flatten();
-        let chosen = match reads_any {
-            true => ranked.next(),
+        let chosen = if reads_any {
+            ranked.next()
+        } else if map.live_copies(shard).next().is_none() {
             // If no copy can be promoted, errors name a node that has to come back.
-            false if map.live_copies(shard).next().is_none() => {
-                shard.replicas.iter().min_by_key(|copy| copy.lost)
-            }
-            false => shard.primary(),
+            shard.replicas.iter().min_by_key(|copy| copy.lost)
+        } else {
+            shard.primary()
         };
         let node = chosen.map_or(NO_NODE, |copy| copy.node);
         let is_spare = |copy: &ReplicaEntry| {

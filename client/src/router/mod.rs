@@ -374,13 +374,14 @@ impl Router {
     /// Whether a request about `shard` should no longer wait for the node process of `route`.
     /// Nothing replaces a dead node that has the only copy, so its answer is worth waiting for.
     pub(crate) fn has_left(&self, shard: u32, route: &NodeRoute) -> bool {
-        match self.is_replicated {
+        if !self.is_replicated {
+            self.node(shard)
+                .is_some_and(|now| !now.is_process_of(route))
+        } else if self.reads_any_copy() && self.lists_alive(route) {
+            false
+        } else {
             // Sealed shards are also rerouted when another copy recovers.
-            true if self.reads_any_copy() && self.lists_alive(route) => false,
-            true => !self.routes_to(shard, route),
-            false => self
-                .node(shard)
-                .is_some_and(|now| !now.is_process_of(route)),
+            !self.routes_to(shard, route)
         }
     }
 
@@ -445,9 +446,10 @@ impl Router {
 
     /// Refuses a table whose restore has not ended.
     pub(crate) fn check_restored(&self) -> Result<(), Refusal> {
-        match self.is_restoring {
-            true => Err(Refusal::half_restored(&self.spec).of_table(&self.name)),
-            false => Ok(()),
+        if self.is_restoring {
+            Err(Refusal::half_restored(&self.spec).of_table(&self.name))
+        } else {
+            Ok(())
         }
     }
 

@@ -140,14 +140,20 @@ impl Table {
             predicted_us: us(predicted_ns),
             observed_us: seen_ns.map(us),
             chosen: path == chosen && !fails,
-            why: match path == chosen && !fails {
-                true => why,
-                false if path == Transport::Rdma => rdma.err().unwrap_or("dearer"),
-                false if path == node.tcp.transport() => tcp.err().unwrap_or("dearer"),
-                false if forced == PathChoice::Tcp => "the configuration asks for tcp",
-                false if forced == PathChoice::Rdma => "the configuration asks for rdma",
-                false if path == Transport::Local => "not worth its set-up yet",
-                false => "dearer",
+            why: if path == chosen && !fails {
+                why
+            } else if path == Transport::Rdma {
+                rdma.err().unwrap_or("dearer")
+            } else if path == node.tcp.transport() {
+                tcp.err().unwrap_or("dearer")
+            } else if forced == PathChoice::Tcp {
+                "the configuration asks for tcp"
+            } else if forced == PathChoice::Rdma {
+                "the configuration asks for rdma"
+            } else if path == Transport::Local {
+                "not worth its set-up yet"
+            } else {
+                "dearer"
             },
         };
         paths.into_iter().map(report).collect()
@@ -170,23 +176,25 @@ fn costs(
         .load_cost()
         .filter(|_| shares || node.local.offer().is_some())
     {
-        let (seen, cost) = match medium.is_some_and(Medium::is_disk) {
-            true => (
+        let (seen, cost) = if medium.is_some_and(Medium::is_disk) {
+            (
                 node.local.frames.estimate_ns(&SOCKET_COST, 1, bytes),
                 &SOCKET_COST,
-            ),
-            false => (
+            )
+        } else {
+            (
                 node.local.rows.estimate_ns(cost, 1, bytes),
                 of_pool(PathKind::Local).unwrap_or(cost),
-            ),
+            )
         };
         paths.push((Transport::Local, cost.predict_ns(1, bytes), seen));
     }
     if node.route.rdma.is_some() {
         let RdmaNode { reads, frames, .. } = &node.rdma;
-        let (cost, observed) = match is_readable {
-            true => (&reads.cost, &reads.observed),
-            false => (&frames.cost, &frames.observed),
+        let (cost, observed) = if is_readable {
+            (&reads.cost, &reads.observed)
+        } else {
+            (&frames.cost, &frames.observed)
         };
         paths.push((
             Transport::Rdma,

@@ -68,14 +68,16 @@ impl Table {
             outages.retain(|outage| !outage.is_recovering);
             for shard in shards {
                 let is_lost = map.shards[shard.0 as usize].replicas.iter().all(|r| r.lost);
-                let why = match is_lost {
-                    _ if outages.iter().any(|outage| outage.shard == shard) => continue,
-                    true => Refusal::TableLost {
-                        table: map.spec.full_name(),
-                    }
-                    .to_string(),
-                    false if route.dead => format!("node '{}' is dead: start it", route.name),
-                    false => continue,
+                if outages.iter().any(|outage| outage.shard == shard) {
+                    continue;
+                }
+                let why = if is_lost {
+                    let table = map.spec.full_name();
+                    Refusal::TableLost { table }.to_string()
+                } else if route.dead {
+                    format!("node '{}' is dead: start it", route.name)
+                } else {
+                    continue;
                 };
                 outages.push(ShardOutage {
                     shard,

@@ -477,9 +477,10 @@ impl Table {
 }
 
 fn extras<'a>(settings: &PushSettings, ids: Option<&'a [&'a str]>) -> Extras<'a> {
-    let assigned = match settings.options.with_state {
-        true => Assigned::RowsAndState,
-        false => Assigned::Rows,
+    let assigned = if settings.options.with_state {
+        Assigned::RowsAndState
+    } else {
+        Assigned::Rows
     };
     Extras {
         step: settings.options.step,

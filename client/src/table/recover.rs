@@ -134,9 +134,10 @@ impl Table {
             other => return Err(crate::cluster::unexpected(&other)),
         };
         let is_listed = |name: &str| nodes.iter().any(|node| node.entry.name == name);
-        let removed = match router.is_replicated {
-            true => self.list_removed(patience.until()).await?,
-            false => Vec::new(),
+        let removed = if router.is_replicated {
+            self.list_removed(patience.until()).await?
+        } else {
+            Vec::new()
         };
         let dead_copies = dead_copies(&router, &removed, is_listed);
         let removed = self.read_removed(removed, patience).await?;
@@ -164,9 +165,10 @@ impl Table {
                 let own = best.iter().filter(|shard| *shard.node == *route.name);
                 *only = Some(own.map(|shard| shard.shard).collect());
             }
-            report.shards.extend(match apply {
-                true => self.salvage_on(&nodes, true, patience).await?,
-                false => best,
+            report.shards.extend(if apply {
+                self.salvage_on(&nodes, true, patience).await?
+            } else {
+                best
             });
         } else {
             report
@@ -326,13 +328,14 @@ type Candidate = (Arc<NodeRoute>, Option<Vec<ShardIndex>>);
 /// copy that is not lost, or if all are lost. Otherwise a salvage would discard another copy's
 /// rows.
 fn candidates(router: &Router) -> Vec<Candidate> {
-    let mut nodes: Vec<Candidate> = match router.is_replicated {
-        true => router
+    let mut nodes: Vec<Candidate> = if router.is_replicated {
+        router
             .nodes
             .iter()
             .map(|n| (n.clone(), Some(Vec::new())))
-            .collect(),
-        false => router.routes().into_iter().map(|n| (n, None)).collect(),
+            .collect()
+    } else {
+        router.routes().into_iter().map(|n| (n, None)).collect()
     };
     let shards = router.map().shards.into_iter().zip(0..);
     for (shard, index) in shards.filter(|_| router.is_replicated) {

@@ -111,9 +111,10 @@ fn add_held(tables: &Tables, salt: u64, due: &mut Due) {
 async fn send(cluster: &ClusterLinks, due: Due, deadline: Instant) {
     let report = |(route, reads): (Arc<NodeRoute>, Vec<DirectReads>)| async move {
         let link = cluster.nodes.to(&route);
-        let path = match link.local.is_connected() {
-            true => PathChoice::Local,
-            false => PathChoice::Quic,
+        let path = if link.local.is_connected() {
+            PathChoice::Local
+        } else {
+            PathChoice::Quic
         };
         let request = NodeRequest::Traffic(TrafficRequest::Report(reads));
         // A node of release 0.2.0 or older has no such request, so nothing is sent to it.

@@ -254,9 +254,12 @@ impl Scan {
     #[blocking(skip)]
     pub fn position(&self) -> Option<(u64, u64)> {
         let mark = self.cursor >> CURSOR_SLOT_BITS << CURSOR_SLOT_BITS;
-        (self.shard < self.end).then(|| match self.has_marked_cursor() {
-            true => (self.cursor ^ mark, mark),
-            false => (self.cursor, self.generation.0),
+        (self.shard < self.end).then(|| {
+            if self.has_marked_cursor() {
+                (self.cursor ^ mark, mark)
+            } else {
+                (self.cursor, self.generation.0)
+            }
         })
     }
 
@@ -270,12 +273,11 @@ impl Scan {
     #[blocking(skip)]
     pub async fn seek(&mut self, slot: u64) -> Result<(), ClientError> {
         self.cursor = 0;
-        self.cursor = match self.has_marked_cursor() && slot > 0 {
-            true => {
-                let first = self.step(ShardIndex(self.shard), 1).await?.next;
-                first.map_or(0, |at| at >> CURSOR_SLOT_BITS << CURSOR_SLOT_BITS | slot)
-            }
-            false => slot,
+        self.cursor = if self.has_marked_cursor() && slot > 0 {
+            let first = self.step(ShardIndex(self.shard), 1).await?.next;
+            first.map_or(0, |at| at >> CURSOR_SLOT_BITS << CURSOR_SLOT_BITS | slot)
+        } else {
+            slot
         };
         Ok(())
     }
@@ -303,13 +305,12 @@ impl Scan {
                 continue;
             }
             let span = tracing::debug_span!("scan", table = self.router.spec.name, %shard);
-            let found = match self.lost_rows.is_some() && self.router.generation.0 != 0 {
-                true => {
-                    self.step_around_damage(shard, rows_max)
-                        .instrument(span)
-                        .await?
-                }
-                false => self.step(shard, rows_max).instrument(span).await?,
+            let found = if self.lost_rows.is_some() && self.router.generation.0 != 0 {
+                self.step_around_damage(shard, rows_max)
+                    .instrument(span)
+                    .await?
+            } else {
+                self.step(shard, rows_max).instrument(span).await?
             };
             match found.next {
                 Some(cursor) => self.cursor = cursor,

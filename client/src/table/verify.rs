@@ -150,9 +150,10 @@ impl Table {
                 |s: &VerifiedShard| s.verdict == Verdict::Undecided && !s.copies.is_empty();
             // Another round needs about as long as this one took.
             let is_late = clock::now() + VERIFY_PAUSE + 2 * clock::since(began) >= patience.until();
-            let is_late = match patience.is_default {
-                true => rounds == VERIFY_ROUNDS_MAX || is_late && rounds > 2,
-                false => is_late,
+            let is_late = if patience.is_default {
+                rounds == VERIFY_ROUNDS_MAX || is_late && rounds > 2
+            } else {
+                is_late
             };
             if is_late || !shards.iter().any(is_open) {
                 return Ok(VerifyReport { shards });

@@ -252,12 +252,13 @@ impl Table {
         for generation in &loads {
             self.abandon(&nodes, *generation).await;
         }
-        match !self.unpublished().await?.is_disjoint(&loads) {
-            true => Err(self.refused(
+        if !self.unpublished().await?.is_disjoint(&loads) {
+            Err(self.refused(
                 "its staged versions were not released: that takes the grant write, and a node \
                  that answers",
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 

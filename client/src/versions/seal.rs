@@ -123,9 +123,10 @@ impl Table {
     ) -> Result<(TableGeneration, Arc<Router>), ClientError> {
         let cached = self.cached();
         let table = TableRef::Id(self.id());
-        let request = match is_erasure {
-            true => self.erase_request(EraseStep::BeginLoad),
-            false => CatalogueRequest::BeginLoad { table, stand_ins },
+        let request = if is_erasure {
+            self.erase_request(EraseStep::BeginLoad)
+        } else {
+            CatalogueRequest::BeginLoad { table, stand_ins }
         };
         match cached.ask(request, until).await? {
             CatalogueResponse::Load { generation, map } => {

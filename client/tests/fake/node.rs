@@ -147,9 +147,10 @@ impl Node {
 }
 
 fn encode_refusals(refusals: Vec<Refusal>) -> Bytes {
-    match refusals.is_empty() {
-        true => Bytes::new(),
-        false => encode_bytes(&refusals),
+    if refusals.is_empty() {
+        Bytes::new()
+    } else {
+        encode_bytes(&refusals)
     }
 }
 

@@ -77,9 +77,10 @@ impl Monitor {
             client: Mutex::default(),
             overview: watch::Sender::new(Arc::new(first)),
             history: Mutex::default(),
-            demand: Mutex::new(match on_demand {
-                true => Demand::Until(Instant::now()),
-                false => Demand::Always,
+            demand: Mutex::new(if on_demand {
+                Demand::Until(Instant::now())
+            } else {
+                Demand::Always
             }),
             changed: Condvar::new(),
         });

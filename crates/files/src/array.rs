@@ -199,9 +199,10 @@ impl Array {
             piece.resize((at_once.min(count - first) * bytes) as usize, 0);
             self.source.read(&mut piece, self.offset + first * bytes)?;
             for padded in piece.chunks_exact(bytes as usize) {
-                let id: Option<String> = match wide {
-                    true => padded.chunks_exact(4).map(letter).collect(),
-                    false => String::from_utf8(padded.to_vec()).ok(),
+                let id: Option<String> = if wide {
+                    padded.chunks_exact(4).map(letter).collect()
+                } else {
+                    String::from_utf8(padded.to_vec()).ok()
                 };
                 let Some(id) = id else {
                     let why = format!(
@@ -230,9 +231,10 @@ pub(crate) fn widen(word: &[u8], signed: bool, swap: bool) -> u64 {
     }
     let number = u64::from_le_bytes(bytes);
     let unused = 64 - 8 * word.len() as u32;
-    match signed {
-        true => (number.cast_signed() << unused >> unused).cast_unsigned(),
-        false => number,
+    if signed {
+        (number.cast_signed() << unused >> unused).cast_unsigned()
+    } else {
+        number
     }
 }
 
@@ -296,9 +298,10 @@ impl Part {
             return Ok(());
         }
         // The number of contiguous runs in the file, and the bytes that each run holds of a row.
-        let (runs, piece) = match self.fortran {
-            true => (self.width, self.element),
-            false => (1, bytes),
+        let (runs, piece) = if self.fortran {
+            (self.width, self.element)
+        } else {
+            (1, bytes)
         };
         let mut run_bytes = vec![0; out.len() / stride * piece];
         for run in 0..runs {

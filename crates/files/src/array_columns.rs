@@ -40,9 +40,10 @@ pub(crate) fn explain(why: String, arrays: &[&Array]) -> String {
     let is_named = |array: &&Array| {
         array.written.starts_with("|O") && why.contains(&format!("'{}'", array.name))
     };
-    match arrays.iter().any(is_named) {
-        true => why + "; pickled arrays are never read, so save ids with astype(str)",
-        false => why,
+    if arrays.iter().any(is_named) {
+        why + "; pickled arrays are never read, so save ids with astype(str)"
+    } else {
+        why
     }
 }
 

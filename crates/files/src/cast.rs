@@ -34,13 +34,16 @@ impl RowFile {
     /// Wraps the file so that reads convert its values to `to`, rounding to nearest even. An extra
     /// pass checks every row now, so a value that overflows `to` fails before any row is stored.
     fn cast(mut self, to: Dtype, defers: bool) -> Result<Self, FileError> {
-        let cast = |column: &Column| match column.is_state() {
-            true => column.clone(),
-            false => Column {
-                dtype: to,
-                form: Form::Plain,
-                ..column.clone()
-            },
+        let cast = |column: &Column| {
+            if column.is_state() {
+                column.clone()
+            } else {
+                Column {
+                    dtype: to,
+                    form: Form::Plain,
+                    ..column.clone()
+                }
+            }
         };
         let columns: Vec<Column> = self.columns.iter().map(cast).collect();
         if columns == self.columns {
@@ -140,13 +143,13 @@ impl Buffers {
         }
         narrow(to, floats, into);
         widen(to, into, floats);
-        let misfit = exact
-            .iter()
-            .zip(floats.iter())
-            .find(|(value, made)| match to.is_float() {
-                true => value.is_finite() && !made.is_finite(),
-                false => **value != f64::from(**made),
-            });
+        let misfit = exact.iter().zip(floats.iter()).find(|(value, made)| {
+            if to.is_float() {
+                value.is_finite() && !made.is_finite()
+            } else {
+                **value != f64::from(**made)
+            }
+        });
         misfit.map_or(Ok(()), |(value, _)| Err(*value))
     }
 }

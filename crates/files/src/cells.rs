@@ -123,9 +123,10 @@ fn unbracketed(cell: &str) -> Result<&str, String> {
             .ok_or_else(|| format!("has a list that is cut off: it lacks its '{close}'"))?
             .trim();
     }
-    match inner.contains(['[', '{']) {
-        true => Err("has lists inside a list; a row is one list".into()),
-        false => Ok(inner),
+    if inner.contains(['[', '{']) {
+        Err("has lists inside a list; a row is one list".into())
+    } else {
+        Ok(inner)
     }
 }
 
@@ -200,9 +201,10 @@ pub fn push_vector(cell: &str, row: &mut Vec<f32>) -> Result<(), String> {
         }
         row.push(number(item)?);
     }
-    match row.len() == start {
-        true => Err("has an empty list".into()),
-        false => Ok(()),
+    if row.len() == start {
+        Err("has an empty list".into())
+    } else {
+        Ok(())
     }
 }
 
@@ -358,11 +360,14 @@ impl Survey {
     /// The kind of the column, if most of its cells are lists.
     fn list_kind(&self) -> Option<Kind> {
         let lists = self.vectors + self.lists + self.nested;
-        match lists > 0 && 2 * (lists + self.bracketed) >= self.cells {
-            false => None,
-            true if self.vectors > 0 => Some(Kind::Vector),
-            true if self.lists > 0 => Some(Kind::List),
-            true => Some(Kind::Nested),
+        if lists == 0 || 2 * (lists + self.bracketed) < self.cells {
+            None
+        } else if self.vectors > 0 {
+            Some(Kind::Vector)
+        } else if self.lists > 0 {
+            Some(Kind::List)
+        } else {
+            Some(Kind::Nested)
         }
     }
 

@@ -38,9 +38,10 @@ fn key_bytes(keys: &RowKeys, width: usize, wide: bool) -> Result<Vec<u8>, String
                 "id {id:?} ends in a zero byte, which only .parquet keeps"
             ));
         }
-        match wide {
-            true => bytes.extend(id.chars().flat_map(|c| u32::from(c).to_le_bytes())),
-            false => bytes.extend(id.bytes()),
+        if wide {
+            bytes.extend(id.chars().flat_map(|c| u32::from(c).to_le_bytes()))
+        } else {
+            bytes.extend(id.bytes())
         }
         bytes.resize(count * width, 0);
     }

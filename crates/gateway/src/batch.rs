@@ -235,9 +235,10 @@ impl CommandBatch {
             from = to;
             let positions = &self.positions[queued.positions.clone()];
             let before = replies.bytes.len();
-            let answered = match queued.command.is_read() {
-                true => answer_read(queued.command, positions, &self.groups, replies),
-                false => answer_write(queued.command, positions, &self.groups, replies),
+            let answered = if queued.command.is_read() {
+                answer_read(queued.command, positions, &self.groups, replies)
+            } else {
+                answer_write(queued.command, positions, &self.groups, replies)
             };
             if let Err(failure) = answered {
                 replies.bytes.truncate(before);

@@ -173,10 +173,10 @@ impl<'a> Share<'a> {
         loop {
             sleep(SLOW_CLIENT_GRACE.saturating_sub(self.count_wait())).await;
             self.budget.shortage().await;
-            match self.is_charged() {
-                true if self.count_wait() >= SLOW_CLIENT_GRACE => return,
-                true => {}
-                false => sleep(SLOW_CLIENT_GRACE).await,
+            if !self.is_charged() {
+                sleep(SLOW_CLIENT_GRACE).await;
+            } else if self.count_wait() >= SLOW_CLIENT_GRACE {
+                return;
             }
         }
     }

@@ -67,9 +67,10 @@ impl Call {
     /// Handles a failed call. If the table was recreated with the same key and row format, the call
     /// is resent. A remaining error is narrowed down to the commands that it affects.
     async fn recover(&mut self, kind: Kind, error: ClientError, target: &Target, tables: &Tables) {
-        let current = match is_missing(&error) {
-            true => tables.open(&target.name).await.ok(),
-            false => None,
+        let current = if is_missing(&error) {
+            tables.open(&target.name).await.ok()
+        } else {
+            None
         };
         let (target, outcome) = match current.as_deref() {
             Some(current) if current.table.id() == target.table.id() => (target, Err(error)),
@@ -121,9 +122,10 @@ impl Call {
                 let mode = PushMode::Assign;
                 let options = PushOptions::default();
                 let rows = Values::Rows(&self.rows[..bytes]);
-                let report = match target.has_strings() {
-                    true => Box::pin(table.push_strings(mode, &self.ids, rows, &options)).await,
-                    false => Box::pin(table.push(mode, &self.keys, rows, &options)).await,
+                let report = if target.has_strings() {
+                    Box::pin(table.push_strings(mode, &self.ids, rows, &options)).await
+                } else {
+                    Box::pin(table.push(mode, &self.keys, rows, &options)).await
                 };
                 report.map(drop)
             }

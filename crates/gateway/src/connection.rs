@@ -56,9 +56,10 @@ pub(crate) async fn serve(
         let is_drained = connection.answer(&mut session).await;
         let is_logged_in = session.is_logged_in();
         let exchange = connection.exchange(&mut session, is_drained);
-        let goes_on = match is_logged_in {
-            true => exchange.await?,
-            false => timeout_at(login_by, exchange).await??,
+        let goes_on = if is_logged_in {
+            exchange.await?
+        } else {
+            timeout_at(login_by, exchange).await??
         };
         if !goes_on {
             return timeout(LINGER, connection.close()).await?;
@@ -160,9 +161,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
     fn wanted_capacity(&self) -> usize {
         let used = self.input.len();
         let capacity = self.input.capacity();
-        match capacity - used >= READ_BYTES / 2 {
-            true => capacity,
-            false => used + used.clamp(READ_BYTES, KEPT_BUFFER_BYTES),
+        if capacity - used >= READ_BYTES / 2 {
+            capacity
+        } else {
+            used + used.clamp(READ_BYTES, KEPT_BUFFER_BYTES)
         }
     }
 

@@ -114,9 +114,10 @@ impl<'a> Scan<'a> {
         tables: &Tables,
         replies: &mut Replies,
     ) -> Result<(), Failure> {
-        let next = match self.wants_strings {
-            true => self.advance(tables).await?,
-            false => 0,
+        let next = if self.wants_strings {
+            self.advance(tables).await?
+        } else {
+            0
         };
         replies.array(2);
         replies.text(&next.to_string());
@@ -228,13 +229,17 @@ impl<'a> Scan<'a> {
     }
 
     fn collect(&mut self, table: &Listed, target: &Target, rows: ScanRows, tables: &Tables) {
-        let text = |key: &u64| match target.has_signed_keys {
-            true => key.cast_signed().to_string(),
-            false => key.to_string(),
+        let text = |key: &u64| {
+            if target.has_signed_keys {
+                key.cast_signed().to_string()
+            } else {
+                key.to_string()
+            }
         };
-        let ids = match rows.ids.is_empty() {
-            true => rows.keys.iter().map(text).collect(),
-            false => rows.ids,
+        let ids = if rows.ids.is_empty() {
+            rows.keys.iter().map(text).collect()
+        } else {
+            rows.ids
         };
         for (id, prefix) in ids
             .iter()

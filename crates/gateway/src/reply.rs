@@ -86,9 +86,10 @@ impl Replies {
 
     /// Begins a map of the next `pairs` pairs of replies.
     pub(crate) fn map(&mut self, pairs: usize) {
-        match self.is_resp3 {
-            true => self.line(b'%', pairs as u64),
-            false => self.array(2 * pairs),
+        if self.is_resp3 {
+            self.line(b'%', pairs as u64)
+        } else {
+            self.array(2 * pairs)
         }
     }
 }

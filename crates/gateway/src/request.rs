@@ -131,9 +131,10 @@ impl Parser {
         let input = &input[..input.len().min(bytes_max)];
         let Some(end) = input[self.read..].iter().position(|byte| *byte == b'\n') else {
             self.read = input.len();
-            return match input.len() < bytes_max {
-                true => Ok(None),
-                false => Err(ProtocolError::TooLarge(bytes_max)),
+            return if input.len() < bytes_max {
+                Ok(None)
+            } else {
+                Err(ProtocolError::TooLarge(bytes_max))
             };
         };
         let line = &input[..=self.read + end];

@@ -235,9 +235,10 @@ impl<'a> Session<'a> {
             }
             Command::DbSize => self.replies.integer(keyspace::size(self.tables).await?),
             _ => {
-                let keys = match info::asks_for(request, "keyspace") {
-                    true => self.tables.reported_keys().await,
-                    false => None,
+                let keys = if info::asks_for(request, "keyspace") {
+                    self.tables.reported_keys().await
+                } else {
+                    None
                 };
                 self.replies.text(&info::text(request, self.shared, keys));
             }

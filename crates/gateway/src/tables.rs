@@ -108,20 +108,19 @@ impl Target {
     /// Parses `rest`, a Redis key without its prefix, into the key of a row.
     #[inline]
     pub(crate) fn key(&self, rest: &[u8]) -> Result<u64, String> {
-        let (key, wanted) = match self.has_strings() {
-            true => {
-                let id = str::from_utf8(rest)
-                    .ok()
-                    .filter(|id| id.len() <= ID_BYTES_MAX);
-                (
-                    id.map(string_key),
-                    "an id is UTF-8 text of at most 1024 bytes",
-                )
-            }
-            false => (
+        let (key, wanted) = if self.has_strings() {
+            let id = str::from_utf8(rest)
+                .ok()
+                .filter(|id| id.len() <= ID_BYTES_MAX);
+            (
+                id.map(string_key),
+                "an id is UTF-8 text of at most 1024 bytes",
+            )
+        } else {
+            (
                 integer(rest),
                 "its keys are decimal numbers from -2^63 and below 2^64",
-            ),
+            )
         };
         key.ok_or_else(|| {
             format!(

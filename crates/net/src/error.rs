@@ -221,8 +221,9 @@ fn upgrade_advice(theirs: u16, ours: u16) -> String {
     } else {
         "this end"
     };
-    match theirs.min(ours) <= wire2::TRANSLATION.version {
-        true => format!("upgrade {older}; from 0.2.0, stop all nodes and members for that"),
-        false => format!("upgrade {older}"),
+    if theirs.min(ours) <= wire2::TRANSLATION.version {
+        format!("upgrade {older}; from 0.2.0, stop all nodes and members for that")
+    } else {
+        format!("upgrade {older}")
     }
 }

@@ -189,9 +189,10 @@ impl Link {
     }
 
     fn reason(&self, error: &ConnectionError) -> String {
-        match self.0.fell_silent.load(Ordering::Relaxed) {
-            true => reason_text(&ConnectionError::TimedOut),
-            false => reason_text(error),
+        if self.0.fell_silent.load(Ordering::Relaxed) {
+            reason_text(&ConnectionError::TimedOut)
+        } else {
+            reason_text(error)
         }
     }
 

@@ -49,9 +49,10 @@ impl ReadLimit {
     /// Waits for the next piece if this one has been read.
     pub(crate) async fn renew(&mut self, pace: &impl ReceivePace) {
         if self.0 == 0 {
-            self.0 = match pace.next_piece(RECEIVED_PIECE_BYTES).await {
-                true => RECEIVED_PIECE_BYTES,
-                false => usize::MAX,
+            self.0 = if pace.next_piece(RECEIVED_PIECE_BYTES).await {
+                RECEIVED_PIECE_BYTES
+            } else {
+                usize::MAX
             };
         }
     }

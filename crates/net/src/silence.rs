@@ -42,9 +42,10 @@ impl Silence {
         self.suspected += u32::from(self.unanswered >= 2);
         self.unanswered += u32::from(sent != self.sent);
         self.sent = sent;
-        match self.suspected >= SILENT_CHECKS_MAX {
-            true => Peer::Gone,
-            false => Peer::Quiet,
+        if self.suspected >= SILENT_CHECKS_MAX {
+            Peer::Gone
+        } else {
+            Peer::Quiet
         }
     }
 }

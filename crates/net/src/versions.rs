@@ -151,9 +151,10 @@ impl Wire {
     }
 
     fn received(self, kind: FrameKind, body: Bytes) -> Bytes {
-        match self.lacks_tags(kind) {
-            true => tags::untagged(body),
-            false => body,
+        if self.lacks_tags(kind) {
+            tags::untagged(body)
+        } else {
+            body
         }
     }
 }

@@ -272,10 +272,12 @@ impl Manifest {
         let snapshot = serde_json::value::to_raw_value(self).expect(plain);
         let is_quantized = |table: &StoredTable| table.spec.schema.quantization().is_some();
         let envelope = Envelope {
-            format: match self.tables.iter().any(is_quantized) {
-                _ if !parts.is_empty() => FORMAT_VERSION_PARTS,
-                true => FORMAT_VERSION_QUANTIZED,
-                false => FORMAT_VERSION,
+            format: if !parts.is_empty() {
+                FORMAT_VERSION_PARTS
+            } else if self.tables.iter().any(is_quantized) {
+                FORMAT_VERSION_QUANTIZED
+            } else {
+                FORMAT_VERSION
             },
             checksum: crc32c::crc32c(snapshot.get().as_bytes()),
             snapshot: &snapshot,

@@ -389,12 +389,13 @@ impl Store {
                 stale.push(*id);
             }
         }
-        let mut removed = match dry_run {
-            true => Removed {
+        let mut removed = if dry_run {
+            Removed {
                 removed: names,
                 ..Removed::default()
-            },
-            false => self.remove_all(names, &old, &stale)?,
+            }
+        } else {
+            self.remove_all(names, &old, &stale)?
         };
         let warnings = warning.into_iter().chain(removed.warning);
         removed.warning = warnings.reduce(|first, second| format!("{first}; {second}"));

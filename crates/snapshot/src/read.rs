@@ -156,9 +156,10 @@ const fn end_of(chunk: &ChunkRef) -> u64 {
 fn end_of_read(chunks: &[ChunkRef], batch_bytes: u64) -> u64 {
     let first = &chunks[0];
     let is_aligned = batch_bytes == S3_PART_BYTES;
-    let limit = match is_aligned {
-        true => end_of(first).checked_next_multiple_of(batch_bytes),
-        false => first.offset.checked_add(batch_bytes),
+    let limit = if is_aligned {
+        end_of(first).checked_next_multiple_of(batch_bytes)
+    } else {
+        first.offset.checked_add(batch_bytes)
     };
     let limit = limit.unwrap_or(0).max(end_of(first));
     let is_joined = |pair: &&[ChunkRef]| {
@@ -201,9 +202,10 @@ fn current_rows<'a>(payload: &'a [u8], chunk: &RowsChunk, shape: RowShape) -> Op
     let stride = shape.record_bytes().max(1);
     let (keys, rest) = <[U64]>::ref_from_prefix_with_elems(payload, rows).ok()?;
     let (records, ids) = rest.split_at_checked(rows.checked_mul(stride)?)?;
-    let mut ids = match shape.has_ids {
-        true => IdList::of_keys(ids, keys.iter().map(|key| key.get()))?,
-        false => ids.is_empty().then(IdList::default)?,
+    let mut ids = if shape.has_ids {
+        IdList::of_keys(ids, keys.iter().map(|key| key.get()))?
+    } else {
+        ids.is_empty().then(IdList::default)?
     };
     let mut current = Vec::with_capacity(rows);
     for (at, (key, record)) in keys.iter().zip(records.chunks_exact(stride)).enumerate() {
@@ -237,9 +239,10 @@ pub(crate) fn verify(store: &Store, shard: &StoredShard, shape: RowShape) -> Res
         {
             some = next?.into_iter();
         }
-        match some.next() == wanted {
-            true => Ok(()),
-            false => Err(store.invalid(&StoredFile::Index(shard.file), shard.index)),
+        if some.next() == wanted {
+            Ok(())
+        } else {
+            Err(store.invalid(&StoredFile::Index(shard.file), shard.index))
         }
     };
     read_rows(store, &index, shape, 0..index.chunks(), |rows| {

@@ -125,9 +125,10 @@ pub fn decode<T: DeserializeOwned>(what: &'static str, record: &[u8]) -> Result<
     let version = split.map_or(0, |(version, _)| u32::from_le_bytes(*version));
     check_version(what, record.len(), version)?;
     let decoded = since::reading(version, || {
-        let (section, body) = match version >= CATALOGUE_VERSION_TAGGED {
-            true => Section::split(&record[VERSION_BYTES..])?,
-            false => (Section::default(), &record[VERSION_BYTES..]),
+        let (section, body) = if version >= CATALOGUE_VERSION_TAGGED {
+            Section::split(&record[VERSION_BYTES..])?
+        } else {
+            (Section::default(), &record[VERSION_BYTES..])
         };
         section.supply(|| Ok(postcard::from_bytes(body)?))
     });

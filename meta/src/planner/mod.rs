@@ -143,18 +143,20 @@ impl<'a> Shard<'a> {
 
     /// Whether a copy of this shard counts against a node's memory or its disk.
     const fn store(&self) -> Store {
-        match self.table.options.on_disk {
-            true => Store::Disk,
-            false => Store::Memory,
+        if self.table.options.on_disk {
+            Store::Disk
+        } else {
+            Store::Memory
         }
     }
 
     /// The bytes that one copy takes in its store. A previous version on disk takes no memory.
     const fn stored_bytes(&self) -> u64 {
         let options = &self.table.options;
-        match options.previous_on_disk && !options.on_disk && self.table.previous.0 > 0 {
-            true => self.bytes / 2,
-            false => self.bytes,
+        if options.previous_on_disk && !options.on_disk && self.table.previous.0 > 0 {
+            self.bytes / 2
+        } else {
+            self.bytes
         }
     }
 
@@ -209,9 +211,10 @@ pub fn plan(state: &State, observed: &Observed, rebalances: bool) -> Vec<Task> {
             settled.push(shard);
         }
     }
-    match rebalances {
-        true => planner.balance(&settled),
-        false => planner.even_primaries(&settled),
+    if rebalances {
+        planner.balance(&settled)
+    } else {
+        planner.even_primaries(&settled)
     }
     planner.tasks.sort_by_key(|t| (t.plan.cause, t.live));
     planner.tasks
@@ -255,9 +258,10 @@ impl<'a> Planner<'a> {
         if matches!(state, TaskState::Running | TaskState::Ready) {
             self.nodes.account(shard, plan);
         }
-        let source = match shard.table.takes_pushes() {
-            true => shard.set.primary().map(|copy| copy.node),
-            false => plan.leaver.filter(|node| !self.state.is_dead(*node)),
+        let source = if shard.table.takes_pushes() {
+            shard.set.primary().map(|copy| copy.node)
+        } else {
+            plan.leaver.filter(|node| !self.state.is_dead(*node))
         };
         let is_removal = plan.joiner.is_none() && !matches!(state, TaskState::Waits(_));
         self.tasks.push(Task {
@@ -307,9 +311,10 @@ impl<'a> Planner<'a> {
                 || self.condition(shard, copy, shard.table.generation) > Condition::Absent;
             is_loaded && self.state.is_live(copy) && self.nodes.is_responsive(copy.node)
         };
-        let has_source = match shard.table.takes_pushes() {
-            true => shard.set.primary().is_some_and(serves),
-            false => shard.set.members().any(serves),
+        let has_source = if shard.table.takes_pushes() {
+            shard.set.primary().is_some_and(serves)
+        } else {
+            shard.set.members().any(serves)
         };
         let has_stand_in = shard.set.replicas.iter().any(|copy| copy.stand_in);
         // A move would drop the stand-in, which may have the only copy of the new version.

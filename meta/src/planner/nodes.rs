@@ -79,9 +79,12 @@ impl Node<'_> {
         // A tenth more, because the shard may grow while it is copied.
         let needed = bytes + bytes / 10 + JOINER_RESERVE_BYTES;
         // A removed copy catches up in its own memory, or frees that for a whole one.
-        let has_room = |free: u64| match self.keeps(shard) {
-            true => !shard.is_retried || free.saturating_add(bytes) >= needed,
-            false => free >= needed,
+        let has_room = |free: u64| {
+            if self.keeps(shard) {
+                !shard.is_retried || free.saturating_add(bytes) >= needed
+            } else {
+                free >= needed
+            }
         };
         (bytes == shard.bytes || self.facts.free_disk_bytes >= shard.bytes)
             && self.free_cache_dir_bytes >= shard.table.cache_file_bytes()

@@ -194,12 +194,11 @@ impl Member {
         number: u64,
         mut request: CatalogueRequest,
     ) -> Answer {
-        let (identity, recorded) = match access::takes_effect_once(&request) {
-            true => {
-                let recorded = self.view.read(|state| peer.recorded(state));
-                (identity(number, &request), recorded.to_string())
-            }
-            false => (0, String::new()),
+        let (identity, recorded) = if access::takes_effect_once(&request) {
+            let recorded = self.view.read(|state| peer.recorded(state));
+            (identity(number, &request), recorded.to_string())
+        } else {
+            (0, String::new())
         };
         let done_before = self.view.read(|state| {
             let Err(refusal) = access::check(peer, &mut request, state) else {
@@ -439,9 +438,10 @@ impl Member {
             .view
             .read(|s| (s.cluster(), s.revision(), s.term(), s.is_young()));
         let cluster = cluster.ok_or_else(|| Refusal::Unavailable {
-            why: match self.group.members().is_empty() && !self.was_emptied() {
-                true => NOT_FOUNDED.into(),
-                false => "the member has not applied its log yet".into(),
+            why: if self.group.members().is_empty() && !self.was_emptied() {
+                NOT_FOUNDED.into()
+            } else {
+                "the member has not applied its log yet".into()
             },
         })?;
         Ok(CatalogueResponse::Hello {
@@ -483,9 +483,10 @@ impl LeaderView<'_> {
             Ask::ResetTable { table } => self.reset_command(table)?,
             Ask::BeginLoad { table, stand_ins } => {
                 check_loadable(self.state, &table)?;
-                let stand_ins = match stand_ins {
-                    true => self.moves(&table)?,
-                    false => Vec::new(),
+                let stand_ins = if stand_ins {
+                    self.moves(&table)?
+                } else {
+                    Vec::new()
                 };
                 Command::BeginLoad { table, stand_ins }
             }
@@ -556,9 +557,10 @@ impl LeaderView<'_> {
 
     /// Adds the time to a command, once all members can read that.
     fn dated(&self, command: Command) -> Command {
-        match self.state.upkeep().version >= CLUSTER_VERSION_FOURTH {
-            true => Command::Dated(now_ms(), command.into()),
-            false => command,
+        if self.state.upkeep().version >= CLUSTER_VERSION_FOURTH {
+            Command::Dated(now_ms(), command.into())
+        } else {
+            command
         }
     }
 

@@ -83,13 +83,14 @@ pub(super) fn describe(request: &CatalogueRequest, state: &State) -> Option<Stri
         Ask::SetTable { table, options } => {
             let ends_restore = (TableOptions::RESTORING.into(), false.to_string());
             let set = Vec::from_iter(options.iter().map(|(name, to)| format!("{name}={to}")));
-            match options.contains(&ends_restore) {
-                true => format!(
+            if options.contains(&ends_restore) {
+                format!(
                     "restored {} from a snapshot ({})",
                     named(table),
                     set.join(" ")
-                ),
-                false => format!("set {} of {}", set.join(" "), named(table)),
+                )
+            } else {
+                format!("set {} of {}", set.join(" "), named(table))
             }
         }
         Ask::Grant {

@@ -229,9 +229,10 @@ impl Member {
             let mut tables = tables.filter_map(|own| state.table(&TableRef::Id(own.id)).ok());
             tables.any(|table| table.tally.serving < 2 * table.spec.shards)
         });
-        let reports = match has_single_copy {
-            true => self.leader.fresh_copy_reports().await,
-            false => self.leader.read(|view| view.leases.copy_reports()),
+        let reports = if has_single_copy {
+            self.leader.fresh_copy_reports().await
+        } else {
+            self.leader.read(|view| view.leases.copy_reports())
         };
         self.view.read(|state| {
             let record = state.bundle(name).ok_or_else(|| name.unknown())?;

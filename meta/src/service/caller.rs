@@ -55,9 +55,10 @@ impl Caller {
 
     /// Formats the name `TENANT/TABLE` as this caller expects it in lists of moves or obstacles.
     pub(super) fn table_name(&self, full_name: &str) -> String {
-        match self.is_released {
-            true => split_name(full_name, "").1.into(),
-            false => full_name.into(),
+        if self.is_released {
+            split_name(full_name, "").1.into()
+        } else {
+            full_name.into()
         }
     }
 

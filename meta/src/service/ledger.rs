@@ -161,9 +161,10 @@ impl Ledger {
     fn viewed_bytes(&self, state: &State, tenant: &str) -> u64 {
         let extra = |viewed: &Viewed| {
             let is_kept = |t: &TableRecord| [t.generation, t.previous].contains(&viewed.generation);
-            match state.table(&TableRef::Id(viewed.table)).is_ok_and(is_kept) {
-                true => viewed.retired_bytes,
-                false => viewed.bytes,
+            if state.table(&TableRef::Id(viewed.table)).is_ok_and(is_kept) {
+                viewed.retired_bytes
+            } else {
+                viewed.bytes
             }
         };
         let is_live = |node: &NodeId| state.node(*node).is_some_and(|node| !node.entry.dead);
@@ -261,9 +262,10 @@ impl Ledger {
                 if settings.validate().is_err() {
                     return 0;
                 }
-                let nodes = match spec.tier == table.spec.tier {
-                    true => table.nodes(),
-                    false => state.nodes().map(|node| node.entry.node).collect(),
+                let nodes = if spec.tier == table.spec.tier {
+                    table.nodes()
+                } else {
+                    state.nodes().map(|node| node.entry.node).collect()
                 };
                 let costs = Costs::on(state, &spec, &settings, &nodes);
                 self.table_bytes(state, counts, table, costs)

@@ -140,9 +140,10 @@ impl Member {
                 .leader
                 .read(|view| view.may_miss_a_death(table, *reliance))?;
         }
-        let reports = match needs_heartbeats {
-            true => self.leader.fresh_copy_reports().await,
-            false => self.leader.read(|view| view.leases.copy_reports()),
+        let reports = if needs_heartbeats {
+            self.leader.fresh_copy_reports().await
+        } else {
+            self.leader.read(|view| view.leases.copy_reports())
         };
         self.view.read(|state| {
             relied_on.iter().try_for_each(|(table, reliance)| {

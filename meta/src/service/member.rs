@@ -225,11 +225,12 @@ impl Member {
 
     /// Like `commit`, but does not first record this leader in the catalogue's history.
     pub(super) async fn propose(&self, command: Command) -> Result<Outcome, Declined> {
-        let room = match command.may_use_reserve() {
-            true => self.store.has_reserve(),
-            false => self.store.has_room().map_err(|full| {
+        let room = if command.may_use_reserve() {
+            self.store.has_reserve()
+        } else {
+            self.store.has_room().map_err(|full| {
                 format!("{full}: make room, as `mneme table release` and `table drop` do")
-            }),
+            })
         };
         room.map_err(Refusal::unavailable)?;
         let version = format::cluster_version(&command);

@@ -262,10 +262,12 @@ impl RaftGroup {
             .map(|(id, node)| MemberStatus {
                 member: *id,
                 address: self.transport.address_of(*id, node),
-                role: match voters.contains(id) {
-                    true if *id == self.id && leads => MemberRole::Leader,
-                    true => MemberRole::Voter,
-                    false => MemberRole::Standby,
+                role: if !voters.contains(id) {
+                    MemberRole::Standby
+                } else if *id == self.id && leads {
+                    MemberRole::Leader
+                } else {
+                    MemberRole::Voter
                 },
                 answers: answering.contains(id),
             })

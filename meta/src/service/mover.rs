@@ -191,17 +191,17 @@ impl Leases {
             };
             (id, facts)
         };
-        let bytes = |table: &TableRecord| match table.takes_pushes() {
-            // A cache has all its memory from the start, also where its node is dead.
-            true if table.is_cache() => {
+        let bytes = |table: &TableRecord| {
+            if !table.takes_pushes() {
+                // The previous version moves with the published one.
+                let versions = 1 + u64::from(table.previous.0 > 0);
+                table.tally.bytes.saturating_mul(versions)
+            } else if table.is_cache() {
+                // A cache has all its memory from the start, also where its node is dead.
                 CacheGeometry::of(&table.spec, &table.options).map_or(0, |cache| cache.bytes())
+            } else {
+                self.counts.sum(state, table).1
             }
-            true => self.counts.sum(state, table).1,
-            // The previous version moves with the published one.
-            false => table
-                .tally
-                .bytes
-                .saturating_mul(1 + u64::from(table.previous.0 > 0)),
         };
         let nodes = BTreeMap::from_iter(state.nodes().map(facts));
         let mut copies = self.copy_reports();

@@ -318,9 +318,10 @@ impl LeaderView<'_> {
         let pools = || state.nodes().map(|node| leases.pools(node));
         check_tier(tier, pools())?;
         let fit = pools().filter_map(|pools| free_bytes(pools, tier)).count();
-        match fit < copies as usize {
-            true => Err(too_few_nodes(copies, fit).into()),
-            false => Ok(()),
+        if fit < copies as usize {
+            Err(too_few_nodes(copies, fit).into())
+        } else {
+            Ok(())
         }
     }
 

@@ -70,9 +70,12 @@ impl Rates {
 fn divide(limit: f64, nodes: usize, all: &[RateUse], own: RateUse) -> f64 {
     let equal = limit / nodes as f64;
     let mut left = limit * (1.0 - RATE_FLOOR_PART);
-    let wanted = |rate: &RateUse| match rate.is_throttled {
-        true => (rate.wanted as f64).max(equal * RATE_THROTTLED_PART),
-        false => rate.wanted as f64,
+    let wanted = |rate: &RateUse| {
+        if rate.is_throttled {
+            (rate.wanted as f64).max(equal * RATE_THROTTLED_PART)
+        } else {
+            rate.wanted as f64
+        }
     };
     let mut demands: Vec<f64> = all.iter().map(wanted).collect();
     demands.sort_by(f64::total_cmp);

@@ -187,12 +187,11 @@ fn plan_rebuild(
         from: lineage.revision,
         term: rebuilt.term,
     };
-    let version = match has_history {
-        true => {
-            lineage::append(&mut lineage.leaders, leader);
-            version
-        }
-        false => CLUSTER_VERSION_FIRST,
+    let version = if has_history {
+        lineage::append(&mut lineage.leaders, leader);
+        version
+    } else {
+        CLUSTER_VERSION_FIRST
     };
     let rebuilt = Some((rebuilt, version, lineage.leaders));
     let restoration = Box::new(Restoration { rebuilt, backup });

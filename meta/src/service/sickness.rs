@@ -328,9 +328,10 @@ impl Leases {
             let backups = Vec::from_iter(self.successors(state, set, now).map(|copy| copy.node));
             let mut are_linked = false;
             for (at, node) in backups.iter().enumerate() {
-                let others = match needs_repair {
-                    true => unreached,
-                    false => &backups[at + 1..],
+                let others = if needs_repair {
+                    unreached
+                } else {
+                    &backups[at + 1..]
                 };
                 let counts =
                     |other| other != *node && (!needs_repair || self.may_join(state, other));

@@ -369,9 +369,10 @@ impl State {
         if is_dropped || before.as_ref() != Some(&record) || !tables.grants.is_empty() {
             self.bundles.changed = self.advance();
             self.change_tables(tables);
-            match is_dropped {
-                true => self.bundles.records.remove(&name),
-                false => self.bundles.records.insert(name, record),
+            if is_dropped {
+                self.bundles.records.remove(&name)
+            } else {
+                self.bundles.records.insert(name, record)
             };
         }
         Ok(begun.map_or_else(|| self.done(), Outcome::BundleBegun))

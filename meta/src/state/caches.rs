@@ -22,9 +22,10 @@ impl TableRecord {
 
     /// Refuses `what` for a cache.
     pub(super) fn check_not_cache(&self, what: &str) -> Result<(), Refusal> {
-        match self.is_cache() {
-            true => Err(cache::not_for_caches(what, &self.spec.full_name())),
-            false => Ok(()),
+        if self.is_cache() {
+            Err(cache::not_for_caches(what, &self.spec.full_name()))
+        } else {
+            Ok(())
         }
     }
 }

@@ -35,9 +35,10 @@ impl AwaitedGrants {
     /// Returns the backed-up grants for a new table of this name, and forgets them unless
     /// `is_restoring`. A failed restore drops its tables, so its retry needs the grants again.
     pub(super) fn take(&mut self, name: &TableName, is_restoring: bool) -> Vec<Grant> {
-        match is_restoring {
-            true => self.0.get(name).cloned().unwrap_or_default(),
-            false => self.0.remove(name).unwrap_or_default(),
+        if is_restoring {
+            self.0.get(name).cloned().unwrap_or_default()
+        } else {
+            self.0.remove(name).unwrap_or_default()
         }
     }
 

@@ -84,9 +84,10 @@ impl Upkeep {
 
     /// Refuses `what` until the cluster has `version`.
     pub(crate) fn check_version(&self, what: &str, version: u32) -> Result<(), Refusal> {
-        match self.version >= version {
-            true => Ok(()),
-            false => Err(Refusal::needs_cluster_version(what, version)),
+        if self.version >= version {
+            Ok(())
+        } else {
+            Err(Refusal::needs_cluster_version(what, version))
         }
     }
 

@@ -73,9 +73,10 @@ impl State {
                 });
             }
             let entry = |(at, replica)| {
-                let role = match at == 0 && has_primary {
-                    true => ReplicaRole::Primary,
-                    false => ReplicaRole::Backup,
+                let role = if at == 0 && has_primary {
+                    ReplicaRole::Primary
+                } else {
+                    ReplicaRole::Backup
                 };
                 replica_entry(told(shard), replica, role, index_of(replica))
             };

@@ -211,9 +211,10 @@ impl TableRecord {
         let mut smaller = set.clone();
         smaller.replicas.retain(|copy| copy.node != leaver);
         // Another copy may have failed since the move was planned.
-        Some(match live(&smaller) >= needed {
-            true => smaller,
-            false => set,
+        Some(if live(&smaller) >= needed {
+            smaller
+        } else {
+            set
         })
     }
 

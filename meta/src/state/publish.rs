@@ -264,9 +264,10 @@ impl TableRecord {
         let known = self.loads.contains(&generation)
             || generation == self.generation
             || generation == self.previous;
-        match generation != MUTABLE && known {
-            true => Ok(()),
-            false => Err(self.given_up(generation)),
+        if generation != MUTABLE && known {
+            Ok(())
+        } else {
+            Err(self.given_up(generation))
         }
     }
 

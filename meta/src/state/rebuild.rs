@@ -203,9 +203,10 @@ fn is_whole(table: &records::TableRecord, holds: impl Fn(ShardIndex, NodeId) -> 
     table.shards.iter().zip(0..).all(|(shard, index)| {
         let mut nodes = shard.replicas.iter().map(|r| &table.nodes[r.node as usize]);
         let holds = |entry: &NodeEntry| holds(ShardIndex(index), entry.node);
-        match table.options.is_replicated() {
-            true => nodes.any(holds),
-            false => nodes.all(holds),
+        if table.options.is_replicated() {
+            nodes.any(holds)
+        } else {
+            nodes.all(holds)
         }
     })
 }

@@ -406,9 +406,10 @@ impl TableRecord {
     /// Refuses another version of a protected table. A table without rows may get its first one.
     pub(super) fn check_replaceable(&self) -> Result<(), Refusal> {
         let is_sealed = self.generation != MUTABLE;
-        match self.loading {
-            true => Ok(()),
-            false => self.check_unprotected("replaced by another version", is_sealed),
+        if self.loading {
+            Ok(())
+        } else {
+            self.check_unprotected("replaced by another version", is_sealed)
         }
     }
 

@@ -78,9 +78,10 @@ impl State {
 impl TableRecord {
     fn note_made(&mut self) {
         if !self.made && self.generation == MUTABLE {
-            let gone = match self.is_replicated() && self.tally.lost == 0 {
-                true => self.replicas().filter(|replica| replica.gone).count() as u32,
-                false => 0,
+            let gone = if self.is_replicated() && self.tally.lost == 0 {
+                self.replicas().filter(|replica| replica.gone).count() as u32
+            } else {
+                0
             };
             self.made = self.tally.serving + gone == self.tally.replicas;
         }

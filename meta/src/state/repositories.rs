@@ -102,9 +102,10 @@ impl State {
         read_only: bool,
     ) -> Result<Outcome, Refusal> {
         self.repositories.position_of(&name)?;
-        let has_changed = match read_only {
-            true => self.read_only.insert(name),
-            false => self.read_only.remove(&name),
+        let has_changed = if read_only {
+            self.read_only.insert(name)
+        } else {
+            self.read_only.remove(&name)
         };
         if has_changed {
             self.advance();

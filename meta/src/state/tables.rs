@@ -308,9 +308,10 @@ impl State {
 
     /// Refuses a rule that older nodes would run wrongly.
     fn check_optimizer(&self, spec: &TableSpec) -> Result<(), Refusal> {
-        match spec.optimizer.catches_up() {
-            true => (self.upkeep).check_version("step=catch_up", CLUSTER_VERSION_FOURTH),
-            false => Ok(()),
+        if spec.optimizer.catches_up() {
+            (self.upkeep).check_version("step=catch_up", CLUSTER_VERSION_FOURTH)
+        } else {
+            Ok(())
         }
     }
 

@@ -161,11 +161,12 @@ impl MergeStep {
             && is_in_step(&self.replaced)
             && self.rows.len() == self.replaced.len() * spec.row_bytes() as usize
             && (self.deleted.is_empty() || spec.dense_layout().is_none());
-        match is_valid {
-            true => Ok(()),
-            false => Err(Refusal::malformed(
+        if is_valid {
+            Ok(())
+        } else {
+            Err(Refusal::malformed(
                 "the changes of a merge do not fit its slots",
-            )),
+            ))
         }
     }
 

@@ -64,9 +64,10 @@ impl QuotaCost {
         let parts = 1 + u64::from(has_state) + u64::from(spec.kind == TableKind::Hashed);
         let copies = u64::from(options.copies());
         let retention = &options.retention;
-        let sketch = match !is_sealed && retention.filters_keys() {
-            true => retention.effective_sketch_bytes(),
-            false => 0,
+        let sketch = if !is_sealed && retention.filters_keys() {
+            retention.effective_sketch_bytes()
+        } else {
+            0
         };
         let beside = sketch.saturating_add(options.cache_disk_bytes);
         let shard_bytes = HEADER_PAGE_BYTES + parts * page;

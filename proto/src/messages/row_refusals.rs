@@ -74,11 +74,12 @@ impl Conversion {
     pub fn checked(from: RowSchema, to: RowSchema, row_bytes: u32) -> Result<Self, Refusal> {
         from.validate()?;
         to.validate()?;
-        match from.dim() == to.dim() && from.row_bytes() == row_bytes {
-            true => Ok(Self::new(from, to)),
-            false => Err(Refusal::malformed(
+        if from.dim() == to.dim() && from.row_bytes() == row_bytes {
+            Ok(Self::new(from, to))
+        } else {
+            Err(Refusal::malformed(
                 "the schemas of a conversion do not fit its rows",
-            )),
+            ))
         }
     }
 }

@@ -168,9 +168,10 @@ impl TableOptions {
     /// Returns the table's tier as users name it.
     #[must_use]
     pub const fn tier_of(&self, spec: &TableSpec) -> TierChoice {
-        match self.on_disk {
-            true => TierChoice::Disk,
-            false => spec.tier,
+        if self.on_disk {
+            TierChoice::Disk
+        } else {
+            spec.tier
         }
     }
 
@@ -206,9 +207,10 @@ impl TableOptions {
             return Ok(());
         }
         let table = spec.full_name();
-        let lesser = match is_routine {
-            true => format!(", as `mneme table set {table} --protect=drop` does too"),
-            false => String::new(),
+        let lesser = if is_routine {
+            format!(", as `mneme table set {table} --protect=drop` does too")
+        } else {
+            String::new()
         };
         Err(Refusal::table_state(
             spec.name.clone(),

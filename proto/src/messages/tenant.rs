@@ -45,9 +45,10 @@ pub fn full_name(name: &str, own: &str) -> String {
 /// the table and the client are both of the tenant `default`.
 #[must_use]
 pub fn listed_name(tenant: &str, name: &str, own: &str) -> String {
-    match tenant == TENANT_DEFAULT && own == TENANT_DEFAULT {
-        true => name.into(),
-        false => format!("{tenant}/{name}"),
+    if tenant == TENANT_DEFAULT && own == TENANT_DEFAULT {
+        name.into()
+    } else {
+        format!("{tenant}/{name}")
     }
 }
 

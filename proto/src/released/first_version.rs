@@ -46,12 +46,13 @@ pub fn check_request(
         }),
         _ => false,
     };
-    match is_later {
-        true => Err(Refusal::Version {
+    if is_later {
+        Err(Refusal::Version {
             theirs: WIRE_VERSION,
             ours: version,
-        }),
-        false => Ok(()),
+        })
+    } else {
+        Ok(())
     }
 }
 

@@ -227,12 +227,13 @@ impl Retention {
                 return Err(SchemaError::new(&name, "there is no such option"));
             }
         }
-        match retention.sketch_bytes > 0 && !retention.filters_keys() {
-            true => Err(SchemaError::new(
+        if retention.sketch_bytes > 0 && !retention.filters_keys() {
+            Err(SchemaError::new(
                 Self::SKETCH_BYTES,
                 "it needs --admit-after",
-            )),
-            false => Ok(retention),
+            ))
+        } else {
+            Ok(retention)
         }
     }
 
@@ -294,9 +295,10 @@ impl Retention {
 #[must_use]
 pub fn rows_to_evict(rows: u64, limit: u64) -> u64 {
     let margin = (limit / EVICTED_AHEAD_ONE_IN).min(EVICTED_AHEAD_ROWS_MAX);
-    match rows > limit - margin {
-        true => rows - (limit - 2 * margin),
-        false => 0,
+    if rows > limit - margin {
+        rows - (limit - 2 * margin)
+    } else {
+        0
     }
 }
 

@@ -411,9 +411,10 @@ impl TableSpec {
                 narrow(dtype, &[value], bytes);
                 let mut back = [0.0];
                 crate::numeric::widen(dtype, bytes, &mut back);
-                match dtype.is_float() {
-                    true => back[0].is_finite(),
-                    false => back[0] == value,
+                if dtype.is_float() {
+                    back[0].is_finite()
+                } else {
+                    back[0] == value
                 }
             };
             if !fits(self.default_value) {

@@ -120,10 +120,12 @@ impl CacheDir {
     /// What an operator must know, if some cache cannot use its file.
     pub(crate) fn problem(&self) -> Option<String> {
         let (failure, until_ms) = &*lock(&self.failure);
-        let why = match self.hangs(now_ms()) {
-            true => "the disk under its --cache-dir hangs: check it",
-            false if now_ms() < *until_ms => failure,
-            false => return None,
+        let why = if self.hangs(now_ms()) {
+            "the disk under its --cache-dir hangs: check it"
+        } else if now_ms() < *until_ms {
+            failure
+        } else {
+            return None;
         };
         Some(format!("a cache has only its memory, because {why}"))
     }

@@ -258,9 +258,10 @@ impl Directory {
         Located {
             length: entry.length,
             ticket: self.ticket(number),
-            pieces: match entry.length <= room {
-                true => entry.pieces.to_vec(),
-                false => Vec::new(),
+            pieces: if entry.length <= room {
+                entry.pieces.to_vec()
+            } else {
+                Vec::new()
             },
             is_on_disk: false,
         }

@@ -72,9 +72,10 @@ impl Engine {
     ) -> Result<Vec<A>, E> {
         let has_pulls = self.has_pulls();
         let shares_core = self.shares_core();
-        let threads = match has_pulls {
-            true => cores().div_ceil(BULK_CORES_PART),
-            false => cores(),
+        let threads = if has_pulls {
+            cores().div_ceil(BULK_CORES_PART)
+        } else {
+            cores()
         };
         block_in_place(|| {
             map_on_threads(threads, items, |item| {

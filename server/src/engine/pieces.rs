@@ -68,9 +68,10 @@ impl Engine {
         while !rest.parts.is_empty() {
             let piece = split_off_piece(&mut rest);
             let bytes = piece.payload.len() + size_of_val(piece.keys);
-            match settled.is_empty() {
-                true => scheduler.charge(bytes.saturating_sub(PIECE_BYTES)),
-                false => scheduler.resume(bytes).await,
+            if settled.is_empty() {
+                scheduler.charge(bytes.saturating_sub(PIECE_BYTES))
+            } else {
+                scheduler.resume(bytes).await
             }
             let moment = self.moment();
             let scratch = &mut scratch.borrow_mut();

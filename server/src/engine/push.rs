@@ -103,26 +103,23 @@ pub fn order_parts<'t>(
         at = to;
         let shard = part.shard.get();
         let epoch = Epoch(part.epoch.get());
+        let mut order = || {
+            moment.check_lease()?;
+            table.check_mutable()?;
+            if !may_restore {
+                table.check_restored()?;
+            }
+            commit.order(table.mutable(shard, epoch)?, |core| {
+                if view.assigned == Assigned::RowsAndState {
+                    core.check_state_of(&table.rules)?;
+                }
+                core.push(part, check.clone(), data, moment.now_ms, &mut scratch.work)
+            })
+        };
         let settled = match &left_open {
             Some((of, refusal)) if *of == shard => Err(refusal.clone()),
-            _ => Ok(()),
+            _ => order(),
         };
-        let settled = settled
-            .and_then(|()| moment.check_lease())
-            .and_then(|()| table.check_mutable())
-            .and_then(|()| match may_restore {
-                true => Ok(()),
-                false => table.check_restored(),
-            })
-            .and_then(|()| table.mutable(shard, epoch))
-            .and_then(|mutable| {
-                commit.order(mutable, |core| {
-                    if view.assigned == Assigned::RowsAndState {
-                        core.check_state_of(&table.rules)?;
-                    }
-                    core.push(part, check.clone(), data, moment.now_ms, &mut scratch.work)
-                })
-            });
         if let Err(refusal) = &settled {
             left_open = Some((shard, refusal.clone()));
         }
@@ -205,9 +202,10 @@ pub fn refusals_archive(refusals: &Vec<Refusal>) -> bytes::Bytes {
 
 /// About the bytes that a push adds to the log.
 pub(super) fn logged_bytes(table: &Table, view: &PushView<'_>) -> usize {
-    let row_bytes = match view.payload.is_empty() {
-        true => 0,
-        false => table.rules.row_bytes + table.rules.state_bytes,
+    let row_bytes = if view.payload.is_empty() {
+        0
+    } else {
+        table.rules.row_bytes + table.rules.state_bytes
     };
     view.keys.len() * (size_of::<u64>() + row_bytes)
 }

@@ -103,9 +103,10 @@ impl Engine {
                 });
             }
             drop(tables);
-            match is_sweeping || is_evicting {
-                true => yield_now().await,
-                false => drop(timeout_at(tick, self.eviction_due.notified()).await),
+            if is_sweeping || is_evicting {
+                yield_now().await
+            } else {
+                drop(timeout_at(tick, self.eviction_due.notified()).await)
             }
         }
     }

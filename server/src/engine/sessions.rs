@@ -93,10 +93,12 @@ impl Engine {
         let period = now_ms / limit!(SESSIONS_EXPIRED_EVERY_MS);
         let is_due = self.sessions_expired.swap(period, Ordering::Relaxed) != period;
         for table in tables {
-            let idle_ms = match used.exceeds(&table.spec.tenant, near) {
-                true => limit!(SESSION_IDLE_MS_MIN),
-                false if is_due => limit!(SESSION_IDLE_MS_MAX),
-                false => continue,
+            let idle_ms = if used.exceeds(&table.spec.tenant, near) {
+                limit!(SESSION_IDLE_MS_MIN)
+            } else if is_due {
+                limit!(SESSION_IDLE_MS_MAX)
+            } else {
+                continue;
             };
             for (_, shard) in table.primaries() {
                 shard.core().expire_idle_sessions(idle_ms, now_ms);

@@ -99,9 +99,10 @@ impl Tenant {
         time_left: Option<Duration>,
     ) -> Result<Duration, Refusal> {
         let hold_max = time_left.map_or(RATE_HOLD_MAX, |left| RATE_HOLD_MAX.min(left / 2));
-        let hold = match self.is_limited.load(Ordering::Relaxed) {
-            true => self.take_tokens(asked, hold_max, clock::now())?,
-            false => Duration::ZERO,
+        let hold = if self.is_limited.load(Ordering::Relaxed) {
+            self.take_tokens(asked, hold_max, clock::now())?
+        } else {
+            Duration::ZERO
         };
         self.count(asked);
         Ok(hold)

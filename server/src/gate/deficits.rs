@@ -76,9 +76,10 @@ impl<T> Deficits<T> {
     /// one after the other, and few hold memory at a time.
     pub(super) fn push(&mut self, queue: usize, waiting: Waiting<T>, has_begun: bool) {
         let own = &mut self.queues[queue].waiting;
-        match has_begun {
-            true => own.push_front(waiting),
-            false => own.push_back(waiting),
+        if has_begun {
+            own.push_front(waiting)
+        } else {
+            own.push_back(waiting)
         }
     }
 

@@ -301,12 +301,13 @@ pub(super) fn read_intact(
             readable.damage.get_or_insert(error);
             break;
         }
-        let decoded = match std::mem::take(&mut is_head) {
-            true => index_of_head(&record).map(|index| readable.index = index),
-            false => match work.entry.decode(&record) {
+        let decoded = if std::mem::take(&mut is_head) {
+            index_of_head(&record).map(|index| readable.index = index)
+        } else {
+            match work.entry.decode(&record) {
                 Ok(()) => Ok(take(&mut work).map(|()| readable.seen = work.entry.index)?),
                 Err(error) => Err(error),
-            },
+            }
         };
         if let Err(error) = decoded {
             readable.damage.get_or_insert_with(|| reader.damaged(error));
@@ -338,9 +339,10 @@ impl<'a> Reader<'a> {
     }
 
     fn check_left(&self, bytes: usize) -> Result<()> {
-        match bytes as u64 <= self.bytes - self.offset {
-            true => Ok(()),
-            false => Err(self.damaged("the checkpoint ends within it")),
+        if bytes as u64 <= self.bytes - self.offset {
+            Ok(())
+        } else {
+            Err(self.damaged("the checkpoint ends within it"))
         }
     }
 

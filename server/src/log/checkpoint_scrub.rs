@@ -24,9 +24,10 @@ impl Log {
         // Read before the file is opened, because a newer checkpoint may replace it at any time.
         let least = self.journal(id).map(|journal| journal.state().checkpointed);
         let file = self.disk.expect(&checkpoint::name(id))?;
-        match Some(checkpoint::check(&*file, id, between)?) >= least {
-            true => Ok(()),
-            false => Err(LogError::invalid(file.path(), "it is an older checkpoint")),
+        if Some(checkpoint::check(&*file, id, between)?) >= least {
+            Ok(())
+        } else {
+            Err(LogError::invalid(file.path(), "it is an older checkpoint"))
         }
     }
 
@@ -85,9 +86,10 @@ impl Log {
 
     /// Fails with `Interrupted` once the node stops.
     pub(crate) fn check_open(&self) -> Result<()> {
-        match self.is_closed() {
-            true => Err(LogError::Interrupted),
-            false => Ok(()),
+        if self.is_closed() {
+            Err(LogError::Interrupted)
+        } else {
+            Ok(())
         }
     }
 }

@@ -176,9 +176,10 @@ impl DiskFile for OpenFile {
     }
 
     fn allocate(&self, bytes: u64) -> Result<()> {
-        match at(&self.path, disk::allocate(&self.file, 0, bytes))? {
-            true => Ok(()),
-            false => at(&self.path, self.file.set_len(bytes)),
+        if at(&self.path, disk::allocate(&self.file, 0, bytes))? {
+            Ok(())
+        } else {
+            at(&self.path, self.file.set_len(bytes))
         }
     }
 

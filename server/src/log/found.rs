@@ -108,9 +108,10 @@ impl Found {
         let follow = |last: LogIndex, run: &Run| {
             (run.first.0 <= last.0 + 1 && !run.has_gap).then_some(run.last)
         };
-        match goes_on && runs.after(last).iter().try_fold(last, follow).is_some() {
-            true => Ok(()),
-            false => Err(gap.error.clone()),
+        if goes_on && runs.after(last).iter().try_fold(last, follow).is_some() {
+            Ok(())
+        } else {
+            Err(gap.error.clone())
         }
     }
 

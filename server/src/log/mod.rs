@@ -426,9 +426,10 @@ impl Log {
     /// Fails with `Interrupted` if the journal was discarded or the log is closed, to end long work
     /// on it.
     fn check_wanted(&self, journal: &Journal) -> Result<(), LogError> {
-        match self.holds(journal.id) && !self.is_closed() {
-            true => Ok(()),
-            false => Err(LogError::Interrupted),
+        if self.holds(journal.id) && !self.is_closed() {
+            Ok(())
+        } else {
+            Err(LogError::Interrupted)
         }
     }
 }

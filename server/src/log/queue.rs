@@ -175,9 +175,12 @@ impl Queue {
     /// Waits until all records up to `end` are durable.
     pub(super) async fn flush(&self, end: Position) -> Result<(), LogError> {
         self.writer.ring();
-        let flushed = || match self.durable() >= end {
-            true => Some(Ok(())),
-            false => self.state().failed.clone().map(Err),
+        let flushed = || {
+            if self.durable() >= end {
+                Some(Ok(()))
+            } else {
+                self.state().failed.clone().map(Err)
+            }
         };
         self.until(flushed).await
     }

@@ -151,9 +151,12 @@ impl Log {
             found.check(runs, replay.checkpointed).map(|()| replay)
         });
         // Without removals, a checkpoint has no rows that never existed together.
-        let fuzzy = |replay: &Replay<'_>| match replay.removes_rows {
-            true => (replay.checkpointed, replay.seen),
-            false => Default::default(),
+        let fuzzy = |replay: &Replay<'_>| {
+            if replay.removes_rows {
+                (replay.checkpointed, replay.seen)
+            } else {
+                Default::default()
+            }
         };
         found.pass(&*self.disk, &mut readers, fuzzy, |replay, stored, work| {
             stored.decode(work)?;
@@ -165,9 +168,10 @@ impl Log {
             replay.take(stored, work)?;
             let bytes = stored.record.entry.len() as u64;
             // The check takes locks that all shards share, so few records make it.
-            match progress.fetch_add(bytes, Ordering::Relaxed) % CHECKPOINT_PIECE_BYTES <= bytes {
-                true => self.check_wanted(&replay.journal),
-                false => Ok(()),
+            if progress.fetch_add(bytes, Ordering::Relaxed) % CHECKPOINT_PIECE_BYTES <= bytes {
+                self.check_wanted(&replay.journal)
+            } else {
+                Ok(())
             }
         });
         let finish = |Reader { id, state, .. }| {

@@ -119,9 +119,12 @@ impl Log {
             })
         });
         // The entries that a damaged checkpoint has replaced may still hold some of its lost rows.
-        let older = |salvage: &Salvage<'_>| match salvage.losses.checkpoint {
-            true => (LogIndex(0), salvage.index),
-            false => Default::default(),
+        let older = |salvage: &Salvage<'_>| {
+            if salvage.losses.checkpoint {
+                (LogIndex(0), salvage.index)
+            } else {
+                Default::default()
+            }
         };
         found.pass(
             &*self.disk,

@@ -182,9 +182,10 @@ impl Scanner<'_> {
         let short = self.short.take();
         let is_restart = here.offset == 0 && header.number.get().is_multiple_of(RESTART_STEP);
         if header.number > expected && (short.is_some() || !is_restart) {
-            let lost = match self.marked && here.segment > self.scan.end.segment {
-                true => Location { offset: 0, ..here },
-                false => self.scan.end,
+            let lost = if self.marked && here.segment > self.scan.end.segment {
+                Location { offset: 0, ..here }
+            } else {
+                self.scan.end
             };
             let why = format!("group {expected} of the log is damaged or missing");
             let error = short.unwrap_or_else(|| self.damaged(lost, why));

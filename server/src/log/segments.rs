@@ -86,9 +86,10 @@ impl Segments {
         let manifest = opened.manifest;
         let used = (0..manifest.segments.len().min(scan.end.segment + 1)).map(|at| Used {
             first_group: scan.first_groups[at],
-            end: match at == scan.end.segment {
-                true => starts[at] + scan.end.offset,
-                false => starts[at + 1],
+            end: if at == scan.end.segment {
+                starts[at] + scan.end.offset
+            } else {
+                starts[at + 1]
             },
         });
         let ids = manifest.segments.iter().map(|segment| segment.id);

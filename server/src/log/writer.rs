@@ -106,9 +106,10 @@ impl Writer {
         if self.backlog.is_empty() && (in_doubt || acknowledged.is_none()) {
             return Ok(false);
         }
-        match in_doubt {
-            true => self.segments.restart(),
-            false => self.segments.resume()?,
+        if in_doubt {
+            self.segments.restart()
+        } else {
+            self.segments.resume()?
         }
         self.undecided = None;
         Ok(true)

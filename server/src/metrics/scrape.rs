@@ -38,9 +38,10 @@ fn register_tables(r: &mut Registry, figures: &Figures) {
     let sessions: Gauges = with_unit(r, "push_sessions", "Memory of sessions", Unit::Bytes);
     let retention = RetentionMetrics::new(r);
     for (at, own) in figures.tables.iter().enumerate() {
-        let (tenant, table) = match at < METRIC_TABLES_MAX {
-            true => (own.tenant.clone(), own.table.clone()),
-            false => (String::new(), "(others)".into()),
+        let (tenant, table) = if at < METRIC_TABLES_MAX {
+            (own.tenant.clone(), own.table.clone())
+        } else {
+            (String::new(), "(others)".into())
         };
         let label = &TableLabel { tenant, table };
         rows.get_or_create(label).inc_by(own.rows);

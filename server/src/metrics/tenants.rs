@@ -51,9 +51,10 @@ pub(super) fn register(r: &mut Registry, tenants: &[TenantFigures]) {
     let help = "Requests of a tenant that were held or refused for a rate";
     let throttled: Counters = metric(r, "tenant_throttled", help);
     for (at, own) in tenants.iter().enumerate() {
-        let tenant = match at < METRIC_TENANTS_MAX {
-            true => own.tenant.clone(),
-            false => "(others)".into(),
+        let tenant = if at < METRIC_TENANTS_MAX {
+            own.tenant.clone()
+        } else {
+            "(others)".into()
         };
         let label = &TenantLabel { tenant };
         rows.get_or_create(label).inc_by(own.rows);

@@ -40,9 +40,10 @@ impl Node {
                 .review_removed(&mut removed_since_ms)
                 .await;
             for table in self.engine().tables.one_by_one() {
-                let freed = match table.is_sealed() {
-                    true => self.local_copies.save_closed(table.id).await,
-                    false => self.local_copies.release_empty_shards(&table).await,
+                let freed = if table.is_sealed() {
+                    self.local_copies.save_closed(table.id).await
+                } else {
+                    self.local_copies.release_empty_shards(&table).await
                 };
                 match freed {
                     Ok(()) => drop(failing.remove(&table.id)),
@@ -130,9 +131,10 @@ fn gather_sealed(tables: &[Arc<Table>], has_pulls: bool) {
     let sets = tables
         .iter()
         .filter_map(|table| table.sealed.get(&table.generation));
-    let (bytes, shards) = match has_pulls {
-        true => (GATHERED_BYTES_BESIDE_PULLS, 1),
-        false => (GATHERED_BYTES_AT_ONCE, 4),
+    let (bytes, shards) = if has_pulls {
+        (GATHERED_BYTES_BESIDE_PULLS, 1)
+    } else {
+        (GATHERED_BYTES_AT_ONCE, 4)
     };
     let small = sets
         .flat_map(|set| set.values())

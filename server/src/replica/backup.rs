@@ -197,9 +197,10 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     fn check_committed(&self, theirs: EntryId) -> Result<(), Verdict> {
         let ours = self.shard.applied();
         let is_later = theirs.index < ours.index && theirs.epoch > ours.epoch;
-        match is_later || theirs.index == ours.index && theirs != ours {
-            true => Err(Verdict::Ahead),
-            false => Ok(()),
+        if is_later || theirs.index == ours.index && theirs != ours {
+            Err(Verdict::Ahead)
+        } else {
+            Ok(())
         }
     }
 

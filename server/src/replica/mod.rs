@@ -367,9 +367,10 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     #[inline]
     fn prepare(&mut self, work: &mut Work) -> Result<(), Refusal> {
         self.commit(work);
-        match self.is_serving() {
-            true => Ok(()),
-            false => Err(not_serving(self.shard.table_name(), self.shard.index())),
+        if self.is_serving() {
+            Ok(())
+        } else {
+            Err(not_serving(self.shard.table_name(), self.shard.index()))
         }
     }
 

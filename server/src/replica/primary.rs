@@ -279,9 +279,10 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         let removes_rows = self.shard.has_uncommitted_removals();
         let backup = self.backup_mut(node)?;
         let is_awaited = is_awaited || removes_rows && backup.silence.delays_removals();
-        match is_owed {
-            true => backup.check_silence(now_ms, is_awaited, is_starting),
-            false => backup.acquit(),
+        if is_owed {
+            backup.check_silence(now_ms, is_awaited, is_starting)
+        } else {
+            backup.acquit()
         }
         if backup.is_joiner {
             // `advance_move` drops an overdue joiner.
@@ -329,9 +330,10 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
                 .iter()
                 .filter(|b| !b.is_joiner && b.absence.is_none())
         };
-        match live().count() > 1 && live().all(|b| b.silence.unreached_for() >= Some(time)) {
-            true => live().map(|backup| backup.node).collect(),
-            false => Vec::new(),
+        if live().count() > 1 && live().all(|b| b.silence.unreached_for() >= Some(time)) {
+            live().map(|backup| backup.node).collect()
+        } else {
+            Vec::new()
         }
     }
 
@@ -396,9 +398,10 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         }
         let most = (self.shard.pending_capacity()).map(|figure| figure / BACKUP_ROOM_QUOTA_PART);
         let ready = self.wanted.zip(most, u64::min);
-        match self.is_asking() {
-            true => ready.zip(self.needed, u64::max),
-            false => ready,
+        if self.is_asking() {
+            ready.zip(self.needed, u64::max)
+        } else {
+            ready
         }
     }
 
@@ -415,17 +418,19 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         }
         // Twice the recent demand is kept ready, so that a steady stream of new rows never waits.
         let needed = work.room();
-        let recent = match self.shard.rows().is_empty() && needed.rows == 0 {
-            true => Capacity::NONE,
-            false => self.wanted.map(|figure| figure - figure / 16),
+        let recent = if self.shard.rows().is_empty() && needed.rows == 0 {
+            Capacity::NONE
+        } else {
+            self.wanted.map(|figure| figure - figure / 16)
         };
         self.wanted = recent.zip(needed + needed, u64::max);
         if needed.rows == 0 {
             return Ok(Ok(()));
         }
-        self.needed = match self.is_asking() {
-            true => self.needed.zip(needed, u64::max),
-            false => needed,
+        self.needed = if self.is_asking() {
+            self.needed.zip(needed, u64::max)
+        } else {
+            needed
         };
         let mut checked = Ok(Ok(()));
         for backup in &mut self.backups {

@@ -167,10 +167,12 @@ impl Progress {
         let silence = &mut self.silence;
         silence.add(now_ms, is_awaited);
         let may_be_starting = is_starting && silence.unheard < BACKUP_START_SILENCE;
-        let stall = match silence.is_busy {
-            _ if self.is_joiner => JOINER_STALL,
-            true => BACKUP_BUSY,
-            false => BACKUP_STALL,
+        let stall = if self.is_joiner {
+            JOINER_STALL
+        } else if silence.is_busy {
+            BACKUP_BUSY
+        } else {
+            BACKUP_STALL
         };
         let is_silent = silence.unheard_awaited >= BACKUP_SILENCE;
         let removal = if may_be_starting {

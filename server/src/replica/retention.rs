@@ -142,9 +142,10 @@ pub fn evict<R: Rows, S: LogStore<R>, G: DerefMut<Target = Replica<R, S>>>(
 fn cutoff_rank(ranks: &mut [u64], wanted: u64, rows: u64) -> Option<u64> {
     ranks.sort_unstable();
     let sampled = ranks.len() as u64;
-    let lowest = match rows <= EVICTION_SAMPLE_ROWS {
-        true => wanted,
-        false => (wanted.saturating_mul(sampled) / rows).max(sampled / EVICTED_AMONG_ONE_IN),
+    let lowest = if rows <= EVICTION_SAMPLE_ROWS {
+        wanted
+    } else {
+        (wanted.saturating_mul(sampled) / rows).max(sampled / EVICTED_AMONG_ONE_IN)
     };
     let (low, high) = ranks.split_at(lowest.max(1).min(sampled) as usize);
     // Many rows may tie at the cutoff rank. Evict those of strictly lower rank first.

@@ -33,9 +33,10 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     pub(crate) fn current_until_ms(&self) -> u64 {
         let is_unfit =
             self.stage != Stage::Complete || self.is_outdated() || self.shard.is_replaced();
-        match is_unfit || self.is_starting {
-            true => 0,
-            false => self.oldest_change_ms().unwrap_or(u64::MAX),
+        if is_unfit || self.is_starting {
+            0
+        } else {
+            self.oldest_change_ms().unwrap_or(u64::MAX)
         }
     }
 

@@ -204,11 +204,10 @@ impl<B: Background> Service<B> {
     }
 
     fn refuse(&self, refusal: &Refusal) -> Answer {
-        match refusal.has_code(Code::Expired) {
-            true => {
-                self.engine.metrics.expired_pulls.inc();
-            }
-            false => self.engine.metrics.refused(refusal),
+        if refusal.has_code(Code::Expired) {
+            self.engine.metrics.expired_pulls.inc();
+        } else {
+            self.engine.metrics.refused(refusal)
         }
         Answer::new(FrameKind::Refused, vec![refusal.to_bytes()])
     }

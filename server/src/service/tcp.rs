@@ -66,9 +66,10 @@ async fn serve_connection<B: Background>(
     certificate: &Certificate,
     requests: &mut TcpRequests,
 ) -> Result<(), NetError> {
-    let (path, answered) = match requests.is_encrypted() {
-        true => (TrafficPath::Tcp, &service.engine.metrics.by_tcp),
-        false => (TrafficPath::TcpClear, &service.engine.metrics.by_tcp_clear),
+    let (path, answered) = if requests.is_encrypted() {
+        (TrafficPath::Tcp, &service.engine.metrics.by_tcp)
+    } else {
+        (TrafficPath::TcpClear, &service.engine.metrics.by_tcp_clear)
     };
     requests.greet().await?;
     loop {

@@ -207,9 +207,12 @@ impl<B: Background> Service<B> {
                 TrafficRequest::Clients => {
                     let shows_links =
                         |client: &Principal| own.role == Role::Admin || *client == own;
-                    let shows_rates = |client: &Principal, id| match *client == own {
-                        true => granted(id, Level::Read).is_some(),
-                        false => granted(id, Level::Admin).is_some(),
+                    let shows_rates = |client: &Principal, id| {
+                        if *client == own {
+                            granted(id, Level::Read).is_some()
+                        } else {
+                            granted(id, Level::Admin).is_some()
+                        }
                     };
                     NodeResponse::Clients(engine.traffic.clients(shows_links, shows_rates))
                 }

@@ -62,9 +62,10 @@ impl<B: Background> Service<B> {
             only.is_none_or(|only| only == viewed.id)
                 && access::may(peer, current.as_deref().unwrap_or(viewed), Level::Admin)
         };
-        let ended = match revoke {
-            true => self.sharing.revoke_views(is_wanted),
-            false => Vec::new(),
+        let ended = if revoke {
+            self.sharing.revoke_views(is_wanted)
+        } else {
+            Vec::new()
         };
         if !ended.is_empty() {
             let by = peer.qualified();

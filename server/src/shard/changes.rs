@@ -114,9 +114,10 @@ impl<R: Rows> Shard<R> {
         let common = common.ok_or("it has other entries than it had at its removal")?;
         changes.deleted_before = changes.deleted.len() as u64;
         changes.tries += 1;
-        match changes.tries <= CATCH_UP_TRIES {
-            true => Ok(common.index),
-            false => Err("its attempts to catch up are used up"),
+        if changes.tries <= CATCH_UP_TRIES {
+            Ok(common.index)
+        } else {
+            Err("its attempts to catch up are used up")
         }
     }
 

@@ -102,9 +102,10 @@ impl Applied {
     fn encode(&self, out: &mut Vec<u8>) {
         let start = out.len();
         let (sessions, notes) = self.sessions.parts();
-        let version = match self.retained == Retained::default() {
-            true => VERSION_WITHOUT_RETENTION,
-            false => COPY_VERSION,
+        let version = if self.retained == Retained::default() {
+            VERSION_WITHOUT_RETENTION
+        } else {
+            COPY_VERSION
         };
         let head = Head {
             prefix: Prefix::new(version, 0),

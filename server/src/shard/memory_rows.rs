@@ -98,11 +98,12 @@ impl Shard<MutableWriter> {
 
     /// Refuses a request that has begun with `rules` from before the table had its optimizer.
     pub(crate) fn check_state_of(&self, rules: &TableRules) -> Result<(), Refusal> {
-        match rules.state_bytes == self.rules.state_bytes {
-            true => Ok(()),
-            false => Err(Refusal::unavailable(
+        if rules.state_bytes == self.rules.state_bytes {
+            Ok(())
+        } else {
+            Err(Refusal::unavailable(
                 "the table is being given its optimizer",
-            )),
+            ))
         }
     }
 

@@ -424,9 +424,10 @@ impl<R: Rows> Shard<R> {
         if self.applied.seals.contains(&load) == seals && !self.waiting.has_seal() {
             return false;
         }
-        let body = match seals {
-            true => Body::Seal(load),
-            false => Body::Reopen(load),
+        let body = if seals {
+            Body::Seal(load)
+        } else {
+            Body::Reopen(load)
         };
         self.order(work, now_ms, body);
         true
@@ -471,9 +472,10 @@ impl<R: Rows> Shard<R> {
         }
         let keys = &entry.effects.local_keys;
         let digested = self.digest.is_some().then(|| self.digest_of(keys));
-        match self.captures.is_empty() {
-            true => entry.effects.apply(&mut self.rows),
-            false => self.apply_captured(&entry.effects),
+        if self.captures.is_empty() {
+            entry.effects.apply(&mut self.rows)
+        } else {
+            self.apply_captured(&entry.effects)
         }
         if let Some(before) = digested {
             self.correct_digest(keys, before);

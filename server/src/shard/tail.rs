@@ -176,9 +176,10 @@ impl<R: Rows> Shard<R> {
         let committed = committed.max(work.entry.committed.unwrap_or(found));
         self.commit(committed, work);
         self.admit(work)?;
-        match found <= committed {
-            true => self.apply_ordered(work),
-            false => self.hold(work),
+        if found <= committed {
+            self.apply_ordered(work)
+        } else {
+            self.hold(work)
         }
         Ok(())
     }

@@ -155,9 +155,10 @@ impl View {
         let mut holder = ViewHolder::default();
         let spec = &self.table.spec;
         let certificate = &self.viewer.certificate;
-        (holder.table, holder.principal) = match with_tenants {
-            true => (spec.full_name(), certificate.grantee().to_string()),
-            false => (spec.name.clone(), certificate.principal.name.clone()),
+        (holder.table, holder.principal) = if with_tenants {
+            (spec.full_name(), certificate.grantee().to_string())
+        } else {
+            (spec.name.clone(), certificate.principal.name.clone())
         };
         holder.generation = self.generation;
         holder.process = self.viewer.process;

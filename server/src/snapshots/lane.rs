@@ -169,10 +169,12 @@ impl Lane {
             return Ok(None);
         };
         let piece = |shard, rows, kind| Ok(Some(Piece { shard, rows, kind }));
-        let saved = match self.has_saved_due() {
-            true => self.saved.take(None),
-            false if point.is_walked => self.saved.take(Some(point.shard.0)),
-            false => None,
+        let saved = if self.has_saved_due() {
+            self.saved.take(None)
+        } else if point.is_walked {
+            self.saved.take(Some(point.shard.0))
+        } else {
+            None
         };
         if let Some((shard, rows)) = saved {
             return piece(ShardIndex(shard), rows, PieceKind::Saved);
@@ -228,9 +230,10 @@ impl Lane {
         point.is_walked = !batch.is_full();
         Some(walked.map(|_| batch).map_err(|bad| {
             let refusal = table.bad_block(point.shard.0, &bad);
-            match bad.is_lasting {
-                true => refusal.to_string(),
-                false => format!("{refusal}: {TAKE_AGAIN}"),
+            if bad.is_lasting {
+                refusal.to_string()
+            } else {
+                format!("{refusal}: {TAKE_AGAIN}")
             }
         }))
     }

@@ -107,9 +107,10 @@ pub fn permitted(
                 .tenant
                 .as_ref()
                 .is_some_and(|t| *t != table.spec.tenant);
-            let name = match is_foreign {
-                true => table.spec.full_name(),
-                false => table.spec.name.clone(),
+            let name = if is_foreign {
+                table.spec.full_name()
+            } else {
+                table.spec.name.clone()
             };
             (has.map(|_| name), has)
         }

@@ -325,12 +325,13 @@ impl Table {
     /// Refuses the previous version once its readers have had time to get the new map.
     pub(crate) fn check_not_withdrawn(&self, asked: TableGeneration) -> Result<(), Refusal> {
         let current = self.generation;
-        match asked == self.previous
+        if asked == self.previous
             && asked.0 != 0
             && now_ms() >= self.published_ms + WITHDRAWN_AFTER_MS
         {
-            true => Err(Refusal::GenerationGone { asked, current }),
-            false => Ok(()),
+            Err(Refusal::GenerationGone { asked, current })
+        } else {
+            Ok(())
         }
     }
 
@@ -442,13 +443,14 @@ impl Table {
     /// The refusal of a read that hit a bad block. Clients retry while the block is repaired.
     pub(crate) fn bad_block(&self, shard: u32, bad: &BadBlock) -> Refusal {
         let name = &self.spec.full_name();
-        let why = match bad.is_lasting {
-            false => format!("shard {shard} of '{name}': {bad}, and is being mended"),
-            true => format!(
+        let why = if bad.is_lasting {
+            format!(
                 "some rows of shard {shard} of '{name}' are {OUT_OF_SERVICE}: {bad}, and \
                  {BLOCK_NOT_REPLACED}: put the node's file back, or import the table again; \
                  `mneme export {name} FILE --partial` saves the other rows"
-            ),
+            )
+        } else {
+            format!("shard {shard} of '{name}': {bad}, and is being mended")
         };
         Refusal::unavailable(why)
     }
@@ -493,9 +495,10 @@ impl Table {
     /// [`Refusal::TableState`].
     #[inline]
     pub fn check_restored(&self) -> Result<(), Refusal> {
-        match self.rules.is_restoring {
-            true => Err(Refusal::half_restored(&self.spec)),
-            false => Ok(()),
+        if self.rules.is_restoring {
+            Err(Refusal::half_restored(&self.spec))
+        } else {
+            Ok(())
         }
     }
 
@@ -511,13 +514,17 @@ impl Table {
     /// from their replica sets. Returns 0 for an unreplicated or lost table, which has no repair.
     #[must_use]
     pub fn awaited_copies(&self) -> usize {
-        let is_awaited = |local: &&LocalShard| match local.mine {
-            true => local.lost || local.outage.is_some() || local.is_being_made(),
-            false => local.kept.is_some(),
+        let is_awaited = |local: &&LocalShard| {
+            if local.mine {
+                local.lost || local.outage.is_some() || local.is_being_made()
+            } else {
+                local.kept.is_some()
+            }
         };
-        match self.is_replicated && !self.is_lost {
-            true => self.places.iter().filter(is_awaited).count(),
-            false => 0,
+        if self.is_replicated && !self.is_lost {
+            self.places.iter().filter(is_awaited).count()
+        } else {
+            0
         }
     }
 

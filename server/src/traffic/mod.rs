@@ -146,9 +146,10 @@ impl Traffic {
             flows: Flows::default(),
             shards: shards.map(|(at, rows)| (*at, *rows as f64)).collect(),
         };
-        let path = match reads.by_rdma {
-            true => TrafficPath::RdmaRead,
-            false => TrafficPath::InPlace,
+        let path = if reads.by_rdma {
+            TrafficPath::RdmaRead
+        } else {
+            TrafficPath::InPlace
         };
         let tally = total.flows.of(Operation::Pull, path);
         tally.rows = total.shards.iter().map(|(_, rows)| rows).sum();

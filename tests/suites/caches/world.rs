@@ -317,9 +317,10 @@ impl World {
 
     fn with<T>(&self, at: ShardAt, work: impl FnOnce(&mut Directory) -> T) -> Result<T, Fault> {
         let (region, directory, _) = &mut self.shards.borrow_mut()[at.shard.0 as usize];
-        match region.epoch == at.epoch {
-            true => Ok(work(directory)),
-            false => Err(Fault::Stale),
+        if region.epoch == at.epoch {
+            Ok(work(directory))
+        } else {
+            Err(Fault::Stale)
         }
     }
 
@@ -435,9 +436,10 @@ impl World {
         }
         let answer = serve(Rc::clone(self), message).await;
         self.step().await;
-        match self.fault(40) {
-            true => Err(Fault::Silent),
-            false => answer,
+        if self.fault(40) {
+            Err(Fault::Silent)
+        } else {
+            answer
         }
     }
 }
@@ -503,9 +505,10 @@ impl Peer for Map {
             let first = piece as usize * PIECE + index % 2 * HALF;
             half.copy_from_slice(&self.regions[shard as usize].memory.borrow()[first..][..HALF]);
         }
-        match self.world.fault(100) {
-            true => Err(Fault::Silent),
-            false => Ok(()),
+        if self.world.fault(100) {
+            Err(Fault::Silent)
+        } else {
+            Ok(())
         }
     }
 }

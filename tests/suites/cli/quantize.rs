@@ -86,9 +86,10 @@ fn released_clients_list_a_quantized_table_and_open_it_from_0_4_0_on() {
         assert!(run("table list", true).contains("live"));
         assert!(run("status", true).contains("live"));
         let pulled = run("pull live --keys 7", minor_version >= 4);
-        match minor_version >= 4 {
-            true => assert_eq!(pulled, dev.mneme().ok("pull live --keys 7").stdout),
-            false => assert!(pulled.contains("cannot decode its rows")),
+        if minor_version >= 4 {
+            assert_eq!(pulled, dev.mneme().ok("pull live --keys 7").stdout)
+        } else {
+            assert!(pulled.contains("cannot decode its rows"))
         }
     }
 }

@@ -118,11 +118,10 @@ fn take_room(red: &Red, name: &str, rng: &mut StdRng) {
     }
     if kind != "dense" {
         let at_once = QUOTA / 3 / (4 * dim.parse::<u64>().unwrap() + 100 + id_bytes as u64);
-        let end = match rng.random() {
-            true => red.fill(name, id_bytes, 0),
-            false => {
-                (red.push(name, id_bytes, PushMode::Assign, 0..at_once)).map_or(0, |()| at_once)
-            }
+        let end = if rng.random() {
+            red.fill(name, id_bytes, 0)
+        } else {
+            (red.push(name, id_bytes, PushMode::Assign, 0..at_once)).map_or(0, |()| at_once)
         };
         if rng.random() {
             (red.push(name, id_bytes, PushMode::Delete, end / 20..end)).unwrap();

@@ -33,9 +33,10 @@ fn each_level_allows_its_commands() {
         assert_eq!(listed.as_array().unwrap().len(), allowed.min(1));
         for (at, command) in commands.iter().enumerate() {
             let line = command.replace("LEVEL", level);
-            match at < allowed {
-                true => ann.ok(&line),
-                false => ann.refused(1, &line, &["repository 'shared'"]),
+            if at < allowed {
+                ann.ok(&line)
+            } else {
+                ann.refused(1, &line, &["repository 'shared'"])
             };
         }
     }

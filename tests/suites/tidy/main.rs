@@ -318,7 +318,9 @@ fn every_crate_states_its_bounds() {
     // `host` only passes calls on, and `macros` runs in the compiler.
     let none = |name: &String| {
         !["crates/host", "crates/macros"].contains(&name.as_str())
-            && !root().join(name).join("src/limits.rs").is_file()
+            && !["limits.rs", "limits/mod.rs"]
+                .iter()
+                .any(|file| root().join(name).join("src").join(file).is_file())
     };
     report(
         "every crate has a limits.rs",

@@ -142,12 +142,13 @@ fn follow(pending: PendingSnapshot, progress: OnProgress<'_>) -> Result<Created,
             is_cancelled = true;
         }
     }
-    pending
-        .wait()
-        .map_err(|error| match is_cancelled && is_transient(&error, true) {
-            true => SnapshotError::Interrupted,
-            false => error,
-        })
+    pending.wait().map_err(|error| {
+        if is_cancelled && is_transient(&error, true) {
+            SnapshotError::Interrupted
+        } else {
+            error
+        }
+    })
 }
 
 pub(super) fn wait(pause: Duration, progress: OnProgress<'_>) -> Result<(), SnapshotError> {

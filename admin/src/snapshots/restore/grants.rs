@@ -22,9 +22,10 @@ impl Restore {
             let is_renamed = target.spec.full_name() != target.stored.spec.full_name();
             self.grants || target.is_first_fill && !is_renamed && !self.all
         };
-        let backup = match is_admin && (self.grants || targets.iter().any(is_wanted)) {
-            true => read_backup(snapshots, manifest),
-            false => Ok(None),
+        let backup = if is_admin && (self.grants || targets.iter().any(is_wanted)) {
+            read_backup(snapshots, manifest)
+        } else {
+            Ok(None)
         };
         let backup = match backup {
             Ok(Some(backup)) => backup,

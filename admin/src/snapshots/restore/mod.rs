@@ -177,10 +177,12 @@ impl Restore {
             listed_name: as_listed(client, &target.name),
             rows: target.stored.rows(),
             shards: target.spec.shards,
-            state: match target.is_sealed {
-                true if self.version.no_publish => "waiting",
-                true => "sealed",
-                false => "mutable",
+            state: if !target.is_sealed {
+                "mutable"
+            } else if self.version.no_publish {
+                "waiting"
+            } else {
+                "sealed"
             },
             replaced: target.existing.is_some(),
             generation: target.version.as_ref().map(|own| own.generation),

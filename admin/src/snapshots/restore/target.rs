@@ -355,11 +355,13 @@ impl<'a> Target<'a> {
         if let Some(version) = self.version {
             let replaced = version.replaced_line();
             let name = self.spec.full_name();
-            let named = |line: String| match line.contains(&format!("'{}'", self.name))
-                || line.contains(&format!("'{name}'"))
-            {
-                true => line,
-                false => format!("table '{name}': {line}"),
+            let named = |line: String| {
+                if line.contains(&format!("'{}'", self.name)) || line.contains(&format!("'{name}'"))
+                {
+                    line
+                } else {
+                    format!("table '{name}': {line}")
+                }
             };
             self.warnings
                 .extend(version.warnings.into_iter().chain(replaced).map(named));
@@ -510,9 +512,10 @@ impl<'a> Target<'a> {
             }
         };
         if self.is_emptied() {
-            let mut options = match self.gives_optimizer_to(&table.spec()) {
-                true => self.spec.optimizer.to_set(),
-                false => self.learning_rate(),
+            let mut options = if self.gives_optimizer_to(&table.spec()) {
+                self.spec.optimizer.to_set()
+            } else {
+                self.learning_rate()
             };
             options.push(option(TableOptions::ROW_SEED, self.stored.row_seed));
             client.set_table(name, &options)?;

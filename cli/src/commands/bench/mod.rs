@@ -203,9 +203,10 @@ pub fn run(args: &BenchArgs, session: &Session) -> anyhow::Result<()> {
     let job = Job {
         settings,
         table: load.name.clone(),
-        work: match pushes {
-            true => Work::push_to(&spec),
-            false => Work::Pull,
+        work: if pushes {
+            Work::push_to(&spec)
+        } else {
+            Work::Pull
         },
         batch: load.batch as usize,
         threads: load.threads as usize,

@@ -28,9 +28,10 @@ pub(super) fn try_node() -> Vec<Finding> {
         return vec![Finding::ok("system-calls", "a node can store rows here")];
     }
     let findings = lacks.into_iter().map(|lack| {
-        let summary = match lack.is_fatal {
-            true => "a node refuses to start",
-            false => "a node is restricted",
+        let summary = if lack.is_fatal {
+            "a node refuses to start"
+        } else {
+            "a node is restricted"
         };
         Finding::ok(lack.check, summary).warn(lack.why, lack.remedy)
     });

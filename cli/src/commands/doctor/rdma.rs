@@ -103,10 +103,10 @@ fn describe(port: &PortFacts, role: &str, gid: Option<(u8, &str)>) -> Finding {
         count(limits.pairs_max.into()),
         limits.reads_max
     ));
-    let finding = match limits.takes_frames() {
-        true => finding,
-        false => finding
-            .detail("no shared receive queue (max_srq): READs only, and pushes take TCP or QUIC"),
+    let finding = if limits.takes_frames() {
+        finding
+    } else {
+        finding.detail("no shared receive queue (max_srq): READs only, and pushes take TCP or QUIC")
     };
     port.gids.iter().fold(finding, |finding, entry| match gid {
         Some((index, why)) if index == entry.index => {

@@ -35,9 +35,12 @@ pub fn run(args: &RecoverArgs, session: &Session) -> anyhow::Result<()> {
     let mut recovery = Recovery::run(&table, false, deadline)?;
     let shards = of(recovery.shards() as u64, "shard");
     if recovery.shards() == 0 {
-        session.print(&recovery, || match recovery.dead_nodes().is_empty() {
-            true => format!("table '{name}' has no lost or damaged shard"),
-            false => format!("table '{name}' has no lost or damaged shard on live nodes"),
+        session.print(&recovery, || {
+            if recovery.dead_nodes().is_empty() {
+                format!("table '{name}' has no lost or damaged shard")
+            } else {
+                format!("table '{name}' has no lost or damaged shard on live nodes")
+            }
         })?;
     } else if !args.accept_loss {
         session.print(&recovery, || recovery.text())?;

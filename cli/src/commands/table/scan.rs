@@ -43,12 +43,13 @@ struct ScannedRow<'a> {
 /// The table does not exist or is not served, or a node does not answer.
 pub fn run(args: &ScanArgs, session: &Session) -> anyhow::Result<()> {
     let (client, table) = session.table(&args.name)?;
-    let mut scan = match args.partial {
-        true => table.scan_partial(session.deadline)?,
-        false => match missing_line(&table.spec(), &missing_shards(&table, false)?) {
+    let mut scan = if args.partial {
+        table.scan_partial(session.deadline)?
+    } else {
+        match missing_line(&table.spec(), &missing_shards(&table, false)?) {
             Some(line) => bail!(line),
             None => table.scan(session.deadline)?,
-        },
+        }
     };
     let mut left = args.limit;
     let mut pieces = Vec::new();

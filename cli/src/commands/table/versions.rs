@@ -43,9 +43,10 @@ pub(super) fn rollback(args: &RollbackArgs, session: &Session) -> anyhow::Result
     let deadline = session.step_deadline();
     let (client, table) = session.table(name)?;
     let published = table.map().generation;
-    let generation = match args.to_mutable {
-        true => table.rollback_to_mutable(deadline).map(|_| 0)?,
-        false => table.rollback(deadline)?.0,
+    let generation = if args.to_mutable {
+        table.rollback_to_mutable(deadline).map(|_| 0)?
+    } else {
+        table.rollback(deadline)?.0
     };
     let full = table.spec().full_name();
     client.close();

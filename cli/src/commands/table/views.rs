@@ -57,9 +57,12 @@ pub(super) fn list(args: &ViewsArgs, session: &Session) -> anyhow::Result<()> {
         "rows",
     ];
     let listed = session.listed(&args.name)?;
-    let text = || match views.is_empty() {
-        true => format!("table '{listed}' has no views"),
-        false => columns(&header, views.iter().map(line)),
+    let text = || {
+        if views.is_empty() {
+            format!("table '{listed}' has no views")
+        } else {
+            columns(&header, views.iter().map(line))
+        }
     };
     session.print(&json!({ "views": views }), text)
 }

@@ -147,13 +147,14 @@ impl Coalescer {
         awaited: Option<&mut Awaited>,
     ) -> Admission {
         let items_max = u64::from(BATCH_ITEMS_MAX);
-        let most = match self.is_private {
-            true => [items_max, u64::MAX, BATCH_BYTES],
-            false => [
+        let most = if self.is_private {
+            [items_max, u64::MAX, BATCH_BYTES]
+        } else {
+            [
                 items_max,
                 COALESCED_FRAME_KEYS as u64,
                 COALESCED_FRAME_BYTES,
-            ],
+            ]
         };
         let size = [requests.items.len() as u64, requests.rows, requests.bytes];
         let mut frames = lock(&self.frames);

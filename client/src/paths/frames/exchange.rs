@@ -205,9 +205,10 @@ impl Begun {
             Exchanged::Refused(why) if why.retry_after().is_none() => {}
             _ => exchanged = first.await.map_or(exchanged, |own| self.answered(own)),
         }
-        match send.only_pulls() {
-            true => exchanged,
-            false => of_repeated(send.kind, exchanged, lost),
+        if send.only_pulls() {
+            exchanged
+        } else {
+            of_repeated(send.kind, exchanged, lost)
         }
     }
 

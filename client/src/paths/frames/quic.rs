@@ -133,9 +133,10 @@ impl QuicNode {
 
     /// The fault of a request whose deadline has passed after it has `waited` this long.
     pub(crate) fn why_late(&self, waited: Duration) -> NodeFault {
-        match self.is_connected() {
-            true => NodeFault::Deadline("the answer"),
-            false => fault_of(self.links[0].still_dialling(waited)),
+        if self.is_connected() {
+            NodeFault::Deadline("the answer")
+        } else {
+            fault_of(self.links[0].still_dialling(waited))
         }
     }
 

@@ -140,14 +140,16 @@ impl NodeLink {
     /// Estimates the cost of a frame of this size over the local socket and over QUIC.
     pub(crate) fn estimate_frames(&self, rows: u64, bytes: u64) -> [PathEstimate; 2] {
         let us = |us: u32| u64::from(us) * 1000;
-        let dial_ns = match self.quic.is_connected() {
-            true => 0,
-            false => us(self.route.cost.setup_us),
+        let dial_ns = if self.quic.is_connected() {
+            0
+        } else {
+            us(self.route.cost.setup_us)
         };
-        let socket_ns = match self.local.is_connected() {
-            true => 0,
+        let socket_ns = if self.local.is_connected() {
+            0
+        } else {
             // The socket's name and authentication ticket must first be requested over QUIC.
-            false => us(SOCKET_COST.setup_us) + dial_ns,
+            us(SOCKET_COST.setup_us) + dial_ns
         };
         [
             PathEstimate {
@@ -170,9 +172,10 @@ impl NodeLink {
     /// The expected time of a frame over QUIC, or over TCP if that is open and faster.
     pub(super) fn network_ns(&self, rows: u64, bytes: u64) -> u64 {
         let quic_ns = self.quic_ns(rows, bytes);
-        match self.tcp.path.is_open() {
-            true => quic_ns.min(self.tcp.expect_ns(rows, bytes)),
-            false => quic_ns,
+        if self.tcp.path.is_open() {
+            quic_ns.min(self.tcp.expect_ns(rows, bytes))
+        } else {
+            quic_ns
         }
     }
 

@@ -165,9 +165,10 @@ impl<P: Pair> Rail<P> {
             }
             _ => return Err(unexpected()),
         };
-        let pairs = match [own.len(), threads].contains(&peers.len()) {
-            true => connect(own, peers).await,
-            false => Err(unexpected()),
+        let pairs = if [own.len(), threads].contains(&peers.len()) {
+            connect(own, peers).await
+        } else {
+            Err(unexpected())
         };
         if pairs.is_err() {
             // If this request is lost, the node drops the session once it is not renewed.

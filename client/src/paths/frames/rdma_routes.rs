@@ -51,15 +51,16 @@ impl Ports {
         let adapter = to.adapter().clone();
         let own = in_device(move || adapter.usable()).await?;
         let wire_version = to.link(to.choose_endpoint(), soon()).await?.version();
-        let offers = match wire_version >= WIRE_WITH_PORTS {
-            false => None,
-            true => match ask(to, RdmaRequest::Ports, soon()).await? {
+        let offers = if wire_version >= WIRE_WITH_PORTS {
+            match ask(to, RdmaRequest::Ports, soon()).await? {
                 RdmaResponse::Ports(offers) => Some(offers),
                 RdmaResponse::Unavailable { why } => {
                     return Err(no_path(format!("at the node: {why}")));
                 }
                 _ => return Err(unexpected()),
-            },
+            }
+        } else {
+            None
         };
         Ok(Self {
             own,

@@ -18,9 +18,10 @@ pub(super) fn of_repeated(kind: FrameKind, repeated: Exchanged, lost: NodeFault)
     match repeated {
         Exchanged::Answered(body) => {
             let body = body.into_contiguous();
-            match is_accepted(&body) {
-                true => Exchanged::Answered(body.into()),
-                false => Exchanged::InDoubt(lost),
+            if is_accepted(&body) {
+                Exchanged::Answered(body.into())
+            } else {
+                Exchanged::InDoubt(lost)
             }
         }
         Exchanged::Refused(_) => Exchanged::InDoubt(lost),

@@ -82,9 +82,10 @@ impl MappedTable {
         let has_new_shards = !fresh.is_empty();
         self.install(router, nodes, fresh, is_partial);
         // Shards that have no memory yet are requested again, with growing pauses.
-        match has_new_shards || !is_partial {
-            true => self.breaker.worked(),
-            false => self.breaker.failed(now_ns()),
+        if has_new_shards || !is_partial {
+            self.breaker.worked()
+        } else {
+            self.breaker.failed(now_ns())
         }
     }
 

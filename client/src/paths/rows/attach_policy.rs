@@ -144,9 +144,10 @@ impl MappedTable {
             return AttachDecision::Skip;
         }
         self.breaker.probe(now_ns());
-        match ways[0].is_worth_waiting(deadline.saturating_duration_since(clock::now()), &ways[1]) {
-            true => AttachDecision::Wait(deadline),
-            false => AttachDecision::InBackground,
+        if ways[0].is_worth_waiting(deadline.saturating_duration_since(clock::now()), &ways[1]) {
+            AttachDecision::Wait(deadline)
+        } else {
+            AttachDecision::InBackground
         }
     }
 }

@@ -221,9 +221,10 @@ impl Dispatcher {
         let is_paid = *cx.is_paid.get_or_init(|| cx.budget.spend(cx.now));
         let state = self.part_mut(number);
         let pause = state.backoff.pause(is_paid, cx.chance);
-        let at = match state.is_voiding {
-            true => cx.now + pause,
-            false => retry_at(cx.now, pause, state.deadline),
+        let at = if state.is_voiding {
+            cx.now + pause
+        } else {
+            retry_at(cx.now, pause, state.deadline)
         };
         state.stage = Stage::Delayed(at);
         self.delayed.insert((at, number));

@@ -104,11 +104,11 @@ impl Dispatcher {
         let mut from = (0, false, 0);
         while let Some(&entry) = self.nodes[&node].queue.range(from..).next() {
             let (shard, _, number) = entry;
-            let admission = match self.is_at(number, Stage::Queued) {
-                true => self
-                    .check_node(shard)
-                    .map(|()| self.admit(number, &mut batch, cx)),
-                false => Ok(Admission::Sent),
+            let admission = if self.is_at(number, Stage::Queued) {
+                self.check_node(shard)
+                    .map(|()| self.admit(number, &mut batch, cx))
+            } else {
+                Ok(Admission::Sent)
             };
             match admission {
                 Ok(Admission::NodeIsBusy) => break,

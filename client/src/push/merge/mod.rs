@@ -280,9 +280,10 @@ fn check_mode(spec: &TableSpec, mode: PushMode, step: u64) -> Result<(), Refusal
             refused("the table has no optimizer: give it one with `table set --optimizer`".into())
         }
         PushMode::Gradient if spec.optimizer.wants_step() && step == 0 => {
-            let by = match spec.optimizer.catches_up() {
-                true => "catch_up",
-                false => "caller",
+            let by = if spec.optimizer.catches_up() {
+                "catch_up"
+            } else {
+                "caller"
             };
             refused(format!(
                 "the table's optimizer has step={by}: give the step's number (`--step N`), from 1"

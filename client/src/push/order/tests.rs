@@ -193,10 +193,11 @@ proptest! {
                 Step::Push(keys) => {
                     let (number, waits) = push(&mut queue, &keys);
                     world.keys.insert(number, keys);
-                    match waits {
-                        true => world.waiting.push(number),
-                        false => world.send(vec![vec![number]]),
-                    }
+                    if waits {
+world.waiting.push(number)
+} else {
+world.send(vec![vec![number]])
+}
                 }
                 Step::Answer(pick, applied) if !world.sent.is_empty() => {
                     let pick = pick % world.sent.len();

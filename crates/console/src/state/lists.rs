@@ -225,9 +225,10 @@ impl Table {
 
 /// How a table is named to a viewer.
 pub(crate) fn table_label(tenant: &str, name: &str, viewer: &Viewer) -> String {
-    match tenant == viewer.tenant {
-        true => name.into(),
-        false => format!("{tenant}/{name}"),
+    if tenant == viewer.tenant {
+        name.into()
+    } else {
+        format!("{tenant}/{name}")
     }
 }
 

@@ -137,21 +137,22 @@ fn of_processes(now: &Overview, found: &mut Found) {
     if let Some(dead) = nodes(now, |node| node.state == "dead") {
         let has_shards = nodes(now, |node| node.state == "dead" && node.shards > 0).is_some();
         let name = dead.argument();
-        let (severity, remedy) = match has_shards {
-            true => (
+        let (severity, remedy) = if has_shards {
+            (
                 Severity::Critical,
                 format!(
                     "Start the process again, or check its network. If it is gone for ever, `mneme \
                      node drain {name}` makes its copies again at once."
                 ),
-            ),
-            false => (
+            )
+        } else {
+            (
                 Severity::Warning,
                 format!(
                     "No shard is listed there any more. Start the process again, or forget it \
                      with `mneme node remove {name}`."
                 ),
-            ),
+            )
         };
         found.add(severity, dead.says("is dead", "are dead"), remedy);
     }

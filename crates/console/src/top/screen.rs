@@ -160,9 +160,10 @@ fn problems(now: &Overview) -> Vec<Line<'static>> {
             plain(&problem.remedy).into_owned().into(),
         ])
     };
-    match now.problems.is_empty() && now.time_ms != 0 {
-        true => vec!["Nothing is wrong.".green().into()],
-        false => now.problems.iter().map(line).collect(),
+    if now.problems.is_empty() && now.time_ms != 0 {
+        vec!["Nothing is wrong.".green().into()]
+    } else {
+        now.problems.iter().map(line).collect()
     }
 }
 
@@ -240,9 +241,10 @@ impl Screen {
                 .map_or_else(|| entry.rates.cells(), CacheLine::cells);
             let figures = cells.into_iter().chain([memory]).collect();
             let row = row(entry.name, &entry.state, figures);
-            row.style(match entry.is_troubled {
-                true => Style::new().red(),
-                false => Style::new(),
+            row.style(if entry.is_troubled {
+                Style::new().red()
+            } else {
+                Style::new()
             })
         };
         let titles = match LISTS[self.list] {

@@ -128,9 +128,10 @@ impl Console {
         let address = listener.local_addr()?;
         let secrets = Arc::new(Secrets::new(token, address.port(), tls.is_some()));
         let scheme = if tls.is_some() { "https" } else { "http" };
-        let host = match address.ip().is_unspecified() {
-            true => format!("localhost:{}", address.port()),
-            false => address.to_string(),
+        let host = if address.ip().is_unspecified() {
+            format!("localhost:{}", address.port())
+        } else {
+            address.to_string()
         };
         let url = format!("{scheme}://{host}/?token={}", secrets.token());
         let monitor = Monitor::start(settings.client, settings.on_demand)?;

@@ -191,9 +191,10 @@ fn by_position(fields: &[Field], free: &[usize]) -> Result<Option<usize>, String
 
 /// The error message for a leading integer column, which could hold either ids or values.
 pub(super) fn may_hold_keys(name: &str) -> String {
-    let argument = match name.contains(' ') {
-        true => format!("'{name}'"),
-        false => name.to_owned(),
+    let argument = if name.contains(' ') {
+        format!("'{name}'")
+    } else {
+        name.to_owned()
     };
     format!("column '{name}' may hold its keys: say --keys {argument}, or --no-keys")
 }

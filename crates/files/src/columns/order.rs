@@ -24,12 +24,13 @@ pub(super) fn element_names(fields: &[Field], chosen: &[usize]) -> Vec<String> {
         let both = numbered(pair[0]).zip(numbered(pair[1]));
         both.is_some_and(|(first, second)| first.0 == second.0 && first.1 < second.1)
     };
-    match are_elements(fields, chosen) && !chosen.windows(2).all(continues) {
-        true => chosen
+    if are_elements(fields, chosen) && !chosen.windows(2).all(continues) {
+        chosen
             .iter()
             .map(|at| recorded(&fields[*at].name))
-            .collect(),
-        false => Vec::new(),
+            .collect()
+    } else {
+        Vec::new()
     }
 }
 

@@ -249,9 +249,12 @@ impl<'a> Table<'a> {
     fn keys(&self, at: usize, bad: &mut BadRows) -> Result<(Spool, bool), FileError> {
         let name = &self.fields[at].name;
         let rows = self.file.rows;
-        let fits = |each: u64| match rows.saturating_mul(each) <= self.budget {
-            true => Ok(rows as usize),
-            false => Err(keys::too_many(&self.file, self.budget)),
+        let fits = |each: u64| {
+            if rows.saturating_mul(each) <= self.budget {
+                Ok(rows as usize)
+            } else {
+                Err(keys::too_many(&self.file, self.budget))
+            }
         };
         match (&self.shapes[at], self.index.as_ref().and_then(Index::range)) {
             (Shape::Leaves(leaves), _) => {

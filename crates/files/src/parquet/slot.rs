@@ -131,13 +131,14 @@ impl Slot {
         let text = str::from_utf8(text).map_err(|_| Fault::Bad("is not UTF-8".into()))?;
         let mut numbers = Vec::new();
         cells::push_vector(text, &mut numbers).map_err(Fault::Bad)?;
-        match self.as_double {
-            true => out.extend(
+        if self.as_double {
+            out.extend(
                 numbers
                     .iter()
                     .flat_map(|value| f64::from(*value).to_le_bytes()),
-            ),
-            false => out.extend(numbers.iter().flat_map(|value| value.to_le_bytes())),
+            )
+        } else {
+            out.extend(numbers.iter().flat_map(|value| value.to_le_bytes()))
         }
         Ok(())
     }

@@ -294,9 +294,10 @@ impl Sheet<'_> {
 
 /// Adds the likely cause to the fault of a line.
 fn explain(record: &Record, why: String) -> String {
-    match has_total_label(record) {
-        true => format!("{why}: the line looks like a line of totals, delete it"),
-        false => why,
+    if has_total_label(record) {
+        format!("{why}: the line looks like a line of totals, delete it")
+    } else {
+        why
     }
 }
 
@@ -358,9 +359,10 @@ fn read(
                     let why = format!("has {} numbers, the other rows {dim}", row.len());
                     return Err(sheet.field_error(&record, choice.values[0], &why));
                 }
-                match is_total && sums_up(&row, &sums, number) {
-                    true => Err(format!("line {line} sums up the rows above it")),
-                    false => Ok(()),
+                if is_total && sums_up(&row, &sums, number) {
+                    Err(format!("line {line} sums up the rows above it"))
+                } else {
+                    Ok(())
                 }
             });
         if let Err(why) = parsed {

@@ -28,12 +28,13 @@ fn reader(path: &Path) -> Result<Box<dyn BufRead>, FileError> {
         InputFile::open(path)?; // refuses a Git LFS pointer
     }
     let file = File::open(path).map_err(FileError::io(path))?;
-    let mut reader: Box<dyn BufRead> = match path
+    let mut reader: Box<dyn BufRead> = if path
         .extension()
         .is_some_and(|end| end.eq_ignore_ascii_case("gz"))
     {
-        true => Box::new(BufReader::new(gzip::Gzip::new(file))),
-        false => Box::new(BufReader::new(file)),
+        Box::new(BufReader::new(gzip::Gzip::new(file)))
+    } else {
+        Box::new(BufReader::new(file))
     };
     match reader.fill_buf().map_err(FileError::io(path))? {
         [0xEF, 0xBB, 0xBF, ..] => reader.consume(3),

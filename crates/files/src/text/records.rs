@@ -202,12 +202,13 @@ impl<'a> Records<'a> {
         while self.raw.len() <= RECORD_BYTES_MAX {
             let buffer = self.reader.fill_buf().map_err(FileError::io(self.path))?;
             let after_return = self.raw.len() > start && self.raw.ends_with(b"\r");
-            let count = match after_return {
-                true => usize::from(buffer.starts_with(b"\n")),
-                false => buffer
+            let count = if after_return {
+                usize::from(buffer.starts_with(b"\n"))
+            } else {
+                buffer
                     .iter()
                     .position(|b| matches!(b, b'\n' | b'\r'))
-                    .map_or(buffer.len(), |end| end + 1),
+                    .map_or(buffer.len(), |end| end + 1)
             };
             self.raw.extend_from_slice(&buffer[..count]);
             self.reader.consume(count);

@@ -143,9 +143,10 @@ impl Views {
         };
         // If the region was released or cannot be mapped, the client asks the node for the rows.
         let view = source.header().and_then(|header| {
-            match HeaderSnapshot::of(&header).still_matches(&self.snapshot) {
-                true => grown.map(&source, &header),
-                false => Err(AttachError::State(RegionState::Dead)),
+            if HeaderSnapshot::of(&header).still_matches(&self.snapshot) {
+                grown.map(&source, &header)
+            } else {
+                Err(AttachError::State(RegionState::Dead))
             }
         });
         grown.source = Some(source);

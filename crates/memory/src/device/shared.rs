@@ -140,11 +140,12 @@ impl SharedEntry {
     pub(crate) fn map(&self, window: &Mapping, origin: u64, range: &Range<u64>) -> io::Result<()> {
         let file = &self.device.file;
         let runs = self.record()?.runs;
-        match map_runs(file, &runs, window, origin, range, Access::Read)? {
-            true => Ok(()),
-            false => Err(io::Error::other(
+        if map_runs(file, &runs, window, origin, range, Access::Read)? {
+            Ok(())
+        } else {
+            Err(io::Error::other(
                 "its entry lacks extents that its header names",
-            )),
+            ))
         }
     }
 }

@@ -339,7 +339,10 @@ fn the_format_is_as_recorded() {
         .flat_map(|page| &page[..PAGE_START_BYTES])
         .copied()
         .collect();
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fuzz/corpus/device/pool");
+    let path = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../tests/fuzz/corpus/device/pool"
+    );
     if std::env::var_os("MNEME_BLESS").is_some() {
         std::fs::write(path, &seed).unwrap();
     }

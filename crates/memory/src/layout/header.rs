@@ -97,9 +97,10 @@ pub enum LayoutKind {
 
 impl LayoutKind {
     pub(crate) const fn sealed(keyed: bool) -> Self {
-        match keyed {
-            true => Self::SealedHashed,
-            false => Self::SealedDense,
+        if keyed {
+            Self::SealedHashed
+        } else {
+            Self::SealedDense
         }
     }
 

@@ -189,9 +189,10 @@ impl RowCache {
             for (&position, hit) in positions.iter().zip(&hits) {
                 let at = place(position).1;
                 let row = &mut out[at * self.row_bytes..][..self.row_bytes];
-                match hit.is_some_and(|hit| self.copy(hit, row)) {
-                    true => on_hit(at),
-                    false => misses.push(position),
+                if hit.is_some_and(|hit| self.copy(hit, row)) {
+                    on_hit(at)
+                } else {
+                    misses.push(position)
                 }
             }
         }

@@ -30,9 +30,10 @@ pub(crate) use read::principal_of;
 
 /// The algorithm of new keys. The simulation avoids ECDSA, whose signatures vary in length and
 /// would make the sizes of handshake packets differ between runs.
-const KEY_ALGORITHM: &rcgen::SignatureAlgorithm = match cfg!(mneme_simulation) {
-    false => &rcgen::PKCS_ECDSA_P256_SHA256,
-    true => &rcgen::PKCS_ED25519,
+const KEY_ALGORITHM: &rcgen::SignatureAlgorithm = if cfg!(mneme_simulation) {
+    &rcgen::PKCS_ED25519
+} else {
+    &rcgen::PKCS_ECDSA_P256_SHA256
 };
 
 /// The authority's certificates (several while it is being replaced).

@@ -166,12 +166,13 @@ impl Serving {
 
     /// A dialer's queue, and the runtime for its handshake.
     fn queue_of(&self, incoming: &Incoming) -> (&Queue, &Handle) {
-        match has_hint(incoming) {
-            true => (&self.servers, &self.runtime),
-            false => (
+        if has_hint(incoming) {
+            (&self.servers, &self.runtime)
+        } else {
+            (
                 &self.clients,
                 self.client_runtime.get().unwrap_or(&self.runtime),
-            ),
+            )
         }
     }
 

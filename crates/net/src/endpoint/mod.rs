@@ -333,11 +333,12 @@ impl Endpoint {
         };
         // That takes 45 KiB of stack, and a client's runtime may run on a caller's thread that has
         // 64.
-        let connecting = match identity.principal().role.may_serve() || cfg!(mneme_simulation) {
-            true => connect(),
-            false => spawn_blocking(connect)
+        let connecting = if identity.principal().role.may_serve() || cfg!(mneme_simulation) {
+            connect()
+        } else {
+            spawn_blocking(connect)
                 .await
-                .unwrap_or_else(|e| Err(e.to_string())),
+                .unwrap_or_else(|e| Err(e.to_string()))
         };
         let mut connecting = connecting.map_err(other)?;
 

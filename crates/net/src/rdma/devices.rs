@@ -71,11 +71,10 @@ impl Devices {
         let _closed_without_the_lock = std::mem::replace(&mut *lock(&self.open), open.clone());
         let why = open.first().and_then(|device| device.check_port().err());
         open.retain(|device| device.check_port().is_ok());
-        match open.is_empty() {
-            true => {
-                Err(why.unwrap_or_else(|| RdmaError::Port("devices have all been removed".into())))
-            }
-            false => Ok(open),
+        if open.is_empty() {
+            Err(why.unwrap_or_else(|| RdmaError::Port("devices have all been removed".into())))
+        } else {
+            Ok(open)
         }
     }
 }

@@ -431,16 +431,18 @@ impl ReadPair {
     async fn chain(&self, reads: &[Read], shape: &ReadLayout) -> Option<Block> {
         let port = &*self.port;
         let count = reads.len() as u32;
-        let (blocks, large) = match reads.len() * shape.staged_bytes <= port.small.block_bytes {
-            true => (&port.small, None),
-            false => (
+        let (blocks, large) = if reads.len() * shape.staged_bytes <= port.small.block_bytes {
+            (&port.small, None)
+        } else {
+            (
                 &port.large,
                 self.share.large.clone().acquire_owned().await.ok(),
-            ),
+            )
         };
-        let _bulk = match shape.is_bulk {
-            true => port.bulk.acquire_many(count).await.ok(),
-            false => None,
+        let _bulk = if shape.is_bulk {
+            port.bulk.acquire_many(count).await.ok()
+        } else {
+            None
         };
         let turn = self.share.chains.clone().acquire_owned().await.ok();
         let queue_slots = self

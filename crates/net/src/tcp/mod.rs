@@ -66,12 +66,13 @@ impl TcpMode {
     /// Returns the TCP mode and predicted cost that `pool`'s node advertises; `None` if TCP is off.
     #[must_use]
     pub fn offered(pool: &Medium) -> Option<(Self, PathCost)> {
-        pool.paths
-            .iter()
-            .find_map(|path| match path.tcp_allows_clear()? {
-                true => Some((Self::Clear, path.cost)),
-                false => Some((Self::Tls, path.cost)),
-            })
+        pool.paths.iter().find_map(|path| {
+            if path.tcp_allows_clear()? {
+                Some((Self::Clear, path.cost))
+            } else {
+                Some((Self::Tls, path.cost))
+            }
+        })
     }
 }
 

@@ -96,9 +96,10 @@ impl FrameStream {
         };
         let mut left: usize = parts.iter().map(Bytes::len).sum();
         let mut source = Parts(&[], parts.iter());
-        let per_send = match left > 2 * TCP_RECORDS_PER_LARGE_SEND * CONTENT_BYTES_MAX {
-            true => TCP_RECORDS_PER_LARGE_SEND,
-            false => TCP_RECORDS_PER_SEND,
+        let per_send = if left > 2 * TCP_RECORDS_PER_LARGE_SEND * CONTENT_BYTES_MAX {
+            TCP_RECORDS_PER_LARGE_SEND
+        } else {
+            TCP_RECORDS_PER_SEND
         };
         let mut buffer = self.buffers.take_at_least(per_send * RECORD_BYTES_MAX);
         while left > 0 {
@@ -129,9 +130,10 @@ impl FrameStream {
         }
         for piece in pieces::split(parts, TCP_RECORDS_PER_SEND * CONTENT_BYTES_MAX) {
             pace(piece.iter().map(Bytes::len).sum()).await;
-            match self.is_encrypted() {
-                true => self.send(&piece).await?,
-                false => send_clear(&mut self.socket, &piece[0], &piece[1..]).await?,
+            if self.is_encrypted() {
+                self.send(&piece).await?
+            } else {
+                send_clear(&mut self.socket, &piece[0], &piece[1..]).await?
             }
         }
         Ok(())

@@ -42,9 +42,10 @@ pub(super) struct Modes {
 impl Modes {
     pub(super) fn of(root: &Path) -> io::Result<Self> {
         let mode = fs::metadata(root)?.mode();
-        let (file, folder) = match is_shared(mode) {
-            true => (SHARED_FILE, PRIVATE_FOLDER | (mode & SHARED_FOLDER)),
-            false => (PRIVATE_FILE, PRIVATE_FOLDER),
+        let (file, folder) = if is_shared(mode) {
+            (SHARED_FILE, PRIVATE_FOLDER | (mode & SHARED_FOLDER))
+        } else {
+            (PRIVATE_FILE, PRIVATE_FOLDER)
         };
         Ok(Self { file, folder })
     }

@@ -26,9 +26,10 @@ fn before(step: Step, path: &Path) -> io::Result<()> {
     let number = STEPS.with_borrow(Vec::len);
     let (first, is_crash) = FAULT.get();
     STEPS.with_borrow_mut(|steps| steps.push((step, end)));
-    match number == first || is_crash && number > first {
-        true => Err(Errno::NOSPC.into()),
-        false => Ok(()),
+    if number == first || is_crash && number > first {
+        Err(Errno::NOSPC.into())
+    } else {
+        Ok(())
     }
 }
 

@@ -170,9 +170,10 @@ impl FloatFormat {
         let magnitude = bits & ((1 << (self.exponent + self.mantissa)) - 1);
         let shift = F32_MANTISSA - self.mantissa;
         if magnitude >= self.overflow() {
-            let payload = match self.infinity {
-                true => (magnitude & ((1 << self.mantissa) - 1)) << shift,
-                false => 1 << (F32_MANTISSA - 1),
+            let payload = if self.infinity {
+                (magnitude & ((1 << self.mantissa) - 1)) << shift
+            } else {
+                1 << (F32_MANTISSA - 1)
             };
             return sign | F32_INFINITY | payload;
         }

@@ -72,17 +72,19 @@ impl FloatFormat {
         // An integer times a power of two: both the conversion and the product are exact.
         let smallest = f32::from_bits((rebias + 1 - self.mantissa) << F32_MANTISSA);
         let subnormal = (magnitude as i32 as f32 * smallest).to_bits();
-        let payload = match self.infinity {
-            true => shifted,
-            false => 1 << (F32_MANTISSA - 1),
+        let payload = if self.infinity {
+            shifted
+        } else {
+            1 << (F32_MANTISSA - 1)
         };
         let finite = match magnitude >> self.mantissa {
             0 => subnormal,
             _ => normal,
         };
-        let widened = match magnitude < self.overflow() {
-            true => finite,
-            false => F32_INFINITY | payload,
+        let widened = if magnitude < self.overflow() {
+            finite
+        } else {
+            F32_INFINITY | payload
         };
         f32::from_bits(sign | widened)
     }

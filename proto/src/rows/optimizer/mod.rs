@@ -192,12 +192,13 @@ fn join(momentum: f64, catches_up: bool) -> f64 {
 
 fn set_momentum(to: &mut f64, momentum: f64, catches_up: bool) -> Result<(), SchemaError> {
     *to = join(momentum, catches_up);
-    match split(*to).1 == catches_up {
-        true => Ok(()),
-        false => Err(SchemaError::new(
+    if split(*to).1 == catches_up {
+        Ok(())
+    } else {
+        Err(SchemaError::new(
             "step",
             format!("catch_up needs a momentum or a beta1 of at least {CATCH_UP_MOMENTUM_MIN}"),
-        )),
+        ))
     }
 }
 
@@ -409,9 +410,10 @@ impl Optimizer {
         match self.field(name) {
             None => {
                 let known: Vec<&str> = known.into_iter().map(|(name, _)| name).collect();
-                refused(match known.is_empty() {
-                    true => format!("{word} has no such option, nor any other"),
-                    false => format!("{word} has no such option; it has: {}", known.join(", ")),
+                refused(if known.is_empty() {
+                    format!("{word} has no such option, nor any other")
+                } else {
+                    format!("{word} has no such option; it has: {}", known.join(", "))
                 })
             }
             Some(Field::Number(to)) => match value.parse() {

@@ -102,9 +102,10 @@ impl FakeDisk {
         let (mut state, path) = (self.state(), path.as_ref());
         state.calls.push(format!("{what} {}", path.display()));
         let is_refused = state.fails_removals && what == "remove";
-        match is_refused || state.failing.contains(&(state.calls.len() - 1)) {
-            true => Err(LogError::file(path, io::Error::other(what.to_owned()))),
-            false => Ok(state),
+        if is_refused || state.failing.contains(&(state.calls.len() - 1)) {
+            Err(LogError::file(path, io::Error::other(what.to_owned())))
+        } else {
+            Ok(state)
         }
     }
 

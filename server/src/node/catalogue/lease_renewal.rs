@@ -76,9 +76,12 @@ fn keep_only(table: &Table, kept: &[AssignedShard]) -> Option<Table> {
                 local.role = ShardRole::Backup(None);
             }
             if let Some(rows) = &local.mutable {
-                rows.change(|core| match is_backup {
-                    true => core.follow(local.epoch),
-                    false => core.enter_alone(local.epoch),
+                rows.change(|core| {
+                    if is_backup {
+                        core.follow(local.epoch)
+                    } else {
+                        core.enter_alone(local.epoch)
+                    }
                 });
             }
             continue;

@@ -149,9 +149,10 @@ impl CatalogueConnection {
     /// The name for `peer` in the grant that a permission error suggests. It omits the tenant at
     /// cluster version 1, which accepts no tenant-qualified names.
     pub(super) fn grantee_of(&self, peer: &Certificate) -> String {
-        match self.has_second_version() {
-            true => peer.qualified().name,
-            false => peer.principal.name.clone(),
+        if self.has_second_version() {
+            peer.qualified().name
+        } else {
+            peer.principal.name.clone()
         }
     }
 

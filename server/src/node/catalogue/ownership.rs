@@ -116,9 +116,10 @@ impl Ownership {
             Ok(()) => MAJORITY_WAIT,
             Err(_) => CATALOGUE_DEADLINE,
         };
-        let found = match self.has_tables {
-            true => find_majority(catalogue, patience).await?,
-            false => Some(wait_for_catalogue(catalogue).await?),
+        let found = if self.has_tables {
+            find_majority(catalogue, patience).await?
+        } else {
+            Some(wait_for_catalogue(catalogue).await?)
         };
         match found {
             Some(found) if found.cluster == last.cluster => {

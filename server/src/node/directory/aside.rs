@@ -63,13 +63,15 @@ impl DataDir {
         let is_log = from == self.root.join("wal");
         for (name, from) in entries(from)? {
             let file = to.join(&name);
-            let copied = match from.is_dir() {
-                _ if ["aside", "lock", "lost+found"].contains(&name.as_str()) => continue,
-                true => Ok(self.copy_folder(&from, &file)?),
-                false if is_log && !name.ends_with(".checkpoint") => {
-                    fs::copy(&from, &file).and_then(|_| disk::sync_all(&File::open(&file)?))
-                }
-                false => fs::hard_link(&from, &file),
+            if ["aside", "lock", "lost+found"].contains(&name.as_str()) {
+                continue;
+            }
+            let copied = if from.is_dir() {
+                Ok(self.copy_folder(&from, &file)?)
+            } else if is_log && !name.ends_with(".checkpoint") {
+                fs::copy(&from, &file).and_then(|_| disk::sync_all(&File::open(&file)?))
+            } else {
+                fs::hard_link(&from, &file)
             };
             // The log may have removed a file meanwhile.
             if let Some(error) = copied.err().filter(|e| e.kind() != io::ErrorKind::NotFound) {

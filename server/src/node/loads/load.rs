@@ -68,9 +68,12 @@ impl Loads {
             .await;
         let build = |(shard, spec)| {
             // Populating and writing beside the arriving frames would hold up pulls on this core.
-            let builder = yielding::scope(|| match yielding::shares_core() {
-                true => maker.builder(&spec),
-                false => maker.builder_for_load(&spec, folder.as_deref()),
+            let builder = yielding::scope(|| {
+                if yielding::shares_core() {
+                    maker.builder(&spec)
+                } else {
+                    maker.builder_for_load(&spec, folder.as_deref())
+                }
             });
             builder.map(|builder| (shard, Mutex::new(Some(builder))))
         };

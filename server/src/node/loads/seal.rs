@@ -45,9 +45,10 @@ impl Loads {
     ) -> Result<NodeResponse, Refusal> {
         let table = self.local_copies.table(table).await?;
         if let Some(again) = self.finished_replicas(&table, generation).await {
-            return match self.open.renew_seal((table.id, generation), now_ms()) {
-                true => Ok(NodeResponse::Sealed(again)),
-                false => Err(conflict(generation, FINISHED)),
+            return if self.open.renew_seal((table.id, generation), now_ms()) {
+                Ok(NodeResponse::Sealed(again))
+            } else {
+                Err(conflict(generation, FINISHED))
             };
         }
         self.catalogue.check_allocates()?;
@@ -81,9 +82,10 @@ impl Loads {
             Ok((index, shard, spec.keyed, builder))
         };
         let copy = |(index, shard, keyed, mut builder): (_, &Arc<MutableShard>, _, _)| {
-            match keyed && table.is_replicated {
-                true => copy_rows_by_key(shard, table.rules.row_bytes, &mut builder)?,
-                false => copy_rows(shard, keyed, &mut builder)?,
+            if keyed && table.is_replicated {
+                copy_rows_by_key(shard, table.rules.row_bytes, &mut builder)?
+            } else {
+                copy_rows(shard, keyed, &mut builder)?
             }
             let sealed = builder.finish().map_err(|error| seal_refused(&error))?;
             Ok((index, Arc::new(sealed)))

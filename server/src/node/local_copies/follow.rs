@@ -332,9 +332,10 @@ impl LocalCopies {
         if held.record.as_ref().is_some_and(is_stored) {
             return Ok(());
         }
-        let written = match self.engine.disk_health.borrow().hangs() {
-            true => Err(DataError::record(directory.root(), "its disk hangs")),
-            false => Ok(()),
+        let written = if self.engine.disk_health.borrow().hangs() {
+            Err(DataError::record(directory.root(), "its disk hangs"))
+        } else {
+            Ok(())
         };
         // Store the catalogue's history first, so that no record on disk is newer than it.
         let written = written.and_then(|()| self.catalogue.follower.store());

@@ -72,9 +72,10 @@ impl LocalCopies {
             .await;
         self.recovering.emptied().await;
         let epoch = table.places[shard.0 as usize].epoch;
-        let ended = match table.is_sealed() {
-            true => self.join_sealed(&table, shard, epoch).await.map(Some),
-            false => self.join_mutable(&table, shard, epoch).await.map(|()| None),
+        let ended = if table.is_sealed() {
+            self.join_sealed(&table, shard, epoch).await.map(Some)
+        } else {
+            self.join_mutable(&table, shard, epoch).await.map(|()| None)
         };
         let failed = |refusal: Refusal| Some(MoveEnd::Failed(refusal.to_string()));
         if let Some(end) = ended.unwrap_or_else(failed) {

@@ -94,9 +94,10 @@ impl LocalCopies {
                 _ => checkpoint = checkpoint.or(self.awaited_checkpoint(held, index)),
             }
         }
-        match missing.is_empty() {
-            true => checkpoint.map(Work::Checkpoint),
-            false => Some(Work::Make(missing)),
+        if missing.is_empty() {
+            checkpoint.map(Work::Checkpoint)
+        } else {
+            Some(Work::Make(missing))
         }
     }
 
@@ -142,9 +143,10 @@ impl LocalCopies {
             let bytes = rows * (rules.row_bytes + rules.state_bytes) as u64;
             let had_rows = (self.engine.tables.get(table.id)).is_some_and(|t| t.is_mutable());
             // Ample room may be in a slower pool than the one that the old rows occupy.
-            match had_rows && storage.pools.choice(table.spec.tier).count() > 1 {
-                true => storage.until_released().await,
-                false => storage.wait_for_memory(table, bytes).await,
+            if had_rows && storage.pools.choice(table.spec.tier).count() > 1 {
+                storage.until_released().await
+            } else {
+                storage.wait_for_memory(table, bytes).await
             }
         }
         let held = self.lock_table(table.id).await;

@@ -129,13 +129,17 @@ impl Sender {
             // Copying pauses for pushes, except in a repair. A repair also triggers no such pauses,
             // because they would never end.
             let gives_way = has_joiner && !self.is_repairing();
-            let due = match gives_way {
-                true => pacer.after_pause(copy_at),
-                false => copy_at,
+            let due = if gives_way {
+                pacer.after_pause(copy_at)
+            } else {
+                copy_at
             };
-            let piece_bytes = (began >= due).then(|| match gives_way && pacer.has_paused(began) {
-                true => pacer.piece_bytes().min(COPY_PIECE_BYTES_BESIDE_PUSHES),
-                false => pacer.piece_bytes(),
+            let piece_bytes = (began >= due).then(|| {
+                if gives_way && pacer.has_paused(began) {
+                    pacer.piece_bytes().min(COPY_PIECE_BYTES_BESIDE_PUSHES)
+                } else {
+                    pacer.piece_bytes()
+                }
             });
             let message = self.next_message(first, std::mem::take(&mut with_news), piece_bytes);
             has_joiner = message.has_joiner;
@@ -295,9 +299,10 @@ impl Sender {
             let header = header(self.table, APPENDS, offset, message.len());
             let body = vec![header, message.slice_ref(piece)];
             // The TCP path may deliver twice, which is safe only for a whole message.
-            answer = match piece.len() == message.len() {
-                true => self.shared.links.call_by_tcp(&self.peer, body).await?,
-                false => self.shared.links.call(&self.peer, body).await?,
+            answer = if piece.len() == message.len() {
+                self.shared.links.call_by_tcp(&self.peer, body).await?
+            } else {
+                self.shared.links.call(&self.peer, body).await?
             };
         }
         codec::decode(&answer).map_err(|error| error.to_string())

@@ -111,9 +111,10 @@ impl Scrubber {
                 let began = file.began;
                 let rows = file.rows;
                 let file = ShardFile::Replaced { began, rows };
-                let kind = match held.keeps_replaced() && began == local.began {
-                    true => Kind::Sealed(file),
-                    false => Kind::Removed,
+                let kind = if held.keeps_replaced() && began == local.began {
+                    Kind::Sealed(file)
+                } else {
+                    Kind::Removed
                 };
                 add(kind, local_copies.path_of(id, shard, file));
             }

@@ -294,18 +294,19 @@ impl Scrubber {
                 },
                 version,
             );
-            self.local_copies
-                .catalogue
-                .health
-                .versions(|health| match is_damaged {
-                    true => health.damaged.insert(key),
-                    false => health.damaged.remove(&key),
-                });
+            self.local_copies.catalogue.health.versions(|health| {
+                if is_damaged {
+                    health.damaged.insert(key)
+                } else {
+                    health.damaged.remove(&key)
+                }
+            });
         }
         let files = damaged.entry(table).or_default();
-        match is_damaged {
-            true => files.insert(file.path.clone(), file.clone()).is_some(),
-            false => files.remove(&file.path).is_some(),
+        if is_damaged {
+            files.insert(file.path.clone(), file.clone()).is_some()
+        } else {
+            files.remove(&file.path).is_some()
         }
     }
 

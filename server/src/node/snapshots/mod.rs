@@ -222,9 +222,10 @@ impl Snapshots {
         );
         let caller = peer.qualified().to_string();
         let execute = move || Ok(opened.store.execute(&caller, request)?);
-        match is_long {
-            true => self.read(execute).await,
-            false => spawn_blocking(execute).await.map_err(internal)?,
+        if is_long {
+            self.read(execute).await
+        } else {
+            spawn_blocking(execute).await.map_err(internal)?
         }
     }
 

@@ -194,9 +194,10 @@ impl Restore {
         let keys = rows.len() as u32;
         let value_bytes = rows[0].record.len();
         let rules = &self.table.rules;
-        let assigned = match value_bytes < rules.row_bytes + rules.state_bytes {
-            true => Assigned::Rows,
-            false => Assigned::RowsAndState,
+        let assigned = if value_bytes < rules.row_bytes + rules.state_bytes {
+            Assigned::Rows
+        } else {
+            Assigned::RowsAndState
         };
         let header = PushHeader {
             table: self.table.id.0.into(),

@@ -117,9 +117,10 @@ impl HeldTable {
         let mutable = self.copies.records().iter().filter_map(|(shard, record)| {
             let began = record.began;
             let on_disk = record.journal.is_some() || self.copies.file_of(*shard, began).is_some();
-            match self.copies.state(*shard).loaded().is_some() || on_disk {
-                true => Some((*shard, HeldContents::Rows { began })),
-                false => (!record.touched).then_some((*shard, HeldContents::Untouched)),
+            if self.copies.state(*shard).loaded().is_some() || on_disk {
+                Some((*shard, HeldContents::Rows { began }))
+            } else {
+                (!record.touched).then_some((*shard, HeldContents::Untouched))
             }
         });
         let sealed = self.versions.shards();

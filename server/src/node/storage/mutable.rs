@@ -57,10 +57,12 @@ impl Storage {
         for (index, local) in table.own_shards() {
             let copy = local.began;
             let is_lost = local.lost;
-            let wanted = match table.is_mutable() {
-                true => Wanted::Listed { copy, is_lost },
-                false if held.keeps_replaced() => Wanted::Replaced,
-                false => Wanted::Nothing,
+            let wanted = if table.is_mutable() {
+                Wanted::Listed { copy, is_lost }
+            } else if held.keeps_replaced() {
+                Wanted::Replaced
+            } else {
+                Wanted::Nothing
             };
             self.change(table.id, held, index, Event::Mapped(wanted, local.epoch));
             let Some(rows) = held.copies.state(index).open() else {

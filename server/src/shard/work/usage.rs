@@ -66,9 +66,10 @@ impl Work {
                 && part.payload.len() == part.keys.len() * record
         });
         // An admitted row begins with the pushes that the sketch has counted.
-        let first = match part.is_some_and(|part| rules.filters(part.mode)) {
-            true => rules.retention.admit_after,
-            false => 1,
+        let first = if part.is_some_and(|part| rules.filters(part.mode)) {
+            rules.retention.admit_after
+        } else {
+            1
         };
         for at in 0..self.entry.effects.len() {
             let usage = match restored {

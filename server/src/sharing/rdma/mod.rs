@@ -111,9 +111,10 @@ impl RdmaSharing {
     pub fn open(rdma: &Rdma) -> Self {
         let devices = Devices::open(rdma).and_then(|devices| {
             let domain = devices.all()[0].domain()?;
-            match domain.device().limits().takes_frames() {
-                true => drop(FramePort::new(&domain, &Handle::current(), Duration::ZERO)?),
-                false => drop(ReadTargets::new(domain)?),
+            if domain.device().limits().takes_frames() {
+                drop(FramePort::new(&domain, &Handle::current(), Duration::ZERO)?)
+            } else {
+                drop(ReadTargets::new(domain)?)
             }
             Ok(devices)
         });

@@ -129,9 +129,10 @@ impl Disk {
         let tracked = &self.tracked[&inode];
         let (path, about) = (path_of(&tracked.handle), tracked.handle.metadata()?);
         if about.is_dir() {
-            let names = match dice.random() {
-                true => tracked.names.clone(),
-                false => self.names_in(&path)?,
+            let names = if dice.random() {
+                tracked.names.clone()
+            } else {
+                self.names_in(&path)?
             };
             DirBuilder::new().mode(0o700).create(to)?;
             let mut names = names.into_iter();

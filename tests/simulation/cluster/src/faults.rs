@@ -321,9 +321,10 @@ fn partition(world: &World, node: Rc<Machine>, until: Duration) -> Mend {
     let all = world.machines.iter().map(|(_, machine)| machine.ip);
     for far in all.filter(|ip| !side.contains(ip)) {
         for &near in &side {
-            let heals = match near == user && does_user_heal_last {
-                true => until,
-                false => until - Duration::from_millis(below(healing_ms + 1)),
+            let heals = if near == user && does_user_heal_last {
+                until
+            } else {
+                until - Duration::from_millis(below(healing_ms + 1))
             };
             let link = [((near, far, id), heals), ((far, near, id), heals)];
             world.network.state().cuts.extend(link);

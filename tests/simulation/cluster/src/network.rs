@@ -152,10 +152,12 @@ impl State {
 
     /// Draws the time at which a packet arrives that is sent now.
     pub fn arrival_from(&self, from: IpAddr) -> Duration {
-        let delay_ms = match happens(self.odds.late) {
-            true => below(LATE_MS),
-            false if self.distant.contains(&from) => DISTANT_MS,
-            false => 0,
+        let delay_ms = if happens(self.odds.late) {
+            below(LATE_MS)
+        } else if self.distant.contains(&from) {
+            DISTANT_MS
+        } else {
+            0
         };
         self.now + Duration::from_millis(delay_ms)
     }

@@ -148,9 +148,10 @@ impl State {
             let mut segment = flight.segments.pop_front().expect("no flight is empty");
             if matches!(segment, Segment::Data(_)) && happens(self.odds.broken) {
                 let is_silent = below(2) == 0;
-                ledger.count(match is_silent {
-                    true => "a TCP connection was left half-open",
-                    false => "a TCP connection was reset",
+                ledger.count(if is_silent {
+                    "a TCP connection was left half-open"
+                } else {
+                    "a TCP connection was reset"
                 });
                 self.tcp.ends[end ^ 1].is_silent |= is_silent;
                 self.send_segment(end ^ 1, Segment::Reset);
@@ -186,9 +187,10 @@ impl State {
 
     fn close_end(&mut self, at: usize, discard: bool) {
         let end = &mut self.tcp.ends[at];
-        let last = match discard || !end.received.is_empty() {
-            true => Segment::Reset,
-            false => Segment::Fin,
+        let last = if discard || !end.received.is_empty() {
+            Segment::Reset
+        } else {
+            Segment::Fin
         };
         // Earlier segments may have left the machine, so they still arrive.
         if std::mem::replace(&mut end.phase, Phase::Closed) != Phase::Closed {

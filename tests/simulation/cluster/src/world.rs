@@ -186,9 +186,10 @@ impl Folder {
     fn of(seed: u64) -> io::Result<Self> {
         let cores = std::thread::available_parallelism()?.get() as u64;
         let free = rustix::fs::statvfs("/dev/shm").map_or(0, |disk| disk.f_bavail * disk.f_frsize);
-        let parent = match free > cores * FILE_BYTES {
-            true => "/dev/shm".into(),
-            false => std::env::temp_dir(),
+        let parent = if free > cores * FILE_BYTES {
+            "/dev/shm".into()
+        } else {
+            std::env::temp_dir()
         };
         let digits = PATH_BYTES.saturating_sub(parent.as_os_str().len());
         let path = parent.join(format!("mneme-{seed:0digits$}"));

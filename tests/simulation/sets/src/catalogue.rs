@@ -176,8 +176,8 @@ impl Catalogue {
         serves: bool,
     ) {
         let generation = self.state.node(node).expect("a node").generations_from;
-        let status = match serves {
-            true => ShardStatus::Serving(Descriptor {
+        let status = if serves {
+            ShardStatus::Serving(Descriptor {
                 region: RegionId(generation.0),
                 generation,
                 state: RegionState::Mutable,
@@ -185,8 +185,9 @@ impl Catalogue {
                 rows: 0,
                 bytes: 0,
                 digest: 0,
-            }),
-            false => ShardStatus::Failed("it is out of service".into()),
+            })
+        } else {
+            ShardStatus::Failed("it is out of service".into())
         };
         let report = ShardReport {
             shard: SHARD,

@@ -175,9 +175,10 @@ impl History {
         };
         let is_prepared = plague.is_some_and(Plague::is_prepared);
         network.is_reliable = is_prepared;
-        let durability = match network.rng.random_bool(0.75) || is_prepared {
-            true => Durability::Disk,
-            false => Durability::Memory,
+        let durability = if network.rng.random_bool(0.75) || is_prepared {
+            Durability::Disk
+        } else {
+            Durability::Memory
         };
         let spec = TableSpec {
             shards: 1,
@@ -186,9 +187,10 @@ impl History {
             ..TableSpec::new("t", TableKind::Hashed, RowSchema::single(Dtype::F32, 1))
         };
         let heals = loose.map_or(seed % 2 == 1, Loose::is_about_moves);
-        let copies = match is_prepared {
-            true => 3,
-            false => network.rng.random_range(2 - u64::from(heals)..=3),
+        let copies = if is_prepared {
+            3
+        } else {
+            network.rng.random_range(2 - u64::from(heals)..=3)
         };
         let is_patient = !heals && !is_prepared && network.rng.random();
         let has_scene = copies == 3 && is_patient && network.rng.random_bool(0.25);

@@ -116,9 +116,10 @@ impl Loose {
 }
 
 pub(super) fn recover(world: &World, files: &Files) -> SimulatedCopy {
-    let committed = match world.is(Loose::RecoveryCommitsAll) {
-        true => ALL,
-        false => LogIndex(0),
+    let committed = if world.is(Loose::RecoveryCommitsAll) {
+        ALL
+    } else {
+        LogIndex(0)
     };
     let mut copy = Replica::new(files.read(&world.table, committed));
     copy.recovered_from(files.clone());
@@ -126,9 +127,10 @@ pub(super) fn recover(world: &World, files: &Files) -> SimulatedCopy {
 }
 
 pub(super) fn write_checkpoint(world: &World, files: &Files, copy: &SimulatedCopy) {
-    match world.is(Loose::CheckpointHoldsTail) {
-        true => files.write_checkpoint(&files.read(&world.table, ALL)),
-        false => files.write_checkpoint(copy),
+    if world.is(Loose::CheckpointHoldsTail) {
+        files.write_checkpoint(&files.read(&world.table, ALL))
+    } else {
+        files.write_checkpoint(copy)
     }
 }
 

@@ -97,9 +97,10 @@ impl Network {
         if self.is_cut(from, to) || is_stormy && self.rng.random_bool(0.02) {
             return;
         }
-        let delay_ms = match is_stormy && self.rng.random_bool(0.03) {
-            true => self.rng.random_range(100..4000),
-            false => self.rng.random_range(1..20),
+        let delay_ms = if is_stormy && self.rng.random_bool(0.03) {
+            self.rng.random_range(100..4000)
+        } else {
+            self.rng.random_range(1..20)
         };
         self.deliver_in(delay_ms, from, to, message);
     }

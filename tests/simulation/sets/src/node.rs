@@ -118,14 +118,15 @@ impl Node {
         let pretends = !is_first && world.is(Loose::EmptyCopyCounts);
         let has_rows = self.files.is_some() || pretends;
         let goes_on = self.files.is_some() && world.is(Loose::RestartedPrimaryGoesOn);
-        let registered = match goes_on {
-            true => self.recorded,
-            false => catalogue.register(
+        let registered = if goes_on {
+            self.recorded
+        } else {
+            catalogue.register(
                 world,
                 self.id,
                 self.recorded,
                 has_rows.then_some(self.began),
-            ),
+            )
         };
         let Some(incarnation) = registered else {
             return;
@@ -425,9 +426,10 @@ impl Node {
 impl Process {
     /// Whether the process may answer reads, by frames or in place.
     pub(super) fn is_readable(&self, world: &World) -> bool {
-        let is_open = |copy: &SimulatedCopy| match world.is(Loose::ServesBeforeOpening) {
-            true => copy.is_primary(),
-            false => {
+        let is_open = |copy: &SimulatedCopy| {
+            if world.is(Loose::ServesBeforeOpening) {
+                copy.is_primary()
+            } else {
                 copy.is_serving() || copy.is_moving() && world.is(Loose::ServesWhileHandingOver)
             }
         };

@@ -198,9 +198,10 @@ impl History {
         if let Some(key) = rules.acknowledged.iter().find(|k| value(**k) != Some(1.0)) {
             return Err(format!("I-2: the push to {key} left {:?}", value(*key)));
         }
-        match value(SHARED_KEY) == Some((rows.all().len() - 1) as f32) {
-            true => Ok(true),
-            false => Err("I-2: the shared key does not count each push once".into()),
+        if value(SHARED_KEY) == Some((rows.all().len() - 1) as f32) {
+            Ok(true)
+        } else {
+            Err("I-2: the shared key does not count each push once".into())
         }
     }
 }

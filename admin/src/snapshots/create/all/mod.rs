@@ -141,9 +141,10 @@ impl SnapshotAll {
             taken.tables,
             report.faults.is_empty().then_some(stage),
         );
-        match report.left_out.is_empty() && report.faults.is_empty() {
-            true => Ok(report),
-            false => Err(SnapshotError::Incomplete(Box::new(report))),
+        if report.left_out.is_empty() && report.faults.is_empty() {
+            Ok(report)
+        } else {
+            Err(SnapshotError::Incomplete(Box::new(report)))
         }
     }
 

@@ -87,9 +87,10 @@ impl<'a> Rounds<'a> {
             base,
             status,
             next_file: 0,
-            free_bytes: match takes_parts {
-                true => usize::MAX,
-                false => (MANIFEST_BYTES_MAX * 63 / 64).saturating_sub(names.sum()),
+            free_bytes: if takes_parts {
+                usize::MAX
+            } else {
+                (MANIFEST_BYTES_MAX * 63 / 64).saturating_sub(names.sum())
             },
             done_rows: 0,
             taken: Vec::new(),
@@ -255,9 +256,10 @@ impl<'a> Rounds<'a> {
         };
         // The first node may be the one that has failed.
         let is_interrupted = matches!(error.root(), SnapshotError::Interrupted);
-        match is_interrupted || !(0..snapshots.executors().min(2)).any(read) {
-            true => Err(error),
-            false => Ok(error.to_string()),
+        if is_interrupted || !(0..snapshots.executors().min(2)).any(read) {
+            Err(error)
+        } else {
+            Ok(error.to_string())
         }
     }
 

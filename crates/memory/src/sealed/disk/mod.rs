@@ -258,9 +258,10 @@ fn read_cached_at(file: &File, out: &mut [u8], offset: u64) -> io::Result<()> {
     let wanted = out.len();
     let out = &mut [IoSliceMut::new(out)];
     // Always miss in a simulation, because the page cache would make it nondeterministic.
-    match !cfg!(mneme_simulation) && preadv2(file, out, offset, ReadWriteFlags::NOWAIT)? == wanted {
-        true => Ok(()),
-        false => Err(io::ErrorKind::WouldBlock.into()),
+    if !cfg!(mneme_simulation) && preadv2(file, out, offset, ReadWriteFlags::NOWAIT)? == wanted {
+        Ok(())
+    } else {
+        Err(io::ErrorKind::WouldBlock.into())
     }
 }
 

@@ -64,9 +64,10 @@ impl Card {
     /// Locks the fabric's state. Fails with EIO if the card has been removed.
     fn live(&self) -> io::Result<MutexGuard<'_, Wire>> {
         let wire = self.hardware.wire();
-        match wire.slots[self.slot].life == self.life {
-            true => Ok(wire),
-            false => Err(rustix::io::Errno::IO.into()),
+        if wire.slots[self.slot].life == self.life {
+            Ok(wire)
+        } else {
+            Err(rustix::io::Errno::IO.into())
         }
     }
 }

@@ -51,9 +51,10 @@ pub(super) fn check(code: c_int) -> io::Result<()> {
 
 /// Converts the pointer that a verb returned: null becomes the error in `errno`.
 pub(super) fn made<T>(pointer: *mut T) -> io::Result<*mut T> {
-    match pointer.is_null() {
-        true => Err(io::Error::last_os_error()),
-        false => Ok(pointer),
+    if pointer.is_null() {
+        Err(io::Error::last_os_error())
+    } else {
+        Ok(pointer)
     }
 }
 

@@ -136,9 +136,10 @@ impl TcpConnection {
         let body = wire.request(kind, body).ok()?;
         let parts = request_parts(wire.version, kind, request, body, deadline).ok()?;
         let open = self.open();
-        match open.direct_calls < TCP_DIRECT_CALLS_WATCHED {
-            true => open.direct_calls += 1,
-            false => open.stream.socket.unwatch(),
+        if open.direct_calls < TCP_DIRECT_CALLS_WATCHED {
+            open.direct_calls += 1
+        } else {
+            open.stream.socket.unwatch()
         }
         self.send(request, &parts).now_or_never()?.ok()
     }
@@ -236,9 +237,10 @@ impl SentCall {
                 if let Poll::Ready(answer) = only.poll(None) {
                     only.answer = Some(answer);
                 }
-                match only.answer.is_some() || left.is_zero() {
-                    true => return,
-                    false => continue,
+                if only.answer.is_some() || left.is_zero() {
+                    return;
+                } else {
+                    continue;
                 }
             }
             let sockets = calls
@@ -257,9 +259,10 @@ impl SentCall {
     /// Reads what [`SentCall::wait_for_any`] has found, and returns the answer if it is complete.
     #[doc(hidden)]
     pub fn try_answer(&mut self) -> Poll<Result<Answer, NetError>> {
-        match std::mem::take(&mut self.is_readable) {
-            true => self.poll(None),
-            false => self.answer.take().map_or(Poll::Pending, Poll::Ready),
+        if std::mem::take(&mut self.is_readable) {
+            self.poll(None)
+        } else {
+            self.answer.take().map_or(Poll::Pending, Poll::Ready)
         }
     }
 

@@ -315,13 +315,12 @@ impl Inner {
         let mut socket = socket.map_err(|error| other(Fault::Io(error)))?;
         check_spare_files(&socket)?;
         socket.set_nodelay().map_err(other)?;
-        let (records, shown) = match self.clear {
-            true => (None, None),
-            false => {
-                let expect = self.quic.peer().into();
-                let dialled = handshake::dial(&mut socket, &self.endpoint, expect).await;
-                Some(dialled.map_err(NotOpened::Failed)?).unzip()
-            }
+        let (records, shown) = if self.clear {
+            (None, None)
+        } else {
+            let expect = self.quic.peer().into();
+            let dialled = handshake::dial(&mut socket, &self.endpoint, expect).await;
+            Some(dialled.map_err(NotOpened::Failed)?).unzip()
         };
         let mut stream = FrameStream::new(socket, records, Arc::clone(self.endpoint.buffers()));
         if self.clear {

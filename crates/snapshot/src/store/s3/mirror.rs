@@ -50,9 +50,10 @@ impl Mirror {
 
     /// The object at `path`, if there is one.
     fn head(&self, path: &Path) -> io::Result<Option<ObjectMeta>> {
-        match path == self.root {
-            true => Ok(None),
-            false => self.bucket.head(&self.key_of(path)?),
+        if path == self.root {
+            Ok(None)
+        } else {
+            self.bucket.head(&self.key_of(path)?)
         }
     }
 
@@ -85,9 +86,10 @@ impl Mirror {
             // end of its key, so it is listed like an empty file, and not found under that key.
             let is_folder = own == path
                 || object.size == 0 && (folders.contains(&**own) || self.head(own)?.is_none());
-            match is_folder {
-                true => fs::create_dir_all(own)?,
-                false => self.create(&object.location)?,
+            if is_folder {
+                fs::create_dir_all(own)?
+            } else {
+                self.create(&object.location)?
             }
         }
         objects.retain(|object| with_contents && object.location != prefix);

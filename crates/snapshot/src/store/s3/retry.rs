@@ -235,9 +235,10 @@ mod tests {
             let sent = tokio::time::timeout(2 * S3_PAUSES[0], std::future::pending::<()>());
             let elapsed = sent.await.expect_err("it never ends");
             self.ended.fetch_add(1, Relaxed);
-            match was_idle && self.begun.load(Relaxed) == earlier + 1 {
-                true => Ok(HttpResponse::new(bytes::Bytes::new().into())),
-                false => Err(HttpError::new(HttpErrorKind::Timeout, elapsed)),
+            if was_idle && self.begun.load(Relaxed) == earlier + 1 {
+                Ok(HttpResponse::new(bytes::Bytes::new().into()))
+            } else {
+                Err(HttpError::new(HttpErrorKind::Timeout, elapsed))
             }
         }
     }

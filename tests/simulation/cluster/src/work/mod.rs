@@ -42,9 +42,10 @@ pub fn row(number: u32, key: u64) -> Row {
 }
 
 pub fn spec(name: &str, is_dense: bool, shards: u32) -> TableSpec {
-    let kind = match is_dense {
-        true => TableKind::Dense { rows: KEYS },
-        false => TableKind::Hashed,
+    let kind = if is_dense {
+        TableKind::Dense { rows: KEYS }
+    } else {
+        TableKind::Hashed
     };
     let mut spec = TableSpec::new(name, kind, RowSchema::single(Dtype::F32, 4));
     (spec.shards, spec.init) = (shards, mneme_client::Initializer::Zeros);

@@ -53,14 +53,15 @@ async fn call(client: &Client, tables: &[Table], ledger: &Ledger) {
         }
         let number = |(row, key): (&Row, &u64)| number_in(*row, &tables[at], *key, ledger);
         let found = Vec::from_iter(rows[at].iter().zip(&keys).map(number));
-        match at < ledger.plan.counters.len() {
-            true => counters::check_between(
+        if at < ledger.plan.counters.len() {
+            counters::check_between(
                 [&before, &after],
                 at,
                 keys.iter().copied().zip(found),
                 ledger,
-            ),
-            false => versions::check_one(&found, ledger),
+            )
+        } else {
+            versions::check_one(&found, ledger)
         }
     }
 }

@@ -13,9 +13,10 @@ pub async fn create(client: &Client, ledger: &Ledger) -> Result<(), ClientError>
     let options = CreateOptions::default().to_load(true).exist_ok(true);
     let options = options.replicas(ledger.plan.replicas);
     let mut spec = spec(NAME, true, 4);
-    spec.tier = match ledger.plan.has(Feature::DiskTier) {
-        true => TierChoice::Disk,
-        false => shared_tier(ledger),
+    spec.tier = if ledger.plan.has(Feature::DiskTier) {
+        TierChoice::Disk
+    } else {
+        shared_tier(ledger)
     };
     let table = client.create_table_with(spec, options).await?;
     publish(&table, ledger).await?;
