@@ -123,7 +123,7 @@ test-hosts: $(DEMO_TABLE) release ## Test the release on old kernels, gVisor, gl
 	$(MAKE) vm
 
 # Guests are emulated, so the path of a row is optimized for them.
-GUEST_BUILD := $(ALL) --features ibverbs $(foreach crate,client server,--config profile.dev.package.mneme-$(crate).opt-level=1)
+GUEST_BUILD := $(ALL) --features ibverbs $(foreach crate,client server-core,--config profile.dev.package.mneme-$(crate).opt-level=1)
 # `make vm ONLY=word` runs the tests with any of these words in their names.
 vm: ## Test RDMA and CXL in emulated guests (downloads Debian packages and libclang into the user's cache).
 	@why=$$(tests/vm/guest/fetch --check) || { echo "SKIP vm: $$why"; exit 0; }; set -x; \
@@ -200,7 +200,7 @@ sim-planted: ## Plant faults in a copy of the tree, and count the seeds that fin
 	python3 tests/simulation/planted.py --folder $(TARGET)/planted $(PLANTED)
 
 soak: vm debug test-address soak-upgrade soak-faults soak-s3 sim-planted ## Long runs, not in CI: property tests with many cases, deeper loom, process tests repeated, random faults, an upgrade.
-	PROPTEST_CASES=20000 $(CARGO) test --locked --release -p mneme-proto -p mneme-memory -p mneme-net -p mneme-meta -p mneme-server -p mneme-client
+	PROPTEST_CASES=20000 $(CARGO) test --locked --release -p mneme-proto -p mneme-memory -p mneme-net -p mneme-meta -p mneme-server-core -p mneme-server -p mneme-client
 	LOOM_MAX_PREEMPTIONS=5 RUSTFLAGS="--cfg loom -A dead_code -A unused" $(CARGO) test --locked --release -p mneme-memory --lib --target-dir $(TARGET)/loom
 	$(MAKE) test-released
 	for round in {1..20}; do MNEME_SOAK=1 $(MAKE) test-workspace || exit 1; done
@@ -211,7 +211,7 @@ soak: vm debug test-address soak-upgrade soak-faults soak-s3 sim-planted ## Long
 	MNEME_SOAK=1 scripts/test_torch $(TARGET)
 	MNEME_SOAK=1 MNEME_TORCH_VERSION=2.10 scripts/test_torch $(TARGET) python/torch_tests/test_attach*.py
 	MNEME_SOAK=1 FEAST=1 scripts/test_redis $(TARGET)
-	MNEME_LOG_SEEDS=200 $(CARGO) test --locked --release -p mneme-server --lib log::
+	MNEME_LOG_SEEDS=200 $(CARGO) test --locked --release -p mneme-server-core --lib log::
 	MNEME_PUSH_SEEDS=10000 $(CARGO) test --locked --release -p mneme-client --lib dispatcher::
 	MNEME_RDMA_CLIENTS=10000 $(CARGO) test --locked -p mneme-tests --test suites rdma::
 	MNEME_FILE_FAULTS=all MNEME_KILLS=100 $(CARGO) test --locked -p mneme-tests --test suites durability:: -- $$(scripts/test_options tests/suites/durability)

@@ -25,7 +25,8 @@ use crate::output::plain;
 /// # Errors
 /// The filter cannot be parsed.
 pub(crate) fn start(filter: &str) -> Result<(), String> {
-    let filter = EnvFilter::try_new(filter).map_err(|e| format!("'{filter}': {e}"))?;
+    let filter =
+        EnvFilter::try_new(with_core_modules(filter)).map_err(|e| format!("'{filter}': {e}"))?;
     // In a Python process that has connected, the lines go on to Python's log.
     let _ = tracing_subscriber::fmt()
         .with_env_filter(filter)
@@ -36,6 +37,17 @@ pub(crate) fn start(filter: &str) -> Result<(), String> {
         .event_format(RateLimitedFormat::default())
         .try_init();
     Ok(())
+}
+
+/// Repeats each directive about a module of `mneme_server` for the crate that defines most of them.
+/// The plain `mneme_server` needs none, because a target also selects those that begin with it.
+fn with_core_modules(filter: &str) -> String {
+    let of_modules = filter
+        .split(',')
+        .filter_map(|directive| directive.strip_prefix("mneme_server::"));
+    of_modules.fold(filter.to_owned(), |all, rest| {
+        format!("{all},mneme_server_core::{rest}")
+    })
 }
 
 /// The default log format with a rate limit for each call site. Audit, debug and trace lines are
@@ -82,5 +94,31 @@ where
         self.format
             .format_event(context, Writer::new(&mut line), event)?;
         writeln!(writer, "{}", plain(line.trim_end()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tracing_subscriber::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn a_filter_for_the_server_covers_its_core() {
+        let enabled = |filter| {
+            let filter = EnvFilter::new(with_core_modules(filter));
+            tracing::subscriber::with_default(tracing_subscriber::registry().with(filter), || {
+                [
+                    tracing::enabled!(target: "mneme_server::node", Level::DEBUG),
+                    tracing::enabled!(target: "mneme_server_core::log::writer", Level::DEBUG),
+                    tracing::enabled!(target: "mneme_server_core::service", Level::DEBUG),
+                ]
+            })
+        };
+        assert_eq!(enabled("mneme_server=debug"), [true; 3]);
+        assert_eq!(
+            enabled("warn,mneme_server::log=debug"),
+            [false, true, false]
+        );
     }
 }

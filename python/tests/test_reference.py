@@ -22,7 +22,8 @@ def test_the_reference_is_current() -> None:
 def test_the_reference_has_the_metrics_that_start_empty() -> None:
     """A family without series is left out of /metrics, so the generator has to cause one."""
     page = (ROOT / "docs/reference/metrics.md").read_text()
-    source = "".join(path.read_text() for path in (ROOT / "server/src").rglob("*.rs"))
+    crates = [ROOT / "server/src", ROOT / "crates/server-core/src"]
+    source = "".join(path.read_text() for crate in crates for path in crate.rglob("*.rs"))
     families = re.findall(r'\b(?:family|metric|with_unit)\(\s*\w+,\s*"(\w+)"', source)
     assert families
     missing = [name for name in families if not re.search(rf"`mneme_(disk_)?{name}", page)]

@@ -7,6 +7,7 @@ use std::sync::{Arc, Once, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::{BoxFuture, FutureExt};
 use mneme_host::blocking::{Thread, cores};
 use mneme_memory::pool::machine_bytes;
 use mneme_memory::{Pool, PoolSpec};
@@ -343,11 +344,11 @@ pub fn run_simulated(
     })
 }
 
-fn resources(node: &Arc<Node>, background: &Handle) -> Resources<Node> {
+fn resources(node: &Arc<Node>, background: &Handle) -> Resources {
     Resources {
         engine: Arc::clone(node.engine()),
         sharing: Arc::clone(node.sharing()),
-        background: Arc::clone(node),
+        background: node.clone(),
         runtime: background.clone(),
     }
 }
@@ -402,28 +403,28 @@ async fn enter(
 }
 
 impl Background for Node {
-    async fn refresh(&self, table: TableId) -> Result<Arc<Table>, Refusal> {
-        self.local_copies().refresh(table).await
+    fn refresh(&self, table: TableId) -> BoxFuture<'_, Result<Arc<Table>, Refusal>> {
+        Box::pin(self.local_copies().refresh(table))
     }
 
-    async fn record_first_push(
-        &self,
-        table: &Table,
+    fn record_first_push<'a>(
+        &'a self,
+        table: &'a Table,
         shards: Vec<ShardIndex>,
-    ) -> Result<(), Refusal> {
-        self.local_copies().record_first_push(table, shards).await
+    ) -> BoxFuture<'a, Result<(), Refusal>> {
+        Box::pin(self.local_copies().record_first_push(table, shards))
     }
 
-    async fn load_rows(&self, body: Bytes) -> Result<(), Refusal> {
-        self.loads().load_rows(body).await
+    fn load_rows(&self, body: Bytes) -> BoxFuture<'_, Result<(), Refusal>> {
+        Box::pin(self.loads().load_rows(body))
     }
 
-    async fn control(
-        &self,
-        peer: &Certificate,
+    fn control<'a>(
+        &'a self,
+        peer: &'a Certificate,
         request: NodeRequest,
-    ) -> Result<NodeResponse, Refusal> {
-        self.answer_control(peer, request).await
+    ) -> BoxFuture<'a, Result<NodeResponse, Refusal>> {
+        Box::pin(self.answer_control(peer, request))
     }
 
     fn grantee_of(&self, peer: &Certificate) -> String {
@@ -434,17 +435,17 @@ impl Background for Node {
         Self::cluster_version(self)
     }
 
-    async fn read_file(
-        &self,
-        joiner: &str,
+    fn read_file<'a>(
+        &'a self,
+        joiner: &'a str,
         table: TableId,
         request: Bytes,
-    ) -> Result<Vec<Bytes>, Refusal> {
-        self.local_copies().read_file(joiner, table, &request).await
+    ) -> BoxFuture<'a, Result<Vec<Bytes>, Refusal>> {
+        Box::pin(async move { self.local_copies().read_file(joiner, table, &request).await })
     }
 
-    async fn stopped(&self) {
-        self.failed().await;
+    fn stopped(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.failed().map(drop))
     }
 }
 

@@ -25,14 +25,14 @@ class Fault(NamedTuple):
 FAULTS = [
     Fault(
         "node-lease-never-ends",
-        "server/src/clock.rs",
+        "crates/server-core/src/clock.rs",
         "lease_live: self.is_live(now_ms),",
         "lease_live: $ON || self.is_live(now_ms),",
         wrong_rows_min=3,
     ),
     Fault(
         "copy-outlives-its-bound-of-staleness",
-        "server/src/clock.rs",
+        "crates/server-core/src/clock.rs",
         "renewed_ms: self.renewed_ms(),",
         "renewed_ms: if $ON { now_ms } else { self.renewed_ms() },",
         wrong_rows_min=1,
@@ -46,26 +46,26 @@ FAULTS = [
     ),
     Fault(
         "node-grants-beyond-its-lease",
-        "server/src/engine/mod.rs",
+        "crates/server-core/src/engine/mod.rs",
         "self.lease.left_ms(now_ms())",
         "if $ON { 60_000 } else { self.lease.left_ms(now_ms()) }",
     ),
     Fault(
         "node-commits-without-backups",
-        "server/src/replica/mod.rs",
+        "crates/server-core/src/replica/mod.rs",
         "self.held_by_others().min(self.held_here())",
         "if $ON { self.held_here() } else { self.held_by_others().min(self.held_here()) }",
     ),
     Fault(
         "catch-up-misses-changed-rows",
-        "server/src/shard/changes.rs",
+        "crates/server-core/src/shard/changes.rs",
         "*changes.set.entry(slot / 64).or_default() |= 1 << (slot % 64),",
         "{ let word = changes.set.entry(slot / 64).or_default();\n"
         "*word = if $ON { 0 } else { *word } | 1 << (slot % 64) }",
     ),
     Fault(
         "catch-up-does-not-log-its-rows",
-        "server/src/replica/backup.rs",
+        "crates/server-core/src/replica/backup.rs",
         "self.store_step(CatchUp::Rows(&work.entry));",
         "if !$ON { self.store_step(CatchUp::Rows(&work.entry)); }",
         seeds_min=5,
@@ -114,7 +114,7 @@ FAULTS = [
     ),
     Fault(
         "expiry-waits-for-a-stopped-node",
-        "server/src/replica/primary.rs",
+        "crates/server-core/src/replica/primary.rs",
         "self.shard.has_uncommitted_removals();",
         "!$ON && self.shard.has_uncommitted_removals();",
         scenario="rows_expire_beside_a_stopped_node",
@@ -135,13 +135,13 @@ FAULTS = [
     ),
     Fault(
         "node-does-not-sync-its-log",
-        "server/src/log/segments.rs",
+        "crates/server-core/src/log/segments.rs",
         "file.sync()?;\n        used.end = end;",
         "if !$ON { file.sync()?; }\nused.end = end;",
     ),
     Fault(
         "node-applies-a-repeated-push",
-        "server/src/shard/mod.rs",
+        "crates/server-core/src/shard/mod.rs",
         "Some(SequenceState::Settled(settled)) => Ok(Some(Ordered::Settled(settled))),",
         "Some(SequenceState::Settled(settled)) => Ok((!$ON).then_some(Ordered::Settled(settled))),",
     ),

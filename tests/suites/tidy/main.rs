@@ -27,25 +27,17 @@ const FILE_BYTES_MAX: u64 = 256 << 10;
 const EMPTY_NAMES: [&str; 6] = ["util", "utils", "common", "manager", "helper", "helpers"];
 
 /// Crates by layer: a crate may depend on lower layers only (`server` never on `meta`).
-const LAYERS: [(&str, u8); 18] = [
-    ("macros", 0),
-    ("proto", 1),
-    ("host", 1),
-    ("memory", 2),
-    ("net", 2),
-    ("snapshot", 2),
-    ("meta", 3),
-    ("server", 3),
-    ("client", 3),
-    ("files", 3),
-    ("admin", 4),
-    ("c", 4),
-    ("gateway", 5),
-    ("console", 5),
-    ("cli", 6),
-    ("python", 7),
-    ("tests", 7),
-    ("benches", 8),
+const LAYERS: &[&[&str]] = &[
+    &["macros"],
+    &["proto", "host"],
+    &["memory", "net", "snapshot"],
+    &["server-core"],
+    &["meta", "server", "client", "files"],
+    &["admin", "c"],
+    &["gateway", "console"],
+    &["cli"],
+    &["python", "tests"],
+    &["benches"],
 ];
 
 /// Hosts that a document or a comment may point to.
@@ -224,12 +216,7 @@ fn no_crate_switches_the_house_lints_off() {
 
 #[test]
 fn imports_run_one_way() {
-    let layer = |name: &str| {
-        LAYERS
-            .iter()
-            .find(|(n, _)| *n == name)
-            .map(|(_, layer)| *layer)
-    };
+    let layer = |name: &str| LAYERS.iter().position(|layer| layer.contains(&name));
     let mut findings = Vec::new();
     for name in crates() {
         let own = layer(name.trim_start_matches("crates/"));
@@ -243,8 +230,7 @@ fn imports_run_one_way() {
         }
     }
     report(
-        "proto <- memory, net, snapshot <- meta, server, client, files <- admin <- gateway, \
-         console <- cli",
+        "a crate depends only on the layers below its own",
         &findings,
     );
 }
@@ -315,9 +301,9 @@ fn no_page_installs_the_other_project_of_this_name() {
 
 #[test]
 fn every_crate_states_its_bounds() {
-    // `host` only passes calls on, and `macros` runs in the compiler.
+    // `host` only passes calls on, `macros` runs in the compiler, and `server` exports its core's.
     let none = |name: &String| {
-        !["crates/host", "crates/macros"].contains(&name.as_str())
+        !["crates/host", "crates/macros", "server"].contains(&name.as_str())
             && !["limits.rs", "limits/mod.rs"]
                 .iter()
                 .any(|file| root().join(name).join("src").join(file).is_file())

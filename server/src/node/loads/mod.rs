@@ -9,13 +9,17 @@ mod stage;
 
 use std::sync::Arc;
 
-use mneme_memory::SealError;
-use mneme_proto::ids::TableGeneration;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use mneme_proto::ids::{ShardIndex, TableGeneration};
 use mneme_proto::refusal::Refusal;
 
 use super::catalogue::CatalogueConnection;
 use super::local_copies::{LocalCopies, OpenLoads};
 use super::storage::Storage;
+use crate::bulk::restore::RestoredRows;
+use crate::bulk::seal::seal_refused;
+use crate::tables::Table;
 
 /// Builds sealed versions and stages them until the catalogue publishes them.
 pub(crate) struct Loads {
@@ -37,21 +41,23 @@ impl Loads {
     }
 }
 
+impl RestoredRows for Loads {
+    fn record_first_push<'a>(
+        &'a self,
+        table: &'a Table,
+        shards: Vec<ShardIndex>,
+    ) -> BoxFuture<'a, Result<(), Refusal>> {
+        Box::pin(self.local_copies.record_first_push(table, shards))
+    }
+
+    fn load(&self, body: Bytes) -> BoxFuture<'_, Result<(), Refusal>> {
+        Box::pin(self.load_rows(body))
+    }
+}
+
 /// The reason for refusing a load whose version number is already staged.
 const FINISHED: &str = "it is finished: ask the catalogue for another";
 
 fn conflict(generation: TableGeneration, why: &str) -> Refusal {
     Refusal::conflict(format!("the load of generation {generation}"), why)
-}
-
-fn seal_refused(error: &SealError) -> Refusal {
-    match error {
-        SealError::OutOfRange { .. } | SealError::Shape { .. } => {
-            Refusal::malformed(error.to_string())
-        }
-        SealError::Disk(_) | SealError::Memory(_) => Refusal::internal(error.to_string()),
-        SealError::Incomplete { .. } | SealError::DuplicateKey { .. } => {
-            Refusal::conflict("the load", error.to_string())
-        }
-    }
 }

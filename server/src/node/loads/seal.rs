@@ -8,21 +8,17 @@ use std::sync::Arc;
 
 use mneme_host::blocking::block_in_place;
 use mneme_host::yielding;
-use mneme_memory::SealedBuilder;
 use mneme_proto::control::NodeResponse;
 use mneme_proto::ids::{TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
-use mneme_proto::snapshot::RowBatch;
-use mneme_proto::string_ids::IdList;
 use tokio::time::timeout;
 
 use super::{FINISHED, Loads, conflict, seal_refused};
+use crate::bulk::seal::{copy_rows, copy_rows_by_key};
 use crate::clock::now_ms;
-use crate::limits::{ROWS_PER_COPY, SEAL_ENTRY_WAIT};
+use crate::limits::SEAL_ENTRY_WAIT;
 use crate::log::Primary;
-use crate::shard::refusal_of;
 use crate::shard::rows::Capacity;
-use crate::shard::walk::visit_batch;
 use crate::shard::work::Work;
 use crate::tables::{Commit, LocalShard, MutableShard, Outage, Table};
 
@@ -141,62 +137,4 @@ async fn until_sealed(shards: &[&MutableShard], load: TableGeneration) -> Result
         let why = "the primary of a shard has not begun the seal".into();
         Err(Refusal::Unavailable { why })
     })
-}
-
-/// Like [`copy_rows`] for a hashed shard, but in the order of the keys.
-fn copy_rows_by_key(
-    shard: &MutableShard,
-    row_bytes: usize,
-    builder: &mut SealedBuilder,
-) -> Result<(), Refusal> {
-    let mut all = Vec::new();
-    shard.visit_rows(|_| true, |row| all.push(row.local_key));
-    all.sort_unstable();
-    for keys in all.chunks(ROWS_PER_COPY) {
-        let mut batch = RowBatch {
-            keys: keys.to_vec(),
-            records: vec![0; keys.len() * row_bytes],
-            ids: Vec::new(),
-        };
-        let mut statuses = vec![0; keys.len()];
-        let read = shard
-            .reader
-            .read_batch(keys, &mut batch.records, &mut statuses);
-        if !read.is_ok_and(|read| read.found == keys.len()) {
-            let why = "it was given up while its rows were copied";
-            return Err(Refusal::conflict("the seal", why));
-        }
-        shard.core().rows().ids.list(keys, &mut batch.ids);
-        append(builder, &batch)?;
-    }
-    Ok(())
-}
-
-/// Copies the rows of a shard that accepts no more pushes into `builder`. The shard's lock is
-/// released between batches, so that other requests do not wait long.
-fn copy_rows(
-    shard: &MutableShard,
-    keyed: bool,
-    builder: &mut SealedBuilder,
-) -> Result<(), Refusal> {
-    let mut cursor = Some(0);
-    while let Some(from) = cursor {
-        let mut batch = RowBatch::default();
-        cursor = visit_batch(shard.core().rows(), from, ROWS_PER_COPY, |row| {
-            batch.push(row.local_key, row.values, &[], row.string_id());
-        });
-        if !keyed {
-            batch.keys.clear();
-        }
-        append(builder, &batch)?;
-    }
-    Ok(())
-}
-
-/// Writes a batch after the rows that `builder` has.
-fn append(builder: &mut SealedBuilder, batch: &RowBatch) -> Result<(), Refusal> {
-    let added = builder.ids_mut().add(IdList(&batch.ids));
-    added.map_err(|error| refusal_of(&error))?;
-    let put = builder.put(builder.written_rows(), &batch.keys, &batch.records);
-    put.map_err(|error| seal_refused(&error))
 }

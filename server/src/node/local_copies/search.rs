@@ -1,14 +1,10 @@
 //! Finds keys in the versions of a table that no pull reads, so that an erasure gives up only those
 //! that hold one.
 
-use std::collections::BTreeMap;
-
 use mneme_host::blocking::block_in_place;
 use mneme_host::clock;
-use mneme_memory::SealedShard;
 use mneme_proto::control::NodeResponse;
 use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
-use mneme_proto::mix64::shard_of_key;
 use mneme_proto::publish::FoundRows;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::table_options::ReplacedShard;
@@ -16,12 +12,10 @@ use tokio::time::sleep;
 
 use super::replaced::state_of;
 use super::{LocalCopies, ShardFile};
+use crate::bulk::search::{Wanted, by_shard, search};
 use crate::limits::{REPLACED_WRITTEN_POLL, REPLACED_WRITTEN_WITHIN};
 use crate::node::storage::HeldTable;
 use crate::tables::Table;
-
-/// The keys of one shard, by their local keys: their row numbers there, if the table is dense.
-type Wanted = BTreeMap<u64, u64>;
 
 impl LocalCopies {
     /// Answers `NodeRequest::FindRows`. A shard that cannot be read counts as not searched.
@@ -103,32 +97,4 @@ impl LocalCopies {
         }
         Ok(searched)
     }
-}
-
-fn by_shard(table: &Table, keys: &[u64]) -> Vec<Wanted> {
-    // Another version of a dense table may have more rows.
-    let dense = table.spec.dense_layout().map(|own| own.with_rows(u64::MAX));
-    let mut wanted = vec![Wanted::new(); table.spec.shards as usize];
-    for &key in keys {
-        let hashed = || Some((shard_of_key(key, table.spec.shards), key));
-        if let Some((shard, local)) = dense.map_or_else(hashed, |dense| dense.locate(key)) {
-            wanted[shard as usize].insert(local, key);
-        }
-    }
-    wanted
-}
-
-fn search(table: &Table, rows: &SealedShard, wanted: &Wanted) -> Option<Vec<u64>> {
-    let default_row = table.spec.default_row();
-    let mut found = Vec::new();
-    for (&local, &key) in wanted {
-        if rows.keyed() {
-            let slot = (rows.disk()).map_or_else(|| rows.locate(key), |disk| disk.locate(key));
-            found.extend(slot.map(|_| key));
-        } else if local < rows.rows() {
-            let take = |_, row: &[u8]| found.extend((row != default_row).then_some(key));
-            rows.each_from(local, 1, take).ok()?;
-        }
-    }
-    Some(found)
 }

@@ -1,33 +1,28 @@
-//! Sends the entries of this node's primaries to their backups and joiners (copies being filled).
-//!
-//! One task serves each pair of a table and a node with backups of it, so the parts of a push share
-//! a frame and an fsync on the other side, and a slow table delays no other. The rules of the
-//! protocol are in [`replica`](crate::replica); this module only has the links and the timers.
+//! Starts and stops the tasks that replicate this node's primaries, as the tables' maps require: a
+//! [`Sender`] for each table and node with backups of it, and a mover for each table with moves.
 
-mod links;
 mod mover;
-mod sender;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use mneme_host::sync::lock;
 use mneme_net::Endpoint;
+use mneme_proto::control::CopyRemoval;
 use mneme_proto::ids::{NodeId, ShardIndex, TableId};
+use mneme_proto::refusal::Refusal;
 use rustc_hash::FxHashMap;
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{sleep, timeout};
-use zerocopy::IntoBytes;
+use tokio::time::sleep;
 
 use super::catalogue::{CatalogueConnection, peer};
 use crate::engine::Engine;
-use crate::engine::backups::{APPENDS, FILE_REQUEST, PieceHeader};
-use crate::limits::{BACKUP_SILENCE, HEARTBEAT_INTERVAL};
+use crate::limits::HEARTBEAT_INTERVAL;
+use crate::senders::{BackupReports, Links, Sender};
 use crate::sharing::SharedRegions;
 use crate::tables::{LocalShard, Peer, ShardRole, Table};
-use links::Links;
-use sender::Sender;
 
 /// The tasks that send to backups.
 pub(crate) struct Replication {
@@ -40,27 +35,7 @@ struct Shared {
     engine: Arc<Engine>,
     catalogue: Arc<CatalogueConnection>,
     sharing: Arc<SharedRegions>,
-    links: Links,
-}
-
-impl Shared {
-    /// Whether a node answers an empty message.
-    async fn answers(&self, peer: &Peer) -> bool {
-        let empty = header(TableId::default(), APPENDS, 0, 0);
-        let probe = self.links.call(peer, vec![empty]);
-        matches!(timeout(BACKUP_SILENCE, probe).await, Ok(Ok(_)))
-    }
-}
-
-/// Encodes the header of a frame that starts at `offset` within a message of length `bytes`.
-fn header(table: TableId, kind: u64, offset: usize, bytes: usize) -> Bytes {
-    let header = PieceHeader {
-        table: table.0.into(),
-        kind: kind.into(),
-        offset: (offset as u64).into(),
-        bytes: (bytes as u64).into(),
-    };
-    Bytes::copy_from_slice(header.as_bytes())
+    links: Arc<Links>,
 }
 
 /// The tasks of one table.
@@ -92,7 +67,7 @@ impl Replication {
         sharing: Arc<SharedRegions>,
         dialer: Endpoint,
     ) -> Self {
-        let links = Links::new(dialer);
+        let links = Arc::new(Links::new(dialer));
         Self {
             shared: Arc::new(Shared {
                 engine,
@@ -152,7 +127,7 @@ impl Replication {
             for entry in self.shared.catalogue.health.probes() {
                 let shared = Arc::clone(&self.shared);
                 probes.spawn(async move {
-                    if shared.answers(&peer(&entry, false)).await {
+                    if shared.links.answers(&peer(&entry, false)).await {
                         shared.catalogue.health.note_reached(entry.node);
                     }
                 });
@@ -175,13 +150,43 @@ impl Replication {
         source: &Peer,
         request: Bytes,
     ) -> Result<Bytes, String> {
-        let body = vec![header(table, FILE_REQUEST, 0, request.len()), request];
-        self.shared.links.call_by_tcp(source, body).await
+        self.shared.links.ask_for_file(table, source, request).await
     }
 
     fn start(&self, table: TableId, peer: Peer, shards: Vec<ShardIndex>) -> (Arc<Sender>, Task) {
-        let sender = Arc::new(Sender::new(Arc::clone(&self.shared), table, peer, shards));
+        let Shared {
+            engine,
+            catalogue,
+            links,
+            ..
+        } = &*self.shared;
+        let sender = Arc::new(Sender::new(
+            Arc::clone(engine),
+            Arc::clone(links),
+            catalogue.clone(),
+            table,
+            peer,
+            shards,
+        ));
         (Arc::clone(&sender), Task::spawn(sender.run()))
+    }
+}
+
+impl BackupReports for CatalogueConnection {
+    fn can_depose(&self) -> bool {
+        self.has_second_version()
+    }
+
+    fn note_unreached(&self, backups: Vec<NodeId>) {
+        self.health.note_unreached(backups);
+    }
+
+    fn remove(
+        &self,
+        table: TableId,
+        copies: Vec<CopyRemoval>,
+    ) -> BoxFuture<'_, Result<(), Refusal>> {
+        Box::pin(self.remove_copies(table, copies))
     }
 }
 

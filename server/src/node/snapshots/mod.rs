@@ -1,9 +1,7 @@
 //! A node's part in snapshots: it gives their rows to clients, writes them into repositories, and
 //! restores them from there.
 
-mod digest;
 mod memory;
-mod restore;
 mod writer;
 
 use std::sync::{Arc, Mutex};
@@ -26,11 +24,13 @@ use tokio::sync::Semaphore;
 
 use super::catalogue::unexpected;
 use super::error::internal;
+use super::loads::Loads;
 use super::local_copies::LocalCopies;
+use crate::bulk::digest;
+use crate::bulk::restore::Restore;
 use crate::contention::lock;
 use crate::limits::{LANE_NICENESS, LANES_WORKING_MAX, REPOSITORY_READERS_MAX};
 use memory::Memory;
-use restore::Restore;
 use writer::Writer;
 
 /// Answers the requests about snapshots and repositories.
@@ -172,7 +172,8 @@ impl Snapshots {
                     Conversion::checked(*from, table.spec.schema.clone(), shape.row_bytes)
                 });
                 let restore = Restore::new(
-                    &self.local_copies,
+                    Arc::clone(&self.local_copies.engine),
+                    Box::new(Loads::new(&self.local_copies)),
                     table,
                     generation,
                     targets,

@@ -1,0 +1,87 @@
+//! The rows of a merge: those of the published version, with the changes of one step.
+
+use bytes::Bytes;
+use mneme_memory::SealedShard;
+use mneme_proto::frame::LoadHeader;
+use mneme_proto::ids::{ShardIndex, TableGeneration};
+use mneme_proto::mix64::shard_of_key;
+use mneme_proto::publish::{Change, MergeStep};
+use mneme_proto::refusal::Refusal;
+use mneme_proto::snapshot::RowBatch;
+use zerocopy::IntoBytes;
+
+use crate::tables::{Source, Table};
+
+/// The slots in which a sealed version has these keys, and `u64::MAX` for those that it lacks.
+pub fn locate(
+    table: &Table,
+    generation: TableGeneration,
+    keys: &[u64],
+) -> Result<Vec<u64>, Refusal> {
+    let locate = |key: &u64| {
+        let shard = ShardIndex(shard_of_key(*key, table.rules.shards));
+        let rows = sealed(table, generation, shard)?;
+        let slot = rows
+            .disk()
+            .map_or_else(|| rows.locate(*key), |disk| disk.locate(*key));
+        Ok(slot.unwrap_or(u64::MAX))
+    };
+    keys.iter().map(locate).collect()
+}
+
+/// The frame that puts the rows of one step into the load `generation`, unless no row is left.
+pub fn load_frame(
+    table: &Table,
+    generation: TableGeneration,
+    step: &MergeStep,
+) -> Result<Option<Bytes>, Refusal> {
+    step.check(&table.spec)?;
+    let base = sealed(table, step.base, step.shard)?;
+    if step.first.saturating_add(step.slots.into()) > base.rows() {
+        return Err(Refusal::malformed(
+            "a merge names slots that its base lacks",
+        ));
+    }
+    let mut batch = RowBatch::default();
+    batch
+        .records
+        .reserve(step.slots as usize * base.row_bytes());
+    let mut changes = step.changes(base.row_bytes());
+    let add = |key, old: &[u8]| match changes.next() {
+        Some(Change::Kept) => batch.push(key, old, &[], base.ids().get(key)),
+        Some(Change::Replaced(new)) => batch.push(key, new, &[], base.ids().get(key)),
+        Some(Change::Deleted) | None => {}
+    };
+    base.each_from(step.first, step.slots as usize, add)
+        .map_err(|bad| table.bad_block(step.shard.0, &bad))?;
+    let header = LoadHeader {
+        table: table.id.0.into(),
+        generation: generation.0.into(),
+        first: step.to.into(),
+        shard: step.shard.0.into(),
+        rows: (batch.keys.len() as u32).into(),
+        keyed: u8::from(base.keyed()),
+        reserved: [0; 7],
+    };
+    let keys = if base.keyed() { &batch.keys[..] } else { &[] };
+    let parts = [
+        header.as_bytes(),
+        keys.as_bytes(),
+        &batch.records,
+        &batch.ids,
+    ];
+    Ok((!batch.keys.is_empty()).then(|| parts.concat().into()))
+}
+
+fn sealed(
+    table: &Table,
+    generation: TableGeneration,
+    shard: ShardIndex,
+) -> Result<&SealedShard, Refusal> {
+    match table.current_source(generation, shard)? {
+        Source::Sealed(rows) => Ok(rows),
+        Source::Mutable(_) => Err(Refusal::malformed(
+            "the base of a merge is a sealed version",
+        )),
+    }
+}

@@ -1,0 +1,43 @@
+//! Finds keys in a sealed version that no pull reads.
+
+use std::collections::BTreeMap;
+
+use mneme_memory::SealedShard;
+use mneme_proto::mix64::shard_of_key;
+
+use crate::tables::Table;
+
+/// The keys of one shard, by their local keys: their row numbers there, if the table is dense.
+pub type Wanted = BTreeMap<u64, u64>;
+
+/// Groups keys by their shards.
+#[must_use]
+pub fn by_shard(table: &Table, keys: &[u64]) -> Vec<Wanted> {
+    // Another version of a dense table may have more rows.
+    let dense = table.spec.dense_layout().map(|own| own.with_rows(u64::MAX));
+    let mut wanted = vec![Wanted::new(); table.spec.shards as usize];
+    for &key in keys {
+        let hashed = || Some((shard_of_key(key, table.spec.shards), key));
+        if let Some((shard, local)) = dense.map_or_else(hashed, |dense| dense.locate(key)) {
+            wanted[shard as usize].insert(local, key);
+        }
+    }
+    wanted
+}
+
+/// The wanted keys that a shard has rows of, or `None` if it cannot be read.
+#[must_use]
+pub fn search(table: &Table, rows: &SealedShard, wanted: &Wanted) -> Option<Vec<u64>> {
+    let default_row = table.spec.default_row();
+    let mut found = Vec::new();
+    for (&local, &key) in wanted {
+        if rows.keyed() {
+            let slot = (rows.disk()).map_or_else(|| rows.locate(key), |disk| disk.locate(key));
+            found.extend(slot.map(|_| key));
+        } else if local < rows.rows() {
+            let take = |_, row: &[u8]| found.extend((row != default_row).then_some(key));
+            rows.each_from(local, 1, take).ok()?;
+        }
+    }
+    Some(found)
+}

@@ -1,0 +1,101 @@
+//! Checks of the resources that shards need besides memory: disk space, file descriptors and
+//! mappings. A check passes if the system does not report the amount; a shortage then shows when
+//! the resource is used.
+
+use std::fs::{File, read_to_string};
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::sync::LazyLock;
+
+use mneme_host::blocking::cores;
+use mneme_proto::refusal::Refusal;
+use rustix::process::{Resource, getrlimit};
+
+use crate::limits::{
+    DISK_FREE_MIN_BYTES, FILES_SPARE, MAPPINGS_PER_REGION, MAPPINGS_SPARE, MAPPINGS_SPARE_PER_CORE,
+    TCP_CONNECTIONS_MAX,
+};
+
+/// Checks that the disk under `folder` is not full.
+///
+/// # Errors
+/// A message with the free and the required space.
+pub fn check_disk(folder: &Path) -> Result<(), String> {
+    let free = mneme_host::disk::free_bytes(folder).unwrap_or(u64::MAX);
+    if free >= DISK_FREE_MIN_BYTES {
+        return Ok(());
+    }
+    let free = free >> 20;
+    let least = DISK_FREE_MIN_BYTES >> 20;
+    Err(format!(
+        "the disk under its --data is full: {free} MiB are free, {least} must be"
+    ))
+}
+
+/// Checks that the disk under `folder` takes `bytes` more, and is not full afterwards.
+pub fn check_disk_room(folder: &Path, bytes: u64) -> Result<(), Refusal> {
+    let free = mneme_host::disk::free_bytes(folder).unwrap_or(u64::MAX / 2);
+    let limit = free.saturating_sub(DISK_FREE_MIN_BYTES);
+    if bytes <= limit {
+        return Ok(());
+    }
+    Err(Refusal::too_large("bytes of the node's disk", bytes, limit))
+}
+
+/// Checks that this process may open `more` files.
+///
+/// # Errors
+/// A message with the number of open files, the limit, and how to raise it.
+pub fn check_files(more: u64) -> Result<(), String> {
+    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    let open = open_files();
+    if open + more + FILES_SPARE <= limit {
+        return Ok(());
+    }
+    Err(format!(
+        "the table takes {more} open files there, and {open} of {limit} are in use: give fewer \
+         --shards, or raise the node's limit (LimitNOFILE, `ulimit -Hn`)"
+    ))
+}
+
+/// Checks that this process may make `more` mappings, beside the `promised` ones that shards will
+/// make.
+pub fn check_mappings(more: u64, promised: u64) -> Result<(), String> {
+    static AT_FIRST: LazyLock<u64> = LazyLock::new(mappings);
+    let text = read_to_string("/proc/sys/vm/max_map_count").unwrap_or_default();
+    let limit = text.trim().parse().unwrap_or(u64::MAX);
+    let kept = promised + MAPPINGS_SPARE + MAPPINGS_SPARE_PER_CORE * cores() as u64;
+    // Counting takes a microsecond for each mapping, so it is left out far from the limit.
+    if *AT_FIRST + 2 * MAPPINGS_PER_REGION * open_files() + kept + more < limit / 2 {
+        return Ok(());
+    }
+    let used = mappings() + kept;
+    if used + more <= limit {
+        return Ok(());
+    }
+    Err(format!(
+        "the table takes {more} memory mappings there, and {used} of {limit} are in use or \
+         reserved: give fewer --shards, or raise the host's sysctl vm.max_map_count"
+    ))
+}
+
+fn mappings() -> u64 {
+    let lines = File::open("/proc/self/maps").map(|file| BufReader::new(file).split(b'\n'));
+    lines.map_or(0, |lines| lines.map_while(Result::ok).count() as u64)
+}
+
+/// How many TCP connections the node serves. Half of its file descriptors stay free for regions and
+/// logs.
+pub(crate) fn tcp_connections_max() -> usize {
+    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    (limit / 2).min(TCP_CONNECTIONS_MAX as u64) as usize
+}
+
+pub fn open_files() -> u64 {
+    let folder = Path::new("/proc/self/fd");
+    // Since Linux 6.2 the size of this directory is the number of open files.
+    match folder.metadata().map(|folder| folder.len()) {
+        Ok(open @ 1..) => open,
+        _ => folder.read_dir().map_or(0, |files| files.count() as u64),
+    }
+}
