@@ -441,7 +441,7 @@ impl Background for Node {
         table: TableId,
         request: Bytes,
     ) -> BoxFuture<'a, Result<Vec<Bytes>, Refusal>> {
-        Box::pin(async move { self.local_copies().read_file(joiner, table, &request).await })
+        Box::pin(async move { self.offers().read_file(joiner, table, &request).await })
     }
 
     fn stopped(&self) -> BoxFuture<'_, ()> {

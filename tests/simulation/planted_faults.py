@@ -81,7 +81,7 @@ FAULTS = [
         "node-locks-a-table-for-its-jobs",
         "server/src/node/local_copies/preparing.rs",
         "mneme_host::simulated::host().job_lag().await;",
-        "{ let _held = if $ON { Some(self.lock_table(table.id).await) } else { None };\n"
+        "{ let _held = if $ON { Some(self.held.lock(table.id).await) } else { None };\n"
         "mneme_host::simulated::host().job_lag().await; }",
         scenario="while_a_job_of_the_table_hangs",
     ),

@@ -14,11 +14,8 @@ use mneme_memory::{
 use mneme_net::{Certificate, Principal, Role};
 use mneme_proto::frame::{PullView, PushMode, PushPart, PushView};
 use mneme_proto::ids::{
-    ClusterId, Epoch, Generation, RegionId, Revision, SessionId, ShardIndex, TableGeneration,
-    TableId,
+    ClusterId, Epoch, Generation, RegionId, SessionId, ShardIndex, TableGeneration, TableId,
 };
-use mneme_proto::map::TableState;
-use mneme_proto::records::TableRecord;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Dtype, Initializer, Optimizer, RowSchema, TableKind, TableSpec};
 use zerocopy::little_endian::U64;
@@ -85,22 +82,6 @@ pub const fn wrong_epoch(asked: Epoch, current: Epoch) -> Refusal {
         shard: ShardIndex(0),
         asked,
         current,
-    }
-}
-
-/// What a node records of a test table.
-pub fn record(table: TableId) -> TableRecord {
-    TableRecord {
-        table,
-        revision: Revision(3),
-        spec: spec("t"),
-        state: TableState::Mutable,
-        generation: TableGeneration(0),
-        previous: TableGeneration(0),
-        nodes: vec![],
-        shards: vec![],
-        grants: vec![],
-        options: Default::default(),
     }
 }
 

@@ -41,7 +41,7 @@ impl Node {
                 .await;
             for table in self.engine().tables.one_by_one() {
                 let freed = if table.is_sealed() {
-                    self.local_copies.save_closed(table.id).await
+                    self.local_copies.saver.save_closed(table.id).await
                 } else {
                     self.local_copies.release_empty_shards(&table).await
                 };
@@ -73,7 +73,7 @@ impl Node {
                 .activity
                 .set_loading(self.local_copies.open_loads.tables());
             self.sharing().forget_idle();
-            self.local_copies.offers.forget_idle();
+            self.offers.forget_idle();
             self.engine().pieces.forget_old(now_ms());
             self.engine().lanes.forget_idle(now_ms());
             self.local_copies.write_pending_records().await;

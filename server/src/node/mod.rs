@@ -1,12 +1,15 @@
 //! A storage node: the memory and the shards of one process, and its membership in a cluster.
 //!
 //! `storage` has the shards in memory and on disk, `local_copies` keeps them as the catalogue's
-//! maps require, `replication` sends entries to backups, `loads` builds sealed versions, and
-//! `recovery` reads mutable shards after a start. All of them work in the background. Serving
-//! threads find the results in the engine, so that no pull waits for them.
+//! maps require, `replication` starts the senders to backups, `loads` builds sealed versions, and
+//! `recovery` reads mutable shards after a start. `saving` writes closed copies to their files,
+//! `relocation` gives shards new regions, and `fetcher` and `offers` are the two sides of copying a
+//! sealed shard. All of them work in the background. Serving threads find the results in the
+//! engine, so that no pull waits for them.
 //!
 //! ```text
-//! directory <- catalogue <- storage, replication <- local_copies <- loads, recovery <- Node
+//! directory <- catalogue <- storage, replication <- saving, fetcher <- local_copies
+//!           <- offers, relocation <- loads, recovery, scrub <- Node
 //! ```
 
 mod audit;
@@ -17,16 +20,22 @@ mod digests;
 pub mod directory;
 mod disk_watch;
 mod error;
+mod fetcher;
 mod housekeeping;
 mod loads;
 mod local_copies;
+mod offers;
+mod open_loads;
 mod positions;
 mod rebuild;
 mod recovery;
+mod relocation;
 mod replication;
 mod retry;
+mod saving;
 mod scan;
 mod scrub;
+mod sealed_files;
 mod snapshots;
 mod stop;
 mod storage;
@@ -58,8 +67,10 @@ use catalogue::{CatalogueConnection, Follower, Ownership, Registrant, Revoked};
 use directory::{DataDir, StoredTable};
 use loads::Loads;
 use local_copies::LocalCopies;
+use offers::Offers;
 use positions::PositionReporter;
 use recovery::Recovery;
+use relocation::Relocator;
 use scrub::Scrubber;
 use snapshots::Snapshots;
 use storage::{HeldTable, Storage};
@@ -78,6 +89,8 @@ pub struct Node {
     storage: Arc<Storage>,
     local_copies: Arc<LocalCopies>,
     loads: Loads,
+    offers: Offers,
+    relocator: Arc<Relocator>,
     snapshots: Snapshots,
     recovery: Arc<Recovery>,
     positions: Arc<PositionReporter>,
@@ -181,15 +194,19 @@ impl Node {
         let disk = Arc::clone(&engine.disk_reads.shared);
         let storage = Arc::new(Storage::new(cluster, pools, directory, log, sharing, disk));
         let local_copies = LocalCopies::new(catalogue, engine, storage, process.dialer, tables);
+        let relocator = Arc::new(Relocator::new(&local_copies));
+        let loads = Loads::new(&local_copies, &relocator);
         Ok(Arc::new(Self {
             log_threads,
             catalogue: Arc::clone(&local_copies.catalogue),
             storage: Arc::clone(&local_copies.storage),
-            loads: Loads::new(&local_copies),
-            snapshots: Snapshots::new(&local_copies),
+            offers: Offers::new(&local_copies),
+            snapshots: Snapshots::new(&local_copies, loads.clone()),
+            loads,
             recovery: Arc::new(Recovery::new(&local_copies)),
             positions: Arc::new(PositionReporter::new(&local_copies)),
-            scrubber: Arc::new(Scrubber::new(&local_copies)),
+            scrubber: Arc::new(Scrubber::new(&local_copies, &relocator)),
+            relocator,
             local_copies,
             pending,
         }))
@@ -219,7 +236,7 @@ impl Node {
             Box::pin(Arc::clone(self).housekeeping()),
             Box::pin(Arc::clone(self).free_memory()),
             Box::pin(Arc::clone(self).remove_rows()),
-            Box::pin(Arc::clone(&self.local_copies).relocate()),
+            Box::pin(Arc::clone(&self.relocator).run()),
             Box::pin(Arc::clone(&self.scrubber).run(scrub_interval)),
             Box::pin(Arc::clone(&self.scrubber).renew_log(scrub_interval)),
             Box::pin(Arc::clone(self).watch_for_rebuild()),
@@ -298,6 +315,11 @@ impl Node {
     /// The memory of the snapshots that are being taken.
     pub(crate) fn snapshot_bytes(&self) -> u64 {
         self.snapshots.used_bytes()
+    }
+
+    /// The files that other nodes may fetch.
+    pub(crate) const fn offers(&self) -> &Offers {
+        &self.offers
     }
 
     /// The node's loads of sealed versions.

@@ -63,11 +63,11 @@ impl Node {
 
     pub(super) async fn remembered(&self) -> RememberedTables {
         let mut tables = Vec::new();
-        let mut ids = self.local_copies.table_ids();
+        let mut ids = self.local_copies.held.ids();
         // Sort the tables, so that the digest stays the same while nothing changes.
         ids.sort_unstable();
         for table in ids {
-            let held = self.local_copies.lock_table(table).await;
+            let held = self.local_copies.held.lock(table).await;
             tables.extend(held.remembered().map(|mut table| {
                 let id = table.record.table;
                 let copies = held.copies.loaded();

@@ -48,7 +48,7 @@ pub(super) async fn replace_damaged(
         %table, %generation, %shard, %region,
         "a kept region is damaged and no longer served: its rows are loaded again"
     );
-    let mut held = local_copies.lock_table(table).await;
+    let mut held = local_copies.held.lock(table).await;
     let set = held.versions.sealed.get_mut(&generation);
     let served = set.and_then(|set| {
         let same = set.get(&shard).is_some_and(|s| Arc::ptr_eq(s, &sealed));

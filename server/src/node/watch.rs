@@ -75,7 +75,7 @@ impl Node {
 
     /// Drops the tables that are not in `maps`, and follows the tables that are.
     async fn follow_all(self: Arc<Self>, revision: Revision, maps: Maps) {
-        for table in self.local_copies.table_ids() {
+        for table in self.local_copies.held.ids() {
             if !maps.contains_key(&table) {
                 // Apply the map first: only it shows whether a better copy exists elsewhere.
                 self.local_copies.follow_table(table).await;
@@ -84,7 +84,7 @@ impl Node {
         }
         let maps = maps.into_iter().map(decode);
         Arc::clone(&self).follow_each(maps, Duration::MAX).await;
-        self.local_copies.load_other_versions().await;
+        self.loads.load_other_versions().await;
         self.local_copies.all_followed();
     }
 

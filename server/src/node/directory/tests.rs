@@ -2,8 +2,27 @@
 
 use mneme_proto::ids::Epoch;
 
+use mneme_proto::ids::Revision;
+use mneme_proto::map::TableState;
+
 use super::*;
-use crate::testing::record;
+use crate::testing::spec;
+
+/// What a node records of a test table.
+fn record(table: TableId) -> TableRecord {
+    TableRecord {
+        table,
+        revision: Revision(3),
+        spec: spec("t"),
+        state: TableState::Mutable,
+        generation: TableGeneration(0),
+        previous: TableGeneration(0),
+        nodes: vec![],
+        shards: vec![],
+        grants: vec![],
+        options: Default::default(),
+    }
+}
 
 const TABLE: TableId = TableId(7);
 

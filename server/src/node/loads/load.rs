@@ -18,7 +18,7 @@ use mneme_proto::refusal::Refusal;
 use super::{FINISHED, Loads, conflict, seal_refused};
 use crate::engine::load_of;
 use crate::limits::WRITTEN_EARLY_BYTES_MIN;
-use crate::node::local_copies::OpenLoad;
+use crate::node::open_loads::OpenLoad;
 use crate::resources::{check_disk_room, check_files};
 use crate::shard::refusal_of;
 use crate::shard::rows::Capacity;
@@ -38,7 +38,7 @@ impl Loads {
         // The node may just have been chosen to stand in for a dead one, and the table's tier or
         // version may just have changed.
         self.local_copies.refresh(table).await?;
-        self.local_copies.move_versions_to_disk(table).await;
+        self.relocator.move_versions_to_disk(table).await;
         let table = self.local_copies.table(table).await?;
         let _promised =
             self.check_resources(shards.len() * (1 + usize::from(table.rules.on_disk)))?;
@@ -112,9 +112,9 @@ impl Loads {
         }
         check_files(2 * shards as u64).ok()?;
         check_disk_room(directory.root(), bytes).ok()?;
-        self.local_copies.check_room(bytes).ok()?;
+        self.storage.check_room(bytes).ok()?;
         // The table's lock keeps its folder from being made again after a drop.
-        let held = self.local_copies.lock_table(table.id).await;
+        let held = self.local_copies.held.lock(table.id).await;
         held.record.as_ref()?;
         block_in_place(|| directory.joining_folder(table.id)).ok()
     }

@@ -4,6 +4,7 @@
 
 mod load;
 mod merge;
+mod other_versions;
 mod seal;
 mod stage;
 
@@ -15,27 +16,32 @@ use mneme_proto::ids::{ShardIndex, TableGeneration};
 use mneme_proto::refusal::Refusal;
 
 use super::catalogue::CatalogueConnection;
-use super::local_copies::{LocalCopies, OpenLoads};
+use super::local_copies::LocalCopies;
+use super::open_loads::OpenLoads;
+use super::relocation::Relocator;
 use super::storage::Storage;
 use crate::bulk::restore::RestoredRows;
 use crate::bulk::seal::seal_refused;
 use crate::tables::Table;
 
 /// Builds sealed versions and stages them until the catalogue publishes them.
+#[derive(Clone)]
 pub(crate) struct Loads {
     local_copies: Arc<LocalCopies>,
     catalogue: Arc<CatalogueConnection>,
     storage: Arc<Storage>,
+    relocator: Arc<Relocator>,
     /// Shared with [`LocalCopies`], which ends the loads that a newer map does not list.
     open: Arc<OpenLoads>,
 }
 
 impl Loads {
-    pub(super) fn new(local_copies: &Arc<LocalCopies>) -> Self {
+    pub(super) fn new(local_copies: &Arc<LocalCopies>, relocator: &Arc<Relocator>) -> Self {
         Self {
             local_copies: Arc::clone(local_copies),
             catalogue: Arc::clone(&local_copies.catalogue),
             storage: Arc::clone(&local_copies.storage),
+            relocator: Arc::clone(relocator),
             open: Arc::clone(&local_copies.open_loads),
         }
     }

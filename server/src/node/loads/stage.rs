@@ -36,7 +36,7 @@ impl Loads {
             return Err(conflict(generation, why));
         }
         let unwritten = sealed.values().filter(|shard| !shard.has_file());
-        self.local_copies.check_room(
+        self.storage.check_room(
             unwritten
                 .map(|shard| self.storage.pools.describe_sealed(shard).bytes)
                 .sum(),
@@ -46,7 +46,7 @@ impl Loads {
         };
         let directory = &self.storage.directory;
         // The table's lock keeps its folder from being made again after a drop.
-        let held = self.local_copies.lock_table(table.id).await;
+        let held = self.local_copies.held.lock(table.id).await;
         held.record.as_ref().ok_or_else(unknown)?;
         let path = |(shard, rows): (&ShardIndex, &Arc<SealedShard>)| {
             directory.sealed_path(table.id, generation, *shard, rows.digests().combined)
@@ -60,7 +60,7 @@ impl Loads {
             .local_copies
             .engine
             .in_bulk(sealed.values().zip(paths), save);
-        let mut held = self.local_copies.lock_table(table.id).await;
+        let mut held = self.local_copies.held.lock(table.id).await;
         let saved = held.record.as_ref().ok_or_else(unknown).and(saved);
         if let Err(refusal) = saved {
             if !held.versions.sealed.contains_key(&generation) {
@@ -91,7 +91,7 @@ impl Loads {
 
     /// Waits until no version of the table is being written. Maps are followed meanwhile.
     async fn lock_staging(&self, table: TableId) -> OwnedMutexGuard<()> {
-        let staging = Arc::clone(&self.local_copies.lock_table(table).await.versions.staging);
+        let staging = Arc::clone(&self.local_copies.held.lock(table).await.versions.staging);
         staging.lock_owned().await
     }
 
@@ -102,7 +102,7 @@ impl Loads {
         generation: TableGeneration,
     ) -> Option<Vec<SealedReplica>> {
         let _staging = self.lock_staging(table.id).await;
-        let held = self.local_copies.lock_table(table.id).await;
+        let held = self.local_copies.held.lock(table.id).await;
         held.versions
             .sealed
             .get(&generation)
@@ -133,7 +133,7 @@ impl Loads {
         self.catalogue.activity.set_loading(self.open.tables());
         let staging = self.lock_staging(table).await;
         let table = self.local_copies.refresh(table).await?;
-        let mut held = self.local_copies.lock_table(table.id).await;
+        let mut held = self.local_copies.held.lock(table.id).await;
         if table.sealed.contains_key(&generation) {
             return Ok(NodeResponse::Done);
         }

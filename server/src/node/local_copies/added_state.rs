@@ -49,7 +49,7 @@ impl LocalCopies {
 
         // State that is being added must not count twice.
         let _idle = self.lock_preparing(table.id).await;
-        let held = self.lock_table(table.id).await;
+        let held = self.held.lock(table.id).await;
         let mut charges = Vec::new();
         for (_, shard) in held.copies.loaded() {
             let core = shard.core();

@@ -22,7 +22,7 @@ impl LocalCopies {
         table: &Table,
         shards: Vec<ShardIndex>,
     ) -> Result<(), Refusal> {
-        let mut held = self.lock_table(table.id).await;
+        let mut held = self.held.lock(table.id).await;
         let mut changes = Vec::new();
         for shard in shards {
             let copy = table.places[shard.0 as usize].began;
@@ -51,7 +51,7 @@ impl LocalCopies {
     pub(crate) async fn persist(&self, table: TableId) -> Result<NodeResponse, Refusal> {
         self.refresh(table).await?.check_in_service()?;
         self.storage.log.failure().map_or(Ok(()), Err)?;
-        let journals = Vec::from_iter(self.lock_table(table).await.copies.journals());
+        let journals = Vec::from_iter(self.held.lock(table).await.copies.journals());
         for (_, journal) in journals {
             self.storage.log.based(journal.id).await?;
         }

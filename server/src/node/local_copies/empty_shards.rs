@@ -33,7 +33,7 @@ impl LocalCopies {
             return Ok(());
         }
         let mut numbers = self.catalogue.numbers(2 * empty.len() as u64).await?;
-        let mut held = self.lock_table(table.id).await;
+        let mut held = self.held.lock(table.id).await;
         let Some(served) = self.engine.tables.get(table.id) else {
             return Ok(());
         };

@@ -50,7 +50,7 @@ impl LocalCopies {
     /// # Errors
     /// [`Refusal`]; the map may be followed again.
     pub(crate) async fn follow(&self, map: TableMap) -> Result<Arc<Table>, Refusal> {
-        if self.table_cell(map.table).try_lock().is_err() {
+        if self.held.cell(map.table).try_lock().is_err() {
             // The lock's holder may be reading a version, which a revocation must not wait for
             // (I-13).
             self.catalogue.apply_grants(&map);
@@ -69,7 +69,7 @@ impl LocalCopies {
         map: &Arc<TableMap>,
         prepared: &mut Prepared,
     ) -> Result<Applied, Refusal> {
-        let mut held = self.lock_table(map.table).await;
+        let mut held = self.held.lock(map.table).await;
         let newer = held.unfinished.as_ref();
         let mut map = Arc::clone(newer.filter(|m| m.revision > map.revision).unwrap_or(map));
         let served = || self.engine.tables.get(map.table);
@@ -222,7 +222,7 @@ impl LocalCopies {
             ];
             let parts = strides.map(|stride| stride * layout.rows_of_shard(index.0));
             let choice = self.storage.pools.choice(table.spec.tier);
-            let cell = self.table_cell(table.id);
+            let cell = self.held.cell(table.id);
             let is_unmade =
                 |held: &HeldTable| matches!(held.copies.state(index), State::Unmade(..));
             matches!(**error, LogError::Memory(_))
@@ -366,7 +366,7 @@ impl LocalCopies {
         let mut tables = unwritten().clone();
         tables.retain(|_| !self.engine.disk_health.borrow().hangs());
         for table in tables {
-            let held = self.lock_table(table).await;
+            let held = self.held.lock(table).await;
             let write = |record| block_in_place(|| self.storage.directory.put_table(record));
             if held.record.as_ref().map_or(Ok(()), write).is_err() {
                 return;

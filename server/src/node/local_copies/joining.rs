@@ -3,7 +3,7 @@
 //! One task makes each. A mutable joiner makes an empty shard and is filled by its primary. It gets
 //! its journal in the write-ahead log after the last piece, and tells the primary that it is
 //! complete only when its first checkpoint and its record are on disk (I-1). A removed copy that is
-//! still in memory catches up instead, in the journal that it has. `sealed_copies` has the sealed
+//! still in memory catches up instead, in the journal that it has. `sealed_join` has the sealed
 //! joiner.
 
 use std::sync::Arc;
@@ -17,6 +17,7 @@ use tokio::sync::OwnedMutexGuard;
 use tokio::time::sleep;
 
 use super::LocalCopies;
+use super::sealed_join::SealedJoin;
 use crate::limits::TICK_INTERVAL;
 use crate::log::Primary;
 use crate::metrics::copies::WhyWhole;
@@ -57,7 +58,7 @@ impl LocalCopies {
         shard: ShardIndex,
         epoch: Epoch,
     ) -> Result<OwnedMutexGuard<HeldTable>, Refusal> {
-        let mut held = self.lock_table(table).await;
+        let mut held = self.held.lock(table).await;
         held.join(shard, epoch)?;
         Ok(held)
     }
@@ -73,7 +74,13 @@ impl LocalCopies {
         self.recovering.emptied().await;
         let epoch = table.places[shard.0 as usize].epoch;
         let ended = if table.is_sealed() {
-            self.join_sealed(&table, shard, epoch).await.map(Some)
+            let join = SealedJoin {
+                local_copies: &self,
+                table: &table,
+                shard,
+                epoch,
+            };
+            join.run().await.map(Some)
         } else {
             self.join_mutable(&table, shard, epoch).await.map(|()| None)
         };
@@ -169,7 +176,7 @@ impl LocalCopies {
             return Ok(Some(WhyWhole::LOG_SPACE));
         }
         let is_due = |at, state: &State| at == index && matches!(state, State::Removed(_));
-        let Some((mut held, _)) = self.begin_job(id, is_due).await else {
+        let Some((mut held, _)) = self.held.begin_job(id, is_due).await else {
             return Ok(Some(WhyWhole::UNLOADED));
         };
         held.join(index, epoch)?;
@@ -227,7 +234,7 @@ impl LocalCopies {
 }
 
 /// Clones `table` without its shards, so that a long task does not keep their memory alive.
-pub(super) fn without_rows(table: &Table) -> Table {
+pub(crate) fn without_rows(table: &Table) -> Table {
     let mut table = table.clone();
     HeldTable::default().show(&mut table);
     table

@@ -8,52 +8,45 @@ mod durability;
 mod empty_shards;
 mod follow;
 mod joining;
-mod offers;
 mod on_record;
-mod open_loads;
-mod other_versions;
 mod preparing;
 mod publish;
 mod recovering;
 mod refresh;
-mod relocation;
 mod removed;
 mod replaced;
-mod saving;
-mod sealed_copies;
+mod sealed_join;
 mod search;
 mod unexplained;
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, Weak};
 
 use mneme_host::blocking::block_in_place;
 use mneme_host::sync::lock;
 use mneme_net::Endpoint;
-use mneme_proto::ids::{Revision, ShardIndex, TableId};
+use mneme_proto::ids::{Revision, TableId};
 use mneme_proto::map::NodeEntry;
-use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::Durability;
-use rustc_hash::FxHashMap;
-use tokio::sync::{Notify, OwnedMutexGuard, watch};
+use tokio::sync::{Notify, watch};
 
 use super::catalogue::CatalogueConnection;
+use super::fetcher::Fetcher;
+use super::open_loads::OpenLoads;
 use super::replication::Replication;
-use super::storage::{HeldTable, Job, State, Storage};
+use super::saving::Saver;
+use super::storage::{HeldTable, HeldTables, Storage};
 use crate::engine::Engine;
 use crate::limits::MAPPINGS_PER_REGION;
 use crate::metrics::copies::CopyMetrics;
 use crate::resources::{check_disk, check_files, check_mappings};
+use crate::senders::Links;
 use crate::tables::Table;
-use offers::Offers;
 use refresh::Lookups;
 
-pub(crate) use open_loads::{OpenLoad, OpenLoads};
+pub(crate) use joining::without_rows;
 pub(crate) use recovering::{Recovered, RecoveringTables, note_results, targets};
-pub(crate) use sealed_copies::{Part, ShardFile, Temporary};
-
-type TableCell = Arc<tokio::sync::Mutex<HeldTable>>;
+pub(crate) use replaced::state_of;
 
 /// This node's copies of shards, by table.
 pub(crate) struct LocalCopies {
@@ -63,28 +56,21 @@ pub(crate) struct LocalCopies {
     pub(super) engine: Arc<Engine>,
     pub(super) storage: Arc<Storage>,
     replication: Replication,
-    tables: Mutex<FxHashMap<TableId, TableCell>>,
+    pub(super) held: Arc<HeldTables>,
     pub(super) open_loads: Arc<OpenLoads>,
     pub(super) recovering: RecoveringTables,
     lookups: Lookups,
     /// The numbers of regions that have passed [`LocalCopies::check_resources`] and are being made.
     promised: Mutex<Vec<Weak<u64>>>,
-    pub(super) offers: Offers,
-    /// Locked while a copy is saved or read again. It holds the tables whose last save of a
-    /// replaced shard failed, with the reason.
-    saving: tokio::sync::Mutex<FxHashMap<TableId, String>>,
+    pub(super) fetcher: Fetcher,
+    pub(super) saver: Saver,
     pub(crate) metrics: CopyMetrics,
     /// Whether every table's map has been applied at least once.
     pub(super) followed: watch::Sender<bool>,
     /// Tables whose record a full disk has kept from being written.
     unwritten: Mutex<BTreeSet<TableId>>,
     /// Notified when a table may have rows that need new regions.
-    relocation_due: Notify,
-    /// Serializes relocations of sealed shards, which a new load can also trigger.
-    relocating_sealed: tokio::sync::Mutex<()>,
-    /// The sealed files that a relocation has found damaged. It does not read them again before a
-    /// scrub has found them intact or mended them.
-    pub(super) unmovable: Mutex<FxHashMap<PathBuf, Refusal>>,
+    pub(super) relocation_due: Notify,
 }
 
 impl LocalCopies {
@@ -97,69 +83,36 @@ impl LocalCopies {
         tables: Vec<(TableId, HeldTable)>,
     ) -> Arc<Self> {
         let recovering = RecoveringTables::of(&tables);
-        let tables = tables.into_iter();
-        let cells = tables.map(|(id, table)| (id, Arc::new(table.into())));
+        let held = Arc::new(HeldTables::new(tables));
+        let links = Arc::new(Links::new(dialer));
         Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             relocation_due: Notify::new(),
-            unmovable: Mutex::default(),
-            relocating_sealed: tokio::sync::Mutex::default(),
             replication: Replication::new(
                 Arc::clone(&engine),
                 Arc::clone(&catalogue),
                 Arc::clone(&storage.sharing),
-                dialer,
+                Arc::clone(&links),
             ),
+            fetcher: Fetcher {
+                catalogue: Arc::clone(&catalogue),
+                engine: Arc::clone(&engine),
+                storage: Arc::clone(&storage),
+                links,
+            },
+            saver: Saver::new(&held, &storage),
             catalogue,
             engine,
             storage,
-            tables: Mutex::new(cells.collect()),
+            held,
             open_loads: Arc::default(),
             recovering,
             lookups: Lookups::default(),
             promised: Mutex::default(),
-            offers: Offers::default(),
-            saving: tokio::sync::Mutex::default(),
             metrics: CopyMetrics::new(),
             followed: watch::Sender::new(false),
             unwritten: Mutex::default(),
         })
-    }
-
-    pub(super) fn table_cell(&self, table: TableId) -> TableCell {
-        let mut tables = lock(&self.tables);
-        Arc::clone(tables.entry(table).or_default())
-    }
-
-    /// Locks what the node holds of a table. An unknown table gets an empty entry.
-    pub(super) async fn lock_table(&self, table: TableId) -> OwnedMutexGuard<HeldTable> {
-        self.table_cell(table).lock_owned().await
-    }
-
-    /// Locks the table and begins a job of the first copy that `is_due`, after the job before it.
-    async fn begin_job(
-        &self,
-        table: TableId,
-        is_due: impl Fn(ShardIndex, &State) -> bool,
-    ) -> Option<(OwnedMutexGuard<HeldTable>, Job)> {
-        loop {
-            let mut held = self.known_cell(table)?.lock_owned().await;
-            let (shard, _) = held.copies.states().find(|(at, s)| is_due(*at, s))?;
-            let running = match held.copies.begin_job(shard) {
-                Ok(job) => return Some((held, job)),
-                Err(running) => running,
-            };
-            drop(held);
-            running.ended().await;
-        }
-    }
-
-    fn known_cell(&self, table: TableId) -> Option<TableCell> {
-        lock(&self.tables).get(&table).cloned()
-    }
-
-    pub(super) fn table_ids(&self) -> Vec<TableId> {
-        lock(&self.tables).keys().copied().collect()
     }
 
     /// Checks that the disk is not full, and that the process has the files and mappings for more
@@ -199,7 +152,7 @@ impl LocalCopies {
     /// Drops a table that was absent from the catalogue at revision `missed`, unless the node has
     /// applied a newer map of it. An older map that arrives late does not recreate the table.
     pub(crate) async fn forget(&self, table: TableId, missed: Revision) {
-        let mut held = self.lock_table(table).await;
+        let mut held = self.held.lock(table).await;
         if held.revision <= missed {
             self.engine.given_away.forget(table);
             block_in_place(|| self.drop_held(table, &mut held, missed, false));

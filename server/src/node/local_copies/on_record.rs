@@ -15,12 +15,12 @@ use crate::tables::Table;
 impl LocalCopies {
     /// Loads all sealed tables that are on record, their published versions first.
     pub(crate) async fn follow_records(&self) {
-        for table in self.table_ids() {
+        for table in self.held.ids() {
             self.follow_record(table).await;
             yield_now().await;
         }
-        for table in self.table_ids() {
-            let mut held = self.lock_table(table).await;
+        for table in self.held.ids() {
+            let mut held = self.held.lock(table).await;
             held.versions.defers_versions &= self.catalogue.registration.is_registered();
             drop(held);
             self.follow_record(table).await;
@@ -32,7 +32,7 @@ impl LocalCopies {
     /// Loads one table from its record. Returns `None` if it is not sealed, or the node has
     /// registered meanwhile.
     pub(super) async fn follow_record(&self, table: TableId) -> Option<Arc<Table>> {
-        let cell = self.known_cell(table)?;
+        let cell = self.held.known_cell(table)?;
         let mut held = cell.lock().await;
         let record = held
             .record

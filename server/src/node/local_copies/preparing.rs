@@ -53,7 +53,7 @@ impl Prepared {
 impl LocalCopies {
     /// Waits until no work for a map of the table runs, and keeps more from starting.
     pub(super) async fn lock_preparing(&self, table: TableId) -> OwnedMutexGuard<()> {
-        let preparing = Arc::clone(&self.lock_table(table).await.preparing);
+        let preparing = Arc::clone(&self.held.lock(table).await.preparing);
         preparing.lock_owned().await
     }
 
@@ -116,7 +116,7 @@ impl LocalCopies {
         match work {
             Work::AddState(rules, lacking) => match self.prepare_state(&rules, lacking).await {
                 Ok(state) => done.state = state,
-                Err(why) if has_no_state(&*self.lock_table(table.id).await) => {
+                Err(why) if has_no_state(&*self.held.lock(table.id).await) => {
                     tracing::warn!(
                         "table '{}' cannot get its optimizer state: {why}",
                         rules.name
@@ -125,7 +125,7 @@ impl LocalCopies {
                 }
                 Err(why) => return Err(why),
             },
-            Work::Save => self.save_closed(table.id).await?,
+            Work::Save => self.saver.save_closed(table.id).await?,
             Work::Make(shards) => done.made = self.make(table, shards).await?,
             Work::Checkpoint(journal) => self.storage.log.based(journal).await?,
         }
@@ -149,7 +149,7 @@ impl LocalCopies {
                 storage.wait_for_memory(table, bytes).await
             }
         }
-        let held = self.lock_table(table.id).await;
+        let held = self.held.lock(table.id).await;
         let maker = storage
             .shard_maker(&table.spec, rules)
             .by_record(&held.pools);

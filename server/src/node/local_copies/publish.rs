@@ -32,7 +32,7 @@ impl LocalCopies {
     }
 
     /// Serves and reports the shards that have new regions, and drains their `old` ones (I-6).
-    pub(super) async fn publish_regions(
+    pub(crate) async fn publish_regions(
         &self,
         id: TableId,
         held: &mut HeldTable,
@@ -76,7 +76,7 @@ impl LocalCopies {
 
     /// Reports the regions of a table although they have not changed.
     pub(crate) async fn report_again(&self, id: TableId) -> Result<(), Refusal> {
-        let mut held = self.lock_table(id).await;
+        let mut held = self.held.lock(id).await;
         held.reported.clear();
         match self.engine.tables.get(id) {
             Some(table) => self.report(&table, &mut held, &Failures::new()).await,

@@ -101,7 +101,7 @@ impl LocalCopies {
         table: TableId,
         is_wanted: impl Fn(ShardIndex) -> bool,
     ) -> Result<Vec<Recovered>, Refusal> {
-        let cell = self.table_cell(table);
+        let cell = self.held.cell(table);
         if cell.lock().await.record.is_none() {
             // The record is missing or damaged; the map supplies it.
             self.follow_change(table).await?;

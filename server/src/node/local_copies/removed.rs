@@ -73,7 +73,7 @@ impl LocalCopies {
     /// Reads the copies whose catch-up was interrupted from the disk, as they were before it.
     pub(super) async fn read_interrupted(&self, table: TableId) {
         let is_due = |_, state: &State| matches!(state, State::Interrupted);
-        while let Some((mut held, first)) = self.begin_job(table, is_due).await {
+        while let Some((mut held, first)) = self.held.begin_job(table, is_due).await {
             // One pass over the log reads them all.
             let others = Vec::from_iter(held.copies.out());
             let mut jobs = vec![first];
@@ -83,7 +83,7 @@ impl LocalCopies {
                 }
             }
             drop(held);
-            let _alone = self.saving.lock().await;
+            let _alone = self.saver.pause().await;
             self.storage.until_released().await;
             let make = || self.empty_copies(table, |at| jobs.iter().any(|job| job.shard == at));
             let mut copies = until_done("reading removed copies", make).await;
@@ -91,7 +91,7 @@ impl LocalCopies {
                 Ok(results) => note_results(&mut copies, results),
                 Err(error) => note_results(&mut copies, std::iter::repeat(Err(error))),
             }
-            let mut held = self.lock_table(table).await;
+            let mut held = self.held.lock(table).await;
             self.hold_recovered(table, &mut held, copies);
             for job in jobs.iter().filter(|job| !job.is_cancelled()) {
                 let unread = Event::Read(Err(LogError::Interrupted));
@@ -108,7 +108,7 @@ impl LocalCopies {
     ) -> Result<(), Refusal> {
         self.read_interrupted(table).await;
         let is_due = |at, state: &State| matches!(state, State::Removed(_)) && is_due(at);
-        self.save(table, is_due).await
+        self.saver.save(table, is_due).await
     }
 
     /// Answers `NodeRequest::RemovedRows`.
@@ -116,7 +116,7 @@ impl LocalCopies {
         self.recovering.emptied().await;
         let table = self.refresh(id).await?;
         self.put_removed_away(id, |_| true).await?;
-        let files = self.lock_table(id).await.copies.files().clone();
+        let files = self.held.lock(id).await.copies.files().clone();
         let folder = self.storage.directory.replaced_path(id);
         let places = (0..).map(ShardIndex).zip(&table.places);
         let readable = places.filter_map(|(shard, local)| {

@@ -38,12 +38,12 @@ impl LocalCopies {
     /// Answers `NodeRequest::Replaced`.
     pub(crate) async fn describe_replaced(&self, table: TableId) -> Result<NodeResponse, Refusal> {
         let table = self.refresh(table).await?;
-        let held = self.lock_table(table.id).await;
+        let held = self.held.lock(table.id).await;
         let mut shards: Vec<_> = table
             .own_shards()
             .map(|(index, local)| (index, state_of(&held, index, local.began)))
             .collect();
-        let failure = self.write_failure(table.id);
+        let failure = self.saver.write_failure(table.id);
         let is_written = !shards
             .iter()
             .any(|(_, state)| *state == ReplacedShard::Writing);
@@ -125,7 +125,7 @@ impl LocalCopies {
     /// Whether a shard that is kept for a rollback is missing, so that unreferenced log files may
     /// hold its rows. To be safe, it also returns true for a sealed table that is locked.
     pub(super) fn misses_replaced(&self, table: &Table) -> bool {
-        let cell = self.table_cell(table.id);
+        let cell = self.held.cell(table.id);
         let Ok(held) = cell.try_lock() else {
             return table.is_sealed();
         };
@@ -135,7 +135,7 @@ impl LocalCopies {
     }
 }
 
-pub(super) fn state_of(held: &HeldTable, index: ShardIndex, began: Epoch) -> ReplacedShard {
+pub(crate) fn state_of(held: &HeldTable, index: ShardIndex, began: Epoch) -> ReplacedShard {
     let record = held.copies.record(index).filter(|r| r.began == began);
     let state = held.copies.state(index);
     match (state.outage(), held.copies.file_of(index, began), record) {

@@ -10,10 +10,11 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::table_options::ReplacedShard;
 use tokio::time::sleep;
 
+use super::LocalCopies;
 use super::replaced::state_of;
-use super::{LocalCopies, ShardFile};
 use crate::bulk::search::{Wanted, by_shard, search};
 use crate::limits::{REPLACED_WRITTEN_POLL, REPLACED_WRITTEN_WITHIN};
+use crate::node::sealed_files::ShardFile;
 use crate::node::storage::HeldTable;
 use crate::tables::Table;
 
@@ -31,7 +32,7 @@ impl LocalCopies {
         let searched = match generation.0 {
             0 => self.search_replaced(&table, &wanted).await?,
             _ => {
-                let held = self.lock_table(table.id).await;
+                let held = self.held.lock(table.id).await;
                 let set = held.versions.sealed.get(&generation).cloned();
                 has_files = set.is_some() || held.versions.files.contains_key(&generation);
                 drop(held);
@@ -58,7 +59,7 @@ impl LocalCopies {
         table: &Table,
         wanted: &[Wanted],
     ) -> Result<Vec<(ShardIndex, Vec<u64>)>, Refusal> {
-        let (begun, mut held) = (clock::now(), self.lock_table(table.id).await);
+        let (begun, mut held) = (clock::now(), self.held.lock(table.id).await);
         let is_writing = |held: &HeldTable| {
             let mut own = table.own_shards();
             own.any(|(index, local)| state_of(held, index, local.began) == ReplacedShard::Writing)
@@ -66,7 +67,7 @@ impl LocalCopies {
         while is_writing(&held) && clock::since(begun) < REPLACED_WRITTEN_WITHIN {
             drop(held);
             sleep(REPLACED_WRITTEN_POLL).await;
-            held = self.lock_table(table.id).await;
+            held = self.held.lock(table.id).await;
         }
         let (mut searched, mut files) = (Vec::new(), Vec::new());
         for (index, local) in table.own_shards() {
@@ -90,7 +91,7 @@ impl LocalCopies {
         for (index, file) in files {
             let (wanted, mut found) = (&wanted[index.0 as usize], Vec::new());
             let take = |keys: &[u64]| found.extend(keys.iter().filter_map(|key| wanted.get(key)));
-            let path = self.path_of(table.id, index, file);
+            let path = file.path(&self.storage.directory, table.id, index);
             if block_in_place(|| self.storage.log.keys_of_standalone(&path, take)).is_ok() {
                 searched.push((index, found));
             }

@@ -102,7 +102,7 @@ impl Recovery {
         let by_shard = || copies.iter().map(|copy| (copy.shard, *copy)).collect();
         self.storage.known_positions.get_or_init(by_shard);
         for copy in copies.iter().filter(|c| tables.contains(&c.shard.table)) {
-            let cell = self.local_copies.table_cell(copy.shard.table);
+            let cell = self.local_copies.held.cell(copy.shard.table);
             let record = cell.lock().await.copies.record(copy.shard.shard);
             if let Some(journal) = record
                 .filter(|r| r.began == copy.began)
@@ -122,7 +122,7 @@ impl Recovery {
         let tables = self.local_copies.recovering.ids();
         let mut sized = Vec::new();
         for table in tables {
-            let held = self.local_copies.lock_table(table).await;
+            let held = self.local_copies.held.lock(table).await;
             let bytes =
                 (held.copies.journals()).map(|(_, j)| self.storage.log.bytes_to_recover(j.id));
             sized.push((bytes.sum::<u64>(), table));
@@ -135,7 +135,7 @@ impl Recovery {
     async fn hold_recovered(&self, table: TableId, recovered: Vec<Recovered>) {
         // Wait until clients can no longer be reading the previous process's rows in place (I-3).
         sleep(self.local_copies.engine.lease.begins_in(now_ms())).await;
-        let mut held = self.local_copies.lock_table(table).await;
+        let mut held = self.local_copies.held.lock(table).await;
         self.local_copies
             .hold_recovered(table, &mut held, recovered);
         // The client of an interrupted seal got no answer, so start the seal's idle timeout.

@@ -78,7 +78,7 @@ impl Recovery {
         known: &[CopyPosition],
         only: Option<&[ShardIndex]>,
     ) -> Result<Vec<Wanted>, Refusal> {
-        let held = self.local_copies.lock_table(table.id).await;
+        let held = self.local_copies.held.lock(table.id).await;
         let mut wanted = Vec::new();
         let places = (0..).zip(&table.places);
         let places = places.filter(|(at, _)| only.is_none_or(|o| o.contains(&ShardIndex(*at))));
@@ -220,7 +220,7 @@ impl Recovery {
             log.admit().await?;
             log.flush().await?;
         }
-        let mut held = self.local_copies.lock_table(table.id).await;
+        let mut held = self.local_copies.held.lock(table.id).await;
         let mut changes = Vec::new();
         let mut replaced = Vec::new();
         for ((shard, rows), &journal) in shards.iter().zip(journals) {

@@ -6,10 +6,8 @@ mod mover;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use mneme_host::sync::lock;
-use mneme_net::Endpoint;
 use mneme_proto::control::CopyRemoval;
 use mneme_proto::ids::{NodeId, ShardIndex, TableId};
 use mneme_proto::refusal::Refusal;
@@ -65,9 +63,8 @@ impl Replication {
         engine: Arc<Engine>,
         catalogue: Arc<CatalogueConnection>,
         sharing: Arc<SharedRegions>,
-        dialer: Endpoint,
+        links: Arc<Links>,
     ) -> Self {
-        let links = Arc::new(Links::new(dialer));
         Self {
             shared: Arc::new(Shared {
                 engine,
@@ -138,19 +135,6 @@ impl Replication {
     /// Ends the tasks of a table that the node has dropped.
     pub(super) fn forget(&self, table: TableId) {
         lock(&self.running).remove(&table);
-    }
-
-    /// Sends a sealed joiner's request to a node that has the shard, and returns the answer.
-    ///
-    /// # Errors
-    /// Why no answer came, or the node's refusal.
-    pub(super) async fn ask_for_file(
-        &self,
-        table: TableId,
-        source: &Peer,
-        request: Bytes,
-    ) -> Result<Bytes, String> {
-        self.shared.links.ask_for_file(table, source, request).await
     }
 
     fn start(&self, table: TableId, peer: Peer, shards: Vec<ShardIndex>) -> (Arc<Sender>, Task) {

@@ -13,7 +13,7 @@ use super::files::{Kind, OwnFile};
 use super::rewrite::{FROM_A_COPY, FROM_ITS_ROWS, line};
 use super::{Pass, Scrubber};
 use crate::limits::{MEND_PAUSE, SCRUB_BLOCKS_AT_ONCE};
-use crate::node::local_copies::ShardFile;
+use crate::node::sealed_files::ShardFile;
 
 /// A shard of one version whose rows are on disk.
 pub(super) struct OnDisk {
@@ -56,7 +56,9 @@ impl Scrubber {
                 let file = OwnFile {
                     shard: index,
                     kind: Kind::Sealed(shard.file),
-                    path: self.local_copies.path_of(table, index, shard.file),
+                    path: shard
+                        .file
+                        .path(&self.local_copies.storage.directory, table, index),
                 };
                 for block in shard.rows.take_bad_blocks() {
                     let what = format!("shard {index} of '{name}': {}", file.path.display());
@@ -128,13 +130,18 @@ impl Scrubber {
         let local_copies = &self.local_copies;
         let rows = &of.rows;
         // An operator may have put the file back.
-        let path = local_copies.path_of(of.id.table, of.id.shard, of.file);
+        let path = of
+            .file
+            .path(&local_copies.storage.directory, of.id.table, of.id.shard);
         block_in_place(|| of.shard.reopen(&path));
         if block_in_place(|| rows.is_intact(block)) {
             return Ok(None);
         }
         let write = |bytes: &[u8]| block_in_place(|| rows.mend_with(block, bytes));
-        let fetching = local_copies.fetch_piece(of.id, of.file, rows.offset_of(block), &write);
+        let fetching =
+            local_copies
+                .fetcher
+                .fetch_piece(of.id, of.file, rows.offset_of(block), &write);
         let origin = match fetching.await {
             Ok(()) => FROM_A_COPY,
             Err(why) => match block_in_place(|| rows.mend_checksums(block)) {

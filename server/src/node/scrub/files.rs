@@ -6,7 +6,7 @@ use mneme_proto::ids::{ShardId, ShardIndex, TableGeneration, TableId};
 
 use super::{Pass, Scrubber};
 use crate::log::{JournalId, Log, LogError};
-use crate::node::local_copies::{Part, ShardFile};
+use crate::node::sealed_files::{Part, ShardFile};
 use crate::node::storage::{HeldTable, check_version};
 
 /// A file that the node should have.
@@ -40,13 +40,13 @@ impl OwnFile {
 
 impl Scrubber {
     pub(super) async fn files_of(&self, table: TableId) -> Vec<OwnFile> {
-        let cell = self.local_copies.table_cell(table);
+        let cell = self.local_copies.held.cell(table);
         self.list(table, &*cell.lock().await)
     }
 
     /// Returns the table's sealed files that failed to load because they are damaged.
     pub(super) async fn unloadable(&self, table: TableId) -> Vec<PathBuf> {
-        let held = self.local_copies.lock_table(table).await;
+        let held = self.local_copies.held.lock(table).await;
         let damaged = held
             .versions
             .unloaded
@@ -76,7 +76,10 @@ impl Scrubber {
                         .iter()
                         .any(|load| file.part() == Part::Version(*load))
                     {
-                        add(Kind::Sealed(file), local_copies.path_of(id, shard, file));
+                        add(
+                            Kind::Sealed(file),
+                            file.path(&local_copies.storage.directory, id, shard),
+                        );
                     }
                 }
                 continue;
@@ -105,7 +108,10 @@ impl Scrubber {
                 add_missing(Part::Replaced, storage.directory.replaced_path(id));
             }
             for file in versions {
-                add(Kind::Sealed(file), local_copies.path_of(id, shard, file));
+                add(
+                    Kind::Sealed(file),
+                    file.path(&local_copies.storage.directory, id, shard),
+                );
             }
             if let Some(file) = replaced {
                 let began = file.began;
@@ -116,7 +122,7 @@ impl Scrubber {
                 } else {
                     Kind::Removed
                 };
-                add(kind, local_copies.path_of(id, shard, file));
+                add(kind, file.path(&local_copies.storage.directory, id, shard));
             }
             if let Some(journal) = mutable.and_then(|record| record.journal)
                 && held.copies.state(shard).outage().is_none()

@@ -33,6 +33,7 @@ use tokio::time::{sleep, timeout};
 use super::Node;
 use super::error::internal;
 use super::local_copies::LocalCopies;
+use super::relocation::Relocator;
 use crate::limits::{
     SCRUB_BYTES_PER_S, SCRUB_PAUSE, SCRUB_REPAIR_WAIT, SCRUB_REQUESTED_BYTES_PER_S, SCRUB_STALL,
 };
@@ -44,6 +45,7 @@ use files::OwnFile;
 /// Checks the files of a node, and remembers those that stay damaged.
 pub(super) struct Scrubber {
     local_copies: Arc<LocalCopies>,
+    relocator: Arc<Relocator>,
     metrics: ScrubMetrics,
     damaged: Mutex<BTreeMap<TableId, BTreeMap<PathBuf, OwnFile>>>,
     /// Held by the running requested scrub, so that only one runs at a time.
@@ -105,9 +107,10 @@ impl Node {
 }
 
 impl Scrubber {
-    pub(super) fn new(local_copies: &Arc<LocalCopies>) -> Self {
+    pub(super) fn new(local_copies: &Arc<LocalCopies>, relocator: &Arc<Relocator>) -> Self {
         Self {
             local_copies: Arc::clone(local_copies),
+            relocator: Arc::clone(relocator),
             metrics: ScrubMetrics::new(),
             damaged: Mutex::default(),
             turn: tokio::sync::Mutex::default(),
@@ -131,7 +134,7 @@ impl Scrubber {
             bytes_per_s: SCRUB_BYTES_PER_S,
         };
         loop {
-            for table in self.local_copies.table_ids() {
+            for table in self.local_copies.held.ids() {
                 // A scrub fails only when the node stops.
                 let _ = self.scrub(table, pass).await;
             }
@@ -280,7 +283,7 @@ impl Scrubber {
     /// Marks a file as damaged or intact. Returns whether it was marked as damaged before.
     fn note(&self, table: TableId, file: &OwnFile, is_damaged: bool) -> bool {
         if !is_damaged {
-            lock(&self.local_copies.unmovable).remove(&file.path);
+            self.relocator.note_intact(&file.path);
         } else if file.version().is_some() {
             // If this fails, the next process learns of the damage only from a read.
             let _ = block_in_place(|| File::open(&file.path)?.set_modified(UNIX_EPOCH));

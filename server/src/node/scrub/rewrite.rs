@@ -16,7 +16,7 @@ use super::blocks::OnDisk;
 use super::files::{Kind, OwnFile};
 use super::{Pass, Scrubber};
 use crate::node::directory::{DataDir, ReplacedFile, SealedFile};
-use crate::node::local_copies::{Part, ShardFile, Temporary};
+use crate::node::sealed_files::{Part, ShardFile, Temporary};
 use crate::node::storage::{HeldTable, UnverifiedShard};
 use crate::node::verify_sealed::replace_damaged;
 
@@ -50,7 +50,7 @@ impl Scrubber {
                 return log.rewrite_checkpoint(journal).await.map(|()| FROM_MEMORY);
             }
         };
-        let cell = local_copies.table_cell(table);
+        let cell = local_copies.held.cell(table);
         let in_memory =
             |held: &HeldTable| held.versions.sealed.get(&generation)?.get(&shard).cloned();
         let Some(rows) = in_memory(&*cell.lock().await) else {
@@ -95,7 +95,10 @@ impl Scrubber {
         rows: &SealedShard,
         pass: Pass,
     ) -> Result<(), String> {
-        self.local_copies.check_room(image.bytes()).map_err(line)?;
+        self.local_copies
+            .storage
+            .check_room(image.bytes())
+            .map_err(line)?;
         let temporary = self.temporary(table, old).await?;
         let saved = block_in_place(|| {
             let mut file = private::create(&temporary.0)?;
@@ -139,6 +142,7 @@ impl Scrubber {
         let progress = |_| drop(self.pace(0, pass));
         let fetching = self
             .local_copies
+            .fetcher
             .fetch_part(id, part, &temporary, &progress, &check);
         self.install(table, file, fetching.await?, &temporary)
             .await?;
@@ -151,7 +155,7 @@ impl Scrubber {
     /// Returns a temporary path for the new file. It locks the table, so that a dropped table's
     /// folder is not recreated.
     async fn temporary(&self, table: TableId, file: &OwnFile) -> Result<Temporary, String> {
-        let held = self.local_copies.lock_table(table).await;
+        let held = self.local_copies.held.lock(table).await;
         if !self.list(table, &held).contains(file) {
             return Err("the table has changed meanwhile: scrub it again".into());
         }
@@ -167,7 +171,7 @@ impl Scrubber {
         new: ShardFile,
         temporary: &Temporary,
     ) -> Result<(), String> {
-        let mut held = self.local_copies.lock_table(table).await;
+        let mut held = self.local_copies.held.lock(table).await;
         if !self.list(table, &held).contains(old) {
             return Ok(());
         }

@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use super::files::Kind;
 use super::{Pass, Scrubber};
 use crate::limits::{STAGED_POLL, VERSIONS_INTERVAL, VERSIONS_RETRY};
-use crate::node::local_copies::Part;
+use crate::node::sealed_files::Part;
 use crate::node::storage::HeldTable;
 
 /// What a node has to do for one table. Any change of it ends the back-off.
@@ -46,7 +46,7 @@ impl Scrubber {
         let mut all = BTreeMap::<TableId, Attempts>::new();
         loop {
             sleep(VERSIONS_INTERVAL).await;
-            let ids = BTreeSet::from_iter(self.local_copies.table_ids());
+            let ids = BTreeSet::from_iter(self.local_copies.held.ids());
             all.retain(|id, _| ids.contains(id));
             self.local_copies.catalogue.health.versions(|health| {
                 health.damaged.retain(|(id, _)| ids.contains(&id.table));
@@ -54,7 +54,7 @@ impl Scrubber {
                 health.staged_at_s.retain(|(id, _), _| ids.contains(id));
             });
             for id in ids {
-                let cell = self.local_copies.table_cell(id);
+                let cell = self.local_copies.held.cell(id);
                 let Ok(held) = cell.try_lock() else {
                     continue;
                 };
@@ -154,7 +154,8 @@ impl Scrubber {
         if work.lacks_load {
             staged = catalogue.staged_of(table).await.unwrap_or_default();
             self.local_copies
-                .lock_table(table)
+                .held
+                .lock(table)
                 .await
                 .versions
                 .staged_elsewhere

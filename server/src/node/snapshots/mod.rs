@@ -36,6 +36,7 @@ use writer::Writer;
 /// Answers the requests about snapshots and repositories.
 pub(crate) struct Snapshots {
     local_copies: Arc<LocalCopies>,
+    loads: Loads,
     /// The repositories that have been used, by name, so that S3 keeps its connections.
     opened: Mutex<FxHashMap<String, Arc<Opened>>>,
     /// Permits to read many rows from a repository.
@@ -54,11 +55,12 @@ struct Opened {
 }
 
 impl Snapshots {
-    pub(super) fn new(local_copies: &Arc<LocalCopies>) -> Self {
+    pub(super) fn new(local_copies: &Arc<LocalCopies>, loads: Loads) -> Self {
         let storage = &local_copies.storage;
         let pools = Vec::from_iter(storage.pools.iter().cloned());
         Self {
             local_copies: Arc::clone(local_copies),
+            loads,
             opened: Mutex::default(),
             readers: Semaphore::new(REPOSITORY_READERS_MAX),
             memory: Memory::new(&pools, storage.directory.root()).into(),
@@ -173,7 +175,7 @@ impl Snapshots {
                 });
                 let restore = Restore::new(
                     Arc::clone(&self.local_copies.engine),
-                    Box::new(Loads::new(&self.local_copies)),
+                    Box::new(self.loads.clone()),
                     table,
                     generation,
                     targets,

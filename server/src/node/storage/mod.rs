@@ -5,6 +5,7 @@
 mod copies;
 mod freeing;
 mod held_table;
+mod held_tables;
 mod job;
 mod membership;
 mod mutable;
@@ -26,6 +27,7 @@ use rustc_hash::FxHashMap;
 
 use super::directory::{DataDir, DataError};
 use super::error::internal;
+use crate::limits::{COPY_PIECE_BYTES, DISK_RESERVE_BYTES};
 use crate::log::Log;
 use crate::pools::Pools;
 use crate::sharing::SharedRegions;
@@ -33,6 +35,7 @@ use crate::tables::Table;
 
 pub(crate) use copies::{Event, Rows, State};
 pub(crate) use held_table::{HeldTable, Join};
+pub(crate) use held_tables::HeldTables;
 pub(crate) use job::Job;
 pub(crate) use sealed::{check_version, load_error};
 pub(crate) use shard_maker::ShardMaker;
@@ -93,6 +96,19 @@ impl Storage {
         if bytes > 0 && !choice.has_ample_room(bytes, shards) {
             self.until_released().await;
         }
+    }
+
+    /// Checks that the disk has room for a file of `bytes`.
+    pub(crate) fn check_room(&self, bytes: u64) -> Result<(), Refusal> {
+        let free = self.log.figures().free_bytes;
+        if bytes.saturating_add(DISK_RESERVE_BYTES + COPY_PIECE_BYTES) > free {
+            return Err(Refusal::too_large(
+                "bytes of the node's disk",
+                bytes,
+                free.saturating_sub(DISK_RESERVE_BYTES),
+            ));
+        }
+        Ok(())
     }
 
     /// Waits until dropped regions have released their memory.

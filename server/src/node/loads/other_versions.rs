@@ -4,16 +4,16 @@ use std::convert::Infallible;
 
 use mneme_proto::ids::TableGeneration;
 
-use super::LocalCopies;
-use super::joining::without_rows;
+use super::Loads;
+use crate::node::local_copies::without_rows;
 use crate::node::retry::until_done;
 use crate::tables::Table;
 
-impl LocalCopies {
+impl Loads {
     /// Reads the versions that the first maps have left on disk. No table is locked meanwhile.
     pub(crate) async fn load_other_versions(&self) {
-        for id in self.table_ids() {
-            let held = self.lock_table(id).await;
+        for id in self.local_copies.held.ids() {
+            let held = self.local_copies.held.lock(id).await;
             let unread = held
                 .versions
                 .files
@@ -22,7 +22,13 @@ impl LocalCopies {
             let unread = Vec::from_iter(unread.map(|(version, _)| *version));
             let mut wanted = held.versions.staged.clone();
             drop(held);
-            if let Some(table) = self.engine.tables.get(id).map(|table| without_rows(&table)) {
+            if let Some(table) = self
+                .local_copies
+                .engine
+                .tables
+                .get(id)
+                .map(|table| without_rows(&table))
+            {
                 wanted.insert(table.previous);
                 for version in unread
                     .iter()
@@ -31,17 +37,22 @@ impl LocalCopies {
                     self.load_version(&table, *version).await;
                 }
             }
-            self.lock_table(id).await.versions.defers_versions = false;
+            self.local_copies
+                .held
+                .lock(id)
+                .await
+                .versions
+                .defers_versions = false;
             if !unread.is_empty() {
                 // This serves and reports them. It tries failed files again, and notes their
                 // errors.
-                self.follow_table(id).await;
+                self.local_copies.follow_table(id).await;
             }
         }
     }
 
     async fn load_version(&self, table: &Table, version: TableGeneration) {
-        let held = self.lock_table(table.id).await;
+        let held = self.local_copies.held.lock(table.id).await;
         let files = held.versions.unread(version);
         let maker = self
             .storage
@@ -51,11 +62,14 @@ impl LocalCopies {
         let numbers = || self.catalogue.numbers(files.len() as u64);
         let mut numbers = until_done("reading a version", numbers).await;
         let shards = files.iter().map(|file| (file, numbers.split(1)));
-        let Ok(read) = self.engine.in_bulk(shards, |((shard, file), mut numbers)| {
-            let rows = maker.load(version, *shard, file, false, &mut numbers);
-            Ok::<_, Infallible>(rows.map(|rows| (*shard, rows)))
-        });
-        let mut held = self.lock_table(table.id).await;
+        let Ok(read) = self
+            .local_copies
+            .engine
+            .in_bulk(shards, |((shard, file), mut numbers)| {
+                let rows = maker.load(version, *shard, file, false, &mut numbers);
+                Ok::<_, Infallible>(rows.map(|rows| (*shard, rows)))
+            });
+        let mut held = self.local_copies.held.lock(table.id).await;
         let unread = held.versions.unread(version);
         for (shard, rows) in read.into_iter().flatten() {
             if unread.contains_key(&shard) {

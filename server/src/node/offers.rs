@@ -26,12 +26,11 @@ use rustc_hash::FxHashMap;
 use rustix::io::Errno;
 use tokio::time::timeout;
 
-use super::LocalCopies;
-use super::replaced::state_of;
-use super::sealed_copies::{FileList, FileRequest, MISSING_BYTES, ShardFile};
+use super::error::internal;
+use super::local_copies::{LocalCopies, state_of};
+use super::sealed_files::{FileList, FileRequest, MISSING_BYTES, ShardFile};
+use super::storage::HeldTable;
 use crate::limits::{OFFER_IDLE, OFFER_LOCK_WAIT};
-use crate::node::error::internal;
-use crate::node::storage::HeldTable;
 
 /// A shard in an epoch, and the name of the node that reads its files.
 type OfferKey = (TableId, ShardIndex, Epoch, String);
@@ -106,13 +105,23 @@ fn unless_damaged<T>(path: &Path, result: io::Result<T>) -> Result<Option<T>, Re
     }
 }
 
-/// The offers that are being read, each with the time of its last use.
-#[derive(Default)]
-pub(crate) struct Offers(Mutex<FxHashMap<OfferKey, (Instant, Offer)>>);
+/// The files that this node offers to others.
+pub(crate) struct Offers {
+    local_copies: Arc<LocalCopies>,
+    /// The offers that are being read, each with the time of its last use.
+    open: Mutex<FxHashMap<OfferKey, (Instant, Offer)>>,
+}
 
 impl Offers {
+    pub(super) fn new(local_copies: &Arc<LocalCopies>) -> Self {
+        Self {
+            local_copies: Arc::clone(local_copies),
+            open: Mutex::default(),
+        }
+    }
+
     fn get(&self, key: &OfferKey) -> Option<Offer> {
-        let mut offers = lock(&self.0);
+        let mut offers = lock(&self.open);
         let (used, offer) = offers.get_mut(key)?;
         *used = clock::now();
         let is_whole = offer.iter().all(|(_, origin)| origin.is_there());
@@ -120,11 +129,9 @@ impl Offers {
     }
 
     pub(crate) fn forget_idle(&self) {
-        lock(&self.0).retain(|_, (used, _)| clock::since(*used) < OFFER_IDLE);
+        lock(&self.open).retain(|_, (used, _)| clock::since(*used) < OFFER_IDLE);
     }
-}
 
-impl LocalCopies {
     /// Answers a [`FileRequest`] of the node `reader`.
     pub(crate) async fn read_file(
         &self,
@@ -138,11 +145,11 @@ impl LocalCopies {
             return Ok(vec![codec::encode_bytes(&self.make_offer(&key).await?)]);
         };
         let has_file = |offer: Offer| offer.iter().any(|(offered, _)| *offered == file);
-        if !self.offers.get(&key).is_some_and(has_file) {
+        if !self.get(&key).is_some_and(has_file) {
             self.make_offer(&key).await?;
         }
-        let offer = self.offers.get(&key);
-        let pacer = &self.engine.pacer;
+        let offer = self.get(&key);
+        let pacer = &self.local_copies.engine.pacer;
         let mut files = offer.iter().flat_map(|offer| offer.iter());
         let bytes = files
             .find(|(offered, _)| *offered == file)
@@ -164,8 +171,12 @@ impl LocalCopies {
         let shard = key.1;
         let epoch = key.2;
         let reader = &key.3;
-        let map = self.catalogue.map_of(id).await?;
-        let places = self.catalogue.registration.local_shards_of(&map)?;
+        let map = self.local_copies.catalogue.map_of(id).await?;
+        let places = self
+            .local_copies
+            .catalogue
+            .registration
+            .local_shards_of(&map)?;
         let local = places.get(shard.0 as usize).filter(|local| local.mine);
         let local = local.ok_or(Refusal::NotServed { shard })?;
         let joiner = local.joining_peer().filter(|_| local.epoch == epoch);
@@ -181,7 +192,7 @@ impl LocalCopies {
             is_writing: matches!(replaced, Some((ReplacedShard::Writing, _))),
         };
         if list.is_writing {
-            return self.write_failure(id).map_or(Ok(list), |why| {
+            return self.local_copies.saver.write_failure(id).map_or(Ok(list), |why| {
                 let why = format!(
                     "the mutable rows that a rollback needs cannot be written: {why}; `mneme table \
                      release {} --mutable` gives them up",
@@ -192,7 +203,8 @@ impl LocalCopies {
         }
         versions.retain(|(of, ..)| !is_joiner || [map.generation, map.previous].contains(of));
         versions.sort_by_key(|(generation, ..)| *generation != map.generation);
-        let on_disk = |file| Origin::Disk(self.path_of(id, shard, file));
+        let directory = &self.local_copies.storage.directory;
+        let on_disk = |file: ShardFile| Origin::Disk(file.path(directory, id, shard));
         let version = |(generation, digest, rows): (_, _, Option<Arc<SealedShard>>)| {
             let file = ShardFile::Version { generation, digest };
             // Serve the raw file to a replica that repairs a block. It verifies the bytes itself,
@@ -202,7 +214,7 @@ impl LocalCopies {
                 Origin::Served(
                     Arc::downgrade(&rows),
                     rows.image(),
-                    self.path_of(id, shard, file),
+                    file.path(directory, id, shard),
                 )
             };
             (file, rows.map_or_else(|| on_disk(file), served))
@@ -215,7 +227,7 @@ impl LocalCopies {
                 .iter()
                 .map(|(file, origin)| Ok((*file, origin.bytes()?)));
             list.files = lengths.collect::<Result<_, Refusal>>()?;
-            lock(&self.offers.0).insert(key.clone(), (clock::now(), offer));
+            lock(&self.open).insert(key.clone(), (clock::now(), offer));
             Ok(list)
         })
     }
@@ -244,7 +256,7 @@ impl LocalCopies {
             sets.filter_map(|(of, set)| Some((*of, set.get(&shard)?.digest, None)))
                 .collect()
         };
-        let cell = self.table_cell(map.table);
+        let cell = self.local_copies.held.cell(map.table);
         if let Ok(held) = timeout(OFFER_LOCK_WAIT, cell.lock()).await {
             let sets = held.versions.sealed.iter();
             let versions = sets.filter_map(|(of, set)| Some(loaded(*of, set.get(&shard)?)));
@@ -253,7 +265,7 @@ impl LocalCopies {
                 are_kept.then(|| replaced(&held)),
             );
         }
-        let table = self.engine.tables.get(map.table);
+        let table = self.local_copies.engine.tables.get(map.table);
         // If the served table lags behind the map, it may lack a version that the task holding the
         // table's lock is still adding.
         let table = table.filter(|table| table.generation == map.generation);
@@ -269,10 +281,12 @@ impl LocalCopies {
         if !are_kept && is_loaded(map.previous) {
             return (versions, None);
         }
-        let Ok(stored) = block_in_place(|| self.storage.directory.stored_table(map.table)) else {
+        let Ok(stored) =
+            block_in_place(|| self.local_copies.storage.directory.stored_table(map.table))
+        else {
             return (versions, Some((ReplacedShard::Writing, None)));
         };
-        let held = block_in_place(|| HeldTable::found(stored, &self.storage.log));
+        let held = block_in_place(|| HeldTable::found(stored, &self.local_copies.storage.log));
         let mut on_disk = unloaded(&held);
         on_disk.retain(|(of, ..)| !is_loaded(*of));
         versions.append(&mut on_disk);

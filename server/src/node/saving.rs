@@ -5,12 +5,35 @@ use std::sync::Arc;
 use mneme_host::blocking::block_in_place;
 use mneme_proto::ids::{ShardIndex, TableId};
 use mneme_proto::refusal::Refusal;
+use rustc_hash::FxHashMap;
+use tokio::sync::Mutex;
 
-use super::LocalCopies;
-use crate::node::directory::ReplacedFile;
-use crate::node::storage::{Rows, State};
+use super::directory::ReplacedFile;
+use super::storage::{HeldTables, Rows, State, Storage};
 
-impl LocalCopies {
+/// Saves one copy at a time.
+pub(crate) struct Saver {
+    held: Arc<HeldTables>,
+    storage: Arc<Storage>,
+    /// The tables whose last save of a replaced shard failed, with the reason. It is locked while a
+    /// copy is saved or read again.
+    failures: Mutex<FxHashMap<TableId, String>>,
+}
+
+impl Saver {
+    pub(super) fn new(held: &Arc<HeldTables>, storage: &Arc<Storage>) -> Self {
+        Self {
+            held: Arc::clone(held),
+            storage: Arc::clone(storage),
+            failures: Mutex::default(),
+        }
+    }
+
+    /// Waits for the save that is under way, and lets none begin until the result is dropped.
+    pub(super) async fn pause(&self) -> impl Drop {
+        self.failures.lock().await
+    }
+
     /// Moves the shards that a version has replaced from memory to disk.
     ///
     /// # Errors
@@ -27,14 +50,14 @@ impl LocalCopies {
         table: TableId,
         is_due: impl Fn(ShardIndex, &State) -> bool + Sync,
     ) -> Result<(), Refusal> {
-        while let Some((held, job)) = self.begin_job(table, &is_due).await {
+        while let Some((held, job)) = self.held.begin_job(table, &is_due).await {
             let shard = job.shard;
             let state = held.copies.state(shard);
             let is_removed = matches!(state, State::Removed(_));
             let rows = Arc::clone(state.closed().expect("only closed copies are due"));
             drop(held);
             let written = job.run(self.write(table, shard, rows, is_removed)).await;
-            let mut held = self.lock_table(table).await;
+            let mut held = self.held.lock(table).await;
             block_in_place(|| match written {
                 Ok(Some(file)) if job.is_cancelled() && held.copies.file(shard) != Some(file) => {
                     // The table's folder may be gone.
@@ -62,7 +85,7 @@ impl LocalCopies {
         rows: Rows,
         is_removed: bool,
     ) -> Result<Option<ReplacedFile>, Refusal> {
-        let mut failures = self.saving.lock().await;
+        let mut failures = self.failures.lock().await;
         // Pushes that were ordered before a publish may be acknowledged, so the file needs them.
         let flush = rows.core().flush();
         let written = async {
@@ -82,6 +105,6 @@ impl LocalCopies {
 
     /// Why the last save of a replaced shard of the table failed, unless one is under way.
     pub(super) fn write_failure(&self, table: TableId) -> Option<String> {
-        self.saving.try_lock().ok()?.get(&table).cloned()
+        self.failures.try_lock().ok()?.get(&table).cloned()
     }
 }

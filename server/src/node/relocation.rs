@@ -6,7 +6,8 @@
 //! region is drained like that of a dropped shard before its memory is released (I-6).
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use mneme_host::blocking::block_in_place;
@@ -22,13 +23,15 @@ use mneme_proto::map::TierChoice;
 use mneme_proto::moves::is_outdated;
 use mneme_proto::readable::bytes;
 use mneme_proto::refusal::Refusal;
+use rustc_hash::FxHashMap;
 use tokio::time::{sleep, sleep_until, timeout};
 
-use super::LocalCopies;
-use super::joining::without_rows;
+use super::catalogue::CatalogueConnection;
+use super::directory::SealedFile;
+use super::local_copies::{LocalCopies, without_rows};
+use super::storage::{Event, HeldTable, Job, Rows, State, Storage, load_error};
+use crate::engine::Engine;
 use crate::limits::{RETRY_PAUSE, TICK_INTERVAL};
-use crate::node::directory::SealedFile;
-use crate::node::storage::{Event, HeldTable, Job, Rows, State, load_error};
 use crate::shard::refusal_of;
 use crate::shard::work::Work;
 use crate::sharing::Dropped;
@@ -60,18 +63,47 @@ struct SealedMove {
     to_disk: bool,
 }
 
-impl LocalCopies {
+/// Relocates a node's shards, one at a time.
+pub(crate) struct Relocator {
+    local_copies: Arc<LocalCopies>,
+    catalogue: Arc<CatalogueConnection>,
+    engine: Arc<Engine>,
+    storage: Arc<Storage>,
+    /// Serializes relocations of sealed shards, which a new load can also trigger.
+    sealed_turn: tokio::sync::Mutex<()>,
+    /// The sealed files that a relocation has found damaged. It does not read them again before a
+    /// scrub has found them intact or mended them.
+    unmovable: Mutex<FxHashMap<PathBuf, Refusal>>,
+}
+
+impl Relocator {
+    pub(super) fn new(local_copies: &Arc<LocalCopies>) -> Self {
+        Self {
+            local_copies: Arc::clone(local_copies),
+            catalogue: Arc::clone(&local_copies.catalogue),
+            engine: Arc::clone(&local_copies.engine),
+            storage: Arc::clone(&local_copies.storage),
+            sealed_turn: tokio::sync::Mutex::default(),
+            unmovable: Mutex::default(),
+        }
+    }
+
+    /// Notes that a scrub has found a sealed file intact, or has mended it.
+    pub(super) fn note_intact(&self, file: &Path) {
+        lock(&self.unmovable).remove(file);
+    }
+
     /// Relocates the shards that need it, until the future is dropped.
-    pub(crate) async fn relocate(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         let mut problems = BTreeMap::new();
         loop {
-            let _ = timeout(TICK_INTERVAL, self.relocation_due.notified()).await;
+            let _ = timeout(TICK_INTERVAL, self.local_copies.relocation_due.notified()).await;
             let earlier = std::mem::take(&mut problems);
             for id in Vec::from_iter(self.engine.tables.all().iter().map(|table| table.id)) {
                 let mut relocated = self.relocate_table(id).await;
                 // A shard may have got its new region while the catalogue did not answer.
                 if relocated.is_ok() && earlier.contains_key(&id) {
-                    relocated = self.report_again(id).await;
+                    relocated = self.local_copies.report_again(id).await;
                 }
                 problems.extend(relocated.err().map(|refusal| (id, refusal.to_string())));
             }
@@ -116,7 +148,7 @@ impl LocalCopies {
     }
 
     /// Frees the memory of a table's versions that belong on disk, for a load that may need it. A
-    /// failure is left to [`LocalCopies::relocate`], which reports it.
+    /// failure is left to [`Relocator::run`], which reports it.
     pub(crate) async fn move_versions_to_disk(&self, id: TableId) {
         let is_due = |table: Arc<Table>| {
             !table.rules.on_disk && self.misplaced_sealed(&table).iter().any(|m| m.to_disk)
@@ -154,7 +186,7 @@ impl LocalCopies {
             if let Some(index) = mutable {
                 let is_due = |at, state: &State| at == index && matches!(state, State::Listed(_));
                 // A reset may have freed it during the wait.
-                let Some((held, job)) = self.begin_job(id, is_due).await else {
+                let Some((held, job)) = self.local_copies.held.begin_job(id, is_due).await else {
                     break;
                 };
                 let shard = Arc::clone(held.copies.state(index).open().expect("it is listed"));
@@ -195,7 +227,7 @@ impl LocalCopies {
         let index = job.shard;
         let pacer = &self.engine.pacer;
         let mut numbers = self.catalogue.numbers(2).await?;
-        let pools = self.lock_table(table.id).await.pools.clone();
+        let pools = self.local_copies.held.lock(table.id).await.pools.clone();
         let maker = self
             .storage
             .shard_maker(&table.spec, &table.rules)
@@ -236,12 +268,15 @@ impl LocalCopies {
             sleep_until((began + pacer.receive(bytes, began)).into()).await;
         }
         loop {
-            let mut held = self.lock_table(table.id).await;
+            let mut held = self.local_copies.held.lock(table.id).await;
             if !self.is_still_wanted(table, job, shard) {
                 return Ok(());
             }
             if let Some(old) = self.switch_region(table, &mut held, index, shard)? {
-                return self.publish_regions(table.id, &mut held, vec![old]).await;
+                return self
+                    .local_copies
+                    .publish_regions(table.id, &mut held, vec![old])
+                    .await;
             }
             drop(held);
             sleep(RETRY_PAUSE[0]).await;
@@ -283,7 +318,7 @@ impl LocalCopies {
 
     /// Loads or opens the file of the table's next misplaced sealed shard, if it has one.
     async fn relocate_sealed(&self, id: TableId) -> Result<(), Refusal> {
-        let turn = self.relocating_sealed.lock().await;
+        let turn = self.sealed_turn.lock().await;
         let find = |table: Arc<Table>| (self.misplaced_sealed(&table), without_rows(&table));
         let Some((moves, table)) = self.engine.tables.get(id).map(find) else {
             return Ok(());
@@ -317,7 +352,7 @@ impl LocalCopies {
         }
         let digest = found.digest;
         self.catalogue.skip_numbers_below(table.regions_from).await;
-        let cell = self.table_cell(table.id);
+        let cell = self.local_copies.held.cell(table.id);
         let began = clock::now();
         let mut numbers = self.catalogue.numbers(1).await?;
         let pools = cell.lock().await.pools.clone();
@@ -359,7 +394,9 @@ impl LocalCopies {
             return Err(Refusal::NotServed { shard: index });
         };
         let old = Dropped::Sealed(std::mem::replace(own, loaded));
-        self.publish_regions(table.id, &mut held, vec![old]).await?;
+        self.local_copies
+            .publish_regions(table.id, &mut held, vec![old])
+            .await?;
         Ok(began + pause)
     }
 }
