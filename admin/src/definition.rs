@@ -11,7 +11,7 @@ use mneme_proto::map::TableMap;
 use mneme_proto::schema::{KeyType, Plane, RowSchema, TableKind, TableSpec};
 use serde::{Deserialize, Serialize};
 
-use crate::ImportError;
+use crate::AdminError;
 use crate::text::listed;
 
 /// What a source of rows says about them beyond their types.
@@ -33,7 +33,7 @@ impl Meaning {
     }
 
     /// Refuses rows that have the columns of `table` in another order, and warns of other names.
-    pub(crate) fn check(&self, table: &TableMap) -> Result<Option<String>, ImportError> {
+    pub(crate) fn check(&self, table: &TableMap) -> Result<Option<String>, AdminError> {
         let own = &table.options.columns;
         if own.is_empty() || self.columns.is_empty() || *own == self.columns {
             return Ok(None);
@@ -46,7 +46,7 @@ impl Meaning {
         );
         let rename = format!("`mneme table set {name} --columns` renames the table's");
         if BTreeSet::from_iter(own) == BTreeSet::from_iter(&self.columns) {
-            Err(ImportError::Mismatch(format!(
+            Err(AdminError::Mismatch(format!(
                 "{line}: its readers would get the wrong features, so use another table"
             )))
         } else {

@@ -1,4 +1,4 @@
-//! Why an import or an export failed. Each error displays as one line: what, where, what to do.
+//! Why an operation failed. Each error displays as one line: what, where, what to do.
 
 use std::fmt::Display;
 use std::io;
@@ -11,7 +11,7 @@ use mneme_proto::cache::not_for_caches;
 use mneme_proto::map::{TableMap, TierChoice};
 use mneme_proto::refusal::Refusal;
 
-/// A refusal that the import predicted without asking the cluster, with a message about the import.
+/// A refusal that was predicted without asking the cluster, with a message about the operation.
 #[derive(Debug, thiserror::Error)]
 #[error("{line}")]
 pub struct Refused {
@@ -26,10 +26,10 @@ impl Refused {
     }
 }
 
-/// Why an import failed.
+/// Why an import, a publish, a job or an erasure failed, or the rows of a restore were not stored.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum ImportError {
+pub enum AdminError {
     /// The options contradict each other or the table.
     #[error("{0}")]
     Options(String),
@@ -53,7 +53,7 @@ pub enum ImportError {
     /// A call to the cluster failed.
     #[error("{}{cause}", context.as_ref().map_or(String::new(), |what| format!("{what}: ")))]
     Client {
-        /// What the import was doing, where the cause does not say it.
+        /// What the operation was doing, where the cause does not say it.
         context: Option<String>,
         /// The client's error.
         cause: Box<ClientError>,
@@ -61,7 +61,7 @@ pub enum ImportError {
     /// The repository through which a version is published has failed, or a node that reads it.
     #[error(transparent)]
     Staging(Box<dyn std::error::Error + Send + Sync>),
-    /// The caller's progress function stopped the import.
+    /// The caller's progress function stopped the operation.
     #[error(
         "interrupted before all rows were stored: run it again, because a mutable table that it \
          was filling or replacing may be incomplete; no version was published"
@@ -69,7 +69,7 @@ pub enum ImportError {
     Interrupted,
 }
 
-impl ImportError {
+impl AdminError {
     /// The cluster's refusal behind this error, whether it was received or foreseen.
     #[must_use]
     pub fn refusal(&self) -> Option<&Refusal> {
@@ -95,7 +95,7 @@ impl ImportError {
     }
 }
 
-impl From<ClientError> for ImportError {
+impl From<ClientError> for AdminError {
     fn from(cause: ClientError) -> Self {
         Self::Client {
             context: None,
@@ -104,7 +104,7 @@ impl From<ClientError> for ImportError {
     }
 }
 
-impl From<Refusal> for ImportError {
+impl From<Refusal> for AdminError {
     fn from(refusal: Refusal) -> Self {
         Refused::new(refusal.to_string(), refusal).into()
     }
@@ -143,23 +143,23 @@ pub(crate) fn check_not_cache(table: &Table, what: &str) -> Result<(), ClientErr
 pub(crate) fn check_same_tier(
     target: &TableMap,
     tier: Option<TierChoice>,
-) -> Result<(), ImportError> {
+) -> Result<(), AdminError> {
     let has = target.options.tier_of(&target.spec);
     let Some(wanted) = tier.filter(|tier| *tier != has) else {
         return Ok(());
     };
     let name = target.spec.full_name();
-    Err(ImportError::Mismatch(format!(
+    Err(AdminError::Mismatch(format!(
         "table '{name}' has the tier {has}: leave --tier out, or run `mneme table set {name} \
          --tier {wanted}`"
     )))
 }
 
 /// Refuses a `--nodes` that an existing table was not created with.
-pub(crate) fn check_same_nodes(target: &TableMap, nodes: Option<u32>) -> Result<(), ImportError> {
+pub(crate) fn check_same_nodes(target: &TableMap, nodes: Option<u32>) -> Result<(), AdminError> {
     match nodes.filter(|&nodes| nodes == 0 || nodes != target.options.nodes) {
         None => Ok(()),
-        Some(nodes) => Err(ImportError::Mismatch(format!(
+        Some(nodes) => Err(AdminError::Mismatch(format!(
             "table '{}' was not created with --nodes {nodes}, and stays on its nodes: leave \
              --nodes out, or use a new table",
             target.spec.full_name()

@@ -12,7 +12,7 @@ use mneme_proto::repository::{S3_SCHEME, check_local};
 use mneme_snapshot::Mirror;
 use tempfile::TempDir;
 
-use crate::ImportError;
+use crate::AdminError;
 use crate::error::io_error;
 use crate::limits::COPY_LOCKED_WITHIN;
 
@@ -160,20 +160,20 @@ impl LocalCopy {
     }
 
     /// Makes an error name the URL instead of the copy.
-    pub(crate) fn explain(&self, mut error: ImportError) -> ImportError {
+    pub(crate) fn explain(&self, mut error: AdminError) -> AdminError {
         match &mut error {
-            ImportError::File(
+            AdminError::File(
                 FileError::Malformed { path, why, .. } | FileError::Unsuitable { path, why },
             ) => {
                 *path = self.in_words(&path.to_string_lossy()).into();
                 *why = self.in_words(why);
             }
-            ImportError::File(FileError::Io { path, .. }) => {
+            AdminError::File(FileError::Io { path, .. }) => {
                 *path = self.in_words(&path.to_string_lossy()).into();
             }
-            ImportError::Options(text)
-            | ImportError::Mismatch(text)
-            | ImportError::Keys { origin: text, .. } => *text = self.in_words(text),
+            AdminError::Options(text)
+            | AdminError::Mismatch(text)
+            | AdminError::Keys { origin: text, .. } => *text = self.in_words(text),
             _ => {}
         }
         error

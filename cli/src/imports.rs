@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 pub use mneme_admin::import::elements;
-use mneme_admin::{Import, ImportError};
+use mneme_admin::{AdminError, Import};
 pub use mneme_admin::{Imported, OnDuplicate, Refused as Told};
 use mneme_client::blocking::Client;
 
@@ -24,14 +24,14 @@ pub fn import_file(
     let import = Import::from(args).deadline(deadline);
     // Unwrap the inner error, because callers downcast to its type.
     import.run(client).map_err(|error| match error {
-        ImportError::File(cause) => cause.into(),
-        ImportError::Refused(cause) => cause.into(),
-        ImportError::Keys { origin, cause } => anyhow::Error::new(cause).context(origin),
-        ImportError::Client {
+        AdminError::File(cause) => cause.into(),
+        AdminError::Refused(cause) => cause.into(),
+        AdminError::Keys { origin, cause } => anyhow::Error::new(cause).context(origin),
+        AdminError::Client {
             context: None,
             cause,
         } => (*cause).into(),
-        ImportError::Client {
+        AdminError::Client {
             context: Some(context),
             cause,
         } => anyhow::Error::new(*cause).context(context),

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use mneme_admin::{
-    Definition, EngramExport, EngramImport, Export, ExportError, Import, ImportError, Meaning,
+    AdminError, Definition, EngramExport, EngramImport, Export, ExportError, Import, Meaning,
     Publish, RowKeys,
 };
 use mneme_client::blocking::Client;
@@ -387,7 +387,7 @@ pub fn report_import<T: serde::Serialize + Send>(
     py: Python<'_>,
     link: &Link,
     table: &str,
-    run: impl FnOnce(&Client, OnProgress<'_>) -> Result<T, ImportError> + Send,
+    run: impl FnOnce(&Client, OnProgress<'_>) -> Result<T, AdminError> + Send,
 ) -> PyResult<String> {
     let report = link.call(py, None, |client| {
         Ok(errors::interruptible(|check| run(client, check)))
@@ -395,15 +395,15 @@ pub fn report_import<T: serde::Serialize + Send>(
     json(py, &report.map_err(|error| import_error(py, table, error))?)
 }
 
-pub fn import_error(py: Python<'_>, table: &str, error: ImportError) -> PyErr {
+pub fn import_error(py: Python<'_>, table: &str, error: AdminError) -> PyErr {
     let line = line(&error);
     match error {
-        ImportError::Client { cause, .. } => errors::with_message(py, Some(table), &cause, line),
-        ImportError::Refused(refused) => {
+        AdminError::Client { cause, .. } => errors::with_message(py, Some(table), &cause, line),
+        AdminError::Refused(refused) => {
             errors::with_message(py, Some(table), &refused.refusal.into(), line)
         }
-        ImportError::Staging(_) => errors::plain(py, "SnapshotError", line),
-        ImportError::File(FileError::Io { .. }) => errors::plain(py, "FileError", line),
+        AdminError::Staging(_) => errors::plain(py, "SnapshotError", line),
+        AdminError::File(FileError::Io { .. }) => errors::plain(py, "FileError", line),
         _ => errors::plain(py, "InvalidError", line),
     }
 }

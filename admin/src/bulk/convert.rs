@@ -8,7 +8,7 @@ use mneme_proto::schema::{Dtype, RowSchema, TableSpec};
 use serde::Serialize;
 
 use super::{Batch, RowSink, RowSource};
-use crate::ImportError;
+use crate::AdminError;
 
 /// The quantization error: how far a version's decoded values are from the original values.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
@@ -91,15 +91,15 @@ pub(crate) struct ConvertedRows<'a, E> {
     pub(crate) refuse: fn(String) -> E,
 }
 
-impl<'a> ConvertedRows<'a, ImportError> {
+impl<'a> ConvertedRows<'a, AdminError> {
     pub(crate) fn new(
-        source: &'a mut dyn RowSource<ImportError>,
+        source: &'a mut dyn RowSource<AdminError>,
         converter: Option<Converter>,
     ) -> Self {
         Self {
             source,
             converter,
-            refuse: ImportError::Mismatch,
+            refuse: AdminError::Mismatch,
         }
     }
 }

@@ -12,7 +12,7 @@ mod table;
 use mneme_files::{FileError, RowFile, RowKeys, RowWriter, Spool, read_ahead};
 
 use crate::progress::{OnProgress, report};
-use crate::{ImportError, Progress};
+use crate::{AdminError, Progress};
 pub(crate) use batch::{Batch, Keys, batch_ranges, gather_for_version};
 pub(crate) use convert::{ConvertedRows, Converter, DecodedRows, cast_to, quantize_remedy};
 pub use convert::{Quantized, elements};
@@ -43,12 +43,12 @@ pub(crate) trait RowSource<E> {
 }
 
 /// A row's key is its position in the file. The next batch is read while the sink is working.
-impl RowSource<ImportError> for RowFile {
+impl RowSource<AdminError> for RowFile {
     fn total_rows(&self) -> u64 {
         self.rows()
     }
 
-    fn send_to(&mut self, sink: RowSink<'_, ImportError>) -> Result<(), ImportError> {
+    fn send_to(&mut self, sink: RowSink<'_, AdminError>) -> Result<(), AdminError> {
         let stride = self.row_bytes();
         read_ahead(self, |first, rows| {
             let end = first + (rows.len() / stride) as u64;
@@ -60,13 +60,13 @@ impl RowSource<ImportError> for RowFile {
 /// Passes all rows of `source` to `sink`. `progress` is called between reading and storing each
 /// batch, and may stop the copy.
 pub(crate) fn copy(
-    source: &mut dyn RowSource<ImportError>,
-    sink: RowSink<'_, ImportError>,
+    source: &mut dyn RowSource<AdminError>,
+    sink: RowSink<'_, AdminError>,
     progress: OnProgress<'_>,
-) -> Result<(), ImportError> {
+) -> Result<(), AdminError> {
     let mut now = Progress::new(0, source.total_rows());
     source.send_to(&mut |batch| {
-        report(progress, now, ImportError::Interrupted)?;
+        report(progress, now, AdminError::Interrupted)?;
         now.done_rows += batch.keys.len() as u64;
         sink(batch)
     })
@@ -75,11 +75,11 @@ pub(crate) fn copy(
 /// Reads all rows and stores none, to find faults in the source before existing rows are deleted.
 /// The progress stays at 0.
 pub(crate) fn check_readable(
-    source: &mut dyn RowSource<ImportError>,
+    source: &mut dyn RowSource<AdminError>,
     progress: OnProgress<'_>,
-) -> Result<(), ImportError> {
+) -> Result<(), AdminError> {
     let start = Progress::new(0, source.total_rows());
-    source.send_to(&mut |_| report(progress, start, ImportError::Interrupted))
+    source.send_to(&mut |_| report(progress, start, AdminError::Interrupted))
 }
 
 /// Writes all rows of `source` into a file. `progress` is called after each batch.
@@ -113,12 +113,12 @@ mod tests {
     /// A source of one row that simulates a user's interrupt while the row is being read.
     struct Interrupting<'a>(&'a Cell<ControlFlow<()>>);
 
-    impl RowSource<ImportError> for Interrupting<'_> {
+    impl RowSource<AdminError> for Interrupting<'_> {
         fn total_rows(&self) -> u64 {
             1
         }
 
-        fn send_to(&mut self, sink: RowSink<'_, ImportError>) -> Result<(), ImportError> {
+        fn send_to(&mut self, sink: RowSink<'_, AdminError>) -> Result<(), AdminError> {
             self.0.set(ControlFlow::Break(()));
             sink(&Batch::new(Keys::Range(0..1), vec![0_u8; 4]))
         }
@@ -129,7 +129,7 @@ mod tests {
         let signal = Cell::new(ControlFlow::Continue(()));
         let mut source = Interrupting(&signal);
         let copied = copy(&mut source, &mut |_| Ok(()), &mut |_| signal.get());
-        assert!(matches!(copied, Err(ImportError::Interrupted)));
+        assert!(matches!(copied, Err(AdminError::Interrupted)));
         assert!(copied.unwrap_err().to_string().contains("run it again"));
     }
 }

@@ -9,7 +9,7 @@ use mneme_proto::schema::{TableKind, TableSpec, TierChoice};
 
 use super::free_memory::check_needs;
 use super::sizes::{check_copies, check_tier, disk_table_bytes, table_bytes};
-use crate::ImportError;
+use crate::AdminError;
 use crate::text::of;
 
 /// Checks that the cluster has enough free memory for `copies` copies of `rows` rows. `reused` is
@@ -17,7 +17,7 @@ use crate::text::of;
 /// nodes check again.
 ///
 /// # Errors
-/// [`ImportError::Refused`] with the bytes that are wanted and those that are free.
+/// [`AdminError::Refused`] with the bytes that are wanted and those that are free.
 pub fn check_cluster(
     client: &Client,
     what: &dyn Display,
@@ -25,10 +25,10 @@ pub fn check_cluster(
     rows: u64,
     sealed: bool,
     reused: u64,
-) -> Result<(), ImportError> {
+) -> Result<(), AdminError> {
     if spec.tier == TierChoice::Disk && !sealed {
         let why = "--tier disk is for sealed rows: give --seal, or choose another tier";
-        return Err(ImportError::Options(format!("{what}: {why}")));
+        return Err(AdminError::Options(format!("{what}: {why}")));
     }
     // Estimate with one shard, which is a lower bound for any shard count and page size.
     spec.shards = 1;

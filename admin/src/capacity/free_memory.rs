@@ -15,7 +15,7 @@ use crate::limits::{
     HEARTBEATS_ASKED_EVERY, MEMORY_ASKED_EVERY, MEMORY_DRAINED_WITHIN, MEMORY_FREED_WITHIN,
 };
 use crate::text::bytes;
-use crate::{ImportError, Refused};
+use crate::{AdminError, Refused};
 
 /// Memory that is needed and is not free.
 pub(super) struct Shortage {
@@ -105,7 +105,7 @@ pub(crate) fn check_needs(
     prefix: &str,
     rows: &str,
     remedy: &str,
-) -> Result<(), ImportError> {
+) -> Result<(), AdminError> {
     wait_for_memory(MEMORY_FREED_WITHIN, || {
         match shortage(client, spec, needs)? {
             Some(shortage) => Err(shortage.refusal(spec.tier, prefix, rows, remedy).into()),
@@ -118,8 +118,8 @@ pub(crate) fn check_needs(
 /// node frees the old shards only after their readers have released them.
 pub(crate) fn retry_if_emptied<T>(
     is_emptied: bool,
-    mut check: impl FnMut() -> Result<T, ImportError>,
-) -> Result<T, ImportError> {
+    mut check: impl FnMut() -> Result<T, AdminError>,
+) -> Result<T, AdminError> {
     if is_emptied {
         wait_for_memory(MEMORY_DRAINED_WITHIN, check)
     } else {
@@ -130,12 +130,12 @@ pub(crate) fn retry_if_emptied<T>(
 /// Repeats `check` while it is refused for a lack of memory, for up to `timeout`.
 fn wait_for_memory<T>(
     timeout: Duration,
-    mut check: impl FnMut() -> Result<T, ImportError>,
-) -> Result<T, ImportError> {
+    mut check: impl FnMut() -> Result<T, AdminError>,
+) -> Result<T, AdminError> {
     let deadline = Instant::now() + timeout;
     loop {
         let checked = check();
-        let refusal = checked.as_ref().err().and_then(ImportError::refusal);
+        let refusal = checked.as_ref().err().and_then(AdminError::refusal);
         if !matches!(refusal, Some(Refusal::Limit { .. })) || Instant::now() >= deadline {
             return checked;
         }

@@ -22,7 +22,7 @@ use super::free_memory::{await_heartbeats, check_needs, shortage};
 use super::quota::{mean_id_bytes, missing, quota_cost, with_ids, within_limits};
 use super::sizes::{page_bytes, takes_shards};
 use crate::text::of;
-use crate::{ImportError, Views};
+use crate::{AdminError, Views};
 
 const REMEDY: &str = "give it a larger pool, or add nodes and import into a new table";
 const SEALED_REMEDY: &str = "give it a larger pool, or add nodes and import into a new table, or \
@@ -105,7 +105,7 @@ impl Growth {
             .collect()
     }
 
-    fn check(&self, client: &Client, spec: &TableSpec, remedy: &str) -> Result<(), ImportError> {
+    fn check(&self, client: &Client, spec: &TableSpec, remedy: &str) -> Result<(), AdminError> {
         check_needs(client, spec, &self.needs(), "", "the rows", remedy)
     }
 }
@@ -113,9 +113,9 @@ impl Growth {
 /// Checks that each node of a mutable table has enough free memory for its share of `keys`.
 ///
 /// # Errors
-/// [`ImportError::Refused`], which names the node, the bytes that it needs and the bytes that it
+/// [`AdminError::Refused`], which names the node, the bytes that it needs and the bytes that it
 /// has free.
-pub fn for_keys(client: &Client, table: &Table, keys: &[u64]) -> Result<(), ImportError> {
+pub fn for_keys(client: &Client, table: &Table, keys: &[u64]) -> Result<(), AdminError> {
     let distinct = BTreeSet::from_iter(keys.iter().copied());
     for_spooled_keys(client, table, &Spool::of(KeyType::U64, distinct)?)
 }
@@ -125,7 +125,7 @@ pub(crate) fn for_spooled_keys(
     client: &Client,
     table: &Table,
     keys: &Spool,
-) -> Result<(), ImportError> {
+) -> Result<(), AdminError> {
     let spec = table.spec();
     let report = table.describe()?;
     if let Some(node) = report.dead.first() {
@@ -157,7 +157,7 @@ pub(crate) fn for_spooled_keys(
                 wanted.add(node.node, more);
             }
         }
-        Ok::<_, ImportError>(wanted)
+        Ok::<_, AdminError>(wanted)
     };
     if shortage(client, &spec, &wanted(keys)?.needs())?.is_none() {
         return Ok(());
@@ -171,7 +171,7 @@ pub(crate) fn for_spooled_keys(
 /// quota.
 ///
 /// # Errors
-/// [`ImportError::Refused`], which names the node, the bytes that it needs, the bytes that it has
+/// [`AdminError::Refused`], which names the node, the bytes that it needs, the bytes that it has
 /// free, and the remedy.
 pub fn for_version<'k>(
     client: &Client,
@@ -179,7 +179,7 @@ pub fn for_version<'k>(
     rows: u64,
     keys: impl Iterator<Item = &'k u64>,
     replace_previous: bool,
-) -> Result<(), ImportError> {
+) -> Result<(), AdminError> {
     let counts = match table.spec().dense_layout() {
         Some(_) => Vec::new(),
         None => table.rows_per_shard(keys)?,
@@ -198,7 +198,7 @@ pub(crate) fn ensure_version_fits(
     table: &Table,
     incoming: &Incoming,
     replace_previous: bool,
-) -> Result<(), ImportError> {
+) -> Result<(), AdminError> {
     if let (_, Some(wanted)) = plan_version(client, table, incoming, replace_previous)? {
         table.release_previous()?;
         // A node releases memory only after its readers are gone, so this check may fail too early.
@@ -215,7 +215,7 @@ pub(crate) fn plan_version(
     table: &Table,
     incoming: &Incoming,
     replace_previous: bool,
-) -> Result<(Growth, Option<Growth>), ImportError> {
+) -> Result<(Growth, Option<Growth>), AdminError> {
     let mut previous = table.versions()?.previous;
     let on_disk = table.map().options.on_disk;
     let mut remedy = if on_disk { REMEDY } else { SEALED_REMEDY };
@@ -307,7 +307,7 @@ fn check_files(
     spec: &TableSpec,
     mut files: Growth,
     released: Option<&SealedVersion>,
-) -> Result<(), ImportError> {
+) -> Result<(), AdminError> {
     released.into_iter().for_each(|version| files.free(version));
     let on_disk = TableSpec {
         tier: TierChoice::Disk,
@@ -330,7 +330,7 @@ fn check_release(
     table: &Table,
     incoming: &Incoming,
     previous: &SealedVersion,
-) -> Result<(), ImportError> {
+) -> Result<(), AdminError> {
     await_heartbeats(client)?;
     let report = table.describe()?;
     let map = table.map();
@@ -361,14 +361,14 @@ pub(crate) fn for_replacement(
     client: &Client,
     table: &Table,
     incoming: &Incoming,
-) -> Result<Growth, ImportError> {
+) -> Result<Growth, AdminError> {
     let report = table.describe()?;
     let status = client.status()?;
     let map = table.map();
     let spec = &map.spec;
     if map.options.on_disk {
         let name = spec.full_name();
-        return Err(ImportError::Options(format!(
+        return Err(AdminError::Options(format!(
             "table '{name}' is on disk, which is for sealed rows: give --seal, or run `mneme table \
              set {name} --tier auto`"
         )));

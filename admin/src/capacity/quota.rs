@@ -10,7 +10,7 @@ use mneme_proto::quota::QuotaCost;
 use mneme_proto::schema::TableSpec;
 use mneme_proto::string_ids::KeyType;
 
-use crate::ImportError;
+use crate::AdminError;
 use crate::bulk::batch_ranges;
 
 /// Checks that `rows` rows stay within a hashed table's limit. Without `added`, their keys, they
@@ -18,13 +18,13 @@ use crate::bulk::batch_ranges;
 /// the table evicts rows.
 ///
 /// # Errors
-/// [`ImportError::Refused`] with the rows that the table holds and may hold.
+/// [`AdminError::Refused`] with the rows that the table holds and may hold.
 pub(crate) fn within_limits(
     client: &Client,
     spec: &TableSpec,
     rows: u64,
     added: Option<&Spool>,
-) -> Result<(), ImportError> {
+) -> Result<(), AdminError> {
     let Some(max) = spec.rows_max() else {
         return Ok(());
     };
@@ -102,7 +102,7 @@ pub(crate) fn keys_within_quota(
     client: &Client,
     table: &Table,
     keys: &Spool,
-) -> Result<(), ImportError> {
+) -> Result<(), AdminError> {
     let map = table.map();
     let id_bytes = mean_id_bytes(Some(keys));
     let check = |rows: u64| match with_ids(&map.spec, rows, id_bytes, false) {
@@ -119,7 +119,7 @@ pub(crate) fn keys_within_quota(
 }
 
 /// Those of the distinct `keys` that have no row in the table.
-pub(crate) fn missing(table: &Table, keys: &Spool) -> Result<Spool, ImportError> {
+pub(crate) fn missing(table: &Table, keys: &Spool) -> Result<Spool, AdminError> {
     let options = PullOptions::default();
     let row_bytes = table.pulled_row_bytes(&options);
     let mut out = Vec::new();

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::deepseek::{self, Layout};
-use crate::ImportError;
+use crate::AdminError;
 use crate::limits::MODEL_CONFIG_BYTES_MAX;
 
 /// The model types that hash as Qwen4-Exp does. Their text models have the suffix `_text`.
@@ -37,13 +37,12 @@ pub(super) struct ModelConfig {
 
 impl ModelConfig {
     /// Reads a `config.json`. Returns `None` if the file is missing or the model type is unknown.
-    pub(super) fn read(path: &Path) -> Result<Option<Self>, ImportError> {
+    pub(super) fn read(path: &Path) -> Result<Option<Self>, AdminError> {
         if !path.is_file() {
             return Ok(None);
         }
         let json = read_json(path, "model configuration", MODEL_CONFIG_BYTES_MAX)?;
-        Self::parse(&json)
-            .map_err(|why| ImportError::Mismatch(format!("{}: {why}", path.display())))
+        Self::parse(&json).map_err(|why| AdminError::Mismatch(format!("{}: {why}", path.display())))
     }
 
     /// Parses a `config.json`. Qwen4's defaults are those of transformers' `Qwen4ExpTextConfig`.

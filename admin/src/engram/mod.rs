@@ -26,7 +26,7 @@ use crate::progress::OnProgress;
 use crate::setters::setters;
 use crate::text::of;
 use crate::version::{NewVersion, Target, version_setters};
-use crate::{Import, ImportError, Imported, Refused, capacity};
+use crate::{AdminError, Import, Imported, Refused, capacity};
 pub use export::EngramExport;
 use source::EngramRows;
 
@@ -115,10 +115,10 @@ impl EngramImport {
     /// Checks the file and stores its rows.
     ///
     /// # Errors
-    /// [`ImportError`] if the hash parameters, the file and the table do not fit each other, if the
+    /// [`AdminError`] if the hash parameters, the file and the table do not fit each other, if the
     /// cluster has too little memory, or if a call fails. The table then serves what it served
     /// before; one that was created for the import is dropped.
-    pub fn run(&self, client: &Client) -> Result<Imported, ImportError> {
+    pub fn run(&self, client: &Client) -> Result<Imported, AdminError> {
         self.run_with(client, &mut |_| ControlFlow::Continue(()))
     }
 
@@ -130,7 +130,7 @@ impl EngramImport {
         &self,
         client: &Client,
         progress: OnProgress<'_>,
-    ) -> Result<Imported, ImportError> {
+    ) -> Result<Imported, AdminError> {
         self.validate()?;
         let existing = find(client, &self.base.name)?.map(|found| found.spec);
         let known = match &existing {
@@ -183,8 +183,8 @@ impl EngramImport {
         Ok(imported)
     }
 
-    fn validate(&self) -> Result<(), ImportError> {
-        let refuse = |line: &str| Err(ImportError::Options(line.into()));
+    fn validate(&self) -> Result<(), AdminError> {
+        let refuse = |line: &str| Err(AdminError::Options(line.into()));
         if let Some(numbers) = &self.numbers {
             numbers.validate(numbers.rows()).map_err(Refusal::from)?;
             if self.raw_index {
@@ -228,7 +228,7 @@ impl EngramImport {
     }
 
     /// Returns the existing table's hash parameters. Fails if the options contradict that table.
-    fn numbers_of(&self, spec: &TableSpec) -> Result<Option<EngramSpec>, ImportError> {
+    fn numbers_of(&self, spec: &TableSpec) -> Result<Option<EngramSpec>, AdminError> {
         let name = spec.full_name();
         if self.base.create || self.optimizer.is_some() {
             let remedy = match self.optimizer {
@@ -240,11 +240,11 @@ impl EngramImport {
             return Err(Refused::new(line, Refusal::TableExists { table }).into());
         }
         match (spec.engram.as_deref(), &self.numbers) {
-            (Some(own), Some(given)) if own != given => Err(ImportError::Mismatch(format!(
+            (Some(own), Some(given)) if own != given => Err(AdminError::Mismatch(format!(
                 "table '{name}' has other multipliers, primes or offsets than were given: see \
                  `mneme table describe {name}`"
             ))),
-            (None, _) if !self.raw_index => Err(ImportError::Mismatch(format!(
+            (None, _) if !self.raw_index => Err(AdminError::Mismatch(format!(
                 "table '{name}' has no multipliers, primes and offsets and can get none: import \
                  under another name, or say --raw-index"
             ))),
@@ -258,14 +258,14 @@ impl EngramImport {
         spec: &TableSpec,
         source: &EngramRows<'_>,
         stored: &RowSchema,
-    ) -> Result<(), ImportError> {
+    ) -> Result<(), AdminError> {
         let file = self.base.file.display();
         let name = &self.base.name;
         let rows = source.total_rows();
         if spec.kind != (TableKind::Dense { rows }) {
             let found = of(rows, "row");
             let line = format!("{file} has {found}, table '{name}' is not dense with as many");
-            return Err(ImportError::Mismatch(line));
+            return Err(AdminError::Mismatch(line));
         }
         let own = elements(&spec.schema);
         let found = if *stored == source.schema(self.one_plane) {
@@ -275,7 +275,7 @@ impl EngramImport {
         };
         if !found.contains(&own) {
             let line = format!("{file} has rows of {}, table '{name}' of {own}", found[0]);
-            return Err(ImportError::Mismatch(line));
+            return Err(AdminError::Mismatch(line));
         }
         Ok(())
     }
@@ -286,7 +286,7 @@ impl EngramImport {
         client: &Client,
         source: &EngramRows<'_>,
         schema: RowSchema,
-    ) -> Result<(TableSpec, CreateOptions), ImportError> {
+    ) -> Result<(TableSpec, CreateOptions), AdminError> {
         let rows = source.total_rows();
         let is_sealed = self.optimizer.is_none();
         let master = !is_sealed && schema.is_float() && !schema.is_f32();
@@ -299,7 +299,7 @@ impl EngramImport {
         };
         let file = self.base.file.display();
         spec.validate()
-            .map_err(|error| ImportError::Mismatch(format!("{file}: {error}")))?;
+            .map_err(|error| AdminError::Mismatch(format!("{file}: {error}")))?;
         // A mutable table is `restoring` until it has all rows, so that nobody trains it early.
         let options = self.base.create_options();
         let options = options.to_load(is_sealed).restoring(!is_sealed);
@@ -313,9 +313,9 @@ impl EngramImport {
         &self,
         client: &Client,
         (spec, options): (TableSpec, CreateOptions),
-        source: &mut dyn RowSource<ImportError>,
+        source: &mut dyn RowSource<AdminError>,
         progress: OnProgress<'_>,
-    ) -> Result<(), ImportError> {
+    ) -> Result<(), AdminError> {
         let name = &self.base.name;
         let table = client.create_table_with(spec, options)?;
         let settings = bulk::push_settings(false, Some(self.base.version.deadline()));

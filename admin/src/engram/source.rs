@@ -12,7 +12,7 @@ use super::EngramImport;
 use super::config::{ModelConfig, QWEN4_ROW_MULTIPLE};
 use super::deepseek::{self, LayerTensors, Layout};
 use super::qwen4::{self, split_shard, whole_name};
-use crate::ImportError;
+use crate::AdminError;
 use crate::bulk::{Batch, Keys, RowSink, RowSource};
 use crate::import::elements;
 use crate::text::of;
@@ -39,7 +39,7 @@ impl<'a> EngramRows<'a> {
     pub(super) fn open(
         import: &'a EngramImport,
         known: Option<EngramSpec>,
-    ) -> Result<Self, ImportError> {
+    ) -> Result<Self, AdminError> {
         let mut source = Self {
             import,
             checkpoint: Checkpoint::open(&import.base.file)?,
@@ -110,12 +110,12 @@ impl<'a> EngramRows<'a> {
         }
     }
 
-    fn mismatch(&self, why: impl Display) -> ImportError {
-        ImportError::Mismatch(format!("{}: {why}", self.import.base.file.display()))
+    fn mismatch(&self, why: impl Display) -> AdminError {
+        AdminError::Mismatch(format!("{}: {why}", self.import.base.file.display()))
     }
 
     /// Takes the hash parameters from `config.json`, or compares them with it.
-    fn apply_config(&mut self) -> Result<Option<ModelConfig>, ImportError> {
+    fn apply_config(&mut self) -> Result<Option<ModelConfig>, AdminError> {
         let Some(checkpoint) = &self.checkpoint else {
             return Ok(None);
         };
@@ -158,7 +158,7 @@ impl<'a> EngramRows<'a> {
         &mut self,
         mut found: Vec<LayerTensors>,
         layout: Option<&Layout>,
-    ) -> Result<(), ImportError> {
+    ) -> Result<(), AdminError> {
         if let Some(numbers) = &self.numbers {
             let wanted = Vec::from_iter(numbers.layers.iter().map(|own| own.layer));
             found.sort_by_key(|own| wanted.iter().position(|layer| *layer == own.layer));
@@ -183,7 +183,7 @@ impl<'a> EngramRows<'a> {
         Ok(())
     }
 
-    fn open_qwen4(&mut self, modules: &[String]) -> Result<(), ImportError> {
+    fn open_qwen4(&mut self, modules: &[String]) -> Result<(), AdminError> {
         let layers = self.numbers.as_ref().map(|numbers| numbers.layers.len());
         if let Some(layers) = layers.filter(|layers| *layers != modules.len()) {
             return Err(self.mismatch(format!(
@@ -207,7 +207,7 @@ impl<'a> EngramRows<'a> {
         &mut self,
         modules: &[String],
         config: Option<&ModelConfig>,
-    ) -> Result<(), ImportError> {
+    ) -> Result<(), AdminError> {
         if matches!(&self.schema(false).planes[..], [only] if only.dtype == Dtype::U8) {
             return Err(self.mismatch(
                 "its n-gram rows are NVFP4 codes without their weight_scale tensors: name the \
@@ -225,7 +225,7 @@ impl<'a> EngramRows<'a> {
     }
 
     /// Checks the multipliers, primes and offsets that the checkpoint stores.
-    fn check_modules(&mut self, modules: &[String]) -> Result<(), ImportError> {
+    fn check_modules(&mut self, modules: &[String]) -> Result<(), AdminError> {
         let (Some(checkpoint), Some(numbers)) = (&mut self.checkpoint, &self.numbers) else {
             return Ok(());
         };
@@ -269,7 +269,7 @@ impl<'a> EngramRows<'a> {
         }
     }
 
-    fn open_named(&mut self) -> Result<(), ImportError> {
+    fn open_named(&mut self) -> Result<(), AdminError> {
         let tensors = self.whole_names(&self.import.tensors)?;
         let scales = self.whole_names(&self.import.scales)?;
         for (at, tensor) in tensors.iter().enumerate() {
@@ -280,7 +280,7 @@ impl<'a> EngramRows<'a> {
 
     /// If `names` lists all shards of some tensors, returns the names of those tensors. A list with
     /// at most one name per layer is returned unchanged.
-    fn whole_names(&self, names: &[String]) -> Result<Vec<String>, ImportError> {
+    fn whole_names(&self, names: &[String]) -> Result<Vec<String>, AdminError> {
         let layers = self.numbers.as_ref().map(|numbers| numbers.layers.len());
         if layers.is_none_or(|layers| names.len() <= layers) {
             return Ok(names.to_vec());
@@ -296,7 +296,7 @@ impl<'a> EngramRows<'a> {
     }
 
     /// The shards of the tensor `name` or `name.weight` in order, or none if it is not in shards.
-    fn shards_of(&self, name: &str) -> Result<Vec<String>, ImportError> {
+    fn shards_of(&self, name: &str) -> Result<Vec<String>, AdminError> {
         let checkpoint = self.checkpoint.iter().filter(|own| !own.contains(name));
         let mut shards =
             Vec::from_iter(checkpoint.flat_map(|own| own.names()).filter_map(|shard| {
@@ -314,7 +314,7 @@ impl<'a> EngramRows<'a> {
     }
 
     /// Opens and appends a tensor: by default `weight` with `scale`, or the file's only tensor.
-    fn add(&mut self, tensor: Option<&str>, scale: Option<&str>) -> Result<(), ImportError> {
+    fn add(&mut self, tensor: Option<&str>, scale: Option<&str>) -> Result<(), AdminError> {
         let names = tensor.map_or(Ok(Vec::new()), |name| self.shards_of(name))?;
         let scales = scale.map_or(Ok(Vec::new()), |name| self.shards_of(name))?;
         if let Some(scale) = scale.filter(|_| scales.len() != names.len()) {
@@ -349,11 +349,11 @@ impl<'a> EngramRows<'a> {
         Ok(())
     }
 
-    fn check_columns(&self) -> Result<(), ImportError> {
+    fn check_columns(&self) -> Result<(), AdminError> {
         let first = self.schema(false);
         let shards = self.tensors.iter().flat_map(|tensor| &tensor.shards);
         match shards.map(schema_of).find(|schema| *schema != first) {
-            Some(other) => Err(ImportError::Mismatch(format!(
+            Some(other) => Err(AdminError::Mismatch(format!(
                 "{} has rows of {} and of {} for one table",
                 self.import.base.file.display(),
                 elements(&first),
@@ -364,7 +364,7 @@ impl<'a> EngramRows<'a> {
     }
 
     /// Checks each tensor's row count, with or without the model's padding, and drops the padding.
-    fn remove_padding(&mut self, row_multiple: Option<u64>) -> Result<(), ImportError> {
+    fn remove_padding(&mut self, row_multiple: Option<u64>) -> Result<(), AdminError> {
         let Some(numbers) = &self.numbers else {
             return Ok(());
         };
@@ -380,14 +380,14 @@ impl<'a> EngramRows<'a> {
             _ if tensors == layers => numbers.layers.iter().map(of_layer).collect(),
             _ => {
                 let line = format!("--tensor names {tensors} tensors for {layers} layers");
-                return Err(ImportError::Options(line));
+                return Err(AdminError::Options(line));
             }
         };
         for (tensor, (what, rows)) in self.tensors.iter_mut().zip(wanted) {
             let padded = rows.checked_next_multiple_of(multiple).unwrap_or(rows);
             if tensor.rows != rows && tensor.rows != padded {
                 let padding = (padded != rows).then(|| format!(" ({padded} with padding)"));
-                return Err(ImportError::Mismatch(format!(
+                return Err(AdminError::Mismatch(format!(
                     "{} has {} for {what}, whose primes sum to {rows}{}",
                     self.import.base.file.display(),
                     of(tensor.rows, "row"),
@@ -400,12 +400,12 @@ impl<'a> EngramRows<'a> {
     }
 }
 
-impl RowSource<ImportError> for EngramRows<'_> {
+impl RowSource<AdminError> for EngramRows<'_> {
     fn total_rows(&self) -> u64 {
         self.tensors.iter().map(|tensor| tensor.rows).sum()
     }
 
-    fn send_to(&mut self, sink: RowSink<'_, ImportError>) -> Result<(), ImportError> {
+    fn send_to(&mut self, sink: RowSink<'_, AdminError>) -> Result<(), AdminError> {
         let mut next = 0;
         for tensor in &mut self.tensors {
             let end = next + tensor.rows;

@@ -17,7 +17,7 @@ use mneme_proto::cache::not_for_caches;
 use mneme_proto::health::Sickness;
 use mneme_proto::version::CLUSTER_VERSION_FOURTH;
 
-use crate::ImportError;
+use crate::AdminError;
 use crate::progress::OnProgress;
 use crate::setters::setters;
 use crate::text::{joined, of};
@@ -27,7 +27,7 @@ use table::TableErasure;
 /// An erasure, with the options of `mneme table erase`.
 ///
 /// ```no_run
-/// # fn erase(client: &mneme_client::blocking::Client) -> Result<(), mneme_admin::ImportError> {
+/// # fn erase(client: &mneme_client::blocking::Client) -> Result<(), mneme_admin::AdminError> {
 /// let erased = mneme_admin::Erase::new(["users", "users-live", "ranker:users"])
 ///     .keys(vec![7, 42])
 ///     .run(client)?;
@@ -74,7 +74,7 @@ impl Erase {
 
     /// The type of the tables' keys, for a caller that has them as text.
     #[doc(hidden)]
-    pub fn key_type(&self, client: &Client) -> Result<KeyType, ImportError> {
+    pub fn key_type(&self, client: &Client) -> Result<KeyType, AdminError> {
         key_type_of(&self.open(client, &mut Erased::default())?)
     }
 
@@ -83,7 +83,7 @@ impl Erase {
     /// # Errors
     /// An unknown table, a missing grant `admin` or keys of the wrong type, before anything is
     /// changed. After any other error, repeat the erasure.
-    pub fn run(&self, client: &Client) -> Result<Erased, ImportError> {
+    pub fn run(&self, client: &Client) -> Result<Erased, AdminError> {
         self.run_with(client, &mut |_| ControlFlow::Continue(()))
     }
 
@@ -95,11 +95,11 @@ impl Erase {
         &self,
         client: &Client,
         progress: OnProgress<'_>,
-    ) -> Result<Erased, ImportError> {
+    ) -> Result<Erased, AdminError> {
         let mut erased = Erased::default();
         let tables = self.open(client, &mut erased)?;
         let keys = self.keys.clone().into_type(key_type_of(&tables)?);
-        let keys = keys.map_err(ImportError::Mismatch)?;
+        let keys = keys.map_err(AdminError::Mismatch)?;
         let mut seen = BTreeSet::new();
         let firsts = (0..keys.numbers.len()).filter(|at| seen.insert(keys.numbers[*at]));
         let keys = keys.select(Vec::from_iter(firsts).into_iter());
@@ -129,7 +129,7 @@ impl Erase {
     }
 
     /// Opens all tables, each once, and checks that the client may erase their rows.
-    fn open(&self, client: &Client, erased: &mut Erased) -> Result<Vec<Table>, ImportError> {
+    fn open(&self, client: &Client, erased: &mut Erased) -> Result<Vec<Table>, AdminError> {
         if !client.has_cluster_version(CLUSTER_VERSION_FOURTH)? {
             return Err(
                 Refusal::needs_cluster_version("an erasure", CLUSTER_VERSION_FOURTH).into(),
@@ -158,7 +158,7 @@ impl Erase {
 }
 
 /// The error of an erasure that has stopped at the last of its tables, with what it has given up.
-fn stopped(error: ImportError, erased: &Erased) -> ImportError {
+fn stopped(error: AdminError, erased: &Erased) -> AdminError {
     let last = erased.tables.last().map_or("", |own| &own.table);
     let mut about = format!("erasing stopped at table '{last}', so run it again");
     let changed = (erased.tables.iter()).filter(|own| own.has_changed() && !erased.dry_run);
@@ -167,7 +167,7 @@ fn stopped(error: ImportError, erased: &Erased) -> ImportError {
         about += &format!(" (done so far: {changes})");
     }
     match error {
-        ImportError::Interrupted => ImportError::from(ClientError::Interrupted).about(about),
+        AdminError::Interrupted => AdminError::from(ClientError::Interrupted).about(about),
         other => other.about(about),
     }
 }
@@ -176,13 +176,13 @@ fn name_of(table: &Table) -> String {
     table.spec().full_name()
 }
 
-fn key_type_of(tables: &[Table]) -> Result<KeyType, ImportError> {
+fn key_type_of(tables: &[Table]) -> Result<KeyType, AdminError> {
     let first = tables.first();
-    let first = first.ok_or_else(|| ImportError::Options("an erasure needs a table".into()))?;
+    let first = first.ok_or_else(|| AdminError::Options("an erasure needs a table".into()))?;
     let key_type = first.spec().key_type;
     match tables.iter().find(|own| own.spec().key_type != key_type) {
         None => Ok(key_type),
-        Some(other) => Err(ImportError::Options(format!(
+        Some(other) => Err(AdminError::Options(format!(
             "only one of the tables '{}' and '{}' has string ids: erase them one after the other",
             name_of(first),
             name_of(other)
@@ -190,10 +190,10 @@ fn key_type_of(tables: &[Table]) -> Result<KeyType, ImportError> {
     }
 }
 
-fn by_name(client: &Client, name: &str, warnings: &mut Vec<String>) -> Result<Table, ImportError> {
+fn by_name(client: &Client, name: &str, warnings: &mut Vec<String>) -> Result<Table, AdminError> {
     let table = client.table(name).map_err(|error| {
         let line = format!("'{name}' is a bundle: name its table, as {name}:TABLE");
-        (client.bundle_record(name)).map_or(error.into(), |_| ImportError::Options(line))
+        (client.bundle_record(name)).map_or(error.into(), |_| AdminError::Options(line))
     })?;
     let spec = table.spec();
     if let Some((bundle, _, short)) = BundleName::of_table(&spec.tenant, &spec.name)
@@ -212,7 +212,7 @@ fn of_bundle(
     bundle: &str,
     short: &str,
     remaining: &mut Vec<String>,
-) -> Result<Vec<Table>, ImportError> {
+) -> Result<Vec<Table>, AdminError> {
     let (record, _) = client.bundle_record(bundle)?;
     let all = record.versions.values().flat_map(|own| &own.tables);
     let mut all = Vec::from_iter(all.map(|(name, table)| (name.clone(), table.id)));
@@ -234,7 +234,7 @@ fn of_bundle(
     let ids = Vec::from_iter(all.iter().filter(|own| own.0 == short).map(|own| own.1));
     if ids.is_empty() {
         let names = joined(BTreeSet::from_iter(all.iter().map(|own| &own.0)), ", ");
-        return Err(ImportError::Options(format!(
+        return Err(AdminError::Options(format!(
             "no version of bundle '{bundle}' has a table '{short}'; they have: {names}"
         )));
     }

@@ -13,7 +13,7 @@ use crate::bulk::{self, Batch, ConvertedRows, Keys, RowSink, RowSource};
 use crate::limits::{ERASURE_PUSH_DEADLINE, ERASURE_ROUNDS_MAX};
 use crate::progress::{OnProgress, report};
 use crate::version::{Changes, MergedRows, NewVersion, Target, VersionOptions};
-use crate::{ImportError, Progress, holders_text, keyed};
+use crate::{AdminError, Progress, holders_text, keyed};
 
 /// The version under which nodes search the mutable rows that the first version replaced.
 const KEPT_MUTABLE: TableGeneration = TableGeneration(0);
@@ -59,7 +59,7 @@ impl<'a> TableErasure<'a> {
         &mut self,
         remaining: &mut Vec<String>,
         progress: OnProgress<'_>,
-    ) -> Result<(), ImportError> {
+    ) -> Result<(), AdminError> {
         self.step(EraseStep::Announce(self.keys.numbers.len() as u64))?;
         let name = self.done.table.clone();
         let mut rounds = 0..ERASURE_ROUNDS_MAX;
@@ -93,8 +93,8 @@ impl<'a> TableErasure<'a> {
         &mut self,
         left: &mut Vec<String>,
         progress: OnProgress<'_>,
-    ) -> Result<bool, ImportError> {
-        report(progress, Progress::new(0, 0), ImportError::Interrupted)?;
+    ) -> Result<bool, AdminError> {
+        report(progress, Progress::new(0, 0), AdminError::Interrupted)?;
         let before = self.map()?;
         self.release_unpublished(&before, left)?;
         let map = self.map()?;
@@ -118,18 +118,18 @@ impl<'a> TableErasure<'a> {
             && after.loads.iter().all(|load| before.loads.contains(load)))
     }
 
-    fn map(&self) -> Result<TableMap, ImportError> {
+    fn map(&self) -> Result<TableMap, AdminError> {
         Ok(self.client.table_by_id(self.table.id())?.map())
     }
 
-    fn step(&self, step: EraseStep) -> Result<(), ImportError> {
+    fn step(&self, step: EraseStep) -> Result<(), AdminError> {
         if !self.erase.dry_run {
             self.table.erase_step(step, None)?;
         }
         Ok(())
     }
 
-    fn find(&self, version: TableGeneration) -> Result<FoundRows, ImportError> {
+    fn find(&self, version: TableGeneration) -> Result<FoundRows, AdminError> {
         let deadline = Some(self.options.deadline());
         Ok((self.table).find_rows(version, &self.keys.numbers, deadline)?)
     }
@@ -167,7 +167,7 @@ impl<'a> TableErasure<'a> {
         &mut self,
         map: &TableMap,
         left: &mut Vec<String>,
-    ) -> Result<(), ImportError> {
+    ) -> Result<(), AdminError> {
         let staged = self.table.versions()?.staged;
         for &load in &map.loads {
             // The catalogue does not list a staged version while one of its nodes restarts.
@@ -195,7 +195,7 @@ impl<'a> TableErasure<'a> {
         Ok(())
     }
 
-    fn release_mutable(&mut self, left: &mut Vec<String>) -> Result<(), ImportError> {
+    fn release_mutable(&mut self, left: &mut Vec<String>) -> Result<(), AdminError> {
         if !self.holds(KEPT_MUTABLE, &self.find(KEPT_MUTABLE)?, "--mutable", left) {
             return Ok(());
         }
@@ -211,7 +211,7 @@ impl<'a> TableErasure<'a> {
         Ok(())
     }
 
-    fn delete(&mut self, progress: OnProgress<'_>) -> Result<(), ImportError> {
+    fn delete(&mut self, progress: OnProgress<'_>) -> Result<(), AdminError> {
         let (spec, all) = (self.table.spec(), &self.keys.numbers);
         let rows = spec.dense_layout().map(|layout| layout.rows());
         let may_have_row = |at: &usize| rows.is_none_or(|rows| all[*at] < rows);
@@ -219,7 +219,7 @@ impl<'a> TableErasure<'a> {
         let stride = spec.row_bytes() as usize;
         for batch in bulk::batch_ranges(all.len(), stride) {
             let now = Progress::new(batch.start as u64, all.len() as u64);
-            report(progress, now, ImportError::Interrupted)?;
+            report(progress, now, AdminError::Interrupted)?;
             let keys = self.keys.select(batch.filter(may_have_row));
             self.done.rows += if self.erase.dry_run {
                 let options = PullOptions {
@@ -252,7 +252,7 @@ impl<'a> TableErasure<'a> {
         &mut self,
         base: TableGeneration,
         progress: OnProgress<'_>,
-    ) -> Result<(), ImportError> {
+    ) -> Result<(), AdminError> {
         let found = self.find(base)?;
         if !self.is_whole(&found) {
             // This names a dead node or a lost shard, if that is the cause.
@@ -294,7 +294,7 @@ impl<'a> TableErasure<'a> {
     }
 
     /// Names the views of versions that are gone, or in a dry run would be.
-    fn views(&self) -> Result<Option<String>, ImportError> {
+    fn views(&self) -> Result<Option<String>, AdminError> {
         let map = self.map()?;
         if map.spec.kind == TableKind::Hashed {
             return Ok(None);
@@ -319,12 +319,12 @@ impl<'a> TableErasure<'a> {
 /// Row ids of a dense table, and the row that each gets.
 struct DefaultRows(Vec<u64>, Vec<u8>);
 
-impl RowSource<ImportError> for DefaultRows {
+impl RowSource<AdminError> for DefaultRows {
     fn total_rows(&self) -> u64 {
         self.0.len() as u64
     }
 
-    fn send_to(&mut self, sink: RowSink<'_, ImportError>) -> Result<(), ImportError> {
+    fn send_to(&mut self, sink: RowSink<'_, AdminError>) -> Result<(), AdminError> {
         let Self(ids, row) = self;
         bulk::batch_ranges(ids.len(), row.len()).try_for_each(|batch| {
             let rows = row.repeat(batch.len());

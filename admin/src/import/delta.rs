@@ -25,7 +25,7 @@ use super::{Import, Imported};
 use crate::bulk::{self, Batch, ConvertedRows, Converter, RowSink, RowSource, elements};
 use crate::progress::OnProgress;
 use crate::version::{self, MergedRows, NewVersion, Target};
-use crate::{ImportError, Published, Removals, capacity, keyed};
+use crate::{AdminError, Published, Removals, capacity, keyed};
 
 /// A delta that has been read and checked against the table's definition.
 pub(super) struct Delta {
@@ -39,9 +39,9 @@ pub(super) struct Delta {
 }
 
 /// Refuses a plain import of a file that is a delta.
-pub(super) fn refuse_as_rows(file: &std::path::Path) -> Result<(), ImportError> {
+pub(super) fn refuse_as_rows(file: &std::path::Path) -> Result<(), AdminError> {
     match note_of(file) {
-        Ok(Some(note)) => Err(ImportError::Options(format!(
+        Ok(Some(note)) => Err(AdminError::Options(format!(
             "{} is a delta from snapshot '{}' to '{}', not all rows of a table: import it with \
              --delta",
             file.display(),
@@ -55,17 +55,17 @@ pub(super) fn refuse_as_rows(file: &std::path::Path) -> Result<(), ImportError> 
 
 impl Delta {
     /// Reads the whole file, and checks that it is intact and fits the table.
-    pub(super) fn open(import: &Import, table: &TableSummary) -> Result<Self, ImportError> {
+    pub(super) fn open(import: &Import, table: &TableSummary) -> Result<Self, AdminError> {
         let file = import.file.display();
         let spec = &table.spec;
         let Some(note) = note_of(&import.file)? else {
-            return Err(ImportError::Options(format!(
+            return Err(AdminError::Options(format!(
                 "{file} is not a delta: leave --delta out, or write one with `mneme export --since \
                  A --until B`"
             )));
         };
         if let Some(why) = misfit(import, &note, table) {
-            return Err(ImportError::Mismatch(format!(
+            return Err(AdminError::Mismatch(format!(
                 "{file}: table '{}' {why}",
                 spec.full_name()
             )));
@@ -93,7 +93,7 @@ impl Delta {
             != until.wrapping_add(sum(&delta.changes.previous))
         {
             let why = format!("{file} is damaged: its rows do not add up to its digests");
-            return Err(ImportError::Mismatch(why));
+            return Err(AdminError::Mismatch(why));
         }
         Ok(delta)
     }
@@ -123,7 +123,7 @@ impl Delta {
         import: &Import,
         client: &Client,
         progress: OnProgress<'_>,
-    ) -> Result<Imported, ImportError> {
+    ) -> Result<Imported, AdminError> {
         let table = client.table(&import.name)?;
         let is_converted = elements(&self.note.schema) != elements(&table.spec().schema);
         let (generation, digest) = if is_converted {
@@ -161,12 +161,12 @@ impl Delta {
         &self,
         import: &Import,
         table: &Table,
-    ) -> Result<(TableGeneration, u64), ImportError> {
+    ) -> Result<(TableGeneration, u64), AdminError> {
         let map = table.map();
         let note = map.options.version_notes.get(&map.generation);
         match note.and_then(|note| note.source_digest) {
             Some(digest) => Ok((map.generation, digest)),
-            None => Err(ImportError::Mismatch(format!(
+            None => Err(AdminError::Mismatch(format!(
                 "{}: table '{}' has rows of {}, the delta of {}, and its version does not record \
                  which such rows it was made of: restore '{}' with {}, which records that once the \
                  cluster has version 4",
@@ -181,11 +181,7 @@ impl Delta {
     }
 
     /// The table's generation, and the sum of the hashes of its rows.
-    fn digest(
-        &self,
-        client: &Client,
-        table: &Table,
-    ) -> Result<(TableGeneration, u64), ImportError> {
+    fn digest(&self, client: &Client, table: &Table) -> Result<(TableGeneration, u64), AdminError> {
         let (map, nodes) = table.serving_nodes()?;
         let request = |shards: &[_]| NodeRequest::Snapshot {
             table: map.table,
@@ -212,7 +208,7 @@ impl Delta {
     }
 
     /// The hash of the row that the table has for each key of the delta; 0 where it has none.
-    fn current_hashes(&self, table: &Table) -> Result<Vec<u64>, ImportError> {
+    fn current_hashes(&self, table: &Table) -> Result<Vec<u64>, AdminError> {
         let options = PullOptions {
             with_state: self.note.with_state,
             deadline: Some(self.deadline),
@@ -238,7 +234,7 @@ impl Delta {
     }
 
     /// Whether a table with this digest holds the earlier snapshot, and some rows of the delta.
-    fn is_partly_applied(&self, table: &Table, digest: u64) -> Result<bool, ImportError> {
+    fn is_partly_applied(&self, table: &Table, digest: u64) -> Result<bool, AdminError> {
         let current = self.current_hashes(table)?;
         let previous = &self.changes.previous;
         let is_known = |at: usize| [previous[at], self.hashes[at]].contains(&current[at]);
@@ -261,7 +257,7 @@ impl Delta {
         format!("--replace{seal}{converts}")
     }
 
-    fn not_at_start(&self, import: &Import, table: &Table) -> ImportError {
+    fn not_at_start(&self, import: &Import, table: &Table) -> AdminError {
         Refusal::table_state(
             import.name.clone(),
             format!(
@@ -283,7 +279,7 @@ impl Delta {
         client: &Client,
         table: &Table,
         progress: OnProgress<'_>,
-    ) -> Result<(), ImportError> {
+    ) -> Result<(), AdminError> {
         let keys = &self.changes.keys;
         let count = self.hashes.len();
         let mut assigned = AssignedRows(self);
@@ -326,7 +322,7 @@ impl Delta {
         table: &Table,
         base: TableGeneration,
         progress: OnProgress<'_>,
-    ) -> Result<Published, ImportError> {
+    ) -> Result<Published, AdminError> {
         let dense_rows = match self.note.kind {
             TableKind::Dense { rows } => Some(rows),
             TableKind::Hashed => None,
@@ -363,12 +359,12 @@ impl Delta {
 /// The new and changed rows of a delta.
 struct AssignedRows<'a>(&'a Delta);
 
-impl RowSource<ImportError> for AssignedRows<'_> {
+impl RowSource<AdminError> for AssignedRows<'_> {
     fn total_rows(&self) -> u64 {
         self.0.changes.deleted.iter().filter(|d| !**d).count() as u64
     }
 
-    fn send_to(&mut self, sink: RowSink<'_, ImportError>) -> Result<(), ImportError> {
+    fn send_to(&mut self, sink: RowSink<'_, AdminError>) -> Result<(), AdminError> {
         self.0.batches().try_for_each(|batch| {
             let rows = Vec::from_iter(batch.filter_map(|at| self.0.row(at)));
             sink(&Batch::gather(&rows, self.0.stride, None))

@@ -30,7 +30,7 @@ use crate::progress::{self, OnProgress};
 use crate::s3::LocalCopy;
 use crate::text::in_full;
 use crate::version::{self, Changes, MergedRows, NewVersion, Target, VersionRows};
-use crate::{ImportError, Progress, Removals, bulk};
+use crate::{AdminError, Progress, Removals, bulk};
 use delta::Delta;
 use source::FileRows;
 
@@ -70,7 +70,7 @@ enum Contents {
 }
 
 impl Contents {
-    fn open(import: &Import, existing: Option<&Existing>) -> Result<Self, ImportError> {
+    fn open(import: &Import, existing: Option<&Existing>) -> Result<Self, AdminError> {
         if let Some(table) = existing.filter(|_| import.delta) {
             return Ok(Self::Delta(Delta::open(import, &table.listed)?.into()));
         }
@@ -84,7 +84,7 @@ impl Contents {
 }
 
 /// Makes an error name S3 URLs instead of their local copies.
-fn explain(copies: &[LocalCopy], error: ImportError) -> ImportError {
+fn explain(copies: &[LocalCopy], error: AdminError) -> AdminError {
     copies.iter().fold(error, |error, copy| copy.explain(error))
 }
 
@@ -93,7 +93,7 @@ impl Import {
     ///
     /// # Errors
     /// As [`Import::check`] and [`CheckedImport::store`].
-    pub fn run(&self, client: &Client) -> Result<Imported, ImportError> {
+    pub fn run(&self, client: &Client) -> Result<Imported, AdminError> {
         self.check(client)?
             .store(&mut |_| ControlFlow::Continue(()))
     }
@@ -101,8 +101,8 @@ impl Import {
     /// Reads the whole file and checks it against the table. Changes nothing.
     ///
     /// # Errors
-    /// [`ImportError`] if the options, the file or its keys do not fit the table.
-    pub fn check<'a>(&'a self, client: &'a Client) -> Result<CheckedImport<'a>, ImportError> {
+    /// [`AdminError`] if the options, the file or its keys do not fit the table.
+    pub fn check<'a>(&'a self, client: &'a Client) -> Result<CheckedImport<'a>, AdminError> {
         self.check_by(client, Self::read)
     }
 
@@ -110,13 +110,13 @@ impl Import {
     /// by another thread, which then goes on alone and discards it.
     ///
     /// # Errors
-    /// As [`Import::check`]; [`ImportError::Interrupted`].
+    /// As [`Import::check`]; [`AdminError::Interrupted`].
     #[doc(hidden)]
     pub fn check_with<'a>(
         &self,
         client: &'a Client,
         progress: OnProgress<'_>,
-    ) -> Result<CheckedImport<'a>, ImportError> {
+    ) -> Result<CheckedImport<'a>, AdminError> {
         self.check_by(client, |import, existing| {
             let (running, ended) = mpsc::channel::<()>();
             let reader = std::thread::spawn(move || {
@@ -124,7 +124,7 @@ impl Import {
                 import.read(existing)
             });
             while ended.recv_timeout(INTERRUPT_POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                progress::report(progress, Progress::new(0, 0), ImportError::Interrupted)?;
+                progress::report(progress, Progress::new(0, 0), AdminError::Interrupted)?;
             }
             reader
                 .join()
@@ -135,8 +135,8 @@ impl Import {
     fn check_by<'a>(
         &self,
         client: &'a Client,
-        read: impl FnOnce(Self, Option<Existing>) -> Result<Read, ImportError>,
-    ) -> Result<CheckedImport<'a>, ImportError> {
+        read: impl FnOnce(Self, Option<Existing>) -> Result<Read, AdminError>,
+    ) -> Result<CheckedImport<'a>, AdminError> {
         self.validate()?;
         self.validate_redis()?;
         let mut import = self.clone();
@@ -151,8 +151,8 @@ impl Import {
                 version::check_mergeable(&map, &self.delete_keys)?;
                 version::check_nothing_staged(&table, self.version.no_publish)?;
                 let deleted = std::mem::take(&mut import.delete_keys).into_type(map.spec.key_type);
-                import.delete_keys = deleted
-                    .map_err(|why| ImportError::Mismatch(format!("--delete-keys: {why}")))?;
+                import.delete_keys =
+                    deleted.map_err(|why| AdminError::Mismatch(format!("--delete-keys: {why}")))?;
             }
             let options = map.options;
             records_padding = self.redis.is_padded && !options.padded && !self.dry_run;
@@ -181,7 +181,7 @@ impl Import {
     }
 
     /// Downloads and reads the file. It does not call the cluster.
-    fn read(mut self, existing: Option<Existing>) -> Result<Read, ImportError> {
+    fn read(mut self, existing: Option<Existing>) -> Result<Read, AdminError> {
         let mut copies = Vec::new();
         let file = self.redis_url().is_none().then_some(&mut self.file);
         for path in file.into_iter().chain(&mut self.keys) {
@@ -216,13 +216,13 @@ impl CheckedImport<'_> {
     /// the import.
     ///
     /// # Errors
-    /// [`ImportError::Refused`] if the rows do not fit; nothing has changed then. After
-    /// [`ImportError::Client`] or [`ImportError::Interrupted`], a mutable table that existed before
+    /// [`AdminError::Refused`] if the rows do not fit; nothing has changed then. After
+    /// [`AdminError::Client`] or [`AdminError::Interrupted`], a mutable table that existed before
     /// may hold some of the rows.
     pub fn store(
         self,
         progress: &mut dyn FnMut(Progress) -> ControlFlow<()>,
-    ) -> Result<Imported, ImportError> {
+    ) -> Result<Imported, AdminError> {
         let read = self.read;
         let import = &read.import;
         let client = self.client;
@@ -268,7 +268,7 @@ impl Import {
         existing: Option<&Existing>,
         mut source: FileRows,
         progress: OnProgress<'_>,
-    ) -> Result<Imported, ImportError> {
+    ) -> Result<Imported, AdminError> {
         let listed = existing.map(|own| &own.listed);
         target::fits(self, client, listed, &source)?;
         let mut report = Imported::of(self, &source);
@@ -299,7 +299,7 @@ impl Import {
         mut source: FileRows,
         report: &mut Imported,
         progress: OnProgress<'_>,
-    ) -> Result<(), ImportError> {
+    ) -> Result<(), AdminError> {
         let target = match existing {
             Some(own) => Target::Existing(own.table.clone(), own.listed.generation),
             None => Target::New(target::new_table(self, client, &source).into()),
@@ -356,7 +356,7 @@ impl Import {
         mut source: FileRows,
         report: &mut Imported,
         progress: OnProgress<'_>,
-    ) -> Result<(), ImportError> {
+    ) -> Result<(), AdminError> {
         let listed = existing.map(|own| &own.listed);
         let meaning = source.meaning(self, existing)?;
         if let Some(own) = existing {
@@ -413,11 +413,11 @@ impl Import {
 
 /// Passes all records of `stride` bytes to `sink`, and returns the warning about NaN in their rows.
 fn count_non_finite(
-    source: &mut dyn RowSource<ImportError>,
+    source: &mut dyn RowSource<AdminError>,
     (schema, stride): (&RowSchema, usize),
-    sink: impl Fn(&Batch<'_>) -> Result<(), ImportError>,
+    sink: impl Fn(&Batch<'_>) -> Result<(), AdminError>,
     progress: OnProgress<'_>,
-) -> Result<Option<String>, ImportError> {
+) -> Result<Option<String>, AdminError> {
     let mut rows = 0;
     let mut count = |batch: &Batch<'_>| {
         rows += schema.non_finite_rows(&batch.rows, stride);

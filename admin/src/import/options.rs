@@ -9,7 +9,7 @@ use mneme_files::{OnDuplicate, RowKeys};
 use mneme_proto::schema::{Dtype, KeyType, RowSchema, TableKind, TableSpec, TierChoice};
 
 use super::redis::RedisOptions;
-use crate::ImportError;
+use crate::AdminError;
 use crate::setters::setters;
 use crate::version::{VersionOptions, version_setters};
 
@@ -190,7 +190,7 @@ impl Import {
     }
 
     /// Refuses mutually exclusive options, and options given without an option that they require.
-    pub(super) fn validate(&self) -> Result<(), ImportError> {
+    pub(super) fn validate(&self) -> Result<(), AdminError> {
         let conflicts = [
             (
                 self.delta && self.shapes_rows(),
@@ -272,7 +272,7 @@ impl Import {
             ),
         ];
         match conflicts.into_iter().find(|(found, _)| *found) {
-            Some((_, why)) => Err(ImportError::Options(why.into())),
+            Some((_, why)) => Err(AdminError::Options(why.into())),
             None => Ok(()),
         }
     }

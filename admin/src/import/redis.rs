@@ -11,7 +11,7 @@ use mneme_proto::table_options::TableOptions;
 use redis::{Connection, ConnectionInfo, IntoConnectionInfo, RedisError, RedisResult, cmd};
 
 use super::Import;
-use crate::ImportError;
+use crate::AdminError;
 use crate::bulk::{SpooledRows, write_file};
 use crate::error::io_error;
 use crate::export::columns_of;
@@ -68,7 +68,7 @@ impl Import {
     }
 
     /// Refuses the options that are for files only, or for Redis only.
-    pub(super) fn validate_redis(&self) -> Result<(), ImportError> {
+    pub(super) fn validate_redis(&self) -> Result<(), AdminError> {
         let chooses = self.tensor.is_some() || self.keys.is_some() || !self.values.is_empty();
         let line = match self.redis_url() {
             None if self.redis != RedisOptions::default() => {
@@ -86,12 +86,12 @@ impl Import {
             }
             _ => return Ok(()),
         };
-        Err(ImportError::Options(line.into()))
+        Err(AdminError::Options(line.into()))
     }
 
     /// The pattern of the keys, and what is cut off their start.
-    fn pattern_and_prefix(&self) -> Result<(&str, &str), ImportError> {
-        let refuse = |line: String| Err(ImportError::Options(line));
+    fn pattern_and_prefix(&self) -> Result<(&str, &str), AdminError> {
+        let refuse = |line: String| Err(AdminError::Options(line));
         let Some(pattern) = self.redis.pattern.as_deref() else {
             return refuse("which keys? give --match 'item:*', or --match '*' for all".into());
         };
@@ -114,7 +114,7 @@ impl Import {
     pub(super) fn copy_from_redis(
         &self,
         spec: Option<&TableSpec>,
-    ) -> Result<Option<(LocalCopy, Skipped)>, ImportError> {
+    ) -> Result<Option<(LocalCopy, Skipped)>, AdminError> {
         let Some(url) = self.redis_url() else {
             return Ok(None);
         };
@@ -123,7 +123,7 @@ impl Import {
         let server = format!("redis://{}", info.addr());
         if let Some(spec) = spec.filter(|_| self.redis.is_padded) {
             let checked = TableOptions::check_paddable(spec);
-            checked.map_err(|error| ImportError::Options(format!("--{error}")))?;
+            checked.map_err(|error| AdminError::Options(format!("--{error}")))?;
         }
         let copy = LocalCopy::named("rows.safetensors", server.clone())?;
         let mut download = Download {
@@ -147,10 +147,10 @@ impl Import {
     }
 }
 
-fn connection_info(url: &str) -> Result<ConnectionInfo, ImportError> {
+fn connection_info(url: &str) -> Result<ConnectionInfo, AdminError> {
     // The URL may hold a password, so no error repeats it.
     let info = url.into_connection_info().map_err(|_| {
-        ImportError::Options(
+        AdminError::Options(
             "after redis:// the URL needs [USER:PASSWORD@]HOST[:PORT][/DATABASE]".into(),
         )
     })?;
@@ -175,7 +175,7 @@ fn connect(info: ConnectionInfo, deadline: Option<Duration>) -> Result<Connectio
 }
 
 impl Download<'_> {
-    fn failed(&self, error: &RedisError) -> ImportError {
+    fn failed(&self, error: &RedisError) -> AdminError {
         let advice = match error.code() {
             Some("NOAUTH") => format!(": give the password in {PASSWORD_VARIABLE}"),
             Some("CROSSSLOT" | "MOVED") => ": a Redis cluster cannot be imported".into(),
@@ -189,7 +189,7 @@ impl Download<'_> {
         io_error(&self.server)(source).into()
     }
 
-    fn read_all(&mut self, mut connection: Connection, pattern: &str) -> Result<(), ImportError> {
+    fn read_all(&mut self, mut connection: Connection, pattern: &str) -> Result<(), AdminError> {
         let mut cursor = 0_u64;
         loop {
             let mut scan = cmd("SCAN");
@@ -203,7 +203,7 @@ impl Download<'_> {
                 .map_err(|error| self.failed(&error))?;
             if std::mem::replace(&mut cursor, next) == next && next != 0 {
                 let line = format!("{}: SCAN stays at cursor {next}: is it Redis?", self.server);
-                return Err(ImportError::Mismatch(line));
+                return Err(AdminError::Mismatch(line));
             }
             let keys = self.without_large(keys, &mut connection)?;
             if !keys.is_empty() {
@@ -219,7 +219,7 @@ impl Download<'_> {
         }
     }
 
-    fn add(&mut self, key: &[u8], value: Option<Vec<u8>>) -> Result<(), ImportError> {
+    fn add(&mut self, key: &[u8], value: Option<Vec<u8>>) -> Result<(), AdminError> {
         let Some(value) = value else {
             self.skipped.others += 1;
             return Ok(());
@@ -238,14 +238,14 @@ impl Download<'_> {
         }
     }
 
-    fn reject(&mut self, key: &[u8], why: &str) -> Result<(), ImportError> {
+    fn reject(&mut self, key: &[u8], why: &str) -> Result<(), AdminError> {
         let line = format!("key '{:.100}' {why}", String::from_utf8_lossy(key));
         if !self.import.skip_bad_rows {
             let line = format!(
                 "{}: {line}; --skip-bad-rows leaves such keys out",
                 self.server
             );
-            return Err(ImportError::Mismatch(line));
+            return Err(AdminError::Mismatch(line));
         }
         self.skipped.bad += 1;
         self.skipped.first_bad.get_or_insert(line);
@@ -258,7 +258,7 @@ impl Download<'_> {
         &mut self,
         keys: Vec<Vec<u8>>,
         connection: &mut Connection,
-    ) -> Result<Vec<Vec<u8>>, ImportError> {
+    ) -> Result<Vec<Vec<u8>>, AdminError> {
         if keys.is_empty() {
             return Ok(keys);
         }
@@ -329,14 +329,14 @@ impl Download<'_> {
         file: &Path,
         spec: Option<&TableSpec>,
         pattern: &str,
-    ) -> Result<Skipped, ImportError> {
+    ) -> Result<Skipped, AdminError> {
         let (Some(row_bytes), false) = (self.row_bytes, self.rows.count() == 0) else {
             let why = match (&self.skipped.first_bad, self.skipped.others) {
                 (Some(first), _) => format!("all keys that match are bad: {first}"),
                 (None, 0) => format!("no key matches {pattern:?}"),
                 (None, others) => format!("{} match, and none holds a string", of(others, "key")),
             };
-            return Err(ImportError::Mismatch(format!("{}: {why}", self.server)));
+            return Err(AdminError::Mismatch(format!("{}: {why}", self.server)));
         };
         let columns = match (spec, self.import.dtype) {
             (Some(spec), None) => columns_of(spec),

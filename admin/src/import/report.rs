@@ -14,7 +14,7 @@ use crate::text::{
     as_listed, bytes, columns, fields, in_full, joined, listed, number, of, special, warning_lines,
 };
 use crate::version::replaced_line;
-use crate::{ImportError, Merged, Published, Quantized};
+use crate::{AdminError, Merged, Published, Quantized};
 
 const DRY_RUN: &str = "dry run";
 
@@ -143,7 +143,7 @@ fn as_numbers<S: Serializer>(values: &[f32], to: S) -> Result<S::Ok, S::Error> {
 }
 
 /// Reads the first rows that would be stored.
-pub(super) fn preview(source: &mut FileRows) -> Result<Vec<PreviewRow>, ImportError> {
+pub(super) fn preview(source: &mut FileRows) -> Result<Vec<PreviewRow>, AdminError> {
     let count = source.rows().min(PREVIEW_ROWS) as usize;
     let keys = source
         .keys

@@ -14,15 +14,15 @@ use mneme_proto::schema::{KeyType, Optimizer, Plane, RowSchema, TableKind, Table
 use super::{Existing, Import};
 use crate::bulk::{Batch, Keys, RowSink, RowSource, elements, quantize_remedy};
 use crate::text::of;
-use crate::{Definition, ImportError, Meaning, Refused};
+use crate::{AdminError, Definition, Meaning, Refused};
 
 /// The column that pandas makes of an index without a name.
 const PANDAS_INDEX: &str = "__index_level_0__";
 
-/// Returns the [`ImportError`] variant of this name with a formatted message.
+/// Returns the [`AdminError`] variant of this name with a formatted message.
 macro_rules! refuse {
     ($variant:ident, $($message:tt)+) => {
-        return Err(ImportError::$variant(format!($($message)+)))
+        return Err(AdminError::$variant(format!($($message)+)))
     };
 }
 
@@ -50,7 +50,7 @@ pub(super) struct FileRows {
 
 impl FileRows {
     /// Opens the file, for a new table or an `existing` one.
-    pub fn open(import: &Import, existing: Option<&Existing>) -> Result<Self, ImportError> {
+    pub fn open(import: &Import, existing: Option<&Existing>) -> Result<Self, AdminError> {
         let spec = existing.map(|own| &own.listed.spec);
         let key_file = import.keys.as_deref().filter(|path| is_file(path));
         let key_type = key_type(import, spec)?;
@@ -105,7 +105,7 @@ impl FileRows {
         &self,
         import: &Import,
         existing: Option<&Existing>,
-    ) -> Result<Meaning, ImportError> {
+    ) -> Result<Meaning, AdminError> {
         let dim = self.schema.dim() as usize;
         let defined = self.definition.as_ref().map(|own| &own.meaning);
         let mut meaning = defined.cloned().unwrap_or_default();
@@ -143,7 +143,7 @@ impl FileRows {
     }
 
     /// Refuses to import quantized codes as plain values, unless the user selected that column.
-    fn check_not_bare_codes(&self, import: &Import) -> Result<(), ImportError> {
+    fn check_not_bare_codes(&self, import: &Import) -> Result<(), AdminError> {
         let columns = &self.file.selection().value_columns[..];
         let are_codes = matches!(columns, [only] if only.starts_with("codes@int"));
         if self.file_schema().quantization().is_some() && import.create && !import.seal {
@@ -170,7 +170,7 @@ impl FileRows {
         import: &Import,
         keys: Spool,
         key_type: Option<KeyType>,
-    ) -> Result<(), ImportError> {
+    ) -> Result<(), AdminError> {
         let mut origin = self.key_origin(import);
         let key_type = key_type.unwrap_or(keys.key_type());
         let keys = self.converted(keys, key_type, &origin)?;
@@ -187,7 +187,7 @@ impl FileRows {
             if let Some(other) = self.file.selection().other_ids.first() {
                 origin += &format!(", though '{other}' may hold them");
             }
-            ImportError::Keys { origin, cause }
+            AdminError::Keys { origin, cause }
         })?;
         self.duplicate_rows = self.dropped.count();
         if self.duplicate_rows == 0 {
@@ -201,7 +201,7 @@ impl FileRows {
 
     /// Converts integers and their decimal strings to each other, and refuses an id that is too
     /// long.
-    fn converted(&mut self, keys: Spool, to: KeyType, origin: &str) -> Result<Spool, ImportError> {
+    fn converted(&mut self, keys: Spool, to: KeyType, origin: &str) -> Result<Spool, AdminError> {
         let mut converted = Spool::new(to);
         match (keys.key_column(), to) {
             (KeyColumn::Strings(..=ID_BYTES_MAX), KeyType::String) => return Ok(keys),
@@ -232,8 +232,8 @@ impl FileRows {
     /// Calls `each` with the key of every row that is sent, and with the row's index in `file`.
     fn for_each_key(
         &self,
-        mut each: impl FnMut(u64, u64) -> Result<(), ImportError>,
-    ) -> Result<(), ImportError> {
+        mut each: impl FnMut(u64, u64) -> Result<(), AdminError>,
+    ) -> Result<(), AdminError> {
         let Some(keys) = &self.keys else {
             return Ok(());
         };
@@ -253,7 +253,7 @@ impl FileRows {
         &mut self,
         import: &Import,
         spec: Option<&TableSpec>,
-    ) -> Result<(), ImportError> {
+    ) -> Result<(), AdminError> {
         let selection = self.file.selection();
         let skipped = selection.skipped_rows.len() as u64;
         let kind = spec.map(|spec| spec.kind);
@@ -346,7 +346,7 @@ impl FileRows {
     }
 
     /// Checks that the file's rows have the table's element types, and keys that the table accepts.
-    fn fits(&mut self, import: &Import, spec: &TableSpec) -> Result<(), ImportError> {
+    fn fits(&mut self, import: &Import, spec: &TableSpec) -> Result<(), AdminError> {
         let found = elements(&self.schema);
         let wanted = elements(&spec.schema);
         if found != wanted {
@@ -441,7 +441,7 @@ impl FileRows {
         import: &Import,
         spec: &TableSpec,
         rows: u64,
-    ) -> Result<(), ImportError> {
+    ) -> Result<(), AdminError> {
         let name = &spec.full_name();
         let mut is_in_order = self.file.rows() == rows && self.rows() == rows;
         self.for_each_key(|id, at| {
@@ -467,7 +467,7 @@ impl FileRows {
 
     /// Sorts the rows of a dense table's new version by id. The version may have any number of
     /// rows, but their ids must start at 0 and have no gap.
-    fn order_version(&mut self, import: &Import, spec: &TableSpec) -> Result<(), ImportError> {
+    fn order_version(&mut self, import: &Import, spec: &TableSpec) -> Result<(), AdminError> {
         let file = import.file.display();
         let found = self.rows();
         let name = &spec.full_name();
@@ -516,7 +516,7 @@ impl FileRows {
     }
 }
 
-impl RowSource<ImportError> for FileRows {
+impl RowSource<AdminError> for FileRows {
     fn total_rows(&self) -> u64 {
         self.rows()
     }
@@ -525,7 +525,7 @@ impl RowSource<ImportError> for FileRows {
         self.keys.as_ref()
     }
 
-    fn send_to(&mut self, send: RowSink<'_, ImportError>) -> Result<(), ImportError> {
+    fn send_to(&mut self, send: RowSink<'_, AdminError>) -> Result<(), AdminError> {
         let stride = self.file.row_bytes();
         let Some(keys) = &self.keys else {
             return self.file.send_to(send);
@@ -559,7 +559,7 @@ fn open_file(
     key_type: Option<KeyType>,
     planes: &[Plane],
     columns: &[String],
-) -> Result<RowFile, ImportError> {
+) -> Result<RowFile, AdminError> {
     let column = import.keys.as_ref().map(|name| name.to_string_lossy());
     let state = state(import, spec)?;
     let mut options = ReadOptions::from(Wanted {
@@ -590,7 +590,7 @@ fn open_file(
         .map(|spec| &spec.schema.planes[..]);
     let opened = files::open_with(&import.file, &options);
     opened.map_err(|error| match spec.and_then(|spec| spec.schema.quantization()) {
-        Some(own) if !matches!(error, FileError::Io { .. }) => ImportError::Mismatch(format!(
+        Some(own) if !matches!(error, FileError::Io { .. }) => AdminError::Mismatch(format!(
             "table '{}' is quantized: give --quantize {own}, or a file of `mneme export --raw`: \
              {error}",
             import.name
@@ -600,7 +600,7 @@ fn open_file(
 }
 
 /// Reads the keys from a separate key file, and leaves out the keys of skipped rows.
-fn keys_of_file(path: &Path, rows: &RowFile, import: &Import) -> Result<Spool, ImportError> {
+fn keys_of_file(path: &Path, rows: &RowFile, import: &Import) -> Result<Spool, AdminError> {
     let keys = files::spooled_keys_of(path)?;
     let selection = rows.selection();
     let found = keys.count();
@@ -624,7 +624,7 @@ fn is_file(path: &Path) -> bool {
 }
 
 /// The required key type, if the existing table or the caller specifies one.
-fn key_type(import: &Import, spec: Option<&TableSpec>) -> Result<Option<KeyType>, ImportError> {
+fn key_type(import: &Import, spec: Option<&TableSpec>) -> Result<Option<KeyType>, AdminError> {
     match (spec.map(|spec| spec.key_type), import.key_type) {
         (Some(has), Some(asked)) if has != asked => refuse!(
             Options,
@@ -636,7 +636,7 @@ fn key_type(import: &Import, spec: Option<&TableSpec>) -> Result<Option<KeyType>
 }
 
 /// The optimizer state that is to be read.
-fn state(import: &Import, spec: Option<&TableSpec>) -> Result<Vec<Column>, ImportError> {
+fn state(import: &Import, spec: Option<&TableSpec>) -> Result<Vec<Column>, AdminError> {
     match spec {
         _ if !import.state => Ok(Vec::new()),
         Some(spec) if spec.optimizer != Optimizer::None || spec.master => {

@@ -16,7 +16,7 @@ use super::source::FileRows;
 use crate::capacity::{self, Incoming, check_cluster};
 use crate::error::check_same_tier;
 use crate::progress::OnProgress;
-use crate::{ImportError, Refused, bulk};
+use crate::{AdminError, Refused, bulk};
 
 /// Checks that the rows fit the cluster and the table's limits. Changes nothing.
 pub(super) fn fits(
@@ -24,13 +24,13 @@ pub(super) fn fits(
     client: &Client,
     existing: Option<&TableSummary>,
     source: &FileRows,
-) -> Result<(), ImportError> {
+) -> Result<(), AdminError> {
     let file = import.file.display();
     let rows = source.rows();
     let Some(found) = existing else {
         let (spec, options) = new_table(import, client, source);
         spec.validate()
-            .map_err(|why| ImportError::Mismatch(format!("{file}: {why}")))?;
+            .map_err(|why| AdminError::Mismatch(format!("{file}: {why}")))?;
         let options = options.table_options().map_err(Refusal::from)?;
         // The shards and their nodes are not known yet, so `fits_nodes` checks again.
         let cost = QuotaCost::of(&spec, &options, import.seal, []);
@@ -94,7 +94,7 @@ pub(super) fn check_replacement(
     found: &TableSummary,
     source: &mut FileRows,
     progress: OnProgress<'_>,
-) -> Result<(), ImportError> {
+) -> Result<(), AdminError> {
     if !empties(import, found) {
         return Ok(());
     }
@@ -109,7 +109,7 @@ fn fits_quota(
     client: &Client,
     found: &TableSummary,
     source: &FileRows,
-) -> Result<(), ImportError> {
+) -> Result<(), AdminError> {
     let table = client.table(&import.name)?;
     let rows = counted_rows(import, &found.spec, source);
     let is_claimed_at_once = !import.dry_run && found.spec.key_type == KeyType::U64;
@@ -139,7 +139,7 @@ pub(super) fn open(
     client: &Client,
     existing: Option<&TableSummary>,
     source: &FileRows,
-) -> Result<Table, ImportError> {
+) -> Result<Table, AdminError> {
     Ok(match existing {
         None => {
             let (spec, options) = new_table(import, client, source);
@@ -159,7 +159,7 @@ pub(super) fn fits_nodes(
     client: &Client,
     source: &FileRows,
     table: &Table,
-) -> Result<(), ImportError> {
+) -> Result<(), AdminError> {
     if let Some(keys) = source.keys.as_ref().filter(|_| import.create) {
         capacity::keys_within_quota(client, table, keys)?;
     }
@@ -176,7 +176,7 @@ pub(super) fn adopt_seed(
     client: &Client,
     table: &Table,
     seed: RowSeed,
-) -> Result<Option<String>, ImportError> {
+) -> Result<Option<String>, AdminError> {
     let map = table.map();
     if map.options.row_seed_of(map.table, &map.spec) == seed {
         return Ok(None);
@@ -213,7 +213,7 @@ pub fn find(client: &Client, name: &str) -> Result<Option<TableSummary>, ClientE
 pub(super) fn existing(
     import: &Import,
     client: &Client,
-) -> Result<Option<TableSummary>, ImportError> {
+) -> Result<Option<TableSummary>, AdminError> {
     let found = find(client, &import.name)?;
     let (tenant, bare) = split_name(&import.name, &client.config().tenant);
     let name = &format!("{tenant}/{bare}");
@@ -254,7 +254,7 @@ pub(super) fn existing(
             };
             let line = format!("no table '{bare}' in tenant '{tenant}': {remedy}");
             if import.create {
-                return Err(ImportError::Options(line));
+                return Err(AdminError::Options(line));
             }
             let table = import.name.clone();
             Err(Refused::new(line, Refusal::UnknownTable { table }).into())
@@ -287,7 +287,7 @@ pub(super) fn new_table(
 
 /// Makes a dry run fail where the catalogue would refuse the real import: if it replaces the rows
 /// of a protected table, or replaces a mutable table without the grant `admin`.
-fn may_replace(import: &Import, client: &Client, found: &TableSummary) -> Result<(), ImportError> {
+fn may_replace(import: &Import, client: &Client, found: &TableSummary) -> Result<(), AdminError> {
     if !(import.replace || import.seal) || found.state == TableState::Loading {
         return Ok(());
     }

@@ -35,7 +35,7 @@ use crate::version::{
     Changes, Load, MergedRows, NewVersion, Target, VersionOptions, VersionRows, check_mergeable,
     not_begun, version_setters,
 };
-use crate::{Definition, ImportError, Meaning, Merged, Published, Quantized, RowKeys};
+use crate::{AdminError, Definition, Meaning, Merged, Published, Quantized, RowKeys};
 
 const ENDED: &str = "the job has ended: it was committed, aborted or pruned";
 
@@ -60,7 +60,7 @@ pub struct JobOptions {
 /// A version that is being written. It can be serialized for other processes, and holds no secret.
 ///
 /// ```no_run
-/// # fn run(client: &mneme_client::blocking::Client) -> Result<(), mneme_admin::ImportError> {
+/// # fn run(client: &mneme_client::blocking::Client) -> Result<(), mneme_admin::AdminError> {
 /// let job = mneme_admin::JobOptions::new("items", "staging").begin(client)?;
 /// // Each task gets all rows of some shards. This one has them all.
 /// let mut task = job.writer(0..job.shards())?;
@@ -108,7 +108,7 @@ impl VersionRows for JobRows<'_> {
         to: &TableSpec,
         reads_all: bool,
         progress: OnProgress<'_>,
-    ) -> Result<Incoming, ImportError> {
+    ) -> Result<Incoming, AdminError> {
         self.rows.incoming(to, reads_all, progress)
     }
 
@@ -117,7 +117,7 @@ impl VersionRows for JobRows<'_> {
         table: &Table,
         load: &mut Load,
         progress: OnProgress<'_>,
-    ) -> Result<(), ImportError> {
+    ) -> Result<(), AdminError> {
         self.staging.claim(table, load.loader.generation())?;
         self.rows.fill(table, load, progress)?;
         // Older nodes do not count these rows, and none has seen the rows before their conversion.
@@ -129,11 +129,11 @@ impl VersionRows for JobRows<'_> {
         Ok(())
     }
 
-    fn confirm(&self) -> Result<(), ImportError> {
+    fn confirm(&self) -> Result<(), AdminError> {
         if self.staging.exists()? {
             Ok(())
         } else {
-            Err(ImportError::Options(ENDED.into()))
+            Err(AdminError::Options(ENDED.into()))
         }
     }
 }
@@ -143,7 +143,7 @@ pub(super) fn check_permitted(
     client: &Client,
     name: &str,
     table: Option<&Table>,
-) -> Result<(), ImportError> {
+) -> Result<(), AdminError> {
     let Some(table) = table else {
         return Ok(client.check_quota(name, 0)?);
     };
@@ -216,9 +216,9 @@ impl JobOptions {
     /// Begins the job. No table changes, and no memory is reserved.
     ///
     /// # Errors
-    /// [`ImportError`] if the options do not fit the table, or if the client may not write the
+    /// [`AdminError`] if the options do not fit the table, or if the client may not write the
     /// table and the repository.
-    pub fn begin(self, client: &Client) -> Result<VersionJob, ImportError> {
+    pub fn begin(self, client: &Client) -> Result<VersionJob, AdminError> {
         let table = match &self.create {
             Some(_) => existing(client, &self.name)?,
             None => Some(client.table(&self.name)?),
@@ -268,7 +268,7 @@ impl JobOptions {
     }
 
     /// What the options ask for. What they leave open is as in `table`.
-    fn spec(&self, client: &Client, table: Option<&TableSpec>) -> Result<TableSpec, ImportError> {
+    fn spec(&self, client: &Client, table: Option<&TableSpec>) -> Result<TableSpec, AdminError> {
         let defined = self.definition.as_ref().map(Definition::schema);
         let has_dim = |own: &&RowSchema| {
             own.validate().is_ok()
@@ -315,7 +315,7 @@ impl JobOptions {
     }
 
     /// Refuses a table that is being trained, or that differs from `wanted`.
-    fn check_table(&self, table: &Table, wanted: &TableSpec) -> Result<(), ImportError> {
+    fn check_table(&self, table: &Table, wanted: &TableSpec) -> Result<(), AdminError> {
         let map = table.map();
         let name = map.spec.full_name();
         check_not_cache(table, "a sealed version")?;
@@ -351,7 +351,7 @@ impl JobOptions {
         };
         let remedy = quantize_remedy(&map.spec.schema, &wanted.schema)
             .unwrap_or_else(|| "leave that option out, or publish into another table".into());
-        Err(ImportError::Mismatch(format!(
+        Err(AdminError::Mismatch(format!(
             "table '{name}' has {has}, and the job {gives}: {remedy}"
         )))
     }
@@ -373,7 +373,7 @@ impl VersionJob {
         }
     }
 
-    fn staging<'a>(&self, client: &'a Client) -> Result<Staging<'a>, ImportError> {
+    fn staging<'a>(&self, client: &'a Client) -> Result<Staging<'a>, AdminError> {
         Ok(Staging::open(
             client,
             &self.options.through,
@@ -386,17 +386,17 @@ impl VersionJob {
     ///
     /// # Errors
     /// The repository cannot be reached, or another principal has begun the job.
-    pub fn abort(&self, client: &Client) -> Result<(), ImportError> {
+    pub fn abort(&self, client: &Client) -> Result<(), AdminError> {
         Ok(self.staging(client)?.remove()?)
     }
 
     /// Publishes the rows of these receipts as one version (I-8), and removes the job's files.
     ///
     /// # Errors
-    /// [`ImportError`] if a shard is in no receipt or in two that differ, if a dense table would
+    /// [`AdminError`] if a shard is in no receipt or in two that differ, if a dense table would
     /// lack a row, or if the rows do not fit. The job then stays open, and the commit can be
     /// repeated. No repeat publishes the rows a second time.
-    pub fn commit(&self, client: &Client, receipts: &[Receipt]) -> Result<Published, ImportError> {
+    pub fn commit(&self, client: &Client, receipts: &[Receipt]) -> Result<Published, AdminError> {
         let go_on = &mut |_| ControlFlow::Continue(());
         self.commit_with(client, receipts, RowKeys::default(), go_on)
     }
@@ -419,13 +419,13 @@ impl VersionJob {
         receipts: &[Receipt],
         deleted: RowKeys,
         progress: OnProgress<'_>,
-    ) -> Result<Published, ImportError> {
+    ) -> Result<Published, AdminError> {
         if !(self.options.merge || deleted.numbers.is_empty()) {
-            return Err(ImportError::Options("--delete-keys needs --merge".into()));
+            return Err(AdminError::Options("--delete-keys needs --merge".into()));
         }
         let deleted = deleted
             .into_type(self.spec.key_type)
-            .map_err(ImportError::Mismatch)?;
+            .map_err(AdminError::Mismatch)?;
         let written = self.shards_of(receipts)?;
         let staged = StagedRows {
             staging: self.staging(client)?,
@@ -437,7 +437,7 @@ impl VersionJob {
                 .collect(),
         };
         if !staged.staging.exists()? {
-            return Err(ImportError::Options(ENDED.into()));
+            return Err(AdminError::Options(ENDED.into()));
         }
         let target = self.target(client, staged.rows(), &written)?;
         let earlier = match &target {
@@ -476,7 +476,7 @@ impl VersionJob {
         (staged, written): (&StagedRows<'_>, &[&WrittenShard]),
         deleted: &RowKeys,
         progress: OnProgress<'_>,
-    ) -> Result<Published, ImportError> {
+    ) -> Result<Published, AdminError> {
         let mut options = self.options.version.clone();
         if self.options.merge {
             options.if_version = Some(self.began.0);
@@ -521,8 +521,8 @@ impl VersionJob {
     }
 
     /// Returns one attempt for each shard, in order.
-    fn shards_of<'r>(&self, receipts: &'r [Receipt]) -> Result<Vec<&'r WrittenShard>, ImportError> {
-        let refuse = |why: String| Err(ImportError::Mismatch(why));
+    fn shards_of<'r>(&self, receipts: &'r [Receipt]) -> Result<Vec<&'r WrittenShard>, AdminError> {
+        let refuse = |why: String| Err(AdminError::Mismatch(why));
         if receipts.iter().any(|receipt| receipt.job != self.id) {
             return refuse("a receipt is of another job".into());
         }
@@ -550,7 +550,7 @@ impl VersionJob {
         client: &Client,
         rows: u64,
         written: &[&WrittenShard],
-    ) -> Result<Target, ImportError> {
+    ) -> Result<Target, AdminError> {
         let options = &self.options;
         let name = self.spec.full_name();
         let mut spec = TableSpec {
@@ -566,12 +566,12 @@ impl VersionJob {
         match &mut spec.kind {
             _ if self.merges() => {}
             _ if rows == 0 => {
-                return Err(ImportError::Mismatch(format!(
+                return Err(AdminError::Mismatch(format!(
                     "the job has no rows for table '{name}'"
                 )));
             }
             TableKind::Dense { .. } if last >= rows => {
-                return Err(ImportError::Mismatch(format!(
+                return Err(AdminError::Mismatch(format!(
                     "the job has {rows} rows and the key {last}, and dense table '{name}' needs \
                      all rows from 0 on"
                 )));

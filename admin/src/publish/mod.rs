@@ -34,7 +34,7 @@ use crate::snapshots::StagedRows;
 use crate::version::{
     Loaded, NewVersion, Target, VersionOptions, VersionRows, publish_all, version_setters,
 };
-use crate::{ImportError, Meaning, Progress, Published};
+use crate::{AdminError, Meaning, Progress, Published};
 
 /// A new version of a table, made from another table. Its options are those of
 /// `mneme table publish --from`.
@@ -50,7 +50,7 @@ pub struct Publish {
 }
 
 /// Refuses a mutable table with rows, whose pushes a version from `source` would end.
-fn check_not_in_use(table: &Table, name: &str, source: &str) -> Result<(), ImportError> {
+fn check_not_in_use(table: &Table, name: &str, source: &str) -> Result<(), AdminError> {
     if table.state() != TableState::Mutable {
         return Ok(());
     }
@@ -86,12 +86,12 @@ fn existing(client: &Client, name: &str) -> Result<Option<Table>, ClientError> {
 
 /// The rows of a table, and a check that follows each pass over them.
 struct CheckedRows<'a> {
-    rows: &'a mut dyn RowSource<ImportError>,
+    rows: &'a mut dyn RowSource<AdminError>,
     /// Fails if the table is no longer the one that was begun with.
-    check: &'a dyn Fn() -> Result<(), ImportError>,
+    check: &'a dyn Fn() -> Result<(), AdminError>,
 }
 
-impl RowSource<ImportError> for CheckedRows<'_> {
+impl RowSource<AdminError> for CheckedRows<'_> {
     fn total_rows(&self) -> u64 {
         self.rows.total_rows()
     }
@@ -100,7 +100,7 @@ impl RowSource<ImportError> for CheckedRows<'_> {
         self.rows.keys()
     }
 
-    fn send_to(&mut self, sink: RowSink<'_, ImportError>) -> Result<(), ImportError> {
+    fn send_to(&mut self, sink: RowSink<'_, AdminError>) -> Result<(), AdminError> {
         self.rows.send_to(sink)?;
         (self.check)()
     }
@@ -112,12 +112,12 @@ struct RowsInMemory<'a> {
     stride: usize,
 }
 
-impl RowSource<ImportError> for RowsInMemory<'_> {
+impl RowSource<AdminError> for RowsInMemory<'_> {
     fn total_rows(&self) -> u64 {
         (self.bytes.len() / self.stride) as u64
     }
 
-    fn send_to(&mut self, sink: RowSink<'_, ImportError>) -> Result<(), ImportError> {
+    fn send_to(&mut self, sink: RowSink<'_, AdminError>) -> Result<(), AdminError> {
         bulk::batch_ranges(self.bytes.len() / self.stride, self.stride).try_for_each(|ids| {
             let rows = self.bytes[ids.start * self.stride..ids.end * self.stride].to_vec();
             sink(&Batch::new(
@@ -137,7 +137,7 @@ pub fn publish_bytes(
     name: &str,
     bytes: &[u8],
     progress: OnProgress<'_>,
-) -> Result<Published, ImportError> {
+) -> Result<Published, AdminError> {
     let table = client.table(name)?;
     let stride = table.spec().row_bytes() as usize;
     let wanted = table
@@ -149,7 +149,7 @@ pub fn publish_bytes(
             "{} B are not all rows of the dense table '{name}'",
             bytes.len()
         );
-        return Err(ImportError::Mismatch(line));
+        return Err(AdminError::Mismatch(line));
     }
     let mut rows = RowsInMemory { bytes, stride };
     NewVersion::new(
@@ -192,10 +192,10 @@ impl Publish {
     /// Copies the rows and publishes them.
     ///
     /// # Errors
-    /// [`ImportError`] if the tables do not fit each other, a value does not fit the dtype, or a
+    /// [`AdminError`] if the tables do not fit each other, a value does not fit the dtype, or a
     /// call fails. The table then serves what it served before; one that was created for
     /// this version is dropped.
-    pub fn run(&self, client: &Client) -> Result<Published, ImportError> {
+    pub fn run(&self, client: &Client) -> Result<Published, AdminError> {
         self.run_with(client, &mut |_| ControlFlow::Continue(()))
     }
 
@@ -207,7 +207,7 @@ impl Publish {
         &self,
         client: &Client,
         progress: OnProgress<'_>,
-    ) -> Result<Published, ImportError> {
+    ) -> Result<Published, AdminError> {
         Ok(Self::run_all(std::slice::from_ref(self), client, progress)?.remove(0))
     }
 
@@ -220,19 +220,19 @@ impl Publish {
         all: &[Self],
         client: &Client,
         progress: OnProgress<'_>,
-    ) -> Result<Vec<Published>, ImportError> {
+    ) -> Result<Vec<Published>, AdminError> {
         let mut names = std::collections::HashSet::new();
         let mut full = all
             .iter()
             .map(|own| crate::text::in_full(client, &own.name));
         if let Some(name) = full.find(|name| !names.insert(name.clone())) {
             let line = format!("table '{name}' is named twice: give it one source");
-            return Err(ImportError::Options(line));
+            return Err(AdminError::Options(line));
         }
         // Each table's version is noted before any is loaded.
         let targets = all.iter().map(|own| existing(client, &own.name));
         let targets = targets.map(|found| Ok(found?.as_ref().map(Target::existing)));
-        let targets: Vec<_> = targets.collect::<Result<_, ImportError>>()?;
+        let targets: Vec<_> = targets.collect::<Result<_, AdminError>>()?;
         let load = |(own, target)| Self::load(own, client, target, all.len() > 1, progress);
         publish_all(
             all.iter()
@@ -248,7 +248,7 @@ impl Publish {
         target: Option<Target>,
         waits: bool,
         progress: OnProgress<'_>,
-    ) -> Result<Loaded<'a>, ImportError> {
+    ) -> Result<Loaded<'a>, AdminError> {
         let table = client.table(&self.source)?.without_staleness();
         table.check_restored()?;
         check_not_cache(&table, "a sealed version")?;
@@ -271,7 +271,7 @@ impl Publish {
         let mut version = NewVersion::new(client, &self.name, target, &self.version);
         version.meaning = Meaning::of(&begun.options);
         let load = |source: &mut dyn VersionRows, progress: OnProgress<'_>| match source.rows() {
-            0 => Err(ImportError::Mismatch(format!(
+            0 => Err(AdminError::Mismatch(format!(
                 "{origin} has no rows to publish"
             ))),
             _ => version.load(source, waits, progress),
@@ -287,7 +287,7 @@ impl Publish {
             loaded?
         } else {
             let check = &|| {
-                read.check().map_err(ImportError::Mismatch)?;
+                read.check().map_err(AdminError::Mismatch)?;
                 self.check_source(client, begun)
             };
             let spool = || Spool::new(begun.spec.key_type);
@@ -296,7 +296,7 @@ impl Publish {
                 load(&mut ConvertedRows::new(rows, converter()), progress)
             };
             let pull = |progress: OnProgress<'_>| {
-                let keys = bulk::sorted_keys::<ImportError>(&table, spool(), deadline)?;
+                let keys = bulk::sorted_keys::<AdminError>(&table, spool(), deadline)?;
                 let mut options = PullOptions {
                     deadline,
                     ..PullOptions::default()
@@ -311,7 +311,7 @@ impl Publish {
             };
             let removes_rows = may_lose_keys(begun) && begun.options.retention.removes_rows();
             let is_gone = |pulled: &Result<_, _>| match pulled {
-                Err(ImportError::Client { cause, .. }) => bulk::is_key_gone(cause),
+                Err(AdminError::Client { cause, .. }) => bulk::is_key_gone(cause),
                 _ => false,
             };
             match (!removes_rows)
@@ -323,7 +323,7 @@ impl Publish {
                     let scans =
                         (0..begun.spec.shards).map(|shard| table.scan_shard(shard, deadline));
                     let stride = begun.spec.row_bytes() as usize;
-                    let go_on = || report(progress, Progress::new(0, 0), ImportError::Interrupted);
+                    let go_on = || report(progress, Progress::new(0, 0), AdminError::Interrupted);
                     copy(
                         &mut SpooledRows::scan(&table, scans, stride, spool(), go_on)?,
                         progress,
@@ -341,9 +341,9 @@ impl Publish {
         &self,
         from: &TableMap,
         origin: &str,
-    ) -> Result<(TableSpec, CreateOptions), ImportError> {
+    ) -> Result<(TableSpec, CreateOptions), AdminError> {
         if self.name == self.source {
-            return Err(ImportError::Options(format!(
+            return Err(AdminError::Options(format!(
                 "--from names the table itself: publish into another, or end its training with \
                  `mneme table seal {}`",
                 from.spec.full_name()
@@ -382,7 +382,7 @@ impl Publish {
         target: &Table,
         wanted: &TableSpec,
         from: &TableMap,
-    ) -> Result<(), ImportError> {
+    ) -> Result<(), AdminError> {
         let spec = target.spec();
         let name = spec.full_name();
         check_same_tier(&target.map(), self.tier)?;
@@ -392,7 +392,7 @@ impl Publish {
             .shards
             .is_some_and(|shards| shards.get() != spec.shards)
         {
-            return Err(ImportError::Mismatch(format!(
+            return Err(AdminError::Mismatch(format!(
                 "table '{name}' keeps its {} shards: leave --shards out, or use a new table",
                 spec.shards
             )));
@@ -435,13 +435,13 @@ impl Publish {
             .map(|dtype| format!("give --cast {dtype}"))
             .or_else(|| bulk::quantize_remedy(&spec.schema, &wanted.schema))
             .unwrap_or_else(|| "publish into another table".into());
-        Err(ImportError::Mismatch(format!(
+        Err(AdminError::Mismatch(format!(
             "table '{name}' has {has}, and '{source}' would give it {gives}: {remedy}"
         )))
     }
 
     /// Refuses a source whose rows were replaced as a whole while they were read.
-    fn check_source(&self, client: &Client, begun: &TableMap) -> Result<(), ImportError> {
+    fn check_source(&self, client: &Client, begun: &TableMap) -> Result<(), AdminError> {
         let now = client.table_by_id(begun.table)?.map();
         // A reset makes every shard anew. A fail-over or a move changes only some of them.
         let mut shards = begun.shards.iter().zip(&now.shards);
@@ -454,6 +454,6 @@ impl Publish {
         };
         let name = &self.source;
         let line = format!("table '{name}' {event} while it was read: try again");
-        Err(ImportError::Mismatch(line))
+        Err(AdminError::Mismatch(line))
     }
 }

@@ -16,7 +16,7 @@ use mneme_snapshot::{Buffers, LaneWriter, Store};
 use serde::{Deserialize, Serialize};
 
 use super::VersionJob;
-use crate::ImportError;
+use crate::AdminError;
 use crate::limits::TASK_UPLOAD_BYTES;
 
 /// Takes the rows of some shards, in any order. It needs the repository's storage, and no client.
@@ -59,14 +59,14 @@ impl VersionJob {
     /// Begins an attempt. Its receipt covers `shards`, and any other shard of which it gets a row.
     ///
     /// # Errors
-    /// [`ImportError::Options`] if the job has no such shard.
-    pub fn writer(&self, shards: impl IntoIterator<Item = u32>) -> Result<TaskWriter, ImportError> {
+    /// [`AdminError::Options`] if the job has no such shard.
+    pub fn writer(&self, shards: impl IntoIterator<Item = u32>) -> Result<TaskWriter, AdminError> {
         let spec = &self.spec;
         let empty = |shard| {
             if shard < spec.shards {
                 Ok((shard, WrittenShard::default()))
             } else {
-                Err(ImportError::Options(format!(
+                Err(AdminError::Options(format!(
                     "the job has no shard {shard}: it has {}, from 0 on",
                     spec.shards
                 )))
@@ -84,15 +84,15 @@ impl VersionJob {
     }
 
     /// The error about one row. An engine without unsigned integers knows a large key as negative.
-    fn refuse(&self, row: Entry<'_>, why: &str) -> ImportError {
-        ImportError::Mismatch(match (self.spec.key_type, row.key.cast_signed()) {
+    fn refuse(&self, row: Entry<'_>, why: &str) -> AdminError {
+        AdminError::Mismatch(match (self.spec.key_type, row.key.cast_signed()) {
             (KeyType::String, _) => format!("key '{:.200}' {why}", row.id),
             (_, signed @ ..0) => format!("key {signed} ({}) {why}", row.key),
             (_, key) => format!("key {key} {why}"),
         })
     }
 
-    fn failed(&self, error: &mneme_snapshot::Error) -> ImportError {
+    fn failed(&self, error: &mneme_snapshot::Error) -> AdminError {
         let url = &self.url;
         let line = match error {
             mneme_snapshot::Error::Refused(_) => format!(
@@ -100,7 +100,7 @@ impl VersionJob {
             ),
             _ => format!("the task cannot write {url}: {error}"),
         };
-        ImportError::Staging(line.into())
+        AdminError::Staging(line.into())
     }
 }
 
@@ -109,9 +109,9 @@ impl TaskWriter {
     /// to the table's dtype, or quantized.
     ///
     /// # Errors
-    /// [`ImportError::Mismatch`] with the key of a row that does not fit; [`ImportError::File`].
+    /// [`AdminError::Mismatch`] with the key of a row that does not fit; [`AdminError::File`].
     /// The attempt cannot be finished after an error.
-    pub fn put(&mut self, keys: &[u64], values: &[f32]) -> Result<(), ImportError> {
+    pub fn put(&mut self, keys: &[u64], values: &[f32]) -> Result<(), AdminError> {
         self.put_entries(KeyType::U64, keys.iter().map(|key| (*key).into()), values)
     }
 
@@ -123,7 +123,7 @@ impl TaskWriter {
         &mut self,
         ids: &[impl AsRef<str>],
         values: &[f32],
-    ) -> Result<(), ImportError> {
+    ) -> Result<(), AdminError> {
         self.put_entries(
             KeyType::String,
             ids.iter().map(|id| id.as_ref().into()),
@@ -131,10 +131,10 @@ impl TaskWriter {
         )
     }
 
-    fn take_rows(&mut self) -> Result<Sorter, ImportError> {
+    fn take_rows(&mut self) -> Result<Sorter, AdminError> {
         self.rows
             .take()
-            .ok_or_else(|| ImportError::Options("the attempt has failed: begin another".into()))
+            .ok_or_else(|| AdminError::Options("the attempt has failed: begin another".into()))
     }
 
     fn put_entries<'a>(
@@ -142,12 +142,12 @@ impl TaskWriter {
         key_type: KeyType,
         keys: impl ExactSizeIterator<Item = Entry<'a>>,
         values: &[f32],
-    ) -> Result<(), ImportError> {
+    ) -> Result<(), AdminError> {
         let mut rows = self.take_rows()?;
         let job = &self.job;
         let dim = job.spec.schema.dim() as usize;
         if key_type != job.spec.key_type || values.len() != keys.len() * dim {
-            return Err(ImportError::Mismatch(format!(
+            return Err(AdminError::Mismatch(format!(
                 "the job takes {} keys with {dim} values each, not {} {key_type} keys with {}",
                 job.spec.key_type,
                 keys.len(),
@@ -190,9 +190,9 @@ impl TaskWriter {
     /// Writes the rows, and makes them durable.
     ///
     /// # Errors
-    /// [`ImportError::Mismatch`] with a key that occurs twice; [`ImportError::Staging`] if the
+    /// [`AdminError::Mismatch`] with a key that occurs twice; [`AdminError::Staging`] if the
     /// repository cannot be written, or the job has ended.
-    pub fn finish(mut self) -> Result<Receipt, ImportError> {
+    pub fn finish(mut self) -> Result<Receipt, AdminError> {
         let rows = self.take_rows()?;
         if rows.count() > 0 {
             for stored in self.write(rows)? {
@@ -207,7 +207,7 @@ impl TaskWriter {
         })
     }
 
-    fn write(&self, rows: Sorter) -> Result<Vec<StoredShard>, ImportError> {
+    fn write(&self, rows: Sorter) -> Result<Vec<StoredShard>, AdminError> {
         let job = &self.job;
         let failed = |error| job.failed(&error);
         let buffers = Buffers::new(TASK_UPLOAD_BYTES, &std::env::temp_dir());
@@ -216,7 +216,7 @@ impl TaskWriter {
         // A forked process would repeat the numbers of its parent's generator.
         rand::rng()
             .reseed()
-            .map_err(|error| ImportError::Staging(error.into()))?;
+            .map_err(|error| AdminError::Staging(error.into()))?;
         let lane = rand::random();
         let file = FileId {
             snapshot: job.id,

@@ -9,7 +9,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::refusal_code::Code;
 
 use super::CreatedAll;
-use crate::{ImportError, Refused};
+use crate::{AdminError, Refused};
 
 /// Why a snapshot was not taken, restored, verified or deleted. It displays as one line.
 #[derive(Debug, thiserror::Error)]
@@ -138,13 +138,13 @@ impl From<Refusal> for SnapshotError {
 }
 
 /// Converts the errors of the loader of versions, and of the checks for free memory.
-impl From<ImportError> for SnapshotError {
-    fn from(error: ImportError) -> Self {
+impl From<AdminError> for SnapshotError {
+    fn from(error: AdminError) -> Self {
         match error {
-            ImportError::Refused(refused) => Self::Refused(refused),
-            ImportError::Client { cause, .. } => Self::Client(cause),
-            ImportError::Interrupted => Self::Interrupted,
-            ImportError::Staging(cause) => match cause.downcast() {
+            AdminError::Refused(refused) => Self::Refused(refused),
+            AdminError::Client { cause, .. } => Self::Client(cause),
+            AdminError::Interrupted => Self::Interrupted,
+            AdminError::Staging(cause) => match cause.downcast() {
                 Ok(own) => *own,
                 Err(other) => Self::Options(other.to_string()),
             },
@@ -154,7 +154,7 @@ impl From<ImportError> for SnapshotError {
 }
 
 /// Converts the errors of a version that is published through a repository.
-impl From<SnapshotError> for ImportError {
+impl From<SnapshotError> for AdminError {
     fn from(error: SnapshotError) -> Self {
         match (error.refusal().cloned(), error) {
             (_, SnapshotError::Options(why)) => Self::Options(why),

@@ -9,7 +9,7 @@ use mneme_proto::publish::RowSums;
 use mneme_proto::schema::{TableKind, TableSpec};
 
 use super::{VersionOptions, VersionRows};
-use crate::ImportError;
+use crate::AdminError;
 use crate::bulk::{self, Batch, ConvertedRows, Converter, Keys};
 use crate::capacity::Incoming;
 use crate::progress::OnProgress;
@@ -62,17 +62,14 @@ impl Load {
     }
 
     /// Sends a batch. Its last frames are still in flight while the source reads the next one.
-    pub(crate) fn put(&mut self, batch: &Batch<'_>) -> Result<(), ImportError> {
+    pub(crate) fn put(&mut self, batch: &Batch<'_>) -> Result<(), AdminError> {
         let mut rows = batch.rows.clone();
         if let Some(converter) = &mut self.converter {
             let given = rows.chunks_exact(converter.conversion.from.row_bytes() as usize);
             for (entry, row) in batch.keys.entries().zip(given) {
                 self.sums.add_source(&self.spec, entry.key, row);
             }
-            rows = converter
-                .convert(batch)
-                .map_err(ImportError::Mismatch)?
-                .rows;
+            rows = converter.convert(batch).map_err(AdminError::Mismatch)?.rows;
         }
         match &batch.keys {
             _ if rows.is_empty() => Ok(()),
@@ -96,7 +93,7 @@ impl Load {
     }
 }
 
-impl VersionRows for ConvertedRows<'_, ImportError> {
+impl VersionRows for ConvertedRows<'_, AdminError> {
     fn rows(&self) -> u64 {
         self.source.total_rows()
     }
@@ -106,7 +103,7 @@ impl VersionRows for ConvertedRows<'_, ImportError> {
         to: &TableSpec,
         reads_all: bool,
         progress: OnProgress<'_>,
-    ) -> Result<Incoming, ImportError> {
+    ) -> Result<Incoming, AdminError> {
         if reads_all {
             bulk::check_readable(self, progress)?;
         }
@@ -118,7 +115,7 @@ impl VersionRows for ConvertedRows<'_, ImportError> {
         _: &Table,
         load: &mut Load,
         progress: OnProgress<'_>,
-    ) -> Result<(), ImportError> {
+    ) -> Result<(), AdminError> {
         if let Some(converter) = &mut self.converter {
             converter.conversion.errors = Errors::default();
         }

@@ -27,14 +27,14 @@ use crate::bulk::{self, Batch, ConvertedRows, Keys, ReadVersion};
 use crate::capacity::{Incoming, mean_id_cost};
 use crate::limits::{FAIL_OVER_WITHIN, HEARTBEAT_POLL_INTERVAL};
 use crate::progress::{OnProgress, report};
-use crate::{ImportError, Progress};
+use crate::{AdminError, Progress};
 
 /// What a merge changes.
 pub(crate) struct Changes<'a> {
     /// The version that the changes are meant for.
     pub(crate) base: TableGeneration,
     /// The new and the changed rows. No key is there twice.
-    pub(crate) rows: ConvertedRows<'a, ImportError>,
+    pub(crate) rows: ConvertedRows<'a, AdminError>,
     pub(crate) deleted: &'a RowKeys,
     /// The rows of a dense version. By default it grows by the rows that follow its last one.
     pub(crate) dense_rows: Option<u64>,
@@ -42,7 +42,7 @@ pub(crate) struct Changes<'a> {
 }
 
 /// Refuses a merge into a table that takes pushes, and deletes in a dense one.
-pub(crate) fn check_mergeable(map: &TableMap, deleted: &RowKeys) -> Result<(), ImportError> {
+pub(crate) fn check_mergeable(map: &TableMap, deleted: &RowKeys) -> Result<(), AdminError> {
     let name = map.spec.full_name();
     if map.generation.0 == 0 && map.state != TableState::Loading {
         let remedy =
@@ -52,13 +52,13 @@ pub(crate) fn check_mergeable(map: &TableMap, deleted: &RowKeys) -> Result<(), I
     if map.spec.kind != TableKind::Hashed && !deleted.numbers.is_empty() {
         let line =
             format!("table '{name}' is dense, so no row can be deleted: give it other values");
-        return Err(ImportError::Options(line));
+        return Err(AdminError::Options(line));
     }
     Ok(())
 }
 
 /// Refuses a merge that would discard a staged version, or take the place of a first one.
-pub(crate) fn check_nothing_staged(table: &Table, no_publish: bool) -> Result<(), ImportError> {
+pub(crate) fn check_nothing_staged(table: &Table, no_publish: bool) -> Result<(), AdminError> {
     let map = table.map();
     if (no_publish || map.generation.0 == 0) && !table.versions()?.staged.is_empty() {
         let name = map.spec.full_name();
@@ -93,7 +93,7 @@ impl<'a> Base<'a> {
         client: &'a Client,
         table: &'a Table,
         changes: &Changes<'_>,
-    ) -> Result<Self, ImportError> {
+    ) -> Result<Self, AdminError> {
         table.serving_nodes()?;
         let version = ReadVersion::of(table);
         let map = &version.map;
@@ -147,7 +147,7 @@ impl<'a> Base<'a> {
         &self,
         keys: &Keys<'_>,
         progress: OnProgress<'_>,
-    ) -> Result<Vec<Option<u64>>, ImportError> {
+    ) -> Result<Vec<Option<u64>>, AdminError> {
         let numbers = Vec::from_iter(keys.entries().map(|entry| entry.key));
         let slots = match self.spec().dense_layout() {
             Some(layout) => {
@@ -181,14 +181,14 @@ impl<'a> Base<'a> {
     }
 
     /// Asks the nodes for the slots of hashed keys, and another copy if a node fails.
-    fn slots(&self, keys: &[u64], progress: OnProgress<'_>) -> Result<Vec<u64>, ImportError> {
+    fn slots(&self, keys: &[u64], progress: OnProgress<'_>) -> Result<Vec<u64>, AdminError> {
         let begun = Instant::now();
         loop {
             let is_replicated = self.version.map.options.is_replicated();
             match self.ask_for_slots(keys)? {
                 Ok(slots) => return Ok(slots),
                 Err(_) if is_replicated && begun.elapsed() < FAIL_OVER_WITHIN => {
-                    report(progress, Progress::new(0, 0), ImportError::Interrupted)?;
+                    report(progress, Progress::new(0, 0), AdminError::Interrupted)?;
                     std::thread::sleep(HEARTBEAT_POLL_INTERVAL);
                 }
                 Err(why) => return Err(Refusal::unavailable(why).into()),
@@ -279,7 +279,7 @@ impl<'a> MergedRows<'a> {
         table: &'a Table,
         mut changes: Changes<'_>,
         progress: OnProgress<'_>,
-    ) -> Result<Self, ImportError> {
+    ) -> Result<Self, AdminError> {
         let base = Base::open(client, table, &changes)?;
         let spec = base.spec();
         let sorter = || Sorter::new(Order::Keys, Spool::new(spec.key_type));
@@ -293,7 +293,7 @@ impl<'a> MergedRows<'a> {
         let stride = spec.row_bytes() as usize;
         let mut deleted = HashSet::new();
         for batch in bulk::batch_ranges(changes.deleted.numbers.len(), stride) {
-            report(progress, Progress::new(0, 0), ImportError::Interrupted)?;
+            report(progress, Progress::new(0, 0), AdminError::Interrupted)?;
             let keys = Keys::select(changes.deleted, batch);
             for (entry, position) in keys.entries().zip(base.positions(&keys, progress)?) {
                 let is_new = deleted.insert(entry.key) && Some(entry.key) != spec.padding_key;
@@ -314,7 +314,7 @@ impl<'a> MergedRows<'a> {
                 if deleted.contains(&entry.key) {
                     let key = batch.keys.text(at);
                     let line = format!("key {key} has a row and is to be deleted: leave one out");
-                    return Err(ImportError::Mismatch(line));
+                    return Err(AdminError::Mismatch(line));
                 } else if Some(entry.key) == spec.padding_key {
                     // Its row is never read.
                 } else if let Some(position) = position {
@@ -339,7 +339,7 @@ impl<'a> MergedRows<'a> {
         let has_gap =
             last_key >= merged.rows || changes.dense_rows.is_some_and(|all| all != merged.rows);
         if spec.kind != TableKind::Hashed && has_gap {
-            return Err(ImportError::Mismatch(format!(
+            return Err(AdminError::Mismatch(format!(
                 "table '{}' is dense, and would have {} rows and the key {last_key}: new rows must \
                  follow its last one without a gap",
                 spec.full_name(),
@@ -368,13 +368,13 @@ impl<'a> MergedRows<'a> {
         })
     }
 
-    fn put_added(&self, load: &mut Load, progress: OnProgress<'_>) -> Result<(), ImportError> {
+    fn put_added(&self, load: &mut Load, progress: OnProgress<'_>) -> Result<(), AdminError> {
         let spec = self.base.spec();
         let stride = spec.row_bytes() as usize;
         let mut reader = self.added.reader();
         for range in bulk::batch_ranges(self.added.count() as usize, stride) {
             let now = Progress::new(range.start as u64, self.merged.rows);
-            report(progress, now, ImportError::Interrupted)?;
+            report(progress, now, AdminError::Interrupted)?;
             let (keys, rows) = reader.take(range.len())?;
             let keys = match spec.kind {
                 TableKind::Hashed => Keys::select(&keys, 0..range.len()),
@@ -393,21 +393,21 @@ impl<'a> MergedRows<'a> {
         each: u64,
         load: &mut Load,
         progress: OnProgress<'_>,
-    ) -> Result<(), ImportError> {
+    ) -> Result<(), AdminError> {
         let mut next = match self.base.spec().kind {
             TableKind::Hashed => self.added_counts.clone(),
             TableKind::Dense { .. } => vec![0; self.added_counts.len()],
         };
         let mut now = Progress::new(self.merged.added_rows, self.merged.rows);
         let mut send = |(_, mut step): (u64, MergeStep)| {
-            report(progress, now, ImportError::Interrupted)?;
+            report(progress, now, AdminError::Interrupted)?;
             let rows = u64::from(step.slots) - step.deleted.len() as u64;
             let next = &mut next[step.shard.0 as usize];
             step.to = *next;
             *next += rows;
             now.done_rows += rows;
             load.count_non_finite(&step.rows);
-            Ok::<_, ImportError>(load.loader.merge(step)?)
+            Ok::<_, AdminError>(load.loader.merge(step)?)
         };
         let mut steps = self.base.steps(each).peekable();
         self.edits.for_each(|_, edit| {
@@ -421,23 +421,23 @@ impl<'a> MergedRows<'a> {
                 _ => step.replaced.push(slot),
             }
             step.rows.extend_from_slice(edit.payload);
-            Ok::<_, ImportError>(())
+            Ok::<_, AdminError>(())
         })?;
         steps.try_for_each(send)
     }
 
     /// Reads the base, and sends it back with the changes, which are held in memory meanwhile.
-    fn copy_here(&self, load: &mut Load, progress: OnProgress<'_>) -> Result<(), ImportError> {
+    fn copy_here(&self, load: &mut Load, progress: OnProgress<'_>) -> Result<(), AdminError> {
         let mut edits = HashMap::new();
         self.edits.for_each(|_, edit| {
             edits.insert(edit.key, edit.payload.to_vec());
-            Ok::<_, ImportError>(())
+            Ok::<_, AdminError>(())
         })?;
         let spec = self.base.spec();
         let end = spec.dense_layout().map(|_| self.merged.rows);
         let mut now = Progress::new(self.merged.added_rows, self.merged.rows);
         for piece in self.base.table.scan(Some(self.base.deadline))? {
-            report(progress, now, ImportError::Interrupted)?;
+            report(progress, now, AdminError::Interrupted)?;
             let piece = piece?;
             let kept = bulk::scanned_rows(&piece).filter(|row| end.is_none_or(|end| row.key < end));
             let mut rows = Vec::from_iter(kept.filter_map(|row| match edits.get(&row.key) {
@@ -468,7 +468,7 @@ impl VersionRows for MergedRows<'_> {
         _: &TableSpec,
         _: bool,
         _: OnProgress<'_>,
-    ) -> Result<Incoming, ImportError> {
+    ) -> Result<Incoming, AdminError> {
         Ok(self.incoming.clone())
     }
 
@@ -477,7 +477,7 @@ impl VersionRows for MergedRows<'_> {
         _: &Table,
         load: &mut Load,
         progress: OnProgress<'_>,
-    ) -> Result<(), ImportError> {
+    ) -> Result<(), AdminError> {
         load.errors = self.errors;
         load.has_source_digest = self.source_digest.is_some();
         load.sums.source_digest = self.source_digest.unwrap_or(0);

@@ -25,7 +25,7 @@ use crate::capacity::{self, Incoming};
 use crate::definition::Meaning;
 use crate::progress::{self, OnProgress};
 use crate::text::in_full;
-use crate::{ImportError, Progress, Quantized};
+use crate::{AdminError, Progress, Quantized};
 pub(crate) use load::Load;
 pub(crate) use merge::{
     Changes, MergedRows, check_mergeable, check_nothing_staged, no_base_warning,
@@ -50,7 +50,7 @@ pub(crate) trait VersionRows {
         to: &TableSpec,
         reads_all: bool,
         progress: OnProgress<'_>,
-    ) -> Result<Incoming, ImportError>;
+    ) -> Result<Incoming, AdminError>;
 
     /// Puts all rows into the load.
     fn fill(
@@ -58,10 +58,10 @@ pub(crate) trait VersionRows {
         table: &Table,
         load: &mut Load,
         progress: OnProgress<'_>,
-    ) -> Result<(), ImportError>;
+    ) -> Result<(), AdminError>;
 
     /// The last check, once the nodes have sealed the rows.
-    fn confirm(&self) -> Result<(), ImportError> {
+    fn confirm(&self) -> Result<(), AdminError> {
         Ok(())
     }
 }
@@ -115,7 +115,7 @@ impl<'a> NewVersion<'a> {
         &self,
         source: &mut dyn VersionRows,
         progress: OnProgress<'_>,
-    ) -> Result<Published, ImportError> {
+    ) -> Result<Published, AdminError> {
         let loaded = self.load(source, false, progress)?;
         Ok(publish_all(vec![loaded])?.remove(0))
     }
@@ -125,7 +125,7 @@ impl<'a> NewVersion<'a> {
         &self,
         table: &Table,
         rows: &MergedRows<'_>,
-    ) -> Result<Published, ImportError> {
+    ) -> Result<Published, AdminError> {
         let replaces = self.options.replace_previous;
         capacity::plan_version(self.client, table, &rows.incoming, replaces)?;
         self.check(rows.rows(), rows.merged())
@@ -138,11 +138,7 @@ impl<'a> NewVersion<'a> {
     }
 
     /// Checks a version of so many rows, and returns its report so far. Changes nothing.
-    pub(crate) fn check(
-        &self,
-        rows: u64,
-        merged: Option<Merged>,
-    ) -> Result<Published, ImportError> {
+    pub(crate) fn check(&self, rows: u64, merged: Option<Merged>) -> Result<Published, AdminError> {
         let mut report = Published {
             table: self.name.clone(),
             full_name: in_full(self.client, &self.name),
@@ -217,7 +213,7 @@ impl<'a> NewVersion<'a> {
         source: &mut dyn VersionRows,
         replaces_staged: bool,
         progress: OnProgress<'_>,
-    ) -> Result<Loaded<'a>, ImportError> {
+    ) -> Result<Loaded<'a>, AdminError> {
         let rows = source.rows();
         let mut report = self.check(rows, source.merged())?;
         let (table, from) = match &self.target {
@@ -275,19 +271,19 @@ impl<'a> NewVersion<'a> {
         source: &mut dyn VersionRows,
         table: &Table,
         progress: OnProgress<'_>,
-    ) -> Result<Load, ImportError> {
+    ) -> Result<Load, AdminError> {
         let replace_previous = self.options.replace_previous;
         // A bad row must not cost the previous version.
         let reads_all = replace_previous && table.versions()?.previous.is_some();
         let incoming = source.incoming(&table.spec(), reads_all, progress)?;
         let start = Progress::new(0, incoming.rows);
         if reads_all {
-            progress::report(progress, start, ImportError::Interrupted)?;
+            progress::report(progress, start, AdminError::Interrupted)?;
         }
         let fits = capacity::ensure_version_fits(self.client, table, &incoming, replace_previous);
         fits.map_err(|error| {
             let context = self.file.clone().into_iter().chain(staged_line(table));
-            context.fold(error, ImportError::about)
+            context.fold(error, AdminError::about)
         })?;
         Load::begin(table, &incoming, self.options).map_err(|error| not_begun(error, &self.name))
     }
@@ -299,7 +295,7 @@ impl<'a> NewVersion<'a> {
         load: &mut Load,
         loaded: &mut Loaded<'_>,
         progress: OnProgress<'_>,
-    ) -> Result<Vec<SealedReplica>, ImportError> {
+    ) -> Result<Vec<SealedReplica>, AdminError> {
         source.fill(&loaded.table, load, progress)?;
         let report = &mut loaded.report;
         let errors = load.all_errors();
@@ -329,14 +325,14 @@ impl<'a> NewVersion<'a> {
         let replicas = load.loader.finish()?.to_vec();
         source.confirm()?;
         let done = Progress::new(report.rows, report.rows);
-        progress::report(progress, done, ImportError::Interrupted)?;
+        progress::report(progress, done, AdminError::Interrupted)?;
         Ok(replicas)
     }
 }
 
 /// Converts the error of a load that could not begin, and explains a missing `admin` grant. A load
 /// needs only `write`, but the first version needs `admin`, because it makes the table read-only.
-pub(crate) fn not_begun(error: ClientError, name: &str) -> ImportError {
+pub(crate) fn not_begun(error: ClientError, name: &str) -> AdminError {
     let ends_pushes = matches!(
         error.refusal(),
         Some(Refusal::NotPermitted {
@@ -344,7 +340,7 @@ pub(crate) fn not_begun(error: ClientError, name: &str) -> ImportError {
             ..
         })
     );
-    let error = ImportError::from(error);
+    let error = AdminError::from(error);
     if ends_pushes {
         error.about(format!(
             "the first version of table '{name}' ends its pushes"

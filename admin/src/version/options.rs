@@ -8,7 +8,7 @@ use mneme_proto::schema::{Dtype, RowSchema};
 use serde::{Deserialize, Serialize};
 
 use crate::limits::LONG_STEP_DEADLINE;
-use crate::{ImportError, bulk};
+use crate::{AdminError, bulk};
 
 /// See `version_setters`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -38,16 +38,16 @@ impl VersionOptions {
         &self,
         from: &RowSchema,
         origin: &str,
-    ) -> Result<RowSchema, ImportError> {
-        let cast = bulk::cast_to(from, self.cast, origin).map_err(ImportError::Options)?;
+    ) -> Result<RowSchema, AdminError> {
+        let cast = bulk::cast_to(from, self.cast, origin).map_err(AdminError::Options)?;
         match self.quantize {
             None => Ok(cast),
             Some(_) if cast != *from => {
                 let line = "--cast and --quantize: only one can be given";
-                Err(ImportError::Options(line.into()))
+                Err(AdminError::Options(line.into()))
             }
             Some(to) => to.schema(&from.decoded()).map_err(|error| {
-                ImportError::Mismatch(format!("--quantize does not fit {origin}: {}", error.why))
+                AdminError::Mismatch(format!("--quantize does not fit {origin}: {}", error.why))
             }),
         }
     }

@@ -11,7 +11,7 @@ use mneme_proto::refusal::Refusal;
 use super::Published;
 use crate::definition::Meaning;
 use crate::limits::{PUBLISH_TRIES, SWITCHED_REPLICAS_MAX};
-use crate::{ImportError, bulk};
+use crate::{AdminError, bulk};
 
 /// A version on its way to [`publish_all`]. Dropping it undoes what was done for it.
 pub(crate) struct Loaded<'a> {
@@ -40,7 +40,7 @@ impl Loaded<'_> {
     }
 
     /// Returns whether the table has got another version, which this one will then replace.
-    fn follow_table(&mut self) -> Result<bool, ImportError> {
+    fn follow_table(&mut self) -> Result<bool, AdminError> {
         let now = self.client.table_by_id(self.switch.table)?.map();
         if [self.switch.from, self.switch.to].contains(&now.generation) {
             return Ok(false);
@@ -58,10 +58,10 @@ impl Loaded<'_> {
     }
 
     /// Replaces the error of a merge whose base has vanished under it by the reason for that.
-    pub(super) fn explain(&mut self, error: ImportError) -> ImportError {
+    pub(super) fn explain(&mut self, error: AdminError) -> AdminError {
         let may_be_late = self.is_conditional && error.refusal().is_some();
         match may_be_late.then(|| self.follow_table()) {
-            Some(Err(cause @ ImportError::Refused(_))) => cause,
+            Some(Err(cause @ AdminError::Refused(_))) => cause,
             _ => error,
         }
     }
@@ -94,7 +94,7 @@ impl Drop for Loaded<'_> {
 }
 
 /// Publishes all versions that are not to stay staged, or none. Returns the reports in order.
-pub(crate) fn publish_all(mut all: Vec<Loaded<'_>>) -> Result<Vec<Published>, ImportError> {
+pub(crate) fn publish_all(mut all: Vec<Loaded<'_>>) -> Result<Vec<Published>, AdminError> {
     let mut wanted = Vec::from_iter(all.iter_mut().filter(|loaded| !loaded.report.staged));
     let mut rest = &mut wanted[..];
     let mut done = None;
@@ -107,7 +107,7 @@ pub(crate) fn publish_all(mut all: Vec<Loaded<'_>>) -> Result<Vec<Published>, Im
         let count = rest.iter().take_while(fits).count().max(1);
         let some;
         (some, rest) = rest.split_at_mut(count);
-        switch(some).map_err(|error| done.iter().fold(error, ImportError::about))?;
+        switch(some).map_err(|error| done.iter().fold(error, AdminError::about))?;
         let last = &some[count - 1].report.full_name;
         done = Some(format!("only the tables up to '{last}' have switched"));
         if let Some(next) = rest.first_mut() {
@@ -122,7 +122,7 @@ pub(crate) fn publish_all(mut all: Vec<Loaded<'_>>) -> Result<Vec<Published>, Im
 }
 
 /// Publishes versions by one command. It is repeated if an unconditional one has met another.
-fn switch(all: &mut [&mut Loaded<'_>]) -> Result<(), ImportError> {
+fn switch(all: &mut [&mut Loaded<'_>]) -> Result<(), AdminError> {
     let mut tries = 1..PUBLISH_TRIES;
     loop {
         let switches = all.iter().map(|loaded| loaded.switch.clone()).collect();

@@ -201,7 +201,7 @@ impl From<&ImportArgs> for Import {
 /// Runs the command.
 ///
 /// # Errors
-/// [`mneme_admin::ImportError`], or the cluster cannot be reached.
+/// [`mneme_admin::AdminError`], or the cluster cannot be reached.
 pub fn run(command: &ImportCommand, session: &Session) -> anyhow::Result<()> {
     let client = session.client()?;
     let mut deleted = RowKeys::default();

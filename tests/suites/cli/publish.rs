@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use mneme_admin::{Export, Import, ImportError, Progress, Publish};
+use mneme_admin::{AdminError, Export, Import, Progress, Publish};
 use mneme_tests::Dev;
 use mneme_tests::rows::{Rows, dense, hashed, sgd};
 
@@ -131,7 +131,7 @@ fn a_failed_import_leaves_the_version_of_another() {
         import.run(&dev.client()).unwrap();
         ControlFlow::Break(())
     });
-    assert!(matches!(interrupted, Err(ImportError::Interrupted)));
+    assert!(matches!(interrupted, Err(AdminError::Interrupted)));
     assert_eq!(Rows::open(&client, "serve").pull(&[7]), [1.0]);
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::path::Path;
 
-use mneme_admin::{EngramExport, EngramImport, ExportError, ImportError};
+use mneme_admin::{AdminError, EngramExport, EngramImport, ExportError};
 use mneme_client::CreateOptions;
 use mneme_proto::schema::{Optimizer, TableSpec};
 use mneme_tests::files::{Tensor, files_below, read_safetensors, write_safetensors};
@@ -162,7 +162,7 @@ fn a_checkpoint_that_does_not_fit_changes_nothing() {
     for optimizer in [None, Some(Optimizer::from_options("sgd", &[]).unwrap())] {
         let import = import.clone().optimizer(optimizer);
         let stopped = import.run_with(&dev.client(), &mut |_| ControlFlow::Break(()));
-        assert!(matches!(stopped, Err(ImportError::Interrupted)));
+        assert!(matches!(stopped, Err(AdminError::Interrupted)));
     }
     mneme.assert_no_tables();
 

@@ -105,7 +105,8 @@ fn admin_exports(root: &Path) -> BTreeSet<String> {
             .into_iter()
             .chain(text.lines().filter_map(item))
         {
-            let parts = items.get(&name).into_iter().flatten();
+            let (item, name) = name.split_once(" as ").unwrap_or((&name, &name));
+            let parts = items.get(item).into_iter().flatten();
             found.extend(parts.map(|part| format!("{module}::{name}::{part}")));
             found.insert(format!("{module}::{name}"));
         }

@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use mneme_admin::{Import, ImportError};
+use mneme_admin::{AdminError, Import};
 use mneme_tests::files::{Tensor, write_safetensors};
 use mneme_tests::fleet::Fleet;
 use mneme_tests::rows::Rows;
@@ -127,5 +127,5 @@ fn a_merge_that_waits_for_a_fail_over_can_be_interrupted() {
         fleet.nodes[0].kill();
         ControlFlow::Continue(())
     });
-    assert!(matches!(error, Err(ImportError::Interrupted)), "{error:?}");
+    assert!(matches!(error, Err(AdminError::Interrupted)), "{error:?}");
 }

@@ -25,7 +25,7 @@ use crate::bulk::{elements, quantize_remedy};
 use crate::capacity::{self, Growth, check_cluster};
 use crate::limits::{LAST_USE_WAIT, SERVED_PULLS_PER_S};
 use crate::snapshots::SnapshotError;
-use crate::{ImportError, Meaning, Published, Refused};
+use crate::{AdminError, Meaning, Published, Refused};
 
 /// A table of the snapshot, and the table that it becomes.
 pub(super) struct Target<'a> {
@@ -460,7 +460,7 @@ impl<'a> Target<'a> {
 
     /// Checks the table's limit, and that each node has memory for its share of the rows. Returns
     /// the additional memory needed.
-    fn check_nodes(&self, client: &Client, table: &Table) -> Result<Growth, ImportError> {
+    fn check_nodes(&self, client: &Client, table: &Table) -> Result<Growth, AdminError> {
         let rows = self.stored.rows();
         let counts = self.rows_per_shard();
         if self.spec.kind == TableKind::Hashed {

@@ -7,7 +7,7 @@ use mneme_proto::schema::{TableKind, TableSpec};
 use mneme_snapshot::{Index, read_rows};
 
 use super::fill::{Filler, Source};
-use crate::ImportError;
+use crate::AdminError;
 use crate::bulk::{self, Batch, Converter, RowSink, RowSource};
 use crate::capacity::{Incoming, mean_id_cost};
 use crate::progress::OnProgress;
@@ -31,7 +31,7 @@ impl VersionRows for StoredRows<'_> {
         to: &TableSpec,
         reads_all: bool,
         progress: OnProgress<'_>,
-    ) -> Result<Incoming, ImportError> {
+    ) -> Result<Incoming, AdminError> {
         let Self { filler, source, .. } = self;
         let is_checked = self.is_verified && source.spec.schema.is_stored_like(&to.schema);
         let counts = match to.kind {
@@ -53,7 +53,7 @@ impl VersionRows for StoredRows<'_> {
         table: &Table,
         load: &mut Load,
         progress: OnProgress<'_>,
-    ) -> Result<(), ImportError> {
+    ) -> Result<(), AdminError> {
         let Self { filler, source, .. } = self;
         let origin = format!("table '{}' of the snapshot", source.spec.full_name());
         let converter = Converter::between(&source.spec.schema, &table.spec().schema, origin);
@@ -77,12 +77,12 @@ impl VersionRows for StoredRows<'_> {
 }
 
 /// One shard after the other, through this process.
-impl RowSource<ImportError> for StoredRows<'_> {
+impl RowSource<AdminError> for StoredRows<'_> {
     fn total_rows(&self) -> u64 {
         self.rows()
     }
 
-    fn send_to(&mut self, sink: RowSink<'_, ImportError>) -> Result<(), ImportError> {
+    fn send_to(&mut self, sink: RowSink<'_, AdminError>) -> Result<(), AdminError> {
         let Source { shape, shards, .. } = self.source;
         for shard in shards {
             let index = Index::read(self.filler.snapshots, shard)?;
