@@ -41,7 +41,6 @@ mod engram;
 mod erase;
 mod error;
 pub mod export;
-mod holders;
 pub mod import;
 pub mod keyed;
 pub mod limits;
@@ -54,7 +53,6 @@ pub mod reports;
 mod s3;
 mod setters;
 pub mod snapshots;
-pub mod text;
 mod version;
 
 pub use bulk::Quantized;
@@ -69,9 +67,10 @@ pub use erase::{Erase, Erased, ErasedTable};
 pub use error::AdminError as ImportError;
 pub use error::{AdminError, ExportError, Refused};
 pub use export::{Export, Exported};
-pub use holders::{Views, holders_text, still_held};
 pub use import::{Import, Imported};
 pub use mneme_files::{FileError, OnDuplicate, RowKeys};
+pub use mneme_reports::text;
+pub use mneme_reports::{Views, holders_text, still_held};
 #[doc(hidden)]
 pub use moves::set_cluster;
 pub use moves::{Awaited, MoveWait};

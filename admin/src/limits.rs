@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-/// The longest table list for which nodes are asked for exact row counts. A longer list shows the
-/// counts from heartbeats, which are up to three seconds old.
-pub const TABLES_COUNTED_MAX: usize = 32;
+pub(crate) use mneme_reports::limits::LAST_USE_WAIT;
+pub use mneme_reports::limits::{MOVE_GROUPS_SHOWN, TABLES_COUNTED_MAX};
 
 /// The deadline of one step of an import, export or seal when none is given. It moves on while the
 /// nodes make progress.
@@ -101,9 +100,6 @@ pub const LANES_RENEWED_EVERY: Duration = Duration::from_millis(500);
 /// How often a snapshot or a restore reports its progress and looks for a signal.
 pub const PROGRESS_EVERY: Duration = Duration::from_millis(100);
 
-/// The most groups of shard moves that a text report lists.
-pub const MOVE_GROUPS_SHOWN: usize = 20;
-
 /// Waiting for shard moves fails if a node neither sends a heartbeat nor is declared dead within
 /// this time. It is many times the length of a node's lease.
 pub(crate) const HEARTBEAT_AWAITED_MAX: Duration = Duration::from_secs(30);
@@ -147,9 +143,6 @@ pub(crate) const MODEL_CONFIG_BYTES_MAX: u64 = 64 << 20;
 /// The size limit for reading a backup file: eight times the catalogue's largest response.
 pub(crate) const BACKUP_BYTES_MAX: u64 = 64 << 20;
 
-/// The most lines printed about access that remains after a revocation. JSON output has all.
-pub(crate) const REMAINING_LISTED_MAX: usize = 10;
-
 /// How often a restore looks for new heartbeats: a fifth of their interval.
 pub(crate) const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -168,9 +161,6 @@ pub(crate) const PRUNE_IDLE_DEFAULT: Duration = Duration::from_secs(600);
 
 /// The least such time. Open handles are reported every 2 s, and one report may be lost.
 pub(crate) const PRUNE_IDLE_MIN: Duration = Duration::from_secs(5);
-
-/// How long a description waits for nodes to say when a table was last used.
-pub(crate) const LAST_USE_WAIT: Duration = Duration::from_secs(1);
 
 /// The pulls a second from which a table that is about to be emptied counts as being served.
 pub(crate) const SERVED_PULLS_PER_S: f64 = 5.0;

@@ -2,9 +2,9 @@
 
 use mneme_client::{ClientError, PathChoice, PullOptions, WhereReport, blocking, string_key};
 use mneme_proto::tenant::{TENANT_DEFAULT, listed_name};
+use mneme_reports::tier_word;
 use serde::Serialize;
 
-use super::tables::tier_word;
 use crate::limits::PATH_PROBES;
 use crate::text::{columns, fields};
 

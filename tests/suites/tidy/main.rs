@@ -33,6 +33,7 @@ const LAYERS: &[&[&str]] = &[
     &["memory", "net", "snapshot"],
     &["server-core"],
     &["meta", "server", "client", "files"],
+    &["reports"],
     &["admin", "c"],
     &["gateway", "console"],
     &["cli"],
@@ -239,7 +240,7 @@ fn imports_run_one_way() {
 #[test]
 fn the_admin_library_is_light() {
     let mut findings = Vec::new();
-    for name in ["admin", "crates/files", "client"] {
+    for name in ["admin", "crates/reports", "crates/files", "client"] {
         let manifest = sources::read(&format!("{name}/Cargo.toml"));
         let required = manifest.lines().filter(|l| !l.contains("optional = true"));
         let heavy = ["clap.", "clap = {", "mneme-server", "mneme-meta"];

@@ -240,7 +240,7 @@ pub const fn kind_word(kind: &TableKind) -> &'static str {
 }
 
 /// The number of rows in a table. A dense table has all its rows from its creation on.
-pub(crate) const fn rows_of(kind: &TableKind, reported: u64) -> u64 {
+pub const fn rows_of(kind: &TableKind, reported: u64) -> u64 {
     match kind {
         TableKind::Dense { rows } => *rows,
         TableKind::Hashed => reported,
@@ -248,7 +248,7 @@ pub(crate) const fn rows_of(kind: &TableKind, reported: u64) -> u64 {
 }
 
 /// The name of the tier that a shard is in now.
-pub(super) fn tier_word(memory: Option<Tier>, is_on_disk: bool) -> Option<String> {
+pub fn tier_word(memory: Option<Tier>, is_on_disk: bool) -> Option<String> {
     let memory = memory.map(|tier| format!("{tier:?}").to_lowercase());
     is_on_disk.then(|| "disk".into()).or(memory)
 }

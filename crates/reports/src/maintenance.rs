@@ -239,7 +239,7 @@ impl Upkeep {
 }
 
 /// Formats a duration: in seconds below 2 minutes, in minutes below 2 hours, and else in hours.
-pub(crate) fn time(seconds: u64) -> String {
+pub fn time(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),
         120..7200 => format!("{} min", seconds / 60),

@@ -65,12 +65,14 @@ fn render(mut table: Table) -> String {
 }
 
 /// The items as text, with a separator between them.
-pub(crate) fn joined(items: impl IntoIterator<Item = impl ToString>, separator: &str) -> String {
+#[doc(hidden)]
+pub fn joined(items: impl IntoIterator<Item = impl ToString>, separator: &str) -> String {
     Vec::from_iter(items.into_iter().map(|item| item.to_string())).join(separator)
 }
 
 /// The items as text, with commas between them. A long list is cut short with "and N more".
-pub(crate) fn listed(items: impl IntoIterator<Item = impl ToString>) -> String {
+#[doc(hidden)]
+pub fn listed(items: impl IntoIterator<Item = impl ToString>) -> String {
     let texts = Vec::from_iter(items.into_iter().map(|item| item.to_string()));
     mneme_files::listed(texts.iter().map(String::as_str))
 }
