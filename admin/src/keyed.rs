@@ -31,7 +31,17 @@ pub fn push(
     values: Values<'_>,
     settings: impl Into<PushSettings>,
 ) -> Result<PushReport, ClientError> {
-    let settings = &settings.into();
+    push_with(table, mode, keys, values, &settings.into())
+}
+
+/// Not generic, so that the push is compiled here and not in a caller that is not optimized.
+fn push_with(
+    table: &Table,
+    mode: PushMode,
+    keys: &RowKeys,
+    values: Values<'_>,
+    settings: &PushSettings,
+) -> Result<PushReport, ClientError> {
     match &keys.strings {
         Some(ids) => table.push_strings_with_settings(mode, ids, values, settings),
         None => table.push_with_settings(mode, &keys.numbers, values, settings),

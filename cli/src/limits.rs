@@ -2,6 +2,10 @@
 
 use std::time::Duration;
 
+pub use mneme_workload::limits::{
+    BENCH_CONNECT_ROWS, BENCH_KEYS_DRAWN, BENCH_LAST_PULL, BENCH_WARM_UP,
+};
+
 pub use mneme_admin::limits::{
     LONG_STEP_DEADLINE, MEMORY_ASKED_EVERY, MEMORY_FREED_WITHIN, PROGRESS_EVERY, TABLES_COUNTED_MAX,
 };
@@ -78,23 +82,11 @@ pub const BENCH_KEYS_MAX: usize = 4_000_000;
 /// The size of the key range that a benchmark draws from if a hashed table is empty.
 pub const BENCH_NEW_KEYS: u64 = 1_000_000;
 
-/// Keys drawn beforehand for each thread of a bench, so that drawing is not measured.
-pub const BENCH_KEYS_DRAWN: usize = 1 << 18;
-
 /// The most clients of `mneme bench connect`. Each has a socket of its own.
 pub const BENCH_CLIENTS_MAX: u32 = 1000;
 
 /// The most tables that `mneme bench connect` creates.
 pub const BENCH_TABLES_MAX: u32 = 64;
-
-/// The rows of each table that `mneme bench connect` creates.
-pub const BENCH_CONNECT_ROWS: u64 = 1000;
-
-/// The last pull of each client that `mneme bench connect` times. By then everything is warm.
-pub const BENCH_LAST_PULL: u32 = 1000;
-
-/// The initial time of a benchmark that is not measured, while connections open and caches fill.
-pub const BENCH_WARM_UP: Duration = Duration::from_secs(1);
 
 /// The default validity of a certificate from `cert issue`, in days.
 pub const CERT_DAYS: u32 = (CERT_VALIDITY.as_secs() / 86_400) as u32;

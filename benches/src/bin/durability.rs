@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, ValueEnum};
+use mneme_allocator as _;
 use mneme_benches::cores::start_server;
 use mneme_benches::peers::mneme::{PUSH_ROWS, start};
 use mneme_benches::peers::redis::Redis;
@@ -19,9 +20,6 @@ use mneme_proto::schema::{Durability, Optimizer, TableSpec};
 use mneme_tests::Fleet;
 use mneme_tests::rows::{Rows, hashed, in_memory, sgd};
 use rustix::fs::{Advice, fadvise};
-
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const DIM: usize = 64;
 const BATCH: usize = 1024;

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
+use mneme_allocator as _;
 use mneme_client::{Client, ClientConfig, Table};
 use mneme_meta::log_store::format;
 use mneme_meta::state::State;
@@ -35,10 +36,6 @@ use mneme_proto::schema::{Dtype, RowSchema, TableKind, TableSpec};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-
-/// As in the `mneme` binary.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Requests of simulated nodes under way at once.
 const AT_ONCE: usize = 64;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::{Parser, ValueEnum};
+use mneme_allocator as _;
 use mneme_benches::growth::Readers;
 use mneme_benches::network::{Calls, Network};
 use mneme_benches::peers::mneme::{Mneme, PUSH_ROWS};
@@ -15,10 +16,6 @@ use mneme_benches::peers::{Peer, mneme, redis};
 use mneme_benches::pulls::Pulls;
 use mneme_benches::report::Table;
 use mneme_benches::{attached, bare_gather, beside_writer, cores, engine, growth, large, limits};
-
-/// The allocator of the `mneme` binary, used for the clients of all peers.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Compares mneme with redis, valkey, memcached, and bare loops and transfers of the same bytes.
 #[derive(Debug, Parser)]

@@ -7,16 +7,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use clap::Parser;
+use mneme_allocator as _;
 use mneme_benches::limits::{KEYS_DRAWN, WARM_UP};
 use mneme_benches::peers::mneme;
 use mneme_benches::report::{Figure, Table};
 use mneme_benches::workload::{Draw, Draws};
 use mneme_client::{Client, ClientConfig, PathChoice, PushMode, PushOptions};
 use mneme_proto::schema::{Dtype, Optimizer, RowSchema, TableKind};
-
-/// The allocator of the `mneme` binary.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Elements of a row.
 const DIM: u32 = 16;

@@ -6,6 +6,7 @@
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
+use mneme_allocator as _;
 use mneme_benches::cores;
 use mneme_benches::peers::redis::Redis;
 use mneme_benches::report::{Figure, measure, median_value, together};
@@ -16,9 +17,6 @@ use mneme_proto::schema::{Durability, TableSpec};
 use mneme_tests::fleet::Fleet;
 use mneme_tests::rows::{Rows, hashed, sgd};
 use tempfile::TempDir;
-
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const DIM: usize = 64;
 

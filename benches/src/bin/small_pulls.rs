@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
+use mneme_allocator as _;
 use mneme_benches::cpu_time::cpu_time;
 use mneme_benches::limits::WARM_UP;
 use mneme_benches::peers::mneme;
@@ -16,10 +17,6 @@ use mneme_proto::frame::Status;
 /// How many bytes of each row are verified. They identify the row; checking all bytes would take a
 /// significant part of a pull's time.
 const TELLING_BYTES: usize = 16;
-
-/// The allocator of the `mneme` binary.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Measures what sharing frames brings to tasks that pull one row each.
 #[derive(Debug, Parser)]

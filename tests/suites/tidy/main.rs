@@ -28,14 +28,14 @@ const EMPTY_NAMES: [&str; 6] = ["util", "utils", "common", "manager", "helper", 
 
 /// Crates by layer: a crate may depend on lower layers only (`server` never on `meta`).
 const LAYERS: &[&[&str]] = &[
-    &["macros"],
+    &["macros", "allocator"],
     &["proto", "host"],
     &["memory", "net", "snapshot"],
     &["server-core"],
     &["meta", "server", "client", "files"],
     &["reports"],
     &["admin", "c"],
-    &["gateway", "console"],
+    &["gateway", "console", "workload"],
     &["cli"],
     &["python", "tests"],
     &["benches"],
@@ -302,12 +302,13 @@ fn no_page_installs_the_other_project_of_this_name() {
 
 #[test]
 fn every_crate_states_its_bounds() {
-    // `host` only passes calls on, `macros` runs in the compiler, and `server` exports its core's.
+    // `host` and `allocator` only pass calls on, `macros` runs in the compiler, and `server` exports
+    // the bounds of its core.
+    let exempt = ["crates/host", "crates/allocator", "crates/macros", "server"];
     let none = |name: &String| {
-        !["crates/host", "crates/macros", "server"].contains(&name.as_str())
-            && !["limits.rs", "limits/mod.rs"]
-                .iter()
-                .any(|file| root().join(name).join("src").join(file).is_file())
+        let is_there = |file: &&str| root().join(name).join(file).is_file();
+        !exempt.contains(&name.as_str())
+            && !["src/limits.rs", "src/limits/mod.rs"].iter().any(is_there)
     };
     report(
         "every crate has a limits.rs",

@@ -2,25 +2,22 @@
 //! itself. It fails when any row differs from its source.
 
 mod bundle;
-mod embeddings;
-mod engram;
-mod training;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
-use hdrhistogram::Histogram;
 use mneme_admin::reports::Whereabouts;
 use mneme_client::blocking::Client;
 use mneme_client::{ClientConfig, PathChoice, Rdma, TcpMode};
 use mneme_memory::PoolSpec;
 use mneme_server::limits::BUSY_POLL_US_DEFAULT;
+use mneme_workload::demo::{Line, embeddings, engram, training};
 use serde::Serialize;
 
-use super::bench::{Figures, PathWord, record};
+use super::bench::PathWord;
 use super::{Session, runtime};
 use crate::cluster::{Cluster, ClusterOptions};
 use crate::output::{bytes, columns, count};
@@ -49,48 +46,6 @@ pub struct DemoArgs {
     /// The path to take [default: the cheapest].
     #[arg(long, value_name = "PATH")]
     path: Option<PathWord>,
-}
-
-/// A line of the final table of figures.
-#[derive(Debug, Serialize)]
-struct Line {
-    what: String,
-    #[serde(flatten)]
-    figures: Figures,
-}
-
-/// Times of calls of one size; what happens between them does not count.
-struct Timed {
-    times: Histogram<u64>,
-    busy: Duration,
-}
-
-impl Timed {
-    fn new() -> Self {
-        Self {
-            times: Histogram::new(3).expect("three digits are legal"),
-            busy: Duration::ZERO,
-        }
-    }
-
-    fn call<T, E>(&mut self, call: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
-        let sent = Instant::now();
-        let answer = call()?;
-        let time = sent.elapsed();
-        record(&mut self.times, time);
-        self.busy += time;
-        Ok(answer)
-    }
-
-    /// The report line for these calls, each of which moved `rows` rows of `row_bytes`.
-    fn line(&self, what: impl Into<String>, rows: usize, row_bytes: usize) -> Line {
-        let rows = rows as u64;
-        let row_bytes = row_bytes as u64;
-        Line {
-            what: what.into(),
-            figures: Figures::of(&self.times, 0, rows, row_bytes, self.busy, "quic"),
-        }
-    }
 }
 
 /// A temporary directory that is removed on drop.
@@ -199,9 +154,16 @@ fn tour(
         path,
         ..inside.client_config()?
     })?;
-    lines.extend(embeddings::show(args, &inside, &client)?);
-    lines.extend(engram::show(&inside, &client)?);
-    let trained = training::show(&inside, &client)?;
+    let say = &|line| print_step(&inside, line);
+    lines.extend(embeddings::show(
+        &client,
+        &args.table,
+        &args.tensor,
+        inside.deadline,
+        say,
+    )?);
+    lines.extend(engram::show(&client, inside.step_deadline(), say)?);
+    let trained = training::show(&client, say)?;
     lines.push(trained.line);
     bundle::show(&inside, &client)?;
     let found = Whereabouts::of(&client.table(embeddings::TABLE)?, 1, path)?;

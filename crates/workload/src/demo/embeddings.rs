@@ -1,21 +1,20 @@
 //! The demo's first part: a real embedding table, imported, sealed, and equal to its file.
 
-use std::time::Instant;
+use std::path::Path;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use mneme_admin::Import;
+use mneme_admin::text::count;
 use mneme_client::PullOptions;
 use mneme_client::blocking::Client;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::{DemoArgs, Line, Timed, print_step};
-use crate::commands::Session;
-use crate::files;
-use crate::output::count;
+use super::{Line, Say, Timed};
 
 /// The table's name.
-pub(super) const TABLE: &str = "words";
+pub const TABLE: &str = "words";
 
 /// Rows that are compared with the file.
 const COMPARED: usize = 1000;
@@ -23,28 +22,31 @@ const COMPARED: usize = 1000;
 /// The number of timed pulls, each of `COMPARED` rows.
 const PULLS: usize = 300;
 
-pub(super) fn show(
-    args: &DemoArgs,
-    session: &Session,
+/// Imports `tensor` of the file at `path`, compares rows with the file, and times pulls.
+pub fn show(
     client: &Client,
+    path: &Path,
+    tensor: &str,
+    deadline: Option<Duration>,
+    say: Say<'_>,
 ) -> anyhow::Result<Vec<Line>> {
     let begin = Instant::now();
-    let import = Import::new(TABLE, &args.table)
-        .tensor(args.tensor.clone())
+    let import = Import::new(TABLE, path)
+        .tensor(tensor.to_owned())
         .no_keys(true);
     let imported = import
         .create(true)
         .seal(true)
-        .deadline(session.deadline)
+        .deadline(deadline)
         .run(client)?;
     let seconds = begin.elapsed().as_secs_f64();
-    print_step(session, format!("{} in {seconds:.2} s", imported.summary()));
+    say(format!("{} in {seconds:.2} s", imported.summary()));
 
-    let wanted = files::Wanted {
-        tensor: Some(&args.tensor),
-        ..files::Wanted::default()
+    let wanted = mneme_files::Wanted {
+        tensor: Some(tensor),
+        ..mneme_files::Wanted::default()
     };
-    let mut file = files::open(&args.table, &wanted)?;
+    let mut file = mneme_files::open(path, &wanted)?;
     let rows = file.rows();
     let table = client.table(TABLE)?;
     let row_bytes = file.row_bytes();
@@ -60,15 +62,14 @@ pub(super) fn show(
         if row != got {
             bail!(
                 "row {id} of table '{TABLE}' differs from {}",
-                args.table.display()
+                path.display()
             );
         }
     }
     let compared = count(ids.len() as u64);
-    print_step(
-        session,
-        format!("{compared} random rows pulled: equal to the file bit for bit"),
-    );
+    say(format!(
+        "{compared} random rows pulled: equal to the file bit for bit"
+    ));
 
     let mut timed = Timed::new();
     for _ in 0..PULLS {

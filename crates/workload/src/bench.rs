@@ -11,8 +11,8 @@ use mneme_proto::schema::{Optimizer, TableSpec};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
-use super::draw::{Distribution, KeySpace};
-use super::record;
+use crate::draw::{Distribution, KeySpace};
+use crate::figures::record;
 use crate::limits::{BENCH_KEYS_DRAWN, BENCH_WARM_UP};
 
 /// What each call does.

@@ -13,8 +13,7 @@ use mneme_proto::schema::{Dtype, Initializer, Optimizer, RowSchema, TableKind, T
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::{Line, Timed, print_step};
-use crate::commands::Session;
+use super::{Line, Say, Timed};
 
 const TABLE: &str = "factors";
 const DIM: usize = 8;
@@ -31,13 +30,18 @@ const SHOWN_EVERY: usize = 60;
 /// Training succeeds if the loss falls below this fraction of the first loss.
 const LEARNT: f64 = 0.1;
 
-pub(super) struct Trained {
-    pub(super) loss_first: f64,
-    pub(super) loss_last: f64,
-    pub(super) line: Line,
+/// How the training went.
+pub struct Trained {
+    /// The loss of the first step.
+    pub loss_first: f64,
+    /// The loss of the last step.
+    pub loss_last: f64,
+    /// The speed of the pushes.
+    pub line: Line,
 }
 
-pub(super) fn show(session: &Session, client: &Client) -> anyhow::Result<Trained> {
+/// Trains the table, and fails unless the loss falls.
+pub fn show(client: &Client, say: Say<'_>) -> anyhow::Result<Trained> {
     let table = client.create_table(spec(&client.config().tenant))?;
     let mut rng = StdRng::seed_from_u64(7);
     let pull = PullOptions::missing(Missing::Init);
@@ -52,10 +56,7 @@ pub(super) fn show(session: &Session, client: &Client) -> anyhow::Result<Trained
         losses.push(backward(&pairs, &rows, &mut gradients));
         timed.call(|| table.push(PushMode::Gradient, &keys, &gradients, &push))?;
         if step % SHOWN_EVERY == 0 || step + 1 == STEPS {
-            print_step(
-                session,
-                format!("training step {step:>3}: loss {:.4}", losses[step]),
-            );
+            say(format!("training step {step:>3}: loss {:.4}", losses[step]));
         }
     }
     let loss_first = losses[0];

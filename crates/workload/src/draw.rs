@@ -15,7 +15,7 @@ pub enum KeySpace {
 impl KeySpace {
     /// How many keys there are.
     #[must_use]
-    pub fn len(&self) -> u64 {
+    pub(crate) fn len(&self) -> u64 {
         match self {
             Self::Below(n) => *n,
             Self::These(keys) => keys.len() as u64,
@@ -64,7 +64,7 @@ impl std::str::FromStr for Distribution {
 
 impl Distribution {
     /// Draws `count` keys.
-    pub fn draw(self, space: &KeySpace, count: usize, rng: &mut impl Rng) -> Vec<u64> {
+    pub(crate) fn draw(self, space: &KeySpace, count: usize, rng: &mut impl Rng) -> Vec<u64> {
         let n = space.len();
         match self {
             Self::Uniform => (0..count)

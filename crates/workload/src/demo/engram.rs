@@ -1,17 +1,16 @@
 //! The demo's second part: Engram rows of a language model, 48 of them for every token.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::bail;
+use mneme_admin::text::{bytes, count};
 use mneme_client::blocking::{Client, Engram};
 use mneme_client::{LoadAt, LoadRows, Tokens, Vocabulary};
 use mneme_proto::engram::EngramGeometry;
 use mneme_proto::mix64::mix64;
 use mneme_proto::schema::{Dtype, Plane, RowSchema, TableKind, TableSpec};
 
-use super::{Line, Timed, print_step};
-use crate::commands::Session;
-use crate::output::{bytes, count};
+use super::{Line, Say, Timed};
 
 const TABLE: &str = "engram";
 
@@ -33,7 +32,12 @@ const TOKENS: u64 = 5000;
 const BATCH_TOKENS: usize = 64;
 const BATCHES: u64 = 200;
 
-pub(super) fn show(session: &Session, client: &Client) -> anyhow::Result<Vec<Line>> {
+/// Loads a table, and times lookups of single tokens and of batches.
+pub fn show(
+    client: &Client,
+    deadline: Option<Duration>,
+    say: Say<'_>,
+) -> anyhow::Result<Vec<Line>> {
     let begin = Instant::now();
     let numbers = geometry().spec()?;
     let rows = numbers.rows();
@@ -42,7 +46,7 @@ pub(super) fn show(session: &Session, client: &Client) -> anyhow::Result<Vec<Lin
         engram: Some(Box::new(numbers)),
         ..TableSpec::new(TABLE, TableKind::Dense { rows }, schema())
     })?;
-    let mut loader = table.load(LoadRows::Dense, session.step_deadline())?;
+    let mut loader = table.load(LoadRows::Dense, deadline)?;
     for first in (0..rows).step_by(PIECE_ROWS as usize) {
         let ids = first..(first + PIECE_ROWS).min(rows);
         let rows: Vec<u8> = ids.flat_map(row).collect();
@@ -52,10 +56,9 @@ pub(super) fn show(session: &Session, client: &Client) -> anyhow::Result<Vec<Lin
     let size = bytes(rows * ROW_BYTES as u64);
     let rows = count(rows);
     let seconds = begin.elapsed().as_secs_f64();
-    print_step(
-        session,
-        format!("table '{TABLE}': {rows} rows of 264 B, {size}, sealed in {seconds:.2} s"),
-    );
+    say(format!(
+        "table '{TABLE}': {rows} rows of 264 B, {size}, sealed in {seconds:.2} s"
+    ));
 
     let engram = table.engram(Vocabulary::Plain)?;
     let one = serve(&engram, 1, TOKENS)?;
