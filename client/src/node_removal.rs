@@ -1,5 +1,6 @@
 //! The removal of a dead node, and what is lost with it.
 
+use mneme_host::sort::SharedSort;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef, TableSummary};
 use mneme_proto::map::{TableMap, TableState};
 
@@ -51,7 +52,7 @@ impl Client {
                 removal.earlier_copies_on.extend(keepers);
             }
         }
-        removal.earlier_copies_on.sort_unstable();
+        removal.earlier_copies_on.shared_sort();
         removal.earlier_copies_on.dedup();
         Ok(removal)
     }

@@ -16,6 +16,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use mneme_host::sync::lock;
+use mneme_net::background::boxed;
 use mneme_proto::mix64::mix64;
 use openraft::{LogId, Membership, ServerState};
 use tokio::task::JoinSet;
@@ -110,7 +111,7 @@ impl Elections {
             full: Mutex::default(),
             alone: AtomicBool::new(false),
         });
-        tokio::spawn(run(Arc::downgrade(&elections), disk));
+        tokio::spawn(boxed(run(Arc::downgrade(&elections), disk)));
         elections
     }
 

@@ -3,6 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use mneme_host::blocking::block_in_place;
+use mneme_host::sort::SharedSort;
 use mneme_memory::Pool;
 use mneme_net::Endpoint;
 use mneme_net::http::Probe;
@@ -118,7 +119,7 @@ impl Probe for NodeProbe {
     fn metrics(&self) -> String {
         let engine = self.node.engine();
         let mut tables = engine.tables.all();
-        tables.sort_unstable_by_key(|table| table.id);
+        tables.shared_sort_by_key(|table| table.id);
         let labelled = tables.iter().take(METRIC_TABLES_MAX);
         let labelled: Vec<_> = labelled.map(|t| (t.id, self.labels(t))).collect();
         let files = self.node.scrub_metrics()

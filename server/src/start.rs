@@ -12,6 +12,7 @@ use mneme_host::blocking::{Thread, cores};
 use mneme_memory::pool::machine_bytes;
 use mneme_memory::{Pool, PoolSpec};
 use mneme_net::advertise::advertised;
+use mneme_net::background::boxed;
 use mneme_net::catalogue::CatalogueLink;
 use mneme_net::http::HttpServer;
 use mneme_net::local::boot_id;
@@ -267,14 +268,14 @@ impl Node {
         let serving = Threads::spawn(listen)?;
         let bound = serving.bound()?;
         let (done, started) = mpsc::channel();
-        background.spawn({
+        background.spawn(boxed({
             let bound = bound.clone();
             async move {
                 let started = enter(budget, options, pools, directory, cache_dir, &bound).await;
                 // The send fails only if the thread that waits below has ended.
                 let _ = done.send(started);
             }
-        });
+        }));
         let started = started.recv().unwrap_or_else(|_| {
             Err(NodeError::Options(
                 "the node's background ended while it started".into(),
@@ -504,7 +505,7 @@ impl NodeHandle {
             let node = Arc::clone(&self.node);
             // If the task has panicked, the panic hook has printed that already.
             let _ = background
-                .spawn(async move { node.hand_over().await })
+                .spawn(boxed(async move { node.hand_over().await }))
                 .await;
         }
     }
@@ -521,10 +522,10 @@ impl NodeHandle {
             self.node.close_log();
             let (done, recorded) = mpsc::channel();
             let node = Arc::clone(&self.node);
-            background.spawn(async move {
+            background.spawn(boxed(async move {
                 node.record_final_positions().await;
                 let _ = done.send(());
-            });
+            }));
             let _ = recorded.recv_timeout(2 * CLOSE_WAIT);
         });
     }

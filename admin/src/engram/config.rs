@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use mneme_files::read_json;
+use mneme_host::sort::SharedSort;
 use mneme_proto::engram::{EngramGeometry, EngramModel, EngramSpec};
 use mneme_proto::limits::ENGRAM_ORDER_MAX;
 use serde::de::DeserializeOwned;
@@ -64,7 +65,7 @@ impl ModelConfig {
             return Ok(None);
         }
         let mut layers: Vec<u32> = field(text, "ple_layer_ids", Vec::new())?;
-        layers.sort_unstable();
+        layers.shared_sort();
         layers.dedup();
         if layers.is_empty() {
             return Err("ple_layer_ids is empty, so this model has no n-gram rows".into());

@@ -3,6 +3,7 @@
 use std::num::{NonZeroU32, NonZeroU64};
 
 use mneme_files::Checkpoint;
+use mneme_host::sort::SharedSort;
 use mneme_proto::engram::{EngramGeometry, EngramSpec};
 use mneme_proto::limits::ENGRAM_ORDER_MAX;
 use mneme_proto::schema::{Dtype, Plane, RowSchema};
@@ -177,6 +178,6 @@ pub(super) fn tensors(checkpoint: &Checkpoint) -> Vec<LayerTensors> {
             scales: scales.find(|own| checkpoint.contains(own)),
         })
     }));
-    found.sort_by_key(|own| own.layer);
+    found.shared_sort_by_key(|own| own.layer);
     found
 }

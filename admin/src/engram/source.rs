@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use mneme_files::{Checkpoint, Column, KeysFrom, RowFile, Wanted};
+use mneme_host::sort::SharedSort;
 use mneme_proto::engram::{EngramLayer, EngramModel, EngramSpec};
 use mneme_proto::schema::{Dtype, Plane, RowSchema};
 
@@ -161,7 +162,7 @@ impl<'a> EngramRows<'a> {
     ) -> Result<(), AdminError> {
         if let Some(numbers) = &self.numbers {
             let wanted = Vec::from_iter(numbers.layers.iter().map(|own| own.layer));
-            found.sort_by_key(|own| wanted.iter().position(|layer| *layer == own.layer));
+            found.shared_sort_by_key(|own| wanted.iter().position(|layer| *layer == own.layer));
             let layers = Vec::from_iter(found.iter().map(|own| own.layer));
             if layers != wanted {
                 return Err(self.mismatch(format!(
@@ -304,7 +305,7 @@ impl<'a> EngramRows<'a> {
                 let is_own = whole == name || whole.strip_suffix(".weight") == Some(name);
                 is_own.then(|| (number, shard.to_owned()))
             }));
-        shards.sort_unstable();
+        shards.shared_sort();
         match (0..shards.len()).find(|&at| shards[at].0 != at) {
             Some(at) => Err(self.mismatch(format!(
                 "shard {at} of tensor '{name}' is missing: copy or save the checkpoint again"

@@ -5,6 +5,7 @@ pub(crate) mod reader;
 use std::time::Instant;
 
 use futures::future::try_join_all;
+use mneme_host::sort::SharedSort;
 use mneme_proto::bundle::{
     BundleEdit, BundleList, BundleName, BundleQuery, BundleRecord, LIVE, PREVIOUS, Selector,
     check_label,
@@ -176,7 +177,7 @@ impl Client {
         let (record, _) = self.bundle_record(name).await?;
         let all = record.versions.values().flat_map(|own| own.tables.values());
         let mut ids = Vec::from_iter(all.map(|table| table.id));
-        ids.sort_unstable();
+        ids.shared_sort();
         ids.dedup();
         let open = |id: TableId| async move {
             match self.table_by_id(id).await {
@@ -195,7 +196,7 @@ impl Client {
             report.unreached.extend(own.unreached);
         }
         for nodes in [&mut report.confirmed, &mut report.unreached] {
-            nodes.sort_unstable();
+            nodes.shared_sort();
             nodes.dedup();
         }
         Ok(report)

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use mneme_host::clock;
+use mneme_host::sort::SharedSort;
 use mneme_proto::ids::{NodeId, ShardIndex, TableGeneration, TableId};
 use mneme_proto::map::{Descriptor, TableMap, TableState, Tier};
 use mneme_proto::refusal::Refusal;
@@ -235,10 +236,10 @@ impl Table {
                 })
             }));
         }
-        shards.sort_by_key(|report| report.shard);
+        shards.shared_sort_by_key(|report| report.shard);
         // During a move, the source and the target may both report the shard.
         shards.dedup_by_key(|report| report.shard);
-        out_of_service.sort_by_key(|missing: &MissingShard| missing.shard);
+        out_of_service.shared_sort_by_key(|missing: &MissingShard| missing.shard);
         let lost = (0..).zip(&map.shards);
         let lost = lost.filter(|(_, shard)| shard.replicas.iter().all(|replica| replica.lost));
         let lost = lost.map(|(shard, _)| ShardIndex(shard)).collect();

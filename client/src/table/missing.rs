@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use futures::future::try_join_all;
 use mneme_host::clock;
+use mneme_host::sort::SharedSort;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::ids::ShardIndex;
 use mneme_proto::recovery::{Inspection, ShardOutage};
@@ -87,7 +88,7 @@ impl Table {
             }
             missing.extend(outages.into_iter().map(|o| MissingShard::of(&route, o)));
         }
-        missing.sort_by_key(|missing| missing.shard);
+        missing.shared_sort_by_key(|missing| missing.shard);
         Ok(missing)
     }
 

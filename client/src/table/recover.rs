@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use mneme_host::sort::SharedSort;
 use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, CopyRemoval, NodeRequest, NodeResponse, TableRef,
 };
@@ -176,7 +177,7 @@ impl Table {
                 .extend(self.salvage_on(&nodes, apply, patience).await?);
         }
         report.shards.extend(restored);
-        report.shards.sort_by_key(|shard| shard.shard);
+        report.shards.shared_sort_by_key(|shard| shard.shard);
         for shard in &mut report.shards {
             (shard.dead_copies).clone_from(&dead_copies[shard.shard.0 as usize]);
         }
@@ -255,7 +256,7 @@ impl Table {
         let cached = self.cached();
         let mut found = Vec::new();
         all.retain(|copy| !copy.node.dead);
-        all.sort_by_key(|copy| copy.node.node);
+        all.shared_sort_by_key(|copy| copy.node.node);
         for copies in all.chunk_by(|a, b| a.node.node == b.node.node) {
             let route = Arc::new(NodeRoute::of(&copies[0].node, None, Vec::new()));
             let request = NodeRequest::RemovedRows { table };
@@ -286,7 +287,7 @@ impl Table {
                 found.push((index, (RecoveredShard::of(&route, salvaged), removal)));
             }
         }
-        found.sort_by_key(|(index, (copy, _))| (copy.shard, Reverse(*index)));
+        found.shared_sort_by_key(|(index, (copy, _))| (copy.shard, Reverse(*index)));
         found.dedup_by_key(|(_, (copy, _))| copy.shard);
         Ok(found.into_iter().map(|(_, copy)| copy).collect())
     }
@@ -388,7 +389,7 @@ fn loss(copy: &RecoveredShard) -> (ShardIndex, (bool, bool), u64, Reverse<u64>) 
 
 /// For each shard, the copy whose salvage loses least.
 fn best_copies(mut copies: Vec<RecoveredShard>) -> Vec<RecoveredShard> {
-    copies.sort_by_key(loss);
+    copies.shared_sort_by_key(loss);
     copies.dedup_by_key(|copy| copy.shard);
     copies
 }
@@ -430,7 +431,7 @@ fn on_dead_nodes(router: &Router, is_listed: impl Fn(&str) -> bool) -> RecoveryR
         }
         report.dead.extend(awaited);
     }
-    report.dead.sort_unstable();
+    report.dead.shared_sort();
     report.dead.dedup();
     report
 }

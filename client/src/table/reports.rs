@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 use futures::future::join_all;
 use mneme_host::clock;
+use mneme_host::sort::SharedSort;
 use mneme_net::background::boxed;
 use mneme_proto::control::NodeRequest;
 use mneme_proto::ids::NodeId;
@@ -94,7 +95,7 @@ fn add_held(tables: &Tables, salt: u64, due: &mut Due) {
     for table in in_use.filter(|table| Arc::strong_count(&table.hold) > 1) {
         let router = table.map.router();
         let mut nodes = Vec::from_iter(router.nodes.iter().filter(|node| !node.dead));
-        nodes.sort_by_key(|node| mix64(node.id.0 ^ salt));
+        nodes.shared_sort_by_key(|node| mix64(node.id.0 ^ salt));
         for route in nodes.into_iter().take(HANDLES_REPORTED_TO) {
             let empty = || (route.clone(), Vec::new());
             due.entry(route.id)

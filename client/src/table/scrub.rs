@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use mneme_host::clock;
+use mneme_host::sort::SharedSort;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::refusal::Refusal;
 
@@ -71,7 +72,7 @@ impl Table {
         for copy in removed.iter().filter(|copy| !copy.node.dead) {
             routes.push(Arc::new(NodeRoute::of(&copy.node, None, Vec::new())));
         }
-        routes.sort_by(|a, b| a.name.cmp(&b.name));
+        routes.shared_sort_by(|a, b| a.name.cmp(&b.name));
         routes.dedup_by_key(|route| route.id);
         let mut asking = Vec::new();
         for route in &routes {

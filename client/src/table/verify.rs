@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use mneme_host::clock;
+use mneme_host::sort::SharedSort;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::ids::ShardIndex;
 use mneme_proto::map::TableMap;
@@ -190,7 +191,7 @@ impl Table {
         }
         for ((route, shards), digests) in nodes.iter().zip(answers) {
             let mut digests = digests.unwrap_or_default();
-            digests.sort_by_key(|copy| counts[&(copy.shard, copy.position.index)]);
+            digests.shared_sort_by_key(|copy| counts[&(copy.shard, copy.position.index)]);
             let digests: BTreeMap<_, _> =
                 digests.into_iter().map(|copy| (copy.shard, copy)).collect();
             for shard in shards {

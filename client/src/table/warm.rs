@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use mneme_host::clock;
+use mneme_host::sort::SharedSort;
 use mneme_proto::frame::Status;
 
 use super::Table;
@@ -22,7 +23,7 @@ fn key_for_each_node(router: &Router) -> Vec<u64> {
         return keys.into_values().collect();
     }
     let mut nodes = Vec::from_iter(shards.map(|shard| router.node_of(shard)));
-    nodes.sort_unstable();
+    nodes.shared_sort();
     nodes.dedup();
     for key in 0.. {
         keys.extend(

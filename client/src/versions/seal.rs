@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use mneme_host::clock;
+use mneme_host::sort::SharedSort;
 use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, NodeRequest, NodeResponse, SealedReplica, TableRef,
 };
@@ -185,6 +186,6 @@ pub(crate) fn sealed_of(
             other => return Err(maps::nodes::unexpected(&route, &other)),
         }
     }
-    replicas.sort_by_key(|replica| (replica.shard, replica.node));
+    replicas.shared_sort_by_key(|replica| (replica.shard, replica.node));
     Ok(replicas)
 }

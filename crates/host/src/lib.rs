@@ -4,6 +4,7 @@
 //! * [`random`](mod@random): random numbers, and the order of hash maps.
 //! * [`disk`]: the calls that decide what a power cut leaves, and how much room there is.
 //! * [`sync`]: locking that ignores poisoning.
+//! * `sort`: a sort that is compiled once.
 //! * [`yielding`]: long work that lets other threads have its core.
 //! * `blocking` (cargo feature `blocking`): threads, and work that may block one.
 //! * `limit!`, `reached`: limits that a simulation lowers, and code paths that it counts.
@@ -35,6 +36,8 @@ pub mod progress;
 pub mod random;
 #[cfg(mneme_simulation)]
 pub mod simulated;
+#[doc(hidden)]
+pub mod sort;
 pub mod sync;
 pub mod yielding;
 

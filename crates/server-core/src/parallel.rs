@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use mneme_host::blocking::cores;
+use mneme_host::sort::SharedSort;
 use mneme_host::sync::lock;
 
 /// Applies `work` to every item, on as many threads as the machine has cores. The results are in
@@ -64,7 +65,7 @@ pub(crate) fn map_on_threads<I, A: Send, E: Send>(
         }
         done
     });
-    done.sort_unstable_by_key(|(at, _)| *at);
+    done.shared_sort_by_key(|(at, _)| *at);
     done.into_iter().map(|(_, answer)| answer).collect()
 }
 

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mneme_net::HostPort;
+use mneme_net::background::boxed;
 use openraft::{ChangeMembers, Membership};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -57,11 +58,11 @@ impl RaftGroup {
             for address in seeds.chain([self.transport.address_of(id, node)]) {
                 let transport = self.transport.clone();
                 let disk = node.disk;
-                messages.spawn(async move {
+                messages.spawn(boxed(async move {
                     let at = MemberNode { address, disk };
                     // A failed ping is repeated in the next round.
                     let _ = transport.send_at(id, at, Content::Ping, PING_WAIT).await;
-                });
+                }));
             }
         }
         messages.join_all().await;

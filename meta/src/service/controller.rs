@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use mneme_net::background::boxed;
 use mneme_proto::ids::{Incarnation, NodeId};
 use mneme_proto::map::TableState;
 use mneme_proto::schema::Durability;
@@ -116,7 +117,7 @@ fn next_expiry(state: &State, leases: &Leases, now: Duration) -> Duration {
 /// Spawns the control loop. It acts while the member leads and ends when the member is dropped.
 /// It runs when a lease ends or a copy can be promoted, and otherwise every [`CONTROL_INTERVAL`].
 pub(super) fn control(member: Weak<Member>, woken: Arc<Notify>) {
-    tokio::spawn(async move {
+    tokio::spawn(boxed(async move {
         let mut pause = CONTROL_INTERVAL;
         let mut ran = Instant::now();
         loop {
@@ -134,7 +135,7 @@ pub(super) fn control(member: Weak<Member>, woken: Arc<Notify>) {
             }
             pause = member.leader.read(|view| view.control_pause());
         }
-    });
+    }));
 }
 
 impl Member {
@@ -156,7 +157,7 @@ impl Member {
             (over, diagnoses, chosen, leases.term())
         };
         for (node, incarnation) in over {
-            tokio::spawn(self.clone().declare_dead(node, incarnation, term));
+            tokio::spawn(boxed(self.clone().declare_dead(node, incarnation, term)));
         }
         if !chosen.is_empty() {
             let shards = chosen.len();

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use mneme_host::sort::SharedSort;
 use mneme_proto::control::{TableRef, TableSummary};
 use mneme_proto::heartbeat::TableCount;
 use mneme_proto::ids::NodeId;
@@ -18,7 +19,7 @@ pub(super) struct Counts(BTreeMap<NodeId, Vec<TableCount>>);
 impl Counts {
     pub(super) fn record(&mut self, node: NodeId, mut counts: Vec<TableCount>) {
         counts.truncate(TABLES_MAX);
-        counts.sort_unstable_by_key(|count| count.table);
+        counts.shared_sort_by_key(|count| count.table);
         self.0.insert(node, counts);
     }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use mneme_net::background::boxed;
 use mneme_net::limits::CATALOGUE_KEEP_ALIVE;
 use mneme_net::{Endpoint, FairPermit, FairSemaphore, Link, Party, Request, Role};
 use mneme_proto::bundle::BundleQuery;
@@ -60,7 +61,7 @@ pub(super) async fn serve(member: Arc<Member>, endpoint: Endpoint, threads: Clie
     endpoint.serve_clients_on(threads.handle());
     let watched = member.clone();
     links.spawn_on(
-        async move { watched.watches.wake(&watched.view).await },
+        boxed(async move { watched.watches.wake(&watched.view).await }),
         &threads.handle(),
     );
     let servers = FairSemaphore::new(SERVER_LINKS_MAX, 0);
@@ -77,7 +78,7 @@ pub(super) async fn serve(member: Arc<Member>, endpoint: Endpoint, threads: Clie
                     let host = Party::at(link.peer_addr().ip());
                     match permits.try_take(vec![host, Party::Principal(peer)]) {
                         Some(permit) => {
-                            links.spawn_on(serve_link(member.clone(), link, permit), &runtime);
+                            links.spawn_on(boxed(serve_link(member.clone(), link, permit)), &runtime);
                         }
                         None => link.close(
                             "the catalogue serves as many links of this client as it may: try \
@@ -115,7 +116,7 @@ async fn serve_link(member: Arc<Member>, link: Link, _permit: FairPermit) {
     loop {
         tokio::select! {
             request = link.next() => match request {
-                Some(request) => drop(requests.spawn(serve_request(member.clone(), request))),
+                Some(request) => drop(requests.spawn(boxed(serve_request(member.clone(), request)))),
                 None => break,
             },
             Some(_) = requests.join_next() => {}

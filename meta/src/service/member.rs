@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use mneme_host::sync::lock;
+use mneme_net::background::boxed;
 use mneme_net::batcher::Batcher;
 use mneme_net::pacer::Pacer;
 use mneme_proto::control::CatalogueResponse;
@@ -301,7 +302,7 @@ impl Member {
 fn retire(member: &Arc<Member>) {
     let mut dismissed = member.transport.dismissed();
     let member = Arc::downgrade(member);
-    tokio::spawn(async move {
+    tokio::spawn(boxed(async move {
         if dismissed.wait_for(|dismissed| *dismissed).await.is_err() {
             return;
         }
@@ -312,7 +313,7 @@ fn retire(member: &Arc<Member>) {
             tracing::error!(%error, "that this member was taken out is not on its disk");
         }
         member.removed.send_replace(true);
-    });
+    }));
 }
 
 /// The refusal of a member whose Raft instance has stopped after a storage or internal fault.

@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use mneme_host::sync::lock;
+use mneme_net::background::boxed;
 use mneme_proto::control::{CatalogueResponse, MemberRole, MemberStatus};
 use mneme_proto::refusal::Refusal;
 use openraft::{ChangeMembers, Membership, ServerState};
@@ -61,7 +62,7 @@ pub(super) enum Change {
 /// finishes interrupted changes and promotes standbys that did not answer when they joined. On a
 /// standby it detects that the member has been removed.
 pub(super) fn maintain_membership(group: Weak<RaftGroup>) {
-    tokio::spawn(async move {
+    tokio::spawn(boxed(async move {
         loop {
             sleep(TEND_INTERVAL).await;
             let Some(group) = group.upgrade() else {
@@ -73,7 +74,7 @@ pub(super) fn maintain_membership(group: Weak<RaftGroup>) {
             }
             group.ask_if_member().await;
         }
-    });
+    }));
 }
 
 /// The Raft group as one member sees it: its members, their addresses and its leader.
@@ -168,7 +169,7 @@ impl RaftGroup {
     /// task, so it completes even if the caller stops waiting.
     pub(super) async fn change(self: &Arc<Self>, change: Change) -> Answer {
         let group = Arc::clone(self);
-        let changed = tokio::spawn(async move {
+        let changed = tokio::spawn(boxed(async move {
             let _one = group.changing.lock().await;
             group.finish_change().await?;
             let leaves = matches!(change, Change::Remove(id) if id == group.id);
@@ -183,13 +184,13 @@ impl RaftGroup {
                 // Send the answer before leaving: a retry at another member would be refused,
                 // because this one is not a member any more.
                 let transport = group.transport.clone();
-                tokio::spawn(async move {
+                tokio::spawn(boxed(async move {
                     sleep(LEAVE_PAUSE).await;
                     transport.leave();
-                });
+                }));
             }
             list
-        });
+        }));
         changed.await.unwrap_or_else(|error| {
             Err(Refusal::internal(format!("a change of members: {error}")).into())
         })
@@ -394,7 +395,7 @@ impl RaftGroup {
 fn follow_lead(raft: &Raft) -> watch::Receiver<bool> {
     let (sender, leads) = watch::channel(false);
     let mut metrics = raft.metrics();
-    tokio::spawn(async move {
+    tokio::spawn(boxed(async move {
         let mut elected = None;
         loop {
             let now = {
@@ -413,7 +414,7 @@ fn follow_lead(raft: &Raft) -> watch::Receiver<bool> {
                 return;
             }
         }
-    });
+    }));
     leads
 }
 

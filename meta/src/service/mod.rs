@@ -45,6 +45,7 @@ use std::sync::Arc;
 
 use mneme_host::clock::now;
 use mneme_net::advertise::advertised;
+use mneme_net::background::boxed;
 use mneme_net::http::{HttpServer, Probe};
 use mneme_net::{Endpoint, HostPort, Identity, LinkOptions, NetError};
 use mneme_proto::ids::{ClusterId, Revision};
@@ -237,13 +238,22 @@ impl Catalogue {
             }
         };
         let mut serving = JoinSet::new();
-        serving.spawn(member.group.clone().keep_addresses(options.join.clone()));
-        serving.spawn(member.clone().announce_versions(endpoint.clone()));
-        serving.spawn(member.clone().watch_disk());
-        serving.spawn(member.clone().watch_members());
-        serving.spawn(links::serve(member.clone(), endpoint.clone(), threads));
-        serving.spawn(links::keep(member.clone(), wire));
-        serving.spawn(revocations::enforce(member.view.clone(), endpoint.guard()));
+        serving.spawn(boxed(
+            member.group.clone().keep_addresses(options.join.clone()),
+        ));
+        serving.spawn(boxed(member.clone().announce_versions(endpoint.clone())));
+        serving.spawn(boxed(member.clone().watch_disk()));
+        serving.spawn(boxed(member.clone().watch_members()));
+        serving.spawn(boxed(links::serve(
+            member.clone(),
+            endpoint.clone(),
+            threads,
+        )));
+        serving.spawn(boxed(links::keep(member.clone(), wire)));
+        serving.spawn(boxed(revocations::enforce(
+            member.view.clone(),
+            endpoint.guard(),
+        )));
         Ok(Self {
             member,
             endpoint,

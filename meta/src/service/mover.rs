@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use mneme_host::limit;
+use mneme_net::background::boxed;
 use mneme_proto::cache::CacheGeometry;
 use mneme_proto::ids::{Incarnation, NodeId, Revision, ShardId, TableGeneration, TableId};
 use mneme_proto::limits::CATCH_UP_TRIES;
@@ -240,7 +241,7 @@ impl Leases {
 
 /// Spawns the task. It acts while the member leads and ends when the member is dropped.
 pub(super) fn move_copies(member: Weak<Member>, woken: Arc<Notify>) {
-    tokio::spawn(async move {
+    tokio::spawn(boxed(async move {
         // After an empty plan, plan only rarely until the state's revision changes.
         let mut idle: Option<(Revision, Instant)> = None;
         loop {
@@ -260,7 +261,7 @@ pub(super) fn move_copies(member: Weak<Member>, woken: Arc<Notify>) {
                 Err(declined) => tracing::debug!(?declined, "no move was begun"),
             }
         }
-    });
+    }));
 }
 
 impl Member {

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use mneme_host::sort::SharedSort;
 use mneme_proto::ids::NodeId;
 use mneme_proto::limits::TENANTS_MAX;
 use mneme_proto::tenant::{RateUse, TenantUsage, Traffic};
@@ -78,7 +79,7 @@ fn divide(limit: f64, nodes: usize, all: &[RateUse], own: RateUse) -> f64 {
         }
     };
     let mut demands: Vec<f64> = all.iter().map(wanted).collect();
-    demands.sort_by(f64::total_cmp);
+    demands.shared_sort_by(f64::total_cmp);
     let mut most = f64::INFINITY;
     for (at, demand) in demands.iter().enumerate() {
         let fair = left / (demands.len() - at) as f64;

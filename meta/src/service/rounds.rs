@@ -4,6 +4,7 @@
 //! and all requests that arrive meanwhile share the next, so a thousand nodes cost no more than
 //! one.
 
+use mneme_net::background::boxed;
 use openraft::error::{CheckIsLeaderError, RaftError};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
@@ -23,7 +24,7 @@ impl Rounds {
     /// Spawns the task, which runs until the handle is dropped.
     pub fn new(raft: Raft) -> Self {
         let (sender, mut waiting) = mpsc::channel::<oneshot::Sender<Round>>(ROUNDS_WAITING_MAX);
-        tokio::spawn(async move {
+        tokio::spawn(boxed(async move {
             while let Some(first) = waiting.recv().await {
                 let mut all = vec![first];
                 while let Ok(next) = waiting.try_recv() {
@@ -37,7 +38,7 @@ impl Rounds {
                     let _ = one.send(round.clone());
                 }
             }
-        });
+        }));
         Self(sender)
     }
 

@@ -1,5 +1,6 @@
 //! Records the snapshots that clients report, and serves their ages to clients and metrics.
 
+use mneme_host::sort::SharedSort;
 use mneme_net::Role;
 use mneme_proto::backup::{BackupStage, LastSnapshot, SnapshotNote};
 use mneme_proto::control::{CatalogueResponse, TableRef};
@@ -17,7 +18,7 @@ use crate::state::snapshots::NotedSnapshot;
 
 /// The tables among `ids` that `peer` may read, each once and in order, without caches.
 fn readable(mut ids: Vec<TableId>, peer: &Caller, state: &State) -> Vec<TableId> {
-    ids.sort_unstable();
+    ids.shared_sort();
     let tables = state.tables().filter(|t| ids.binary_search(&t.id).is_ok());
     let tables = tables.filter(|table| access::may_read(peer, table, state));
     let tables = tables.filter(|table| table.options.cache_layout.is_none());

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use mneme_net::background::boxed;
 use mneme_net::{Identity, LinkOptions, Principal, Role, init_authority, issue};
 use mneme_proto::codec;
 use mneme_proto::control::{
@@ -88,7 +89,7 @@ async fn thousands_of_watchers_share_one_map() {
     let mut watchers = JoinSet::new();
     for watcher in 0..WATCHERS {
         let member = member.clone();
-        watchers.spawn(async move {
+        watchers.spawn(boxed(async move {
             let name = format!("c{watcher}");
             let watch = CatalogueRequest::Watch {
                 from,
@@ -99,7 +100,7 @@ async fn thousands_of_watchers_share_one_map() {
             let table = TableRef::Id(table);
             let map = ask(&member, &name, CatalogueRequest::GetMap { table }).await;
             (woken, map)
-        });
+        }));
     }
     while member.view.watchers() < WATCHERS {
         tokio::task::yield_now().await;

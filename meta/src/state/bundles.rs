@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use mneme_host::sort::SharedSort;
 use mneme_proto::bundle::{
     BundleEdit, BundleName, BundleRecord, BundleTable, LIVE, OpenVersion, PREVIOUS, Selector,
     VersionRecord, check_label, check_number,
@@ -231,7 +232,7 @@ impl State {
         let versions = record.versions.values().filter(|_| committed);
         let listed = versions.flat_map(|version| version.tables.values().map(|table| table.id));
         let mut ids = Vec::from_iter(open.map(|table| table.id).chain(listed));
-        ids.sort_unstable();
+        ids.shared_sort();
         ids.dedup();
         ids
     }

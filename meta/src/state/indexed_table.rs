@@ -4,6 +4,7 @@
 use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, OnceLock};
 
+use mneme_host::sort::SharedSort;
 use mneme_proto::ids::{NodeId, ShardIndex};
 use serde::{Deserialize, Serialize};
 
@@ -26,7 +27,7 @@ impl IndexedTable {
             for (id, set) in self.replica_sets() {
                 all.extend(set.replicas.iter().map(|replica| (replica.node, id.shard)));
             }
-            all.sort_unstable();
+            all.shared_sort();
             all.dedup();
             all.into()
         });

@@ -13,6 +13,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use mneme_host::sort::SharedSort;
 use mneme_proto::backup::CatalogueBackup;
 use mneme_proto::control::Held;
 use mneme_proto::ids::{
@@ -177,7 +178,7 @@ pub fn plan_from(
         }
         planned.push(line);
     }
-    planned.sort_by(|a, b| (&a.tenant, &a.name).cmp(&(&b.tenant, &b.name)));
+    planned.shared_sort_by(|a, b| (&a.tenant, &a.name).cmp(&(&b.tenant, &b.name)));
     let (nodes, planned_nodes) = sources.nodes();
     let cluster = first.cluster;
     let plan = RebuildPlan {
@@ -288,7 +289,7 @@ impl<'a> Sources<'a> {
             !copy.gone && node.is_some_and(|node| !node.entry.dead)
         };
         let rank = |copy: &ReplicaRecord| Reverse((runs(copy), !copy.gone, copy.position.index));
-        shard.replicas.sort_by_key(rank);
+        shard.replicas.shared_sort_by_key(rank);
         if !shard.replicas.first().is_some_and(runs) {
             shard.vacancy = Some(Vacancy::default());
         }
@@ -516,7 +517,7 @@ impl<'a> Sources<'a> {
                 });
             }
         }
-        planned.sort_by(|a, b| a.name.cmp(&b.name));
+        planned.shared_sort_by(|a, b| a.name.cmp(&b.name));
         (nodes, planned)
     }
 }

@@ -1,5 +1,6 @@
 //! The repositories in the catalogue's state: their names, URLs and grants.
 
+use mneme_host::sort::SharedSort;
 use mneme_proto::grant::{Grant, Level};
 use mneme_proto::grantee::Grantee;
 use mneme_proto::refusal::Refusal;
@@ -24,7 +25,8 @@ fn grant(to: &mut Repository, principal: String, level: Option<Level>) -> Result
     if let Some(level) = level {
         check_limit("grants of the repository", 1, to.grants.len(), GRANTS_MAX)?;
         to.grants.push(Grant { principal, level });
-        to.grants.sort_by(|a, b| a.principal.cmp(&b.principal));
+        to.grants
+            .shared_sort_by(|a, b| a.principal.cmp(&b.principal));
     }
     Ok(())
 }

@@ -3,6 +3,7 @@
 
 use std::cmp::Reverse;
 
+use mneme_host::sort::SharedSort;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::revocation::Revocation;
 
@@ -19,7 +20,7 @@ fn is_over(revocation: &Revocation, now_ms: u64) -> bool {
 /// Merges revocations, keeping the latest for each name and role.
 pub(super) fn merged<'a>(all: impl Iterator<Item = &'a Revocation>) -> Vec<Revocation> {
     let mut list = Vec::from_iter(all);
-    list.sort_by_key(|&r| (&r.name, &r.role, Reverse(r.issued_until_ms)));
+    list.shared_sort_by_key(|&r| (&r.name, &r.role, Reverse(r.issued_until_ms)));
     list.dedup_by(|a, b| a.name == b.name && a.role == b.role);
     list.into_iter().cloned().collect()
 }

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use mneme_host::sort::SharedSort;
 use mneme_proto::backup::BackupStage;
 use mneme_proto::ids::TableId;
 use serde::{Deserialize, Serialize};
@@ -57,7 +58,7 @@ impl SnapshotTimes {
                 self.backup_ms = self.backup_ms.max(Some(noted.begun_ms));
                 self.lacks_bundles = noted.lacks_bundles;
                 self.left_out.extend(left_out);
-                self.left_out.sort_unstable();
+                self.left_out.shared_sort();
                 self.left_out.dedup();
             }
             None => {}

@@ -2,6 +2,7 @@
 //! descriptions.
 
 use mneme_host::blocking::block_in_place;
+use mneme_host::sort::SharedSort;
 use mneme_net::Certificate;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::ids::{ShardIndex, TableId};
@@ -156,7 +157,7 @@ impl Node {
             block_in_place(|| (0..TIMED_BLOCKS).map(|_| disk.time_block()).collect());
         let mut times = times.map_err(|bad| table.bad_block(shard.0, &bad))?;
         let [read_ns, cached_read_ns] = [0_usize, 1].map(|kind| {
-            times.sort_by_key(|pair| pair[kind]);
+            times.shared_sort_by_key(|pair| pair[kind]);
             times[TIMED_BLOCKS / 2][kind].as_nanos() as u64
         });
         Ok(NodeResponse::DiskTimes {

@@ -49,6 +49,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mneme_memory::Pool;
+use mneme_net::background::boxed;
 use mneme_net::catalogue::CatalogueLink;
 use mneme_net::tcp::TcpMode;
 use mneme_net::{Endpoint, Guard};
@@ -220,7 +221,10 @@ impl Node {
     ) -> JoinSet<()> {
         let mut tasks = JoinSet::new();
         if let Some(pending) = self.pending.clone() {
-            tasks.spawn_on(Arc::clone(self).serve_unregistered(pending), background);
+            tasks.spawn_on(
+                boxed(Arc::clone(self).serve_unregistered(pending)),
+                background,
+            );
         }
         let of_registered: [Pin<Box<dyn Future<Output = ()> + Send>>; _] = [
             Box::pin(Arc::clone(&self.catalogue).heartbeats()),
@@ -247,23 +251,32 @@ impl Node {
                 registration.registered().await;
                 task.await;
             };
-            tasks.spawn_on(task, background);
+            tasks.spawn_on(boxed(task), background);
         }
-        tasks.spawn_on(Arc::clone(&self.scrubber).mend_blocks(), background);
-        tasks.spawn_on(Arc::clone(&self.scrubber).close_files(), background);
-        tasks.spawn_on(Arc::clone(&self.scrubber).keep_versions(), background);
-        tasks.spawn_on(verify_adopted(Arc::clone(&self.local_copies)), background);
-        tasks.spawn_on(Arc::clone(&self.catalogue).maintain_sessions(), background);
-        tasks.spawn_on(Arc::clone(self).watch_views(), background);
-        tasks.spawn_on(Arc::clone(self).watch_devices(), background);
+        tasks.spawn_on(boxed(Arc::clone(&self.scrubber).mend_blocks()), background);
+        tasks.spawn_on(boxed(Arc::clone(&self.scrubber).close_files()), background);
+        tasks.spawn_on(
+            boxed(Arc::clone(&self.scrubber).keep_versions()),
+            background,
+        );
+        tasks.spawn_on(
+            boxed(verify_adopted(Arc::clone(&self.local_copies))),
+            background,
+        );
+        tasks.spawn_on(
+            boxed(Arc::clone(&self.catalogue).maintain_sessions()),
+            background,
+        );
+        tasks.spawn_on(boxed(Arc::clone(self).watch_views()), background);
+        tasks.spawn_on(boxed(Arc::clone(self).watch_devices()), background);
         let sharing = Arc::clone(self.sharing());
         let engine = Arc::clone(self.engine());
         tasks.spawn_on(
-            async move { sharing.rdma().maintain(&engine.tables).await },
+            boxed(async move { sharing.rdma().maintain(&engine.tables).await }),
             background,
         );
         let sharing = Arc::clone(self.sharing());
-        tasks.spawn_on(async move { sharing.release().await }, background);
+        tasks.spawn_on(boxed(async move { sharing.release().await }), background);
         tasks
     }
 

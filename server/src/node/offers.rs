@@ -15,6 +15,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use mneme_host::blocking::block_in_place;
 use mneme_host::clock;
+use mneme_host::sort::SharedSort;
 use mneme_host::sync::lock;
 use mneme_memory::{FileImage, SealedShard};
 use mneme_proto::codec;
@@ -202,7 +203,7 @@ impl Offers {
             });
         }
         versions.retain(|(of, ..)| !is_joiner || [map.generation, map.previous].contains(of));
-        versions.sort_by_key(|(generation, ..)| *generation != map.generation);
+        versions.shared_sort_by_key(|(generation, ..)| *generation != map.generation);
         let directory = &self.local_copies.storage.directory;
         let on_disk = |file: ShardFile| Origin::Disk(file.path(directory, id, shard));
         let version = |(generation, digest, rows): (_, _, Option<Arc<SealedShard>>)| {

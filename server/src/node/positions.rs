@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use mneme_host::blocking::block_in_place;
+use mneme_host::sort::SharedSort;
 use mneme_proto::ids::{ShardId, ShardIndex, TableId};
 use mneme_proto::recovery::{CopyPosition, LogPosition};
 use mneme_proto::refusal::Refusal;
@@ -74,7 +75,7 @@ impl PositionReporter {
                 .into_iter()
                 .filter(|(id, _)| storage.log.holds(*id)),
         );
-        journals.sort_unstable_by_key(|(id, _)| id.0);
+        journals.shared_sort_by_key(|(id, _)| id.0);
         if journals != before
             && let Err(error) = block_in_place(|| storage.directory.put_positions(&journals))
         {

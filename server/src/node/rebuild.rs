@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use mneme_host::clock;
+use mneme_host::sort::SharedSort;
 use mneme_net::catalogue::CatalogueLink;
 use tokio::time::sleep;
 
@@ -65,7 +66,7 @@ impl Node {
         let mut tables = Vec::new();
         let mut ids = self.local_copies.held.ids();
         // Sort the tables, so that the digest stays the same while nothing changes.
-        ids.sort_unstable();
+        ids.shared_sort();
         for table in ids {
             let held = self.local_copies.held.lock(table).await;
             tables.extend(held.remembered().map(|mut table| {

@@ -12,6 +12,7 @@ use std::time::Instant;
 
 use mneme_host::blocking::block_in_place;
 use mneme_host::clock;
+use mneme_host::sort::SharedSort;
 use mneme_host::sync::lock;
 use mneme_host::yielding;
 use mneme_memory::plan::mutable_stride;
@@ -143,7 +144,7 @@ impl Relocator {
             })
         });
         let mut moves = Vec::from_iter(moves);
-        moves.sort_by_key(|found| (!found.to_disk, found.generation != table.generation));
+        moves.shared_sort_by_key(|found| (!found.to_disk, found.generation != table.generation));
         moves
     }
 

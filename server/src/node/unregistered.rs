@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use mneme_net::background::boxed;
 use mneme_net::catalogue::CatalogueError;
 use mneme_proto::control::NodeRegistration;
 use tokio::task::JoinSet;
@@ -29,7 +30,9 @@ impl Node {
         let remembered = self.remembered().await;
         let mut loading = JoinSet::new();
         let node = Arc::clone(&self);
-        loading.spawn(async move { node.local_copies.follow_records().await });
+        loading.spawn(boxed(
+            async move { node.local_copies.follow_records().await },
+        ));
         loop {
             match self.try_to_register(&pending, &remembered).await {
                 Ok(()) if self.catalogue.registration.is_registered() => return,

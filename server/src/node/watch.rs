@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::join_all;
 use mneme_host::clock;
+use mneme_net::background::boxed;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, Change};
 use mneme_proto::ids::{Revision, TableId};
 use mneme_proto::map::TableMap;
@@ -42,7 +43,7 @@ impl Node {
         let mut tasks = JoinSet::new();
         loop {
             let (from, maps) = until_done("fetching all maps", || self.all_maps()).await;
-            tasks.spawn(Arc::clone(&self).follow_all(from, maps));
+            tasks.spawn(boxed(Arc::clone(&self).follow_all(from, maps)));
             self.follow_changes(from, &mut tasks).await;
         }
     }
@@ -100,7 +101,7 @@ impl Node {
         for (table, map) in maps {
             let node = Arc::clone(&self);
             let turn = Arc::clone(&permits).acquire_owned().await;
-            tasks.spawn(async move {
+            tasks.spawn(boxed(async move {
                 let mut follow = pin!(async { node.local_copies.follow(map?).await.map(drop) });
                 let in_time = timeout(patience, &mut follow).await;
                 drop(turn);
@@ -111,7 +112,7 @@ impl Node {
                 if followed.is_err() {
                     node.local_copies.follow_table(table).await;
                 }
-            });
+            }));
         }
         while tasks.join_next().await.is_some() {}
     }
@@ -194,6 +195,6 @@ impl Node {
 /// Spawns `work`, and waits a limited time for its end.
 async fn begin(tasks: &mut JoinSet<()>, work: impl Future<Output = ()> + Send + 'static) {
     let (running, ended) = oneshot::channel::<()>();
-    tasks.spawn(work.map(|()| drop(running)));
+    tasks.spawn(boxed(work.map(|()| drop(running))));
     let _ = timeout(CHANGE_WAIT, ended).await;
 }

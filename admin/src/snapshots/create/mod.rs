@@ -12,6 +12,7 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use mneme_client::blocking::Client;
+use mneme_host::sort::SharedSort;
 use mneme_proto::ids::{Epoch, TableId};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::snapshot::{PlaceRequest, SnapshotId, SnapshotState, StoredShard, Written};
@@ -382,7 +383,7 @@ impl Job {
             manifest.written_bytes += written.bytes;
         }
         for table in &mut manifest.tables {
-            table.shards.sort_by_key(|shard| shard.shard);
+            table.shards.shared_sort_by_key(|shard| shard.shard);
         }
         if self.snapshots.executors() > 1 {
             // Find a live node first, because the commit cannot be retried at another node.

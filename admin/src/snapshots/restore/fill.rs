@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use mneme_client::ClientError;
 use mneme_client::blocking::{Client, Node, Table};
+use mneme_host::sort::SharedSort;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::conversion::Errors;
 use mneme_proto::ids::{Revision, ShardIndex, TableGeneration};
@@ -234,7 +235,7 @@ impl Filler<'_> {
             tasks.extend(groups.into_iter().map(task).enumerate());
         }
         // Every node's first task comes before any node's second one.
-        tasks.sort_by_key(|(turn, _)| *turn);
+        tasks.shared_sort_by_key(|(turn, _)| *turn);
         let threads = (nodes.len() * SNAPSHOT_REQUESTS_PER_NODE).min(SNAPSHOT_THREADS_MAX);
         let shown = self.tally.shown(progress);
         let work = |(_, task): &(usize, Task<'_>)| self.run_task(task);

@@ -21,6 +21,7 @@ use std::time::Instant;
 
 use mneme_client::blocking::Client;
 use mneme_client::{ClientError, Refusal};
+use mneme_host::sort::SharedSort;
 use mneme_proto::bundle::BundleRecord;
 use mneme_proto::schema::{TableSpec, TierChoice};
 use mneme_snapshot::{Manifest, StoredTable};
@@ -216,7 +217,9 @@ impl Restore {
         // The largest shards go first, because small ones that are spread evenly leave no room for
         // them.
         let mut order = Vec::from_iter(targets.iter_mut().zip(&options));
-        order.sort_by_key(|(own, _)| Reverse(own.copy_bytes() / u64::from(own.spec.shards.max(1))));
+        order.shared_sort_by_key(|(own, _)| {
+            Reverse(own.copy_bytes() / u64::from(own.spec.shards.max(1)))
+        });
         for (target, options) in order {
             room.take(client, target.copy_bytes())?;
             let table = target.open(client, by_turns)?;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientError, CreateOptions, check_version_rows};
+use mneme_host::sort::SharedSort;
 use mneme_memory::StringIds;
 use mneme_proto::capacity::MemoryNeed;
 use mneme_proto::control::TableSummary;
@@ -640,7 +641,7 @@ pub(super) fn check_room_by_turns(
             .filter(|own| own.is_sealed && !own.replace_previous),
     );
     sealed.retain(|target| target.existing.is_some());
-    sealed.sort_by_key(|target| target.copy_bytes());
+    sealed.shared_sort_by_key(|target| target.copy_bytes());
     sealed.pop();
     for target in sealed {
         let table = target.existing.as_ref().expect("the others were left out");

@@ -8,6 +8,7 @@ use std::sync::{Arc, Weak};
 use crc32c::crc32c_append;
 use mneme_host::blocking::spawn_blocking;
 use mneme_memory::Slot;
+use mneme_net::background::boxed;
 use mneme_proto::cache::{CacheGeometry, Digest, FillPart, Filled, ShardAt};
 use mneme_proto::refusal::Refusal;
 use rustc_hash::FxHashMap;
@@ -190,11 +191,11 @@ impl Engine {
             {
                 let mover = Mover::of(shard, file);
                 let turns = Arc::clone(&tenant.cache_threads);
-                threads.spawn(async move {
+                threads.spawn(boxed(async move {
                     let _turn = turns.acquire_owned().await;
                     // If the load has panicked, the panic hook has printed that already.
                     let _ = spawn_blocking(move || mover.load(at, &load)).await;
-                });
+                }));
             }
         }
         for &(shard, file, (_, name, _), _) in on_disk.iter().rev() {

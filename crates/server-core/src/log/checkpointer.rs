@@ -5,6 +5,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use mneme_host::sort::SharedSort;
 use mneme_host::sync::lock;
 use mneme_host::{blocking, clock};
 
@@ -90,7 +91,7 @@ impl Checkpointer {
             }
             bytes += state.checkpoint_bytes;
         }
-        checkpoints.sort_unstable_by_key(|(id, _)| id.0);
+        checkpoints.shared_sort_by_key(|(id, _)| id.0);
         let free = log.disk.free_bytes().unwrap_or(0);
         counters.checkpoint_bytes.store(bytes, Ordering::Relaxed);
         counters.free_bytes.store(free, Ordering::Relaxed);

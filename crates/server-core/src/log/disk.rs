@@ -8,6 +8,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use mneme_host::disk;
+use mneme_host::sort::SharedSort;
 use rustix::fs::{Advice, fadvise};
 
 use super::LogError;
@@ -121,7 +122,7 @@ impl Disk for Folder {
         };
         let files = fs::read_dir(&self.path).and_then(|entries| entries.map(file).collect());
         let mut files: Vec<_> = at(&self.path, files)?;
-        files.sort_unstable();
+        files.shared_sort();
         Ok(files)
     }
 

@@ -3,6 +3,7 @@
 //! segments, it is rebuilt from the first group of each segment.
 
 use crc32c::crc32c;
+use mneme_host::sort::SharedSort;
 use mneme_proto::ids::LogIndex;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -88,7 +89,7 @@ impl FoundSegment {
                 first: header.map(|header| (header.log.get(), header.number.get())),
             });
         }
-        segments.sort_by_key(|s| (s.first.map(|(_, group)| group), s.file.id));
+        segments.shared_sort_by_key(|s| (s.first.map(|(_, group)| group), s.file.id));
         Ok(segments)
     }
 }
@@ -154,7 +155,7 @@ impl Manifest {
     /// Builds a manifest from `segments`. Segments without a group come last, as spare ones.
     fn rebuild(stored: Option<Self>, mut segments: Vec<FoundSegment>) -> Self {
         let mut manifest = stored.unwrap_or_else(Self::new);
-        segments.sort_by_key(|segment| segment.first.is_none());
+        segments.shared_sort_by_key(|segment| segment.first.is_none());
         if let Some((log, group)) = segments.first().and_then(|segment| segment.first) {
             manifest.log = log;
             manifest.first_group = group;

@@ -11,6 +11,7 @@
 use std::time::Duration;
 
 use mneme_host::limit;
+use mneme_host::sort::SharedSort;
 
 use super::Position;
 use crate::limits::{
@@ -97,7 +98,7 @@ impl Schedule {
             journal.is_live && (is_old || journal.is_wanted)
         };
         let mut due: Vec<_> = (0..journals.len()).filter(is_due).collect();
-        due.sort_by_key(|at| journals[*at].pin.unwrap_or(end));
+        due.shared_sort_by_key(|at| journals[*at].pin.unwrap_or(end));
         let pins = journals.iter().filter_map(|journal| journal.pin);
         Plan {
             due,

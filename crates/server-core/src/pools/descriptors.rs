@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use mneme_host::sort::SharedSort;
 use mneme_memory::{MutableWriter, Pool, PoolError, RegionHeader, SealedShard};
 use mneme_net::tcp::TcpMode;
 use mneme_proto::ids::ClusterId;
@@ -107,7 +108,9 @@ impl Pools {
         }
         for medium in &mut self.media {
             medium.paths.extend(rdma.clone());
-            medium.paths.sort_by_key(|path| path.kind == PathKind::Quic);
+            medium
+                .paths
+                .shared_sort_by_key(|path| path.kind == PathKind::Quic);
         }
         self
     }

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use mneme_host::blocking::Thread;
 use mneme_host::clock;
+use mneme_net::background::boxed;
 use mneme_net::tcp::{TcpListener, TcpMode};
 use mneme_net::{Endpoint, FairSemaphore, Identity, LinkOptions, LocalListener, NetError};
 use mneme_proto::revocation::Revocations;
@@ -184,7 +185,7 @@ async fn run(
     let (tcp_queues, tcp_arrivals): (Vec<_>, Vec<_>) = tcp_queues.unzip();
     if let Some(tcp) = tcp {
         // Handshakes begin at once, as on QUIC. The task ends with this runtime.
-        tokio::spawn(tcp.run(endpoint.clone(), tcp_queues.clone()));
+        tokio::spawn(boxed(tcp.run(endpoint.clone(), tcp_queues.clone())));
     }
     let Ok((resources, stop)) = wanted.await else {
         return;
@@ -284,7 +285,7 @@ pub fn on_this_thread(
         fair_service: listen.fair_service,
     };
     if let Some(listener) = listener {
-        tokio::spawn(listener.run(endpoint.clone(), vec![tcp.clone()]));
+        tokio::spawn(boxed(listener.run(endpoint.clone(), vec![tcp.clone()])));
     }
     let serve = async move |resources| {
         let _open = (local, tcp);

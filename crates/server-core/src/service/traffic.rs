@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::poll_immediate;
 use mneme_host::clock;
+use mneme_host::sort::SharedSort;
 use mneme_net::{Certificate, Principal, Role};
 use mneme_proto::cache::{Fetched, FillPart, FillView, ShardAt};
 use mneme_proto::control::NodeResponse;
@@ -158,7 +159,7 @@ impl Service {
         let sharing = Arc::clone(&self.sharing);
         let peer = peer.clone();
         self.in_background(async move {
-            tables.sort_unstable();
+            tables.shared_sort();
             tables.dedup();
             let may_read = |table: Arc<Table>| access::may(&peer, &table, Level::Read);
             tables.retain(|id| engine.tables.get(*id).is_some_and(may_read));

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use mneme_net::background::boxed;
 use mneme_proto::frame::PullView;
 use mneme_proto::ids::{ShardIndex, TableId};
 
@@ -33,10 +34,10 @@ impl GivenAway {
             .rcu(|all| Vec::from_iter(all.iter().chain([&before]).cloned()));
         let before = Arc::downgrade(&before);
         let all = Arc::clone(self);
-        tokio::spawn(async move {
+        tokio::spawn(boxed(async move {
             tokio::time::sleep(GIVEN_AWAY_SERVED).await;
             all.retain(|old| !std::ptr::eq(old, before.as_ptr()));
-        });
+        }));
     }
 
     /// Stops serving a table that was dropped.

@@ -4,6 +4,7 @@ use std::collections::hash_map::Entry;
 use std::net::IpAddr;
 use std::sync::Mutex;
 
+use mneme_host::sort::SharedSort;
 use mneme_host::sync::lock;
 use mneme_net::{Principal, Role};
 use mneme_proto::ids::TableId;
@@ -62,17 +63,17 @@ impl ClientLinks {
         for (principal, mut client) in clients {
             client.role = principal.role.to_string();
             client.name = principal.name;
-            client.hosts.sort_unstable();
+            client.hosts.shared_sort();
             client.hosts.truncate(TRAFFIC_CLIENT_DETAILS_MAX);
             client
                 .tables
-                .sort_by(|a, b| (b.1 + b.2).total_cmp(&(a.1 + a.2)));
+                .shared_sort_by(|a, b| (b.1 + b.2).total_cmp(&(a.1 + a.2)));
             client.tables.truncate(TRAFFIC_CLIENT_DETAILS_MAX);
             list.push(client);
         }
         let rows =
             |of: &ClientTraffic| of.flows.rows(Operation::Pull) + of.flows.rows(Operation::Push);
-        list.sort_by(|a, b| rows(b).total_cmp(&rows(a)).then(a.name.cmp(&b.name)));
+        list.shared_sort_by(|a, b| rows(b).total_cmp(&rows(a)).then(a.name.cmp(&b.name)));
         list.truncate(TRAFFIC_CLIENTS_MAX);
         list
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use mneme_host::sort::SharedSort;
 use mneme_net::Principal;
 use mneme_proto::ids::{ShardIndex, TableId};
 use mneme_proto::limits::{READS_REPORTED_EVERY_MS, TRAFFIC_WINDOW_MS};
@@ -167,7 +168,7 @@ impl Ledger {
             });
         }
         let rows = |of: &TableTraffic| of.flows.0.iter().map(|flow| flow.2.rows).sum::<f64>();
-        rates.sort_unstable_by(|a, b| rows(b).total_cmp(&rows(a)));
+        rates.shared_sort_by(|a, b| rows(b).total_cmp(&rows(a)));
         rates.truncate(TRAFFIC_TABLES_MAX);
         rates
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use mneme_host::clock;
+use mneme_net::background::boxed;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::tenant::{Claim, TenantRequest};
@@ -19,7 +20,9 @@ impl CatalogueConnection {
             while sending.try_join_next().is_some() {}
             let connection = Arc::clone(&self);
             // The request that waits for the outcome may have ended with its link.
-            sending.spawn(async move { drop(outcome.send(connection.claim(claim).await)) });
+            sending.spawn(boxed(async move {
+                drop(outcome.send(connection.claim(claim).await))
+            }));
         }
     }
 

@@ -7,6 +7,7 @@ use std::sync::{Arc, MutexGuard};
 use mneme_host::blocking::block_in_place;
 use mneme_host::clock;
 use mneme_host::sync::lock;
+use mneme_net::background::boxed;
 use mneme_net::cluster_versions;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::heartbeat::{Roster, TableCount, Vitals};
@@ -35,12 +36,12 @@ impl CatalogueConnection {
             }
             while renewals.try_join_next().is_some() {}
             let connection = Arc::clone(&self);
-            renewals.spawn(async move {
+            renewals.spawn(boxed(async move {
                 let renewed = timeout(NODE_LEASE_HELD, connection.renew_lease()).await;
                 if renewed.is_err() {
                     tracing::warn!("a lease renewal came too late");
                 }
-            });
+            }));
         }
     }
 

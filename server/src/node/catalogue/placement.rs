@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use mneme_host::sort::SharedSort;
 use mneme_proto::ids::Epoch;
 use mneme_proto::map::{NodeEntry, ReplicaEntry, ShardEntry, TableMap};
 use mneme_proto::moves::MoveEntry;
@@ -82,7 +83,7 @@ impl Registration {
             // Prefer the leaving node, which may hold unique files. Rotate the rest by shard.
             let turn = entry.shard.0 as usize % sources.len().max(1);
             sources.rotate_left(turn);
-            sources.sort_by_key(|source| Some(source.member.node) != entry.leaver);
+            sources.shared_sort_by_key(|source| Some(source.member.node) != entry.leaver);
             let primary = shard
                 .primary()
                 .and_then(|copy| map.nodes.get(copy.node as usize));

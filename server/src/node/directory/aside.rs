@@ -6,6 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use mneme_host::disk;
+use mneme_host::sort::SharedSort;
 use mneme_proto::ids::TableId;
 
 use super::files::{entries, make_dir, remove_dir, sync_dir};
@@ -44,7 +45,7 @@ impl DataDir {
     pub(crate) fn names_aside(&self) -> Result<Vec<String>, DataError> {
         let all = entries(&self.root.join("aside"))?.into_iter();
         let mut names: Vec<_> = all.map(|(name, _)| name).collect();
-        names.sort();
+        names.shared_sort();
         Ok(names)
     }
 

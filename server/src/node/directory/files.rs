@@ -6,6 +6,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use mneme_host::disk;
+use mneme_host::sort::SharedSort;
 use mneme_net::private;
 
 use super::DataError;
@@ -27,7 +28,7 @@ pub(super) fn entries(dir: &Path) -> Result<Vec<(String, PathBuf)>, DataError> {
         ))
     };
     let mut entries = read.map(entry).collect::<Result<Vec<_>, _>>()?;
-    entries.sort_unstable();
+    entries.shared_sort();
     Ok(entries)
 }
 

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use mneme_host::sort::SharedSort;
 use mneme_proto::ids::{Epoch, ShardIndex, TableId};
 
 use super::files::{entries, make_dir, remove_dir};
@@ -43,7 +44,7 @@ pub(super) fn list(table: &Path) -> Result<BTreeMap<ShardIndex, ReplacedFile>, D
         .iter()
         .filter_map(|(name, _)| ReplacedFile::parse(name))
         .collect();
-    files.sort_by_key(|(_, file)| file.began);
+    files.shared_sort_by_key(|(_, file)| file.began);
     Ok(files.into_iter().collect())
 }
 

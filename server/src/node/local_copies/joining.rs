@@ -9,6 +9,7 @@
 use std::sync::Arc;
 
 use mneme_host::blocking::block_in_place;
+use mneme_net::background::boxed;
 use mneme_proto::ids::{Epoch, ShardIndex, TableId};
 use mneme_proto::moves::{FinishedMove, MoveEnd};
 use mneme_proto::refusal::Refusal;
@@ -45,7 +46,7 @@ impl LocalCopies {
             held.joins.entry(index).or_insert_with(|| Join {
                 epoch: local.epoch,
                 sealed: Vec::new(),
-                task: tokio::spawn(Arc::clone(&this).join(Arc::clone(&described), index))
+                task: tokio::spawn(boxed(Arc::clone(&this).join(Arc::clone(&described), index)))
                     .abort_handle(),
             });
         }

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use mneme_host::blocking::block_in_place;
+use mneme_net::background::boxed;
 use mneme_proto::ids::{Epoch, ShardIndex, TableGeneration, TableId};
 use mneme_proto::map::TableMap;
 use mneme_proto::refusal::Refusal;
@@ -62,7 +63,7 @@ impl LocalCopies {
         let turn = self.lock_preparing(map.table).await;
         let stops = || Refusal::unavailable("the node is stopping");
         let this = self.this.upgrade().ok_or_else(stops)?;
-        let task = tokio::spawn(async move {
+        let task = tokio::spawn(boxed(async move {
             let _turn = turn;
             let mut prepared = Prepared::default();
             loop {
@@ -73,7 +74,7 @@ impl LocalCopies {
                     }
                 }
             }
-        });
+        }));
         task.await.map_err(internal)?
     }
 

@@ -9,6 +9,8 @@ mod salvage;
 use std::sync::Arc;
 
 use mneme_host::blocking::block_in_place;
+use mneme_host::sort::SharedSort;
+use mneme_net::background::boxed;
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
 use rustc_hash::FxHashMap;
@@ -48,8 +50,10 @@ impl Recovery {
         let (done, recovered) = unbounded_channel();
         let mut tasks = JoinSet::new();
         let this = Arc::clone(&self);
-        tasks.spawn(async move { this.progress.log(&this.local_copies.recovering).await });
-        tasks.spawn(Arc::clone(&self).serve_recovered(recovered));
+        tasks.spawn(boxed(async move {
+            this.progress.log(&this.local_copies.recovering).await
+        }));
+        tasks.spawn(boxed(Arc::clone(&self).serve_recovered(recovered)));
         until_done("fetching log positions", || self.fetch_positions()).await;
         for tables in self.tables_to_recover().await {
             let mut copies = Vec::new();
@@ -84,10 +88,10 @@ impl Recovery {
                 serving.join_next().await;
             }
             let local_copies = Arc::clone(&self.local_copies);
-            serving.spawn(async move {
+            serving.spawn(boxed(async move {
                 local_copies.follow_table(table).await;
                 local_copies.recovering.remove(table);
-            });
+            }));
         }
         while serving.join_next().await.is_some() {}
     }
@@ -151,7 +155,7 @@ impl Recovery {
 /// smallest have a pass of their own. Each further pass but the last recovers more than the log
 /// costs to read.
 fn passes(mut sized: Vec<(u64, TableId)>, log_bytes: u64) -> Vec<Vec<TableId>> {
-    sized.sort_unstable();
+    sized.shared_sort();
     let early_bytes = sized.iter().map(|(bytes, _)| bytes).sum::<u64>() / EARLY_TABLES_PART;
     let mut passes = Vec::<Vec<_>>::new();
     let mut done = 0;

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use futures::future::BoxFuture;
 use mneme_host::sync::lock;
+use mneme_net::background::boxed;
 use mneme_proto::control::CopyRemoval;
 use mneme_proto::ids::{NodeId, ShardIndex, TableId};
 use mneme_proto::refusal::Refusal;
@@ -48,7 +49,7 @@ struct Task(AbortHandle);
 
 impl Task {
     fn spawn(work: impl Future<Output = ()> + Send + 'static) -> Self {
-        Self(tokio::spawn(work).abort_handle())
+        Self(tokio::spawn(boxed(work)).abort_handle())
     }
 }
 
@@ -123,11 +124,11 @@ impl Replication {
             while probes.try_join_next().is_some() {}
             for entry in self.shared.catalogue.health.probes() {
                 let shared = Arc::clone(&self.shared);
-                probes.spawn(async move {
+                probes.spawn(boxed(async move {
                     if shared.links.answers(&peer(&entry, false)).await {
                         shared.catalogue.health.note_reached(entry.node);
                     }
-                });
+                }));
             }
         }
     }

@@ -23,6 +23,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use mneme_host::blocking::{self, block_in_place};
 use mneme_host::clock;
 use mneme_host::sync::lock;
+use mneme_net::background::boxed;
 use mneme_proto::control::NodeResponse;
 use mneme_proto::ids::{ShardId, TableId};
 use mneme_proto::refusal::Refusal;
@@ -148,7 +149,7 @@ impl Scrubber {
         let progress = || self.steps.load(Ordering::Relaxed) + log.checkpoint_progress();
         // The work has a task of its own, because a hung disk blocks that task.
         let mut work = JoinSet::new();
-        work.spawn(Arc::clone(self).scrub_now(table));
+        work.spawn(boxed(Arc::clone(self).scrub_now(table)));
         loop {
             let before = progress();
             if let Ok(Some(ended)) = timeout(SCRUB_STALL, work.join_next()).await {

@@ -8,6 +8,7 @@ use std::time::{Instant, UNIX_EPOCH};
 
 use mneme_host::blocking::block_in_place;
 use mneme_host::clock;
+use mneme_net::background::boxed;
 use mneme_net::retry::exponential;
 use mneme_proto::ids::{Revision, ShardId, TableGeneration, TableId};
 use mneme_proto::scrub::ScrubReport;
@@ -81,7 +82,9 @@ impl Scrubber {
                 if attempts.running.is_empty() && (!is_same || attempts.due <= Some(clock::now())) {
                     attempts.count = if is_same { attempts.count + 1 } else { 0 };
                     attempts.work = work.clone();
-                    attempts.running.spawn(Arc::clone(&self).attempt(id, work));
+                    attempts
+                        .running
+                        .spawn(boxed(Arc::clone(&self).attempt(id, work)));
                 }
             }
         }

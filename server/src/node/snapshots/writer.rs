@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use mneme_host::blocking::{block_in_place, block_on};
+use mneme_net::background::boxed;
 use mneme_proto::ids::ShardIndex;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::snapshot::{FileId, StoredShard, Written};
@@ -30,7 +31,7 @@ impl Writer {
         let repository = Arc::clone(&self.repository);
         if self.lane.start_writing() {
             let write = async move { self.lane.finish(self.write(file, bases).await) };
-            repository.threads.spawn(write);
+            repository.threads.spawn(boxed(write));
         }
     }
 

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use mneme_client::blocking::{Client, Node};
 use mneme_client::{ClusterStatus, TableMap, TableSummary};
+use mneme_host::sort::SharedSort;
 use mneme_proto::ids::TableId;
 use mneme_proto::snapshot::{PlaceRequest, StoredFile};
 use mneme_snapshot::limits::MANIFEST_BYTES_MAX;
@@ -112,7 +113,7 @@ impl<'a> Rounds<'a> {
         progress: OnProgress<'_>,
     ) -> Result<(), SnapshotError> {
         let mut tables = Vec::from_iter(&self.status.tables);
-        tables.sort_by_key(|table| (&table.spec.tenant, &table.spec.name));
+        tables.shared_sort_by_key(|table| (&table.spec.tenant, &table.spec.name));
         let most = match self.options.place {
             Place::Directory(_) => SNAPSHOT_ROUND_LANES_HERE_MAX / self.status.nodes.len().max(1),
             Place::Repository(_) => usize::MAX,
