@@ -10,6 +10,7 @@ use mneme_proto::refusal::Refusal;
 
 use super::Node;
 use super::positions::position_of;
+use crate::bulk::steps;
 use crate::clock::now_ms;
 use crate::limits::{CAPTURED_BYTES_AT_ONCE, DIGEST_KEPT_MS, DIGEST_POINTS_MAX};
 use crate::tables::MutableShard;
@@ -27,7 +28,7 @@ impl Node {
             (index, Arc::clone(shard), digests(table.id, index, shard))
         };
         let finish = |(index, shard, mut known): (_, Arc<MutableShard>, Vec<_>)| {
-            while shard.core().unlogged().advance_digest() {
+            while steps::advance_digest(&shard) {
                 mneme_host::progress::note();
                 yielding::count(CAPTURED_BYTES_AT_ONCE);
             }

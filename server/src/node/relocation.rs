@@ -31,6 +31,7 @@ use super::catalogue::CatalogueConnection;
 use super::directory::SealedFile;
 use super::local_copies::{LocalCopies, without_rows};
 use super::storage::{Event, HeldTable, Job, Rows, State, Storage, load_error};
+use crate::bulk::steps;
 use crate::engine::Engine;
 use crate::limits::{RETRY_PAUSE, TICK_INTERVAL};
 use crate::shard::refusal_of;
@@ -256,12 +257,7 @@ impl Relocator {
             }
             let began = clock::now();
             let piece_bytes = pacer.piece_bytes();
-            cursor = block_in_place(|| {
-                shard
-                    .core()
-                    .unlogged()
-                    .relocate_rows(from, piece_bytes, &mut work)
-            })?;
+            cursor = block_in_place(|| steps::relocate_rows(shard, from, piece_bytes, &mut work))?;
             copied += work.entry.effects.len() as u64;
             progress.set(copied, shard.reader.rows());
             let bytes =

@@ -7,7 +7,7 @@ use mneme_proto::refusal::Refusal;
 
 use super::Node;
 use crate::bulk::scan::Page;
-use crate::clock::now_ms;
+use crate::bulk::steps;
 use crate::tables::MutableShard;
 
 impl Node {
@@ -23,7 +23,7 @@ impl Node {
             let mut rows = 0;
             let mut cursor = Some(0);
             while let Some(from) = cursor {
-                let (more, next) = shard.core().unlogged().count_idle(from, ms, now_ms());
+                let (more, next) = steps::count_idle(shard, from, ms);
                 rows += more;
                 mneme_host::progress::note();
                 cursor = next;

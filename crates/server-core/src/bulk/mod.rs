@@ -8,3 +8,4 @@ pub mod restore;
 pub mod scan;
 pub mod seal;
 pub mod search;
+pub mod steps;
