@@ -3,6 +3,7 @@
 //! optimization.
 
 pub mod digest;
+pub mod fill;
 pub mod merge;
 pub mod restore;
 pub mod scan;

@@ -87,8 +87,7 @@ pub const DISK_RESERVE_BYTES: u64 = 10 << 20;
 pub(crate) const WITHDRAWN_AFTER_MS: u64 = 500;
 
 /// The rows of a new dense shard that count as one step of progress.
-#[doc(hidden)]
-pub const PROGRESS_ROWS: u64 = 256;
+pub(crate) const PROGRESS_ROWS: u64 = 256;
 
 /// Bytes of rows that a checkpoint copies each time it takes a shard's lock. Pulls on the same core
 /// also wait for each copy: four times this size more than doubles their p99 latency.

@@ -3,9 +3,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
-use mneme_memory::mutable::create_filled;
 use mneme_memory::{
     LoadAs, MutableKind, MutableSpec, MutableWriter, PlaneLayout, Pool, PoolError, SealedBuilder,
     SealedFileError, SealedShard, SealedSpec, plan,
@@ -17,7 +15,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableSpec;
 
 use super::Storage;
-use crate::limits::PROGRESS_ROWS;
+use crate::bulk::fill;
 use crate::node::catalogue::NumberBlock;
 use crate::node::directory::SealedFile;
 use crate::node::error::internal;
@@ -102,19 +100,8 @@ impl ShardMaker<'_> {
             seed: mneme_host::random(),
             planes: PlaneLayout::of_schema(&self.spec.schema),
         };
-        let mut words = Vec::new();
-        let fill = |local: u64, row: &mut [u8], state: &mut [u8]| {
-            let layout = rules
-                .dense
-                .as_ref()
-                .expect("only a dense shard's rows are filled");
-            rules.fresh(layout.row_of(shard.0, local), row, state, &mut words);
-            if local.is_multiple_of(PROGRESS_ROWS) {
-                self.storage.progress.fetch_add(1, Ordering::Relaxed);
-                mneme_host::progress::note();
-            }
-        };
-        Ok(create_filled(self.mutable_pool(&spec)?, &spec, fill)?.0)
+        let pool = self.mutable_pool(&spec)?;
+        fill::new_store(pool, &spec, rules, shard, &self.storage.progress)
     }
 
     /// The specification of a sealed shard with `rows` rows.
