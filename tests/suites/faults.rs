@@ -125,7 +125,9 @@ fn a_load_cut_short_leaves_the_old_version() {
     for round in 0..3 {
         let mneme = dev.mneme();
         let import = file.clone();
-        let loading = std::thread::spawn(move || mneme.run(&["import", "t", &import, "--seal"]));
+        // The import waits for the killed cluster until its deadline.
+        let command = move || mneme.run(&["import", "t", &import, "--seal", "--deadline", "5s"]);
+        let loading = std::thread::spawn(command);
         // Let the load get a little further in each round.
         let used = dev.process().resident_bytes();
         wait_until(limits::SOON, "some of the load", || {

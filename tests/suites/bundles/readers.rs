@@ -8,7 +8,7 @@ use mneme_admin::{NewBundleVersion, Prune};
 use mneme_client::PathChoice;
 use mneme_client::blocking::{Bundle, Client};
 use mneme_tests::folder::connect_with;
-use mneme_tests::limits::{READY, SOON};
+use mneme_tests::limits::{READY, SOON, short_or_soak};
 use mneme_tests::wait::wait_for;
 use mneme_tests::{Dev, Fleet, Process, wait_until};
 
@@ -16,7 +16,6 @@ use super::{load, publish, stamp, table_names};
 
 const TABLES: usize = 12;
 const THREADS: usize = 16;
-const PUBLISHES: u64 = 20;
 
 /// The pause between two requests of a thread, which leaves processor time to the servers.
 const PACE: Duration = Duration::from_millis(100);
@@ -134,16 +133,19 @@ fn readers_follow_whole_versions_through_publishes_prunes_and_kills() {
         }));
         let over = Over(&is_over);
         let (mut live, mut leader) = (first, 0);
-        for round in 1..=PUBLISHES {
-            match round {
-                3 | 15 => kill_a_publisher(&fleet, &client, 10 * round + 9),
-                6 => fleet.nodes[1].kill(),
-                8 => drop(fleet.start_again(1).line("ready")),
-                11 => {
+        // The short form has the same faults, with fewer quiet rounds between them.
+        let apart: u64 = short_or_soak(1, 2);
+        let publishes = 10 * apart;
+        for round in 1..=publishes {
+            match round.is_multiple_of(apart).then_some(round / apart) {
+                Some(2 | 8) => kill_a_publisher(&fleet, &client, 10 * round + 9),
+                Some(3) => fleet.nodes[1].kill(),
+                Some(4) => drop(fleet.start_again(1).line("ready")),
+                Some(6) => {
                     leader = fleet.leader();
                     fleet.member(leader).kill();
                 }
-                13 => fleet.start_member(leader),
+                Some(7) => fleet.start_member(leader),
                 _ => {}
             }
             let number = publish_wide(&client, 10 * (round + 1));
@@ -159,7 +161,9 @@ fn readers_follow_whole_versions_through_publishes_prunes_and_kills() {
             }
             prune();
         }
-        wait_until(READY, "ten pruned versions", || prune() >= 10);
+        wait_until(READY, "half of the versions pruned", || {
+            prune() >= publishes / 2
+        });
         drop(over);
         readers.into_iter().map(|own| own.join().unwrap()).sum()
     });

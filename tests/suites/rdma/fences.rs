@@ -124,7 +124,10 @@ fn mutable_rows_that_arrive_after_the_lease_do_not_count() {
     // A seal does not wait until the node has fetched the new map, but a pull does.
     let published = rig.fill(small("sealed"), 100, true);
     assert_eq!(published.pull(&[2]), values(&[2], 4));
-    let client = rig.client(PathChoice::Rdma);
+    // The pull is retried until its deadline, which must outlast the lease.
+    let mut config = rig.config("admin", PathChoice::Rdma);
+    config.deadline = PATIENCE / 2;
+    let client = Client::connect(config).expect("a client");
     let [table, sealed] = ["t", "sealed"].map(|name| Rows::open(&client, name));
     let pulled = pull_across(&mut rig, &table, |rig| {
         rig.stop_catalogue();

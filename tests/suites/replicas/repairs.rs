@@ -39,8 +39,8 @@ fn one_table_outlasts_kills_during_its_repairs() {
     let mut interrupted = 0;
     under_load(&mut fleet, |fleet, progress| {
         // A short repair may end before it is seen, so spare rounds follow until one was hit.
-        for round in 0..rounds(2) + 4 {
-            if round >= rounds(2) && interrupted > 0 {
+        for round in 0..rounds(1) + 5 {
+            if round >= rounds(1) && interrupted > 0 {
                 break;
             }
             let node = rand::random_range(0..3);

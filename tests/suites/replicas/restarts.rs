@@ -73,10 +73,13 @@ fn all_processes_are_upgraded_one_by_one_under_load() {
 fn a_rolling_restart_copies_nothing_whole_and_leaves_the_primaries_even() {
     let mut fleet = Fleet::start(&[64; 4]);
     create(&fleet, "t", "--replicas 3");
-    let rows = "--kind dense --rows 60000 --dtype f32 --dim 256 --init zeros --deadline 2m";
-    fleet.ok(&format!("table create big {rows} --shards 16 --replicas 3"));
+    let rows: u64 = short_or_soak(15_000, 60_000);
+    let kind = "--kind dense --dtype f32 --dim 256 --init zeros --deadline 2m";
+    fleet.ok(&format!(
+        "table create big {kind} --rows {rows} --shards 16 --replicas 3"
+    ));
     let big = Rows::open(&fleet.client(), "big");
-    let keys = Vec::from_iter((0..60_000).step_by(97));
+    let keys = Vec::from_iter((0..rows).step_by(short_or_soak(23, 97)));
     let total = |fleet: &Fleet, name| http::total(&fleet.metrics(), name);
     under_load(&mut fleet, |fleet, progress| {
         for node in 0..short_or_soak(2, 4) {
@@ -109,7 +112,7 @@ fn a_rolling_restart_copies_nothing_whole_and_leaves_the_primaries_even() {
     });
     assert_eq!(total(&fleet, "mneme_copies_made_whole_total"), 0.0);
     assert!(total(&fleet, "mneme_copies_caught_up_total") >= 2.0 * 18.0);
-    assert!(fleet.node(0)["used_bytes"].as_u64() >= Some(48 << 20));
+    assert!(fleet.node(0)["used_bytes"].as_u64() >= Some((48 << 20) * rows / 60_000));
     wait_until(SOON, "even primaries", || {
         let mut led = [0; 4];
         for table in ["t", "big"].map(|name| fleet.client().table(name).unwrap()) {
