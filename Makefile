@@ -19,7 +19,7 @@ WITH_C := $(BINARY) $(if $(filter dev,$(PROFILE)),,-p mneme-c --lib)
 DEMO_TABLE := .demo/model.safetensors
 DEMO_TENSOR := embeddings.word_embeddings.weight
 
-.PHONY: help demo build wheel dist release docs debug test test-all test-released test-build test-deploy test-hosts test-workspace test-python test-torch test-redis test-engines test-serving test-trainers test-bulk test-guests test-doc test-simulation test-loom test-address test-miri vm bench bench-counts lint fuzz sim sim-cluster sim-planted soak soak-upgrade soak-faults soak-s3
+.PHONY: help demo build wheel dist release docs debug test test-all test-released test-build test-deploy test-hosts test-workspace test-long test-python test-torch test-redis test-engines test-serving test-trainers test-bulk test-guests test-doc test-simulation test-loom test-address test-miri vm bench bench-counts lint fuzz sim sim-cluster sim-planted soak soak-upgrade soak-faults soak-s3
 
 help: ## List the targets.
 	@sed -nE 's/^([a-z-]+):[^#]*## (.*)/\1 \2/p' Makefile | while read -r name what; do printf '%-14s %s\n' "$$name" "$$what"; done
@@ -61,13 +61,13 @@ docs: ## Build the documentation site into target/docs/site (installs mdbook the
 
 # `make test SKIP=test-c` leaves parts out.
 parts = $(foreach part,$(filter-out $(SKIP),$1),'make -s -o debug -o test-build $(part)')
-test: test-build ## Test the workspace, Python and C from one build. Needs neither root nor micromamba.
+test: test-build ## Test every feature and guarantee, in Rust, Python and C. Needs neither root nor micromamba.
 	@scripts/steps $(call parts,test-workspace test-python test-c)
 
 # The first parts mostly wait for leases and timeouts, so those that mostly compile run beside them.
-WAITING := test test-torch test-redis test-guests
+WAITING := test test-long test-torch test-redis test-guests
 COMPILING := test-simulation test-loom test-address test-miri test-doc
-test-all: test-build ## Also test torch, Redis clients, guests, the simulations, loom, sanitizers and doc examples.
+test-all: test-build ## Also run the long suites on failures and old releases, and test torch, Redis clients, guests, the simulations, loom, sanitizers and doc examples.
 	@scripts/steps $(call parts,$(WAITING)) --beside $(call parts,$(COMPILING))
 
 # The binary, the examples and the Python module, in the tests' profile.
@@ -80,7 +80,10 @@ test-build:
 	if $(CARGO) nextest --version >/dev/null 2>&1; then $(CARGO) nextest list $(ALL) --list-type binaries-only --message-format json >$(TARGET)/test-programs.json; fi
 
 test-workspace: test-build
-	scripts/run_tests $(TARGET)
+	scripts/run_tests short $(TARGET)
+
+test-long: test-build
+	scripts/run_tests long $(TARGET)
 
 test-python: debug
 	scripts/test_python $(TARGET)
@@ -203,7 +206,7 @@ soak: vm debug test-address soak-upgrade soak-faults soak-s3 sim-planted ## Long
 	PROPTEST_CASES=20000 $(CARGO) test --locked --release -p mneme-proto -p mneme-memory -p mneme-net -p mneme-meta -p mneme-server-core -p mneme-server -p mneme-client
 	LOOM_MAX_PREEMPTIONS=5 RUSTFLAGS="--cfg loom -A dead_code -A unused" $(CARGO) test --locked --release -p mneme-memory --lib --target-dir $(TARGET)/loom
 	$(MAKE) test-released
-	for round in {1..20}; do MNEME_SOAK=1 $(MAKE) test-workspace || exit 1; done
+	for round in {1..20}; do MNEME_SOAK=1 $(MAKE) test-workspace test-long || exit 1; done
 	MNEME_FRAMES=2000 scripts/test_python $(TARGET) python/tests/test_columns.py
 	MNEME_SOAK=1 scripts/test_python $(TARGET) python/tests/test_{caches,processes,retention}.py
 	MNEME_CACHE_SEEDS=10000 $(CARGO) test --locked -p mneme-tests --test suites caches::
