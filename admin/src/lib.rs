@@ -23,6 +23,7 @@
 //! * [`snapshots`] takes, restores and deletes snapshots, and writes the delta between two.
 //! * [`backup`] writes and reads backups of the catalogue.
 //! * [`reports`] describes the cluster, its tables and the place of a row. [`text`] formats them.
+//!   Both come from `mneme_reports`.
 //! * `bulk`, which is private, has the sources, the sinks and the copy loop that move rows.
 //!   `version`, also private, is the one loader of sealed versions.
 //!

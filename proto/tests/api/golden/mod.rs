@@ -1,7 +1,7 @@
 //! Tests the current encodings, and feeds the decoders invalid bytes.
 //!
 //! `proto/golden` pins a released version of the wire byte by byte: a difference is a change of the
-//! wire. `src/released.rs` says what such a change needs.
+//! wire. `src/released/mod.rs` says what such a change needs.
 
 mod version_5;
 
