@@ -1,7 +1,7 @@
 //! Versions of what crosses a wire or a disk. A mismatch is an explicit error, never a guess.
 
-/// Version of frames and control messages. Once a release speaks it, raise it before a change: see
-/// [`released`](crate::released).
+/// Version of frames and control messages. Release 0.6.0 speaks it, so raise it before a change:
+/// see [`released`](crate::released).
 pub const WIRE_VERSION: u16 = 6;
 
 /// The oldest version that clients may still speak: [`wire1`](crate::wire1).
@@ -13,7 +13,7 @@ pub const ALPN: &[u8] = b"mneme/6";
 /// Version of a region's header page and slab layout.
 pub const LAYOUT_VERSION: u32 = 1;
 
-/// Version of the catalogue's log entries and snapshots. Once a release writes it, raise it
+/// Version of the catalogue's log entries and snapshots. Release 0.6.0 writes it, so raise it
 /// before a change: see `meta/src/log_store/format.rs`.
 pub const CATALOGUE_VERSION: u32 = 7;
 
@@ -38,10 +38,11 @@ pub const CLUSTER_VERSION_SECOND: u32 = 2;
 #[doc(hidden)]
 pub const CLUSTER_VERSION_THIRD: u32 = 3;
 
-/// The fourth cluster version: wire 6, catalogue 7, and all else that is newer than release 0.5.0.
+/// The fourth cluster version: wire 6, catalogue 7, and all else that release 0.6.0 has added.
 #[doc(hidden)]
 pub const CLUSTER_VERSION_FOURTH: u32 = 4;
 
-/// The cluster versions that this release speaks.
+/// The cluster versions that this release speaks. The last one is released, so the next new format
+/// adds version 5.
 pub const CLUSTER_VERSIONS: std::ops::RangeInclusive<u32> =
     CLUSTER_VERSION_FIRST..=CLUSTER_VERSION_FOURTH;

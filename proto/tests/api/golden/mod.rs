@@ -4,6 +4,7 @@
 //! wire. `src/released/mod.rs` says what such a change needs.
 
 mod version_5;
+mod version_6;
 
 use std::fmt::Debug;
 use std::ops::RangeInclusive;
@@ -37,7 +38,7 @@ fn golden_path(name: &str, version: u16) -> PathBuf {
 }
 
 /// The newest version of the wire that a release speaks. A later one has no golden files yet.
-const WIRE_VERSION_RELEASED: u16 = 5;
+const WIRE_VERSION_RELEASED: u16 = 6;
 
 /// The released versions whose messages have the same bytes as today's.
 const UNTRANSLATED: RangeInclusive<u16> = wire3::VERSION..=WIRE_VERSION_RELEASED;

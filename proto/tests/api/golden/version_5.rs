@@ -32,7 +32,7 @@ const FILE: FileId = FileId {
 };
 
 /// Encodes a message, and checks that it decodes to the same.
-fn archive<T: Message + PartialEq + Debug>(message: &T) -> Vec<u8> {
+pub(super) fn archive<T: Message + PartialEq + Debug>(message: &T) -> Vec<u8> {
     let bytes = codec::encode(message).to_vec();
     assert_eq!(&codec::decode::<T>(&bytes).unwrap(), message);
     bytes
