@@ -19,6 +19,11 @@ one with quantized tables, tables on disk and backups. FOLDER then holds
   returned.json   the same for USE_RETURNED_NODE, after the loss of node-2
   parts.tar.gz    a snapshot whose manifest is in parts
   parts.json      what the commands in RESTORE_PARTS answered in a new cluster
+  shipping.tar.gz a node with bundles, merged and erased versions, and rows with `step=catch_up`
+  shipped.tar.gz  its snapshots, backups and exports
+  shipping.json   what the commands in USE_SHIPPING answered over these files
+  shipped.json    what the commands in RESTORE_SHIPPED answered in a new cluster
+  labels.json     the same for REBUILD_SHIPPED
   names.json      all options, metrics with their labels, and HTTP routes
   values.yaml     the values of this checkout's Helm chart
 """
@@ -281,8 +286,120 @@ RESTORE_PARTS = [
     "pull last --keys 0,8 --bits",
 ]
 
+CATCHING_UP = {"momentum": "sgd --opt momentum=0.5", "adam": "adam", "adamw": "adamw"}
+
+# The renewal of the log moves these rows into checkpoints.
+MAKE_BEFORE_RENEWAL = [
+    *[
+        f"table create {name} {HASHED} --optimizer {rule} --opt step=catch_up --opt lr=0.25"
+        for name, rule in CATCHING_UP.items()
+    ],
+    *[
+        f"push {name} --mode gradient --keys 1,2 --values [[1,2],[3,4]] --step 1"
+        for name in CATCHING_UP
+    ],
+]
+
+MAKE_SHIPPING = [
+    "cluster set --even-primaries false",
+    # A full snapshot and an incremental one. Key 1 misses all steps after the first.
+    "snapshot create momentum adam adamw --to ./steps --name first",
+    *[f"push {name} --mode gradient --keys 2 --values [[5,6]] --step 3" for name in CATCHING_UP],
+    "snapshot create momentum adam adamw --to ./steps --name second --since first",
+    # Version 1 is dropped, 3 reuses a table of 2, and 4 is mutable.
+    "bundle publish ranker --from ./steps@first --table adam --number 1",
+    "bundle drop ranker@1",
+    "bundle publish ranker --from ./steps@first --table adam --table momentum --number 2"
+    " --note early --label live",
+    "bundle publish ranker --from ./steps@second --table adam --reuse momentum --number 3"
+    " --cast f16 --note late --label live",
+    "bundle publish ranker --from ./steps@second --mutable --number 4 --label canary",
+    "bundle grant ranker ann read",
+    # Named columns and signed keys. One merge is published, and another one is staged.
+    "import prices prices.csv --create --seal --shards 2",
+    "table set prices --protect=drop",
+    "import prices changes.csv --seal --merge --delete-keys gone.txt",
+    "import prices later.csv --seal --merge --no-publish",
+    "export prices prices.safetensors",
+    "export prices prices.parquet",
+    # Both versions of `erased` have the key, and so do the bundle's tables.
+    "import erased prices.csv --create --seal --shards 2",
+    "import erased changes.csv --seal --merge",
+    "table erase erased ranker:momentum --keys 2",
+    # An open version would fail the erasure, so it comes afterwards.
+    "bundle begin ranker --number 5 --note open --writer bob",
+    "import ranker.5.adam prices.csv --create --seal --shards 1",
+    # Its rows keep the values that the first learning rate gave them.
+    "table create filled --kind dense --rows 4 --dtype f32 --dim 2 --shards 1 --optimizer ftrl"
+    " --init normal:0:1",
+    "table set filled --opt lr=0.5",
+    "cache create cold --bytes 4MiB --disk-bytes 8MiB --shards 1",
+    "catalogue backup catalogue.backup",
+    "snapshot create --all --to ./backups --name nightly",
+]
+
+READ_SHIPPED = [
+    "cluster show",
+    "bundle list",
+    *[f"pull ranker.{name} --keys 1,2 --bits" for name in ("2.adam", "2.momentum", "3.adam")],
+    *[f"pull {name} --keys 1,2 --state --bits" for name in ("ranker.4.adam", *CATCHING_UP)],
+    *[f"pull {name} --keys=-4,1,2,3,5" for name in ("prices", "erased")],
+    "pull filled --keys 0,3 --state --bits",
+    *[f"table describe {name}" for name in ("prices", "erased")],
+    # Each row makes up for the steps that it has missed.
+    *[
+        f"push {name} --mode gradient --keys 1,2 --values [[1,1],[1,1]] --step 6"
+        for name in CATCHING_UP
+    ],
+    *[f"pull {name} --keys 1,2 --state --bits" for name in CATCHING_UP],
+    "bundle rollback ranker",
+]
+
+# These must be refused.
+KEPT_SHIPPING = [
+    "table drop prices",
+    "table drop ranker.2.momentum",
+    "table rollback erased",
+    "bundle begin ranker --number 1 --replace-open",
+]
+
+USE_SHIPPING = [
+    "bundle describe ranker",
+    *[f"table describe {name}" for name in CATCHING_UP],
+    *READ_SHIPPED,
+    *KEPT_SHIPPING,
+    "cache describe cold",
+    "bundle commit ranker@5 --force",
+    "pull ranker.5.adam --keys 1",
+    "table publish prices",
+    "pull prices --keys=-4,1,2,3,5",
+    "table rollback prices",
+    "pull prices --keys=-4,1,2,3,5",
+]
+
+RESTORE_SHIPPED = [
+    "snapshot restore ./backups --all",
+    *READ_SHIPPED,
+    "snapshot list ./steps",
+    "snapshot restore ./steps@second --table momentum --as default/resumed",
+    "pull resumed --keys 1,2 --state --bits",
+    *[f"import {kind} prices.{kind} --create --seal" for kind in ("safetensors", "parquet")],
+    *[f"table describe {kind}" for kind in ("safetensors", "parquet")],
+]
+
+REBUILD_SHIPPED = ["catalogue rebuild --from catalogue.backup", "cluster show", "bundle list"]
+
+SHIPPED_FILES = {
+    "prices.csv": "id,x,y\n-4,4,4\n1,1,1\n2,2,2\n",
+    "changes.csv": "id,x,y\n2,5,5\n3,3,3\n",
+    "later.csv": "id,x,y\n5,6,7\n",
+    "gone.txt": "1\n",
+}
+
 # The kinds of records in a write-ahead log.
 ENTRY, BEGIN, CHANGE_ROWS, END = range(4)
+# The journal of the record that begins a renewed log.
+NO_JOURNAL = 0
 
 ONE_POOL = ["--memory", "dram:256MiB"]
 WAIT_S = 120
@@ -404,10 +521,10 @@ class Cluster:
         print(f"{done.returncode} {command}  {done.stderr.strip()}", flush=True)
         return {"command": command, "code": done.returncode, "printed": printed}
 
-    def make(self, commands: list) -> None:
+    def make(self, commands: list, within: str = "files") -> None:
         """Runs commands that must succeed."""
         for command in commands:
-            assert self.run(command)["code"] == 0, command
+            assert self.run(command, within)["code"] == 0, command
 
     @contextlib.contextmanager
     def serving(self, line: str) -> Iterator[tuple[subprocess.Popen, str]]:
@@ -418,6 +535,19 @@ class Cluster:
                 yield process, json.loads(process.stdout.readline())["listen"]
             finally:
                 process.kill()
+
+    @contextlib.contextmanager
+    def serving_apart(self) -> Iterator[Callable[..., contextlib.AbstractContextManager]]:
+        """Runs the catalogue of an ended `mneme dev`, and gives a function that runs a node."""
+        with self.serving("meta --id 1 --data catalogue --cert certs/catalogue") as (_, address):
+            config = f'catalogue = ["{address}"]\nidentity = "certs/client"\ndeadline = "60s"\n'
+            (self.data / "client.toml").write_text(config)
+
+            def node(name: str, more: str = "") -> contextlib.AbstractContextManager:
+                own = f"--data nodes/{name} --cert certs/{name} --domain {name} {more}"
+                return self.serving(f"server --catalogue {address} {own} {' '.join(ONE_POOL)}")
+
+            yield node
 
     def remove_certificates(self) -> None:
         for left in ("certs", "client.toml", "lock"):
@@ -493,7 +623,7 @@ def log_records(node: pathlib.Path) -> Iterator[LogRecord]:
             at = group + 32
             while of_log == log and at < group + 32 + group_bytes:
                 journal, index, kind, size = struct.unpack_from("<QQ7xBQ", segment, at)
-                if index > checkpointed.get(journal, 0):
+                if index > checkpointed.get(journal, -1):
                     yield LogRecord(journal, kind, segment[at + 32 : at + 32 + size])
                 at += 32 + size
 
@@ -512,13 +642,7 @@ def interrupt_catch_up(mneme: str, folder: pathlib.Path) -> pathlib.Path:
     npy(folder / "files/twos.npy", "f4", (16384, 16), [2] * (16384 * 16))
     with Cluster(mneme, folder, "catch_up", ["--nodes", "2", *ONE_POOL]) as cluster:
         pass  # It cannot stop one node, so separate processes take its files over.
-    with cluster.serving("meta --id 1 --data catalogue --cert certs/catalogue") as (_, address):
-        config = f'catalogue = ["{address}"]\nidentity = "certs/client"\ndeadline = "60s"\n'
-        (cluster.data / "client.toml").write_text(config)
-
-        def node(name: str) -> contextlib.AbstractContextManager:
-            own = f"--data nodes/{name} --cert certs/{name} --domain {name}"
-            return cluster.serving(f"server --catalogue {address} {own} {' '.join(ONE_POOL)}")
+    with cluster.serving_apart() as node:
 
         def is_midway() -> bool:
             moves = cluster.run("cluster show")["printed"]["moves"]
@@ -582,6 +706,78 @@ def record_parts(mneme: str, folder: pathlib.Path, target: pathlib.Path) -> None
     assert all(answer["code"] == 0 for answer in answers)
 
 
+def tags_of_records(node: pathlib.Path) -> set[int]:
+    """The tags in a node's records of its tables."""
+    tags = set()
+    for path in node.glob("tables/*/table"):
+        _, _, section = path.read_bytes().partition(b"\xffmnemetg")
+        at = 1
+        for _ in range(section[0] if section else 0):
+            tag, _, size = section[at : at + 3]
+            assert max(tag, size) < 128, "a number takes more than one byte"
+            tags.add(tag)
+            at += 3 + size
+    return tags
+
+
+def check_shipping_formats(data: pathlib.Path, files: pathlib.Path) -> None:
+    """Checks that the cluster with the bundle has the formats of cluster version 4."""
+    node = data / "nodes/node-1"
+    journals = {found.journal for found in log_records(node)}
+    assert NO_JOURNAL in journals and (node / "wal/renewed").exists(), "the log is not renewed"
+    assert len(journals) > len(CATCHING_UP), "the last pushes are not in the log"
+    lacking = {14, 15, 16, 17, 19, 22, 25} - tags_of_records(node)
+    assert not lacking, f"no node record has the tags {lacking}"
+    # The format, and then a command that names the bundle.
+    catalogue = (data / "catalogue/catalogue.redb").read_bytes()
+    assert re.search(rb"(?s)\x07\0\0\0.{1,80}\x07default\x06ranker", catalogue), "no record 7"
+    backup = json.loads((files / "catalogue.backup").read_text().partition("\n")[2])
+    assert backup["keeps_primaries"] and backup["bundles"][0]["labels"], "no tags 21 and 24"
+    steps = json.loads((files / "steps/second.snapshot").read_text())["snapshot"]
+    assert steps["chain"]["length"] == 2, "the manifest has no chain"
+    assert str(-0.5 * 2**20) in json.dumps(steps), "the manifest has no step=catch_up"
+    tables = json.loads((files / "backups/nightly.snapshot").read_text())["snapshot"]["tables"]
+    for field in "protected_from_drop", "signed_keys", "columns":
+        assert any(table.get(field) for table in tables), f"the manifest has no {field}"
+    for export in "prices.safetensors", "prices.parquet":
+        assert b"mneme.table" in (files / export).read_bytes(), f"{export} describes no table"
+
+
+def make_shipping(mneme: str, folder: pathlib.Path, size: list) -> pathlib.Path:
+    """Makes the directory of a `mneme dev` that was killed after MAKE_SHIPPING."""
+    (folder / "shipped").mkdir()
+    for name, text in SHIPPED_FILES.items():
+        (folder / "shipped" / name).write_text(text)
+    with Cluster(mneme, folder, "shipping", size) as cluster:
+        pass  # It has no --scrub-interval, so separate processes take its files over.
+    with cluster.serving_apart() as node, node("node-1", "--scrub-interval 1s"):
+        cluster.make(MAKE_BEFORE_RENEWAL)
+        pushed = time.time()
+        mark = cluster.data / "nodes/node-1/wal/renewed"
+        wait_until("a renewal of the log", lambda: mark.stat().st_mtime > pushed)
+    with Cluster(mneme, folder, "shipping", size) as cluster:
+        cluster.make(MAKE_SHIPPING, within="shipped")
+    cluster.remove_certificates()
+    return cluster.data
+
+
+def record_shipping(mneme: str, folder: pathlib.Path, target: pathlib.Path) -> None:
+    (folder / "cold").mkdir()
+    size = [*ONE_POOL, "--cache-dir", str(folder / "cold")]
+    check_shipping_formats(make_shipping(mneme, folder, size), folder / "shipped")
+    for name in "shipping", "shipped":
+        pack(target / f"{name}.tar.gz", folder, name)
+    for data, name, commands in (
+        ("shipping", "shipping", USE_SHIPPING),
+        ("from_shipped", "shipped", RESTORE_SHIPPED),
+        ("from_backup", "labels", REBUILD_SHIPPED),
+    ):
+        with Cluster(mneme, folder, data, size) as cluster:
+            answers = record(target / f"{name}.json", cluster, commands, within="shipped")
+        for answer in answers:
+            assert (answer["code"] != 0) == (answer["command"] in KEPT_SHIPPING), answer
+
+
 def main() -> None:
     mneme, target = str(pathlib.Path(sys.argv[1]).resolve()), pathlib.Path(sys.argv[2])
     target.mkdir(parents=True, exist_ok=True)
@@ -620,6 +816,7 @@ def main() -> None:
                 record(target / f"{name}.json", cluster, commands)
         record_catch_up(mneme, folder, target)
         record_parts(mneme, folder, target)
+        record_shipping(mneme, folder, target)
     names = {"options": options(mneme), "metrics": metrics, "routes": ROUTES}
     names["shared_metrics"] = shared_metrics
     shutil.copy(pathlib.Path(__file__).parents[1] / "deploy/helm/values.yaml", target)

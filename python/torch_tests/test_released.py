@@ -1,4 +1,4 @@
-"""Checkpoints that releases wrote load, and training goes on from them as it did then.
+"""Checkpoints and bundles that releases wrote load, and their models go on as they did then.
 
 As a program it records them: python test_released.py released/VERSION
 """
@@ -19,6 +19,8 @@ from torch.testing import assert_close
 RELEASED = pathlib.Path(__file__).parent / "released"
 IDS = torch.tensor([[1, 2], [2, 3], [0, 5]])
 WORDS = np.array([["ann", "bob"], ["bob", "zoë"], ["ann", "ann"]])
+# The tables of the recorded bundle, with their names within its version.
+BUNDLED = {f"recorded.1.{name}": name for name in ("users", "weights.safetensors")}
 
 
 class Training:
@@ -86,6 +88,29 @@ class AttachedTraining:
             return [weight[torch.arange(len(weight))] for weight in self.model.parameters()]
 
 
+class Ranker(nn.Module):
+    """Do not change it: the recorded bundles are of this model."""
+
+    def __init__(self):
+        super().__init__()
+        self.users = nn.Embedding(6, 2, padding_idx=0)
+        self.head = nn.Linear(2, 1)
+        self.register_buffer("scale", torch.rand(2) + 1, persistent=False)
+
+    def forward(self, ids):
+        return self.head(self.users(ids) * self.scale)
+
+
+def record_bundle(client, folder):
+    """Records the tables of a version, one of which holds the dense weights."""
+    model = Ranker()
+    mneme.torch.attach(model, client, "bundled", shards=1)
+    mneme.torch.publish_bundle(model, "recorded", number=1)
+    client.snapshots(folder.absolute() / "tables").create(list(BUNDLED))
+    with torch.no_grad():
+        torch.save(model(IDS), folder / "answers.pt")
+
+
 def record(training, folder):
     saved = training.train(3)
     mneme.torch.save(training.model, folder, training.state)
@@ -99,12 +124,12 @@ def check(training, folder):
     assert_close(training.train(2), later, atol=1e-6, rtol=0)
 
 
-@pytest.mark.parametrize("version", ["0.3.0", "0.4.0", "0.5.0"])
+@pytest.mark.parametrize("version", ["0.3.0", "0.4.0", "0.5.0", "0.6.0"])
 def test_training_goes_on_from_a_checkpoint_of(cluster, version):
     check(Training(cluster, f"of-{version}"), RELEASED / version)
 
 
-@pytest.mark.parametrize("version", ["0.5.0"])
+@pytest.mark.parametrize("version", ["0.5.0", "0.6.0"])
 def test_an_attached_model_goes_on_from_a_checkpoint_of(cluster, version):
     folder = RELEASED / version / "attached"
     # The embeddings are only in the snapshot.
@@ -112,7 +137,17 @@ def test_an_attached_model_goes_on_from_a_checkpoint_of(cluster, version):
     check(AttachedTraining(cluster, f"attached-{version}"), folder)
 
 
+@pytest.mark.parametrize("version", ["0.6.0"])
+def test_a_model_is_served_from_a_bundle_of(cluster, version):
+    folder = RELEASED / version / "bundle"
+    name = f"of-{version.replace('.', '-')}"
+    cluster.publish_bundle(name, folder / "tables", number=1, rename=BUNDLED)
+    served = mneme.torch.serve(Ranker, cluster, f"{name}@1")
+    assert_close(served(IDS), torch.load(folder / "answers.pt"), atol=1e-6, rtol=0)
+
+
 if __name__ == "__main__":
     with mneme.dev() as client:
         record(Training(client, "recorded"), pathlib.Path(sys.argv[1]))
         record(AttachedTraining(client, "attached"), pathlib.Path(sys.argv[1], "attached"))
+        record_bundle(client, pathlib.Path(sys.argv[1], "bundle"))

@@ -4,7 +4,7 @@
 //! files of a cluster, and what commands answered over them. The same commands must answer the same
 //! over the same files. Names may be added; none may go, or change its type.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -22,11 +22,12 @@ use serde_json::Value;
 use tempfile::TempDir;
 use zerocopy::IntoBytes;
 
-const NEWEST: &str = "0.5.0";
+const NEWEST: &str = "0.6.0";
 
 /// Keys whose values differ from run to run: only their types are compared.
-const VARYING: [&str; 25] = [
+const VARYING: [&str; 29] = [
     "address",
+    "age_s",
     "bytes_per_s",
     "calls",
     "certificate_expires",
@@ -41,6 +42,8 @@ const VARYING: [&str; 25] = [
     "p50_us",
     "p99_us",
     "predicted_us",
+    "pull_idle_s",
+    "push_idle_s",
     "recovering_shards",
     "region",
     "release",
@@ -50,6 +53,7 @@ const VARYING: [&str; 25] = [
     "silent_ms",
     "staged_age_s",
     "used_bytes",
+    "version_age_s",
     "why",
 ];
 
@@ -64,6 +68,9 @@ const SHARED: [&str; 5] = [
     "catch_up.json",
     "returned.json",
 ];
+
+/// The records of new clusters, whose own id and table ids are random.
+const NEW_CLUSTERS: [&str; 3] = ["rebuilt.json", "shipped.json", "labels.json"];
 
 /// Further keys that vary in the `SHARED` records. Any copy may be the primary after a restart,
 /// and a tenant's usage arrives with heartbeats.
@@ -115,7 +122,8 @@ fn differences(at: &str, then: &Value, now: &Value, found: &mut Vec<String>) {
         && VARYING_IF_SHARED.iter().any(|end| at.ends_with(end));
     // A later release speaks later cluster versions.
     let is_version = key == "finalizable_version" || at.ends_with(".processes.max");
-    let is_new_cluster = at.starts_with("rebuilt.json") && key == "cluster";
+    let is_new_cluster = NEW_CLUSTERS.iter().any(|record| at.starts_with(record))
+        && ["cluster", "id"].contains(&key);
     // A new table is placed by free memory, and a heartbeat may not have told of the last drop yet.
     let is_new_place = at.contains(": table create ") && at.ends_with(".placement.node");
     let varies = VARYING.contains(&key)
@@ -125,7 +133,8 @@ fn differences(at: &str, then: &Value, now: &Value, found: &mut Vec<String>) {
         || of_demo
         || of_shared;
     // The same rows may take less memory than they did.
-    let is_memory = MEMORY.contains(&key) && (at.contains(": table ") || at.contains(": status"));
+    let commands = [": table ", ": status", ": bundle describe "];
+    let is_memory = MEMORY.contains(&key) && commands.iter().any(|own| at.contains(own));
     match (then, now) {
         (Value::Object(then), Value::Object(now)) => {
             for (key, value) in then {
@@ -170,8 +179,9 @@ fn ask_again_in(files: &TempDir, version: &str, record: &str, dev: &Fleet) -> Ve
     let answers = recorded(version, record);
     for answer in answers.as_array().expect("a list") {
         let command = answer["command"].as_str().expect("a text");
-        // The demo is slow and reads no recorded table. Its newest answer has all earlier names.
-        if command.starts_with("demo ") && short_or_soak(version != NEWEST, false) {
+        // These take seconds and check no recorded row. Their newest answers have all earlier names.
+        let is_slow = command.starts_with("demo ") || command.starts_with("bench ");
+        if is_slow && short_or_soak(version != NEWEST, false) {
             continue;
         }
         let words: Vec<&str> = command.split(' ').chain(["--json"]).collect();
@@ -207,24 +217,27 @@ fn missing_metrics(recorded: &Value, text: &str) -> Vec<String> {
     missing
 }
 
-fn missing_options(names: &Value) -> Vec<String> {
+#[test]
+fn options_of_releases_exist() {
+    let mut commands = BTreeMap::<String, BTreeSet<String>>::new();
+    for version in ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"] {
+        let options = recorded(version, "names.json")["options"].take();
+        let options: BTreeMap<String, Vec<String>> = serde_json::from_value(options).unwrap();
+        for (command, options) in options {
+            commands.entry(command).or_default().extend(options);
+        }
+    }
+    assert!(commands["table create"].contains("--dim"));
     let mut missing = Vec::new();
-    for (command, options) in names["options"].as_object().expect("commands") {
+    for (command, mut options) in commands {
         let words = command.split_whitespace().chain(["--help"]);
         let help = Mneme::new().run(&words.collect::<Vec<_>>()).stdout;
-        let there = |option: &&Value| {
-            let option = option.as_str().expect("a text");
-            help.split(|c: char| !c.is_alphanumeric() && c != '-')
-                .any(|word| word == option)
-        };
-        let options = options.as_array().expect("a list").iter();
-        missing.extend(
-            options
-                .filter(|o| !there(o))
-                .map(|o| format!("{command} {o}")),
-        );
+        for word in help.split(|c: char| !c.is_alphanumeric() && c != '-') {
+            options.remove(word);
+        }
+        missing.extend(options.iter().map(|option| format!("{command} {option}")));
     }
-    missing
+    assert!(missing.is_empty(), "{missing:#?}");
 }
 
 fn check_release(version: &str) {
@@ -251,7 +264,6 @@ fn check_release(version: &str) {
             (!missing.iter().any(is_late)).then_some(missing)
         });
     found.extend(metrics);
-    found.extend(missing_options(&names));
     assert!(found.is_empty(), "{found:#?}");
 }
 
@@ -281,46 +293,86 @@ fn version_0_5_0() {
     check_release("0.5.0");
 }
 
+#[test]
+fn version_0_6_0() {
+    check_release("0.6.0");
+}
+
+/// Starts a node that can hold a cache on disk, and asks the commands of a record about bundles.
+fn ask_about_bundles(data: TempDir, record: &str) {
+    let files = unpack("0.6.0", "shipped");
+    let cache_dir = files.path().to_str().unwrap();
+    let dev = Dev::over(data, &["--memory", "dram:256MiB", "--cache-dir", cache_dir]);
+    let found = ask_again_in(&files, "0.6.0", record, &dev);
+    assert!(found.is_empty(), "{found:#?}");
+}
+
+/// I-1: the recorded node was killed with rows of `step=catch_up` in checkpoints and in a renewed
+/// log. Its tables have all options of cluster version 4.
+#[test]
+fn bundles_and_merged_and_erased_versions_of_version_0_6_0_open() {
+    ask_about_bundles(unpack("0.6.0", "shipping"), "shipping.json");
+}
+
+/// A snapshot of all tables, a chain of snapshots, exports, and a backup of the catalogue alone.
+#[test]
+fn backups_with_bundles_of_version_0_6_0_fill_a_new_cluster() {
+    for record in ["shipped.json", "labels.json"] {
+        ask_about_bundles(TempDir::new().unwrap(), record);
+    }
+}
+
+/// The releases that have catch-ups and manifests in parts. Both write the same formats.
+fn with_catch_ups() -> &'static [&'static str] {
+    short_or_soak(&["0.5.0"][..], &["0.5.0", "0.6.0"])
+}
+
 /// I-1: the recorded nodes were killed while node-1 caught up. Their files also have tagged fields,
 /// ended sessions, and entries that are older than their table's optimizer.
 #[test]
-fn a_cluster_of_version_0_5_0_repairs_the_copy_whose_catch_up_was_interrupted() {
-    let dev = Dev::over(unpack("0.5.0", "catch_up"), &["--memory", "dram:256MiB"]);
-    dev.ok("cluster set --copy-bandwidth 64MiB");
-    dev.ok("cluster wait");
-    let found = ask_again("0.5.0", "catch_up.json", &dev);
-    assert!(found.is_empty(), "{found:#?}");
+fn clusters_of_releases_repair_the_copy_whose_catch_up_was_interrupted() {
+    for version in with_catch_ups() {
+        let dev = Dev::over(unpack(version, "catch_up"), &["--memory", "dram:256MiB"]);
+        dev.ok("cluster set --copy-bandwidth 64MiB");
+        dev.ok("cluster wait");
+        let found = ask_again(version, "catch_up.json", &dev);
+        assert!(found.is_empty(), "{version}: {found:#?}");
+    }
 }
 
 /// I-1: without node-2, all rows come from the log of node-1. It has one finished catch-up, and the
 /// first rows of another.
 #[test]
-fn a_catch_up_of_version_0_5_0_counts_whole_or_not_at_all() {
-    let data = unpack("0.5.0", "catch_up");
-    std::fs::remove_dir_all(data.path().join("nodes/node-2")).expect("it was recorded");
-    let dev = Dev::over(data, &["--memory", "dram:256MiB"]);
-    mneme_tests::wait_until(mneme_tests::limits::SOON, "node-2 to be dead", || {
-        dev.mneme().run("node remove node-2").code == 0
-    });
-    let found = ask_again("0.5.0", "returned.json", &dev);
-    assert!(found.is_empty(), "{found:#?}");
+fn a_catch_up_of_a_release_counts_whole_or_not_at_all() {
+    for version in with_catch_ups() {
+        let data = unpack(version, "catch_up");
+        std::fs::remove_dir_all(data.path().join("nodes/node-2")).expect("it was recorded");
+        let dev = Dev::over(data, &["--memory", "dram:256MiB"]);
+        mneme_tests::wait_until(mneme_tests::limits::SOON, "node-2 to be dead", || {
+            dev.mneme().run("node remove node-2").code == 0
+        });
+        let found = ask_again(version, "returned.json", &dev);
+        assert!(found.is_empty(), "{version}: {found:#?}");
+    }
 }
 
 /// The restored tables are in the first and the last part.
 #[test]
-fn a_manifest_in_parts_of_version_0_5_0_is_restored() {
-    let place = unpack("0.5.0", "parts");
-    let manifest = std::fs::read(place.path().join("large.snapshot")).expect("it was recorded");
-    assert!(manifest.starts_with(br#"{"format":3,"#));
-    let dev = Dev::start_with(&["--memory", "dram:256MiB"]);
-    let found = ask_again_in(&place, "0.5.0", "parts.json", &dev);
-    assert!(found.is_empty(), "{found:#?}");
+fn manifests_in_parts_of_releases_are_restored() {
+    for version in with_catch_ups() {
+        let place = unpack(version, "parts");
+        let manifest = std::fs::read(place.path().join("large.snapshot")).expect("it was recorded");
+        assert!(manifest.starts_with(br#"{"format":3,"#));
+        let dev = Dev::start_with(&["--memory", "dram:256MiB"]);
+        let found = ask_again_in(&place, version, "parts.json", &dev);
+        assert!(found.is_empty(), "{version}: {found:#?}");
+    }
 }
 
 /// I-1: replicas, tenants, retention, a cache, a replaced table, a chain of snapshots and a delta.
 #[test]
 fn shared_clusters_of_releases() {
-    for version in ["0.3.0", "0.4.0", "0.5.0"] {
+    for version in ["0.3.0", "0.4.0", "0.5.0", "0.6.0"] {
         let dev = Dev::over(unpack(version, "shared"), &["--memory", "dram:256MiB"]);
         let mut found = ask_again(version, "shared.json", &dev);
         let names = recorded(version, "names.json");
@@ -343,7 +395,7 @@ fn a_rollback_finds_mutable_rows_that_backups_hold_uncommitted() {
 
 #[test]
 fn quantized_tables_and_tables_on_disk_of_releases() {
-    for version in ["0.4.0", "0.5.0"] {
+    for version in ["0.4.0", "0.5.0", "0.6.0"] {
         let dev = Dev::over(unpack(version, "on_disk"), &["--memory", "dram:256MiB"]);
         let found = ask_again(version, "on_disk.json", &dev);
         assert!(found.is_empty(), "{version}: {found:#?}");
@@ -353,7 +405,7 @@ fn quantized_tables_and_tables_on_disk_of_releases() {
 /// A snapshot of all tables, and a backup of the catalogue alone.
 #[test]
 fn backups_of_releases_fill_a_new_cluster() {
-    for version in ["0.4.0", "0.5.0"] {
+    for version in ["0.4.0", "0.5.0", "0.6.0"] {
         for record in ["restored.json", "rebuilt.json"] {
             let dev = Dev::start_with(&["--nodes", "2", "--memory", "dram:256MiB"]);
             let found = ask_again(version, record, &dev);
@@ -446,7 +498,7 @@ fn quantized_tables_and_the_disk_tier_wait_for_cluster_version_2() {
 
 #[test]
 fn devices_of_releases() {
-    for version in ["0.2.0", "0.3.0", "0.4.0", "0.5.0"] {
+    for version in ["0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"] {
         let device = unpack(version, "device");
         let pool = format!("dax:{}", device.path().join("dax").display());
         let dev = Dev::over(unpack(version, "on_device"), &["--memory", &pool]);
@@ -472,7 +524,7 @@ fn chart_values(file: &Path) -> Vec<String> {
 #[test]
 fn chart_values_of_releases_exist() {
     let chart = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/helm");
-    let mut gone = ["0.3.0", "0.4.0", "0.5.0"]
+    let mut gone = ["0.3.0", "0.4.0", "0.5.0", "0.6.0"]
         .map(|version| chart_values(&released(version, "values.yaml")))
         .concat();
     assert!(gone.contains(&"nodes.storage.size".to_owned()));
@@ -511,7 +563,8 @@ fn configurations_of_releases_are_read() {
         cache_bytes = "1MiB"
     "#;
     let added_in_0_5_0 = "\nmax_staleness = \"1s\"";
-    for added in ["", added_until_0_3_0, added_in_0_5_0] {
+    let added_in_0_6_0 = "\nslow_after = \"100ms\"";
+    for added in ["", added_until_0_3_0, added_in_0_5_0, added_in_0_6_0] {
         std::fs::write(&config, keys.join("\n") + added).expect("writable");
         Mneme::on(&config).ok("status");
     }
