@@ -20,8 +20,8 @@ import mneme
 import numpy as np
 from rig import MEMBERS, STUCK_S, Finding, Rig, open_rig, say
 
-#: The cluster version that the upgrade leads to.
-NEW_VERSION = 4
+#: The highest cluster version of the last release.
+OLD_VERSION = 4
 
 MUTABLE = {"on-disk": "--replicas 2", "in-memory": "--replicas 3 --durability memory"}
 ROWS = 16
@@ -125,7 +125,8 @@ class Upgrade:
         for name in [*MEMBERS, "n1"]:
             self._replace(name, new)
         self._copy_between_releases()
-        if rig.run("cluster finalize", new).returncode == 0:
+        new_version = self._highest_version()
+        if rig.run("cluster finalize", new).returncode == 0 and new_version > OLD_VERSION:
             raise Finding("the upgrade was finalized beside nodes of the old release")
         for name in rig.nodes[1:]:
             self._replace(name, new)
@@ -133,11 +134,20 @@ class Upgrade:
             self._replace(name, old)
             self._replace(name, new)
         rig.binary = new
-        self._check_version(NEW_VERSION - 1)
+        self._check_version(OLD_VERSION)
         rig.until("the finalization", partial(rig.succeeds, "cluster finalize"))
-        self._check_version(NEW_VERSION)
+        self._check_version(new_version)
         self._until_served()
-        self._check_old_node_is_refused("n3")
+        if new_version > OLD_VERSION:
+            self._check_old_node_is_refused("n3")
+        else:
+            say("this build has no new cluster version, so the old release may still be a node")
+            self._replace("n3", old)
+            self._replace("n3", new)
+
+    def _highest_version(self) -> int:
+        """The highest cluster version that a running process supports."""
+        return max(own["max"] for own in self._rig.must("cluster show", self._new)["processes"])
 
     def _create_tables(self) -> None:
         for table, options in MUTABLE.items():
