@@ -169,12 +169,10 @@ bench: ## Run all benchmarks into target/bench/RESULTS.md (installs their peers)
 	$(CARGO) build --profile $(PROFILE) $(ALL) --lib --bins
 	$(BENCH)
 
-# The libraries for C and Python lie beside the binary.
-COUNTS = benches/counts.py $(if $(BEFORE),--before $(BEFORE)) $(if $(filter-out 0,$(SAVE)),--save)
-bench-counts: ## Fail if a call takes more instructions, system calls or allocations than in benches/counts.json (installs valgrind). BEFORE=binary SAVE=1.
-	@$(COUNTS) --prepare
-	$(CARGO) build --release --locked -p mneme-cli --bin mneme -p mneme-c -p mneme-python --lib
-	$(COUNTS)
+# The script builds what its cases need, after it has checked their names.
+COUNTS = benches/counts.py --build-with "$(CARGO)" $(if $(ONLY),--only "$(ONLY)") $(if $(FUNCTIONS),--functions $(FUNCTIONS))
+bench-counts: ## Fail if a call takes more instructions, system calls or allocations than in benches/counts.json (installs valgrind). ONLY=a,b FUNCTIONS=20 BEFORE=binary SAVE=1.
+	@$(COUNTS) $(if $(BEFORE),--before $(BEFORE)) $(if $(filter-out 0,$(SAVE)),--save)
 
 lint: ## Format, clippy, rustdoc, the house rules, ruff and mypy, all without warnings.
 	scripts/lint_python $(TARGET)

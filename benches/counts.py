@@ -11,13 +11,14 @@ import json
 import os
 import platform
 import re
+import shlex
 import shutil
 import signal
 import socket
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -54,6 +55,7 @@ class Call(NamedTuple):
         return f"{self.verb} {self.tables} x {self.rows}, {self.prefix}"
 
 
+# By the name of a case, or of a function.
 Results = dict[str, Counts]
 
 # The prefix of the tables' names, with their number and their options.
@@ -72,6 +74,31 @@ PULLS = [
 PUSHES = [Call("push", "hashed", 1, 1), Call("push", "hashed", 1, 48)]
 FAN_OUT = [Call("push", "hashed", 1, 48), Call("pull", "hashed", 1, 48)]
 OF_PYTHON = [Call(verb, "sealed", tables, 1) for verb in ("pull", "await") for tables in (1, 26)]
+# The first word of a side is the program that is counted.
+SIDES = {
+    "node": PUSHES + PULLS,
+    "C": PUSHES + PULLS,
+    "C in place": PULLS,
+    "C to 4 nodes": FAN_OUT,
+    "Python": OF_PYTHON,
+}
+CASES = [f"{side}: {call}" for side, calls in SIDES.items() for call in calls]
+# For each program, a case that allocates. It shows that a zero in another case is a true one.
+ALLOCATING = {
+    "node": "node: push 1 x 48, hashed",
+    "C": "C: push 1 x 48, hashed",
+    "Python": "Python: await 26 x 1, sealed",
+}
+
+# Cargo's options for all programs, and for each alone. All give each dependency the same features,
+# so that none is compiled twice. crates/counts/Cargo.toml says how.
+PACKAGES = "-p mneme-cli -p mneme-c -p mneme-python"
+BUILD_ALL = f"{PACKAGES} --bin mneme --lib"
+BUILD_ONLY = {
+    "node": f"{PACKAGES} -p mneme-counts --bin counted-node",
+    "C": "-p mneme-c -p mneme-counts --features mneme-counts/as-binary --lib",
+    "Python": "-p mneme-python --lib",
+}
 
 NODE_FLAGS = "--no-rdma --threads 1 --busy-poll-us 0"
 CALLGRIND = [
@@ -95,19 +122,43 @@ VDSO = re.compile(r"clock_gettime|sched_getcpu")
 SERVING = "mneme_net::tcp::"
 
 
-def parse(profile: str) -> Counts:
-    """The counts in callgrind's profile of one thread."""
-    instructions = system_calls = allocations = 0
-    for block in profile.split("\nfn=")[1:]:
-        function = block.partition("\n")[0]
+def total(all_counts: Iterable[Counts]) -> Counts:
+    return Counts(*map(sum, zip(*all_counts)))
+
+
+def parse(profiles: Iterable[str]) -> Results:
+    """The counts of each function, without those of its callees, in callgrind's profiles."""
+    functions: Results = {}
+    for block in (block for profile in profiles for block in profile.split("\nfn=")[1:]):
+        # Callgrind appends '2 to the name of a function within itself.
+        function = re.sub(r"'\d+$", "", block.partition("\n")[0])
         costs = COST.findall(CALLEE.sub("", block))
-        instructions += sum(int(number) for number, _ in costs)
+        instructions = sum(int(number) for number, _ in costs)
+        system_calls = allocations = 0
         if not VDSO.search(function):
-            system_calls += sum(int(number or 0) for _, number in costs)
+            system_calls = sum(int(number or 0) for _, number in costs)
         if not ALLOCATOR.match(function):
             callees = CALLEE.findall(block)
-            allocations += sum(int(calls) for callee, calls in callees if ALLOCATOR.match(callee))
-    return Counts(instructions, system_calls, allocations)
+            allocations = sum(int(calls) for callee, calls in callees if ALLOCATOR.match(callee))
+        own = Counts(instructions, system_calls, allocations)
+        functions[function] = total([own, functions.get(function, Counts(0, 0, 0))])
+    return functions
+
+
+def program_of(case: str) -> str:
+    return re.split("[: ]", case)[0]
+
+
+def choose(only: str) -> list[str]:
+    """The cases whose names have one of these phrases. Commas without a space separate them."""
+    chosen = set()
+    for phrase in re.split(",(?! )", only):
+        words = re.compile(rf"(?<!\w){re.escape(phrase.strip())}(?!\w)")
+        found = [case for case in CASES if phrase.strip() and words.search(case)]
+        if not found:
+            raise OSError("\n  ".join([f"no case has '{phrase}' in its name. They are:", *CASES]))
+        chosen.update(found)
+    return [case for case in CASES if case in chosen]
 
 
 def ask(link: socket.socket, command: str) -> None:
@@ -137,18 +188,18 @@ class Callgrind:
             popen["env"] |= {"LD_PRELOAD": str(self.probe), "COUNTS_SOCKET": str(number)}
             return harness.start(stack, command, cores, pass_fds=[number], **popen)
 
-    def take_counts(self) -> Counts:
-        """The counts since the last call."""
+    def take_counts(self) -> Results:
+        """The counts of each function since the last call."""
         ask(self.link, "d")
         threads = []
         for path in self.profiles.glob("profile.*"):
             profile = path.read_text(errors="replace")
             path.unlink()
             if self.threads in profile:
-                threads.append(parse(profile))
+                threads.append(profile)
         if not threads:
             raise OSError(f"no thread has run '{self.threads}': correct that name in counts.py")
-        return Counts(*map(sum, zip(*threads)))
+        return parse(threads)
 
 
 class Caller:
@@ -177,24 +228,46 @@ class Caller:
         ask(self.link, f"{call.verb} {call.prefix} {call.tables} {call.rows} {times}\n")
 
 
-def count(side: str, calls: Sequence[Call], caller: Caller, counted: Callgrind) -> Results:
-    """The second lowest counts of each call's batches. Timers only add, but a race may subtract."""
+# For each case, the counts per call of each function, in each batch.
+Batches = dict[str, list[Results]]
 
-    def batch(call: Call) -> list[float]:
-        times = call.batch_calls(caller.path)
-        caller.repeat(call, times)
-        return [round(total / times, 1) for total in counted.take_counts()]
 
-    for call in calls:
+def count(side: str, cases: Collection[str], caller: Caller, counted: Callgrind) -> Batches:
+    """Counts those of a side's calls that are among `cases`."""
+    calls = {f"{side}: {call}": call for call in SIDES[side]}
+
+    def batch(case: str) -> Results:
+        times = calls[case].batch_calls(caller.path)
+        caller.repeat(calls[case], times)
+        functions = counted.take_counts().items()
+        return {name: Counts(*(number / times for number in own)) for name, own in functions}
+
+    # All calls are made, so that the same tables are open whichever of them are counted.
+    for call in calls.values():
         caller.repeat(call, 2)
     ask(counted.link, "s")
-    results = {}
-    for call, batches in harness.alternate(BATCHES, calls, batch).items():
-        instructions, *others = (sorted(column)[1] for column in zip(*batches))
-        name = f"{side}: {call}"
-        results[name] = Counts(round(instructions), *others)
-        harness.row(name, *(f"{number:,}" for number in results[name]))
-    return results
+    batches = harness.alternate(BATCHES, [case for case in calls if case in cases], batch)
+    for case, own in batches.items():
+        harness.row(case, *(f"{number:,}" for number in typical(own)))
+    return batches
+
+
+def typical(batches: Sequence[Results]) -> Counts:
+    """The second lowest counts of a case's batches. Timers only add, but a race may subtract."""
+    totals = [total(batch.values()) for batch in batches]
+    instructions, *others = (round(sorted(column)[1], 1) for column in zip(*totals))
+    return Counts(round(instructions), *others)
+
+
+def print_functions(case: str, batches: Sequence[Results], lines: int) -> None:
+    """Prints the functions with the most instructions, in the batch that gives the case's count."""
+    batch = sorted(batches, key=lambda own: total(own.values()))[1]
+    ranked = sorted(batch.items(), key=lambda function: function[1], reverse=True)
+    if others := [counts for _, counts in ranked[lines:]]:
+        ranked[lines:] = [(f"{len(others)} other functions", total(others))]
+    print(f"\n{case}\ninstructions  system calls  allocations")
+    for name, own in ranked:
+        print(f"{own.instructions:12,.0f}{own.system_calls:14.1f}{own.allocations:13.1f}  {name}")
 
 
 def create_tables(run: Callable[[str], object], calls: Sequence[Call], nodes: int) -> None:
@@ -208,29 +281,21 @@ def create_tables(run: Callable[[str], object], calls: Sequence[Call], nodes: in
                 run(f"table seal {prefix}{at} {deadline}")
 
 
-def count_client(
-    side: str, work: Path, program: Sequence[Any], config: Path, path: str, calls: Sequence[Call]
-) -> Results:
+def count_node(work: Path, build: Build, cases: Collection[str]) -> Batches:
     with ExitStack() as stack:
-        client = Callgrind(stack, work)
-        return count(side, calls, Caller(stack, program, config, path, client.start), client)
-
-
-def count_node(work: Path, mneme: Path) -> Results:
-    with ExitStack() as stack:
-        servers = harness.Servers(stack, mneme, nodes=0)
+        servers = harness.Servers(stack, build.mneme, nodes=0)
         servers.run("cert issue node --authority ca --role node --out cert")
+        # crates/counts/src/main.rs has the same settings.
         line = f"server --catalogue {servers.seeds} --cert cert --data node --listen 127.0.0.1:0"
         line += f" --memory dram:256MiB --no-local --log=error {NODE_FLAGS}"
+        command = [build.node, *(line if build.node == build.mneme else servers.seeds).split()]
         node = Callgrind(stack, work, threads=SERVING)
         popen = {"cwd": servers.folder, "env": {"PATH": os.environ["PATH"]}}
-        command = [mneme, *line.split()]
         process = node.start(stack, command, harness.SERVER_CORES, stdout=subprocess.PIPE, **popen)
         if not (process.stdout and process.stdout.readline()):
             raise OSError("the node does not start under valgrind")
         create_tables(servers.run, PULLS, nodes=1)
-        caller = Caller(stack, [work / "caller"], servers.config, "tcp")
-        return count("node", PUSHES + PULLS, caller, node)
+        return count("node", cases, Caller(stack, [work / "caller"], servers.config, "tcp"), node)
 
 
 class Build:
@@ -240,6 +305,7 @@ class Build:
         self.mneme = (path / "mneme" if path.is_dir() else path).resolve()
         if not self.mneme.is_file():
             raise OSError(f"no binary at {self.mneme}: name a release build's `mneme`")
+        self.node = self.mneme
         contents = self.mneme.read_bytes()
         if b"mi_malloc_aligned\0" not in contents:
             raise OSError(f"{self.mneme} has no symbols of mimalloc: build it without stripping")
@@ -257,17 +323,56 @@ class Build:
         return {client: path for client, path in files if not path.exists()}
 
 
-def measure(build: Build, spare_archive: Path) -> Results:
-    """Counts all that the build has. Without a C library, `spare_archive` calls its node."""
-    missing = build.missing()
-    harness.table(str(build.mneme), "instructions", "system calls", "allocations")
+def cargo_build(cargo: str, options: str) -> dict[str, Path]:
+    """Builds with the profile `release`. Returns the rlibs of mneme's crates, by name."""
+    command = [*shlex.split(cargo), "build", "--release", "--locked", *options.split()]
+    print(shlex.join(command), flush=True)
+    command.append("--message-format=json-render-diagnostics")
+    messages = map(json.loads, subprocess.check_output(command, cwd=harness.ROOT).splitlines())
+    return {
+        message["target"]["name"]: Path(file)
+        for message in messages
+        for file in message.get("filenames", [])
+        if file.endswith(".rlib") and message["target"]["name"].startswith("mneme_")
+    }
+
+
+def builds_for(cases: Collection[str], built: Path) -> list[str]:
+    """Cargo's options for each build that these cases need, beside what is in the folder `built`.
+
+    The programs that are counted are always built. Their peers are built only if they are missing.
+    """
+    programs = set(map(program_of, cases))
+    if len(programs) == len(BUILD_ONLY) or not (built / "mneme").exists():
+        return [BUILD_ALL]
+    if not (built / "libmneme_c.a").exists():
+        programs.add("C")
+    return [options for program, options in BUILD_ONLY.items() if program in programs]
+
+
+def machine_code_kib(rlibs: dict[str, Path]) -> dict[str, int]:
+    """The code that each crate compiles, with its copies of generic functions."""
+    sizes = {}
+    for crate, rlib in sorted(rlibs.items()):
+        sections = subprocess.check_output(["size", "-A", rlib], text=True)
+        sizes[crate] = sum(map(int, re.findall(r"^\.text\S* +(\d+)", sections, re.M))) >> 10
+    return sizes
+
+
+def measure(build: Build, spare_archive: Path, cases: Collection[str]) -> Batches:
+    """Counts these cases. Without a C library of the build, `spare_archive` calls its node."""
+    sides = {case.partition(":")[0] for case in cases}
+    files = {"node": build.node, "C": build.archive, "Python": build.module}
+    counted = [str(file) for program, file in files.items() if program in map(program_of, cases)]
+    harness.table(", ".join(counted), "instructions", "system calls", "allocations")
     with ExitStack() as stack:
         work = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         cc: list[Any] = ["cc", "-O2", "-pthread", f"-I{harness.ROOT}/c/include", "-o"]
         subprocess.check_call([*cc, work / "probe.so", "-shared", "-fPIC", HERE / "counts_probe.c"])
-        archive = spare_archive if "C" in missing else build.archive
+        archive = spare_archive if "C" in build.missing() else build.archive
         linked = archive, "-Wl,--gc-sections,--strip-debug", "-ldl", "-lm"
-        subprocess.check_call([*cc, work / "caller", HERE / "counts_caller.c", *linked])
+        c = [work / "caller"]
+        subprocess.check_call([*cc, *c, HERE / "counts_caller.c", *linked])
 
         def cluster(nodes: int, calls: Sequence[Call]) -> Path:
             flags = f"--nodes {nodes} --no-console {NODE_FLAGS}"
@@ -275,18 +380,56 @@ def measure(build: Build, spare_archive: Path) -> Results:
             create_tables(made.run, calls, nodes)
             return made.config
 
-        results = count_node(work, build.mneme)
-        one_node = cluster(1, PULLS)
-        if "C" not in missing:
-            c = [work / "caller"]
-            results |= count_client("C", work, c, one_node, "tcp", PUSHES + PULLS)
-            results |= count_client("C in place", work, c, one_node, "local", PULLS)
-            results |= count_client("C to 4 nodes", work, c, cluster(4, FAN_OUT), "tcp", FAN_OUT)
-        if "Python" not in missing:
+        def count_client(side: str, program: Sequence[Any], config: Path, path: str) -> Batches:
+            with ExitStack() as own:
+                client = Callgrind(own, work)
+                return count(side, cases, Caller(own, program, config, path, client.start), client)
+
+        batches = count_node(work, build, cases) if "node" in sides else {}
+        if sides & {"C", "C in place", "Python"}:
+            one_node = cluster(1, PULLS)
+        if "C" in sides:
+            batches |= count_client("C", c, one_node, "tcp")
+        elif "C in place" in sides:
+            with ExitStack() as own:
+                writer = Caller(own, c, one_node, "tcp")
+                for push in PUSHES:
+                    writer.repeat(push, 2)
+        if "C in place" in sides:
+            batches |= count_client("C in place", c, one_node, "local")
+        if "C to 4 nodes" in sides:
+            batches |= count_client("C to 4 nodes", c, cluster(4, FAN_OUT), "tcp")
+        if "Python" in sides:
             shutil.copytree(build.package, work / "site", ignore=shutil.ignore_patterns("*.so"))
             (work / "site/mneme/_mneme.abi3.so").symlink_to(build.module)
             python = ["python3", shutil.copy(HERE / "counts_caller.py", work / "site")]
-            results |= count_client("Python", work, python, one_node, "tcp", OF_PYTHON)
+            batches |= count_client("Python", python, one_node, "tcp")
+    return batches
+
+
+def without_allocations(results: Results) -> set[str]:
+    """The programs in none of whose cases an allocation was seen."""
+    seen = {program_of(case) for case, counts in results.items() if counts.allocations >= 1}
+    return set(map(program_of, results)) - seen
+
+
+def results_of(build: Build, spare_archive: Path, cases: Collection[str], lines: int) -> Results:
+    """Measures the cases, and prints so many functions of each.
+
+    Zero allocations pass only if another case of the same program has some.
+    """
+    batches = measure(build, spare_archive, cases)
+    if lines > 0:
+        for case, own in batches.items():
+            print_functions(case, own, lines)
+    results = {case: typical(own) for case, own in batches.items()}
+    checks = {ALLOCATING[program] for program in without_allocations(results)} - set(cases)
+    if checks:
+        print("\nNo allocation was seen, so a case that has some checks the counter.")
+        batches |= measure(build, spare_archive, checks)
+    if blind := without_allocations({case: typical(own) for case, own in batches.items()}):
+        programs = " or ".join(sorted(blind))
+        raise OSError(f"no case of {programs} sees an allocation: correct ALLOCATOR in counts.py")
     return results
 
 
@@ -319,7 +462,7 @@ def allowed(name: str, before: Counts) -> Counts:
 
 
 def compare(before: Results, now: Results, with_instructions: bool = True) -> Iterator[str]:
-    """One line for each count that has grown or vanished, and for each case that one side lacks."""
+    """One line for each count that has grown, and for each case that one side lacks."""
     for name in before | now:
         if name not in before or name not in now:
             yield f"{name}: {'has no saved counts' if name in now else 'was not counted'}"
@@ -328,8 +471,6 @@ def compare(before: Results, now: Results, with_instructions: bool = True) -> It
         for kind, old, new, limit in zip(Counts._fields, before[name], now[name], most):
             if new > limit and (with_instructions or kind != "instructions"):
                 yield f"{name}: {kind.replace('_', ' ')} grew from {old:,} to {new:,}"
-            elif kind == "allocations" and old >= 1 and new == 0:
-                yield f"{name}: allocations fell from {old:,} to 0: check that they are still seen"
 
 
 def without(client: str, results: Results) -> Results:
@@ -349,43 +490,74 @@ def compare_with_saved(saved: Any, tools: dict[str, str], now: Results) -> list[
     return list(compare(before, now, with_instructions=set(differing) <= {"Python"}))
 
 
-def save(tools: dict[str, str], results: Results) -> None:
+def save(tools: dict[str, str], results: Results, code_kib: dict[str, int]) -> None:
     """Writes one line for each case, so that a diff shows what has changed."""
-    text = json.dumps({"toolchain": tools, "columns": Counts._fields, "counts": results}, indent=2)
+    saved = {"toolchain": tools, "columns": Counts._fields, "counts": results}
+    text = json.dumps(saved | {"machine_code_kib": code_kib}, indent=2)
     SAVED.write_text(re.sub(r"\[[^]]*]", lambda own: json.dumps(json.loads(own[0])), text) + "\n")
 
 
+def prepare(options: harness.Options, cases: Collection[str]) -> tuple[Build, dict[str, int]]:
+    """Builds what the cases need. After a whole build, it also returns the size of each crate."""
+    built = harness.TARGET / "release"
+    builds = builds_for(cases, built) if options.build_with else []
+    rlibs = [cargo_build(options.build_with, own) for own in builds]
+    build = Build(built if builds else options.mneme, harness.ROOT / "python/package")
+    if BUILD_ONLY["node"] in builds:
+        build.node = built / "counted-node"
+    programs = set(map(program_of, cases))
+    for client, path in build.missing().items():
+        if client in programs | {"C"}:
+            raise OSError(f"there is no {path}: run `make bench-counts`")
+    if builds == [BUILD_ALL]:
+        return build, machine_code_kib(rlibs[0])
+    if builds:
+        print(f"Rebuilt and counted: {', '.join(sorted(programs))}.", end=" ")
+        print("The other programs are of an earlier build, and are not counted.")
+    else:
+        print("Nothing was rebuilt: the files are counted as they are.")
+    return build, {}
+
+
 def run(options: harness.Options) -> None:
+    cases = CASES if options.only is None else choose(options.only)
+    if options.save and (options.only is not None or not options.build_with):
+        raise OSError("saving needs the full build: run `make bench-counts SAVE=1` without ONLY")
     other = Build(options.before) if options.before else None
     needs.valgrind()
     needs.numpy()
-    if options.prepare:
-        return
-    build = Build(options.mneme, harness.ROOT / "python/package")
-    for path in build.missing().values():
-        raise OSError(f"there is no {path}: run `make bench-counts`")
+    build, code_kib = prepare(options, cases)
+    saved = json.loads(SAVED.read_text())
+    if code_kib:
+        harness.table("machine code", "KiB", "saved KiB")
+    for crate, kib in code_kib.items():
+        harness.row(crate, kib, saved.get("machine_code_kib", {}).get(crate, ""))
     # On one core, and without preemption at a wake-up, client and node take turns in the same
     # order on an idle host and on a busy one.
     del harness.SERVER_CORES[1:]
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
-    now = measure(build, build.archive)
+    now = results_of(build, build.archive, cases, options.functions)
     if options.save:
-        save(toolchain(build), now)
+        save(toolchain(build), now, code_kib)
         print(f"\nsaved {SAVED}")
         return
     if other:
-        before = measure(other, build.archive)
-        print()
         for client, path in other.missing().items():
             print(f"SKIP the {client} client: there is no {path}")
             now = without(client, now)
+        if not now:
+            raise OSError(f"{other.mneme} has none of these cases: name a build with its clients")
+        before = results_of(other, build.archive, now, options.functions)
+        print()
         failures = list(compare(before, now))
     else:
         print()
-        failures = compare_with_saved(json.loads(SAVED.read_text()), toolchain(build), now)
+        if options.only is not None:
+            saved["counts"] = {case: own for case, own in saved["counts"].items() if case in cases}
+        failures = compare_with_saved(saved, toolchain(build), now)
     if failures:
         sys.exit("\n".join(failures))
-    print(f"no count has grown against {other.mneme if other else SAVED}")
+    print(f"no count of {len(now)} cases has grown against {other.mneme if other else SAVED}")
 
 
 def main() -> None:
@@ -393,7 +565,10 @@ def main() -> None:
     goal = parser.add_mutually_exclusive_group()
     goal.add_argument("--before", type=Path, help="compare with this binary, or its folder")
     goal.add_argument("--save", action="store_true", help="write counts.json instead of comparing")
-    parser.add_argument("--prepare", action="store_true", help="only check --before, and install")
+    add = parser.add_argument
+    add("--only", metavar="WORDS,...", help="count the cases that have these words in their names")
+    add("--functions", type=int, default=0, metavar="N", help="print each case's top N functions")
+    add("--build-with", metavar="CARGO", help="build what the cases need, in place of --mneme")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that servers and files go
     try:
         run(parser.parse_args())

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import importlib
 import json
+import subprocess
+import sys
 
 import pytest
 from pages import ROOT
@@ -42,7 +44,74 @@ def counts(monkeypatch):
 
 
 def test_nested_allocations_and_reads_of_the_clock_are_left_out(counts) -> None:
-    assert counts.parse(PROFILE) == (143, 3, 2)
+    assert counts.total(counts.parse([PROFILE]).values()) == (143, 3, 2)
+
+
+def test_functions_are_ranked_by_their_own_costs_in_all_threads(counts, capsys) -> None:
+    batch = counts.parse([PROFILE, PROFILE.replace("fn=pull", "fn=pull'2")])
+    counts.print_functions("case", [batch, batch], 2)
+    assert [line.split() for line in capsys.readouterr().out.splitlines()[3:]] == [
+        ["210", "6.0", "4.0", "pull"],
+        ["40", "0.0", "0.0", "mi_malloc_aligned"],
+        ["36", "0.0", "0.0", "2", "other", "functions"],
+    ]
+
+
+def test_cases_are_chosen_by_whole_words_of_their_names(counts) -> None:
+    assert counts.choose("node: pull 1 x 1,Python: await 26 x 1, sealed") == [
+        "node: pull 1 x 1, sealed",
+        "Python: await 26 x 1, sealed",
+    ]
+    assert set(map(counts.program_of, counts.choose("node"))) == {"node"}
+    assert all(counts.choose(case) == [case] for case in counts.CASES)
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        (["--only", "node,pul"], ["'pul'", "\n  C in place: pull 26 x 1, sealed\n"]),
+        (["--only", "node,"], ["no case has ''"]),
+        (["--only", "node", "--save"], ["needs the full build"]),
+    ],
+)
+def test_wrong_options_are_refused_before_the_build(options, words) -> None:
+    command = [sys.executable, "-B", ROOT / "benches/counts.py", "--build-with", "true", *options]
+    done = subprocess.run(command, capture_output=True, text=True)
+    assert (done.returncode, done.stdout) == (1, "")
+    assert all(word in done.stderr for word in words), done.stderr
+
+
+def test_counted_programs_are_rebuilt_and_their_peers_only_if_missing(counts, tmp_path) -> None:
+    def builds(only):
+        return counts.builds_for(counts.choose(only), tmp_path)
+
+    node, c, python = counts.BUILD_ONLY.values()
+    assert builds("C") == [counts.BUILD_ALL]
+    (tmp_path / "mneme").touch()
+    assert builds("node") == [node, c]
+    (tmp_path / "libmneme_c.a").touch()
+    assert [builds("node"), builds("in place"), builds("await")] == [[node], [c], [python]]
+    assert builds("push") == [node, c]
+    assert builds("pull") == [counts.BUILD_ALL]
+
+
+def test_zero_allocations_pass_only_if_the_same_program_has_some(counts, monkeypatch) -> None:
+    def results(only, allocating):
+        def measure(_build, _archive, cases):
+            batch = {case: {"f": counts.Counts(9, 0, int(case in allocating))} for case in cases}
+            return {case: [batch[case]] * 2 for case in cases}
+
+        monkeypatch.setattr(counts, "measure", measure)
+        return counts.results_of(None, None, counts.choose(only), 0)
+
+    case = "C in place: pull 26 x 1, sealed"
+    now = results(case, [counts.ALLOCATING["C"]])
+    assert now == {case: (9, 0, 0)}
+    assert not list(counts.compare({case: counts.Counts(9, 0, 6)}, now))
+    with pytest.raises(OSError, match="no case of node sees"):
+        results("pull", counts.choose("C,Python"))
+    saved = json.loads(counts.SAVED.read_text())["counts"]
+    assert all(counts.Counts(*saved[case]).allocations >= 1 for case in counts.ALLOCATING.values())
 
 
 def test_each_saved_case_passes_unchanged_and_fails_when_it_grows(counts) -> None:
@@ -57,8 +126,8 @@ def test_each_saved_case_passes_unchanged_and_fails_when_it_grows(counts) -> Non
 
 def test_what_was_not_counted_does_not_pass(counts, tmp_path) -> None:
     some = counts.Counts(1000, 3, 5)
-    lines = counts.compare({"a": some, "b": some}, {"b": some._replace(allocations=0), "c": some})
-    assert [line[0] for line in lines] == ["a", "b", "c"]
+    lines = counts.compare({"a": some, "b": some}, {"b": some, "c": some})
+    assert [line[0] for line in lines] == ["a", "c"]
     (tmp_path / "mneme").write_bytes(b"\x7fELF")
     with pytest.raises(OSError, match="no symbols"):
         counts.Build(tmp_path)
