@@ -37,7 +37,7 @@ const LAYERS: &[&[&str]] = &[
     &["admin", "c"],
     &["gateway", "console", "workload"],
     &["cli"],
-    &["python", "tests"],
+    &["python", "counts", "tests"],
     &["benches"],
 ];
 
@@ -303,8 +303,14 @@ fn no_page_installs_the_other_project_of_this_name() {
 #[test]
 fn every_crate_states_its_bounds() {
     // `host` and `allocator` only pass calls on, `macros` runs in the compiler, and `server` exports
-    // the bounds of its core.
-    let exempt = ["crates/host", "crates/allocator", "crates/macros", "server"];
+    // the bounds of its core. `counts` only starts a node.
+    let exempt = [
+        "crates/host",
+        "crates/allocator",
+        "crates/macros",
+        "crates/counts",
+        "server",
+    ];
     let none = |name: &String| {
         let is_there = |file: &&str| root().join(name).join(file).is_file();
         !exempt.contains(&name.as_str())
