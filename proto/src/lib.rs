@@ -3,7 +3,7 @@
 //!
 //! Every other crate calls this crate. The crate does no I/O, has no async and no unsafe code, and
 //! reads no clock. What it promises: decoding checks every length against [`limits`] before
-//! anything is allocated (I-12), and encodings are fixed by golden bytes in `tests/api/golden.rs`.
+//! anything is allocated (I-12), and encodings are fixed by golden bytes in `tests/api/golden`.
 //!
 //! The sources lie in four folders, each of which imports only those before it: `rows`, `frames`,
 //! `messages` and [`released`]. Their modules are all reached from the crate's root.

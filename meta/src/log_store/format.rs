@@ -23,7 +23,7 @@
 //!   tagged field instead (`proto/src/tags.rs`).
 //! * Nothing is taken away, reordered or given another type: leave the old field, and add one.
 //!
-//! `tests/api/golden.rs` fails where one of these is missed. When a version is released, its
+//! `tests/api/golden` fails where one of these is missed. When a version is released, its
 //! records join `golden/` (`MNEME_BLESS=1`), and the next change raises
 //! `CATALOGUE_VERSION`.
 

@@ -3,7 +3,7 @@
 //! A table's *generation* numbers a sealed version. A shard's *epoch* rises with each change of its
 //! replica set.
 //!
-//! Each is one rkyv archive in a `Control` frame. Archives are positional: `released.rs` says
+//! Each is one rkyv archive in a `Control` frame. Archives are positional: `released` says
 //! what a change here needs.
 
 // rkyv's resolver enums repeat the fields of struct variants without their docs.

@@ -18,7 +18,7 @@
 //!
 //! # When a version is released
 //!
-//! Raise `WIRE_VERSION_RELEASED` in `tests/api/golden.rs`. Then
+//! Raise `WIRE_VERSION_RELEASED` in `tests/api/golden/mod.rs`. Then
 //! `MNEME_BLESS=1 cargo test -p mneme-proto --test api golden` writes `golden/*_vN.bin`.
 
 #[doc(hidden)]

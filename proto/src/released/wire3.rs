@@ -1,7 +1,7 @@
 //! Version 3 of the wire, which release 0.3.0 speaks.
 //!
 //! Later versions only append requests and their answers, and add tagged fields. So all frames of
-//! this version keep their bytes and need no translation. `tests/api/golden.rs` checks that.
+//! this version keep their bytes and need no translation. `tests/api/golden` checks that.
 
 use bytes::Bytes;
 

@@ -1,6 +1,8 @@
-//! Copies the rows of a mutable shard into a sealed one.
+//! Fills a sealed shard, from a mutable one or from the frames of a load.
 
+use mneme_host::yielding;
 use mneme_memory::{SealError, SealedBuilder};
+use mneme_proto::frame::LoadView;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::snapshot::RowBatch;
 use mneme_proto::string_ids::IdList;
@@ -58,6 +60,18 @@ pub fn copy_rows(
         append(builder, &batch)?;
     }
     Ok(())
+}
+
+/// Stores the rows of a load frame. `shares_core` says that serving threads run on this core too.
+pub fn put_frame(
+    builder: &mut SealedBuilder,
+    view: &LoadView<'_>,
+    shares_core: bool,
+) -> Result<(), Refusal> {
+    let added = builder.ids_mut().add(view.ids);
+    added.map_err(|error| refusal_of(&error))?;
+    let put = || builder.put(view.header.first.get(), view.keys, view.rows);
+    yielding::scope_sharing(shares_core, put).map_err(|error| seal_refused(&error))
 }
 
 /// Writes a batch after the rows that `builder` has.

@@ -1,10 +1,12 @@
-//! Finds keys in a sealed version that no pull reads.
+//! Finds keys in a version that no pull reads.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use mneme_memory::SealedShard;
 use mneme_proto::mix64::shard_of_key;
 
+use crate::log::Log;
 use crate::tables::Table;
 
 /// The keys of one shard, by their local keys: their row numbers there, if the table is dense.
@@ -39,5 +41,14 @@ pub fn search(table: &Table, rows: &SealedShard, wanted: &Wanted) -> Option<Vec<
             rows.each_from(local, 1, take).ok()?;
         }
     }
+    Some(found)
+}
+
+/// Like [`search`], for the file of a mutable shard that a version has replaced.
+#[must_use]
+pub fn search_file(log: &Log, path: &Path, wanted: &Wanted) -> Option<Vec<u64>> {
+    let mut found = Vec::new();
+    let take = |keys: &[u64]| found.extend(keys.iter().filter_map(|key| wanted.get(key)));
+    log.keys_of_standalone(path, take).ok()?;
     Some(found)
 }

@@ -1,7 +1,9 @@
-//! Steps of long work on a mutable shard, each under the shard's lock. The shard's own methods are
-//! generic, and would be compiled in their caller.
+//! Steps of long work on a shard, whose own methods are generic and would be compiled in their
+//! caller.
 
+use mneme_proto::ids::ShardIndex;
 use mneme_proto::refusal::Refusal;
+use mneme_snapshot::LaneWriter;
 
 use crate::clock::now_ms;
 use crate::shard::work::Work;
@@ -25,4 +27,13 @@ pub fn advance_digest(shard: &MutableShard) -> bool {
 /// Counts the rows of one batch that have been idle for `ms`. Returns them with the next cursor.
 pub fn count_idle(shard: &MutableShard, from: u64, ms: u64) -> (u64, Option<u64>) {
     shard.core().unlogged().count_idle(from, ms, now_ms())
+}
+
+/// Reads the hashes of a shard's rows in the base of a snapshot. `between` is called between reads.
+pub fn read_base<'a>(
+    to: &mut LaneWriter<'a>,
+    shard: ShardIndex,
+    between: &mut dyn FnMut(&mut LaneWriter<'a>) -> Result<(), Refusal>,
+) -> Result<(), Refusal> {
+    to.read_base(shard, between)
 }

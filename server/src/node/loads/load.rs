@@ -16,11 +16,11 @@ use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
 
 use super::{FINISHED, Loads, conflict, seal_refused};
+use crate::bulk::seal::put_frame;
 use crate::engine::load_of;
 use crate::limits::WRITTEN_EARLY_BYTES_MIN;
 use crate::node::open_loads::OpenLoad;
 use crate::resources::{check_disk_room, check_files};
-use crate::shard::refusal_of;
 use crate::shard::rows::Capacity;
 use crate::tables::Table;
 use crate::tables::row_limit::check_load;
@@ -202,15 +202,7 @@ impl Loads {
             *claimed = granted.map(|()| capacity)?;
             *of_shard = needed;
         }
-        let fill = |builder: &mut SealedBuilder| {
-            builder
-                .ids_mut()
-                .add(view.ids)
-                .map_err(|error| refusal_of(&error))?;
-            let put = || builder.put(view.header.first.get(), view.keys, view.rows);
-            yielding::scope_sharing(shares_core, put).map_err(|error| seal_refused(&error))
-        };
-        block_in_place(|| load.fill(shard, fill))
+        block_in_place(|| load.fill(shard, |builder| put_frame(builder, &view, shares_core)))
     }
 
     /// Checks, seals and persists a load.

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use super::LocalCopies;
 use super::replaced::state_of;
-use crate::bulk::search::{Wanted, by_shard, search};
+use crate::bulk::search::{Wanted, by_shard, search, search_file};
 use crate::limits::{REPLACED_WRITTEN_POLL, REPLACED_WRITTEN_WITHIN};
 use crate::node::sealed_files::ShardFile;
 use crate::node::storage::HeldTable;
@@ -89,10 +89,9 @@ impl LocalCopies {
         }
         drop(held);
         for (index, file) in files {
-            let (wanted, mut found) = (&wanted[index.0 as usize], Vec::new());
-            let take = |keys: &[u64]| found.extend(keys.iter().filter_map(|key| wanted.get(key)));
             let path = file.path(&self.storage.directory, table.id, index);
-            if block_in_place(|| self.storage.log.keys_of_standalone(&path, take)).is_ok() {
+            let read = || search_file(&self.storage.log, &path, &wanted[index.0 as usize]);
+            if let Some(found) = block_in_place(read) {
                 searched.push((index, found));
             }
         }

@@ -14,6 +14,7 @@ use mneme_snapshot::LaneWriter;
 
 use super::Opened;
 use super::memory::{Granted, HashShortage, Memory};
+use crate::bulk::steps;
 use crate::engine::Engine;
 use crate::limits::LANE_MEMORY_PAUSE;
 use crate::snapshots::Lane;
@@ -106,13 +107,13 @@ impl Writer {
     async fn read_base(&self, shard: ShardIndex, to: &mut LaneWriter<'_>) -> Result<(), Refusal> {
         let permits = &self.repository.permits;
         let mut turn = permits.acquire().await.ok();
-        let between = |to: &mut LaneWriter<'_>| {
+        let mut between = |to: &mut LaneWriter<'_>| {
             while self.step(to, false)? {}
             drop(turn.take());
             turn = block_on(permits.acquire()).ok();
             Ok(())
         };
-        block_in_place(|| to.read_base(shard, between))
+        block_in_place(|| steps::read_base(to, shard, &mut between))
     }
 
     /// Writes the next piece, and returns whether there was one.
