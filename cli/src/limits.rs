@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-pub use mneme_workload::limits::{
-    BENCH_CONNECT_ROWS, BENCH_KEYS_DRAWN, BENCH_LAST_PULL, BENCH_WARM_UP,
+pub use mneme_cli_core::limits::{
+    BENCH_CONNECT_ROWS, BENCH_KEYS_DRAWN, BENCH_LAST_PULL, BENCH_WARM_UP, VALUES_SHOWN_MAX,
 };
 
 pub use mneme_admin::limits::{
@@ -37,9 +37,6 @@ pub const BESIDE_POOLS_PART: u64 = 64;
 
 /// The largest Engram metadata file. It is enough for the maximum number of heads, written as text.
 pub const ENGRAM_NUMBERS_BYTES_MAX: u64 = 1 << 20;
-
-/// The number of a row's values that text output shows. `--json` shows all of them.
-pub const VALUES_SHOWN_MAX: usize = 8;
 
 /// How often a starting process checks whether it is ready.
 pub const READY_POLL: Duration = Duration::from_millis(10);

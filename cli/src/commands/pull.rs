@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use anyhow::bail;
 use clap::Args;
 use mneme_admin::{Export, keyed};
+use mneme_cli_core::values::{RowValues, StateValues};
 use mneme_client::{PullOptions, blocking};
 use mneme_proto::frame::Status;
 use mneme_proto::map::TableState;
@@ -15,7 +16,6 @@ use super::progress::with_progress;
 use super::staleness::StalenessArgs;
 use super::{MissingPolicy, Session, keys};
 use crate::output::columns;
-use crate::values::{RowValues, StateValues};
 
 /// Read rows.
 #[derive(Debug, Args)]

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use clap::{Args, ValueEnum};
+use mneme_cli_core::values::parse_rows;
 use mneme_client::{ClientError, Fate, PartFate, PushFailure, PushOptions, PushSettings, Values};
 use mneme_proto::frame::PushMode;
 use mneme_proto::limits::ERROR_KEYS_NAMED_MAX;
@@ -13,7 +14,6 @@ use serde::Serialize;
 use super::Session;
 use crate::files::{self, Format, KeysFrom, RowKeys, Wanted};
 use crate::output::of;
-use crate::values::parse_rows;
 
 /// Change rows.
 #[derive(Debug, Args)]

@@ -82,7 +82,7 @@ impl Gateway {
             connections_max: options.connections_max,
             keys,
             settings,
-            credentials: Arc::clone(&credentials),
+            credentials,
             budget: Budget::new(options.buffer_bytes_max),
             counters: (0..options.threads).map(|_| Arc::default()).collect(),
             drains: AtomicBool::new(false),
@@ -90,13 +90,7 @@ impl Gateway {
         let spawn = |number| spawn_worker(number, Arc::clone(&shared));
         let spawned: std::io::Result<_> = (0..options.threads).map(spawn).collect();
         let (workers, threads) = spawned.map_err(GatewayError::Thread)?;
-        let accepting = accept(listener, workers, Arc::clone(&shared));
-        let accepting = tokio::spawn(async {
-            tokio::select! {
-                never = accepting => never,
-                never = credentials.follow() => never,
-            }
-        });
+        let accepting = spawn_acceptor(listener, workers, Arc::clone(&shared));
         Ok(Self {
             address,
             shared,
@@ -171,6 +165,21 @@ fn listen(address: SocketAddr) -> std::io::Result<(TcpListener, SocketAddr)> {
     let listener = socket.listen(u16::MAX.into())?;
     let address = listener.local_addr()?;
     Ok((listener, address))
+}
+
+/// Not async, so that the task is compiled in this crate and not in the one that starts a gateway.
+fn spawn_acceptor(
+    listener: TcpListener,
+    workers: Vec<Worker>,
+    shared: Arc<Shared>,
+) -> tokio::task::JoinHandle<Infallible> {
+    let credentials = Arc::clone(&shared.credentials);
+    tokio::spawn(async move {
+        tokio::select! {
+            never = accept(listener, workers, shared) => never,
+            never = credentials.follow() => never,
+        }
+    })
 }
 
 /// Gives each connection to the thread that has the fewest.

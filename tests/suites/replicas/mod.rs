@@ -1,6 +1,6 @@
 //! Tables with several copies, on three nodes that fail. `MNEME_KILLS=N` makes the rounds longer.
 //!
-//! * [`workload`]: pushes whose effects can be counted, and readers that watch them.
+//! * [`cli-core`]: pushes whose effects can be counted, and readers that watch them.
 //! * [`faults`]: that workload while nodes are killed, stopped, cut off or wiped.
 //! * [`links`]: the paths between a primary and its backups.
 //! * [`sealed`]: versions, and reads of them while a node fails.

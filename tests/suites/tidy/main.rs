@@ -35,7 +35,7 @@ const LAYERS: &[&[&str]] = &[
     &["meta", "server", "client", "files"],
     &["reports"],
     &["admin", "c"],
-    &["gateway", "console", "workload"],
+    &["gateway", "console", "cli-core"],
     &["cli"],
     &["python", "counts", "tests"],
     &["benches"],

@@ -1,9 +1,9 @@
 //! `mneme bench connect`: measures the setup costs before a pull, and how often each is paid.
 
 use clap::Args;
+use mneme_cli_core::connect::measure;
 use mneme_client::{ClientError, PathChoice, blocking};
 use mneme_proto::schema::{Dtype, RowSchema, TableKind, TableSpec};
-use mneme_workload::connect::measure;
 
 use super::PathWord;
 use crate::commands::Session;

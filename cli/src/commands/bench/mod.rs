@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
+use mneme_cli_core::bench::{Job, Work};
+use mneme_cli_core::{Distribution, Figures, KeySpace};
 use mneme_client::PathChoice;
 use mneme_proto::schema::TableKind;
-use mneme_workload::bench::{Job, Work};
-use mneme_workload::{Distribution, Figures, KeySpace};
 
 use super::Session;
 use super::staleness::StalenessArgs;

@@ -10,11 +10,11 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::Args;
 use mneme_admin::reports::Whereabouts;
+use mneme_cli_core::demo::{Line, embeddings, engram, training};
 use mneme_client::blocking::Client;
 use mneme_client::{ClientConfig, PathChoice, Rdma, TcpMode};
 use mneme_memory::PoolSpec;
 use mneme_server::limits::BUSY_POLL_US_DEFAULT;
-use mneme_workload::demo::{Line, embeddings, engram, training};
 use serde::Serialize;
 
 use super::bench::PathWord;

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use mneme_cli_core::values::RowValues;
 use mneme_client::{Tokens, Vocabulary};
 use mneme_proto::map::TableState;
 use mneme_proto::schema::TableSpec;
@@ -11,7 +12,6 @@ use serde::Serialize;
 use super::Session;
 use crate::files;
 use crate::output::columns;
-use crate::values::RowValues;
 
 /// Show the rows that a text's tokens have.
 #[derive(Debug, Args)]

@@ -4,11 +4,11 @@ use anyhow::bail;
 use clap::Args;
 use mneme_admin::missing::{missing_line, missing_shards};
 use mneme_admin::text::shards_text;
+use mneme_cli_core::values::RowValues;
 use serde::Serialize;
 
 use crate::commands::Session;
 use crate::output::columns;
-use crate::values::RowValues;
 
 /// Show the first rows that a table holds, in order of shards.
 #[derive(Debug, Args)]

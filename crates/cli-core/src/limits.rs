@@ -1,4 +1,4 @@
-//! Every bound of the workloads, with its reason.
+//! Every bound of this crate, with its reason.
 
 use std::time::Duration;
 
@@ -13,3 +13,6 @@ pub const BENCH_LAST_PULL: u32 = 1000;
 
 /// The initial time of a benchmark that is not measured, while connections open and caches fill.
 pub const BENCH_WARM_UP: Duration = Duration::from_secs(1);
+
+/// The number of a row's values that text output shows. `--json` shows all of them.
+pub const VALUES_SHOWN_MAX: usize = 8;

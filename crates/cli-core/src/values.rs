@@ -3,8 +3,8 @@
 use mneme_admin::text::{number, special};
 use mneme_proto::numeric::{narrow, widen};
 use mneme_proto::schema::{Dtype, RowSchema, StatePart};
-use serde::ser::{Serialize, SerializeSeq, Serializer};
-use serde_json::value::RawValue;
+use serde::ser::{Serialize, Serializer};
+use serde_json::value::{RawValue, to_raw_value};
 
 use crate::limits::VALUES_SHOWN_MAX;
 
@@ -42,6 +42,10 @@ enum Element {
 }
 
 impl RowValues<'_> {
+    fn json(&self) -> Box<RawValue> {
+        json(self.elements(), self.bits)
+    }
+
     fn elements(&self) -> impl Iterator<Item = Element> {
         let mut rest = self.bytes;
         self.schema.planes.iter().flat_map(move |plane| {
@@ -67,6 +71,10 @@ impl RowValues<'_> {
 }
 
 impl StateValues<'_> {
+    fn json(&self) -> Box<RawValue> {
+        json(self.elements(), self.bits)
+    }
+
     fn elements(&self) -> impl Iterator<Item = Element> {
         let count = self.part.count;
         let chunks = self.bytes.chunks_exact(4);
@@ -144,38 +152,43 @@ fn hex(element: Element) -> String {
 
 impl Serialize for RowValues<'_> {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        serialize(self.elements(), self.bits, to)
+        self.json().serialize(to)
     }
 }
 
 impl Serialize for StateValues<'_> {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        serialize(self.elements(), self.bits, to)
+        self.json().serialize(to)
     }
 }
 
-fn serialize<S: Serializer>(
-    elements: impl Iterator<Item = Element>,
+/// Writes the list here, because `Serialize` is generic and so is compiled in its caller.
+fn json(elements: impl Iterator<Item = Element>, bits: bool) -> Box<RawValue> {
+    let list = Vec::from_iter(elements.map(|element| Written { element, bits }));
+    to_raw_value(&list).expect("numbers and words are JSON")
+}
+
+struct Written {
+    element: Element,
     bits: bool,
-    to: S,
-) -> Result<S::Ok, S::Error> {
-    let mut seq = to.serialize_seq(None)?;
-    for element in elements {
-        match element {
-            element if bits => seq.serialize_element(&hex(element))?,
-            Element::Whole(dtype, byte) => seq.serialize_element(&whole_of(dtype, byte))?,
-            Element::Count(count) => seq.serialize_element(&count)?,
+}
+
+impl Serialize for Written {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        match self.element {
+            element if self.bits => hex(element).serialize(to),
+            Element::Whole(dtype, byte) => whole_of(dtype, byte).serialize(to),
+            Element::Count(count) => count.serialize(to),
             // Written as f32: the shortest decimal that reads back to the same bits.
             Element::Float(dtype, bits) => {
                 let value = value_of(dtype, bits);
                 match special(value) {
-                    Some(word) => seq.serialize_element(word)?,
-                    None => seq.serialize_element(&value)?,
+                    Some(word) => word.serialize(to),
+                    None => value.serialize(to),
                 }
             }
         }
     }
-    seq.end()
 }
 
 /// Reads `[[..],[..]]`, one list per key, as rows of `schema`. Numbers, the words `NaN`,
