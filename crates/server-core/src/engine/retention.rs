@@ -3,6 +3,7 @@
 
 use std::cell::RefCell;
 
+use futures::future::BoxFuture;
 use mneme_host::blocking::block_in_place;
 use mneme_proto::frame::PushView;
 use mneme_proto::refusal::Refusal;
@@ -83,33 +84,35 @@ impl Engine {
 
     /// Removes expired rows and evicts rows before tables fill up, until the node stops.
     #[doc(hidden)]
-    pub async fn remove_rows(&self) {
-        let mut work = Work::default();
-        let mut tick = Instant::now();
-        // Sweeps for expired rows begin at a tick, and go on while any has rows left.
-        let mut is_sweeping = false;
-        loop {
-            if Instant::now() >= tick {
-                tick = Instant::now() + RETENTION_INTERVAL;
-                is_sweeping = true;
+    pub fn remove_rows(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let mut work = Work::default();
+            let mut tick = Instant::now();
+            // Sweeps for expired rows begin at a tick, and go on while any has rows left.
+            let mut is_sweeping = false;
+            loop {
+                if Instant::now() >= tick {
+                    tick = Instant::now() + RETENTION_INTERVAL;
+                    is_sweeping = true;
+                }
+                let mut tables = self.tables.all();
+                tables.retain(|table| table.rules.retention.keeps_usage() && table.is_mutable());
+                let sweeps = std::mem::take(&mut is_sweeping);
+                let mut is_evicting = false;
+                for table in tables.iter().filter(|table| self.takes_pushes(table)) {
+                    block_in_place(|| {
+                        is_sweeping |= sweeps && expire(table, &mut work);
+                        is_evicting |= evict_ahead(table, &mut work);
+                    });
+                }
+                drop(tables);
+                if is_sweeping || is_evicting {
+                    yield_now().await
+                } else {
+                    drop(timeout_at(tick, self.eviction_due.notified()).await)
+                }
             }
-            let mut tables = self.tables.all();
-            tables.retain(|table| table.rules.retention.keeps_usage() && table.is_mutable());
-            let sweeps = std::mem::take(&mut is_sweeping);
-            let mut is_evicting = false;
-            for table in tables.iter().filter(|table| self.takes_pushes(table)) {
-                block_in_place(|| {
-                    is_sweeping |= sweeps && expire(table, &mut work);
-                    is_evicting |= evict_ahead(table, &mut work);
-                });
-            }
-            drop(tables);
-            if is_sweeping || is_evicting {
-                yield_now().await
-            } else {
-                drop(timeout_at(tick, self.eviction_due.notified()).await)
-            }
-        }
+        })
     }
 
     /// Whether the node's lease, its log and its snapshots would let a push through.

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use futures::future::BoxFuture;
 use mneme_host::blocking::block_in_place;
 use mneme_host::sync::lock;
 use mneme_proto::ids::LogIndex;
@@ -125,15 +126,20 @@ impl Log {
 
     /// Recovers journals that this process has written to, after their shards were dropped.
     #[doc(hidden)]
-    pub async fn recover_again(&self, targets: Targets<'_>) -> Result<Vec<Result<()>>> {
-        let pins = targets
-            .iter()
-            .filter_map(|(id, _)| self.journal(*id)?.state().pin);
-        let pin = pins.min().ok_or(LogError::Interrupted)?;
-        let (manifest, next_group) = self.queue.segments_from(pin).await?;
-        block_in_place(|| {
-            let found = Found::new(&manifest, &mut scan(self, &manifest, next_group)?);
-            Ok(self.replay(&found, targets, &AtomicU64::new(0), |_| Some(pin)))
+    pub fn recover_again<'a>(
+        &'a self,
+        targets: Targets<'a>,
+    ) -> BoxFuture<'a, Result<Vec<Result<()>>>> {
+        Box::pin(async move {
+            let pins = targets
+                .iter()
+                .filter_map(|(id, _)| self.journal(*id)?.state().pin);
+            let pin = pins.min().ok_or(LogError::Interrupted)?;
+            let (manifest, next_group) = self.queue.segments_from(pin).await?;
+            block_in_place(|| {
+                let found = Found::new(&manifest, &mut scan(self, &manifest, next_group)?);
+                Ok(self.replay(&found, targets, &AtomicU64::new(0), |_| Some(pin)))
+            })
         })
     }
 
