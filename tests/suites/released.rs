@@ -179,7 +179,7 @@ fn ask_again_in(files: &TempDir, version: &str, record: &str, dev: &Fleet) -> Ve
     let answers = recorded(version, record);
     for answer in answers.as_array().expect("a list") {
         let command = answer["command"].as_str().expect("a text");
-        // These take seconds and check no recorded row. Their newest answers have all earlier names.
+        // These take seconds and check no recorded row. The newest answers have all earlier names.
         let is_slow = command.starts_with("demo ") || command.starts_with("bench ");
         if is_slow && short_or_soak(version != NEWEST, false) {
             continue;

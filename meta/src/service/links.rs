@@ -78,7 +78,8 @@ pub(super) async fn serve(member: Arc<Member>, endpoint: Endpoint, threads: Clie
                     let host = Party::at(link.peer_addr().ip());
                     match permits.try_take(vec![host, Party::Principal(peer)]) {
                         Some(permit) => {
-                            links.spawn_on(boxed(serve_link(member.clone(), link, permit)), &runtime);
+                            let serving = boxed(serve_link(member.clone(), link, permit));
+                            links.spawn_on(serving, &runtime);
                         }
                         None => link.close(
                             "the catalogue serves as many links of this client as it may: try \
@@ -116,7 +117,9 @@ async fn serve_link(member: Arc<Member>, link: Link, _permit: FairPermit) {
     loop {
         tokio::select! {
             request = link.next() => match request {
-                Some(request) => drop(requests.spawn(boxed(serve_request(member.clone(), request)))),
+                Some(request) => {
+                    requests.spawn(boxed(serve_request(member.clone(), request)));
+                }
                 None => break,
             },
             Some(_) = requests.join_next() => {}

@@ -302,8 +302,8 @@ fn no_page_installs_the_other_project_of_this_name() {
 
 #[test]
 fn every_crate_states_its_bounds() {
-    // `host` and `allocator` only pass calls on, `macros` runs in the compiler, and `server` exports
-    // the bounds of its core. `counts` only starts a node.
+    // `host` and `allocator` only pass calls on, `macros` runs in the compiler, and `server`
+    // exports the bounds of its core. `counts` only starts a node.
     let exempt = [
         "crates/host",
         "crates/allocator",

@@ -1,6 +1,6 @@
-//! Request handling, independent of the transport. The transports are [`quic`], [`tcp`], [`rdma`]
-//! and [`local`]. Each supplies an authenticated caller and a complete frame, and sends back what
-//! [`Service::answer`] returns. Slow work runs on the background runtime, so that pulls do not wait
+//! Request handling, independent of the transport. The transports are `quic`, `tcp`, `rdma`
+//! and `local`. Each supplies an authenticated caller and a complete frame, and sends back what
+//! `Service::answer` returns. Slow work runs on the background runtime, so that pulls do not wait
 //! behind it.
 
 mod admission;

@@ -4,6 +4,7 @@ use crate::frozen::frozen;
 use crate::ids::{
     ClusterId, Epoch, Generation, Incarnation, NodeId, RegionId, Revision, TableGeneration, TableId,
 };
+use crate::optimizer::momentum::Momentum;
 use crate::packed::Packed;
 use crate::{dtype, engram, grant, init, map, medium, optimizer, records, schema, table_limits};
 
@@ -48,7 +49,7 @@ frozen! {
 
     enum Optimizer = optimizer::Optimizer {
         None,
-        Sgd { lr: f64, #[rkyv(with = crate::optimizer::momentum::Momentum)] momentum: f64, weight_decay: f64 },
+        Sgd { lr: f64, #[rkyv(with = Momentum)] momentum: f64, weight_decay: f64 },
         Adagrad { lr: f64, eps: f64, acc0: f64 },
         RowwiseAdagrad { lr: f64, eps: f64, acc0: f64, weight_decay: f64, decay: Decay },
         Adam(options: Adam),
@@ -57,7 +58,7 @@ frozen! {
     }
     struct Adam = optimizer::Adam {
         lr: f64,
-        #[rkyv(with = crate::optimizer::momentum::Momentum)]
+        #[rkyv(with = Momentum)]
         beta1: f64,
         beta2: f64,
         eps: f64,
