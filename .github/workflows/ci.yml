@@ -26,7 +26,7 @@ jobs:
             command: .ci/run
           # Only a real Arm processor shows the faults of weak memory ordering.
           - runner: ubuntu-24.04-arm
-            command: make test
+            command: make test test-long
     runs-on: ${{ matrix.runner }}
     # The tests run as root, and make network namespaces and mounts.
     container:
