@@ -310,9 +310,9 @@ impl Pull {
         let (rows, statuses) = self.buffers(&table.format, scratch);
         let mut partial = None;
         if is_partial {
-            partial = Some(table.inner.pull_partial(keys, rows, &options)?)
+            partial = Some(table.inner.pull_partial(keys, rows, &options)?);
         } else {
-            table.inner.pull_into(keys, rows, statuses, &options)?
+            table.inner.pull_into(keys, rows, statuses, &options)?;
         }
         self.finish(&table.format, &scratch.stored, &scratch.statuses, partial);
         Ok(())
@@ -331,9 +331,9 @@ impl Pull {
         let (rows, statuses) = self.buffers(format, &mut scratch);
         let mut partial = None;
         if is_partial {
-            partial = Some(table.pull_partial(keys, rows, &options).await?)
+            partial = Some(table.pull_partial(keys, rows, &options).await?);
         } else {
-            table.pull_into(keys, rows, statuses, &options).await?
+            table.pull_into(keys, rows, statuses, &options).await?;
         }
         self.finish(format, &scratch.stored, &scratch.statuses, partial);
         Ok(())

@@ -402,9 +402,9 @@ pub(crate) fn for_replacement(
         let added = spare.len().min(map.options.copies() as usize - nodes.len());
         check_copies_left(&map, nodes.len() + added, map.options.min_copies())?;
         if added == spare.len() {
-            nodes.extend(spare)
+            nodes.extend(spare);
         } else {
-            wanted.unplaced += added as u64 * bytes(1)
+            wanted.unplaced += added as u64 * bytes(1);
         }
         let has_copy = |node| {
             let mut live = map.live_copies(set);

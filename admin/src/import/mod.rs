@@ -285,9 +285,9 @@ impl Import {
             report.first_rows = report::preview(&mut source)?;
         }
         if self.seal {
-            self.store_version(client, existing, source, &mut report, progress)?
+            self.store_version(client, existing, source, &mut report, progress)?;
         } else {
-            self.assign_rows(client, existing, source, &mut report, progress)?
+            self.assign_rows(client, existing, source, &mut report, progress)?;
         }
         Ok(report)
     }

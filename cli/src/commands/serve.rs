@@ -286,9 +286,9 @@ fn serve_member(mut args: MemberArgs, session: &Session) -> anyhow::Result<()> {
         let catalogue = Catalogue::start(options).await?;
         let ready = async {
             if founds {
-                catalogue.ready_or_found().await?
+                catalogue.ready_or_found().await?;
             } else {
-                catalogue.ready().await?
+                catalogue.ready().await?;
             }
             Ready::print(session, catalogue.local_addr(), catalogue.http_addr())
         };

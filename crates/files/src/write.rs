@@ -39,9 +39,9 @@ fn key_bytes(keys: &RowKeys, width: usize, wide: bool) -> Result<Vec<u8>, String
             ));
         }
         if wide {
-            bytes.extend(id.chars().flat_map(|c| u32::from(c).to_le_bytes()))
+            bytes.extend(id.chars().flat_map(|c| u32::from(c).to_le_bytes()));
         } else {
-            bytes.extend(id.bytes())
+            bytes.extend(id.bytes());
         }
         bytes.resize(count * width, 0);
     }

@@ -1,7 +1,7 @@
 //! A sort for lists that no row passes through.
 //!
 //! The standard sorts are compiled again for each type and each comparison, and take longer to
-//! compile than most functions that call them. This one is compiled once, and is a few times slower.
+//! compile than most functions that call them. This one is compiled once, and runs slower.
 
 use std::cmp::Ordering;
 

@@ -18,9 +18,9 @@
 //!   and send answers. What may take long goes to the background.
 //! * `senders` sends entries to backups, and `bulk` has the background's loops over many rows.
 //!
-//! *Who calls it.* Only `mneme-server`, which adds the catalogue and the data directory, and exports
-//! the public modules under its own name. Programs use those names. The crate knows no catalogue:
-//! it reaches the rest of the node through `dyn` traits.
+//! *Who calls it.* Only `mneme-server`, which adds the catalogue and the data directory, and
+//! exports the public modules under its own name. Programs use those names. The crate knows no
+//! catalogue: it reaches the rest of the node through `dyn` traits.
 //!
 //! *What it promises.*
 //!

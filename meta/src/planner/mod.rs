@@ -212,9 +212,9 @@ pub fn plan(state: &State, observed: &Observed, rebalances: bool) -> Vec<Task> {
         }
     }
     if rebalances {
-        planner.balance(&settled)
+        planner.balance(&settled);
     } else {
-        planner.even_primaries(&settled)
+        planner.even_primaries(&settled);
     }
     planner.tasks.sort_by_key(|t| (t.plan.cause, t.live));
     planner.tasks

@@ -1,5 +1,5 @@
-//! Fetches files of sealed shards from other copies, for a new copy or for a scrub. `offers` has the
-//! other side.
+//! Fetches files of sealed shards from other copies, for a new copy or for a scrub. `offers` has
+//! the other side.
 
 use std::io::{self, Write};
 use std::sync::Arc;

@@ -136,9 +136,9 @@ impl Slot {
                 numbers
                     .iter()
                     .flat_map(|value| f64::from(*value).to_le_bytes()),
-            )
+            );
         } else {
-            out.extend(numbers.iter().flat_map(|value| value.to_le_bytes()))
+            out.extend(numbers.iter().flat_map(|value| value.to_le_bytes()));
         }
         Ok(())
     }

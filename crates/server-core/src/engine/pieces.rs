@@ -69,9 +69,9 @@ impl Engine {
             let piece = split_off_piece(&mut rest);
             let bytes = piece.payload.len() + size_of_val(piece.keys);
             if settled.is_empty() {
-                scheduler.charge(bytes.saturating_sub(PIECE_BYTES))
+                scheduler.charge(bytes.saturating_sub(PIECE_BYTES));
             } else {
-                scheduler.resume(bytes).await
+                scheduler.resume(bytes).await;
             }
             let moment = self.moment();
             let scratch = &mut scratch.borrow_mut();

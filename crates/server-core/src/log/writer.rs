@@ -107,9 +107,9 @@ impl Writer {
             return Ok(false);
         }
         if in_doubt {
-            self.segments.restart()
+            self.segments.restart();
         } else {
-            self.segments.resume()?
+            self.segments.resume()?;
         }
         self.undecided = None;
         Ok(true)

@@ -280,9 +280,9 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         let backup = self.backup_mut(node)?;
         let is_awaited = is_awaited || removes_rows && backup.silence.delays_removals();
         if is_owed {
-            backup.check_silence(now_ms, is_awaited, is_starting)
+            backup.check_silence(now_ms, is_awaited, is_starting);
         } else {
-            backup.acquit()
+            backup.acquit();
         }
         if backup.is_joiner {
             // `advance_move` drops an overdue joiner.

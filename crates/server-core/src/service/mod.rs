@@ -197,7 +197,7 @@ impl Service {
         if refusal.has_code(Code::Expired) {
             self.engine.metrics.expired_pulls.inc();
         } else {
-            self.engine.metrics.refused(refusal)
+            self.engine.metrics.refused(refusal);
         }
         Answer::new(FrameKind::Refused, vec![refusal.to_bytes()])
     }

@@ -474,9 +474,9 @@ impl<R: Rows> Shard<R> {
         let keys = &entry.effects.local_keys;
         let digested = self.digest.is_some().then(|| self.digest_of(keys));
         if self.captures.is_empty() {
-            entry.effects.apply(&mut self.rows)
+            entry.effects.apply(&mut self.rows);
         } else {
-            self.apply_captured(&entry.effects)
+            self.apply_captured(&entry.effects);
         }
         if let Some(before) = digested {
             self.correct_digest(keys, before);

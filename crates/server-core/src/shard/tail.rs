@@ -177,9 +177,9 @@ impl<R: Rows> Shard<R> {
         self.commit(committed, work);
         self.admit(work)?;
         if found <= committed {
-            self.apply_ordered(work)
+            self.apply_ordered(work);
         } else {
-            self.hold(work)
+            self.hold(work);
         }
         Ok(())
     }

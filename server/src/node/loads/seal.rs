@@ -79,9 +79,9 @@ impl Loads {
         };
         let copy = |(index, shard, keyed, mut builder): (_, &Arc<MutableShard>, _, _)| {
             if keyed && table.is_replicated {
-                copy_rows_by_key(shard, table.rules.row_bytes, &mut builder)?
+                copy_rows_by_key(shard, table.rules.row_bytes, &mut builder)?;
             } else {
-                copy_rows(shard, keyed, &mut builder)?
+                copy_rows(shard, keyed, &mut builder)?;
             }
             let sealed = builder.finish().map_err(|error| seal_refused(&error))?;
             Ok((index, Arc::new(sealed)))

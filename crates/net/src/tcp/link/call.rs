@@ -137,9 +137,9 @@ impl TcpConnection {
         let parts = request_parts(wire.version, kind, request, body, deadline).ok()?;
         let open = self.open();
         if open.direct_calls < TCP_DIRECT_CALLS_WATCHED {
-            open.direct_calls += 1
+            open.direct_calls += 1;
         } else {
-            open.stream.socket.unwatch()
+            open.stream.socket.unwatch();
         }
         self.send(request, &parts).now_or_never()?.ok()
     }

@@ -112,9 +112,9 @@ impl RdmaSharing {
         let devices = Devices::open(rdma).and_then(|devices| {
             let domain = devices.all()[0].domain()?;
             if domain.device().limits().takes_frames() {
-                drop(FramePort::new(&domain, &Handle::current(), Duration::ZERO)?)
+                drop(FramePort::new(&domain, &Handle::current(), Duration::ZERO)?);
             } else {
-                drop(ReadTargets::new(domain)?)
+                drop(ReadTargets::new(domain)?);
             }
             Ok(devices)
         });
