@@ -115,7 +115,8 @@ pub fn rust_sources() -> Vec<Source> {
         let lines: Vec<&str> = source.text.lines().collect();
         let is_module = |pair: &[&str]| {
             let cfg = pair[0].starts_with("#[cfg(test)]") || pair[0].starts_with("#[cfg(all(test");
-            cfg && pair[1].starts_with("mod ") && pair[1].ends_with('{')
+            let declared = pair[1].trim_start_matches("pub(crate) ");
+            cfg && declared.starts_with("mod ") && declared.ends_with('{')
         };
         source.tests_from = lines.windows(2).position(is_module).unwrap_or(usize::MAX);
     }
