@@ -122,12 +122,10 @@ fn a_load_cut_short_leaves_the_old_version() {
     dev.mneme()
         .ok(&["import", "t", &file, "--create", "--seal"]);
     write_safetensors(&path, &[version(2.0)]);
-    for round in 0..3 {
+    for round in limits::short_or_soak(1..3, 0..3) {
         let mneme = dev.mneme();
         let import = file.clone();
-        // The import waits for the killed cluster until its deadline.
-        let command = move || mneme.run(&["import", "t", &import, "--seal", "--deadline", "5s"]);
-        let loading = std::thread::spawn(command);
+        let loading = std::thread::spawn(move || mneme.run(&["import", "t", &import, "--seal"]));
         // Let the load get a little further in each round.
         let used = dev.process().resident_bytes();
         wait_until(limits::SOON, "some of the load", || {
@@ -144,7 +142,6 @@ fn a_load_cut_short_leaves_the_old_version() {
             "a mixture of two versions"
         );
         assert!(rows[0] == 2.0 || !published, "a published version is gone");
-        write_safetensors(&path, &[version(2.0)]);
     }
 }
 
