@@ -73,13 +73,14 @@ fn all_processes_are_upgraded_one_by_one_under_load() {
 fn a_rolling_restart_copies_nothing_whole_and_leaves_the_primaries_even() {
     let mut fleet = Fleet::start(&[64; 4]);
     create(&fleet, "t", "--replicas 3");
-    let rows: u64 = short_or_soak(15_000, 60_000);
+    // The short form has one block of 2 MiB in each shard.
+    let rows: u64 = short_or_soak(32_768, 60_000);
     let kind = "--kind dense --dtype f32 --dim 256 --init zeros --deadline 2m";
     fleet.ok(&format!(
         "table create big {kind} --rows {rows} --shards 16 --replicas 3"
     ));
     let big = Rows::open(&fleet.client(), "big");
-    let keys = Vec::from_iter((0..rows).step_by(short_or_soak(23, 97)));
+    let keys = Vec::from_iter((0..rows).step_by(short_or_soak(53, 97)));
     let total = |fleet: &Fleet, name| http::total(&fleet.metrics(), name);
     under_load(&mut fleet, |fleet, progress| {
         for node in 0..short_or_soak(2, 4) {
