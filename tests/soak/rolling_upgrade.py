@@ -147,7 +147,9 @@ class Upgrade:
 
     def _highest_version(self) -> int:
         """The highest cluster version that a running process supports."""
-        return max(own["max"] for own in self._rig.must("cluster show", self._new)["processes"])
+        return int(
+            max(own["max"] for own in self._rig.must("cluster show", self._new)["processes"])
+        )
 
     def _create_tables(self) -> None:
         for table, options in MUTABLE.items():
