@@ -18,6 +18,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -31,6 +32,8 @@ SAVED = HERE / "counts.json"
 
 BATCHES = 7
 ANSWER_S = 300
+# The time for a client to discard the late answer of a node that was paused.
+LATE_ANSWER_S = 0.05
 
 
 class Counts(NamedTuple):
@@ -44,6 +47,7 @@ class Call(NamedTuple):
     prefix: str
     tables: int
     rows: int
+    deadline_us: int = 0
 
     def batch_calls(self, path: str) -> int:
         """Enough calls to outweigh the timers that expire between two batches."""
@@ -58,10 +62,11 @@ class Call(NamedTuple):
 # By the name of a case, or of a function.
 Results = dict[str, Counts]
 
-# The prefix of the tables' names, with their number and their options.
+# The prefix of the tables' names, with their options. All but the hashed ones are sealed.
 TABLES = {
-    "sealed": (26, "--kind dense --rows 2048 --shards 1"),
-    "hashed": (1, "--kind hashed --shards 16 --optimizer adagrad"),
+    "sealed": "--kind dense --rows 2048 --shards 1",
+    "replicated": "--kind dense --rows 2048 --shards 1 --replicas 2",
+    "hashed": "--kind hashed --shards 16 --optimizer adagrad",
 }
 PULLS = [
     Call("pull", "sealed", 1, 1),
@@ -73,11 +78,15 @@ PULLS = [
 # They come before the pulls, whose rows they create.
 PUSHES = [Call("push", "hashed", 1, 1), Call("push", "hashed", 1, 48)]
 FAN_OUT = [Call("push", "hashed", 1, 48), Call("pull", "hashed", 1, 48)]
+MANY_HASHED = Call("pull", "hashed", 26, 1)
+REPLICATED = Call("pull", "replicated", 26, 1)
+EXPIRED = Call("expired", "sealed", 26, 1, deadline_us=1)
+IN_FLIGHT = Call("expired in flight", "sealed", 26, 1, deadline_us=100_000)
 OF_PYTHON = [Call(verb, "sealed", tables, 1) for verb in ("pull", "await") for tables in (1, 26)]
 # The first word of a side is the program that is counted.
 SIDES = {
-    "node": PUSHES + PULLS,
-    "C": PUSHES + PULLS,
+    "node": [*PUSHES, *PULLS, MANY_HASHED],
+    "C": [*PUSHES, *PULLS, REPLICATED, EXPIRED, IN_FLIGHT],
     "C in place": PULLS,
     "C to 4 nodes": FAN_OUT,
     "Python": OF_PYTHON,
@@ -225,18 +234,51 @@ class Caller:
             start(stack, program, harness.SERVER_CORES, env=env, stdin=far_end, stdout=far_end)
 
     def repeat(self, call: Call, times: int) -> None:
-        ask(self.link, f"{call.verb} {call.prefix} {call.tables} {call.rows} {times}\n")
+        words = call.verb.split()[0], call.prefix, call.tables, call.rows, times, call.deadline_us
+        ask(self.link, " ".join(map(str, words)) + "\n")
+
+    def warm_up(self, call: Call) -> None:
+        """Opens the call's tables and connections, and creates the rows that it pulls."""
+        if call == MANY_HASHED:
+            self.repeat(call._replace(verb="push", rows=48), 1)
+        self.repeat(call._replace(verb="pull", deadline_us=0) if call.deadline_us else call, 2)
 
 
 # For each case, the counts per call of each function, in each batch.
 Batches = dict[str, list[Results]]
 
 
-def count(side: str, cases: Collection[str], caller: Caller, counted: Callgrind) -> Batches:
-    """Counts those of a side's calls that are among `cases`."""
-    calls = {f"{side}: {call}": call for call in SIDES[side]}
+def count_in_flight(caller: Caller, counted: Callgrind, node: harness.Process) -> Results:
+    """Counts one call that is sent to a paused node, and the discarding of its late answer.
+
+    A second call would find no idle connection, and expire before it is sent.
+    """
+    caller.repeat(IN_FLIGHT._replace(verb="pull", deadline_us=0), 32)
+    node.send_signal(signal.SIGSTOP)
+    try:
+        os.waitid(os.P_PID, node.pid, os.WSTOPPED)
+        counted.take_counts()
+        caller.repeat(IN_FLIGHT, 1)
+    finally:
+        node.send_signal(signal.SIGCONT)
+    time.sleep(LATE_ANSWER_S)
+    return counted.take_counts()
+
+
+def count(
+    side: str,
+    made: Sequence[Call],
+    cases: Collection[str],
+    caller: Caller,
+    counted: Callgrind,
+    node: harness.Process,
+) -> Batches:
+    """Makes some of a side's calls, and counts those that are among `cases`."""
+    calls = {f"{side}: {call}": call for call in made}
 
     def batch(case: str) -> Results:
+        if calls[case] == IN_FLIGHT:
+            return count_in_flight(caller, counted, node)
         times = calls[case].batch_calls(caller.path)
         caller.repeat(calls[case], times)
         functions = counted.take_counts().items()
@@ -244,7 +286,7 @@ def count(side: str, cases: Collection[str], caller: Caller, counted: Callgrind)
 
     # All calls are made, so that the same tables are open whichever of them are counted.
     for call in calls.values():
-        caller.repeat(call, 2)
+        caller.warm_up(call)
     ask(counted.link, "s")
     batches = harness.alternate(BATCHES, [case for case in calls if case in cases], batch)
     for case, own in batches.items():
@@ -273,11 +315,12 @@ def print_functions(case: str, batches: Sequence[Results], lines: int) -> None:
 def create_tables(run: Callable[[str], object], calls: Sequence[Call], nodes: int) -> None:
     deadline = f"--deadline {ANSWER_S}s"
     for prefix in sorted({call.prefix for call in calls}):
-        number, options = TABLES[prefix]
-        options += f" --dtype f32 --dim 4 --durability memory --nodes {nodes}"
+        number = max(call.tables for call in calls if call.prefix == prefix)
+        per_copy = nodes // 2 if prefix == "replicated" else nodes
+        options = f"{TABLES[prefix]} --dtype f32 --dim 4 --durability memory --nodes {per_copy}"
         for at in range(number):
             run(f"table create {prefix}{at} {options} {deadline}")
-            if prefix == "sealed":
+            if prefix != "hashed":
                 run(f"table seal {prefix}{at} {deadline}")
 
 
@@ -294,8 +337,9 @@ def count_node(work: Path, build: Build, cases: Collection[str]) -> Batches:
         process = node.start(stack, command, harness.SERVER_CORES, stdout=subprocess.PIPE, **popen)
         if not (process.stdout and process.stdout.readline()):
             raise OSError("the node does not start under valgrind")
-        create_tables(servers.run, PULLS, nodes=1)
-        return count("node", cases, Caller(stack, [work / "caller"], servers.config, "tcp"), node)
+        create_tables(servers.run, SIDES["node"], nodes=1)
+        caller = Caller(stack, [work / "caller"], servers.config, "tcp")
+        return count("node", SIDES["node"], cases, caller, node, process)
 
 
 class Build:
@@ -374,36 +418,47 @@ def measure(build: Build, spare_archive: Path, cases: Collection[str]) -> Batche
         c = [work / "caller"]
         subprocess.check_call([*cc, *c, HERE / "counts_caller.c", *linked])
 
-        def cluster(nodes: int, calls: Sequence[Call]) -> Path:
+        def cluster(nodes: int, calls: Sequence[Call]) -> harness.Cluster:
             flags = f"--nodes {nodes} --no-console {NODE_FLAGS}"
             made = harness.Cluster(stack, build.mneme, flags)
             create_tables(made.run, calls, nodes)
-            return made.config
+            return made
 
-        def count_client(side: str, program: Sequence[Any], config: Path, path: str) -> Batches:
+        def has_any(side: str, calls: Sequence[Call]) -> bool:
+            return any(f"{side}: {call}" in cases for call in calls)
+
+        def count_client(
+            side: str, calls: Sequence[Call], program: Sequence[Any], of: harness.Cluster
+        ) -> Batches:
+            if not has_any(side, calls):
+                return {}
             with ExitStack() as own:
                 client = Callgrind(own, work)
-                return count(side, cases, Caller(own, program, config, path, client.start), client)
+                path = "local" if side == "C in place" else "tcp"
+                caller = Caller(own, program, of.config, path, client.start)
+                return count(side, calls, cases, caller, client, of.node)
 
         batches = count_node(work, build, cases) if "node" in sides else {}
         if sides & {"C", "C in place", "Python"}:
             one_node = cluster(1, PULLS)
-        if "C" in sides:
-            batches |= count_client("C", c, one_node, "tcp")
-        elif "C in place" in sides:
+            # Calls that fail have clients of their own, because a client remembers failures.
+            for calls in PUSHES + PULLS, [EXPIRED], [IN_FLIGHT]:
+                batches |= count_client("C", calls, c, one_node)
+        if has_any("C", [REPLICATED]):
+            batches |= count_client("C", [REPLICATED], c, cluster(2, [REPLICATED]))
+        if "C in place" in sides:
             with ExitStack() as own:
-                writer = Caller(own, c, one_node, "tcp")
+                writer = Caller(own, c, one_node.config, "tcp")
                 for push in PUSHES:
                     writer.repeat(push, 2)
-        if "C in place" in sides:
-            batches |= count_client("C in place", c, one_node, "local")
+            batches |= count_client("C in place", PULLS, c, one_node)
         if "C to 4 nodes" in sides:
-            batches |= count_client("C to 4 nodes", c, cluster(4, FAN_OUT), "tcp")
+            batches |= count_client("C to 4 nodes", FAN_OUT, c, cluster(4, FAN_OUT))
         if "Python" in sides:
             shutil.copytree(build.package, work / "site", ignore=shutil.ignore_patterns("*.so"))
             (work / "site/mneme/_mneme.abi3.so").symlink_to(build.module)
             python = ["python3", shutil.copy(HERE / "counts_caller.py", work / "site")]
-            batches |= count_client("Python", python, one_node, "tcp")
+            batches |= count_client("Python", OF_PYTHON, python, one_node)
     return batches
 
 

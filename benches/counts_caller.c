@@ -1,11 +1,25 @@
-/* The C client of counts.py. For each line `pull|push PREFIX TABLES ROWS CALLS` on stdin it makes
- * the calls to the tables PREFIX0, PREFIX1 and so on, and then writes one byte. */
+/* The C client of counts.py. For each line `VERB PREFIX TABLES ROWS CALLS DEADLINE_US` on stdin it
+ * makes the calls to the tables PREFIX0, PREFIX1 and so on, and then writes one byte.
+ *
+ * VERB is `push`, `pull`, or `expired` for a pull that must miss its deadline in every table. */
 #include <mneme.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
-enum { TABLES_MAX = 26, OPEN_MAX = 64, ROWS_MAX = 1024, ROW_BYTES = 16, KEYS = 2048, NAME = 32 };
+enum { TABLES_MAX = 26, PREFIXES_MAX = 4, ROWS_MAX = 1024, ROW_BYTES = 16, NAME = 32 };
+/* The keys of a dense table, and the first of them, which pushes give a row in a hashed one. */
+enum { KEYS = 2048, PUSHED_KEYS = 48 };
+
+/* The tables with one prefix. */
+struct family {
+    char prefix[NAME];
+    mneme_table *tables[TABLES_MAX];
+    unsigned open;
+    /* The keys that have rows, repeated, so that a pull may begin at any of the first `period`. */
+    uint64_t keys[KEYS + TABLES_MAX + ROWS_MAX];
+    unsigned period, next;
+};
 
 static void check(int code) {
     if (code == MNEME_OK) return;
@@ -13,42 +27,71 @@ static void check(int code) {
     exit(1);
 }
 
-static mneme_table *open_once(mneme_client *client, const char *name) {
-    static char names[OPEN_MAX][NAME];
-    static mneme_table *tables[OPEN_MAX];
-    for (int at = 0; at < OPEN_MAX; at++) {
-        if (!tables[at]) check(mneme_table_open(client, strcpy(names[at], name), &tables[at]));
-        if (strcmp(names[at], name) == 0) return tables[at];
+static struct family *open_once(mneme_client *client, const char *prefix, unsigned tables) {
+    static struct family all[PREFIXES_MAX];
+    struct family *own = all;
+    while (own->open && strcmp(own->prefix, prefix) != 0)
+        if (++own == all + PREFIXES_MAX) abort();
+    if (!own->open) {
+        strcpy(own->prefix, prefix);
+        own->period = strcmp(prefix, "hashed") == 0 ? PUSHED_KEYS : KEYS;
+        for (unsigned at = 0; at < sizeof own->keys / sizeof *own->keys; at++)
+            own->keys[at] = at % own->period * 1237 % KEYS;
     }
-    abort();
+    for (; own->open < tables; own->open++) {
+        char name[NAME];
+        snprintf(name, sizeof name, "%s%u", prefix, own->open);
+        check(mneme_table_open(client, name, &own->tables[own->open]));
+    }
+    return own;
+}
+
+static void push(const struct family *own, unsigned tables, unsigned rows) {
+    static float zeros[ROWS_MAX * ROW_BYTES / sizeof(float)];
+    for (unsigned at = 0; at < tables; at++)
+        check(mneme_push(own->tables[at], MNEME_MODE_GRADIENT, own->keys, rows, zeros,
+                         rows * ROW_BYTES, NULL, NULL));
+}
+
+static void expire(const mneme_table_pull *pulls, unsigned tables) {
+    int codes[TABLES_MAX];
+    mneme_pull_many(pulls, tables, codes);
+    for (unsigned at = 0; at < tables; at++) {
+        if (codes[at] == MNEME_ERROR_DEADLINE) continue;
+        fprintf(stderr, "table %u has the code %d, not that of a deadline\n", at, codes[at]);
+        exit(1);
+    }
 }
 
 int main(void) {
-    static uint64_t keys[ROWS_MAX];
-    static float zeros[ROWS_MAX * ROW_BYTES / sizeof(float)];
     static _Alignas(64) char pulled[TABLES_MAX][ROWS_MAX * ROW_BYTES];
-    for (int at = 0; at < ROWS_MAX; at++) keys[at] = at * 1237 % KEYS;
     mneme_client *client;
     check(mneme_connect(NULL, &client));
 
-    char verb[16], prefix[16], name[NAME];
-    unsigned tables, rows, calls;
-    while (scanf("%15s %15s %u %u %u", verb, prefix, &tables, &rows, &calls) == 5) {
+    char verb[16], prefix[16];
+    unsigned tables, rows, calls, us;
+    while (scanf("%15s %15s %u %u %u %u", verb, prefix, &tables, &rows, &calls, &us) == 6) {
         if (tables == 0 || tables > TABLES_MAX || rows > ROWS_MAX) return 2;
+        struct family *own = open_once(client, prefix, tables);
+        int is_push = strcmp(verb, "push") == 0, is_expired = strcmp(verb, "expired") == 0;
         size_t bytes = rows * ROW_BYTES;
+        mneme_pull_options timed = {.size = sizeof timed, .deadline_us = us};
+        const mneme_pull_options *options = us ? &timed : NULL;
         mneme_table_pull pulls[TABLES_MAX];
-        for (unsigned at = 0; at < tables; at++) {
-            snprintf(name, sizeof name, "%s%u", prefix, at);
-            mneme_table *table = open_once(client, name);
-            pulls[at] = (mneme_table_pull){table, keys, rows, pulled[at], bytes, NULL, NULL};
-        }
-        const mneme_table *first = pulls[0].table;
-        int is_push = strcmp(verb, "push") == 0;
+        for (unsigned at = 0; at < tables; at++)
+            pulls[at] =
+                (mneme_table_pull){own->tables[at], NULL, rows, pulled[at], bytes, NULL, options};
         while (calls--) {
+            /* Each pull begins one key later than the last, and each table one later again. */
+            own->next = (own->next + 1) % own->period;
+            const uint64_t *keys = own->keys + own->next;
+            for (unsigned at = 0; at < tables; at++) pulls[at].keys = keys + at;
             if (is_push)
-                check(mneme_push(first, MNEME_MODE_GRADIENT, keys, rows, zeros, bytes, NULL, NULL));
+                push(own, tables, rows);
+            else if (is_expired)
+                expire(pulls, tables);
             else if (tables == 1)
-                check(mneme_pull(first, keys, rows, pulled[0], bytes, NULL, NULL));
+                check(mneme_pull(own->tables[0], keys, rows, pulled[0], bytes, NULL, options));
             else
                 check(mneme_pull_many(pulls, tables, NULL));
         }
