@@ -68,7 +68,11 @@ impl Shape {
 /// A C-contiguous array that this call may read, and may write if it has checked that it is
 /// writeable.
 #[derive(Debug)]
-pub struct Plain<'py>(Bound<'py, PyUntypedArray>);
+pub struct Plain<'py> {
+    array: Bound<'py, PyUntypedArray>,
+    /// The size of an array that this call has made, and that no other code can resize.
+    own_bytes: Option<usize>,
+}
 
 impl<'py> Plain<'py> {
     /// Creates an uninitialised array.
@@ -80,7 +84,7 @@ impl<'py> Plain<'py> {
         let mut sizes = shape.sizes.map(|size| size as npy_intp);
         // SAFETY: the type is numpy's array type, the function steals the dtype reference and is
         // given an owned one, and `sizes` has at least `axes` entries. numpy chooses the strides
-        // and allocates the data.
+        // and allocates the data. The result has the given type.
         let made = unsafe {
             let class = PyUntypedArray::type_object_raw(py);
             let dtype = dtype.clone().into_dtype_ptr();
@@ -99,25 +103,32 @@ impl<'py> Plain<'py> {
                 0,
                 nobody,
             );
-            Bound::from_owned_ptr_or_err(py, array)?
+            Bound::from_owned_ptr_or_err(py, array)?.cast_into_unchecked()
         };
-        Ok(Self(made.cast_into()?))
+        Ok(Self {
+            array: made,
+            own_bytes: Some(shape.sizes().iter().product::<usize>() * dtype.itemsize()),
+        })
     }
 
     /// The array, if it is C-contiguous.
     pub fn of(array: &Bound<'py, PyUntypedArray>) -> Option<Self> {
-        array.is_c_contiguous().then(|| Self(array.clone()))
+        array.is_c_contiguous().then(|| Self {
+            array: array.clone(),
+            own_bytes: None,
+        })
     }
 
     pub fn into_array(self) -> Bound<'py, PyUntypedArray> {
-        self.0
+        self.array
     }
 
     /// Where its elements begin, and how many bytes they take.
     fn extent(&self) -> (*mut u8, usize) {
-        let bytes = self.0.len() * self.0.dtype().itemsize();
+        let measured = || self.array.len() * self.array.dtype().itemsize();
+        let bytes = self.own_bytes.unwrap_or_else(measured);
         // SAFETY: the pointer is that of a live array object.
-        let data = unsafe { (*self.0.as_array_ptr()).fields.data }.cast::<u8>();
+        let data = unsafe { (*self.array.as_array_ptr()).fields.data }.cast::<u8>();
         if bytes == 0 {
             // Even an empty slice needs a non-null pointer.
             return (std::ptr::NonNull::<u64>::dangling().as_ptr().cast(), 0);
@@ -132,8 +143,8 @@ impl<'py> Plain<'py> {
     pub fn into_memory(self) -> PyResult<Memory> {
         let (data, bytes) = self.extent();
         // numpy resizes no array that has a weak reference, even without `refcheck`.
-        let weak = PyWeakrefReference::new(&self.0)?.unbind();
-        let owner = (weak, self.0.unbind());
+        let weak = PyWeakrefReference::new(&self.array)?.unbind();
+        let owner = (weak, self.array.unbind());
         // SAFETY: the array keeps its elements, or the export of the buffer that it was made over.
         Ok(unsafe { Memory::foreign(std::ptr::slice_from_raw_parts_mut(data, bytes), owner) })
     }
@@ -156,13 +167,13 @@ impl<'py> Plain<'py> {
 
     /// The elements as f32, if the array is f32 and aligned.
     pub fn floats(&self) -> Option<&[f32]> {
-        let own = is_f32(&self.0).then(|| self.bytes())?;
+        let own = is_f32(&self.array).then(|| self.bytes())?;
         <[f32]>::ref_from_bytes(own).ok()
     }
 
     /// The elements as mutable f32, if the array is f32 and aligned. The array must be writeable.
     pub fn floats_mut(&mut self) -> Option<&mut [f32]> {
-        let own = is_f32(&self.0).then(|| self.bytes_mut())?;
+        let own = is_f32(&self.array).then(|| self.bytes_mut())?;
         <[f32]>::mut_from_bytes(own).ok()
     }
 }
@@ -186,7 +197,7 @@ pub fn is_writeable(array: &Bound<'_, PyUntypedArray>) -> bool {
     flags & numpy::npyffi::NPY_ARRAY_WRITEABLE != 0
 }
 
-/// Copies the caller's keys into `to` and returns their shape. Arrays of 64-bit and 32-bit integers
+/// Appends the caller's keys to `to` and returns their shape. Arrays of 64-bit and 32-bit integers
 /// and lists of plain ints are read here. `mneme.arrays` converts anything else to such an array,
 /// or raises an error.
 ///
@@ -194,17 +205,17 @@ pub fn is_writeable(array: &Bound<'_, PyUntypedArray>) -> bool {
 /// `TypeError`, `OverflowError`, `InvalidError`.
 pub fn read_keys(keys: &Bound<'_, PyAny>, to: &mut Vec<u64>) -> PyResult<Shape> {
     let py = keys.py();
-    to.clear();
-    if let Ok(array) = keys.cast::<PyUntypedArray>() {
-        if copy_keys(array, to) {
-            return Shape::of_keys(py, array.shape());
+    let before = to.len();
+    if let Ok(list) = keys.cast_exact::<PyList>() {
+        if copy_list(list, to) {
+            return Shape::of_keys(py, &[to.len() - before]);
         }
-    } else if let Ok(list) = keys.cast_exact::<PyList>()
-        && copy_list(list, to)
+        to.truncate(before);
+    } else if let Ok(array) = keys.cast::<PyUntypedArray>()
+        && copy_keys(array, to)
     {
-        return Shape::of_keys(py, &[to.len()]);
+        return Shape::of_keys(py, array.shape());
     }
-    to.clear(); // of what a list held before its first unusual item
     let made = py.import("mneme.arrays")?.call_method1("keys", (keys,))?;
     let array = made.cast::<PyUntypedArray>()?;
     if !copy_keys(array, to) {

@@ -21,7 +21,7 @@ use crate::keys::Keys;
 use crate::limits::SIGNALS_EVERY;
 use crate::link::Live;
 use crate::notifier::{Notifier, NotifySender};
-use crate::pulling::Part;
+use crate::pulling::Pulls;
 use crate::pulls::Delivery;
 use crate::resume::Origin;
 use crate::table::{Opened, Pushed};
@@ -68,7 +68,7 @@ impl OwnedValues {
 
 #[derive(Debug)]
 enum Outcome {
-    Pulled(Vec<Part>),
+    Pulled(Pulls),
     Pushed(Result<PushReport, ClientError>),
 }
 
@@ -171,6 +171,8 @@ struct Progress {
     /// `None` after the outcome was taken, or if the call was cancelled.
     outcome: Option<Outcome>,
     waiters: Vec<(NotifySender, u64)>,
+    /// Whether a thread has waited on `State::ended`. Notifying it takes a system call.
+    has_sleepers: bool,
 }
 
 impl State {
@@ -182,9 +184,11 @@ impl State {
             for (sender, token) in progress.waiters.drain(..) {
                 sender.notify(token);
             }
-            // A waiter that is woken under the lock would have to sleep again.
-            drop(progress);
-            self.ended.notify_all();
+            if progress.has_sleepers {
+                // A waiter that is woken under the lock would have to sleep again.
+                drop(progress);
+                self.ended.notify_all();
+            }
         }
     }
 }
@@ -221,13 +225,13 @@ impl Job {
         py: Python<'_>,
         live: &Live,
         keys: usize,
-        pull: impl Future<Output = Vec<Part>> + Send + 'static,
+        pull: impl Future<Output = Pulls> + Send + 'static,
         delivery: Delivery,
     ) -> PyResult<Self> {
         let (abort, aborted) = AbortHandle::new_pair();
         let state = Arc::<State>::default();
         let guard = EndGuard(Arc::clone(&state));
-        let pull = pull.map(move |parts| guard.0.end(Some(Outcome::Pulled(parts))));
+        let pull = pull.map(move |pulls| guard.0.end(Some(Outcome::Pulled(pulls))));
         spawner(py, live, Some(keys))?(Abortable::new(pull, aborted).map(drop).boxed());
         Ok(Self {
             own: ProcessLocal::new((state, abort)),
@@ -277,7 +281,8 @@ impl Job {
                 u.saturating_duration_since(Instant::now())
             });
             let ended = py.detach(|| {
-                let progress = lock(&state.progress);
+                let mut progress = lock(&state.progress);
+                progress.has_sleepers = true;
                 let wait = left.min(SIGNALS_EVERY);
                 let waited = state.ended.wait_timeout_while(progress, wait, |p| !p.ended);
                 waited.unwrap_or_else(PoisonError::into_inner).0.ended
@@ -312,7 +317,7 @@ impl Job {
         crate::log::forward(py)?;
         let outcome = lock(&self.state(py)?.progress).outcome.take();
         let table = match (&self.kind, outcome) {
-            (Kind::Pull(to), Some(Outcome::Pulled(parts))) => return to.deliver(py, parts),
+            (Kind::Pull(to), Some(Outcome::Pulled(pulls))) => return to.deliver(py, pulls),
             (Kind::Push(origin), Some(Outcome::Pushed(pushed))) => {
                 let report = pushed.map_err(|error| origin.exception(py, &error))?;
                 return Ok(Pushed::from(report).into_pyobject(py)?.into_any());

@@ -1,7 +1,10 @@
 //! The keys of a call, copied out of Python: integers, or the strings of a table of string ids.
 
+use std::ops::Range;
+
 use mneme_client::{
-    ClientError, KeyType, PullOptions, PushMode, PushReport, PushSettings, Status, Values, blocking,
+    ClientError, KeyType, Missing, PullOptions, PushMode, PushReport, PushSettings, Status, Values,
+    blocking,
 };
 use pyo3::prelude::*;
 use pyo3::types::{PyIterator, PyList};
@@ -29,35 +32,10 @@ impl Keys {
     /// `TypeError`, `OverflowError`, `InvalidError`.
     pub fn read(&mut self, given: &Bound<'_, PyAny>, key_type: KeyType) -> PyResult<Shape> {
         if key_type == KeyType::U64 {
+            self.numbers.clear();
             return read_keys(given, &mut self.numbers);
         }
-        let made = given
-            .py()
-            .import("mneme.arrays")?
-            .call_method1("strings", (given,))?;
-        let (ids, sizes): (Vec<String>, Vec<usize>) = made.extract()?;
-        self.strings = Some(ids);
-        Shape::of_keys(given.py(), &sizes)
-    }
-
-    /// Like [`Keys::read`] for a table whose type is not certain.
-    pub fn read_any(&mut self, given: &Bound<'_, PyAny>, likely: KeyType) -> PyResult<Shape> {
-        let py = given.py();
-        let given = Self::repeatable(given)?;
-        match self.read(&given, likely) {
-            Err(error) if is_slip(py, &error) => {
-                let arrays = py.import("mneme.arrays")?;
-                if arrays
-                    .call_method1("begin_with_text", (&given,))?
-                    .extract()?
-                {
-                    self.read(&given, KeyType::String)
-                } else {
-                    self.read(&given, KeyType::U64)
-                }
-            }
-            read => read,
-        }
+        read_strings(given, self.strings.insert(Vec::new()))
     }
 
     /// A caller's keys in a form that can be read twice.
@@ -66,20 +44,6 @@ impl Keys {
             given.py().get_type::<PyList>().call1((given,))
         } else {
             Ok(given.clone())
-        }
-    }
-
-    pub const fn key_type(&self) -> KeyType {
-        match self.strings {
-            Some(_) => KeyType::String,
-            None => KeyType::U64,
-        }
-    }
-
-    /// No keys are keys of any type.
-    pub fn retype_if_empty(&mut self, key_type: KeyType) {
-        if self.len() == 0 {
-            self.strings = (key_type == KeyType::String).then(Vec::new);
         }
     }
 
@@ -144,6 +108,124 @@ impl Keys {
             None => table.push_with_settings(mode, &self.numbers, values, settings),
         }
     }
+}
+
+/// The keys of all tables of a pull, one table after the other.
+#[derive(Debug, Default)]
+pub struct ManyKeys {
+    numbers: Vec<u64>,
+    strings: Vec<String>,
+}
+
+/// Where one table's keys are in [`ManyKeys`].
+#[derive(Debug)]
+pub struct KeyRange {
+    pub key_type: KeyType,
+    positions: Range<usize>,
+}
+
+impl KeyRange {
+    pub fn len(&self) -> usize {
+        self.positions.len()
+    }
+
+    /// Whether a pull of them may create rows with string ids, which takes a push.
+    pub fn may_push(&self, options: &PullOptions) -> bool {
+        self.key_type == KeyType::String && options.missing == Missing::Init
+    }
+
+    /// No keys are keys of any type.
+    pub fn retype_if_empty(&mut self, key_type: KeyType) {
+        if self.positions.is_empty() {
+            self.key_type = key_type;
+            self.positions = 0..0;
+        }
+    }
+}
+
+impl ManyKeys {
+    /// Has room for one key of each table.
+    pub fn for_tables(count: usize) -> Self {
+        Self {
+            numbers: Vec::with_capacity(count),
+            strings: Vec::new(),
+        }
+    }
+
+    /// Copies one table's keys, and returns their place and their shape.
+    ///
+    /// # Errors
+    /// `TypeError`, `OverflowError`, `InvalidError`.
+    #[inline]
+    pub fn read(
+        &mut self,
+        given: &Bound<'_, PyAny>,
+        key_type: KeyType,
+    ) -> PyResult<(KeyRange, Shape)> {
+        let (first, shape, end) = match key_type {
+            KeyType::U64 => {
+                let to = &mut self.numbers;
+                (to.len(), read_keys(given, to)?, to.len())
+            }
+            KeyType::String => {
+                let to = &mut self.strings;
+                (to.len(), read_strings(given, to)?, to.len())
+            }
+        };
+        let positions = first..end;
+        Ok((
+            KeyRange {
+                key_type,
+                positions,
+            },
+            shape,
+        ))
+    }
+
+    /// Like [`ManyKeys::read`] for a table whose type is not certain.
+    pub fn read_any(
+        &mut self,
+        given: &Bound<'_, PyAny>,
+        likely: KeyType,
+    ) -> PyResult<(KeyRange, Shape)> {
+        let py = given.py();
+        let given = Keys::repeatable(given)?;
+        match self.read(&given, likely) {
+            Err(error) if is_slip(py, &error) => {
+                let arrays = py.import("mneme.arrays")?;
+                if arrays
+                    .call_method1("begin_with_text", (&given,))?
+                    .extract()?
+                {
+                    self.read(&given, KeyType::String)
+                } else {
+                    self.read(&given, KeyType::U64)
+                }
+            }
+            read => read,
+        }
+    }
+
+    pub const fn len(&self) -> usize {
+        self.numbers.len() + self.strings.len()
+    }
+
+    pub fn lend(&self, range: &KeyRange) -> mneme_client::Keys<'_> {
+        let positions = range.positions.clone();
+        match range.key_type {
+            KeyType::U64 => self.numbers[positions].into(),
+            KeyType::String => self.strings[positions].into(),
+        }
+    }
+}
+
+/// Appends the caller's string ids to `to` and returns their shape.
+fn read_strings(given: &Bound<'_, PyAny>, to: &mut Vec<String>) -> PyResult<Shape> {
+    let arrays = given.py().import("mneme.arrays")?;
+    let (ids, sizes): (Vec<String>, Vec<usize>) =
+        arrays.call_method1("strings", (given,))?.extract()?;
+    to.extend(ids);
+    Shape::of_keys(given.py(), &sizes)
 }
 
 /// The key of a string id: the XXH3-64 of its UTF-8 bytes.

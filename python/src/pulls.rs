@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mneme_client::{ClientError, KeyType, PullOptions, Status, TablePull};
+use mneme_client::{ClientError, KeyType, PullOptions, TablePull};
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyString};
@@ -16,12 +16,12 @@ use pyo3::{IntoPyObjectExt, PyTraverseError, PyVisit};
 use crate::arrays::{Shape, check_disjoint, status_array};
 use crate::errors;
 use crate::jobs::Job;
-use crate::keys::Keys;
+use crate::keys::{Keys, ManyKeys};
 use crate::limits::COPIED_BYTES_MAX;
 use crate::link::{Link, Live};
 use crate::log::detached;
 use crate::names::Named;
-use crate::pulling::{self, Part, is_gone, may_be_outdated};
+use crate::pulling::{Part, Pulls, Rows, is_gone, may_be_outdated};
 use crate::table::{Opened, Table, deadline_of, pull_options};
 
 type Any<'py> = Bound<'py, PyAny>;
@@ -140,6 +140,7 @@ fn pull_open<'py>(
         link.live(py)?
     };
     let is_name = |own: &Wanted<'_>| own.target.is_instance_of::<PyString>();
+    let mut keys = ManyKeys::for_tables(wanted.len());
     let mut all = Vec::with_capacity(wanted.len());
     for own in wanted {
         let target = Target::of(&own.target)?;
@@ -148,10 +149,13 @@ fn pull_open<'py>(
             (None, Target::Handle(table)) if !has_deadline => table.opened(py)?,
             (None, _) => return Ok(None),
         };
-        let mut keys = Keys::NONE;
-        let shape = keys.read(&own.keys, opened.key_type);
-        match shape.and_then(|shape| opened.rows.out_for(py, own.out.as_ref(), &shape)) {
-            Ok(out) => all.push((opened, keys, out)),
+        let read = keys
+            .read(&own.keys, opened.key_type)
+            .and_then(|(range, shape)| {
+                Ok((range, opened.rows.out_for(py, own.out.as_ref(), &shape)?))
+            });
+        match read {
+            Ok((range, out)) => all.push((opened, range, out)),
             Err(error) if is_name(own) && errors::is_slip(py, &error) => return Ok(None),
             Err(error) => return Err(error),
         }
@@ -160,30 +164,54 @@ fn pull_open<'py>(
         check_disjoint(py, all.iter().map(|(.., out)| out), OVERLAP)?;
     }
     let mut lent = Vec::with_capacity(all.len());
-    for ((opened, keys, out), own) in all.iter_mut().zip(wanted) {
+    let mut pushes = false;
+    for ((opened, range, out), own) in all.iter_mut().zip(wanted) {
         let table = opened.table(py)?;
-        let pull = if opened.rows.is_stored(out, keys.len()) {
-            TablePull::new(table, keys.lend(), out.bytes_mut())
+        let pull = if opened.rows.is_stored(out, range.len()) {
+            TablePull::new(table, keys.lend(range), out.bytes_mut())
         } else {
-            TablePull::f32(table, keys.lend(), out.floats_mut().unwrap_or_default())
+            TablePull::f32(
+                table,
+                keys.lend(range),
+                out.floats_mut().unwrap_or_default(),
+            )
         };
         lent.push(pull.options(own.options));
+        pushes |= range.may_push(&own.options);
     }
     let client = live.own(py)?;
-    let pulled = detached(py, || client.pull_many(lent))?;
-    if (pulled.iter()).any(|own| matches!(own, Err(ClientError::Interrupted))) {
+    let failed = detached(py, || {
+        if pushes {
+            failures(client.pull_many(lent).into_iter())
+        } else {
+            failures(client.pull_many_into(lent, &mut Vec::new()))
+        }
+    })?;
+    if (failed.iter()).any(|(_, error)| matches!(error, ClientError::Interrupted)) {
         return Err(errors::of_client(py, None, &ClientError::Interrupted));
     }
-    let mut results = Results::new(py);
-    for (((opened, _, out), own), pulled) in all.into_iter().zip(wanted).zip(pulled) {
-        let rows = match pulled {
-            Ok(_) => Ok((own.out.clone()).unwrap_or_else(|| out.into_array().into_any())),
-            Err(error) if is_name(own) && may_be_outdated(&error) => return Ok(None),
-            Err(error) => Err(opened.origin().exception(py, &error)),
-        };
-        results.add(&own.target, rows)?;
+    if (failed.iter()).any(|(at, error)| is_name(&wanted[*at]) && may_be_outdated(error)) {
+        return Ok(None);
     }
-    results.finish().map(Some)
+    let failed = failed.iter();
+    raise_first(
+        py,
+        failed.map(|(at, error)| all[*at].0.origin().exception(py, error)),
+    )?;
+    let rows = PyDict::new(py);
+    for ((.., out), own) in all.into_iter().zip(wanted) {
+        let made = out.into_array();
+        rows.set_item(&own.target, own.out.as_ref().unwrap_or(&made))?;
+    }
+    Ok(Some(rows.into_any()))
+}
+
+/// The errors among the results of a call, each with its position.
+fn failures<T>(
+    results: impl Iterator<Item = Result<T, impl Into<ClientError>>>,
+) -> Vec<(usize, ClientError)> {
+    let failed = |(at, result): (usize, Result<T, _>)| Some((at, Into::into(result.err()?)));
+    results.enumerate().filter_map(failed).collect()
 }
 
 /// Begins `pull_many` in the background.
@@ -203,7 +231,7 @@ pub fn begin_pulls<'py>(
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Form {
     ByTable,
-    /// The array with the rows of its one table, and their statuses if they are wanted.
+    /// The rows of its one table, in a pair with their statuses if those are wanted.
     Alone {
         with_status: bool,
     },
@@ -225,9 +253,14 @@ pub fn begin(
     let mut parts = Vec::with_capacity(wanted.len());
     let mut receivers = Vec::with_capacity(wanted.len());
     let mut outs = Vec::new();
+    let mut keys = ManyKeys::for_tables(wanted.len());
+    let mut shared_bytes = 0;
     for own in wanted {
         let target = Target::of(&own.target)?;
-        let named = match target.open(py, link.get(), &live)? {
+        let found = target.open(py, link.get(), &live)?;
+        // A handle keeps its table. Anything else is checked when the rows have come.
+        let is_certain = found.is_some() && matches!(target, Target::Handle(_));
+        let named = match found {
             Some(opened) => Named::Open(opened),
             None => link.get().names.get(py, &live, target.name(), left)?,
         };
@@ -235,61 +268,65 @@ pub fn begin(
             Named::Open(opened) => (Some(opened), None, false),
             Named::Opening { table, is_own } => (None, Some(table), is_own),
         };
-        // A handle keeps its table. Anything else is checked when the rows have come.
-        let (certain, max_staleness, id) = match &target {
-            Target::Handle(table) => (table.opened_by(&live), Some(table.bound), table.id()),
-            Target::Name(_) => (None, None, None),
+        let (max_staleness, id) = match &target {
+            Target::Handle(table) if !is_certain => (Some(table.bound), table.id()),
+            _ => (None, None),
         };
-        let mut keys = Keys::NONE;
-        let shape = match &certain {
-            Some(opened) => keys.read(&own.keys, opened.key_type)?,
-            None => keys.read_any(
-                &own.keys,
-                opened.as_ref().map_or(KeyType::U64, |o| o.key_type),
-            )?,
+        let key_type = opened.as_ref().map_or(KeyType::U64, |own| own.key_type);
+        let (range, shape) = if is_certain {
+            keys.read(&own.keys, key_type)?
+        } else {
+            keys.read_any(&own.keys, key_type)?
         };
         if let (Some(opened), Some(out)) = (&opened, &own.out) {
             match opened.rows.out_for(py, Some(out), &shape) {
-                Err(error) if certain.is_none() && errors::is_slip(py, &error) => {}
+                Err(error) if !is_certain && errors::is_slip(py, &error) => {}
                 out => outs.push(out?),
             }
         }
-        let table = match (&opened, max_staleness.filter(|_| certain.is_none())) {
+        let table = match (&opened, max_staleness) {
             (Some(opened), Some(bound)) => opened.table(py)?.with_max_staleness(bound).ok(),
             (Some(opened), None) => Some(opened.table(py)?.clone()),
             (None, _) => None,
         };
-        let deadline = Some(left);
-        let row_bytes = opened.as_ref().map_or(0, |own| own.rows.row_bytes);
-        let known = Some(keys.len() * row_bytes).filter(|bytes| *bytes <= COPIED_BYTES_MAX);
-        parts.push(Part {
+        let bytes = range.len() * opened.as_ref().map_or(0, |own| own.rows.row_bytes);
+        let mut part = Part {
             table,
             opening,
-            unchecked: (certain.is_none() && !is_own).then(|| target.name().into()),
+            unchecked: (!is_certain && !is_own).then(|| target.name().into()),
             max_staleness,
             id,
-            keys,
+            keys: range,
             options: PullOptions {
-                deadline,
+                deadline: Some(left),
                 ..own.options
             },
-            rows: vec![0; known.unwrap_or(0)],
+            rows: Rows::Own(Vec::new()),
             with_status: form == Form::Alone { with_status: true },
             outcome: None,
-        });
+        };
+        if (is_certain || part.check()) && bytes <= COPIED_BYTES_MAX {
+            part.rows = Rows::Shared(shared_bytes..shared_bytes + bytes);
+            shared_bytes += bytes;
+        }
+        parts.push(part);
         receivers.push(Receiver {
-            is_certain: certain.is_some(),
+            is_certain,
             opened,
             shape,
             target: own.target.unbind(),
             out: own.out.map(Bound::unbind),
         });
     }
-    check_disjoint(py, outs.iter(), OVERLAP)?;
-    let keys = parts.iter().map(|part| part.keys.len()).sum();
+    if outs.len() > 1 {
+        check_disjoint(py, outs.iter(), OVERLAP)?;
+    }
+    let key_count = keys.len();
+    let rows = vec![0; shared_bytes];
+    let mut pulls = Pulls { parts, keys, rows };
     let pull = async move {
-        pulling::run(&client, &mut parts, until).await;
-        parts
+        pulls.run(&client, until).await;
+        pulls
     };
     let delivery = Delivery {
         link: link.clone().unbind(),
@@ -298,10 +335,10 @@ pub fn begin(
         deadline,
         form,
     };
-    Job::pull(py, &live, keys, pull, delivery)
+    Job::pull(py, &live, key_count, pull, delivery)
 }
 
-/// Turns the parts of an ended job into its result.
+/// Turns the pulls of an ended job into its result.
 #[derive(Debug)]
 pub struct Delivery {
     link: Py<Link>,
@@ -310,9 +347,6 @@ pub struct Delivery {
     deadline: Duration,
     form: Form,
 }
-
-/// A table, with its rows as they are stored and their statuses.
-type Pulled = (Arc<Opened>, Vec<u8>, Vec<Status>);
 
 #[derive(Debug)]
 struct Receiver {
@@ -340,41 +374,57 @@ impl Delivery {
         objects.try_for_each(|object| visit.call(object))
     }
 
-    pub fn deliver<'py>(&self, py: Python<'py>, parts: Vec<Part>) -> PyResult<Any<'py>> {
-        let settled = self.receivers.iter().zip(parts);
-        let settled = Vec::from_iter(settled.map(|(own, part)| (own, self.settle(py, own, part))));
+    pub fn deliver<'py>(&self, py: Python<'py>, mut pulls: Pulls) -> PyResult<Any<'py>> {
+        let parts = self.receivers.iter().zip(&pulls.parts);
+        let settled = Vec::from_iter(parts.map(|(own, part)| match (&own.opened, &part.outcome) {
+            (Some(opened), Some(Ok(_))) if own.is_certain => Ok(Arc::clone(opened)),
+            _ => self.settle(py, own, part),
+        }));
         if (self.receivers.iter()).any(|own| own.out.is_some() && !own.is_certain) {
-            let out = |(own, pulled): &(&Receiver, PyResult<Pulled>)| {
-                let (opened, out) = (&pulled.as_ref().ok()?.0, own.out.as_ref()?);
+            let out = |(own, settled): (&Receiver, &PyResult<Arc<Opened>>)| {
+                let (opened, out) = (settled.as_ref().ok()?, own.out.as_ref()?);
                 Some(opened.rows.out_for(py, Some(out.bind(py)), &own.shape))
             };
-            let outs: Vec<_> = settled.iter().filter_map(out).collect::<PyResult<_>>()?;
-            check_disjoint(py, outs.iter(), OVERLAP)?;
+            let outs = self.receivers.iter().zip(&settled).filter_map(out);
+            check_disjoint(py, outs.collect::<PyResult<Vec<_>>>()?.iter(), OVERLAP)?;
         }
-        let mut results = Results::new(py);
-        for (own, pulled) in settled {
+        let mut by_table = None;
+        let mut failed = Vec::new();
+        for ((own, part), opened) in self.receivers.iter().zip(&mut pulls.parts).zip(settled) {
             let given = own.out.as_ref().map(|out| out.bind(py));
-            let filled = pulled.and_then(|(opened, stored, statuses)| {
-                let rows = opened.rows_into(py, stored, given, &own.shape)?;
-                Ok((rows.into_array().into_any(), statuses))
-            });
-            if let Form::Alone { with_status } = self.form {
-                let (rows, statuses) = filled?;
-                let status = with_status.then(|| status_array(py, &statuses, &own.shape));
-                return (rows, status.transpose()?).into_bound_py_any(py);
+            let stored = match &mut part.rows {
+                Rows::Shared(range) => Cow::Borrowed(&pulls.rows[range.clone()]),
+                Rows::Own(rows) => Cow::Owned(std::mem::take(rows)),
+            };
+            let rows = match opened.and_then(|o| o.rows_into(py, stored, given, &own.shape)) {
+                Ok(filled) => filled.into_array().into_any(),
+                Err(error) if self.form == Form::ByTable => {
+                    failed.push(error);
+                    continue;
+                }
+                Err(error) => return Err(error),
+            };
+            match (self.form, &part.outcome) {
+                (Form::ByTable, _) => {
+                    let by_table = by_table.get_or_insert_with(|| PyDict::new(py));
+                    by_table.set_item(&own.target, given.unwrap_or(&rows))?;
+                }
+                (Form::Alone { with_status: true }, Some(Ok(statuses))) => {
+                    return (rows, status_array(py, statuses, &own.shape)?).into_bound_py_any(py);
+                }
+                (Form::Alone { .. }, _) => return Ok(given.cloned().unwrap_or(rows)),
             }
-            let rows = filled.map(|(rows, _)| given.cloned().unwrap_or(rows));
-            results.add(own.target.bind(py), rows)?;
         }
-        results.finish()
+        raise_first(py, failed.into_iter())?;
+        Ok(by_table.unwrap_or_else(|| PyDict::new(py)).into_any())
     }
 
-    /// Keeps the table that the job has opened, and returns the outcome of its pull.
-    fn settle(&self, py: Python<'_>, receiver: &Receiver, part: Part) -> PyResult<Pulled> {
+    /// Keeps the table that the job has opened. Returns the table, or the error of its pull.
+    fn settle(&self, py: Python<'_>, receiver: &Receiver, part: &Part) -> PyResult<Arc<Opened>> {
         let target = Target::of(receiver.target.bind(py))?;
         let name = target.name();
         let names = &self.link.get().names;
-        let Some(outcome) = part.outcome else {
+        let Some(outcome) = &part.outcome else {
             let line = format!(
                 "table '{name}' was not opened within {:?}: no answer yet from the catalogue at {}",
                 self.deadline,
@@ -392,71 +442,45 @@ impl Delivery {
         if !receiver.is_certain && (is_gone || part.table.is_none()) {
             names.forget(name);
         }
-        let Some(table) = part.table else {
-            let error = outcome.expect_err("no table, no rows");
-            return Err(errors::of_lookup(
-                py,
-                self.live.own(py)?,
-                Some(name),
-                &error,
-            ));
+        let Some(table) = &part.table else {
+            let error = outcome.as_ref().expect_err("no table, no rows");
+            return Err(errors::of_lookup(py, self.live.own(py)?, Some(name), error));
         };
         let opened = match (&receiver.opened, &target) {
             (Some(opened), _) if receiver.is_certain || is_gone => Arc::clone(opened),
             // Without keys, no node has confirmed that the table still exists.
             (Some(opened), Target::Handle(_)) if part.keys.len() == 0 => Arc::clone(opened),
             (_, Target::Handle(handle)) => {
-                handle.keep(py, Opened::of(py, Arc::clone(&self.live), table)?)?
+                handle.keep(py, Opened::of(py, Arc::clone(&self.live), table.clone())?)?
             }
             (Some(opened), _) if opened.id == table.id() => Arc::clone(opened),
             _ => {
-                let opened = Opened::of(py, Arc::clone(&self.live), table)?;
+                let opened = Opened::of(py, Arc::clone(&self.live), table.clone())?;
                 if self.link.get().is_live(&self.live) {
                     names.keep(name, &opened);
                 }
                 opened
             }
         };
-        if part.keys.key_type() != opened.key_type && !is_gone {
+        if part.keys.key_type != opened.key_type && !is_gone {
             return Err(PyTypeError::new_err(match opened.key_type {
                 KeyType::U64 => format!("a key is a string: table '{name}' has int keys"),
                 KeyType::String => format!("a key is an int: table '{name}' has string ids"),
             }));
         }
-        let statuses = outcome.map_err(|error| opened.origin().exception(py, &error))?;
-        Ok((opened, part.rows, statuses))
-    }
-}
-
-/// The rows by table, or the errors.
-struct Results<'py> {
-    rows: Bound<'py, PyDict>,
-    errors: Vec<PyErr>,
-}
-
-impl<'py> Results<'py> {
-    fn new(py: Python<'py>) -> Self {
-        let (rows, errors) = (PyDict::new(py), Vec::new());
-        Self { rows, errors }
-    }
-
-    fn add(&mut self, target: &Any<'py>, rows: PyResult<Any<'py>>) -> PyResult<()> {
-        match rows {
-            Ok(rows) => self.rows.set_item(target, rows)?,
-            Err(error) => self.errors.push(error),
+        match outcome {
+            Ok(_) => Ok(opened),
+            Err(error) => Err(opened.origin().exception(py, error)),
         }
-        Ok(())
     }
+}
 
-    /// Raises the first error, with the rest in its `others`.
-    fn finish(self) -> PyResult<Any<'py>> {
-        let py = self.rows.py();
-        let mut errors = self.errors.into_iter();
-        let Some(first) = errors.next() else {
-            return Ok(self.rows.into_any());
-        };
-        let others = Vec::from_iter(errors.map(|error| error.into_value(py)));
-        first.value(py).setattr("others", others)?;
-        Err(first)
-    }
+/// Raises the first error, with the rest in its `others`.
+fn raise_first(py: Python<'_>, mut errors: impl Iterator<Item = PyErr>) -> PyResult<()> {
+    let Some(first) = errors.next() else {
+        return Ok(());
+    };
+    let others = Vec::from_iter(errors.map(|error| error.into_value(py)));
+    first.value(py).setattr("others", others)?;
+    Err(first)
 }

@@ -1,5 +1,6 @@
 //! A table: pulls and pushes of numpy arrays.
 
+use std::borrow::Cow;
 use std::cell::Cell;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -130,13 +131,14 @@ impl Opened {
     pub fn rows_into<'py>(
         &self,
         py: Python<'py>,
-        stored: Vec<u8>,
+        stored: Cow<'_, [u8]>,
         out: Option<&Bound<'py, PyAny>>,
         keys: &Shape,
     ) -> PyResult<Plain<'py>> {
         let is_large = stored.len() > COPIED_BYTES_MAX;
         if is_large && out.is_none() && self.rows.quantized.is_none() {
-            let rows = byte_array(py, stored).call_method1("view", (&self.rows.dtype,))?;
+            let rows = byte_array(py, stored.into_owned());
+            let rows = rows.call_method1("view", (&self.rows.dtype,))?;
             let rows = rows.call_method1("reshape", (keys.of_rows(self.rows.dim).sizes(),))?;
             return self.rows.out_for(py, Some(&rows), keys);
         }
@@ -227,8 +229,9 @@ impl Table {
 
     /// The table, if `live` has opened it for this handle.
     pub fn opened_by(&self, live: &Arc<Live>) -> Option<Arc<Opened>> {
-        let found = lock(&self.opened).clone();
-        found.filter(|opened| Arc::ptr_eq(&opened.live, live))
+        let found = lock(&self.opened);
+        let own = found.as_ref().filter(|own| Arc::ptr_eq(&own.live, live));
+        own.cloned()
     }
 
     /// The id of its table, if this process or its parent has opened that.

@@ -9,10 +9,10 @@ import os
 import threading
 import time
 import warnings
+import weakref
 from collections import deque
 from collections.abc import Coroutine, Generator, Iterable
 from typing import Any, Callable, Generic, Optional, TypeVar, Union
-from weakref import WeakKeyDictionary
 
 from mneme import _mneme
 from mneme.deferred import Deferred, DeferredJob
@@ -36,6 +36,12 @@ PUSH_BYTES = 4096
 #: that do not answer it is out within two.
 QUIET_S = 0.8
 
+#: Stands for the value of a call whose job still has it.
+_UNTAKEN = object()
+
+#: `threading.RLock` is a Python function around this class.
+_RLock = type(threading.RLock())
+
 
 class Call(Coroutine[Any, Any, T], Generic[T]):
     """A call under way. It has begun when you get it, whether it is awaited or not.
@@ -45,13 +51,15 @@ class Call(Coroutine[Any, Any, T], Generic[T]):
     other: a pull brings nothing, each part of a push is applied once or not at all.
     """
 
-    def __init__(self, job: Job, finish: Callable[[Any], T]) -> None:
+    _asked = False
+    _value: Any = _UNTAKEN
+    _error: Optional[Exception] = None
+    _steps: Optional[Generator[Any, Any, T]] = None
+
+    def __init__(self, job: Job, finish: Optional[Callable[[Any], T]] = None) -> None:
         self._job = job
         self._finish = finish
-        self._asked = False
-        self._taking = threading.RLock()
-        self._outcome: Optional[Callable[[], T]] = None
-        self._steps: Optional[Coroutine[Any, Any, T]] = None
+        self._taking = _RLock()
 
     def __repr__(self) -> str:
         return f"<mneme.Call {'done' if self.done() else 'under way'}>"
@@ -76,30 +84,41 @@ class Call(Coroutine[Any, Any, T], Generic[T]):
     def _end(self) -> T:
         self._asked = True
         with self._taking:
-            if self._outcome is None:
+            if self._value is _UNTAKEN:
                 try:
-                    value = self._finish(self._job.take())
-                    self._outcome = lambda: value
+                    taken = self._job.take()
+                    self._value = taken if self._finish is None else self._finish(taken)
                 except Exception as error:
-                    self._outcome = _raiser(error)
-        return self._outcome()
+                    self._error, self._value = error, None
+        if self._error is not None:
+            raise self._error
+        value: T = self._value
+        return value
 
-    async def _wait(self) -> T:
+    def __await__(self) -> Generator[Any, Any, T]:
         try:
-            await _ended(self._job)
+            given = self._job
+            job = (yield from given.begun().__await__()) if type(given) is DeferredJob else given
+            if job is not None:
+                loop = asyncio.get_running_loop()
+                own = _loops.get(id(loop)) or _Loop(loop)
+                token, future = next(_tokens), loop.create_future()
+                own.waiting[token] = future
+                try:
+                    job.notify(own.notifier, token)
+                    yield from future
+                finally:
+                    own.waiting.pop(token, None)
         except BaseException:
             self._job.cancel()
             self._asked = True
             raise
         return self._end()
 
-    def _coroutine(self) -> Coroutine[Any, Any, T]:
+    def _coroutine(self) -> Generator[Any, Any, T]:
         if self._steps is None:
-            self._steps = self._wait()
+            self._steps = self.__await__()
         return self._steps
-
-    def __await__(self) -> Generator[Any, Any, T]:
-        return self._coroutine().__await__()
 
     def send(self, value: Any) -> Any:
         """For event loops."""
@@ -120,13 +139,6 @@ def raise_first(errors: list[Any]) -> None:
     if errors:
         errors[0].others = list(dict.fromkeys(errors))[1:]
         raise errors[0]
-
-
-def _raiser(error: Exception) -> Callable[[], Any]:
-    def again() -> Any:
-        raise error
-
-    return again
 
 
 class Pushes:
@@ -245,6 +257,8 @@ class _Loop:
         self.notifier = _mneme.Notifier()
         self.waiting: dict[int, asyncio.Future[None]] = {}
         loop.add_reader(self.notifier.fileno(), self.on_readable)
+        weakref.finalize(loop, _loops.pop, id(loop), None).atexit = False
+        _loops[id(loop)] = self
 
     def on_readable(self) -> None:
         for token in self.notifier.take():
@@ -254,24 +268,7 @@ class _Loop:
 
 
 _tokens = itertools.count()
-_loops: WeakKeyDictionary[asyncio.AbstractEventLoop, _Loop] = WeakKeyDictionary()
+#: By the `id` of their event loops, for as long as those exist.
+_loops: dict[int, _Loop] = {}
 # A forked child has event loops of its own.
 os.register_at_fork(after_in_child=_loops.clear)
-
-
-async def _ended(given: Job) -> None:
-    """Waits until a call has ended."""
-    job = await given.begun() if isinstance(given, DeferredJob) else given
-    if job is None:
-        return
-    loop = asyncio.get_running_loop()
-    own = _loops.get(loop)
-    if own is None:
-        own = _loops[loop] = _Loop(loop)
-    token, future = next(_tokens), loop.create_future()
-    own.waiting[token] = future
-    try:
-        job.notify(own.notifier, token)
-        await future
-    finally:
-        own.waiting.pop(token, None)

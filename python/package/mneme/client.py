@@ -222,8 +222,7 @@ class Client(Bundles, Caches):
         deadline: Optional[float] = None,
     ) -> Call[dict[Target, Any]]:
         """`pull_many` in the background: await it, or take its `result()`."""
-        job = _mneme.begin_pulls(self._link, *many.pulls(keys, out, missing), deadline)
-        return Call(job, lambda rows: rows)
+        return Call(_mneme.begin_pulls(self._link, *many.pulls(keys, out, missing), deadline))
 
     def push_many(
         self,
@@ -271,7 +270,7 @@ class Client(Bundles, Caches):
         for table, *_ in pushes:
             self._pushes.wait_for_room(table.name)
         jobs = self._pushes.deferred.begin(self._link, pushes, deadline)
-        calls = [Call(job, lambda pushed: pushed) for job in jobs]
+        calls: list[Call[_mneme.Pushed]] = [Call(job) for job in jobs]
         for (table, *_), call in zip(pushes, calls):
             self._pushes_on(table.name, call)
         return calls

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Generator, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Optional, TypeVar, Union
 
 from mneme.calls import Call, raise_first
@@ -101,15 +101,15 @@ class Calls(Call[dict[Target, Any]]):
 
     def __init__(self, tables: Iterable[Target], calls: Sequence[Call[Any]]) -> None:
         ended: Any = _NoJob()
-        super().__init__(calls[-1]._job if calls else ended, lambda outcome: outcome)
+        super().__init__(calls[-1]._job if calls else ended)
         self._tables, self._calls = list(tables), calls
 
     def _end(self) -> dict[Target, Any]:
         return collect(self._tables, [_outcome(call) for call in self._calls])
 
-    async def _wait(self) -> dict[Target, Any]:
+    def __await__(self) -> Generator[Any, Any, dict[Target, Any]]:
         try:
-            return await super()._wait() if self._calls else {}
+            return (yield from super().__await__()) if self._calls else {}
         finally:
             for call in self._calls:
                 call._asked = True

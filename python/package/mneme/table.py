@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import functools
 import json
 import os
 import warnings
@@ -29,6 +30,17 @@ Array = npt.NDArray[Any]
 
 #: What `mneme.Table` has for this package alone.
 _INNER = frozenset({"begin_pull", "begin_push", "begin_scan", "locate"})
+
+
+def _finish_pull(
+    out: Any, return_status: bool, default: Any, default_rows: Any, brought: tuple[Array, Array]
+) -> Any:
+    """The result of a background pull that has brought rows and their statuses."""
+    rows, status = brought
+    if default is not None or default_rows is not None:
+        arrays.fill_defaults(rows, status, default, default_rows)
+    result = rows if out is None else out
+    return (result, status) if return_status else result
 
 
 class Table(_mneme.Table):
@@ -192,17 +204,10 @@ class Table(_mneme.Table):
         With `out` the rows are copied there once they have arrived, so that a pull that is
         cancelled never writes.
         """
-        has_defaults = default is not None or default_rows is not None
-
-        def finish(brought: tuple[Array, Array]) -> Any:
-            rows, status = brought
-            if has_defaults:
-                arrays.fill_defaults(rows, status, default, default_rows)
-            result = rows if out is None else out
-            return (result, status) if return_status else result
-
-        with_status = return_status or has_defaults
-        return Call(self.begin_pull(keys, missing, deadline, out, with_status), finish)
+        if default is None and default_rows is None and not return_status:
+            return Call(self.begin_pull(keys, missing, deadline, out, False))
+        finish = functools.partial(_finish_pull, out, return_status, default, default_rows)
+        return Call(self.begin_pull(keys, missing, deadline, out, True), finish)
 
     def push(
         self,
