@@ -16,7 +16,7 @@ use mneme_net::rdma::Memory;
 use numpy::npyffi::{NPY_TYPES, PY_ARRAY_API, npy_intp};
 use numpy::{PyArrayDescr, PyArrayDescrMethods, PyUntypedArray, PyUntypedArrayMethods};
 use pyo3::prelude::*;
-use pyo3::types::{PyInt, PyList, PyWeakrefReference};
+use pyo3::types::{PyList, PyWeakrefReference};
 use pyo3::{PyTypeInfo, ffi};
 use zerocopy::FromBytes;
 
@@ -31,6 +31,12 @@ pub struct Shape {
 }
 
 impl Shape {
+    /// Without axes.
+    pub const NONE: Self = Self {
+        sizes: [0; KEY_AXES_MAX + 1],
+        axes: 0,
+    };
+
     /// # Errors
     /// There are more axes than keys may have.
     pub fn of_keys(py: Python<'_>, sizes: &[usize]) -> PyResult<Self> {
@@ -41,10 +47,8 @@ impl Shape {
             );
             return Err(errors::plain(py, "InvalidError", line));
         }
-        let mut shape = Self {
-            sizes: [0; KEY_AXES_MAX + 1],
-            axes: sizes.len(),
-        };
+        let mut shape = Self::NONE;
+        shape.axes = sizes.len();
         shape.sizes[..sizes.len()].copy_from_slice(sizes);
         Ok(shape)
     }
@@ -79,6 +83,7 @@ impl<'py> Plain<'py> {
     ///
     /// # Errors
     /// `MemoryError`.
+    #[inline(always)]
     pub fn new(dtype: &Bound<'py, PyArrayDescr>, shape: &Shape) -> PyResult<Self> {
         let py = dtype.py();
         let mut sizes = shape.sizes.map(|size| size as npy_intp);
@@ -119,11 +124,16 @@ impl<'py> Plain<'py> {
         })
     }
 
+    pub fn as_any(&self) -> &Bound<'py, PyAny> {
+        self.array.as_any()
+    }
+
     pub fn into_array(self) -> Bound<'py, PyUntypedArray> {
         self.array
     }
 
     /// Where its elements begin, and how many bytes they take.
+    #[inline(always)]
     fn extent(&self) -> (*mut u8, usize) {
         let measured = || self.array.len() * self.array.dtype().itemsize();
         let bytes = self.own_bytes.unwrap_or_else(measured);
@@ -204,14 +214,29 @@ pub fn is_writeable(array: &Bound<'_, PyUntypedArray>) -> bool {
 /// # Errors
 /// `TypeError`, `OverflowError`, `InvalidError`.
 pub fn read_keys(keys: &Bound<'_, PyAny>, to: &mut Vec<u64>) -> PyResult<Shape> {
-    let py = keys.py();
-    let before = to.len();
+    let mut shape = Shape::NONE;
+    append_keys(keys, to, &mut shape).map(|()| shape)
+}
+
+/// Like [`read_keys`], but sets `shape`, which saves copies of it in a call of many tables.
+#[inline(always)]
+pub fn append_keys(keys: &Bound<'_, PyAny>, to: &mut Vec<u64>, shape: &mut Shape) -> PyResult<()> {
     if let Ok(list) = keys.cast_exact::<PyList>() {
+        let before = to.len();
         if copy_list(list, to) {
-            return Shape::of_keys(py, &[to.len() - before]);
+            shape.sizes[0] = to.len() - before;
+            shape.axes = 1;
+            return Ok(());
         }
         to.truncate(before);
-    } else if let Ok(array) = keys.cast::<PyUntypedArray>()
+    }
+    *shape = read_array(keys, to)?;
+    Ok(())
+}
+
+fn read_array(keys: &Bound<'_, PyAny>, to: &mut Vec<u64>) -> PyResult<Shape> {
+    let py = keys.py();
+    if let Ok(array) = keys.cast::<PyUntypedArray>()
         && copy_keys(array, to)
     {
         return Shape::of_keys(py, array.shape());
@@ -256,16 +281,22 @@ fn copy_keys(array: &Bound<'_, PyUntypedArray>, to: &mut Vec<u64>) -> bool {
 }
 
 /// Copies a list of ints from -2^63 to 2^63 - 1; `false` if there is anything else in it.
+#[inline(always)]
 fn copy_list(list: &Bound<'_, PyList>, to: &mut Vec<u64>) -> bool {
-    to.reserve(list.len());
-    for item in list {
-        // Refuse subclasses: `True` is an int to Python, but not a valid key.
-        if item.cast_exact::<PyInt>().is_err() {
-            return false;
-        }
+    let count = list.len();
+    to.reserve(count);
+    for at in 0..count {
         let mut overflow = 0;
-        // SAFETY: it is an int, and the GIL is held.
-        let key = unsafe { ffi::PyLong_AsLongLongAndOverflow(item.as_ptr(), &raw mut overflow) };
+        // SAFETY: the GIL is held and no Python code runs here, so the list keeps its length and
+        // its items.
+        let key = unsafe {
+            let item = ffi::PyList_GetItem(list.as_ptr(), at as ffi::Py_ssize_t);
+            // Refuse subclasses: `True` is an int to Python, but not a valid key.
+            if ffi::PyLong_CheckExact(item) == 0 {
+                return false;
+            }
+            ffi::PyLong_AsLongLongAndOverflow(item, &raw mut overflow)
+        };
         if overflow != 0 {
             return false;
         }

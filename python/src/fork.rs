@@ -65,14 +65,19 @@ impl<T> ProcessLocal<T> {
     }
 
     /// The value, or a `MnemeError` if this process inherited it.
+    #[inline(always)]
     pub fn own(&self, py: Python<'_>) -> PyResult<&T> {
-        let forked = || errors::plain(py, "MnemeError", "the process was forked in this call");
-        self.get().ok_or_else(forked)
+        self.get().ok_or_else(|| forked(py))
     }
 
     fn is_own(&self) -> bool {
         self.forks == FORKS.load(Ordering::Relaxed)
     }
+}
+
+#[cold]
+fn forked(py: Python<'_>) -> PyErr {
+    errors::plain(py, "MnemeError", "the process was forked in this call")
 }
 
 impl<T> Drop for ProcessLocal<T> {

@@ -9,7 +9,7 @@ use mneme_client::{
 use pyo3::prelude::*;
 use pyo3::types::{PyIterator, PyList};
 
-use crate::arrays::{Shape, read_keys};
+use crate::arrays::{Shape, append_keys, read_keys};
 use crate::errors::is_slip;
 
 /// The keys of one call.
@@ -38,13 +38,13 @@ impl Keys {
         read_strings(given, self.strings.insert(Vec::new()))
     }
 
-    /// A caller's keys in a form that can be read twice.
-    pub fn repeatable<'py>(given: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
-        if given.is_instance_of::<PyIterator>() {
-            given.py().get_type::<PyList>().call1((given,))
-        } else {
-            Ok(given.clone())
+    /// A caller's keys as a list, if they are an iterator, which can be read only once.
+    #[inline(always)]
+    pub fn list_of_iterator<'py>(given: &Bound<'py, PyAny>) -> PyResult<Option<Bound<'py, PyAny>>> {
+        if given.is_exact_instance_of::<PyList>() || !given.is_instance_of::<PyIterator>() {
+            return Ok(None);
         }
+        given.py().get_type::<PyList>().call1((given,)).map(Some)
     }
 
     /// Adds keys of the same type at the end.
@@ -152,34 +152,33 @@ impl ManyKeys {
         }
     }
 
-    /// Copies one table's keys, and returns their place and their shape.
+    /// Copies one table's keys, sets their `shape` and returns their place.
     ///
     /// # Errors
     /// `TypeError`, `OverflowError`, `InvalidError`.
-    #[inline]
+    #[inline(always)]
     pub fn read(
         &mut self,
         given: &Bound<'_, PyAny>,
         key_type: KeyType,
-    ) -> PyResult<(KeyRange, Shape)> {
-        let (first, shape, end) = match key_type {
+        shape: &mut Shape,
+    ) -> PyResult<KeyRange> {
+        let positions = match key_type {
             KeyType::U64 => {
-                let to = &mut self.numbers;
-                (to.len(), read_keys(given, to)?, to.len())
+                let first = self.numbers.len();
+                append_keys(given, &mut self.numbers, shape)?;
+                first..self.numbers.len()
             }
             KeyType::String => {
-                let to = &mut self.strings;
-                (to.len(), read_strings(given, to)?, to.len())
+                let first = self.strings.len();
+                *shape = read_strings(given, &mut self.strings)?;
+                first..self.strings.len()
             }
         };
-        let positions = first..end;
-        Ok((
-            KeyRange {
-                key_type,
-                positions,
-            },
-            shape,
-        ))
+        Ok(KeyRange {
+            key_type,
+            positions,
+        })
     }
 
     /// Like [`ManyKeys::read`] for a table whose type is not certain.
@@ -187,20 +186,21 @@ impl ManyKeys {
         &mut self,
         given: &Bound<'_, PyAny>,
         likely: KeyType,
-    ) -> PyResult<(KeyRange, Shape)> {
+        shape: &mut Shape,
+    ) -> PyResult<KeyRange> {
         let py = given.py();
-        let given = Keys::repeatable(given)?;
-        match self.read(&given, likely) {
+        let list = Keys::list_of_iterator(given)?;
+        let given = list.as_ref().unwrap_or(given);
+        match self.read(given, likely, shape) {
             Err(error) if is_slip(py, &error) => {
                 let arrays = py.import("mneme.arrays")?;
-                if arrays
-                    .call_method1("begin_with_text", (&given,))?
-                    .extract()?
-                {
-                    self.read(&given, KeyType::String)
+                let is_text = arrays.call_method1("begin_with_text", (given,))?;
+                let key_type = if is_text.extract()? {
+                    KeyType::String
                 } else {
-                    self.read(&given, KeyType::U64)
-                }
+                    KeyType::U64
+                };
+                self.read(given, key_type, shape)
             }
             read => read,
         }

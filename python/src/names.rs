@@ -30,6 +30,15 @@ pub enum Named {
     Opening { table: Opening, is_own: bool },
 }
 
+impl Named {
+    pub const fn opened(&self) -> Option<&Arc<Opened>> {
+        match self {
+            Self::Open(opened) => Some(opened),
+            Self::Opening { .. } => None,
+        }
+    }
+}
+
 #[derive(Debug)]
 enum Entry {
     Open(Arc<Opened>),

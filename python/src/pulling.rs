@@ -25,6 +25,8 @@ pub struct Pulls {
     /// allocates them, because it also frees them. libc's allocator is slow with memory of another
     /// thread.
     pub rows: Vec<u8>,
+    /// Whether the caller gets the statuses.
+    pub with_status: bool,
 }
 
 /// Where a part's rows are, as they are stored.
@@ -39,22 +41,36 @@ pub enum Rows {
 /// One table's pull.
 #[derive(Debug)]
 pub struct Part {
-    pub table: Option<blocking::Table>,
-    /// Gives the `table`, if that is not open yet.
+    pub table: Option<Arc<blocking::Table>>,
+    /// `None` for an open handle.
+    pub lookup: Option<Box<Lookup>>,
+    pub keys: KeyRange,
+    pub options: PullOptions,
+    pub rows: Rows,
+    /// `None` if the table was not opened in time.
+    pub outcome: Option<Result<Vec<Status>, Arc<ClientError>>>,
+}
+
+/// How a part finds its table by name.
+#[derive(Debug)]
+pub struct Lookup {
+    /// Gives the table, if that is not open yet.
     pub opening: Option<Opening>,
     /// The name, if it may stand for another table by now.
-    pub unchecked: Option<Arc<str>>,
+    pub unchecked: Option<Box<str>>,
     /// That of a handle, in place of the client's.
     pub max_staleness: Option<Option<Duration>>,
     /// The only table that a handle may be opened as.
     pub id: Option<TableId>,
-    pub keys: KeyRange,
-    pub options: PullOptions,
-    pub rows: Rows,
-    /// Whether the caller gets the statuses. If not, the job frees them.
-    pub with_status: bool,
-    /// `None` if the table was not opened in time.
-    pub outcome: Option<Result<Vec<Status>, Arc<ClientError>>>,
+}
+
+/// What the parts of a call have in common.
+#[derive(Clone, Copy)]
+struct Context<'a> {
+    keys: &'a ManyKeys,
+    with_status: bool,
+    client: &'a blocking::Client,
+    until: Instant,
 }
 
 /// Whether a pull may have failed because its table was dropped, or had other keys then.
@@ -83,22 +99,27 @@ pub const fn is_gone(error: &ClientError) -> bool {
 impl Pulls {
     /// Gives each part its outcome. Open tables share frames, and do not wait for the others.
     pub async fn run(&mut self, client: &blocking::Client, until: Instant) {
-        let keys = &self.keys;
+        let call = Context {
+            keys: &self.keys,
+            with_status: self.with_status,
+            client,
+            until,
+        };
         let mut open = Vec::with_capacity(self.parts.len());
         let mut others = Vec::new();
         for part in &mut self.parts {
             if part.table.is_some() && part.outcome.is_none() {
                 open.push(part);
             } else {
-                others.push(part.open(keys, client, until).boxed());
+                others.push(part.open(call).boxed());
             }
         }
         let open = async {
-            pull(&mut open, keys, &mut self.rows).await;
+            pull(&mut open, call, &mut self.rows).await;
             open.retain(|part| part.is_suspect());
             if !open.is_empty() {
                 let failed = open.into_iter();
-                join_all(failed.map(|part| part.recheck(keys, client, until).boxed())).await;
+                join_all(failed.map(|part| part.recheck(call).boxed())).await;
             }
         };
         if others.is_empty() {
@@ -110,9 +131,9 @@ impl Pulls {
 }
 
 /// Pulls parts that have passed [`Part::check`].
-async fn pull(parts: &mut [&mut Part], keys: &ManyKeys, mut shared_rows: &mut [u8]) {
+async fn pull(parts: &mut [&mut Part], call: Context<'_>, mut shared_rows: &mut [u8]) {
     let mut tables = Vec::with_capacity(parts.len());
-    let open = parts.iter().filter_map(|part| part.table.as_ref());
+    let open = parts.iter().filter_map(|part| part.table.as_deref());
     tables.extend(open.map(blocking::Table::to_async));
     let pulls = parts.iter_mut().zip(&tables).map(|(part, table)| {
         let rows = match &mut part.rows {
@@ -122,18 +143,34 @@ async fn pull(parts: &mut [&mut Part], keys: &ManyKeys, mut shared_rows: &mut [u
                 rows
             }
         };
-        TablePull::new(table, keys.lend(&part.keys), rows).options(part.options)
+        TablePull::new(table, call.keys.lend(&part.keys), rows).options(part.options)
     });
     let outcomes = pull_many(pulls.collect()).await;
     for (part, outcome) in parts.iter_mut().zip(outcomes) {
-        let outcome = outcome.map(|all| if part.with_status { all } else { Vec::new() });
+        let outcome = outcome.map(|all| if call.with_status { all } else { Vec::new() });
         part.outcome = Some(outcome.map_err(Arc::new));
     }
 }
 
 impl Part {
+    pub const fn new(
+        table: Option<Arc<blocking::Table>>,
+        keys: KeyRange,
+        options: PullOptions,
+    ) -> Self {
+        Self {
+            table,
+            lookup: None,
+            keys,
+            options,
+            rows: Rows::Own(Vec::new()),
+            outcome: None,
+        }
+    }
+
     fn is_suspect(&self) -> bool {
-        self.unchecked.is_some() && matches!(&self.outcome, Some(Err(e)) if may_be_outdated(e))
+        matches!(&self.outcome, Some(Err(error)) if may_be_outdated(error))
+            && (self.lookup.as_ref()).is_some_and(|lookup| lookup.unchecked.is_some())
     }
 
     /// Whether the table is the wanted one, and has keys of this type. If not, that is the outcome.
@@ -143,7 +180,8 @@ impl Part {
         };
         let spec = table.spec();
         self.keys.retype_if_empty(spec.key_type);
-        let refusal = if self.id.is_some_and(|id| id != table.id()) {
+        let id = self.lookup.as_ref().and_then(|lookup| lookup.id);
+        let refusal = if id.is_some_and(|id| id != table.id()) {
             Some(Refusal::UnknownTable {
                 table: spec.name.clone(),
             })
@@ -155,52 +193,53 @@ impl Part {
     }
 
     /// Pulls a part whose table is not open yet, or has failed [`Part::check`].
-    async fn open(&mut self, keys: &ManyKeys, client: &blocking::Client, until: Instant) {
-        if let Some(opening) = self.opening.take()
-            && let Ok(Ok(opened)) = timeout_at(until.into(), opening).await
+    async fn open(&mut self, call: Context<'_>) {
+        if let Some(opening) = self.lookup.as_mut().and_then(|own| own.opening.take())
+            && let Ok(Ok(opened)) = timeout_at(call.until.into(), opening).await
         {
-            self.pull_from(keys, opened, until).await;
+            self.pull_from(call, opened).await;
         }
         if self.is_suspect() {
-            self.recheck(keys, client, until).await;
+            self.recheck(call).await;
         }
     }
 
     /// Pulls again if the name stands for another table. Without an answer, the error stays.
-    async fn recheck(&mut self, keys: &ManyKeys, client: &blocking::Client, until: Instant) {
-        let name = self.unchecked.take().unwrap_or_default();
+    async fn recheck(&mut self, call: Context<'_>) {
+        let name = self.lookup.as_mut().and_then(|own| own.unchecked.take());
+        let name = name.unwrap_or_default();
         let is_gone = matches!(&self.outcome, Some(Err(error)) if is_gone(error));
-        let left = until.saturating_duration_since(Instant::now());
+        let left = call.until.saturating_duration_since(Instant::now());
         let time = if is_gone {
             left
         } else {
             left.min(RECHECK_WITHIN)
         };
-        let id = self.table.as_ref().map(blocking::Table::id);
-        match client.open_in_job(&name, Some(time)).await {
+        let id = self.table.as_deref().map(blocking::Table::id);
+        match call.client.open_in_job(&name, Some(time)).await {
             Ok(table) if Some(table.id()) == id => {}
             Err(error) if error.refusal().is_none() && !is_gone => {}
-            opened => self.pull_from(keys, opened.map_err(Arc::new), until).await,
+            opened => self.pull_from(call, opened.map_err(Arc::new)).await,
         }
     }
 
     async fn pull_from(
         &mut self,
-        keys: &ManyKeys,
+        call: Context<'_>,
         opened: Result<blocking::Table, Arc<ClientError>>,
-        until: Instant,
     ) {
-        let bounded = opened.and_then(|table| match self.max_staleness {
+        let max_staleness = self.lookup.as_ref().and_then(|own| own.max_staleness);
+        let bounded = opened.and_then(|table| match max_staleness {
             Some(bound) => table.with_max_staleness(bound).map_err(Arc::new),
             None => Ok(table),
         });
-        self.table = bounded.as_ref().ok().cloned();
+        self.table = bounded.as_ref().ok().cloned().map(Arc::new);
         if let Err(error) = bounded {
             self.outcome = Some(Err(error));
         } else if self.check() {
-            self.options.deadline = Some(until.saturating_duration_since(Instant::now()));
+            self.options.deadline = Some(call.until.saturating_duration_since(Instant::now()));
             self.rows = Rows::Own(Vec::new());
-            pull(&mut [self], keys, &mut []).await;
+            pull(&mut [self], call, &mut []).await;
         }
     }
 }

@@ -13,15 +13,15 @@ use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyString};
 use pyo3::{IntoPyObjectExt, PyTraverseError, PyVisit};
 
-use crate::arrays::{Shape, check_disjoint, status_array};
+use crate::arrays::{Plain, Shape, check_disjoint, status_array};
 use crate::errors;
 use crate::jobs::Job;
-use crate::keys::{Keys, ManyKeys};
+use crate::keys::{KeyRange, Keys, ManyKeys};
 use crate::limits::COPIED_BYTES_MAX;
 use crate::link::{Link, Live};
 use crate::log::detached;
 use crate::names::Named;
-use crate::pulling::{Part, Pulls, Rows, is_gone, may_be_outdated};
+use crate::pulling::{Lookup, Part, Pulls, Rows, is_gone, may_be_outdated};
 use crate::table::{Opened, Table, deadline_of, pull_options};
 
 type Any<'py> = Bound<'py, PyAny>;
@@ -36,41 +36,61 @@ pub enum Policies {
 }
 
 /// One table's arguments.
-pub struct Wanted<'py> {
+pub struct Wanted<'a, 'py> {
     /// A `Table`, or a name.
     pub target: Any<'py>,
     pub keys: Any<'py>,
-    pub out: Option<Any<'py>>,
-    pub options: PullOptions,
+    pub out: Option<&'a Any<'py>>,
+    pub options: &'a PullOptions,
 }
 
-/// `outs` is empty, or has an item for each table.
-fn wanted<'py>(
-    keys: &Bound<'py, PyDict>,
+/// The arguments of a pull of several tables.
+struct Arguments<'py> {
+    /// A copy of the caller's keys by table. It becomes the result, because that is cheaper than to
+    /// grow a new dict.
+    by_table: Bound<'py, PyDict>,
+    /// Empty, or with an item for each table.
     outs: Vec<Option<Any<'py>>>,
-    missing: &Policies,
-    deadline: Option<f64>,
-) -> PyResult<Vec<Wanted<'py>>> {
-    let py = keys.py();
-    let mut outs = outs.into_iter();
-    let mut all = Vec::with_capacity(keys.len());
-    let (of_all, of_each) = match missing {
-        Policies::All(policy) => (Some(policy.as_str()), &[][..]),
-        Policies::Each(policies) => (None, &policies[..]),
-    };
-    let options = pull_options(py, of_all, deadline)?;
-    for (at, (target, keys)) in keys.iter().enumerate() {
-        all.push(Wanted {
-            target,
-            keys: Keys::repeatable(&keys)?,
-            out: outs.next().flatten(),
-            options: match of_each.get(at) {
-                Some(policy) => pull_options(py, Some(policy), deadline)?,
-                None => options,
-            },
-        });
+    options: PullOptions,
+    /// Empty, or in place of `options`.
+    own_options: Vec<PullOptions>,
+}
+
+impl<'py> Arguments<'py> {
+    fn new(
+        keys: &Bound<'py, PyDict>,
+        outs: Option<Vec<Option<Any<'py>>>>,
+        missing: Option<Policies>,
+        deadline: Option<f64>,
+    ) -> PyResult<Self> {
+        let options = |policy| pull_options(keys.py(), policy, deadline);
+        let (of_all, of_each) = match &missing {
+            None => (None, &[][..]),
+            Some(Policies::All(policy)) => (Some(policy.as_str()), &[][..]),
+            Some(Policies::Each(policies)) => (None, &policies[..]),
+        };
+        let own_options = of_each.iter().map(|policy| options(Some(policy)));
+        Ok(Self {
+            by_table: keys.copy()?,
+            outs: outs.unwrap_or_default(),
+            options: options(of_all)?,
+            own_options: own_options.collect::<PyResult<_>>()?,
+        })
     }
-    Ok(all)
+
+    fn tables(&self) -> impl ExactSizeIterator<Item = Wanted<'_, 'py>> {
+        let all = self.by_table.iter().enumerate();
+        all.map(|(at, (target, keys))| Wanted {
+            target,
+            keys,
+            out: self.outs.get(at).and_then(Option::as_ref),
+            options: self.own_options.get(at).unwrap_or(&self.options),
+        })
+    }
+
+    fn form(&self) -> Form {
+        Form::ByTable(self.by_table.clone().unbind())
+    }
 }
 
 enum Target<'a> {
@@ -79,16 +99,21 @@ enum Target<'a> {
 }
 
 impl<'a> Target<'a> {
+    #[inline(always)]
     fn of(given: &'a Any<'_>) -> PyResult<Self> {
-        if let Ok(name) = given.cast::<PyString>() {
-            return name.to_cow().map(Self::Name);
+        match given.cast::<Table>() {
+            Ok(table) => Ok(Self::Handle(table.get())),
+            Err(_) => Self::name_of(given).map(Self::Name),
         }
-        let Ok(table) = given.cast::<Table>() else {
+    }
+
+    fn name_of(given: &'a Any<'_>) -> PyResult<Cow<'a, str>> {
+        let Ok(name) = given.cast::<PyString>() else {
             let key = given.repr()?;
             let line = format!("the dict's key {key} is no table: give a Table or its name");
             return Err(PyTypeError::new_err(line));
         };
-        Ok(Self::Handle(table.get()))
+        name.to_cow()
     }
 
     fn name(&self) -> &str {
@@ -99,6 +124,7 @@ impl<'a> Target<'a> {
     }
 
     /// The table, if `live` has it open.
+    #[inline(always)]
     fn open(&self, py: Python<'_>, link: &Link, live: &Arc<Live>) -> PyResult<Option<Arc<Opened>>> {
         match self {
             Self::Handle(table) => table.check_link(py, link).map(|()| table.opened_by(live)),
@@ -112,72 +138,90 @@ impl<'a> Target<'a> {
 pub fn pull_many<'py>(
     link: &Bound<'py, Link>,
     keys: &Bound<'py, PyDict>,
-    outs: Vec<Option<Any<'py>>>,
-    missing: Policies,
+    outs: Option<Vec<Option<Any<'py>>>>,
+    missing: Option<Policies>,
     deadline: Option<f64>,
 ) -> PyResult<Any<'py>> {
     let py = link.py();
     let began = Instant::now();
-    let wanted = wanted(keys, outs, &missing, deadline)?;
-    if let Some(rows) = pull_open(py, link.get(), &wanted, deadline.is_some())? {
-        return Ok(rows);
+    let arguments = Arguments::new(keys, outs, missing, deadline)?;
+    if pull_open(py, link.get(), &arguments, deadline.is_some())? {
+        return Ok(arguments.by_table.into_any());
     }
-    let job = begin(link, wanted, began, deadline, Form::ByTable)?;
+    let job = begin(link, arguments.tables(), began, deadline, arguments.form())?;
     job.wait(py, None).inspect_err(|_| job.cancel())?;
     job.take(py)
 }
 
-/// Pulls on this thread. Returns `None` if a table must be opened first, or anew.
-fn pull_open<'py>(
-    py: Python<'py>,
+/// One table's pull on the caller's thread.
+struct OpenPull<'a, 'py> {
+    wanted: Wanted<'a, 'py>,
+    opened: Arc<Opened>,
+    keys: KeyRange,
+    rows: Plain<'py>,
+}
+
+/// Pulls on this thread, and puts the rows into `arguments.by_table`. Returns `false` if a table
+/// must be opened first, or anew.
+fn pull_open(
+    py: Python<'_>,
     link: &Link,
-    wanted: &[Wanted<'py>],
+    arguments: &Arguments<'_>,
     has_deadline: bool,
-) -> PyResult<Option<Any<'py>>> {
+) -> PyResult<bool> {
     let live = if has_deadline {
         link.live_at_once(py)?
     } else {
         link.live(py)?
     };
-    let is_name = |own: &Wanted<'_>| own.target.is_instance_of::<PyString>();
-    let mut keys = ManyKeys::for_tables(wanted.len());
-    let mut all = Vec::with_capacity(wanted.len());
-    for own in wanted {
-        let target = Target::of(&own.target)?;
+    let is_name = |own: &Wanted<'_, '_>| own.target.is_instance_of::<PyString>();
+    let tables = arguments.tables();
+    let mut keys = ManyKeys::for_tables(tables.len());
+    let mut all = Vec::with_capacity(tables.len());
+    for mut wanted in tables {
+        let target = Target::of(&wanted.target)?;
         let opened = match (target.open(py, link, &live)?, target) {
             (Some(opened), _) => opened,
             (None, Target::Handle(table)) if !has_deadline => table.opened(py)?,
-            (None, _) => return Ok(None),
+            (None, _) => return Ok(false),
         };
-        let read = keys
-            .read(&own.keys, opened.key_type)
-            .and_then(|(range, shape)| {
-                Ok((range, opened.rows.out_for(py, own.out.as_ref(), &shape)?))
-            });
-        match read {
-            Ok((range, out)) => all.push((opened, range, out)),
-            Err(error) if is_name(own) && errors::is_slip(py, &error) => return Ok(None),
-            Err(error) => return Err(error),
+        // A job may have to read them again.
+        if let Some(list) = Keys::list_of_iterator(&wanted.keys)? {
+            arguments.by_table.set_item(&wanted.target, &list)?;
+            wanted.keys = list;
         }
+        let is_outdated = |error: &PyErr| is_name(&wanted) && errors::is_slip(py, error);
+        let mut shape = Shape::NONE;
+        let range = match keys.read(&wanted.keys, opened.key_type, &mut shape) {
+            Err(error) if is_outdated(&error) => return Ok(false),
+            range => range?,
+        };
+        let rows = match opened.rows.out_for(wanted.keys.py(), wanted.out, &shape) {
+            Err(error) if is_outdated(&error) => return Ok(false),
+            rows => rows?,
+        };
+        all.push(OpenPull {
+            wanted,
+            opened,
+            keys: range,
+            rows,
+        });
     }
-    if wanted.iter().any(|own| own.out.is_some()) {
-        check_disjoint(py, all.iter().map(|(.., out)| out), OVERLAP)?;
+    if !arguments.outs.is_empty() {
+        check_disjoint(py, all.iter().map(|own| &own.rows), OVERLAP)?;
     }
     let mut lent = Vec::with_capacity(all.len());
     let mut pushes = false;
-    for ((opened, range, out), own) in all.iter_mut().zip(wanted) {
-        let table = opened.table(py)?;
-        let pull = if opened.rows.is_stored(out, range.len()) {
-            TablePull::new(table, keys.lend(range), out.bytes_mut())
+    for own in &mut all {
+        let table = own.opened.table(py)?;
+        let own_keys = keys.lend(&own.keys);
+        let pull = if own.opened.rows.is_stored(&own.rows, own.keys.len()) {
+            TablePull::new(table, own_keys, own.rows.bytes_mut())
         } else {
-            TablePull::f32(
-                table,
-                keys.lend(range),
-                out.floats_mut().unwrap_or_default(),
-            )
+            TablePull::f32(table, own_keys, own.rows.floats_mut().unwrap_or_default())
         };
-        lent.push(pull.options(own.options));
-        pushes |= range.may_push(&own.options);
+        lent.push(pull.options(*own.wanted.options));
+        pushes |= own.keys.may_push(own.wanted.options);
     }
     let client = live.own(py)?;
     let failed = detached(py, || {
@@ -190,28 +234,29 @@ fn pull_open<'py>(
     if (failed.iter()).any(|(_, error)| matches!(error, ClientError::Interrupted)) {
         return Err(errors::of_client(py, None, &ClientError::Interrupted));
     }
-    if (failed.iter()).any(|(at, error)| is_name(&wanted[*at]) && may_be_outdated(error)) {
-        return Ok(None);
+    if (failed.iter()).any(|(at, error)| is_name(&all[*at].wanted) && may_be_outdated(error)) {
+        return Ok(false);
     }
-    let failed = failed.iter();
-    raise_first(
-        py,
-        failed.map(|(at, error)| all[*at].0.origin().exception(py, error)),
-    )?;
-    let rows = PyDict::new(py);
-    for ((.., out), own) in all.into_iter().zip(wanted) {
-        let made = out.into_array();
-        rows.set_item(&own.target, own.out.as_ref().unwrap_or(&made))?;
+    let exception = |(at, error): &(usize, _)| all[*at].opened.origin().exception(py, error);
+    raise_first(py, failed.iter().map(exception))?;
+    for OpenPull { wanted, rows, .. } in &all {
+        let rows = wanted.out.unwrap_or(rows.as_any());
+        arguments.by_table.set_item(&wanted.target, rows)?;
     }
-    Ok(Some(rows.into_any()))
+    Ok(true)
 }
 
 /// The errors among the results of a call, each with its position.
 fn failures<T>(
     results: impl Iterator<Item = Result<T, impl Into<ClientError>>>,
 ) -> Vec<(usize, ClientError)> {
-    let failed = |(at, result): (usize, Result<T, _>)| Some((at, Into::into(result.err()?)));
-    results.enumerate().filter_map(failed).collect()
+    let mut failed = Vec::new();
+    for (at, result) in results.enumerate() {
+        if let Err(error) = result {
+            failed.push((at, error.into()));
+        }
+    }
+    failed
 }
 
 /// Begins `pull_many` in the background.
@@ -219,27 +264,27 @@ fn failures<T>(
 pub fn begin_pulls<'py>(
     link: &Bound<'py, Link>,
     keys: &Bound<'py, PyDict>,
-    outs: Vec<Option<Any<'py>>>,
-    missing: Policies,
+    outs: Option<Vec<Option<Any<'py>>>>,
+    missing: Option<Policies>,
     deadline: Option<f64>,
 ) -> PyResult<Job> {
-    let wanted = wanted(keys, outs, &missing, deadline)?;
-    begin(link, wanted, Instant::now(), deadline, Form::ByTable)
+    let arguments = Arguments::new(keys, outs, missing, deadline)?;
+    let form = arguments.form();
+    begin(link, arguments.tables(), Instant::now(), deadline, form)
 }
 
 /// What a job's result is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug)]
 pub enum Form {
-    ByTable,
+    /// This dict, with the rows of each of its tables as values.
+    ByTable(Py<PyDict>),
     /// The rows of its one table, in a pair with their statuses if those are wanted.
-    Alone {
-        with_status: bool,
-    },
+    Alone { with_status: bool },
 }
 
-pub fn begin(
-    link: &Bound<'_, Link>,
-    wanted: Vec<Wanted<'_>>,
+pub fn begin<'a, 'py: 'a>(
+    link: &Bound<'py, Link>,
+    wanted: impl ExactSizeIterator<Item = Wanted<'a, 'py>>,
     began: Instant,
     deadline: Option<f64>,
     form: Form,
@@ -250,80 +295,69 @@ pub fn begin(
     let deadline = deadline_of(py, deadline)?.unwrap_or(client.config().deadline);
     let until = began + deadline;
     let left = until.saturating_duration_since(Instant::now());
-    let mut parts = Vec::with_capacity(wanted.len());
+    let mut pulls = Pulls {
+        parts: Vec::with_capacity(wanted.len()),
+        keys: ManyKeys::for_tables(wanted.len()),
+        rows: Vec::new(),
+        with_status: matches!(form, Form::Alone { with_status: true }),
+    };
     let mut receivers = Vec::with_capacity(wanted.len());
     let mut outs = Vec::new();
-    let mut keys = ManyKeys::for_tables(wanted.len());
     let mut shared_bytes = 0;
     for own in wanted {
         let target = Target::of(&own.target)?;
-        let found = target.open(py, link.get(), &live)?;
+        let options = PullOptions {
+            deadline: Some(left),
+            ..*own.options
+        };
+        let mut shape = Shape::NONE;
         // A handle keeps its table. Anything else is checked when the rows have come.
-        let is_certain = found.is_some() && matches!(target, Target::Handle(_));
-        let named = match found {
-            Some(opened) => Named::Open(opened),
-            None => link.get().names.get(py, &live, target.name(), left)?,
+        let (opened, is_certain) = match (target.open(py, link.get(), &live)?, &target) {
+            (Some(opened), Target::Handle(_)) => {
+                let keys = pulls.keys.read(&own.keys, opened.key_type, &mut shape)?;
+                let table = opened.shared_table(py)?;
+                pulls.parts.push(Part::new(Some(table), keys, options));
+                (Some(opened), true)
+            }
+            (found, _) => {
+                let named = match found {
+                    Some(opened) => Named::Open(opened),
+                    None => link.get().names.get(py, &live, target.name(), left)?,
+                };
+                let opened = named.opened().cloned();
+                let key_type = opened.as_ref().map_or(KeyType::U64, |own| own.key_type);
+                let keys = pulls.keys.read_any(&own.keys, key_type, &mut shape)?;
+                (pulls.parts).push(uncertain_part(py, &target, named, keys, options)?);
+                (opened, false)
+            }
         };
-        let (opened, opening, is_own) = match named {
-            Named::Open(opened) => (Some(opened), None, false),
-            Named::Opening { table, is_own } => (None, Some(table), is_own),
-        };
-        let (max_staleness, id) = match &target {
-            Target::Handle(table) if !is_certain => (Some(table.bound), table.id()),
-            _ => (None, None),
-        };
-        let key_type = opened.as_ref().map_or(KeyType::U64, |own| own.key_type);
-        let (range, shape) = if is_certain {
-            keys.read(&own.keys, key_type)?
-        } else {
-            keys.read_any(&own.keys, key_type)?
-        };
-        if let (Some(opened), Some(out)) = (&opened, &own.out) {
-            match opened.rows.out_for(py, Some(out), &shape) {
-                Err(error) if !is_certain && errors::is_slip(py, &error) => {}
-                out => outs.push(out?),
+        if let (Some(opened), Some(part)) = (&opened, pulls.parts.last_mut()) {
+            if own.out.is_some() {
+                match opened.rows.out_for(py, own.out, &shape) {
+                    Err(error) if !is_certain && errors::is_slip(py, &error) => {}
+                    out => outs.push(out?),
+                }
+            }
+            let bytes = part.keys.len() * opened.rows.row_bytes;
+            if (is_certain || part.check()) && bytes <= COPIED_BYTES_MAX {
+                part.rows = Rows::Shared(shared_bytes..shared_bytes + bytes);
+                shared_bytes += bytes;
             }
         }
-        let table = match (&opened, max_staleness) {
-            (Some(opened), Some(bound)) => opened.table(py)?.with_max_staleness(bound).ok(),
-            (Some(opened), None) => Some(opened.table(py)?.clone()),
-            (None, _) => None,
-        };
-        let bytes = range.len() * opened.as_ref().map_or(0, |own| own.rows.row_bytes);
-        let mut part = Part {
-            table,
-            opening,
-            unchecked: (!is_certain && !is_own).then(|| target.name().into()),
-            max_staleness,
-            id,
-            keys: range,
-            options: PullOptions {
-                deadline: Some(left),
-                ..own.options
-            },
-            rows: Rows::Own(Vec::new()),
-            with_status: form == Form::Alone { with_status: true },
-            outcome: None,
-        };
-        if (is_certain || part.check()) && bytes <= COPIED_BYTES_MAX {
-            part.rows = Rows::Shared(shared_bytes..shared_bytes + bytes);
-            shared_bytes += bytes;
-        }
-        parts.push(part);
+        drop(target);
         receivers.push(Receiver {
             is_certain,
             opened,
             shape,
             target: own.target.unbind(),
-            out: own.out.map(Bound::unbind),
+            out: own.out.map(|out| out.clone().unbind()),
         });
     }
     if outs.len() > 1 {
         check_disjoint(py, outs.iter(), OVERLAP)?;
     }
-    let key_count = keys.len();
-    let rows = vec![0; shared_bytes];
-    let mut pulls = Pulls { parts, keys, rows };
+    let key_count = pulls.keys.len();
+    pulls.rows.resize(shared_bytes, 0);
     let pull = async move {
         pulls.run(&client, until).await;
         pulls
@@ -336,6 +370,36 @@ pub fn begin(
         form,
     };
     Job::pull(py, &live, key_count, pull, delivery)
+}
+
+/// The pull of a name, or of a handle that this process has not opened yet.
+fn uncertain_part(
+    py: Python<'_>,
+    target: &Target<'_>,
+    named: Named,
+    keys: KeyRange,
+    options: PullOptions,
+) -> PyResult<Part> {
+    let (max_staleness, id) = match target {
+        Target::Handle(table) => (Some(table.bound), table.id()),
+        Target::Name(_) => (None, None),
+    };
+    let (table, opening, is_own) = match (named, max_staleness) {
+        (Named::Open(opened), Some(bound)) => {
+            let table = opened.table(py)?.with_max_staleness(bound);
+            (table.ok().map(Arc::new), None, false)
+        }
+        (Named::Open(opened), None) => (Some(opened.shared_table(py)?), None, false),
+        (Named::Opening { table, is_own }, _) => (None, Some(table), is_own),
+    };
+    let mut part = Part::new(table, keys, options);
+    part.lookup = Some(Box::new(Lookup {
+        opening,
+        unchecked: (!is_own).then(|| target.name().into()),
+        max_staleness,
+        id,
+    }));
+    Ok(part)
 }
 
 /// Turns the pulls of an ended job into its result.
@@ -371,15 +435,57 @@ impl Delivery {
     pub fn traverse(&self, visit: &PyVisit<'_>) -> Result<(), PyTraverseError> {
         let mut objects =
             (self.receivers.iter()).flat_map(|own| own.out.iter().chain([&own.target]));
-        objects.try_for_each(|object| visit.call(object))
+        objects.try_for_each(|object| visit.call(object))?;
+        match &self.form {
+            Form::ByTable(by_table) => visit.call(by_table),
+            Form::Alone { .. } => Ok(()),
+        }
     }
 
     pub fn deliver<'py>(&self, py: Python<'py>, mut pulls: Pulls) -> PyResult<Any<'py>> {
-        let parts = self.receivers.iter().zip(&pulls.parts);
-        let settled = Vec::from_iter(parts.map(|(own, part)| match (&own.opened, &part.outcome) {
-            (Some(opened), Some(Ok(_))) if own.is_certain => Ok(Arc::clone(opened)),
-            _ => self.settle(py, own, part),
-        }));
+        let mut settled = self.settle_all(py, &pulls.parts)?.into_iter();
+        let mut failed = Vec::new();
+        let mut result = py.None().into_bound(py);
+        for (own, part) in self.receivers.iter().zip(&mut pulls.parts) {
+            let given = own.out.as_ref().map(|out| out.bind(py));
+            let stored = match &mut part.rows {
+                Rows::Shared(range) => Cow::Borrowed(&pulls.rows[range.clone()]),
+                Rows::Own(rows) => Cow::Owned(std::mem::take(rows)),
+            };
+            let filled = match (settled.next(), &own.opened) {
+                (Some(opened), _) => {
+                    opened.and_then(|o| o.rows_into(py, stored, given, &own.shape))
+                }
+                (None, Some(opened)) => opened.rows_into(py, stored, given, &own.shape),
+                (None, None) => unreachable!("a table that was not open has been settled"),
+            };
+            match (&self.form, filled, &part.outcome) {
+                (Form::ByTable(by_table), Ok(rows), _) => {
+                    (by_table.bind(py)).set_item(&own.target, given.unwrap_or(rows.as_any()))?;
+                }
+                (Form::ByTable(_), Err(error), _) => failed.push(error),
+                (Form::Alone { with_status: true }, rows, Some(Ok(statuses))) => {
+                    let rows = rows?.into_array();
+                    result =
+                        (rows, status_array(py, statuses, &own.shape)?).into_bound_py_any(py)?;
+                }
+                (Form::Alone { .. }, rows, _) => result = given.unwrap_or(rows?.as_any()).clone(),
+            }
+        }
+        raise_first(py, failed.into_iter())?;
+        match &self.form {
+            Form::ByTable(by_table) => Ok(by_table.bind(py).clone().into_any()),
+            Form::Alone { .. } => Ok(result),
+        }
+    }
+
+    /// The table or the error of each part. Nothing, if all are open handles and have their rows.
+    fn settle_all(&self, py: Python<'_>, parts: &[Part]) -> PyResult<Vec<PyResult<Arc<Opened>>>> {
+        let all = self.receivers.iter().zip(parts);
+        if (all.clone()).all(|(own, part)| own.is_certain && matches!(part.outcome, Some(Ok(_)))) {
+            return Ok(Vec::new());
+        }
+        let settled = Vec::from_iter(all.map(|(own, part)| self.settle(py, own, part)));
         if (self.receivers.iter()).any(|own| own.out.is_some() && !own.is_certain) {
             let out = |(own, settled): (&Receiver, &PyResult<Arc<Opened>>)| {
                 let (opened, out) = (settled.as_ref().ok()?, own.out.as_ref()?);
@@ -388,35 +494,7 @@ impl Delivery {
             let outs = self.receivers.iter().zip(&settled).filter_map(out);
             check_disjoint(py, outs.collect::<PyResult<Vec<_>>>()?.iter(), OVERLAP)?;
         }
-        let mut by_table = None;
-        let mut failed = Vec::new();
-        for ((own, part), opened) in self.receivers.iter().zip(&mut pulls.parts).zip(settled) {
-            let given = own.out.as_ref().map(|out| out.bind(py));
-            let stored = match &mut part.rows {
-                Rows::Shared(range) => Cow::Borrowed(&pulls.rows[range.clone()]),
-                Rows::Own(rows) => Cow::Owned(std::mem::take(rows)),
-            };
-            let rows = match opened.and_then(|o| o.rows_into(py, stored, given, &own.shape)) {
-                Ok(filled) => filled.into_array().into_any(),
-                Err(error) if self.form == Form::ByTable => {
-                    failed.push(error);
-                    continue;
-                }
-                Err(error) => return Err(error),
-            };
-            match (self.form, &part.outcome) {
-                (Form::ByTable, _) => {
-                    let by_table = by_table.get_or_insert_with(|| PyDict::new(py));
-                    by_table.set_item(&own.target, given.unwrap_or(&rows))?;
-                }
-                (Form::Alone { with_status: true }, Some(Ok(statuses))) => {
-                    return (rows, status_array(py, statuses, &own.shape)?).into_bound_py_any(py);
-                }
-                (Form::Alone { .. }, _) => return Ok(given.cloned().unwrap_or(rows)),
-            }
-        }
-        raise_first(py, failed.into_iter())?;
-        Ok(by_table.unwrap_or_else(|| PyDict::new(py)).into_any())
+        Ok(settled)
     }
 
     /// Keeps the table that the job has opened. Returns the table, or the error of its pull.
@@ -442,7 +520,7 @@ impl Delivery {
         if !receiver.is_certain && (is_gone || part.table.is_none()) {
             names.forget(name);
         }
-        let Some(table) = &part.table else {
+        let Some(table) = part.table.as_deref() else {
             let error = outcome.as_ref().expect_err("no table, no rows");
             return Err(errors::of_lookup(py, self.live.own(py)?, Some(name), error));
         };

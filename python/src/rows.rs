@@ -105,6 +105,7 @@ impl RowType {
     }
 
     /// Whether an array of [`RowType::out_for`] takes rows as they are stored, and not as f32.
+    #[inline(always)]
     pub fn is_stored(&self, out: &Plain<'_>, keys: usize) -> bool {
         self.quantized.is_none() && out.bytes().len() == keys * self.row_bytes
     }
@@ -126,15 +127,20 @@ impl RowType {
     }
 
     /// The array that a pull writes to: the caller's, a view of the caller's tensor, or a new one.
+    #[inline(always)]
     pub fn out_for<'py>(
         &self,
         py: Python<'py>,
         out: Option<&Bound<'py, PyAny>>,
         keys: &Shape,
     ) -> PyResult<Plain<'py>> {
-        let Some(out) = out else {
-            return Plain::new(self.dtype.bind(py), &keys.of_rows(self.dim));
-        };
+        match out {
+            Some(out) => self.given_out(out, keys),
+            None => Plain::new(self.dtype.bind(py), &keys.of_rows(self.dim)),
+        }
+    }
+
+    fn given_out<'py>(&self, out: &Bound<'py, PyAny>, keys: &Shape) -> PyResult<Plain<'py>> {
         let writeable = |out: &Bound<'py, PyAny>| {
             let is_writeable = out.cast::<PyUntypedArray>().is_ok_and(is_writeable);
             self.fitting(out, keys).filter(|_| is_writeable)

@@ -75,7 +75,7 @@ pub struct Table {
 pub struct Opened {
     pub live: Arc<Live>,
     pub id: TableId,
-    table: ProcessLocal<blocking::Table>,
+    table: ProcessLocal<Arc<blocking::Table>>,
     pub rows: RowType,
     pub key_type: KeyType,
 }
@@ -108,19 +108,26 @@ impl Opened {
         Ok(Arc::new(Self {
             id: table.id(),
             key_type: table.spec().key_type,
-            table: ProcessLocal::new(table),
+            table: ProcessLocal::new(Arc::new(table)),
             live,
             rows,
         }))
     }
 
+    #[inline(always)]
     pub fn table(&self, py: Python<'_>) -> PyResult<&blocking::Table> {
-        self.table.own(py)
+        Ok(self.table.own(py)?)
+    }
+
+    /// The table, for a job.
+    #[inline(always)]
+    pub fn shared_table(&self, py: Python<'_>) -> PyResult<Arc<blocking::Table>> {
+        self.table.own(py).cloned()
     }
 
     /// Whether this process can no longer use it, as far as it has heard.
     pub fn is_gone(&self) -> bool {
-        self.table.get().is_none_or(blocking::Table::is_gone)
+        self.table.get().is_none_or(|table| table.is_gone())
     }
 
     pub const fn rows(&self) -> &RowType {
@@ -128,7 +135,23 @@ impl Opened {
     }
 
     /// Puts rows as they are stored into `out`, or into a new array.
+    #[inline(always)]
     pub fn rows_into<'py>(
+        &self,
+        py: Python<'py>,
+        stored: Cow<'_, [u8]>,
+        out: Option<&Bound<'py, PyAny>>,
+        keys: &Shape,
+    ) -> PyResult<Plain<'py>> {
+        if stored.len() > COPIED_BYTES_MAX || out.is_some() || self.rows.quantized.is_some() {
+            return self.convert_rows(py, stored, out, keys);
+        }
+        let mut made = self.rows.out_for(py, None, keys)?;
+        made.bytes_mut().copy_from_slice(&stored);
+        Ok(made)
+    }
+
+    fn convert_rows<'py>(
         &self,
         py: Python<'py>,
         stored: Cow<'_, [u8]>,
@@ -228,6 +251,7 @@ impl Table {
     }
 
     /// The table, if `live` has opened it for this handle.
+    #[inline(always)]
     pub fn opened_by(&self, live: &Arc<Live>) -> Option<Arc<Opened>> {
         let found = lock(&self.opened);
         let own = found.as_ref().filter(|own| Arc::ptr_eq(&own.live, live));
@@ -252,14 +276,20 @@ impl Table {
     }
 
     /// Refuses a handle in a call of another client.
+    #[inline(always)]
     pub fn check_link(&self, py: Python<'_>, link: &Link) -> PyResult<()> {
         if std::ptr::eq(self.link.get(), link) {
             return Ok(());
         }
+        Err(self.of_another_client(py))
+    }
+
+    #[cold]
+    fn of_another_client(&self, py: Python<'_>) -> PyErr {
         let opened = lock(&self.opened).clone();
         let name = opened.as_ref().map_or(&self.name, |o| &o.rows.listed_name);
         let line = format!("table '{name}' was opened by another client");
-        Err(errors::plain(py, "InvalidError", line))
+        errors::plain(py, "InvalidError", line)
     }
 
     /// Makes this a handle of a table that is open already.
@@ -697,12 +727,13 @@ impl Table {
         with_status: bool,
     ) -> PyResult<Job> {
         let py = this.py();
-        let wanted = vec![Wanted {
+        let options = pull_options(py, missing, deadline)?;
+        let wanted = std::iter::once(Wanted {
             target: this.clone().into_any(),
             keys,
-            out,
-            options: pull_options(py, missing, deadline)?,
-        }];
+            out: out.as_ref(),
+            options: &options,
+        });
         let form = Form::Alone { with_status };
         pulls::begin(
             this.get().link.bind(py),

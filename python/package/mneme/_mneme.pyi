@@ -86,11 +86,19 @@ def look_up(
 def keys_to_pull(tables: Sequence[Any], features: Sequence[Any]) -> list[Array]: ...
 def is_finite(values: Array) -> bool: ...
 def pull_many(
-    link: Link, keys: dict[Any, Any], outs: list[Any], missing: Any, deadline: Optional[float]
+    link: Link,
+    keys: dict[Any, Any],
+    outs: Optional[list[Any]],
+    missing: Any,
+    deadline: Optional[float],
 ) -> dict[Any, Any]: ...
 def push_many(link: Link, pushes: list[Any], deadline: Optional[float]) -> list[Any]: ...
 def begin_pulls(
-    link: Link, keys: dict[Any, Any], outs: list[Any], missing: Any, deadline: Optional[float]
+    link: Link,
+    keys: dict[Any, Any],
+    outs: Optional[list[Any]],
+    missing: Any,
+    deadline: Optional[float],
 ) -> Job: ...
 def begin_pushes(link: Link, pushes: list[Any], deadline: Optional[float]) -> list[Job]: ...
 def choose_columns(

@@ -23,7 +23,7 @@ PerTable = Union[T, Mapping[Any, T]]
 
 def pulls(
     keys: Mapping[Target, Any], out: Optional[Mapping[Target, Any]], missing: Any
-) -> tuple[dict[Target, Any], list[Any], Any]:
+) -> tuple[dict[Target, Any], Optional[list[Any]], Any]:
     """The keys by table, each table's `out` if any has one, and one `missing` or each table's."""
     if type(keys) is not dict:
         keys = dict(_mapping(keys))
@@ -31,9 +31,10 @@ def pulls(
         raise TypeError(
             f"out is {type(out).__name__}: a dict with an array for each table is wanted"
         )
-    outs = [] if out is None else _each("out", out, keys, None)
-    is_one = isinstance(missing, str)
-    return keys, outs, missing if is_one else _each("missing", missing, keys, "default")
+    outs = None if out is None else _each("out", out, keys, None)
+    if not isinstance(missing, str):
+        return keys, outs, _each("missing", missing, keys, "default")
+    return keys, outs, None if missing == "default" else missing
 
 
 def pushes(

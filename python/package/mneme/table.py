@@ -204,10 +204,11 @@ class Table(_mneme.Table):
         With `out` the rows are copied there once they have arrived, so that a pull that is
         cancelled never writes.
         """
+        policy = None if missing == "default" else missing
         if default is None and default_rows is None and not return_status:
-            return Call(self.begin_pull(keys, missing, deadline, out, False))
+            return Call(self.begin_pull(keys, policy, deadline, out, False))
         finish = functools.partial(_finish_pull, out, return_status, default, default_rows)
-        return Call(self.begin_pull(keys, missing, deadline, out, True), finish)
+        return Call(self.begin_pull(keys, policy, deadline, out, True), finish)
 
     def push(
         self,
