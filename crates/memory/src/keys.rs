@@ -12,15 +12,24 @@ pub trait KeySource {
     fn key(&self, index: usize) -> u64;
 }
 
-/// What a shard prefetches for a later read. The rows of a hashed shard are found through its
-/// index, so a caller with many shards prefetches all their indices first.
-#[doc(hidden)]
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Prefetch {
-    /// The buckets of a hashed shard's keys.
-    Index,
-    /// The rows.
-    Rows,
+/// One key to read, and the offsets of its row and its status in the caller's buffer.
+#[derive(Debug, Clone, Copy)]
+pub struct StagedKey {
+    /// The key, or the local row of a dense shard.
+    pub key: u64,
+    /// The offset of the row.
+    pub row_at: u32,
+    /// The offset of the status.
+    pub status_at: u32,
+}
+
+/// The read of one key.
+#[derive(Debug)]
+pub(crate) struct StagedRead<S> {
+    pub(crate) shard: S,
+    pub(crate) of: StagedKey,
+    /// The slot that the shard's own index has suggested, or `u64::MAX`.
+    pub(crate) guess: u64,
 }
 
 impl KeySource for [u64] {

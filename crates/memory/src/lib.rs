@@ -54,11 +54,13 @@ mod mapped {
     pub use crate::sealed::file::{FileImage, LoadAs, SealedFileError};
     pub use crate::sealed::{Digests, SealError, SealedBuilder, SealedShard, SealedSpec};
     pub use crate::spec::{PoolSpec, PoolSpecError, parse_size};
+    #[doc(hidden)]
+    pub use crate::staged::{StagedReads, StagedShard};
     pub use crate::system::inherited::InheritedWord;
     pub use crate::system::sysfs;
     pub use crate::system::zeroed::ZeroedSlice;
     #[doc(hidden)]
-    pub use crate::{keys::Prefetch, limits::REGION_FILE_BYTES, pool::trial, system::addresses};
+    pub use crate::{keys::StagedKey, limits::REGION_FILE_BYTES, pool::trial, system::addresses};
 }
 #[cfg(not(loom))]
 pub use mapped::*;
@@ -85,5 +87,7 @@ pub mod sealed;
 mod slab;
 #[cfg(not(loom))]
 pub mod spec;
+#[cfg(not(loom))]
+mod staged;
 #[cfg(not(loom))]
 mod system;

@@ -111,6 +111,7 @@ impl Moment {
     ///
     /// # Errors
     /// [`Refusal::Unavailable`].
+    #[inline(always)]
     pub fn check_lease(&self) -> Result<(), Refusal> {
         if self.lease_live {
             return Ok(());

@@ -53,6 +53,54 @@ pub fn head(items: impl ExactSizeIterator<Item = Item<usize>>) -> Bytes {
     head.into()
 }
 
+/// The size of the [`head`] of a batch with this many items.
+#[doc(hidden)]
+#[must_use]
+pub const fn head_bytes(items: usize) -> usize {
+    size_of::<U32>() + items * size_of::<ItemHeader>()
+}
+
+/// Writes the [`head`] of a batch to the start of `body`, and returns the rest of `body`.
+///
+/// # Panics
+/// If `body` is shorter than [`head_bytes`].
+#[doc(hidden)]
+#[inline]
+pub fn write_head(items: impl ExactSizeIterator<Item = Item<usize>>, body: &mut [u8]) -> &mut [u8] {
+    let (head, rest) = body.split_at_mut(head_bytes(items.len()));
+    let (count, headers) = head.split_at_mut(size_of::<U32>());
+    count.copy_from_slice(&(items.len() as u32).to_le_bytes());
+    for (item, out) in items.zip(headers.chunks_exact_mut(size_of::<ItemHeader>())) {
+        let (kind, bytes) = item.map_or((0, 0), |(kind, bytes)| (kind as u32, bytes as u32));
+        let header = ItemHeader {
+            kind: kind.into(),
+            body_bytes: bytes.into(),
+        };
+        out.copy_from_slice(header.as_bytes());
+    }
+    rest
+}
+
+/// The bodies of a batch's items, unless it is malformed or has other items than pulls.
+#[doc(hidden)]
+#[inline]
+#[must_use]
+pub fn pulls(body: &[u8]) -> Option<impl ExactSizeIterator<Item = &[u8]>> {
+    let (count, rest) = U32::ref_from_prefix(body).ok()?;
+    let count = Some(count.get()).filter(|count| *count <= BATCH_ITEMS_MAX)?;
+    let (headers, mut rest) =
+        <[ItemHeader]>::ref_from_prefix_with_elems(rest, count as usize).ok()?;
+    let bytes = headers.iter().try_fold(0, |bytes, header| {
+        (header.kind == FrameKind::Pull as u32).then(|| bytes + u64::from(header.body_bytes.get()))
+    })?;
+    let bodies = (bytes == rest.len() as u64).then_some(headers.iter())?;
+    Some(bodies.map(move |header| {
+        let body;
+        (body, rest) = rest.split_at(header.body_bytes.get() as usize);
+        body
+    }))
+}
+
 /// Whether a body from [`encode`] contains a push.
 #[must_use]
 pub fn has_push(body: &[Bytes]) -> bool {

@@ -144,6 +144,27 @@ impl<'a> PullView<'a> {
             keys,
         })
     }
+
+    /// Like [`PullView::parse`], for a loop over many pulls that needs no reason for a failure.
+    #[doc(hidden)]
+    #[inline(always)]
+    #[must_use]
+    pub fn parse_quietly(body: &'a [u8]) -> Option<Self> {
+        let (header, rest) = PullHeader::ref_from_prefix(body).ok()?;
+        let group_count = Some(header.groups.get()).filter(|n| *n <= FRAME_GROUPS_MAX)?;
+        let (groups, keys) =
+            rest.split_at_checked(group_count as usize * size_of::<PullGroup>())?;
+        let groups = <[PullGroup]>::ref_from_bytes(groups).ok()?;
+        let keys = <[U64]>::ref_from_bytes(keys).ok()?;
+        let count = header.keys.get();
+        let left = (groups.iter()).try_fold(count, |left, own| left.checked_sub(own.keys.get()))?;
+        (left == 0 && count <= FRAME_KEYS_MAX && keys.len() == count as usize).then_some(Self {
+            header,
+            missing: Missing::from_byte(header.missing)?,
+            groups,
+            keys,
+        })
+    }
 }
 
 impl<'a> PushView<'a> {

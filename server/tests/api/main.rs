@@ -11,5 +11,6 @@ mod golden;
 mod grants;
 mod local;
 mod node;
+mod pulls;
 mod sessions;
 mod support;

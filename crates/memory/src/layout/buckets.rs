@@ -153,23 +153,6 @@ impl Buckets {
         None
     }
 
-    /// Prefetches the buckets of `keys`, or calls `row` with their likely slots.
-    #[cfg(not(loom))]
-    #[inline(always)]
-    pub(crate) fn prefetch_for(
-        &self,
-        keys: impl Iterator<Item = u64>,
-        what: crate::Prefetch,
-        row: impl Fn(u64),
-    ) {
-        for candidates in keys.map(|key| self.candidates(key)) {
-            match what {
-                crate::Prefetch::Index => self.prefetch(&candidates),
-                crate::Prefetch::Rows => self.guess(&candidates).into_iter().for_each(&row),
-            }
-        }
-    }
-
     /// Searches both buckets once. `check` is called with each candidate slot and returns `Some` if
     /// the slot holds the key.
     #[inline(always)]

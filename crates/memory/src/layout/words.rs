@@ -196,6 +196,7 @@ unsafe fn vector_copy(source: *const u8, target: *mut u8, len: usize) {
 ///
 /// # Safety
 /// As [`copy_out`].
+#[inline]
 unsafe fn words_out(source: *const u8, out: &mut [u8]) {
     let words = source.cast::<AtomicU64>();
     let mut chunks = out.chunks_exact_mut(8);

@@ -9,7 +9,7 @@ use mneme_proto::ids::Generation;
 
 use super::{MutableKind, Shared, Slot};
 use crate::index::Table;
-use crate::keys::{KeySource, Prefetch};
+use crate::keys::{KeySource, StagedRead};
 use crate::layout::buckets::CandidateBuckets;
 use crate::layout::header::RegionHeader;
 use crate::layout::slot::SlotRead;
@@ -125,18 +125,66 @@ impl MutableReader {
         Ok(outcome)
     }
 
-    /// Prefetches what [`MutableReader::read_batch`] needs to begin with these keys.
-    #[doc(hidden)]
+    /// Prefetches the rows of a dense shard, or the buckets of a hashed one. Returns whether it is
+    /// hashed.
     #[inline]
-    pub fn prefetch_for(&self, keys: impl Iterator<Item = u64>, what: Prefetch) {
+    pub(crate) fn prefetch_staged<S>(&self, reads: &[StagedRead<S>]) -> bool {
         let shared = &*self.shared;
-        let keys = keys.take(PREFETCH_ROWS);
-        let row = |slot| words::prefetch(shared.rows.address(slot), shared.slot_bytes());
+        let keys = reads.iter().map(|read| read.of.key);
         if let MutableKind::Dense { rows } = shared.kind {
-            keys.filter(|key| *key < rows).for_each(row);
-        } else if let Some(table) = shared.index.table().as_deref() {
-            table.prefetch_for(keys, what, row);
+            for row in keys.filter(|row| *row < rows) {
+                words::prefetch(shared.rows.address(row), shared.slot_bytes());
+            }
+            return false;
         }
+        if let Some(table) = shared.index.table().as_deref() {
+            keys.for_each(|key| table.prefetch(&table.candidates(key)));
+        }
+        true
+    }
+
+    /// Notes and prefetches the likely slot of each key that has one.
+    #[inline]
+    pub(crate) fn guess_staged<S>(&self, reads: &mut [StagedRead<S>]) {
+        let shared = &*self.shared;
+        let guard = shared.index.table();
+        let Some(table) = guard.as_deref() else {
+            return;
+        };
+        for read in reads {
+            if let Some(slot) = table.guess(&table.candidates(read.of.key)) {
+                words::prefetch(shared.rows.address(slot), shared.slot_bytes());
+                read.guess = slot;
+            }
+        }
+    }
+
+    /// Copies a key's row to the start of `out`, and says whether there is one. `guess` must come
+    /// from this reader's [`MutableReader::guess_staged`].
+    #[inline(always)]
+    pub(crate) fn read_staged(
+        &self,
+        key: u64,
+        guess: Option<u64>,
+        out: &mut [u8],
+    ) -> Result<bool, ReadError> {
+        let out = &mut out[..self.shared.row_bytes];
+        let slot = match self.shared.kind {
+            MutableKind::Dense { rows } if key >= rows => {
+                return Err(ReadError::OutOfRange { row: key, rows });
+            }
+            MutableKind::Dense { .. } => Some(key),
+            MutableKind::Hashed => guess,
+        };
+        let hit = slot.is_some_and(|slot| self.read_slot(slot, key, out)) || self.look_up(key, out);
+        self.check_live()?;
+        Ok(hit)
+    }
+
+    #[inline(never)]
+    fn look_up(&self, key: u64, out: &mut [u8]) -> bool {
+        let guard = self.shared.index.table();
+        (guard.as_deref()).is_some_and(|table| self.read_guessed(table, key, None, out))
     }
 
     /// Reads one row into `out`; false when the key has none.
@@ -165,6 +213,7 @@ impl MutableReader {
         }
     }
 
+    #[inline(always)]
     fn check_live(&self) -> Result<(), Gone> {
         if self.shared.header.is_readable() {
             return Ok(());

@@ -33,7 +33,7 @@ pub use error::SealError;
 use self::disk::{BadBlock, DiskRows};
 use crate::ids::StringIds;
 use crate::index::Table;
-use crate::keys::{KeySource, Prefetch};
+use crate::keys::{KeySource, StagedRead};
 use crate::layout::buckets::{CandidateBuckets, Probe};
 use crate::layout::header::{LiveHeader, PlaneLayout, RegionHeader, RegionState};
 use crate::layout::words;
@@ -358,21 +358,58 @@ impl SealedShard {
         }
     }
 
-    /// Prefetches what [`SealedShard::read_batch`] needs to begin with these keys.
-    #[doc(hidden)]
-    #[inline]
-    pub fn prefetch_for(&self, keys: impl Iterator<Item = u64>, what: Prefetch) {
-        let inner = &*self.inner;
-        let keys = keys.take(PREFETCH_ROWS);
-        let row = |slot| {
-            if slot < inner.rows && inner.disk.is_none() {
-                words::prefetch(inner.slot(slot), inner.stride);
+    /// Prefetches the rows of a dense shard, or the buckets of a hashed one. Returns whether it has
+    /// an index.
+    #[inline(always)]
+    pub(crate) fn prefetch_staged<S>(&self, reads: &[StagedRead<S>]) -> bool {
+        for key in reads.iter().map(|read| read.of.key) {
+            match &self.inner.index {
+                Some(table) => table.prefetch(&table.candidates(key)),
+                None => self.prefetch(key),
             }
-        };
-        match &inner.index {
-            Some(table) => table.prefetch_for(keys, what, row),
-            None => keys.for_each(row),
         }
+        self.inner.index.is_some()
+    }
+
+    /// Notes and prefetches the likely slot of each key that has one.
+    #[inline]
+    pub(crate) fn guess_staged<S>(&self, reads: &mut [StagedRead<S>]) {
+        let inner = &*self.inner;
+        let Some(table) = &inner.index else {
+            return;
+        };
+        for read in reads {
+            let slot = table.guess(&table.candidates(read.of.key));
+            if let Some(slot) = slot.filter(|slot| *slot < inner.rows) {
+                words::prefetch(inner.slot(slot), inner.stride);
+                read.guess = slot;
+            }
+        }
+    }
+
+    /// Copies a key's row to the start of `out`, and says whether there is one.
+    #[inline(always)]
+    pub(crate) fn read_staged(
+        &self,
+        key: u64,
+        guess: Option<u64>,
+        out: &mut [u8],
+    ) -> Result<bool, ReadError> {
+        let inner = &*self.inner;
+        assert!(inner.disk.is_none(), "the rows are on disk");
+        let rows = inner.rows;
+        let slot = if inner.keyed {
+            (inner.index.as_ref()).and_then(|table| inner.find(table, key, guess))
+        } else if key < rows {
+            Some(key)
+        } else {
+            return Err(ReadError::OutOfRange { row: key, rows });
+        };
+        if let Some(slot) = slot {
+            inner.copy_row(slot, &mut out[..inner.row_bytes]);
+        }
+        self.check_live()?;
+        Ok(slot.is_some())
     }
 
     /// Reads one row into `out`; false when the key has none.
@@ -393,6 +430,7 @@ impl SealedShard {
         inner.find(inner.index.as_ref()?, key, None)
     }
 
+    #[inline(always)]
     fn check_live(&self) -> Result<(), Gone> {
         if self.inner.header.is_readable() {
             return Ok(());

@@ -115,6 +115,16 @@ impl Arriving {
         Ok((header, kind, body))
     }
 
+    /// The frame in its buffer, if it is complete and has none of the faults that
+    /// [`Arriving::into_frame`] finds in a frame of rows.
+    pub(super) fn whole(&self, is_encrypted: bool) -> Option<(&FrameHeader, FrameKind, &[u8])> {
+        let (header, kind) = self.head.as_ref()?;
+        let is_exact = self.plain == self.frame_bytes() && self.received == self.opened;
+        let is_intact = is_encrypted || self.crc == header.body_crc.get();
+        let body = &self.buffer.as_ref()[FRAME_HEADER_BYTES..self.plain];
+        (is_exact && is_intact).then_some((header, *kind, body))
+    }
+
     /// The length of the frame, as far as it is known.
     fn frame_bytes(&self) -> usize {
         let body = self

@@ -36,6 +36,8 @@ use mneme_proto::schema::SchemaError;
 pub use fuzz::fuzz_records;
 pub use link::{SentCall, TcpConnection, TcpLink};
 pub use listener::TcpListener;
+#[doc(hidden)]
+pub use requests::{SmallBuffer, SmallOutcome, SmallRequest};
 pub use requests::{TcpArrival, TcpBuffers, TcpRequests};
 pub use tickets::TcpTickets;
 

@@ -1,27 +1,34 @@
 //! The server side of one authenticated TCP connection: its requests, one at a time.
 
-use std::io;
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::io::{self, IoSlice};
 use std::net::SocketAddr;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::time::Duration;
+use std::task::{Context, Poll, Waker, ready};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use mneme_host::clock;
-use mneme_proto::frame::FrameKind;
+use mneme_proto::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::wire3;
+use tokio::task::unconstrained;
 use tokio::time::{Sleep, sleep};
 
-use super::records::Records;
+use super::arriving::Arriving;
+use super::records::{CONTENT_BYTES_MAX, RECORD_BYTES_MAX, Records};
 use super::socket::{TcpStream, Unregistered};
-use super::stream::{Fault, FrameStream};
+use super::stream::{Fault, FrameStream, IN_PLACE_BODY_AT};
 use crate::buffers::Buffers;
 use crate::cert::{Certificate, Role};
 use crate::error::NetError;
 use crate::frames::{BadFrame, frame_parts};
 use crate::guard::Guard;
-use crate::limits::{REQUEST_READ_TIMEOUT, TCP_IDLE_TIMEOUT, TCP_WRITE_TIMEOUT};
+use crate::limits::{
+    REQUEST_READ_TIMEOUT, TCP_IDLE_TIMEOUT, TCP_RECORDS_PER_SEND, TCP_WRITE_TIMEOUT,
+};
 use crate::pieces::{ReceivePace, Unpaced};
 use crate::request::{refusal_of, refused_request};
 use crate::versions::Wire;
@@ -50,11 +57,56 @@ pub struct TcpRequests {
     wire: Wire,
     time_left: Option<Duration>,
     timer: Timer,
+    /// A request that [`TcpRequests::answer_small`] has begun to read, and has declined.
+    begun: Option<Result<Arriving, Fault>>,
 }
 
-/// The one timer of a connection. Setting it to a later time takes no lock of the runtime.
+/// A `Pull` or `Batch` frame that has arrived in one read.
+#[derive(Debug, Clone, Copy)]
+pub struct SmallRequest<'a> {
+    /// The frame's kind.
+    pub kind: FrameKind,
+    /// The frame's body.
+    pub body: &'a [u8],
+    /// As [`TcpRequests::time_left`].
+    pub time_left: Option<Duration>,
+    /// As [`TcpRequests::queued`].
+    pub queued: Duration,
+}
+
+/// What [`TcpRequests::answer_small`] has done with a request.
 #[derive(Debug)]
-struct Timer(Pin<Box<Sleep>>);
+pub enum SmallOutcome {
+    /// The kernel has all of the answer.
+    Sent,
+    /// The socket is full. These bytes of the answer are left for [`TcpRequests::send_rest`].
+    Unsent(Vec<u8>),
+    /// The request is left for [`TcpRequests::next`].
+    Declined,
+    /// There is no request, and the connection is to be closed.
+    Closed,
+}
+
+/// The buffer in which all connections of one thread write and encrypt their small answers.
+#[derive(Debug)]
+pub struct SmallBuffer(RefCell<Vec<u8>>);
+
+impl Default for SmallBuffer {
+    fn default() -> Self {
+        Self(vec![0; TCP_RECORDS_PER_SEND * RECORD_BYTES_MAX].into())
+    }
+}
+
+/// The largest body of an answer that is encrypted in place and sent in one system call.
+const SMALL_BODY_BYTES_MAX: usize = TCP_RECORDS_PER_SEND * CONTENT_BYTES_MAX - FRAME_HEADER_BYTES;
+
+/// The one timer of a connection.
+#[derive(Debug)]
+struct Timer {
+    sleep: Pin<Box<Sleep>>,
+    /// The task that `sleep` wakes before the connection has been idle for too long, if any.
+    wakes: Option<Waker>,
+}
 
 #[derive(Debug)]
 struct Peer {
@@ -66,12 +118,27 @@ struct Peer {
 }
 
 impl Timer {
+    /// Whether a connection has been without a request for [`TCP_IDLE_TIMEOUT`] after `since`.
+    /// Otherwise `task` is woken by then. The timer is set again only when it fires.
+    fn is_idle(&mut self, since: Instant, task: &mut Context<'_>) -> bool {
+        let is_armed = (self.wakes.as_ref()).is_some_and(|own| own.will_wake(task.waker()));
+        if is_armed && !self.sleep.is_elapsed() {
+            return false;
+        }
+        self.sleep.as_mut().reset((since + TCP_IDLE_TIMEOUT).into());
+        self.wakes = Some(task.waker().clone());
+        // Without the budget of its task, a poll would register no waker.
+        let polled = pin!(unconstrained(self.sleep.as_mut())).poll(task);
+        polled.is_ready()
+    }
+
     /// Runs `work` with a timeout of `limit`, and returns `None` if it times out. The timer is not
     /// reset if `work` is ready at once.
     async fn within<T>(&mut self, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
         let late = async {
-            self.0.as_mut().reset((clock::now() + limit).into());
-            self.0.as_mut().await;
+            self.wakes = None;
+            self.sleep.as_mut().reset((clock::now() + limit).into());
+            self.sleep.as_mut().await;
         };
         tokio::select! {
             biased;
@@ -122,9 +189,13 @@ impl TcpArrival {
             peer: self.peer,
             id: 0,
             time_left: None,
+            begun: None,
             // The greeting has the oldest version that uses TCP, which every dialer reads.
             wire: Wire::of(wire3::VERSION, Role::Node),
-            timer: Timer(Box::pin(sleep(TCP_IDLE_TIMEOUT))),
+            timer: Timer {
+                sleep: Box::pin(sleep(TCP_IDLE_TIMEOUT)),
+                wakes: None,
+            },
         })
     }
 }
@@ -172,6 +243,102 @@ impl TcpRequests {
         self.answer(FrameKind::Control, Vec::new()).await
     }
 
+    /// Reads the first bytes of a request. Returns `None` if the connection is to be closed.
+    /// `since` is when this wait was first pending.
+    fn poll_begin(
+        &mut self,
+        since: &mut Option<Instant>,
+        task: &mut Context<'_>,
+    ) -> Poll<Result<Option<Arriving>, NetError>> {
+        Poll::Ready(match self.stream.poll_begin(task) {
+            Poll::Ready(Ok(arriving)) => Ok(Some(arriving)),
+            Poll::Ready(Err(Fault::Ended)) => Ok(None),
+            Poll::Ready(Err(fault)) => Err(self.closed(&fault)),
+            Poll::Pending if (self.timer).is_idle(*since.get_or_insert_with(clock::now), task) => {
+                Ok(None)
+            }
+            Poll::Pending => return Poll::Pending,
+        })
+    }
+
+    /// Waits for the next request, and offers it to `answer` if it is a [`SmallRequest`]. That
+    /// writes the answer's body to the start of a part of `buffer`, and returns its kind and size.
+    /// Nothing is allocated unless the socket is full.
+    ///
+    /// # Errors
+    /// [`NetError::Closed`]. The connection is then of no further use.
+    #[doc(hidden)]
+    pub fn answer_small(
+        &mut self,
+        buffer: &SmallBuffer,
+        mut answer: impl FnMut(SmallRequest<'_>, &mut [u8]) -> Option<(FrameKind, usize)>,
+    ) -> impl Future<Output = Result<SmallOutcome, NetError>> {
+        let mut since = None;
+        poll_fn(move |task| {
+            let Some(mut arriving) = ready!(self.poll_begin(&mut since, task))? else {
+                return Poll::Ready(Ok(SmallOutcome::Closed));
+            };
+            if let Err(fault) = self.stream.advance(&mut arriving) {
+                self.begun = Some(Err(fault));
+                return Poll::Ready(Ok(SmallOutcome::Declined));
+            }
+            let outcome = self.answer_whole(&arriving, &mut buffer.0.borrow_mut(), &mut answer);
+            if matches!(outcome, Ok(SmallOutcome::Declined)) {
+                self.begun = Some(Ok(arriving));
+            }
+            Poll::Ready(outcome.map_err(|fault| self.closed(&fault)))
+        })
+    }
+
+    fn answer_whole(
+        &mut self,
+        arriving: &Arriving,
+        buffer: &mut [u8],
+        answer: &mut impl FnMut(SmallRequest<'_>, &mut [u8]) -> Option<(FrameKind, usize)>,
+    ) -> Result<SmallOutcome, Fault> {
+        let whole = arriving.whole(self.is_encrypted());
+        let Some((asked, kind @ (FrameKind::Pull | FrameKind::Batch), body)) = whole else {
+            return Ok(SmallOutcome::Declined);
+        };
+        self.wire.version = asked.version.get();
+        if !self.wire.is_today(kind) || !self.peer.is_valid() {
+            return Ok(SmallOutcome::Declined);
+        }
+        let request = SmallRequest {
+            kind,
+            body,
+            time_left: asked.time_left(),
+            queued: self.queued(),
+        };
+        let out = &mut buffer[IN_PLACE_BODY_AT..][..SMALL_BODY_BYTES_MAX];
+        let Some((kind, bytes)) = answer(request, out) else {
+            return Ok(SmallOutcome::Declined);
+        };
+        let mut header = if kind == FrameKind::Refused {
+            FrameHeader::checked(kind, asked.request.get(), &out[..bytes])
+        } else {
+            FrameHeader::new(kind, asked.request.get(), bytes as u32)
+        };
+        header.version = asked.version;
+        let frame = self.stream.seal_in_place(header, buffer)?;
+        Ok(match &frame[self.stream.socket.send_some(frame)?..] {
+            [] => SmallOutcome::Sent,
+            rest => SmallOutcome::Unsent(rest.to_vec()),
+        })
+    }
+
+    /// Sends the bytes of [`SmallOutcome::Unsent`].
+    ///
+    /// # Errors
+    /// As [`TcpRequests::answer`].
+    #[doc(hidden)]
+    pub async fn send_rest(&mut self, rest: &[u8]) -> Result<(), NetError> {
+        let mut rest = [IoSlice::new(rest)];
+        let sending = self.stream.socket.send(&mut rest);
+        let sent = self.timer.within(TCP_WRITE_TIMEOUT, sending).await;
+        self.check_sent(sent.map(|sent| Ok(sent?)))
+    }
+
     /// Reads the next request, and converts its body to the current wire version. Returns `None`
     /// when the connection is to be closed: the peer has closed it, it was idle for
     /// [`TCP_IDLE_TIMEOUT`], or the peer's certificate has expired or was revoked. A frame that is
@@ -193,13 +360,16 @@ impl TcpRequests {
         &mut self,
         pace: &impl ReceivePace,
     ) -> Result<Option<(FrameKind, Bytes)>, NetError> {
-        let arriving = match (self.timer.within(TCP_IDLE_TIMEOUT, self.stream.begin())).await {
-            Some(Ok(arriving)) => arriving,
-            Some(Err(Fault::Ended)) | None => return Ok(None),
-            Some(Err(fault)) => return Err(self.closed(&fault)),
+        if self.begun.is_none() {
+            let mut since = None;
+            let begun = poll_fn(|task| self.poll_begin(&mut since, task)).await?;
+            self.begun = begun.map(Ok);
+        }
+        let Some(begun) = self.begun.take() else {
+            return Ok(None);
         };
         let waiting_for = "the bytes of a request";
-        let received = self.stream.finish(arriving, u32::MAX, pace);
+        let received = async { self.stream.finish(begun?, u32::MAX, pace).await };
         let received = self.timer.within(REQUEST_READ_TIMEOUT, received).await;
         let (refusal, error) = match received.ok_or(NetError::Deadline { waiting_for })? {
             _ if !self.peer.is_valid() => return Ok(None),

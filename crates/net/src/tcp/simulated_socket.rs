@@ -81,6 +81,10 @@ impl TcpStream {
         poll_fn(|task| self.poll_read(task, out)).await
     }
 
+    pub(super) fn send_some(&self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.send(bytes)
+    }
+
     pub(super) async fn send(&self, slices: &mut [IoSlice<'_>]) -> io::Result<()> {
         for slices in slices.chunks(TCP_PARTS_PER_SEND) {
             let bytes = Vec::from_iter(slices.iter().map(|slice| &**slice)).concat();

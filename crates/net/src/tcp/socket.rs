@@ -176,6 +176,14 @@ impl TcpStream {
         poll_fn(|task| self.poll_read(task, out)).await
     }
 
+    /// Sends as many bytes as the socket takes without waiting, and returns their number.
+    pub(super) fn send_some(&self, bytes: &[u8]) -> io::Result<usize> {
+        match rustix::net::send(self.fd()?, bytes, SendFlags::NOSIGNAL) {
+            Err(Errno::AGAIN) => Ok(0),
+            sent => Ok(sent?),
+        }
+    }
+
     /// Sends all bytes without copying them. It needs the runtime only if the socket is full.
     pub(super) async fn send(&mut self, mut slices: &mut [IoSlice<'_>]) -> io::Result<()> {
         while !slices.is_empty() {

@@ -25,6 +25,9 @@ use crate::limits::{
 };
 use crate::pieces::{self, ReadLimit, ReceivePace, Unpaced};
 
+/// Where [`FrameStream::seal_in_place`] expects a frame's body.
+pub(super) const IN_PLACE_BODY_AT: usize = HEADER_BYTES + size_of::<FrameHeader>();
+
 /// One end of a connection. After any error it must be dropped.
 #[derive(Debug)]
 pub(super) struct FrameStream {
@@ -142,15 +145,54 @@ impl FrameStream {
     /// Waits for the first bytes of a frame. It takes a buffer only once they are there, so an idle
     /// connection holds none.
     pub(super) async fn begin(&mut self) -> Result<Arriving, Fault> {
-        poll_fn(|cx| {
-            ready!(self.socket.poll_read_ready(cx))?;
-            let mut arriving = Arriving::new(self.buffers.take());
-            let free = ReadLimit::FIRST_PIECE.of(arriving.unfilled());
-            let (received, arrived) = ready!(self.socket.poll_read(cx, free))?;
-            self.arrived = arrived;
-            Poll::Ready(arriving.add(received).map(|()| arriving))
-        })
-        .await
+        poll_fn(|cx| self.poll_begin(cx)).await
+    }
+
+    /// One poll of [`FrameStream::begin`].
+    #[inline]
+    pub(super) fn poll_begin(&mut self, cx: &mut Context<'_>) -> Poll<Result<Arriving, Fault>> {
+        ready!(self.socket.poll_read_ready(cx))?;
+        let mut arriving = Arriving::new(self.buffers.take());
+        let free = ReadLimit::FIRST_PIECE.of(arriving.unfilled());
+        let (received, arrived) = ready!(self.socket.poll_read(cx, free))?;
+        self.arrived = arrived;
+        Poll::Ready(arriving.add(received).map(|()| arriving))
+    }
+
+    /// Processes the bytes that have arrived of a frame, without reading more.
+    pub(super) fn advance(&mut self, arriving: &mut Arriving) -> Result<bool, Fault> {
+        arriving.advance(self.records.as_deref_mut(), u32::MAX)
+    }
+
+    /// Makes a frame of `header` and the body at `buffer[IN_PLACE_BODY_AT..]` ready to be sent, and
+    /// returns its bytes. The buffer must have room for the overhead of each record.
+    pub(super) fn seal_in_place<'b>(
+        &mut self,
+        mut header: FrameHeader,
+        buffer: &'b mut [u8],
+    ) -> Result<&'b [u8], Fault> {
+        let frame_bytes = size_of::<FrameHeader>() + header.body_bytes.get() as usize;
+        let frame = HEADER_BYTES..HEADER_BYTES + frame_bytes;
+        if !self.is_encrypted() {
+            let seed = crc32c(&header.as_bytes()[..CHECKED_HEADER_BYTES]);
+            header.body_crc = crc32c_append(seed, &buffer[IN_PLACE_BODY_AT..frame.end]).into();
+        }
+        buffer[HEADER_BYTES..IN_PLACE_BODY_AT].copy_from_slice(header.as_bytes());
+        let Some(records) = &mut self.records else {
+            return Ok(&buffer[frame]);
+        };
+        let count = frame_bytes.div_ceil(CONTENT_BYTES_MAX);
+        // Each record's content moves up by the overhead of those before it.
+        for record in (1..count).rev() {
+            let from = frame.start + record * CONTENT_BYTES_MAX;
+            let content = from..frame.end.min(from + CONTENT_BYTES_MAX);
+            buffer.copy_within(content, from + record * OVERHEAD_BYTES);
+        }
+        let sealed = &mut buffer[..frame_bytes + count * OVERHEAD_BYTES];
+        for record in sealed.chunks_mut(RECORD_BYTES_MAX) {
+            records.seal(record)?;
+        }
+        Ok(sealed)
     }
 
     /// Receives the rest of a frame whose body is at most `body_max` bytes.

@@ -1,7 +1,9 @@
 //! Links over TCP, with TLS and in the clear: calls, limits, certificates and bad input.
 
+use std::future::poll_fn;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
@@ -10,7 +12,10 @@ use bytes::Bytes;
 use futures::future::join_all;
 use mneme_net::cert::issue_between;
 use mneme_net::limits::TCP_CONNECTIONS_PER_LINK;
-use mneme_net::tcp::{TcpBuffers, TcpLink, TcpListener, TcpMode, TcpRequests, TcpTickets};
+use mneme_net::tcp::{
+    SmallBuffer, SmallOutcome, SmallRequest, TcpBuffers, TcpLink, TcpListener, TcpMode,
+    TcpRequests, TcpTickets,
+};
 use mneme_net::{
     Breaker, Endpoint, HandshakeFault, Identity, LinkOptions, NetError, PeerLink, Role, TcpPath,
 };
@@ -107,13 +112,28 @@ fn listen(authority: &Authority) -> (Endpoint, TcpListener) {
 
 async fn echo(mut requests: TcpRequests) -> Result<(), NetError> {
     requests.greet().await?;
-    while let Some((kind, body)) = requests.next().await? {
-        match kind {
-            FrameKind::Pull => requests.answer(FrameKind::Pulled, vec![body]).await?,
-            _ => std::future::pending().await,
+    let copy = |request: SmallRequest<'_>, out: &mut [u8]| {
+        let bytes = request.body.len();
+        out.get_mut(..bytes)?.copy_from_slice(request.body);
+        Some((FrameKind::Pulled, bytes))
+    };
+    loop {
+        // A buffer that outlived a poll would tie the task to one thread.
+        let small =
+            poll_fn(|task| pin!(requests.answer_small(&SmallBuffer::default(), copy)).poll(task));
+        match small.await? {
+            SmallOutcome::Sent => {}
+            SmallOutcome::Unsent(rest) => requests.send_rest(&rest).await?,
+            SmallOutcome::Closed => return Ok(()),
+            SmallOutcome::Declined => match requests.next().await? {
+                Some((FrameKind::Pull, body)) => {
+                    requests.answer(FrameKind::Pulled, vec![body]).await?;
+                }
+                Some(_) => std::future::pending().await,
+                None => return Ok(()),
+            },
         }
     }
-    Ok(())
 }
 
 async fn issue_tickets(endpoint: Endpoint, tickets: Arc<TcpTickets>) {
@@ -215,17 +235,57 @@ async fn rustls_speaks_with_the_record_layer() {
         provider.cipher_suites = vec![provider.cipher_suites[suite]];
         let mut config = raw::tls_client(Some(&dir), ALPN, provider);
         config.max_fragment_size = record_bytes;
-        let body = pattern(200_000);
+        let bodies = [200_000, 100, 200_000, 3000].map(pattern);
         node.raw(move |addr| {
             let mut tls = with_rustls(addr, config);
             assert_eq!(read_frame(&mut tls), Some((FrameKind::Control, vec![])));
-            for _ in 0..2 {
+            for body in bodies {
                 tls.write_all(&frame(FrameKind::Pull, &body)).unwrap();
                 assert!(read_frame(&mut tls) == Some((FrameKind::Pulled, body.to_vec())));
             }
         })
         .await;
     }
+}
+
+#[tokio::test]
+async fn a_small_answer_to_a_full_socket_arrives_whole() {
+    let authority = Authority::new();
+    let (endpoint, listener) = listen(&authority);
+    let client = authority.identity(Role::Client, "c1");
+    let tickets = listener.tickets().unwrap();
+    let ticket = tickets.issue(client.certificate(), Instant::now()).unwrap();
+    let (queue, mut arrivals) = tokio::sync::mpsc::channel(1);
+    tokio::spawn(listener.run(endpoint.clone(), vec![queue]));
+    let entering = tokio::task::spawn_blocking(move || enter(endpoint.local_addr(), ticket));
+    let arrival = arrivals.recv().await.unwrap();
+    let mut requests = arrival.requests(&TcpBuffers::default()).unwrap();
+    requests.greet().await.unwrap();
+    let mut socket = entering.await.unwrap().unwrap();
+    socket.set_nodelay(true).unwrap();
+
+    let buffer = SmallBuffer::default();
+    let body = pattern(40_000);
+    let mut answers = 0;
+    let rest = loop {
+        socket.write_all(&frame(FrameKind::Pull, b"keys")).unwrap();
+        answers += 1;
+        let outcome = requests.answer_small(&buffer, |_, out| {
+            out[..body.len()].copy_from_slice(&body);
+            Some((FrameKind::Pulled, body.len()))
+        });
+        match outcome.await.unwrap() {
+            SmallOutcome::Sent => {}
+            SmallOutcome::Unsent(rest) => break rest,
+            other => panic!("{other:?}"),
+        }
+    };
+    let reading = tokio::task::spawn_blocking(move || {
+        let answer = Some((FrameKind::Pulled, body.to_vec()));
+        (0..answers).all(|_| read_frame(&mut socket) == answer)
+    });
+    requests.send_rest(&rest).await.unwrap();
+    assert!(reading.await.unwrap());
 }
 
 #[tokio::test]

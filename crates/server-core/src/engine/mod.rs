@@ -9,9 +9,8 @@ mod cache_transfers;
 mod caches;
 mod disk_reads;
 mod pieces;
-pub(crate) mod plain_reads;
-mod prefetch;
 pub mod pull;
+pub(crate) mod pull_frame;
 pub mod push;
 mod rates;
 pub mod replies;
@@ -54,7 +53,7 @@ use crate::tables::row_limit::keys_by_shard;
 use crate::tables::{Commit, InDoubt, Outage, Table, Tables};
 use pull::{Layout, PullContext, Pulled};
 use push::{Pushed, refusals_archive};
-use replies::{Replies, ReplyBuffers, ReplyPermit};
+use replies::{Replies, Reply, ReplyBuffers, ReplyPermit};
 
 /// Buffers that a serving thread reuses for each request.
 #[derive(Debug, Default)]
@@ -71,6 +70,11 @@ impl Scratch {
             replies: ReplyBuffers::within(budget).into(),
             ..Self::default()
         }
+    }
+
+    /// Returns a buffer of the reserved length, with arbitrary contents.
+    pub(crate) fn reply(&self, permit: ReplyPermit) -> Reply {
+        self.replies.take(permit)
     }
 }
 
@@ -300,7 +304,7 @@ impl Engine {
         scratch: &RefCell<Scratch>,
         (tenant, scheduler): (&tenants::Tenant, Option<&RequestScheduler>),
     ) -> Result<Vec<Bytes>, Refusal> {
-        let mut reply = scratch.borrow().replies.take(permit);
+        let mut reply = scratch.borrow().reply(permit);
         let bytes = reply.bytes_mut();
         let ask = || PullContext {
             table,

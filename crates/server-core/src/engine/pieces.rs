@@ -6,7 +6,6 @@ use std::cell::RefCell;
 use mneme_proto::frame::PushView;
 use mneme_proto::refusal::Refusal;
 
-use super::prefetch::prefetch;
 use super::pull::{self, PullContext, Pulled};
 use super::{Engine, Scratch, push};
 use crate::gate::RequestScheduler;
@@ -37,15 +36,7 @@ impl Engine {
                 ask.moment = self.moment();
             }
             let scratch = &mut scratch.borrow_mut();
-            pull::answer_piece(
-                ask,
-                &prefetch([ask]),
-                &[],
-                piece,
-                reply,
-                scratch,
-                &mut pulled,
-            );
+            pull::answer_piece(ask, &[], piece, reply, scratch, &mut pulled);
             if !(ask.moment.lease_live && self.moment().lease_live) {
                 return None;
             }

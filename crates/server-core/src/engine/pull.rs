@@ -19,7 +19,6 @@ use mneme_proto::views::pad_to_8;
 use zerocopy::little_endian::U64;
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::prefetch::{Prefetched, prefetch};
 use crate::clock::Lease;
 use crate::shard::rows::Rows;
 use crate::shard::rules::TableRules;
@@ -32,8 +31,8 @@ use crate::{Moment, Scratch};
 pub struct Layout {
     /// Bytes of a row as sent.
     pub row_bytes: usize,
-    statuses_at: usize,
-    rows_at: usize,
+    pub(super) statuses_at: usize,
+    pub(super) rows_at: usize,
     /// Bytes of the answer without its refusals.
     pub bytes: usize,
 }
@@ -59,6 +58,40 @@ pub struct Pulled {
 /// [`Refusal::TableState`] if the table is half restored, or the pull asks to create missing rows
 /// in a sealed one; [`Refusal::GenerationGone`] if its version was withdrawn.
 pub fn layout(table: &Table, view: &PullView<'_>) -> Result<Layout, Refusal> {
+    check_state(table, view)?;
+    let with_state = view.header.flags & PULL_WITH_STATE != 0 && !table.is_sealed();
+    let state = if with_state {
+        table.rules.state_bytes
+    } else {
+        0
+    };
+    let layout = Layout::of(view, table.rules.row_bytes + state);
+    if layout.bytes > FRAME_BODY_BYTES_MAX as usize {
+        let limit = FRAME_BODY_BYTES_MAX.into();
+        let what = "bytes of a pull's answer";
+        return Err(Refusal::too_large(what, layout.bytes as u64, limit));
+    }
+    Ok(layout)
+}
+
+impl Layout {
+    #[inline(always)]
+    pub(super) const fn of(view: &PullView<'_>, row_bytes: usize) -> Self {
+        let keys = view.keys.len();
+        let statuses_at = size_of::<PulledHeader>() + view.groups.len() * size_of::<GroupOutcome>();
+        let rows_at = statuses_at + keys + pad_to_8(keys);
+        Self {
+            row_bytes,
+            statuses_at,
+            rows_at,
+            bytes: rows_at + keys * row_bytes,
+        }
+    }
+}
+
+/// Refuses a pull that the table's state does not allow, as [`layout`] describes.
+#[inline(always)]
+pub(super) fn check_state(table: &Table, view: &PullView<'_>) -> Result<(), Refusal> {
     table.check_restored()?;
     let asked = TableGeneration(view.header.generation.get());
     if asked != table.generation && view.header.predates(table.revision) {
@@ -67,31 +100,11 @@ pub fn layout(table: &Table, view: &PullView<'_>) -> Result<Layout, Refusal> {
     if view.missing == Missing::Init {
         table.check_mutable()?;
     }
-    let with_state = view.header.flags & PULL_WITH_STATE != 0 && !table.is_sealed();
-    let state = if with_state {
-        table.rules.state_bytes
-    } else {
-        0
-    };
-    let row_bytes = table.rules.row_bytes + state;
-    let keys = view.keys.len();
-    let statuses_at = size_of::<PulledHeader>() + view.groups.len() * size_of::<GroupOutcome>();
-    let rows_at = statuses_at + keys + pad_to_8(keys);
-    let bytes = rows_at + keys * row_bytes;
-    if bytes > FRAME_BODY_BYTES_MAX as usize {
-        let limit = FRAME_BODY_BYTES_MAX.into();
-        let what = "bytes of a pull's answer";
-        return Err(Refusal::too_large(what, bytes as u64, limit));
-    }
-    Ok(Layout {
-        row_bytes,
-        statuses_at,
-        rows_at,
-        bytes,
-    })
+    Ok(())
 }
 
 /// Whether the node knows the version or the epochs that a pull names.
+#[inline(always)]
 pub(super) fn is_known(table: &Table, view: &PullView<'_>, lease: &Lease) -> bool {
     let generation = TableGeneration(view.header.generation.get());
     if generation.0 != 0 || table.is_sealed() {
@@ -106,15 +119,6 @@ pub(super) fn is_known(table: &Table, view: &PullView<'_>, lease: &Lease) -> boo
         table.knows_epoch(group.shard.get(), group.epoch.get()) && !needs_map
             || table.recent_copy(view, group, || lease.moment()).is_some()
     })
-}
-
-/// Whether the first shard of a pull is served from disk.
-pub(super) fn begins_on_disk(table: &Table, view: &PullView<'_>) -> bool {
-    let set = table
-        .sealed
-        .get(&TableGeneration(view.header.generation.get()));
-    let first = set.and_then(|set| set.get(&ShardIndex(view.groups.first()?.shard.get())));
-    first.is_some_and(|shard| shard.disk().is_some())
 }
 
 /// Returns the pull's policy for missing keys. `Init` becomes `Default` if the table admits a key
@@ -154,24 +158,14 @@ pub fn answer(
 ) -> Pulled {
     let mut pulled = Pulled::default();
     let all = 0..ask.view.keys.len();
-    answer_piece(
-        ask,
-        &prefetch([ask]),
-        made,
-        all,
-        reply,
-        scratch,
-        &mut pulled,
-    );
+    answer_piece(ask, made, all, reply, scratch, &mut pulled);
     pulled
 }
 
 /// Like [`answer`], but only for the key range `piece`; adds the outcome to `pulled`. Ranges must
-/// come in order. If any range refuses a group, the whole group is refused. `prefetched` begins
-/// with the pull's groups, or is empty.
-pub(super) fn answer_piece<'t>(
-    ask: PullContext<'t>,
-    prefetched: &[Prefetched<'t>],
+/// come in order. If any range refuses a group, the whole group is refused.
+pub(super) fn answer_piece(
+    ask: PullContext<'_>,
     made: &[Result<(), Refusal>],
     piece: Range<usize>,
     reply: &mut [u8],
@@ -205,22 +199,17 @@ pub(super) fn answer_piece<'t>(
             rows: &mut rows[at * layout.row_bytes..to * layout.row_bytes],
             statuses: &mut statuses[at..to],
             row_bytes: layout.row_bytes,
+        };
+        let on_disk = OnDisk {
             number,
             offset: layout.rows_at + at * layout.row_bytes,
-            on_disk: &mut pulled.on_disk,
+            reads: &mut pulled.on_disk,
         };
-        let source = match (made.get(number), prefetched.get(number)) {
-            (Some(Err(refusal)), _) => Err(refusal.clone()),
-            (
-                _,
-                Some(&Prefetched {
-                    source: Some(source),
-                    ..
-                }),
-            ) => Ok(source),
-            _ => source_of(ask, group),
+        let source = match made.get(number) {
+            Some(Err(refusal)) => Err(refusal.clone()),
+            _ => source_of(ask.table, view, group, ask.moment),
         };
-        match source.and_then(|source| read_group(ask, group, source, part, scratch)) {
+        match source.and_then(|source| read_group(ask, group, source, part, on_disk, scratch)) {
             Ok(read) => {
                 pulled.found += read.found;
                 pulled.missing += read.missing;
@@ -303,6 +292,7 @@ pub fn insert<'t>(
 }
 
 /// Writes the answer's header, now that the refusals are known.
+#[inline(always)]
 pub fn finish(view: &PullView<'_>, layout: Layout, refusals_bytes: usize, reply: &mut [u8]) {
     let header = PulledHeader {
         groups: view.header.groups,
@@ -314,35 +304,71 @@ pub fn finish(view: &PullView<'_>, layout: Layout, refusals_bytes: usize, reply:
 }
 
 /// One group's keys and its slices of the answer.
-struct GroupReply<'a> {
-    keys: &'a [U64],
-    rows: &'a mut [u8],
-    statuses: &'a mut [u8],
-    row_bytes: usize,
+pub(super) struct GroupReply<'a> {
+    pub(super) keys: &'a [U64],
+    pub(super) rows: &'a mut [u8],
+    pub(super) statuses: &'a mut [u8],
+    pub(super) row_bytes: usize,
+}
+
+/// Where a group notes the rows that must be read from disk.
+struct OnDisk<'a> {
     /// The group's number in the pull.
     number: usize,
-    /// Where `rows` begins in the answer.
+    /// Where its rows begin in the answer.
     offset: usize,
-    on_disk: &'a mut Option<Box<RowReads>>,
+    reads: &'a mut Option<Box<RowReads>>,
+}
+
+impl GroupReply<'_> {
+    /// Copies the rows from a shard in memory. `locals` replaces the keys of a dense table.
+    pub(super) fn read(
+        &mut self,
+        source: Source<'_>,
+        locals: Option<&Vec<u64>>,
+    ) -> Result<BatchOutcome, ReadError> {
+        let (rows, statuses) = (&mut *self.rows, &mut *self.statuses);
+        match (source, locals) {
+            (Source::Sealed(shard), Some(locals)) => shard.read_batch(locals, rows, statuses),
+            (Source::Sealed(shard), None) => shard.read_batch(self.keys, rows, statuses),
+            (Source::Mutable(own), Some(locals)) => own.reader.read_batch(locals, rows, statuses),
+            (Source::Mutable(own), None) => own.reader.read_batch(self.keys, rows, statuses),
+        }
+    }
+
+    /// Writes the rows of missing keys and of the padding key, after the others were `read`.
+    #[inline]
+    pub(super) fn complete(
+        &mut self,
+        rules: &TableRules,
+        view: &PullView<'_>,
+        read: BatchOutcome,
+    ) -> BatchOutcome {
+        if read.missing > 0 {
+            fill_missing(rules, missing(rules, view), self);
+        }
+        (rules.padding_key).map_or(read, |padding| pad(padding, self, read))
+    }
 }
 
 /// The rows that a group reads. Mutable ones need the primary's lease (I-3), or a bound (I-15).
-#[inline]
+#[inline(always)]
 pub(super) fn source_of<'t>(
-    ask: PullContext<'t>,
+    table: &'t Table,
+    view: &PullView<'_>,
     group: &PullGroup,
+    moment: Moment,
 ) -> Result<Source<'t>, Refusal> {
-    let PullContext { table, view, .. } = ask;
     if view.header.max_staleness_ms().is_some() {
-        if let Some(copy) = table.recent_copy(view, group, || ask.moment) {
+        if let Some(copy) = table.recent_copy(view, group, || moment) {
             return Ok(Source::Mutable(copy));
         }
-        table.check_not_stale(group, ask.moment)?;
+        table.check_not_stale(group, moment)?;
     }
     let generation = TableGeneration(view.header.generation.get());
     let source = table.source(generation, group.shard.get(), Epoch(group.epoch.get()))?;
     if matches!(source, Source::Mutable(_)) {
-        ask.moment.check_lease()?;
+        moment.check_lease()?;
     }
     Ok(source)
 }
@@ -352,6 +378,7 @@ fn read_group(
     group: &PullGroup,
     source: Source<'_>,
     mut part: GroupReply<'_>,
+    on_disk: OnDisk<'_>,
     scratch: &mut Scratch,
 ) -> Result<BatchOutcome, Refusal> {
     let PullContext { table, view, .. } = ask;
@@ -368,34 +395,18 @@ fn read_group(
         }
         _ => local_keys(rules, shard, part.keys, &mut scratch.local_keys)?,
     };
-    let mut read = match source {
-        Source::Sealed(sealed) => match (sealed.disk(), local_keys) {
-            (Some(disk), _) => Ok(locate_on_disk(rules, disk, &mut part, local_keys)),
-            (None, Some(locals)) => sealed.read_batch(locals, part.rows, part.statuses),
-            (None, None) => sealed.read_batch(part.keys, part.rows, part.statuses),
-        }
-        .map_err(|error| read_refused(&error, shard))?,
-        Source::Mutable(mutable) => {
-            if part.row_bytes > rules.row_bytes {
-                read_with_state(rules, mutable, &mut part, &mut scratch.slots, local_keys)
-            } else {
-                match local_keys {
-                    Some(locals) => mutable.reader.read_batch(locals, part.rows, part.statuses),
-                    None => mutable
-                        .reader
-                        .read_batch(part.keys, part.rows, part.statuses),
-                }
-                .map_err(|error| read_refused(&error, shard))?
-            }
-        }
+    let disk = match source {
+        Source::Sealed(sealed) => sealed.disk(),
+        Source::Mutable(_) => None,
     };
-    if read.missing > 0 {
-        fill_missing(rules, missing(rules, view), &mut part);
-    }
-    if let Some(padding) = rules.padding_key {
-        read = pad(padding, &mut part, read);
-    }
-    Ok(read)
+    let read = match (source, disk) {
+        (_, Some(disk)) => locate_on_disk(rules, disk, &mut part, local_keys, on_disk),
+        (Source::Mutable(mutable), _) if part.row_bytes > rules.row_bytes => {
+            read_with_state(rules, mutable, &mut part, &mut scratch.slots, local_keys)
+        }
+        _ => (part.read(source, local_keys)).map_err(|error| read_refused(&error, shard))?,
+    };
+    Ok(part.complete(rules, view, read))
 }
 
 /// Sets the status of each key of a shard on disk, copies the hot rows, and notes the others.
@@ -404,6 +415,7 @@ fn locate_on_disk(
     disk: &Arc<DiskRows>,
     part: &mut GroupReply<'_>,
     locals: Option<&Vec<u64>>,
+    on_disk: OnDisk<'_>,
 ) -> BatchOutcome {
     let mut found = 0;
     part.statuses.fill(Status::Missing as u8);
@@ -420,17 +432,18 @@ fn locate_on_disk(
     if !cold.is_empty() {
         let rows = cold
             .into_iter()
-            .map(|(slot, at)| (slot, part.offset + at * part.row_bytes));
-        part.on_disk
+            .map(|(slot, at)| (slot, on_disk.offset + at * part.row_bytes));
+        on_disk
+            .reads
             .get_or_insert_default()
-            .add(disk, part.number, rows);
+            .add(disk, on_disk.number, rows);
     }
     let missing = part.keys.len() - found;
     BatchOutcome { found, missing }
 }
 
 /// Checks that the keys belong to the shard. For a dense table, returns their local row numbers.
-fn local_keys<'a>(
+pub(super) fn local_keys<'a>(
     rules: &TableRules,
     shard: u32,
     keys: &[U64],

@@ -218,6 +218,12 @@ impl Reply {
     }
 }
 
+impl AsMut<[u8]> for Reply {
+    fn as_mut(&mut self) -> &mut [u8] {
+        self.bytes_mut()
+    }
+}
+
 impl AsRef<[u8]> for Reply {
     fn as_ref(&self) -> &[u8] {
         &self.buffer[REPLY_OFFSET_BYTES..][..self.len]

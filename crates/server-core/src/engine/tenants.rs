@@ -110,9 +110,20 @@ impl Tenant {
         Ok(hold)
     }
 
-    /// Charges rows and bytes after the fact, for a request whose size was unknown at admission.
+    /// Whether the tenant's rates make its next request wait.
+    pub(crate) fn is_in_debt(&self) -> bool {
+        self.is_limited.load(Ordering::Relaxed) && {
+            let now = clock::now();
+            let buckets = &mut lock(&self.rates).buckets;
+            (buckets.iter_mut().flatten()).any(|bucket| !bucket.wait(now).is_zero())
+        }
+    }
+
+    /// Charges rows and bytes after the fact, for a request that [`Tenant::admit`] has not counted.
     pub(crate) fn charge(&self, taken: [u64; 2]) {
-        lock(&self.rates).take(taken);
+        if self.is_limited.load(Ordering::Relaxed) {
+            lock(&self.rates).take(taken);
+        }
         self.count(taken);
     }
 

@@ -143,10 +143,14 @@ impl RequestScheduler {
 
     /// Waits for the first turn of a request's work.
     pub(crate) async fn begin(&self, cost_bytes: usize) {
-        let passes = (self.gate.deficits.borrow_mut()).try_pass(self.queue.index, cost_bytes);
-        if !passes {
+        if !self.try_begin(cost_bytes) {
             self.wait(cost_bytes, false, self.was_queued.get()).await;
         }
+    }
+
+    /// Takes the first turn of a request's work, unless the request would have to wait for it.
+    pub(crate) fn try_begin(&self, cost_bytes: usize) -> bool {
+        (self.gate.deficits.borrow_mut()).try_pass(self.queue.index, cost_bytes)
     }
 
     /// Waits for the turn of a further piece of work.

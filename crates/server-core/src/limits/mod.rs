@@ -381,15 +381,19 @@ pub(crate) const COPY_PAUSE_MAX: Duration = Duration::from_millis(50);
 /// A new copy goes on without a turn after this time, so that a large shard does not stop others.
 pub(crate) const COPY_TURN_WAIT: Duration = Duration::from_millis(500);
 
-/// Pulls of up to this many bytes in all prefetch their rows together, from all their shards. This
-/// much fits the processor's L1 cache.
-pub(crate) const PREFETCHED_PULL_BYTES_MAX: usize = 32 << 10;
+/// The rows that a pull reads from one shard are prefetched with those of its whole frame if they
+/// are at most this many. Of more, the shard's own read overlaps the cache misses just as well.
+pub(crate) const STAGED_GROUP_KEYS_MAX: usize = 8;
 
-/// Of more keys than this, a dense shard's own read overlaps the cache misses just as well.
-pub(crate) const PREFETCHED_DENSE_KEYS_MAX: usize = 8;
+/// Their limit in bytes. Larger ones would evict each other from the processor's caches.
+pub(crate) const STAGED_GROUP_BYTES_MAX: usize = 4 << 10;
 
-/// The same for a hashed shard, where a prefetch costs a second lookup in the index.
-pub(crate) const PREFETCHED_HASHED_KEYS_MAX: usize = 2;
+/// The most separate reads of a frame that is answered in one pass: one for each prefetched row,
+/// and one for each shard of which a pull reads more. A serving thread keeps 56 B or less for each.
+pub(crate) const PLANNED_READS_MAX: usize = 1 << 14;
+
+/// The most clients and access levels that a serving thread caches. It then forgets all of them.
+pub(crate) const CACHED_LEVELS_MAX: usize = 1 << 14;
 
 /// How long a primary that hands over waits for its last entries to commit. Clients retry the
 /// pushes that are still uncommitted then.
@@ -607,7 +611,7 @@ pub const TRAFFIC_SLICES_MAX: usize = 1 << 16;
 pub const TRAFFIC_TABLES_MAX: usize = 2048;
 
 /// The most clients per table whose traffic a thread counts separately between two collections of
-/// its counters. Requests of further clients count only in the table's total.
+/// its counters, once for each operation and path. Others count only in the table's total.
 pub(crate) const TRAFFIC_CLIENTS_COUNTED_MAX: usize = 1024;
 
 /// Clients in one answer about traffic, so that it fits a control frame.

@@ -17,7 +17,7 @@ use super::{Caller, Service};
 use crate::engine::replies::ReplyPermit;
 use crate::engine::tenants::Tenant;
 use crate::gate::{Gate, Queue, RequestScheduler};
-use crate::limits::{RATE_HOLD_MIN, REQUEST_COST_BYTES};
+use crate::limits::{GATE_ROUND_BYTES, RATE_HOLD_MIN, REQUEST_COST_BYTES};
 use crate::tables::Table;
 
 /// A tenant on one serving thread.
@@ -127,6 +127,27 @@ impl Service {
             scheduler.begin(REQUEST_COST_BYTES + cost_bytes).await;
         }
         Ok(())
+    }
+
+    /// Takes a request's first turn if neither that nor the tenant's rates make it wait, and if its
+    /// work fits one turn. The caller charges the rates.
+    pub(super) fn try_admit(
+        &self,
+        context: &RequestContext<'_>,
+        own: &ThreadTenant,
+        cost_bytes: usize,
+    ) -> bool {
+        !own.tenant.is_in_debt()
+            && self.admissions.enter(own).is_none_or(|scheduler| {
+                let scheduler = context.scheduler.get_or_init(|| scheduler);
+                cost_bytes <= GATE_ROUND_BYTES
+                    && scheduler.try_begin(REQUEST_COST_BYTES + cost_bytes)
+            })
+    }
+
+    /// Whether the tenant's requests must take turns with those of others.
+    pub(super) fn is_contended(&self, own: &ThreadTenant) -> bool {
+        self.admissions.enter(own).is_some()
     }
 
     /// Reserves `bytes` of the tenant's share of the log's write queue, so that no tenant's pushes

@@ -159,6 +159,7 @@ async fn serve_connection(
             local: Some(peer),
             arrival: Arrival::by(TrafficPath::Local, header.time_left(), Duration::ZERO),
             is_current: false,
+            declined: None,
         };
         let answer = service.answer(caller, kind, body, incoming.scheduler).await;
         service.engine.metrics.by_local.inc();

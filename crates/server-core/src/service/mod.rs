@@ -10,6 +10,7 @@ mod batch;
 mod caches;
 mod control;
 mod local;
+mod pulls;
 mod quic;
 mod rdma;
 mod tcp;
@@ -26,19 +27,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mneme_net::local::LocalArrival;
-use mneme_net::tcp::{TcpArrival, TcpTickets};
+use mneme_net::tcp::{SmallBuffer, TcpArrival, TcpTickets};
 use mneme_net::{BusyPoll, Certificate, Endpoint, FairSemaphore, Principal, Role};
 use mneme_proto::control::NodeResponse;
 use mneme_proto::frame::{FrameKind, LoadHeader, PullView, PushView};
 use mneme_proto::grant::Level;
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::refusal_code::Code;
+use mneme_proto::refusal_code::{Code, EXPIRED};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use zerocopy::FromBytes;
 
 use crate::engine::pull;
+use crate::engine::pull_frame::FrameReader;
 use crate::engine::push;
 use crate::engine::{Engine, Scratch, Sent, load_of};
 use crate::gate::RequestScheduler;
@@ -55,6 +57,7 @@ use crate::tables::access;
 
 use admission::{Admissions, RequestContext};
 pub use background::Background;
+use pulls::Declined;
 #[cfg(mneme_simulation)]
 pub use threads::on_this_thread;
 pub use threads::{Bound, Listen, Threads};
@@ -111,6 +114,10 @@ struct Service {
     runtime: Handle,
     /// Borrowed between awaits only.
     scratch: RefCell<Scratch>,
+    frame_reader: RefCell<FrameReader>,
+    small_buffer: SmallBuffer,
+    /// The refusal of an expired frame, encoded once because an overloaded node sends many.
+    expired: Bytes,
     busy: Arc<BusyPoll>,
     limits: ConnectionLimits,
     /// `None` unless the node allows TCP in the clear.
@@ -128,6 +135,8 @@ struct Caller<'a> {
     arrival: Arrival,
     /// Whether the caller's wire version is known to be newer than 0.3.0's. Only QUIC reveals it.
     is_current: bool,
+    /// Set if the transport has made the first attempt at this frame of pulls.
+    declined: Option<Declined>,
 }
 
 /// An answer's kind and body, and the file descriptors to pass with it.
@@ -149,6 +158,9 @@ async fn serve(listeners: Listeners, resources: Resources) {
         metrics: resources.engine.metrics.of_thread(listeners.thread),
         limits: listeners.limits,
         scratch: Scratch::within(resources.engine.budget).into(),
+        frame_reader: RefCell::default(),
+        small_buffer: SmallBuffer::default(),
+        expired: Refusal::unavailable(EXPIRED).to_bytes(),
         tcp_tickets: listeners.tcp_tickets,
         engine: resources.engine,
         sharing: resources.sharing,
@@ -214,6 +226,11 @@ impl Service {
             return self.replicate(&peer.name, &body).await.map(Some);
         }
         access::check_role(peer, kind_word(kind))?;
+        if matches!(kind, FrameKind::Pull | FrameKind::Batch)
+            && let Some(answer) = self.read_pulls(context, kind, &body).await?
+        {
+            return Ok(Some(answer));
+        }
         let answered = match kind {
             FrameKind::Pull => self.pull(context, &body, None).await,
             FrameKind::Push => return self.push(context, &body, Sent::Alone).await,

@@ -65,6 +65,7 @@ async fn serve_request(service: &Service, mut request: Request) -> Result<(), Ne
         local: None,
         arrival: Arrival::by(TrafficPath::Quic, header.time_left(), Duration::ZERO),
         is_current: request.link().version() > mneme_proto::wire3::VERSION,
+        declined: None,
     };
     let body = body.into_contiguous();
     let answered = service.answer(caller, kind, body, OnceCell::new()).await;

@@ -49,6 +49,7 @@ async fn serve_request(service: Rc<Service>, certificate: Arc<Certificate>, fram
         local: None,
         arrival: Arrival::by(TrafficPath::Rdma, frame.time_left, Duration::ZERO),
         is_current: false,
+        declined: None,
     };
     let answering = service.answer(caller, frame.kind, frame.body.clone(), OnceCell::new());
     let answer = answering.await.map(|(answer, scheduler)| {

@@ -56,7 +56,7 @@ impl<'a> Caller<'a> {
     }
 }
 
-fn expired() -> Refusal {
+pub(super) fn expired() -> Refusal {
     mneme_host::reached("a pull that expired at its node");
     Refusal::unavailable(EXPIRED)
 }

@@ -306,6 +306,17 @@ impl TableRules {
             "key {key} belongs to shard {found}, it was sent to shard {shard}"
         )))
     }
+
+    /// What a shard finds a key's row by: the local row if the table is dense, and otherwise the
+    /// key. Returns `None` where [`TableRules::place`] fails.
+    #[inline(always)]
+    pub(crate) fn local_key(&self, key: u64, shard: u32) -> Option<u64> {
+        let (found, local) = match &self.dense {
+            None => (shard_of_key(key, self.shards), key),
+            Some(layout) => layout.locate(key)?,
+        };
+        (found == shard).then_some(local)
+    }
 }
 
 fn check_payload(mode: PushMode, value_bytes: u32, wanted: usize) -> Result<(), Refusal> {

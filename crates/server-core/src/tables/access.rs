@@ -1,7 +1,7 @@
 //! Access control on a node (I-13). Every frame is checked against the node's latest copy of its
 //! table's grants, so a revocation applies from the first frame after the node learns of it.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use mneme_net::{Certificate, Principal, Role};
 use mneme_proto::grant::{Grant, Level};
@@ -11,6 +11,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::tenant::ADMIN_PREFIX;
 use rustc_hash::FxHashMap;
 
+use crate::limits::CACHED_LEVELS_MAX;
 use crate::tables::Table;
 
 /// The grants of one table. A lookup does not allocate.
@@ -69,6 +70,64 @@ fn level(peer: &Certificate, table: &Table) -> Option<Level> {
 #[must_use]
 pub fn may(peer: &Certificate, table: &Table, needs: Level) -> bool {
     level(peer, table) >= Some(needs)
+}
+
+/// The access levels that one serving thread has looked up, by client and table. An entry holds
+/// only for the very [`Grants`] that it came from, so no change of a table needs to tell the cache.
+#[derive(Debug, Default)]
+pub(crate) struct LevelCache {
+    clients: FxHashMap<Certificate, usize>,
+    /// By the client's number. The weak reference keeps other grants from getting the same address.
+    levels: FxHashMap<(usize, TableId), (Weak<Grants>, Option<Level>)>,
+}
+
+/// The cached access levels of one principal.
+pub(crate) struct ClientLevels<'a> {
+    cache: &'a mut LevelCache,
+    peer: &'a Certificate,
+    /// `None` if the principal's role decides alone.
+    number: Option<usize>,
+}
+
+impl LevelCache {
+    pub(crate) fn of<'a>(&'a mut self, peer: &'a Certificate) -> ClientLevels<'a> {
+        if self.clients.len() + self.levels.len() > CACHED_LEVELS_MAX {
+            *self = Self::default();
+        }
+        let next = self.clients.len();
+        let number = (peer.principal.role == Role::Client).then(|| match self.clients.get(peer) {
+            Some(number) => *number,
+            None => *self.clients.entry(peer.clone()).or_insert(next),
+        });
+        ClientLevels {
+            cache: self,
+            peer,
+            number,
+        }
+    }
+}
+
+impl ClientLevels<'_> {
+    /// As [`may`].
+    #[inline(always)]
+    pub(crate) fn may(&mut self, table: &Table, needs: Level) -> bool {
+        let Some(number) = self.number else {
+            return self.peer.principal.role == Role::Admin;
+        };
+        let has = match self.cache.levels.get(&(number, table.id)) {
+            Some((grants, has)) if grants.as_ptr() == Arc::as_ptr(&table.grants) => *has,
+            _ => self.look_up(number, table),
+        };
+        has >= Some(needs)
+    }
+
+    #[cold]
+    fn look_up(&mut self, number: usize, table: &Table) -> Option<Level> {
+        let has = level(self.peer, table);
+        let entry = (Arc::downgrade(&table.grants), has);
+        self.cache.levels.insert((number, table.id), entry);
+        has
+    }
 }
 
 /// Refuses requests from principals with the node or catalogue role.

@@ -296,6 +296,7 @@ impl Table {
     /// # Errors
     /// [`Refusal::GenerationGone`], [`Refusal::NotServed`], [`Refusal::WrongEpoch`],
     /// [`Refusal::TableLost`]; [`Refusal::TableState`] while nothing is published.
+    #[inline(always)]
     pub fn source(
         &self,
         asked: TableGeneration,
@@ -397,11 +398,12 @@ impl Table {
     ///
     /// # Errors
     /// As [`Table::source`].
+    #[inline(always)]
     pub fn mutable(&self, shard: u32, asked: Epoch) -> Result<&MutableShard, Refusal> {
         Ok(self.shared_mutable(shard, asked)?)
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn shared_mutable(
         &self,
         shard: u32,
@@ -438,6 +440,7 @@ impl Table {
         !(may_change && self.is_mutable()) || local.is_none_or(is_primary)
     }
 
+    #[cold]
     fn unavailable(&self, shard: u32, local: &LocalShard) -> Refusal {
         let name = &self.spec.full_name();
         let why = match &local.outage {
@@ -486,6 +489,7 @@ impl Table {
     ///
     /// # Errors
     /// [`Refusal::TableState`].
+    #[inline]
     pub fn check_mutable(&self) -> Result<(), Refusal> {
         let (state, remedy) = if self.is_sealed() {
             let remedy = "its rows never change; import a new version of them";
@@ -513,6 +517,7 @@ impl Table {
 
     /// The refusal for a table whose rows were lost with an earlier process of the node.
     #[must_use]
+    #[cold]
     pub fn lost(&self) -> Refusal {
         Refusal::TableLost {
             table: self.spec.name.clone(),
@@ -575,11 +580,11 @@ impl Table {
     }
 
     fn local_shard(&self, shard: u32) -> Result<&LocalShard, Refusal> {
-        self.places
-            .get(shard as usize)
-            .filter(|local| local.mine)
-            .ok_or(Refusal::NotServed {
+        match self.places.get(shard as usize) {
+            Some(local) if local.mine => Ok(local),
+            _ => Err(Refusal::NotServed {
                 shard: ShardIndex(shard),
-            })
+            }),
+        }
     }
 }

@@ -15,7 +15,8 @@ use mneme_net::{Certificate, Principal};
 use mneme_proto::ids::{ShardIndex, TableId};
 use mneme_proto::limits::LATENCY_BUCKETS;
 use mneme_proto::traffic::{
-    ClientTraffic, DirectReads, Flows, LastUse, Operation, TableTraffic, TrafficPath,
+    ClientTraffic, DirectReads, Flows, LastUse, Operation, TableTraffic, Tally, TrafficPath,
+    latency_bucket,
 };
 use rustc_hash::FxHashMap;
 
@@ -35,15 +36,32 @@ pub(crate) struct Served<'a> {
     pub(crate) took_ns: u64,
 }
 
+/// Stands for the clients that a table's counts had no room for.
+const OTHERS: usize = usize::MAX;
+
+/// Stands for a client that has not been counted since the last collection.
+const UNNUMBERED: usize = OTHERS - 1;
+
+/// The [`Tally`] of a client's operation on a path, in integers, which are cheaper to add to.
+#[derive(Debug)]
+struct Sums {
+    /// The number in [`Counted::clients`], or [`OTHERS`].
+    client: usize,
+    operation: Operation,
+    path: TrafficPath,
+    rows: u64,
+    bytes: u64,
+    took_ns: u64,
+    latencies: [u64; LATENCY_BUCKETS],
+}
+
 /// What one thread has counted of one table since the last collection.
 #[derive(Debug, Default)]
 struct Pending {
-    /// The traffic of the clients that `clients` had no room for.
-    others: Flows,
     /// Rows by shard index.
     shards: Vec<u64>,
-    /// By the client's number in [`Counted::clients`].
-    clients: FxHashMap<usize, Flows>,
+    /// By [`Served::key`].
+    flows: FxHashMap<usize, Box<Sums>>,
 }
 
 /// What one thread has counted since the last collection.
@@ -57,41 +75,85 @@ struct Counted {
 /// Counts the requests of one frame.
 pub(crate) struct Counter<'a> {
     own: MutexGuard<'a, Counted>,
-    client: Option<usize>,
+    /// The client's number, or [`UNNUMBERED`].
+    client: usize,
+    latency_bucket: usize,
     served: Served<'a>,
 }
 
 impl Counter<'_> {
     /// Counts a request. `groups` has each of its shards with the number of keys.
+    #[inline(always)]
     pub(crate) fn count(
         &mut self,
         table: &Table,
         bytes: usize,
         groups: impl Iterator<Item = (u32, u32)>,
     ) {
-        let Counted { tables, clients } = &mut *self.own;
-        let pending = tables.entry(table.id).or_default();
-        let mut rows = 0;
-        pending.shards.resize(table.places.len(), 0);
+        let key = self.served.key(self.client);
+        let known = self.own.tables.get_mut(&table.id);
+        let known = known.and_then(|own| Some((&mut own.shards, own.flows.get_mut(&key)?)));
+        let took_ns = self.served.took_ns;
+        let bucket = self.latency_bucket;
+        let (shards, sums) = match known {
+            Some(known) => known,
+            None => self.add_sums(table),
+        };
         for (shard, keys) in groups {
-            if let Some(count) = pending.shards.get_mut(shard as usize) {
+            if let Some(count) = shards.get_mut(shard as usize) {
                 *count += u64::from(keys);
-                rows += keys as usize;
+                sums.rows += u64::from(keys);
             }
         }
-        let has_room = pending.clients.len() < TRAFFIC_CLIENTS_COUNTED_MAX;
-        let flows = match self.client.and_then(|own| pending.clients.get_mut(&own)) {
-            Some(flows) => flows,
-            None if has_room => {
-                let next = clients.len();
-                let number = || *clients.entry(self.served.client.clone()).or_insert(next);
-                let own = *self.client.get_or_insert_with(number);
-                pending.clients.entry(own).or_default()
-            }
-            None => &mut pending.others,
-        };
-        let tally = flows.of(self.served.operation, self.served.path);
-        tally.count(rows, bytes, self.served.took_ns);
+        sums.bytes += bytes as u64;
+        sums.took_ns += took_ns;
+        sums.latencies[bucket] += 1;
+    }
+
+    #[cold]
+    fn add_sums(&mut self, table: &Table) -> (&mut Vec<u64>, &mut Box<Sums>) {
+        let Counted { tables, clients } = &mut *self.own;
+        let pending = tables.entry(table.id).or_default();
+        pending.shards.resize(table.places.len(), 0);
+        let has_room = pending.flows.len() < TRAFFIC_CLIENTS_COUNTED_MAX;
+        if self.client == UNNUMBERED && has_room {
+            self.client = clients.len();
+            clients.insert(self.served.client.clone(), self.client);
+        }
+        let client = if has_room { self.client } else { OTHERS };
+        let sums = pending.flows.entry(self.served.key(client));
+        let sums = sums.or_insert_with(|| {
+            Box::new(Sums {
+                client,
+                operation: self.served.operation,
+                path: self.served.path,
+                rows: 0,
+                bytes: 0,
+                took_ns: 0,
+                latencies: [0; LATENCY_BUCKETS],
+            })
+        });
+        (&mut pending.shards, sums)
+    }
+}
+
+impl Served<'_> {
+    /// The key of its [`Sums`], as one word that is quick to hash.
+    const fn key(&self, client: usize) -> usize {
+        client << 16 | (self.operation as usize) << 8 | self.path as usize
+    }
+}
+
+impl Sums {
+    fn tally(&self) -> Tally {
+        let last = self.latencies.iter().rposition(|count| *count > 0);
+        let latencies = self.latencies.iter().take(last.map_or(0, |last| last + 1));
+        Tally {
+            rows: self.rows as f64,
+            bytes: self.bytes as f64,
+            seconds: self.took_ns as f64 * 1e-9,
+            latencies: latencies.map(|count| *count as f64).collect(),
+        }
     }
 }
 
@@ -124,7 +186,12 @@ impl Traffic {
     pub(crate) fn counter<'a>(&'a self, served: Served<'a>) -> Counter<'a> {
         let own = lock(&self.stripes[stripe()].0);
         Counter {
-            client: own.clients.get(served.client).copied(),
+            client: own
+                .clients
+                .get(served.client)
+                .copied()
+                .unwrap_or(UNNUMBERED),
+            latency_bucket: latency_bucket(served.took_ns),
             own,
             served,
         }
@@ -174,13 +241,14 @@ impl Traffic {
                 let used = (0..).zip(pending.shards).filter(|(_, rows)| *rows > 0);
                 let mut total = TableTraffic {
                     table,
-                    flows: pending.others,
+                    flows: Flows::default(),
                     shards: (used.map(|(at, rows)| (ShardIndex(at), rows as f64))).collect(),
                 };
-                let mut clients = Vec::with_capacity(pending.clients.len());
-                for (number, flows) in pending.clients {
+                let mut clients = Vec::with_capacity(pending.flows.len());
+                for sums in pending.flows.into_values() {
+                    let flows = Flows(vec![(sums.operation, sums.path, sums.tally())]);
                     total.flows.add(&flows, 1.0);
-                    clients.push((names[&number].clone(), flows));
+                    clients.extend(names.get(&sums.client).map(|name| (name.clone(), flows)));
                 }
                 Counts { total, clients }
             }));

@@ -4,6 +4,7 @@ use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use mneme_net::tcp::TcpLink;
 use mneme_net::{Link, LocalLink, NetError};
 use mneme_proto::codec::{decode, encode};
 use mneme_proto::control::{AttachedShard, NodeRequest, NodeResponse};
@@ -29,6 +30,7 @@ fn soon() -> Instant {
 /// The connection to the node.
 pub enum Door {
     Quic(Link),
+    Tcp(TcpLink),
     Local(LocalLink),
 }
 
@@ -54,6 +56,7 @@ impl Client {
                     let answer = link.call(kind, 1, body, deadline).await?;
                     Ok::<_, NetError>((answer, Vec::new()))
                 }
+                Door::Tcp(link) => Ok((link.call(kind, 1, body, deadline).await?, Vec::new())),
                 Door::Local(link) => link.call_with_files(kind, 1, body, deadline).await,
             }
         });

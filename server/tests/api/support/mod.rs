@@ -14,7 +14,8 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use mneme_net::{Endpoint, HostPort, Identity, LinkOptions, Role, init_authority, issue};
+use mneme_net::tcp::TcpLink;
+use mneme_net::{Endpoint, HostPort, Identity, Link, LinkOptions, Role, init_authority, issue};
 use mneme_proto::control::{ShardReport, ShardStatus};
 use mneme_proto::grant::{Grant, Level};
 use mneme_proto::ids::{ClusterId, Epoch, Incarnation, NodeId, Revision, TableGeneration, TableId};
@@ -26,7 +27,7 @@ use mneme_server::limits::BUSY_POLL_US_DEFAULT;
 use mneme_server::{Node, NodeHandle, NodeOptions};
 
 pub use client::{Client, Door};
-pub use frames::{bytes, floats};
+pub use frames::{bytes, floats, pull_body};
 use script::{Script, serve};
 
 pub const CLUSTER: ClusterId = ClusterId(77);
@@ -143,18 +144,31 @@ impl World {
     }
 
     pub fn peer(&self, node: &NodeHandle, role: Role, name: &str) -> Client {
+        self.connect(node, role, name, |_, link| Door::Quic(link))
+    }
+
+    pub fn tcp_client(&self, node: &NodeHandle, name: &str) -> Client {
+        let door = |dialer: &Endpoint, link| Door::Tcp(TcpLink::beside(dialer, &link));
+        self.connect(node, Role::Client, name, door)
+    }
+
+    fn connect(
+        &self,
+        node: &NodeHandle,
+        role: Role,
+        name: &str,
+        door: impl FnOnce(&Endpoint, Link) -> Door,
+    ) -> Client {
         let ca = self.dir.path().join("ca");
-        let link = self.runtime.block_on(async {
+        let door = self.runtime.block_on(async {
             let me = identity(&ca, role, name);
             let endpoint = Endpoint::dialer(me, LinkOptions::default()).unwrap();
             let deadline = Instant::now() + Duration::from_secs(20);
-            endpoint
-                .connect(node.local_addr(), Role::Node, deadline)
-                .await
-                .unwrap()
+            let link = endpoint.connect(node.local_addr(), Role::Node, deadline);
+            door(&endpoint, link.await.unwrap())
         });
         Client {
-            door: Door::Quic(link),
+            door,
             handle: self.runtime.handle().clone(),
         }
     }
