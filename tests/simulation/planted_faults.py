@@ -51,6 +51,54 @@ FAULTS = [
         "if $ON { 60_000 } else { self.lease.left_ms(now_ms()) }",
     ),
     Fault(
+        "frame-is-read-in-any-epoch",
+        "crates/server-core/src/engine/pull_frame.rs",
+        "first += keys.len();",
+        "first += keys.len();\n"
+        "let epoch = table.epoch_of(mneme_proto::ids::ShardIndex(group.shard.get())).0.into();\n"
+        "let own = mneme_proto::frame::PullGroup { epoch, ..*group };\n"
+        "let group = if $ON { &own } else { group };",
+        scenario="a_frame_of_an_earlier_epoch",
+    ),
+    Fault(
+        "frame-is-read-in-any-generation",
+        "crates/server-core/src/engine/pull_frame.rs",
+        "let is_granted =",
+        "let mut header = *view.header;\n"
+        "if $ON { header.generation = table.generation.0.into(); }\n"
+        "let view = PullView { header: Box::leak(Box::new(header)), ..view };\n"
+        "let is_granted =",
+        scenario="the_version_that_it_names",
+    ),
+    Fault(
+        "frame-is-read-without-a-lease",
+        "crates/server-core/src/engine/pull_frame.rs",
+        "group, self.moment)",
+        "group, Moment { lease_live: $ON || self.moment.lease_live, ..self.moment })",
+        scenario="a_frame_after_the_lease",
+    ),
+    Fault(
+        "frame-outlives-the-lease",
+        "crates/server-core/src/engine/pull_frame.rs",
+        "if self.moment.lease_live &&",
+        "if !$ON && self.moment.lease_live &&",
+        scenario="a_frame_during_which_the_lease_ends",
+    ),
+    Fault(
+        "frame-is-read-without-a-grant",
+        "crates/server-core/src/engine/pull_frame.rs",
+        "levels.may(table,",
+        "$ON || levels.may(table,",
+        scenario="a_frame_after_a_revocation",
+    ),
+    Fault(
+        "node-caches-a-revoked-grant",
+        "crates/server-core/src/tables/access.rs",
+        "if grants.as_ptr() ==",
+        "if $ON || grants.as_ptr() ==",
+        scenario="a_frame_after_a_revocation",
+    ),
+    Fault(
         "node-commits-without-backups",
         "crates/server-core/src/replica/mod.rs",
         "self.held_by_others().min(self.held_here())",

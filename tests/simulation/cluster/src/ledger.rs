@@ -74,6 +74,8 @@ pub struct Ledger {
     /// the corruption.
     pub lost_records: RefCell<Vec<TableId>>,
     pub order: Cell<Option<(String, Order)>>,
+    /// The event at which a scenario stalls the next process that reaches it, and for how long.
+    pub stall: RefCell<Option<(&'static str, Duration)>>,
     /// The users that have not finished their last call.
     pub users: Cell<u32>,
     /// Why the history does not reach its next stage.
@@ -99,6 +101,7 @@ impl Ledger {
             is_reset_in_doubt: false.into(),
             lost_records: RefCell::default(),
             order: None.into(),
+            stall: None.into(),
             users: 0.into(),
             awaited: RefCell::new("the catalogue".into()),
             counts: RefCell::default(),

@@ -79,6 +79,8 @@ pub struct Machine {
     /// The runtime's clock and the machine's when the process started.
     began: Cell<(Instant, Duration)>,
     has_lost_power: Cell<bool>,
+    /// The time that its boot clock has gained in stalls. Its timers know nothing of it.
+    stalled_for: Cell<Duration>,
 }
 
 struct Process {
@@ -169,6 +171,7 @@ impl Machine {
             process: RefCell::default(),
             began: (Instant::now(), Duration::ZERO).into(),
             has_lost_power: false.into(),
+            stalled_for: Cell::default(),
         }
     }
 
@@ -340,7 +343,7 @@ impl Host for Answers {
 
     fn boot_ns(&self) -> u64 {
         let machine = current().expect("only a process asks");
-        (Duration::from_secs(1000) + machine.time()).as_nanos() as u64
+        (Duration::from_secs(1000) + machine.time() + machine.stalled_for.get()).as_nanos() as u64
     }
 
     fn wall(&self) -> SystemTime {
@@ -363,6 +366,10 @@ impl Host for Answers {
     fn reached(&self, event: &'static str) {
         let machine = current().expect("only a process runs that code");
         machine.ledger.count(event);
+        let stall = (machine.ledger.stall.borrow_mut()).take_if(|(at, _)| *at == event);
+        if let Some((_, time)) = stall {
+            machine.stalled_for.update(|before| before + time);
+        }
         match event {
             "a handshake" => machine.spend(HANDSHAKE_TIME),
             "a Raft snapshot was sent" => machine.take_in_snapshot(),

@@ -43,6 +43,12 @@ impl Scene {
         self.order(machine, Order::CopyDirectory).await;
     }
 
+    /// Lets the boot clock of the next process that reaches `event` jump by `time`, as if its host
+    /// had been suspended there. Unlike [`Fault::Pause`], this can interrupt synchronous code.
+    pub fn stall_at(&self, event: &'static str, time: Duration) {
+        self.ledger.stall.replace(Some((event, time)));
+    }
+
     /// Whether the simulation has counted `event`.
     pub fn has_reached(&self, event: &str) -> bool {
         self.times(event) > 0

@@ -4,6 +4,7 @@
 mod bundles;
 mod catch_up;
 mod expiry;
+mod node_checks;
 mod optimizers;
 mod readers;
 mod restarts;
