@@ -3,9 +3,12 @@
 use std::any::Any;
 use std::cell::RefCell;
 use std::ffi::{CString, c_char, c_int};
+use std::fmt::Write;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use mneme_client::{ClientError, Refusal};
+
+use crate::limits::MESSAGE_BYTES_USUAL;
 
 /// Success. Errors are positive, and later releases may add some.
 pub const MNEME_OK: c_int = 0;
@@ -95,9 +98,13 @@ impl Error {
         Self::new(MNEME_ERROR_OTHER, message)
     }
 
+    pub const fn code(&self) -> c_int {
+        self.code
+    }
+
     /// Says what the error is about.
     pub fn context(self, subject: &str) -> Self {
-        Self::new(self.code, format!("{subject}: {}", self.message))
+        Self::new(self.code, [subject, ": ", &self.message].concat())
     }
 }
 
@@ -115,7 +122,10 @@ impl From<ClientError> for Error {
             ClientError::Unavailable(_) => MNEME_ERROR_UNAVAILABLE,
             _ => MNEME_ERROR_OTHER,
         };
-        Self::new(code, error.to_string())
+        // Most messages fit, so that the text is not moved while it grows.
+        let mut message = String::with_capacity(MESSAGE_BYTES_USUAL);
+        let _ = write!(message, "{error}");
+        Self::new(code, message)
     }
 }
 
@@ -156,7 +166,10 @@ pub fn boundary(body: impl FnOnce() -> Result) -> c_int {
 
 #[cold]
 fn record(error: Error) -> c_int {
-    let message = CString::new(error.message.replace('\0', "\\0")).unwrap_or_default();
+    let message = CString::new(error.message).unwrap_or_else(|error| {
+        let text = String::from_utf8_lossy(&error.into_vec()).replace('\0', "\\0");
+        CString::new(text).unwrap_or_default()
+    });
     // An exiting thread may have lost its thread-local, and then the message is dropped.
     let _ = MESSAGE.try_with(|own| own.replace(message));
     error.code

@@ -9,6 +9,13 @@ use crate::error::{Error, MNEME_ERROR_BUFFER_TOO_SMALL, Result};
 use crate::limits::STRUCT_BYTES_MAX;
 
 #[cold]
+fn too_small(name: &str, capacity: usize, needed: usize, each_bytes: usize) -> Error {
+    let unit = if each_bytes == 1 { "B" } else { "elements" };
+    let message = format!("`{name}` has {capacity} {unit}, but the call needs {needed} {unit}");
+    Error::new(MNEME_ERROR_BUFFER_TOO_SMALL, message)
+}
+
+#[cold]
 fn bad_argument(name: &str, fault: &str) -> Error {
     Error::invalid(format!("`{name}` {fault}"))
 }
@@ -53,9 +60,7 @@ pub fn output<T>(
 ) -> Result<NonNull<[T]>> {
     let array = array(name, first, needed)?;
     if capacity < needed {
-        let unit = if size_of::<T>() == 1 { "B" } else { "elements" };
-        let message = format!("`{name}` has {capacity} {unit}, but the call needs {needed} {unit}");
-        return Err(Error::new(MNEME_ERROR_BUFFER_TOO_SMALL, message));
+        return Err(too_small(name, capacity, needed, size_of::<T>()));
     }
     Ok(array)
 }

@@ -4,11 +4,12 @@
 use std::cell::RefCell;
 use std::ffi::{c_int, c_void};
 use std::ptr::NonNull;
+use std::slice;
 
-use mneme_client::{Missing, PartialPull, PullOptions, Status, TablePull};
+use mneme_client::{ClientError, Missing, PartialPull, PullOptions, Status, TablePull, blocking};
 use zerocopy::FromBytes;
 
-use crate::error::{Error, Result, boundary, code_of};
+use crate::error::{Error, MNEME_ERROR_DEADLINE, MNEME_OK, Result, boundary};
 use crate::limits::{SCRATCH_BYTES_KEPT, STACK_KEYS_MAX};
 use crate::table::{RowFormat, Table, mneme_table};
 use crate::{foreign, handle};
@@ -49,6 +50,14 @@ pub struct mneme_pull_options {
     deadline_us: u64,
 }
 
+/// Options that have been checked.
+#[derive(Clone, Copy, Default)]
+struct PullKind {
+    options: PullOptions,
+    is_partial: bool,
+    as_f32: bool,
+}
+
 impl mneme_pull_options {
     #[inline(always)]
     pub fn checked(&self) -> Result<PullOptions> {
@@ -68,6 +77,15 @@ impl mneme_pull_options {
         Ok(PullOptions {
             deadline: foreign::deadline(self.deadline_us),
             ..PullOptions::missing(missing)
+        })
+    }
+
+    #[inline(always)]
+    fn kind(&self) -> Result<PullKind> {
+        Ok(PullKind {
+            options: self.checked()?,
+            is_partial: self.has(MNEME_PULL_PARTIAL),
+            as_f32: self.has(MNEME_PULL_F32),
         })
     }
 
@@ -154,51 +172,88 @@ pub unsafe extern "C" fn mneme_pull_many(
     boundary(|| unsafe {
         let codes = foreign::slice_mut("codes", codes, if codes.is_null() { 0 } else { count })?;
         let given = foreign::slice("pulls", pulls, count)?;
-        let (mut pulls, mut client) = (Vec::with_capacity(count), None);
-        // Each table's statuses, or what is wrong with its arguments.
-        let parts = Vec::from_iter(given.iter().map(|own| {
-            let table = handle::get("table", own.table)?;
-            let keys = foreign::slice("keys", own.keys, own.count)?;
-            let options = foreign::options("options", own.options)?;
-            if options.flags & MNEME_PULL_PARTIAL != 0 {
-                return Err(Error::invalid("a partial pull needs a call of its own"));
+        let (mut pulls, mut invalid) = (Vec::with_capacity(count), Vec::new());
+        let (mut client, mut known) = (None, (std::ptr::null(), PullKind::default()));
+        for (index, own) in given.iter().enumerate() {
+            match own.checked(&mut known) {
+                Ok((table, pull)) => {
+                    client.get_or_insert(&table.connection.client);
+                    pulls.push(pull);
+                }
+                Err(error) => invalid.push((index, error)),
             }
-            let mut pull = Pull::new(
-                &table.format,
-                own.count,
-                own.rows,
-                own.rows_bytes,
-                own.statuses,
-                &options,
-            )?;
-            let rows = pull.rows.as_mut();
-            let made = if pull.converts {
-                TablePull::f32(&table.inner, keys, as_f32(rows))
-            } else {
-                TablePull::new(&table.inner, keys, rows)
-            };
-            pulls.push(made.options(pull.options));
-            client.get_or_insert(&table.connection.client);
-            Ok(pull.statuses.as_mut())
-        }));
+        }
+        invalid.reverse();
+        let mut outcome = Ok(());
         let statuses = &mut Vec::new();
         let mut answers = client.map(|client| client.pull_many_into(pulls, statuses));
-        let mut outcome = Ok(());
-        for (index, part) in parts.into_iter().enumerate() {
-            let result = part.and_then(|to| {
-                let answer = answers.as_mut().and_then(Iterator::next);
-                copy_statuses(answer.expect("every pull has an answer")?, to);
-                Ok(())
-            });
-            if let Some(code) = codes.get_mut(index) {
-                *code = code_of(&result);
-            }
-            if let (Ok(()), Err(error)) = (&outcome, result) {
-                outcome = Err(error.context(&format!("pulls[{index}]")));
+        for (index, own) in given.iter().enumerate() {
+            let error = invalid
+                .pop_if(|(at, _)| *at == index)
+                .map(|(_, error)| error);
+            let answer = || answers.as_mut().and_then(Iterator::next);
+            let code = match error.ok_or_else(answer) {
+                Err(Some(Ok(found))) if own.statuses.is_null() || found.is_empty() => MNEME_OK,
+                Err(Some(Ok(found))) => {
+                    copy_statuses(found, slice::from_raw_parts_mut(own.statuses, own.count));
+                    MNEME_OK
+                }
+                Err(Some(Err(late))) if late.is_late() && outcome.is_err() => MNEME_ERROR_DEADLINE,
+                Err(Some(Err(failure))) => {
+                    fail(&mut outcome, index, ClientError::from(failure).into())
+                }
+                Err(None) => unreachable!("every pull has an answer"),
+                Ok(error) => fail(&mut outcome, index, error),
+            };
+            if let Some(own) = codes.get_mut(index) {
+                *own = code;
             }
         }
         outcome
     })
+}
+
+/// Keeps the first error of a call as its outcome, and returns the code of this one.
+#[cold]
+fn fail(outcome: &mut Result, index: usize, error: Error) -> c_int {
+    let code = error.code();
+    if outcome.is_ok() {
+        *outcome = Err(error.context(&format!("pulls[{index}]")));
+    }
+    code
+}
+
+impl mneme_table_pull {
+    /// Checks the arguments. `known` has the latest options, which the next table usually shares.
+    ///
+    /// # Safety
+    /// The conventions, for as long as the result is used.
+    #[inline(always)]
+    unsafe fn checked<'a>(
+        &self,
+        known: &mut (*const mneme_pull_options, PullKind),
+    ) -> Result<(&'a Table, TablePull<'a, blocking::Table>)> {
+        // SAFETY: the caller's contract.
+        unsafe {
+            let table = handle::get("table", self.table)?;
+            let keys = foreign::slice("keys", self.keys, self.count)?;
+            if self.options != known.0 {
+                let options = foreign::options("options", self.options)?;
+                if options.has(MNEME_PULL_PARTIAL) {
+                    return Err(Error::invalid("a partial pull needs a call of its own"));
+                }
+                *known = (self.options, options.kind()?);
+            }
+            let rows = (self.rows, self.rows_bytes);
+            let mut pull = Pull::of(&table.format, self.count, rows, self.statuses, known.1)?;
+            let made = if pull.converts {
+                TablePull::f32(&table.inner, keys, as_f32(pull.rows.as_mut()))
+            } else {
+                TablePull::new(&table.inner, keys, pull.rows.as_mut())
+            };
+            Ok((table, made.options(pull.options)))
+        }
+    }
 }
 
 /// The working memory of a pull.
@@ -247,12 +302,26 @@ impl Pull {
         statuses: *mut u8,
         options: &mneme_pull_options,
     ) -> Result<Self> {
-        let checked = options.checked()?;
-        let is_partial = options.flags & MNEME_PULL_PARTIAL != 0;
+        Self::of(format, count, (rows, rows_bytes), statuses, options.kind()?)
+    }
+
+    /// Only the callers' contracts make its result safe to use.
+    #[inline(always)]
+    fn of(
+        format: &RowFormat,
+        count: usize,
+        (rows, rows_bytes): (*mut c_void, usize),
+        statuses: *mut u8,
+        kind: PullKind,
+    ) -> Result<Self> {
+        let PullKind {
+            options,
+            is_partial,
+            as_f32,
+        } = kind;
         if is_partial && statuses.is_null() && count > 0 {
             return Err(Error::invalid("MNEME_PULL_PARTIAL needs `statuses`"));
         }
-        let as_f32 = options.flags & MNEME_PULL_F32 != 0;
         let mut row_bytes = format.row_bytes;
         if as_f32 {
             foreign::array("rows", rows.cast::<f32>(), count)?;
@@ -261,7 +330,7 @@ impl Pull {
         let needed = foreign::product("rows", count, row_bytes)?;
         let status_count = if statuses.is_null() { 0 } else { count };
         Ok(Self {
-            options: checked,
+            options,
             count,
             is_partial,
             converts: as_f32 && !format.is_f32 && count > 0,
@@ -393,7 +462,12 @@ fn as_f32(rows: &mut [u8]) -> &mut [f32] {
     <[f32]>::mut_from_bytes(rows).expect("`Pull::new` has checked the alignment")
 }
 
+#[inline]
 fn copy_statuses(statuses: &[Status], codes: &mut [u8]) {
+    if let ([status], [code]) = (statuses, &mut *codes) {
+        *code = status_code(*status);
+        return;
+    }
     for (code, status) in codes.iter_mut().zip(statuses) {
         *code = status_code(*status);
     }

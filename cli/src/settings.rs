@@ -16,7 +16,7 @@ use mneme_client::{ClientConfig, ClientSettings};
 use mneme_proto::repository::check_local;
 
 /// Keys of the file that configure clients rather than stand for an option.
-const CLIENT_KEYS: [&str; 17] = [
+const CLIENT_KEYS: [&str; 18] = [
     "catalogue",
     "identity",
     "tenant",
@@ -34,6 +34,7 @@ const CLIENT_KEYS: [&str; 17] = [
     "cache_bytes",
     "max_staleness",
     "slow_after",
+    "shed_load",
 ];
 
 /// A parsed TOML file.
@@ -326,7 +327,13 @@ mod tests {
         assert_eq!(
             [
                 &taken[..],
-                &["tcp", "cache_bytes", "max_staleness", "slow_after"]
+                &[
+                    "tcp",
+                    "cache_bytes",
+                    "max_staleness",
+                    "slow_after",
+                    "shed_load"
+                ]
             ]
             .concat(),
             CLIENT_KEYS

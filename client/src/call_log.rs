@@ -35,8 +35,8 @@ pub(crate) struct CallEvent {
     pub(crate) attempts: u32,
     /// The node for which it waited longest, and for how long.
     pub(crate) node: Option<(Arc<NodeLink>, Duration)>,
-    /// The latest fault of a request.
-    pub(crate) fault: Option<String>,
+    /// The latest fault of a request, with its node.
+    pub(crate) fault: Option<(Arc<str>, NodeFault)>,
     /// Its waits for a map, between attempts, and for anything else before a request.
     pub(crate) map: Duration,
     pub(crate) back_off: Duration,
@@ -77,7 +77,7 @@ impl CallLog {
             back_off_ms = ms(event.back_off),
             set_up_ms = ms(event.set_up),
             attempts = event.attempts,
-            fault = event.fault,
+            fault = event.fault.as_ref().map(|(node, why)| fault_text(node, why)),
             error = event.error,
             left_out = (left_out > 0).then_some(left_out),
             "a {kind} {how}"
@@ -98,7 +98,7 @@ pub(crate) fn error_kind(error: &ClientError) -> String {
 }
 
 /// Describes a fault. Of a refusal, which may name keys, it gives only the kind.
-pub(crate) fn fault_text(node: &str, fault: &NodeFault) -> String {
+fn fault_text(node: &str, fault: &NodeFault) -> String {
     match fault {
         NodeFault::Refused(refusal) => format!("node '{node}' refused: {}", kind_of(refusal)),
         other => format!("node '{node}': {other}"),

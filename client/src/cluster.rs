@@ -23,8 +23,9 @@ use tokio::time::timeout_at;
 use crate::call_log::CallLog;
 use crate::clock::halfway;
 use crate::config::{ClientConfig, TENANT_DEFAULT};
-use crate::counts::{ClientCounts, TableCounts};
+use crate::counts::{ClientCounts, JointCounts, TableCounts};
 use crate::error::ClientError;
+use crate::lateness::Overloads;
 use crate::limits::{HEDGE_SHARE, LAST_WORD, LINKS_CLOSED_WITHIN};
 use crate::paths::frames::io_threads::IoEndpoint;
 use crate::paths::frames::links::NodeLinks;
@@ -53,7 +54,9 @@ pub(crate) struct ClusterLinks {
     /// See [`ClientSettings::full_names`].
     pub(crate) full_names: bool,
     pub(crate) calls: CallLog,
-    pub(crate) counts: Mutex<ClientCounts>,
+    pub(crate) overloads: Overloads,
+    counts: Mutex<ClientCounts>,
+    pub(crate) joint_counts: JointCounts,
     used_tenants: Mutex<BTreeMap<String, Option<String>>>,
     is_closed: AtomicBool,
 }
@@ -88,7 +91,9 @@ impl ClusterLinks {
             runtime: Handle::current(),
             full_names: settings.full_names,
             calls: CallLog::new(settings.slow_after),
+            overloads: Overloads::new(settings.shed_load),
             counts: Mutex::default(),
+            joint_counts: JointCounts::new(),
             used_tenants: Mutex::default(),
             is_closed: AtomicBool::new(false),
             endpoint,
@@ -171,7 +176,13 @@ impl ClusterLinks {
         } else {
             table.full_name()
         };
-        lock(&self.counts).open(name, table.padding_key)
+        self.counts().open(name, table.padding_key)
+    }
+
+    /// The counts of all tables, with every call that has ended.
+    pub(crate) fn counts(&self) -> MutexGuard<'_, ClientCounts> {
+        self.joint_counts.fold();
+        lock(&self.counts)
     }
 
     /// Sends a request that the catalogue answers with a table map, and returns the encoded map.

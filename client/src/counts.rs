@@ -86,7 +86,7 @@ impl ReadCounts {
     /// Counts one direct read of `keys` keys. `key_at` returns the key at a position, or `None` if
     /// that key was not read directly and must be requested from its node. Returns whether it is
     /// one of the few that are also recorded as the path's cost.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn count(
         &self,
         router: &Router,
@@ -99,12 +99,14 @@ impl ReadCounts {
         // Seed the sample with the running time total, so that key patterns cannot bias it.
         let turn = own.total_ns.fetch_add(took_ns, Ordering::Relaxed);
         let fraction = (turn.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48) as usize;
-        for first in (0..keys).step_by(READ_SAMPLE_KEYS) {
+        let mut first = 0;
+        while first < keys {
             let run = (keys - first).min(READ_SAMPLE_KEYS);
             let shard = key_at(first + ((fraction * run) >> 16)).and_then(|k| router.shard(k).ok());
             if let Some(rows) = shard.and_then(|shard| own.shards.get(shard as usize)) {
                 rows.fetch_add(run as u64, Ordering::Relaxed);
             }
+            first += run;
         }
         turn == 0 || fraction < (1 << 16) / READS_PER_COST_SAMPLE
     }
@@ -154,10 +156,15 @@ impl CallCounts {
         }
     }
 
+    #[inline]
+    fn stripe(&self) -> &Stripe {
+        self.calls.0[stripe()].get_or_init(|| Stripe::new(1))
+    }
+
     /// Counts a call that has ended.
     #[inline]
     pub(crate) fn count(&self, keys: usize, took: Duration) {
-        let own = self.calls.0[stripe()].get_or_init(|| Stripe::new(1));
+        let own = self.stripe();
         let took_ns = took.as_nanos() as u64;
         add(&own.latencies[latency_bucket(took_ns)], 1);
         add(&own.total_ns, took_ns);
@@ -250,6 +257,91 @@ impl TableCounts {
         pulls.missing_keys += missing.map(|own| read(&own.0)).sum::<u64>();
         self.pulls.add_to(pulls);
         self.pushes.add_to(pushes);
+    }
+}
+
+/// The pulls of calls with several tables. Each stripe of threads has one histogram for its latest
+/// list of tables, which is added to theirs when the list changes or statistics are read.
+#[derive(Debug)]
+pub(crate) struct JointCounts([OnceLock<Box<JointStripe>>; THREAD_STRIPES]);
+
+#[derive(Debug)]
+#[repr(align(128))]
+struct JointStripe(Mutex<Joint>);
+
+#[derive(Debug)]
+struct Joint {
+    /// Each with its keys.
+    tables: Vec<(Arc<TableCounts>, u64)>,
+    total_ns: u64,
+    latencies: [u64; LATENCY_BUCKETS],
+    /// A bit for each of `latencies` that is not 0.
+    used: u64,
+}
+
+const _: () = assert!(LATENCY_BUCKETS <= u64::BITS as usize);
+
+impl Joint {
+    fn fold(&mut self) {
+        let buckets = || {
+            let rests =
+                std::iter::successors(Some(self.used), |rest| Some(rest & rest.checked_sub(1)?));
+            rests
+                .take_while(|rest| *rest != 0)
+                .map(|rest| rest.trailing_zeros() as usize)
+        };
+        for (table, keys) in self.tables.drain(..) {
+            let own = table.pulls.stripe();
+            buckets().for_each(|at| add(&own.latencies[at], self.latencies[at]));
+            add(&own.total_ns, self.total_ns);
+            add(&own.shards[0], keys);
+        }
+        buckets().for_each(|at| self.latencies[at] = 0);
+        (self.total_ns, self.used) = (0, 0);
+    }
+}
+
+impl JointCounts {
+    pub(crate) const fn new() -> Self {
+        Self([const { OnceLock::new() }; THREAD_STRIPES])
+    }
+
+    /// Counts a pull of each of this client's `tables`, with its keys.
+    #[inline]
+    pub(crate) fn count<'t>(
+        &self,
+        tables: impl Iterator<Item = (&'t Arc<TableCounts>, usize)> + Clone,
+        took: Duration,
+    ) {
+        let new = || Joint {
+            tables: Vec::new(),
+            total_ns: 0,
+            latencies: [0; _],
+            used: 0,
+        };
+        let stripe = self.0[stripe()].get_or_init(|| JointStripe(new().into()).into());
+        let own = &mut *lock(&stripe.0);
+        let known = own.tables.iter().map(|(table, _)| Arc::as_ptr(table));
+        if !tables
+            .clone()
+            .map(|(table, _)| Arc::as_ptr(table))
+            .eq(known)
+        {
+            own.fold();
+            (own.tables).extend(tables.clone().map(|(table, _)| (Arc::clone(table), 0)));
+        }
+        for ((_, sum), (_, keys)) in own.tables.iter_mut().zip(tables) {
+            *sum += keys as u64;
+        }
+        let took_ns = took.as_nanos() as u64;
+        own.total_ns += took_ns;
+        own.latencies[latency_bucket(took_ns)] += 1;
+        own.used |= 1 << latency_bucket(took_ns);
+    }
+
+    /// Adds all counts to those of their tables.
+    pub(crate) fn fold(&self) {
+        (self.0.iter().filter_map(OnceLock::get)).for_each(|own| lock(&own.0).fold());
     }
 }
 

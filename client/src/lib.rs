@@ -136,9 +136,9 @@ pub use error::{
     ClientError, Fate, NodeFault, PartFate, PushFailure, Unavailable, UnavailableKeys,
 };
 pub use interrupt::{Interrupt, SharedInterrupt};
-#[doc(hidden)]
-pub use many::pull_many;
 pub use many::{Keys, TablePull, TablePush};
+#[doc(hidden)]
+pub use many::{PullFailure, pull_many, pull_many_into};
 pub use mneme_net::rdma::{DeviceChoice, DeviceMemory, Rdma, RdmaError};
 pub use mneme_net::tcp::TcpMode;
 pub use mneme_net::{CatalogueError, CertError, HostPort, NetError};

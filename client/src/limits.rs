@@ -199,6 +199,23 @@ pub const COALESCED_IN_FLIGHT: u32 = 2;
 /// The most bytes of rows in a frame that callers share. A larger one would save little more.
 pub(crate) const COALESCED_FRAME_BYTES: u64 = 128 << 10;
 
+/// The most pulls, keys and bytes of rows in a frame that callers share.
+pub(crate) const COALESCED_FRAME: [u64; 3] = [
+    mneme_proto::limits::BATCH_ITEMS_MAX as u64,
+    COALESCED_FRAME_KEYS as u64,
+    COALESCED_FRAME_BYTES,
+];
+
+/// The ended frames whose buffers a coalescer keeps: one to fill, one to send and two to read.
+pub(crate) const SPARE_FRAMES_MAX: usize = 4;
+
+/// With more pulling threads than cores, their time goes to frames and wake-ups, not to the link.
+/// Unless `coalesce_us` is changed, a pull then waits up to this long for the frame in flight.
+pub(crate) const CROWDED_WAIT: Duration = Duration::from_millis(1);
+
+/// That wait adds up to one round trip, so the node's shortest must be below this time.
+pub(crate) const ROUND_TRIP_SHORT: Duration = Duration::from_micros(200);
+
 /// About the time that a core takes to switch to a thread that polls, and away from it.
 pub(crate) const THREAD_SWITCH: Duration = Duration::from_micros(3);
 
@@ -236,6 +253,9 @@ pub const CALL_KEYS_MAX: usize = u32::MAX as usize;
 
 /// The number of plans that a thread keeps for later pulls. Each of its running calls needs one.
 pub const PLANS_KEPT: usize = 512;
+
+/// A plan and its request take about this many bytes for a key.
+pub(crate) const PLAN_KEY_BYTES: usize = 16;
 
 /// The most keys that the plans which a thread keeps have room for.
 pub const PLAN_KEYS_KEPT: usize = 1 << 20;
@@ -408,11 +428,22 @@ pub(crate) const HEDGES_AWAITED_MAX: Duration = Duration::from_secs(2);
 /// How often a waiting pull checks for a new map and for silent nodes.
 pub(crate) const PULL_REVIEWED_EVERY: Duration = Duration::from_millis(10);
 
+/// A first attempt that only waits for a silent node doubles that pause, up to this time.
+pub(crate) const FIRST_REVIEWED_EVERY_MAX: Duration = Duration::from_millis(40);
+
 /// How late the runtime's timers may fire. A simulated clock stands still while any task yields.
 pub(crate) const TIMER_STEP: Duration = Duration::from_millis(2 * !cfg!(mneme_simulation) as u64);
 
-/// The largest request that is sent without the runtime. The kernel accepts it in one write.
-pub(crate) const DIRECT_REQUEST_BYTES_MAX: usize = 24 << 10;
+/// For this long after a missed deadline whose answer TCP has delivered later, a frame is not
+/// repeated over QUIC merely because half of its time is over.
+pub(crate) const TCP_LATE_ANSWER_TRUSTED: Duration = Duration::from_secs(1);
+
+/// After a missed deadline, a node counts as overloaded for this time and twice that deadline.
+pub(crate) const OVERLOAD_KEPT: Duration = Duration::from_millis(100);
+
+/// An overloaded node gets one pull in this time that is not expected to meet its deadline. Its
+/// answer shows whether the node has recovered.
+pub(crate) const OVERLOAD_PROBED_EVERY: Duration = Duration::from_millis(1);
 
 /// How long the row cache serves a table version after a node last answered a pull of it. This
 /// equals the lease on mapped rows, so revoking a grant stops both kinds of read equally fast.

@@ -1,5 +1,8 @@
 //! Pulls and pushes of several tables in one call.
 
+use std::cmp::Reverse;
+use std::iter::once_with;
+
 use mneme_proto::frame::{Missing, PushMode, Status};
 use zerocopy::IntoBytes;
 
@@ -7,9 +10,9 @@ use crate::client::Client;
 use crate::error::ClientError;
 use crate::options::{PullOptions, PushReport, Values};
 use crate::paths::frames::together::together;
-use crate::pull::call::Call;
+use crate::pull::Failure;
+use crate::pull::call::{self, Slot};
 use crate::pull::widen::Widening;
-use crate::pull::{Outcome, PullArgs};
 use crate::settings::PushSettings;
 use crate::table::Table;
 use crate::table::strings::with_string_ids;
@@ -62,10 +65,16 @@ pub struct TablePull<'a, T = Table> {
     keys: Keys<'a>,
     out: Buffer<'a>,
     options: PullOptions,
-    /// The keys of string ids.
-    hashed: Vec<u64>,
-    /// The rows as they are stored, if they must be converted.
-    stored: Option<Box<(Widening, Vec<u8>)>>,
+    converted: Option<Box<Converted>>,
+}
+
+/// What a pull by string ids, or of rows that are not f32 into f32, needs besides its buffers.
+#[derive(Debug, Default)]
+struct Converted {
+    keys: Vec<u64>,
+    widening: Option<Widening>,
+    /// The rows as they are stored, if there is a `widening`.
+    stored: Vec<u8>,
 }
 
 impl<'a, T> TablePull<'a, T> {
@@ -86,8 +95,7 @@ impl<'a, T> TablePull<'a, T> {
             keys,
             out,
             options,
-            hashed: Vec::new(),
-            stored: None,
+            converted: None,
         }
     }
 
@@ -121,71 +129,169 @@ impl<'a, T> TablePull<'a, T> {
         }
     }
 
-    /// Begins the call of all pulls. `handle` returns the async handle of a table.
-    pub(crate) fn call<'p>(
+    /// Reads what is in place, and returns the tables that need a call. `handle` returns the async
+    /// handle of a table.
+    #[inline]
+    pub(crate) fn begin<'p>(
         all: &'p mut [Self],
         statuses: &'p mut Vec<Status>,
+        failures: &mut Failures,
         handle: impl Fn(&'a T) -> Result<&'a Table, ClientError>,
-    ) -> Call<'p> {
+    ) -> Vec<Slot<'p>> {
         statuses.resize(all.iter().map(Self::len).sum(), Status::Missing);
         let mut statuses = &mut statuses[..];
-        let mut call = Call::new(all.len());
-        for own in all {
-            let statuses = statuses.split_off_mut(..own.len()).unwrap_or_default();
-            match handle(own.table).and_then(|table| own.args(table, statuses)) {
-                Ok(mut args) => match args.read_in_place() {
-                    Some(result) => call.add_ended(result),
-                    None => call.add(args),
-                },
-                Err(error) => call.add_ended(Err(error)),
+        let (mut tables, count, mut clock_ns) = (Vec::new(), all.len(), None);
+        for (index, own) in all.iter_mut().enumerate() {
+            let own_statuses;
+            (own_statuses, statuses) = statuses.split_at_mut(own.len());
+            let begun = handle(own.table).and_then(|table| {
+                let (keys, rows, options) = own.buffers(table)?;
+                if tables.capacity() == 0 || table.mapped().was_mapped() {
+                    let mut args = table.pull_args(keys, rows, own_statuses, options);
+                    if let Some(outcome) = args.read_in_place(&mut clock_ns) {
+                        return outcome;
+                    }
+                    tables.reserve_exact(count - index);
+                    tables.push(Slot::new(args, index));
+                } else {
+                    // Built where it stays, which saves a copy.
+                    tables.extend(once_with(move || {
+                        Slot::new(table.pull_args(keys, rows, own_statuses, options), index)
+                    }));
+                }
+                Ok(())
+            });
+            if let Err(error) = begun {
+                failures.push((index, error.into()));
             }
         }
-        call
+        tables
     }
 
-    fn args<'p>(
-        &'p mut self,
-        table: &'a Table,
-        statuses: &'p mut [Status],
-    ) -> Result<PullArgs<'p>, ClientError> {
+    /// Its integer keys, the buffer for its rows as they are stored, and its options.
+    #[inline(always)]
+    fn buffers(&mut self, table: &Table) -> Result<(&[u64], &mut [u8], &PullOptions), ClientError> {
         let options = &self.options;
-        let keys = match self.keys {
-            Keys::Numbers(keys) => keys,
-            Keys::Strings(ids) => {
-                self.hashed = table.keys_of(ids)?;
-                &self.hashed
+        match (self.keys, &mut self.out) {
+            (Keys::Numbers(keys), Buffer::Rows(rows)) => Ok((keys, rows, options)),
+            (keys, out) => {
+                let (keys, rows) =
+                    Converted::buffers(&mut self.converted, table, keys, out, options)?;
+                Ok((keys, rows, options))
             }
-        };
-        let rows = match &mut self.out {
-            Buffer::Rows(rows) => rows,
-            Buffer::F32(out) => match table.widening(keys.len(), out.len(), options)? {
-                None => out.as_mut_bytes(),
-                Some(widening) => {
-                    let rows = widening.rows();
-                    &mut self.stored.insert(Box::new((widening, rows))).1
-                }
-            },
-        };
-        Ok(table.pull_args(keys, rows, statuses, options))
+        }
     }
 
     /// Ends the pulls of a call, and returns the statuses or the error of each.
+    #[inline]
     pub(crate) fn finish(
-        all: Vec<Self>,
-        outcomes: Vec<Outcome>,
+        mut all: Vec<Self>,
+        mut failures: Failures,
         mut statuses: &[Status],
-    ) -> impl Iterator<Item = Result<&[Status], ClientError>> {
-        all.into_iter().zip(outcomes).map(move |(own, outcome)| {
-            let statuses = statuses.split_off(..own.len()).unwrap_or_default();
-            outcome.map_err(|error| match own.keys {
-                Keys::Strings(ids) => with_string_ids(error, ids),
-                Keys::Numbers(_) => error,
-            })?;
-            if let (Some(stored), Buffer::F32(out)) = (own.stored, own.out) {
-                stored.0.widen(&stored.1, out);
+    ) -> impl Iterator<Item = Result<&[Status], PullFailure<'a>>> {
+        (0..all.len()).map(move |index| {
+            let own = &mut all[index];
+            let own_statuses;
+            (own_statuses, statuses) = statuses.split_at(own.len());
+            if let Some((_, failure)) = failures.pop_if(|(failed, _)| *failed == index) {
+                return Err(own.failed(failure));
             }
-            Ok(statuses)
+            if let Some(converted) = &own.converted
+                && let (Some(widening), Buffer::F32(out)) = (&converted.widening, &mut own.out)
+            {
+                widening.widen(&converted.stored, out);
+            }
+            Ok(own_statuses)
         })
+    }
+
+    fn failed(&mut self, failure: Failure) -> PullFailure<'a> {
+        match self.keys {
+            Keys::Numbers(keys) => PullFailure { failure, keys },
+            Keys::Strings(ids) => {
+                let error = failure.into_error(&self.converted.take().unwrap_or_default().keys);
+                let failure = with_string_ids(error, ids).into();
+                PullFailure { failure, keys: &[] }
+            }
+        }
+    }
+}
+
+impl Converted {
+    /// The keys and the buffer of a pull by string ids or into f32.
+    fn buffers<'p>(
+        own: &'p mut Option<Box<Self>>,
+        table: &Table,
+        keys: Keys<'p>,
+        out: &'p mut Buffer<'_>,
+        options: &PullOptions,
+    ) -> Result<(&'p [u64], &'p mut [u8]), ClientError> {
+        let count = match keys {
+            Keys::Numbers(keys) => keys.len(),
+            Keys::Strings(ids) => {
+                own.get_or_insert_default().keys = table.keys_of(ids)?;
+                ids.len()
+            }
+        };
+        let rows = match out {
+            Buffer::Rows(rows) => rows,
+            Buffer::F32(out) => {
+                if let Some(widening) = table.widening(count, out.len(), options)? {
+                    let own = own.get_or_insert_default();
+                    (own.stored, own.widening) = (widening.rows(), Some(widening));
+                }
+                out.as_mut_bytes()
+            }
+        };
+        let (hashed, rows) = match own.as_deref_mut() {
+            Some(own) if own.widening.is_some() => (&own.keys[..], &mut own.stored[..]),
+            own => (own.map_or(&[][..], |own| &own.keys), rows),
+        };
+        Ok(match keys {
+            Keys::Numbers(keys) => (keys, rows),
+            Keys::Strings(_) => (hashed, rows),
+        })
+    }
+}
+
+/// The pulls of a call that have failed, by their index. After [`add_failures`], the first is last.
+type Failures = Vec<(usize, Failure)>;
+
+#[inline]
+pub(crate) fn add_failures(mut tables: Vec<Slot<'_>>, failures: &mut Failures) {
+    if tables.iter().all(Slot::has_all_rows) {
+        // These own nothing, which the compiler cannot know.
+        tables.into_iter().for_each(std::mem::forget);
+    } else {
+        failures.reserve(tables.len());
+        let failed = |own: &mut Slot<'_>| Some((own.index, own.result().err()?));
+        failures.extend(tables.iter_mut().rev().filter_map(failed));
+    }
+    if failures.len() > 1 {
+        failures.sort_unstable_by_key(|(index, _)| Reverse(*index));
+    }
+}
+
+/// The error of one table in a call, whose text is made only by `ClientError::from`. It is for
+/// bindings.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct PullFailure<'a> {
+    failure: Failure,
+    keys: &'a [u64],
+}
+
+impl PullFailure<'_> {
+    /// Whether the error is known to be [`ClientError::Unavailable`] because of the deadline.
+    #[must_use]
+    pub const fn is_late(&self) -> bool {
+        matches!(self.failure, Failure::Late(..))
+    }
+}
+
+impl From<PullFailure<'_>> for ClientError {
+    fn from(PullFailure { failure, keys }: PullFailure<'_>) -> Self {
+        failure.into_error(keys)
     }
 }
 
@@ -240,7 +346,7 @@ impl<'a, T> TablePush<'a, T> {
 
 /// [`Client::pull_many`] for bindings that have only the tables' handles.
 #[doc(hidden)]
-pub async fn pull_many(mut pulls: Vec<TablePull<'_>>) -> Vec<Result<Vec<Status>, ClientError>> {
+pub async fn pull_many(pulls: Vec<TablePull<'_>>) -> Vec<Result<Vec<Status>, ClientError>> {
     if pulls.iter().any(TablePull::pushes) {
         let mut calls = Vec::with_capacity(pulls.len());
         for pull @ TablePull { table, .. } in pulls {
@@ -248,14 +354,25 @@ pub async fn pull_many(mut pulls: Vec<TablePull<'_>>) -> Vec<Result<Vec<Status>,
         }
         return together(calls).await;
     }
-    let mut statuses = Vec::new();
-    let mut call = TablePull::call(&mut pulls, &mut statuses, Ok);
-    call.run().await;
-    let outcomes = Vec::from_iter(call.outcomes());
-    drop(call);
+    let statuses = &mut Vec::new();
+    let results = pull_many_into(pulls, statuses).await;
+    results.map(|own| Ok(own?.to_vec())).collect()
+}
+
+/// [`pull_many`] by integer keys, without an allocation for each table. It is for bindings.
+#[doc(hidden)]
+pub async fn pull_many_into<'t, 's>(
+    mut pulls: Vec<TablePull<'t>>,
+    statuses: &'s mut Vec<Status>,
+) -> impl Iterator<Item = Result<&'s [Status], PullFailure<'t>>> + use<'t, 's> {
+    let mut failures = Vec::new();
+    let mut tables = TablePull::begin(&mut pulls, statuses, &mut failures, Ok);
+    if !tables.is_empty() {
+        call::run(&mut tables).await;
+    }
+    add_failures(tables, &mut failures);
     tokio::task::coop::consume_budget().await;
-    let results = TablePull::finish(pulls, outcomes, &statuses);
-    results.map(|own| own.map(Vec::from)).collect()
+    TablePull::finish(pulls, failures, statuses)
 }
 
 impl Client {

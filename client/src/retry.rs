@@ -52,9 +52,14 @@ impl Budget {
 
     /// Adds one call's share of a retry to the budget.
     pub(crate) fn earn(&self) {
+        self.earn_for(1);
+    }
+
+    #[inline]
+    pub(crate) fn earn_for(&self, calls: usize) {
         if !self.is_full.load(Ordering::Relaxed) {
             let mut bucket = lock(&self.bucket);
-            bucket.tokens = (bucket.tokens + self.share).min(RETRY_RESERVE);
+            bucket.tokens = (bucket.tokens + self.share * calls as f64).min(RETRY_RESERVE);
             (self.is_full).store(bucket.tokens >= RETRY_RESERVE, Ordering::Relaxed);
         }
     }

@@ -21,6 +21,7 @@ use crate::options::PushOptions;
 /// cache_bytes = 0                  # memory for hot rows of sealed tables, such as "1GiB"
 /// max_staleness = "0s"             # or 1s to 30s: any copy may answer for mutable rows
 /// slow_after = "100ms"             # a pull or push that takes longer is logged
+/// shed_load = true                 # pulls that overloaded nodes would answer too late fail at once
 /// ```
 #[derive(Debug, Clone)]
 #[non_exhaustive]
@@ -36,6 +37,10 @@ pub struct ClientSettings {
     /// A pull or push that takes this long leaves an event of the level INFO and the target
     /// `mneme::calls`, as one that fails does. It also counts in [`crate::CallStats::slow_calls`].
     pub slow_after: Duration,
+    /// Whether a pull fails at once, as it would at its deadline, while calls are missing their
+    /// deadlines and all copies of its rows answer more slowly than it may wait. A silent node is
+    /// always tried until the deadline, and pushes and partial pulls are never refused.
+    pub shed_load: bool,
     /// Whether errors name the client's own tables as `TENANT/TABLE` too, so that the commands
     /// which they suggest mean the same table to everybody. [`Client::stop_obstacles`] then names
     /// all tables in that form. It cannot be set in TOML.
@@ -55,6 +60,7 @@ impl From<ClientConfig> for ClientSettings {
             cache_bytes: 0,
             max_staleness: None,
             slow_after: SLOW_AFTER_DEFAULT,
+            shed_load: true,
             full_names: false,
             connect_deadline: None,
         }
@@ -102,7 +108,9 @@ impl ClientSettings {
         let cache_bytes = keys.remove("cache_bytes");
         let max_staleness = keys.remove("max_staleness");
         let slow_after = keys.remove("slow_after");
+        let shed_load = keys.remove("shed_load");
         let settings = Self {
+            shed_load: shed_load.map_or(Ok(true), parse_shed_load)?,
             slow_after: parse_time("slow_after", slow_after)?.unwrap_or(SLOW_AFTER_DEFAULT),
             tcp: tcp.map_or(Ok(TcpMode::default()), parse_tcp)?,
             cache_bytes: cache_bytes.map_or(Ok(0), parse_cache_bytes)?,
@@ -132,6 +140,9 @@ impl ClientSettings {
         if self.slow_after != SLOW_AFTER_DEFAULT {
             text += &format!("slow_after = \"{}\"\n", Span(self.slow_after));
         }
+        if !self.shed_load {
+            text += "shed_load = false\n";
+        }
         Ok(text)
     }
 
@@ -158,6 +169,11 @@ fn parse_tcp(value: toml::Value) -> Result<TcpMode, ConfigError> {
         field: "tcp",
         why: format!("{value} is none of \"tls\", \"clear\", \"off\""),
     })
+}
+
+fn parse_shed_load(value: toml::Value) -> Result<bool, ConfigError> {
+    let why = || format!("{value} is neither true nor false");
+    (value.as_bool()).ok_or_else(|| ConfigError::value("shed_load", why()))
 }
 
 fn parse_cache_bytes(value: toml::Value) -> Result<u64, ConfigError> {
@@ -247,7 +263,9 @@ mod tests {
 
     #[test]
     fn later_keys_are_read_and_written() {
-        let text = format!("{BASE}tcp = 'clear'\ncache_bytes = '2MiB'\nslow_after = '5ms'");
+        let text = format!(
+            "{BASE}tcp = 'clear'\ncache_bytes = '2MiB'\nslow_after = '5ms'\nshed_load = false"
+        );
         let written = ClientSettings::from_toml(&text).unwrap().to_toml().unwrap();
         let settings = ClientSettings::from_toml(&written).unwrap();
         assert_eq!(
@@ -256,6 +274,7 @@ mod tests {
         );
 
         assert_eq!(settings.slow_after, Duration::from_millis(5));
+        assert!(!settings.shed_load);
 
         let plain = ClientSettings::from_toml(BASE).unwrap();
         assert_eq!((plain.tcp, plain.cache_bytes), (TcpMode::Tls, 0));
@@ -268,6 +287,7 @@ mod tests {
             ("tcp = true", "tcp: true is none of"),
             ("cache_bytes = -1", "cache_bytes: -1 is no size"),
             ("cache_bytes = '1000TiB'", "more than this host's"),
+            ("shed_load = 1", "shed_load: 1 is neither true nor false"),
             ("slow_after = 5", "slow_after: 5 is no time"),
             ("cache = 1", "unknown field `cache`"),
             ("deadline = '0s'", "deadline"),

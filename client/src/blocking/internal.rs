@@ -49,6 +49,12 @@ impl Client {
         });
     }
 
+    /// Has a thread of the client finish what a pull of an [`super::EventLoop`] has left behind.
+    #[doc(hidden)]
+    pub fn hand_over_tasks(&self) {
+        self.driver.hand_over_tasks();
+    }
+
     /// [`Client::table`] with a deadline of its own.
     #[doc(hidden)]
     pub fn table_within(&self, name: &str, time: Option<Duration>) -> Result<Table, ClientError> {

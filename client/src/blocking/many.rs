@@ -7,7 +7,7 @@ use mneme_proto::refusal::Refusal;
 
 use super::{Client, Table};
 use crate::error::ClientError;
-use crate::many::{TablePull, TablePush};
+use crate::many::{PullFailure, TablePull, TablePush, add_failures};
 use crate::options::PushReport;
 use crate::paths::frames::together::together;
 
@@ -27,7 +27,7 @@ impl Client {
         }
         let statuses = &mut Vec::new();
         let results = self.pull_many_into(pulls, statuses);
-        results.map(|own| own.map(Vec::from)).collect()
+        results.map(|own| Ok(own?.to_vec())).collect()
     }
 
     /// [`Client::pull_many`] by integer keys, without an allocation for each table. It is for
@@ -37,10 +37,15 @@ impl Client {
         &self,
         mut pulls: Vec<TablePull<'t, Table>>,
         statuses: &'s mut Vec<Status>,
-    ) -> impl Iterator<Item = Result<&'s [Status], ClientError>> + use<'t, 's> {
+    ) -> impl Iterator<Item = Result<&'s [Status], PullFailure<'t>>> + use<'t, 's> {
         let own = |table| Ok(self.own(table)?);
-        let outcomes = (self.driver).pull(&mut TablePull::call(&mut pulls, statuses, own));
-        TablePull::finish(pulls, outcomes, statuses)
+        let mut failures = Vec::new();
+        let mut tables = TablePull::begin(&mut pulls, statuses, &mut failures, own);
+        if !tables.is_empty() {
+            self.driver.pull(&mut tables);
+        }
+        add_failures(tables, &mut failures);
+        TablePull::finish(pulls, failures, statuses)
     }
 
     /// Pushes to several tables in shared frames, not atomically, and returns each result in order:
@@ -58,17 +63,12 @@ impl Client {
     }
 
     /// Returns the async handle of `table`. Fails if it belongs to another client's runtime.
+    #[inline]
     fn own<'t>(&self, table: &'t Table) -> Result<&'t crate::Table, Refusal> {
         if Arc::ptr_eq(&self.driver, &table.driver) {
             Ok(&table.inner)
         } else {
-            Err(Refusal::Mode {
-                mode: "a call of several tables".into(),
-                why: format!(
-                    "table '{}' was opened by another client",
-                    table.spec().full_name()
-                ),
-            })
+            Err(of_another_client(table))
         }
     }
 
@@ -80,5 +80,14 @@ impl Client {
         let all = async { Ok(together(calls).await) };
         let interrupted = |_| (0..count).map(|_| Err(ClientError::Interrupted)).collect();
         self.driver.busy_poll(all).unwrap_or_else(interrupted)
+    }
+}
+
+#[cold]
+fn of_another_client(table: &Table) -> Refusal {
+    let table = table.spec().full_name();
+    Refusal::Mode {
+        mode: "a call of several tables".into(),
+        why: format!("table '{table}' was opened by another client"),
     }
 }

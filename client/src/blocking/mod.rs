@@ -32,6 +32,8 @@ use crate::interrupt::Interrupts;
 use crate::settings::ClientSettings;
 use crate::table::scan::ScanRows;
 
+#[doc(hidden)]
+pub use crate::pull::call::event_loop::{EventLoop, Polled};
 #[doc(hidden)] // for `mneme_admin`
 pub use crate::snapshots::Node;
 pub(crate) use convert::IntoBlocking;

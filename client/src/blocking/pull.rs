@@ -1,69 +1,91 @@
 //! The blocking driver of pulls. While a call needs only mapped memory, the row cache and open TCP
 //! connections, the caller's thread does all its work and never enters the runtime.
 
-use std::cell::Cell;
 use std::sync::Arc;
 use std::task::{Context, Waker};
+use std::time::Duration;
 
 use futures::FutureExt;
 use mneme_host::clock;
-use mneme_net::tcp::SentCall;
+use mneme_net::tcp::readable;
 use tokio::time::timeout;
 
 use super::Table;
 use super::driver::Driver;
 use crate::limits::{DIRECT_WAIT, FRAME_ROWS_BYTES, IN_PLACE_PIECE_BYTES, THREAD_SWITCH};
-use crate::pull::call::Call;
+use crate::paths::frames::coalescer::Coalescer;
+use crate::pull::call::{Call, DrivenBy, Slot};
+use crate::pull::reused::Pooled;
 use crate::pull::{Outcome, PullArgs};
 use crate::signal::Signal;
 use crate::{PullOptions, Status};
 
+/// The signal on which a thread sleeps while others read its answers, and its waker.
+fn new_signal() -> (Arc<Signal>, Waker) {
+    let signal = Arc::<Signal>::default();
+    (Arc::clone(&signal), signal.into())
+}
+
 impl Driver {
-    pub(super) fn pull(&self, call: &mut Call<'_>) -> Vec<Outcome> {
-        let signal = Arc::<Signal>::default();
-        let waker = Waker::from(Arc::clone(&signal));
-        let busy = self.polling_of_thread();
+    pub(super) fn pull(&self, tables: &mut [Slot<'_>]) {
+        thread_local!(static SIGNAL: (Arc<Signal>, Waker) = new_signal());
+        if SIGNAL.try_with(|own| self.pull_by(tables, own)).is_err() {
+            self.pull_by(tables, &new_signal());
+        }
+    }
+
+    fn pull_by(&self, tables: &mut [Slot<'_>], (signal, waker): &(Arc<Signal>, Waker)) {
+        let callers = Arc::clone(&self.waiting);
+        let is_crowded = Arc::strong_count(&callers) - 1 > self.cores;
+        let driven_by = [DrivenBy::Thread, DrivenBy::Crowd][usize::from(is_crowded)];
+        let mut work = Pooled::take();
         let mut _within = None;
-        let mut waiting = None;
-        let has_given_way = Cell::new(false);
+        let mut call = Call::new(tables, &mut work, driven_by);
+        let busy = self.polling_of_thread();
+        let mut has_given_way = false;
         busy.begin_direct();
-        while call.poll(&mut Context::from_waker(&waker)).is_pending() {
-            let Some(mut wait) = call.direct_wait() else {
+        while call.poll(&mut Context::from_waker(waker)).is_pending() {
+            let now = clock::now();
+            let Some(wait) = call.direct_wait(now) else {
                 tracing::debug!("the pull goes on with the runtime");
-                drop(waiting.take());
+                drop(callers);
                 _within = Some(self.runtime.enter());
-                self.pull_with_runtime(call);
+                self.pull_with_runtime(&mut call);
                 break;
             };
-            let spins = || wait.spins_until.is_some_and(|at| clock::now() < at) && busy.may_poll();
-            let callers = waiting.get_or_insert_with(|| Arc::clone(&self.waiting));
-            let is_crowded = Arc::strong_count(callers) - 1 > self.cores;
+            let spins = || wait.spins_until.is_some_and(|at| now < at) && busy.may_poll();
             // If a yield lets other callers run, more polls would only take the core from them.
-            let polls = || {
+            let mut polls = || {
                 let began = is_crowded.then(clock::now);
-                let polled = !has_given_way.get() && busy.poll_again(|| wait.coalescer.arrivals());
-                if polled && began.is_some_and(|began| clock::since(began) > THREAD_SWITCH) {
-                    has_given_way.set(true);
-                }
+                let arrivals = || call.coalescer().map_or(0, Coalescer::arrivals);
+                let polled = !has_given_way && busy.poll_again(arrivals);
+                has_given_way |= polled && began.is_some_and(|at| clock::since(at) > THREAD_SWITCH);
                 polled
             };
-            if !wait.sockets.is_empty() {
-                SentCall::wait_for_any(&mut wait.sockets, || spins() || polls(), wait.until);
+            if wait.sockets == 0 {
+                while !signal.is_set() && polls() && clock::now() < wait.until {}
+                signal.sleep(wait.until);
                 continue;
             }
-            while !signal.is_set() && polls() && clock::now() < wait.until {}
-            signal.sleep(wait.until);
+            let ready = if !(spins() || polls()) {
+                readable(call.sockets(), wait.until.saturating_duration_since(now))
+            } else if wait.sockets > 1 {
+                readable(call.sockets(), Duration::ZERO)
+            } else {
+                // Polling the socket by reading it saves a system call.
+                1
+            };
+            call.mark_readable(ready);
         }
         busy.end();
-        if call.abandon_requests() {
+        if call.end() {
             // Not left to the jobs' thread, which may be busy: other callers wait for a shared
             // frame.
             self.wake_background_thread();
         }
-        call.outcomes().collect()
     }
 
-    fn pull_with_runtime(&self, call: &mut Call<'_>) {
+    fn pull_with_runtime(&self, call: &mut Call<'_, '_>) {
         // A small call computes too little to hold others up, and wakes tasks faster from within.
         if call.bytes <= FRAME_ROWS_BYTES {
             self.pause.end();
@@ -79,9 +101,9 @@ impl Driver {
     }
 
     fn pull_one(&self, args: PullArgs<'_>) -> Outcome {
-        let mut call = Call::new(1);
-        call.add(args);
-        self.pull(&mut call).swap_remove(0)
+        let mut table = [Slot::new(args, 0)];
+        self.pull(&mut table);
+        table[0].outcome()
     }
 }
 
@@ -104,7 +126,9 @@ impl Table {
     #[inline(always)]
     pub(crate) fn run_pull(&self, mut args: PullArgs<'_>) -> Outcome {
         let _span = self.inner.pull_span(args.keys).entered();
-        args.read_in_place()
-            .unwrap_or_else(|| self.driver.pull_one(args))
+        match args.read_in_place(&mut None) {
+            Some(result) => result.map(|()| Vec::new()),
+            None => self.driver.pull_one(args),
+        }
     }
 }

@@ -15,7 +15,6 @@ use mneme_net::retry::{exponential, jittered};
 use super::CachedMap;
 use crate::clock::now_ns;
 use crate::limits::DISTANCE_INTERVALS;
-use crate::router::Router;
 
 /// When the distances of a table's nodes are measured.
 #[derive(Debug)]
@@ -38,12 +37,17 @@ impl Schedule {
 
 impl CachedMap {
     /// Begins a round of measurements in the background if one is due.
-    pub(crate) fn measure_distances(self: &Arc<Self>, router: &Router) {
-        if !router.reads_any_copy() {
-            return;
+    #[inline]
+    pub(crate) fn measure_distances(self: &Arc<Self>, now_ns: u64) {
+        if self.distances.due_ns.load(Ordering::Relaxed) <= now_ns {
+            self.begin_round(now_ns);
         }
+    }
+
+    #[cold]
+    fn begin_round(self: &Arc<Self>, now_ns: u64) {
         let due_ns = &self.distances.due_ns;
-        let begin = |due_ns| (due_ns <= now_ns()).then_some(RUNNING);
+        let begin = |due_ns| (due_ns <= now_ns).then_some(RUNNING);
         if due_ns
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, begin)
             .is_ok()

@@ -23,7 +23,7 @@ pub(crate) mod patience;
 pub(crate) mod watch;
 mod withdrawn;
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, MutexGuard, Weak};
 use std::time::Instant;
 
@@ -51,6 +51,8 @@ use follow::{Following, Next};
 pub(crate) struct CachedMap {
     pub(crate) cluster: Arc<ClusterLinks>,
     router: ArcSwap<Router>,
+    /// The address of `router`, which is cheaper to read.
+    current: AtomicUsize,
     /// Held while a newer map is being fetched.
     refreshing: Mutex<()>,
     /// Whether a background refresh is running.
@@ -75,10 +77,11 @@ impl CachedMap {
             salt: cluster.salt,
             ..Preference::default()
         };
-        let router = localized(with_preference(router, &preference), &cluster);
+        let router = Arc::new(localized(with_preference(router, &preference), &cluster));
         Self {
             cluster,
-            router: ArcSwap::from_pointee(router),
+            current: Arc::as_ptr(&router).addr().into(),
+            router: ArcSwap::new(router),
             preference: preference.into(),
             distances: distances::Schedule::new(),
             replaced: Notify::new(),
@@ -98,7 +101,7 @@ impl CachedMap {
     /// Whether this is the current router.
     #[inline]
     pub(crate) fn is_current(&self, router: &Arc<Router>) -> bool {
-        Arc::ptr_eq(&self.router.load(), router)
+        self.current.load(Ordering::SeqCst) == Arc::as_ptr(router).addr()
     }
 
     /// Returns a router that replaces `seen`. Concurrent callers share one request.
@@ -167,8 +170,10 @@ impl CachedMap {
 
     /// Replaces the router. The caller must hold the `preference` lock.
     fn replace(&self, router: Router) {
-        self.router
-            .store(Arc::new(localized(router, &self.cluster)));
+        let router = Arc::new(localized(router, &self.cluster));
+        // In this order, the address is never that of a router which has been freed.
+        (self.current).store(Arc::as_ptr(&router).addr(), Ordering::SeqCst);
+        self.router.store(router);
         self.replaced.notify_waiters();
     }
 

@@ -11,21 +11,22 @@ use std::time::{Duration, Instant};
 
 use bytes::Buf;
 use mneme_host::sync::lock;
-use mneme_proto::frame::{FrameKind, Missing};
+use mneme_proto::frame::Missing;
 use mneme_proto::refusal::Refusal;
 
+use super::PullArgs;
 use super::plan::{FramePlan, Plan};
 use super::scatter::{Failed, Malformed, RefusedGroup, head_bytes, scatter};
-use super::stages::{Pull, permanent};
-use crate::call_log::fault_text;
+use super::stages::{Pull, Stage, permanent};
 use crate::error::NodeFault;
 use crate::limits::{
-    COALESCED_FRAME_KEYS, COPY_SILENT_AFTER, HEDGES_AWAITED_MAX, LATE_AFTER_MIN,
-    LATE_AFTER_UNKNOWN, PULL_REVIEWED_EVERY, STRIKES_TO_AVOID, TCP_FRAME_ROWS_BYTES,
+    COALESCED_FRAME_KEYS, COPY_SILENT_AFTER, HEDGES_AWAITED_MAX, PULL_REVIEWED_EVERY,
+    STRIKES_TO_AVOID, TCP_FRAME_ROWS_BYTES,
 };
 use crate::maps::fail_over::REROUTED;
 use crate::paths::frames::links::NodeLink;
-use crate::paths::frames::message::{Exchanged, Reply, Requests};
+use crate::paths::frames::message::Exchanged;
+use crate::paths::frames::requests::{Reply, Requests};
 use crate::retry::{Retry, wants_new_map};
 use crate::router::{Avoided, OutOfRange, Router};
 
@@ -34,6 +35,15 @@ use crate::router::{Avoided, OutOfRange, Router};
 pub(super) struct Sent {
     pub(super) at: Instant,
     pub(super) bytes: u64,
+}
+
+impl PullArgs<'_> {
+    /// Asks for news of the catalogue if a node has been `silent` for long.
+    pub(super) fn hurry_catalogue(&self, silent: Duration) {
+        if silent >= COPY_SILENT_AFTER || silent + silent >= self.within {
+            self.puller.cluster.catalogue.hurry();
+        }
+    }
 }
 
 impl Pull<'_> {
@@ -70,6 +80,12 @@ impl Pull<'_> {
         Ok(())
     }
 
+    /// Takes over the call's first attempt, of which so many frames are in flight.
+    pub(super) fn adopt(&mut self, duplicates: Range<usize>, unsettled: usize) {
+        (self.attempt, self.stage) = (1, Stage::Answers);
+        (self.duplicates, self.unsettled) = (duplicates, unsettled);
+    }
+
     /// The next frame that the call has to put into a request.
     #[inline]
     pub(super) fn next_unqueued(&mut self) -> Option<usize> {
@@ -87,9 +103,7 @@ impl Pull<'_> {
             self.hints.is_some(),
             &mut pulls.bodies,
         );
-        pulls.items.push((FrameKind::Pull, size));
-        pulls.rows += cut.keys.len() as u64;
-        pulls.bytes += (cut.keys.len() * args.out.row_bytes) as u64;
+        pulls.add_pull(size, cut.keys.len(), args.out.row_bytes);
         pulls.reads_disk |= router.is_on_disk;
         pulls.needs_node |= !self.has_others(plan, frame);
     }
@@ -193,7 +207,7 @@ impl Pull<'_> {
             ..plan.cuts[frame].clone()
         };
         if let Some(route) = self.router.nodes.get(cut.node as usize) {
-            self.faults().latest = Some((route.clone(), fault_text(&route.name, &why)));
+            self.faults().latest = Some((route.clone(), why.clone()));
         }
         let is_final = permanent(&why).is_some();
         let is_gone = matches!(why, NodeFault::Refused(Refusal::GenerationGone { .. }));
@@ -266,15 +280,9 @@ impl Pull<'_> {
         left
     }
 
-    /// Whether all shards of a frame have a further copy to ask.
     #[inline]
     fn has_others(&self, plan: &Plan, frame: usize) -> bool {
-        let cut = &plan.cuts[frame];
-        let routes = self.routes();
-        routes.reads_any_copy()
-            && plan
-                .groups_of(cut)
-                .all(|group| routes.others(group.shard).len() > cut.copy)
+        plan.has_others(self.routes(), &plan.cuts[frame])
     }
 
     fn settle(&mut self, plan: &mut Plan, frame: usize) {
@@ -290,26 +298,9 @@ impl Pull<'_> {
         }
     }
 
-    /// Records how long a request has taken, or has been waited for in vain. In an overload that
-    /// raises the time after which frames are hedged.
-    pub(super) fn record_latency(&self, sent: Sent, now: impl FnOnce() -> Instant) {
-        if self.routes().reads_any_copy() {
-            self.args
-                .puller
-                .latencies
-                .record(sent.bytes, now() - sent.at);
-        }
-    }
-
     /// After how long a request for this many bytes is late, if other copies may answer.
-    #[inline]
     pub(super) fn late_after(&self, bytes: u64) -> Option<Duration> {
-        self.routes().reads_any_copy().then(|| {
-            let third = self.args.within / 3;
-            let seen = self.args.puller.latencies.late_after(bytes);
-            seen.unwrap_or(third.min(LATE_AFTER_UNKNOWN))
-                .clamp(third.min(LATE_AFTER_MIN), self.args.within / 2)
-        })
+        (self.routes().reads_any_copy()).then(|| self.latencies.late_after(bytes, self.args.within))
     }
 
     /// When a frame that is unanswered `now` is next reviewed.
@@ -337,9 +328,7 @@ impl Pull<'_> {
         let current = self.args.options.routes(&current);
         let cut = &plan.cuts[frame];
         let shards = || plan.groups_of(cut).map(|group| group.shard);
-        if silent >= COPY_SILENT_AFTER.min(self.args.within / 2) {
-            self.args.puller.cluster.catalogue.hurry();
-        }
+        self.args.hurry_catalogue(silent);
         // Disk reads may be slow, so a node that answers probes is not silent. If its disk hangs,
         // it refuses the read itself.
         if self.router.is_on_disk && self.router.is_replicated && silent >= COPY_SILENT_AFTER {
@@ -350,7 +339,10 @@ impl Pull<'_> {
             && cut.hedges == 0
             && silent >= COPY_SILENT_AFTER.min(self.args.within / 3);
         let why = if now >= self.deadline {
-            self.record_latency(sent, || now);
+            // In an overload, that raises the time after which frames are hedged.
+            if self.routes().reads_any_copy() && now > sent.at {
+                self.latencies.record(sent.bytes, now - sent.at);
+            }
             // The deadline is over for the other copies too.
             plan.cuts[frame].copy = usize::MAX;
             to.quic.why_late(silent)

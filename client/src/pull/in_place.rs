@@ -6,10 +6,11 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use mneme_proto::frame::Missing;
+use mneme_proto::frame::{Missing, Status};
 
-use super::{Outcome, PullArgs, check_missing};
+use super::{PullArgs, check_missing};
 use crate::clock::now_ns;
+use crate::error::ClientError;
 use crate::options::{Out, PathChoice};
 use crate::paths::rows::attach_policy::AttachDecision;
 use crate::paths::rows::mapped::MappedShards;
@@ -27,17 +28,28 @@ impl PullArgs<'_> {
 
     /// The first stage of every pull: reads the rows that are mapped under a valid lease. Returns
     /// the result if that was all. Unless a lease is due, it takes no lock and allocates nothing.
-    #[inline]
-    pub(crate) fn read_in_place(&mut self) -> Option<Outcome> {
+    /// The tables of a call pass on `clock_ns`, so that each reads the clock only once.
+    #[inline(always)]
+    pub(crate) fn read_in_place(
+        &mut self,
+        clock_ns: &mut Option<u64>,
+    ) -> Option<Result<(), ClientError>> {
         let keys = self.keys;
         let missing = self.options.missing;
-        self.checked_read(|mapped, out| {
-            let fits =
-                out.rows.len() == keys.len() * out.row_bytes && out.statuses.len() == keys.len();
-            // A later stage reports a row that is out of range.
-            fits.then(|| mapped.read(keys, missing, out).ok())?
-        })?;
-        let outcome = check_missing(keys, self.out.statuses, missing).map(|()| Vec::new());
+        self.checked_read(
+            clock_ns,
+            #[inline(always)]
+            |mapped, out, rest| {
+                // A later stage reports a wrong size, or a row that is out of range.
+                out.rows.len() == keys.len() * out.row_bytes
+                    && out.statuses.len() == keys.len()
+                    && mapped.read(keys, missing, out, rest)
+            },
+        )?;
+        if self.out.statuses == [Status::Found] {
+            return Some(Ok(()));
+        }
+        let outcome = check_missing(keys, self.out.statuses, missing);
         if !self.has_call {
             self.puller.counts.count_missing(keys, self.out.statuses);
             if let Err(error) = &outcome {
@@ -53,39 +65,36 @@ impl PullArgs<'_> {
     pub(crate) fn read_pieces(&mut self, mut take: impl FnMut(usize, &[u8])) -> bool {
         let (keys, counts) = (self.keys, &self.puller.counts);
         let mut missing = 0;
-        let read = self.checked_read(
-            |mapped,
-             Out {
-                 rows,
-                 statuses,
-                 row_bytes,
-             }| {
-                let step = statuses.len();
-                for (number, keys) in keys.chunks(step).enumerate() {
-                    let mut piece = Out {
-                        rows: rows.get_mut(..keys.len() * *row_bytes)?,
-                        statuses: &mut statuses[..keys.len()],
-                        row_bytes: *row_bytes,
-                    };
-                    mapped
-                        .read(keys, Missing::Default, &mut piece)
-                        .ok()
-                        .filter(Vec::is_empty)?;
+        let read = self.checked_read(&mut None, |mapped, out, rest| {
+            let (step, row_bytes) = (out.statuses.len(), out.row_bytes);
+            keys.chunks(step).enumerate().all(|(number, keys)| {
+                let Some(rows) = out.rows.get_mut(..keys.len() * row_bytes) else {
+                    return false;
+                };
+                let mut piece = Out {
+                    rows,
+                    statuses: &mut out.statuses[..keys.len()],
+                    row_bytes,
+                };
+                let is_read =
+                    mapped.read(keys, Missing::Default, &mut piece, rest) && rest.is_empty();
+                if is_read {
                     missing += counts.missing(keys, piece.statuses);
                     take(number * step, piece.rows);
                 }
-                Some(Vec::new())
-            },
-        );
+                is_read
+            })
+        });
         read.map(|()| counts.add_missing(missing)).is_some()
     }
 
-    /// Runs `read` under a valid lease and map. That returns the positions which it could not read.
-    /// Succeeds if there are none.
+    /// Runs `read` under a valid lease and map. Unless that fails, it lists the positions which it
+    /// could not read. Succeeds if there are none.
     #[inline(always)]
     fn checked_read(
         &mut self,
-        read: impl FnOnce(&MappedShards, &mut Out<'_>) -> Option<Vec<u32>>,
+        clock_ns: &mut Option<u64>,
+        read: impl FnOnce(&MappedShards, &mut Out<'_>, &mut Vec<u32>) -> bool,
     ) -> Option<()> {
         let Self { puller, keys, .. } = *self;
         let may_read = puller.mapped.was_mapped() && self.may_read_in_place();
@@ -94,7 +103,7 @@ impl PullArgs<'_> {
         let router = &mapped.router;
         let out = &mut self.out;
         out.row_bytes = mapped.row_bytes();
-        let begun_ns = now_ns();
+        let begun_ns = clock_ns.take().unwrap_or_else(now_ns);
         if router.is_restoring {
             return None;
         }
@@ -102,11 +111,15 @@ impl PullArgs<'_> {
             drop(puller.mapped.renew_leases(mapped));
         }
         mapped.is_valid(begun_ns).then_some(())?;
-        let rest = read(mapped, out)?;
+        let mut rest = Vec::new();
+        read(mapped, out, &mut rest).then_some(())?;
         // I-7: the rows are valid only if the lease and the map are still valid after the read.
-        let ended_ns = now_ns();
-        if !mapped.is_valid(ended_ns) || !puller.map.is_current(router) || rest.len() == keys.len()
-        {
+        let ended_ns = *clock_ns.insert(now_ns());
+        if !mapped.is_valid(ended_ns) || !puller.map.is_current(router) {
+            return None;
+        }
+        if rest.len() == keys.len() {
+            self.is_elsewhere = !mapped.is_partial;
             return None;
         }
         let took_ns = ended_ns - begun_ns;
@@ -122,7 +135,7 @@ impl PullArgs<'_> {
         if rest.is_empty() {
             return Some(());
         }
-        self.read = Some((router.clone(), rest));
+        self.read = Some((router.clone(), rest).into());
         None
     }
 

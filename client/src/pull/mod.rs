@@ -1,14 +1,14 @@
 //! Pulls. A call is a list of tables with their keys, of which one table is the simplest case.
 //!
-//! * [`call`]: joins the frames of a call's tables, one for each node, and hands the answers back.
-//!   It has the async driver. The blocking one, on the caller's thread, is `blocking::pull`.
-//! * [`stages`]: the state machine of one table: rows in place, cache, READs, frames and retries.
-//!   [`frames`] has its frames' answers and hedges, and [`waits`] does what it has to wait for.
+//! * [`call`]: makes the first attempt for a call's tables, with one request for each node. It has
+//!   the async driver. The blocking one, on the caller's thread, is `blocking::pull`.
+//! * [`stages`]: the state machine of a table that needs more: attaching, the cache, READs and
+//!   retries. [`frames`] has its answers and hedges, and [`waits`] does what it has to wait for.
 //! * [`in_place`]: reads rows of nodes on this host directly from memory.
 //! * [`one_sided`]: rows of other hosts, by RDMA READ. [`to_device`]: the same into a GPU.
 //! * [`plan`]: the other keys of all tables without duplicates, by shard and node, cut into frames.
 //! * [`scatter`]: from an answer into the caller's buffer.
-//! * [`widen`]: rows as f32.
+//! * [`widen`]: rows as f32. [`reused`]: the buffers that a thread keeps between calls.
 //! * [`trouble`]: counts the tables' pulls, and explains a call that was slow or has failed.
 //!
 //! A pull of a sealed table uses one generation for all its frames and attempts. If that generation
@@ -20,6 +20,7 @@ mod frames;
 mod in_place;
 mod one_sided;
 pub(crate) mod plan;
+pub(crate) mod reused;
 mod scatter;
 mod stages;
 mod to_device;
@@ -38,15 +39,16 @@ use rustc_hash::FxHashSet;
 
 use crate::cluster::ClusterLinks;
 use crate::counts::{ReadCounts, TableCounts};
-use crate::error::{ClientError, UnavailableKeys};
+use crate::error::{ClientError, NodeFault, Unavailable, UnavailableKeys};
 use crate::lateness::Latencies;
 use crate::maps::CachedMap;
 use crate::options::Out;
 use crate::paths::remote::RemoteTable;
 use crate::paths::rows::{MappedTable, MappedTables};
-use crate::router::Router;
+use crate::router::{NO_NODE, Router};
 use crate::row_cache::TableCache;
 use plan::FrameOptions;
+use scatter::{Failed, named};
 
 /// Pulls rows of one table.
 #[derive(Debug)]
@@ -82,12 +84,82 @@ pub(crate) struct PullArgs<'a> {
     pub(crate) skips_cache: bool,
     /// Whether it is part of a [`call::Call`], which counts it.
     pub(crate) has_call: bool,
+    /// Whether all that can be mapped is mapped, and none of its keys is there.
+    pub(crate) is_elsewhere: bool,
     /// The map with which some rows were read in place, and the positions that remain.
-    pub(crate) read: Option<(Arc<Router>, Vec<u32>)>,
+    pub(crate) read: Option<Box<(Arc<Router>, Vec<u32>)>>,
 }
 
 /// How a table's pull has ended. Only a partial pull succeeds with keys that were not served.
 pub(crate) type Outcome = Result<Vec<UnavailableKeys>, ClientError>;
+
+/// Why a table's pull has failed.
+#[derive(Debug)]
+pub(crate) enum Failure {
+    Error(Box<ClientError>),
+    /// No key was served in time by this map. In an overload most such errors are never read.
+    Late(Arc<Router>, FrameOptions),
+}
+
+impl From<ClientError> for Failure {
+    fn from(error: ClientError) -> Self {
+        Self::Error(error.into())
+    }
+}
+
+impl Failure {
+    #[cold]
+    pub(crate) fn into_error(self, keys: &[u64]) -> ClientError {
+        let (router, options) = match self {
+            Self::Error(error) => return *error,
+            Self::Late(router, options) => (router, options),
+        };
+        let routes = options.routes(&router);
+        let mut failed = Vec::<Failed>::new();
+        for (key, position) in keys.iter().zip(0..) {
+            let node = (routes.shard(*key)).map_or(NO_NODE, |own| routes.node_of(own));
+            match failed.binary_search_by_key(&node, |own| own.node) {
+                Ok(at) => failed[at].positions.push(position),
+                Err(at) => {
+                    let (positions, why) = (vec![position], LATE);
+                    failed.insert(
+                        at,
+                        Failed {
+                            node,
+                            positions,
+                            why,
+                        },
+                    );
+                }
+            }
+        }
+        let faults = failed.into_iter().map(|own| named(&router, own)).collect();
+        ClientError::Unavailable(Unavailable::new(router.name.clone(), faults))
+    }
+}
+
+const LATE: NodeFault = NodeFault::Deadline("the answer");
+
+impl PullArgs<'_> {
+    /// Whether the row cache may have its rows. A sealed table refuses `init` even if it has them.
+    #[inline]
+    fn may_use_cache(&self) -> bool {
+        self.puller.cluster.row_caches.is_on()
+            && !self.skips_cache
+            && self.options.missing != Missing::Init
+    }
+
+    /// Moves the pull elsewhere. What remains has no buffers.
+    fn take(&mut self) -> Self {
+        let out = Out {
+            rows: std::mem::take(&mut self.out.rows),
+            statuses: std::mem::take(&mut self.out.statuses),
+            row_bytes: self.out.row_bytes,
+        };
+        let read = self.read.take();
+        Self { out, read, ..*self }
+    }
+}
 
 impl Puller {
     pub(crate) fn new(map: &Arc<CachedMap>, all: &Arc<MappedTables>) -> Self {

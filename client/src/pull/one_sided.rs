@@ -16,7 +16,8 @@ use mneme_proto::layout::HEADER_PAGE_BYTES;
 use mneme_proto::rdma::Purpose;
 
 use super::Puller;
-use super::plan::{FrameOptions, Group, Plan, PooledPlan};
+use super::plan::{FrameOptions, Group, Plan};
+use super::reused::Pooled;
 use super::scatter::{Failed, fill_duplicates, named};
 use crate::clock::{halfway, now_ns};
 use crate::error::{ClientError, Unavailable};
@@ -81,7 +82,7 @@ impl Puller {
         deadline: Instant,
     ) -> Result<Option<Arc<SlotHints>>, ClientError> {
         let router = &shards.router;
-        let mut plan = PooledPlan::take();
+        let mut plan = Pooled::<Plan>::take();
         plan.group(router, keys, pending.as_deref(), out.row_bytes)
             .map_err(|error| ClientError::Refused(error.into()))?;
         let mut reads = std::mem::take(&mut plan.reads);

@@ -107,6 +107,21 @@ pub(crate) fn scatter(
     Ok(refused)
 }
 
+/// [`scatter`] for one key. Returns its status, unless it is refused or the answer is malformed.
+#[inline]
+pub(super) fn take_lone_row(body: &[u8], out: &mut Out<'_>) -> Option<Status> {
+    let (header, rest) = PulledHeader::ref_from_prefix(body).ok()?;
+    let (outcome, rest) = GroupOutcome::ref_from_prefix(rest).ok()?;
+    let (statuses, row) = rest.split_first_chunk::<8>()?;
+    let is_served = (header.groups == 1 && header.keys == 1 && header.refusals_bytes == 0)
+        && (header.row_bytes.get() as usize == row.len() && row.len() == out.rows.len())
+        && outcome.refusal == 0;
+    let status = Status::from_byte(statuses[0]).filter(|_| is_served)?;
+    out.statuses[0] = status;
+    out.rows.copy_from_slice(row);
+    Some(status)
+}
+
 fn take_hints(plan: &Plan, cut: &FramePlan, mut section: impl Buf, hints: &SlotHints) {
     for group in plan.groups_of(cut) {
         let generation = Generation(section.get_u64_le());

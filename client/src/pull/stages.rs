@@ -13,15 +13,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use mneme_proto::frame::{Missing, Status};
+use mneme_proto::frame::Status;
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 
 use super::plan::{Plan, PlanId, Plans};
 use super::scatter::{Failed, fill_duplicates_but, named};
-use super::{Outcome, PullArgs, Puller, check_missing};
+use super::{Outcome, PullArgs, check_missing};
 use crate::clock::now_ns;
 use crate::error::{ClientError, NodeFault, Unavailable, UnavailableKeys};
+use crate::lateness::Latencies;
 use crate::limits::{CALL_KEYS_MAX, LATE_AFTER_UNKNOWN, READS_MAX, RENEWAL_WITHIN};
 use crate::paths::remote::RemoteShards;
 use crate::paths::remote::hints::SlotHints;
@@ -34,6 +35,8 @@ pub(super) struct Pull<'a> {
     pub(super) args: PullArgs<'a>,
     pub(super) router: Arc<Router>,
     pub(super) deadline: Instant,
+    /// Those of its table, or of its call if it has adopted the first attempt.
+    pub(super) latencies: &'a Latencies,
     pub(super) stage: Stage,
     /// The positions that have no row yet; `None` for all.
     pub(super) pending: Option<Vec<u32>>,
@@ -63,7 +66,7 @@ pub(super) struct Faults {
     /// The faults of the attempt before, by node.
     causes: Vec<(u32, NodeFault)>,
     /// The latest fault of a request, for the log.
-    pub(super) latest: Option<(Arc<NodeRoute>, String)>,
+    pub(super) latest: Option<(Arc<NodeRoute>, NodeFault)>,
     /// Whether a node has refused the version of an earlier attempt.
     was_withdrawn: bool,
     was_out_of_range: bool,
@@ -104,16 +107,13 @@ pub(super) enum Wait {
 
 impl<'a> Pull<'a> {
     #[inline]
-    pub(super) fn new(mut args: PullArgs<'a>, now: Instant) -> Self {
-        let (router, pending) = args.read.take().unzip();
-        let router = router.unwrap_or_else(|| args.puller.map.router());
-        args.puller
-            .map
-            .measure_distances(args.options.routes(&router));
-        args.puller.cluster.budget.earn();
+    pub(super) fn new(mut args: PullArgs<'a>, current: &Arc<Router>, now: Instant) -> Self {
+        let (router, pending) = args.read.take().map(|read| *read).unzip();
+        let router = router.unwrap_or_else(|| Arc::clone(current));
         args.has_call = true;
         Self {
             deadline: now + args.within,
+            latencies: &args.puller.latencies,
             args,
             router,
             stage: Stage::Map,
@@ -136,11 +136,6 @@ impl<'a> Pull<'a> {
     /// The keys that have failed in this attempt.
     pub(super) fn failed(&self) -> &[Failed] {
         self.faults.as_ref().map_or(&[], |faults| &faults.failed)
-    }
-
-    /// Its table, and the number of its keys.
-    pub(super) const fn size(&self) -> (&'a Puller, usize) {
-        (self.args.puller, self.args.keys.len())
     }
 
     /// The routes of its frames.
@@ -181,8 +176,8 @@ impl<'a> Pull<'a> {
                     (is_unserved || self.router.is_restoring).then_some(Wait::Map)
                 }
                 Stage::Attach => self.attach(now),
-                Stage::InPlace(reads) => match self.args.read_in_place() {
-                    Some(result) => return Ok(Step::Done(result)),
+                Stage::InPlace(reads) => match self.args.read_in_place(&mut None) {
+                    Some(result) => return Ok(Step::Done(result.map(|()| Vec::new()))),
                     None => self.after_read(reads, now),
                 },
                 Stage::Cache => self.read_cached(),
@@ -255,7 +250,7 @@ impl<'a> Pull<'a> {
 
     /// Decides whether to read in place again, after a read that has not ended the pull.
     fn after_read(&mut self, reads: u32, now: Instant) -> Option<Wait> {
-        if let Some((router, rest)) = self.args.read.take() {
+        if let Some((router, rest)) = self.args.read.take().map(|read| *read) {
             self.router = router;
             self.pending = Some(rest);
             return None;
@@ -286,12 +281,7 @@ impl<'a> Pull<'a> {
         let Self { args, router, .. } = self;
         let pending = &mut self.pending;
         let puller = args.puller;
-        // A sealed table refuses `init`, whether or not it has the rows.
-        if self.cached.is_none()
-            && puller.cluster.row_caches.is_on()
-            && !args.skips_cache
-            && args.options.missing != Missing::Init
-        {
+        if self.cached.is_none() && args.may_use_cache() {
             let is_current = puller.map.is_current(router);
             let cached = (puller.row_cache).read(
                 router,

@@ -18,7 +18,7 @@ use mneme_proto::refusal::Refusal;
 use tokio::time::sleep_until;
 
 use super::PullArgs;
-use super::call::Call;
+use super::call::{self, Slot};
 use super::plan::FrameOptions;
 use super::scatter::{Failed, named};
 use super::trouble::Trouble;
@@ -55,7 +55,6 @@ struct NodeReads {
 impl<'a> PullArgs<'a> {
     /// Pulls into `to` instead of `out`.
     pub(crate) fn run_to_device(self, to: Target<'a>) -> BoxFuture<'a, Result<(), ClientError>> {
-        let size = (self.puller, self.keys.len());
         let begun = clock::now();
         let mut pull = DevicePull {
             deadline: begun + self.within,
@@ -71,7 +70,7 @@ impl<'a> PullArgs<'a> {
                 let mut trouble = None;
                 Trouble::count(
                     &mut trouble,
-                    size,
+                    &pull.args,
                     None,
                     Some(&outcome),
                     clock::since(begun),
@@ -156,7 +155,9 @@ impl DevicePull<'_> {
     async fn router(&self) -> Result<Arc<Router>, ClientError> {
         let map = &self.args.puller.map;
         let router = map.served(map.router(), self.deadline).await?;
-        map.measure_distances(&router);
+        if router.reads_any_copy() {
+            map.measure_distances(now_ns());
+        }
         let mut keys = self.args.keys.iter();
         let Some(at) = keys.position(|key| router.shard(*key).is_err()) else {
             return Ok(router);
@@ -363,8 +364,7 @@ impl DevicePull<'_> {
         let keys = Vec::from_iter(parts.iter().map(|own| keys[own[0] as usize]));
         let mut rows = vec![0; keys.len() * puller.map.router().default_row.len()];
         let mut statuses = vec![Status::Missing; keys.len()];
-        let mut call = Call::new(1);
-        call.add(PullArgs {
+        let args = PullArgs {
             keys: &keys,
             out: Out {
                 rows: &mut rows,
@@ -379,9 +379,10 @@ impl DevicePull<'_> {
             skips_cache: true,
             read: None,
             ..self.args
-        });
-        call.run().await;
-        let mut outcome = call.outcomes().next().expect("it has one table");
+        };
+        let mut table = [Slot::new(args, 0)];
+        call::run(&mut table).await;
+        let mut outcome = table[0].outcome();
         if let Err(ClientError::Unavailable(all)) = &mut outcome {
             for fault in &mut all.faults {
                 let own = fault.positions.iter().map(|at| parts[*at as usize]);

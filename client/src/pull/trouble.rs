@@ -4,14 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use mneme_proto::refusal::Refusal;
-
 use super::stages::{Pull, Wait};
-use super::{Outcome, PullArgs, Puller};
+use super::{LATE, Outcome, PullArgs, Puller};
 use crate::call_log::{CANCELLED, CallEvent, error_kind};
 use crate::cluster::ClusterLinks;
-use crate::error::ClientError;
+use crate::error::{ClientError, NodeFault};
 use crate::paths::frames::links::NodeLink;
+use crate::router::{NodeRoute, Router};
 
 /// What a call has met so far. A healthy call has none.
 pub(super) struct Trouble<'a> {
@@ -69,21 +68,47 @@ impl<'a> Trouble<'a> {
     #[inline]
     pub(super) fn count(
         own: &mut Option<Box<Self>>,
-        (puller, keys): (&'a Puller, usize),
+        args: &PullArgs<'a>,
         pull: Option<&Pull<'a>>,
         outcome: Option<&Outcome>,
         took: Duration,
     ) {
-        puller.counts.pulls.count(keys, took);
-        if let Some(Pull { args, .. }) = pull
-            && let Some(Ok(_) | Err(ClientError::Refused(Refusal::MissingKeys { .. }))) = outcome
-        {
-            puller.counts.count_missing(args.keys, args.out.statuses);
-        }
+        let puller = args.puller;
+        puller.counts.pulls.count(args.keys.len(), took);
         let has_failed = outcome.is_some_and(|own| !own.as_ref().is_ok_and(Vec::is_empty));
         if has_failed || took >= puller.cluster.calls.slow_after {
+            let error = || match outcome {
+                Some(Ok(unserved)) => unserved.first().map(|_| "Unavailable".into()),
+                Some(Err(error)) => Some(error_kind(error)),
+                None => Some(CANCELLED.into()),
+            };
             let event = Self::of(own, puller);
-            add_table(event, (puller, keys), pull, outcome, took);
+            add_table(event, args, has_failed, error, took);
+            event.attempts = event.attempts.max(pull.map_or(1, |pull| pull.attempt));
+            let latest = pull.and_then(|pull| pull.faults.as_ref()?.latest.as_ref());
+            if let Some((route, why)) = latest {
+                add_fault(event, puller, route, why);
+            }
+        }
+    }
+
+    /// Counts a table that has no rows by its deadline, or was refused because it would have none.
+    pub(super) fn count_late(
+        own: &mut Option<Box<Self>>,
+        args: &PullArgs<'a>,
+        router: &Router,
+        was_queued: bool,
+        took: Duration,
+    ) {
+        args.puller.counts.pulls.count(args.keys.len(), took);
+        let event = Self::of(own, args.puller);
+        add_table(event, args, true, || Some("Deadline".into()), took);
+        event.attempts = event.attempts.max(was_queued.into());
+        if event.fault.is_none()
+            && let routes = args.options.routes(router)
+            && let Some(route) = (routes.shard(args.keys[0]).ok()).and_then(|own| routes.node(own))
+        {
+            add_fault(event, args.puller, route, &LATE);
         }
     }
 
@@ -106,34 +131,37 @@ impl<'a> Trouble<'a> {
     }
 }
 
-#[cold]
+#[inline]
 fn add_table(
     event: &mut CallEvent,
-    (puller, keys): (&Puller, usize),
-    pull: Option<&Pull<'_>>,
-    outcome: Option<&Outcome>,
+    args: &PullArgs<'_>,
+    has_failed: bool,
+    error: impl FnOnce() -> Option<String>,
     took: Duration,
 ) {
-    let error = outcome.and_then(|outcome| match outcome {
-        Ok(unserved) => unserved.first().map(|_| "Unavailable".into()),
-        Err(error) => Some(error_kind(error)),
-    });
-    let is_slow = took >= puller.cluster.calls.slow_after
-        || pull.is_some_and(|pull| took >= pull.args.within);
-    (puller.counts.pulls).count_trouble(is_slow, error.is_some());
-    let error = error.or_else(|| outcome.is_none().then(|| CANCELLED.into()));
-    if event.tables == 0 || event.error.is_none() && error.is_some() {
-        event.table.clone_from(&puller.counts.name);
-        event.error = error;
+    let Puller {
+        cluster, counts, ..
+    } = args.puller;
+    let is_slow = took >= cluster.calls.slow_after || took >= args.within;
+    counts.pulls.count_trouble(is_slow, has_failed);
+    if event.error.is_none() {
+        event.error = error();
+        if event.tables == 0 || event.error.is_some() {
+            event.table.clone_from(&counts.name);
+        }
     }
     event.tables += 1;
-    event.keys += keys;
-    event.took = took;
+    event.keys += args.keys.len();
+    event.took = event.took.max(took);
     event.is_slow |= is_slow;
-    event.attempts = event.attempts.max(pull.map_or(0, |pull| pull.attempt));
-    if let Some((route, fault)) = pull.and_then(|pull| pull.faults.as_ref()?.latest.as_ref()) {
+}
+
+/// Names a fault in the event, unless another table has done that.
+#[cold]
+fn add_fault(event: &mut CallEvent, puller: &Puller, route: &Arc<NodeRoute>, why: &NodeFault) {
+    if event.fault.is_none() {
         event.node = Some((puller.cluster.nodes.to(route), Duration::ZERO));
-        event.fault = Some(fault.clone());
+        event.fault = Some((route.name.clone(), why.clone()));
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Instant;
 use mneme_host::clock;
 
 use super::part::Cause;
-use crate::call_log::{CANCELLED, CallEvent, error_kind, fault_text};
+use crate::call_log::{CANCELLED, CallEvent, error_kind};
 use crate::counts::TableCounts;
 use crate::error::ClientError;
 use crate::maps::CachedMap;
@@ -61,7 +61,7 @@ impl<'a> Counted<'a> {
             is_slow,
             attempts: sent.map_or(0, |sent| sent.times),
             node: route.map(|route| (self.map.cluster.nodes.to(route), now - sent_at)),
-            fault: fault.map(|(route, fault)| fault_text(&route.name, &fault)),
+            fault: fault.map(|(route, fault)| (route.name.clone(), fault)),
             set_up: route.map(|_| sent_at - self.begun).unwrap_or_default(),
             error: outcome.map_or_else(|| Some(CANCELLED.into()), Result::err),
             ..CallEvent::default()

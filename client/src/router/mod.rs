@@ -152,6 +152,8 @@ pub(crate) struct Router {
     pub(crate) is_padded: bool,
     /// Whether any rows are served from disk, or are about to be. Pulls then go by frames.
     pub(crate) is_on_disk: bool,
+    /// Whether the table is served from memory, is no cache, and all routes lead to live nodes.
+    pub(crate) is_plain: bool,
     /// The row that is returned for absent keys.
     pub(crate) default_row: Vec<u8>,
     dense: Option<DenseLayout>,
@@ -219,6 +221,10 @@ impl Router {
                 let node = &map.nodes[copy.node as usize];
                 !node.dead && copy.region.as_ref().is_some_and(|r| node.has_on_disk(r))
             });
+        let is_live = |own: &ShardRoute| nodes.get(own.node as usize).is_some_and(|own| !own.dead);
+        let is_plain = matches!(map.state, TableState::Mutable | TableState::Sealed)
+            && !(map.options.restoring || is_on_disk || map.options.cache_layout.is_some())
+            && shards.iter().all(is_live);
         let spec = map.spec;
         let mut by_rank: Vec<u32> = (0..shards.len() as u32).collect();
         by_rank.sort_by_key(|&s| shards[s as usize].node);
@@ -241,6 +247,7 @@ impl Router {
             is_restoring: map.options.restoring,
             is_padded: map.options.padded,
             is_on_disk,
+            is_plain,
             is_replicated: map.options.is_replicated(),
             is_cache: map.options.cache_layout.is_some(),
             tolerated_until_ns: Arc::default(),
@@ -296,8 +303,18 @@ impl Router {
     }
 
     /// Like `shard_of`, computing `mix64` itself.
+    #[inline]
     pub(crate) fn shard(&self, key: u64) -> Result<u32, OutOfRange> {
         self.shard_of(key, mix64(key))
+    }
+
+    /// The shard of a key, and the key or row by which that shard knows it.
+    #[inline]
+    pub(crate) fn place(&self, key: u64) -> Option<(u32, u64)> {
+        match &self.dense {
+            None => Some((self.shard(key).ok()?, key)),
+            Some(layout) => layout.locate(key),
+        }
     }
 
     /// The layout of a dense table.

@@ -195,6 +195,11 @@ fn fair_share(mut bytes: u64, mut wanted: Vec<u64>) -> u64 {
 }
 
 impl TableCache {
+    /// Whether [`TableCache::read`] has anything to do: to read, or to free rows that were sealed.
+    pub(crate) fn is_for(&self, router: &Router) -> bool {
+        router.state == TableState::Sealed || self.slot.load().is_some()
+    }
+
     pub(crate) fn new(all: &Arc<RowCaches>) -> Self {
         Self {
             all: all.clone(),

@@ -38,7 +38,7 @@ use crate::error::{ClientError, PushFailure};
 use crate::maps::CachedMap;
 use crate::options::{Out, PartialPull, PullOptions, PushOptions, PushReport, Values};
 use crate::paths::rows::MappedTable;
-use crate::pull::call::Call;
+use crate::pull::call::{self, Slot};
 use crate::pull::plan::FrameOptions;
 use crate::pull::widen::Widening;
 use crate::pull::{Outcome, PullArgs};
@@ -234,13 +234,12 @@ impl Table {
 
     async fn run_pull(&self, mut args: PullArgs<'_>) -> Outcome {
         let span = self.pull_span(args.keys);
-        let outcome = match span.in_scope(|| args.read_in_place()) {
-            Some(result) => result,
+        let outcome = match span.in_scope(|| args.read_in_place(&mut None)) {
+            Some(result) => result.map(|()| Vec::new()),
             None => {
-                let mut call = Call::new(1);
-                call.add(args);
-                call.run().instrument(span).await;
-                call.outcomes().next().expect("it has one table")
+                let mut table = [Slot::new(args, 0)];
+                call::run(&mut table).instrument(span).await;
+                table[0].outcome()
             }
         };
         // Yield now and then, so that a task whose pulls never wait does not starve others.
@@ -275,6 +274,7 @@ impl Table {
             is_partial: false,
             skips_cache: false,
             has_call: false,
+            is_elsewhere: false,
             read: None,
         }
     }
@@ -337,6 +337,7 @@ impl Table {
         Widening::of(&router.spec, row_bytes, keys, numbers)
     }
 
+    #[inline]
     fn frame_options(&self, options: &PullOptions) -> FrameOptions {
         let needs_primary = options.with_state || options.missing == Missing::Init;
         FrameOptions {

@@ -157,7 +157,7 @@ impl Tables {
     }
 
     pub(crate) fn stats(&self) -> ClientStats {
-        let mut tables = lock(&self.cluster.counts).tables();
+        let mut tables = self.cluster.counts().tables();
         for table in self.in_use().iter().filter(|own| !own.map.is_gone()) {
             if let Some(stats) = tables.get_mut(&table.puller.counts.name) {
                 stats.version = Some(table.map.router().generation.0).filter(|own| *own != 0);

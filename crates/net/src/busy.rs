@@ -63,13 +63,19 @@ impl BusyPoll {
     /// Like [`BusyPoll::begin`], for a caller that polls its socket itself. The polling task stays
     /// asleep, or it would make another thread that drives the runtime give its core away.
     #[doc(hidden)]
+    #[inline]
     pub fn begin_direct(&self) {
-        self.waits.begin(self.now_ns());
+        if self.waits.bound_ns > 0 {
+            self.waits.begin(self.now_ns());
+        }
     }
 
     /// Marks the end of the wait: the expected event has arrived.
+    #[inline]
     pub fn end(&self) {
-        self.waits.end(self.now_ns());
+        if self.waits.bound_ns > 0 {
+            self.waits.end(self.now_ns());
+        }
     }
 
     /// The polling loop. Spawn it on the thread's runtime; it never returns.
@@ -98,8 +104,11 @@ impl BusyPoll {
     /// yield slow nor the wait long.
     #[doc(hidden)]
     pub fn poll_again(&self, progress: impl Fn() -> u64) -> bool {
+        if !self.waits.is_short() {
+            return false;
+        }
         let began_ns = self.now_ns();
-        if !self.is_polling(began_ns) {
+        if !self.waits.is_polling(began_ns) {
             return false;
         }
         let before = progress();

@@ -270,6 +270,13 @@ pub(crate) const TCP_DRAIN_SILENCE: Duration = Duration::from_secs(3);
 /// A runtime stops watching a socket that this many calls in a row have read without it.
 pub(crate) const TCP_DIRECT_CALLS_WATCHED: u8 = 8;
 
+/// The largest body that is sent without the runtime. The kernel accepts it in one write.
+#[doc(hidden)]
+pub const TCP_AT_ONCE_BYTES_MAX: usize = 24 << 10;
+
+/// A wait for this many sockets allocates nothing, and an event loop learns of as many at a time.
+pub(crate) const SOCKETS_PER_WAIT: usize = 64;
+
 /// The buffer pools for an endpoint's TCP connections.
 pub(crate) const BUFFER_POOLS: usize = 32;
 

@@ -79,14 +79,21 @@ pub struct Answer {
     pub body: Body,
 }
 
+/// Checks that a received frame answers `request`.
+#[inline]
+pub(crate) fn check_request(header: &FrameHeader, request: u64) -> Result<(), FrameError> {
+    if header.request.get() == request {
+        return Ok(());
+    }
+    let why = format!("answers request {}, not {request}", header.request);
+    let what = "answer";
+    Err(FrameError::Malformed { what, why })
+}
+
 impl Answer {
     /// Checks that a received frame answers `request`, and converts it from `wire`.
     pub(crate) fn checked(mut self, request: u64, wire: Wire) -> Result<Self, FrameError> {
-        if self.header.request.get() != request {
-            let why = format!("answers request {}, not {request}", self.header.request);
-            let what = "answer";
-            return Err(FrameError::Malformed { what, why });
-        }
+        check_request(&self.header, request)?;
         if !wire.is_today(self.kind) {
             let body = self.body.into_contiguous();
             self.body = wire.answer_today(self.kind, body)?.into();

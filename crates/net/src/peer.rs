@@ -281,6 +281,14 @@ impl PeerLink {
             .is_some_and(|pool| pool.is_suspected())
     }
 
+    /// When the answer to an abandoned call over TCP last came, by `clock::boot_ns`; else 0.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn tcp_drained_ns(&self) -> u64 {
+        let pool = self.0.pool.load();
+        pool.as_ref().map_or(0, |pool| pool.drained_ns())
+    }
+
     /// Adds a TCP connection to the pool and waits until it is open, even if TCP is suspended.
     ///
     /// # Errors

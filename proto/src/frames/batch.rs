@@ -13,12 +13,56 @@ use crate::frame::{FrameError, FrameKind};
 use crate::limits::BATCH_ITEMS_MAX;
 use crate::views::{bounded, malformed, nothing_left, take, take_bytes, take_many};
 
-#[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
+/// The kind and the size of an item.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
-struct ItemHeader {
+pub struct ItemHeader {
     /// A [`FrameKind`], or 0 for a request that has no answer.
     kind: U32,
     body_bytes: U32,
+}
+
+impl ItemHeader {
+    /// The header of a request.
+    #[inline]
+    #[must_use]
+    pub const fn new(kind: FrameKind, bytes: usize) -> Self {
+        Self {
+            kind: U32::new(kind as u32),
+            body_bytes: U32::new(bytes as u32),
+        }
+    }
+
+    /// Whether the item is of this kind.
+    #[inline]
+    #[must_use]
+    pub const fn is(self, kind: FrameKind) -> bool {
+        self.kind.get() == kind as u32
+    }
+
+    /// The item's kind; `None` for a request that has no answer, and for an unknown kind.
+    #[inline]
+    #[must_use]
+    pub fn kind(self) -> Option<FrameKind> {
+        FrameKind::from_byte(self.kind.get().try_into().ok()?)
+    }
+
+    /// The size of the item's body.
+    #[inline]
+    #[must_use]
+    pub const fn bytes(self) -> usize {
+        self.body_bytes.get() as usize
+    }
+}
+
+/// Splits the body of a batch into its headers and what follows them. [`parse`] checks more.
+#[doc(hidden)]
+#[inline]
+#[must_use]
+pub fn headers(body: &[u8]) -> Option<(&[ItemHeader], &[u8])> {
+    let (count, rest) = U32::ref_from_prefix(body).ok()?;
+    <[ItemHeader]>::ref_from_prefix_with_elems(rest, count.get() as usize).ok()
 }
 
 /// The kind and body of a frame in a batch. In an answer, `None` stands for a push whose outcome

@@ -143,7 +143,10 @@ impl Begun {
             // No network lies in between, so only the node can be slow.
             ChosenPath::Local(_) => left,
             ChosenPath::Rdma(..) => left / 2,
-            ChosenPath::Tcp(_) => self.of.to.tcp.hedge_delay(&self.of.send, left),
+            ChosenPath::Tcp(_) => {
+                let Exchange { to, send, .. } = &self.of;
+                to.tcp_hedge_delay([send.rows, send.bytes], send.reads_disk, left)
+            }
         };
         self.at + delay.min(left)
     }
@@ -221,7 +224,7 @@ impl Begun {
         let record = |observed: &Observed, cost| {
             took_ns.inspect(|took_ns| observed.record(cost, send.rows, send.bytes, *took_ns));
         };
-        to.quic.answers.fetch_add(1, Ordering::Relaxed);
+        to.quic.count_answer();
         match self.chosen {
             ChosenPath::Tcp(_) => to.tcp.answered(send.rows, send.bytes, took_ns),
             ChosenPath::Local(is_new) => {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures::future::{join, join_all};
 use mneme_net::local::boot_id;
@@ -16,9 +16,14 @@ use super::io_threads::IoEndpoint;
 use super::probes::Probes;
 use super::quic::{Dialer, QuicNode};
 use super::rdma_path::RdmaNode;
+use super::requests::Requests;
 use super::socket::LocalNode;
 use super::tcp::TcpNode;
-use crate::lateness::Strikes;
+use crate::clock::now_ns;
+use crate::lateness::{Overload, Strikes};
+use crate::limits::{
+    COALESCED_FRAME, TCP_HEDGED_AFTER, TCP_HEDGED_TIMES_USUAL, TCP_LATE_ANSWER_TRUSTED,
+};
 use crate::options::{PathChoice, Transport};
 use crate::paths::adapter::Adapter;
 use crate::paths::choice::Chooser;
@@ -40,13 +45,14 @@ pub(crate) struct NodeLinks {
 pub(crate) struct NodeLink {
     pub(crate) route: Arc<NodeRoute>,
     /// One for each [`PathChoice`].
-    pub(crate) coalescers: [Arc<Coalescer>; PathChoice::Tcp as usize + 1],
+    pub(crate) coalescers: [Arc<Coalescer<Requests>>; PathChoice::Tcp as usize + 1],
     /// The choice among all paths for frames.
     pub(super) chooser: Mutex<Chooser>,
     /// For each [`PathChoice`], whether the node has lacked that path on a new link.
     pub(super) lacks_path: [AtomicBool; PathChoice::Tcp as usize + 1],
     pub(crate) probes: Probes,
     pub(crate) strikes: Mutex<Strikes>,
+    pub(crate) overload: Overload,
     pub(crate) quic: Arc<QuicNode>,
     /// The state of the `local` path: the node's Unix socket and its mapped memory.
     pub(crate) local: Arc<LocalNode>,
@@ -83,6 +89,27 @@ impl NodeCounts {
         let mut all = [Local, Rdma, Quic, Tcp, TcpClear].into_iter();
         all.find(|own| *own as u8 + 1 == latest)
             .map(Transport::word)
+    }
+}
+
+impl NodeLink {
+    /// How long a frame over TCP that has the time `left` may take before it is repeated over QUIC.
+    pub(super) fn tcp_hedge_delay(
+        &self,
+        size: [u64; 2],
+        reads_disk: bool,
+        left: Duration,
+    ) -> Duration {
+        let missed_ns = self.tcp.missed_ns.load(Ordering::Relaxed);
+        // If TCP has delivered what came too late for a call, the node is the slow part.
+        let is_slow = missed_ns > 0
+            && now_ns() < missed_ns + TCP_LATE_ANSWER_TRUSTED.as_nanos() as u64
+            && self.quic.drained_ns() > missed_ns;
+        let early = if is_slow { left } else { left / 2 };
+        let longest = if reads_disk { left } else { TCP_HEDGED_AFTER };
+        // If answers usually take that long, a second request would make it worse.
+        let usual = Duration::from_nanos(self.tcp.expect_ns(size[0], size[1]));
+        early.min(longest).max(usual * TCP_HEDGED_TIMES_USUAL)
     }
 }
 
@@ -196,11 +223,12 @@ impl NodeLinks {
         let quic = Arc::new(QuicNode::new(route, &self.dialer, &tcp.path));
         let made = Arc::new(NodeLink {
             route: route.clone(),
-            coalescers: Default::default(),
+            coalescers: std::array::from_fn(|_| Coalescer::new(COALESCED_FRAME)),
             chooser: Mutex::default(),
             lacks_path: Default::default(),
             probes: Probes::default(),
             strikes: Mutex::default(),
+            overload: Overload::default(),
             quic,
             local: Arc::default(),
             rdma: RdmaNode::new(route, earlier.as_ref().map(|link| &link.rdma)),

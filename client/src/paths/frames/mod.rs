@@ -6,6 +6,7 @@
 //! * [`exchange`]: sends a frame, and hedges it over QUIC. [`repeat`] gives the outcome then.
 //! * [`ranking`]: chooses a frame's path.
 //! * [`links`]: one entry for each incarnation of a node, with the state of all its paths.
+//! * [`requests`]: the pulls and pushes of one frame, and their answers.
 //! * [`coalescer`]: joins requests into shared frames.
 //! * [`tcp`]: frames over TCP connections beside the QUIC links.
 //! * [`socket`]: frames over the Unix socket of a node on this host, and the lease on its memory.
@@ -32,6 +33,17 @@ mod rdma_routes;
 pub(crate) mod rdma_session;
 pub(crate) mod rdma_test;
 mod repeat;
+pub(crate) mod requests;
 pub(crate) mod socket;
 mod tcp;
 pub(crate) mod together;
+
+/// What [`coalescer`] builds on.
+mod sync {
+    pub(super) use std::sync::Mutex;
+    pub(super) use std::sync::atomic::{AtomicBool, AtomicU64};
+
+    pub(super) use mneme_host::sync::lock;
+
+    pub(super) use crate::limits::SPARE_FRAMES_MAX;
+}

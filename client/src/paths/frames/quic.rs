@@ -77,7 +77,11 @@ impl QuicNode {
     /// Chooses the endpoint for the next frame: the first of the least loaded, so that a lightly
     /// loaded client stays on one link. If that endpoint has no link but another has, it is dialed
     /// in the background and the frame uses the other.
+    #[inline]
     pub(super) fn choose_endpoint(&self) -> usize {
+        if self.links.len() == 1 {
+            return 0;
+        }
         let endpoints = 0..self.links.len();
         let load = |endpoint: &usize| self.endpoint(*endpoint).load();
         let best = endpoints.clone().min_by_key(load).unwrap_or(0);
@@ -109,6 +113,17 @@ impl QuicNode {
             Some(_) => self.links.iter().any(PeerLink::is_made),
             None => self.links[0].live().is_some(),
         }
+    }
+
+    #[inline]
+    pub(super) fn count_answer(&self) {
+        self.answers.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// When the answer to an abandoned request last came, by `clock::boot_ns`; else 0.
+    pub(crate) fn drained_ns(&self) -> u64 {
+        let each = self.links.iter().map(PeerLink::tcp_drained_ns);
+        each.max().unwrap_or(0)
     }
 
     /// A number for the next request.
@@ -178,7 +193,7 @@ impl QuicNode {
         let called = link.call(send.kind, self.next_request(), send.body, deadline);
         match called.await {
             Ok(answer) => {
-                self.answers.fetch_add(1, Ordering::Relaxed);
+                self.count_answer();
                 classify(send.kind, answer.kind, answer.body)
             }
             Err(error) => {

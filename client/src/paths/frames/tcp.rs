@@ -1,18 +1,18 @@
 //! The `tcp` path: its cost, and when its frames are hedged. `mneme_net` pools its connections.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
 
 use mneme_host::clock;
 use mneme_net::tcp::{TcpConnection, TcpMode};
 use mneme_net::{Breaker, NoLink, PeerLink, TcpPath};
 use mneme_proto::map::PathCost;
 
-use super::message::Outgoing;
 use super::quic::fault_of;
 use crate::clock::{halfway, now_ns};
 use crate::error::NodeFault;
-use crate::limits::{TCP_HEDGED_AFTER, TCP_HEDGED_TIMES_USUAL};
+use crate::limits::{ROUND_TRIP_SHORT, TCP_HEDGED_AFTER};
 use crate::options::Transport;
 use crate::paths::choice::PathEstimate;
 use crate::paths::cost::Observed;
@@ -28,6 +28,10 @@ pub(crate) struct TcpNode {
     pub(crate) observed: Observed,
     /// The budget for repeating late frames over QUIC.
     pub(super) hedges: Budget,
+    /// When a pull last missed its deadline at this node, by `clock::boot_ns`; else 0.
+    pub(crate) missed_ns: AtomicU64,
+    /// The shortest time of any frame, which shows the delay of the link.
+    shortest_ns: AtomicU64,
     /// Whether TCP has worked to this node before it restarted.
     had_worked: bool,
 }
@@ -41,6 +45,8 @@ impl TcpNode {
             cost,
             observed: Observed::default(),
             hedges: Budget::new(clock::now()),
+            missed_ns: 0.into(),
+            shortest_ns: u64::MAX.into(),
             had_worked: earlier.is_some_and(Self::has_worked),
         }
     }
@@ -73,16 +79,9 @@ impl TcpNode {
         })
     }
 
-    /// How long a frame that has the time `left` may take before it is repeated over QUIC. If
-    /// answers usually take that long, the node is busy, and a second request would make it worse.
-    pub(super) fn hedge_delay(&self, send: &Outgoing, left: Duration) -> Duration {
-        let usual = Duration::from_nanos(self.expect_ns(send.rows, send.bytes));
-        let longest = if send.reads_disk {
-            left
-        } else {
-            TCP_HEDGED_AFTER
-        };
-        (left / 2).min(longest).max(usual * TCP_HEDGED_TIMES_USUAL)
+    /// Whether a round trip takes so little time that a frame may wait for the one before it.
+    pub(crate) fn is_near(&self) -> bool {
+        self.shortest_ns.load(Ordering::Relaxed) <= ROUND_TRIP_SHORT.as_nanos() as u64
     }
 
     /// Records the answer to a frame of this size, with its time if that shows the path's cost.
@@ -92,6 +91,9 @@ impl TcpNode {
         }
         self.hedges.earn();
         if let Some(took_ns) = took_ns {
+            if took_ns < self.shortest_ns.load(Ordering::Relaxed) {
+                self.shortest_ns.store(took_ns, Ordering::Relaxed);
+            }
             // One call that was descheduled must not make the path look slow.
             let took_ns = took_ns.min(2 * self.expect_ns(rows, bytes));
             self.observed.record(&self.cost, rows, bytes, took_ns);

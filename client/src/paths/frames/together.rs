@@ -8,21 +8,22 @@ use std::cell::RefCell;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::future::{join_all, maybe_done};
 use mneme_host::clock;
+use mneme_proto::limits::BATCH_ITEMS_MAX;
 
-use super::coalescer::{Admission, Coalescer, Share};
-use super::flight::SharedFlight;
+use super::coalescer::{Admission, Coalescer, Entry, Share};
+use super::flight::{SharedFlight, Target};
 use super::links::NodeLink;
-use super::message::Requests;
+use super::requests::Requests;
 use crate::limits::BATCH_BYTES;
 use crate::options::PathChoice;
 
 tokio::task_local! {
     /// The frames that have been opened during the first poll, with their coalescers.
-    static OPEN: RefCell<Vec<(SharedFlight, Arc<Coalescer>)>>;
+    static OPEN: RefCell<Vec<(SharedFlight, Arc<Coalescer<Requests>>)>>;
 }
 
 /// Runs pulls and pushes concurrently, and lets them share frames. They are first polled in their
@@ -65,22 +66,33 @@ pub(crate) fn may_join(to: &NodeLink, path: PathChoice, bytes: u64) -> bool {
 pub(crate) fn join(
     to: &Arc<NodeLink>,
     path: PathChoice,
-    requests: Requests,
-    deadline: Instant,
+    requests: &Requests,
     waker: &Waker,
-) -> Share {
+) -> Share<Requests> {
     OPEN.with(|open| {
         let open = &mut *open.borrow_mut();
-        let known = open.iter().find(|(frame, _)| frame.goes(to, path));
-        let coalescer = known.map_or_else(|| Coalescer::private().into(), |own| own.1.clone());
-        let times = [clock::now(), deadline];
-        match coalescer.enter(requests, times, (0, Duration::ZERO), waker, None) {
-            Admission::Shared(share, sender) => {
-                open.extend(sender.map(|own| (SharedFlight::new(to, path, own), coalescer)));
-                share
-            }
-            Admission::Alone(..) => unreachable!("no request may go alone"),
+        let goes = |target: &Target| Arc::ptr_eq(&target.to, to) && target.path == path;
+        let known = open.iter().find(|(frame, _)| goes(&frame.target));
+        // All requests are one caller's, so its frames may be larger.
+        let private = || Coalescer::new([BATCH_ITEMS_MAX.into(), u64::MAX, BATCH_BYTES]);
+        let coalescer = known.map_or_else(private, |own| own.1.clone());
+        let entry = Entry {
+            size: requests.size(),
+            now: clock::now(),
+            alone_max: 0,
+            waker,
+            awaited: None,
+        };
+        let Admission::Shared(share, owner) = coalescer.enter(&entry, |own| own.append(requests))
+        else {
+            unreachable!("no request may go alone");
+        };
+        if let Some(owner) = owner {
+            let to = Arc::clone(to);
+            let frame = SharedFlight::new(Target { to, path }, owner, [Duration::ZERO; 2]);
+            open.push((frame, coalescer));
         }
+        share
     })
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use mneme_memory::attached::{Attached, BatchKeys, UNSETTLED, gather};
+use mneme_memory::attached::{Attached, BatchKeys, UNSETTLED, gather, gather_one};
 use mneme_proto::dense::DenseLayout;
 use mneme_proto::frame::{Missing, Status};
 use mneme_proto::ids::RegionId;
@@ -14,7 +14,7 @@ use crate::limits::READ_KEYS;
 use crate::options::Out;
 use crate::paths::frames::links::NodeLink;
 use crate::paths::lease::Rows;
-use crate::router::{OutOfRange, Router};
+use crate::router::Router;
 
 /// The mapped shards of one table under one map. The set is replaced, never modified, so a sealed
 /// table's shards are of one generation (I-8).
@@ -35,30 +35,46 @@ pub(crate) struct MappedShards {
 }
 
 impl MappedShards {
-    /// Reads the mapped rows of `keys` into `out`, in request order, and returns the positions of
-    /// the keys that it could not resolve. The result may be used only if
-    /// [`MappedShards::is_valid`] is true afterwards.
+    /// Reads the mapped rows of `keys` into `out`, in request order, and adds the positions of the
+    /// keys that it could not resolve to `rest`. The result may be used only if
+    /// [`MappedShards::is_valid`] is true afterwards. Returns false if a row is out of range.
     ///
     /// A duplicate key is read again, so in a mutable table its later position may show a newer
     /// row.
-    ///
-    /// # Errors
-    /// The first row id that a dense table does not have.
+    #[inline(always)]
     pub(crate) fn read(
         &self,
         keys: &[u64],
         missing: Missing,
         out: &mut Out<'_>,
-    ) -> Result<Vec<u32>, OutOfRange> {
+        rest: &mut Vec<u32>,
+    ) -> bool {
+        let router = &*self.router;
+        if let [key] = *keys
+            && Some(key) != router.spec.padding_key
+            && let Some((shard, place)) = router.place(key)
+            && let Some(shard) = &self.shards[shard as usize]
+            && let byte = gather_one(shard, place, out.rows)
+            && byte != UNSETTLED
+        {
+            out.statuses[0] = status_of(byte, out.rows, router, missing);
+            return true;
+        }
+        self.read_batches(keys, missing, out, rest)
+    }
+
+    fn read_batches(
+        &self,
+        keys: &[u64],
+        missing: Missing,
+        out: &mut Out<'_>,
+        rest: &mut Vec<u32>,
+    ) -> bool {
         let router = &*self.router;
         let dense = router.dense();
-        if let Some(layout) = dense {
-            let rows = layout.rows();
-            if let Some(&row) = keys.iter().find(|row| **row >= rows) {
-                return Err(OutOfRange { row, rows });
-            }
+        if dense.is_some_and(|layout| keys.iter().any(|row| *row >= layout.rows())) {
+            return false;
         }
-        let mut rest = Vec::new(); // does not allocate while it is empty
         let mut bytes = [UNSETTLED; READ_KEYS];
         let rows = out.rows.chunks_mut(READ_KEYS * out.row_bytes);
         let batches = rows.zip(out.statuses.chunks_mut(READ_KEYS));
@@ -93,7 +109,7 @@ impl MappedShards {
                 batch.pad(padding);
             }
         }
-        Ok(rest)
+        true
     }
 
     /// Whether rows read before `now_ns` may be returned: all leases are valid and cover these
@@ -228,6 +244,23 @@ impl MappedShards {
     }
 }
 
+/// The status of a key that [`gather`] has read. An absent key gets its row as from a node.
+#[inline(always)]
+fn status_of(byte: u8, row: &mut [u8], router: &Router, missing: Missing) -> Status {
+    const MISSING: u8 = Status::Missing as u8;
+    match (byte, missing) {
+        (MISSING, Missing::Default) => {
+            row.copy_from_slice(&router.default_row);
+            Status::Default
+        }
+        (MISSING, _) => {
+            row.fill(0);
+            Status::Missing
+        }
+        _ => Status::Found,
+    }
+}
+
 /// Keys that are read at once.
 struct MappedRead<'a, 'b> {
     keys: &'a [u64],
@@ -237,28 +270,16 @@ struct MappedRead<'a, 'b> {
 }
 
 impl MappedRead<'_, '_> {
-    /// Sets the statuses, and fills in the rows of absent keys as a node would. Returns the indices
-    /// of the keys that could not be resolved in place.
+    /// Sets the statuses. Returns the indices of the keys that could not be resolved in place.
     fn resolve<'s>(
         &mut self,
         bytes: &'s [u8],
         router: &Router,
         missing: Missing,
     ) -> impl Iterator<Item = usize> + use<'s> {
-        const MISSING: u8 = Status::Missing as u8;
         let rows = self.rows.chunks_exact_mut(self.row_bytes);
         for ((&byte, row), status) in bytes.iter().zip(rows).zip(self.statuses.iter_mut()) {
-            *status = match (byte, missing) {
-                (MISSING, Missing::Default) => {
-                    row.copy_from_slice(&router.default_row);
-                    Status::Default
-                }
-                (MISSING, _) => {
-                    row.fill(0);
-                    Status::Missing
-                }
-                _ => Status::Found,
-            };
+            *status = status_of(byte, row, router, missing);
         }
         let unsettled = |(index, &byte): (usize, &u8)| (byte == UNSETTLED).then_some(index);
         bytes.iter().enumerate().filter_map(unsettled)

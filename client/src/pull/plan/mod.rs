@@ -4,18 +4,18 @@
 //! Planning does no I/O. The vectors of a [`Plan`] are reused from call to call, so that grouping
 //! allocates nothing per row or table. A position is an index into the caller's keys of one table.
 
-use std::cell::RefCell;
 use std::num::NonZeroU16;
-use std::ops::{Deref, DerefMut, Range};
+use std::ops::Range;
 
 use mneme_net::rdma::Read;
 use mneme_proto::frame::{Missing, PULL_WITH_SLOTS, PULL_WITH_STATE, PullGroup, PullHeader};
 use mneme_proto::map::TableState;
 use mneme_proto::mix64::mix64;
-use zerocopy::IntoBytes;
 use zerocopy::little_endian::U64;
+use zerocopy::{Immutable, IntoBytes};
 
-use crate::limits::{PLAN_KEYS_KEPT, PLANS_KEPT, pull_frame_keys};
+use super::reused::{Kept, Reused};
+use crate::limits::pull_frame_keys;
 use crate::options::PathChoice;
 use crate::router::{OutOfRange, Router};
 
@@ -323,22 +323,7 @@ impl Plan {
         let keys = cut.keys.len();
         let bytes = size_of::<PullHeader>() + groups * size_of::<PullGroup>() + keys * 8;
         body.reserve(bytes);
-        let mut header = PullHeader {
-            table: router.table.0.into(),
-            generation: router.generation.0.into(),
-            groups: (groups as u32).into(),
-            keys: (keys as u32).into(),
-            missing: options.missing as u8,
-            flags: u8::from(options.with_state) * PULL_WITH_STATE
-                + u8::from(with_slots) * PULL_WITH_SLOTS,
-            reserved: PullHeader::revision_bytes(router.named_revision()),
-        };
-        if let Some(bound_ms) = options
-            .max_staleness_ms
-            .filter(|_| router.generation.0 == 0)
-        {
-            header.set_max_staleness(bound_ms.get());
-        }
+        let header = header(router, [groups, keys], options, with_slots);
         body.extend_from_slice(header.as_bytes());
         for group in self.groups_of(cut) {
             let group = PullGroup {
@@ -352,71 +337,79 @@ impl Plan {
         bytes
     }
 
-    pub(super) fn clear(&mut self) {
+    /// Whether all shards of a frame have a further copy to ask.
+    #[inline]
+    pub(super) fn has_others(&self, routes: &Router, cut: &FramePlan) -> bool {
+        routes.reads_any_copy()
+            && (self.groups_of(cut)).all(|group| routes.others(group.shard).len() > cut.copy)
+    }
+}
+
+#[inline]
+fn header(router: &Router, sizes: [usize; 2], options: FrameOptions, slots: bool) -> PullHeader {
+    let mut header = PullHeader {
+        table: router.table.0.into(),
+        generation: router.generation.0.into(),
+        groups: (sizes[0] as u32).into(),
+        keys: (sizes[1] as u32).into(),
+        missing: options.missing as u8,
+        flags: u8::from(options.with_state) * PULL_WITH_STATE + u8::from(slots) * PULL_WITH_SLOTS,
+        reserved: PullHeader::revision_bytes(router.named_revision()),
+    };
+    if let Some(bound_ms) = (options.max_staleness_ms).filter(|_| router.generation.0 == 0) {
+        header.set_max_staleness(bound_ms.get());
+    }
+    header
+}
+
+/// [`Plan::encode`] for one key, which needs no plan.
+#[inline]
+pub(super) fn encode_lone_key(
+    router: &Router,
+    (shard, key): (u32, u64),
+    options: FrameOptions,
+    body: &mut Vec<u8>,
+) -> usize {
+    #[derive(IntoBytes, Immutable)]
+    #[repr(C)]
+    struct LoneKey(PullHeader, PullGroup, U64);
+
+    let group = PullGroup {
+        shard: shard.into(),
+        keys: 1.into(),
+        epoch: router.epoch(shard).into(),
+    };
+    let pull = LoneKey(header(router, [1, 1], options, false), group, key.into());
+    body.extend_from_slice(pull.as_bytes());
+    size_of::<LoneKey>()
+}
+
+impl Reused for Plan {
+    fn kept() -> &'static std::thread::LocalKey<Kept<Self>> {
+        thread_local!(static KEPT: Kept<Plan> = const { Kept::new() });
+        &KEPT
+    }
+
+    #[inline]
+    fn room(&self) -> usize {
+        (self.keys.capacity() + self.duplicates.capacity()).max(self.firsts.capacity() / 4)
+    }
+
+    #[inline]
+    fn clear(&mut self) {
         self.keys.clear();
         self.positions.clear();
         self.duplicates.clear();
         self.groups.clear();
         self.cuts.clear();
     }
-
-    /// The number of keys that the plan has room for.
-    fn room(&self) -> usize {
-        (self.keys.capacity() + self.duplicates.capacity()).max(self.firsts.capacity() / 4)
-    }
-}
-
-thread_local! {
-    /// The plans of this thread's earlier calls, and the keys that they have room for.
-    #[expect(clippy::vec_box, reason = "a plan moves with its call")]
-    static KEPT: RefCell<(Vec<Box<Plan>>, usize)> = const { RefCell::new((Vec::new(), 0)) };
-}
-
-/// An empty plan, whose allocations the thread keeps for its next call.
-pub(crate) struct PooledPlan(Option<Box<Plan>>);
-
-impl PooledPlan {
-    pub(crate) fn take() -> Self {
-        let kept = KEPT.try_with(|kept| {
-            let (plans, room) = &mut *kept.borrow_mut();
-            plans.pop().inspect(|plan| *room -= plan.room())
-        });
-        Self(Some(kept.ok().flatten().unwrap_or_default()))
-    }
-}
-
-impl Deref for PooledPlan {
-    type Target = Plan;
-
-    fn deref(&self) -> &Plan {
-        self.0.as_ref().expect("it is there until the drop")
-    }
-}
-
-impl DerefMut for PooledPlan {
-    fn deref_mut(&mut self) -> &mut Plan {
-        self.0.as_mut().expect("it is there until the drop")
-    }
-}
-
-impl Drop for PooledPlan {
-    fn drop(&mut self) {
-        // A thread that is ending keeps nothing.
-        let _ = KEPT.try_with(|kept| {
-            let (plans, room) = &mut *kept.borrow_mut();
-            if plans.len() < PLANS_KEPT && *room + self.room() <= PLAN_KEYS_KEPT {
-                *room += self.room();
-                self.clear();
-                plans.extend(self.0.take());
-            }
-        });
-    }
 }
 
 /// The plans of a call. The first attempts of all its tables share one. A table that is tried again
 /// gets its own, so that retries do not pile up.
+#[derive(Default)]
 pub(super) struct Plans {
-    shared: PooledPlan,
+    shared: Plan,
     of_retries: Vec<Plan>,
 }
 
@@ -425,10 +418,21 @@ pub(super) struct Plans {
 pub(super) struct PlanId(Option<u32>);
 
 impl Plans {
-    pub(super) fn new() -> Self {
-        Self {
-            shared: PooledPlan::take(),
-            of_retries: Vec::new(),
+    #[inline]
+    pub(super) const fn shared(&mut self) -> &mut Plan {
+        &mut self.shared
+    }
+
+    #[inline]
+    pub(super) fn room(&self) -> usize {
+        self.shared.room()
+    }
+
+    #[inline]
+    pub(super) fn clear(&mut self) {
+        self.shared.clear();
+        if !self.of_retries.is_empty() {
+            self.of_retries = Vec::new();
         }
     }
 

@@ -14,7 +14,9 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::error::NodeFault;
+use crate::limits::PLAN_KEYS_KEPT;
 use crate::options::Out;
+use crate::pull::reused::Pooled;
 use crate::pull::scatter::{Failed, Malformed, fill_duplicates_but, head_bytes, scatter};
 use crate::testing::router;
 
@@ -309,12 +311,12 @@ fn tables_that_share_a_plan_get_their_own_rows() {
 #[test]
 fn a_thread_keeps_no_plan_of_very_many_repeated_keys() {
     let (router, keys) = (router(TableKind::Hashed, 1, 1, 1), [7; 1 << 14]);
-    let mut plan = PooledPlan::take();
+    let mut plan = Pooled::<Plan>::take();
     while plan.duplicates.len() <= PLAN_KEYS_KEPT {
         plan.group(&router, &keys, None, 4).expect("hashed");
     }
     drop(plan);
-    assert_eq!(PooledPlan::take().duplicates.capacity(), 0);
+    assert_eq!(Pooled::<Plan>::take().duplicates.capacity(), 0);
 }
 
 fn body(plan: &Plan, router: &Router, cut: &FramePlan) -> Vec<u8> {

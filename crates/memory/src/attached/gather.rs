@@ -118,6 +118,37 @@ pub fn gather<P: BatchKeys + ?Sized>(
     }
 }
 
+/// [`gather`] for one key of a shard, which needs no prefetching. Returns its status.
+#[doc(hidden)]
+#[inline]
+pub fn gather_one(shard: &Attached, key: u64, out: &mut [u8]) -> u8 {
+    #[inline(always)]
+    fn dense<S: Slots>(region: &Inner, row: u64, out: &mut [u8]) -> u8 {
+        let slot = region.slot(region.views.current(), row);
+        match slot.map(|slot| read_retrying::<S>(slot, row, out)) {
+            Some(SlotRead::Whole) => Status::Found as u8,
+            _ => UNSETTLED,
+        }
+    }
+    let region = &*shard.inner;
+    let status = match region.shape.kind {
+        _ if region.shape.row_bytes as usize != out.len() => UNSETTLED,
+        LayoutKind::SealedDense => dense::<SealedDenseSlots>(region, key, out),
+        LayoutKind::MutableDense => dense::<MutableSlots>(region, key, out),
+        LayoutKind::SealedHashed => region.look_up::<SealedHashedSlots>(key, out),
+        LayoutKind::MutableHashed => region.look_up::<MutableSlots>(key, out),
+        LayoutKind::State => UNSETTLED,
+    };
+    if !region.coherent {
+        refetch_headers(std::iter::once(shard));
+    }
+    if shard.seems_live() {
+        status
+    } else {
+        UNSETTLED
+    }
+}
+
 /// Reads the slots of one layout.
 trait Slots {
     /// Bytes before the row.

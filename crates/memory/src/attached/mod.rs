@@ -23,6 +23,8 @@ use std::sync::atomic::{Ordering, fence};
 
 use mneme_proto::ids::{ClusterId, Generation, RegionId, ShardId};
 
+#[doc(hidden)]
+pub use gather::gather_one;
 pub use gather::{BatchKeys, Gathered, UNSETTLED, gather};
 
 #[doc(hidden)]

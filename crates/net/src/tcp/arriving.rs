@@ -95,24 +95,40 @@ impl Arriving {
 
     /// Checks the whole frame. Bytes after it are an error, because a connection carries one
     /// request at a time.
-    pub(super) fn into_frame(self, is_encrypted: bool) -> Result<Received, BadFrame> {
+    #[inline]
+    pub(super) fn check(&self, is_encrypted: bool) -> Result<(FrameHeader, FrameKind), BadFrame> {
         let (header, kind) = self.head.expect("the frame is whole");
         let request = header.request.get();
-        let end = self.frame_bytes();
-        if self.plain > end || self.received > self.opened {
+        if self.plain > self.frame_bytes() || self.received > self.opened {
             let why = "more bytes follow it before it is answered".into();
             return Err(malformed(request, why));
         }
         let found = self.crc;
         let expected = header.body_crc.get();
-        let body = Bytes::from_owner(self.buffer).slice(FRAME_HEADER_BYTES..end);
         if is_encrypted {
-            check_body(&header, kind, &body)?;
+            check_body(&header, kind, self.body())?;
         } else if found != expected {
             let error = FrameError::Crc { found, expected };
             return Err(BadFrame { request, error });
         }
-        Ok((header, kind, body))
+        Ok((header, kind))
+    }
+
+    /// The body of a whole frame.
+    #[inline]
+    pub(super) fn body(&self) -> &[u8] {
+        &self.buffer.as_ref()[FRAME_HEADER_BYTES..self.frame_bytes()]
+    }
+
+    pub(super) fn into_body(self) -> Bytes {
+        let end = self.frame_bytes();
+        Bytes::from_owner(self.buffer).slice(FRAME_HEADER_BYTES..end)
+    }
+
+    /// [`Arriving::check`], and the body.
+    pub(super) fn into_frame(self, is_encrypted: bool) -> Result<Received, BadFrame> {
+        let (header, kind) = self.check(is_encrypted)?;
+        Ok((header, kind, self.into_body()))
     }
 
     /// The frame in its buffer, if it is complete and has none of the faults that

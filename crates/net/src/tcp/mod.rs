@@ -25,6 +25,7 @@ mod requests;
 mod socket;
 mod stream;
 mod tickets;
+mod wait;
 
 use std::fmt;
 use std::str::FromStr;
@@ -34,12 +35,16 @@ use mneme_proto::schema::SchemaError;
 
 #[doc(hidden)]
 pub use fuzz::fuzz_records;
+#[doc(hidden)]
+pub use link::BufferedAnswer;
 pub use link::{SentCall, TcpConnection, TcpLink};
 pub use listener::TcpListener;
 #[doc(hidden)]
 pub use requests::{SmallBuffer, SmallOutcome, SmallRequest};
 pub use requests::{TcpArrival, TcpBuffers, TcpRequests};
 pub use tickets::TcpTickets;
+#[doc(hidden)]
+pub use wait::{Watcher, readable};
 
 /// What a node or a client allows over TCP. Two ends use the lesser of their modes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]

@@ -3,8 +3,9 @@
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
+use std::os::fd::BorrowedFd;
 use std::task::{Context, Poll, Waker, ready};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use mneme_host::simulated::{self, host};
 
@@ -40,6 +41,10 @@ impl TcpStream {
 
     pub(super) fn into_std(self) -> io::Result<Unregistered> {
         Ok(self.0)
+    }
+
+    pub(super) fn fd(&self) -> io::Result<BorrowedFd<'_>> {
+        unreachable!("blocking clients are not simulated");
     }
 
     pub(super) fn set_nodelay(&self) -> io::Result<()> {
@@ -103,10 +108,6 @@ pub(super) fn listen(addr: SocketAddr) -> io::Result<Listener> {
 
 pub(super) fn shut_down(socket: &TcpStream, discard: bool) {
     socket.0.shut_down(discard);
-}
-
-pub(super) fn readable<'a>(_: impl Iterator<Item = &'a TcpStream>, _: Duration) -> Vec<bool> {
-    unreachable!("blocking clients are not simulated");
 }
 
 pub(super) fn files_limit_reached(_: &TcpStream, _: impl Fn(u64) -> u64) -> Option<u64> {

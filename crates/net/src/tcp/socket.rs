@@ -10,7 +10,6 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, SystemTime};
 
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg, setsockopt, sockopt};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::sockopt::set_tcp_nodelay;
 use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, recv, sendmsg};
@@ -68,7 +67,8 @@ impl TcpStream {
         Ok(self.unwatched.ok_or(NotConnected)?)
     }
 
-    fn fd(&self) -> io::Result<BorrowedFd<'_>> {
+    #[inline]
+    pub(super) fn fd(&self) -> io::Result<BorrowedFd<'_>> {
         let watched = self.watched.as_ref().map(AsFd::as_fd);
         Ok(watched
             .or(self.unwatched.as_ref().map(AsFd::as_fd))
@@ -234,22 +234,6 @@ pub(super) fn shut_down(socket: &TcpStream, discard: bool) {
         let _ = socket.set_linger(Some(Duration::ZERO));
     }
     let _ = socket.shutdown(Shutdown::Both);
-}
-
-/// Sleeps until one of the sockets has bytes or has ended, `timeout` passes, or a signal arrives.
-/// Returns for each whether it can be read.
-pub(super) fn readable<'a>(
-    sockets: impl Iterator<Item = &'a TcpStream>,
-    timeout: Duration,
-) -> Vec<bool> {
-    let fds = sockets.map(|own| own.fd().expect("a request was sent on it"));
-    let mut polled = Vec::from_iter(fds.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)));
-    // The next read reports what is wrong with a socket.
-    let _ = poll(
-        &mut polled,
-        Some(&Timespec::try_from(timeout).unwrap_or_default()),
-    );
-    polled.iter().map(|own| !own.revents().is_empty()).collect()
 }
 
 /// Returns the process's limit on open files if more than `share(limit)` files are open. The new

@@ -18,10 +18,11 @@ use super::records::{
     CONTENT_BYTES_MAX, HEADER_BYTES, OVERHEAD_BYTES, RECORD_BYTES_MAX, RecordError, Records,
 };
 use super::socket::{self, TcpStream};
-use crate::buffers::Buffers;
+use crate::buffers::{Buffer, Buffers};
 use crate::frames::BadFrame;
 use crate::limits::{
-    LOCAL_BUFFER_BYTES_MIN, TCP_COPY_BYTES_MAX, TCP_RECORDS_PER_LARGE_SEND, TCP_RECORDS_PER_SEND,
+    LOCAL_BUFFER_BYTES_MIN, TCP_AT_ONCE_BYTES_MAX, TCP_COPY_BYTES_MAX, TCP_RECORDS_PER_LARGE_SEND,
+    TCP_RECORDS_PER_SEND,
 };
 use crate::pieces::{self, ReadLimit, ReceivePace, Unpaced};
 
@@ -219,26 +220,49 @@ impl FrameStream {
         self.finish(arriving, body_max, &Unpaced).await
     }
 
-    /// Goes on with the frame in `so_far`, which outlives a cancelled wait. Without a `task` to
-    /// wake, it does not use the runtime.
+    /// Goes on with the frame in `so_far`, which outlives a cancelled wait, until it is whole.
+    /// Without a `task` to wake, it does not use the runtime.
+    #[inline]
     pub(super) fn poll_receive(
         &mut self,
         so_far: &mut Option<Arriving>,
         mut task: Option<&mut Context<'_>>,
-    ) -> Poll<Result<Received, Fault>> {
+    ) -> Poll<Result<(), Fault>> {
         if let (None, Some(task)) = (&so_far, &mut task) {
             ready!(self.socket.poll_read_ready(task))?;
         }
         let arriving = so_far.get_or_insert_with(|| Arriving::new(self.buffers.take()));
-        while !arriving.advance(self.records.as_deref_mut(), u32::MAX)? {
+        loop {
             let (received, _) = ready!(match &mut task {
                 Some(task) => self.socket.poll_read(task, arriving.unfilled()),
                 None => self.socket.try_read(arriving.unfilled()),
             })?;
             arriving.add(received)?;
+            if arriving.advance(self.records.as_deref_mut(), u32::MAX)? {
+                return Poll::Ready(Ok(()));
+            }
         }
-        let whole = so_far.take().expect("it was inserted above");
-        Poll::Ready(Ok(whole.into_frame(self.is_encrypted())?))
+    }
+
+    /// Sends a frame with a body of at most [`TCP_AT_ONCE_BYTES_MAX`], if that needs no wait.
+    /// Returns the buffer that it has used, for the answer.
+    #[inline]
+    pub(super) fn send_at_once<'p>(
+        &mut self,
+        header: FrameHeader,
+        body: impl Iterator<Item = &'p [u8]>,
+    ) -> Option<Buffer> {
+        let mut buffer = self.buffers.take();
+        let bytes = buffer.bytes_mut();
+        let mut end = IN_PLACE_BODY_AT;
+        body.for_each(|part| {
+            for piece in part.chunks(TCP_COPY_BYTES_MAX) {
+                bytes[end..end + piece.len()].copy_from_slice(piece);
+                end += piece.len();
+            }
+        });
+        let sealed = self.seal_in_place(header, bytes).ok()?;
+        (self.socket.send_some(sealed).ok()? == sealed.len()).then_some(buffer)
     }
 }
 
@@ -279,4 +303,5 @@ impl Parts<'_> {
     }
 }
 
+const _: () = assert!(TCP_AT_ONCE_BYTES_MAX + CONTENT_BYTES_MAX <= LOCAL_BUFFER_BYTES_MIN);
 const _: () = assert!(TCP_RECORDS_PER_SEND * RECORD_BYTES_MAX <= LOCAL_BUFFER_BYTES_MIN);

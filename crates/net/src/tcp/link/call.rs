@@ -3,6 +3,8 @@
 //! that neither a deadline nor a cancel costs a handshake.
 
 use std::future::poll_fn;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
@@ -10,18 +12,19 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::FutureExt;
 use mneme_host::clock;
-use mneme_proto::frame::FrameKind;
+use mneme_proto::frame::{FrameHeader, FrameKind};
+use mneme_proto::wire4;
 use tokio::time::{timeout, timeout_at};
 
 use super::{Open, TcpConnection, TcpLink};
 use crate::busy::BusyPoll;
 use crate::error::NetError;
 use crate::frames::request_parts;
-use crate::limits::{TCP_DIRECT_CALLS_WATCHED, TCP_DRAIN_SILENCE};
-use crate::link::Answer;
+use crate::limits::{TCP_AT_ONCE_BYTES_MAX, TCP_DIRECT_CALLS_WATCHED, TCP_DRAIN_SILENCE};
+use crate::link::{Answer, check_request};
 use crate::tcp::arriving::Arriving;
-use crate::tcp::socket::readable;
 use crate::tcp::stream::Fault;
+use crate::tcp::wait::readable;
 
 const LATE: NetError = NetError::Deadline {
     waiting_for: "the answer",
@@ -32,9 +35,15 @@ const LATE: NetError = NetError::Deadline {
 pub struct SentCall {
     /// `None` once the call has ended.
     owed: Option<OwedAnswer>,
-    is_readable: bool,
-    /// The outcome, if a wait has read it already.
-    answer: Option<Result<Answer, NetError>>,
+}
+
+/// An answer in the buffer into which it was read.
+#[derive(Debug)]
+pub struct BufferedAnswer {
+    header: FrameHeader,
+    /// The expected kind, or `Refused`.
+    pub kind: FrameKind,
+    whole: Arriving,
 }
 
 /// A connection that owes an answer. Dropping it closes the connection.
@@ -93,7 +102,7 @@ impl TcpConnection {
     /// [`NetError::Closed`] if this connection broke; [`NetError::Frame`] for a malformed or
     /// damaged answer. A refusal is not an error but an answer of kind `Refused`.
     pub async fn call(
-        mut self,
+        self,
         kind: FrameKind,
         request: u64,
         body: Vec<Bytes>,
@@ -105,10 +114,9 @@ impl TcpConnection {
             Err(refusal) => return Ok(Answer::refused(request, &refusal)),
         };
         let parts = request_parts(wire.version, kind, request, body, Some(deadline))?;
-        self.open().direct_calls = 0;
         let exchange = async {
             let mut sent = self.send(request, &parts).await?;
-            poll_fn(|task| sent.poll(Some(task))).await
+            poll_fn(|task| sent.poll_answer(Some(task))).await
         };
         timeout_at(deadline.into(), exchange)
             .await
@@ -118,48 +126,70 @@ impl TcpConnection {
     /// Sends a small request without blocking or using a runtime. Returns `None` if the send would
     /// block or fails; use [`TcpConnection::call`] to get the error.
     #[must_use]
-    pub fn send_now(self, kind: FrameKind, request: u64, body: Vec<Bytes>) -> Option<SentCall> {
-        self.send_direct(kind, request, body, None)
-    }
-
-    /// Like [`TcpConnection::send_now`], and tells the node the caller's deadline.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn send_direct(
-        mut self,
-        kind: FrameKind,
-        request: u64,
-        body: Vec<Bytes>,
-        deadline: Option<Instant>,
-    ) -> Option<SentCall> {
+    pub fn send_now(mut self, kind: FrameKind, request: u64, body: Vec<Bytes>) -> Option<SentCall> {
         let wire = self.link.0.quic.wire();
         let body = wire.request(kind, body).ok()?;
-        let parts = request_parts(wire.version, kind, request, body, deadline).ok()?;
-        let open = self.open();
-        if open.direct_calls < TCP_DIRECT_CALLS_WATCHED {
-            open.direct_calls += 1;
-        } else {
-            open.stream.socket.unwatch();
-        }
+        let parts = request_parts(wire.version, kind, request, body, None).ok()?;
+        self.open().count_direct_call();
         self.send(request, &parts).now_or_never()?.ok()
+    }
+
+    /// Like [`TcpConnection::send_now`] for a pull, a push or a batch, without an allocation. It
+    /// tells the node how much time is `left`. A node of an older wire gets no frame in this way.
+    #[doc(hidden)]
+    #[must_use]
+    #[inline]
+    pub fn send_rows<'p>(
+        mut self,
+        (kind, request): (FrameKind, u64),
+        body: impl Iterator<Item = &'p [u8]> + Clone,
+        left: Duration,
+    ) -> Option<SentCall> {
+        let version = self.link.0.quic.version();
+        let bytes: usize = body.clone().map(<[u8]>::len).sum();
+        if version <= wire4::VERSION || bytes > TCP_AT_ONCE_BYTES_MAX {
+            return None;
+        }
+        let mut header = FrameHeader::new(kind, request, bytes as u32);
+        header.version = version.into();
+        if kind != FrameKind::Push {
+            header.set_time_left(left);
+        }
+        let open = self.open();
+        open.count_direct_call();
+        open.is_in_call = true;
+        let buffer = open.stream.send_at_once(header, body)?;
+        Some(self.owing(request, Some(Arriving::new(buffer))))
+    }
+
+    /// A second descriptor of the socket. A thread can wait on it while another sends the request.
+    #[doc(hidden)]
+    pub fn second_socket(&mut self) -> Option<Arc<OwnedFd>> {
+        let Open { second, stream, .. } = self.open();
+        if second.is_none() {
+            *second = Some(stream.socket.fd().ok()?.try_clone_to_owned().ok()?.into());
+        }
+        second.clone()
     }
 
     async fn send(mut self, request: u64, parts: &[Bytes]) -> Result<SentCall, NetError> {
         self.open().is_in_call = true;
         let sent = self.open().stream.send(parts).await;
         sent.map_err(|fault| self.error(fault))?;
+        Ok(self.owing(request, None))
+    }
+
+    #[inline]
+    const fn owing(self, request: u64, so_far: Option<Arriving>) -> SentCall {
         let owed = Some(OwedAnswer {
             connection: self,
             request,
-            so_far: None,
+            so_far,
         });
-        Ok(SentCall {
-            owed,
-            is_readable: false,
-            answer: None,
-        })
+        SentCall { owed }
     }
 
+    #[inline]
     fn open(&mut self) -> &mut Open {
         self.open.as_mut().expect("it is there until the drop")
     }
@@ -172,37 +202,81 @@ impl TcpConnection {
     }
 }
 
+impl Open {
+    #[inline]
+    fn count_direct_call(&mut self) {
+        if self.direct_calls < TCP_DIRECT_CALLS_WATCHED {
+            self.direct_calls += 1;
+        } else {
+            self.stream.socket.unwatch();
+        }
+    }
+}
+
+impl BufferedAnswer {
+    /// The answer's body.
+    #[must_use]
+    #[inline]
+    pub fn body(&self) -> &[u8] {
+        self.whole.body()
+    }
+}
+
+impl From<BufferedAnswer> for Answer {
+    fn from(answer: BufferedAnswer) -> Self {
+        Self {
+            header: answer.header,
+            kind: answer.kind,
+            body: answer.whole.into_body().into(),
+        }
+    }
+}
+
 impl OwedAnswer {
     /// Reads on. Once the answer has passed its checks, the connection can be used again.
-    fn poll(&mut self, task: Option<&mut Context<'_>>) -> Poll<Result<Answer, NetError>> {
+    fn poll(
+        &mut self,
+        task: Option<&mut Context<'_>>,
+        now: Instant,
+    ) -> Poll<Result<BufferedAnswer, NetError>> {
         let connection = &mut self.connection;
-        let received = ready!(
-            connection
-                .open()
-                .stream
-                .poll_receive(&mut self.so_far, task)
-        );
-        let (header, kind, body) = received.map_err(|fault| connection.error(fault))?;
-        let body = body.into();
+        let open = connection.open();
+        if task.is_some() {
+            open.direct_calls = 0;
+        }
+        let is_encrypted = open.stream.is_encrypted();
+        let received = ready!(open.stream.poll_receive(&mut self.so_far, task));
+        received.map_err(|fault| connection.error(fault))?;
+        let whole = self.so_far.take().expect("it has been received");
+        let (header, kind) = whole.check(is_encrypted).map_err(|bad| bad.error)?;
+        check_request(&header, self.request)?;
         let link = &connection.link.0;
-        let answer = Answer { header, kind, body }.checked(self.request, link.quic.wire())?;
         link.suspected_until_ns.store(0, Ordering::Relaxed);
-        connection.open().used = clock::now();
+        connection.open().used = now;
         connection.open().is_in_call = false;
-        Poll::Ready(Ok(answer))
+        Poll::Ready(Ok(BufferedAnswer {
+            header,
+            kind,
+            whole,
+        }))
     }
 
     /// Reads and discards the answer, for as long as its bytes keep coming.
     async fn drain(mut self) {
         let mut received = 0;
-        while timeout(TCP_DRAIN_SILENCE, poll_fn(|task| self.poll(Some(task))))
-            .await
-            .is_err()
-        {
+        let answer = loop {
+            let read = poll_fn(|task| self.poll(Some(task), clock::now()));
+            if let Ok(answer) = timeout(TCP_DRAIN_SILENCE, read).await {
+                break answer;
+            }
             let now = self.so_far.as_ref().map_or(0, Arriving::received);
             if std::mem::replace(&mut received, now) == now {
                 return;
             }
+        };
+        if answer.is_ok() {
+            let drained_ns = &self.connection.link.0.drained_ns;
+            drained_ns.store(clock::boot_ns(), Ordering::Relaxed);
         }
         mneme_host::reached("an abandoned answer that was drained");
     }
@@ -215,62 +289,60 @@ impl SentCall {
     /// # Errors
     /// [`NetError::Closed`] if the connection broke or the answer is late; [`NetError::Frame`].
     pub fn answer(mut self, busy: &BusyPoll, until: Instant) -> Result<Answer, NetError> {
-        loop {
-            Self::wait_for_any(&mut [&mut self], || busy.poll_again(|| 0), until);
-            match self.try_answer() {
-                Poll::Ready(answer) => return answer,
-                Poll::Pending if clock::now() < until => {}
-                Poll::Pending => return Err(self.owed().connection.link.closed(LATE.to_string())),
-            }
+        match self.wait(busy, until) {
+            Poll::Ready(answer) => answer,
+            Poll::Pending => Err(self.owed().connection.link.closed(LATE.to_string())),
         }
     }
 
-    /// Blocks the thread until one of the calls has bytes to read, or `until` passes. It does not
-    /// sleep while `polls` returns true.
+    /// Like [`SentCall::answer`], but a late call can go on.
     #[doc(hidden)]
-    pub fn wait_for_any(calls: &mut [&mut Self], polls: impl Fn() -> bool, until: Instant) {
+    pub fn wait(&mut self, busy: &BusyPoll, until: Instant) -> Poll<Result<Answer, NetError>> {
         loop {
             let left = until.saturating_duration_since(clock::now());
-            let sleep = if polls() { Duration::ZERO } else { left };
-            // Polling one socket by reading it saves a system call.
-            if let ([only], true) = (&mut *calls, sleep.is_zero()) {
-                if let Poll::Ready(answer) = only.poll(None) {
-                    only.answer = Some(answer);
-                }
-                if only.answer.is_some() || left.is_zero() {
-                    return;
-                } else {
-                    continue;
+            // Polling the socket by reading it saves a system call.
+            if busy.poll_again(|| 0) || readable(self.socket().into_iter(), left) != 0 {
+                let answer = self.poll_answer(None);
+                if answer.is_ready() {
+                    return answer;
                 }
             }
-            let sockets = calls
-                .iter_mut()
-                .map(|call| &call.owed().connection.open().stream.socket);
-            let found = readable(sockets, sleep);
-            if left.is_zero() || found.contains(&true) {
-                return calls
-                    .iter_mut()
-                    .zip(found)
-                    .for_each(|(call, is)| call.is_readable = is);
+            if left.is_zero() {
+                return Poll::Pending;
             }
         }
     }
 
-    /// Reads what [`SentCall::wait_for_any`] has found, and returns the answer if it is complete.
+    /// The socket on which the answer will come.
     #[doc(hidden)]
-    pub fn try_answer(&mut self) -> Poll<Result<Answer, NetError>> {
-        if std::mem::take(&mut self.is_readable) {
-            self.poll(None)
-        } else {
-            self.answer.take().map_or(Poll::Pending, Poll::Ready)
+    #[must_use]
+    #[inline]
+    pub fn socket(&self) -> Option<BorrowedFd<'_>> {
+        let open = self.owed.as_ref()?.connection.open.as_ref()?;
+        open.stream.socket.fd().ok()
+    }
+
+    /// Reads on in the answer to [`TcpConnection::send_rows`]. Without a `task` to wake, it does
+    /// not use the runtime.
+    #[doc(hidden)]
+    #[inline]
+    pub fn poll(
+        &mut self,
+        task: Option<&mut Context<'_>>,
+        now: Instant,
+    ) -> Poll<Result<BufferedAnswer, NetError>> {
+        let answer = self.owed().poll(task, now);
+        if answer.is_ready() {
+            self.owed = None;
         }
+        answer
     }
 
     /// Waits for the answer on the runtime, as [`TcpConnection::call_while_linked`] does.
     #[doc(hidden)]
     pub async fn answer_by(mut self, deadline: Instant) -> Result<Answer, NetError> {
         let link = self.owed().connection.link.clone();
-        let answer = link.while_linked(poll_fn(|task| self.poll(Some(task))));
+        let answer = link.while_linked(poll_fn(|task| self.poll_answer(Some(task))));
         timeout_at(deadline.into(), answer)
             .await
             .unwrap_or(Err(LATE))
@@ -280,16 +352,18 @@ impl SentCall {
         self.owed.as_mut().expect("the call has not ended")
     }
 
-    fn poll(&mut self, task: Option<&mut Context<'_>>) -> Poll<Result<Answer, NetError>> {
-        let answer = ready!(self.owed().poll(task));
-        self.owed = None;
-        Poll::Ready(answer)
+    fn poll_answer(&mut self, task: Option<&mut Context<'_>>) -> Poll<Result<Answer, NetError>> {
+        let request = self.owed().request;
+        let wire = self.owed().connection.link.0.quic.wire();
+        let answer = Answer::from(ready!(self.poll(task, clock::now()))?);
+        Poll::Ready(Ok(answer.checked(request, wire)?))
     }
 }
 
 impl Drop for SentCall {
     fn drop(&mut self) {
-        if let Some(owed) = self.owed.take() {
+        if let Some(mut owed) = self.owed.take() {
+            owed.so_far.take_if(|so_far| so_far.received() == 0);
             let link = owed.connection.link.clone();
             link.0.endpoint.background().spawn(owed.drain());
         }

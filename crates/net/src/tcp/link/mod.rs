@@ -2,6 +2,7 @@
 
 mod call;
 
+use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -30,7 +31,7 @@ use crate::limits::{
 };
 use crate::link::{Answer, Link};
 
-pub use call::SentCall;
+pub use call::{BufferedAnswer, SentCall};
 
 /// TCP connections to the node at the other end of a QUIC link. Clones share them.
 ///
@@ -58,6 +59,8 @@ struct Inner {
     suspected_until_ns: AtomicU64,
     /// Whether that connection has ended without an answer, so that the path is at fault.
     has_failed: AtomicBool,
+    /// When the answer to an abandoned call last came, by `clock::boot_ns`.
+    drained_ns: AtomicU64,
     /// One permit for each connection: idle, in use or being opened.
     permits: Arc<Semaphore>,
     /// Each open connection holds a clone, so the reference count tells whether there are any.
@@ -78,6 +81,8 @@ struct Open {
     checked: Option<u64>,
     /// The latest calls in a row that were read without the runtime.
     direct_calls: u8,
+    /// See [`TcpConnection::second_socket`].
+    second: Option<Arc<OwnedFd>>,
     used: Instant,
     is_in_call: bool,
     _permit: OwnedSemaphorePermit,
@@ -129,6 +134,7 @@ impl TcpLink {
             releases: AtomicU64::new(0),
             suspected_until_ns: AtomicU64::new(0),
             has_failed: AtomicBool::new(false),
+            drained_ns: AtomicU64::new(0),
             permits: Arc::new(Semaphore::new(TCP_CONNECTIONS_PER_LINK)),
             opened: Arc::default(),
             limited: Mutex::default(),
@@ -228,6 +234,10 @@ impl TcpLink {
         until_ns != 0 && clock::boot_ns() < until_ns
     }
 
+    pub(crate) fn drained_ns(&self) -> u64 {
+        self.0.drained_ns.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn has_failed(&self) -> bool {
         self.0.has_failed.load(Ordering::Relaxed)
     }
@@ -269,6 +279,7 @@ impl TcpLink {
             shown,
             checked: None,
             direct_calls: 0,
+            second: None,
             used: clock::now(),
             is_in_call: false,
             _permit: permit,
@@ -292,7 +303,10 @@ impl TcpLink {
     }
 
     fn reserved(&self, mut open: Box<Open>) -> TcpConnection {
-        open.stream.buffers = Arc::clone(self.0.endpoint.buffers());
+        let buffers = self.0.endpoint.buffers();
+        if !Arc::ptr_eq(&open.stream.buffers, buffers) {
+            open.stream.buffers = Arc::clone(buffers);
+        }
         TcpConnection {
             link: self.clone(),
             open: Some(open),
