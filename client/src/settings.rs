@@ -21,7 +21,7 @@ use crate::options::PushOptions;
 /// cache_bytes = 0                  # memory for hot rows of sealed tables, such as "1GiB"
 /// max_staleness = "0s"             # or 1s to 30s: any copy may answer for mutable rows
 /// slow_after = "100ms"             # a pull or push that takes longer is logged
-/// shed_load = true                 # pulls that overloaded nodes would answer too late fail at once
+/// shed_load = true                 # in an overload, pulls that would be late fail at once
 /// ```
 #[derive(Debug, Clone)]
 #[non_exhaustive]

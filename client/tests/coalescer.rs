@@ -106,7 +106,7 @@ impl Caller {
         }
     }
 
-    fn sleep(&self) {
+    fn park(&self) {
         let mut is_woken = sync::lock(&self.thread.is_woken);
         while !std::mem::take(&mut *is_woken) {
             is_woken = self
@@ -129,7 +129,7 @@ impl Caller {
                 assert!(frame.sends <= 1);
                 return owner.deliver(Some(frame.requests.clone()), *NOW, &mut frame);
             }
-            self.sleep();
+            self.park();
         }
     }
 
@@ -142,7 +142,7 @@ impl Caller {
         owner.into_iter().for_each(|owner| self.own(owner));
         let Some(mut share) = share else { return };
         while self.answer(&mut share).is_pending() {
-            self.sleep();
+            self.park();
         }
         assert_eq!(self.answer(&mut share), Poll::Ready(Some(number)));
     }
@@ -216,7 +216,7 @@ fn a_call_at_two_nodes_gets_both_answers() {
             let before = shares.len();
             shares.retain_mut(|share| caller.answer(share).is_pending());
             if shares.len() == before {
-                caller.sleep();
+                caller.park();
             }
         }
         for thread in threads {
