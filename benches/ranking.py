@@ -38,11 +38,14 @@ class Systems:
         self.options, self.stack, self.nodes = options, stack, nodes
         self.clusters: dict[str, Cluster] = {}
         self.ports: dict[str, list[int]] = {}
-        self.program = Path(stack.enter_context(tempfile.TemporaryDirectory())) / "ranking"
-        prefix = options.prefix.resolve()
+        self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        self.programs = {"mneme": self._compile(options.prefix.resolve(), "ranking")}
+
+    def _compile(self, prefix: Path, name: str) -> Path:
         flags = [f"-I{prefix}/include", f"-L{prefix}/lib", f"-Wl,-rpath,{prefix}/lib", "-lmneme"]
         source = Path(__file__).with_suffix(".c")
-        subprocess.check_call(["cc", "-O2", "-pthread", source, "-o", self.program, *flags])
+        subprocess.check_call(["cc", "-O2", "-pthread", source, "-o", self.folder / name, *flags])
+        return self.folder / name
 
     def add_peer(self, peer: str) -> None:
         self.ports[peer] = [self._start_peer(peer) for _ in range(self.nodes)]
@@ -68,12 +71,23 @@ class Systems:
     def add_cluster(self, name: str, polls: bool) -> Cluster:
         flags = f"--no-local --nodes {self.nodes} --memory dram:2GiB"
         flags += "" if polls else " --busy-poll-us 0"
-        self.clusters[name] = Cluster(self.stack, self.options.mneme, flags)
+        binary = self.options.before if name == "before" else self.options.mneme
+        self.clusters[name] = Cluster(self.stack, binary, flags)
         return self.clusters[name]
 
-    def add_mneme(self) -> None:
+    def add_before(self) -> list[str]:
+        """Adds the other build if there is one, and returns its name."""
+        if not self.options.before:
+            return []
+        archive, prefix = self.options.before.with_name("libmneme_c.a"), self.folder / "prefix"
+        subprocess.check_call([harness.ROOT / "scripts/install_c", archive, prefix])
+        self.programs["before"] = self._compile(prefix, "before")
+        self.add_mneme("before")
+        return ["before"]
+
+    def add_mneme(self, system: str = "mneme") -> None:
         # Nodes that share a core would take it from each other by polling.
-        cluster = self.add_cluster("mneme", polls=self.nodes <= len(harness.SERVER_CORES))
+        cluster = self.add_cluster(system, polls=self.nodes <= len(harness.SERVER_CORES))
         for name, rows in [("all", KEYS), *((f"t{n}", KEYS // TABLES) for n in range(TABLES))]:
             cluster.create(name, rows, ROW_BYTES // 4, "--shards 16")
             cluster.run(f"table seal {name}")
@@ -85,7 +99,8 @@ class Systems:
         length_ms = self.options.ms * (OFFERED_ROUND_FACTOR if rate else 1)
         numbers = (threads, *shape, length_ms, deadline_us, rate, *self.ports.get(system, ()))
         cluster = self.clusters.get(system)
-        command = [self.program, system, *(str(int(number)) for number in numbers)]
+        program = self.programs.get(system, self.programs["mneme"])
+        command = [program, system, *(str(int(number)) for number in numbers)]
         environment = {"MNEME_CONFIG": str(cluster.config)} if cluster else {}
         return Figures(*map(float, subprocess.check_output(command, env=environment).split()))
 
@@ -97,18 +112,21 @@ def throughput(options: Options, _: ExitStack) -> None:
         return systems.call(name, shape, options.threads, deadline_us).per_s / 1000
 
     names = ["valkey", "memcached", "mneme"]
-    table("thousand calls/s", "nodes", *names, "mneme / better peer")
+    ratios = ["mneme / better peer", *["mneme / before"] * bool(options.before)]
+    table("thousand calls/s", "nodes", *names, *ratios)
     for nodes in 1, 4, 8:
         with ExitStack() as stack:
             systems = Systems(options, stack, nodes)
             systems.add_mneme()
             systems.add_peer("valkey")
             systems.add_peer("memcached")
+            before = systems.add_before()
             for shape in (1, 1), (1, 48), (TABLES, 1), (TABLES, 40):
-                found = alternate(options.rounds, names, per_s, systems, shape)
-                better = map(max, found["valkey"], found["memcached"])
-                cells = (spread(found[name], 1) for name in names)
-                row("{} x {}".format(*shape), nodes, *cells, ratio(found["mneme"], better))
+                found = alternate(options.rounds, names + before, per_s, systems, shape)
+                better = list(map(max, found["valkey"], found["memcached"]))
+                cells = [spread(found[name], 1) for name in names]
+                cells += [ratio(found["mneme"], own) for own in (better, *map(found.get, before))]
+                row("{} x {}".format(*shape), nodes, *cells)
 
 
 def kinds(options: Options, stack: ExitStack) -> None:
@@ -175,7 +193,29 @@ def offered_load(options: Options, stack: ExitStack) -> None:
         row(f"{rate:,}", *cells)
 
 
+def overload(options: Options, stack: ExitStack) -> None:
+    """Loads that are relative to each system's capacity, which is measured in each round."""
+    systems = Systems(options, stack)
+    systems.add_mneme()
+    systems.add_peer("valkey")
+    names = ["valkey", "mneme", *systems.add_before()]
+
+    def offer(name: str, share: float, of: str) -> tuple[float, Figures]:
+        capacity = systems.call(of or name, (TABLES, 1), options.threads, LONG_US).per_s
+        rate = int(share * capacity)
+        return capacity, systems.call(name, (TABLES, 1), 2 * options.threads, 20_000, rate)
+
+    table(f"{TABLES} x 1", *names)
+    found = alternate(options.rounds, names, offer, 0.5, "valkey").values()
+    cells = (spread(own.p99_us / 1000 for _, own in rounds) for rounds in found)
+    row("p99 ms at half of Valkey's capacity", *cells)
+    found = alternate(options.rounds, names, offer, 1.5, "").values()
+    cells = (spread(own.per_s / capacity for capacity, own in rounds) for rounds in found)
+    row("goodput / capacity, at 1.5 times its capacity", *cells)
+
+
 if __name__ == "__main__":
     parser = harness.parser(__doc__, threads=32, rounds=3, ms=1000)
     parser.add_argument("--prefix", type=Path, default=harness.TARGET / "c", help="of `make c`")
-    harness.main(parser, throughput, kinds, deadlines_and_tables, offered_load)
+    parser.add_argument("--before", type=Path, help="another binary, beside its libmneme_c.a")
+    harness.main(parser, throughput, kinds, deadlines_and_tables, offered_load, overload)
