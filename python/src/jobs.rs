@@ -20,6 +20,7 @@ use crate::fork::ProcessLocal;
 use crate::keys::Keys;
 use crate::limits::SIGNALS_EVERY;
 use crate::link::Live;
+use crate::loop_pulls::{LoopPull, LoopPulls};
 use crate::notifier::{Notifier, NotifySender};
 use crate::pulling::Pulls;
 use crate::pulls::Delivery;
@@ -138,7 +139,11 @@ pub fn begin_pushes(py: Python<'_>, pushes: Vec<(Arc<Opened>, Push)>) -> PyResul
         let state = Arc::<State>::default();
         guards.push(EndGuard(Arc::clone(&state)));
         jobs.push(Job {
-            own: ProcessLocal::new((state, abort.clone())),
+            own: ProcessLocal::new(Running {
+                state,
+                abort: abort.clone(),
+                on_loop: None,
+            }),
             kind: Kind::Push(opened.origin()),
             bytes: push.bytes(),
         });
@@ -206,11 +211,18 @@ impl Drop for EndGuard {
 #[pyclass(frozen, module = "mneme._mneme")]
 #[derive(Debug)]
 pub struct Job {
-    own: ProcessLocal<(Arc<State>, AbortHandle)>,
+    own: ProcessLocal<Running>,
     kind: Kind,
     /// The memory that a push's copies of its arrays take.
     #[pyo3(get)]
     bytes: usize,
+}
+
+#[derive(Debug)]
+struct Running {
+    state: Arc<State>,
+    abort: AbortHandle,
+    on_loop: Option<LoopPull>,
 }
 
 #[derive(Debug)]
@@ -220,11 +232,12 @@ enum Kind {
 }
 
 impl Job {
-    /// Begins a pull of so many `keys`.
+    /// Begins a pull of so many `keys`, on an event loop if one is given.
     pub fn pull(
         py: Python<'_>,
-        live: &Live,
+        live: &Arc<Live>,
         keys: usize,
+        event_loop: Option<Arc<LoopPulls>>,
         pull: impl Future<Output = Pulls> + Send + 'static,
         delivery: Delivery,
     ) -> PyResult<Self> {
@@ -232,17 +245,30 @@ impl Job {
         let state = Arc::<State>::default();
         let guard = EndGuard(Arc::clone(&state));
         let pull = pull.map(move |pulls| guard.0.end(Some(Outcome::Pulled(pulls))));
-        spawner(py, live, Some(keys))?(Abortable::new(pull, aborted).map(drop).boxed());
+        let spawn = spawner(py, live, Some(keys))?;
+        let pull = Abortable::new(pull, aborted).map(drop).boxed();
+        let mut on_loop = None;
+        match event_loop {
+            Some(event_loop) => on_loop = Some(event_loop.begin(live, pull)),
+            None => spawn(pull),
+        }
         Ok(Self {
-            own: ProcessLocal::new((state, abort)),
+            own: ProcessLocal::new(Running {
+                state,
+                abort,
+                on_loop,
+            }),
             kind: Kind::Pull(delivery),
             bytes: 0,
         })
     }
 
     fn state(&self, py: Python<'_>) -> PyResult<&Arc<State>> {
-        let own = self.own.get().map(|(state, _)| state);
-        own.ok_or_else(|| {
+        Ok(&self.running(py)?.state)
+    }
+
+    fn running(&self, py: Python<'_>) -> PyResult<&Running> {
+        self.own.get().ok_or_else(|| {
             let line = "the call was begun by the process that this one was forked from";
             errors::plain(py, "MnemeError", line)
         })
@@ -273,7 +299,9 @@ impl Job {
     /// handlers run meanwhile.
     #[pyo3(signature = (timeout=None))]
     pub fn wait(&self, py: Python<'_>, timeout: Option<f64>) -> PyResult<bool> {
-        let state = self.state(py)?;
+        let Running { state, on_loop, .. } = self.running(py)?;
+        // This may be the loop's own thread.
+        on_loop.iter().for_each(LoopPull::hand_over_with_others);
         let within = timeout.map(|s| Duration::try_from_secs_f64(s).unwrap_or_default());
         let until = within.and_then(|within| Instant::now().checked_add(within));
         loop {
@@ -294,21 +322,29 @@ impl Job {
         }
     }
 
-    /// Sends `token` to the event loop when the call ends, or at once if it has ended.
-    fn notify(&self, py: Python<'_>, notifier: &Notifier, token: u64) -> PyResult<()> {
+    /// Sends `token` to the event loop when the call ends. Returns `false` if it has ended already.
+    fn notify(&self, py: Python<'_>, notifier: &Notifier, token: u64) -> PyResult<bool> {
+        let sender = notifier.for_task(py)?;
         let mut progress = lock(&self.state(py)?.progress);
-        if progress.ended {
-            notifier.sender().notify(token);
-        } else {
-            progress.waiters.push((notifier.sender(), token));
+        if !progress.ended {
+            progress.waiters.push((sender, token));
         }
-        Ok(())
+        Ok(!progress.ended)
     }
 
-    /// Cancels the call. A pull returns no rows. Each part of a push is applied once or not at all.
+    /// Cancels the call. A pull returns no rows, even if they have arrived. Each part of a push is
+    /// applied once or not at all.
     pub fn cancel(&self) {
-        if let Some((_, abort)) = self.own.get() {
-            abort.abort();
+        let Some(own) = self.own.get() else {
+            return;
+        };
+        own.abort.abort();
+        // A pull must be dropped within the runtime: it may leave a shared frame to a task.
+        own.on_loop.iter().for_each(LoopPull::hand_over);
+        if matches!(self.kind, Kind::Pull(_)) {
+            own.state.end(None);
+            let arrived = lock(&own.state.progress).outcome.take();
+            drop(arrived);
         }
     }
 

@@ -5,6 +5,7 @@
 //!   take. `arrays`, `dlpack`: the memory of arrays and of tensors, the only unsafe code.
 //! * `batch`: the forward and backward passes of `mneme.torch`. `bags`: their arithmetic.
 //! * `jobs`, `notifier`: background calls, and notifying an event loop of their end.
+//!   `loop_pulls`: small pulls that an event loop polls itself.
 //! * `engram`: row lookup by tokens. `files`: import and export. `snapshots`: also repositories.
 //! * `log`: the client's log.
 //! * `errors`: the client's errors as the package's exceptions. `resume`: failed pushes.
@@ -37,6 +38,7 @@ mod keys;
 mod limits;
 mod link;
 mod log;
+mod loop_pulls;
 mod many;
 mod names;
 mod normalize;

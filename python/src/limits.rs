@@ -34,3 +34,17 @@ pub const RECHECK_WITHIN: Duration = Duration::from_secs(1);
 /// Rows of a background pull up to this size are copied into a new array. That is cheaper than the
 /// three arrays that it takes to hand their buffer to numpy.
 pub const COPIED_BYTES_MAX: usize = 32 << 10;
+
+/// An event loop polls a pull itself if its rows take at most this. Decrypting and copying them
+/// holds the loop up for some tens of microseconds.
+pub const LOOP_PULL_BYTES_MAX: usize = 64 << 10;
+
+/// An event loop has at least this long to poll a pull again before a job takes it over. The
+/// timers of a job are no finer.
+pub const LOOP_WAIT_MIN: Duration = Duration::from_millis(1);
+
+/// A job takes a pull over that its event loop has not polled for this long. The loop may have
+/// stalled, and an unread answer occupies a connection.
+pub const LOOP_WAIT_MAX: Duration = Duration::from_millis(10);
+
+const _: () = assert!(LOOP_WAIT_MIN.as_nanos() <= LOOP_WAIT_MAX.as_nanos());

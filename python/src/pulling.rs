@@ -9,6 +9,7 @@ use futures::FutureExt;
 use futures::future::{join, join_all};
 use mneme_client::{
     ClientError, PullOptions, Refusal, Status, TableId, TablePull, blocking, pull_many,
+    pull_many_into,
 };
 use tokio::time::timeout_at;
 
@@ -97,6 +98,14 @@ pub const fn is_gone(error: &ClientError) -> bool {
 }
 
 impl Pulls {
+    /// Whether all tables are open, have few rows, and need no push.
+    pub fn is_plain(&self) -> bool {
+        let is_plain = |part: &Part| {
+            matches!(part.rows, Rows::Shared(_)) && !part.keys.may_push(&part.options)
+        };
+        self.parts.iter().all(is_plain)
+    }
+
     /// Gives each part its outcome. Open tables share frames, and do not wait for the others.
     pub async fn run(&mut self, client: &blocking::Client, until: Instant) {
         let call = Context {
@@ -118,6 +127,8 @@ impl Pulls {
             pull(&mut open, call, &mut self.rows).await;
             open.retain(|part| part.is_suspect());
             if !open.is_empty() {
+                // An event loop hands the pull to a job here: opening a table needs the runtime.
+                tokio::task::yield_now().await;
                 let failed = open.into_iter();
                 join_all(failed.map(|part| part.recheck(call).boxed())).await;
             }
@@ -135,7 +146,10 @@ async fn pull(parts: &mut [&mut Part], call: Context<'_>, mut shared_rows: &mut 
     let mut tables = Vec::with_capacity(parts.len());
     let open = parts.iter().filter_map(|part| part.table.as_deref());
     tables.extend(open.map(blocking::Table::to_async));
-    let pulls = parts.iter_mut().zip(&tables).map(|(part, table)| {
+    let mut pulls = Vec::with_capacity(parts.len());
+    let mut outcomes = Vec::with_capacity(parts.len());
+    let mut pushes = false;
+    for (part, table) in parts.iter_mut().zip(&tables) {
         let rows = match &mut part.rows {
             Rows::Shared(range) => shared_rows.split_off_mut(..range.len()).unwrap_or_default(),
             Rows::Own(rows) => {
@@ -143,12 +157,24 @@ async fn pull(parts: &mut [&mut Part], call: Context<'_>, mut shared_rows: &mut 
                 rows
             }
         };
-        TablePull::new(table, call.keys.lend(&part.keys), rows).options(part.options)
-    });
-    let outcomes = pull_many(pulls.collect()).await;
-    for (part, outcome) in parts.iter_mut().zip(outcomes) {
-        let outcome = outcome.map(|all| if call.with_status { all } else { Vec::new() });
-        part.outcome = Some(outcome.map_err(Arc::new));
+        pulls.push(TablePull::new(table, call.keys.lend(&part.keys), rows).options(part.options));
+        outcomes.push(&mut part.outcome);
+        pushes |= part.keys.may_push(&part.options);
+    }
+    if pushes {
+        for (outcome, pulled) in outcomes.into_iter().zip(pull_many(pulls).boxed().await) {
+            *outcome = Some(pulled.map_err(Arc::new));
+        }
+        return;
+    }
+    let mut statuses = Vec::new();
+    let all = pull_many_into(pulls, &mut statuses).await;
+    for (outcome, pulled) in outcomes.into_iter().zip(all) {
+        *outcome = Some(match pulled {
+            Ok(statuses) if call.with_status => Ok(statuses.to_vec()),
+            Ok(_) => Ok(Vec::new()),
+            Err(failure) => Err(Arc::new(failure.into())),
+        });
     }
 }
 

@@ -17,9 +17,10 @@ use crate::arrays::{Plain, Shape, check_disjoint, status_array};
 use crate::errors;
 use crate::jobs::Job;
 use crate::keys::{KeyRange, Keys, ManyKeys};
-use crate::limits::COPIED_BYTES_MAX;
+use crate::limits::{COPIED_BYTES_MAX, LOOP_PULL_BYTES_MAX};
 use crate::link::{Link, Live};
 use crate::log::detached;
+use crate::loop_pulls::LoopPulls;
 use crate::names::Named;
 use crate::pulling::{Lookup, Part, Pulls, Rows, is_gone, may_be_outdated};
 use crate::table::{Opened, Table, deadline_of, pull_options};
@@ -358,6 +359,11 @@ pub fn begin<'a, 'py: 'a>(
     }
     let key_count = pulls.keys.len();
     pulls.rows.resize(shared_bytes, 0);
+    let event_loop = if shared_bytes <= LOOP_PULL_BYTES_MAX && pulls.is_plain() {
+        LoopPulls::of_running_loop(py)?
+    } else {
+        None
+    };
     let pull = async move {
         pulls.run(&client, until).await;
         pulls
@@ -369,7 +375,7 @@ pub fn begin<'a, 'py: 'a>(
         deadline,
         form,
     };
-    Job::pull(py, &live, key_count, pull, delivery)
+    Job::pull(py, &live, key_count, event_loop, pull, delivery)
 }
 
 /// The pull of a name, or of a handle that this process has not opened yet.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import itertools
 import os
 import threading
@@ -97,18 +98,24 @@ class Call(Coroutine[Any, Any, T], Generic[T]):
 
     def __await__(self) -> Generator[Any, Any, T]:
         try:
-            given = self._job
-            job = (yield from given.begun().__await__()) if type(given) is DeferredJob else given
+            job: Any = self._job
+            if type(job) is DeferredJob:
+                job = yield from job.begun().__await__()
             if job is not None:
                 loop = asyncio.get_running_loop()
-                own = _loops.get(id(loop)) or _Loop(loop)
-                token, future = next(_tokens), loop.create_future()
-                own.waiting[token] = future
-                try:
-                    job.notify(own.notifier, token)
-                    yield from future
-                finally:
-                    own.waiting.pop(token, None)
+                known = _loops.get(id(loop))
+                own = (known and known()) or _Loop(loop)
+                token = next(_tokens)
+                if job.notify(own.notifier, token):
+                    future = own.waiting[token] = asyncio.Future()
+                    try:
+                        yield from future
+                    finally:
+                        del own.waiting[token]
+                else:
+                    yield  # Other tasks run even if every call ends at once.
+        except GeneratorExit:
+            raise  # The task is freed after its loop was closed. The call goes on.
         except BaseException:
             self._job.cancel()
             self._asked = True
@@ -132,6 +139,7 @@ class Call(Coroutine[Any, Any, T], Generic[T]):
         """For event loops."""
         if self._steps is not None:
             self._steps.close()
+            self.cancel()
 
 
 def raise_first(errors: list[Any]) -> None:
@@ -251,24 +259,44 @@ def _why(call: Call[Any]) -> str:
 
 
 class _Loop:
-    """How one event loop hears of calls."""
+    """How one event loop polls pulls and hears of calls. The loop keeps it until it is closed."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self.notifier = _mneme.Notifier()
+        #: Kept, so that no other object gets its `id`.
+        self.loop = loop
+        self.notifier = _mneme.Notifier(id(loop))
         self.waiting: dict[int, asyncio.Future[None]] = {}
-        loop.add_reader(self.notifier.fileno(), self.on_readable)
-        weakref.finalize(loop, _loops.pop, id(loop), None).atexit = False
-        _loops[id(loop)] = self
+        notifications, sockets = self.notifier.descriptors()
+        loop.add_reader(notifications, self.on_readable, True)
+        loop.add_reader(sockets, self.on_readable, False)
+        _loops[id(loop)] = weakref.ref(self, functools.partial(_loops.pop, id(loop)))
 
-    def on_readable(self) -> None:
-        for token in self.notifier.take():
-            future = self.waiting.pop(token, None)
-            if future is not None and not future.done():
+    def on_readable(self, is_notified: bool) -> None:
+        first = None
+        for token in self.notifier.take(is_notified):
+            future = self.waiting.get(token)
+            if future is None or future.done():
+                continue
+            if first is None:
+                first = future
+            else:
                 future.set_result(None)
+        if first is None:
+            return
+        # `set_result` would leave the task to the next turn of the loop, which costs as much as the
+        # pull. The task runs last, because it passes `KeyboardInterrupt` and `SystemExit` on.
+        callbacks: Any = getattr(first, "_callbacks", None)
+        if callbacks and len(callbacks) == 1:
+            resume, context = callbacks[0]
+            first.remove_done_callback(resume)
+            first.set_result(None)
+            context.run(resume, first)
+        else:
+            first.set_result(None)
 
 
 _tokens = itertools.count()
-#: By the `id` of their event loops, for as long as those exist.
-_loops: dict[int, _Loop] = {}
+#: By the `id` of their event loops.
+_loops: dict[int, weakref.ref[_Loop]] = {}
 # A forked child has event loops of its own.
 os.register_at_fork(after_in_child=_loops.clear)

@@ -113,7 +113,7 @@ class Calls(Call[dict[Target, Any]]):
             return (yield from super().__await__()) if self._calls else {}
         finally:
             for call in self._calls:
-                call._asked = True
+                call._asked |= self._asked
 
 
 def _outcome(call: Call[Any]) -> Any:
