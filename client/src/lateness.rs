@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::limits::{
-    ANSWERS_PER_STRIKE, LATE_AFTER_MIN, LATE_AFTER_UNKNOWN, OVERLOAD_KEPT, OVERLOAD_PROBED_EVERY,
-    PULL_REVIEWED_EVERY, STRIKES_MAX,
+    ANSWERS_PER_MISS, ANSWERS_PER_STRIKE, LATE_AFTER_MIN, LATE_AFTER_UNKNOWN, OVERLOAD_KEPT,
+    OVERLOAD_OWED, OVERLOAD_PROBED_EVERY, PULL_REVIEWED_EVERY, STRIKES_MAX,
 };
 
 /// The latencies of one table's frames at all its nodes, by size in powers of four. As for TCP's
@@ -63,52 +63,79 @@ pub(crate) struct Overload {
     until_ns: AtomicU64,
     /// When it was last known to answer.
     heard_ns: AtomicU64,
+    /// The timely answers that would make up for its missed deadlines, and when that last grew.
+    owed: AtomicU64,
+    struck_ns: AtomicU64,
     /// When the next pull is let through.
     probe_ns: AtomicU64,
     /// The times of calls since the first missed deadline, by the size of the call.
     latencies: Latencies,
 }
 
+const PROBED_EVERY_NS: u64 = OVERLOAD_PROBED_EVERY.as_nanos() as u64;
+
 impl Overload {
     /// Records a call of `bytes` that has `waited` until its deadline for a node that is answering
     /// others. Returns until when that counts.
     pub(crate) fn missed(&self, now_ns: u64, bytes: u64, waited: Duration) -> u64 {
         let until_ns = now_ns + (OVERLOAD_KEPT + 2 * waited).as_nanos() as u64;
-        let has_begun = self.until_ns.fetch_max(until_ns, Ordering::Relaxed) <= now_ns;
-        if has_begun {
-            let known = self.latencies.0.as_flattened();
-            known.iter().for_each(|own| own.store(0, Ordering::Relaxed));
+        if self.until_ns.fetch_max(until_ns, Ordering::Relaxed) <= now_ns {
+            let known = self.latencies.0.as_flattened().iter().chain([&self.owed]);
+            known.for_each(|own| own.store(0, Ordering::Relaxed));
         }
-        let probe_ns = now_ns + OVERLOAD_PROBED_EVERY.as_nanos() as u64;
         self.heard_ns.store(now_ns, Ordering::Relaxed);
-        self.probe_ns.store(probe_ns, Ordering::Relaxed);
+        // One pause makes many calls late, and counts once.
+        if now_ns >= self.struck_ns.load(Ordering::Relaxed) + PROBED_EVERY_NS {
+            self.struck_ns.store(now_ns, Ordering::Relaxed);
+            let owed = self.owed.load(Ordering::Relaxed) + ANSWERS_PER_MISS;
+            (self.owed).store(owed.min(4 * OVERLOAD_OWED), Ordering::Relaxed);
+        }
         // The answer would have taken longer than the wait, which is all that is known of it.
         let took = waited * 3 / 2;
-        if self.latencies.usual_ns(bytes) < Some(took.as_nanos() as u64) {
+        if self.usual(bytes) < Some(took) {
             self.latencies.record(bytes, took);
         }
         until_ns
     }
 
     pub(crate) fn answered(&self, now_ns: u64, bytes: u64, took: Duration) {
-        if now_ns < self.until_ns.load(Ordering::Relaxed) {
-            self.heard_ns.store(now_ns, Ordering::Relaxed);
+        if now_ns >= self.until_ns.load(Ordering::Relaxed) {
+            return;
+        }
+        self.heard_ns.store(now_ns, Ordering::Relaxed);
+        let owed = self.owed.load(Ordering::Relaxed);
+        self.owed.store(owed.saturating_sub(1), Ordering::Relaxed);
+        let [mean, deviation] = self.latencies.of(bytes);
+        // There are few probes, so one that is far faster counts for much.
+        if 4 * took.as_nanos() < mean.load(Ordering::Relaxed).into() {
+            for own in [mean, deviation] {
+                own.store(own.load(Ordering::Relaxed) / 2, Ordering::Relaxed);
+            }
+        } else {
             self.latencies.record(bytes, took);
         }
     }
 
+    fn usual(&self, bytes: u64) -> Option<Duration> {
+        let [mean, deviation] = self.latencies.of(bytes);
+        let usual_ns = mean.load(Ordering::Relaxed) + deviation.load(Ordering::Relaxed);
+        (usual_ns > 0).then(|| Duration::from_nanos(usual_ns))
+    }
+
     /// The time that a call of `bytes` needs, if calls with less are to be refused.
     pub(crate) fn needs(&self, now_ns: u64, bytes: u64) -> Option<Duration> {
-        let usual_ns = self.latencies.usual_ns(bytes)?;
-        let patience_ns = usual_ns + PULL_REVIEWED_EVERY.as_nanos() as u64;
-        let is_silent = now_ns > self.heard_ns.load(Ordering::Relaxed) + patience_ns;
-        if is_silent || now_ns >= self.until_ns.load(Ordering::Relaxed) {
-            return None;
-        }
-        let next_ns = now_ns + OVERLOAD_PROBED_EVERY.as_nanos() as u64;
-        let probe = |due_ns| (due_ns <= now_ns).then_some(next_ns);
-        let probed = (self.probe_ns).fetch_update(Ordering::Relaxed, Ordering::Relaxed, probe);
-        probed.is_err().then(|| Duration::from_nanos(usual_ns))
+        self.usual(bytes).filter(|usual| {
+            let patience_ns = (*usual + PULL_REVIEWED_EVERY).as_nanos() as u64;
+            self.owed.load(Ordering::Relaxed) > OVERLOAD_OWED
+                && now_ns <= self.heard_ns.load(Ordering::Relaxed) + patience_ns
+                && now_ns < self.until_ns.load(Ordering::Relaxed)
+        })
+    }
+
+    /// Whether a call that would be refused is let through instead, to measure the node.
+    pub(crate) fn takes_probe(&self, now_ns: u64) -> bool {
+        let probe = |due_ns| (due_ns <= now_ns).then_some(now_ns + PROBED_EVERY_NS);
+        ((self.probe_ns).fetch_update(Ordering::Relaxed, Ordering::Relaxed, probe)).is_ok()
     }
 }
 
@@ -186,38 +213,52 @@ mod tests {
         assert!(late_after(12_000) < 10 * MS);
     }
 
-    /// A node whose call of 1000 B has missed a deadline of 4 ms at the time 0.
-    fn overloaded() -> (Overload, impl Fn(u32) -> u64) {
-        let (node, at) = (Overload::default(), |us| {
-            1_000_000_000 + 1000 * u64::from(us)
-        });
-        assert_eq!(node.needs(at(0), 1000), None);
-        node.missed(at(0), 1000, 4 * MS);
-        (node, at)
+    const fn at(us: u64) -> u64 {
+        1_000_000_000 + 1000 * us
+    }
+
+    /// A node at which calls of 1000 B have missed deadlines of 4 ms at these microseconds.
+    fn missing(times: impl IntoIterator<Item = u64>) -> Overload {
+        let node = Overload::default();
+        times
+            .into_iter()
+            .for_each(|us| _ = node.missed(at(us), 1000, 4 * MS));
+        node
+    }
+
+    #[test]
+    fn rare_misses_refuse_nothing() {
+        assert_eq!(missing([0; 32]).needs(at(10), 1000), None);
+        let node = missing([]);
+        for us in (0..100_000).step_by(2000) {
+            (0..32).for_each(|_| _ = node.missed(at(us), 1000, 4 * MS));
+            assert_eq!(node.needs(at(us), 1000), None);
+            (0..1000).for_each(|_| node.answered(at(us), 1000, MS / 10));
+        }
     }
 
     #[test]
     fn an_overloaded_node_is_probed_until_it_has_recovered() {
-        let (node, at) = overloaded();
-        assert_eq!(node.needs(at(10), 1000), Some(6 * MS));
-        assert_eq!(
-            node.needs(at(10), 1 << 20),
-            None,
-            "that size has no measure"
-        );
-        let probes = (1..50).filter(|step| node.needs(at(100 * step), 1000).is_none());
-        assert_eq!(Vec::from_iter(probes), [10, 20, 30, 40]);
-        (0..50).for_each(|_| node.answered(at(4900), 1000, MS / 10));
-        assert!(node.needs(at(4950), 1000).is_some_and(|time| time < MS / 2));
+        let node = missing([0, 1000, 2000]);
+        assert_eq!(node.needs(at(2000), 1000), Some(6 * MS));
+        assert_eq!(node.needs(at(2000), 1 << 20), None, "it has no measure");
+        // Neither looking nor further misses put a probe off.
+        let probes = (20..50).map(|step| at(100 * step)).filter(|now_ns| {
+            node.missed(*now_ns, 1000, 4 * MS);
+            node.needs(*now_ns, 1000).is_some() && node.takes_probe(*now_ns)
+        });
+        assert_eq!(Vec::from_iter(probes), [2000, 3000, 4000].map(at));
+        (0..3).for_each(|_| node.answered(at(5000), 1000, MS / 10));
+        assert!(node.needs(at(5000), 1000).is_some_and(|time| time < MS));
     }
 
     #[test]
     fn shedding_ends_if_the_node_is_silent_or_no_deadline_is_missed() {
-        let refuses = |node: &Overload, now_ns| (0..2).any(|_| node.needs(now_ns, 1000).is_some());
-        let (node, at) = overloaded();
-        assert!(refuses(&node, at(15_000)) && !refuses(&node, at(17_000)));
-        node.answered(at(107_000), 1000, 6 * MS);
-        assert!(refuses(&node, at(107_500)) && !refuses(&node, at(108_500)));
+        let node = missing([0, 1000, 2000]);
+        let refuses = |us| node.needs(at(us), 1000).is_some();
+        assert!(refuses(17_000) && !refuses(19_000));
+        node.answered(at(109_000), 1000, 6 * MS);
+        assert!(refuses(109_500) && !refuses(110_500));
     }
 
     #[test]

@@ -199,11 +199,13 @@ pub const COALESCED_IN_FLIGHT: u32 = 2;
 /// The most bytes of rows in a frame that callers share. A larger one would save little more.
 pub(crate) const COALESCED_FRAME_BYTES: u64 = 128 << 10;
 
-/// The most pulls, keys and bytes of rows in a frame that callers share.
-pub(crate) const COALESCED_FRAME: [u64; 3] = [
+/// The most pulls, keys, bytes of rows and bytes of pulls in a frame that callers share. With its
+/// count of pulls it fits one send without the runtime.
+pub(crate) const COALESCED_FRAME: [u64; 4] = [
     mneme_proto::limits::BATCH_ITEMS_MAX as u64,
     COALESCED_FRAME_KEYS as u64,
     COALESCED_FRAME_BYTES,
+    (mneme_net::limits::TCP_AT_ONCE_BYTES_MAX - size_of::<u32>()) as u64,
 ];
 
 /// The ended frames whose buffers a coalescer keeps: one to fill, one to send and two to read.
@@ -440,6 +442,13 @@ pub(crate) const TCP_LATE_ANSWER_TRUSTED: Duration = Duration::from_secs(1);
 
 /// After a missed deadline, a node counts as overloaded for this time and twice that deadline.
 pub(crate) const OVERLOAD_KEPT: Duration = Duration::from_millis(100);
+
+/// A missed deadline is made up for by this many timely answers. At most one counts in
+/// [`OVERLOAD_PROBED_EVERY`].
+pub(crate) const ANSWERS_PER_MISS: u64 = 256;
+
+/// Pulls are refused only at a node that owes more answers than this, which takes three misses.
+pub(crate) const OVERLOAD_OWED: u64 = 2 * ANSWERS_PER_MISS;
 
 /// An overloaded node gets one pull in this time that is not expected to meet its deadline. Its
 /// answer shows whether the node has recovered.

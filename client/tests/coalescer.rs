@@ -90,7 +90,7 @@ impl Caller {
 
     fn enter(&self, node: &Node, number: u32, alone_max: u32) -> Admission<Numbers> {
         let entry = Entry {
-            size: [1; 3],
+            size: [1; 4],
             now: *NOW,
             alone_max,
             waker: &self.waker,
@@ -159,7 +159,7 @@ fn model(test: impl Fn() + Send + Sync + 'static) {
 /// Two callers come while a frame ends, and then the first thread calls again.
 fn three_callers(frame_max: u64, second_leaves: bool) {
     model(move || {
-        let node = Coalescer::new([frame_max; 3]);
+        let node = Coalescer::new([frame_max; 4]);
         let first = Caller::new(None);
         let in_flight = first.enter(&node, 1, 1);
         let others = [(2, second_leaves), (3, false)].map(|(number, leaves)| {
@@ -201,7 +201,7 @@ fn end(owner: Owner<Numbers>, answer: Option<u32>) {
 /// A call with a share at each of so many nodes.
 fn call(nodes: usize) -> (Caller, Vec<Share<Numbers>>, Vec<Owner<Numbers>>) {
     let caller = Caller::new(Some(Arc::default()));
-    let open = |_| caller.open(&Coalescer::new([8; 3]), 7);
+    let open = |_| caller.open(&Coalescer::new([8; 4]), 7);
     let (shares, owners) = (0..nodes).map(open).unzip();
     (caller, shares, owners)
 }
@@ -250,7 +250,7 @@ fn a_call_is_woken_by_its_last_answer_or_by_a_fault() {
 #[test]
 fn nobody_joins_a_frame_that_its_owner_has_given_up() {
     model(|| {
-        let (node, caller) = (Coalescer::new([8; 3]), Caller::new(None));
+        let (node, caller) = (Coalescer::new([8; 4]), Caller::new(None));
         let (share, owner) = caller.open(&node, 1);
         drop(share);
         assert!(!owner.is_wanted(&caller.waker));

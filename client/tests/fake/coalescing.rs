@@ -82,6 +82,26 @@ async fn the_bound_ends_the_wait() {
     second.await.expect("delivered");
 }
 
+/// Of two pulls that find the node idle, the first goes alone. Behind a frame they share one.
+#[tokio::test]
+async fn a_frame_that_is_stuck_stops_holding_pulls_back() {
+    let cluster = Cluster::start(1).await;
+    let table = table_of(&cluster, 20).await;
+    let node = &cluster.nodes[0];
+    node.hold(true);
+    let stuck = tokio::spawn(pull(table.clone(), vec![1]));
+    until("the first frame", || node.pulls().len() == 1).await;
+    let late = table.pull_f32(&[2], &mut [0.0], &pull_within(50)).await;
+    assert!(late.expect_err("nobody answers").is_deadline());
+    let both = tokio::spawn(futures::future::join_all(
+        [3, 4].map(|key| pull(table.clone(), vec![key])),
+    ));
+    until("both pulls", || node.pulls().concat().len() == 4).await;
+    assert_eq!(node.pulls().len(), 4);
+    node.hold(false);
+    assert!(stuck.await.is_ok() && both.await.is_ok());
+}
+
 /// A dropped pull disturbs neither its neighbours in a frame nor a later call on the link.
 #[tokio::test]
 async fn cancelled_pulls_disturb_nobody() {

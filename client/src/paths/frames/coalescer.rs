@@ -18,8 +18,8 @@ use std::time::Instant;
 
 use super::sync::{AtomicBool, AtomicU64, Mutex, SPARE_FRAMES_MAX, lock};
 
-/// A number of requests, and the number and the size of their rows.
-pub(crate) type Size = [u64; 3];
+/// A number of requests, the number and the size of their rows, and their own size.
+pub(crate) type Size = [u64; 4];
 
 /// The requests of a shared frame.
 pub(crate) trait Frame: Default {
@@ -178,7 +178,7 @@ impl<F: Frame> Coalescer<F> {
             *count += 1;
             return Admission::Alone(InFlight(Arc::clone(self)));
         }
-        let full = open.take_if(|(_, used)| (0..3).any(|at| used[at] + size[at] > self.most[at]));
+        let full = open.take_if(|(_, used)| (0..4).any(|at| used[at] + size[at] > self.most[at]));
         let mut owner = None;
         let (frame, used) = open.get_or_insert_with(|| {
             let frame = spare.pop().unwrap_or_else(|| self.new_frame());
@@ -189,9 +189,9 @@ impl<F: Frame> Coalescer<F> {
                 in_flight: Some(InFlight(Arc::clone(self))),
             });
             *count += 1;
-            (frame, [0; 3])
+            (frame, [0; 4])
         });
-        *used = [0, 1, 2].map(|at| used[at] + size[at]);
+        *used = std::array::from_fn(|at| used[at] + size[at]);
         let frame = Arc::clone(frame);
         let mut state = lock(&frame.state);
         append(&mut state.frame);

@@ -96,7 +96,13 @@ impl Requests {
 
     #[inline]
     pub(crate) fn size(&self) -> Size {
-        [self.items.len() as u64, self.rows, self.bytes]
+        let encoded = size_of_val(&self.items[..]) + self.bodies.len();
+        [
+            self.items.len() as u64,
+            self.rows,
+            self.bytes,
+            encoded as u64,
+        ]
     }
 
     pub(crate) fn append(&mut self, other: &Self) {
@@ -166,7 +172,7 @@ impl Requests {
 impl Frame for Requests {
     type Answers = Answers;
 
-    fn remove(&mut self, first: usize, [count, rows, bytes]: Size) {
+    fn remove(&mut self, first: usize, [count, rows, bytes, _]: Size) {
         let items = first..first + count as usize;
         let offset = |end: usize| self.items[..end].iter().map(|own| own.bytes()).sum();
         let body: std::ops::Range<usize> = offset(items.start)..offset(items.end);
@@ -323,5 +329,41 @@ impl<'a> Item<'a> {
             (_, Some(kind)) => classify(asked, kind, Bytes::copy_from_slice(self.1).into()),
             _ => Exchanged::InDoubt(NodeFault::Lost("the node does not know the outcome".into())),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use mneme_net::limits::TCP_AT_ONCE_BYTES_MAX;
+
+    use super::super::coalescer::{Admission, Coalescer, Entry};
+    use super::*;
+    use crate::limits::COALESCED_FRAME;
+
+    /// Otherwise its owner would sleep on a socket on which nothing was sent.
+    #[test]
+    fn a_shared_frame_fits_one_send() {
+        let mut pulls = Requests::default();
+        for _ in 0..26 {
+            pulls.bodies.extend([0; 200]);
+            pulls.add_pull(200, 8, 16);
+        }
+        let entry = Entry {
+            size: pulls.size(),
+            now: clock::now(),
+            alone_max: 0,
+            waker: Waker::noop(),
+            awaited: None,
+        };
+        let node = Coalescer::<Requests>::new(COALESCED_FRAME);
+        let callers = Vec::from_iter((0..9).map(|_| node.enter(&entry, |own| own.append(&pulls))));
+        let Admission::Shared(_, Some(owner)) = &callers[0] else {
+            panic!("the first caller opens a frame");
+        };
+        let mut frame = Requests::default();
+        assert!(owner.take(true, &mut frame) && frame.items.len() > 26);
+        assert!(frame.to_frame().body_bytes() <= TCP_AT_ONCE_BYTES_MAX);
     }
 }

@@ -74,7 +74,7 @@ pub(crate) fn join(
         let goes = |target: &Target| Arc::ptr_eq(&target.to, to) && target.path == path;
         let known = open.iter().find(|(frame, _)| goes(&frame.target));
         // All requests are one caller's, so its frames may be larger.
-        let private = || Coalescer::new([BATCH_ITEMS_MAX.into(), u64::MAX, BATCH_BYTES]);
+        let private = || Coalescer::new([BATCH_ITEMS_MAX.into(), u64::MAX, BATCH_BYTES, u64::MAX]);
         let coalescer = known.map_or_else(private, |own| own.1.clone());
         let entry = Entry {
             size: requests.size(),

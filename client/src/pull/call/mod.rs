@@ -65,6 +65,8 @@ pub(crate) struct Call<'c, 'a> {
     latencies: Option<&'a Latencies>,
     /// Whether the client's calls were missing their deadlines when this one began.
     is_overloaded: bool,
+    /// Whether it is let through to nodes that are too slow, once that has been decided.
+    is_probe: Option<bool>,
     /// Whether it has dropped a request that was unanswered.
     has_abandoned: bool,
     trouble: Option<Box<Trouble<'a>>>,
@@ -216,6 +218,7 @@ impl<'c, 'a> Call<'c, 'a> {
             within: Duration::MAX,
             latencies: None,
             is_overloaded: false,
+            is_probe: None,
             has_abandoned: false,
             trouble: None,
         };

@@ -116,6 +116,11 @@ impl Request {
         self.must_go_alone |= !may_share;
     }
 
+    /// Whether its time shows the node's load, and not that of a disk, a log or a retry.
+    pub(super) const fn shows_load(&self) -> bool {
+        !self.must_go_alone && !self.items.has_machines
+    }
+
     #[inline]
     fn held_bytes(&self) -> usize {
         let items = self.items.all.capacity() * size_of::<Item>();
@@ -387,6 +392,7 @@ impl Call<'_, '_> {
         now: Instant,
         cx: &mut Context<'_>,
     ) -> Poll<Instant> {
+        let shows_load = self.is_overloaded && request.shows_load();
         let target = &self.work.nodes[request.node].target;
         let mut own = None;
         let (answers, first, came) = match &mut request.way {
@@ -412,7 +418,7 @@ impl Call<'_, '_> {
             }
             is_answered = matches!(reply, Reply::Frame(Exchanged::Answered(_)));
         }
-        if is_answered && self.is_overloaded {
+        if is_answered && shows_load {
             self.note_answer(request.node, came);
         }
         if is_answered && (request.items.has_copies || request.items.has_machines) {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::requests::{Request, Way};
 use super::{Call, DrivenBy};
-use crate::limits::{FIRST_REVIEWED_EVERY_MAX, PULL_REVIEWED_EVERY};
+use crate::limits::{COALESCE_US_DEFAULT, FIRST_REVIEWED_EVERY_MAX, PULL_REVIEWED_EVERY};
 use crate::paths::frames::flight::{Flight, Target};
 use crate::paths::frames::links::NodeLink;
 use crate::pull::frames::Sent;
@@ -57,6 +57,13 @@ impl Call<'_, '_> {
         for at in (0..sent.len()).rev() {
             let request = &mut sent[at];
             if request.items.all.iter().any(|item| self.is_wanted(*item)) {
+                let cluster = &self.tables[request.items.all[0].table].args.puller.cluster;
+                if let Way::Alone(counted) = &mut request.way
+                    && cluster.config.coalesce_us == COALESCE_US_DEFAULT
+                {
+                    // Later pulls stop waiting for its end.
+                    *counted = None;
+                }
                 let target = &self.work.nodes[request.node].target;
                 let due = review_flight(&mut request.flight, target, self.driven_by, now);
                 due.into_iter().for_each(|due| self.review_by(due));

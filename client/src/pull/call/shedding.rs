@@ -27,18 +27,25 @@ impl Call<'_, '_> {
                 .get_or_insert_with(|| needs().unwrap_or_default())
                 > args.within
         };
-        let mut has_no_copy = false;
+        let mut slow_node = None;
         for &key in args.keys {
             // A row that is out of range has its own error.
             let Ok(shard) = routes.shard(key) else {
                 return false;
             };
             let others = routes.reads_any_copy().then(|| routes.others(shard));
-            has_no_copy = has_no_copy
-                || is_too_slow(&routes.node_of(shard))
-                    && others.unwrap_or_default().iter().all(&mut is_too_slow);
+            slow_node = slow_node.or_else(|| {
+                let first = Some(routes.node_of(shard)).filter(&mut is_too_slow);
+                first.filter(|_| others.unwrap_or_default().iter().all(&mut is_too_slow))
+            });
         }
-        has_no_copy
+        let Some(at) = slow_node else { return false };
+        // A probe is a whole call, so that it is sent whatever its other nodes say.
+        !*self.is_probe.get_or_insert_with(|| {
+            let route = &routes.nodes[at as usize];
+            let node = node(&mut self.work.nodes, &mut self.latest, args, route);
+            node.target.to.overload.takes_probe(now_ns())
+        })
     }
 
     #[cold]
@@ -64,7 +71,7 @@ impl Call<'_, '_> {
         to.tcp.missed_ns.store(now_ns, Ordering::Relaxed);
         // If all calls are late, the node's answers are only seen when they are discarded.
         let has_drained = || to.quic.drained_ns() + waited.as_nanos() as u64 / 2 > now_ns;
-        if overloads.sheds && (has_answered || has_drained()) {
+        if overloads.sheds && request.shows_load() && (has_answered || has_drained()) {
             overloads.extend(
                 to.overload
                     .missed(now_ns, self.bytes as u64, now - self.begun),
