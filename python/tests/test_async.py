@@ -53,6 +53,35 @@ def test_errors_reach_whoever_awaits(table: mneme.Table) -> None:
     asyncio.run(work())
 
 
+def test_every_task_of_a_call_gets_its_outcome(table: mneme.Table) -> None:
+    async def work() -> None:
+        call, failing = table.pull_async([3]), table.pull_async([5000], missing="error")
+        for _ in range(2):
+            tasks = [asyncio.ensure_future(call) for _ in range(3)]
+            assert [rows.tolist() for rows in await asyncio.gather(*tasks)] == [[[3, 3]]] * 3
+            with pytest.raises(mneme.MissingKeysError):
+                await asyncio.ensure_future(failing)
+
+    asyncio.run(work())
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+def test_a_cancelled_task_gives_its_pull_up(table: mneme.Table, has_started: bool) -> None:
+    async def work() -> None:
+        out = np.full((1, 2), -1, np.float32)
+        call = table.pull_async([3], out=out)
+        task = asyncio.ensure_future(call)
+        if has_started:
+            await asyncio.sleep(0)
+        task.cancel()
+        await asyncio.wait([task])
+        with pytest.raises(mneme.MnemeError, match="given up"):
+            await asyncio.ensure_future(call)
+        assert (out == -1).all()
+
+    asyncio.run(work())
+
+
 def test_a_thousand_cancelled_pulls_disturb_nobody(table: mneme.Table) -> None:
     async def work() -> None:
         keys, out = np.arange(500), np.full((500, 2), -1, np.float32)

@@ -96,6 +96,11 @@ class Call(Coroutine[Any, Any, T], Generic[T]):
         value: T = self._value
         return value
 
+    def _give_up(self) -> None:
+        """Cancels the call for a task that gets an exception, so `flush` need not report it."""
+        self._job.cancel()
+        self._asked = True
+
     def __await__(self) -> Generator[Any, Any, T]:
         try:
             job: Any = self._job
@@ -117,23 +122,33 @@ class Call(Coroutine[Any, Any, T], Generic[T]):
         except GeneratorExit:
             raise  # The task is freed after its loop was closed. The call goes on.
         except BaseException:
-            self._job.cancel()
-            self._asked = True
+            self._give_up()
             raise
         return self._end()
 
-    def _coroutine(self) -> Generator[Any, Any, T]:
-        if self._steps is None:
-            self._steps = self.__await__()
-        return self._steps
-
     def send(self, value: Any) -> Any:
         """For event loops."""
-        return self._coroutine().send(value)
+        steps = self._steps
+        if steps is None:
+            steps = self._steps = self.__await__()
+        try:
+            return steps.send(value)
+        except BaseException:
+            self._steps = None  # A generator that has ended would give the next task `None`.
+            raise
 
     def throw(self, *error: Any) -> Any:
         """For event loops."""
-        return self._coroutine().throw(*error)
+        steps = self._steps
+        if steps is None:
+            # A generator that has not started runs none of its handlers.
+            self._give_up()
+            steps = self.__await__()
+        try:
+            return steps.throw(*error)
+        except BaseException:
+            self._steps = None
+            raise
 
     def close(self) -> None:
         """For event loops."""

@@ -108,12 +108,12 @@ class Calls(Call[dict[Target, Any]]):
     def _end(self) -> dict[Target, Any]:
         return collect(self._tables, [_outcome(call) for call in self._calls])
 
+    def _give_up(self) -> None:
+        for call in self._calls:
+            call._give_up()
+
     def __await__(self) -> Generator[Any, Any, dict[Target, Any]]:
-        try:
-            return (yield from super().__await__()) if self._calls else {}
-        finally:
-            for call in self._calls:
-                call._asked |= self._asked
+        return (yield from super().__await__()) if self._calls else {}
 
 
 def _outcome(call: Call[Any]) -> Any:
