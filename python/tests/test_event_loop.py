@@ -10,6 +10,7 @@ import os
 import pathlib
 import re
 import signal
+import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -318,3 +319,29 @@ def test_ctrl_c_ends_an_await(servers: mneme.Embedded, table: mneme.Table) -> No
     finally:
         signal.signal(signal.SIGINT, before)
     assert table.pull_async([2]).result(30).item() == 2
+
+
+@pytest.mark.parametrize("after", ["take", "done", "remove_done_callback", "set_result"])
+def test_tasks_go_on_after_a_signal_in_the_reader(table: mneme.Table, after: str) -> None:
+    def interrupt(frame: Any, event: str, function: Any) -> None:
+        """A signal's handler runs when a C function has returned."""
+        if (frame.f_code.co_name, event) == ("on_readable", "c_return") and (
+            function.__name__ == after
+        ):
+            raise KeyboardInterrupt
+
+    async def work() -> None:
+        await warm_up(table)
+        sys.setprofile(interrupt)
+        for key in range(200):
+            assert (await table.pull_async([key])).item() == key
+
+    with contextlib.closing(asyncio.new_event_loop()) as loop:
+        task = loop.create_task(work())
+        try:
+            with pytest.raises(KeyboardInterrupt):
+                loop.run_until_complete(task)
+        finally:
+            sys.setprofile(None)
+        assert loop.run_until_complete(asyncio.wait([task], timeout=10))[0]
+        task.result()

@@ -110,11 +110,11 @@ class Call(Coroutine[Any, Any, T], Generic[T]):
                 loop = asyncio.get_running_loop()
                 known = _loops.get(id(loop))
                 own = (known and known()) or _Loop(loop)
-                token = next(_tokens)
-                if job.notify(own.notifier, token):
+                while job.notify(own.notifier, token := next(_tokens)):
                     future = own.waiting[token] = asyncio.Future()
                     try:
-                        yield from future
+                        if (yield from future):
+                            break
                     finally:
                         del own.waiting[token]
                 else:
@@ -280,34 +280,45 @@ class _Loop:
         #: Kept, so that no other object gets its `id`.
         self.loop = loop
         self.notifier = _mneme.Notifier(id(loop))
-        self.waiting: dict[int, asyncio.Future[None]] = {}
+        #: A result is true if the call has ended, and false if its task must ask again.
+        self.waiting: dict[int, asyncio.Future[bool]] = {}
         notifications, sockets = self.notifier.descriptors()
         loop.add_reader(notifications, self.on_readable, True)
         loop.add_reader(sockets, self.on_readable, False)
         _loops[id(loop)] = weakref.ref(self, functools.partial(_loops.pop, id(loop)))
 
     def on_readable(self, is_notified: bool) -> None:
-        first = None
-        for token in self.notifier.take(is_notified):
-            future = self.waiting.get(token)
-            if future is None or future.done():
-                continue
+        first = resume = None
+        try:
+            for token in self.notifier.take(is_notified):
+                future = self.waiting.get(token)
+                if future is None or future.done():
+                    continue
+                if first is None:
+                    first = future
+                else:
+                    future.set_result(True)
             if first is None:
-                first = future
-            else:
-                future.set_result(None)
-        if first is None:
-            return
-        # `set_result` would leave the task to the next turn of the loop, which costs as much as the
-        # pull. The task runs last, because it passes `KeyboardInterrupt` and `SystemExit` on.
-        callbacks: Any = getattr(first, "_callbacks", None)
-        if callbacks and len(callbacks) == 1:
+                return
+            # `set_result` would leave the task to the next turn of the loop, which costs as much as
+            # the pull. The task runs last: it passes `KeyboardInterrupt` and `SystemExit` on.
+            callbacks: Any = getattr(first, "_callbacks", None)
+            if not callbacks or len(callbacks) != 1:
+                first.set_result(True)
+                return
             resume, context = callbacks[0]
             first.remove_done_callback(resume)
-            first.set_result(None)
-            context.run(resume, first)
-        else:
-            first.set_result(None)
+            first.set_result(True)
+        except BaseException:
+            # A signal's handler has raised. The tokens are lost, but the loop may run again.
+            if first is not None and resume is not None:
+                first.remove_done_callback(resume)
+                first.add_done_callback(resume, context=context)
+            for future in list(self.waiting.values()):
+                if not future.done():
+                    future.set_result(False)
+            raise
+        context.run(resume, first)
 
 
 _tokens = itertools.count()
