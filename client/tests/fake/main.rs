@@ -9,6 +9,7 @@ mod coalescing;
 mod deadlines;
 mod engram;
 mod faults;
+mod first_attempt;
 mod local;
 mod mapped;
 mod maps;
