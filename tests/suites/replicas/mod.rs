@@ -4,6 +4,7 @@
 //! * [`faults`]: that workload while nodes are killed, stopped, cut off or wiped.
 //! * [`links`]: the paths between a primary and its backups.
 //! * [`sealed`]: versions, and reads of them while a node fails.
+//! * [`readers`]: 64 threads of one client that read through faults and changes of tables.
 //! * [`merges`]: versions that the nodes make from the published one.
 //! * [`erasure`]: rows that must leave all versions, logs and backups.
 //! * [`scrub`]: damaged files, found by a scrub or met by a repair.
@@ -20,6 +21,7 @@ mod faults;
 mod links;
 mod merges;
 mod moves;
+mod readers;
 mod released;
 mod repairs;
 mod restarts;
