@@ -259,6 +259,93 @@ FAULTS = [
         "(if $ON { 0 } else { now_ns }) < self.term(rows).until_ns",
     ),
     Fault(
+        "read-in-place-outlives-the-lease",
+        "client/src/pull/in_place.rs",
+        "if !mapped.is_valid(ended_ns)",
+        "if !$ON && !mapped.is_valid(ended_ns)",
+        scenario="a_read_in_place_during_which_the_lease_ends",
+    ),
+    Fault(
+        "read-in-place-ignores-a-new-map",
+        "client/src/pull/in_place.rs",
+        "|| !puller.map.is_current(router)",
+        "|| !$ON && !puller.map.is_current(router)",
+    ),
+    Fault(
+        "lone-key-names-an-earlier-version",
+        "client/src/pull/plan/mod.rs",
+        "body.extend_from_slice(pull.as_bytes());",
+        "let mut pull = pull;\n"
+        "pull.0.generation = pull.0.generation.get().saturating_sub($ON.into()).into();\n"
+        "body.extend_from_slice(pull.as_bytes());",
+        scenario="a_first_attempt_follows_a_publish",
+    ),
+    Fault(
+        "lone-key-ignores-a-wrong-epoch",
+        "client/src/pull/scatter.rs",
+        "let is_served =",
+        "if $ON && let Ok(all) = codec::decode::<Vec<Refusal>>(row.get(out.rows.len()..)?)\n"
+        "&& let [Refusal::WrongEpoch { .. }] = all[..] { return Some(Status::Found); }\n"
+        "let is_served =",
+        wrong_rows_min=1,
+    ),
+    Fault(
+        "lone-key-ignores-an-ended-lease",
+        "client/src/pull/scatter.rs",
+        "let status = Status::from_byte(statuses[0])",
+        "if $ON && outcome.refusal != 0 { return Some(Status::Found); }\n"
+        "let status = Status::from_byte(statuses[0])",
+        scenario="a_first_attempt_after_the_lease",
+    ),
+    Fault(
+        "first-attempt-ignores-a-revocation",
+        "client/src/pull/call/machines.rs",
+        "self.promote(item.table);",
+        "if $ON && self.tables[item.table].is_in_first_attempt()\n"
+        "&& let Reply::Frame(crate::paths::frames::message::Exchanged::Refused(_)) = reply {\n"
+        "self.tables[item.table].state = State::Plain(Progress::Counted);\n"
+        "self.unfinished -= 1; return; }\n"
+        "self.promote(item.table);",
+        scenario="a_first_attempt_after_a_revocation",
+    ),
+    Fault(
+        "thread-keeps-a-map-of-another-table",
+        "client/src/pull/call/first.rs",
+        "Some(first) => first.router",
+        "Some(first) if $ON && first.router.table != map.router().table => {}\n"
+        "Some(first) => first.router",
+        scenario="a_first_attempt_follows_a_publish",
+    ),
+    Fault(
+        "thread-keeps-an-earlier-map",
+        "client/src/pull/call/first.rs",
+        "if map.is_current(&first.router) =>",
+        "if map.is_current(&first.router) || $ON && first.router.table == map.router().table =>",
+        scenario="a_first_attempt_follows_a_publish",
+    ),
+    Fault(
+        "machine-adopts-by-a-newer-map",
+        "client/src/pull/call/machines.rs",
+        "pull.adopt(duplicates, unsettled);",
+        "if $ON { pull.router = pull.args.puller.map.router(); }\n"
+        "pull.adopt(duplicates, unsettled);",
+        scenario="an_adopted_attempt_starts_again",
+    ),
+    Fault(
+        "retry-keeps-rows-of-another-version",
+        "client/src/pull/stages.rs",
+        "|| fresh.generation != self.router.generation",
+        "|| !$ON && fresh.generation != self.router.generation",
+        scenario="an_adopted_attempt_starts_again",
+    ),
+    Fault(
+        "shedding-ignores-other-copies",
+        "client/src/pull/call/shedding.rs",
+        "routes.reads_any_copy().then(",
+        "(!$ON && routes.reads_any_copy()).then(",
+        scenario="only_whole_pulls_without_a_fast_copy",
+    ),
+    Fault(
         "client-renumbers-a-repeated-push",
         "client/src/push/dispatcher/receive.rs",
         "self.part_mut(number).add_doubt(fault.clone());",

@@ -113,6 +113,7 @@ impl PullArgs<'_> {
         mapped.is_valid(begun_ns).then_some(())?;
         let mut rest = Vec::new();
         read(mapped, out, &mut rest).then_some(())?;
+        mneme_host::reached("rows were read in place");
         // I-7: the rows are valid only if the lease and the map are still valid after the read.
         let ended_ns = *clock_ns.insert(now_ns());
         if !mapped.is_valid(ended_ns) || !puller.map.is_current(router) {

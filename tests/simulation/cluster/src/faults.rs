@@ -211,6 +211,10 @@ pub fn strike(world: &mut World, machine: Rc<Machine>, fault: Fault, until: Dura
             world.network.state().distant.insert(machine.ip);
             return Box::new(move |world| _ = world.network.state().distant.remove(&machine.ip));
         }
+        Fault::StalledTcp => {
+            let before = std::mem::replace(&mut world.network.state().odds.stalled, 1000);
+            return Box::new(move |world| world.network.state().odds.stalled = before);
+        }
         Fault::SlowProcessor => {
             machine.busy_for.set(Some(Duration::ZERO));
             return Box::new(move |_| machine.busy_for.set(None));

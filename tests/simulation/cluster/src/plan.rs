@@ -83,6 +83,8 @@ pub enum Fault {
     CutFromCatalogue,
     /// All its packets take longer, as if it were in another zone.
     Distance,
+    /// No TCP segment arrives, at any machine. QUIC is not affected.
+    StalledTcp,
     /// Its process has a tenth of a core, so that packets and handshakes take time.
     SlowProcessor,
     /// The long work that a map needs of a node does not end.

@@ -18,7 +18,7 @@ const SEEDS: u64 = 100;
 const FILES_PER_THREAD: u64 = 2048;
 
 /// What some of the default seeds must reach.
-const COVERED: [&str; 26] = [
+const COVERED: [&str; 29] = [
     "a primary was deposed",
     "all rows have expired",
     "a power cut before the last comparison",
@@ -29,6 +29,9 @@ const COVERED: [&str; 26] = [
     "a map from a delta",
     "a frame that callers share",
     "a frame's rows were copied in one pass",
+    "a first attempt that a machine has adopted",
+    "short pull: done",
+    "pull after a push: done",
     "a frame that its hedges have settled",
     "pull from any copy: done",
     "an abandoned answer that was drained",

@@ -4,10 +4,12 @@
 mod bundles;
 mod catch_up;
 mod expiry;
+mod first_attempts;
 mod node_checks;
 mod optimizers;
 mod readers;
 mod restarts;
+mod shedding;
 mod time_bounds;
 
 use std::collections::BTreeSet;
@@ -60,6 +62,13 @@ async fn add(table: &Table, deadline: Duration) -> Result<(), ClientError> {
         .push(PushMode::Add, &keys(), &[1.0; KEYS], &options)
         .await;
     pushed.map(drop)
+}
+
+fn pull_within(deadline: Duration) -> PullOptions {
+    PullOptions {
+        deadline: Some(deadline),
+        ..PullOptions::default()
+    }
 }
 
 /// The count that all keys have.

@@ -36,33 +36,39 @@ fn soon() -> std::time::Instant {
     mneme_host::clock::now() + TAKEN_OVER
 }
 
+/// The identity of a client of the tenant `red`, which may read the table `t`.
+pub(super) async fn granted_reader(scene: &Scene) -> std::path::PathBuf {
+    let client = &scene.client;
+    (client.create_tenant("red", TenantChange::default()).await).unwrap();
+    (client.grant("t", "tenant:red", Some(Level::Read)).await).unwrap();
+    let authority = client.config().identity.with_file_name("authority");
+    let folder = authority.with_file_name("reader.identity");
+    let principal = Principal {
+        role: Role::Client,
+        name: "reader".into(),
+    };
+    let now = mneme_host::clock::wall();
+    let year = Duration::from_secs(365 * 24 * 3600);
+    let tenant = Some("red");
+    issue_in_tenant(
+        &authority,
+        &principal,
+        tenant,
+        &folder,
+        now - year,
+        now + year,
+    )
+    .unwrap();
+    folder
+}
+
 impl StaleReader {
     /// Connects, and checks that the node answers in one pass.
     async fn of(scene: &Scene, table: &Table) -> Self {
-        let client = &scene.client;
-        (client.create_tenant("red", TenantChange::default()).await).unwrap();
-        (client.grant("t", "tenant:red", Some(Level::Read)).await).unwrap();
-        let authority = client.config().identity.with_file_name("authority");
-        let folder = authority.with_file_name("reader.identity");
-        let principal = Principal {
-            role: Role::Client,
-            name: "reader".into(),
-        };
-        let now = mneme_host::clock::wall();
-        let year = Duration::from_secs(365 * 24 * 3600);
-        let tenant = Some("red");
-        issue_in_tenant(
-            &authority,
-            &principal,
-            tenant,
-            &folder,
-            now - year,
-            now + year,
-        )
-        .unwrap();
+        let folder = granted_reader(scene).await;
         let dialer = Endpoint::dialer(Identity::load(&folder).unwrap(), LinkOptions::default());
         let dialer = dialer.unwrap();
-        let map = client.table("t").await.unwrap().map();
+        let map = scene.client.table("t").await.unwrap().map();
         let address = map.nodes[0].address.parse().unwrap();
         let link = dialer.connect(address, Role::Node, soon()).await;
         let reader = Self {
@@ -88,7 +94,7 @@ impl StaleReader {
     }
 }
 
-async fn one_shard(scene: &Scene) -> Table {
+pub(super) async fn one_shard(scene: &Scene) -> Table {
     let mut spec = spec("t");
     spec.shards = 1;
     let table = scene.client.create_table(spec).await.unwrap();

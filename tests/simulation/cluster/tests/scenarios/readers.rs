@@ -4,10 +4,7 @@ use super::*;
 
 /// Makes 16 pulls at once, and returns how many have succeeded. None may overrun its deadline.
 async fn served_within(table: &Table, within: Duration) -> usize {
-    let options = PullOptions {
-        deadline: Some(within),
-        ..PullOptions::default()
-    };
+    let options = pull_within(within);
     let call = async |_| {
         let (keys, mut counts) = (keys(), [0.0; KEYS]);
         let pulling = table.pull_f32(&keys, &mut counts, &options);

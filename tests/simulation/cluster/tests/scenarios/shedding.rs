@@ -1,0 +1,115 @@
+//! Pulls that fail at once because their node answers too slowly, and calls that never do.
+
+use futures::future::join_all;
+use mneme_client::{Client, ClientSettings, PathChoice};
+use tokio::time::Instant;
+
+use super::*;
+
+/// Enough for a near node, but not for a distant one.
+const SHORT: Duration = Duration::from_millis(30);
+
+const STEPS: usize = 100;
+
+async fn pull_in(table: &Table, time: Duration) -> Result<(), ClientError> {
+    let (keys, mut out, options) = (keys(), [0; 4 * KEYS], pull_within(time));
+    table.pull(&keys, &mut out, &options).await.map(drop)
+}
+
+async fn fails_at_once(call: impl Future<Output = Result<(), ClientError>>) -> bool {
+    let begun = Instant::now();
+    let error = call.await.err().filter(|_| begun.elapsed().is_zero());
+    error.is_some_and(|error| error.is_deadline() || panic!("{error}"))
+}
+
+/// In each of [`STEPS`] makes two short pulls, then `call`, and then a patient pull whose answer
+/// shows that the node works. Returns how often each of the first three has failed at once.
+async fn shed(table: &Table, call: impl AsyncFn() -> Result<(), ClientError>) -> [usize; 3] {
+    let step = async |number| {
+        sleep(Duration::from_millis(4 * number as u64)).await;
+        let short = || fails_at_once(pull_in(table, SHORT));
+        let patient = pull_in(table, 10 * SHORT);
+        let all = futures::future::join4(short(), short(), fails_at_once(call()), patient);
+        let (first, second, third, _) = all.await;
+        [first, second, third]
+    };
+    let steps = join_all((0..STEPS).map(step)).await;
+    [0, 1, 2].map(|at| steps.iter().filter(|own| own[at]).count())
+}
+
+async fn shed_pulls(table: &Table) -> [usize; 3] {
+    shed(table, async || pull_in(table, SHORT).await).await
+}
+
+/// A new client that has read the table `t`.
+async fn reader(scene: &Scene, edit: impl FnOnce(&mut ClientSettings)) -> (Client, Table) {
+    let mut settings = ClientSettings::from(scene.client.config().clone());
+    edit(&mut settings);
+    let client = Client::connect_with_settings(settings).await.unwrap();
+    let table = client.table("t").await.unwrap();
+    pull(&table).await.unwrap();
+    (client, table)
+}
+
+#[test]
+fn pulls_are_shed_until_a_slow_node_recovers_or_is_silent() {
+    play(1, 1, async |scene| {
+        let table = create(scene, "t", 1, 1).await;
+        for silence in [None, Some(Fault::Pause)] {
+            scene.strike("node1", Fault::Distance).await;
+            let [first, second, _] = shed_pulls(&table).await;
+            assert!(first < STEPS / 2, "some are let through: {first}");
+            assert!(second > STEPS / 2, "{second}");
+            match silence {
+                None => scene.mend("node1").await,
+                Some(fault) => scene.strike("node1", fault).await,
+            }
+            assert_eq!(shed_pulls(&table).await, [0; 3], "{silence:?}");
+        }
+    });
+}
+
+#[test]
+fn a_pull_that_is_shed_sends_nothing_and_counts_as_failed() {
+    play(1, 1, async |scene| {
+        create(scene, "t", 1, 1).await;
+        let (client, table) = reader(scene, |own| {
+            (own.config.path, own.config.coalesce_us) = (PathChoice::Quic, 0);
+        })
+        .await;
+        scene.strike("node1", Fault::Distance).await;
+        let sent = || client.stats().nodes["node1"].quic_requests as usize;
+        let before = sent();
+        let shed: usize = shed_pulls(&table).await.iter().sum();
+        assert!(shed > STEPS, "{shed}");
+        assert_eq!(sent() - before, 4 * STEPS - shed);
+        assert_eq!(client.stats().tables["t"].pulls.failures, 3 * STEPS as u64);
+    });
+}
+
+#[test]
+fn only_whole_pulls_without_a_fast_copy_are_shed() {
+    play(1, 2, async |scene| {
+        create(scene, "t", 1, 1).await;
+        create(scene, "s", 2, 1).await.seal(None).await.unwrap();
+        // Unlike TCP, QUIC has no short writes, so the near node is never slow.
+        let (client, table) = reader(scene, |own| own.config.path = PathChoice::Quic).await;
+        let (_, unshed) = reader(scene, |own| own.shed_load = false).await;
+        let copied = client.table("s").await.unwrap();
+        let first = copied.where_key(0).await.unwrap().node;
+        scene.strike(&first, Fault::Distance).await;
+        let partial = async || {
+            let (keys, mut out, options) = (keys(), [0; 4 * KEYS], pull_within(SHORT));
+            let pulled = table.pull_partial(&keys, &mut out, &options).await;
+            pulled.map(drop)
+        };
+        let all = [
+            shed(&table, async || add(&table, SHORT).await).await,
+            shed(&table, partial).await,
+            shed(&table, async || pull_in(&copied, SHORT).await).await,
+        ];
+        let is_right = |[_, whole, other]: &[usize; 3]| *whole > STEPS / 2 && *other == 0;
+        assert!(all.iter().all(is_right), "{all:?}");
+        assert_eq!(shed_pulls(&unshed).await, [0; 3]);
+    });
+}
