@@ -11,15 +11,19 @@ use crate::node::Fault;
 
 /// A key of each of two nodes.
 fn keys() -> [u64; 2] {
-    [0, 1].map(|shard| (0..).find(|key| shard_of_key(*key, 2) == shard).unwrap())
+    [0, 1].map(|shard| {
+        (0..)
+            .find(|key| shard_of_key(*key, 2) == shard)
+            .expect("some")
+    })
 }
 
 /// Two nodes, and a client that is connected to both. The rows of [`keys`] are 4 and 5.
 async fn connected() -> (Cluster, Client, Table) {
     let cluster = Cluster::hashed(2, 2).await;
     let client = cluster.client().await;
-    let table = client.table("t").await.unwrap();
-    assign(&table, &keys(), &[4.0, 5.0]).await.unwrap();
+    let table = client.table("t").await.expect("there");
+    assign(&table, &keys(), &[4.0, 5.0]).await.expect("applied");
     (cluster, client, table)
 }
 
@@ -50,7 +54,7 @@ async fn late(table: &Table, keys: &[u64], ms: u64) -> (ClientError, bool) {
     let (mut out, mut statuses) = (vec![0.0; keys.len()], Vec::new());
     let pull = TablePull::f32(table, keys, &mut out).options(pull_within(ms));
     let mut results = pull_many_into(vec![pull], &mut statuses).await;
-    let failure = results.next().unwrap().unwrap_err();
+    let failure = results.next().expect("one table").expect_err("no answer");
     let is_late = failure.is_late();
     (failure.into(), is_late)
 }
