@@ -508,10 +508,13 @@ def allowed(name: str, before: Counts) -> Counts:
         spare_allocations = 2 + before.allocations * 0.05  # Their number of waits varies.
     else:
         spare_allocations = 0.7
+    # The tables of a replicated call may prefer different copies, which takes a second request.
+    # A call that expires in flight also counts the timers of its 150 ms.
+    varies = "replicated" in name or "in flight" in name
     return Counts(
-        instructions=before.instructions * 1.1,
+        instructions=before.instructions * (1.25 if varies else 1.1),
         # A client checks a connection that has been idle for 1 ms, so a slow host adds some.
-        system_calls=before.system_calls * 1.5 + 0.5,
+        system_calls=before.system_calls * (2 if varies else 1.5) + 0.5,
         allocations=before.allocations + spare_allocations,
     )
 
