@@ -15,8 +15,10 @@ pub(crate) trait Reused: Default + 'static {
     fn clear(&mut self);
 }
 
-/// Those of one thread, each with its room, and the sum of that.
-pub(crate) struct Kept<T>(RefCell<(Vec<(Box<T>, usize)>, usize)>);
+/// Those of one thread, and the sum of their room.
+pub(crate) struct Kept<T>(RefCell<(Vec<WithRoom<T>>, usize)>);
+
+type WithRoom<T> = (Box<T>, usize);
 
 impl<T> Kept<T> {
     pub(super) const fn new() -> Self {

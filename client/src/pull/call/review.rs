@@ -96,9 +96,8 @@ impl Call<'_, '_> {
             let is_over = is_any_over && took >= slot.args.within;
             if slot.is_in_first_attempt() {
                 let (args, router) = (&slot.args, &self.work.firsts[item.table].router);
-                if !(is_over || args.is_partial)
-                    && !(is_late && args.options.routes(router).reads_any_copy())
-                    && args.puller.map.is_current(router)
+                let is_hedged = is_late && args.options.routes(router).reads_any_copy();
+                if !(is_over || is_hedged || args.is_partial) && args.puller.map.is_current(router)
                 {
                     let least = within.get_or_insert(if is_any_over {
                         Duration::MAX

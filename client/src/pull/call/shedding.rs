@@ -5,6 +5,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use mneme_proto::frame::Missing;
+
 use super::Call;
 use super::requests::{Request, node};
 use crate::clock::now_ns;
@@ -14,7 +16,8 @@ impl Call<'_, '_> {
     #[cold]
     pub(super) fn is_too_slow(&mut self, table: usize) -> bool {
         let args = &self.tables[table].args;
-        if args.is_partial || !args.puller.cluster.overloads.sheds {
+        let may_write = args.options.missing == Missing::Init;
+        if args.is_partial || may_write || !args.puller.cluster.overloads.sheds {
             return false;
         }
         let routes = args.options.routes(&self.work.firsts[table].router);
@@ -22,10 +25,10 @@ impl Call<'_, '_> {
             let route = &routes.nodes[*at as usize];
             let node = node(&mut self.work.nodes, &mut self.latest, args, route);
             let needs = || node.target.to.overload.needs(now_ns(), self.bytes as u64);
-            *node
+            let needs = node
                 .needs
-                .get_or_insert_with(|| needs().unwrap_or_default())
-                > args.within
+                .get_or_insert_with(|| needs().unwrap_or_default());
+            *needs > args.within
         };
         let mut slow_node = None;
         for &key in args.keys {
@@ -59,11 +62,7 @@ impl Call<'_, '_> {
     /// says whether the node has answered any request since the last review.
     pub(super) fn note_missed_deadline(&self, request: &Request, has_answered: bool, now: Instant) {
         let waited = now - request.sent_at.unwrap_or(now);
-        let overloads = &self.tables[request.items.all[0].table]
-            .args
-            .puller
-            .cluster
-            .overloads;
+        let cluster = &self.tables[request.items.all[0].table].args.puller.cluster;
         if waited.is_zero() {
             return;
         }
@@ -71,11 +70,9 @@ impl Call<'_, '_> {
         to.tcp.missed_ns.store(now_ns, Ordering::Relaxed);
         // If all calls are late, the node's answers are only seen when they are discarded.
         let has_drained = || to.quic.drained_ns() + waited.as_nanos() as u64 / 2 > now_ns;
-        if overloads.sheds && request.shows_load() && (has_answered || has_drained()) {
-            overloads.extend(
-                to.overload
-                    .missed(now_ns, self.bytes as u64, now - self.begun),
-            );
+        if cluster.overloads.sheds && request.shows_load() && (has_answered || has_drained()) {
+            let until_ns = (to.overload).missed(now_ns, self.bytes as u64, now - self.begun);
+            cluster.overloads.extend(until_ns);
         }
     }
 }

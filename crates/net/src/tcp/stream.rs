@@ -261,8 +261,12 @@ impl FrameStream {
                 end += piece.len();
             }
         });
-        let sealed = self.seal_in_place(header, bytes).ok()?;
-        (self.socket.send_some(sealed).ok()? == sealed.len()).then_some(buffer)
+        let mut unsent = self.seal_in_place(header, bytes).ok()?;
+        while !unsent.is_empty() {
+            let sent = (self.socket.send_some(unsent).ok()).filter(|sent| *sent > 0)?;
+            unsent = &unsent[sent..];
+        }
+        Some(buffer)
     }
 }
 

@@ -197,9 +197,8 @@ fn a_node_that_stalls_is_avoided_until_it_has_recovered() {
             }
         };
         let times = pulls_during(&table, stalls).await;
-        // Two short writes of TCP double a pull's time, and a hedge at least triples it.
         assert!(
-            times[10] <= times[times.len() / 2] * 2,
+            times[10] <= times[times.len() / 2] * 3 / 2,
             "{:?}",
             &times[..20]
         );

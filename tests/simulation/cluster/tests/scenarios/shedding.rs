@@ -1,7 +1,7 @@
 //! Pulls that fail at once because their node answers too slowly, and calls that never do.
 
 use futures::future::join_all;
-use mneme_client::{Client, ClientSettings, PathChoice};
+use mneme_client::{Client, ClientSettings, Missing, PathChoice};
 use tokio::time::Instant;
 
 use super::*;
@@ -111,5 +111,29 @@ fn only_whole_pulls_without_a_fast_copy_are_shed() {
         let is_right = |[_, whole, other]: &[usize; 3]| *whole > STEPS / 2 && *other == 0;
         assert!(all.iter().all(is_right), "{all:?}");
         assert_eq!(shed_pulls(&unshed).await, [0; 3]);
+    });
+}
+
+/// They wait for the log, so their times say nothing about those of other pulls.
+#[test]
+fn pulls_that_create_rows_are_not_shed_and_have_no_other_pull_shed() {
+    play(1, 1, async |scene| {
+        let table = create(scene, "t", 1, 1).await;
+        scene.strike("node1", Fault::Distance).await;
+        let creating = async || {
+            let (keys, mut out, mut options) = (keys(), [0; 4 * KEYS], pull_within(SHORT));
+            options.missing = Missing::Init;
+            table.pull(&keys, &mut out, &options).await.map(drop)
+        };
+        let step = async |number| {
+            sleep(Duration::from_millis(4 * number as u64)).await;
+            let others = futures::future::join(creating(), pull_in(&table, 10 * SHORT));
+            let plain =
+                async { number == STEPS - 1 && fails_at_once(pull_in(&table, SHORT)).await };
+            futures::future::join(others, plain).await.1
+        };
+        assert!(!join_all((0..STEPS).map(step)).await.contains(&true));
+        let [_, whole, creating] = shed(&table, creating).await;
+        assert!(whole > STEPS / 2 && creating == 0, "{whole}, {creating}");
     });
 }
