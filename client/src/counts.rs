@@ -275,6 +275,8 @@ struct Joint {
     tables: Vec<(Arc<TableCounts>, u64)>,
     total_ns: u64,
     latencies: [u64; LATENCY_BUCKETS],
+    /// The calls that were slow, and those that have failed.
+    troubles: [u64; 2],
     /// A bit for each of `latencies` that is not 0.
     used: u64,
 }
@@ -295,9 +297,13 @@ impl Joint {
             buckets().for_each(|at| add(&own.latencies[at], self.latencies[at]));
             add(&own.total_ns, self.total_ns);
             add(&own.shards[0], keys);
+            if self.troubles != [0; 2] {
+                add(&table.pulls.slow_calls, self.troubles[0]);
+                add(&table.pulls.failures, self.troubles[1]);
+            }
         }
         buckets().for_each(|at| self.latencies[at] = 0);
-        (self.total_ns, self.used) = (0, 0);
+        (self.total_ns, self.troubles, self.used) = (0, [0; 2], 0);
     }
 }
 
@@ -312,11 +318,13 @@ impl JointCounts {
         &self,
         tables: impl Iterator<Item = (&'t Arc<TableCounts>, usize)> + Clone,
         took: Duration,
+        [is_slow, has_failed]: [bool; 2],
     ) {
         let new = || Joint {
             tables: Vec::new(),
             total_ns: 0,
             latencies: [0; _],
+            troubles: [0; 2],
             used: 0,
         };
         let stripe = self.0[stripe()].get_or_init(|| JointStripe(new().into()).into());
@@ -335,6 +343,8 @@ impl JointCounts {
         }
         let took_ns = took.as_nanos() as u64;
         own.total_ns += took_ns;
+        own.troubles[0] += u64::from(is_slow);
+        own.troubles[1] += u64::from(has_failed);
         own.latencies[latency_bucket(took_ns)] += 1;
         own.used |= 1 << latency_bucket(took_ns);
     }

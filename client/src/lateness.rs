@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::limits::{
-    ANSWERS_PER_MISS, ANSWERS_PER_STRIKE, LATE_AFTER_MIN, LATE_AFTER_UNKNOWN, OVERLOAD_KEPT,
-    OVERLOAD_OWED, OVERLOAD_PROBED_EVERY, PULL_REVIEWED_EVERY, STRIKES_MAX,
+    ANSWERS_PER_MISS, ANSWERS_PER_REFUSAL, ANSWERS_PER_STRIKE, LATE_AFTER_MIN, LATE_AFTER_UNKNOWN,
+    OVERLOAD_KEPT, OVERLOAD_OWED, OVERLOAD_PROBED_EVERY, PULL_REVIEWED_EVERY, STRIKES_MAX,
 };
 
 /// The latencies of one table's frames at all its nodes, by size in powers of four. As for TCP's
@@ -63,9 +63,8 @@ pub(crate) struct Overload {
     until_ns: AtomicU64,
     /// When it was last known to answer.
     heard_ns: AtomicU64,
-    /// The timely answers that would make up for its missed deadlines, and when that last grew.
+    /// The timely answers that would make up for the calls that it has not served in time.
     owed: AtomicU64,
-    struck_ns: AtomicU64,
     /// When the next pull is let through.
     probe_ns: AtomicU64,
     /// The times of calls since the first missed deadline, by the size of the call.
@@ -75,27 +74,33 @@ pub(crate) struct Overload {
 const PROBED_EVERY_NS: u64 = OVERLOAD_PROBED_EVERY.as_nanos() as u64;
 
 impl Overload {
-    /// Records a call of `bytes` that has `waited` until its deadline for a node that is answering
-    /// others. Returns until when that counts.
-    pub(crate) fn missed(&self, now_ns: u64, bytes: u64, waited: Duration) -> u64 {
+    /// Has the node measured after a call has `waited` for it in vain. Returns until when.
+    pub(crate) fn watch(&self, now_ns: u64, waited: Duration) -> u64 {
         let until_ns = now_ns + (OVERLOAD_KEPT + 2 * waited).as_nanos() as u64;
         if self.until_ns.fetch_max(until_ns, Ordering::Relaxed) <= now_ns {
             let known = self.latencies.0.as_flattened().iter().chain([&self.owed]);
             known.for_each(|own| own.store(0, Ordering::Relaxed));
         }
-        self.heard_ns.store(now_ns, Ordering::Relaxed);
-        // One pause makes many calls late, and counts once.
-        if now_ns >= self.struck_ns.load(Ordering::Relaxed) + PROBED_EVERY_NS {
-            self.struck_ns.store(now_ns, Ordering::Relaxed);
-            let owed = self.owed.load(Ordering::Relaxed) + ANSWERS_PER_MISS;
-            (self.owed).store(owed.min(4 * OVERLOAD_OWED), Ordering::Relaxed);
-        }
-        // The answer would have taken longer than the wait, which is all that is known of it.
-        let took = waited * 3 / 2;
-        if self.usual(bytes) < Some(took) {
-            self.latencies.record(bytes, took);
-        }
         until_ns
+    }
+
+    /// Records a late call of `bytes`, and the least that it needed, at a node that is answering.
+    pub(crate) fn missed(&self, now_ns: u64, bytes: u64, needed: Duration) {
+        self.heard_ns.store(now_ns, Ordering::Relaxed);
+        self.owe(ANSWERS_PER_MISS);
+        if self.usual(bytes) < Some(needed) {
+            self.latencies.record(bytes, needed);
+        }
+    }
+
+    fn owe(&self, answers: u64) {
+        let owed = self.owed.load(Ordering::Relaxed) + answers;
+        (self.owed).store(owed.min(4 * OVERLOAD_OWED), Ordering::Relaxed);
+    }
+
+    /// Records a call that was refused.
+    pub(crate) fn refused(&self) {
+        self.owe(ANSWERS_PER_REFUSAL);
     }
 
     pub(crate) fn answered(&self, now_ns: u64, bytes: u64, took: Duration) {
@@ -105,14 +110,15 @@ impl Overload {
         self.heard_ns.store(now_ns, Ordering::Relaxed);
         let owed = self.owed.load(Ordering::Relaxed);
         self.owed.store(owed.saturating_sub(1), Ordering::Relaxed);
-        let [mean, deviation] = self.latencies.of(bytes);
-        // There are few probes, so one that is far faster counts for much.
-        if 4 * took.as_nanos() < mean.load(Ordering::Relaxed).into() {
-            for own in [mean, deviation] {
-                own.store(own.load(Ordering::Relaxed) / 2, Ordering::Relaxed);
-            }
-        } else {
-            self.latencies.record(bytes, took);
+        self.latencies.record(bytes, took);
+    }
+
+    /// Records that a probe has met its deadline, so that calls with as much time may try.
+    pub(crate) fn has_served(&self, bytes: u64, within: Duration) {
+        if self.usual(bytes) > Some(within) {
+            let [mean, deviation] = self.latencies.of(bytes);
+            mean.store(within.as_nanos() as u64 * 3 / 4, Ordering::Relaxed);
+            deviation.store(0, Ordering::Relaxed);
         }
     }
 
@@ -132,9 +138,10 @@ impl Overload {
         })
     }
 
-    /// Whether a call that would be refused is let through instead, to measure the node.
+    /// Whether a call is sent at once whatever its deadline, to measure the node.
     pub(crate) fn takes_probe(&self, now_ns: u64) -> bool {
-        let probe = |due_ns| (due_ns <= now_ns).then_some(now_ns + PROBED_EVERY_NS);
+        let is_watched = now_ns < self.until_ns.load(Ordering::Relaxed);
+        let probe = |due_ns| (is_watched && due_ns <= now_ns).then_some(now_ns + PROBED_EVERY_NS);
         ((self.probe_ns).fetch_update(Ordering::Relaxed, Ordering::Relaxed, probe)).is_ok()
     }
 }
@@ -217,12 +224,15 @@ mod tests {
         1_000_000_000 + 1000 * us
     }
 
+    fn miss(node: &Overload, now_ns: u64) {
+        node.watch(now_ns, 4 * MS);
+        node.missed(now_ns, 1000, 6 * MS);
+    }
+
     /// A node at which calls of 1000 B have missed deadlines of 4 ms at these microseconds.
     fn missing(times: impl IntoIterator<Item = u64>) -> Overload {
         let node = Overload::default();
-        times
-            .into_iter()
-            .for_each(|us| _ = node.missed(at(us), 1000, 4 * MS));
+        times.into_iter().for_each(|us| miss(&node, at(us)));
         node
     }
 
@@ -231,30 +241,30 @@ mod tests {
         assert_eq!(missing([0; 32]).needs(at(10), 1000), None);
         let node = missing([]);
         for us in (0..100_000).step_by(2000) {
-            (0..32).for_each(|_| _ = node.missed(at(us), 1000, 4 * MS));
+            (0..32).for_each(|_| miss(&node, at(us)));
             assert_eq!(node.needs(at(us), 1000), None);
-            (0..1000).for_each(|_| node.answered(at(us), 1000, MS / 10));
+            (0..100).for_each(|_| node.answered(at(us), 1000, 3 * MS));
         }
     }
 
     #[test]
     fn an_overloaded_node_is_probed_until_it_has_recovered() {
-        let node = missing([0, 1000, 2000]);
+        let node = missing([2000; 100]);
         assert_eq!(node.needs(at(2000), 1000), Some(6 * MS));
         assert_eq!(node.needs(at(2000), 1 << 20), None, "it has no measure");
         // Neither looking nor further misses put a probe off.
         let probes = (20..50).map(|step| at(100 * step)).filter(|now_ns| {
-            node.missed(*now_ns, 1000, 4 * MS);
+            miss(&node, *now_ns);
             node.needs(*now_ns, 1000).is_some() && node.takes_probe(*now_ns)
         });
         assert_eq!(Vec::from_iter(probes), [2000, 3000, 4000].map(at));
-        (0..3).for_each(|_| node.answered(at(5000), 1000, MS / 10));
-        assert!(node.needs(at(5000), 1000).is_some_and(|time| time < MS));
+        node.has_served(1000, 4 * MS);
+        assert_eq!(node.needs(at(5000), 1000), Some(3 * MS));
     }
 
     #[test]
     fn shedding_ends_if_the_node_is_silent_or_no_deadline_is_missed() {
-        let node = missing([0, 1000, 2000]);
+        let node = missing([2000; 100]);
         let refuses = |us| node.needs(at(us), 1000).is_some();
         assert!(refuses(17_000) && !refuses(19_000));
         node.answered(at(109_000), 1000, 6 * MS);

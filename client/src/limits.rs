@@ -443,12 +443,19 @@ pub(crate) const TCP_LATE_ANSWER_TRUSTED: Duration = Duration::from_secs(1);
 /// After a missed deadline, a node counts as overloaded for this time and twice that deadline.
 pub(crate) const OVERLOAD_KEPT: Duration = Duration::from_millis(100);
 
-/// A missed deadline is made up for by this many timely answers. At most one counts in
-/// [`OVERLOAD_PROBED_EVERY`].
-pub(crate) const ANSWERS_PER_MISS: u64 = 256;
+/// A missed deadline is made up for by this many timely answers. So a node is overloaded only if
+/// over a quarter of its calls are late.
+pub(crate) const ANSWERS_PER_MISS: u64 = 3;
 
-/// Pulls are refused only at a node that owes more answers than this, which takes three misses.
-pub(crate) const OVERLOAD_OWED: u64 = 2 * ANSWERS_PER_MISS;
+/// The same for a pull that was refused. A node stays overloaded while over 6 % are.
+pub(crate) const ANSWERS_PER_REFUSAL: u64 = 16;
+
+/// Pulls are refused only at a node that owes more answers than this, so not after one late frame.
+pub(crate) const OVERLOAD_OWED: u64 = 256;
+
+/// A thread yields its core after this many refused calls in a row. It may be repeating them in a
+/// loop, which would hold up the calls that are let through.
+pub(crate) const REFUSALS_PER_YIELD: u32 = 16;
 
 /// An overloaded node gets one pull in this time that is not expected to meet its deadline. Its
 /// answer shows whether the node has recovered.

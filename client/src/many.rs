@@ -188,13 +188,14 @@ impl<'a, T> TablePull<'a, T> {
         mut all: Vec<Self>,
         mut failures: Failures,
         mut statuses: &[Status],
+        handle: impl Fn(&'a T) -> &'a Table,
     ) -> impl Iterator<Item = Result<&[Status], PullFailure<'a>>> {
         (0..all.len()).map(move |index| {
             let own = &mut all[index];
             let own_statuses;
             (own_statuses, statuses) = statuses.split_at(own.len());
             if let Some((_, failure)) = failures.pop_if(|(failed, _)| *failed == index) {
-                return Err(own.failed(failure));
+                return Err(own.failed(failure, handle(own.table)));
             }
             if let Some(converted) = &own.converted
                 && let (Some(widening), Buffer::F32(out)) = (&converted.widening, &mut own.out)
@@ -205,13 +206,20 @@ impl<'a, T> TablePull<'a, T> {
         })
     }
 
-    fn failed(&mut self, failure: Failure) -> PullFailure<'a> {
+    #[inline]
+    fn failed(&self, failure: Failure, table: &'a Table) -> PullFailure<'a> {
+        let of = |failure, keys| PullFailure {
+            failure,
+            table,
+            keys,
+            options: self.options,
+        };
         match self.keys {
-            Keys::Numbers(keys) => PullFailure { failure, keys },
+            Keys::Numbers(keys) => of(failure, keys),
             Keys::Strings(ids) => {
-                let error = failure.into_error(&self.converted.take().unwrap_or_default().keys);
-                let failure = with_string_ids(error, ids).into();
-                PullFailure { failure, keys: &[] }
+                let keys = self.converted.as_ref().map_or(&[][..], |own| &own.keys);
+                let args = table.pull_args(keys, &mut [], &mut [], &self.options);
+                of(with_string_ids(failure.into_error(&args), ids).into(), &[])
             }
         }
     }
@@ -278,20 +286,23 @@ pub(crate) fn add_failures(mut tables: Vec<Slot<'_>>, failures: &mut Failures) {
 #[derive(Debug)]
 pub struct PullFailure<'a> {
     failure: Failure,
+    table: &'a Table,
     keys: &'a [u64],
+    options: PullOptions,
 }
 
 impl PullFailure<'_> {
     /// Whether the error is known to be [`ClientError::Unavailable`] because of the deadline.
     #[must_use]
     pub const fn is_late(&self) -> bool {
-        matches!(self.failure, Failure::Late(..))
+        matches!(self.failure, Failure::Late)
     }
 }
 
 impl From<PullFailure<'_>> for ClientError {
-    fn from(PullFailure { failure, keys }: PullFailure<'_>) -> Self {
-        failure.into_error(keys)
+    fn from(own: PullFailure<'_>) -> Self {
+        let args = (own.table).pull_args(own.keys, &mut [], &mut [], &own.options);
+        own.failure.into_error(&args)
     }
 }
 
@@ -372,7 +383,7 @@ pub async fn pull_many_into<'t, 's>(
     }
     add_failures(tables, &mut failures);
     tokio::task::coop::consume_budget().await;
-    TablePull::finish(pulls, failures, statuses)
+    TablePull::finish(pulls, failures, statuses, |table| table)
 }
 
 impl Client {

@@ -45,7 +45,7 @@ impl Client {
             self.driver.pull(&mut tables);
         }
         add_failures(tables, &mut failures);
-        TablePull::finish(pulls, failures, statuses)
+        TablePull::finish(pulls, failures, statuses, |table| &table.inner)
     }
 
     /// Pushes to several tables in shared frames, not atomically, and returns each result in order:

@@ -1,6 +1,7 @@
 //! The blocking driver of pulls. While a call needs only mapped memory, the row cache and open TCP
 //! connections, the caller's thread does all its work and never enters the runtime.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::Duration;
@@ -12,7 +13,9 @@ use tokio::time::timeout;
 
 use super::Table;
 use super::driver::Driver;
-use crate::limits::{DIRECT_WAIT, FRAME_ROWS_BYTES, IN_PLACE_PIECE_BYTES, THREAD_SWITCH};
+use crate::limits::{
+    DIRECT_WAIT, FRAME_ROWS_BYTES, IN_PLACE_PIECE_BYTES, REFUSALS_PER_YIELD, THREAD_SWITCH,
+};
 use crate::paths::frames::coalescer::Coalescer;
 use crate::pull::call::{Call, DrivenBy, Slot};
 use crate::pull::reused::Pooled;
@@ -20,21 +23,36 @@ use crate::pull::{Outcome, PullArgs};
 use crate::signal::Signal;
 use crate::{PullOptions, Status};
 
-/// The signal on which a thread sleeps while others read its answers, and its waker.
-fn new_signal() -> (Arc<Signal>, Waker) {
-    let signal = Arc::<Signal>::default();
-    (Arc::clone(&signal), signal.into())
+/// What a thread keeps from call to call.
+struct Caller {
+    /// It sleeps on this while others read its answers.
+    signal: Arc<Signal>,
+    waker: Waker,
+    /// Its latest calls in a row that were refused in an overload.
+    refusals: Cell<u32>,
+}
+
+impl Caller {
+    fn new() -> Self {
+        let signal = Arc::<Signal>::default();
+        Self {
+            waker: Arc::clone(&signal).into(),
+            signal,
+            refusals: Cell::new(0),
+        }
+    }
 }
 
 impl Driver {
     pub(super) fn pull(&self, tables: &mut [Slot<'_>]) {
-        thread_local!(static SIGNAL: (Arc<Signal>, Waker) = new_signal());
-        if SIGNAL.try_with(|own| self.pull_by(tables, own)).is_err() {
-            self.pull_by(tables, &new_signal());
+        thread_local!(static CALLER: Caller = Caller::new());
+        if CALLER.try_with(|own| self.pull_by(tables, own)).is_err() {
+            self.pull_by(tables, &Caller::new());
         }
     }
 
-    fn pull_by(&self, tables: &mut [Slot<'_>], (signal, waker): &(Arc<Signal>, Waker)) {
+    fn pull_by(&self, tables: &mut [Slot<'_>], caller: &Caller) {
+        let Caller { signal, waker, .. } = caller;
         let callers = Arc::clone(&self.waiting);
         let is_crowded = Arc::strong_count(&callers) - 1 > self.cores;
         let driven_by = [DrivenBy::Thread, DrivenBy::Crowd][usize::from(is_crowded)];
@@ -78,6 +96,11 @@ impl Driver {
             call.mark_readable(ready);
         }
         busy.end();
+        let refusals = (caller.refusals.get() + 1) * u32::from(call.was_refused());
+        caller.refusals.set(refusals % REFUSALS_PER_YIELD);
+        if refusals == REFUSALS_PER_YIELD {
+            std::thread::yield_now();
+        }
         if call.end() {
             // Not left to the jobs' thread, which may be busy: other callers wait for a shared
             // frame.

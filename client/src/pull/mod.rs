@@ -97,8 +97,8 @@ pub(crate) type Outcome = Result<Vec<UnavailableKeys>, ClientError>;
 #[derive(Debug)]
 pub(crate) enum Failure {
     Error(Box<ClientError>),
-    /// No key was served in time by this map. In an overload most such errors are never read.
-    Late(Arc<Router>, FrameOptions),
+    /// No key was served in time. In an overload most such errors are never read.
+    Late,
 }
 
 impl From<ClientError> for Failure {
@@ -109,14 +109,14 @@ impl From<ClientError> for Failure {
 
 impl Failure {
     #[cold]
-    pub(crate) fn into_error(self, keys: &[u64]) -> ClientError {
-        let (router, options) = match self {
-            Self::Error(error) => return *error,
-            Self::Late(router, options) => (router, options),
-        };
-        let routes = options.routes(&router);
+    pub(crate) fn into_error(self, of: &PullArgs<'_>) -> ClientError {
+        if let Self::Error(error) = self {
+            return *error;
+        }
+        let router = of.puller.map.router();
+        let routes = of.options.routes(&router);
         let mut failed = Vec::<Failed>::new();
-        for (key, position) in keys.iter().zip(0..) {
+        for (key, position) in of.keys.iter().zip(0..) {
             let node = (routes.shard(*key)).map_or(NO_NODE, |own| routes.node_of(own));
             match failed.binary_search_by_key(&node, |own| own.node) {
                 Ok(at) => failed[at].positions.push(position),

@@ -10,7 +10,7 @@ use crate::call_log::{CANCELLED, CallEvent, error_kind};
 use crate::cluster::ClusterLinks;
 use crate::error::{ClientError, NodeFault};
 use crate::paths::frames::links::NodeLink;
-use crate::router::{NodeRoute, Router};
+use crate::router::NodeRoute;
 
 /// What a call has met so far. A healthy call has none.
 pub(super) struct Trouble<'a> {
@@ -92,23 +92,32 @@ impl<'a> Trouble<'a> {
         }
     }
 
-    /// Counts a table that has no rows by its deadline, or was refused because it would have none.
-    pub(super) fn count_late(
+    /// Adds tables that have no rows by their deadline, or were refused if `took` is zero.
+    pub(super) fn add_late<'t>(
         own: &mut Option<Box<Self>>,
-        args: &PullArgs<'a>,
-        router: &Router,
-        was_queued: bool,
+        late: impl Iterator<Item = &'t PullArgs<'a>>,
         took: Duration,
-    ) {
-        args.puller.counts.pulls.count(args.keys.len(), took);
-        let event = Self::of(own, args.puller);
-        add_table(event, args, true, || Some("Deadline".into()), took);
-        event.attempts = event.attempts.max(was_queued.into());
-        if event.fault.is_none()
-            && let routes = args.options.routes(router)
-            && let Some(route) = (routes.shard(args.keys[0]).ok()).and_then(|own| routes.node(own))
-        {
-            add_fault(event, args.puller, route, &LATE);
+    ) where
+        'a: 't,
+    {
+        let mut late = late.peekable();
+        let Some(&first) = late.peek() else { return };
+        let event = Self::of(own, first.puller);
+        if event.error.is_none() {
+            event.error = Some("Deadline".into());
+            event.table.clone_from(&first.puller.counts.name);
+        }
+        for args in late {
+            event.tables += 1;
+            event.keys += args.keys.len();
+        }
+        event.took = event.took.max(took);
+        event.is_slow |= !took.is_zero();
+        event.attempts = event.attempts.max((!took.is_zero()).into());
+        let router = first.puller.map.router();
+        let routes = first.options.routes(&router);
+        if let Some(route) = (routes.shard(first.keys[0]).ok()).and_then(|own| routes.node(own)) {
+            add_fault(event, first.puller, route, &LATE);
         }
     }
 

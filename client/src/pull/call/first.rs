@@ -82,10 +82,13 @@ impl Call<'_, '_> {
             }
             let is_plain = routes.is_plain && args.is_plain(router);
             if is_plain && self.is_overloaded && self.is_too_slow(table) {
-                self.end_late(table, Duration::ZERO, false);
+                self.end_late(table);
             } else if !is_plain || self.queue_first(table).is_none() {
                 self.start_machine(table);
             }
+        }
+        if self.unfinished < self.tables.len() {
+            self.count_late(Duration::ZERO);
         }
         self.review_by(self.begun + self.within);
     }
@@ -188,13 +191,22 @@ impl Call<'_, '_> {
             && (slot.args.keys.len() == 1 || first.unsettled == first.cuts.len())
     }
 
-    /// Fails a table that has no rows by its deadline. Its error is built only if it is read.
-    pub(super) fn end_late(&mut self, table: usize, took: Duration, was_queued: bool) {
-        let slot = &mut self.tables[table];
-        let router = &self.work.firsts[table].router;
-        Trouble::count_late(&mut self.trouble, &slot.args, router, was_queued, took);
-        slot.state = State::Late(Arc::clone(router));
-        self.unfinished -= 1;
+    /// Fails a table that has no rows by its deadline. [`Call::count_late`] must follow.
+    #[inline]
+    pub(super) fn end_late(&mut self, table: usize) {
+        if let State::Plain(progress) = &mut self.tables[table].state {
+            *progress = Progress::Late;
+            self.unfinished -= 1;
+        }
+    }
+
+    /// Counts the tables that have become late after `took`, or were refused if that is zero.
+    #[cold]
+    pub(super) fn count_late(&mut self, took: Duration) {
+        let is_late = |slot: &&Slot<'_>| matches!(slot.state, State::Plain(Progress::Late));
+        let late = self.tables.iter().filter(is_late).map(|own| &own.args);
+        Trouble::add_late(&mut self.trouble, late, took);
+        self.count([Progress::Late, Progress::CountedLate], took);
     }
 
     /// Counts the tables that the first attempt has served, all with the time of the last one.
@@ -204,24 +216,40 @@ impl Call<'_, '_> {
             return;
         };
         let took = at.saturating_duration_since(self.begun);
-        let cluster = &*self.tables[0].args.puller.cluster;
-        let is_served = |slot: &&Slot<'_>| matches!(slot.state, State::Plain(Progress::Served));
-        let served = self.tables.iter().filter(is_served);
-        let served = served.map(|own| (&own.args.puller.counts, own.args.keys.len()));
-        let is_own = |slot: &Slot<'_>| std::ptr::eq(&*slot.args.puller.cluster, cluster);
-        let is_counted = self.tables.len() > 1
-            && took < cluster.calls.slow_after
-            && self.tables.iter().all(is_own);
-        if is_counted {
-            cluster.joint_counts.count(served, took);
+        if self.tables.len() > 1 && took < self.tables[0].args.puller.cluster.calls.slow_after {
+            return self.count([Progress::Served, Progress::Counted], took);
         }
         for slot in &mut *self.tables {
             if let State::Plain(progress @ Progress::Served) = &mut slot.state {
                 *progress = Progress::Counted;
-                if !is_counted {
-                    let outcome = Some(&Ok(Vec::new()));
-                    Trouble::count(&mut self.trouble, &slot.args, None, outcome, took);
-                }
+                let outcome = Some(&Ok(Vec::new()));
+                Trouble::count(&mut self.trouble, &slot.args, None, outcome, took);
+            }
+        }
+    }
+
+    /// Counts the tables that are at `from`, at once if they are of one client.
+    #[inline(always)]
+    fn count(&mut self, [from, to]: [Progress; 2], took: Duration) {
+        let has_failed = from == Progress::Late;
+        let is_slow = has_failed && !took.is_zero();
+        let cluster = &*self.tables[0].args.puller.cluster;
+        let is_due = |slot: &&Slot<'_>| matches!(slot.state, State::Plain(own) if own == from);
+        let due = self.tables.iter().filter(is_due);
+        let due = due.map(|own| (&own.args.puller.counts, own.args.keys.len()));
+        let is_own = |slot: &Slot<'_>| std::ptr::eq(&*slot.args.puller.cluster, cluster);
+        if self.tables.len() > 1 && self.tables.iter().all(is_own) {
+            cluster.joint_counts.count(due, took, [is_slow, has_failed]);
+        } else {
+            for (counts, keys) in due {
+                counts.pulls.count(keys, took);
+                counts.pulls.count_trouble(is_slow, has_failed);
+            }
+        }
+        for slot in &mut *self.tables {
+            match &mut slot.state {
+                State::Plain(progress) if *progress == from => *progress = to,
+                _ => {}
             }
         }
     }

@@ -187,7 +187,7 @@ impl<'a> Call<'_, 'a> {
                     Trouble::add_wait(trouble, args.puller, own.on, clock::since(own.since));
                     Trouble::count(trouble, args, None, None, took);
                 }
-                State::Plain(_) | State::Late(_) | State::Ended(_) => {}
+                State::Plain(_) | State::Ended(_) => {}
             }
         }
     }

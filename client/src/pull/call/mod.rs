@@ -37,7 +37,6 @@ use crate::limits::{DIRECT_WAIT, PLAN_KEY_BYTES};
 use crate::paths::frames::coalescer::{Awaited, Coalescer};
 use crate::paths::frames::flight::{Flight, SharedFlight};
 use crate::paths::frames::requests::Requests;
-use crate::router::Router;
 use first::First;
 use machines::Waiting;
 use requests::{Node, Request, Spare, Way};
@@ -93,20 +92,22 @@ pub(crate) struct Slot<'a> {
 
 enum State<'a> {
     Plain(Progress),
-    /// Its deadline has passed during the first attempt, which was made by this map.
-    Late(Arc<Router>),
     Running(Box<Pull<'a>>),
     Waiting(Box<Waiting<'a>>),
     Ended(Box<Outcome>),
 }
 
-/// How far a table without a machine and without a failure is.
+/// How far a table without a machine is.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Progress {
     /// It is in its first attempt.
     Asked,
     Served,
+    /// It has no rows by its deadline, or was refused because it would have none.
+    Late,
+    /// The same two, once they are in the statistics.
     Counted,
+    CountedLate,
 }
 
 /// The buffers of a call.
@@ -174,11 +175,12 @@ impl<'a> Slot<'a> {
     /// How its pull has ended. One that has not counts as interrupted.
     #[inline]
     pub(crate) fn result(&mut self) -> Result<Vec<UnavailableKeys>, Failure> {
-        if self.has_all_rows() {
-            return Ok(Vec::new());
+        match self.state {
+            State::Plain(Progress::Counted) => return Ok(Vec::new()),
+            State::Plain(Progress::CountedLate) => return Err(Failure::Late),
+            _ => {}
         }
         match std::mem::replace(&mut self.state, State::Plain(Progress::Asked)) {
-            State::Late(router) => Err(Failure::Late(router, self.args.options)),
             State::Ended(outcome) => outcome.map_err(Failure::from),
             _ => Err(ClientError::Interrupted.into()),
         }
@@ -186,7 +188,7 @@ impl<'a> Slot<'a> {
 
     #[inline]
     pub(crate) fn outcome(&mut self) -> Outcome {
-        (self.result()).map_err(|failure| failure.into_error(self.args.keys))
+        (self.result()).map_err(|failure| failure.into_error(&self.args))
     }
 }
 
@@ -333,6 +335,12 @@ impl<'c, 'a> Call<'c, 'a> {
                 mark(&mut shared.flight);
             }
         }
+    }
+
+    /// Whether it has ended without a request, because its nodes are overloaded.
+    #[inline]
+    pub(crate) fn was_refused(&self) -> bool {
+        self.is_probe == Some(false) && self.work.nodes.iter().all(|own| own.heard.is_none())
     }
 
     /// That of one of its nodes.

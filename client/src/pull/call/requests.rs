@@ -275,6 +275,7 @@ impl Call<'_, '_> {
             pause = pause.min(late);
         }
         self.review_by(now + pause);
+        let is_probe = self.is_overloaded && self.is_probe(request);
         let has_other_nodes = self.work.nodes.len() > 1;
         let node = &mut self.work.nodes[request.node];
         let Target { to, path } = &node.target;
@@ -297,7 +298,7 @@ impl Call<'_, '_> {
             return;
         }
         let wait_us = cluster.config.coalesce_us;
-        let may_share = !request.must_go_alone
+        let may_share = !(request.must_go_alone || is_probe)
             && pulls.bytes <= COALESCED_FRAME_BYTES / 2
             && pulls.rows <= COALESCE_KEYS_MAX as u64
             && wait_us > 0
@@ -392,7 +393,7 @@ impl Call<'_, '_> {
         now: Instant,
         cx: &mut Context<'_>,
     ) -> Poll<Instant> {
-        let shows_load = self.is_overloaded && request.shows_load();
+        let shows_load = request.shows_load();
         let target = &self.work.nodes[request.node].target;
         let mut own = None;
         let (answers, first, came) = match &mut request.way {
@@ -406,11 +407,12 @@ impl Call<'_, '_> {
                 (&*own.insert(answers), 0, now)
             }
         };
+        let is_late = Some(now) >= request.flight.requests.deadline;
         let mut is_answered = true;
         if let Answers::All(reply) = answers {
             if let Reply::Frame(Exchanged::NotSent(why) | Exchanged::InDoubt(why)) = reply
                 && why.is_deadline()
-                && now >= self.begun + request.within
+                && is_late
             {
                 request.way = Way::None;
                 self.review_by(now);
@@ -418,8 +420,8 @@ impl Call<'_, '_> {
             }
             is_answered = matches!(reply, Reply::Frame(Exchanged::Answered(_)));
         }
-        if is_answered && shows_load {
-            self.note_answer(request.node, came);
+        if is_answered && shows_load && (is_late || self.is_overloaded) {
+            self.note_answer(request.node, now, is_late);
         }
         if is_answered && (request.items.has_copies || request.items.has_machines) {
             let took = came.saturating_duration_since(request.sent_at.unwrap_or(came));

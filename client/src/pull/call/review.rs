@@ -25,10 +25,12 @@ impl Call<'_, '_> {
     #[cold]
     pub(super) fn review(&mut self, now: Instant) {
         self.count_served();
+        let unfinished = self.unfinished;
         self.work.awaited.wake_at_each(true);
         let mut sent = std::mem::take(&mut self.work.sent);
         // A table with frames at a node that cannot be reached needs a machine to say so.
-        let are_connected = (self.work.nodes.iter()).all(|own| own.target.to.quic.is_connected());
+        let are_connected = (self.work.nodes.iter())
+            .all(|own| own.heard.is_none() || own.target.to.quic.is_connected());
         for at in 0..self.work.nodes.len() {
             let node = &mut self.work.nodes[at];
             let to = Arc::clone(&node.target.to);
@@ -53,6 +55,9 @@ impl Call<'_, '_> {
             }
             let node = &mut self.work.nodes[at];
             (node.queued, node.open) = (queued, open);
+        }
+        if self.unfinished < unfinished {
+            self.count_late(now - self.begun);
         }
         for at in (0..sent.len()).rev() {
             let request = &mut sent[at];
@@ -97,8 +102,8 @@ impl Call<'_, '_> {
             if slot.is_in_first_attempt() {
                 let (args, router) = (&slot.args, &self.work.firsts[item.table].router);
                 let is_hedged = is_late && args.options.routes(router).reads_any_copy();
-                if !(is_over || is_hedged || args.is_partial) && args.puller.map.is_current(router)
-                {
+                let needs_machine = args.is_partial || !args.puller.map.is_current(router);
+                if !(is_over || is_hedged || needs_machine) {
                     let least = within.get_or_insert(if is_any_over {
                         Duration::MAX
                     } else {
@@ -109,10 +114,9 @@ impl Call<'_, '_> {
                     }
                     continue;
                 }
-                if is_over && seen.is_connected && !args.is_partial && self.has_nothing(item.table)
-                {
+                if is_over && seen.is_connected && !needs_machine && self.has_nothing(item.table) {
                     has_missed = true;
-                    self.end_late(item.table, took, true);
+                    self.end_late(item.table);
                     continue;
                 }
                 self.promote(item.table);

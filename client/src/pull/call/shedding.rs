@@ -3,13 +3,15 @@
 //! that can still succeed. [`crate::lateness::Overload`] measures each node.
 
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use mneme_proto::frame::Missing;
 
 use super::Call;
 use super::requests::{Request, node};
 use crate::clock::now_ns;
+use crate::limits::OVERLOAD_PROBED_EVERY;
+use crate::paths::frames::links::NodeLink;
 
 impl Call<'_, '_> {
     /// Whether a healthy table should fail without a request.
@@ -30,6 +32,10 @@ impl Call<'_, '_> {
                 .get_or_insert_with(|| needs().unwrap_or_default());
             *needs > args.within
         };
+        let mut nodes = 0..routes.nodes.len() as u32;
+        if args.keys.len() > nodes.len() && !nodes.any(|at| is_too_slow(&at)) {
+            return false;
+        }
         let mut slow_node = None;
         for &key in args.keys {
             // A row that is out of range has its own error.
@@ -47,32 +53,60 @@ impl Call<'_, '_> {
         !*self.is_probe.get_or_insert_with(|| {
             let route = &routes.nodes[at as usize];
             let node = node(&mut self.work.nodes, &mut self.latest, args, route);
-            node.target.to.overload.takes_probe(now_ns())
+            let overload = &node.target.to.overload;
+            overload.refused();
+            overload.takes_probe(now_ns())
         })
     }
 
+    /// Records the time of an answer. A caller that lacks a core gets it after its deadline.
     #[cold]
-    pub(super) fn note_answer(&self, node: usize, came: Instant) {
-        let overload = &self.work.nodes[node].target.to.overload;
-        let took = came.saturating_duration_since(self.begun);
-        overload.answered(now_ns(), self.bytes as u64, took);
+    pub(super) fn note_answer(&self, node: usize, now: Instant, is_late: bool) {
+        let (to, took) = (&self.work.nodes[node].target.to, now - self.begun);
+        if is_late {
+            self.note_miss(to, true, took);
+        } else {
+            to.overload.answered(now_ns(), self.bytes as u64, took);
+            if self.is_probe == Some(true) && took < self.within {
+                to.overload.has_served(self.bytes as u64, self.within);
+            }
+        }
     }
 
-    /// Records a request that was not answered in time, unless its node is silent. `has_answered`
-    /// says whether the node has answered any request since the last review.
+    /// Whether a request is a probe, which shares no frame. If all pulls expired while they waited
+    /// for a shared one, the node would seem silent.
+    #[cold]
+    pub(super) fn is_probe(&mut self, request: &Request) -> bool {
+        let overload = &self.work.nodes[request.node].target.to.overload;
+        request.shows_load()
+            && *(self.is_probe).get_or_insert_with(|| overload.takes_probe(now_ns()))
+    }
+
+    /// Records a request that was not answered in time. `has_answered` says whether the node has
+    /// answered any request since the last review.
     pub(super) fn note_missed_deadline(&self, request: &Request, has_answered: bool, now: Instant) {
         let waited = now - request.sent_at.unwrap_or(now);
-        let cluster = &self.tables[request.items.all[0].table].args.puller.cluster;
         if waited.is_zero() {
             return;
         }
         let (to, now_ns) = (&self.work.nodes[request.node].target.to, now_ns());
         to.tcp.missed_ns.store(now_ns, Ordering::Relaxed);
         // If all calls are late, the node's answers are only seen when they are discarded.
-        let has_drained = || to.quic.drained_ns() + waited.as_nanos() as u64 / 2 > now_ns;
-        if cluster.overloads.sheds && request.shows_load() && (has_answered || has_drained()) {
-            let until_ns = (to.overload).missed(now_ns, self.bytes as u64, now - self.begun);
-            cluster.overloads.extend(until_ns);
+        let lately = (waited / 2).max(OVERLOAD_PROBED_EVERY).as_nanos() as u64;
+        let is_answering = has_answered || to.quic.drained_ns() + lately > now_ns;
+        if request.shows_load() {
+            // The answer would have taken longer, which is all that is known of it.
+            self.note_miss(to, is_answering, (now - self.begun) * 3 / 2);
+        }
+    }
+
+    fn note_miss(&self, to: &NodeLink, is_answering: bool, took: Duration) {
+        let (overloads, now_ns) = (&self.tables[0].args.puller.cluster.overloads, now_ns());
+        if overloads.sheds {
+            overloads.extend(to.overload.watch(now_ns, took));
+            if is_answering {
+                to.overload.missed(now_ns, self.bytes as u64, took);
+            }
         }
     }
 }
