@@ -10,7 +10,7 @@ use mneme_memory::plan::{
     disk_bytes, disk_index_bytes, index_bytes, mutable_bytes_on, sealed_bytes_on,
 };
 use mneme_proto::capacity::MemoryNeed;
-use mneme_proto::control::{ClusterStatus, SealedVersion};
+use mneme_proto::control::{ClusterStatus, SealedReplica, SealedVersion};
 use mneme_proto::ids::NodeId;
 use mneme_proto::map::{NodeEntry, TableMap, TableState};
 use mneme_proto::mix64::shard_of_key;
@@ -216,6 +216,32 @@ pub(crate) fn plan_version(
     incoming: &Incoming,
     replace_previous: bool,
 ) -> Result<(Growth, Option<Growth>), AdminError> {
+    plan_without(client, table, incoming, replace_previous, &[])
+}
+
+/// Checks that the version of an erasure fits the memory and the quota once the `staged` versions
+/// are released, and with `replace_previous` the previous one too.
+pub(crate) fn check_erasure(
+    client: &Client,
+    table: &Table,
+    incoming: &Incoming,
+    replace_previous: bool,
+    staged: &[SealedVersion],
+) -> Result<(), AdminError> {
+    if !replace_previous {
+        check_version_quota(client, &table.map(), incoming, staged)?;
+    }
+    plan_without(client, table, incoming, replace_previous, staged).map(drop)
+}
+
+/// As [`plan_version`], if the `staged` versions are released first.
+fn plan_without(
+    client: &Client,
+    table: &Table,
+    incoming: &Incoming,
+    replace_previous: bool,
+    staged: &[SealedVersion],
+) -> Result<(Growth, Option<Growth>), AdminError> {
     let mut previous = table.versions()?.previous;
     let on_disk = table.map().options.on_disk;
     let mut remedy = if on_disk { REMEDY } else { SEALED_REMEDY };
@@ -225,7 +251,9 @@ pub(crate) fn plan_version(
             previous.replicas.clear();
             remedy = "close the views of the previous version, which keep its memory";
         }
-        check_release(client, table, incoming, previous)?;
+        check_release(client, table, incoming)?;
+        let released = staged.iter().chain([&*previous]);
+        check_version_quota(client, &table.map(), incoming, released)?;
     }
     let map = table.map();
     let mut wanted = Growth::default();
@@ -262,6 +290,19 @@ pub(crate) fn plan_version(
         check_copies_left(&map, takers.len().min(1), 1)?;
         wanted.takers = takers.iter().map(|node| node.node).collect();
     }
+    let index_of = |replica: &SealedReplica| disk_index_bytes(replica.region.rows, dense.is_none());
+    let memory_of = |replica: &SealedReplica| {
+        let node = map.nodes.iter().find(|node| node.node == replica.node);
+        if node.is_some_and(|node| node.has_on_disk(&replica.region)) {
+            index_of(replica)
+        } else {
+            replica.region.bytes
+        }
+    };
+    for replica in staged.iter().flat_map(|version| &version.replicas) {
+        files.subtract(replica.node, replica.region.bytes);
+        wanted.subtract(replica.node, memory_of(replica));
+    }
     if on_disk {
         check_files(
             client,
@@ -275,18 +316,11 @@ pub(crate) fn plan_version(
     };
     let mut beyond_previous = wanted.clone();
     for replica in previous.replicas {
-        let region = &replica.region;
-        let index = disk_index_bytes(region.rows, dense.is_none());
-        let node = map.nodes.iter().find(|node| node.node == replica.node);
-        let held = if node.is_some_and(|node| node.has_on_disk(region)) {
-            index
-        } else {
-            region.bytes
-        };
+        let held = memory_of(&replica);
         beyond_previous.subtract(replica.node, held);
         if map.options.previous_on_disk {
             // The node moves the previous version to disk before the load, which frees its memory.
-            wanted.subtract(replica.node, held.saturating_sub(index));
+            wanted.subtract(replica.node, held.saturating_sub(index_of(&replica)));
         }
     }
     beyond_previous.check(client, spec, remedy)?;
@@ -324,18 +358,34 @@ fn is_viewed(client: &Client, table: &Table, version: &SealedVersion) -> Result<
     Ok(holders.iter().any(|h| h.generation == version.generation))
 }
 
-/// Checks the preconditions, other than memory, for releasing the previous version.
-fn check_release(
-    client: &Client,
-    table: &Table,
-    incoming: &Incoming,
-    previous: &SealedVersion,
-) -> Result<(), AdminError> {
+/// Has the nodes read a table on disk, so that its bad blocks are mended or known to the catalogue.
+pub(crate) fn scrub_if_on_disk(client: &Client, table: &Table) -> Result<(), ClientError> {
+    if !table.map().options.on_disk {
+        return Ok(());
+    }
+    match table.scrub(None) {
+        // A publisher without the grant `admin` relies on the blocks that are known to be bad.
+        Err(ClientError::Refused(Refusal::NotPermitted { .. })) => Ok(()),
+        scrubbed => scrubbed.and_then(|_| await_heartbeats(client)),
+    }
+}
+
+/// Whether a shard of the published version is known to have no copy that can be read in full.
+pub(crate) fn has_bad_blocks(client: &Client, table: &Table) -> Result<bool, ClientError> {
+    let health = client.health()?;
+    let notes = health.of_table(table.id());
+    Ok(notes.is_some_and(|notes| notes.damaged_shards > 0))
+}
+
+/// Checks the preconditions, other than memory and quota, for releasing the previous version.
+fn check_release(client: &Client, table: &Table, incoming: &Incoming) -> Result<(), AdminError> {
     await_heartbeats(client)?;
     let report = table.describe()?;
     let map = table.map();
     let name = report.spec.full_name();
-    if !(report.lost.is_empty() && report.out_of_service.is_empty()) {
+    if !(report.lost.is_empty() && report.out_of_service.is_empty())
+        || has_bad_blocks(client, table)?
+    {
         return Err(Refusal::table_state(
             client.name_in_errors(&map.spec),
             "without its published version",
@@ -347,12 +397,23 @@ fn check_release(
         .into());
     }
     check_disks(&map, &client.status()?)?;
-    within_limits(client, &map.spec, incoming.rows, None)?;
+    within_limits(client, &map.spec, incoming.rows, None)
+}
+
+/// Checks that a new version fits the quota once the `released` ones are gone.
+fn check_version_quota<'v>(
+    client: &Client,
+    map: &TableMap,
+    incoming: &Incoming,
+    released: impl IntoIterator<Item = &'v SealedVersion>,
+) -> Result<(), ClientError> {
     let rows = with_ids(&map.spec, incoming.rows, incoming.id_bytes, true);
-    let cost = quota_cost(&map, true);
-    let more = rows.saturating_sub(cost.rows_of_version(&map.spec, previous));
-    let bytes = more.saturating_mul(cost.row_bytes);
-    Ok(client.check_quota(&name, bytes)?)
+    let cost = quota_cost(map, true);
+    let freed = released
+        .into_iter()
+        .map(|own| cost.rows_of_version(&map.spec, own));
+    let more = freed.fold(rows, u64::saturating_sub);
+    client.check_quota(&map.spec.full_name(), more.saturating_mul(cost.row_bytes))
 }
 
 /// Checks that the rows fit the table after a reset, and returns the additional memory needed. A

@@ -120,6 +120,7 @@ impl Erase {
             let mut erasure = TableErasure::new(self, client, table, &keys);
             let ended = erasure.run(&mut erased.remaining, progress);
             erased.tables.push(erasure.done);
+            erased.warnings.append(&mut erasure.warnings);
             ended.map_err(|error| stopped(error, &erased))?;
         }
         erased.remaining.extend(of_nodes(client)?);

@@ -1,4 +1,7 @@
 //! Erases rows from one table and its versions.
+//!
+//! A round plans first, then replaces the published version, and deletes the others last. It
+//! deletes them earlier only for their room, once it knows that the new version will fit.
 
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{PullOptions, PushMode, PushOptions, Refusal, Status, Values};
@@ -13,10 +16,26 @@ use crate::bulk::{self, Batch, ConvertedRows, Keys, RowSink, RowSource};
 use crate::limits::{ERASURE_PUSH_DEADLINE, ERASURE_ROUNDS_MAX};
 use crate::progress::{OnProgress, report};
 use crate::version::{Changes, MergedRows, NewVersion, Target, VersionOptions};
-use crate::{AdminError, Progress, holders_text, keyed};
+use crate::{AdminError, Progress, capacity, holders_text, keyed};
 
 /// The version under which nodes search the mutable rows that the first version replaced.
 const KEPT_MUTABLE: TableGeneration = TableGeneration(0);
+
+/// What a round has found beside the published version, and is to delete.
+#[derive(Default)]
+struct Releases {
+    /// The running loads, whose rows are not known.
+    loads: Vec<TableGeneration>,
+    staged: Vec<TableGeneration>,
+    previous: Option<TableGeneration>,
+    mutable: bool,
+}
+
+impl Releases {
+    const fn has_versions(&self) -> bool {
+        self.previous.is_some() || !self.staged.is_empty()
+    }
+}
 
 pub(super) struct TableErasure<'a> {
     erase: &'a Erase,
@@ -26,6 +45,7 @@ pub(super) struct TableErasure<'a> {
     options: VersionOptions,
     /// What it has done so far.
     pub(super) done: ErasedTable,
+    pub(super) warnings: Vec<String>,
 }
 
 impl<'a> TableErasure<'a> {
@@ -51,6 +71,7 @@ impl<'a> TableErasure<'a> {
             keys,
             options,
             done,
+            warnings: Vec::new(),
         }
     }
 
@@ -96,25 +117,34 @@ impl<'a> TableErasure<'a> {
     ) -> Result<bool, AdminError> {
         report(progress, Progress::new(0, 0), AdminError::Interrupted)?;
         let before = self.map()?;
-        self.release_unpublished(&before, left)?;
-        let map = self.map()?;
-        if map.options.replaced.is_some() {
-            self.release_mutable(left)?;
+        let mut releases = self.plan_releases(&before, left)?;
+        let base = before.generation;
+        let is_sealed = base.0 != 0 && before.state != TableState::Loading;
+        let found = if is_sealed {
+            self.search_published(base, &releases)?
+        } else {
+            Vec::new()
+        };
+        for load in std::mem::take(&mut releases.loads) {
+            if self.abandon(load, left)? {
+                self.done.ended_loads.push(load.0);
+            }
         }
-        if map.previous.0 != 0
-            && self.holds(map.previous, &self.find(map.previous)?, "--previous", left)
-        {
-            self.step(EraseStep::ReleasePrevious(map.previous))?;
-            self.done.released_previous = Some(map.previous.0);
+        if self.map()?.generation != base && !self.erase.dry_run {
+            return Ok(false);
+        } else if !found.is_empty() {
+            self.replace_published(base, &found, &mut releases, left, progress)?;
+        } else if !is_sealed && before.state != TableState::Loading {
+            self.delete(progress)?;
         }
-        match map.state {
-            TableState::Loading => {}
-            _ if map.generation.0 == 0 => self.delete(progress)?,
-            _ => self.replace_published(map.generation, progress)?,
+        self.release_versions(&mut releases, left)?;
+        if releases.mutable {
+            self.step(EraseStep::ReleaseMutable)?;
+            self.done.released_mutable = true;
         }
         let after = self.map()?;
-        Ok(after.generation == before.generation
-            && [map.previous, TableGeneration(0)].contains(&after.previous)
+        Ok(after.generation == base
+            && [before.previous, TableGeneration(0)].contains(&after.previous)
             && after.loads.iter().all(|load| before.loads.contains(load)))
     }
 
@@ -162,52 +192,100 @@ impl<'a> TableErasure<'a> {
         !found.keys.is_empty()
     }
 
-    /// Ends the running loads, whose rows are not known, and the staged versions that hold a key.
-    fn release_unpublished(
-        &mut self,
+    /// Searches all but the served rows. Changes nothing.
+    fn plan_releases(
+        &self,
         map: &TableMap,
         left: &mut Vec<String>,
-    ) -> Result<(), AdminError> {
+    ) -> Result<Releases, AdminError> {
+        let mut releases = Releases::default();
         let staged = self.table.versions()?.staged;
         for &load in &map.loads {
             // The catalogue does not list a staged version while one of its nodes restarts.
             let found = self.find(load)?;
-            let is_staged = found.has_files || staged.iter().any(|own| own.generation == load);
-            if is_staged && !self.holds(load, &found, "--staged", left) {
-                continue;
-            }
-            if !self.erase.dry_run {
-                self.table.abandon_load(load)?;
-                if self.map()?.loads.contains(&load) {
-                    let name = &self.done.table;
-                    left.push(format!(
-                        "no node has released version {load} of table '{name}'"
-                    ));
-                    continue;
-                }
-            }
-            if is_staged {
-                self.done.released_staged.push(load.0)
-            } else {
-                self.done.ended_loads.push(load.0)
+            if !found.has_files && staged.iter().all(|own| own.generation != load) {
+                releases.loads.push(load);
+            } else if self.holds(load, &found, "--staged", left) {
+                releases.staged.push(load);
             }
         }
-        Ok(())
+        if map.options.replaced.is_some()
+            && self.holds(KEPT_MUTABLE, &self.find(KEPT_MUTABLE)?, "--mutable", left)
+        {
+            releases.mutable = self.erase.release_mutable;
+            if !releases.mutable {
+                left.push(format!(
+                    "table '{}' keeps them among the mutable rows that its first version replaced: \
+                     --release-mutable deletes all of those, with their optimizer state",
+                    self.done.table
+                ));
+            }
+        }
+        if map.previous.0 != 0
+            && self.holds(map.previous, &self.find(map.previous)?, "--previous", left)
+        {
+            releases.previous = Some(map.previous);
+        }
+        Ok(releases)
     }
 
-    fn release_mutable(&mut self, left: &mut Vec<String>) -> Result<(), AdminError> {
-        if !self.holds(KEPT_MUTABLE, &self.find(KEPT_MUTABLE)?, "--mutable", left) {
-            return Ok(());
+    /// Returns the keys that the published version holds. Fails if that version is not whole,
+    /// because it could then neither be copied nor stand in for the `releases`.
+    fn search_published(
+        &self,
+        base: TableGeneration,
+        releases: &Releases,
+    ) -> Result<Vec<u64>, AdminError> {
+        let found = self.find(base)?;
+        if !self.is_whole(&found) {
+            // This names a dead node or a lost shard, if that is the cause.
+            self.table.serving_nodes()?;
+            let why = "its nodes have not read all of its published version: see `mneme status`";
+            return Err(Refusal::unavailable(why).into());
         }
-        if self.erase.release_mutable {
-            self.done.released_mutable = true;
-            return self.step(EraseStep::ReleaseMutable);
+        if !found.keys.is_empty() || releases.has_versions() || releases.mutable {
+            capacity::scrub_if_on_disk(self.client, self.table)?;
+            if capacity::has_bad_blocks(self.client, self.table)? {
+                let name = &self.done.table;
+                let remedy = format!(
+                    "`mneme table scrub {name}` names the files with bad blocks: put them back, \
+                     or import the table again; `mneme export --partial` saves the other rows"
+                );
+                return Err(Refusal::table_state(name, "damaged", remedy).into());
+            }
         }
-        left.push(format!(
-            "table '{}' keeps them among the mutable rows that its first version replaced: \
-             --release-mutable deletes all of those, with their optimizer state",
-            self.done.table
-        ));
+        Ok(found.keys)
+    }
+
+    /// Ends a load or deletes a staged version. Returns false if it stays, and names it in `left`.
+    fn abandon(&self, load: TableGeneration, left: &mut Vec<String>) -> Result<bool, AdminError> {
+        if self.erase.dry_run {
+            return Ok(true);
+        }
+        self.table.abandon_load(load)?;
+        let stays = self.map()?.loads.contains(&load);
+        let name = &self.done.table;
+        left.extend(
+            stays.then(|| format!("no node has released version {load} of table '{name}'")),
+        );
+        Ok(!stays)
+    }
+
+    /// Deletes the staged and the previous version of `releases`, and takes them out of it.
+    fn release_versions(
+        &mut self,
+        releases: &mut Releases,
+        left: &mut Vec<String>,
+    ) -> Result<(), AdminError> {
+        for staged in std::mem::take(&mut releases.staged) {
+            if self.abandon(staged, left)? {
+                self.done.released_staged.push(staged.0);
+            }
+        }
+        if let Some(previous) = releases.previous.take() {
+            self.step(EraseStep::ReleasePrevious(previous))?;
+            self.done.released_previous = Some(previous.0);
+        }
         Ok(())
     }
 
@@ -247,26 +325,18 @@ impl<'a> TableErasure<'a> {
         Ok(())
     }
 
-    /// Replaces the published version by a merge without the rows, if it has any.
+    /// Replaces the published version by a merge without the rows of the `found` keys.
     fn replace_published(
         &mut self,
         base: TableGeneration,
+        found: &[u64],
+        releases: &mut Releases,
+        left: &mut Vec<String>,
         progress: OnProgress<'_>,
     ) -> Result<(), AdminError> {
-        let found = self.find(base)?;
-        if !self.is_whole(&found) {
-            // This names a dead node or a lost shard, if that is the cause.
-            self.table.serving_nodes()?;
-            let why = "its nodes have not read all of its published version: see `mneme status`";
-            return Err(Refusal::unavailable(why).into());
-        } else if found.keys.is_empty() {
-            return Ok(());
-        }
         let all = &self.keys.numbers;
-        let is_found = |at: &usize| found.keys.binary_search(&all[*at]).is_ok();
+        let is_found = |at: &usize| found.binary_search(&all[*at]).is_ok();
         let keys = self.keys.select((0..all.len()).filter(is_found));
-        // A dry run has not released the previous version, whose room the new one would get.
-        self.options.replace_previous = self.erase.dry_run && self.done.released_previous.is_some();
         let spec = self.table.spec();
         let (deleted, reset) = match spec.kind {
             TableKind::Hashed => (keys, Vec::new()),
@@ -281,16 +351,48 @@ impl<'a> TableErasure<'a> {
             deadline: self.options.deadline(),
         };
         let mut rows = MergedRows::plan(self.client, self.table, changes, progress)?;
+        let merged = capacity::check_erasure(self.client, self.table, &rows.incoming, false, &[])
+            .and_then(|()| self.publish(base, &mut rows, progress));
+        self.done.new_version = match merged {
+            Err(error) if is_lack_of_room(&error) && releases.has_versions() => {
+                let mut staged = self.table.versions()?.staged;
+                staged.retain(|own| releases.staged.contains(&own.generation));
+                let previous = releases.previous.is_some();
+                capacity::check_erasure(
+                    self.client,
+                    self.table,
+                    &rows.incoming,
+                    previous,
+                    &staged,
+                )?;
+                self.release_versions(releases, left)?;
+                self.warnings.push(format!(
+                    "table '{}' has no room for one more version, so its other versions with \
+                     these rows are deleted before the published one is replaced",
+                    self.done.table
+                ));
+                self.publish(base, &mut rows, progress)?
+            }
+            merged => merged?,
+        };
+        self.done.replaced_version = Some(base.0);
+        self.done.rows += found.len() as u64;
+        Ok(())
+    }
+
+    /// Puts `rows` in the place of `base`. Returns their version, or `None` in a dry run.
+    fn publish(
+        &self,
+        base: TableGeneration,
+        rows: &mut MergedRows<'_>,
+        progress: OnProgress<'_>,
+    ) -> Result<Option<u64>, AdminError> {
+        if self.erase.dry_run {
+            return Ok(None);
+        }
         let target = Target::Existing(self.table.clone(), base);
         let version = NewVersion::new(self.client, &self.done.table, target, &self.options);
-        if self.erase.dry_run {
-            version.check_merge(self.table, &rows)?;
-        } else {
-            self.done.new_version = Some(version.publish(&mut rows, progress)?.generation);
-        }
-        self.done.replaced_version = Some(base.0);
-        self.done.rows += found.keys.len() as u64;
-        Ok(())
+        Ok(Some(version.publish(rows, progress)?.generation))
     }
 
     /// Names the views of versions that are gone, or in a dry run would be.
@@ -314,6 +416,13 @@ impl<'a> TableErasure<'a> {
             )
         }))
     }
+}
+
+fn is_lack_of_room(error: &AdminError) -> bool {
+    matches!(
+        error.refusal(),
+        Some(Refusal::Limit { .. } | Refusal::OverQuota { .. })
+    )
 }
 
 /// Row ids of a dense table, and the row that each gets.

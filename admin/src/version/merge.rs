@@ -265,7 +265,7 @@ pub(crate) struct MergedRows<'a> {
     added: Spool,
     /// The number of those in each shard.
     added_counts: Vec<u64>,
-    pub(super) incoming: Incoming,
+    pub(crate) incoming: Incoming,
     merged: Merged,
     errors: Errors,
     /// The digest of the rows from which the new version counts as converted.

@@ -127,6 +127,9 @@ impl<'a> NewVersion<'a> {
         rows: &MergedRows<'_>,
     ) -> Result<Published, AdminError> {
         let replaces = self.options.replace_previous;
+        if replaces && table.versions()?.previous.is_some() {
+            capacity::scrub_if_on_disk(self.client, table)?;
+        }
         capacity::plan_version(self.client, table, &rows.incoming, replaces)?;
         self.check(rows.rows(), rows.merged())
     }
@@ -276,6 +279,9 @@ impl<'a> NewVersion<'a> {
         // A bad row must not cost the previous version.
         let reads_all = replace_previous && table.versions()?.previous.is_some();
         let incoming = source.incoming(&table.spec(), reads_all, progress)?;
+        if reads_all && source.merged().is_some() {
+            capacity::scrub_if_on_disk(self.client, table)?;
+        }
         let start = Progress::new(0, incoming.rows);
         if reads_all {
             progress::report(progress, start, AdminError::Interrupted)?;

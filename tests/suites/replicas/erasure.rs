@@ -13,6 +13,7 @@ use mneme_tests::{Dev, wait_until};
 use serde_json::json;
 
 use super::{heal, revive};
+use crate::disk;
 
 const DIM: usize = 8;
 const MARKED: &str = "erika.mustermann";
@@ -275,4 +276,64 @@ fn an_erasure_names_the_dead_node_of_mutable_rows_instead_of_waiting_for_it() {
     fleet.ok("table create h --kind hashed --dtype f32 --dim 1");
     fleet.lose(0);
     fleet.refused("table erase h --keys 1", &["'n0'", "dead"]);
+}
+
+#[test]
+fn the_last_whole_version_outlasts_a_bad_block_that_no_read_has_met() {
+    let fleet = disk::with_copies(1);
+    disk::import(&fleet, disk::SMALL, 2, "");
+    disk::flip(&disk::sealed_file(&fleet, "n0"));
+    for options in ["--dry-run", ""] {
+        let erase = format!("table erase t --keys 7 {options}");
+        fleet.refused(&erase, &["default/t", "bad blocks", "export --partial"]);
+        let import = format!("import t t.npy --seal --replace-previous {options}");
+        fleet.refused(&import, &["the last that is whole"]);
+    }
+    fleet.ok("table rollback t");
+    fleet.ok("table erase t --keys 7");
+    let found = Rows::open(&fleet.client(), "t").pull(&[7, 255]);
+    assert!(found == [vec![0.0; disk::DIM], disk::values(&[255], 1)].concat());
+}
+
+#[test]
+fn a_merge_reads_its_base_before_it_replaces_the_previous_version() {
+    let fleet = disk::with_copies(1);
+    disk::import(&fleet, disk::SMALL, 2, "");
+    disk::flip(&disk::sealed_file(&fleet, "n0"));
+    write_f32_npy(&fleet.path("one.npy"), &[1, disk::DIM], &[1.0; disk::DIM]);
+    mneme_tests::files::write_npy(&fleet.path("key.npy"), "<u8", &[1], &[0; 8]);
+    let merge = "import t one.npy --keys key.npy --seal --merge --replace-previous";
+    fleet.refused(merge, &["the last that is whole"]);
+    fleet.ok("table rollback t");
+    disk::check(&fleet, "t", disk::SMALL, 1);
+}
+
+#[test]
+fn an_erasure_releases_versions_for_its_quota_only_if_that_is_enough() {
+    let fleet = Fleet::start(&[64]);
+    fleet.ok("tenant create red");
+    let import_rows = |count: usize, options: &str| {
+        write_f32_npy(
+            &fleet.path("rows.npy"),
+            &[count, 256],
+            &vec![1.0; count * 256],
+        );
+        fleet.ok(&format!("import red/t rows.npy --seal {options}"));
+    };
+    import_rows(1024, "--create");
+    import_rows(4096, "");
+    import_rows(1024, "--no-publish");
+    fleet.ok("tenant set red --max-bytes 7MiB");
+    for options in ["--dry-run", ""] {
+        fleet.refused(&format!("table erase red/t --keys 0 {options}"), &["quota"]);
+    }
+    let versions = fleet.client().table("red/t").unwrap().versions().unwrap();
+    assert!(versions.previous.is_some() && versions.staged.len() == 1);
+
+    fleet.ok("tenant set red --max-bytes 8704KiB");
+    for options in ["--dry-run", ""] {
+        let erased = fleet.ok(&format!("table erase red/t --keys 0 {options}"));
+        assert_contains!(erased["warnings"], "no room");
+        assert_eq!(erased["tables"][0]["released_staged"], json!([3]));
+    }
 }
