@@ -127,6 +127,11 @@ pub(crate) fn missing(table: &Table, keys: &Spool) -> Result<Spool, AdminError> 
     let mut reader = keys.reader();
     for range in batch_ranges(keys.count() as usize, row_bytes) {
         let keys = &reader.take(range.len())?.0.numbers;
+        if table.check_restored().is_err() {
+            // The table refuses pulls. An import asks only after it has created or emptied it.
+            keys.iter().try_for_each(|key| missing.push(*key))?;
+            continue;
+        }
         out.resize(keys.len() * row_bytes, 0);
         let statuses = table.without_staleness().pull(keys, &mut out, &options)?;
         let mut absent = keys

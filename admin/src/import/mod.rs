@@ -1,7 +1,8 @@
 //! Imports: the rows of a file into a table.
 //!
 //! [`Import::check`] finds every fault of the file before a row is sent. If storing then fails, a
-//! sealed version stays unpublished, and a table that was created for the import is dropped.
+//! sealed version stays unpublished, and a table that was created for the import is dropped. A
+//! mutable table that it creates or empties has the option `restoring` until it has all rows.
 
 mod delta;
 mod options;
@@ -144,8 +145,10 @@ impl Import {
         let mut existing = None;
         if let Some(listed) = target::existing(self, client)? {
             let table = client.table_by_id(listed.table)?;
-            // Refuse a table whose restore is unfinished: its rows could not be pulled.
-            table.check_restored()?;
+            if !target::empties(self, &listed) {
+                // The rows of an incomplete table could not be pulled.
+                table.check_restored()?;
+            }
             let map = table.map();
             if self.merge {
                 version::check_mergeable(&map, &self.delete_keys)?;
@@ -218,7 +221,7 @@ impl CheckedImport<'_> {
     /// # Errors
     /// [`AdminError::Refused`] if the rows do not fit; nothing has changed then. After
     /// [`AdminError::Client`] or [`AdminError::Interrupted`], a mutable table that existed before
-    /// may hold some of the rows.
+    /// may hold some of the rows. If it was emptied, it is marked as incomplete.
     pub fn store(
         self,
         progress: &mut dyn FnMut(Progress) -> ControlFlow<()>,
@@ -374,6 +377,7 @@ impl Import {
             target::check_replacement(self, client, found, &mut source, progress)?;
         }
         let table = target::open(self, client, listed, &source)?;
+        let is_marked = listed.is_none_or(|found| target::empties(self, found));
         let removals = Removals::before_load(&table);
         let stored = target::fits_nodes(self, client, &source, &table)
             .map_err(|error| error.about(self.file.display()))
@@ -386,12 +390,12 @@ impl Import {
                     report.warnings.extend(warning);
                 }
                 let settings = bulk::push_settings(self.state, Some(self.version.deadline()));
-                count_non_finite(
-                    &mut source,
-                    shape,
-                    bulk::assign_to(&table, settings),
-                    progress,
-                )
+                let assign = bulk::assign_to(&table, settings);
+                let warning = count_non_finite(&mut source, shape, assign, progress)?;
+                if is_marked {
+                    target::complete(client, &self.name, &table)?;
+                }
+                Ok(warning)
             });
         if stored.is_err() && self.create {
             bulk::drop_if_unpublished(client, &self.name, &table);

@@ -3,6 +3,7 @@
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientError, CreateOptions};
 use mneme_files::{FileError, Spool};
+use mneme_proto::bundle::BundleName;
 use mneme_proto::control::TableSummary;
 use mneme_proto::map::TableState;
 use mneme_proto::quota::QuotaCost;
@@ -45,6 +46,11 @@ pub(super) fn fits(
         may_replace(import, client, found)?;
     }
     let table = client.table(&import.name)?;
+    if empties(import, found) {
+        // Once the table is marked as incomplete, `--protect=drop` would allow the reset.
+        let checked = (table.map().options).check_unprotected(&found.spec, "emptied", false);
+        checked.map_err(|refusal| refusal.of_table(&import.name))?;
+    }
     check_same_tier(&table.map(), import.tier)?;
     if import.merge {
         // Its size is known only once its keys are looked up. The loader checks it then.
@@ -129,11 +135,12 @@ fn fits_quota(
 }
 
 /// Whether the import resets the table: on request, or to push to a lost or loading table.
-const fn empties(import: &Import, table: &TableSummary) -> bool {
+pub(super) const fn empties(import: &Import, table: &TableSummary) -> bool {
     import.replace || !import.seal && matches!(table.state, TableState::Lost | TableState::Loading)
 }
 
-/// Opens the mutable table, after creating or emptying it if necessary.
+/// Opens the mutable table, after creating or emptying it if necessary. Such a table is marked as
+/// incomplete until [`complete`].
 pub(super) fn open(
     import: &Import,
     client: &Client,
@@ -143,14 +150,45 @@ pub(super) fn open(
     Ok(match existing {
         None => {
             let (spec, options) = new_table(import, client, source);
-            client.create_table_with(spec, options.expected_rows(Some(source.rows())))?
+            // A committed version of a bundle would take a marked table for one of its backup.
+            let named = spec.clone().with_name_split();
+            let is_of_bundle = BundleName::of_table(&named.tenant, &named.name).is_some();
+            let options = options.expected_rows(Some(source.rows()));
+            let table = client.create_table_with(spec, options.restoring(!is_of_bundle))?;
+            if is_of_bundle {
+                mark_incomplete(client, &import.name, true)?;
+            }
+            table
         }
         Some(found) if empties(import, found) => {
-            crate::error::check_not_cache(&client.table(&import.name)?, "an import")?;
-            client.reset_table(&import.name)?
+            let table = client.table_by_id(found.table)?;
+            crate::error::check_not_cache(&table, "an import")?;
+            let map = table.map();
+            map.spec.check_not_quantized().map_err(Refusal::from)?;
+            mark_incomplete(client, &import.name, true)?;
+            let reset = client.reset_table(&import.name);
+            if let Err(ClientError::Refused(Refusal::TableState { .. })) = reset {
+                // The table has been sealed or protected meanwhile, and keeps its rows.
+                mark_incomplete(client, &import.name, map.options.restoring)?;
+            }
+            reset?
         }
         Some(_) => client.table(&import.name)?,
     })
+}
+
+fn mark_incomplete(client: &Client, name: &str, is_incomplete: bool) -> Result<(), ClientError> {
+    let mark = (TableOptions::RESTORING.into(), is_incomplete.to_string());
+    client.set_table(name, &[mark])
+}
+
+/// Takes the mark of [`open`] from a table that has got all its rows.
+pub(super) fn complete(client: &Client, name: &str, table: &Table) -> Result<(), AdminError> {
+    if client.table(name)?.id() != table.id() {
+        let why = "it was dropped and created again during the import";
+        return Err(Refusal::conflict(format!("table '{name}'"), why).into());
+    }
+    Ok(mark_incomplete(client, name, false)?)
 }
 
 /// Checks that each node of a mutable table has memory for its share of the rows.
@@ -218,7 +256,10 @@ pub(super) fn existing(
     let (tenant, bare) = split_name(&import.name, &client.config().tenant);
     let name = &format!("{tenant}/{bare}");
     match &found {
-        Some(_) if import.create => {
+        Some(table) if import.create => {
+            if let Ok(table) = client.table_by_id(table.table) {
+                table.check_restored()?;
+            }
             let line = format!("table '{name}' exists already: leave --create out, or drop it");
             let table = import.name.clone();
             Err(Refused::new(line, Refusal::TableExists { table }).into())

@@ -85,7 +85,7 @@ pub(super) fn describe(request: &CatalogueRequest, state: &State) -> Option<Stri
             let set = Vec::from_iter(options.iter().map(|(name, to)| format!("{name}={to}")));
             if options.contains(&ends_restore) {
                 format!(
-                    "restored {} from a snapshot ({})",
+                    "restored {} from a snapshot, or completed its import ({})",
                     named(table),
                     set.join(" ")
                 )

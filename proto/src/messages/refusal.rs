@@ -324,15 +324,15 @@ impl Refusal {
         self
     }
 
-    /// The refusal of a table whose restore has begun and not ended.
+    /// The refusal of a table whose restore or import has begun and not ended.
     #[must_use]
     pub fn half_restored(spec: &TableSpec) -> Self {
         Self::TableState {
             table: spec.name.clone(),
-            state: "being restored, or its restore was interrupted".into(),
+            state: "being restored or imported, or that was interrupted".into(),
             remedy: format!(
-                "repeat the restore with --replace, or accept its rows with `mneme table set {} \
-                 --opt restoring=false`",
+                "repeat the restore or import with --replace, or accept its rows with `mneme table \
+                 set {} --opt restoring=false`",
                 spec.full_name()
             ),
         }

@@ -2,6 +2,7 @@
 //! and a refused file leaves nothing behind.
 
 mod foreign;
+mod interrupted;
 mod keys;
 mod options;
 mod refused;
