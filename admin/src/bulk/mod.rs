@@ -7,6 +7,7 @@
 mod batch;
 mod convert;
 mod spool;
+mod steps;
 mod table;
 
 use mneme_files::{FileError, RowFile, RowKeys, RowWriter, Spool, read_ahead};
@@ -17,6 +18,7 @@ pub(crate) use batch::{Batch, Keys, batch_ranges, gather_for_version};
 pub(crate) use convert::{ConvertedRows, Converter, DecodedRows, cast_to, quantize_remedy};
 pub use convert::{Quantized, elements};
 pub(crate) use spool::{SpooledRows, is_key_gone};
+pub(crate) use steps::ForeignSteps;
 pub(crate) use table::{
     PulledRows, ReadVersion, assign_to, drop_if_unpublished, push_settings, record_bytes, scan_all,
     scanned_entries, scanned_rows, sorted_keys,

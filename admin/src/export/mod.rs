@@ -12,7 +12,9 @@ use std::time::Duration;
 
 use mneme_client::blocking::Table;
 use mneme_client::{ClientError, Plane, PullOptions};
-use mneme_files::{Column, Form, Format, KeyColumn, RowKeys, RowWriter, Spool, has_npy_type};
+use mneme_files::{
+    CATCH_UP, Column, Form, Format, KeyColumn, RowKeys, RowWriter, Spool, has_npy_type,
+};
 use mneme_proto::frame::Missing;
 use mneme_proto::map::TableMap;
 use mneme_proto::retention::Usage;
@@ -405,6 +407,8 @@ impl Export {
             columns.extend(spec.state_parts().iter().map(Column::from));
             seed = Some(begun.map.options.row_seed_of(begun.map.table, spec));
         }
+        let catches_up = self.state && spec.optimizer.catches_up();
+        let rule = catches_up.then(|| (CATCH_UP, true.to_string()));
         let rows = source.total_rows();
         let mut writer = RowWriter::create_noted(
             &self.file,
@@ -412,7 +416,7 @@ impl Export {
             rows,
             (key_column, is_signed),
             seed,
-            note,
+            note.into_iter().chain(rule),
         )?;
         bulk::write_file(source, &mut writer, progress)?;
         // A file must hold a single version (I-8).

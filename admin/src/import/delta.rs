@@ -406,6 +406,9 @@ fn misfit(import: &Import, note: &DeltaNote, table: &TableSummary) -> Option<Str
         "has another number of rows than the delta, which only a sealed table can change"
     } else if note.with_state && (is_sealed || spec.state_bytes() == 0) {
         "keeps no optimizer state: export the delta without --state"
+    } else if note.counts_updates && spec.optimizer.catches_up() {
+        "has step=catch_up, and the delta has the state of step=row: restore its later snapshot \
+         with --replace"
     } else if import.state && !note.with_state {
         "would get no optimizer state: export the delta with --state, or leave that out here"
     } else if import.seal && !is_sealed {

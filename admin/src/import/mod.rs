@@ -25,7 +25,7 @@ pub use options::Import;
 pub use report::{Imported, PreviewRow};
 pub use target::find;
 
-use crate::bulk::{Batch, ConvertedRows, Converter, RowSource};
+use crate::bulk::{Batch, ConvertedRows, Converter, ForeignSteps, RowSource};
 use crate::limits::INTERRUPT_POLL_INTERVAL;
 use crate::progress::{self, OnProgress};
 use crate::s3::LocalCopy;
@@ -367,6 +367,10 @@ impl Import {
         }
         let schema = source.schema.clone();
         let shape = (&schema, source.file.row_bytes());
+        let catches_up = source.file.selection().catches_up;
+        let foreign = listed.filter(|_| self.state);
+        let foreign = foreign.and_then(|found| ForeignSteps::of(&found.spec, catches_up));
+        (report.warnings).extend(foreign.as_ref().map(|steps| steps.warning.clone()));
         if self.dry_run {
             report
                 .warnings
@@ -391,6 +395,10 @@ impl Import {
                 }
                 let settings = bulk::push_settings(self.state, Some(self.version.deadline()));
                 let assign = bulk::assign_to(&table, settings);
+                let assign = |batch: &Batch<'_>| match &foreign {
+                    Some(steps) => assign(&steps.cleared(batch)),
+                    None => assign(batch),
+                };
                 let warning = count_non_finite(&mut source, shape, assign, progress)?;
                 if is_marked {
                     target::complete(client, &self.name, &table)?;

@@ -162,7 +162,9 @@ impl DeltaExport {
         let state = self.state_columns(&old.table, &new.table)?;
         let changes = compare(&mut old, &mut new, &state)?;
         let spec = new.table.spec;
+        let has_counts = spec.state_parts().iter().any(|part| part.count);
         let note = DeltaNote {
+            counts_updates: self.state && has_counts && !spec.optimizer.catches_up(),
             table: self.table.clone(),
             kind: spec.kind,
             schema: spec.schema,

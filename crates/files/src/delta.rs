@@ -34,6 +34,9 @@ pub struct DeltaNote {
     pub key_type: KeyType,
     /// Whether the delta has optimizer state. Hashes and digests then cover it too.
     pub with_state: bool,
+    /// Whether that state has counts of updates, where `step=catch_up` has step numbers.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub counts_updates: bool,
     /// The earlier snapshot.
     pub since: DeltaEnd,
     /// The later snapshot.

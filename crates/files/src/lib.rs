@@ -76,7 +76,7 @@ pub use json::read_json;
 pub use options::{ReadOptions, Wanted};
 pub use read_ahead::read_ahead;
 pub use row_keys::{KeyColumn, RowKeys};
-pub use rows::{RowFile, Selection};
+pub use rows::{CATCH_UP, RowFile, Selection};
 pub use write::RowWriter;
 #[doc(hidden)]
 pub use {
@@ -352,6 +352,7 @@ fn open_as(
             if !options.state.is_empty() {
                 let seed = safetensors::note(file, rows::ROW_SEED)?;
                 rows.selection.row_seed = seed.and_then(|text| text.parse().ok());
+                rows.selection.catches_up = safetensors::note(file, CATCH_UP)?.is_some();
             }
             Ok(rows)
         }
@@ -397,10 +398,13 @@ fn open_npz(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, FileError
     let seed = seed
         .map(|at| arrays.remove(at).read_keys()?.into_keys())
         .transpose()?;
+    let mark = arrays.iter().position(|array| array.name == CATCH_UP);
+    let mark = mark.map(|at| arrays.remove(at));
     let mut rows = match array_columns::open(path, &arrays, options)? {
         Some(rows) => rows,
         None => RowFile::of_arrays(path, &arrays, options, true)?,
     };
+    rows.selection.catches_up = mark.is_some();
     rows.selection.row_seed = seed.map(|words| RowSeed {
         seed: words.numbers[0],
         salt: words.numbers[1],

@@ -14,6 +14,10 @@ use crate::Spool;
 /// The name under which an export notes the seed of its table's initializer.
 pub(crate) const ROW_SEED: &str = "mneme.row_seed";
 
+/// The note of an export whose `state_step` holds the numbers of the rows' last steps. Without it,
+/// they may be counts of updates.
+pub const CATCH_UP: &str = "mneme.catch_up";
+
 /// The array that holds the keys of hashed rows, in formats whose arrays have names.
 pub(crate) const KEYS: &str = "keys";
 
@@ -56,6 +60,8 @@ pub struct Selection {
     pub signed_keys: bool,
     /// The seed of the initializer, in an export with optimizer state.
     pub row_seed: Option<RowSeed>,
+    /// Whether the file notes that its optimizer state is of the rule `step=catch_up`.
+    pub catches_up: bool,
     /// What the user should check.
     pub warnings: Vec<String>,
 }

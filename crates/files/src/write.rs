@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use mneme_proto::table_options::RowSeed;
 
 use super::pending::Pending;
-use super::rows::{KEYS, ROW_SEED, VALUES};
+use super::rows::{CATCH_UP, KEYS, ROW_SEED, VALUES};
 use super::zip::Written as Member;
 use super::{Column, FileError, Form, Format, KeyColumn, RowKeys, element, npy, safetensors, zip};
 
@@ -67,8 +67,8 @@ struct PositionedWriter {
     key_file: Option<Pending>,
     keys: Option<Slot>,
     columns: Vec<Slot>,
-    /// The last member of an npz file, if it notes a seed.
-    seed: Option<Slot>,
+    /// The last members of an npz file, which note the seed and the rule of the optimizer state.
+    notes: Vec<Slot>,
     rows_written: u64,
     /// Whether the arrays are members of a zip container.
     zipped: bool,
@@ -122,8 +122,9 @@ impl RowWriter {
         Self::create_noted(path, columns, rows, (keyed, false), seed, None)
     }
 
-    /// As [`RowWriter::create_seeded`], with one more note for the metadata of a safetensors or
-    /// parquet file. The flag in `keys` says whether integer keys are signed.
+    /// As [`RowWriter::create_seeded`], with more notes for the metadata of a safetensors or
+    /// parquet file. An npz file keeps only [`CATCH_UP`]. The flag in `keys` says whether integer
+    /// keys are signed.
     #[doc(hidden)]
     pub fn create_noted(
         path: &Path,
@@ -131,12 +132,12 @@ impl RowWriter {
         rows: u64,
         keys: (KeyColumn, bool),
         seed: Option<RowSeed>,
-        note: Option<(&str, String)>,
+        more: impl IntoIterator<Item = (&'static str, String)>,
     ) -> Result<Self, FileError> {
         let (keyed, _) = keys;
         let format = Format::of(path)?;
         let notes = seed.map(|seed| (ROW_SEED, seed.to_string()));
-        let notes = &Vec::from_iter(notes.into_iter().chain(note));
+        let notes = &Vec::from_iter(notes.into_iter().chain(more));
         if format == Format::Npy && columns.iter().any(Column::is_state) {
             let why = "optimizer state needs FILE.safetensors, .npz or .parquet";
             return Err(FileError::unsuitable(path, why));
@@ -159,7 +160,7 @@ impl RowWriter {
         let positioned = match format {
             Format::Safetensors => PositionedWriter::safetensors(path, columns, rows, keys, notes),
             Format::Npy => PositionedWriter::npy(path, columns, rows, keys),
-            Format::Npz => PositionedWriter::npz(path, columns, rows, keys, seed),
+            Format::Npz => PositionedWriter::npz(path, columns, rows, keys, seed, notes),
             Format::Parquet => return Self::create_parquet(path, columns, keys, notes),
             _ => {
                 let why = "rows are exported to FILE.safetensors, .npy, .npz or .parquet";
@@ -328,6 +329,7 @@ impl PositionedWriter {
         rows: u64,
         (keyed, is_signed): (KeyColumn, bool),
         seed: Option<RowSeed>,
+        notes: &[(&str, String)],
     ) -> Result<Self, FileError> {
         let mut positioned = Self::empty(Pending::create(path, &[])?);
         positioned.zipped = true;
@@ -363,7 +365,11 @@ impl PositionedWriter {
                 &salt.to_le_bytes(),
             ]
             .concat();
-            positioned.seed = Some(slot(ROW_SEED, whole, 0)?);
+            positioned.notes.push(slot(ROW_SEED, whole, 0)?);
+        }
+        if notes.iter().any(|(name, _)| *name == CATCH_UP) {
+            let empty = npy::write("<u8", &[0]);
+            positioned.notes.push(slot(CATCH_UP, empty, 0)?);
         }
         Ok(positioned)
     }
@@ -374,7 +380,7 @@ impl PositionedWriter {
             key_file: None,
             keys: None,
             columns: Vec::new(),
-            seed: None,
+            notes: Vec::new(),
             rows_written: 0,
             zipped: false,
         }
@@ -420,7 +426,7 @@ impl PositionedWriter {
         if self.zipped {
             let mut members = Vec::new();
             let mut end = 0;
-            for slot in self.keys.iter().chain(&self.columns).chain(&self.seed) {
+            for slot in self.keys.iter().chain(&self.columns).chain(&self.notes) {
                 let member = slot.member();
                 self.values.write(end, &member.header())?;
                 end += member.header_bytes() + member.bytes;

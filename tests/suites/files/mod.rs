@@ -9,6 +9,7 @@ mod refused;
 mod resized;
 mod round_trips;
 mod state;
+mod steps;
 mod strings;
 
 use std::path::PathBuf;

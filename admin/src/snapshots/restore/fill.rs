@@ -103,7 +103,7 @@ impl Filler<'_> {
             let store = |_: &_, rows: &mut [Row<'_>]| sink(&Batch::gather(rows, stride, None));
             return self.read_here(source, progress, store);
         }
-        if self.snapshots.directory().is_none() {
+        if self.snapshots.directory().is_none() && target.foreign_steps.is_none() {
             let (_, nodes) = table.serving_nodes()?;
             return self
                 .read_at_nodes(source, table, TableGeneration(0), &nodes, progress)
@@ -116,7 +116,11 @@ impl Filler<'_> {
         let sink = bulk::assign_to(table, settings);
         self.read_here(source, progress, |shard, rows| {
             let clock = shape.has_usage.then_some(shard.clock);
-            sink(&Batch::gather(rows, shape.record_bytes(), clock))
+            let batch = Batch::gather(rows, shape.record_bytes(), clock);
+            match &target.foreign_steps {
+                Some(steps) => sink(&steps.cleared(&batch)),
+                None => sink(&batch),
+            }
         })
     }
 

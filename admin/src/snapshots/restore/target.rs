@@ -22,7 +22,7 @@ use mneme_proto::version::CLUSTER_VERSION_FOURTH;
 use mneme_snapshot::{StoredTable, group_of};
 
 use super::Restore;
-use crate::bulk::{elements, quantize_remedy};
+use crate::bulk::{ForeignSteps, elements, quantize_remedy};
 use crate::capacity::{self, Growth, check_cluster};
 use crate::limits::{LAST_USE_WAIT, SERVED_PULLS_PER_S};
 use crate::snapshots::SnapshotError;
@@ -56,6 +56,8 @@ pub(super) struct Target<'a> {
     was_empty: bool,
     /// Whether the optimizer state is left out of a mutable table.
     pub(super) rows_only: bool,
+    /// Where the snapshot may have counts of updates, and the table has step numbers.
+    pub(super) foreign_steps: Option<ForeignSteps>,
     options: CreateOptions,
     copies: u32,
     replace_previous: bool,
@@ -147,6 +149,7 @@ impl<'a> Target<'a> {
             is_gone: false,
             was_empty: found.is_some_and(|own| own.rows == 0),
             rows_only: restore.rows_only,
+            foreign_steps: None,
             options,
             copies,
             replace_previous: restore.version.replace_previous,
@@ -228,6 +231,12 @@ impl<'a> Target<'a> {
             (true, true) => 0,
         };
         self.growth = self.check_nodes(client, &table)?;
+        let rule = self.spec.optimizer;
+        if !self.is_sealed && !self.rows_only && rule != Optimizer::None {
+            self.foreign_steps = ForeignSteps::of(&found.spec, rule.catches_up());
+            let warning = self.foreign_steps.as_ref().map(|own| own.warning.clone());
+            self.warnings.extend(warning);
+        }
         self.began = found.generation;
         let other_columns = self.meaning().check(&table.map())?;
         self.warnings

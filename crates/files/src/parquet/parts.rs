@@ -133,6 +133,7 @@ fn join(folder: &Path, mut parts: Vec<RowFile>) -> Result<RowFile, FileError> {
         let own = std::mem::take(&mut part.selection);
         selection.files.push(part.path.clone());
         selection.signed_keys |= own.signed_keys;
+        selection.catches_up &= own.catches_up;
         selection
             .skipped_rows
             .extend(own.skipped_rows.iter().map(|row| rows + row));

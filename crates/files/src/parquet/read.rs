@@ -27,7 +27,7 @@ use crate::limits::{
 };
 use crate::options::PlaneColumn;
 use crate::row_keys::integer;
-use crate::rows::{Body, KeySource, Keys, ROW_SEED, Selection, VALUES, width_of};
+use crate::rows::{Body, CATCH_UP, KeySource, Keys, ROW_SEED, Selection, VALUES, width_of};
 use crate::{Column, FileError, Form, ReadOptions, RowFile, Spool, state};
 
 /// What a parquet file inherits from the folder that it is a part of.
@@ -203,6 +203,7 @@ impl<'a> Table<'a> {
             .left_out
             .retain(|name| columns.iter().all(|column| column.name != *name));
         selection.row_seed = self.file.note(ROW_SEED).and_then(|text| text.parse().ok());
+        selection.catches_up = self.file.note(CATCH_UP).is_some();
         let rows = self.file.rows;
         let row_bytes = columns.iter().map(Column::bytes).sum::<usize>() as u64;
         let bytes = self.file.source.bytes;
