@@ -53,7 +53,8 @@ def connect(config: Union[str, os.PathLike[str], None] = None, **options: Any) -
     nodes, where one core is too slow for all rows of a process.
     `devices` lists where shared CXL pools are sought, if not on all DAX devices. `max_staleness`
     is that of all tables: see `Table.with_max_staleness`. A call that takes `slow_after` seconds
-    (0.1), or fails, leaves a record of the level INFO in the logger `mneme`.
+    (0.1), or fails, leaves a record of the level INFO in the logger `mneme`. With
+    `shed_load=False`, pulls are sent even while their nodes answer too late for their deadline.
 
     Raises `ConfigError` for what cannot be used, by name; `UnavailableError` if no member of the
     catalogue answers.
