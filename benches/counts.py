@@ -31,6 +31,8 @@ HERE = Path(__file__).resolve().parent
 SAVED = HERE / "counts.json"
 
 BATCHES = 7
+# A call that expires in flight is a batch of its own, and most of those include a periodic task.
+BATCHES_IN_FLIGHT = 25
 ANSWER_S = 300
 # The time for a client to discard the late answer of a node that was paused.
 LATE_ANSWER_S = 0.05
@@ -288,7 +290,8 @@ def count(
     for call in calls.values():
         caller.warm_up(call)
     ask(counted.link, "s")
-    batches = harness.alternate(BATCHES, [case for case in calls if case in cases], batch)
+    rounds = BATCHES_IN_FLIGHT if IN_FLIGHT in made else BATCHES
+    batches = harness.alternate(rounds, [case for case in calls if case in cases], batch)
     for case, own in batches.items():
         harness.row(case, *(f"{number:,}" for number in typical(own)))
     return batches

@@ -188,22 +188,19 @@ pub unsafe extern "C" fn mneme_pull_many(
         let statuses = &mut Vec::new();
         let mut answers = client.map(|client| client.pull_many_into(pulls, statuses));
         for (index, own) in given.iter().enumerate() {
-            let error = invalid
-                .pop_if(|(at, _)| *at == index)
-                .map(|(_, error)| error);
-            let answer = || answers.as_mut().and_then(Iterator::next);
-            let code = match error.ok_or_else(answer) {
-                Err(Some(Ok(found))) if own.statuses.is_null() || found.is_empty() => MNEME_OK,
-                Err(Some(Ok(found))) => {
-                    copy_statuses(found, slice::from_raw_parts_mut(own.statuses, own.count));
-                    MNEME_OK
+            let code = if let Some((_, error)) = invalid.pop_if(|(at, _)| *at == index) {
+                fail(&mut outcome, index, error)
+            } else {
+                let answer = answers.as_mut().and_then(Iterator::next);
+                match answer.expect("every pull has an answer") {
+                    Ok(found) if own.statuses.is_null() || found.is_empty() => MNEME_OK,
+                    Ok(found) => {
+                        copy_statuses(found, slice::from_raw_parts_mut(own.statuses, own.count));
+                        MNEME_OK
+                    }
+                    Err(late) if late.is_late() && outcome.is_err() => MNEME_ERROR_DEADLINE,
+                    Err(failure) => fail(&mut outcome, index, ClientError::from(failure).into()),
                 }
-                Err(Some(Err(late))) if late.is_late() && outcome.is_err() => MNEME_ERROR_DEADLINE,
-                Err(Some(Err(failure))) => {
-                    fail(&mut outcome, index, ClientError::from(failure).into())
-                }
-                Err(None) => unreachable!("every pull has an answer"),
-                Ok(error) => fail(&mut outcome, index, error),
             };
             if let Some(own) = codes.get_mut(index) {
                 *own = code;

@@ -85,12 +85,14 @@ impl Overload {
     }
 
     /// Records a late call of `bytes`, and the least that it needed, at a node that is answering.
-    pub(crate) fn missed(&self, now_ns: u64, bytes: u64, needed: Duration) {
+    /// Returns whether so many were late that calls may be refused.
+    pub(crate) fn missed(&self, now_ns: u64, bytes: u64, needed: Duration) -> bool {
         self.heard_ns.store(now_ns, Ordering::Relaxed);
         self.owe(ANSWERS_PER_MISS);
         if self.usual(bytes) < Some(needed) {
             self.latencies.record(bytes, needed);
         }
+        self.owed.load(Ordering::Relaxed) > OVERLOAD_OWED
     }
 
     fn owe(&self, answers: u64) {
@@ -153,12 +155,21 @@ pub(crate) struct Overloads {
     pub(crate) sheds: bool,
     /// 0 unless there is one, so that other calls need not read the clock.
     until_ns: AtomicU64,
+    /// Until when one of them may refuse calls. A few misses do not make every call ask its nodes.
+    pub(crate) refuses_until_ns: AtomicU64,
 }
 
 impl Overloads {
     pub(crate) const fn new(sheds: bool) -> Self {
-        let until_ns = AtomicU64::new(0);
-        Self { sheds, until_ns }
+        Self {
+            sheds,
+            until_ns: AtomicU64::new(0),
+            refuses_until_ns: AtomicU64::new(0),
+        }
+    }
+
+    pub(crate) fn may_refuse(&self, now_ns: u64) -> bool {
+        now_ns < self.refuses_until_ns.load(Ordering::Relaxed)
     }
 
     pub(crate) fn extend(&self, until_ns: u64) {

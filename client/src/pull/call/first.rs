@@ -55,6 +55,7 @@ impl Call<'_, '_> {
         };
         cluster.budget.earn_for(self.tables.len());
         self.is_overloaded = cluster.overloads.are_any(now_ns);
+        let may_refuse = self.is_overloaded && cluster.overloads.may_refuse(now_ns());
         let size = |own: &Slot<'_>| size_of_val(own.args.keys) + own.args.out.rows.len();
         self.bytes = self.tables.iter().map(size).sum();
         let mut clock_ns = None;
@@ -81,7 +82,7 @@ impl Call<'_, '_> {
                 self.latencies.get_or_insert(&args.puller.latencies);
             }
             let is_plain = routes.is_plain && args.is_plain(router);
-            if is_plain && self.is_overloaded && self.is_too_slow(table) {
+            if is_plain && may_refuse && self.is_too_slow(table) {
                 self.end_late(table);
             } else if !is_plain || self.queue_first(table).is_none() {
                 self.start_machine(table);

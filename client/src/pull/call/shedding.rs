@@ -19,7 +19,7 @@ impl Call<'_, '_> {
     pub(super) fn is_too_slow(&mut self, table: usize) -> bool {
         let args = &self.tables[table].args;
         let may_write = args.options.missing == Missing::Init;
-        if args.is_partial || may_write || !args.puller.cluster.overloads.sheds {
+        if args.is_partial || may_write {
             return false;
         }
         let routes = args.options.routes(&self.work.firsts[table].router);
@@ -103,9 +103,10 @@ impl Call<'_, '_> {
     fn note_miss(&self, to: &NodeLink, is_answering: bool, took: Duration) {
         let (overloads, now_ns) = (&self.tables[0].args.puller.cluster.overloads, now_ns());
         if overloads.sheds {
-            overloads.extend(to.overload.watch(now_ns, took));
-            if is_answering {
-                to.overload.missed(now_ns, self.bytes as u64, took);
+            let until_ns = to.overload.watch(now_ns, took);
+            overloads.extend(until_ns);
+            if is_answering && to.overload.missed(now_ns, self.bytes as u64, took) {
+                (overloads.refuses_until_ns).fetch_max(until_ns, Ordering::Relaxed);
             }
         }
     }

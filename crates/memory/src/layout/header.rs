@@ -477,7 +477,9 @@ impl HeaderSnapshot {
     /// valid.
     #[inline(always)]
     pub(crate) fn still_matches(&self, before: &Self) -> bool {
-        self.identity == before.identity && is_readable(self.state)
+        // `==` would call `memcmp`.
+        let words = self.identity.iter().zip(&before.identity);
+        words.fold(0, |differing, (a, b)| differing | (a ^ b)) == 0 && is_readable(self.state)
     }
 }
 
