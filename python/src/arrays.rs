@@ -241,7 +241,7 @@ fn read_array(keys: &Bound<'_, PyAny>, to: &mut Vec<u64>) -> PyResult<Shape> {
     {
         return Shape::of_keys(py, array.shape());
     }
-    let made = py.import("mneme.arrays")?.call_method1("keys", (keys,))?;
+    let made = crate::callbacks::call(py, "mneme.arrays", "keys", (keys,))?;
     let array = made.cast::<PyUntypedArray>()?;
     if !copy_keys(array, to) {
         let line = "mneme.arrays.keys made no array of keys";

@@ -13,6 +13,8 @@ use pyo3::exceptions::{PyKeyboardInterrupt, PyTypeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyString};
 
+use crate::callbacks;
+
 thread_local! {
     /// What a signal's handler raised while this thread waited for a call.
     static RAISED: Cell<Option<PyErr>> = const { Cell::new(None) };
@@ -73,7 +75,7 @@ pub fn exception(
         }
         Ok(PyErr::from_value(error))
     };
-    made().unwrap_or_else(|failed: PyErr| failed)
+    callbacks::run(py, made).unwrap_or_else(|failed: PyErr| failed)
 }
 
 /// An exception without attributes.

@@ -37,6 +37,7 @@ pub fn watch_forks() -> PyResult<()> {
 /// The operating system's random source fails.
 #[pyfunction]
 pub fn reseed() -> PyResult<()> {
+    crate::callbacks::forget_other_threads();
     let ours = rand::rng().reseed().map_err(|e| e.to_string());
     // The QUIC library has its own generator.
     let theirs = rand_of_quinn::rng().reseed().map_err(|e| e.to_string());

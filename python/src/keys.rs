@@ -10,6 +10,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyIterator, PyList};
 
 use crate::arrays::{Shape, append_keys, read_keys};
+use crate::callbacks;
 use crate::errors::is_slip;
 
 /// The keys of one call.
@@ -44,7 +45,7 @@ impl Keys {
         if given.is_exact_instance_of::<PyList>() || !given.is_instance_of::<PyIterator>() {
             return Ok(None);
         }
-        given.py().get_type::<PyList>().call1((given,)).map(Some)
+        callbacks::call(given.py(), "builtins", "list", (given,)).map(Some)
     }
 
     /// Adds keys of the same type at the end.
@@ -193,8 +194,7 @@ impl ManyKeys {
         let given = list.as_ref().unwrap_or(given);
         match self.read(given, likely, shape) {
             Err(error) if is_slip(py, &error) => {
-                let arrays = py.import("mneme.arrays")?;
-                let is_text = arrays.call_method1("begin_with_text", (given,))?;
+                let is_text = callbacks::call(py, "mneme.arrays", "begin_with_text", (given,))?;
                 let key_type = if is_text.extract()? {
                     KeyType::String
                 } else {
@@ -221,9 +221,8 @@ impl ManyKeys {
 
 /// Appends the caller's string ids to `to` and returns their shape.
 fn read_strings(given: &Bound<'_, PyAny>, to: &mut Vec<String>) -> PyResult<Shape> {
-    let arrays = given.py().import("mneme.arrays")?;
     let (ids, sizes): (Vec<String>, Vec<usize>) =
-        arrays.call_method1("strings", (given,))?.extract()?;
+        callbacks::call(given.py(), "mneme.arrays", "strings", (given,))?.extract()?;
     to.extend(ids);
     Shape::of_keys(given.py(), &sizes)
 }

@@ -7,7 +7,7 @@
 //! * `jobs`, `notifier`: background calls, and notifying an event loop of their end.
 //!   `loop_pulls`: small pulls that an event loop polls itself.
 //! * `engram`: row lookup by tokens. `files`: import and export. `snapshots`: also repositories.
-//! * `log`: the client's log.
+//! * `log`: the client's log. `callbacks`: all calls into Python code, which end before an exit.
 //! * `errors`: the client's errors as the package's exceptions. `resume`: failed pushes.
 //! * `spec`: the specs of new tables. `versions`: versions that many processes write.
 //! * `caches`: values by name. `views`: sealed rows without a copy. `bundles`: whole models.
@@ -16,7 +16,7 @@
 //! conversions of unusual arrays, asyncio and the embedded cluster.
 //!
 //! The module promises two things. Only Python's own threads take the GIL, so the interpreter never
-//! waits for another thread at exit. A forked child neither uses nor drops what it inherited.
+//! waits for one of mneme's at exit. A forked child neither uses nor drops what it inherited.
 
 #![deny(unsafe_code)]
 
@@ -26,6 +26,7 @@ mod bags;
 mod batch;
 mod bundles;
 mod caches;
+mod callbacks;
 mod cluster;
 mod dlpack;
 mod engram;
@@ -70,6 +71,7 @@ mod _mneme {
         batch::{Batch, is_finite, keys_to_pull, look_up},
         bundles::{BundleLink, BundleReader, OpenedVersion},
         caches::{CacheLink, create_cache, list_caches},
+        callbacks::end_callbacks,
         cluster::ClusterLink,
         dlpack::{export_dlpack, read_dlpack},
         engram::{Lookup, Ticket, engram_numbers},

@@ -7,6 +7,8 @@ use pyo3::exceptions::PyException;
 use pyo3::marker::Ungil;
 use pyo3::prelude::*;
 
+use crate::callbacks;
+
 thread_local! {
     static IS_FORWARDING: Cell<bool> = const { Cell::new(false) };
 }
@@ -47,10 +49,9 @@ fn log_from(py: Python<'_>, first: (Level, String)) -> PyResult<()> {
             Level::WARN => 30,
             _ => 20,
         };
-        let notices = py.import("mneme.notices");
-        match notices.and_then(|own| own.call_method1("of_client", (level, line))) {
+        match callbacks::call(py, "mneme.notices", "of_client", (level, line)) {
             Err(error) if error.is_instance_of::<PyException>(py) => {
-                error.write_unraisable(py, None);
+                callbacks::run(py, || error.write_unraisable(py, None));
                 Ok(())
             }
             logged => logged.map(drop),

@@ -8,6 +8,7 @@ use numpy::IntoPyArray;
 use pyo3::prelude::*;
 use pyo3::types::{PyTuple, PyType};
 
+use crate::callbacks;
 use crate::errors;
 use crate::fork::ProcessLocal;
 use crate::link::Live;
@@ -36,7 +37,7 @@ impl Origin {
     fn attach(&self, exception: &Bound<'_, PyAny>, failure: &PushFailure) -> PyResult<()> {
         let py = exception.py();
         let (not_applied, in_doubt) = if self.key_type == KeyType::String {
-            let ids = |ids: Vec<String>| py.import("numpy")?.call_method1("array", (ids, "object"));
+            let ids = |ids: Vec<String>| callbacks::call(py, "numpy", "array", (ids, "object"));
             (
                 ids(failure.ids_not_applied())?,
                 ids(failure.ids_in_doubt())?,

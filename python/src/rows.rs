@@ -13,6 +13,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyTuple;
 
 use crate::arrays::{Plain, Shape, is_f32, is_writeable};
+use crate::callbacks;
 use crate::errors;
 
 /// Decodes the rows of a quantized table that a scan has brought.
@@ -60,9 +61,7 @@ impl RowType {
         let schema = spec.schema.decoded();
         let planes = schema.planes.iter();
         let planes: Vec<_> = planes.map(|p| (&p.name, p.dtype.word(), p.width)).collect();
-        let dtype = py
-            .import("mneme.arrays")?
-            .call_method1("row_dtype", (planes,))?;
+        let dtype = callbacks::call(py, "mneme.arrays", "row_dtype", (planes,))?;
         let element = schema.dtype();
         let width = schema.dim() as usize;
         Ok(Self {
@@ -101,7 +100,7 @@ impl RowType {
         let py = given.py();
         let shape = PyTuple::new(py, keys.of_rows(self.dim).sizes())?;
         let arguments = (given, self.dtype.bind(py), shape, &self.listed_name);
-        py.import("mneme.arrays")?.call_method1(function, arguments)
+        callbacks::call(py, "mneme.arrays", function, arguments)
     }
 
     /// Whether an array of [`RowType::out_for`] takes rows as they are stored, and not as f32.

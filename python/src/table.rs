@@ -20,6 +20,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyList;
 
 use crate::arrays::{Plain, Shape, byte_array, read_keys, status_array};
+use crate::callbacks;
 use crate::errors;
 use crate::files::{from_json, json};
 use crate::fork::ProcessLocal;
@@ -526,8 +527,8 @@ impl Table {
         let py = this.py();
         if let Some(out) = out.filter(|out| is_on_gpu(out)) {
             let options = (missing, deadline, return_status, default, default_rows);
-            let device = py.import("mneme.device")?;
-            return device.call_method1("pull_with_options", (this, keys, out, options));
+            let arguments = (this, keys, out, options);
+            return callbacks::call(py, "mneme.device", "pull_with_options", arguments);
         }
         let opened = this.get().opened(py)?;
         let table = opened.table(py)?;
@@ -556,8 +557,8 @@ impl Table {
         };
         buffers.give_back();
         if made_up {
-            let arrays = py.import("mneme.arrays")?;
-            arrays.call_method1("fill_defaults", (&rows, &status, default, default_rows))?;
+            let arguments = (&rows, &status, default, default_rows);
+            callbacks::call(py, "mneme.arrays", "fill_defaults", arguments)?;
         }
         let rows = out.cloned().unwrap_or_else(|| rows.into_any());
         match status.filter(|_| return_status) {

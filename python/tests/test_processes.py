@@ -227,6 +227,45 @@ def test_an_end_with_a_push_in_flight(table: mneme.Table, end: str, code: int) -
     assert table.pull([900])[0, 0] == before - 1
 
 
+DAEMONS = """
+import atexit, contextlib, logging, sys, threading
+calls, is_last = threading.Semaphore(0), threading.Event()
+# This runs after the exit handlers of mneme, and needs a daemon thread.
+atexit.register(lambda: (is_last.set(), threads[0].join()))
+import mneme
+table = mneme.connect(slow_after=1e-6, path="tcp").table("processes")
+def busy(*_):
+    return sum(number for number in range(20_000)) * 0
+logging.getLogger("mneme").setLevel("INFO")
+logging.getLogger("mneme").addFilter(busy)
+def serve(has_ended):
+    while not has_ended():
+        with contextlib.suppress(mneme.MnemeError, TypeError):
+            table.pull({})
+        calls.release()
+    with contextlib.suppress(mneme.MnemeError):
+        table.pull([1])
+ends = [is_last.is_set, bool, bool, bool]
+threads = [threading.Thread(target=serve, args=(own,), daemon=True) for own in ends]
+for thread in threads:
+    thread.start()
+class Last:
+    def __del__(self, lock=threading.Lock()):
+        # The daemon threads get the GIL while the interpreter finalizes.
+        lock.acquire(), lock.acquire(timeout=0.05)
+sys.last = Last()
+[calls.acquire() for _ in range(20)]
+print("ends", flush=True)
+"""
+
+
+@pytest.mark.parametrize("keys", ["[1]", "map(busy, [1])", "range(9)", "['text']"])
+def test_an_end_with_daemon_threads_in_calls(table: mneme.Table, keys: str) -> None:
+    for _ in range(50 if os.environ.get("MNEME_SOAK") else 2):
+        ended = run(table._client, DAEMONS.format(keys))  # type: ignore[arg-type]
+        assert (ended.code, ended.err) == (0, "")
+
+
 def test_an_end_while_the_servers_are_silent(own_cluster: mneme.Embedded) -> None:
     """The process reports that it cannot flush, and exits without waiting for the deadline."""
     own_cluster.create_table("processes", dim=1, optimizer="sgd")

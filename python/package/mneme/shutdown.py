@@ -55,6 +55,20 @@ def _end() -> None:
             client._abandon()
 
 
+class _AfterExitHandlers:
+    """Python releases the arguments of exit handlers once it has run them all."""
+
+    is_due = False
+
+    def __del__(self) -> None:
+        # Workers of `multiprocessing` release those of their parent when they begin.
+        if self.is_due:
+            _mneme.end_callbacks()
+
+
+atexit.register(setattr, _AfterExitHandlers(), "is_due", True)
+
+
 def watch_worker() -> None:
     """Workers of `multiprocessing` may end without exit handlers, but run finalizers of theirs."""
     global _worker
