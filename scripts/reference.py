@@ -274,9 +274,10 @@ def call_block(name: str, words: Sequence[str]) -> str:
 
 
 def members(cls: type) -> Iterator[tuple[str, Any]]:
-    """The public methods and properties that a class or its native base defines."""
+    """The public methods and properties of a class, and of its bases that have no section."""
     hidden = {*getattr(sys.modules.get(cls.__module__), "_INNER", ()), *getattr(cls, "_fields", ())}
-    owners = [cls, *(base for base in cls.__bases__ if base.__name__ == cls.__name__)]
+    bases = (base for base in cls.__bases__ if base.__module__.startswith("mneme"))
+    owners = [cls, *(base for base in bases if base is not getattr(mneme, base.__name__, None))]
     listed = {name: own for base in reversed(owners) for name, own in sorted(vars(base).items())}
     for name, member in listed.items():
         is_member = inspect.isroutine(member) or inspect.isdatadescriptor(member)

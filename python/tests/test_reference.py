@@ -8,6 +8,7 @@ import runpy
 import subprocess
 import sys
 
+import mneme
 from pages import BUILT, ROOT
 
 BOOK = runpy.run_path(str(ROOT / "scripts/book_sources.py"))
@@ -17,6 +18,12 @@ def test_the_reference_is_current() -> None:
     command = [sys.executable, ROOT / "scripts/reference.py", BUILT / "mneme", "--check"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_the_reference_has_the_inherited_methods_of_a_client() -> None:
+    page = (ROOT / "docs/reference/python.md").read_text()
+    public = [name for name in dir(mneme.Client) if not name.startswith("_")]
+    assert not [name for name in public if f"### Client.{name}\n" not in page]
 
 
 def test_the_reference_has_the_metrics_that_start_empty() -> None:
