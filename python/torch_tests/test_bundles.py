@@ -113,6 +113,55 @@ def test_each_answer_of_two_servers_is_that_of_one_published_model(cluster, atta
         assert equal == [number]
 
 
+def test_a_server_may_start_from_the_version_before_but_not_a_withdrawn_one(cluster, attach, name):
+    model = attach(Ranker())
+    first = step(model)
+    publish_bundle(model, name, number=1, label="live")
+    with pytest.raises(mneme.InvalidError, match="dim 4, not 6"):
+        serve(lambda: Ranker(6), cluster, name, fallback=True)
+    publish_bundle(attach(Ranker(6), "wider"), name, number=2, label="live")
+    with pytest.raises(mneme.InvalidError, match="dim 6, not 4.*fallback=True to start from 1"):
+        serve(Ranker, cluster, f"{name}@live")
+    with pytest.raises(mneme.InvalidError, match="was published$"):
+        serve(Ranker, cluster, f"{name}@2", fallback=True)
+    served = serve(Ranker, cluster, name, fallback=True)
+    assert_close(served(IDS), first)
+    assert "version 2 cannot be loaded" in served.fault
+    cluster.rollback_bundle(name)
+    until(lambda: served.fault is None)
+    with pytest.raises(mneme.InvalidError, match="dim 4, not 6"):
+        serve(lambda: Ranker(6), cluster, name, fallback=True)
+    publish_bundle(model, name, number=3, label="live")
+    until(lambda: served.current().version.number == 3)
+
+
+def test_a_server_may_wait_for_the_first_version(cluster, attach, name):
+    with pytest.raises(mneme.NoTableError):
+        serve(Ranker, cluster, name, wait=0.05)
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(serve, Ranker, cluster, name, wait=120)
+        answer = step(model := attach(Ranker()))
+        publish_bundle(model, name, label="live")
+        assert_close(waiting.result()(IDS), answer)
+
+
+class Words(nn.Module):
+    def __init__(self, text=b""):
+        super().__init__()
+        self.text, self.rows = text, nn.Embedding(8, 2)
+
+    def get_extra_state(self):
+        return torch.tensor([*self.text])  # of f32 if it is empty
+
+    def set_extra_state(self, state):
+        self.text = bytes(state.tolist())
+
+
+def test_extra_state_of_any_length_travels_with_its_version(cluster, attach, name):
+    publish_bundle(attach(Words(b"sku-17")), name, label="live")
+    assert serve(Words, cluster, name).current().model.text == b"sku-17"
+
+
 def test_a_version_that_does_not_fit_leaves_the_old_model_serving(cluster, attach, name, caplog):
     model = attach(Ranker())
     first = step(model)

@@ -236,6 +236,26 @@ def test_a_load_that_is_not_strict_leaves_no_rows_out_in_silence(attach, tmp_pat
         mneme.torch.load(Model(), tmp_path, strict=False)
 
 
+def test_a_model_with_another_feature_and_wider_layers_gets_the_tables(attach, tmp_path, caplog):
+    def build(suffix, *features):
+        parts = {name: nn.Embedding(4, 2) for name in features}
+        return attach(nn.ModuleDict({**parts, f"top{len(features)}": nn.PReLU()}), suffix)
+
+    old, new = build("", "user", "gone"), build("-new", "user", "item", "campaign")
+    old["head"], new["head"] = nn.Linear(4, 1), nn.Linear(6, 1)
+    mneme.torch.save(old, tmp_path)
+    with pytest.raises(RuntimeError, match="parameters=False"):
+        mneme.torch.load(new, tmp_path, strict=False)
+    mneme.torch.load(new, tmp_path, strict=False, parameters=False)
+    assert torch.equal(new["user"].weight[:], old["user"].weight[:])
+    assert "['gone[0]']" in caplog.text and "['campaign[0]', 'item[0]']" in caplog.text
+    del new["head"]
+    mneme.torch.load(new, tmp_path, strict=False)
+    assert "'top2.weight']" in caplog.text and "['top3.weight']" in caplog.text
+    with pytest.raises(ValueError, match="nothing to load"):
+        mneme.torch.load(new, tmp_path, tables=False, parameters=False)
+
+
 def test_a_job_with_another_optimizer_restarts_from_its_first_checkpoint(attach, tmp_path):
     train(old := attach(Model()), optimizer := adagrad(old), range(3))
     mneme.torch.save(old, tmp_path, {"optimizer": optimizer})

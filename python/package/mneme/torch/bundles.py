@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 import json
 import logging
@@ -20,7 +21,7 @@ from torch import nn
 from mneme import bundles
 from mneme.bundles import BundleVersion, Follower, Names
 from mneme.client import Client
-from mneme.errors import InvalidError, NotFiniteError, PushError
+from mneme.errors import InvalidError, NoTableError, NotFiniteError, PushError
 from mneme.table import Table
 from mneme.torch import modules, naming, places
 from mneme.torch import weights as stored
@@ -180,12 +181,23 @@ class Served:
     Calling it calls the current model. For several calls within one request, take `current()`.
     """
 
-    def __init__(self, bundle: bundles.Bundle, load: Callable[[BundleVersion], Any]) -> None:
+    def __init__(
+        self, bundle: bundles.Bundle, load: Callable[[BundleVersion], Any], fallback: bool = False
+    ) -> None:
         self._bundle, self._load = bundle, load
-        version = bundle.current()
-        self._current = ModelVersion(load(version), version)
         #: The version that could not be loaded, why, the time of the next try, and the wait for it.
         self._failed: Optional[tuple[int, str, float, float]] = None
+        version = bundle.current()
+        try:
+            self._current = ModelVersion(load(version), version)
+        except Exception as error:  # the program's own code runs here
+            earlier = _earlier(bundle, version)
+            if earlier is not None and not fallback and isinstance(error, InvalidError):
+                error.args = (f"{error}; or give fallback=True to start from {earlier.number}",)
+            if earlier is None or not fallback:
+                raise
+            self._current = ModelVersion(load(earlier), earlier)
+            self._note_failure(version, error, RETRY_S[0])
         #: Lets one thread of a forked child load the model. A parent's lock might be held for good.
         self._first_calls: dict[int, threading.Lock] = {}
         self._follower = Follower(bundle._name, self._follow)
@@ -222,10 +234,34 @@ class Served:
         try:
             self._current, self._failed = ModelVersion(self._load(version), version), None
         except Exception as error:  # the program's own code runs here
-            why = f"version {version.number} cannot be loaded: {type(error).__name__}: {error}"
-            wait = min(2 * wait, RETRY_S[1])
-            self._failed = version.number, why, time.monotonic() + wait, wait
-            _log.warning("%s stays with version %d: %s", self._bundle._name, old.number, why)
+            self._note_failure(version, error, min(2 * wait, RETRY_S[1]))
+
+    def _note_failure(self, version: BundleVersion, error: Exception, wait: float) -> None:
+        why = f"version {version.number} cannot be loaded: {type(error).__name__}: {error}"
+        self._failed = version.number, why, time.monotonic() + wait, wait
+        served = self._current.version.number
+        _log.warning("%s stays with version %d: %s", self._bundle._name, served, why)
+
+
+def _earlier(bundle: bundles.Bundle, live: BundleVersion) -> Optional[BundleVersion]:
+    """The version that was live before. After a rollback, `previous` is the withdrawn one."""
+    name, _, label = bundle._name.partition("@")
+    if label in ("", "live"):
+        with contextlib.suppress(NoTableError):
+            previous = bundle._client.bundle(f"{name}@previous").current()
+            return previous if previous.number < live.number else None
+    return None
+
+
+def _when_published(client: Client, name: str, wait: float) -> bundles.Bundle:
+    until = time.monotonic() + wait
+    while True:
+        try:
+            return client.bundle(name)
+        except NoTableError:
+            if time.monotonic() >= until:
+                raise
+        time.sleep(max(0, min(RETRY_S[0], until - time.monotonic())))
 
 
 def serve(
@@ -237,6 +273,8 @@ def serve(
     weights: Union[Tensors, Callable[[BundleVersion], Tensors], None] = None,
     prepare: Optional[Callable[[Any], Any]] = None,
     limit: int = 256 << 20,
+    fallback: bool = False,
+    wait: float = 0,
 ) -> Served:
     """The model of "ranker@5000", or one that follows "ranker@live" and swaps between requests.
 
@@ -249,8 +287,10 @@ def serve(
     A version that has no dense weights needs `weights`: a `state_dict`, or a function that returns
     that of a version. They are checked against the version's checksum, if it has one.
 
-    It raises if the first version cannot be loaded. Later ones are loaded in a thread: if that
-    fails, the old model serves on, the logger `mneme` and `fault` say why, and it is tried again.
+    It waits for up to `wait` seconds for the bundle and its label to exist. It raises if the first
+    version cannot be loaded. With `fallback=True`, a server of "live" then starts from "previous"
+    instead, if that has a lower number. Later versions are loaded in a thread. If one fails, the
+    old model serves on, the logger `mneme` and `fault` say why, and it is tried again.
     """
     naming.check_arguments(client, name, None)
     if isinstance(build, nn.Module) or not callable(build):
@@ -270,7 +310,7 @@ def serve(
         prepared = None if prepare is None else prepare(model)
         return prepared if callable(prepared) else model
 
-    return Served(client.bundle(name), load)
+    return Served(_when_published(client, name, wait), load, fallback)
 
 
 class _WithoutRows(torch.overrides.TorchFunctionMode):
@@ -372,8 +412,10 @@ def _checked(about: str, wanted: Tensors, given: Optional[Tensors], digest: str)
 
 
 def _assign(about: str, model: nn.Module, wanted: Tensors, found: Tensors, device: Any) -> None:
+    # A module's `set_extra_state` takes any shape and dtype, such as a vocabulary that has grown.
+    extra = {name for name in wanted if name.rpartition(".")[2] == "_extra_state"}
     for name in sorted(wanted.keys() | found.keys()):
-        if name in found and nn.parameter.is_lazy(wanted.get(name)):
+        if name in found and (name in extra or nn.parameter.is_lazy(wanted.get(name))):
             continue
         has, needs = (tuple(own[name].shape) if name in own else None for own in (found, wanted))
         if has != needs:
@@ -382,10 +424,12 @@ def _assign(about: str, model: nn.Module, wanted: Tensors, found: Tensors, devic
                 f"for '{name}' {about} has {has_it}, and the model {needs_it}: let build make the "
                 "model that was published"
             )
+    state = {name: found[name].clone() for name in extra}
+    found = {name: own for name, own in found.items() if name not in extra}
     for name in [name for name, own in found.items() if own.dtype != wanted[name].dtype][:1]:
         dtypes = found[name].dtype, wanted[name].dtype
         _log.warning("%s has '%s' as %s, and the model converts it to %s", about, name, *dtypes)
-    state = {name: own.to(device, wanted[name].dtype, copy=True) for name, own in found.items()}
+    state |= {name: own.to(device, wanted[name].dtype, copy=True) for name, own in found.items()}
     with modules.dense_only():
         model.load_state_dict(state, assign=True)
 

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import contextlib
 import io
+import logging
 import os
 import pathlib
 import pickle
 import warnings
 import zipfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from typing import Any, Callable, Optional, Union
 
 import torch
@@ -44,6 +45,8 @@ SUBFOLDER = "mneme"
 
 #: The most bytes that a checkpoint may unpack to, for each of its own. torch does not compress.
 CLAIM_RATIO_MAX = 100
+
+_log = logging.getLogger("mneme")
 
 
 def save(
@@ -262,6 +265,7 @@ def load(
     state: Optional[Mapping[str, Any]] = None,
     *,
     tables: bool = True,
+    parameters: bool = True,
     rows_only: bool = False,
     strict: bool = True,
     process_group: Any = None,
@@ -273,11 +277,15 @@ def load(
     with `tables=False` all do. The subfolder `mneme` of a trainer's checkpoint has only tables.
 
     A dense table may be longer than the checkpoint's. `rows_only=True` leaves the tables' optimizer
-    state out. With `strict=False`, it loads the tables and parameters that both have.
+    state out. With `strict=False`, it loads the tables and parameters that both have, and tells the
+    logger `mneme` of the others. `parameters=False` loads no layers, for a model whose layers have
+    other shapes.
 
     Each object in `state` gets its `load_state_dict`. Returns all saved state by name. All ranks
     must call it and see the folder. The snapshot is verified before the first row is replaced.
     """
+    if not (tables or parameters or state):
+        raise ValueError("tables=False and parameters=False leave nothing to load: drop one")
     model, folder = unwrapped(model), paths.local("folder", folder)
     ranks = Ranks.of(process_group, places.devices(model))
     sources = places.sources(model) if tables else {}
@@ -292,6 +300,7 @@ def load(
                 source.table.flush()
     with together(ranks, "the checkpoint"):
         saved = _read(folder)
+        saved["model"] = saved["model"] if parameters else None
         _rename(model, saved)
         found = _find(model, folder, saved, ranks, strict) if tables else {}
         names = _new_names(folder, found, sources)
@@ -372,6 +381,7 @@ def _find(
             "use these names, or as many ranks"
         )
     if set(by_place) - set(sealed) == set(sources) or not strict:
+        _tell_left_out(folder, "tables", by_place.keys() - sealed.keys(), sources.keys())
         return {place: by_place[place] for place in sources if place in by_place}
     if ranks is not None and all(by_name.values()):
         return by_name
@@ -381,6 +391,13 @@ def _find(
     raise InvalidError(
         f"{folder} has the tables {list(by_place)}, the model {list(sources)}: {remedy}"
     )
+
+
+def _tell_left_out(folder: pathlib.Path, what: str, saved: Set[str], own: Set[str]) -> None:
+    if unused := sorted(saved - own):
+        _log.warning("the model lacks the %s %s of %s, which are left out", what, unused, folder)
+    if lacking := sorted(own - saved):
+        _log.warning("%s lacks the %s %s, which stay as they are", folder, what, lacking)
 
 
 def _new_names(folder: pathlib.Path, found: Any, sources: Mapping[str, Source]) -> dict[str, str]:
@@ -425,7 +442,14 @@ def _load_process(
         weights = {name: own.weight for name, own in attached(model)}
         # A weight that was plain in the saved model has its rows among the parameters.
         given = weights | saved["model"] if tables and not strict else saved["model"] | weights
-        model.load_state_dict(given, strict=strict)
+        try:
+            keys = model.load_state_dict(given, strict=strict)
+        except RuntimeError as error:
+            if tables and "size mismatch" in str(error):
+                error.args = (f"{error}\nTo load only the tables, give load parameters=False.",)
+            raise
+        if not strict and keys is not None:  # a model's own `load_state_dict` may return nothing
+            _tell_left_out(folder, "parameters", {*keys.unexpected_keys}, {*keys.missing_keys})
     for name, own in state.items():
         if hasattr(own, "load_state_dict"):
             own.load_state_dict(saved["state"][name])
