@@ -65,8 +65,9 @@ pub(crate) struct Overload {
     heard_ns: AtomicU64,
     /// The timely answers that would make up for the calls that it has not served in time.
     owed: AtomicU64,
-    /// When the next pull is let through.
+    /// When the next pull is let through, and the time that the last one had.
     probe_ns: AtomicU64,
+    probe_within_ns: AtomicU64,
     /// The times of calls since the first missed deadline, by the size of the call.
     latencies: Latencies,
 }
@@ -140,11 +141,19 @@ impl Overload {
         })
     }
 
-    /// Whether a call is sent at once whatever its deadline, to measure the node.
-    pub(crate) fn takes_probe(&self, now_ns: u64) -> bool {
+    /// Whether a call is sent at once whatever its deadline, to measure the node. One with twice
+    /// the time of the last is sent too, or hopeless calls would hide that the node has recovered.
+    pub(crate) fn takes_probe(&self, now_ns: u64, within: Duration) -> bool {
         let is_watched = now_ns < self.until_ns.load(Ordering::Relaxed);
-        let probe = |due_ns| (is_watched && due_ns <= now_ns).then_some(now_ns + PROBED_EVERY_NS);
-        ((self.probe_ns).fetch_update(Ordering::Relaxed, Ordering::Relaxed, probe)).is_ok()
+        let within_ns = u64::try_from(within.as_nanos()).unwrap_or(u64::MAX);
+        let is_longer = within_ns / 2 > self.probe_within_ns.load(Ordering::Relaxed);
+        let is_due = |due_ns| is_watched && (due_ns <= now_ns || is_longer);
+        let probe = |due_ns| is_due(due_ns).then_some(now_ns + PROBED_EVERY_NS);
+        let taken = (self.probe_ns).fetch_update(Ordering::Relaxed, Ordering::Relaxed, probe);
+        if taken.is_ok() {
+            self.probe_within_ns.store(within_ns, Ordering::Relaxed);
+        }
+        taken.is_ok()
     }
 }
 
@@ -266,11 +275,20 @@ mod tests {
         // Neither looking nor further misses put a probe off.
         let probes = (20..50).map(|step| at(100 * step)).filter(|now_ns| {
             miss(&node, *now_ns);
-            node.needs(*now_ns, 1000).is_some() && node.takes_probe(*now_ns)
+            node.needs(*now_ns, 1000).is_some() && node.takes_probe(*now_ns, 4 * MS)
         });
         assert_eq!(Vec::from_iter(probes), [2000, 3000, 4000].map(at));
         node.has_served(1000, 4 * MS);
         assert_eq!(node.needs(at(5000), 1000), Some(3 * MS));
+    }
+
+    #[test]
+    fn calls_with_hopeless_deadlines_leave_a_probe_to_the_others() {
+        let node = missing([2000; 100]);
+        for us in [2000, 3000] {
+            let taken = [MS, MS, 5 * MS, 5 * MS, MS].map(|within| node.takes_probe(at(us), within));
+            assert_eq!(taken, [true, false, true, false, false]);
+        }
     }
 
     #[test]

@@ -55,7 +55,7 @@ impl Call<'_, '_> {
             let node = node(&mut self.work.nodes, &mut self.latest, args, route);
             let overload = &node.target.to.overload;
             overload.refused();
-            overload.takes_probe(now_ns())
+            overload.takes_probe(now_ns(), args.within)
         })
     }
 
@@ -79,7 +79,7 @@ impl Call<'_, '_> {
     pub(super) fn is_probe(&mut self, request: &Request) -> bool {
         let overload = &self.work.nodes[request.node].target.to.overload;
         request.shows_load()
-            && *(self.is_probe).get_or_insert_with(|| overload.takes_probe(now_ns()))
+            && *(self.is_probe).get_or_insert_with(|| overload.takes_probe(now_ns(), self.within))
     }
 
     /// Records a request that was not answered in time. `has_answered` says whether the node has
