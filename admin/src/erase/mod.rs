@@ -15,6 +15,7 @@ use mneme_files::RowKeys;
 use mneme_proto::bundle::BundleName;
 use mneme_proto::cache::not_for_caches;
 use mneme_proto::health::Sickness;
+use mneme_proto::map::TableState;
 use mneme_proto::version::CLUSTER_VERSION_FOURTH;
 
 use crate::AdminError;
@@ -81,8 +82,8 @@ impl Erase {
     /// Erases the rows. They are gone from the tables only if [`Erased::remaining`] is empty.
     ///
     /// # Errors
-    /// An unknown table, a missing grant `admin` or keys of the wrong type, before anything is
-    /// changed. After any other error, repeat the erasure.
+    /// An unknown table, an incomplete one, a missing grant `admin` or keys of the wrong type,
+    /// before anything is changed. After any other error, repeat the erasure.
     pub fn run(&self, client: &Client) -> Result<Erased, AdminError> {
         self.run_with(client, &mut |_| ControlFlow::Continue(()))
     }
@@ -150,6 +151,9 @@ impl Erase {
         for table in &tables {
             if table.map().options.cache_layout.is_some() {
                 return Err(not_for_caches("an erasure", &name_of(table)).into());
+            }
+            if table.map().state == TableState::Mutable {
+                table.check_restored()?;
             }
             // Only the table's admins may list its grants.
             client.grants(&name_of(table))?;

@@ -147,7 +147,7 @@ impl Import {
             let table = client.table_by_id(listed.table)?;
             if !target::empties(self, &listed) {
                 // The rows of an incomplete table could not be pulled.
-                table.check_restored()?;
+                target::check_complete(self, &table)?;
             }
             let map = table.map();
             if self.merge {

@@ -177,6 +177,21 @@ pub(super) fn open(
     })
 }
 
+/// Refuses an incomplete table, with the remedy that fits the import's options.
+pub(super) fn check_complete(import: &Import, table: &Table) -> Result<(), Refusal> {
+    let mut checked = table.check_restored();
+    if let Err(Refusal::TableState { remedy, .. }) = &mut checked {
+        let name = &import.name;
+        if import.seal {
+            *remedy =
+                format!("to seal it, first run `mneme table set {name} --opt restoring=false`");
+        } else if import.create {
+            *remedy = "repeat the import with --replace instead of --create".into();
+        }
+    }
+    checked
+}
+
 fn mark_incomplete(client: &Client, name: &str, is_incomplete: bool) -> Result<(), ClientError> {
     let mark = (TableOptions::RESTORING.into(), is_incomplete.to_string());
     client.set_table(name, &[mark])
@@ -258,7 +273,7 @@ pub(super) fn existing(
     match &found {
         Some(table) if import.create => {
             if let Ok(table) = client.table_by_id(table.table) {
-                table.check_restored()?;
+                check_complete(import, &table)?;
             }
             let line = format!("table '{name}' exists already: leave --create out, or drop it");
             let table = import.name.clone();

@@ -20,7 +20,7 @@ fn a_table_is_marked_until_its_import_has_ended() {
     let creating = Import::new("t", fleet.path("old.npy")).create(true);
     let stored = creating.check(&client).unwrap().store(&mut |_| {
         assert!(is_marked(&fleet));
-        fleet.refused("import t old.npy --create", &["--replace"]);
+        fleet.refused("import t old.npy --create", &["instead of --create"]);
         ControlFlow::Continue(())
     });
     stored.unwrap();
@@ -52,6 +52,11 @@ fn an_interrupted_replacement_costs_no_backup_and_can_be_repeated() {
     fleet.ok("snapshot restore ./backups --table t --as saved");
     assert_eq!(Rows::open(&client, "saved").pull(&[99]), [1.0]);
 
+    // An erasure changes no table if it could not finish.
+    fleet.refused("table erase saved t --keys 99", &["interrupted"]);
+    assert_eq!(Rows::open(&client, "saved").pull(&[99]), [1.0]);
+
+    fleet.refused("import t new.npy --seal", &["to seal it, first run"]);
     fleet.refused("import t new.npy", &["import with --replace"]);
     fleet.ok("import t new.npy --replace --dry-run");
     fleet.ok("import t new.npy --replace");
