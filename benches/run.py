@@ -105,6 +105,8 @@ torch: namespace fbgemm
     scripts/at_mtu 1500 benches/torch_step.py --only steps --steps {5|1} --rounds {3|1}
     scripts/at_mtu 1500 benches/torch_step.py --only steps --ids 10 --steps {3|1} --rounds {3|1}
     benches/torch_step.py --only embeddings --rounds {25|1}
+torch-servers: namespace fbgemm
+    scripts/at_mtu 1500 benches/torch_servers.py {|--steps 1 --rounds 1}
 learning: recbole
     benches/learning.py {|--steps 20 --seeds 1}
 attach: 16GiB torch
