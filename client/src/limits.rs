@@ -372,6 +372,19 @@ pub(crate) const BATCH_BYTES: u64 = 1 << 20;
 /// must not delay the error until the deadline.
 pub const NEWER_VERSION_WAIT: Duration = Duration::from_millis(500);
 
+/// An idle dispatcher keeps at most this many cells for parts, which serve a push of half as many.
+pub(crate) const PART_CELLS_KEPT: usize = 1 << 11;
+
+/// The sizes of a push's values for which buffers are used again. An allocator keeps smaller ones
+/// itself, and larger pushes are rare.
+pub(crate) const PUSH_BUFFER_BYTES: std::ops::RangeInclusive<usize> = 32 << 10..=8 << 20;
+
+/// The most bytes in a client's idle buffers for pushes: a training step of many tables.
+pub(crate) const PUSH_BUFFERS_KEPT_BYTES: usize = 64 << 20;
+
+/// The most buckets into which a push's keys are counted. More would not fit a core's cache.
+pub(crate) const MERGE_BUCKETS_MAX: usize = 1 << 14;
+
 /// The index that orders pushes of the same key keeps capacity for this many keys when idle.
 pub(crate) const ORDER_KEYS_KEPT: usize = 1 << 16;
 
@@ -420,6 +433,9 @@ pub(crate) const HEDGE_RETRIED_EVERY: Duration = Duration::from_millis(20);
 /// the node gathers one while the client decrypts and scatters another, and each fits a core's
 /// cache.
 pub(crate) const TCP_FRAME_ROWS_BYTES: usize = 256 << 10;
+
+/// After this long each push in a frame of several tables gets a task, to notice a fail-over.
+pub(crate) const JOINED_WAIT: Duration = Duration::from_millis(50);
 
 /// After this long a blocking call goes on with the runtime, to notice closed links and interrupts.
 pub(crate) const DIRECT_WAIT: Duration = Duration::from_millis(50);

@@ -4,8 +4,10 @@
 //! A push that succeeds thus costs one task for each frame, and frames of different callers are
 //! sent in parallel. While requests are in flight, a small push leaves its start to the next input
 //! or to a task, so that the pushes which come meanwhile share its frame. A blocking caller's
-//! small push that has a single frame needs no task: its thread sends it, and reads the answer.
+//! small push needs no task: its thread sends the frames, and reads the answers.
+//! The pushes of a call of several tables share the task of their frame.
 
+use std::future::ready;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, TryLockError, Weak};
 use std::time::{Duration, Instant};
@@ -18,17 +20,17 @@ use mneme_net::background::boxed;
 use rustc_hash::FxHashMap;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{sleep_until, timeout_at};
-use tracing::Instrument;
+use tracing::{Instrument, Span};
 
 use super::dispatcher::{Action, Context, Dispatcher, PushId, RequestId};
 use super::part::{Finished, Push};
 use super::request::{Reply, Request};
-use super::transport::{close_sessions, perform};
+use super::transport::{begin, close_sessions, perform};
 use crate::limits::{COALESCE_WAITS_MAX, COALESCED_IN_FLIGHT};
 use crate::maps::CachedMap;
 use crate::paths::frames::flight::sleep_precisely;
-use crate::paths::frames::push::may_wait_directly;
-use crate::paths::frames::together::is_joining;
+use crate::paths::frames::push::{Sending, may_wait_directly};
+use crate::paths::frames::together::{after_frame, is_joining};
 use crate::router::NodeRoute;
 
 /// Receives the outcomes of a push's parts. It is closed if the client's runtime ends first.
@@ -182,7 +184,7 @@ impl Pusher {
         let waits = COALESCE_WAITS_MAX.min(state.requests.len() as u32);
         let wait = Duration::from_micros(cluster.config.coalesce_us) * waits;
         let may_wait = waits >= COALESCED_IN_FLIGHT && !wait.is_zero() && !is_joining;
-        let mut effects = match deadline.filter(|_| may_wait) {
+        let effects = match deadline.filter(|_| may_wait) {
             Some(deadline) => {
                 Vec::from_iter(state.collect_until(now + wait.min((deadline - now) / 4)))
             }
@@ -190,26 +192,36 @@ impl Pusher {
         };
         drop(state);
         self.carry_out(of_others.unwrap_or_default(), false);
-        let is_direct = match &effects[..] {
+        let allows_waiting = |effect: &Effect| match effect {
             // A frame with another caller's retry may have a later deadline.
-            [Effect::Send(_, request, _)] | [Effect::Send(_, request, _), Effect::SetTimer(..)] => {
-                Some(request.timeout) <= deadline && may_wait_directly()
-            }
-            _ => false,
+            Effect::Send(_, request, _) => Some(request.timeout) <= deadline,
+            other => matches!(other, Effect::SetTimer(..)),
         };
-        if is_direct {
-            // The send blocks, so the timer is set first.
-            effects.reverse();
-        }
+        let is_direct = effects.iter().all(allows_waiting) && may_wait_directly();
         self.carry_out(effects, is_joining || is_direct);
         output
     }
 
-    /// With `by_caller`, push frames begin on this thread instead of in their tasks.
+    /// With `by_caller`, push frames begin on this thread instead of in their tasks. If all of them
+    /// are direct, it then waits for their answers. Otherwise that would hold up the tasks.
     fn carry_out(self: &Arc<Self>, effects: Vec<Effect>, by_caller: bool) {
+        let count = effects.len();
+        let mut direct = Vec::new();
+        let mut are_all_direct = true;
         for effect in effects {
             match effect {
-                Effect::Send(id, request, abort) => self.send(id, request, abort, by_caller),
+                Effect::Send(id, request, abort) => {
+                    match by_caller.then(|| begin(&self.map, &request)).flatten() {
+                        Some(frame @ Sending::Direct(..)) => {
+                            direct.reserve_exact(count - direct.len());
+                            direct.push((id, request, abort, frame));
+                        }
+                        frame => {
+                            are_all_direct = false;
+                            self.send(id, request, abort, frame);
+                        }
+                    }
+                }
                 Effect::SetTimer(at, abort) => self.spawn_timer(at, abort),
                 Effect::Collect(until, abort) => self.spawn_collector(until, abort),
                 Effect::CountRetry(node) => {
@@ -220,14 +232,24 @@ impl Pusher {
                 Effect::Finish(caller, outcomes) => drop(caller.send(outcomes)),
             }
         }
+        for (id, request, abort, mut frame) in direct {
+            if are_all_direct {
+                frame = frame.wait_directly();
+            }
+            self.complete(id, request, abort, Some(frame));
+        }
     }
 
     /// A caller holds the lock for long while it orders millions of keys. A task that blocked on it
     /// would stop the runtime, and with it the calls of other threads.
     async fn until_unlocked(&self) {
-        while matches!(self.state.try_lock(), Err(TryLockError::WouldBlock)) {
+        while self.is_locked() {
             tokio::task::yield_now().await;
         }
+    }
+
+    fn is_locked(&self) -> bool {
+        matches!(self.state.try_lock(), Err(TryLockError::WouldBlock))
     }
 
     fn handle_reply(self: &Arc<Self>, id: RequestId, reply: Reply) {
@@ -241,15 +263,39 @@ impl Pusher {
         }
     }
 
+    /// Completes a request: after the frame that it has joined, or else now.
     fn send(
         self: &Arc<Self>,
         id: RequestId,
         request: Request,
         abort: AbortRegistration,
-        by_caller: bool,
+        frame: Option<Sending>,
     ) {
-        let performing = match perform(&self.map, request, by_caller) {
-            Either::Left(reply) => return self.handle_reply(id, reply),
+        let Some(target) = frame.as_ref().and_then(Sending::joined) else {
+            return self.complete(id, request, abort, frame);
+        };
+        let (pusher, guard) = (self.clone(), StopGuard::new(self));
+        let (timeout, span) = (request.timeout, Span::current());
+        let complete = move || {
+            span.in_scope(|| pusher.complete(id, request, abort, frame));
+            guard.disarm();
+        };
+        after_frame(&target, timeout, Box::new(complete));
+    }
+
+    /// Passes the request's reply in: at once if its `frame` has ended, and otherwise from a task.
+    fn complete(
+        self: &Arc<Self>,
+        id: RequestId,
+        request: Request,
+        abort: AbortRegistration,
+        frame: Option<Sending>,
+    ) {
+        let performing = match perform(&self.map, request, frame) {
+            Either::Left(reply) if may_wait_directly() || !self.is_locked() => {
+                return self.handle_reply(id, reply);
+            }
+            Either::Left(reply) => Abortable::new(ready(reply).boxed(), abort),
             Either::Right(performing) => Abortable::new(performing, abort),
         };
         let pusher = self.clone();
@@ -305,8 +351,9 @@ impl State {
 
     fn poll(&mut self, cx: &Context<'_>) -> Vec<Effect> {
         self.collector.take().inspect(|(_, task)| task.abort());
-        let mut effects = Vec::new();
-        for action in self.dispatcher.poll(cx) {
+        let actions = self.dispatcher.poll(cx);
+        let mut effects = Vec::with_capacity(actions.len());
+        for action in actions {
             match action {
                 Action::Send(id, request) => {
                     let (handle, abort) = AbortHandle::new_pair();

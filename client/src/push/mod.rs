@@ -250,7 +250,7 @@ async fn admit(map: &CachedMap, push: &Push, deadline: Instant) -> Result<(), No
 /// the nodes would apply some of its parts and refuse the rest.
 fn over_limit(router: &Router, push: &Push) -> Option<NotPushed> {
     let is_limited = router.dense().is_none() && push.mode != PushMode::Delete;
-    let max = router.spec.rows_max().filter(|_| is_limited)?;
+    let max = is_limited.then(|| router.spec.rows_max())??;
     let keys = push.merged.keys.len() as u64 / 8;
     let rows = keys - u64::from(router.spec.padding_key.is_some()).min(keys);
     (rows > max.rows).then_some(NotPushed::OverLimit(max, rows))
@@ -308,8 +308,7 @@ impl FailedPush {
     }
 
     fn part(&self, index: usize) -> Option<Part> {
-        let push = self.push.clone();
-        (index < push.merged.parts.len()).then_some(Part { push, index })
+        (index < self.push.merged.parts.len()).then(|| Part::of(&self.push, index))
     }
 }
 
@@ -320,7 +319,8 @@ impl PushSource for FailedPush {
     }
 
     fn ids(&self, part: usize) -> Vec<String> {
-        let ids = self.part(part).map(|part| part.id_bytes());
+        let merged = &self.push.merged;
+        let ids = merged.parts.get(part).map(|part| merged.ids_of(part));
         IdList(&ids.unwrap_or_default()).map(String::from).collect()
     }
 }

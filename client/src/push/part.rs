@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use bytes::Bytes;
 use mneme_proto::frame::{PushMode, PushPart};
 use mneme_proto::ids::SessionId;
 
@@ -47,45 +46,52 @@ pub(super) struct Part {
     pub(super) push: Arc<Push>,
     /// The part's index among the push's parts.
     pub(super) index: usize,
+    shard: u32,
+    keys: u32,
+    frame_bytes: usize,
 }
 
 impl Part {
-    fn ranges(&self) -> &PartKeys {
+    #[inline]
+    pub(super) fn of(push: &Arc<Push>, index: usize) -> Self {
+        let PartKeys { shard, keys, ids } = &push.merged.parts[index];
+        let rows_bytes = keys.len() * (8 + push.merged.value_bytes);
+        Self {
+            push: push.clone(),
+            index,
+            shard: *shard,
+            keys: keys.len() as u32,
+            frame_bytes: size_of::<PushPart>() + rows_bytes + ids.len(),
+        }
+    }
+
+    pub(super) fn ranges(&self) -> &PartKeys {
         &self.push.merged.parts[self.index]
     }
 
-    pub(super) fn shard(&self) -> u32 {
-        self.ranges().shard
+    pub(super) const fn shard(&self) -> u32 {
+        self.shard
     }
 
     /// The number of its keys.
-    pub(super) fn keys(&self) -> usize {
-        self.ranges().keys.len()
+    pub(super) const fn keys(&self) -> usize {
+        self.keys as usize
     }
 
     /// The bytes that it adds to a frame.
-    pub(super) fn frame_bytes(&self) -> usize {
-        size_of::<PushPart>()
-            + self.keys() * (8 + self.push.merged.value_bytes)
-            + self.ranges().ids.len()
+    pub(super) const fn frame_bytes(&self) -> usize {
+        self.frame_bytes
     }
 
     /// The part's keys, ascending.
-    pub(super) fn key_values(&self) -> impl Iterator<Item = u64> {
+    pub(super) fn key_values(&self) -> impl ExactSizeIterator<Item = u64> {
         let keys = &self.push.merged.keys.as_chunks().0[self.ranges().keys.clone()];
         keys.iter().copied().map(u64::from_le_bytes)
     }
 
-    pub(super) fn key_bytes(&self) -> Bytes {
-        self.push.merged.keys_of(self.ranges())
-    }
-
-    pub(super) fn value_bytes(&self) -> Bytes {
-        self.push.merged.values_of(self.ranges())
-    }
-
-    pub(super) fn id_bytes(&self) -> Bytes {
-        self.push.merged.ids.slice(self.ranges().ids.clone())
+    /// Whether `next` comes directly after it in the same push.
+    pub(super) fn is_followed_by(&self, next: &Self) -> bool {
+        self.index + 1 == next.index && Arc::ptr_eq(&self.push, &next.push)
     }
 }
 

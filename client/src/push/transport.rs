@@ -12,13 +12,12 @@ use mneme_net::Body;
 use mneme_net::background::boxed_from;
 use mneme_proto::codec;
 use mneme_proto::control::{NodeRequest, NodeResponse};
-use mneme_proto::frame::{
-    FrameKind, PUSH_BY_KEY, PUSH_WITH_LR, PartOutcome, PushHeader, PushPart, PushedView,
-};
+use mneme_proto::frame::{FrameKind, PUSH_BY_KEY, PUSH_WITH_LR, PushHeader, PushPart, PushedView};
 use mneme_proto::ids::{Epoch, SessionId, ShardIndex};
 use mneme_proto::refusal::Refusal;
 use zerocopy::IntoBytes;
 
+use super::merge::{Merged, PartKeys};
 use super::part::{Applied, Part, Sequence};
 use super::request::{Operation, Reply, Request};
 use crate::error::{ClientError, NodeFault};
@@ -31,18 +30,26 @@ use crate::paths::frames::message::{Exchanged, Outgoing};
 use crate::paths::frames::push::Sending;
 use crate::router::Router;
 
-/// Returns a future that sends `request` and decodes the reply. A push frame that goes `by_caller`
-/// begins before this returns ([`Sending::begin`]), and may have its reply already.
+/// Begins a push frame on this thread: see [`Sending::begin`].
+pub(super) fn begin(map: &CachedMap, request: &Request) -> Option<Sending> {
+    match &request.operation {
+        Operation::Push(parts) => Call::of(map, request).begin_push(parts).ok(),
+        _ => None,
+    }
+}
+
+/// Returns the reply if the request's `frame` has begun and ended. Otherwise it returns a future
+/// that makes the request, or goes on with it, and decodes the reply.
 pub(super) fn perform(
     map: &Arc<CachedMap>,
     request: Request,
-    by_caller: bool,
+    frame: Option<Sending>,
 ) -> Either<Reply, BoxFuture<'static, Reply>> {
-    let frame = match &request.operation {
-        Operation::Push(parts) if by_caller => match Call::of(map, &request).begin_push(parts) {
-            Ok(Sending::Ended(exchanged)) => return Either::Left(pushed(exchanged, parts)),
-            begun => begun.ok(),
-        },
+    let frame = match (frame.map(Sending::try_outcome), &request.operation) {
+        (Some(Either::Left(exchanged)), Operation::Push(parts)) => {
+            return Either::Left(pushed(exchanged, parts));
+        }
+        (Some(Either::Right(frame)), _) => Some(frame),
         _ => None,
     };
     let map = Arc::clone(map);
@@ -268,7 +275,7 @@ fn encode(router: &Router, parts: &[(Part, Sequence)]) -> Outgoing {
         },
         reserved: 0,
     };
-    let fixed_bytes = size_of_val(&header) + size_of::<f64>();
+    let fixed_bytes = size_of_val(&header) + push.lr.map_or(0, |lr| size_of_val(&lr));
     let mut head = Vec::with_capacity(fixed_bytes + parts.len() * size_of::<PushPart>());
     head.extend_from_slice(header.as_bytes());
     head.extend(push.lr.into_iter().flat_map(f64::to_le_bytes));
@@ -282,12 +289,23 @@ fn encode(router: &Router, parts: &[(Part, Sequence)]) -> Outgoing {
         };
         head.extend_from_slice(part.as_bytes());
     }
-    let mut body = Vec::with_capacity(1 + 2 * parts.len());
+    // Neighbours in a push are neighbours in its buffers.
+    let runs = || parts.chunk_by(|(part, _), (next, _)| part.is_followed_by(next));
+    let mut body = Vec::with_capacity(1 + 2 * runs().count());
     body.push(head.into());
-    body.extend(parts.iter().map(|(part, _)| part.key_bytes()));
-    body.extend(parts.iter().map(|(part, _)| part.value_bytes()));
+    let mut append = |of: fn(&Merged, &PartKeys) -> Bytes| {
+        for run in runs() {
+            let (first, last) = (&run[0].0, &run[run.len() - 1].0);
+            body.push(of(
+                &first.push.merged,
+                &first.ranges().through(last.ranges()),
+            ));
+        }
+    };
+    append(Merged::keys_of);
+    append(Merged::values_of);
     if !push.merged.ids.is_empty() {
-        body.extend(parts.iter().map(|(part, _)| part.id_bytes()));
+        append(Merged::ids_of);
     }
     let bytes: usize = body.iter().map(Bytes::len).sum();
     Outgoing::new(FrameKind::Push, body, keys as u64, bytes as u64)
@@ -305,15 +323,17 @@ fn decode(body: Body, parts: &[(Part, Sequence)]) -> Result<Vec<Result<Applied, 
         [] => Vec::new(),
         bytes => codec::decode(bytes).map_err(|error| error.to_string())?,
     };
-    let result = |outcome: &PartOutcome| match outcome.refusal.get().checked_sub(1) {
-        None => Ok(Ok(Applied {
-            rows: outcome.rows.get(),
-            ignored: outcome.ignored.get(),
-        })),
-        Some(at) => match refusals.get(at as usize) {
-            Some(refusal) => Ok(Err(refusal.clone())),
-            None => Err("it refused a part without a reason".into()),
-        },
-    };
-    view.outcomes.iter().map(result).collect()
+    let mut results = Vec::with_capacity(parts.len());
+    for outcome in view.outcomes {
+        let Some(at) = outcome.refusal.get().checked_sub(1) else {
+            let (rows, ignored) = (outcome.rows.get(), outcome.ignored.get());
+            results.push(Ok(Applied { rows, ignored }));
+            continue;
+        };
+        let refusal = refusals.get(at as usize);
+        results.push(Err(refusal
+            .ok_or("it refused a part without a reason")?
+            .clone()));
+    }
+    Ok(results)
 }

@@ -443,6 +443,8 @@ impl Table {
     ) -> BoxFuture<'a, Result<PushReport, ClientError>> {
         Box::pin(async move {
             let deadline = self.cluster().deadline(options.deadline);
+            let buffers = Some(&self.shared.all.pushers.buffers);
+            let extras = Extras { buffers, ..extras };
             let merged = merge(&self.shared.map.router(), mode, keys, values, extras)?;
             if merged.parts.is_empty() {
                 return Ok(PushReport::default());
@@ -489,6 +491,6 @@ fn extras<'a>(settings: &PushSettings, ids: Option<&'a [&'a str]>) -> Extras<'a>
         assigned,
         with_usage: settings.with_usage,
         ids,
-        by_key: None,
+        ..Extras::default()
     }
 }

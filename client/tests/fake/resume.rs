@@ -3,14 +3,15 @@
 use std::time::Duration;
 
 use mneme_client::{
-    ClientError, Fate, NodeFault, PushFailure, PushMode, PushOptions, PushReport, Table, blocking,
+    ClientError, Fate, NodeFault, PushFailure, PushMode, PushOptions, PushReport, Table, TablePush,
+    blocking,
 };
 use mneme_proto::mix64::shard_of_key;
 use mneme_proto::refusal::Refusal;
 
 use crate::calls::{SENT_WITHIN_MS, push_within};
-use crate::cluster::{Cluster, lock};
-use crate::node::{Fault, Node};
+use crate::cluster::{Cluster, lock, until};
+use crate::node::{Fault, Node, Seen};
 
 const KEYS: [u64; 8] = [0, 1, 2, 3, 4, 5, 6, 7];
 const SHORT_MS: u64 = 300;
@@ -209,4 +210,36 @@ async fn closing_the_client_ends_its_pushes() {
         .await
         .expect("it ends");
     pushed.expect_err("closed");
+}
+
+/// I-2: the pushes of a shared frame keep their own deadlines, and outlast the frame's delay.
+#[tokio::test]
+async fn pushes_of_one_call_end_apart_if_their_frame_is_late() {
+    let (cluster, _) = two_nodes().await;
+    let client = cluster.client().await;
+    let table = client.table("t").await.expect("opened");
+    add(&table, PushOptions::default()).await.expect("applied");
+    let node = &cluster.nodes[1].state;
+    node.hold.send_replace(true);
+    let keys = keys_of(1);
+    let (hasty, patient) = keys.split_at(1);
+    let ones = [1.0; 8];
+    let push = |keys, within_ms| {
+        let push = TablePush::new(&table, PushMode::Add, keys, &ones[..<[u64]>::len(keys)]);
+        push.settings(push_within(within_ms))
+    };
+    let pushes = vec![push(hasty, SENT_WITHIN_MS), push(patient, 60_000)];
+    let release = async {
+        let is_void = |seen: &Seen| matches!(seen, Seen::Void(..));
+        until("a void", || lock(&node.seen).iter().any(is_void)).await;
+        node.hold.send_replace(false);
+    };
+    let (pushed, ()) = tokio::join!(client.push_many(pushes), release);
+    let error = pushed[0].as_ref().expect_err("its deadline has passed");
+    let failure = error.push_failure().expect("it can be resumed");
+    assert_eq!(failure.keys_in_doubt(), hasty);
+    assert!(pushed[1].is_ok(), "{pushed:?}");
+    table.resume(failure, None).await.expect("finished");
+    let wanted = KEYS.map(|key| if keys.contains(&key) { 3.0 } else { 2.0 });
+    assert_eq!(rows(&cluster), wanted);
 }

@@ -278,16 +278,19 @@ impl SharedFlight {
         Poll::Ready(())
     }
 
-    pub(crate) fn spawn(mut self) {
-        mneme_host::reached("a frame that callers share");
+    pub(crate) fn spawn(self) {
         let quic = Arc::clone(&self.target.to.quic);
-        quic.background().spawn(async move {
-            let due = pin!(sleep_precisely(self.due.unwrap_or(self.owner.opened)));
-            let sent = poll_fn(|cx| self.poll(clock::now(), cx, false));
-            if let Either::Right(((), rest)) = select(sent, due).await {
-                rest.await;
-            }
-        });
+        quic.background().spawn(self.run());
+    }
+
+    /// Sends the frame when it is due, and delivers its answers.
+    pub(super) async fn run(mut self) {
+        mneme_host::reached("a frame that callers share");
+        let due = pin!(sleep_precisely(self.due.unwrap_or(self.owner.opened)));
+        let sent = poll_fn(|cx| self.poll(clock::now(), cx, false));
+        if let Either::Right(((), rest)) = select(sent, due).await {
+            rest.await;
+        }
     }
 }
 

@@ -4,7 +4,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Poll, Waker, ready};
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, Either};
 use mneme_host::clock;
 use mneme_net::BusyPoll;
 use mneme_net::background::boxed_from;
@@ -14,6 +14,7 @@ use tokio::time::timeout_at;
 
 use super::coalescer::Share;
 use super::exchange::{Begun, Exchange};
+use super::flight::Target;
 use super::message::Exchanged;
 use super::ranking::ChosenPath;
 use super::requests::{Answers, Reply, Requests, Sent};
@@ -34,6 +35,8 @@ pub(crate) fn may_wait_directly() -> bool {
 /// A push frame that was sent, or is about to be.
 pub(crate) enum Sending {
     Ended(Exchanged),
+    /// Sent by the caller's thread, which may [wait](Sending::wait_directly) for the answer.
+    Direct(Exchange, Sent),
     Alone(BoxFuture<'static, Exchanged>),
     /// With the frame, for a node that takes no batches.
     Joined(Share<Requests>, Exchange),
@@ -41,7 +44,7 @@ pub(crate) enum Sending {
 
 impl Sending {
     /// Within [`together`](super::together), the frame joins others. Within [`DIRECT`], this sends
-    /// it on an idle TCP connection, if there is one, and blocks for a short time until it ends.
+    /// it on an idle TCP connection, if there is one.
     pub(crate) fn begin(of: Exchange) -> Self {
         let Exchange { to, send, .. } = &of;
         if may_join(to, of.path, send.bytes) {
@@ -55,19 +58,26 @@ impl Sending {
             && let Some(reserved) = to.reserve_direct(of.path, send.bytes)
             && let Some(sent) = reserved.send(send.kind, body, [clock::now(), of.deadline])
         {
-            return DIRECT.with(|busy| Self::wait_directly(of, sent, busy));
+            of.count(to.tcp.transport());
+            return Self::Direct(of, sent);
         }
         Self::Alone(boxed_from(|| of.run()))
     }
 
-    /// Blocks the thread until the frame is answered, or has to go on with the runtime.
-    fn wait_directly(of: Exchange, mut sent: Sent, busy: &BusyPoll) -> Self {
-        of.count(of.to.tcp.transport());
+    /// Blocks the thread until a direct frame is answered, or has to go on with the runtime. That
+    /// time counts from the frame's send, so the waits for several frames do not add up.
+    pub(crate) fn wait_directly(self) -> Self {
+        let Self::Direct(of, mut sent) = self else {
+            return self;
+        };
         let (chosen, at) = (ChosenPath::Tcp(sent.endpoint), sent.at);
         let begun = Begun { of, chosen, at };
-        busy.begin_direct();
-        let polled = (sent.call).wait(busy, begun.hedged_at().min(at + DIRECT_WAIT));
-        busy.end();
+        let polled = DIRECT.with(|busy| {
+            busy.begin_direct();
+            let polled = (sent.call).wait(busy, begun.hedged_at().min(at + DIRECT_WAIT));
+            busy.end();
+            polled
+        });
         match polled {
             Poll::Ready(Ok(answer)) => Self::Ended(begun.answered(answer)),
             Poll::Ready(Err(error)) => Self::Alone(sent.go_on(begun.of, Some(error))),
@@ -75,24 +85,37 @@ impl Sending {
         }
     }
 
+    /// Where the frame goes that this one has joined.
+    pub(crate) fn joined(&self) -> Option<Target> {
+        let Self::Joined(_, Exchange { to, path, .. }) = self else {
+            return None;
+        };
+        let (to, path) = (Arc::clone(to), *path);
+        Some(Target { to, path })
+    }
+
+    /// Returns the frame's outcome if that is known, and otherwise the frame.
+    pub(crate) fn try_outcome(mut self) -> Either<Exchanged, Self> {
+        if let Self::Joined(share, _) = &mut self
+            && let Poll::Ready(Some(exchanged)) = poll_share(share, Waker::noop())
+        {
+            return Either::Left(exchanged);
+        }
+        match self {
+            Self::Ended(exchanged) => Either::Left(exchanged),
+            unanswered => Either::Right(unanswered),
+        }
+    }
+
     /// Waits for the frame's answer, until its deadline.
     pub(crate) async fn outcome(self) -> Exchanged {
         let (mut share, of) = match self {
             Self::Ended(exchanged) => return exchanged,
+            Self::Direct(of, sent) => return sent.go_on(of, None).await,
             Self::Alone(exchange) => return exchange.await,
             Self::Joined(share, of) => (share, of),
         };
-        let answered = poll_fn(|cx| {
-            let (answers, at, _) = ready!(share.poll(cx.waker()));
-            let reply = match answers {
-                Answers::All(reply) => Some(reply.clone()),
-                _ => (answers.items(at).next()).map(|item| item.reply(FrameKind::Push)),
-            };
-            Poll::Ready(match reply {
-                Some(Reply::Frame(exchanged)) => Some(exchanged),
-                _ => None,
-            })
-        });
+        let answered = poll_fn(|cx| poll_share(&mut share, cx.waker()));
         // The shared frame's timeout tells more, so it comes first if both are due.
         match timeout_at((of.deadline + TIMER_STEP).into(), answered).await {
             Err(_) => Exchanged::InDoubt(NodeFault::Deadline("the answer")),
@@ -100,4 +123,17 @@ impl Sending {
             Ok(None) => boxed_from(|| of.run()).await,
         }
     }
+}
+
+/// The outcome of a push in a shared frame. `None` if the node wants it in a frame of its own.
+fn poll_share(share: &mut Share<Requests>, waker: &Waker) -> Poll<Option<Exchanged>> {
+    let (answers, at, _) = ready!(share.poll(waker));
+    let reply = match answers {
+        Answers::All(reply) => Some(reply.clone()),
+        _ => (answers.items(at).next()).map(|item| item.reply(FrameKind::Push)),
+    };
+    Poll::Ready(match reply {
+        Some(Reply::Frame(exchanged)) => Some(exchanged),
+        _ => None,
+    })
 }

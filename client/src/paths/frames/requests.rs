@@ -50,7 +50,7 @@ pub(super) struct Reserved {
 }
 
 #[derive(Debug)]
-pub(super) struct Sent {
+pub(crate) struct Sent {
     pub(super) call: SentCall,
     pub(super) endpoint: usize,
     pub(super) at: Instant,

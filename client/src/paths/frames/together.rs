@@ -2,28 +2,61 @@
 //!
 //! [`together`] polls some calls for the first time. The pulls and pushes that they send during
 //! that poll enter a private [`Coalescer`] for their node, whose frames leave when the poll ends.
-//! Later requests, such as retries, go alone.
+//! Later requests, such as retries, go alone. A frame's task also hands the answers to its pushes,
+//! which need tasks of their own only if it is late.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::future::{join_all, maybe_done};
 use mneme_host::clock;
 use mneme_proto::limits::BATCH_ITEMS_MAX;
+use tokio::time::timeout_at;
 
 use super::coalescer::{Admission, Coalescer, Entry, Share};
 use super::flight::{SharedFlight, Target};
 use super::links::NodeLink;
 use super::requests::Requests;
-use crate::limits::BATCH_BYTES;
+use crate::limits::{BATCH_BYTES, JOINED_WAIT};
 use crate::options::PathChoice;
 
 tokio::task_local! {
-    /// The frames that have been opened during the first poll, with their coalescers.
-    static OPEN: RefCell<Vec<(SharedFlight, Arc<Coalescer<Requests>>)>>;
+    /// The frames that have been opened during the first poll.
+    static OPEN: RefCell<Vec<Open>>;
+}
+
+/// A frame of one caller.
+struct Open {
+    frame: SharedFlight,
+    coalescer: Arc<Coalescer<Requests>>,
+    /// What is called once it is answered, or at `late_at`.
+    waiting: Vec<Box<dyn FnOnce() + Send>>,
+    late_at: Instant,
+}
+
+impl Open {
+    fn goes(&self, to: &Arc<NodeLink>, path: PathChoice) -> bool {
+        Arc::ptr_eq(&self.frame.target.to, to) && self.frame.target.path == path
+    }
+
+    fn spawn(self) {
+        if self.waiting.is_empty() {
+            return self.frame.spawn();
+        }
+        let quic = Arc::clone(&self.frame.target.to.quic);
+        quic.background().spawn(async move {
+            let mut running = pin!(self.frame.run());
+            let is_late = timeout_at(self.late_at.into(), &mut running).await.is_err();
+            self.waiting.into_iter().for_each(|then| then());
+            if is_late {
+                running.await;
+            }
+        });
+    }
 }
 
 /// Runs pulls and pushes concurrently, and lets them share frames. They are first polled in their
@@ -38,9 +71,7 @@ pub async fn together<F: Future>(calls: impl IntoIterator<Item = F>) -> Vec<F::O
             for call in &mut all {
                 let _ = call.as_mut().poll(cx);
             }
-            for (frame, _) in OPEN.with(RefCell::take) {
-                frame.spawn();
-            }
+            OPEN.with(RefCell::take).into_iter().for_each(Open::spawn);
         });
         Poll::Ready(())
     })
@@ -71,11 +102,10 @@ pub(crate) fn join(
 ) -> Share<Requests> {
     OPEN.with(|open| {
         let open = &mut *open.borrow_mut();
-        let goes = |target: &Target| Arc::ptr_eq(&target.to, to) && target.path == path;
-        let known = open.iter().find(|(frame, _)| goes(&frame.target));
+        let known = open.iter().find(|own| own.goes(to, path));
         // All requests are one caller's, so its frames may be larger.
         let private = || Coalescer::new([BATCH_ITEMS_MAX.into(), u64::MAX, BATCH_BYTES, u64::MAX]);
-        let coalescer = known.map_or_else(private, |own| own.1.clone());
+        let coalescer = known.map_or_else(private, |own| own.coalescer.clone());
         let entry = Entry {
             size: requests.size(),
             now: clock::now(),
@@ -90,10 +120,29 @@ pub(crate) fn join(
         if let Some(owner) = owner {
             let to = Arc::clone(to);
             let frame = SharedFlight::new(Target { to, path }, owner, [Duration::ZERO; 2]);
-            open.push((frame, coalescer));
+            open.push(Open {
+                frame,
+                coalescer,
+                waiting: Vec::new(),
+                late_at: entry.now + JOINED_WAIT,
+            });
         }
         share
     })
+}
+
+/// Calls `then` once the frame that was last joined for `target` is answered or late, and at
+/// `deadline` at the latest.
+pub(crate) fn after_frame(target: &Target, deadline: Instant, then: Box<dyn FnOnce() + Send>) {
+    OPEN.with(|open| {
+        let open = &mut *open.borrow_mut();
+        let own = open
+            .iter_mut()
+            .rfind(|own| own.goes(&target.to, target.path));
+        let own = own.expect("a frame was joined");
+        own.late_at = own.late_at.min(deadline);
+        own.waiting.push(then);
+    });
 }
 
 #[cfg(test)]

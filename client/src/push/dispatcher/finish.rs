@@ -3,7 +3,7 @@
 
 use std::time::Instant;
 
-use super::state::{PushId, Slot, Stage};
+use super::state::{PushId, Stage};
 use super::{Action, Context, Dispatcher};
 use crate::error::{Fate, NodeFault};
 use crate::limits::VOID_WITHIN;
@@ -15,7 +15,7 @@ impl Dispatcher {
     /// out by `deadline` too: that request is about to report whether the part was ever sent.
     pub(super) fn expire(&mut self, id: PushId, deadline: Instant, cx: &Context<'_>) {
         for number in self.awaited_parts(id) {
-            let part = &self.parts[&number];
+            let part = &self.parts[number];
             let is_imminent = match part.stage {
                 Stage::InFlight(request) => self.requests[&request].timeout <= deadline,
                 _ => false,
@@ -29,20 +29,20 @@ impl Dispatcher {
     /// Stops trying to apply a part, and records its outcome so far in its push.
     pub(super) fn give_up(&mut self, number: u64, cx: &Context<'_>) {
         self.begin_void(number, cx);
-        if self.parts.contains_key(&number) {
-            self.record(number, self.parts[&number].fate().into());
+        if let Some(part) = self.parts.get(number) {
+            self.record(number, part.fate().into(), false);
         }
     }
 
     /// Stops trying to apply a part. A part without a sequence number is finished at once.
     /// Otherwise its node is asked to void that number.
     pub(super) fn begin_void(&mut self, number: u64, cx: &Context<'_>) {
-        let part = self.parts.get_mut(&number).expect("the part is unfinished");
+        let part = &mut self.parts[number];
         if part.is_voiding {
             return;
         }
         let stage = part.stage;
-        let shard = self.shards.entry(part.part.shard()).or_default();
+        let shard = &self.shards[part.part.shard() as usize];
         let awaited = match stage {
             Stage::InFlight(_) => "the answer",
             Stage::Held | Stage::Blocked => "an earlier push of the same keys",
@@ -69,12 +69,11 @@ impl Dispatcher {
 
     /// Removes a part that can no longer take effect, and unblocks its dependents.
     pub(super) fn finish_part(&mut self, number: u64, outcome: Outcome) {
-        self.record(number, outcome);
+        self.record(number, outcome, true);
         self.release_sequence(number);
-        let part = self.parts.remove(&number).expect("the part is unfinished");
-        let push = self.pushes.get_mut(&part.push);
-        if let Some(slot) = push.map(|push| &mut push.slots[part.part.index]) {
-            slot.number.take_if(|own| *own == number);
+        self.parts.remove(number);
+        if self.order.is_empty() {
+            return;
         }
         for dependent in self.order.finish(number) {
             if self.is_at(dependent, Stage::Blocked) {
@@ -84,27 +83,31 @@ impl Dispatcher {
     }
 
     /// Lets the session's window move past a part's sequence, which has its final outcome.
+    #[inline]
     pub(super) fn release_sequence(&mut self, number: u64) {
-        let part = &self.parts[&number];
-        let shard = part.part.shard();
-        let state = self.shards.entry(shard).or_default();
+        let part = &self.parts[number];
+        let state = &mut self.shards[part.part.shard() as usize];
         if let (Some((session, window)), Some(sequence)) = (&mut state.session, part.sequence)
             && *session == sequence.session
             && window.release(sequence.number)
         {
-            self.mark_dirty(shard);
+            self.is_dirty = true;
         }
     }
 
     /// Records a part's outcome in its push. The push ends with its last awaited part.
-    fn record(&mut self, number: u64, outcome: Outcome) {
-        let part = &self.parts[&number];
+    #[inline]
+    fn record(&mut self, number: u64, outcome: Outcome, is_finished: bool) {
+        let part = &self.parts[number];
         let Some(push) = self.pushes.get_mut(&part.push) else {
             return;
         };
         let slot = &mut push.slots[part.part.index];
         if slot.number != Some(number) {
             return; // The part was submitted again.
+        }
+        if is_finished {
+            slot.number = None;
         }
         let is_awaited = std::mem::take(&mut slot.is_awaited);
         push.awaited -= usize::from(is_awaited);
@@ -118,7 +121,7 @@ impl Dispatcher {
                 },
             });
         }
-        slot.outcome = Some(outcome);
+        push.outcomes[part.part.index] = outcome;
         slot.sequence = part.sequence;
         if is_awaited && push.awaited == 0 {
             self.finish_push(part.push);
@@ -130,13 +133,13 @@ impl Dispatcher {
         if let Some(deadline) = push.deadline.take() {
             self.deadlines.remove(&(deadline, id));
         }
-        let outcome = |slot: &Slot| slot.outcome.clone().expect("no part is awaited");
-        let outcomes: Vec<Outcome> = push.slots.iter().map(outcome).collect();
         let cause = push.cause.take();
-        push.has_failed |= !outcomes.iter().all(Outcome::is_applied);
-        if !push.has_failed {
-            self.pushes.remove(&id);
-        }
+        push.has_failed |= !push.outcomes.iter().all(Outcome::is_applied);
+        let outcomes = if push.has_failed {
+            push.outcomes.clone()
+        } else {
+            self.pushes.remove(&id).expect("the push is known").outcomes
+        };
         self.actions
             .push(Action::Finish(id, Finished { outcomes, cause }));
     }

@@ -23,29 +23,31 @@
 //! * [`send`]: turns queued parts into requests.
 //! * [`receive`]: takes replies in, and decides about retries.
 //! * [`finish`]: ends parts and pushes.
-//! * [`state`]: the records that all of these work on.
+//! * [`state`]: the records that all of these work on. [`parts`] holds those of the parts.
 
 mod finish;
+mod parts;
 mod receive;
 mod send;
 mod state;
 
 use std::cell::OnceCell;
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
-use bytes::Bytes;
 use mneme_proto::ids::{NodeId, SessionId};
 use rustc_hash::FxHashMap;
 
 use super::order::Order;
-use super::part::{Finished, Outcome, Part, Push};
+use super::part::{Finished, Part, Push};
 use super::request::Request;
-use crate::error::Fate;
+use crate::error::{Fate, NodeFault};
 use crate::limits::PRIMARY_CHECKED_EVERY;
 use crate::retry::{Backoff, Budget};
 use crate::router::{NodeRoute, Router};
+use parts::Parts;
 use state::{InFlight, NodeState, PartState, PushState, ShardState, Slot, Stage};
 pub(super) use state::{PushId, RequestId};
 
@@ -88,12 +90,15 @@ impl<'a> Context<'a> {
 #[derive(Debug)]
 pub(super) struct Dispatcher {
     router: Arc<Router>,
+    /// It has all unfinished parts, or none while those are of a single push.
     order: Order,
-    /// The unfinished parts, by their numbers in `order`.
-    parts: FxHashMap<u64, PartState>,
+    parts: Parts,
     /// The pushes that are running, and failed ones that may be resumed.
     pushes: FxHashMap<PushId, PushState>,
-    shards: FxHashMap<u32, ShardState>,
+    /// By their index. It is empty until the first push.
+    shards: Vec<ShardState>,
+    /// The shards that have queued parts.
+    queued_shards: Vec<u32>,
     /// `None` stands for the shards that have no primary.
     nodes: FxHashMap<Option<NodeId>, NodeState>,
     requests: FxHashMap<RequestId, InFlight>,
@@ -108,8 +113,8 @@ pub(super) struct Dispatcher {
     awaiting_map: Vec<u64>,
     /// When the driver is to pass in its current router, which may name a new primary.
     map_due: Option<Instant>,
-    /// Nodes for which something may have become sendable.
-    dirty: BTreeSet<Option<NodeId>>,
+    /// Whether a queued part may have become sendable.
+    is_dirty: bool,
     is_refreshing: bool,
     is_closed: bool,
     next_id: u64,
@@ -121,9 +126,10 @@ impl Dispatcher {
         Self {
             order: Order::new(router.spec.padding_key),
             router,
-            parts: FxHashMap::default(),
+            parts: Parts::default(),
             pushes: FxHashMap::default(),
-            shards: FxHashMap::default(),
+            shards: Vec::new(),
+            queued_shards: Vec::new(),
             nodes: FxHashMap::default(),
             requests: FxHashMap::default(),
             deadlines: BTreeSet::new(),
@@ -132,7 +138,7 @@ impl Dispatcher {
             delayed: BTreeSet::new(),
             awaiting_map: Vec::new(),
             map_due: None,
-            dirty: BTreeSet::new(),
+            is_dirty: false,
             is_refreshing: false,
             is_closed: false,
             next_id: 0,
@@ -143,8 +149,12 @@ impl Dispatcher {
     /// Orders a push after all earlier ones. Nothing is sent before [`Dispatcher::start`].
     pub(super) fn submit(&mut self, push: Arc<Push>, cx: &Context<'_>) -> PushId {
         let id = PushId(self.next_id());
+        (self.shards).resize_with(self.router.shards() as usize, ShardState::default);
+        let parts = &push.merged.parts;
+        let unsent = |_| Fate::NotSent(NodeFault::Deadline("its turn")).into();
         let state = PushState {
-            slots: push.merged.parts.iter().map(|_| Slot::default()).collect(),
+            slots: vec![Slot::default(); parts.len()],
+            outcomes: parts.iter().map(unsent).collect(),
             push,
             awaited: 0,
             deadline: None,
@@ -159,24 +169,32 @@ impl Dispatcher {
     /// Submits again, like [`Dispatcher::submit`], the parts of a push that are known not to be
     /// applied. They get new sequence numbers.
     pub(super) fn resubmit(&mut self, id: PushId, cx: &Context<'_>) {
+        let overlaps = !self.is_idle();
+        self.order_lone_push();
         let Some(state) = self.pushes.get_mut(&id) else {
             return;
         };
-        let is_due = |slot: &Slot| {
-            let outcome = slot.outcome.as_ref();
-            outcome.is_none_or(|outcome| !outcome.is_applied() && !outcome.is_in_doubt())
-        };
-        let merged = &state.push.merged;
-        let due = (state.slots.iter().zip(&merged.parts)).filter(|(slot, _)| is_due(slot));
-        let first = self.order.add(due.map(|(_, keys)| merged.keys_of(keys)));
-        let due = (state.slots.iter_mut().enumerate()).filter(|(_, slot)| is_due(slot));
-        for (number, (index, slot)) in (first..).zip(due) {
+        for (index, (slot, outcome)) in state.slots.iter_mut().zip(&state.outcomes).enumerate() {
+            if outcome.is_applied() || outcome.is_in_doubt() {
+                continue;
+            }
+            let part = Part::of(&state.push, index);
+            let number = (self.parts).insert(|number| PartState::new(number, part, id, cx.now));
+            if overlaps {
+                self.order.add(number, self.parts[number].part.key_values());
+            }
             slot.number = Some(number);
             slot.is_awaited = true;
             state.awaited += 1;
-            let push = state.push.clone();
-            let part = PartState::new(Part { push, index }, id, cx.now);
-            self.parts.insert(number, part);
+        }
+    }
+
+    /// Adds the parts of a push that has been alone so far to the order, before others join them.
+    fn order_lone_push(&mut self) {
+        if self.order.is_empty() {
+            for state in self.parts.iter() {
+                self.order.add(state.number, state.part.key_values());
+            }
         }
     }
 
@@ -192,7 +210,7 @@ impl Dispatcher {
         state.deadline = Some(deadline);
         self.deadlines.insert((deadline, id));
         for number in self.awaited_parts(id) {
-            let part = self.part_mut(number);
+            let part = &mut self.parts[number];
             part.deadline = deadline;
             let shard = part.part.shard();
             if part.stage == Stage::Held {
@@ -205,11 +223,12 @@ impl Dispatcher {
     /// Asks the shards whether they applied the in-doubt parts of a failed push, and retries until
     /// `deadline`. This applies nothing. [`Action::Finish`] reports the outcomes.
     pub(super) fn resolve(&mut self, id: PushId, deadline: Instant) {
+        self.order_lone_push();
         let Some(state) = self.pushes.get_mut(&id) else {
             return;
         };
         for (index, slot) in state.slots.iter_mut().enumerate() {
-            let Some(Fate::InDoubt(doubt)) = slot.outcome.as_ref().map(|o| &o.fate) else {
+            let Fate::InDoubt(doubt) = &state.outcomes[index].fate else {
                 continue;
             };
             slot.is_awaited = true;
@@ -217,17 +236,15 @@ impl Dispatcher {
             if slot.number.is_some() {
                 continue; // Its void is still being retried.
             }
-            // The earlier void failed for good, so the part blocks no key.
-            let number = self.order.add([Bytes::new()]);
-            let push = state.push.clone();
-            let part = PartState {
+            let number = self.parts.insert(|number| PartState {
                 is_voiding: true,
                 sequence: slot.sequence,
                 doubt: Some(doubt.clone()),
                 fault: Some(doubt.clone()),
-                ..PartState::new(Part { push, index }, id, deadline)
-            };
-            self.parts.insert(number, part);
+                ..PartState::new(number, Part::of(&state.push, index), id, deadline)
+            });
+            // The earlier void failed for good, so the part blocks no key.
+            self.order.add(number, std::iter::empty());
             slot.number = Some(number);
         }
         self.start(id, deadline);
@@ -260,32 +277,24 @@ impl Dispatcher {
         if self.router.epochs != before.epochs {
             self.fail_over(&before);
         }
-        let queues = self.nodes.values_mut();
-        let queued: Vec<_> = queues.flat_map(|n| std::mem::take(&mut n.queue)).collect();
-        for (_, _, number) in queued {
-            if self.is_at(number, Stage::Queued) {
+        self.is_dirty = true;
+    }
+
+    /// Resets the back-off of the parts whose shards have a new epoch, and ends their pauses.
+    fn fail_over(&mut self, before: &Router) {
+        let has_moved = |shard| before.epoch(shard) != self.router.epoch(shard);
+        let moved = self.parts.iter().filter(|own| has_moved(own.part.shard()));
+        for number in Vec::from_iter(moved.map(|own| own.number)) {
+            let part = &mut self.parts[number];
+            part.backoff = Backoff::after_fail_over();
+            if matches!(part.stage, Stage::Delayed(_) | Stage::AwaitingMap) {
                 self.schedule(number);
             }
         }
     }
 
-    /// Resets the back-off of the parts whose shards have a new epoch, and ends their pauses.
-    fn fail_over(&mut self, before: &Router) {
-        let mut paused = Vec::new();
-        for (number, part) in &mut self.parts {
-            let shard = part.part.shard();
-            if before.epoch(shard) != self.router.epoch(shard) {
-                part.backoff = Backoff::after_fail_over();
-                if matches!(part.stage, Stage::Delayed(_) | Stage::AwaitingMap) {
-                    paused.push(*number);
-                }
-            }
-        }
-        paused.into_iter().for_each(|number| self.schedule(number));
-    }
-
     /// Handles the timeouts that are due, and returns what has to be done.
-    pub(super) fn poll(&mut self, cx: &Context<'_>) -> Vec<Action> {
+    pub(super) fn poll(&mut self, cx: &Context<'_>) -> std::vec::Drain<'_, Action> {
         // First, because a push that expires relies on its requests to end.
         while let Some(&(at, id)) = self.late.first()
             && at <= cx.now
@@ -307,12 +316,12 @@ impl Dispatcher {
                 self.schedule(number);
             }
         }
-        while let Some(node) = self.dirty.pop_first() {
-            self.dispatch(node, cx);
+        while std::mem::take(&mut self.is_dirty) && !self.queued_shards.is_empty() {
+            self.dispatch(cx);
         }
         let awaits_primary = self.router.is_replicated && !self.delayed.is_empty();
         self.map_due = awaits_primary.then(|| cx.now + PRIMARY_CHECKED_EVERY);
-        std::mem::take(&mut self.actions)
+        self.actions.drain(..)
     }
 
     /// When [`Dispatcher::poll`] must be called even without an input.
@@ -328,28 +337,28 @@ impl Dispatcher {
 
     /// Forgets the sessions that no unfinished or doubtful part may still need, and returns them.
     pub(super) fn take_idle_sessions(&mut self) -> Vec<(u32, SessionId)> {
-        let slots = self.pushes.values().flat_map(|push| &push.slots);
-        let doubts = slots.filter(|slot| slot.outcome.as_ref().is_some_and(Outcome::is_in_doubt));
-        let doubts = BTreeSet::from_iter(doubts.filter_map(|slot| Some(slot.sequence?.session)));
-        let busy = BTreeSet::from_iter(self.parts.values().map(|state| state.part.shard()));
-        let idle = self.shards.iter_mut().filter_map(|(shard, state)| {
+        let slots = (self.pushes.values()).flat_map(|push| push.slots.iter().zip(&push.outcomes));
+        let doubts = slots.filter_map(|(slot, own)| slot.sequence.filter(|_| own.is_in_doubt()));
+        let doubts = BTreeSet::from_iter(doubts.map(|sequence| sequence.session));
+        let busy = BTreeSet::from_iter(self.parts.iter().map(|state| state.part.shard()));
+        let idle = (0..).zip(&mut self.shards).filter_map(|(shard, state)| {
             let (id, _) = state
                 .session
-                .take_if(|(id, _)| !busy.contains(shard) && !doubts.contains(id))?;
-            Some((*shard, id))
+                .take_if(|(id, _)| !busy.contains(&shard) && !doubts.contains(id))?;
+            Some((shard, id))
         });
         idle.collect()
     }
 
     /// Whether no part is unfinished.
-    pub(super) fn is_idle(&self) -> bool {
+    pub(super) const fn is_idle(&self) -> bool {
         self.parts.is_empty()
     }
 
     /// Returns whether this dispatcher is voiding a part on any shard of `push`, and if so retries
     /// those voids until `deadline`. `push` belongs to another dispatcher, and waits for them.
     pub(super) fn hasten_voids(&mut self, push: &Push, deadline: Instant) -> bool {
-        let voiding = self.parts.values().filter(|state| state.is_voiding);
+        let voiding = self.parts.iter().filter(|state| state.is_voiding);
         let mut shards: Vec<u32> = voiding.map(|state| state.part.shard()).collect();
         shards.retain(|&shard| push.merged.parts.iter().any(|part| part.shard == shard));
         for &shard in &shards {
@@ -360,46 +369,41 @@ impl Dispatcher {
 
     /// Keeps retrying a shard's void requests until `deadline`, because a push may depend on them.
     fn need_shard(&mut self, shard: u32, deadline: Instant) {
-        let state = self.shards.entry(shard).or_default();
+        let state = &mut self.shards[shard as usize];
         state.needed_until = state.needed_until.max(Some(deadline));
-        for number in std::mem::take(&mut state.parked) {
+        while let Some(number) = self.shards[shard as usize].parked.pop() {
             self.schedule(number);
         }
     }
 
-    /// Queues a part for its node, unless it depends on unfinished parts.
+    /// Queues a part for its shard, unless it depends on unfinished parts.
+    #[inline]
     fn schedule(&mut self, number: u64) {
-        let must_wait = self.order.must_wait(number);
-        let part = self.part_mut(number);
-        if must_wait && !part.is_voiding {
+        let part = &mut self.parts[number];
+        if !part.is_voiding && self.order.must_wait(number) {
             part.stage = Stage::Blocked;
             return;
         }
         part.stage = Stage::Queued;
-        let entry = (part.part.shard(), part.sequence.is_none(), number);
-        let node = self.mark_dirty(entry.0);
-        self.nodes.entry(node).or_default().queue.insert(entry);
-    }
-
-    /// Marks the shard's node for dispatch in the next poll, and returns that node.
-    fn mark_dirty(&mut self, shard: u32) -> Option<NodeId> {
-        let node = self.router.node(shard).map(|route| route.id);
-        self.dirty.insert(node);
-        node
+        let shard = part.part.shard();
+        let state = &mut self.shards[shard as usize];
+        state.queue.push(Reverse((part.sequence.is_none(), number)));
+        if !std::mem::replace(&mut state.is_listed, true) {
+            self.queued_shards.push(shard);
+        }
+        self.is_dirty = true;
     }
 
     fn awaited_parts(&self, id: PushId) -> Vec<u64> {
-        let slots = self.pushes.get(&id).into_iter().flat_map(|p| &p.slots);
-        let awaited = slots.filter(|slot| slot.is_awaited);
-        awaited.filter_map(|slot| slot.number).collect()
+        let slots = self.pushes.get(&id).map_or(&[][..], |push| &push.slots);
+        let mut numbers = Vec::with_capacity(slots.len());
+        numbers.extend((slots.iter()).filter_map(|slot| slot.number.filter(|_| slot.is_awaited)));
+        numbers
     }
 
+    #[inline]
     fn is_at(&self, number: u64, stage: Stage) -> bool {
-        self.parts.get(&number).is_some_and(|p| p.stage == stage)
-    }
-
-    fn part_mut(&mut self, number: u64) -> &mut PartState {
-        self.parts.get_mut(&number).expect("the part is unfinished")
+        self.parts.get(number).is_some_and(|p| p.stage == stage)
     }
 
     const fn next_id(&mut self) -> u64 {

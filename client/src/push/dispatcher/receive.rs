@@ -1,6 +1,8 @@
 //! Handles replies, and decides whether and when each failed part is retried. *Voiding* a part's
 //! sequence number stops the shard from applying it later, and reveals whether it already has.
 
+use std::collections::BTreeSet;
+
 use mneme_proto::ids::SessionId;
 use mneme_proto::refusal::Refusal;
 
@@ -23,9 +25,10 @@ impl Dispatcher {
             Some(Subject::Parts(numbers)) => {
                 let is_over_limit = is_shared && is_over_limit(&reply);
                 for (at, number) in numbers.into_iter().enumerate() {
-                    if self.is_at(number, Stage::InFlight(id)) {
+                    if let Some(part) = self.parts.get_mut(number)
+                        && part.stage == Stage::InFlight(id)
+                    {
                         // Leave `InFlight` first, or giving the part up would put it in doubt.
-                        let part = self.part_mut(number);
                         part.stage = Stage::Held;
                         if is_over_limit && part.doubt.is_none() && cx.now < part.deadline {
                             self.send_alone(number);
@@ -43,7 +46,7 @@ impl Dispatcher {
     /// Queues a part again under a new sequence, for a frame without other pushes.
     fn send_alone(&mut self, number: u64) {
         self.release_sequence(number);
-        let part = self.part_mut(number);
+        let part = &mut self.parts[number];
         (part.sequence, part.is_alone) = (None, true);
         self.schedule(number);
     }
@@ -59,7 +62,7 @@ impl Dispatcher {
             mneme_host::reached("a late frame of several pushes");
             for &number in &numbers {
                 if self.is_at(number, Stage::InFlight(id)) {
-                    let part = self.part_mut(number);
+                    let part = &mut self.parts[number];
                     part.late_frame = part.doubt.is_none().then_some(id);
                     part.doubt.get_or_insert(NodeFault::Deadline("the answer"));
                     self.schedule(number);
@@ -77,7 +80,7 @@ impl Dispatcher {
                 Reply::Pushed(results) => results[at].is_err(),
                 other => matches!(other, Reply::Failed(_)),
             };
-            if let Some(part) = self.parts.get_mut(number)
+            if let Some(part) = self.parts.get_mut(*number)
                 && part.late_frame.take_if(|own| *own == id).is_some()
                 && has_no_effect
             {
@@ -94,7 +97,7 @@ impl Dispatcher {
                 // The shard may have refused before checking the sequence number, so an earlier,
                 // unanswered frame may still have been applied. Void the sequence to find out.
                 Err(refusal)
-                    if consumes_sequence(refusal) && self.parts[&number].doubt.is_some() =>
+                    if consumes_sequence(refusal) && self.parts[number].doubt.is_some() =>
                 {
                     self.fail(number, NodeFault::Refused(refusal.clone()), cx);
                 }
@@ -104,8 +107,8 @@ impl Dispatcher {
                 Err(refusal) => self.retry(number, NodeFault::Refused(refusal.clone()), cx),
             },
             Reply::Voided(applied) => self.handle_voided(number, *applied),
-            Reply::Unanswered(fault) if !self.parts[&number].is_voiding => {
-                self.part_mut(number).add_doubt(fault.clone());
+            Reply::Unanswered(fault) if !self.parts[number].is_voiding => {
+                self.parts[number].add_doubt(fault.clone());
                 self.retry(number, fault.clone(), cx);
             }
             Reply::Failed(fault) | Reply::Unanswered(fault) => {
@@ -116,7 +119,7 @@ impl Dispatcher {
     }
 
     fn handle_voided(&mut self, number: u64, applied: Option<Applied>) {
-        let state = self.part_mut(number);
+        let state = &mut self.parts[number];
         state.doubt = None;
         let outcome = applied.map_or_else(|| state.fate().into(), Into::into);
         self.finish_part(number, outcome);
@@ -130,13 +133,12 @@ impl Dispatcher {
         cx: &Context<'_>,
     ) {
         for &shard in shards {
-            self.shards.entry(shard).or_default().is_opening = false;
-            self.mark_dirty(shard);
+            self.shards[shard as usize].is_opening = false;
         }
         let fault = match reply {
             Reply::Opened(sessions) => {
                 for (&shard, id) in shards.iter().zip(sessions) {
-                    self.shards.entry(shard).or_default().session = Some((id, Window::default()));
+                    self.shards[shard as usize].session = Some((id, Window::default()));
                 }
                 return;
             }
@@ -144,12 +146,11 @@ impl Dispatcher {
             _ => unreachable!("the reply of another request"),
         };
         for &shard in shards {
-            let node = self.mark_dirty(shard);
-            let queue = &self.nodes.entry(node).or_default().queue;
-            let sessionless = queue.range((shard, true, 0)..=(shard, true, u64::MAX));
-            for (_, _, number) in sessionless.copied().collect::<Vec<_>>() {
+            let queue = self.shards[shard as usize].queue.iter();
+            let sessionless = queue.filter_map(|entry| entry.0.0.then_some(entry.0.1));
+            for number in BTreeSet::from_iter(sessionless) {
                 // A push by another path may succeed where this request failed.
-                if self.is_at(number, Stage::Queued) && self.parts[&number].part.push.path == path {
+                if self.is_at(number, Stage::Queued) && self.parts[number].part.push.path == path {
                     self.retry(number, fault.clone(), cx);
                 }
             }
@@ -171,17 +172,17 @@ impl Dispatcher {
     /// for its back-off, and is then queued again.
     pub(super) fn retry(&mut self, number: u64, fault: NodeFault, cx: &Context<'_>) {
         // The reply to a late frame may yet show that a new session is safe.
-        let is_decided = self.parts[&number].late_frame.is_none() || self.parts[&number].is_voiding;
+        let is_decided = self.parts[number].late_frame.is_none() || self.parts[number].is_voiding;
         if is_decided && matches!(fault, NodeFault::Refused(Refusal::UnknownSession { .. })) {
             self.end_session(number);
-            let state = self.part_mut(number);
+            let state = &mut self.parts[number];
             if state.doubt.is_some() || state.is_voiding {
                 // An earlier frame may have been applied. A new sequence could apply it twice.
                 return self.abandon(number, NodeFault::Forgotten);
             }
             state.sequence = None;
         }
-        let state = self.parts.get_mut(&number).expect("the part is unfinished");
+        let state = &mut self.parts[number];
         let shard = state.part.shard();
         let retry = Retry::of_copy(&fault, self.router.has_spare(shard));
         if !state.backoff.failed(retry) || self.is_closed {
@@ -190,7 +191,7 @@ impl Dispatcher {
         let rate_pause = fault.throttled().and_then(|why| rate_pause(why, cx.chance));
         let needs_map = wants_new_map(&fault) || self.router.node(shard).is_none();
         if state.is_voiding {
-            let shard = self.shards.entry(shard).or_default();
+            let shard = &mut self.shards[shard as usize];
             if Some(cx.now) >= shard.needed_until.max(Some(state.deadline)) {
                 state.stage = Stage::Parked;
                 return shard.parked.push(number);
@@ -219,7 +220,7 @@ impl Dispatcher {
 
     fn delay(&mut self, number: u64, cx: &Context<'_>) {
         let is_paid = *cx.is_paid.get_or_init(|| cx.budget.spend(cx.now));
-        let state = self.part_mut(number);
+        let state = &mut self.parts[number];
         let pause = state.backoff.pause(is_paid, cx.chance);
         let at = if state.is_voiding {
             cx.now + pause
@@ -232,7 +233,7 @@ impl Dispatcher {
 
     /// Handles a fault that no retry can resolve.
     fn fail(&mut self, number: u64, fault: NodeFault, cx: &Context<'_>) {
-        let state = self.part_mut(number);
+        let state = &mut self.parts[number];
         if state.is_voiding {
             return self.abandon(number, fault);
         }
@@ -249,7 +250,7 @@ impl Dispatcher {
     /// too. Also drops the push session, whose sliding window cannot advance past this part.
     fn abandon(&mut self, number: u64, fault: NodeFault) {
         self.end_session(number);
-        let state = self.part_mut(number);
+        let state = &mut self.parts[number];
         if let Some(doubt) = &mut state.doubt {
             *doubt = fault;
         }
@@ -259,16 +260,12 @@ impl Dispatcher {
 
     /// Drops the session of a part's sequence, so that later parts open a new one.
     fn end_session(&mut self, number: u64) {
-        let state = &self.parts[&number];
+        let state = &self.parts[number];
         let shard = state.part.shard();
         let own = state.sequence.map(|s| s.session);
         let is_own = |(id, _): &mut (SessionId, Window)| Some(*id) == own;
-        self.shards
-            .entry(shard)
-            .or_default()
-            .session
-            .take_if(is_own);
-        self.mark_dirty(shard);
+        self.shards[shard as usize].session.take_if(is_own);
+        self.is_dirty = true;
     }
 }
 

@@ -1,6 +1,7 @@
-//! Turns the queued parts of one node into requests: push frames, *voids* (which cancel a part's
+//! Turns the queued parts into requests for each node: push frames, *voids* (which cancel a part's
 //! sequence number at its shard), and one request to open sessions.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -39,26 +40,31 @@ struct Frame {
     dependents: FrameDependents,
     /// Whether it has parts of several pushes, and of several shards.
     has_several: [bool; 2],
+    /// Whether its pushes are small.
+    is_small: bool,
     is_node_slow: bool,
 }
 
 impl Frame {
-    /// Whether a part may be added. An empty frame takes any part.
+    /// Whether a part may be added to those that it has.
+    #[inline]
     fn accepts(&self, state: &PartState) -> bool {
         let part = &state.part;
-        self.parts.first().is_none_or(|(first, _)| {
-            let bytes = self.bytes + part.frame_bytes();
-            let [has_pushes, has_shards] = self.has_several_with(part);
-            let holds_up = self.is_node_slow && has_pushes && has_shards;
-            first.push.shares_frames_with(&part.push)
-                && !(has_pushes && (self.is_alone || state.is_alone))
-                && !(part.push.is_small() && (holds_up || bytes as u64 > COALESCED_FRAME_BYTES))
-                && bytes <= limit!(PUSH_FRAME_BYTES)
-                && self.keys + part.keys() <= FRAME_KEYS_MAX as usize
-                && self.parts.len() < FRAME_GROUPS_MAX as usize
-        })
+        let bytes = self.bytes + part.frame_bytes();
+        let [has_pushes, has_shards] = self.has_several_with(part);
+        let may_share = || {
+            self.parts[0].0.push.shares_frames_with(&part.push)
+                && !(self.is_alone || state.is_alone)
+                && !(self.is_small && self.is_node_slow && has_shards)
+        };
+        (!has_pushes || may_share())
+            && !(self.is_small && bytes as u64 > COALESCED_FRAME_BYTES)
+            && bytes <= limit!(PUSH_FRAME_BYTES)
+            && self.keys + part.keys() <= FRAME_KEYS_MAX as usize
+            && self.parts.len() < FRAME_GROUPS_MAX as usize
     }
 
+    #[inline]
     fn has_several_with(&self, part: &Part) -> [bool; 2] {
         let first = self.parts.first().map_or(part, |(first, _)| first);
         let [pushes, shards] = self.has_several;
@@ -75,6 +81,8 @@ struct NodeRequests {
     /// How many more frames and voids the node may get.
     allowed: usize,
     is_slow: bool,
+    /// How many of its shards have queued parts.
+    shards: usize,
     frames: Vec<Frame>,
     /// The first queued part of each shard that needs a session.
     sessionless: Vec<u64>,
@@ -90,35 +98,55 @@ enum Admission {
 }
 
 impl Dispatcher {
-    /// Sends what can be sent to a node, shard by shard: a node requires that a frame's parts of
-    /// one shard are adjacent.
-    pub(super) fn dispatch(&mut self, node: Option<NodeId>, cx: &Context<'_>) {
+    /// Sends what can be sent, node by node.
+    pub(super) fn dispatch(&mut self, cx: &Context<'_>) {
+        let router = self.router.clone();
+        let mut shards = std::mem::take(&mut self.queued_shards);
+        shards.sort_unstable_by_key(|shard| router.rank(*shard));
+        for of_node in shards.chunk_by(|a, b| router.node_of(*a) == router.node_of(*b)) {
+            self.dispatch_to_node(of_node, cx);
+        }
+        shards.retain(|shard| {
+            let state = &mut self.shards[*shard as usize];
+            state.is_listed = !state.queue.is_empty();
+            state.is_listed
+        });
+        // A part that has failed meanwhile may have unblocked others.
+        shards.append(&mut self.queued_shards);
+        self.queued_shards = shards;
+    }
+
+    /// Sends what can be sent to the node of these shards, shard by shard: a node requires that a
+    /// frame's parts of one shard are adjacent.
+    fn dispatch_to_node(&mut self, shards: &[u32], cx: &Context<'_>) {
+        let node = self.router.node(shards[0]).map(|route| route.id);
         // Each running push may have its own frames in flight.
         let limit = FRAMES_IN_FLIGHT * self.deadlines.len().max(1);
         let state = self.nodes.entry(node).or_default();
         let mut batch = NodeRequests {
             allowed: limit.saturating_sub(state.in_flight),
             is_slow: Some(cx.now) < state.slow_until,
+            shards: shards.len(),
             ..NodeRequests::default()
         };
-        let mut from = (0, false, 0);
-        while let Some(&entry) = self.nodes[&node].queue.range(from..).next() {
-            let (shard, _, number) = entry;
-            let admission = if self.is_at(number, Stage::Queued) {
-                self.check_node(shard)
-                    .map(|()| self.admit(number, &mut batch, cx))
-            } else {
-                Ok(Admission::Sent)
-            };
-            match admission {
-                Ok(Admission::NodeIsBusy) => break,
-                Ok(Admission::ShardIsBusy) => from = (shard + 1, false, 0),
-                Ok(Admission::Sent) | Err(_) => {
-                    self.nodes.entry(node).or_default().queue.remove(&entry);
+        let is_served = self.check_node(shards[0]).is_ok();
+        'shards: for &shard in shards {
+            while let Some(&Reverse((_, number))) = self.shards[shard as usize].queue.peek() {
+                let is_queued = self.is_at(number, Stage::Queued);
+                if is_queued && is_served {
+                    match self.admit(number, &mut batch, cx) {
+                        Admission::Sent => {}
+                        Admission::ShardIsBusy => break,
+                        Admission::NodeIsBusy => break 'shards,
+                    }
                 }
-            }
-            if let Err(fault) = admission {
-                self.retry(number, fault, cx);
+                self.shards[shard as usize].queue.pop();
+                if is_queued
+                    && !is_served
+                    && let Err(fault) = self.check_node(shard)
+                {
+                    self.retry(number, fault, cx);
+                }
             }
         }
         for frame in batch.frames {
@@ -137,8 +165,8 @@ impl Dispatcher {
 
     /// When a frame of small pushes is late. A lone push is not watched, as it holds up no other.
     fn late_at(&self, frame: &Frame, cx: &Context<'_>) -> Option<Instant> {
-        (self.deadlines.len() > 1 && frame.parts[0].0.push.is_small()).then_some(())?;
-        let deadlines = frame.numbers.iter().map(|own| self.parts[own].deadline);
+        (self.deadlines.len() > 1 && frame.is_small).then_some(())?;
+        let deadlines = frame.numbers.iter().map(|own| self.parts[*own].deadline);
         let left = deadlines.min()?.saturating_duration_since(cx.now);
         Some(cx.now + SHARED_PUSH_LATE_AFTER.min(left / 4))
     }
@@ -158,9 +186,9 @@ impl Dispatcher {
 
     /// Puts a queued part into a request, if its shard and its node allow that.
     fn admit(&mut self, number: u64, batch: &mut NodeRequests, cx: &Context<'_>) -> Admission {
-        let state = &self.parts[&number];
+        let state = &self.parts[number];
         if !self.can_have_sequence(number) {
-            let shard = &self.shards[&state.part.shard()];
+            let shard = &self.shards[state.part.shard() as usize];
             if shard.session.is_none() && !shard.is_opening {
                 batch.sessionless.push(number);
             }
@@ -179,18 +207,20 @@ impl Dispatcher {
             self.void(number, cx);
             return Admission::Sent;
         }
+        let is_small = state.part.push.is_small();
         let mut frame = Frame {
             id: RequestId(self.next_id()),
             timeout: cx.now,
             made_at: cx.now,
             retry_of: None,
             is_alone: false,
-            numbers: Vec::new(),
-            parts: Vec::new(),
+            numbers: Vec::with_capacity(batch.shards),
+            parts: Vec::with_capacity(batch.shards),
             bytes: 0,
             keys: 0,
             dependents: FrameDependents::default(),
             has_several: [false; 2],
+            is_small,
             is_node_slow: batch.is_slow,
         };
         self.fill(&mut frame, number);
@@ -200,23 +230,23 @@ impl Dispatcher {
 
     /// Adds a part to a frame, and behind it the blocked parts that wait for this frame alone.
     fn fill(&mut self, frame: &mut Frame, first: u64) {
-        let mut followers = self.add(frame, first);
-        while let Some(number) = followers.pop() {
+        self.add(frame, first);
+        while let Some(number) = frame.dependents.next_follower() {
             if self.is_at(number, Stage::Blocked)
-                && frame.accepts(&self.parts[&number])
+                && frame.accepts(&self.parts[number])
                 && self.can_have_sequence(number)
             {
-                followers.extend(self.add(frame, number));
+                self.add(frame, number);
             }
         }
     }
 
-    /// Adds one part to a frame. Returns the parts that may follow it.
-    fn add(&mut self, frame: &mut Frame, number: u64) -> Vec<u64> {
-        let state = self.parts.get_mut(&number).expect("the part is unfinished");
+    #[inline]
+    fn add(&mut self, frame: &mut Frame, number: u64) {
+        let state = &mut self.parts[number];
         let sequence = *state.sequence.get_or_insert_with(|| {
-            let shard = self.shards.get_mut(&state.part.shard());
-            let (session, window) = shard.and_then(|s| s.session.as_mut()).expect("it is open");
+            let shard = &mut self.shards[state.part.shard() as usize];
+            let (session, window) = shard.session.as_mut().expect("it is open");
             let session = *session;
             let number = window.take().expect("the window is not full");
             Sequence { session, number }
@@ -238,18 +268,19 @@ impl Dispatcher {
         frame.has_several = frame.has_several_with(&state.part);
         frame.numbers.push(number);
         frame.parts.push((state.part.clone(), sequence));
-        self.order.followers(number, &mut frame.dependents)
+        self.order.enter_frame(number, &mut frame.dependents);
     }
 
+    #[inline]
     fn can_have_sequence(&self, number: u64) -> bool {
-        let state = &self.parts[&number];
-        let session = &self.shards[&state.part.shard()].session;
+        let state = &self.parts[number];
+        let session = &self.shards[state.part.shard() as usize].session;
         state.sequence.is_some() || session.as_ref().is_some_and(|(_, window)| window.is_open())
     }
 
     fn void(&mut self, number: u64, cx: &Context<'_>) {
         let id = RequestId(self.next_id());
-        let state = self.part_mut(number);
+        let state = &mut self.parts[number];
         state.stage = Stage::InFlight(id);
         let sequence = state.sequence.expect("only a sequence is voided");
         let part = state.part.clone();
@@ -261,14 +292,14 @@ impl Dispatcher {
 
     /// Opens sessions for these parts, which are of different shards of one node.
     fn open_sessions(&mut self, node: Option<NodeId>, numbers: &[u64]) {
-        let parts = numbers.iter().map(|number| &self.parts[number]);
+        let parts = numbers.iter().map(|number| &self.parts[*number]);
         let Some(timeout) = parts.clone().map(|part| part.deadline).max() else {
             return;
         };
-        let path = self.parts[&numbers[0]].part.push.path;
+        let path = self.parts[numbers[0]].part.push.path;
         let shards: Vec<u32> = parts.map(|state| state.part.shard()).collect();
         for &shard in &shards {
-            self.shards.entry(shard).or_default().is_opening = true;
+            self.shards[shard as usize].is_opening = true;
         }
         let id = RequestId(self.next_id());
         let operation = Operation::OpenSessions(shards.clone(), path);
@@ -318,7 +349,7 @@ impl Dispatcher {
     pub(super) fn end_request(&mut self, id: RequestId) -> Option<Subject> {
         let request = self.requests.remove(&id)?;
         self.nodes.entry(request.node).or_default().in_flight -= 1;
-        self.dirty.insert(request.node);
+        self.is_dirty = true;
         if let Some(at) = request.late_at {
             self.late.remove(&(at, id));
         }

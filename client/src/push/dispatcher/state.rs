@@ -1,7 +1,8 @@
 //! What the dispatcher keeps for each part, push, shard, node and request. To *void* a part is to
 //! cancel its sequence number at the shard, so that a late frame cannot apply it.
 
-use std::collections::BTreeSet;
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -24,6 +25,7 @@ pub(in crate::push) struct RequestId(pub(super) u64);
 /// An unfinished part.
 #[derive(Debug)]
 pub(super) struct PartState {
+    pub(super) number: u64,
     pub(super) part: Part,
     pub(super) push: PushId,
     pub(super) stage: Stage,
@@ -68,6 +70,8 @@ pub(super) struct PushState {
     pub(super) push: Arc<Push>,
     /// One for each part.
     pub(super) slots: Vec<Slot>,
+    /// One for each part. Until a part ends, it counts as not sent.
+    pub(super) outcomes: Vec<Outcome>,
     /// How many slots are awaited.
     pub(super) awaited: usize,
     /// Set while the push is running.
@@ -79,9 +83,8 @@ pub(super) struct PushState {
 }
 
 /// What a push knows of one of its parts.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 pub(super) struct Slot {
-    pub(super) outcome: Option<Outcome>,
     /// The part's number while it is unfinished.
     pub(super) number: Option<u64>,
     /// Whether the caller waits for it.
@@ -94,6 +97,11 @@ pub(super) struct Slot {
 pub(super) struct ShardState {
     pub(super) session: Option<(SessionId, Window)>,
     pub(super) is_opening: bool,
+    /// `(needs a sequence, number)` of the queued parts. Parts with a sequence go first, as the
+    /// session's window waits for them. As in `Dispatcher::delayed`, entries may be stale.
+    pub(super) queue: BinaryHeap<Reverse<(bool, u64)>>,
+    /// Whether it is in `Dispatcher::queued_shards`.
+    pub(super) is_listed: bool,
     pub(super) parked: Vec<u64>,
     /// The latest deadline of a push to this shard. Voids are retried at least until then.
     pub(super) needed_until: Option<Instant>,
@@ -101,9 +109,6 @@ pub(super) struct ShardState {
 
 #[derive(Debug, Default)]
 pub(super) struct NodeState {
-    /// `(shard, needs a sequence, number)` of the queued parts. Parts with a sequence go first, as
-    /// the session's window waits for them. As in `Dispatcher::delayed`, entries may be stale.
-    pub(super) queue: BTreeSet<(u32, bool, u64)>,
     pub(super) in_flight: usize,
     /// Until then the node counts as slow, so that small pushes share frames only within a shard.
     pub(super) slow_until: Option<Instant>,
@@ -130,8 +135,10 @@ pub(super) enum Subject {
 }
 
 impl PartState {
-    pub(super) fn new(part: Part, push: PushId, deadline: Instant) -> Self {
+    #[inline]
+    pub(super) fn new(number: u64, part: Part, push: PushId, deadline: Instant) -> Self {
         Self {
+            number,
             part,
             push,
             stage: Stage::Held,

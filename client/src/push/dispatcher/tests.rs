@@ -18,7 +18,7 @@ use crate::error::NodeFault;
 use crate::limits::{FRAMES_IN_FLIGHT, PUSH_FRAME_BYTES, VOID_WITHIN};
 use crate::options::{PathChoice, Values};
 use crate::push::merge::{Extras, merge};
-use crate::push::part::{Applied, Sequence};
+use crate::push::part::{Applied, Outcome, Sequence};
 use crate::push::request::{Operation, Reply};
 use crate::testing::{replicated_map, router, spec};
 
@@ -149,7 +149,8 @@ impl World {
             );
         }
         *self.sequences.entry(sequence).or_insert_with(|| {
-            let label = f32::from_le_bytes(part.value_bytes().as_chunks().0[0]) as u64;
+            let values = part.push.merged.values_of(part.ranges());
+            let label = f32::from_le_bytes(values.as_chunks().0[0]) as u64;
             for key in part.key_values() {
                 self.applied.entry(key).or_default().push(label);
             }
@@ -282,6 +283,31 @@ fn a_part_in_doubt_holds_its_keys_until_it_is_voided() {
     world.deliver_strays();
     assert!(world.succeeded(second) && world.dispatcher.is_idle());
     assert_eq!(world.applied[&7], [2]);
+}
+
+/// I-2: the numbers of later parts pass the cell of the part in doubt many times.
+#[test]
+fn a_part_in_doubt_outlasts_many_later_parts() {
+    let mut world = World::new(1, 2, 2);
+    let router = world.dispatcher.router.clone();
+    let is_first = |key: &u64| router.shard(*key).is_ok_and(|shard| shard == 0);
+    let (silent, healthy): (Vec<_>, Vec<_>) = (0..40).partition(is_first);
+    world.push(0, &[silent[0], healthy[0]], SECOND);
+    world.heal();
+    world.push(1, &silent[..1], SECOND);
+    world.silence(10 * VOID_WITHIN);
+    for round in 0..100 {
+        let keys = healthy.iter().take(1 + round / 10);
+        let ids = Vec::from_iter(keys.map(|key| world.push(2, &[*key], SECOND)));
+        world.heal();
+        assert!(ids.iter().all(|id| world.succeeded(*id)));
+    }
+    assert!(!world.dispatcher.is_idle());
+    world.push(3, &silent[..1], SECOND);
+    world.heal();
+    world.deliver_strays();
+    assert!(world.dispatcher.is_idle());
+    assert_eq!(world.applied[&silent[0]], [0, 3]);
 }
 
 #[test]

@@ -3,8 +3,11 @@
 //!
 //! Pure: what comes out depends on the push's bytes alone (I-10).
 
+mod buffers;
+
 use std::borrow::Cow;
 use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use mneme_proto::frame::{Assigned, PushMode};
@@ -16,12 +19,12 @@ use mneme_proto::schema::{Dtype, KeyType, Optimizer, RowSchema, TableSpec};
 use mneme_proto::snapshot::RowShape;
 use mneme_proto::string_ids::{self, listed_bytes};
 use zerocopy::IntoBytes;
-use zerocopy::little_endian::U64;
 
 use crate::error::ClientError;
-use crate::limits::{CALL_KEYS_MAX, PART_BYTES_MAX};
+use crate::limits::{CALL_KEYS_MAX, MERGE_BUCKETS_MAX, PART_BYTES_MAX};
 use crate::options::Values;
-use crate::router::{OutOfRange, Router};
+use crate::router::Router;
+pub(crate) use buffers::Buffers;
 
 /// A push ready to be sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,6 +55,11 @@ impl Merged {
         self.values
             .slice(part.keys.start * width..part.keys.end * width)
     }
+
+    /// The string ids of a part.
+    pub(crate) fn ids_of(&self, part: &PartKeys) -> Bytes {
+        self.ids.slice(part.ids.clone())
+    }
 }
 
 /// The keys of one part: an atomic unit of a push.
@@ -61,6 +69,17 @@ pub(crate) struct PartKeys {
     pub(crate) keys: Range<usize>,
     /// The byte range of these keys' string ids in `Merged::ids`.
     pub(crate) ids: Range<usize>,
+}
+
+impl PartKeys {
+    /// The ranges from this part up to and including `last`.
+    pub(crate) const fn through(&self, last: &Self) -> Self {
+        Self {
+            shard: self.shard,
+            keys: self.keys.start..last.keys.end,
+            ids: self.ids.start..last.ids.end,
+        }
+    }
 }
 
 /// The parameters of a push other than its mode, keys and values.
@@ -74,6 +93,8 @@ pub(crate) struct Extras<'a> {
     pub(crate) ids: Option<&'a [&'a str]>,
     /// For a delete that reports for each key whether it had a row: the most keys of a part.
     pub(crate) by_key: Option<u32>,
+    /// Where the buffer for the merged values comes from.
+    pub(crate) buffers: Option<&'a Arc<Buffers>>,
 }
 
 /// Checks and prepares a push.
@@ -98,155 +119,194 @@ pub(crate) fn merge(
     let (value_bytes, bytes) = payload(spec, mode, &extras, keys.len(), values)?;
     let id_bytes = ids.and_then(|ids| ids.iter().copied().map(listed_bytes).max());
     let key_bytes = 8 + value_bytes + id_bytes.unwrap_or(0);
-    let bytes = &*bytes;
     let sums = matches!(mode, PushMode::Gradient | PushMode::Add);
-    if sums {
-        check_finite(mode, keys, bytes, value_bytes)?;
+    let part_keys_max = (PART_BYTES_MAX / key_bytes).min(by_key.unwrap_or(FRAME_KEYS_MAX) as usize);
+    let mut order = order(router, keys)?;
+    let repeats = take_repeats(&mut order);
+    let values = Buffers::filled(extras.buffers, order.len() * value_bytes, |to| {
+        gather(to, &order, &repeats, (&bytes, value_bytes), sums)
+    });
+    // A sum is finite only if all its terms are, so one test covers both.
+    if sums && !all_finite(Dtype::F32, &values) {
+        check_finite(mode, keys, &bytes, value_bytes)?;
+        let mut sums = values.chunks_exact(value_bytes);
+        let at = sums.position(|sum| !all_finite(Dtype::F32, sum));
+        let KeyInOrder { key, index, .. } = order[at.unwrap_or_default()];
+        return Err(ClientError::NonFinite {
+            what: "the sum",
+            key,
+            index: index as usize,
+        });
     }
-    let order = order(router, keys)?;
-    let mut merged = Gather {
-        keys: Vec::with_capacity(order.len()),
-        values: Vec::with_capacity(order.len() * value_bytes),
-        parts: Vec::new(),
-        ids: Vec::new(),
-        part_keys_max: (PART_BYTES_MAX / key_bytes).min(by_key.unwrap_or(FRAME_KEYS_MAX) as usize),
-    };
-    let row = |index: u32| &bytes[index as usize * value_bytes..][..value_bytes];
-    for run in order.chunk_by(|a, b| a.key == b.key) {
-        let first = run[0];
-        let last = run[run.len() - 1];
-        merged.key(first.shard, first.key);
-        if let Some(ids) = ids {
-            merged.id(ids, run)?;
-        }
-        if !sums || run.len() == 1 {
-            // A repeated key's last value wins; for `delete` there is nothing to copy.
-            merged.values.extend_from_slice(row(last.index));
-            continue;
-        }
-        let at = merged.values.len();
-        merged.values.extend_from_slice(row(first.index));
-        let sum = &mut merged.values[at..];
-        for next in &run[1..] {
-            add(sum, row(next.index));
-        }
-        if !all_finite(Dtype::F32, sum) {
-            let index = first.index as usize;
-            return Err(ClientError::NonFinite {
-                what: "the sum",
-                key: first.key,
-                index,
-            });
-        }
+    if let Some(ids) = ids {
+        check_ids(ids, &order, &repeats)?;
     }
+    let (parts, ids) = cut(&order, router.shards() as usize, part_keys_max, ids);
+    let keys = Vec::from_iter(order.iter().map(|own| own.key.to_le_bytes()));
     Ok(Merged {
-        keys: Bytes::from_owner(KeyBytes(merged.keys)),
-        values: merged.values.into(),
+        keys: keys.into_flattened().into(),
+        values,
         value_bytes,
         // If each part has one key, its count of deleted rows already answers for that key.
-        by_key: by_key.is_some() && merged.parts.iter().any(|part| part.keys.len() > 1),
-        parts: merged.parts,
+        by_key: by_key.is_some() && parts.iter().any(|part| part.keys.len() > 1),
+        parts,
         assigned: extras.assigned,
-        ids: merged.ids.into(),
+        ids: ids.into(),
     })
 }
 
 /// A key with its shard and its index in the push.
 #[derive(Debug, Clone, Copy)]
 struct KeyInOrder {
-    shard: u32,
     key: u64,
+    shard: u32,
     index: u32,
 }
 
-/// Sorts keys by shard, then by key, then by their index.
-fn order(router: &Router, keys: &[u64]) -> Result<Vec<KeyInOrder>, ClientError> {
-    let entry = |(index, &key): (usize, &u64)| {
-        Ok(KeyInOrder {
-            shard: router.shard(key)?,
-            key,
-            index: index as u32,
-        })
-    };
-    let entries: Result<Vec<KeyInOrder>, OutOfRange> = keys.iter().enumerate().map(entry).collect();
-    let mut entries = by_shard(entries.map_err(Refusal::from)?, router.shards() as usize);
-    for own in entries.chunk_by_mut(|a, b| a.shard == b.shard) {
-        // This takes linear time if the caller's keys ascend.
-        own.sort_unstable_by_key(|entry| u128::from(entry.key) << 32 | u128::from(entry.index));
-    }
-    Ok(entries)
+/// A key's occurrence after its first.
+struct Repeat {
+    /// The key's position among the distinct keys.
+    of: u32,
+    /// The index in the push.
+    index: u32,
 }
 
-/// A stable sort by shard. It is a counting sort, unless there are fewer keys than shards.
-fn by_shard(mut entries: Vec<KeyInOrder>, shards: usize) -> Vec<KeyInOrder> {
-    if entries.len() < shards {
-        entries.sort_by_key(|entry| entry.shard);
-        return entries;
+/// Sorts keys by shard, then by key, then by their index. One pass counts them into buckets, by
+/// their shard and their upper bits. That leaves little to sort within each bucket.
+#[inline(never)]
+fn order(router: &Router, keys: &[u64]) -> Result<Vec<KeyInOrder>, Refusal> {
+    let mut out_of_range = None;
+    let place = |(index, &key): (usize, &u64)| KeyInOrder {
+        key,
+        shard: router.shard(key).unwrap_or_else(|error| {
+            out_of_range.get_or_insert(error);
+            0
+        }),
+        index: index as u32,
+    };
+    let placed = Vec::from_iter(keys.iter().enumerate().map(place));
+    if let Some(error) = out_of_range {
+        return Err(error.into());
     }
-    let mut next = vec![0; shards];
-    for entry in &entries {
-        next[entry.shard as usize] += 1;
+    if placed.is_sorted_by_key(|own| u128::from(own.shard) << 64 | u128::from(own.key)) {
+        return Ok(placed);
+    }
+    let (mut lowest, mut highest) = (u64::MAX, 0);
+    for &key in keys {
+        (lowest, highest) = (lowest.min(key), highest.max(key));
+    }
+    let bits = (keys.len().min(MERGE_BUCKETS_MAX).next_power_of_two()).trailing_zeros();
+    let shift = 32 + router.shards().next_power_of_two().trailing_zeros() - bits;
+    let unused_bits = (highest - lowest).leading_zeros();
+    let bucket = |own: &KeyInOrder| {
+        let upper_bits = (own.key - lowest) << unused_bits >> 32;
+        ((u64::from(own.shard) << 32 | upper_bits) >> shift) as usize
+    };
+    let mut ends = vec![0_u32; 1 << bits];
+    for own in &placed {
+        ends[bucket(own)] += 1;
     }
     let mut start = 0;
-    for next in &mut next {
-        start += std::mem::replace(next, start);
+    for end in &mut ends {
+        start += std::mem::replace(end, start);
     }
-    let mut sorted = entries.clone();
-    for entry in entries {
-        let at = &mut next[entry.shard as usize];
-        sorted[*at] = entry;
-        *at += 1;
+    let mut order = Vec::from_iter(placed.iter().map(|_| placed[0]));
+    for own in &placed {
+        let end = &mut ends[bucket(own)];
+        order[*end as usize] = *own;
+        *end += 1;
     }
-    sorted
+    let mut start = 0;
+    for end in ends {
+        if end - start > 1 {
+            // It is stable, which keeps the order of the indexes.
+            order[start as usize..end as usize].sort_by_key(|own| (own.shard, own.key));
+        }
+        start = end;
+    }
+    Ok(order)
 }
 
-struct Gather {
-    keys: Vec<U64>,
-    values: Vec<u8>,
-    ids: Vec<u8>,
-    parts: Vec<PartKeys>,
-    part_keys_max: usize,
+/// Leaves the first occurrence of each key in `order`, and returns the others in their order.
+fn take_repeats(order: &mut Vec<KeyInOrder>) -> Vec<Repeat> {
+    let mut repeats = Vec::new();
+    let mut of = 0;
+    order.dedup_by(|&mut KeyInOrder { key, index, .. }, first| {
+        if key == first.key {
+            repeats.push(Repeat { of, index });
+        } else {
+            of += 1;
+        }
+        key == first.key
+    });
+    repeats
 }
 
-impl Gather {
-    /// Appends the string id of the key just added. Refuses repeats of the key with another id.
-    fn id(&mut self, ids: &[&str], run: &[KeyInOrder]) -> Result<(), Refusal> {
-        let id = ids[run[0].index as usize];
-        let mut repeats = run[1..].iter().map(|key| ids[key.index as usize]);
-        if let Some(other) = repeats.find(|other| *other != id) {
-            let stored = id.into();
-            let pushed = other.into();
+/// Appends each key's row of `width` bytes to `values`. With `sums`, the rows of its repeats are
+/// added to it. Otherwise the last one wins.
+#[inline(never)]
+fn gather(
+    mut values: Vec<u8>,
+    order: &[KeyInOrder],
+    repeats: &[Repeat],
+    (rows, width): (&[u8], usize),
+    sums: bool,
+) -> Vec<u8> {
+    let row = |index: u32| &rows[index as usize * width..][..width];
+    for own in order {
+        values.extend_from_slice(row(own.index));
+    }
+    for repeat in repeats {
+        let value = &mut values[repeat.of as usize * width..][..width];
+        if sums {
+            add(value, row(repeat.index));
+        } else {
+            value.copy_from_slice(row(repeat.index));
+        }
+    }
+    values
+}
+
+/// Refuses the repeat of a key with another string id.
+fn check_ids(ids: &[&str], order: &[KeyInOrder], repeats: &[Repeat]) -> Result<(), Refusal> {
+    for repeat in repeats {
+        let stored = ids[order[repeat.of as usize].index as usize];
+        let pushed = ids[repeat.index as usize];
+        if stored != pushed {
+            let (stored, pushed) = (stored.into(), pushed.into());
             return Err(Refusal::IdCollision { stored, pushed });
         }
-        string_ids::append(&mut self.ids, id);
-        let part = self.parts.last_mut().expect("the key is in a part");
-        part.ids.end = self.ids.len();
-        Ok(())
     }
-
-    fn key(&mut self, shard: u32, key: u64) {
-        let at = self.keys.len();
-        self.keys.push(key.into());
-        match self.parts.last_mut() {
-            Some(part) if part.shard == shard && part.keys.len() < self.part_keys_max => {
-                part.keys.end += 1;
-            }
-            _ => self.parts.push(PartKeys {
-                shard,
-                keys: at..at + 1,
-                ids: self.ids.len()..self.ids.len(),
-            }),
-        }
-    }
+    Ok(())
 }
 
-/// Keys as the bytes of a frame.
-struct KeyBytes(Vec<U64>);
-
-impl AsRef<[u8]> for KeyBytes {
-    fn as_ref(&self) -> &[u8] {
-        self.0.as_bytes()
+/// Cuts distinct keys into parts. Returns these, and the list of the keys' string ids.
+fn cut(
+    order: &[KeyInOrder],
+    shards: usize,
+    keys_max: usize,
+    ids: Option<&[&str]>,
+) -> (Vec<PartKeys>, Vec<u8>) {
+    let mut parts = Vec::with_capacity(order.len().min(shards));
+    let mut list = Vec::new();
+    let mut start = 0;
+    while let Some(&KeyInOrder { shard, .. }) = order.get(start) {
+        let most = &order[start..order.len().min(start + keys_max)];
+        let end = start + most.partition_point(|own| own.shard == shard);
+        let list_start = list.len();
+        if let Some(ids) = ids {
+            for own in &order[start..end] {
+                string_ids::append(&mut list, ids[own.index as usize]);
+            }
+        }
+        parts.push(PartKeys {
+            shard,
+            keys: start..end,
+            ids: list_start..list.len(),
+        });
+        start = end;
     }
+    (parts, list)
 }
 
 /// Adds `row` to `sum`, both f32.
@@ -421,7 +481,7 @@ fn narrowed(schema: &RowSchema, bytes: &[u8], keys: usize) -> Vec<u8> {
     rows
 }
 
-/// Checks that every number of the push is finite, before any of it is sent.
+/// Checks that every number of the push is finite.
 fn check_finite(
     mode: PushMode,
     keys: &[u64],

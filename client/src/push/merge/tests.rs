@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use mneme_proto::schema::{Dtype, Plane, RowSchema, TableKind};
-use proptest::prelude::*;
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
 
 use super::*;
 use crate::testing::{map, router, spec};
@@ -110,6 +111,15 @@ fn what_is_not_finite_is_named() {
             what: "the sum",
             key: 4,
             index: 1
+        })
+    );
+    let values = Values::F32(&[3e38, 3e38, f32::NEG_INFINITY]);
+    assert_matches!(
+        merge(&router, PushMode::Add, &[4, 4, 4], values),
+        Err(ClientError::NonFinite {
+            what: "the value",
+            key: 4,
+            index: 2
         })
     );
 }
@@ -250,30 +260,44 @@ fn large_parts_are_split() {
     assert_eq!(sizes, [FRAME_KEYS_MAX as usize, 1]);
 }
 
-proptest! {
-    /// I-10: what is sent is a function of the push: per shard, ascending, summed in order.
-    #[test]
-    fn parts_hold_every_key_once_in_order(
-        pushed in prop::collection::vec((0u64..60, -8i8..8), 0..400),
-    ) {
-        let router = hashed(1);
-        let keys: Vec<u64> = pushed.iter().map(|(key, _)| *key).collect();
-        let values: Vec<f32> = pushed.iter().map(|(_, v)| f32::from(*v)).collect();
-        let merged = merge(&router, PushMode::Add, &keys, Values::F32(&values)).expect("finite");
-        let mut model: BTreeMap<u64, f32> = BTreeMap::new();
-        for (key, value) in keys.iter().zip(&values) {
-            *model.entry(*key).or_default() += value;
+/// I-10: what is sent is a function of the push: by shard, ascending, and summed in order.
+#[test]
+fn parts_hold_every_key_once_in_order() {
+    for seed in 0..600 {
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let span = u64::MAX >> [0, 1, 31, 44, 54, 60, 63][rng.random_range(0..7)];
+        let lowest = [0, u64::MAX - span][rng.random_range(0..2)];
+        let kind = if lowest == 0 && span < 1 << 30 && rng.random() {
+            TableKind::Dense { rows: 1 << 20 }
+        } else {
+            TableKind::Hashed
+        };
+        let dim = [1, 3, 8, 13][rng.random_range(0..4)];
+        let router = router(kind, dim as u32, 1 << rng.random_range(0..7), 1);
+        let count = rng.random_range(1..=[2, 40, 600][seed as usize % 3]);
+        let mut keys = Vec::from_iter((0..count).map(|_| lowest + rng.random_range(0..=span)));
+        keys.extend_from_within(..rng.random_range(0..count));
+        if rng.random_bool(0.3) {
+            keys.sort_unstable();
         }
-        let (sent, sums) = (keys_of(&merged), floats(&merged.values));
-        let mut next = 0;
-        for part in &merged.parts {
-            prop_assert_eq!(part.keys.start, next);
-            next = part.keys.end;
-            let keys = &sent[part.keys.clone()];
-            prop_assert!(keys.is_sorted_by(|a, b| a < b), "strictly ascending");
-            prop_assert!(keys.iter().all(|&k| router.shard(k) == Ok(part.shard)));
+        let values = Vec::from_iter((0..keys.len() * dim).map(|_| rng.random_range(-9.0..9.0)));
+        let mode = [PushMode::Add, PushMode::Assign][rng.random_range(0..2)];
+
+        let mut model: BTreeMap<(u32, u64), Vec<f32>> = BTreeMap::new();
+        for (&key, row) in keys.iter().zip(values.chunks(dim)) {
+            let place = (router.shard(key).expect("in range"), key);
+            match model.get_mut(&place).filter(|_| mode == PushMode::Add) {
+                Some(sum) => sum.iter_mut().zip(row).for_each(|(sum, own)| *sum += own),
+                None => drop(model.insert(place, row.to_vec())),
+            }
         }
-        prop_assert_eq!(next, sent.len());
-        prop_assert_eq!(sent.into_iter().zip(sums).collect::<BTreeMap<_, _>>(), model);
+        let merged = merge(&router, mode, &keys, Values::F32(&values)).expect("finite");
+        let sent = keys_of(&merged);
+        let places = (merged.parts.iter())
+            .flat_map(|part| sent[part.keys.clone()].iter().map(|key| (part.shard, *key)));
+        assert!(places.eq(model.keys().copied()), "seed {seed}");
+        assert!(merged.parts.is_sorted_by(|a, b| a.shard < b.shard));
+        let rows = Vec::from_iter(model.into_values().flatten());
+        assert_eq!(merged.values, rows.as_bytes(), "seed {seed}");
     }
 }

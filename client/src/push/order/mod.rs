@@ -5,27 +5,21 @@
 //! these are finished, or behind them in the same frame, because a node applies a frame's parts in
 //! order. Pushes of a popular key therefore travel in groups instead of one per round trip.
 //!
-//! This module only keeps the dependency graph. It knows parts by their numbers.
+//! This module only keeps the dependency graph. It knows parts by their numbers, which are never
+//! reused.
 
-use bytes::Bytes;
 use rustc_hash::FxHashMap;
-use zerocopy::FromBytes;
-use zerocopy::little_endian::U64;
 
 use crate::limits::{ORDER_KEYS_KEPT, ORDER_KEYS_SLACK};
 
 /// The dependencies between the unfinished parts of all pushes to one table.
 #[derive(Debug)]
 pub(crate) struct Order {
-    /// Parts added so far: the number of the next one.
-    added: u64,
     unfinished: FxHashMap<u64, Unfinished>,
     /// For each key, the number of the last part that has it.
     last: FxHashMap<u64, u64>,
     /// The number of keys in unfinished parts.
     keys: usize,
-    /// Parts not yet indexed in `last`. Indexing is deferred while only one push is unfinished.
-    alone: Vec<(u64, Bytes)>,
     /// Creates no dependency, because nodes ignore it.
     padding_key: Option<u64>,
 }
@@ -44,54 +38,27 @@ struct Unfinished {
 impl Order {
     pub(crate) fn new(padding_key: Option<u64>) -> Self {
         Self {
-            added: 0,
             unfinished: FxHashMap::default(),
             last: FxHashMap::default(),
             keys: 0,
-            alone: Vec::new(),
             padding_key,
         }
     }
 
-    /// Adds the parts of one push, given by their disjoint keys. Returns the first part's number;
-    /// the others are numbered consecutively.
-    pub(crate) fn add(&mut self, parts: impl IntoIterator<Item = Bytes>) -> u64 {
-        let first = self.added;
-        let alone = self.unfinished.is_empty();
-        if !alone {
-            for (number, keys) in std::mem::take(&mut self.alone) {
-                self.index(number, &keys);
-            }
-        }
-        for keys in parts {
-            let number = self.added;
-            self.added += 1;
-            self.keys += keys.len() / size_of::<U64>();
-            let entry = Unfinished {
-                depends_on: 0,
-                dependents: Vec::new(),
-                keys: keys.len() / size_of::<U64>(),
-                finished_early: false,
-            };
-            self.unfinished.insert(number, entry);
-            if alone {
-                self.alone.push((number, keys));
-            } else {
-                self.index(number, &keys);
-            }
-        }
-        first
+    pub(crate) fn is_empty(&self) -> bool {
+        self.unfinished.is_empty()
     }
 
-    /// Records the dependencies of a part, and makes it the last part of each of its keys.
-    fn index(&mut self, number: u64, keys: &[u8]) {
-        let keys = <[U64]>::ref_from_bytes(keys).expect("keys are whole");
+    /// Records the dependencies of a new part, and makes it the last part of each of its keys.
+    pub(crate) fn add(&mut self, number: u64, keys: impl ExactSizeIterator<Item = u64>) {
+        let count = keys.len();
+        self.keys += count;
         if self.last.len() > 2 * self.keys + ORDER_KEYS_SLACK {
             self.last
                 .retain(|_, part| self.unfinished.contains_key(part));
         }
         let mut earlier = Vec::new();
-        for key in keys.iter().map(|key| key.get()) {
+        for key in keys {
             if Some(key) != self.padding_key
                 && let Some(part) = self.last.insert(key, number)
                 && earlier.last() != Some(&part)
@@ -108,12 +75,17 @@ impl Order {
                 depends_on += 1;
             }
         }
-        if let Some(entry) = self.unfinished.get_mut(&number) {
-            entry.depends_on = depends_on;
-        }
+        let entry = Unfinished {
+            depends_on,
+            dependents: Vec::new(),
+            keys: count,
+            finished_early: false,
+        };
+        self.unfinished.insert(number, entry);
     }
 
     /// Whether a part depends on unfinished ones.
+    #[inline]
     pub(crate) fn must_wait(&self, number: u64) -> bool {
         self.unfinished
             .get(&number)
@@ -156,7 +128,6 @@ impl Order {
     }
 
     fn forget_keys(&mut self) {
-        self.alone.clear();
         if self.last.capacity() > ORDER_KEYS_KEPT {
             self.last = FxHashMap::default();
         } else {
@@ -164,24 +135,36 @@ impl Order {
         }
     }
 
-    /// Notes that a part was put into `frame`. Returns the parts that may follow it there: those
-    /// whose dependencies are now all in the frame.
-    pub(crate) fn followers(&self, number: u64, frame: &mut FrameDependents) -> Vec<u64> {
-        let mut is_complete = |dependent: &u64| {
-            let count = frame.0.entry(*dependent).or_default();
-            *count += 1;
-            *count == self.unfinished[dependent].depends_on
+    /// Notes that a part was put into `frame`.
+    #[inline]
+    pub(crate) fn enter_frame(&self, number: u64, frame: &mut FrameDependents) {
+        let Some(entry) = self.unfinished.get(&number) else {
+            return;
         };
-        let dependents = self.unfinished[&number].dependents.iter().copied();
-        dependents
-            .filter(|dependent| is_complete(dependent))
-            .collect()
+        for dependent in &entry.dependents {
+            let count = frame.counts.entry(*dependent).or_default();
+            *count += 1;
+            if *count == self.unfinished[dependent].depends_on {
+                frame.followers.push(*dependent);
+            }
+        }
     }
 }
 
-/// For each dependent of a frame's parts, how many of its dependencies are in that frame.
+/// The parts that depend on those of a frame.
 #[derive(Debug, Default)]
-pub(crate) struct FrameDependents(FxHashMap<u64, usize>);
+pub(crate) struct FrameDependents {
+    /// How many of each one's dependencies are in the frame.
+    counts: FxHashMap<u64, usize>,
+    followers: Vec<u64>,
+}
+
+impl FrameDependents {
+    /// Takes a part that may follow in the frame, because all its dependencies are there.
+    pub(crate) fn next_follower(&mut self) -> Option<u64> {
+        self.followers.pop()
+    }
+}
 
 #[cfg(test)]
 mod tests;

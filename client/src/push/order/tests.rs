@@ -3,18 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
-use zerocopy::IntoBytes;
 
 use super::*;
-
-fn keys(keys: &[u64]) -> Bytes {
-    let keys: Vec<U64> = keys.iter().map(|&key| key.into()).collect();
-    Bytes::copy_from_slice(keys.as_bytes())
-}
 
 /// An order, and the parts that wait in it, as a dispatcher keeps them.
 struct Queue {
     order: Order,
+    added: u64,
     waiting: BTreeSet<u64>,
     unblocked: BTreeSet<u64>,
 }
@@ -23,6 +18,7 @@ impl Queue {
     fn new(padding_key: Option<u64>) -> Self {
         Self {
             order: Order::new(padding_key),
+            added: 0,
             waiting: BTreeSet::new(),
             unblocked: BTreeSet::new(),
         }
@@ -44,7 +40,8 @@ impl Queue {
         while let Some(part) = next.pop_first() {
             if frame.len() < parts_max && self.waiting.remove(&part) {
                 frame.push(part);
-                next.extend(self.order.followers(part, &mut dependents));
+                self.order.enter_frame(part, &mut dependents);
+                next.extend(std::iter::from_fn(|| dependents.next_follower()));
             }
         }
         Vec::from_iter((!frame.is_empty()).then_some(frame))
@@ -53,7 +50,9 @@ impl Queue {
 
 /// Adds a push of one part. Returns its number, and whether it waits.
 fn push(queue: &mut Queue, of: &[u64]) -> (u64, bool) {
-    let number = queue.order.add([keys(of)]);
+    let number = queue.added;
+    queue.added += 1;
+    queue.order.add(number, of.iter().copied());
     let waits = queue.order.must_wait(number);
     queue.waiting.extend(waits.then_some(number));
     (number, waits)
