@@ -348,9 +348,9 @@ FAULTS = [
     Fault(
         "client-renumbers-a-repeated-push",
         "client/src/push/dispatcher/receive.rs",
-        "self.part_mut(number).add_doubt(fault.clone());",
-        "if $ON { self.part_mut(number).sequence = None; }\n"
-        "else { self.part_mut(number).add_doubt(fault.clone()); }",
+        "self.parts[number].add_doubt(fault.clone());",
+        "if $ON { self.parts[number].sequence = None; }\n"
+        "else { self.parts[number].add_doubt(fault.clone()); }",
     ),
     Fault(
         "client-repeats-in-a-new-session",

@@ -4,9 +4,9 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use mneme_client::{PathChoice, PullOptions};
+use mneme_client::{PathChoice, PullOptions, PushMode};
 use mneme_tests::process::binary;
-use mneme_tests::rows::{Rows, dense, hashed, pull_within, sgd};
+use mneme_tests::rows::{Rows, dense, hashed, in_memory, pull_within, push_within, sgd};
 use mneme_tests::{Dev, Fleet, Process, Trio, http, limits, wait_until};
 use tempfile::TempDir;
 
@@ -167,4 +167,28 @@ fn a_full_disk_of_logs_stops_nobody() {
     let mneme = mneme_tests::Mneme::on(config);
     mneme.ok("table create t --kind hashed --dtype f32 --dim 1");
     mneme.ok("push t --mode assign --keys 1 --values [[1]]");
+}
+
+/// I-2: the caller's thread reads the answers of its nodes in turn, and each node is silent once.
+#[test]
+fn a_silent_node_leaves_only_its_own_keys_in_doubt() {
+    for silent in 0..2 {
+        let trio = Trio::start();
+        let spec = in_memory(hashed("t", 1, sgd(1.0)));
+        let rows = Rows::create(&trio.client_by(PathChoice::Tcp), spec);
+        for _ in 0..3 {
+            rows.assign(&KEYS, &[3.0; 16]);
+        }
+        trio.nodes[silent].pause();
+        let options = push_within(Duration::from_secs(1));
+        let pushed = (rows.table).push(PushMode::Add, &KEYS, &[1.0_f32; 16], &options);
+        trio.nodes[silent].resume();
+        let error = pushed.expect_err("a node is silent");
+        let failure = error.push_failure().expect("it can be resumed");
+        let in_doubt = failure.keys_in_doubt().len();
+        assert!((1..KEYS.len()).contains(&in_doubt), "{error}");
+        assert_eq!(failure.keys_not_applied(), [0; 0]);
+        rows.table.resume(failure, None).expect("finished");
+        assert_eq!(rows.pull(&KEYS), [4.0; 16]);
+    }
 }

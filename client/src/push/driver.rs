@@ -179,7 +179,7 @@ impl Pusher {
         }
         // The pushes of other callers must not wait for the other tables of this one.
         let is_joining = is_joining();
-        let of_others = is_joining.then(|| state.poll(&cx));
+        let of_others = (is_joining && !state.dispatcher.is_idle()).then(|| state.poll(&cx));
         let output = input(&mut state, &cx);
         let waits = COALESCE_WAITS_MAX.min(state.requests.len() as u32);
         let wait = Duration::from_micros(cluster.config.coalesce_us) * waits;
