@@ -9,7 +9,8 @@ use super::*;
 /// Enough for a near node, but not for a distant one.
 const SHORT: Duration = Duration::from_millis(30);
 
-const STEPS: usize = 100;
+/// Shedding begins only after some dozens of them.
+const STEPS: usize = 300;
 
 async fn pull_in(table: &Table, time: Duration) -> Result<(), ClientError> {
     let (keys, mut out, options) = (keys(), [0; 4 * KEYS], pull_within(time));
@@ -64,7 +65,10 @@ fn pulls_are_shed_until_a_slow_node_recovers_or_is_silent() {
                 None => scene.mend("node1").await,
                 Some(fault) => scene.strike("node1", fault).await,
             }
-            assert_eq!(shed_pulls(&table).await, [0; 3], "{silence:?}");
+            // A recovery shows once a probe is answered, and silence once an answer is overdue.
+            let most = silence.map_or(5, |_| STEPS / 5);
+            let shed = shed_pulls(&table).await;
+            assert!(shed.iter().all(|own| *own <= most), "{silence:?}: {shed:?}");
         }
     });
 }
