@@ -164,7 +164,7 @@ pub(super) fn open(
             let table = client.table_by_id(found.table)?;
             crate::error::check_not_cache(&table, "an import")?;
             let map = table.map();
-            map.spec.check_not_quantized().map_err(Refusal::from)?;
+            map.spec.check_not_quantized()?;
             mark_incomplete(client, &import.name, true)?;
             let reset = client.reset_table(&import.name);
             if let Err(ClientError::Refused(Refusal::TableState { .. })) = reset {
