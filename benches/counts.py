@@ -58,17 +58,19 @@ class Call(NamedTuple):
         return 4 * calls if path == "local" else calls
 
     def __str__(self) -> str:
-        return f"{self.verb} {self.tables} x {self.rows}, {self.prefix}"
+        width = " of 32 f32" if self.prefix == "dense" else ""
+        return f"{self.verb} {self.tables} x {self.rows}, {self.prefix}{width}"
 
 
 # By the name of a case, or of a function.
 Results = dict[str, Counts]
 
-# The prefix of the tables' names, with their options. All but the hashed ones are sealed.
+# The prefix of the tables' names, with their options. Those without an optimizer are sealed.
 TABLES = {
     "sealed": "--kind dense --rows 2048 --shards 1",
     "replicated": "--kind dense --rows 2048 --shards 1 --replicas 2",
     "hashed": "--kind hashed --shards 16 --optimizer adagrad",
+    "dense": "--kind dense --rows 2048 --shards 1 --optimizer adagrad",
 }
 PULLS = [
     Call("pull", "sealed", 1, 1),
@@ -87,7 +89,7 @@ IN_FLIGHT = Call("expired in flight", "sealed", 26, 1, deadline_us=100_000)
 OF_PYTHON = [Call(verb, "sealed", tables, 1) for verb in ("pull", "await") for tables in (1, 26)]
 # The first word of a side is the program that is counted.
 SIDES = {
-    "node": [*PUSHES, *PULLS, MANY_HASHED],
+    "node": [*PUSHES, Call("push", "dense", 1, 1024), *PULLS, MANY_HASHED],
     "C": [*PUSHES, *PULLS, REPLICATED, EXPIRED, IN_FLIGHT],
     "C in place": PULLS,
     "C to 4 nodes": FAN_OUT,
@@ -320,10 +322,11 @@ def create_tables(run: Callable[[str], object], calls: Sequence[Call], nodes: in
     for prefix in sorted({call.prefix for call in calls}):
         number = max(call.tables for call in calls if call.prefix == prefix)
         per_copy = nodes // 2 if prefix == "replicated" else nodes
-        options = f"{TABLES[prefix]} --dtype f32 --dim 4 --durability memory --nodes {per_copy}"
+        dim = 32 if prefix == "dense" else 4
+        options = f"{TABLES[prefix]} --dtype f32 --dim {dim} --durability memory --nodes {per_copy}"
         for at in range(number):
             run(f"table create {prefix}{at} {options} {deadline}")
-            if prefix != "hashed":
+            if "--optimizer" not in options:
                 run(f"table seal {prefix}{at} {deadline}")
 
 

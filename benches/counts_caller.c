@@ -10,6 +10,8 @@
 enum { TABLES_MAX = 26, PREFIXES_MAX = 4, ROWS_MAX = 1024, ROW_BYTES = 16, NAME = 32 };
 /* The keys of a dense table, and the first of them, which pushes give a row in a hashed one. */
 enum { KEYS = 2048, PUSHED_KEYS = 48 };
+/* The values in a row of the tables with the prefix `dense`, which only get pushes. */
+enum { DENSE_DIM = 32 };
 
 /* The tables with one prefix. */
 struct family {
@@ -65,6 +67,8 @@ static void expire(const mneme_table_pull *pulls, unsigned tables) {
 
 int main(void) {
     static _Alignas(64) char pulled[TABLES_MAX][ROWS_MAX * ROW_BYTES];
+    static float gradients[ROWS_MAX * DENSE_DIM];
+    for (int at = 0; at < ROWS_MAX * DENSE_DIM; at++) gradients[at] = (at % 200 - 99.5f) / 1000;
     mneme_client *client;
     check(mneme_connect(NULL, &client));
 
@@ -74,6 +78,7 @@ int main(void) {
         if (tables == 0 || tables > TABLES_MAX || rows > ROWS_MAX) return 2;
         struct family *own = open_once(client, prefix, tables);
         int is_push = strcmp(verb, "push") == 0, is_expired = strcmp(verb, "expired") == 0;
+        int is_dense = strcmp(prefix, "dense") == 0;
         size_t bytes = rows * ROW_BYTES;
         mneme_pull_options timed = {.size = sizeof timed, .deadline_us = us};
         const mneme_pull_options *options = us ? &timed : NULL;
@@ -86,7 +91,10 @@ int main(void) {
             own->next = (own->next + 1) % own->period;
             const uint64_t *keys = own->keys + own->next;
             for (unsigned at = 0; at < tables; at++) pulls[at].keys = keys + at;
-            if (is_push)
+            if (is_push && is_dense)
+                check(mneme_push(own->tables[0], MNEME_MODE_GRADIENT, keys, rows, gradients,
+                                 rows * DENSE_DIM * sizeof(float), NULL, NULL));
+            else if (is_push)
                 push(own, tables, rows);
             else if (is_expired)
                 expire(pulls, tables);
