@@ -87,6 +87,9 @@ pub(crate) const EARLY_WRITE_MAX: std::time::Duration = std::time::Duration::fro
 /// The number of rows that a batch read prefetches ahead of its copies: the measured optimum.
 pub const PREFETCH_ROWS: usize = 8;
 
+/// How many keys a writer looks up together: first it prefetches their buckets, then their slots.
+pub(crate) const LOCATED_KEYS: usize = 32;
+
 /// At most this many bytes of a row are prefetched. The hardware prefetcher covers the rest, and
 /// prefetching a whole 64 KiB row was measured to be slower.
 pub const PREFETCH_ROW_BYTES_MAX: usize = 4096;

@@ -43,6 +43,24 @@ pub(crate) struct Slab {
     grown: Mutex<GrowthState>,
 }
 
+/// [`Slab::address`] for a loop over many slots. It reads no memory if they are in one segment.
+#[derive(Clone, Copy)]
+pub(crate) struct Addresses<'a> {
+    first: *mut u8,
+    stride: u64,
+    segmented: Option<&'a Slab>,
+}
+
+impl Addresses<'_> {
+    #[inline(always)]
+    pub(crate) fn of(self, slot: u64) -> *mut u8 {
+        match self.segmented {
+            Some(slab) => slab.address(slot),
+            None => self.first.wrapping_add((slot * self.stride) as usize),
+        }
+    }
+}
+
 /// The bookkeeping of growth. Reads of rows never access it.
 #[derive(Debug, Default)]
 struct GrowthState {
@@ -287,6 +305,16 @@ impl Slab {
         let segment = (64 - (slot >> self.first_shift).leading_zeros()) as usize;
         let base = self.bases[segment].load(Ordering::Acquire);
         base.wrapping_add((slot * self.stride) as usize)
+    }
+
+    /// The addresses of the first `slots` slots.
+    #[inline(always)]
+    pub(crate) fn addresses(&self, slots: u64) -> Addresses<'_> {
+        Addresses {
+            first: self.bases[0].load(Ordering::Acquire),
+            stride: self.stride,
+            segmented: (slots > self.segment_end(1)).then_some(self),
+        }
     }
 
     /// Changes the region's header, and writes its page if the region has memory.

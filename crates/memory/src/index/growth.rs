@@ -126,6 +126,11 @@ impl IndexWriter {
         &self.shared
     }
 
+    /// The table that lookups start from. Only this writer replaces it, so it needs no guard.
+    pub(crate) fn table(&self) -> Option<&Table> {
+        self.table.as_deref()
+    }
+
     /// Keys in the index.
     pub(crate) const fn len(&self) -> u64 {
         self.entries

@@ -132,7 +132,7 @@ impl Buckets {
     #[inline(always)]
     pub(crate) fn prefetch(&self, candidates: &CandidateBuckets) {
         for index in candidates.buckets {
-            crate::layout::words::prefetch(self.first.wrapping_add(index as usize).cast(), 1);
+            crate::layout::words::prefetch_line(self.first.wrapping_add(index as usize).cast());
         }
     }
 

@@ -125,13 +125,18 @@ const fn flags_of(check: u64) -> u32 {
 /// The CRC32C over key, seq, flags and row, in this order and little-endian. It validates rows
 /// fetched by RDMA READ, whose bytes may be read in any order.
 #[cfg(not(loom))]
-#[inline]
+#[inline(always)]
 pub(crate) fn slot_crc(key: u64, seq: u64, flags: u32, row: &[u8]) -> u32 {
     #[cfg(all(target_arch = "x86_64", not(miri)))]
     if row.len() < SHORT_ROW_BYTES && std::arch::is_x86_feature_detected!("sse4.2") {
         // SAFETY: SSE 4.2 was detected.
         return unsafe { short_slot_crc(key, seq, flags, row) };
     }
+    any_slot_crc(key, seq, flags, row)
+}
+
+#[cfg(not(loom))]
+fn any_slot_crc(key: u64, seq: u64, flags: u32, row: &[u8]) -> u32 {
     let mut head = [0; 20];
     head[..8].copy_from_slice(&key.to_le_bytes());
     head[8..16].copy_from_slice(&seq.to_le_bytes());

@@ -63,8 +63,9 @@ pub fn prefetch(address: *const u8, bytes: usize) {
     }
 }
 
+/// Prefetches the cache line of one address. Never faults.
 #[inline(always)]
-fn prefetch_line(_line: *const u8) {
+pub fn prefetch_line(_line: *const u8) {
     #[cfg(all(target_arch = "x86_64", not(miri)))]
     // SAFETY: a prefetch is a hint; it reads nothing and faults on no address.
     unsafe {
@@ -219,13 +220,21 @@ unsafe fn words_out(source: *const u8, out: &mut [u8]) {
 ///
 /// # Safety
 /// As [`copy_in`].
+#[inline]
 unsafe fn words_in(target: *mut u8, bytes: &[u8]) {
-    let words = target.cast::<AtomicU64>();
-    for (at, chunk) in bytes.chunks(8).enumerate() {
-        let mut word = [0; 8];
-        word[..chunk.len()].copy_from_slice(chunk);
+    let store = |at: usize, word: [u8; 8]| {
         // SAFETY: word `at` lies within the padded range that the caller vouches for.
-        unsafe { &*words.add(at) }.store(u64::from_ne_bytes(word), Ordering::Relaxed);
+        let target = unsafe { &*target.cast::<AtomicU64>().add(at) };
+        target.store(u64::from_ne_bytes(word), Ordering::Relaxed);
+    };
+    let (whole, rest) = bytes.as_chunks::<8>();
+    for (at, word) in whole.iter().enumerate() {
+        store(at, *word);
+    }
+    if !rest.is_empty() {
+        let mut word = [0; 8];
+        word[..rest.len()].copy_from_slice(rest);
+        store(whole.len(), word);
     }
 }
 

@@ -6,6 +6,7 @@
 //! [`MutableReader`]s.
 
 mod added_state;
+mod batch;
 mod capacity;
 mod reader;
 mod usage;

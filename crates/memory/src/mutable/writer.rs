@@ -192,63 +192,30 @@ impl MutableWriter {
         match self.shared.kind {
             MutableKind::Dense { rows } => (key < rows).then_some(Slot(key)),
             MutableKind::Hashed => {
-                let guard = self.shared.index.table();
                 let mut check = |slot| self.is_key(slot, key).then_some(Slot(slot));
-                self.shared.index.find(guard.as_deref()?, key, &mut check)
+                self.shared.index.find(self.index.table()?, key, &mut check)
             }
         }
     }
 
-    fn is_key(&self, slot: u64, key: u64) -> bool {
+    /// Whether a slot that has memory holds the row of `key`.
+    #[inline(always)]
+    pub(super) fn is_key(&self, slot: u64, key: u64) -> bool {
         let header = self.shared.slot(slot);
         header.key() == key && header.flags() == LIVE
     }
 
-    /// [`MutableWriter::locate`] for a batch, with prefetching of buckets and slot headers. `slots`
-    /// is cleared and receives one result per key, in order. A caller that then visits the rows
-    /// should call [`MutableWriter::prefetch`] a few slots ahead.
-    pub fn locate_batch(&self, keys: &[u64], slots: &mut Vec<Option<Slot>>) {
-        use crate::limits::PREFETCH_ROWS as AHEAD;
-        slots.clear();
-        let guard = self.shared.index.table();
-        let (MutableKind::Hashed, Some(table)) = (self.shared.kind, guard.as_deref()) else {
-            slots.extend(keys.iter().map(|key| self.locate(*key)));
-            return;
-        };
-        for turn in 0..keys.len() + 2 * AHEAD {
-            if let Some(key) = keys.get(turn) {
-                table.prefetch(&table.candidates(*key));
-            }
-            let turn = turn.wrapping_sub(AHEAD);
-            if let Some(key) = keys.get(turn)
-                && let Some(slot) = table.guess(&table.candidates(*key))
-            {
-                words::prefetch(self.shared.rows.address(slot), 1);
-            }
-            if let Some(key) = keys.get(turn.wrapping_sub(AHEAD)) {
-                let mut check = |slot| self.is_key(slot, *key).then_some(Slot(slot));
-                slots.push(self.shared.index.find(table, *key, &mut check));
-            }
-        }
-    }
-
     /// Prefetches a slot's row and state.
-    #[inline(always)]
+    #[inline]
     pub fn prefetch(&self, slot: Slot) {
-        words::prefetch(self.shared.rows.address(slot.0), self.shared.slot_bytes());
-        if let Some(state) = &self.state {
-            words::prefetch(state.slab.address(slot.0), state.bytes);
-        }
+        self.all_slots().prefetch(slot);
     }
 
     /// A slot's row.
-    #[inline(always)]
+    #[inline]
     #[must_use]
     pub fn row(&self, slot: Slot) -> &[u8] {
-        self.check(slot);
-        // SAFETY: the slot has memory (checked) for as long as `shared` lives. Only this writer
-        // writes it, and not while it is borrowed.
-        unsafe { std::slice::from_raw_parts(self.shared.row(slot.0), self.shared.row_bytes) }
+        self.all_slots().open(slot).get().0
     }
 
     /// Whether a slot's key and row match their stored checksum, or `None` if `slot` is past the
@@ -263,18 +230,10 @@ impl MutableWriter {
     }
 
     /// A slot's optimizer state; empty when there is none.
-    #[inline(always)]
+    #[inline]
     #[must_use]
     pub fn state(&self, slot: Slot) -> &[u8] {
-        self.check(slot);
-        match &self.state {
-            // SAFETY: the slot has memory in the state slab too (checked), which is private to
-            // this writer and not written while it is borrowed.
-            Some(state) => unsafe {
-                std::slice::from_raw_parts(state.slab.address(slot.0), state.bytes)
-            },
-            None => &[],
-        }
+        self.all_slots().open(slot).get().1
     }
 
     /// Copies a slot's row and state out.
@@ -286,21 +245,13 @@ impl MutableWriter {
         state.copy_from_slice(self.state(slot));
     }
 
-    /// Panics if the slot is out of bounds, so that a slot of another shard cannot cause an invalid
-    /// memory access.
-    #[inline(always)]
-    fn check(&self, slot: Slot) {
-        assert!(slot.0 < self.slots, "a slot of another shard");
-    }
-
     /// Overwrites a slot's row and state; readers see the row before or after.
     ///
     /// # Panics
     /// If the slot holds no row, or a buffer has the wrong size.
     #[inline]
     pub fn write(&mut self, slot: Slot, row: &[u8], state: &[u8]) {
-        self.check(slot);
-        let header = self.shared.slot(slot.0);
+        let header = self.all_slots().open(slot).header;
         assert!(header.flags() == LIVE, "a slot that holds no row");
         self.store(slot.0, header.key(), row, state);
     }
@@ -319,7 +270,8 @@ impl MutableWriter {
         match &self.state {
             Some(state) => {
                 let address = state.slab.address(slot.0);
-                // SAFETY: as in `state`; `&mut self` makes this the only borrow.
+                // SAFETY: the slot has memory (checked by `row`) in the state slab too, which is
+                // private to this writer; `&mut self` makes this the only borrow.
                 let state = unsafe { std::slice::from_raw_parts_mut(address, state.bytes) };
                 change(&mut row, state);
             }
@@ -329,32 +281,14 @@ impl MutableWriter {
         self.scratch = row;
     }
 
-    #[inline(always)]
     pub(super) fn store(&mut self, slot: u64, key: u64, row: &[u8], state: &[u8]) {
-        assert_eq!(row.len(), self.shared.row_bytes, "bytes of a row");
-        assert_eq!(state.len(), self.state_bytes(), "bytes of optimizer state");
-        if let Some(slab) = &self.state {
-            // SAFETY: the slot has memory for the state's bytes; `&mut self` makes this the only
-            // access to the private slab; `state` is no part of it, since that would borrow self.
-            unsafe {
-                let to = slab.slab.address(slot);
-                std::ptr::copy_nonoverlapping(state.as_ptr(), to, state.len());
-            }
-        }
-        self.store_row(slot, key, LIVE, row);
+        // SAFETY: `self` is borrowed mutably, so the buffers are no part of its slabs.
+        unsafe { self.all_slots().open(Slot(slot)).store(key, row, state) };
     }
 
-    #[inline(always)]
-    fn store_row(&self, slot: u64, key: u64, flags: u32, row: &[u8]) {
-        let target = self.shared.row(slot);
-        self.shared.slot(slot).write(
-            key,
-            flags,
-            |seq| slot_crc(key, seq, flags, row),
-            // SAFETY: the slot's row has memory for its padded bytes, aligned to 8; this is its
-            // one writer.
-            || unsafe { words::copy_in(target, row) },
-        );
+    fn store_row(&mut self, slot: u64, key: u64, flags: u32, row: &[u8]) {
+        // SAFETY: as in `store`.
+        unsafe { self.all_slots().open(Slot(slot)).store_row(key, flags, row) };
     }
 
     /// Inserts or overwrites a key's row and state. The call is idempotent. `hint` is the slot in
@@ -440,7 +374,7 @@ impl MutableWriter {
         self.store_row(slot, next, FREE, &zeros);
         self.scratch = zeros;
         if let Some(state) = &self.state {
-            // SAFETY: as in `store`.
+            // SAFETY: as in `update`.
             unsafe { std::ptr::write_bytes(state.slab.address(slot), 0, state.bytes) };
         }
         self.usages.set(slot, Usage(0));
@@ -500,11 +434,8 @@ impl<'a> Iterator for Rows<'a> {
             self.next += 1;
             if self.writer.shared.is_live(slot) {
                 let key = self.writer.shared.slot(slot).key();
-                return Some((
-                    key,
-                    self.writer.row(Slot(slot)),
-                    self.writer.state(Slot(slot)),
-                ));
+                let (row, state) = self.writer.all_slots().open(Slot(slot)).get();
+                return Some((key, row, state));
             }
         }
         None

@@ -228,6 +228,10 @@ pub const ROWS_PER_COPY: usize = 1024;
 /// the latency of memory.
 pub const EFFECTS_AHEAD: usize = 8;
 
+/// The bytes of rows and optimizer state that a push loads, changes and checks together. They stay
+/// in the first-level cache meanwhile.
+pub(crate) const BLOCK_BYTES: usize = 8 << 10;
+
 /// Steps of an index resize that run at once while the shard is idle. A push waits for at most this
 /// many.
 pub const INDEX_STEPS_AT_ONCE: u32 = 32;

@@ -26,6 +26,7 @@
 use mneme_proto::schema::{self, Decay, EpsForm, StepBy};
 
 use super::catch_up::{self, Missed, take_step};
+use super::lanes::lanes;
 use super::over;
 use super::rule::{Gradient, keep_of, l2_of};
 
@@ -107,37 +108,36 @@ impl Adam {
             let missed;
             (missed, number) = take_step(&mut own[0], if self.catches_up { number } else { 0 });
             if missed.count > 0 {
-                self.catch_up(&missed, row, m, v);
+                self.catch_up(&missed, [row, m, v], gradient);
             }
         }
         self.correct(correction, number);
         let Correction { c1, c2, rate, .. } = *correction;
-        let lanes = row.iter_mut().zip(m).zip(v).zip(gradient);
-        let moments = |w: f32, m: &mut f32, v: &mut f32, g: f32| {
-            let g = g + self.l2 * w;
-            *m = self.beta1 * *m + self.rest1 * g;
-            *v = self.beta2 * *v + self.rest2 * g * g;
-        };
         match self.written.eps_form {
-            EpsForm::Standard => {
-                for (((w, m), v), g) in lanes {
-                    moments(*w, m, v, g.get());
-                    let kept = *w * self.keep;
-                    *w = kept - over(self.lr * (*m / c1), (*v / c2).sqrt() + self.eps);
-                }
-            }
-            EpsForm::TorchSparse => {
-                for (((w, m), v), g) in lanes {
-                    moments(*w, m, v, g.get());
-                    let kept = *w * self.keep;
-                    *w = kept - over(rate * *m, v.sqrt() + self.eps);
-                }
-            }
+            EpsForm::Standard => lanes!([row, m, v], gradient, |[w, m, v], g| {
+                let (m, v) = self.moments(w, m, v, g);
+                let step = over(self.lr * (m / c1), (v / c2).sqrt() + self.eps);
+                [w * self.keep - step, m, v]
+            }),
+            EpsForm::TorchSparse => lanes!([row, m, v], gradient, |[w, m, v], g| {
+                let (m, v) = self.moments(w, m, v, g);
+                [w * self.keep - over(rate * m, v.sqrt() + self.eps), m, v]
+            }),
         }
     }
 
+    /// The next m and v.
     #[inline(always)]
-    fn catch_up(&self, missed: &Missed, row: &mut [f32], m: &mut [f32], v: &mut [f32]) {
+    fn moments(&self, w: f32, m: f32, v: f32, g: f32) -> (f32, f32) {
+        let g = g + self.l2 * w;
+        (
+            self.beta1 * m + self.rest1 * g,
+            self.beta2 * v + self.rest2 * g * g,
+        )
+    }
+
+    #[inline(always)]
+    fn catch_up(&self, missed: &Missed, parts: [&mut [f32]; 3], gradient: Gradient<'_>) {
         let schema::Adam {
             lr, beta1, beta2, ..
         } = self.written;
@@ -150,14 +150,12 @@ impl Adam {
         let c2 = (1.0 - power(beta2, middle)) as f32;
         let [keep, left1, left2] =
             [self.exact_keep, beta1, beta2].map(|of| power(of, count) as f32);
-        for ((w, m), v) in row.iter_mut().zip(m).zip(v) {
+        lanes!(parts, gradient, |[w, m, v], _| {
             // With beta2 = 0, a gradient of 0 leaves momentum without a scale.
-            let scale = (*v / c2).sqrt();
+            let scale = (v / c2).sqrt();
             let scale = if scale == 0.0 { 0.0 } else { scale + self.eps };
-            *w = *w * keep - over(rate * *m, scale);
-            *m *= left1;
-            *v *= left2;
-        }
+            [w * keep - over(rate * m, scale), m * left1, v * left2]
+        });
     }
 
     fn correct(&self, correction: &mut Correction, number: u64) {

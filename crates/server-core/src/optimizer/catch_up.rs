@@ -4,6 +4,7 @@
 //! act when the row next gets a gradient, with the learning rate of that push. Each row keeps the
 //! number of its last step for that.
 
+use super::lanes::lanes;
 use super::rule::Gradient;
 
 /// A row's step number saturates here. Read as f32 bits it is still finite, and every power of a
@@ -89,9 +90,9 @@ impl Momentum {
         let (missed, _) = take_step(&mut last[0], number);
         if missed.count > 0 {
             let [[ww, wm], [mw, mm]] = self.matrix(missed.count);
-            for (w, m) in row.iter_mut().zip(&mut *m) {
-                (*w, *m) = (ww * *w + wm * *m, mw * *w + mm * *m);
-            }
+            lanes!([row, m], gradient, |[w, m], _| {
+                [ww * w + wm * m, mw * w + mm * m]
+            });
         }
         let rates = [self.lr, self.momentum, self.weight_decay].map(|own| own as f32);
         super::rule::step_with_momentum(rates, row, m, gradient);

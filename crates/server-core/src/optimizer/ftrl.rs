@@ -8,6 +8,7 @@
 //!
 //! If beta, l2 and n' are all 0, the divisor is 0 and the row is left unchanged.
 
+use super::lanes::lanes;
 use super::rule::Gradient;
 
 /// The hyper-parameters.
@@ -29,15 +30,13 @@ impl Ftrl {
     #[inline(always)]
     pub(super) fn step(&self, row: &mut [f32], state: &mut [f32], gradient: Gradient<'_>) {
         let (n, z) = state.split_at_mut(row.len());
-        for (((w, n), z), g) in row.iter_mut().zip(n).zip(z).zip(gradient) {
-            let g = g.get();
-            let next = *n + g * g;
+        lanes!([row, n, z], gradient, |[w, n, z], g| {
+            let next = n + g * g;
             let sigma = (next.sqrt() - n.sqrt()) / self.lr;
-            *z = *z + g - sigma * *w;
-            *n = next;
-            let weight = self.weight(next, *z);
-            *w = if self.scale(next) == 0.0 { *w } else { weight };
-        }
+            let z = z + g - sigma * w;
+            let weight = self.weight(next, z);
+            [if self.scale(next) == 0.0 { w } else { weight }, next, z]
+        });
     }
 
     /// The weight that n and z determine.

@@ -12,12 +12,14 @@ mod adam;
 mod catch_up;
 mod ftrl;
 pub mod init;
+mod lanes;
 mod quantile;
 mod rule;
 
 pub use adam::Adam;
 pub use catch_up::Momentum;
 pub use ftrl::Ftrl;
+pub(crate) use rule::Block;
 pub use rule::{Gradient, Rule, Steps, add};
 
 use mneme_proto::numeric;

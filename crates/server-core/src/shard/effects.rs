@@ -1,13 +1,15 @@
 //! The effects of a log entry: the new value of each row and of its optimizer state. Applying the
 //! same effects twice gives the same result as applying them once.
 
+use std::ops::Range;
+
 use mneme_memory::{Slot, StringIds};
 use mneme_proto::retention::Usage;
 use mneme_proto::string_ids::{self, IdList};
 use zerocopy::IntoBytes;
 
 use super::rows::Rows;
-use crate::limits::EFFECTS_AHEAD;
+use crate::limits::BLOCK_BYTES;
 
 /// The rows that an entry sets or removes. The buffers are reused and grow to the largest part
 /// seen.
@@ -22,8 +24,8 @@ pub struct Effects {
     pub(super) slots: Vec<Option<Slot>>,
     /// Row, then state, of each local key, both rounded up to whole words. Never shrinks and is not
     /// cleared: every byte of an effect is written before it is read.
-    words: Vec<f32>,
-    row_words: usize,
+    pub(super) words: Vec<f32>,
+    pub(super) row_words: usize,
     state_words: usize,
     row_bytes: usize,
     state_bytes: usize,
@@ -92,9 +94,26 @@ impl Effects {
         self.state_words = state_bytes.div_ceil(4);
     }
 
+    /// The words of one effect.
+    pub(super) const fn stride(&self) -> usize {
+        self.row_words + self.state_words
+    }
+
+    /// Where the effects in `block` are in `words`.
+    pub(super) const fn words_of(&self, block: Range<usize>) -> Range<usize> {
+        block.start * self.stride()..block.end * self.stride()
+    }
+
+    /// Splits the effects into blocks of about [`BLOCK_BYTES`].
+    pub(super) fn blocks(&self) -> impl Iterator<Item = Range<usize>> + use<> {
+        let rows = BLOCK_BYTES.div_ceil(self.stride() * size_of::<f32>());
+        let end = self.len();
+        (0..end.div_ceil(rows)).map(move |block| block * rows..end.min((block + 1) * rows))
+    }
+
     /// Grows `words` to hold a row and its state for every local key.
     pub(super) fn make_words(&mut self) {
-        let words = self.local_keys.len() * (self.row_words + self.state_words);
+        let words = self.len() * self.stride();
         if self.words.len() < words {
             self.words.resize(words, 0.0);
         }
@@ -103,7 +122,7 @@ impl Effects {
     /// Row and state of effect `at`, in whole words.
     #[inline(always)]
     pub(super) fn words_mut(&mut self, at: usize) -> (&mut [f32], &mut [f32]) {
-        let stride = self.row_words + self.state_words;
+        let stride = self.stride();
         self.words[at * stride..][..stride].split_at_mut(self.row_words)
     }
 
@@ -121,7 +140,7 @@ impl Effects {
     /// Row and state of effect `at`.
     #[inline(always)]
     pub(super) fn get(&self, at: usize) -> (&[u8], &[u8]) {
-        let stride = self.row_words + self.state_words;
+        let stride = self.stride();
         let (row, state) = self.words[at * stride..][..stride].split_at(self.row_words);
         (
             &row.as_bytes()[..self.row_bytes],
@@ -147,7 +166,7 @@ impl Effects {
             return;
         }
         self.make_words();
-        let stride = self.row_words + self.state_words;
+        let stride = self.stride();
         for at in (0..self.len()).rev() {
             self.words
                 .copy_within(at * self.row_words..(at + 1) * self.row_words, at * stride);
@@ -186,17 +205,28 @@ impl Effects {
             rows.ids_mut().set(*local_key, id);
         }
         let has_usages = !self.usages.is_empty() || rows.usage_bytes() > 0;
-        for (at, local_key) in self.local_keys.iter().enumerate() {
-            if let Some(Some(slot)) = self.slots.get(at + EFFECTS_AHEAD) {
-                rows.prefetch(*slot);
-            }
-            let hint = self.slots.get(at).copied().flatten();
-            let (row, state) = self.get(at);
-            let slot = rows.set(*local_key, hint, row, state);
+        let mut next = 0;
+        while next < self.len() {
+            let overwritten = next..next + rows.overwrite(self, next);
+            next = overwritten.end;
+            let inserted = self.local_keys.get(next).map(|local_key| {
+                let (row, state) = self.get(next);
+                rows.set(*local_key, None, row, state)
+            });
+            next += 1;
             if has_usages {
-                rows.set_usage(slot, self.usages.get(at).copied().unwrap_or_default());
+                let usage = |at| self.usages.get(at).copied().unwrap_or_default();
+                let slots = overwritten.clone().filter_map(|at| self.slots[at]);
+                for (slot, at) in slots.chain(inserted).zip(overwritten.start..) {
+                    rows.set_usage(slot, usage(at));
+                }
             }
         }
+    }
+
+    /// Whether `words` has no padding, and so equals the encoded rows.
+    const fn is_packed(&self) -> bool {
+        self.stride() * size_of::<f32>() == self.row_bytes + self.state_bytes
     }
 
     /// Bytes that [`Effects::write`] writes.
@@ -211,17 +241,12 @@ impl Effects {
 
     /// Writes local keys, then row and state of each without padding, then usages and string ids.
     pub(super) fn write(&self, out: &mut Vec<u8>) {
-        out.extend(
-            self.local_keys
-                .iter()
-                .flat_map(|local_key| local_key.to_le_bytes()),
-        );
+        out.extend_from_slice(self.local_keys.as_bytes());
         if self.removes {
             return;
         }
-        let stride = self.row_words + self.state_words;
-        if stride * 4 == self.row_bytes + self.state_bytes {
-            out.extend_from_slice(self.words[..self.local_keys.len() * stride].as_bytes());
+        if self.is_packed() {
+            out.extend_from_slice(self.words[self.words_of(0..self.len())].as_bytes());
         } else {
             for at in 0..self.local_keys.len() {
                 let (row, state) = self.get(at);
@@ -248,6 +273,9 @@ impl Effects {
             return;
         }
         self.make_words();
+        if self.is_packed() {
+            return self.words.as_mut_bytes()[..rows.len()].copy_from_slice(rows);
+        }
         let row_bytes = self.row_bytes;
         let bytes_each = self.row_bytes + self.state_bytes;
         for (at, bytes) in rows.chunks_exact(bytes_each).enumerate() {

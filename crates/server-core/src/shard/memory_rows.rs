@@ -1,5 +1,6 @@
 //! The shard engine over `memory`'s mutable store.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use mneme_memory::mutable::AddedState;
@@ -8,8 +9,10 @@ use mneme_proto::ids::Epoch;
 use mneme_proto::mix64::mix64;
 use mneme_proto::refusal::{POOL_BYTES, Refusal};
 use mneme_proto::retention::Usage;
+use zerocopy::IntoBytes;
 
 use super::Shard;
+use super::effects::Effects;
 use super::rows::{Capacity, Rows, TakeRow};
 use super::rules::TableRules;
 
@@ -152,6 +155,18 @@ impl Rows for MutableWriter {
 
     fn read(&self, slot: Slot, row: &mut [u8], state: &mut [u8]) {
         self.read_into(slot, row, state);
+    }
+
+    fn read_block(&self, effects: &mut Effects, block: Range<usize>) -> bool {
+        let words = effects.words_of(block.clone());
+        let records = effects.words[words].as_mut_bytes();
+        self.read_records(&effects.slots[block.start..], records)
+    }
+
+    fn overwrite(&mut self, effects: &Effects, first: usize) -> usize {
+        let records = effects.words[effects.words_of(first..effects.len())].as_bytes();
+        let slots = effects.slots.get(first..).unwrap_or_default();
+        Self::overwrite(self, &effects.local_keys[first..], slots, records)
     }
 
     fn reserve(&mut self, rows: u64) -> Result<(), Refusal> {

@@ -1,6 +1,8 @@
 //! Rows of dtypes narrower than f32: widened before a push acts on them, rounded after.
+//!
+//! The conversions are inlined, so that a loop over rows can choose their instruction set once.
 
-use mneme_proto::numeric::{Noise, all_finite, narrow_stochastic};
+use mneme_proto::numeric::{Noise, vector};
 use mneme_proto::schema::{Rounding, RowSchema, TableSpec};
 use mneme_proto::table_options::RowSeed;
 
@@ -32,16 +34,25 @@ impl Narrow {
     }
 
     /// Loads the values that a push acts on: the master copy's, or the row's.
+    #[inline(always)]
     pub fn load(&self, row: &[u8], master: &[f32], values: &mut [f32]) {
         if self.master {
-            values.copy_from_slice(master);
-        } else {
-            self.schema.widen_row(row, values);
+            return values.copy_from_slice(master);
+        }
+        let mut row = row;
+        let mut first = 0;
+        for plane in &self.schema.planes {
+            let (bytes, rest) = row.split_at(plane.bytes());
+            let values = &mut values[first..][..plane.width as usize];
+            vector::widen(plane.dtype, bytes, values);
+            first += values.len();
+            row = rest;
         }
     }
 
     /// Rounds the updated `values` into the row and copies them to the master copy. Returns false
     /// if a value is too large for its dtype, which counts as not finite.
+    #[inline(always)]
     pub fn store(
         &self,
         key: u64,
@@ -50,15 +61,27 @@ impl Narrow {
         row: &mut [u8],
         master: &mut [f32],
     ) -> bool {
-        master.copy_from_slice(if self.master { values } else { &[] });
-        match self.rounding {
-            Rounding::Nearest => self.schema.narrow_row(values, row),
-            Rounding::Stochastic => {
-                let noise = self.noise.with(key).with(salt.0).with(salt.1);
-                self.round_up_or_down(values, row, noise);
-            }
+        if self.master {
+            master.copy_from_slice(values);
         }
-        self.is_finite(row)
+        let mut is_finite = true;
+        let mut row = row;
+        let mut first = 0;
+        for plane in &self.schema.planes {
+            let (bytes, rest) = row.split_at_mut(plane.bytes());
+            let values = &values[first..][..plane.width as usize];
+            match self.rounding {
+                Rounding::Nearest => vector::narrow(plane.dtype, values, bytes),
+                Rounding::Stochastic => {
+                    let noise = self.noise.with(key).with(salt.0).with(salt.1);
+                    vector::narrow_stochastic(plane.dtype, values, bytes, noise, first);
+                }
+            }
+            is_finite &= vector::all_finite(plane.dtype, bytes);
+            first += values.len();
+            row = rest;
+        }
+        is_finite
     }
 
     /// Reads the rounded values back from the row, for optimizer state that must agree with them.
@@ -67,26 +90,5 @@ impl Narrow {
         if !self.master {
             self.schema.widen_row(row, values);
         }
-    }
-
-    fn round_up_or_down(&self, values: &[f32], row: &mut [u8], noise: Noise) {
-        let mut first = 0;
-        let mut row = row;
-        for plane in &self.schema.planes {
-            let (bytes, rest) = row.split_at_mut(plane.bytes());
-            let values = &values[first..][..plane.width as usize];
-            narrow_stochastic(plane.dtype, values, bytes, noise, first);
-            first += plane.width as usize;
-            row = rest;
-        }
-    }
-
-    fn is_finite(&self, row: &[u8]) -> bool {
-        let mut row = row;
-        self.schema.planes.iter().all(|plane| {
-            let (bytes, rest) = row.split_at(plane.bytes());
-            row = rest;
-            all_finite(plane.dtype, bytes)
-        })
     }
 }

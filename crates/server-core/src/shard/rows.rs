@@ -1,10 +1,15 @@
 //! The interface between the shard engine and its row store. Nodes use the mutable store of
 //! `memory`; simulations and property tests use a plain map.
 
+use std::ops::Range;
+
 use mneme_memory::{Charge, Slot, StringIds};
 use mneme_proto::ids::Epoch;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::retention::Usage;
+
+use super::effects::Effects;
+use crate::limits::EFFECTS_AHEAD;
 
 /// Memory for new rows of one shard. A row's share of the index is part of it.
 #[derive(
@@ -89,6 +94,28 @@ pub trait Rows {
 
     /// Copies row and state of a slot that [`Rows::locate_each`] gave, before anything changed.
     fn read(&self, slot: Slot, row: &mut [u8], state: &mut [u8]);
+
+    /// [`Rows::read`] for each effect in `block` that has a slot. Returns whether all have one.
+    #[doc(hidden)]
+    fn read_block(&self, effects: &mut Effects, block: Range<usize>) -> bool {
+        for at in block.clone() {
+            if let Some(Some(ahead)) = effects.slots.get(at + EFFECTS_AHEAD) {
+                self.prefetch(*ahead);
+            }
+            if let Some(slot) = effects.slots[at] {
+                let (row, state) = effects.get_mut(at);
+                self.read(slot, row, state);
+            }
+        }
+        !effects.slots[block].contains(&None)
+    }
+
+    /// Sets the rows of the effects from `first` on, as long as they are in their slots. Returns
+    /// how many it has set; the caller passes the next one to [`Rows::set`].
+    #[doc(hidden)]
+    fn overwrite(&mut self, _effects: &Effects, _first: usize) -> usize {
+        0
+    }
 
     /// Reserves memory for `rows` new rows (I-12). The count is relative to the existing rows, so
     /// it must include earlier reservations that are not used yet.

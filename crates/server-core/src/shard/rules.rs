@@ -11,6 +11,7 @@ use mneme_proto::retention::{Retention, Usage};
 use mneme_proto::schema::{KeyType, Optimizer, RowSchema, TableSpec};
 use mneme_proto::table_options::{RowSeed, TableOptions};
 use zerocopy::IntoBytes;
+use zerocopy::little_endian::U64;
 
 use super::narrow::Narrow;
 use crate::optimizer::Rule;
@@ -316,6 +317,22 @@ impl TableRules {
             Some(layout) => layout.locate(key)?,
         };
         (found == shard).then_some(local)
+    }
+
+    /// Appends the local key of each key. Returns whether all are the shard's and ascend strictly.
+    pub(super) fn local_keys(&self, keys: &[U64], shard: u32, out: &mut Vec<u64>) -> bool {
+        let mut is_legal = keys.is_sorted_by(|a, b| a.get() < b.get());
+        let shards = self.shards;
+        let mut own = |found: Option<(u32, u64)>| {
+            is_legal &= found.is_some_and(|(of, _)| of == shard);
+            found.unwrap_or_default().1
+        };
+        let keys = keys.iter().map(|key| key.get());
+        match self.dense {
+            None => out.extend(keys.map(|key| own(Some((shard_of_key(key, shards), key))))),
+            Some(layout) => out.extend(keys.map(move |key| own(layout.locate(key)))),
+        }
+        is_legal
     }
 }
 

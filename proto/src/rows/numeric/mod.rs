@@ -15,7 +15,8 @@
 //! ```
 
 pub(crate) mod rowwise;
-mod vector;
+#[doc(hidden)]
+pub mod vector;
 
 use fearless_simd::{Level, dispatch};
 

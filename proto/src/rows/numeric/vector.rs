@@ -91,7 +91,7 @@ impl FloatFormat {
 }
 
 #[inline(always)]
-pub(super) fn widen(dtype: Dtype, from: &[u8], to: &mut [f32]) {
+pub fn widen(dtype: Dtype, from: &[u8], to: &mut [f32]) {
     match dtype {
         Dtype::F32 => each::<4>(from, to, f32::from_bits),
         Dtype::F16 => each::<2>(from, to, |bits| F16.widen_lane(bits)),
@@ -104,7 +104,7 @@ pub(super) fn widen(dtype: Dtype, from: &[u8], to: &mut [f32]) {
 }
 
 #[inline(always)]
-pub(super) fn narrow(dtype: Dtype, from: &[f32], to: &mut [u8]) {
+pub fn narrow(dtype: Dtype, from: &[f32], to: &mut [u8]) {
     match dtype {
         Dtype::F32 => fill::<4>(from, to, |_, v| v.to_bits()),
         Dtype::F16 => fill::<2>(from, to, |_, v| F16.nearest_lane(v.to_bits())),
@@ -117,13 +117,7 @@ pub(super) fn narrow(dtype: Dtype, from: &[f32], to: &mut [u8]) {
 }
 
 #[inline(always)]
-pub(super) fn narrow_stochastic(
-    dtype: Dtype,
-    from: &[f32],
-    to: &mut [u8],
-    noise: Noise,
-    first: usize,
-) {
+pub fn narrow_stochastic(dtype: Dtype, from: &[f32], to: &mut [u8], noise: Noise, first: usize) {
     match dtype {
         Dtype::F16 => fill_stochastic::<2>(F16, from, to, noise, first),
         Dtype::Bf16 => fill_stochastic::<2>(BF16, from, to, noise, first),
@@ -134,7 +128,7 @@ pub(super) fn narrow_stochastic(
 }
 
 #[inline(always)]
-pub(super) fn all_finite(dtype: Dtype, bytes: &[u8]) -> bool {
+pub fn all_finite(dtype: Dtype, bytes: &[u8]) -> bool {
     match dtype {
         Dtype::F32 => largest_magnitude::<4>(bytes) < F32_INFINITY,
         Dtype::F16 => largest_magnitude::<2>(bytes) < F16.overflow(),

@@ -1,4 +1,4 @@
-//! The update rules, one row at a time.
+//! The update rules. The rule and the instruction set are chosen once for a block of rows.
 
 use fearless_simd::{Level, dispatch};
 use mneme_proto::schema::{Decay, Optimizer};
@@ -7,6 +7,7 @@ use zerocopy::little_endian::F32;
 use super::adam::{Adam, Correction};
 use super::catch_up::Momentum;
 use super::ftrl::Ftrl;
+use super::lanes::lanes;
 use super::{all_finite, over};
 
 /// The gradient of one row as it is stored in a frame: little-endian, at any alignment.
@@ -155,6 +156,57 @@ pub struct Steps<'r> {
     correction: Correction,
 }
 
+/// Rows that are changed together, with their optimizer state and their gradients.
+pub(crate) struct Block<'a> {
+    /// `stride` words for each row: its values come first, and its state begins at `state_at`.
+    pub(crate) records: &'a mut [f32],
+    pub(crate) stride: usize,
+    pub(crate) state_at: usize,
+    /// The values of the rows, one after another, in place of those in `records`.
+    pub(crate) values: Option<&'a mut [f32]>,
+    pub(crate) dim: usize,
+    pub(crate) gradients: &'a [F32],
+    /// For each row, the index of its gradient.
+    pub(crate) sources: &'a [u32],
+}
+
+impl<'a> Block<'a> {
+    fn of_row(row: &'a mut [f32], state: &'a mut [f32], gradient: Gradient<'a>) -> Self {
+        Self {
+            stride: state.len(),
+            records: state,
+            state_at: 0,
+            dim: row.len(),
+            values: Some(row),
+            gradients: gradient,
+            sources: &[0],
+        }
+    }
+
+    /// Calls `change` with each row, its state and its gradient. A master copy may follow the state.
+    #[inline(always)]
+    fn each(mut self, mut change: impl FnMut(&mut [f32], &mut [f32], Gradient<'_>)) {
+        let dim = self.dim;
+        for (at, source) in self.sources.iter().enumerate() {
+            let record = &mut self.records[at * self.stride..][..self.stride];
+            let (own, state) = record.split_at_mut(self.state_at);
+            let row = match &mut self.values {
+                Some(values) => &mut values[at * dim..],
+                None => own,
+            };
+            let gradient = &self.gradients[*source as usize * dim..][..dim];
+            change(&mut row[..dim], state, gradient);
+        }
+    }
+
+    /// Adds each gradient to its row, element-wise.
+    pub(crate) fn add(self) {
+        dispatch!(Level::new(), _ => self.each(#[inline(always)] |row, _, value| {
+            lanes!([row], value, |[w], v| [w + v]);
+        }));
+    }
+}
+
 impl Rule {
     /// Prepares the steps of a push with this step `number` (0 if each row counts its own steps).
     #[must_use]
@@ -194,52 +246,61 @@ impl Steps<'_> {
     /// One step: changes `row` (`dim` long) and `state` (the optimizer's parts, in order).
     /// Returns whether both are finite afterwards.
     pub fn step(&mut self, row: &mut [f32], state: &mut [f32], gradient: Gradient<'_>) -> bool {
-        dispatch!(Level::new(), _ => {
-            self.apply(row, state, gradient);
-            all_finite(row) & all_finite(state)
-        })
+        self.step_block(Block::of_row(row, state, gradient));
+        all_finite(row) & all_finite(state)
+    }
+
+    /// One step of each row. The caller checks that the results are finite.
+    pub(crate) fn step_block(&mut self, block: Block<'_>) {
+        dispatch!(Level::new(), _ => self.apply(block));
     }
 
     /// The formulas. They are inlined once for each instruction set.
     #[inline(always)]
-    fn apply(&mut self, row: &mut [f32], state: &mut [f32], gradient: Gradient<'_>) {
-        debug_assert_eq!(row.len(), gradient.len());
-        match self.rule {
+    fn apply(&mut self, block: Block<'_>) {
+        // A closure that is not inlined would be compiled for the oldest instruction set only.
+        macro_rules! each {
+            (|$row:ident, $state:pat_param, $gradient:ident| $change:expr) => {
+                block.each(
+                    #[inline(always)]
+                    |$row, $state, $gradient| $change,
+                )
+            };
+        }
+        let correction = &mut self.correction;
+        match *self.rule {
             Rule::None => {}
-            &Rule::Sgd { lr, weight_decay } => {
-                for (w, g) in row.iter_mut().zip(gradient) {
-                    let g = g.get() + weight_decay * *w;
-                    *w -= lr * g;
-                }
-            }
-            &Rule::Momentum {
+            Rule::Sgd { lr, weight_decay } => each!(|row, _, gradient| {
+                lanes!([row], gradient, |[w], g| [w - lr * (g + weight_decay * w)]);
+            }),
+            Rule::Momentum {
                 lr,
                 momentum,
                 weight_decay,
-            } => step_with_momentum([lr, momentum, weight_decay], row, state, gradient),
+            } => each!(|row, m, gradient| {
+                step_with_momentum([lr, momentum, weight_decay], row, m, gradient);
+            }),
             Rule::MomentumCatchingUp(rule) => {
-                rule.step(self.correction.number, row, state, gradient);
+                each!(|row, state, gradient| rule.step(correction.number, row, state, gradient));
             }
-            &Rule::Adagrad { lr, eps, .. } => {
-                for ((w, acc), g) in row.iter_mut().zip(state).zip(gradient) {
-                    let g = g.get();
-                    *acc += g * g;
-                    *w -= over(lr * g, acc.sqrt() + eps);
-                }
-            }
-            &Rule::RowwiseAdagrad {
+            Rule::Adagrad { lr, eps, .. } => each!(|row, state, gradient| {
+                lanes!([row, state], gradient, |[w, acc], g| {
+                    let acc = acc + g * g;
+                    [w - over(lr * g, acc.sqrt() + eps), acc]
+                });
+            }),
+            Rule::RowwiseAdagrad {
                 lr, eps, l2, keep, ..
-            } => {
+            } => each!(|row, state, gradient| {
                 let acc = &mut state[0];
                 *acc += sum_of_squares(row, gradient, l2) / gradient.len() as f32;
                 let rate = over(lr, acc.sqrt() + eps);
-                for (w, g) in row.iter_mut().zip(gradient) {
-                    let g = g.get() + l2 * *w;
-                    *w = *w * keep - rate * g;
-                }
+                lanes!([row], gradient, |[w], g| [w * keep - rate * (g + l2 * w)]);
+            }),
+            Rule::Adam(adam) => {
+                each!(|row, state, gradient| adam.step(correction, row, state, gradient));
             }
-            Rule::Adam(adam) => adam.step(&mut self.correction, row, state, gradient),
-            Rule::Ftrl(ftrl) => ftrl.step(row, state, gradient),
+            Rule::Ftrl(ftrl) => each!(|row, state, gradient| ftrl.step(row, state, gradient)),
         }
     }
 }
@@ -251,11 +312,10 @@ pub(super) fn step_with_momentum(
     m: &mut [f32],
     gradient: Gradient<'_>,
 ) {
-    for ((w, m), g) in row.iter_mut().zip(m).zip(gradient) {
-        let g = g.get() + weight_decay * *w;
-        *m = momentum * *m + g;
-        *w -= lr * *m;
-    }
+    lanes!([row, m], gradient, |[w, m], g| {
+        let m = momentum * m + (g + weight_decay * w);
+        [w - lr * m, m]
+    });
 }
 
 /// The sum of `(g + l2 * w)^2` in a fixed order, whatever the width of vectors (I-10): eight
@@ -281,12 +341,8 @@ fn sum_of_squares(row: &[f32], gradient: Gradient<'_>, l2: f32) -> f32 {
 
 /// `row += value`, element-wise. Returns whether the row is finite afterwards.
 pub fn add(row: &mut [f32], value: Gradient<'_>) -> bool {
-    dispatch!(Level::new(), _ => {
-        for (w, v) in row.iter_mut().zip(value) {
-            *w += v.get();
-        }
-        all_finite(row)
-    })
+    Block::of_row(row, &mut [], value).add();
+    all_finite(row)
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use mneme_proto::schema::{Dtype, Initializer, Optimizer, RowSchema, TableKind, T
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
+mod blocks;
 mod format;
 mod log;
 mod narrow;

@@ -2,13 +2,16 @@
 //! is applied whole or not at all. The buffers are reused. A row's *local key* is its key, or its
 //! local row number in a dense shard.
 
+mod arithmetic;
 mod usage;
+
+use std::ops::Range;
 
 use mneme_proto::frame::{Assigned, PushMode};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::string_ids::IdList;
-use zerocopy::little_endian::{F32, U64};
-use zerocopy::{FromBytes, IntoBytes};
+use zerocopy::IntoBytes;
+use zerocopy::little_endian::U64;
 
 use super::Shard;
 use super::entry::Entry;
@@ -18,8 +21,7 @@ use super::rows::{Capacity, Rows};
 use super::rules::TableRules;
 use super::sketch::Sketch;
 use super::waiting::{PendingEffect, Waiting};
-use crate::limits::{EFFECTS_AHEAD, SPARE_ENTRIES_BYTES};
-use crate::optimizer::{add, all_finite, all_finite_le};
+use crate::limits::SPARE_ENTRIES_BYTES;
 
 /// The keys and values of one push part, as they stand in its frame.
 #[derive(Debug, Clone, Copy)]
@@ -70,15 +72,13 @@ pub struct Work {
     pub entry: Entry,
     /// The number of new rows that the entry inserts.
     pub(super) inserts: u64,
-    /// Row ids of a dense shard; empty where local keys are the keys.
-    keys: Vec<u64>,
     /// Which key of the part each effect comes from.
     sources: Vec<u32>,
     /// What the uncommitted entries do to each row; empty if there are none.
     earlier: Vec<PendingEffect>,
     /// The keys that were dropped because they are not admitted yet.
     refused: Vec<u64>,
-    /// One row as f32, and its state, while it is worked on.
+    /// A new row with its state, or a block of narrow rows, as f32.
     values: Vec<f32>,
     /// Applied entries whose buffers can be reused.
     spare: Vec<Entry>,
@@ -120,7 +120,6 @@ impl Work {
         self.entry.effects.begin(rules.row_bytes, rules.state_bytes);
         self.entry.committed = None;
         self.inserts = 0;
-        self.keys.clear();
         self.sources.clear();
         self.refused.clear();
         self.earlier.clear();
@@ -152,9 +151,9 @@ impl Work {
             PushMode::Assign => match part.extras.assigned {
                 Assigned::Rows => self.assign(view, part.payload),
                 Assigned::RowsAndState => self.restore(view.rules, part),
-                Assigned::Initial => self.initialize(view.rules),
+                Assigned::Initial => self.initialize(view),
             },
-            PushMode::Delete => self.delete(view.rules),
+            PushMode::Delete => self.delete(view),
         }
         self.keep_ids(part);
         self.stamp(view, Some(part));
@@ -189,18 +188,18 @@ impl Work {
         local_keys.sort_unstable();
         local_keys.dedup();
         self.look_up(view);
-        self.initialize(rules);
+        self.initialize(view);
         self.stamp(view, None);
         self.reserve(view)
     }
 
     /// Keeps the local keys without a row, and gives each its initial row. A table that admits keys
     /// only after several pushes creates none.
-    fn initialize(&mut self, rules: &TableRules) {
-        self.retain(|work, at| !work.has_row(at) && !rules.retention.filters_keys());
+    fn initialize<R>(&mut self, view: &ShardView<'_, R>) {
+        self.retain(|work, at| !work.has_row(at) && !view.rules.retention.filters_keys());
         self.entry.effects.make_words();
         for at in 0..self.entry.effects.len() {
-            self.fresh(rules, at);
+            self.fresh(view, at);
         }
     }
 
@@ -326,134 +325,29 @@ impl Work {
 
     fn locate<R: Rows>(&mut self, view: &ShardView<'_, R>, keys: &[U64]) -> Result<(), Refusal> {
         let rules = view.rules;
-        let mut last = None;
-        for (at, key) in keys.iter().map(|k| k.get()).enumerate() {
-            if last.is_some_and(|last| last >= key) {
-                let why = format!("keys of a push part must ascend strictly; {key} does not");
-                return Err(Refusal::malformed(why));
-            }
-            last = Some(key);
-            let local = rules.place(key, view.shard)?;
-            if rules.padding_key == Some(key) {
-                continue;
-            }
-            if rules.dense.is_some() {
-                self.entry.effects.local_keys.push(local);
-                self.keys.push(key);
-            } else {
-                self.entry.effects.local_keys.push(key);
-            }
-            self.sources.push(at as u32);
+        let local_keys = &mut self.entry.effects.local_keys;
+        if !rules.local_keys(keys, view.shard, local_keys) {
+            return check_keys(rules, view.shard, keys);
+        }
+        self.sources.extend(0..keys.len() as u32);
+        if let Some(padding) = rules.padding_key
+            && let Ok(at) = keys.binary_search_by_key(&padding, |key| key.get())
+        {
+            local_keys.remove(at);
+            self.sources.remove(at);
         }
         self.look_up(view);
         Ok(())
-    }
-
-    /// The key of effect `at`.
-    fn key(&self, at: usize) -> u64 {
-        let keys = self.keys.get(at);
-        *keys.unwrap_or(&self.entry.effects.local_keys[at])
-    }
-
-    fn step<R: Rows>(
-        &mut self,
-        view: &ShardView<'_, R>,
-        part: PartData<'_>,
-        salt: Salt,
-    ) -> Result<(), Refusal> {
-        let rules = view.rules;
-        let gradients = floats(part.payload);
-        let gradient = |at: u32| &gradients[at as usize * rules.dim..][..rules.dim];
-        if !all_finite_le(gradients)
-            && let Some(at) = (0..part.keys.len() as u32).find(|at| !all_finite_le(gradient(*at)))
-        {
-            return Err(not_finite("the gradient", part.keys[at as usize].get()));
-        }
-        self.entry.effects.make_words();
-        let rule = rules.rule_with(part.extras.lr)?;
-        let mut steps = rule.steps(part.step);
-        for at in 0..self.entry.effects.len() {
-            self.current(view, at);
-            let source = self.sources[at];
-            let finite = self.change(rules, at, salt, |row, state| {
-                steps.step(row, state, gradient(source))
-            });
-            if !finite {
-                return Err(not_finite("the resulting row or state", self.key(at)));
-            }
-        }
-        Ok(())
-    }
-
-    fn add<R: Rows>(
-        &mut self,
-        view: &ShardView<'_, R>,
-        part: PartData<'_>,
-        salt: Salt,
-    ) -> Result<(), Refusal> {
-        let rules = view.rules;
-        let values = floats(part.payload);
-        self.entry.effects.make_words();
-        for at in 0..self.entry.effects.len() {
-            let value = &values[self.sources[at] as usize * rules.dim..][..rules.dim];
-            if !all_finite_le(value) {
-                return Err(not_finite("the value to add", self.key(at)));
-            }
-            self.current(view, at);
-            let finite = self.change(rules, at, salt, |row, state| {
-                add(row, value) && all_finite(state)
-            });
-            if !(finite && self.agree(rules, at)) {
-                return Err(not_finite("the resulting row or state", self.key(at)));
-            }
-        }
-        Ok(())
-    }
-
-    /// Calls `act` on the row and optimizer state of effect `at`, as f32. Both return false if
-    /// any resulting value is not finite.
-    #[inline(always)]
-    fn change(
-        &mut self,
-        rules: &TableRules,
-        at: usize,
-        salt: Salt,
-        act: impl FnOnce(&mut [f32], &mut [f32]) -> bool,
-    ) -> bool {
-        let Some(narrow) = &rules.narrow else {
-            let (row, state) = self.entry.effects.words_mut(at);
-            return act(row, state);
-        };
-        let key = self.key(at);
-        self.values.resize(rules.dim, 0.0);
-        let (row, state) = self.entry.effects.words_mut(at);
-        let row = &mut row.as_mut_bytes()[..rules.row_bytes];
-        let (state, master) = state.split_at_mut(rules.optimizer_words());
-        narrow.load(row, master, &mut self.values);
-        act(&mut self.values, state) && narrow.store(key, salt, &self.values, row, master)
-    }
-
-    /// Updates the optimizer state that is derived from the row of effect `at`, after an assign or
-    /// an add. Returns false if the new state is not finite.
-    fn agree(&mut self, rules: &TableRules, at: usize) -> bool {
-        let (row, state) = self.entry.effects.words_mut(at);
-        let Some(narrow) = &rules.narrow else {
-            return rules.rule.agree(row, state);
-        };
-        self.values.resize(rules.dim, 0.0);
-        let (state, master) = state.split_at_mut(rules.optimizer_words());
-        narrow.load(&row.as_bytes()[..rules.row_bytes], master, &mut self.values);
-        rules.rule.agree(&self.values, state)
     }
 
     /// Sets rows to the payload. Values that are not finite are stored as they are.
     fn assign<R: Rows>(&mut self, view: &ShardView<'_, R>, payload: &[u8]) {
         let rules = view.rules;
         self.entry.effects.make_words();
+        if rules.state_bytes > 0 {
+            self.load(view, 0..self.entry.effects.len());
+        }
         for at in 0..self.entry.effects.len() {
-            if rules.state_bytes > 0 {
-                self.current(view, at);
-            }
             let source = self.sources[at] as usize * rules.row_bytes;
             let (row, _) = self.entry.effects.get_mut(at);
             row.copy_from_slice(&payload[source..][..rules.row_bytes]);
@@ -478,11 +372,11 @@ impl Work {
 
     /// Deletes rows. In a dense table, where every row always exists, this resets them to their
     /// initial values.
-    fn delete(&mut self, rules: &TableRules) {
-        if rules.dense.is_some() {
+    fn delete<R>(&mut self, view: &ShardView<'_, R>) {
+        if view.rules.dense.is_some() {
             self.entry.effects.make_words();
             for at in 0..self.entry.effects.len() {
-                self.fresh(rules, at);
+                self.fresh(view, at);
             }
             return;
         }
@@ -493,6 +387,9 @@ impl Work {
     /// Reserves memory for the new rows, on top of the reservations of uncommitted entries. A row
     /// that such an entry removes is not counted as free, because its memory is released too late.
     fn reserve<R: Rows>(&mut self, view: &mut ShardView<'_, R>) -> Result<(), Refusal> {
+        if view.rules.dense.is_some() {
+            return Ok(());
+        }
         let effects = &self.entry.effects;
         let slots = effects.slots.iter().enumerate();
         let is_new = |(at, slot): &(usize, &Option<_>)| {
@@ -507,46 +404,43 @@ impl Work {
         reserve(&mut *view.rows, view.waiting.promised() + inserts, id_bytes)
     }
 
-    /// Loads the row and state that effect `at` starts from: their values after all earlier
-    /// entries, or those of a new row.
-    fn current<R: Rows>(&mut self, view: &ShardView<'_, R>, at: usize) {
-        let effects = &mut self.entry.effects;
-        if let Some(Some(slot)) = effects.slots.get(at + EFFECTS_AHEAD) {
-            view.rows.prefetch(*slot);
+    /// Loads the rows and state that the effects in `block` start from: their values after all
+    /// earlier entries, or those of new rows.
+    fn load<R: Rows>(&mut self, view: &ShardView<'_, R>, block: Range<usize>) {
+        let are_stored = view.rows.read_block(&mut self.entry.effects, block.clone());
+        if are_stored && self.earlier.is_empty() {
+            return;
         }
-        let slot = match self.earlier.get(at) {
-            None | Some(PendingEffect::Untouched) => effects.slots[at],
-            Some(PendingEffect::Removed) => None,
-            Some(PendingEffect::Set { index, effect }) => {
+        for at in block {
+            if let Some(PendingEffect::Set { index, effect }) = self.earlier.get(at) {
                 let (from_row, from_state) = view.waiting.set_by(*index, *effect);
-                let (row, state) = effects.get_mut(at);
+                let (row, state) = self.entry.effects.get_mut(at);
                 row.copy_from_slice(from_row);
                 state.copy_from_slice(from_state);
-                return;
+            } else if self.entry.effects.slots[at].is_none() {
+                self.fresh(view, at);
             }
-        };
-        let Some(slot) = slot else {
-            return self.fresh(view.rules, at);
-        };
+        }
+    }
+
+    fn fresh<R>(&mut self, view: &ShardView<'_, R>, at: usize) {
+        let effects = &mut self.entry.effects;
+        let key = view.rules.key_of(view.shard, effects.local_keys[at]);
         let (row, state) = effects.get_mut(at);
-        view.rows.read(slot, row, state);
-    }
-
-    fn fresh(&mut self, rules: &TableRules, at: usize) {
-        let key = self.key(at);
-        let (row, state) = self.entry.effects.get_mut(at);
-        rules.fresh(key, row, state, &mut self.values);
+        view.rules.fresh(key, row, state, &mut self.values);
     }
 }
 
-fn floats(payload: &[u8]) -> &[F32] {
-    // Whole floats: `check_push` has compared the payload's size with the table's.
-    <[F32]>::ref_from_bytes(payload).unwrap_or_default()
-}
-
-fn not_finite(what: &str, key: u64) -> Refusal {
-    Refusal::NonFinite {
-        what: what.into(),
-        key,
+/// Refuses the first key that does not ascend or is not the shard's.
+#[cold]
+fn check_keys(rules: &TableRules, shard: u32, keys: &[U64]) -> Result<(), Refusal> {
+    let mut last = None;
+    for key in keys.iter().map(|key| key.get()) {
+        if last.replace(key) >= Some(key) {
+            let why = format!("keys of a push part must ascend strictly; {key} does not");
+            return Err(Refusal::malformed(why));
+        }
+        rules.place(key, shard)?;
     }
+    Ok(())
 }
