@@ -100,6 +100,8 @@ pub use local::{LocalLink, LocalListener, LocalRequests};
 pub use options::{LinkOptions, udp_refusal};
 pub use peer::{NoLink, PeerLink, TcpPath};
 pub use pieces::ReceivePace;
+#[doc(hidden)]
+pub use pieces::split as split_into_pieces;
 pub use request::Request;
 pub use retry::Breaker;
 pub use semaphore::{FairPermit, FairSemaphore, Party};

@@ -6,7 +6,8 @@ use crate::limits::RECEIVED_PIECE_BYTES;
 
 /// Regroups the parts of a frame into pieces of `piece_bytes`, without copying. The last piece may
 /// be shorter.
-pub(crate) fn split(parts: Vec<Bytes>, piece_bytes: usize) -> Vec<Vec<Bytes>> {
+#[must_use]
+pub fn split(parts: Vec<Bytes>, piece_bytes: usize) -> Vec<Vec<Bytes>> {
     let mut pieces = Vec::new();
     let mut piece = Vec::new();
     let mut free_bytes = piece_bytes;

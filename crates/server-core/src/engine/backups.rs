@@ -18,7 +18,9 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::{Engine, Scratch};
 use crate::clock::now_ms;
-use crate::limits::{BACKUP_ROOM_ROWS_MAX, REPLICATION_FRAME_BYTES, REPLICATION_PIECES_KEPT};
+use crate::limits::{
+    BACKUP_ROOM_ROWS_MAX, REPLICATION_FRAME_BYTES, REPLICATION_PIECES_KEPT, SHARED_ENTRY_BYTES_MIN,
+};
 use crate::log::Flush;
 use crate::replica::{Append, Reply, Verdict};
 use crate::shard::work::Work;
@@ -179,14 +181,14 @@ impl Engine {
         let row_bytes = table.map_or(0, |table| table.rules.row_bytes + table.rules.state_bytes);
         let bytes = message.len().max(wanted_rows.sum::<usize>() * row_bytes);
         let (mut verdicts, flush) = if is_quick(bytes, &backups) {
-            accept(backups, appends, &mut scratch.borrow_mut().work)
+            accept(backups, message, appends, &mut scratch.borrow_mut().work)
         } else {
             // This thread must answer the primary's probes meanwhile, or the backups are removed
             // as silent.
             let message = message.clone();
             let accepted = spawn_blocking(move || {
                 let appends = Append::parse_all(&message).expect("it was parsed before");
-                accept(backups, &appends, &mut Work::default())
+                accept(backups, &message, &appends, &mut Work::default())
             });
             accepted.await.unwrap_or_else(|panic| {
                 (
@@ -241,13 +243,21 @@ fn is_quick(bytes: usize, backups: &[Backup]) -> bool {
 /// Returns the verdict of each backup, and the flush that must end before they are sent.
 fn accept(
     backups: Vec<Backup>,
+    message: &Bytes,
     appends: &[Append<'_>],
     work: &mut Work,
 ) -> (Vec<Verdict>, Option<Flush>) {
+    let keep = |entry: &[u8]| {
+        if entry.len() < SHARED_ENTRY_BYTES_MIN {
+            Bytes::copy_from_slice(entry)
+        } else {
+            message.slice_ref(entry)
+        }
+    };
     let mut flush = None;
     let verdict = |(backup, append): (Backup, _)| match backup {
         Ok(shard) => shard.change(|core| {
-            let verdict = core.accept(append, work);
+            let verdict = core.accept_with(append, &keep, work);
             core.note_arrivals(now_ms());
             let flushes = flush.take().into_iter().chain(core.flush());
             flush = flushes.reduce(Flush::max);

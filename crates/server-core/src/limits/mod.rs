@@ -351,6 +351,10 @@ pub const ROOM_TRIES: u32 = 8;
 /// Bytes of entries in one frame to a backup. A larger entry travels in several frames.
 pub const REPLICATION_FRAME_BYTES: usize = 4 << 20;
 
+/// A backup's log shares an entry of this size with the frame that brought it. It copies a smaller
+/// one, which would otherwise keep a much larger buffer from being reused.
+pub(crate) const SHARED_ENTRY_BYTES_MIN: usize = 16 << 10;
+
 /// How long a primary waits for new entries before it sends only its commit point.
 pub const COMMIT_NEWS_DELAY: Duration = Duration::from_millis(20);
 

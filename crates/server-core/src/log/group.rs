@@ -9,6 +9,7 @@
 //! Each entry has its own checksum. The group's checksum covers only the records' heads and those
 //! checksums, so rows are checksummed once, and damage inside an entry affects only its shard.
 
+use bytes::Bytes;
 use crc32c::{crc32c, crc32c_append};
 use mneme_proto::ids::LogIndex;
 use zerocopy::little_endian::{U32, U64};
@@ -96,25 +97,37 @@ impl<'a> Record<'a> {
     }
 }
 
-/// Encodes a record, whose contents `encode` appends.
-pub(super) fn record(
-    journal: JournalId,
-    kind: Kind,
-    index: LogIndex,
-    rows: u64,
-    encode: impl FnOnce(&mut Vec<u8>),
-) -> Vec<u8> {
-    let mut bytes = vec![0; size_of::<RecordHead>()];
-    encode(&mut bytes);
-    let (head_bytes, entry) = bytes.split_at_mut(size_of::<RecordHead>());
-    let head = RecordHead {
-        journal: journal.0.into(),
-        index: index.0.into(),
-        rows: (rows | (kind as u64) << KIND_SHIFT).into(),
-        entry_bytes: (entry.len() as u64).into(),
-    };
-    head_bytes.copy_from_slice(head.as_bytes());
-    bytes
+/// A record that is to be written. It may share its contents with a message to or from another node.
+#[derive(Debug)]
+pub(super) struct NewRecord {
+    head: RecordHead,
+    contents: Bytes,
+}
+
+impl NewRecord {
+    pub(super) fn new(
+        journal: JournalId,
+        kind: Kind,
+        index: LogIndex,
+        rows: u64,
+        contents: Bytes,
+    ) -> Self {
+        let head = RecordHead {
+            journal: journal.0.into(),
+            index: index.0.into(),
+            rows: (rows | (kind as u64) << KIND_SHIFT).into(),
+            entry_bytes: (contents.len() as u64).into(),
+        };
+        Self { head, contents }
+    }
+
+    pub(super) fn parts(&self) -> [&[u8]; 2] {
+        [self.head.as_bytes(), &self.contents]
+    }
+
+    pub(super) const fn bytes(&self) -> u64 {
+        (size_of::<RecordHead>() + self.contents.len()) as u64
+    }
 }
 
 /// The space that a group with `bytes` of records occupies in its segment.
@@ -122,19 +135,19 @@ pub(super) const fn span(bytes: u64) -> u64 {
     (HEADER_BYTES as u64 + bytes).next_multiple_of(PAGE_BYTES)
 }
 
-fn sum(crc: u32, record: &[u8]) -> u32 {
-    let covered = size_of::<RecordHead>() + PREFIX_BYTES;
-    crc32c_append(crc, &record[..covered.min(record.len())])
+fn sum(crc: u32, [head, entry]: [&[u8]; 2]) -> u32 {
+    let prefix = &entry[..PREFIX_BYTES.min(entry.len())];
+    crc32c_append(crc32c_append(crc, head), prefix)
 }
 
 impl Header {
-    pub(super) fn new(log: u64, number: u64, records: &[&[u8]]) -> Self {
+    pub(super) fn new(log: u64, number: u64, records: &[&NewRecord]) -> Self {
         let mut header = Self {
             crc: 0.into(),
-            records_crc: records.iter().copied().fold(0, sum).into(),
+            records_crc: records.iter().map(|r| r.parts()).fold(0, sum).into(),
             log: log.into(),
             number: number.into(),
-            bytes: records.iter().map(|r| r.len() as u64).sum::<u64>().into(),
+            bytes: records.iter().map(|r| r.bytes()).sum::<u64>().into(),
         };
         header.crc = header.own_crc().into();
         header
@@ -166,7 +179,7 @@ impl Header {
         while !left.is_empty() {
             let (head, behind) = RecordHead::ref_from_prefix(left).ok()?;
             let (entry, rest) = behind.split_at_checked(head.entry_bytes.get().try_into().ok()?)?;
-            crc = sum(crc, &left[..left.len() - rest.len()]);
+            crc = sum(crc, [head.as_bytes(), entry]);
             let kinds = [Kind::Entry, Kind::Begin, Kind::Change, Kind::End];
             records.push(Record {
                 kind: *kinds.get((head.rows.get() >> KIND_SHIFT) as usize)?,

@@ -4,14 +4,15 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
+use bytes::Bytes;
 use mneme_host::sync::lock;
 use mneme_proto::ids::LogIndex;
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::group::Kind;
+use super::Position;
+use super::group::{Kind, NewRecord};
 use super::primary::Primary;
 use super::queue::Queue;
-use super::{Position, group};
 use crate::replica::CatchUp;
 use crate::shard::entry::Entry;
 
@@ -88,13 +89,13 @@ impl Journal {
 
     /// Queues an entry, which replaces the journal's entries from its index on. `rows` is an upper
     /// bound on the shard's rows once it is applied.
-    pub(super) fn append(&self, entry: &Entry, rows: u64) {
+    pub(super) fn append(&self, entry: &Entry, encoded: Bytes, rows: u64) {
         let index = entry.index;
         let kind = match self.state().caught_up {
             Position::MAX => Kind::Change,
             _ => Kind::Entry,
         };
-        let record = group::record(self.id, kind, index, rows, |out| entry.encode(out));
+        let record = NewRecord::new(self.id, kind, index, rows, encoded);
         let (mut state, start, end) = self.enqueue(record);
         let kept = state.waiting.partition_point(|entry| entry.index < index);
         state.waiting.truncate(kept);
@@ -108,19 +109,18 @@ impl Journal {
 
     /// Queues a step of a catch-up, which is at the entry `index`.
     pub(super) fn catch_up(&self, step: CatchUp<'_>, index: LogIndex, rows: u64) {
-        let enqueue = |kind, encode: &dyn Fn(&mut Vec<u8>)| {
-            self.enqueue(group::record(self.id, kind, index, rows, encode))
-        };
+        let enqueue =
+            |kind, contents| self.enqueue(NewRecord::new(self.id, kind, index, rows, contents));
         match step {
             CatchUp::Begin { base, head } => {
                 let contents = [&base.0.to_le_bytes(), head].concat();
-                let (mut state, ..) = enqueue(Kind::Begin, &|out| out.extend(&contents));
+                let (mut state, ..) = enqueue(Kind::Begin, contents.into());
                 state.waiting.clear();
                 state.caught_up = Position::MAX;
             }
-            CatchUp::Rows(piece) => drop(enqueue(Kind::Change, &|out| piece.encode(out))),
+            CatchUp::Rows(piece) => drop(enqueue(Kind::Change, piece.to_bytes())),
             CatchUp::End => {
-                let (mut state, _, end) = enqueue(Kind::End, &|_| {});
+                let (mut state, _, end) = enqueue(Kind::End, Bytes::new());
                 state.caught_up = end;
             }
         }
@@ -128,8 +128,8 @@ impl Journal {
     }
 
     /// Queues a record. Returns the locked state, and where the record starts and ends.
-    fn enqueue(&self, record: Vec<u8>) -> (MutexGuard<'_, State>, Position, Position) {
-        let bytes = record.len() as u64;
+    fn enqueue(&self, record: NewRecord) -> (MutexGuard<'_, State>, Position, Position) {
+        let bytes = record.bytes();
         // Hold the lock while appending: a thread that reads the queue's end and then the pin must
         // find the record covered by one of them.
         let mut state = self.state();

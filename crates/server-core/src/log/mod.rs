@@ -281,8 +281,13 @@ impl Log {
         journal.state().shard = Arc::downgrade(shard);
         lock(&self.journals).insert(id, Arc::clone(&journal));
         // This record tells a recovery that no earlier gap in the log concerns this journal.
-        self.queue
-            .append(group::record(id, group::Kind::Entry, base, 0, |_| {}));
+        self.queue.append(group::NewRecord::new(
+            id,
+            group::Kind::Entry,
+            base,
+            0,
+            bytes::Bytes::new(),
+        ));
         primary.attach(&journal);
         self.queue.writer.ring();
         record

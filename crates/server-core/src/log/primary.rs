@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use mneme_memory::MutableWriter;
 use mneme_proto::ids::LogIndex;
 
@@ -22,8 +23,13 @@ pub struct JournalStore(Arc<Journal>);
 
 impl LogStore<MutableWriter> for JournalStore {
     fn append(&mut self, entry: &Entry, shard: &Shard<MutableWriter>) {
+        let encoded = shard.encoded_after(LogIndex(entry.index.0 - 1)).next();
+        self.append_encoded(entry, encoded.expect("it is uncommitted"), shard);
+    }
+
+    fn append_encoded(&mut self, entry: &Entry, encoded: Bytes, shard: &Shard<MutableWriter>) {
         let rows = shard.rows().len() + shard.rows_promised();
-        self.0.append(entry, rows);
+        self.0.append(entry, encoded, rows);
     }
 
     fn catch_up(&mut self, step: CatchUp<'_>, shard: &Shard<MutableWriter>) {

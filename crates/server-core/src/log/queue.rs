@@ -11,7 +11,7 @@ use mneme_proto::refusal::Refusal;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
 
-use super::group::PAGE_BYTES;
+use super::group::{NewRecord, PAGE_BYTES};
 use super::manifest::Manifest;
 use super::segments::Cut;
 use super::{LogError, Position};
@@ -23,7 +23,7 @@ use crate::limits::{
 /// A record that waits for the writer.
 #[derive(Debug)]
 pub(super) struct Queued {
-    pub(super) bytes: Vec<u8>,
+    pub(super) record: NewRecord,
     pub(super) end: Position,
 }
 
@@ -143,12 +143,12 @@ impl Queue {
 
     /// Queues a record, and returns its end position. The writer is not woken, so that the other
     /// parts of a push can share the fsync.
-    pub(super) fn append(&self, bytes: Vec<u8>) -> Position {
+    pub(super) fn append(&self, record: NewRecord) -> Position {
         let mut state = self.state();
-        state.end += bytes.len() as u64;
+        state.end += record.bytes();
         let end = state.end;
         state.last_record_end = end;
-        state.records.push(Queued { bytes, end });
+        state.records.push(Queued { record, end });
         end
     }
 

@@ -8,12 +8,13 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use mneme_host::limit;
 use mneme_proto::ids::LogIndex;
 use zerocopy::IntoBytes;
 
 use super::disk::{Disk, DiskFile, Result};
-use super::group::{self, HEADER_BYTES, Header, Kind, PAGE_BYTES, RESTART_STEP, span};
+use super::group::{HEADER_BYTES, Header, Kind, NewRecord, PAGE_BYTES, RESTART_STEP, span};
 use super::manifest::{Manifest, SegmentFile};
 use super::runs::Location;
 use super::scan::Scan;
@@ -175,14 +176,16 @@ impl Segments {
 
     /// Writes `records`, which must fit [`Segments::free_bytes`], as one group and syncs it. `end`
     /// is the position after them. A failure is [`WriteFailure::Fatal`].
-    pub(super) fn write(&mut self, records: &[&[u8]], end: Position) -> Result<()> {
+    pub(super) fn write(&mut self, records: &[&NewRecord], end: Position) -> Result<()> {
         let (Some(file), Some(used)) = (&self.file, self.used.back_mut()) else {
             unreachable!("a log without a segment has no room");
         };
         let header = Header::new(self.manifest.log, self.next_group, records);
         let span = span(header.bytes.get());
         let padding = &ZEROS[..(span - header.bytes.get()) as usize - HEADER_BYTES];
-        let parts = [&[header.as_bytes()], records, &[padding]].concat();
+        let mut parts = vec![header.as_bytes()];
+        parts.extend(records.iter().flat_map(|record| record.parts()));
+        parts.push(padding);
         file.write(self.offset, &parts)?;
         file.sync()?;
         used.end = end;
@@ -266,7 +269,7 @@ impl Segments {
         // Segments are ordered by their first groups, so this one gets a group even on an idle
         // node.
         let end = self.used.back().map_or(0, |used| used.end);
-        let record = group::record(NO_JOURNAL, Kind::Entry, LogIndex(0), 0, |_| {});
+        let record = NewRecord::new(NO_JOURNAL, Kind::Entry, LogIndex(0), 0, Bytes::new());
         self.write(&[&record], end).map_err(WriteFailure::Fatal)?;
         self.retired = old;
         Ok(end)

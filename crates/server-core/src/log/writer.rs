@@ -10,7 +10,7 @@ use rustc_hash::FxHashMap;
 
 use super::disk::Result;
 use super::found::Found;
-use super::group::PAGE_BYTES;
+use super::group::{NewRecord, PAGE_BYTES};
 use super::journal::Journal;
 use super::queue::{Queued, Renewal};
 use super::scan::scan;
@@ -180,15 +180,15 @@ impl Writer {
         while let Some(first) = self.backlog.front() {
             let room = self.segments.free_bytes();
             let mut bytes = 0;
-            let records = self.backlog.iter().map(|record| &record.bytes[..]);
-            let fits = |record: &&[u8]| {
-                bytes += record.len() as u64;
+            let records = self.backlog.iter().map(|queued| &queued.record);
+            let fits = |record: &&NewRecord| {
+                bytes += record.bytes();
                 bytes <= room
             };
             let records: Vec<_> = records.take_while(fits).collect();
             let count = records.len();
             if count == 0 {
-                self.segments.advance(first.bytes.len() as u64)?;
+                self.segments.advance(first.record.bytes())?;
                 self.log.queue.checkpointer.ring();
                 if std::mem::take(&mut is_first_segment) {
                     self.take_queued();

@@ -3,6 +3,7 @@
 //! joiner that has a store from the start is a removed copy, and gets only the rows that have
 //! changed.
 
+use bytes::Bytes;
 use mneme_proto::ids::{Epoch, LogIndex};
 use mneme_proto::refusal::Refusal;
 
@@ -11,6 +12,8 @@ use crate::limits::BACKUP_ROOM_ROWS_MAX;
 use crate::shard::entry::EntryId;
 use crate::shard::rows::{Capacity, Rows};
 use crate::shard::work::Work;
+
+type Keep<'a> = dyn Fn(&[u8]) -> Bytes + 'a;
 
 impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     /// Makes the copy a backup in `epoch`, unless it knows a later epoch.
@@ -71,15 +74,31 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     /// Appends and commits a message's entries. The caller must check that the sender is the
     /// primary of that epoch, and may send the verdict only once the entries are durable.
     pub fn accept(&mut self, append: &Append<'_>, work: &mut Work) -> Verdict {
+        self.accept_with(append, &Bytes::copy_from_slice, work)
+    }
+
+    /// Like [`Replica::accept`]. `keep` turns the bytes of an entry into those that the store gets.
+    pub(crate) fn accept_with(
+        &mut self,
+        append: &Append<'_>,
+        keep: &Keep<'_>,
+        work: &mut Work,
+    ) -> Verdict {
         let is_backup = matches!(self.role, Role::Backup(_));
         let epoch = self.shard.epoch();
         if !is_backup || append.epoch != epoch || self.shard.is_replaced() {
             return Verdict::Unready(format!("it is no backup in epoch {}", append.epoch));
         }
-        self.take(append, work).unwrap_or_else(|verdict| verdict)
+        self.take(append, keep, work)
+            .unwrap_or_else(|verdict| verdict)
     }
 
-    fn take(&mut self, append: &Append<'_>, work: &mut Work) -> Result<Verdict, Verdict> {
+    fn take(
+        &mut self,
+        append: &Append<'_>,
+        keep: &Keep<'_>,
+        work: &mut Work,
+    ) -> Result<Verdict, Verdict> {
         self.take_head(append.part)?;
         let previous = append.previous;
         self.check_committed(previous)?;
@@ -102,11 +121,14 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
                 mneme_host::reached("a backup has not added its optimizer state yet");
                 return Err(Verdict::Busy);
             }
+            // `receive` may add optimizer state to the rows, which must then be encoded again.
+            let effects = &work.entry.effects;
+            let is_kept = effects.is_empty() || effects.shape().1 == self.shard.rules().state_bytes;
             let received = self.shard.receive(work);
             if received.map_err(|unfit| Verdict::Unfit(unfit.to_string()))? {
                 // The entry may have replaced durable ones.
                 self.durable = self.durable.min(last);
-                self.store_last();
+                self.store_last(|| is_kept.then(|| keep(bytes)));
             }
             last.0 += 1;
         }

@@ -4,6 +4,7 @@
 // rkyv's resolver enums repeat the fields of struct variants without their docs.
 #![allow(missing_docs)]
 
+use bytes::Bytes;
 use mneme_proto::ids::{Epoch, LogIndex, ShardIndex};
 use mneme_proto::refusal::Refusal;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -112,8 +113,17 @@ impl<'a> Append<'a> {
         bytes_max: usize,
         out: &mut Vec<u8>,
     ) {
-        let start = out.len();
-        let mut count = 0;
+        let room = bytes_max.saturating_sub(out.len());
+        let parts = self.parts_with(entries.map(Entry::to_bytes), room);
+        parts.iter().for_each(|part| out.extend_from_slice(part));
+    }
+
+    /// Like [`Append::write_with`], but returns the message in parts, and copies no entry.
+    pub(super) fn parts_with(
+        &self,
+        entries: impl Iterator<Item = Bytes>,
+        bytes_max: usize,
+    ) -> Vec<Bytes> {
         let (part, bytes, from, next) = match self.part {
             CopyPart::None => (0, &[][..], 0, None),
             CopyPart::Probe => (1, &[][..], 0, None),
@@ -124,18 +134,17 @@ impl<'a> Append<'a> {
                 (3 + u64::from(next.is_none()), piece, from, next)
             }
         };
-        out.resize(start + size_of::<Head>(), 0);
-        out.extend_from_slice(bytes);
+        let mut parts = vec![Bytes::new()];
+        let mut length = size_of::<Head>() + bytes.len();
+        let mut count = 0;
         for entry in entries {
-            let length_at = out.len();
-            if count > 0 && length_at >= bytes_max {
+            length += size_of::<U64>() + entry.len();
+            let prefix = U64::new(entry.len() as u64);
+            parts.extend([Bytes::copy_from_slice(prefix.as_bytes()), entry]);
+            count += 1;
+            if length >= bytes_max {
                 break;
             }
-            out.extend_from_slice(U64::ZERO.as_bytes());
-            entry.encode(out);
-            let (length, entry) = out[length_at..].split_at_mut(size_of::<U64>());
-            length.copy_from_slice(U64::new(entry.len() as u64).as_bytes());
-            count += 1;
         }
         let head = Head {
             shard: self.shard.0.into(),
@@ -151,7 +160,8 @@ impl<'a> Append<'a> {
             from: from.into(),
             next: next.unwrap_or(0).into(),
         };
-        out[start..][..size_of::<Head>()].copy_from_slice(head.as_bytes());
+        parts[0] = [head.as_bytes(), bytes].concat().into();
+        parts
     }
 
     /// Splits `bytes` into the messages that stand in them one after another. Returns `None` if

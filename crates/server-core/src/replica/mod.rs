@@ -29,6 +29,7 @@ mod staleness;
 use std::convert::Infallible;
 use std::ops::Deref;
 
+use bytes::Bytes;
 use mneme_proto::frame::PushPart;
 use mneme_proto::ids::{Epoch, LogIndex, SessionId, ShardIndex, TableGeneration};
 use mneme_proto::refusal::Refusal;
@@ -52,6 +53,12 @@ pub use retention::evict;
 pub trait LogStore<R> {
     /// Queues an uncommitted entry of `shard`. It replaces the stored entries from its index on.
     fn append(&mut self, entry: &Entry, shard: &Shard<R>);
+
+    /// [`LogStore::append`] for an entry whose bytes the caller has.
+    #[doc(hidden)]
+    fn append_encoded(&mut self, entry: &Entry, _encoded: Bytes, shard: &Shard<R>) {
+        self.append(entry, shard);
+    }
 
     /// The index of the last durable entry, or `None` if it is unchanged since the previous call.
     fn take_durable(&mut self) -> Option<LogIndex>;
@@ -528,14 +535,17 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         }
         work.entry.committed = (!self.backups.is_empty()).then(|| self.shard.last());
         self.shard.hold(work);
-        self.store_last();
+        self.store_last(|| None);
     }
 
-    /// Hands the newest uncommitted entry to the store.
-    fn store_last(&mut self) {
+    /// Hands the newest uncommitted entry to the store. `received` gives its bytes, if it has them.
+    fn store_last(&mut self, received: impl FnOnce() -> Option<Bytes>) {
         let last = self.shard.uncommitted(self.shard.held().index);
         if let (Some(store), Some(entry)) = (&mut self.store, last) {
-            store.append(entry, &self.shard);
+            match received() {
+                Some(encoded) => store.append_encoded(entry, encoded, &self.shard),
+                None => store.append(entry, &self.shard),
+            }
         }
     }
 }

@@ -8,6 +8,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use mneme_proto::ids::{Epoch, LogIndex, NodeId};
 use mneme_proto::refusal::Refusal;
 
@@ -170,10 +171,24 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         (bytes_max, piece_bytes): (usize, usize),
         out: &mut Vec<u8>,
     ) -> usize {
+        let room = bytes_max.saturating_sub(out.len());
+        let (parts, copied) = self.next_append(node, room, piece_bytes);
+        parts.iter().for_each(|part| out.extend_from_slice(part));
+        copied
+    }
+
+    /// Like [`Replica::write_append_with_rows`], but returns the message in parts, which share the
+    /// bytes of its entries.
+    pub(crate) fn next_append(
+        &mut self,
+        node: NodeId,
+        bytes_max: usize,
+        piece_bytes: usize,
+    ) -> (Vec<Bytes>, usize) {
         let from = match self.backup(node) {
             Some(backup) => self.held_by(backup),
             None if self.copies_to(node) => self.shard.held().index,
-            None => return 0,
+            None => return (Vec::new(), 0),
         };
         let wanted = self.wanted_of_backups();
         let shard = &self.shard;
@@ -187,7 +202,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             part: moving.map_or(CopyPart::None, |m| m.part(shard, node, piece_bytes)),
             entries: Vec::new(),
         };
-        append.write_with(shard.uncommitted_after(from), bytes_max, out);
+        let parts = append.parts_with(shard.encoded_after(from), bytes_max);
         let copied = append.part.row_bytes();
         if let Some(backup) = self
             .backup_mut(node)
@@ -195,7 +210,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         {
             backup.asking = MemoryRequest::Sent;
         }
-        copied
+        (parts, copied)
     }
 
     /// Takes a reply from `node`. Call [`Replica::commit`] afterwards.

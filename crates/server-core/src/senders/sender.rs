@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use mneme_host::{clock, limit};
 use mneme_net::retry::exponential;
+use mneme_net::split_into_pieces;
 use mneme_proto::codec;
 use mneme_proto::control::CopyRemoval;
 use mneme_proto::ids::{NodeId, ShardIndex, TableId};
@@ -50,7 +51,9 @@ pub struct Sender {
 /// The next replication message for a node, and facts about its content.
 #[derive(Default)]
 struct Message {
-    bytes: Vec<u8>,
+    parts: Vec<Bytes>,
+    /// The size of all parts.
+    bytes: usize,
     /// Whether the message omits a backup that does not know the latest commit point.
     omits_news: bool,
     /// How many shards were visited before the message was full.
@@ -156,11 +159,11 @@ impl Sender {
                     pacer.piece_bytes()
                 }
             });
-            let message = self.next_message(first, std::mem::take(&mut with_news), piece_bytes);
+            let mut message = self.next_message(first, std::mem::take(&mut with_news), piece_bytes);
             has_joiner = message.has_joiner;
             // Start the next message at the first shard that did not fit, so that none starves.
             first = (first + message.visited) % self.shards.len();
-            if message.bytes.is_empty() {
+            if message.bytes == 0 {
                 // The commit point usually travels with the next entries.
                 let news = message.omits_news.then_some(COMMIT_NEWS_DELAY);
                 let copy = message
@@ -179,7 +182,8 @@ impl Sender {
                 .min(JOINER_SILENCE / 3);
             let delays_push = || gives_way && message.copied_bytes > 0 && self.is_awaited();
             let carries_push = delays_push();
-            let confirmed = self.exchange(message.bytes.into(), is_retry).await;
+            let parts = std::mem::take(&mut message.parts);
+            let confirmed = self.exchange(parts, message.bytes, is_retry).await;
             is_retry = confirmed.is_none();
             self.is_sending.store(false, Ordering::Relaxed);
             if carries_push || delays_push() {
@@ -232,18 +236,20 @@ impl Sender {
         self.each_shard(first, |_, shard| {
             let mut core = shard.core();
             let has_news = core.has_news_for(node);
-            let bytes = &mut message.bytes;
-            let is_needed = core.is_owed_by(node) || has_news && (with_news || !bytes.is_empty());
+            let is_needed = core.is_owed_by(node) || has_news && (with_news || message.bytes > 0);
             let is_due = is_needed || core.copies_to(node) && piece_bytes.is_some();
-            let has_room = bytes.len() < limit!(REPLICATION_FRAME_BYTES);
+            let room = limit!(REPLICATION_FRAME_BYTES).saturating_sub(message.bytes);
+            let has_room = room > 0;
             message.visited += usize::from(has_room);
             message.has_joiner |= core.copies_to(node);
             if is_due && has_room {
                 let left = piece_bytes
                     .unwrap_or(0)
                     .saturating_sub(message.copied_bytes);
-                let sizes = (limit!(REPLICATION_FRAME_BYTES), left);
-                message.copied_bytes += core.write_append_with_rows(node, sizes, bytes);
+                let (parts, copied_bytes) = core.next_append(node, room, left);
+                message.bytes += parts.iter().map(Bytes::len).sum::<usize>();
+                message.parts.extend(parts);
+                message.copied_bytes += copied_bytes;
                 message.is_needed |= is_needed;
             } else {
                 message.omits_news |= has_news;
@@ -254,10 +260,10 @@ impl Sender {
 
     /// Sends a message and passes each reply to its shard. Returns the delay that the peer's rate
     /// limit requires before more rows are copied, or `None` if no backup confirmed the message.
-    async fn exchange(&self, message: Bytes, is_retry: bool) -> Option<Duration> {
-        let is_full = message.len() >= limit!(REPLICATION_FRAME_BYTES);
+    async fn exchange(&self, parts: Vec<Bytes>, bytes: usize, is_retry: bool) -> Option<Duration> {
+        let is_full = bytes >= limit!(REPLICATION_FRAME_BYTES);
         let replies = tokio::select! {
-            replies = self.transmit(message, is_retry) => replies,
+            replies = self.transmit(parts, bytes, is_retry) => replies,
             never = self.probe() => never,
         };
         let replies = replies.inspect_err(|why| {
@@ -300,20 +306,24 @@ impl Sender {
     }
 
     /// Sends a message in as many frames as it needs.
-    async fn transmit(&self, message: Bytes, is_retry: bool) -> Result<Vec<Reply>, String> {
+    async fn transmit(
+        &self,
+        parts: Vec<Bytes>,
+        bytes: usize,
+        is_retry: bool,
+    ) -> Result<Vec<Reply>, String> {
         let mut answer = Bytes::new();
         // A full message slightly exceeds `REPLICATION_FRAME_BYTES`, so split at twice that.
-        for (piece, number) in message.chunks(2 * limit!(REPLICATION_FRAME_BYTES)).zip(0..) {
+        let frame_bytes = 2 * limit!(REPLICATION_FRAME_BYTES);
+        for (mut body, number) in split_into_pieces(parts, frame_bytes).into_iter().zip(0..) {
             // A node that refuses every message still takes its first frames.
             if number > 0 && !is_retry {
                 mneme_host::reached("replication in several frames");
                 self.note_alive();
             }
-            let offset = number * 2 * limit!(REPLICATION_FRAME_BYTES);
-            let header = header(self.table, APPENDS, offset, message.len());
-            let body = vec![header, message.slice_ref(piece)];
+            body.insert(0, header(self.table, APPENDS, number * frame_bytes, bytes));
             // The TCP path may deliver twice, which is safe only for a whole message.
-            answer = if piece.len() == message.len() {
+            answer = if bytes <= frame_bytes {
                 self.links.call_by_tcp(&self.peer, body).await?
             } else {
                 self.links.call(&self.peer, body).await?

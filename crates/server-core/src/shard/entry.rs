@@ -3,8 +3,9 @@
 //! replicas that apply the same entries are equal bit for bit.
 //!
 //! An entry that stays in this process is never encoded. Its bytes are for other replicas and for
-//! disks; `docs/reference/formats.md` describes them.
+//! disks, which all get the same ones; `docs/reference/formats.md` describes them.
 
+use bytes::Bytes;
 use mneme_proto::ids::{Epoch, LogIndex, SessionId, TableGeneration};
 use mneme_proto::limits::{FRAME_KEYS_MAX, ROW_BYTES_MAX};
 use mneme_proto::retention::Usage;
@@ -181,6 +182,13 @@ impl Entry {
     /// Whether an encoded entry says that it removes rows. Its checksum is not verified.
     pub(crate) fn may_remove(bytes: &[u8]) -> bool {
         Head::ref_from_prefix(bytes).is_ok_and(|(head, _)| head.removes != 0)
+    }
+
+    /// The encoded entry.
+    pub(crate) fn to_bytes(&self) -> Bytes {
+        let mut bytes = Vec::new();
+        self.encode(&mut bytes);
+        bytes.into()
     }
 
     /// Appends the encoded entry to `out`.

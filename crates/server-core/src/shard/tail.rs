@@ -1,5 +1,6 @@
 //! The uncommitted tail of a shard's log: how entries join it, and how they are committed.
 
+use bytes::Bytes;
 use mneme_proto::frame::PushMode;
 use mneme_proto::ids::{LogIndex, TableGeneration};
 use mneme_proto::refusal::Refusal;
@@ -54,6 +55,11 @@ impl<R: Rows> Shard<R> {
     /// The uncommitted entries after `index`, oldest first.
     pub fn uncommitted_after(&self, index: LogIndex) -> impl Iterator<Item = &Entry> {
         self.waiting.after(index)
+    }
+
+    /// The bytes of the uncommitted entries after `index`. The log and all backups share them.
+    pub(crate) fn encoded_after(&self, index: LogIndex) -> impl Iterator<Item = Bytes> {
+        self.waiting.encoded_after(index)
     }
 
     /// The version numbers of the seals that are in force once all entries are committed.

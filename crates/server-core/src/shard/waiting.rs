@@ -4,7 +4,9 @@
 
 use std::collections::VecDeque;
 use std::ops::Add;
+use std::sync::OnceLock;
 
+use bytes::Bytes;
 use mneme_proto::ids::{LogIndex, SessionId};
 use rustc_hash::FxHashMap;
 
@@ -32,6 +34,8 @@ struct Held {
     entry: Entry,
     /// The number of new rows for which memory was reserved.
     inserts: u64,
+    /// The entry's bytes, once the log or a backup has needed them.
+    encoded: OnceLock<Bytes>,
 }
 
 /// The uncommitted tail of a shard's log. Its indexes are consecutive.
@@ -96,20 +100,25 @@ impl Waiting {
         self.removals += removals(&entry);
         self.promised_id_bytes += entry.effects.new_id_bytes();
         self.seals += usize::from(entry.body.is_seal());
-        self.held.push_back(Held { entry, inserts });
+        self.held.push_back(Held {
+            entry,
+            inserts,
+            encoded: OnceLock::new(),
+        });
     }
 
     /// Gives `state` to each row of the entries, which have none.
     pub(super) fn add_state(&mut self, state: &[u8]) {
         for held in &mut self.held {
             held.entry.effects.add_state(state);
+            held.encoded.take();
         }
     }
 
     /// Takes the first entry out, if it is not above `to`.
     pub(super) fn pop(&mut self, to: LogIndex) -> Option<Entry> {
         self.first().filter(|entry| entry.index <= to)?;
-        let Held { entry, inserts } = self.held.pop_front()?;
+        let Held { entry, inserts, .. } = self.held.pop_front()?;
         self.forget(&entry, inserts);
         self.mapped = self.mapped.saturating_sub(1);
         if let Some(key) = in_flight(&entry) {
@@ -135,7 +144,7 @@ impl Waiting {
     /// Drops the entries from `index` on, which other entries replace.
     pub(super) fn drop_from(&mut self, index: LogIndex) {
         while self.last().is_some_and(|entry| entry.index >= index) {
-            if let Some(Held { entry, inserts }) = self.held.pop_back() {
+            if let Some(Held { entry, inserts, .. }) = self.held.pop_back() {
                 self.forget(&entry, inserts);
             }
             self.unmap();
@@ -195,6 +204,12 @@ impl Waiting {
     /// The entries after `index`, oldest first.
     pub(super) fn after(&self, index: LogIndex) -> impl Iterator<Item = &Entry> {
         self.held_after(index).map(|held| &held.entry)
+    }
+
+    /// The bytes of the entries after `index`. Each entry is encoded at most once.
+    pub(super) fn encoded_after(&self, index: LogIndex) -> impl Iterator<Item = Bytes> {
+        let encoded = |held: &Held| held.encoded.get_or_init(|| held.entry.to_bytes()).clone();
+        self.held_after(index).map(encoded)
     }
 
     /// The memory that was reserved for the entries after `index`.

@@ -127,3 +127,27 @@ fn a_closed_copy_keeps_its_uncommitted_entries_in_its_file() {
     assert!(restored.is_serving());
     assert_eq!(ends(&rig)[1], (2, 3));
 }
+
+/// I-1
+#[test]
+fn a_backup_logs_the_bytes_that_it_has_received() {
+    let (disk, primary) = (FakeDisk::default(), empty_shard());
+    let mut rig = Rig::open(disk.clone(), &[]).unwrap();
+    rig.begin(empty_shard());
+    lock(&rig.shards[0]).follow(EPOCH);
+    let mut message = Vec::new();
+    lock(&primary).lead(EPOCH, &[BACKUP], 1, 0);
+    lock(&primary).write_append(BACKUP.node, usize::MAX, &mut message);
+    let message = bytes::Bytes::from(message);
+    let append = &Append::parse_all(&message).unwrap()[0];
+    let share = |entry: &[u8]| message.slice_ref(entry);
+    lock(&rig.shards[0]).accept_with(append, &share, &mut Work::default());
+    let queue = rig.log.queue.state();
+    let [_, logged] = queue.records.last().unwrap().record.parts();
+    assert!(std::ptr::eq(logged, append.entries[0]));
+    drop(queue);
+    rig.writer.turn().unwrap();
+    assert!(message.is_unique(), "the written record keeps the message");
+    let restarted = Rig::start(disk.after_kill(), &rig.records).unwrap();
+    assert_eq!(ends(&restarted), [(0, 0), (1, 1)]);
+}

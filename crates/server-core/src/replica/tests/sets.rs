@@ -413,3 +413,24 @@ fn a_stopping_primary_keeps_a_backup_that_has_stopped_before_it() {
     primary.stop_for_good();
     assert!(primary.check_backup(OTHER, 200, true).is_none());
 }
+
+#[test]
+fn an_entry_is_encoded_once_for_all_backups_and_retries() {
+    let (mut primary, _) = pair(1, None);
+    let third = Member {
+        node: NodeId(3),
+        ..MEMBER
+    };
+    add_one(&mut primary, 2);
+    let index = primary.held().index;
+    let wanted = primary.uncommitted(index).expect("it waits").to_bytes();
+    primary.lead(EPOCH, &[MEMBER, third], 1, 0);
+    let sent = [OTHER, third.node, OTHER].map(|node| {
+        let (parts, _) = primary.next_append(node, 0, 0);
+        let message = parts.concat();
+        let append = &Append::parse_all(&message).expect("a message")[0];
+        assert_eq!(append.entries, [&wanted[..]]);
+        parts.last().expect("the entry").clone()
+    });
+    assert!(sent.iter().all(|entry| entry.as_ptr() == sent[0].as_ptr()));
+}
