@@ -140,15 +140,25 @@ pub(super) fn write_copy<'a>(
     let row_bytes = bytes / rows.max(1);
     let at_once =
         (limit!(CHECKPOINT_PIECE_BYTES) / row_bytes.max(1)).clamp(1, FRAME_KEYS_MAX.into());
-    let mut offset = size_of::<Header>() as u64;
+    // The page cache stores aligned pieces much faster, so a record's end waits for the next one.
+    let mut unwritten = vec![0; size_of::<Header>()];
+    let mut offset = 0;
     let mut synced = 0;
     let mut sync_due = clock::now();
     let mut cursor = (rows > 0).then_some(0);
     let mut rows = 0;
     loop {
         let length = (record.len() as u32).to_le_bytes();
-        file.write(offset, &[&length, &record])?;
-        offset += (length.len() + record.len()) as u64;
+        unwritten.extend_from_slice(&length);
+        let bytes = unwritten.len() + record.len();
+        let kept = bytes % limit!(CHECKPOINT_PIECE_BYTES) as usize;
+        let (now, later) = record.split_at(record.len().saturating_sub(kept));
+        if kept <= record.len() {
+            file.write(offset, &[&unwritten, now])?;
+            offset += (bytes - kept) as u64;
+            unwritten.clear();
+        }
+        unwritten.extend_from_slice(later);
         // Where syncs are slow, fewer are made, so that they do not take all the time.
         let syncs_owed = (offset - synced) / CHECKPOINT_SYNC_BYTES;
         let now = clock::now();
@@ -169,6 +179,8 @@ pub(super) fn write_copy<'a>(
         record.clear();
         work.entry.encode(&mut record);
     }
+    file.write(offset, &[&unwritten])?;
+    offset += unwritten.len() as u64;
     let mut header = Header {
         magic: MAGIC,
         version: LOG_VERSION.into(),
