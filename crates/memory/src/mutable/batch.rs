@@ -7,7 +7,7 @@ use std::ptr::slice_from_raw_parts_mut;
 use super::{MutableKind, MutableWriter, Slot};
 use crate::layout::slot::{LIVE, SLOT_HEADER_BYTES, SlotHeader, slot_crc};
 use crate::layout::words;
-use crate::limits::{LOCATED_KEYS, PREFETCH_ROWS};
+use crate::limits::LOCATED_KEYS;
 use crate::slab::Addresses;
 
 /// The slots of a shard that have memory, for as long as its writer is borrowed.
@@ -164,17 +164,17 @@ impl MutableWriter {
         }
     }
 
-    /// Fills each record from its slot, unless that is `None`, and returns whether none is. Further
-    /// slots are only prefetched.
+    /// Fills each record from its slot, unless that is `None`, and returns whether none is. It
+    /// prefetches `ahead` slots further, also beyond the last record.
     ///
     /// # Panics
     /// If a slot is not this shard's.
     #[doc(hidden)]
-    pub fn read_records(&self, slots: &[Option<Slot>], records: &mut [u8]) -> bool {
+    pub fn read_records(&self, slots: &[Option<Slot>], ahead: usize, records: &mut [u8]) -> bool {
         let all = self.all_slots();
         let (state_at, record_bytes) = all.record();
         let mut is_complete = true;
-        let mut ahead = slots.get(PREFETCH_ROWS..).unwrap_or_default().iter();
+        let mut ahead = slots.get(ahead..).unwrap_or_default().iter();
         for (record, slot) in records.chunks_exact_mut(record_bytes).zip(slots) {
             if let Some(Some(ahead)) = ahead.next() {
                 all.prefetch(*ahead);
@@ -191,18 +191,25 @@ impl MutableWriter {
     }
 
     /// Stores each record in its slot, up to the first slot that does not have its key's row.
-    /// Returns how many it has stored. Each row changes atomically for readers (I-5).
+    /// Returns how many it has stored. Each row changes atomically for readers (I-5). It prefetches
+    /// `ahead` slots further.
     ///
     /// # Panics
     /// Unless there is one record for each key.
     #[doc(hidden)]
-    pub fn overwrite(&mut self, keys: &[u64], slots: &[Option<Slot>], records: &[u8]) -> usize {
+    pub fn overwrite(
+        &mut self,
+        keys: &[u64],
+        slots: &[Option<Slot>],
+        ahead: usize,
+        records: &[u8],
+    ) -> usize {
         let all = self.all_slots();
         let (state_at, record_bytes) = all.record();
         assert!(records.len() == keys.len() * record_bytes, "bytes of rows");
         let count = keys.len().min(slots.len());
         for at in 0..count {
-            if let Some(Some(ahead)) = slots[..count].get(at + PREFETCH_ROWS) {
+            if let Some(Some(ahead)) = slots[..count].get(at + ahead) {
                 all.prefetch(*ahead);
             }
             let key = keys[at];

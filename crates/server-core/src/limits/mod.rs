@@ -226,11 +226,14 @@ pub const ROWS_PER_COPY: usize = 1024;
 
 /// How many rows ahead a push prefetches: a few hundred nanoseconds of arithmetic, which is about
 /// the latency of memory.
-pub const EFFECTS_AHEAD: usize = 8;
+pub const EFFECTS_AHEAD: usize = 16;
+
+/// The processor overlaps the cache misses of this many rows by itself.
+pub(crate) const UNPREFETCHED_ROWS_MAX: usize = 8;
 
 /// The bytes of rows and optimizer state that a push loads, changes and checks together. They stay
-/// in the first-level cache meanwhile.
-pub(crate) const BLOCK_BYTES: usize = 8 << 10;
+/// in the processor's nearest caches meanwhile.
+pub(crate) const BLOCK_BYTES: usize = 16 << 10;
 
 /// Steps of an index resize that run at once while the shard is idle. A push waits for at most this
 /// many.

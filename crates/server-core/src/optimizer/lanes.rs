@@ -30,41 +30,40 @@ pub(super) fn each_lane<const N: usize>(
     for part in &mut parts {
         *part = &mut std::mem::take(part)[..dim];
     }
-    for index in 0..dim / 8 {
-        group::<8, N>(&mut parts, gradient, index, &change);
+    let mut at = 0;
+    while dim - at >= 8 {
+        at = group::<8, N>(&mut parts, gradient, at, &change);
     }
-    if dim.is_multiple_of(8) {
-        return;
+    if dim - at >= 4 {
+        at = group::<4, N>(&mut parts, gradient, at, &change);
     }
-    if dim % 8 >= 4 {
-        group::<4, N>(&mut parts, gradient, dim / 4 - 1, &change);
-    }
-    for index in dim - dim % 4..dim {
-        group::<1, N>(&mut parts, gradient, index, &change);
+    for _ in 0..dim % 4 {
+        at = group::<1, N>(&mut parts, gradient, at, &change);
     }
 }
 
-/// Changes the group of `W` elements that has this index.
+/// Changes `W` elements from `at` on, and returns the index after them.
 #[inline(always)]
 fn group<const W: usize, const N: usize>(
     parts: &mut [&mut [f32]; N],
     gradient: Gradient<'_>,
-    index: usize,
+    at: usize,
     change: &impl Fn([f32; N], f32) -> [f32; N],
-) {
-    let gradient = &gradient.as_chunks::<W>().0[index];
+) -> usize {
+    let gradient = &gradient[at..][..W];
     let mut lanes = [[0.0; N]; W];
-    for (at, part) in parts.iter().enumerate() {
-        for (lane, value) in lanes.iter_mut().zip(&part.as_chunks::<W>().0[index]) {
-            lane[at] = *value;
+    for (index, part) in parts.iter().enumerate() {
+        for (lane, value) in lanes.iter_mut().zip(&part[at..][..W]) {
+            lane[index] = *value;
         }
     }
     for (lane, g) in lanes.iter_mut().zip(gradient) {
         *lane = change(*lane, g.get());
     }
-    for (at, part) in parts.iter_mut().enumerate() {
-        for (lane, value) in lanes.iter().zip(&mut part.as_chunks_mut::<W>().0[index]) {
-            *value = lane[at];
+    for (index, part) in parts.iter_mut().enumerate() {
+        for (lane, value) in lanes.iter().zip(&mut part[at..][..W]) {
+            *value = lane[index];
         }
     }
+    at + W
 }

@@ -9,7 +9,7 @@ use mneme_proto::string_ids::{self, IdList};
 use zerocopy::IntoBytes;
 
 use super::rows::Rows;
-use crate::limits::BLOCK_BYTES;
+use crate::limits::{BLOCK_BYTES, EFFECTS_AHEAD, UNPREFETCHED_ROWS_MAX};
 
 /// The rows that an entry sets or removes. The buffers are reused and grow to the largest part
 /// seen.
@@ -193,6 +193,15 @@ impl Effects {
         new.map(|(id, _)| StringIds::cost(id)).sum()
     }
 
+    /// Prefetches the rows that a loop over the effects does not prefetch as it goes.
+    #[inline]
+    pub(super) fn prefetch_first(&self, rows: &impl Rows) {
+        if self.slots.len() > UNPREFETCHED_ROWS_MAX {
+            let first = self.slots.iter().take(EFFECTS_AHEAD);
+            first.flatten().for_each(|slot| rows.prefetch(*slot));
+        }
+    }
+
     /// Sets or removes the rows.
     pub(super) fn apply(&self, rows: &mut impl Rows) {
         if self.removes {
@@ -201,8 +210,11 @@ impl Effects {
                 rows.ids_mut().remove(*local_key);
             });
         }
-        for (id, local_key) in IdList(&self.ids).zip(&self.local_keys) {
-            rows.ids_mut().set(*local_key, id);
+        self.prefetch_first(rows);
+        if !self.ids.is_empty() {
+            for (id, local_key) in IdList(&self.ids).zip(&self.local_keys) {
+                rows.ids_mut().set(*local_key, id);
+            }
         }
         let has_usages = !self.usages.is_empty() || rows.usage_bytes() > 0;
         let mut next = 0;

@@ -15,6 +15,7 @@ use super::Shard;
 use super::effects::Effects;
 use super::rows::{Capacity, Rows, TakeRow};
 use super::rules::TableRules;
+use crate::limits::EFFECTS_AHEAD;
 
 impl Shard<MutableWriter> {
     /// Advances a resize of the index by `steps` bounded steps. Returns false when no work is left.
@@ -160,13 +161,19 @@ impl Rows for MutableWriter {
     fn read_block(&self, effects: &mut Effects, block: Range<usize>) -> bool {
         let words = effects.words_of(block.clone());
         let records = effects.words[words].as_mut_bytes();
-        self.read_records(&effects.slots[block.start..], records)
+        self.read_records(&effects.slots[block.start..], EFFECTS_AHEAD, records)
     }
 
     fn overwrite(&mut self, effects: &Effects, first: usize) -> usize {
         let records = effects.words[effects.words_of(first..effects.len())].as_bytes();
         let slots = effects.slots.get(first..).unwrap_or_default();
-        Self::overwrite(self, &effects.local_keys[first..], slots, records)
+        Self::overwrite(
+            self,
+            &effects.local_keys[first..],
+            slots,
+            EFFECTS_AHEAD,
+            records,
+        )
     }
 
     fn reserve(&mut self, rows: u64) -> Result<(), Refusal> {

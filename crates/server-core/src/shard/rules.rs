@@ -11,7 +11,6 @@ use mneme_proto::retention::{Retention, Usage};
 use mneme_proto::schema::{KeyType, Optimizer, RowSchema, TableSpec};
 use mneme_proto::table_options::{RowSeed, TableOptions};
 use zerocopy::IntoBytes;
-use zerocopy::little_endian::U64;
 
 use super::narrow::Narrow;
 use crate::optimizer::Rule;
@@ -319,20 +318,28 @@ impl TableRules {
         (found == shard).then_some(local)
     }
 
-    /// Appends the local key of each key. Returns whether all are the shard's and ascend strictly.
-    pub(super) fn local_keys(&self, keys: &[U64], shard: u32, out: &mut Vec<u64>) -> bool {
-        let mut is_legal = keys.is_sorted_by(|a, b| a.get() < b.get());
-        let shards = self.shards;
-        let mut own = |found: Option<(u32, u64)>| {
-            is_legal &= found.is_some_and(|(of, _)| of == shard);
-            found.unwrap_or_default().1
-        };
-        let keys = keys.iter().map(|key| key.get());
-        match self.dense {
-            None => out.extend(keys.map(|key| own(Some((shard_of_key(key, shards), key))))),
-            Some(layout) => out.extend(keys.map(move |key| own(layout.locate(key)))),
+    /// Replaces keys by their local keys. Returns whether all are the shard's and ascend strictly.
+    pub(super) fn make_local(&self, keys: &mut [u64], shard: u32) -> bool {
+        if !keys.is_sorted_by(|a, b| a < b) {
+            return false;
         }
-        is_legal
+        let Some(layout) = self.dense else {
+            return keys.iter().all(|key| self.local_key(*key, shard).is_some());
+        };
+        // The rows of one block of the layout have the same distance from their local rows.
+        let mut block_end = 0;
+        let mut distance = 0;
+        for key in keys {
+            if *key >= block_end {
+                let Some(local) = self.local_key(*key, shard) else {
+                    return false;
+                };
+                block_end = (*key | (layout.block_rows() - 1)).min(layout.rows() - 1) + 1;
+                distance = *key - local;
+            }
+            *key -= distance;
+        }
+        true
     }
 }
 

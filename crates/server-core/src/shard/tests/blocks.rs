@@ -156,3 +156,22 @@ fn the_first_bad_row_of_any_block_is_named() {
         }
     }
 }
+
+#[test]
+fn the_keys_of_a_part_are_placed_as_each_is_alone() {
+    let rng = &mut StdRng::seed_from_u64(123);
+    // A block of the layout has 32 of these rows.
+    let spec = TableSpec {
+        kind: TableKind::Dense { rows: 200 },
+        shards: 2,
+        ..table(16 << 10, sgd(1.0))
+    };
+    let rules = TableRules::new(TableId(7), &spec);
+    for _ in 0..300 {
+        let shard = rng.random_range(0..2);
+        let mut chance = |key| rng.random_bool(rules.local_key(key, shard).map_or(0.005, |_| 0.3));
+        let mut keys = Vec::from_iter((0..230).filter(|key| chance(*key)));
+        let alone = Option::from_iter(keys.iter().map(|key| rules.local_key(*key, shard)));
+        assert_eq!(rules.make_local(&mut keys, shard).then_some(keys), alone);
+    }
+}

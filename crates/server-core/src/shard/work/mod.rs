@@ -140,7 +140,10 @@ impl Work {
     ) -> Result<u32, Refusal> {
         self.begin(view.rules);
         self.locate(view, part.keys)?;
-        self.check_ids(view, part.extras.ids)?;
+        let has_ids = !part.extras.ids.0.is_empty();
+        if has_ids {
+            self.check_ids(view, part.extras.ids)?;
+        }
         let asked = self.entry.effects.len();
         if view.rules.filters(part.mode) {
             self.filter(view)?;
@@ -155,7 +158,9 @@ impl Work {
             },
             PushMode::Delete => self.delete(view),
         }
-        self.keep_ids(part);
+        if has_ids {
+            self.keep_ids(part);
+        }
         self.stamp(view, Some(part));
         self.reserve(view)?;
         if part.extras.by_key {
@@ -326,7 +331,8 @@ impl Work {
     fn locate<R: Rows>(&mut self, view: &ShardView<'_, R>, keys: &[U64]) -> Result<(), Refusal> {
         let rules = view.rules;
         let local_keys = &mut self.entry.effects.local_keys;
-        if !rules.local_keys(keys, view.shard, local_keys) {
+        local_keys.extend(keys.iter().map(|key| key.get()));
+        if !rules.make_local(local_keys, view.shard) {
             return check_keys(rules, view.shard, keys);
         }
         self.sources.extend(0..keys.len() as u32);
@@ -407,6 +413,9 @@ impl Work {
     /// Loads the rows and state that the effects in `block` start from: their values after all
     /// earlier entries, or those of new rows.
     fn load<R: Rows>(&mut self, view: &ShardView<'_, R>, block: Range<usize>) {
+        if block.start == 0 {
+            self.entry.effects.prefetch_first(view.rows);
+        }
         let are_stored = view.rows.read_block(&mut self.entry.effects, block.clone());
         if are_stored && self.earlier.is_empty() {
             return;
