@@ -97,7 +97,7 @@ impl<'a> Record<'a> {
     }
 }
 
-/// A record that is to be written. It may share its contents with a message to or from another node.
+/// A record that is to be written. It may share its contents with a replication message.
 #[derive(Debug)]
 pub(super) struct NewRecord {
     head: RecordHead,

@@ -534,7 +534,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             return self.shard.apply_ordered(work);
         }
         work.entry.committed = (!self.backups.is_empty()).then(|| self.shard.last());
-        self.shard.hold(work);
+        self.shard.hold_encoded(work);
         self.store_last(|| None);
     }
 

@@ -3,6 +3,7 @@
 
 use std::ops::Range;
 
+use bytes::Bytes;
 use mneme_memory::{Slot, StringIds};
 use mneme_proto::retention::Usage;
 use mneme_proto::string_ids::{self, IdList};
@@ -25,6 +26,8 @@ pub struct Effects {
     /// Row, then state, of each local key, both rounded up to whole words. Never shrinks and is not
     /// cleared: every byte of an effect is written before it is read.
     pub(super) words: Vec<f32>,
+    /// The same as a part of the encoded entry, in place of `words`. See [`Effects::share`].
+    pub(super) shared: Option<Bytes>,
     pub(super) row_words: usize,
     state_words: usize,
     row_bytes: usize,
@@ -85,6 +88,7 @@ impl Effects {
         self.ids.clear();
         self.id_starts.clear();
         self.usages.clear();
+        self.shared = None;
         self.admitted = 0;
         self.refused = 0;
         self.removes = false;
@@ -140,12 +144,29 @@ impl Effects {
     /// Row and state of effect `at`.
     #[inline(always)]
     pub(super) fn get(&self, at: usize) -> (&[u8], &[u8]) {
-        let stride = self.stride();
-        let (row, state) = self.words[at * stride..][..stride].split_at(self.row_words);
-        (
-            &row.as_bytes()[..self.row_bytes],
-            &state.as_bytes()[..self.state_bytes],
-        )
+        let (row, state) = self
+            .records(at..at + 1)
+            .split_at(self.row_words * size_of::<f32>());
+        (&row[..self.row_bytes], &state[..self.state_bytes])
+    }
+
+    /// Row and state of the effects in `block`, with their padding.
+    #[inline(always)]
+    pub(super) fn records(&self, block: Range<usize>) -> &[u8] {
+        let all = self.shared.as_deref().unwrap_or(self.words.as_bytes());
+        let words = self.words_of(block);
+        &all[words.start * size_of::<f32>()..words.end * size_of::<f32>()]
+    }
+
+    /// Reads the rows from `encoded`, the bytes of their entry, from now on, and returns their
+    /// buffer. Does nothing if they need padding.
+    pub(super) fn share(&mut self, encoded: &Bytes) -> Option<Vec<f32>> {
+        (self.is_packed() && !self.removes).then(|| {
+            let end = encoded.len() - self.usages.len() * Usage::BYTES - self.ids.len();
+            let bytes = self.records(0..self.len()).len();
+            self.shared = Some(encoded.slice(end - bytes..end));
+            std::mem::take(&mut self.words)
+        })
     }
 
     /// Appends an effect that sets a row.
@@ -166,6 +187,9 @@ impl Effects {
             return;
         }
         self.make_words();
+        if let Some(rows) = self.shared.take() {
+            self.words.as_mut_bytes()[..rows.len()].copy_from_slice(&rows);
+        }
         let stride = self.stride();
         for at in (0..self.len()).rev() {
             self.words
@@ -258,7 +282,7 @@ impl Effects {
             return;
         }
         if self.is_packed() {
-            out.extend_from_slice(self.words[self.words_of(0..self.len())].as_bytes());
+            out.extend_from_slice(self.records(0..self.len()));
         } else {
             for at in 0..self.local_keys.len() {
                 let (row, state) = self.get(at);

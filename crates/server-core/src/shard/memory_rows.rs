@@ -165,7 +165,7 @@ impl Rows for MutableWriter {
     }
 
     fn overwrite(&mut self, effects: &Effects, first: usize) -> usize {
-        let records = effects.words[effects.words_of(first..effects.len())].as_bytes();
+        let records = effects.records(first..effects.len());
         let slots = effects.slots.get(first..).unwrap_or_default();
         Self::overwrite(
             self,

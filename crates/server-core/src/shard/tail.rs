@@ -1,5 +1,7 @@
 //! The uncommitted tail of a shard's log: how entries join it, and how they are committed.
 
+use std::sync::OnceLock;
+
 use bytes::Bytes;
 use mneme_proto::frame::PushMode;
 use mneme_proto::ids::{LogIndex, TableGeneration};
@@ -119,7 +121,15 @@ impl<R: Rows> Shard<R> {
     /// Appends the entry that was just ordered to the uncommitted entries.
     pub fn hold(&mut self, work: &mut Work) {
         let inserts = work.inserts;
-        self.waiting.push(work.take(), inserts);
+        self.waiting.push(work.take(), inserts, OnceLock::new());
+    }
+
+    /// Like [`Shard::hold`], for an entry that will be logged or sent. Only its encoded bytes keep
+    /// its rows, so that they take memory once.
+    pub(crate) fn hold_encoded(&mut self, work: &mut Work) {
+        let encoded = work.entry.to_bytes();
+        let entry = work.take_encoded(&encoded);
+        self.waiting.push(entry, work.inserts, encoded.into());
     }
 
     /// Appends `work.entry`, received from the shard's primary, to the uncommitted entries. Returns

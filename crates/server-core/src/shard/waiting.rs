@@ -95,7 +95,7 @@ impl Waiting {
     }
 
     /// Adds the next entry, which reserved memory for `inserts` new rows.
-    pub(super) fn push(&mut self, entry: Entry, inserts: u64) {
+    pub(super) fn push(&mut self, entry: Entry, inserts: u64, encoded: OnceLock<Bytes>) {
         self.promised += inserts;
         self.removals += removals(&entry);
         self.promised_id_bytes += entry.effects.new_id_bytes();
@@ -103,7 +103,7 @@ impl Waiting {
         self.held.push_back(Held {
             entry,
             inserts,
-            encoded: OnceLock::new(),
+            encoded,
         });
     }
 

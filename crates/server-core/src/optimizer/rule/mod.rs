@@ -183,7 +183,7 @@ impl<'a> Block<'a> {
         }
     }
 
-    /// Calls `change` with each row, its state and its gradient. A master copy may follow the state.
+    /// Calls `change` with each row, its state (followed by any master copy) and its gradient.
     #[inline(always)]
     fn each(mut self, mut change: impl FnMut(&mut [f32], &mut [f32], Gradient<'_>)) {
         let dim = self.dim;

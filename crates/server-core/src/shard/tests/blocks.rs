@@ -63,7 +63,7 @@ fn hold<R: Rows>(member: &mut Member<R>, push: &Push, step: u64) {
     work.of_push(&mut shard.view(), data, Salt(0, 1))
         .expect("finite");
     shard.number(work, 0, Body::Init);
-    shard.hold(work);
+    shard.hold_encoded(work);
 }
 
 /// I-10. The parts mix stored rows, new rows, rows of uncommitted entries and the padding key.
@@ -174,4 +174,25 @@ fn the_keys_of_a_part_are_placed_as_each_is_alone() {
         let alone = Option::from_iter(keys.iter().map(|key| rules.local_key(*key, shard)));
         assert_eq!(rules.make_local(&mut keys, shard).then_some(keys), alone);
     }
+}
+
+/// An optimizer may be added to a table while entries wait for a backup.
+#[test]
+fn an_encoded_entry_gets_its_optimizer_state() {
+    let rules = Arc::new(TableRules::new(TableId(7), &table(2, Optimizer::None)));
+    let mut member = Member::new(&rules, plain(&rules));
+    let push = Push {
+        session: SessionId(1),
+        sequence: 1,
+        mode: PushMode::Assign,
+        keys: vec![1, 2],
+        payload: bytes(&[1.0, 2.0, 3.0, 4.0]),
+    };
+    hold(&mut member, &push, 0);
+    member.shard.unlogged().waiting.add_state(&bytes(&[9.0]));
+    let encoded = member.shard.encoded_after(LogIndex(0)).next();
+    let mut entry = Entry::default();
+    entry.decode(&encoded.expect("it waits")).expect("intact");
+    let wanted = bytes(&[1.0, 2.0, 9.0, 3.0, 4.0, 9.0]);
+    assert_eq!(entry.effects.records(0..2), wanted);
 }

@@ -7,6 +7,7 @@ mod usage;
 
 use std::ops::Range;
 
+use bytes::Bytes;
 use mneme_proto::frame::{Assigned, PushMode};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::string_ids::IdList;
@@ -107,9 +108,20 @@ impl Work {
         std::mem::replace(&mut self.entry, next.unwrap_or_default())
     }
 
+    /// Takes the entry out, whose bytes are `encoded`. If it can share its rows with them, their
+    /// buffer stays here for the next part, which finds it in the processor's cache.
+    pub(super) fn take_encoded(&mut self, encoded: &Bytes) -> Entry {
+        let Some(words) = self.entry.effects.share(encoded) else {
+            return self.take();
+        };
+        let entry = std::mem::take(&mut self.entry);
+        self.entry.effects.words = words;
+        entry
+    }
+
     /// Keeps the memory of an entry that was applied.
     pub(super) fn give_back(&mut self, entry: Entry) {
-        if self.spare_bytes < SPARE_ENTRIES_BYTES {
+        if entry.effects.shared.is_none() && self.spare_bytes < SPARE_ENTRIES_BYTES {
             self.spare_bytes += entry.effects.held_bytes();
             self.spare.push(entry);
         }
