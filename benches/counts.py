@@ -7,6 +7,7 @@ describes the method under "Counts per call".
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import platform
@@ -53,6 +54,8 @@ class Call(NamedTuple):
 
     def batch_calls(self, path: str) -> int:
         """Enough calls to outweigh the timers that expire between two batches."""
+        if self in OF_TORCH:
+            return 4
         rows = self.tables * self.rows
         calls = 128 if rows == 1 else 32 if rows < 1000 else 16
         return 4 * calls if path == "local" else calls
@@ -87,6 +90,12 @@ REPLICATED = Call("pull", "replicated", 26, 1)
 EXPIRED = Call("expired", "sealed", 26, 1, deadline_us=1)
 IN_FLIGHT = Call("expired in flight", "sealed", 26, 1, deadline_us=100_000)
 OF_PYTHON = [Call(verb, "sealed", tables, 1) for verb in ("pull", "await") for tables in (1, 26)]
+# counts_torch.py makes their tables.
+OF_TORCH = [
+    Call("step", "collection", 26, 128),
+    Call("step", "attach", 26, 128),
+    Call("bags", "int8", 2048, 20),
+]
 # The first word of a side is the program that is counted.
 SIDES = {
     "node": [*PUSHES, Call("push", "dense", 1, 1024), *PULLS, MANY_HASHED],
@@ -94,6 +103,7 @@ SIDES = {
     "C in place": PULLS,
     "C to 4 nodes": FAN_OUT,
     "Python": OF_PYTHON,
+    "torch": OF_TORCH,
 }
 CASES = [f"{side}: {call}" for side, calls in SIDES.items() for call in calls]
 # For each program, a case that allocates. It shows that a zero in another case is a true one.
@@ -101,6 +111,7 @@ ALLOCATING = {
     "node": "node: push 1 x 48, hashed",
     "C": "C: push 1 x 48, hashed",
     "Python": "Python: await 26 x 1, sealed",
+    "torch": "torch: step 26 x 128, collection",
 }
 
 # Cargo's options for all programs, and for each alone. All give each dependency the same features,
@@ -216,7 +227,7 @@ class Callgrind:
 
 
 class Caller:
-    """counts_caller.c or counts_caller.py, on one path to a cluster."""
+    """counts_caller.c, counts_caller.py or counts_torch.py, on one path to a cluster."""
 
     def __init__(
         self,
@@ -369,7 +380,8 @@ class Build:
 
     def missing(self) -> dict[str, Path]:
         """The clients that cannot be counted, each with a file that it lacks."""
-        files = ("C", self.archive), ("Python", self.package), ("Python", self.module)
+        files = [("C", self.archive)]
+        files += itertools.product(("Python", "torch"), (self.package, self.module))
         return {client: path for client, path in files if not path.exists()}
 
 
@@ -392,7 +404,7 @@ def builds_for(cases: Collection[str], built: Path) -> list[str]:
 
     The programs that are counted are always built. Their peers are built only if they are missing.
     """
-    programs = set(map(program_of, cases))
+    programs = {program_of(case).replace("torch", "Python") for case in cases}
     if len(programs) == len(BUILD_ONLY) or not (built / "mneme").exists():
         return [BUILD_ALL]
     if not (built / "libmneme_c.a").exists():
@@ -412,7 +424,7 @@ def machine_code_kib(rlibs: dict[str, Path]) -> dict[str, int]:
 def measure(build: Build, spare_archive: Path, cases: Collection[str]) -> Batches:
     """Counts these cases. Without a C library of the build, `spare_archive` calls its node."""
     sides = {case.partition(":")[0] for case in cases}
-    files = {"node": build.node, "C": build.archive, "Python": build.module}
+    files = {"node": build.node, "C": build.archive, "Python": build.module, "torch": build.module}
     counted = [str(file) for program, file in files.items() if program in map(program_of, cases)]
     harness.table(", ".join(counted), "instructions", "system calls", "allocations")
     with ExitStack() as stack:
@@ -440,7 +452,7 @@ def measure(build: Build, spare_archive: Path, cases: Collection[str]) -> Batche
                 return {}
             with ExitStack() as own:
                 client = Callgrind(own, work)
-                path = "local" if side == "C in place" else "tcp"
+                path = "local" if side in ("C in place", "torch") else "tcp"
                 caller = Caller(own, program, of.config, path, client.start)
                 return count(side, calls, cases, caller, client, of.node)
 
@@ -460,11 +472,15 @@ def measure(build: Build, spare_archive: Path, cases: Collection[str]) -> Batche
             batches |= count_client("C in place", PULLS, c, one_node)
         if "C to 4 nodes" in sides:
             batches |= count_client("C to 4 nodes", FAN_OUT, c, cluster(4, FAN_OUT))
-        if "Python" in sides:
+        if sides & {"Python", "torch"}:
             shutil.copytree(build.package, work / "site", ignore=shutil.ignore_patterns("*.so"))
             (work / "site/mneme/_mneme.abi3.so").symlink_to(build.module)
+        if "Python" in sides:
             python = ["python3", shutil.copy(HERE / "counts_caller.py", work / "site")]
             batches |= count_client("Python", OF_PYTHON, python, one_node)
+        if "torch" in sides:
+            trainer = [needs.torch_python(), shutil.copy(HERE / "counts_torch.py", work / "site")]
+            batches |= count_client("torch", OF_TORCH, trainer, cluster(1, []))
     return batches
 
 
@@ -494,16 +510,21 @@ def results_of(build: Build, spare_archive: Path, cases: Collection[str], lines:
     return results
 
 
-def toolchain(build: Build) -> dict[str, str]:
+def toolchain(build: Build, cases: Collection[str]) -> dict[str, str]:
     """What counts depend on beside the code. Valgrind hides a processor's newer extensions."""
     features = {"aes", "avx2"} & set(Path("/proc/cpuinfo").read_text().split())
     script = "import numpy, sys; print('3.%d, NumPy' % sys.version_info[1], numpy.__version__[0])"
-    return {
+    tools = {
         "processor": " ".join([platform.machine(), *sorted(features)]),
         "rustc": build.rustc,
         "libc": " ".join(platform.libc_ver()),
         "Python": subprocess.check_output(["python3", "-c", script], text=True).strip(),
     }
+    if "torch" in map(program_of, cases):
+        script = "import sys, torch; print(torch.__version__, 'on 3.%d' % sys.version_info[1])"
+        command = [needs.torch_python(), "-c", script]
+        tools["torch"] = subprocess.check_output(command, text=True).strip()
+    return tools
 
 
 def allowed(name: str, before: Counts) -> Counts:
@@ -544,14 +565,15 @@ def without(client: str, results: Results) -> Results:
 def compare_with_saved(saved: Any, tools: dict[str, str], now: Results) -> list[str]:
     """Compares as much as the toolchains have in common, and prints what that leaves out."""
     before = {name: Counts(*counts) for name, counts in saved["counts"].items()}
-    differing = [key for key in tools if tools[key] != saved["toolchain"][key]]
-    for key in differing:
-        what = "Python's calls" if key == "Python" else "instructions"
+    differing = {key for key in tools if tools[key] != saved["toolchain"].get(key, tools[key])}
+    clients = differing & {"Python", "torch"}
+    for key in sorted(differing):
+        what = f"{key}'s calls" if key in clients else "instructions"
         why = f"the saved counts are of {key} {saved['toolchain'][key]}, not {tools[key]}"
         print(f"SKIP {what}: {why}: compare with BEFORE= instead")
-    if "Python" in differing:
-        before, now = without("Python", before), without("Python", now)
-    return list(compare(before, now, with_instructions=set(differing) <= {"Python"}))
+    for client in clients:
+        before, now = without(client, before), without(client, now)
+    return list(compare(before, now, with_instructions=differing == clients))
 
 
 def save(tools: dict[str, str], results: Results, code_kib: dict[str, int]) -> None:
@@ -590,6 +612,14 @@ def run(options: harness.Options) -> None:
     other = Build(options.before) if options.before else None
     needs.valgrind()
     needs.numpy()
+    if "torch" in map(program_of, cases):
+        try:
+            needs.torch_python()
+        except needs.Unavailable as error:
+            if options.save or options.only is not None:
+                raise
+            print(f"SKIP torch's calls: {error}")
+            cases = [case for case in cases if program_of(case) != "torch"]
     build, code_kib = prepare(options, cases)
     saved = json.loads(SAVED.read_text())
     if code_kib:
@@ -602,7 +632,7 @@ def run(options: harness.Options) -> None:
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     now = results_of(build, build.archive, cases, options.functions)
     if options.save:
-        save(toolchain(build), now, code_kib)
+        save(toolchain(build, now), now, code_kib)
         print(f"\nsaved {SAVED}")
         return
     if other:
@@ -616,9 +646,9 @@ def run(options: harness.Options) -> None:
         failures = list(compare(before, now))
     else:
         print()
-        if options.only is not None:
+        if cases != CASES:
             saved["counts"] = {case: own for case, own in saved["counts"].items() if case in cases}
-        failures = compare_with_saved(saved, toolchain(build), now)
+        failures = compare_with_saved(saved, toolchain(build, now), now)
     if failures:
         sys.exit("\n".join(failures))
     print(f"no count of {len(now)} cases has grown against {other.mneme if other else SAVED}")

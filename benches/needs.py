@@ -116,13 +116,18 @@ def mooncake() -> None:
     _pip("mooncake-transfer-engine-non-cuda==0.3.13.post1")
 
 
-def torch() -> None:
+def torch_python() -> str:
+    """The path of a Python that has torch."""
     try:
-        prepend("PATH", Path(_output("scripts/torch_env")).parent)
+        return _output("scripts/torch_env")
     except subprocess.CalledProcessError as error:
         if error.returncode == 3:
             raise Unavailable(error.output.strip()) from None
         raise
+
+
+def torch() -> None:
+    prepend("PATH", Path(torch_python()).parent)
 
 
 def _beside_torch(name: str, tests: str) -> None:

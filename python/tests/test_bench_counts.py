@@ -91,6 +91,7 @@ def test_counted_programs_are_rebuilt_and_their_peers_only_if_missing(counts, tm
     assert builds("node") == [node, c]
     (tmp_path / "libmneme_c.a").touch()
     assert [builds("node"), builds("in place"), builds("await")] == [[node], [c], [python]]
+    assert builds("torch") == builds("torch,await") == [python]
     assert builds("push") == [node, c]
     assert builds("pull") == [counts.BUILD_ALL]
 
@@ -136,15 +137,17 @@ def test_what_was_not_counted_does_not_pass(counts, tmp_path) -> None:
 @pytest.mark.parametrize(
     ("other", "failing"),
     [
-        ({}, ["C: instructions", "Python: allocations"]),
-        ({"rustc": "1.99"}, ["Python: allocations"]),
-        ({"Python": "3.14"}, ["C: instructions"]),
+        ({}, ["C: instructions", "Python: allocations", "torch: allocations"]),
+        ({"rustc": "1.99"}, ["Python: allocations", "torch: allocations"]),
+        ({"Python": "3.14"}, ["C: instructions", "torch: allocations"]),
+        ({"torch": "2.16"}, ["C: instructions", "Python: allocations"]),
     ],
 )
 def test_another_toolchain_skips_only_what_depends_on_it(counts, capsys, other, failing) -> None:
-    tools = {"rustc": "1.95", "Python": "3.11"}
-    saved = {"toolchain": tools, "counts": {"C": [1000, 3, 5], "Python": [1000, 3, 5]}}
-    now = {"C": counts.Counts(2000, 3, 5), "Python": counts.Counts(1000, 3, 6)}
+    tools = {"rustc": "1.95", "Python": "3.11", "torch": "2.13"}
+    saved = {"toolchain": tools, "counts": dict.fromkeys(["C", "Python", "torch"], (1000, 3, 5))}
+    now = dict.fromkeys(saved["counts"], counts.Counts(1000, 3, 6))
+    now["C"] = counts.Counts(2000, 3, 5)
     lines = counts.compare_with_saved(saved, tools | other, now)
     assert [line.partition(" grew")[0] for line in lines] == failing
     assert capsys.readouterr().out.count("SKIP") == len(other)
