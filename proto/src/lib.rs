@@ -38,7 +38,7 @@ use released::frozen;
 pub use released::{first_version, wire4, wire5};
 pub use released::{translation, wire1, wire2, wire3};
 #[doc(hidden)]
-pub use rows::conversion;
+pub use rows::{conversion, pooling};
 pub use rows::{
     dense, dtype, engram, init, layout, medium, mix64, numeric, optimizer, quantization, retention,
     schema, string_ids, table_limits,

@@ -7,10 +7,13 @@
 
 use std::ops::Range;
 
-use mneme_memory::words::prefetch;
-use mneme_proto::schema::TableSpec;
+use fearless_simd::{Level, dispatch};
+use mneme_memory::words::prefetch_line;
+use mneme_proto::pooling::{Format, Piece, Sums};
+use mneme_proto::schema::Dtype;
+use zerocopy::IntoBytes;
 
-use crate::limits::{GRADIENTS_AHEAD, SPAN_PER_ID_MAX};
+use crate::limits::SPAN_PER_ID_MAX;
 
 /// Returns the sorted distinct ids, and for each input id its index in that list. Padding ids are
 /// not in the list, and get the list's length as their index.
@@ -31,37 +34,48 @@ pub fn distinct<K: Ord + Clone>(ids: &[K], padding: &[K]) -> (Vec<K>, Vec<usize>
 
 /// [`distinct`] of integers. Ids that lie close together are marked in a bitmap, and not sorted.
 pub fn distinct_numbers(ids: &[i64], padding: &[i64]) -> (Vec<i64>, Vec<usize>) {
-    let own = || ids.iter().filter(|id| !padding.contains(id));
-    let (Some(&first), Some(&last)) = (own().min(), own().max()) else {
-        return distinct(ids, padding);
-    };
-    if last.abs_diff(first) / SPAN_PER_ID_MAX > ids.len() as u64 {
-        return distinct(ids, padding);
+    let ranked = dispatch!(Level::new(), _ => if padding.is_empty() {
+        rank_in_bitmap(ids, |_| false)
+    } else {
+        rank_in_bitmap(ids, |id| padding.contains(&id))
+    });
+    ranked.unwrap_or_else(|| distinct(ids, padding))
+}
+
+#[inline(always)]
+fn rank_in_bitmap(ids: &[i64], is_padding: impl Fn(i64) -> bool) -> Option<(Vec<i64>, Vec<usize>)> {
+    let (mut first, mut last) = (i64::MAX, i64::MIN);
+    for &id in ids.iter().filter(|id| !is_padding(**id)) {
+        first = first.min(id);
+        last = last.max(id);
     }
-    let word = |id: i64| (id.abs_diff(first) / 64) as usize;
-    let bit = |id: i64| 1_u64 << (id.abs_diff(first) % 64);
+    if last.abs_diff(first) / SPAN_PER_ID_MAX > ids.len() as u64 {
+        return None;
+    }
+    let word = |id: i64| (id.wrapping_sub(first) as u64 / 64) as usize;
+    let bit = |id: i64| 1_u64 << (id.wrapping_sub(first) as u64 % 64);
     let mut words = vec![0_u64; word(last) + 1];
-    for &id in own() {
+    for &id in ids.iter().filter(|id| !is_padding(**id)) {
         words[word(id)] |= bit(id);
     }
-    let mut keys = Vec::with_capacity(ids.len());
-    let mut keys_before = Vec::with_capacity(words.len());
-    for (at, mut bits) in words.iter().copied().enumerate() {
-        keys_before.push(keys.len());
-        while bits != 0 {
-            keys.push(first + (at as i64 * 64 + i64::from(bits.trailing_zeros())));
-            bits &= bits - 1;
+    let mut keys_before = vec![0; words.len()];
+    let mut count = 0;
+    for (before, bits) in keys_before.iter_mut().zip(&words) {
+        *before = count;
+        count += bits.count_ones() as usize;
+    }
+    let mut keys = vec![0; count];
+    let mut index = vec![0; ids.len()];
+    for (position, &id) in index.iter_mut().zip(ids) {
+        if is_padding(id) {
+            *position = count;
+        } else {
+            let lower = words[word(id)] & (bit(id) - 1);
+            *position = keys_before[word(id)] + lower.count_ones() as usize;
+            keys[*position] = id;
         }
     }
-    let position = |&id: &i64| {
-        if padding.contains(&id) {
-            keys.len()
-        } else {
-            keys_before[word(id)] + (words[word(id)] & (bit(id) - 1)).count_ones() as usize
-        }
-    };
-    let index = ids.iter().map(position).collect();
-    (keys, index)
+    Some((keys, index))
 }
 
 /// How the rows of a bag are pooled into one output row.
@@ -92,15 +106,78 @@ impl Rows {
     }
 }
 
-/// Some rows of one table in a batch, as they are stored.
-pub struct Stored<'a> {
-    pub spec: &'a TableSpec,
-    /// The ids of all the table's features, and those that are padding.
-    pub ids: &'a [u64],
-    pub padding: &'a [u64],
-    /// The position in `ids` of the first of `rows`.
-    pub first: usize,
-    pub rows: &'a [u8],
+/// The gradient of each bag of a feature.
+#[derive(Debug, Clone, Copy)]
+pub struct Gradients<'a> {
+    /// It begins with the first bag's.
+    pub values: &'a [f32],
+    /// The elements from the start of one to the next.
+    pub stride: usize,
+}
+
+impl<'a> Gradients<'a> {
+    fn row(self, bag: usize, dim: usize) -> &'a [f32] {
+        &self.values[bag * self.stride..][..dim]
+    }
+}
+
+fn sum(format: Format<'_>, piece: Piece<'_>, out: Sums<'_>) {
+    dispatch!(Level::new(), _ => format.sum(piece, out, prefetch_line));
+}
+
+/// Writes a row for each key to `values`: the sum of what its ids in these features get of their
+/// gradients. That is pooling too, with a bag for each key. Only [`Mode::Max`] reads the rows.
+pub fn sum_by_key(rows: &Rows, features: &[(&Bags, Gradients<'_>)], values: &mut [f32]) {
+    let dim = rows.dim;
+    // A counting sort, which keeps the order of a key's ids. Padding comes last.
+    let mut counts = vec![0; rows.keys + 3];
+    let bounds = counts.as_mut_slice();
+    for (bags, _) in features {
+        (bags.positions(rows).iter()).for_each(|position| bounds[position + 2] += 1);
+    }
+    let mut total = 0;
+    for bound in &mut *bounds {
+        total += *bound;
+        *bound = total;
+    }
+    let shares = Vec::from_iter(features.iter().map(|(bags, own)| bags.shares(rows, *own)));
+    let is_weighted = features.iter().any(|(bags, _)| bags.weights.is_some());
+    let mut weights = vec![1.0; if is_weighted { total } else { 0 }];
+    let mut sorted: Vec<&[u8]> = vec![&[]; total];
+    for (&(bags, mut gradients), values) in features.iter().zip(&shares) {
+        if !values.is_empty() {
+            let stride = dim;
+            gradients = Gradients { values, stride };
+        }
+        let is_by_id = bags.mode == Mode::Max;
+        let mut bag = 0;
+        for (id, position) in bags.positions(rows).iter().enumerate() {
+            while bags.bounds[bag + 1] <= id {
+                bag += 1;
+            }
+            let at = bounds[position + 1];
+            bounds[position + 1] += 1;
+            sorted[at] = gradients
+                .row(if is_by_id { id } else { bag }, dim)
+                .as_bytes();
+            if let Some(own) = &bags.weights {
+                weights[at] = own[id];
+            }
+        }
+    }
+    let piece = Piece {
+        rows: &sorted,
+        first: 0,
+        bounds: &bounds[..=rows.keys],
+        weights: is_weighted.then_some(&weights),
+    };
+    let stride = dim;
+    let out = Sums {
+        values,
+        dim,
+        stride,
+    };
+    sum(Format::Plain(Dtype::F32), piece, out);
 }
 
 /// The bags of one feature.
@@ -130,7 +207,7 @@ impl Bags {
         let len = ids.len();
         let mut bounds: Vec<usize> = match offsets {
             Some(offsets) => offsets.iter().map(|&offset| offset as usize).collect(),
-            None => (0..count).map(|bag| bag * (len / count)).collect(),
+            None => Vec::from_iter((0..count + 1).map(|bag| bag * (len / count.max(1)))),
         };
         if bounds.len() == count {
             bounds.push(len);
@@ -166,163 +243,133 @@ impl Bags {
         members.filter(|&(_, position)| position < rows.keys)
     }
 
-    /// What the sum of a bag is divided by for its mean.
-    fn divisor(&self, bag: usize, rows: &Rows) -> f32 {
-        self.members(bag, rows).count().max(1) as f32
+    /// What the sum of a bag is divided by for its mean. `is_member` takes a position among the
+    /// table's ids.
+    fn divisor(&self, bag: usize, is_member: impl Fn(usize) -> bool) -> f32 {
+        let own = self.bounds[bag]..self.bounds[bag + 1];
+        let members = own.filter(|id| is_member(self.ids.start + id));
+        members.count().max(1) as f32
     }
 
-    /// Adds `row` to `sum`, with the weight of id number `id`.
-    fn add(&self, sum: &mut [f32], row: &[f32], id: usize) {
-        let pairs = sum.iter_mut().zip(row);
-        match &self.weights {
-            None => pairs.for_each(|(sum, &value)| *sum += value),
-            // The product is exact in f64. So this rounds like torch's fused multiply-add, which
-            // the baseline instruction set lacks.
-            Some(weights) => {
-                let weight = f64::from(weights[id]);
-                pairs.for_each(|(sum, &value)| {
-                    *sum = (f64::from(*sum) + weight * f64::from(value)) as f32;
-                });
-            }
-        }
-    }
-
-    /// Writes the element-wise maximum of a bag's rows to `largest`, and the position of the first
-    /// row with each maximum to `from`. Returns false if the bag is empty.
+    /// Writes the element-wise maximum of a bag's rows to `largest`, and the index of the first id
+    /// with each maximum to `from`. Returns false if the bag is empty.
     fn maximum(&self, bag: usize, rows: &Rows, largest: &mut [f32], from: &mut [usize]) -> bool {
         let mut members = self.members(bag, rows);
-        let Some((_, first)) = members.next() else {
+        let Some((first, position)) = members.next() else {
             return false;
         };
-        largest.copy_from_slice(rows.row(first));
+        largest.copy_from_slice(rows.row(position));
         from.fill(first);
-        for (_, position) in members {
+        for (id, position) in members {
             let elements = largest.iter_mut().zip(&mut *from);
             for ((largest, from), &value) in elements.zip(rows.row(position)) {
                 let is_larger = value > *largest;
                 *largest = if is_larger { value } else { *largest };
-                *from = if is_larger { position } else { *from };
+                *from = if is_larger { id } else { *from };
             }
         }
         true
     }
 
-    /// Writes a row for each bag to `out`. An empty bag gives zeros.
-    pub fn pool(&self, rows: &Rows, out: &mut [f32]) {
-        let mut from = vec![0; rows.dim];
-        for (bag, out) in out.chunks_exact_mut(rows.dim).enumerate() {
-            match self.mode {
-                Mode::Select => out.copy_from_slice(rows.row(rows.index[self.ids.start + bag])),
-                Mode::Max => {
-                    if !self.maximum(bag, rows, out, &mut from) {
-                        out.fill(0.0);
-                    }
-                }
-                Mode::Sum | Mode::Mean => {
-                    out.fill(0.0);
-                    for (id, position) in self.members(bag, rows) {
-                        self.add(out, rows.row(position), id);
-                    }
-                    if self.mode == Mode::Mean {
-                        let divisor = self.divisor(bag, rows);
-                        out.iter_mut().for_each(|sum| *sum /= divisor);
-                    }
+    /// Writes a row for each bag to `out`, from pulled rows. An empty bag gives zeros.
+    pub fn pool(&self, rows: &Rows, mut out: Sums<'_>) {
+        if self.mode == Mode::Max {
+            let mut from = vec![0; rows.dim];
+            for bag in 0..self.count() {
+                if !self.maximum(bag, rows, out.row(bag), &mut from) {
+                    out.row(bag).fill(0.0);
                 }
             }
-        }
-    }
-
-    /// Pools one piece of a table's stored rows into `out`, which begins as zeros. All pieces, in
-    /// their order, give the same bits as [`Bags::pool`].
-    /// It is not for [`Mode::Max`], or for [`Mode::Select`] with padding.
-    pub fn pool_stored(&self, piece: &Stored<'_>, out: &mut [f32]) {
-        let Stored {
-            spec,
-            ids,
-            padding,
-            first,
-            rows,
-        } = *piece;
-        let dim = spec.schema.dim() as usize;
-        let row_bytes = spec.row_bytes() as usize;
-        let ids = &ids[self.ids.clone()];
-        let own = |at: usize| at.saturating_sub(self.ids.start).min(ids.len());
-        let held = own(first)..own(first + rows.len() / row_bytes);
-        let rows = |of: Range<usize>| {
-            &rows[(self.ids.start + of.start - first) * row_bytes..][..of.len() * row_bytes]
-        };
-        if held.is_empty() {
             return;
-        } else if self.mode == Mode::Select {
-            return spec.widen_rows(
-                rows(held.clone()),
-                &mut out[held.start * dim..held.end * dim],
-            );
         }
-        let mut add_rows = spec.row_adder();
-        let mut row = vec![0.0; dim];
-        let is_member = |id: &usize| !padding.contains(&ids[*id]);
-        let begun = self.bounds.partition_point(|start| *start <= held.start) - 1;
-        for bag in (begun..self.count()).take_while(|bag| self.bounds[*bag] < held.end) {
-            let all = self.bounds[bag]..self.bounds[bag + 1];
-            let here = all.start.max(held.start)..all.end.min(held.end);
-            let sum = &mut out[bag * dim..][..dim];
-            if self.weights.is_some() {
-                for id in here.filter(is_member) {
-                    spec.widen_rows(rows(id..id + 1), &mut row);
-                    self.add(sum, &row, id);
-                }
-            } else if padding.is_empty() {
-                add_rows(rows(here), sum);
+        let is_read = |position| position < rows.keys || self.mode == Mode::Select;
+        let row = |&at: &usize| {
+            if is_read(at) {
+                rows.row(at).as_bytes()
             } else {
-                here.filter(is_member)
-                    .for_each(|id| add_rows(rows(id..id + 1), sum));
+                &[]
             }
-            if self.mode == Mode::Mean && all.end <= held.end {
-                let divisor = all.filter(is_member).count().max(1) as f32;
-                sum.iter_mut().for_each(|sum| *sum /= divisor);
-            }
+        };
+        let own = Vec::from_iter(rows.index[self.ids.clone()].iter().map(row));
+        self.pool_piece(Format::Plain(Dtype::F32), self.ids.start, &own, &mut out);
+        self.finish(|id| rows.index[id] < rows.keys, out);
+    }
+
+    /// Pools the stored rows of a table's ids from position `first` on, in which padding is empty.
+    /// All pieces, in their order, and then [`Bags::finish`] give the same bits as [`Bags::pool`].
+    /// It is not for [`Mode::Max`], or for [`Mode::Select`] with padding.
+    pub fn pool_piece(&self, format: Format<'_>, first: usize, rows: &[&[u8]], out: &mut Sums<'_>) {
+        let start = first.max(self.ids.start);
+        let end = (first + rows.len()).min(self.ids.end);
+        let Some(rows) = end
+            .checked_sub(start)
+            .map(|count| &rows[start - first..][..count])
+        else {
+            return;
+        };
+        let piece = Piece {
+            rows,
+            first: start - self.ids.start,
+            bounds: &self.bounds,
+            weights: self.weights.as_deref(),
+        };
+        let out = Sums {
+            values: out.values,
+            ..*out
+        };
+        if self.mode == Mode::Select {
+            dispatch!(Level::new(), _ => format.select(piece, out, prefetch_line));
+        } else {
+            sum(format, piece, out);
         }
     }
 
-    /// Adds the gradient of each bag to `sums`, which has a row for each key. Only [`Mode::Max`]
-    /// reads the rows' values.
-    pub fn sum(&self, rows: &Rows, gradients: &[&[f32]], sums: &mut [f32]) {
+    /// Turns sums into means, if that is the mode.
+    pub fn finish(&self, is_member: impl Fn(usize) -> bool, mut out: Sums<'_>) {
+        for bag in (0..self.count()).take_while(|_| self.mode == Mode::Mean) {
+            let divisor = self.divisor(bag, &is_member);
+            out.row(bag).iter_mut().for_each(|sum| *sum /= divisor);
+        }
+    }
+
+    /// What its ids get of the gradients, unless that is a bag's whole gradient: a row for each bag
+    /// of [`Mode::Mean`], and for each id of [`Mode::Max`].
+    fn shares(&self, rows: &Rows, gradients: Gradients<'_>) -> Vec<f32> {
         let dim = rows.dim;
-        let mut scratch = vec![0.0; dim];
-        let mut from = vec![0; dim];
-        for (bag, mut gradient) in gradients.iter().copied().enumerate() {
-            // The rows of a part of `torch.cat` are too far apart for the processor to foresee.
-            if let Some(later) = gradients.get(bag + GRADIENTS_AHEAD) {
-                prefetch(later.as_ptr().cast(), size_of_val(*later));
+        let mut shares = Vec::new();
+        if self.mode == Mode::Mean {
+            shares.reserve(self.count() * dim);
+            for bag in 0..self.count() {
+                let divisor = self.divisor(bag, |id| rows.index[id] < rows.keys);
+                shares.extend(gradients.row(bag, dim).iter().map(|value| value / divisor));
             }
-            if self.mode == Mode::Max {
-                if self.maximum(bag, rows, &mut scratch, &mut from) {
-                    for (at, (position, value)) in from.iter().zip(gradient).enumerate() {
-                        sums[position * dim + at] += value;
+        } else if self.mode == Mode::Max {
+            shares = vec![0.0; self.ids.len() * dim];
+            let mut largest = vec![0.0; dim];
+            let mut from = vec![0; dim];
+            for bag in 0..self.count() {
+                if self.maximum(bag, rows, &mut largest, &mut from) {
+                    for (at, (id, value)) in from.iter().zip(gradients.row(bag, dim)).enumerate() {
+                        shares[id * dim + at] = *value;
                     }
                 }
-                continue;
-            }
-            if self.mode == Mode::Mean {
-                let divisor = self.divisor(bag, rows);
-                for (share, value) in scratch.iter_mut().zip(gradient) {
-                    *share = value / divisor;
-                }
-                gradient = &scratch;
-            }
-            for (id, position) in self.members(bag, rows) {
-                self.add(&mut sums[position * dim..][..dim], gradient, id);
             }
         }
+        shares
+    }
+
+    /// The position of the row of each id that is in a bag.
+    fn positions<'a>(&self, rows: &'a Rows) -> &'a [usize] {
+        &rows.index[self.ids.start..][..self.bounds[self.count()]]
     }
 
     /// The gradient of each id's weight: the dot product of its row and its bag's gradient.
-    pub fn weight_gradients(&self, rows: &Rows, gradients: &[&[f32]]) -> Vec<f32> {
+    pub fn weight_gradients(&self, rows: &Rows, gradients: Gradients<'_>) -> Vec<f32> {
         let mut found = vec![0.0; self.ids.len()];
-        for (bag, gradient) in gradients.iter().enumerate() {
+        for bag in 0..self.count() {
+            let gradient = gradients.row(bag, rows.dim);
             for (id, position) in self.members(bag, rows) {
-                let pairs = rows.row(position).iter().zip(*gradient);
+                let pairs = rows.row(position).iter().zip(gradient);
                 let products = pairs.map(|(&a, &b)| f64::from(a) * f64::from(b));
                 found[id] = products.sum::<f64>() as f32;
             }

@@ -7,18 +7,20 @@ use std::sync::Arc;
 
 use mneme_client::{ClientError, KeyType, Missing, PullOptions, TablePull};
 use mneme_proto::numeric::all_finite;
+use mneme_proto::pooling::{Format, Sums};
 use mneme_proto::schema::Dtype;
-use numpy::ndarray::{ArrayView2, CowArray, Ix2};
 use numpy::{
-    PyArray1, PyArrayMethods, PyReadonlyArray1, PyReadonlyArray2, PyReadwriteArray2,
+    PyArray1, PyArrayMethods, PyReadonlyArray1, PyReadonlyArray2, PyUntypedArray,
     PyUntypedArrayMethods,
 };
 use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
+use pyo3::pybacked::PyBackedStr;
 use zerocopy::IntoBytes;
 
-use crate::arrays::read_keys;
-use crate::bags::{Bags, Mode, Rows, Stored, distinct, distinct_numbers};
+use crate::arrays::{Plain, Shape, read_keys};
+use crate::bags::{Bags, Gradients, Mode, Rows, distinct, distinct_numbers, sum_by_key};
+use crate::dlpack::Matrix;
 use crate::errors;
 use crate::keys::Keys;
 use crate::log::detached;
@@ -40,9 +42,9 @@ pub struct Use<'py> {
 /// The input of one output. `mneme.torch.lookup.Feature` describes the fields.
 #[derive(FromPyObject)]
 pub struct Feature<'py> {
-    name: String,
+    name: Any<'py>,
     source: usize,
-    mode: String,
+    mode: PyBackedStr,
     ids: Any<'py>,
     bags: usize,
     offsets: Option<Any<'py>>,
@@ -52,12 +54,14 @@ pub struct Feature<'py> {
 type Weights<'py> = Option<(PyReadonlyArray1<'py, f32>, bool)>;
 
 /// One table's part of a batch.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Part {
     /// The distinct keys, and then the padding key if its row is pulled.
     keys: Keys,
     rows: Rows,
     is_trained: bool,
+    /// Whether its rows are pulled, because they were not pooled in place.
+    is_pulled: bool,
 }
 
 /// One output of a batch.
@@ -66,14 +70,23 @@ struct Output {
     part: usize,
     bags: Bags,
     trains_weights: bool,
+    dim: usize,
+    /// The tensor that holds it, and its first column there.
+    tensor: usize,
+    column: usize,
 }
+
+/// The elements of a tensor of outputs, and the stride of its rows.
+type Out<'a> = (&'a mut [f32], usize);
 
 /// What the backward pass of a lookup needs.
 #[pyclass(frozen, module = "mneme._mneme")]
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Batch {
     parts: Vec<Part>,
     outputs: Vec<Output>,
+    /// The shape of each tensor of outputs.
+    shapes: Vec<[usize; 2]>,
 }
 
 /// The error for inconsistent arguments, which `mneme.torch.lookup` should never pass.
@@ -82,6 +95,14 @@ fn misfit(py: Python<'_>, what: &str) -> PyErr {
 }
 
 impl Use<'_> {
+    fn pull_options(&self) -> PullOptions {
+        if self.inserts {
+            PullOptions::missing(Missing::Init)
+        } else {
+            PullOptions::default()
+        }
+    }
+
     fn padding_keys(&self, key_type: KeyType) -> PyResult<Keys> {
         let mut padding = Keys::NONE;
         if let Some(ids) = &self.padding {
@@ -121,12 +142,14 @@ impl Part {
             keys,
             rows,
             is_trained: given.is_trained,
+            is_pulled: false,
         })
     }
 
     /// Makes room for the rows, and sets the padding row.
     fn allocate(&mut self, given: &Use<'_>) -> PyResult<()> {
         let Rows { dim, keys, .. } = self.rows;
+        self.is_pulled = true;
         self.rows.values = vec![0.0; (keys + 1) * dim];
         match given.padding_row.as_ref().map(|row| row.as_slice()) {
             Some(Ok(row)) if row.len() == dim => {
@@ -163,14 +186,19 @@ impl Output {
         given: &Feature<'_>,
         weights: &Weights<'_>,
         key_type: KeyType,
+        dim: usize,
         ids: &mut Keys,
     ) -> PyResult<Self> {
         let py = given.ids.py();
         let first = ids.len();
-        let mut own = Keys::NONE;
-        own.read(&given.ids, key_type)?;
-        ids.append(own);
-        let mode = match given.mode.as_str() {
+        if key_type == KeyType::String || given.ids.is_instance_of::<PyUntypedArray>() {
+            let mut own = Keys::NONE;
+            own.read(&given.ids, key_type)?;
+            ids.append(own);
+        } else if !Matrix::of(&given.ids)?.copy_integers(&mut ids.numbers) {
+            return Err(misfit(py, "the ids"));
+        }
+        let mode = match &*given.mode {
             "select" if given.offsets.is_none() && given.bags == ids.len() - first => Mode::Select,
             "sum" => Mode::Sum,
             "mean" => Mode::Mean,
@@ -189,132 +217,141 @@ impl Output {
             part: given.source,
             bags: bags.map_err(wrong)?,
             trains_weights: matches!(weights, Some((_, true))),
+            dim,
+            tensor: 0,
+            column: 0,
         })
+    }
+
+    /// Its rows among the tensors of all outputs.
+    fn rows_in<'a>(&self, outs: &'a mut [Out<'_>]) -> Sums<'a> {
+        let (values, stride) = &mut outs[self.tensor];
+        Sums {
+            values: values.get_mut(self.column..).unwrap_or_default(),
+            dim: self.dim,
+            stride: *stride,
+        }
+    }
+
+    /// Whether the backward pass reads the rows.
+    fn keeps_rows(&self) -> bool {
+        self.trains_weights || self.bags.mode == Mode::Max
     }
 }
 
-/// The checked input of a lookup.
+/// A table of a lookup, with the ids of all its features.
 struct Input {
-    opened: Vec<Arc<Opened>>,
-    /// The ids of each table.
-    ids: Vec<Keys>,
-    outputs: Vec<Output>,
+    opened: Arc<Opened>,
+    ids: Keys,
+    /// The positions of its outputs.
+    outputs: Vec<usize>,
 }
 
-impl Input {
+impl Batch {
+    /// Checks the input of a lookup. The batch has no parts yet.
     fn new(
         py: Python<'_>,
         tables: &[Use<'_>],
         features: &[Feature<'_>],
         weights: &[Weights<'_>],
-    ) -> PyResult<Self> {
-        let opened = tables.iter().map(|own| own.table.get().opened(py));
-        let opened = opened.collect::<PyResult<Vec<_>>>()?;
+        is_joined: bool,
+    ) -> PyResult<(Self, Vec<Input>)> {
+        let mut inputs = Vec::with_capacity(tables.len());
+        for given in tables {
+            inputs.push(Input {
+                opened: given.table.get().opened(py)?,
+                ids: Keys::NONE,
+                outputs: Vec::new(),
+            });
+        }
         let is_known = |feature: &Feature<'_>| feature.source < tables.len();
         if !features.iter().all(is_known) || tables.iter().any(|own| own.dim == 0) {
             return Err(misfit(py, "the tables"));
         }
-        let mut ids = vec![Keys::NONE; tables.len()];
         let mut outputs = Vec::with_capacity(features.len());
+        let mut shapes = Vec::new();
         for (at, feature) in features.iter().enumerate() {
             let weights = weights.get(at).unwrap_or(&None);
-            let key_type = opened[feature.source].key_type;
-            let ids = &mut ids[feature.source];
-            outputs.push(Output::new(feature, weights, key_type, ids)?);
+            let input = &mut inputs[feature.source];
+            let key_type = input.opened.key_type;
+            let dim = tables[feature.source].dim;
+            let mut output = Output::new(feature, weights, key_type, dim, &mut input.ids)?;
+            if !is_joined || at == 0 {
+                shapes.push([feature.bags, 0]);
+            }
+            output.tensor = shapes.len() - 1;
+            let [rows, columns] = &mut shapes[output.tensor];
+            if *rows != feature.bags {
+                return Err(misfit(py, "the numbers of bags"));
+            }
+            output.column = std::mem::replace(columns, *columns + dim);
+            input.outputs.push(at);
+            outputs.push(output);
         }
-        Ok(Self {
-            opened,
-            ids,
+        let batch = Self {
+            parts: Vec::with_capacity(tables.len()),
             outputs,
+            shapes,
+        };
+        Ok((batch, inputs))
+    }
+
+    /// Pools a table's rows as they are read in place, which needs no matrix of f32. Returns false
+    /// if the backward pass reads the rows, or if a row needs a request.
+    fn pool_in_place(
+        &self,
+        given: &Use<'_>,
+        input: &Input,
+        outs: &mut [Out<'_>],
+    ) -> PyResult<bool> {
+        let py = given.table.py();
+        let outputs = || input.outputs.iter().map(|at| &self.outputs[*at]);
+        let reads_padding = |own: &Output| own.bags.mode == Mode::Select && given.padding.is_some();
+        let table = input.opened.table(py)?;
+        let spec = table.spec();
+        if outputs().any(|own| own.keeps_rows() || reads_padding(own))
+            || input.opened.key_type != KeyType::U64
+            || spec.schema.dim() as usize != given.dim
+        {
+            return Ok(false);
+        }
+        let format = Format::of(&spec);
+        let ids = &input.ids.numbers;
+        let padding = &given.padding_keys(KeyType::U64)?.numbers;
+        let options = given.pull_options();
+        detached(py, || {
+            let is_read = table.read_in_place(ids, &options, &mut |first, rows| {
+                for key in padding {
+                    let pairs = rows.iter_mut().zip(&ids[first..]);
+                    pairs
+                        .filter(|own| own.1 == key)
+                        .for_each(|own| *own.0 = &[]);
+                }
+                for output in outputs() {
+                    (output.bags).pool_piece(format, first, rows, &mut output.rows_in(outs));
+                }
+            });
+            for output in outputs().filter(|_| is_read) {
+                let is_member = |id: usize| !padding.contains(&ids[id]);
+                output.bags.finish(is_member, output.rows_in(outs));
+            }
+            is_read
         })
     }
 
-    /// Pools the rows as they are read in place, which needs no matrix of f32. Returns false if the
-    /// backward pass reads the rows, or if a row needs a request.
-    fn pool_in_place(
-        &self,
-        py: Python<'_>,
-        tables: &[Use<'_>],
-        outs: &mut [&mut [f32]],
-    ) -> PyResult<bool> {
-        let is_plain = |output: &Output| {
-            let table = &tables[output.part];
-            let needs_all = match output.bags.mode {
-                Mode::Select => table.padding.is_some(),
-                mode => mode == Mode::Max,
-            };
-            !(needs_all || output.trains_weights || table.inserts)
-                && self.opened[output.part].key_type == KeyType::U64
-        };
-        if !self.outputs.iter().all(is_plain) {
-            return Ok(false);
-        }
-        for (at, given) in tables.iter().enumerate() {
-            let table = self.opened[at].table(py)?;
-            let spec = &table.spec();
-            let ids = &self.ids[at].numbers;
-            let padding = &given.padding_keys(self.opened[at].key_type)?.numbers;
-            let mut own = Vec::from_iter(
-                self.outputs
-                    .iter()
-                    .zip(&mut *outs)
-                    .filter(|(output, _)| output.part == at),
-            );
-            let pool = |first, rows: &[u8]| {
-                for (output, out) in &mut own {
-                    if first == 0 {
-                        out.fill(0.0);
-                    }
-                    output.bags.pool_stored(
-                        &Stored {
-                            spec,
-                            ids,
-                            padding,
-                            first,
-                            rows,
-                        },
-                        out,
-                    );
-                }
-            };
-            if spec.schema.dim() as usize != given.dim
-                || !detached(py, || table.read_in_place(ids, pool))?
-            {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-}
-
-impl Batch {
-    /// Finds each table's distinct keys. Returns the open tables too.
-    fn new(input: Input, tables: &[Use<'_>]) -> PyResult<(Self, Vec<Arc<Opened>>)> {
-        let Input {
-            opened,
-            ids,
-            outputs,
-        } = input;
-        let parts = tables.iter().zip(&opened).zip(&ids);
-        let parts = parts.map(|((given, opened), ids)| Part::new(given, opened.key_type, ids));
-        let parts = parts.collect::<PyResult<_>>()?;
-        Ok((Self { parts, outputs }, opened))
-    }
-
-    /// Pulls the rows of all tables, in one call per client. If pulls fail, raises the first
+    /// Pulls the rows that are wanted, in one call per client. If pulls fail, raises the first
     /// exception, whose attribute `others` lists the remaining exceptions.
-    fn pull(&mut self, py: Python<'_>, tables: &[Use<'_>], opened: &[Arc<Opened>]) -> PyResult<()> {
-        let mut left: Vec<_> = self.parts.iter_mut().zip(tables).zip(opened).collect();
+    fn pull(&mut self, py: Python<'_>, tables: &[Use<'_>], inputs: &[Input]) -> PyResult<()> {
+        let opened = inputs.iter().map(|input| &input.opened);
+        let all = self.parts.iter_mut().zip(tables).zip(opened);
+        let mut left = Vec::from_iter(all.filter(|((part, _), _)| part.is_pulled));
         let mut failures = Vec::new();
         while let Some(&(_, first)) = left.first() {
             let mut pulls = Vec::with_capacity(left.len());
             let mut origins = Vec::with_capacity(left.len());
             let own = left.extract_if(.., |(_, opened)| Arc::ptr_eq(&opened.live, &first.live));
             for ((Part { keys, rows, .. }, given), opened) in own {
-                let mut options = PullOptions::default();
-                if given.inserts {
-                    options.missing = Missing::Init;
-                }
+                let options = given.pull_options();
                 let out = &mut rows.values[..keys.len() * rows.dim];
                 pulls.push(TablePull::f32(opened.table(py)?, keys.lend(), out).options(options));
                 origins.push(opened);
@@ -354,49 +391,38 @@ impl Batch {
         Ok(())
     }
 
-    fn shapes(&self) -> impl Iterator<Item = [usize; 2]> {
-        let shape = |own: &Output| [own.bags.count(), self.parts[own.part].rows.dim];
-        self.outputs.iter().map(shape)
+    /// Writes the outputs of pulled rows, and frees those that the backward pass does not read.
+    fn pool(&mut self, inputs: &[Input], outs: &mut [Out<'_>]) {
+        for (part, input) in self
+            .parts
+            .iter_mut()
+            .zip(inputs)
+            .filter(|own| own.0.is_pulled)
+        {
+            let mut own = input.outputs.iter().map(|at| &self.outputs[*at]);
+            for output in own.clone() {
+                output.bags.pool(&part.rows, output.rows_in(outs));
+            }
+            if !own.any(Output::keeps_rows) {
+                part.rows.values = Vec::new();
+            }
+        }
     }
 
-    /// Writes the outputs, and frees the rows that the backward pass does not read.
-    fn pool(&mut self, outs: Vec<&mut [f32]>) {
-        let mut is_read = vec![false; self.parts.len()];
-        for (output, out) in self.outputs.iter().zip(outs) {
-            output.bags.pool(&self.parts[output.part].rows, out);
-            is_read[output.part] |= output.trains_weights || output.bags.mode == Mode::Max;
-        }
-        for (part, _) in self.parts.iter_mut().zip(is_read).filter(|own| !own.1) {
-            part.rows.values = Vec::new();
-        }
-    }
-
-    /// The gradient of each part's rows, and of each output's weights.
-    fn sum(&self, gradients: Vec<Option<ArrayView2<'_, f32>>>) -> [Vec<Option<Vec<f32>>>; 2] {
-        let mut of_rows = vec![None; self.parts.len()];
-        let mut of_weights = vec![None; self.outputs.len()];
-        for (at, (output, gradient)) in self.outputs.iter().zip(gradients).enumerate() {
-            let Some(gradient) = gradient else { continue };
-            // The gradient of a part of `torch.cat` has contiguous rows, and is read in place.
-            let gradient: CowArray<'_, f32, Ix2> = match gradient.strides()[1] {
-                1 => gradient.into(),
-                _ => gradient.as_standard_layout().into_owned().into(),
+    /// The gradient of each output, from those of their tensors. `None` if these do not fit.
+    fn gradients<'a>(&self, given: &'a [Option<Matrix<'_>>]) -> Option<Vec<Option<Gradients<'a>>>> {
+        let of = |output: &Output| {
+            let Some(matrix) = given.get(output.tensor)? else {
+                return Some(None);
             };
-            let bags = gradient.rows().into_iter().map(|row| row.to_slice());
-            let bags: Vec<_> = bags.map(|row| row.expect("it is contiguous")).collect();
-            let Part {
-                rows, is_trained, ..
-            } = &self.parts[output.part];
-            if *is_trained {
-                let sums =
-                    of_rows[output.part].get_or_insert_with(|| vec![0.0; rows.keys * rows.dim]);
-                output.bags.sum(rows, &bags, sums);
-            }
-            if output.trains_weights {
-                of_weights[at] = Some(output.bags.weight_gradients(rows, &bags));
-            }
-        }
-        [of_rows, of_weights]
+            let fits = matrix.shape == self.shapes[output.tensor];
+            let all = matrix.floats().filter(|_| fits)?;
+            Some(Some(Gradients {
+                values: all.get(output.column..).unwrap_or_default(),
+                stride: matrix.strides[0],
+            }))
+        };
+        self.outputs.iter().map(of).collect()
     }
 }
 
@@ -405,30 +431,53 @@ type Summed<'py> = (Vec<Option<(Any<'py>, Any<'py>)>>, Vec<Option<Any<'py>>>);
 
 #[pymethods]
 impl Batch {
-    /// The backward pass, from the gradient of each output. A result is `None` if it is not trained
-    /// or none of its outputs has a gradient.
+    /// The backward pass, from the gradient of each tensor of outputs, whose rows are contiguous. A
+    /// result is `None` if it is not trained or none of its outputs has a gradient.
     fn backward<'py>(
         &self,
         py: Python<'py>,
-        gradients: Vec<Option<PyReadonlyArray2<'py, f32>>>,
+        gradients: Vec<Option<Any<'py>>>,
     ) -> PyResult<Summed<'py>> {
-        let fits = |(given, shape): (&Option<PyReadonlyArray2<'py, f32>>, [usize; 2])| {
-            given
-                .as_ref()
-                .is_none_or(|own| own.shape() == shape && own.is_aligned())
+        let given = gradients
+            .iter()
+            .map(|own| own.as_ref().map(Matrix::of).transpose());
+        let given = given.collect::<PyResult<Vec<_>>>()?;
+        let gradients = self.gradients(&given);
+        let gradients = gradients.ok_or_else(|| misfit(py, "the gradients"))?;
+        let reached = || {
+            let all = self.outputs.iter().zip(&gradients);
+            all.map(|(output, own)| Some((output, (*own)?)))
         };
-        if gradients.len() != self.outputs.len() || !gradients.iter().zip(self.shapes()).all(fits) {
-            return Err(misfit(py, "the gradients"));
+        let mut features = vec![Vec::new(); self.parts.len()];
+        for (output, gradient) in reached().flatten() {
+            features[output.part].push((&output.bags, gradient));
         }
-        let views = gradients.iter().map(|own| Some(own.as_ref()?.as_array()));
-        let views = views.collect();
-        let [of_rows, of_weights] = py.detach(|| self.sum(views));
-        let sparse = |part: &Part, sums| {
-            let Rows { dim, keys, .. } = part.rows;
-            let sums = PyArray1::from_vec(py, sums).reshape([keys, dim])?;
-            Ok((part.key_array(py, keys)?, sums.into_any()))
+        let dtype = numpy::dtype::<f32>(py);
+        let mut sums = Vec::with_capacity(self.parts.len());
+        for (part, own) in self.parts.iter().zip(&features) {
+            let shape = Shape::of_keys(py, &[part.rows.keys, part.rows.dim])?;
+            let is_summed = part.is_trained && !own.is_empty();
+            sums.push(is_summed.then(|| Plain::new(&dtype, &shape)).transpose()?);
+        }
+
+        let outs = Vec::from_iter(sums.iter_mut().map(|own| own.as_mut()?.floats_mut()));
+        let of_weights = py.detach(|| {
+            for ((part, own), out) in self.parts.iter().zip(&features).zip(outs) {
+                if let Some(out) = out {
+                    sum_by_key(&part.rows, own, out);
+                }
+            }
+            Vec::from_iter(reached().map(|own| {
+                let (output, gradient) = own.filter(|own| own.0.trains_weights)?;
+                let rows = &self.parts[output.part].rows;
+                Some(output.bags.weight_gradients(rows, gradient))
+            }))
+        });
+        let sparse = |part: &Part, sums: Plain<'py>| {
+            let keys = part.key_array(py, part.rows.keys)?;
+            Ok((keys, sums.into_array().into_any()))
         };
-        let of_rows = self.parts.iter().zip(of_rows);
+        let of_rows = self.parts.iter().zip(sums);
         let of_rows = of_rows.map(|(part, sums)| sums.map(|sums| sparse(part, sums)).transpose());
         let array = |own: Option<Vec<f32>>| Some(PyArray1::from_vec(py, own?).into_any());
         let of_weights = of_weights.into_iter().map(array).collect();
@@ -436,8 +485,9 @@ impl Batch {
     }
 }
 
-/// The forward pass: pulls each distinct key once, and pools the bags of each feature into its
-/// array of `outs`. `pulled` has the rows of [`keys_to_pull`], if they were pulled ahead of time.
+/// The forward pass: reads or pulls the rows, and pools the bags of each feature into its new
+/// tensor of `outs`. If several features have one tensor, they lie side by side in it. `pulled` has
+/// the rows of [`keys_to_pull`], if they were pulled ahead of time.
 #[pyfunction]
 #[pyo3(signature = (tables, features, weights, outs, pulled))]
 pub fn look_up<'py>(
@@ -445,36 +495,37 @@ pub fn look_up<'py>(
     tables: Vec<Use<'py>>,
     features: Vec<Feature<'py>>,
     weights: Vec<Weights<'py>>,
-    mut outs: Vec<PyReadwriteArray2<'py, f32>>,
+    outs: Vec<Any<'py>>,
     pulled: Option<Vec<PyReadonlyArray2<'py, f32>>>,
 ) -> PyResult<Batch> {
-    let input = Input::new(py, &tables, &features, &weights)?;
-    let shapes = input
-        .outputs
-        .iter()
-        .map(|own| [own.bags.count(), tables[own.part].dim]);
-    if !shapes.eq(outs.iter().map(|out| out.shape())) {
-        return Err(misfit(py, "the outputs"));
-    }
-    let outs = outs.iter_mut().map(|out| out.as_slice_mut());
-    let mut outs: Vec<_> = outs.collect::<Result<_, _>>()?;
-    if pulled.is_none() && input.pool_in_place(py, &tables, &mut outs)? {
-        return if tables.iter().any(|table| table.is_trained) {
-            Ok(Batch::new(input, &tables)?.0)
-        } else {
-            Ok(Batch::default())
-        };
-    }
-    let (mut batch, opened) = Batch::new(input, &tables)?;
-    for (part, given) in batch.parts.iter_mut().zip(&tables) {
-        part.allocate(given)?;
-    }
-    match pulled {
-        Some(pulled) => batch.take(py, &pulled)?,
-        None => batch.pull(py, &tables, &opened)?,
-    }
+    let (mut batch, inputs) = Batch::new(py, &tables, &features, &weights, outs.len() == 1)?;
+    let mut matrices = outs.iter().map(Matrix::of).collect::<PyResult<Vec<_>>>()?;
+    let fits = matrices.iter().map(|own| &own.shape).eq(&batch.shapes);
+    let outs = matrices.iter_mut().map(|own| {
+        let stride = own.strides[0];
+        own.floats_mut().map(|values| (values, stride))
+    });
+    let outs = outs.collect::<Option<Vec<_>>>().filter(|_| fits);
+    let mut outs = outs.ok_or_else(|| misfit(py, "the outputs"))?;
 
-    py.detach(|| batch.pool(outs));
+    for (given, input) in tables.iter().zip(&inputs) {
+        let is_pooled = pulled.is_none() && batch.pool_in_place(given, input, &mut outs)?;
+        let mut part = Part::default();
+        if given.is_trained || !is_pooled {
+            part = Part::new(given, input.opened.key_type, &input.ids)?;
+        }
+        if !is_pooled {
+            part.allocate(given)?;
+        }
+        batch.parts.push(part);
+    }
+    if batch.parts.iter().any(|part| part.is_pulled) {
+        match pulled {
+            Some(pulled) => batch.take(py, &pulled)?,
+            None => batch.pull(py, &tables, &inputs)?,
+        }
+        py.detach(|| batch.pool(&inputs, &mut outs));
+    }
     Ok(batch)
 }
 
@@ -485,13 +536,19 @@ pub fn keys_to_pull<'py>(
     tables: Vec<Use<'py>>,
     features: Vec<Feature<'py>>,
 ) -> PyResult<Vec<Any<'py>>> {
-    let (batch, _) = Batch::new(Input::new(py, &tables, &features, &[])?, &tables)?;
-    let keys = |part: &Part| part.key_array(py, part.keys.len());
-    batch.parts.iter().map(keys).collect()
+    let (_, inputs) = Batch::new(py, &tables, &features, &[], false)?;
+    let keys = |(given, input): (_, &Input)| {
+        let part = Part::new(given, input.opened.key_type, &input.ids)?;
+        part.key_array(py, part.keys.len())
+    };
+    tables.iter().zip(&inputs).map(keys).collect()
 }
 
-/// Whether all values of a C-contiguous array are finite.
+/// Whether all values of an array of f32 are finite.
 #[pyfunction]
-pub fn is_finite(values: PyReadonlyArray2<'_, f32>) -> PyResult<bool> {
-    Ok(all_finite(Dtype::F32, values.as_slice()?.as_bytes()))
+pub fn is_finite(values: &Bound<'_, PyUntypedArray>) -> PyResult<bool> {
+    let plain = Plain::of(values);
+    let floats = plain.as_ref().and_then(Plain::floats);
+    let floats = floats.ok_or_else(|| misfit(values.py(), "the sums"))?;
+    Ok(all_finite(Dtype::F32, floats.as_bytes()))
 }

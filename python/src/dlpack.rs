@@ -12,8 +12,16 @@ use numpy::{PyArrayDescrMethods, PyUntypedArray, PyUntypedArrayMethods};
 use pyo3::exceptions::PyBufferError;
 use pyo3::ffi;
 use pyo3::prelude::*;
+use pyo3::sync::PyOnceLock;
 
 use crate::arrays::is_writeable;
+
+/// DLPack's codes of types.
+const INTEGER: u8 = 0;
+const FLOAT: u8 = 2;
+
+/// DLPack's devices whose memory the host reads: the CPU, and pinned memory of CUDA and ROCm.
+const HOST_DEVICES: [i32; 3] = [1, 3, 11];
 
 /// `DLTensor` of dlpack.h, with which a `DLManagedTensor` begins.
 #[repr(C)]
@@ -40,28 +48,137 @@ pub struct Layout {
     dtype: (u8, u8, u16),
 }
 
+impl Tensor {
+    /// The tensor in a capsule that `__dlpack__()` has returned.
+    fn within<'a>(capsule: &'a Bound<'_, PyAny>) -> PyResult<&'a Self> {
+        // SAFETY: the object is live and the GIL is held. For anything but a capsule of this name
+        // the function sets an exception and returns null.
+        let pointer =
+            unsafe { ffi::PyCapsule_GetPointer(capsule.as_ptr(), Managed::NAME.as_ptr()) };
+        // SAFETY: a capsule of this name points to a `DLManagedTensor`, and keeps it alive.
+        let tensor = unsafe { pointer.cast::<Self>().as_ref() };
+        tensor.ok_or_else(|| PyErr::fetch(capsule.py()))
+    }
+
+    /// Its shape and its strides.
+    fn axes(&self) -> [Option<&[i64]>; 2] {
+        [self.shape, self.strides].map(|numbers| {
+            let axes = usize::try_from(self.ndim).ok();
+            let axes = axes.filter(|_| !numbers.is_null())?;
+            // SAFETY: DLPack's shape and strides have `ndim` entries unless they are null.
+            Some(unsafe { slice::from_raw_parts(numbers, axes) })
+        })
+    }
+}
+
 /// The layout of the tensor in a capsule that `__dlpack__()` has returned.
 #[pyfunction]
 pub fn read_dlpack(capsule: &Bound<'_, PyAny>) -> PyResult<Layout> {
-    // SAFETY: the object is live and the GIL is held. For anything but a capsule of this name the
-    // function sets an exception and returns null.
-    let pointer = unsafe { ffi::PyCapsule_GetPointer(capsule.as_ptr(), c"dltensor".as_ptr()) };
-    // SAFETY: a capsule of this name points to a `DLManagedTensor`, which lives as long as it does.
-    let tensor = unsafe { pointer.cast::<Tensor>().as_ref() };
-    let tensor = tensor.ok_or_else(|| PyErr::fetch(capsule.py()))?;
-    let per_axis = |numbers: *const i64| {
-        let axes = usize::try_from(tensor.ndim)
-            .ok()
-            .filter(|_| !numbers.is_null())?;
-        // SAFETY: DLPack's shape and strides have `ndim` entries unless they are null.
-        Some(unsafe { slice::from_raw_parts(numbers, axes) }.to_vec())
-    };
+    let tensor = Tensor::within(capsule)?;
+    let [shape, strides] = tensor.axes().map(|own| own.map(<[i64]>::to_vec));
     Ok(Layout {
         address: tensor.data.expose_provenance() + tensor.byte_offset as usize,
-        shape: per_axis(tensor.shape).unwrap_or_default(),
-        strides: per_axis(tensor.strides),
+        shape: shape.unwrap_or_default(),
+        strides,
         dtype: (tensor.code, tensor.bits, tensor.lanes),
     })
+}
+
+/// A tensor of torch in host memory, with two axes, or one that counts as a row. Its elements are
+/// used in place, on the terms of [`crate::arrays`].
+#[derive(Debug)]
+pub struct Matrix<'py> {
+    _capsule: Bound<'py, PyAny>,
+    data: *mut u8,
+    /// The type's code and its bits.
+    dtype: (u8, u8),
+    pub shape: [usize; 2],
+    /// In elements.
+    pub strides: [usize; 2],
+}
+
+impl<'py> Matrix<'py> {
+    /// # Errors
+    /// It is no such tensor.
+    pub fn of(given: &Bound<'py, PyAny>) -> PyResult<Self> {
+        static EXPORT: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
+        let export = EXPORT.import(given.py(), "torch.utils.dlpack", "to_dlpack")?;
+        let capsule = export.call1((given,))?;
+        let tensor = Tensor::within(&capsule)?;
+        let axes = match tensor.axes() {
+            [Some(&[columns]), Some(&[step])] => [1, columns, 0, step],
+            [Some(&[rows, columns]), Some(&[stride, step])] => [rows, columns, stride, step],
+            _ => [-1; 4],
+        };
+        if axes.iter().any(|own| *own < 0) || !HOST_DEVICES.contains(&tensor.device[0]) {
+            return Err(PyBufferError::new_err("it is no matrix in host memory"));
+        }
+        let [rows, columns, stride, step] = axes.map(|own| own as usize);
+        let data = tensor.data.wrapping_add(tensor.byte_offset as usize);
+        Ok(Self {
+            data: data.cast_mut(),
+            dtype: (tensor.code, tensor.bits),
+            shape: [rows, columns],
+            strides: [stride, if columns > 1 { step } else { 1 }],
+            _capsule: capsule,
+        })
+    }
+
+    /// All from its first element to its last, if they are `T`s of DLPack's type `code`.
+    fn span<T>(&self, code: u8) -> Option<*mut [T]> {
+        let ([rows, columns], [stride, step]) = (self.shape, self.strides);
+        let (data, count) = match rows * columns {
+            0 => (std::ptr::dangling_mut(), 0),
+            _ => (
+                self.data.cast::<T>(),
+                (rows - 1) * stride + (columns - 1) * step + 1,
+            ),
+        };
+        let fits = self.dtype == (code, 8 * size_of::<T>() as u8);
+        (fits && !data.is_null() && data.is_aligned())
+            .then(|| std::ptr::slice_from_raw_parts_mut(data, count))
+    }
+
+    fn elements<T: zerocopy::FromBytes>(&self, code: u8) -> Option<&[T]> {
+        // SAFETY: the span lies in the tensor's storage, which the capsule keeps alive, and any
+        // bytes are a valid `T`.
+        self.span(code).map(|span| unsafe { &*span })
+    }
+
+    /// Its elements from the first to the last, if they are f32 and each row is contiguous.
+    pub fn floats(&self) -> Option<&[f32]> {
+        let is_plain = self.strides[1] == 1 || self.shape[0] == 0;
+        self.elements(FLOAT).filter(|_| is_plain)
+    }
+
+    /// [`Matrix::floats`] of a new tensor, which shares no memory with another argument.
+    pub fn floats_mut(&mut self) -> Option<&mut [f32]> {
+        self.floats()?;
+        // SAFETY: as in `elements`.
+        self.span(FLOAT).map(|span| unsafe { &mut *span })
+    }
+
+    /// Appends its elements to `to`, row by row. Returns false unless they are i64 or i32.
+    pub fn copy_integers(&self, to: &mut Vec<u64>) -> bool {
+        self.copy::<i64>(to)
+            .or_else(|| self.copy::<i32>(to))
+            .is_some()
+    }
+
+    fn copy<T: zerocopy::FromBytes + Copy + Into<i64>>(&self, to: &mut Vec<u64>) -> Option<()> {
+        let ([rows, columns], [stride, step]) = (self.shape, self.strides);
+        let all = self.elements::<T>(INTEGER)?;
+        let key = |own: T| own.into() as u64;
+        if all.is_empty() || (step == 1 && (rows == 1 || stride == columns)) {
+            to.extend(all.iter().copied().map(key));
+        } else {
+            to.reserve(rows * columns);
+            for row in 0..rows {
+                to.extend((0..columns).map(|column| key(all[row * stride + column * step])));
+            }
+        }
+        Some(())
+    }
 }
 
 /// `DLManagedTensor`, for consumers of DLPack before version 1.

@@ -20,9 +20,6 @@ pub const DEADLINE_MAX_S: f64 = 86_400.0;
 /// sorting is faster.
 pub const SPAN_PER_ID_MAX: u64 = 256;
 
-/// How many bags ahead a backward pass prefetches a gradient: about the latency of memory.
-pub const GRADIENTS_AHEAD: usize = 8;
-
 /// How many tables a client keeps open for pulls by name. Each costs a map, and a place in the
 /// client's watch of the catalogue.
 pub const NAMES_KEPT: usize = 4096;

@@ -19,6 +19,8 @@ class Nodes:
         self.folder, self.memory, self.count = folder, memory, count
         self.config = str(folder / "client.toml")
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        #: What each node has said when it was ready.
+        self.ready: dict[str, Any] = {}
 
     def __enter__(self) -> Nodes:
         try:
@@ -45,7 +47,7 @@ class Nodes:
 
     def start(self, name: str, program: Sequence[Any] = MNEME) -> None:
         where = f"--catalogue {self.catalogue} --http 127.0.0.1:0"
-        self._start(name, f"server {where} --memory {self.memory}", program)
+        self.ready[name] = self._start(name, f"server {where} --memory {self.memory}", program)
 
     def kill(self, name: str) -> None:
         with self.processes.pop(name) as process:

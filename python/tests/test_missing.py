@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import pathlib
+import re
+import urllib.request
+
 import mneme
 import numpy as np
 import pytest
+from nodes import Nodes
 
 
 @pytest.fixture(scope="module")
@@ -55,6 +60,31 @@ def test_missing_keys_can_be_made(table: mneme.Table) -> None:
     assert table.pull([5]).tolist() == [[0.25, 0.25]]
     with pytest.raises(mneme.InvalidError, match="default, error, init"):
         table.pull([5], missing="zeros")  # type: ignore[call-overload]
+
+
+def test_only_absent_keys_are_asked_of_a_node_on_this_host(tmp_path: pathlib.Path) -> None:
+    def asked_by(keys: list[int]) -> int:
+        def pulled_rows() -> int:
+            direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+            with direct.open(f"http://{nodes.ready['n0']['http']}/metrics") as page:
+                return int(re.findall(rb"^mneme_pulled_rows_total (\d+)", page.read(), re.M)[0])
+
+        before = pulled_rows()
+        rows, status = table.pull(keys, missing="init", return_status=True)
+        assert rows[:, 0].tolist() == [1 if key < 100 else 3 for key in keys]
+        assert (status == mneme.Status.FOUND).all()
+        return pulled_rows() - before
+
+    with Nodes(tmp_path, 1) as nodes, mneme.connect(nodes.config, path="local") as client:
+        table = client.create_table("t", dim=1, shards=1, init="constant:3", durability="memory")
+        table.push(range(100), np.ones((100, 1), np.float32), mode="assign")
+        # On a busy host a lease may end, and the node then answers for all keys.
+        assert any(asked_by([*range(100), key, key + 1, key]) == 2 for key in range(100, 140, 2))
+        assert any(asked_by([key]) == 1 and asked_by([key]) == 0 for key in range(200, 220))
+        table.seal()
+        table.pull([1])
+        with pytest.raises(mneme.TableStateError):
+            table.pull([1], missing="init")
 
 
 def test_the_padding_key(cluster: mneme.Embedded, name: str) -> None:

@@ -132,13 +132,13 @@ def test_a_failed_step_is_finished_exactly_once(attach, cluster, has_closure):
     train(model, optimizer, [0]).zero_grad()
     closure = (lambda: model(batch(1)).backward()) if has_closure else model(batch(1)).backward()
     refusing = cluster.table(f"{attach.prefix}.bags")
-    push_many = cluster.push_many
+    push_all = cluster._push_all
 
     def push_to_one(*arguments, **options):
         refusing.set(restoring=True)
-        push_many(*arguments, **options)
+        push_all(*arguments, **options)
 
-    with mock.patch.object(cluster, "push_many", push_to_one), pytest.raises(mneme.MnemeError):
+    with mock.patch.object(cluster, "_push_all", push_to_one), pytest.raises(mneme.MnemeError):
         optimizer.step(closure)
     refusing.set(restoring=False)
     for call in (model.state_dict, lambda: model.words(batch(2)).sum().backward()):
@@ -329,10 +329,10 @@ def test_a_repeated_step_has_the_gradients_of_the_one_that_failed(attach, cluste
     optimizer.step()
 
     def interrupted(*arguments, **options):
-        mneme.Client.push_many(cluster, *arguments, **options)
+        mneme.Client._push_all(cluster, *arguments, **options)
         raise KeyboardInterrupt
 
-    with mock.patch.object(cluster, "push_many", interrupted), pytest.raises(KeyboardInterrupt):
+    with mock.patch.object(cluster, "_push_all", interrupted), pytest.raises(KeyboardInterrupt):
         train(model, optimizer, [2])
     optimizer.step()
     assert_same(model, train(plain, optim.SGD(plain.parameters(), 0.1), range(3)))

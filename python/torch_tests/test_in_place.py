@@ -5,9 +5,11 @@ import mneme.torch
 import pytest
 import torch
 
+QUANTIZED = [{"quantize": "int8"}, {"quantize": "int4"}]
+
 
 @pytest.mark.parametrize("kind", [{"kind": "dense", "rows": 500}, {"default": 0.1}])
-@pytest.mark.parametrize("form", [{}, {"cast": "f16"}, {"quantize": "int8"}, {"quantize": "int4"}])
+@pytest.mark.parametrize("form", [{}, *({"cast": own} for own in ("f16", "bf16")), *QUANTIZED])
 def test_bags_in_place_equal_those_over_the_network(cluster, create, kind, form):
     torch.manual_seed(1)
     source = create(dim=70, shards=2, **kind)
@@ -33,3 +35,27 @@ def test_bags_in_place_equal_those_over_the_network(cluster, create, kind, form)
     ):
         (table := near.table(name)).pull(ids)
         assert all(map(torch.equal, outputs(table), outputs(far.table(name))))
+
+
+@pytest.mark.parametrize("kind", [{"kind": "dense", "rows": 3000}, {}, {"admit_after": 2}])
+def test_training_in_place_equals_that_over_the_network(cluster, create, kind):
+    def train(path):
+        torch.manual_seed(1)
+        names = [create(dim=dim, init="constant:1", **kind).name for dim in (32, 11)]
+        with mneme.connect(cluster.config, path=path) as client:
+            tables = dict(zip("ab", map(client.table, names)))
+            bags = mneme.torch.EmbeddingBagCollection(tables, joined=True)
+            sparse = mneme.torch.Optimizer(bags, lr=0.1)
+            for _ in range(4):
+                # The first table soon has all its rows, and the second gets new ones in each step.
+                pooled = bags(
+                    {"a": torch.randint(50, (300, 3)), "b": torch.randint(3000, (300, 3))}
+                )
+                pooled.backward(torch.randn_like(pooled))
+                sparse.step()
+                yield pooled
+            for table in tables.values():
+                yield torch.tensor(len(table))
+                yield torch.from_numpy(table.pull(range(3000)))
+
+    assert all(map(torch.equal, list(train("local")), list(train("tcp"))))

@@ -162,6 +162,39 @@ def test_each_table_of_a_collection_may_have_its_own_backward_pass(create, is_we
     assert scale.grad == (16 if is_weighted else None)
 
 
+@pytest.mark.parametrize("weights", ["none", "fixed", "learned"])
+def test_a_joined_collection_has_the_bits_of_the_concatenation(create, weights):
+    def train(joined):
+        torch.manual_seed(1)
+        first, second = (create(dim=dim, init="constant:1") for dim in (5, 40))
+        tables = {"a": first, "b": second, "c": first, "d": create(dim=1, init="constant:1")}
+        modes = {"a": "sum", "b": "mean", "c": "mean", "d": "max"}
+        bags = mneme.torch.EmbeddingBagCollection(tables, mode=modes, padding_idx=3, joined=joined)
+        sparse = mneme.torch.Optimizer(bags, lr=1)
+        scales = None if weights == "none" else torch.randn(7, requires_grad=weights == "learned")
+        ids = torch.randint(10, (6, 4))
+        features = {"a": (IDS, OFFSETS, scales), "b": ids.T, "c": ids[:4].int(), "d": ids[2:, 1:2]}
+        for _ in range(3):
+            pooled = bags(features) if joined else torch.cat(list(bags(features).values()), 1)
+            pooled.backward(torch.randn(51, 4).T)
+            sparse.step()
+            yield pooled
+        yield from map(rows_of, tables.values())
+        yield from [scales.grad] if weights == "learned" else []
+
+    assert all(map(torch.equal, list(train(True)), list(train(False))))
+
+
+def test_joined_features_need_equally_many_bags(create):
+    table = create(default=1)
+    bags = mneme.torch.EmbeddingBagCollection(dict.fromkeys("ab", table), joined=True, freeze=True)
+    assert bags(dict.fromkeys("ab", IDS[:0].view(0, 1))).shape == (0, 8)
+    features = dict.fromkeys("ab", IDS[:6].view(3, 2))
+    assert torch.equal(torch.export.export(bags, (features,)).module()(features), bags(features))
+    with pytest.raises(ValueError, match="equally many bags.*'a': 1, 'b': 2"):
+        bags({"a": [[1]], "b": [[1], [2]]})
+
+
 @pytest.mark.parametrize("inputs", [(IDS, OFFSETS), (IDS[:6].view(2, 3), None)])
 def test_batched_gradients_of_weights_equal_those_of_torch(create, inputs):
     rows, weights = torch.randn(10, 4), torch.randn(inputs[0].shape)

@@ -131,19 +131,27 @@ impl Driver {
 }
 
 impl Table {
-    /// Reads rows in place, and gives them to `take` in pieces that stay in the processor's cache,
-    /// each with its first position. Unless it returns true, the caller must discard them all, and
-    /// pull.
+    /// Reads rows in place, and gives them to `take` in pieces, each with its first position.
+    /// Unless it returns true, the caller must discard them all, and pull.
     #[doc(hidden)]
     #[must_use]
-    pub fn read_in_place(&self, keys: &[u64], take: impl FnMut(usize, &[u8])) -> bool {
-        let row_bytes = self.spec().row_bytes() as usize;
+    pub fn read_in_place(
+        &self,
+        keys: &[u64],
+        options: &PullOptions,
+        take: &mut dyn FnMut(usize, &mut [&[u8]]),
+    ) -> bool {
+        thread_local!(static PIECE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) });
+        let row_bytes = self.inner.pulled_row_bytes(options);
         let count = (IN_PLACE_PIECE_BYTES / row_bytes).min(keys.len()).max(1);
-        let mut rows = vec![0; count * row_bytes];
+        let mut rows = PIECE.take();
+        rows.resize(rows.len().max(count * row_bytes), 0);
         let mut statuses = vec![Status::Found; count];
-        self.inner
-            .pull_args(keys, &mut rows, &mut statuses, &PullOptions::default())
-            .read_pieces(take)
+        let mut args = (self.inner).pull_args(keys, &mut rows, &mut statuses, options);
+        let is_read = args.read_pieces(take);
+        drop(args);
+        PIECE.set(rows);
+        is_read
     }
 
     #[inline(always)]

@@ -7,10 +7,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use mneme_proto::frame::{Missing, Status};
+use mneme_proto::map::TableState;
 
 use super::{PullArgs, check_missing};
 use crate::clock::now_ns;
 use crate::error::ClientError;
+use crate::limits::READ_KEYS;
 use crate::options::{Out, PathChoice};
 use crate::paths::rows::attach_policy::AttachDecision;
 use crate::paths::rows::mapped::MappedShards;
@@ -18,12 +20,17 @@ use crate::router::Router;
 
 impl PullArgs<'_> {
     /// Whether mapped memory can answer the pull. It cannot if the pull needs optimizer state,
-    /// which is private to the node, or may create rows, which only a node does.
+    /// which is private to the node, or may create rows in a sealed table, which the node refuses.
     #[inline]
     pub(super) fn may_read_in_place(&self) -> bool {
         matches!(self.options.path, PathChoice::Auto | PathChoice::Local)
             && !self.options.with_state
-            && self.options.missing != Missing::Init
+            && (self.options.missing != Missing::Init || self.is_mutable())
+    }
+
+    #[inline(never)]
+    fn is_mutable(&self) -> bool {
+        self.puller.map.router().state == TableState::Mutable
     }
 
     /// The first stage of every pull: reads the rows that are mapped under a valid lease. Returns
@@ -59,13 +66,18 @@ impl PullArgs<'_> {
         Some(outcome)
     }
 
-    /// Reads all rows in place, as many at a time as the buffers take, and gives each piece to
-    /// `take` with its first position. Unless it returns true, what `take` got is incomplete or
-    /// invalid.
-    pub(crate) fn read_pieces(&mut self, mut take: impl FnMut(usize, &[u8])) -> bool {
+    /// Reads all rows in place, and gives them to `take` in pieces, each with its first position.
+    /// Rows that may change are copied, as many at a time as the buffers take. Unless it returns
+    /// true, what `take` got is incomplete or invalid.
+    pub(crate) fn read_pieces(&mut self, take: &mut dyn FnMut(usize, &mut [&[u8]])) -> bool {
         let (keys, counts) = (self.keys, &self.puller.counts);
+        let policy = self.options.missing;
         let mut missing = 0;
         let read = self.checked_read(&mut None, |mapped, out, rest| {
+            if mapped.lends() {
+                let mut pieces = keys.chunks(READ_KEYS).zip((0..).step_by(READ_KEYS));
+                return pieces.all(|(keys, first)| mapped.lend(keys, |rows| take(first, rows)));
+            }
             let (step, row_bytes) = (out.statuses.len(), out.row_bytes);
             keys.chunks(step).enumerate().all(|(number, keys)| {
                 let Some(rows) = out.rows.get_mut(..keys.len() * row_bytes) else {
@@ -76,11 +88,11 @@ impl PullArgs<'_> {
                     statuses: &mut out.statuses[..keys.len()],
                     row_bytes,
                 };
-                let is_read =
-                    mapped.read(keys, Missing::Default, &mut piece, rest) && rest.is_empty();
+                let is_read = mapped.read(keys, policy, &mut piece, rest) && rest.is_empty();
                 if is_read {
                     missing += counts.missing(keys, piece.statuses);
-                    take(number * step, piece.rows);
+                    let mut rows = Vec::from_iter(piece.rows.chunks_exact(row_bytes));
+                    take(number * step, &mut rows);
                 }
                 is_read
             })

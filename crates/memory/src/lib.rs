@@ -25,7 +25,7 @@
 //!   `reserve` takes the memory for a push before the push is acknowledged (I-12).
 //!
 //! This is the one crate with mapped memory. Rows that somebody may be writing are touched only
-//! through [`words`], never through a slice.
+//! through [`words`], never through a slice. Only sealed rows are lent as slices.
 
 #![cfg_attr(loom, allow(dead_code, reason = "only the cores are built under loom"))]
 

@@ -13,6 +13,8 @@ pub mod medium;
 pub mod mix64;
 pub mod numeric;
 pub mod optimizer;
+#[doc(hidden)]
+pub mod pooling;
 pub mod quantization;
 pub mod retention;
 pub mod schema;

@@ -95,29 +95,6 @@ impl RowSchema {
 }
 
 impl TableSpec {
-    /// Returns a function that adds pulled rows to a sum of `dim` elements, in their order. It
-    /// gives the same bits as adding what [`TableSpec::widen_rows`] makes of them.
-    #[doc(hidden)]
-    pub fn row_adder(&self) -> impl FnMut(&[u8], &mut [f32]) {
-        let quantization = self.schema.quantization();
-        let dtype = self.schema.dtype();
-        let mut scratch = vec![0.0; self.schema.dim() as usize];
-        move |rows, sum| match (quantization, dtype) {
-            (Some(own), _) if own == Quantization::Int8 || self.default_value == 0.0 => {
-                own.add(rows, sum)
-            }
-            (None, Some(dtype)) => crate::numeric::add_rows(dtype, rows, sum, &mut scratch),
-            _ => {
-                for row in rows.chunks_exact(self.row_bytes() as usize) {
-                    self.widen_rows(row, &mut scratch);
-                    sum.iter_mut()
-                        .zip(&scratch)
-                        .for_each(|(sum, value)| *sum += value);
-                }
-            }
-        }
-    }
-
     /// Converts pulled rows, without optimizer state, to f32. Quantized rows are decoded, and their
     /// default row gives exactly the table's default value.
     ///

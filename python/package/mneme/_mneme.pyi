@@ -74,14 +74,14 @@ def load_sealed(link: Link, name: str, rows: Array) -> None: ...
 
 class Batch:
     def backward(
-        self, gradients: list[Optional[Array]]
+        self, gradients: list[Any]
     ) -> tuple[list[Optional[tuple[Array, Array]]], list[Optional[Array]]]: ...
 
 def look_up(
     tables: Sequence[Any],
     features: Sequence[Any],
     weights: Sequence[Optional[tuple[Array, bool]]],
-    outs: Sequence[Array],
+    outs: Sequence[Any],
     pulled: Optional[Sequence[Array]],
 ) -> Batch: ...
 def keys_to_pull(tables: Sequence[Any], features: Sequence[Any]) -> list[Array]: ...

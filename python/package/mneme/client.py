@@ -7,7 +7,7 @@ import json
 import os
 import warnings
 import weakref
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Literal, Optional, TypeVar, Union
 
@@ -243,9 +243,13 @@ class Client(Bundles, Caches):
         has the rest; each has its `table` and its own `resume()`. All other tables are applied.
         But nothing is sent if a table cannot be opened, or an array has the wrong type or shape.
         """
-        wanted = many.pushes(self, pushes, mode, step, lr)
-        deadline = self._pushes.deferred.wait(self._link, [own[0].name for own in wanted], deadline)
-        return many.collect(pushes, _mneme.push_many(self._link, wanted, deadline))
+        return self._push_all(pushes, many.pushes(self, pushes, mode, step, lr), deadline)
+
+    def _push_all(
+        self, tables: Iterable[Target], pushes: list[Any], deadline: Optional[float]
+    ) -> dict[Target, _mneme.Pushed]:
+        deadline = self._pushes.deferred.wait(self._link, [own[0].name for own in pushes], deadline)
+        return many.collect(tables, _mneme.push_many(self._link, pushes, deadline))
 
     def push_many_async(
         self,

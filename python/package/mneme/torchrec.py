@@ -40,7 +40,7 @@ class EmbeddingBagCollection(
             for name, key in zip(own, config.feature_names):
                 by_name[name], keys[name] = table, key
                 modes[name] = pooling_type_to_str(config.pooling)
-        super().__init__(by_name, mode=modes, **options)
+        super().__init__(by_name, mode=modes, joined=False, **options)
         self._configs, self._is_weighted, self._key_of = list(configs), is_weighted, keys
 
     def forward(self, features: torchrec.KeyedJaggedTensor) -> torchrec.KeyedTensor:

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use mneme_memory::attached::{Attached, BatchKeys, UNSETTLED, gather, gather_one};
+use mneme_memory::attached::{Attached, BatchKeys, UNSETTLED, gather, gather_one, lend};
 use mneme_proto::dense::DenseLayout;
 use mneme_proto::frame::{Missing, Status};
 use mneme_proto::ids::RegionId;
@@ -55,7 +55,7 @@ impl MappedShards {
             && let Some((shard, place)) = router.place(key)
             && let Some(shard) = &self.shards[shard as usize]
             && let byte = gather_one(shard, place, out.rows)
-            && byte != UNSETTLED
+            && is_settled(byte, missing)
         {
             out.statuses[0] = status_of(byte, out.rows, router, missing);
             return true;
@@ -110,6 +110,21 @@ impl MappedShards {
             }
         }
         true
+    }
+
+    /// Whether [`MappedShards::lend`] applies: every key has a stored row, and none changes.
+    pub(crate) fn lends(&self) -> bool {
+        let router = &*self.router;
+        self.rows == Rows::Sealed && router.dense().is_some() && router.spec.padding_key.is_none()
+    }
+
+    /// Gives `take` the rows of `keys` without a copy. They count only if it returns true, and
+    /// [`MappedShards::is_valid`] does afterwards.
+    pub(crate) fn lend(&self, keys: &[u64], take: impl FnOnce(&mut [&[u8]])) -> bool {
+        self.router.dense().is_some_and(|layout| {
+            let places = DenseKeys { layout, keys };
+            lend(&self.shards, &places, self.row_bytes(), take)
+        })
     }
 
     /// Whether rows read before `now_ns` may be returned: all leases are valid and cover these
@@ -244,6 +259,12 @@ impl MappedShards {
     }
 }
 
+/// Whether [`gather`] has answered for a key. Only a node creates a row.
+#[inline(always)]
+fn is_settled(byte: u8, missing: Missing) -> bool {
+    byte != UNSETTLED && (missing != Missing::Init || byte == Status::Found as u8)
+}
+
 /// The status of a key that [`gather`] has read. An absent key gets its row as from a node.
 #[inline(always)]
 fn status_of(byte: u8, row: &mut [u8], router: &Router, missing: Missing) -> Status {
@@ -281,8 +302,7 @@ impl MappedRead<'_, '_> {
         for ((&byte, row), status) in bytes.iter().zip(rows).zip(self.statuses.iter_mut()) {
             *status = status_of(byte, row, router, missing);
         }
-        let unsettled = |(index, &byte): (usize, &u8)| (byte == UNSETTLED).then_some(index);
-        bytes.iter().enumerate().filter_map(unsettled)
+        (0..bytes.len()).filter(move |&index| !is_settled(bytes[index], missing))
     }
 
     /// The padding key always reads as zeros, with the status `Found`.

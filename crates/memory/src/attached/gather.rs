@@ -11,7 +11,7 @@ use super::{Attached, Inner, Shape, refetch_headers};
 use crate::layout::buckets::{CandidateBuckets, Probe};
 use crate::layout::header::LayoutKind;
 use crate::layout::slot::{SLOT_HEADER_BYTES, SlotHeader, SlotRead};
-use crate::layout::words;
+use crate::layout::{plan, words};
 use crate::limits::{ATTACHED_TRIES, PREFETCH_ROWS, READ_SPINS_MAX};
 
 /// The status of a key that could not be read in place, so the client must ask the node. Causes:
@@ -98,11 +98,7 @@ pub fn gather<P: BatchKeys + ?Sized>(
         }
     };
     // Fast path: if all regions are still live, no row needs a check of its own.
-    let is_live = batch.all(|shard| shard.inner.coherent && shard.seems_live()) || {
-        batch.refetch_headers();
-        batch.all(Attached::seems_live)
-    };
-    if !is_live {
+    if !batch.is_live() {
         batch.withdraw_dead();
     } else if found == count {
         return Gathered {
@@ -147,6 +143,62 @@ pub fn gather_one(shard: &Attached, key: u64, out: &mut [u8]) -> u8 {
     } else {
         UNSETTLED
     }
+}
+
+/// Gives `take` the rows of a sealed dense table where they lie, if all of them are mapped. Unless
+/// it returns true, the caller must discard what `take` has made of them.
+#[doc(hidden)]
+#[inline]
+pub fn lend<'a, P: BatchKeys + ?Sized>(
+    shards: &'a [Option<Attached>],
+    keys: &'a P,
+    row_bytes: usize,
+    take: impl FnOnce(&mut [&[u8]]),
+) -> bool {
+    let batch = Batch {
+        shards,
+        keys,
+        out: &mut [],
+        status: &mut [],
+        shape: Shape {
+            kind: LayoutKind::SealedDense,
+            row_bytes: row_bytes as u32,
+        },
+    };
+    // A sealed region keeps its first view, so each shard is looked at once.
+    let slab = |shard| {
+        let region = batch.region(shard)?;
+        let view = region.views.current();
+        Some((view.slot(0, 0)?, view.slots))
+    };
+    let slabs = (0..shards.len() as u32).map(|shard| slab(shard).unwrap_or((std::ptr::null(), 0)));
+    let slabs = Vec::from_iter(slabs);
+    let row_bytes = batch.shape.row_bytes;
+    let stride = plan::sealed_stride(row_bytes, false);
+    let mut is_mapped = true;
+    let row = |index| match keys.place(index) {
+        (shard, row) if slabs.get(shard as usize).is_some_and(|own| row < own.1) => {
+            let slot = slabs[shard as usize]
+                .0
+                .wrapping_add((row * stride) as usize);
+            // SAFETY: the slot has `row_bytes`, and stays mapped as long as `shards`. Nobody writes
+            // a sealed region (I-8). Its owner may free it once the reader's lease has ended, but
+            // any bytes are valid, and the check below then discards them (I-6).
+            unsafe { std::slice::from_raw_parts(slot, row_bytes as usize) }
+        }
+        _ => {
+            is_mapped = false;
+            &[]
+        }
+    };
+    let mut rows = Vec::from_iter((0..keys.count()).map(row));
+    if is_mapped {
+        for row in rows.iter().take(mneme_proto::pooling::ROWS_AHEAD) {
+            words::prefetch(row.as_ptr(), row.len());
+        }
+        take(&mut rows);
+    }
+    is_mapped && batch.is_live()
 }
 
 /// Reads the slots of one layout.
@@ -305,6 +357,15 @@ impl<'a, P: BatchKeys + ?Sized> Batch<'a, P> {
             }
         }
         found
+    }
+
+    /// Whether every region that the batch may have read is still live.
+    #[inline(always)]
+    fn is_live(&self) -> bool {
+        self.all(|shard| shard.inner.coherent && shard.seems_live()) || {
+            self.refetch_headers();
+            self.all(Attached::seems_live)
+        }
     }
 
     /// Whether `holds` is true for every region that the batch may have read.

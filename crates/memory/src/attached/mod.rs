@@ -23,9 +23,9 @@ use std::sync::atomic::{Ordering, fence};
 
 use mneme_proto::ids::{ClusterId, Generation, RegionId, ShardId};
 
-#[doc(hidden)]
-pub use gather::gather_one;
 pub use gather::{BatchKeys, Gathered, UNSETTLED, gather};
+#[doc(hidden)]
+pub use gather::{gather_one, lend};
 
 #[doc(hidden)]
 pub use gather::BatchKeys as Places;

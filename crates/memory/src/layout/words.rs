@@ -53,14 +53,14 @@ pub unsafe fn copy_in(target: *mut u8, bytes: &[u8]) {
 /// Never faults.
 #[inline(always)]
 pub fn prefetch(address: *const u8, bytes: usize) {
+    let last = bytes.clamp(1, crate::limits::PREFETCH_ROW_BYTES_MAX) - 1;
+    // The number of turns does not depend on the address, so the processor predicts it.
     let mut offset = 0;
-    // Start at a cache line boundary, so that an unaligned row's last line is prefetched too.
-    let first = address.wrapping_sub(address.addr() & 63);
-    let span = bytes.min(crate::limits::PREFETCH_ROW_BYTES_MAX) + (address.addr() & 63);
-    while offset < span {
-        prefetch_line(first.wrapping_add(offset));
+    while offset < last {
+        prefetch_line(address.wrapping_add(offset));
         offset += 64;
     }
+    prefetch_line(address.wrapping_add(last));
 }
 
 /// Prefetches the cache line of one address. Never faults.

@@ -4,7 +4,9 @@ use std::collections::HashMap;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use mneme_memory::attached::{AttachError, AttachSpec, Attached, Gathered, UNSETTLED, gather};
+use mneme_memory::attached::{
+    AttachError, AttachSpec, Attached, Gathered, UNSETTLED, gather, lend,
+};
 use mneme_memory::{
     MutableKind, MutableWriter, Pool, RegionState, SealedShard, SealedSpec, mutable,
 };
@@ -195,6 +197,22 @@ fn a_dropped_region_answers_nothing() {
         assert_eq!(read(&shards, &[(0, 0)], 20).1, [UNSETTLED]);
         assert_eq!(read(&shards, &[(0, 0), (0, 77)], 20).0.unsettled, 2);
     }
+}
+
+/// I-6: rows that were lent count only if their regions are live afterwards.
+#[test]
+fn sealed_dense_rows_are_lent_while_their_regions_live() {
+    let pool = pool(64 << 20);
+    let [dense, keyed] = [false, true].map(|keyed| sealed(&pool, 0, &[0, 1, 2], keyed));
+    let shards = [&dense, &keyed].map(|owner| Some(attach_sealed(owner)));
+    let places = [(0, 2), (0, 0)];
+    let check = |rows: &mut [&[u8]]| assert_eq!(rows, [row_of(2, 20), row_of(0, 20)]);
+    assert!(lend(&shards, &places[..], 20, check));
+    for (place, row_bytes) in [((0, 3), 20), ((1, 0), 20), ((2, 0), 20), ((0, 0), 24)] {
+        let refuse = |_: &mut [&[u8]]| panic!("{place:?} was lent");
+        assert!(!lend(&shards, &[(0, 1), place][..], row_bytes, refuse));
+    }
+    assert!(!lend(&shards, &places[..], 20, |_| drop(dense)));
 }
 
 /// I-3: a change of `primary_since` invalidates existing attachments.

@@ -273,14 +273,6 @@ pub fn widen(dtype: Dtype, from: &[u8], to: &mut [f32]) {
     dispatch!(Level::new(), _ => vector::widen(dtype, from, to));
 }
 
-/// Adds rows of `dtype` to `sum`, in their order. `scratch` is as long as `sum`.
-pub(crate) fn add_rows(dtype: Dtype, rows: &[u8], sum: &mut [f32], scratch: &mut [f32]) {
-    dispatch!(Level::new(), _ => for row in rows.chunks_exact(sum.len() * dtype.bytes() as usize) {
-        vector::widen(dtype, row, scratch);
-        sum.iter_mut().zip(&*scratch).for_each(|(sum, value)| *sum += value);
-    });
-}
-
 /// Converts f32 to little-endian values of `dtype`, rounding to nearest even. For i8 and u8 the
 /// result is the nearest integer in range, and NaN becomes 0. Callers that must not round check the
 /// values first.

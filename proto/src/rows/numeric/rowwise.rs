@@ -61,15 +61,6 @@ impl Quantization {
         dispatch!(Level::new(), _ => encode(self, values, row));
     }
 
-    /// Adds the decoded rows to `sum`, in their order.
-    pub(crate) fn add(self, rows: &[u8], sum: &mut [f32]) {
-        // Each arm is compiled for its own constant.
-        dispatch!(Level::new(), _ => match self {
-            Self::Int8 => add(Self::Int8, rows, sum),
-            Self::Int4 => add(Self::Int4, rows, sum),
-        });
-    }
-
     /// Decodes rows of `dim` values each.
     pub(crate) fn decode(self, dim: usize, rows: &[u8], to: &mut [f32]) {
         assert_eq!(rows.len() * dim, to.len() * self.row_bytes(dim), "elements");
@@ -131,20 +122,24 @@ fn encode(quantization: Quantization, values: &[f32], row: &mut [u8]) {
 fn decode(quantization: Quantization, dim: usize, rows: &[u8], to: &mut [f32]) {
     let rows = rows.chunks_exact(quantization.row_bytes(dim));
     for (row, to) in rows.zip(to.chunks_exact_mut(dim)) {
-        let (codes, tail) = split(quantization, row);
-        decode_codes(quantization, codes, tail, to, |to, value| *to = value);
+        decode_part(quantization, row, 0, to, |to, value| *to = value);
     }
 }
 
-/// Calls `store` with each element of `to` and its decoded value.
+/// Calls `store` with each element of `to` and a row's value, from byte `start` of its codes on.
 #[inline(always)]
-fn decode_codes(
+pub(crate) fn decode_part(
     quantization: Quantization,
-    codes: &[u8],
-    [scale, bias]: [f32; 2],
+    row: &[u8],
+    start: usize,
     to: &mut [f32],
     store: impl Fn(&mut f32, f32),
 ) {
+    let codes = &row[start..][..to.len() / quantization.codes_per_byte() as usize];
+    let tail = &row[row.len() - quantization.tail_bytes()..];
+    let mut numbers = [0.0; 2];
+    vector::widen(quantization.scale_dtype(), tail, &mut numbers);
+    let [scale, bias] = numbers;
     match quantization {
         Quantization::Int8 => {
             for (to, &code) in to.iter_mut().zip(codes) {
@@ -160,23 +155,6 @@ fn decode_codes(
             }
         }
     }
-}
-
-#[inline(always)]
-fn add(quantization: Quantization, rows: &[u8], sum: &mut [f32]) {
-    for row in rows.chunks_exact(quantization.row_bytes(sum.len())) {
-        let (codes, tail) = split(quantization, row);
-        decode_codes(quantization, codes, tail, sum, |sum, value| *sum += value);
-    }
-}
-
-/// A row's codes, and its scale and bias.
-#[inline(always)]
-fn split(quantization: Quantization, row: &[u8]) -> (&[u8], [f32; 2]) {
-    let (codes, tail) = row.split_at(row.len() - quantization.tail_bytes());
-    let mut numbers = [0.0; 2];
-    vector::widen(quantization.scale_dtype(), tail, &mut numbers);
-    (codes, numbers)
 }
 
 #[cfg(test)]

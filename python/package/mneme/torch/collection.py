@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, Optional, Union
 
 import numpy as np
@@ -33,11 +33,13 @@ class EmbeddingBagCollection(TableModule):
     """An `EmbeddingBag` for each feature of `tables`, with one pull for all of them.
 
     Features may share a table. `mode` is that of all features, or a dict by feature. `padding_idx`
-    counts for all tables. The other options are those of `Embedding`.
+    counts for all tables. With `joined=True` the output is one tensor, in which the features lie
+    side by side; that is faster than `torch.cat`. The other options are those of `Embedding`.
     """
 
     #: The key in the input of each feature that has another name.
     _key_of: Mapping[str, str] = {}
+    _is_joined = False
 
     def __init__(
         self,
@@ -45,6 +47,7 @@ class EmbeddingBagCollection(TableModule):
         *,
         mode: Union[str, Mapping[str, str]] = "sum",
         padding_idx: Union[int, str, None] = None,
+        joined: bool = False,
         freeze: bool = False,
         device: Union[torch.device, str, None] = None,
         dtype: Optional[torch.dtype] = None,
@@ -60,7 +63,7 @@ class EmbeddingBagCollection(TableModule):
             features[feature] = shared.setdefault(source.identity, source)
         sources = [set_retention(source, retention) for source in shared.values()]
         super().__init__(sources, freeze, device, dtype)
-        self._source_of = features
+        self._source_of, self._is_joined = features, joined
         positions = {source: at for at, source in enumerate(self.sources)}
         #: The position of each feature's table, and its mode.
         self._pooling = {
@@ -74,8 +77,8 @@ class EmbeddingBagCollection(TableModule):
             state["_pooling"] = {name: found[name] for name in state["_source_of"]}
         super().__setstate__(state)
 
-    def forward(self, features: Any) -> dict[str, torch.Tensor]:
-        """The pooled rows of each feature, in the order of `tables`.
+    def forward(self, features: Any) -> Any:
+        """The pooled rows of each feature, in the order of `tables`: a dict, unless `joined`.
 
         `features` is like TorchRec's `KeyedJaggedTensor`: it has `keys()`, `values()`, `lengths()`
         and perhaps `weights_or_none()`. Or it is a dict by feature, of two-dimensional ids or of
@@ -98,7 +101,7 @@ class EmbeddingBagCollection(TableModule):
         arguments = {name: given[key] for name, key in keys.items()}
         return arguments if self._takes_operator(*[own[0] for own in arguments.values()]) else None
 
-    def _by_operator(self, arguments: Mapping[str, tuple[Any, ...]]) -> dict[str, torch.Tensor]:
+    def _by_operator(self, arguments: Mapping[str, tuple[Any, ...]]) -> Any:
         modes: list[list[tuple[str, str]]] = [[] for _ in self.sources]
         for name, (at, mode) in self._pooling.items():
             modes[at].append((name, mode))
@@ -110,12 +113,21 @@ class EmbeddingBagCollection(TableModule):
                 given, offsets, weights = arguments[name]
                 pulled = Pulled(found.rows, index.view_as(given), found.padding_idx)
                 pooled[name] = pool(pulled, offsets, weights, mode, False).to(self._like.dtype)
-        return {feature: pooled[feature] for feature in self._source_of}
+        return self._output([pooled[feature] for feature in self._source_of])
 
     @eager
-    def _forward(self, features: Any) -> dict[str, torch.Tensor]:
+    def _forward(self, features: Any) -> Any:
         self._refuse_tracing(features)
-        return dict(zip(self._pooling, self._look_up(self._features(features))))
+        found = self._features(features)
+        if self._is_joined and len({own.bags for own in found}) != 1:
+            bags = {name: own.bags for name, own in zip(self._pooling, found)}
+            raise ValueError(f"joined features need equally many bags, and these have {bags}")
+        return self._output(self._look_up(found, self._is_joined))
+
+    def _output(self, pooled: Sequence[torch.Tensor]) -> Any:
+        if not self._is_joined:
+            return dict(zip(self._pooling, pooled))
+        return pooled[0] if len(pooled) == 1 else torch.cat(list(pooled), 1)
 
     def prefetch(self, features: Any) -> None:
         """Begins to pull the rows of a later `forward` in the background.
@@ -131,10 +143,10 @@ class EmbeddingBagCollection(TableModule):
         """The key in the input of each feature."""
         if not (isinstance(features, Mapping) or hasattr(features, "lengths")):
             raise TypeError(f"features are {type(features).__name__}: a dict by feature is wanted")
-        names = list(features.keys())
+        names = dict.fromkeys(features.keys())
         keys = {name: self._key_of.get(name, name) for name in self._source_of}
         if absent := [key for key in keys.values() if key not in names]:
-            raise ValueError(f"the input lacks the features {absent}: it has {names}")
+            raise ValueError(f"the input lacks the features {absent}: it has {list(names)}")
         return keys
 
     def _features(self, features: Any) -> list[Feature]:
@@ -145,7 +157,7 @@ class EmbeddingBagCollection(TableModule):
         found = []
         for name, (at, mode) in self._pooling.items():
             ids, offsets, weights = _arguments(features[keys[name]])
-            ids = self.sources[at].ids(ids)
+            ids = self.sources[at].ids_of_bags(ids)
             found.append(bags_of(f"feature '{name}'", at, mode, ids, offsets, weights, is_jagged))
         return found
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple, Optional
+from typing import Any, Optional, Union
 
 import numpy as np
 import numpy.typing as npt
@@ -11,22 +11,36 @@ import torch
 
 from mneme import _mneme
 from mneme.torch.pushes import Pusher
+from mneme.torch.tensors import to_host
 from mneme.torch.watch import Watch
 
 #: int64 keys, or string ids as objects.
 Keys = npt.NDArray[Any]
 
 
-class SparseRows(NamedTuple):
-    """Distinct keys, and a float32 row for each."""
+class SparseRows:
+    """Distinct keys, and a float32 row for each. An array of rows becomes a tensor on demand."""
 
-    keys: Keys
-    values: torch.Tensor
+    __slots__ = ("_rows", "keys")
+
+    def __init__(self, keys: Keys, rows: Union[torch.Tensor, npt.NDArray[Any]]) -> None:
+        self.keys, self._rows = keys, rows
+
+    @property
+    def values(self) -> torch.Tensor:
+        """The rows as a tensor."""
+        if isinstance(self._rows, np.ndarray):
+            self._rows = torch.from_numpy(self._rows)
+        return self._rows
+
+    def array(self) -> Any:
+        """The rows as an array in host memory."""
+        return self._rows if isinstance(self._rows, np.ndarray) else to_host(self._rows).numpy()
 
     def is_finite(self) -> bool:
         """Whether all values are finite."""
-        if self.values.is_cpu:
-            return _mneme.is_finite(self.values.numpy())
+        if isinstance(self._rows, np.ndarray) or self._rows.is_cpu:
+            return _mneme.is_finite(self.array())
         # The sum is the faster test, but it may overflow although each value is finite.
         return bool(self.values.sum().isfinite() or self.values.isfinite().all())
 

@@ -9,7 +9,7 @@ import collections
 import itertools
 import warnings
 import weakref
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from typing import Any, NamedTuple, Optional, Union
 
 import numpy as np
@@ -22,7 +22,7 @@ from mneme.calls import Call
 from mneme.client import Client
 from mneme.table import Table
 from mneme.torch.gradients import Gradient, Keys, SparseRows
-from mneme.torch.tensors import as_array, staging, to_device, to_host
+from mneme.torch.tensors import as_array, in_memory, staging, to_device, to_host
 
 #: The batches that a module keeps from `prefetch`. A batch that is never asked for is dropped.
 PREFETCHED_MAX = 8
@@ -59,8 +59,8 @@ class Feature(NamedTuple):
     source: int
     #: A mode of pooling, or "select" for the row of each id.
     mode: str
-    #: One-dimensional.
-    ids: Keys
+    #: A one-dimensional array. Bags without weights may also have a tensor that `is_readable`.
+    ids: Any
     bags: int
     #: The start of each bag, and perhaps the end of the last. Without it they are equally long.
     offsets: Optional[Keys] = None
@@ -73,16 +73,26 @@ def integers(given: Any) -> Keys:
     return np.asarray(given, np.int64)
 
 
+def is_readable(ids: Ids) -> bool:
+    """Whether Rust reads these ids from their tensor, which saves making an array of them."""
+    return type(ids) is torch.Tensor and ids.is_cpu and ids.dtype in (torch.int64, torch.int32)
+
+
 def bags_of(
-    name: str, source: int, mode: str, ids: Keys, offsets: Any, weights: Any, has_end: bool = False
+    name: str, source: int, mode: str, ids: Any, offsets: Any, weights: Any, has_end: bool = False
 ) -> Feature:
     """The feature of an `EmbeddingBag`'s arguments. `has_end` is its `include_last_offset`."""
-    if ids.ndim != (2 if offsets is None else 1):
+    shape = ids.shape
+    if len(shape) != (2 if offsets is None else 1):
         raise ValueError(
-            f"{name} has ids of shape {ids.shape}: give two dimensions, or one and offsets"
+            f"{name} has ids of shape {tuple(shape)}: give two dimensions, or one and offsets"
         )
+    if isinstance(ids, np.ndarray):
+        ids = ids.ravel()
+    elif weights is not None:
+        ids = integers(ids).ravel()
     if offsets is None:
-        return Feature(name, source, mode, ids.ravel(), len(ids), None, weights)
+        return Feature(name, source, mode, ids, shape[0], None, weights)
     offsets = integers(offsets)
     if offsets.ndim != 1 or len(offsets) < has_end:
         raise ValueError(f"{name} has offsets of shape {offsets.shape}: give one for each bag")
@@ -158,6 +168,10 @@ class Source:
         elif type(given) is np.ndarray and given.dtype == np.int64 and given.ndim:
             return given
         return arrays.keys(given).view(np.int64)
+
+    def ids_of_bags(self, given: Ids) -> Any:
+        """Ids as `bags_of` takes them."""
+        return given if is_readable(given) and not self.has_strings else self.ids(given)
 
     def is_padding(self, ids: Any) -> Any:
         """Which ids of an array or tensor are padding."""
@@ -251,24 +265,40 @@ class Puller:
         return None
 
     def look_up(
-        self, sources: list[Source], features: list[Feature], is_training: bool, like: torch.Tensor
+        self,
+        sources: list[Source],
+        features: list[Feature],
+        is_training: bool,
+        like: torch.Tensor,
+        is_joined: bool = False,
     ) -> Sequence[torch.Tensor]:
-        """The output of each feature, with the device and dtype of `like`."""
+        """The output of each feature, with the device and dtype of `like`.
+
+        With `is_joined` they may instead lie side by side in one tensor.
+        """
         uses, pulled = [source.use(is_training) for source in sources], None
         if self._prefetched:
             pulled = self._take(_mneme.keys_to_pull(uses, features), is_training)
-        weights = [None if own.weights is None else _host_floats(own.weights) for own in features]
-        learns = [own is not None and _is_learned(own) for own in weights]
-        given = [None if w is None else (as_array(w), own) for w, own in zip(weights, learns)]
+        given: list[Any] = [None] * len(features)
+        learned = {}
+        for at in [at for at, own in enumerate(features) if own.weights is not None]:
+            if _is_learned(weights := _host_floats(features[at].weights)):
+                learned[at] = weights
+            given[at] = as_array(weights), at in learned
         device = like.device
-        outputs = [staging(own.bags, uses[own.source].dim, device) for own in features]
-        batch = _mneme.look_up(uses, features, given, [as_array(own) for own in outputs], pulled)
-        for group in _groups(uses, features, learns):
-            starts = {at: _starts(features[at]) for at in group if learns[at]}
-            lookup = _Lookup(batch, sources, len(features), group, starts)
-            is_trained = any(uses[features[at].source].is_trained for at in group)
-            learned = [weights[at] for at in group if learns[at]]
-            lookup.record(outputs, is_trained, learned)
+        if is_joined and not learned:
+            dim = sum([uses[own.source].dim for own in features])
+            outputs = [staging(features[0].bags, dim, device)]
+            groups: Iterable[list[int]] = [[0]] if any(own.is_trained for own in uses) else []
+        else:
+            outputs = [staging(own.bags, uses[own.source].dim, device) for own in features]
+            groups = _groups(uses, features, learned)
+        batch = _mneme.look_up(uses, features, given, outputs, pulled)
+        for group in groups:
+            starts = {at: _starts(features[at]) for at in group if at in learned}
+            is_trained = not starts or uses[features[group[0]].source].is_trained
+            lookup = _Lookup(batch, sources, len(outputs), group, starts)
+            lookup.record(outputs, is_trained, [learned[at] for at in starts])
         for source, use in zip(sources, uses):
             if use.is_trained and source.gradient is not None:
                 source.gradient.begins_pass = True
@@ -302,15 +332,17 @@ def _is_batched(gradient: Optional[torch.Tensor]) -> bool:
     return gradient is not None and any(is_kind(gradient) for is_kind in kinds)
 
 
-def _groups(uses: list[Use], features: list[Feature], learns: list[bool]) -> Iterable[list[int]]:
+def _groups(
+    uses: list[Use], features: list[Feature], learned: Container[int]
+) -> Iterable[list[int]]:
     """The outputs that need a gradient, for each node of the graph.
 
     A node costs time, so they share one. But those with learned weights have one for each table:
     a backward pass runs and frees all that precedes a node, whichever output it came from.
     """
     groups: dict[Optional[int], list[int]] = {}
-    for at, (feature, has_weights) in enumerate(zip(features, learns)):
-        if has_weights or uses[feature.source].is_trained:
+    for at, feature in enumerate(features):
+        if (has_weights := at in learned) or uses[feature.source].is_trained:
             groups.setdefault(feature.source if has_weights else None, []).append(at)
     return groups.values()
 
@@ -361,7 +393,7 @@ class _Lookup:
 
     def backward(self, gradients: Sequence[Optional[torch.Tensor]]) -> list[Optional[Keys]]:
         """Sums the gradients of its outputs, and returns those of their weights."""
-        given = {at: as_array(own) for at, own in zip(self.group, gradients) if own is not None}
+        given = {at: in_memory(own) for at, own in zip(self.group, gradients) if own is not None}
         self.sums, found = self.batch.backward([given.get(at) for at in range(self.count)])
         return [found[at] for at in self.group]
 
@@ -373,7 +405,7 @@ class _Lookup:
         columns: list[Any] = []
         # For a unit vector, the gradient of the weights is a column of their ids' rows.
         for unit in np.eye(gradient.shape[1], dtype=np.float32):
-            given[at] = np.tile(unit, (gradient.shape[0], 1))
+            given[at] = torch.from_numpy(np.tile(unit, (gradient.shape[0], 1)))
             columns.append(self.batch.backward(given)[1][at])
         rows = torch.from_numpy(np.stack(columns, 1))
         if not gradient.shape[0]:
@@ -385,7 +417,7 @@ class _Lookup:
         sums, self.sums, anchor.grad = self.sums, [], None
         for source, own in zip(self.sources, sums):
             if own is not None:
-                source.collect(SparseRows(own[0], torch.from_numpy(own[1])))
+                source.collect(SparseRows(*own))
 
 
 class _Pool(torch.autograd.Function):

@@ -150,11 +150,12 @@ class TableModule(torch.nn.Module):
         name = self.sources[0].name
         raise RuntimeError(f"torch.jit.script cannot look up table '{name}': {_WHAT_IS_TRACED}")
 
-    def _look_up(self, features: list[Feature]) -> Sequence[torch.Tensor]:
+    def _look_up(self, features: list[Feature], is_joined: bool = False) -> Sequence[torch.Tensor]:
         is_transformed = torch._C._are_functorch_transforms_active()
         if is_transformed and any(own.weights is not None for own in features):
             return self._weigh_by_torch(features)
-        return self._puller.look_up(self.sources, features, self._is_training(), self._like)
+        is_training = self._is_training()
+        return self._puller.look_up(self.sources, features, is_training, self._like, is_joined)
 
     def _weigh_by_torch(self, features: list[Feature]) -> list[torch.Tensor]:
         """Under `vmap` Rust cannot read weights. It then gives the row of each weighted id."""
@@ -461,7 +462,7 @@ class EmbeddingBag(_OneTable):
     def _forward(self, input: Ids, offsets: Any, weights: Any) -> torch.Tensor:
         self._refuse_tracing(input)
         source = self.sources[0]
-        ids = source.ids(input)
+        ids = source.ids_of_bags(input) if weights is None else source.ids(input)
         name = f"the input of table '{source.name}'"
         if weights is not None and (shape := tuple(np.shape(weights))) != ids.shape:
             raise ValueError(f"{name} has ids of shape {ids.shape} and weights of shape {shape}")

@@ -10,10 +10,10 @@ import torch
 
 from mneme.errors import NotFiniteError
 from mneme.torch.engram import Engram
+from mneme.torch.gradients import SparseRows
 from mneme.torch.modules import TableModule
 from mneme.torch.pushes import Push
 from mneme.torch.ranks import Ranks, is_distributed, push_together
-from mneme.torch.tensors import to_host
 from mneme.torch.trained import Placeholder, TrainedTables
 from mneme.torch.watch import parameters_of
 
@@ -129,7 +129,7 @@ class Optimizer(torch.optim.Optimizer):
         for table in self._tables:
             table.gradient.passes = 0
             for module in table.modules[:1]:
-                if table.values is None and not (module.training or module.freeze):
+                if table.gradient.total is None and not (module.training or module.freeze):
                     watch.warn("eval", table.shared.name)
         for module, around in self._towers:
             if any(parameter.requires_grad for parameter in around):
@@ -152,18 +152,17 @@ class Optimizer(torch.optim.Optimizer):
     def _pushes(self) -> list[Push]:
         """Counts a step for each table that has a gradient, and returns this rank's pushes."""
         pushes, scale = [], getattr(self, "grad_scale", None)
+        rates = {key: float(group["lr"]) for key, group in zip(self._groups, self.param_groups)}
         for trained in self._tables:
-            if trained.gradient.total is None:
+            if (total := trained.gradient.total) is None:
                 continue
-            trained.steps += 1
-            keys, values = trained.gradient.total
+            trained.steps = steps = trained.steps + 1
             for source in trained.sources[:1]:
-                values = to_host(values if scale is None else values / float(scale))
-                step = (
-                    trained.steps if source.options.get("step") in ("caller", "catch_up") else None
-                )
-                lr = float(self.param_groups[self._groups.index(trained.group)]["lr"])
-                pushes.append(Push(source.table, keys, values.numpy(), lr, step))
+                if scale is not None:
+                    total = SparseRows(total.keys, total.values / float(scale))
+                step = steps if source.options.get("step") in ("caller", "catch_up") else None
+                lr = rates[trained.group]
+                pushes.append(Push(source.table, total.keys, total.array(), None, step, lr))
         return pushes
 
     def flush(self) -> None:

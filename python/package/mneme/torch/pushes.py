@@ -11,18 +11,20 @@ import numpy.typing as npt
 from mneme.calls import Call
 from mneme.client import Client
 from mneme.errors import MnemeError
+from mneme.many import Calls
 from mneme.table import Table
 
 
 class Push(NamedTuple):
-    """One table's part of a step."""
+    """One table's part of a step, as `mneme.many.pushes` gives it. Its mode is the default."""
 
     table: Table
     keys: npt.NDArray[Any]
     values: npt.NDArray[Any]
-    lr: float
+    mode: None
     #: The step's number, if the table's optimizer takes it from the caller.
     step: Optional[int]
+    lr: float
 
 
 class Pusher:
@@ -82,30 +84,30 @@ class Pusher:
         self._check([], [error for failed in self._resumable for error in _errors(failed.resume)])
         while self._queued:
             pushes = self._queued.popleft()
-            client, tables = pushes[0].table._client, {p.table: (p.keys, p.values) for p in pushes}
-            lr, step = {p.table: p.lr for p in pushes}, {p.table: p.step for p in pushes}
+            client, tables = pushes[0].table._client, [push.table for push in pushes]
             if last_in_background and not self._queued:
-                self._in_flight = pushes, client.push_many_async(tables, lr=lr, step=step)
+                self._in_flight = pushes, Calls(tables, client._begin_pushes(pushes, None))
             else:
-                self._check(pushes, _errors(client.push_many, tables, lr=lr, step=step))
+                self._check(pushes, _errors(client._push_all, tables, pushes, None))
         self.has_failed = False
 
     def _check(self, pushes: list[Push], errors: list[MnemeError]) -> None:
         """Raises the first error. A push that has changed nothing is queued again."""
         self._resumable = [error for error in errors if error._push is not None]
+        if not errors:
+            return
         refused = {error.table for error in errors if error._push is None}
         if again := [push for push in pushes if push.table.name in refused]:
             self._queued.appendleft(again)
-        if errors:
-            self.has_failed = True
-            errors[0].others = errors[1:]
-            raise errors[0]
+        self.has_failed = True
+        errors[0].others = errors[1:]
+        raise errors[0]
 
 
-def _errors(call: Callable[..., object], *arguments: Any, **options: Any) -> list[MnemeError]:
+def _errors(call: Callable[..., object], *arguments: Any) -> list[MnemeError]:
     """Makes a call, and returns the error of each table that failed."""
     try:
-        call(*arguments, **options)
+        call(*arguments)
     except MnemeError as error:
         return [error, *error.others]
     return []

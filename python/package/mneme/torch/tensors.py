@@ -12,6 +12,8 @@ from torch.utils import dlpack
 #: The dtypes of `ml_dtypes`, which `torch.from_numpy` refuses. torch has them by the same names.
 _NARROW_FLOATS = ("bfloat16", "float8_e4m3fn", "float8_e5m2")
 
+_HOST = torch.device("cpu")
+
 
 def as_tensor(rows: npt.NDArray[Any]) -> Union[torch.Tensor, dict[str, torch.Tensor]]:
     """Pulled rows as a tensor of the same memory, also those of bf16 and fp8.
@@ -34,10 +36,16 @@ def _shared(array: npt.NDArray[Any]) -> torch.Tensor:
 
 
 def as_array(tensor: torch.Tensor) -> Any:
-    """The memory of a tensor on the host. `Tensor.numpy` would forbid to resize it ever after."""
-    if not (tensor.is_neg() or tensor._is_zerotensor()):  # these have other values than memory
-        tensor = dlpack.from_dlpack(dlpack.to_dlpack(tensor))
-    return tensor.numpy(force=True)
+    """An array of `in_memory`. `Tensor.numpy` would forbid to resize the tensor ever after."""
+    return dlpack.from_dlpack(dlpack.to_dlpack(in_memory(tensor))).numpy()
+
+
+def in_memory(tensor: torch.Tensor) -> torch.Tensor:
+    """A tensor of the host as float32 whose memory holds its values, row by row."""
+    is_plain = tensor.dtype is torch.float32 and tensor.stride()[-1] == 1
+    if is_plain and not (tensor.is_neg() or tensor._is_zerotensor()):
+        return tensor
+    return torch.empty(tensor.shape, dtype=torch.float32, device=_HOST).copy_(tensor.detach())
 
 
 def to_host(tensor: torch.Tensor, *, waits: bool = True) -> torch.Tensor:
@@ -53,21 +61,21 @@ def to_host(tensor: torch.Tensor, *, waits: bool = True) -> torch.Tensor:
 
 def staging(rows: int, dim: int, device: torch.device) -> torch.Tensor:
     """A host buffer for rows that go to `device`. torch reuses pinned buffers."""
-    pinned = device.type == "cuda"
+    pinned = device != _HOST and device.type == "cuda"
     if pinned and torch.cuda.is_current_stream_capturing():
         raise RuntimeError(
             "a CUDA graph would replay the copy of these rows, and not their lookup: look them up "
             "before the graph, and pass them in"
         )
-    return torch.empty((rows, dim), dtype=torch.float32, device="cpu", pin_memory=pinned)
+    return torch.empty(rows, dim, dtype=torch.float32, device=_HOST, pin_memory=pinned)
 
 
 def to_device(staged: torch.Tensor, device: torch.device, dtype: torch.dtype) -> torch.Tensor:
     """A tensor of the host on a device. The host does not wait for a CUDA device."""
+    if device == _HOST and dtype is staged.dtype:
+        return staged
     if device.type != "cuda":
-        return (
-            staged if device.type == "cpu" and dtype == staged.dtype else staged.to(device, dtype)
-        )
+        return staged.to(device, dtype)
     if dtype != staged.dtype or not staged.is_pinned():
         staged = torch.empty(staged.shape, dtype=dtype, device="cpu", pin_memory=True).copy_(staged)
     return staged.to(device, non_blocking=True)

@@ -14,7 +14,7 @@ from typing import Any, Callable, Optional
 import torch
 
 from mneme.torch import places
-from mneme.torch.gradients import Gradient
+from mneme.torch.gradients import Gradient, SparseRows
 from mneme.torch.lookup import Source
 from mneme.torch.modules import TableModule, table_modules
 from mneme.torch.pushes import Pusher
@@ -164,7 +164,7 @@ class TrainedTables:
         # The sums are made and pushed on the host, so only a reader has them cross the bus.
         device = table.modules[0]._like.device if table.modules else self.device
         if (total := table.gradient.total) is not None:
-            table.gradient.total = total._replace(values=total.values.to(device))
+            table.gradient.total = SparseRows(total.keys, total.values.to(device))
         return table.values
 
     def values(self) -> list[torch.Tensor]:

@@ -105,8 +105,8 @@ class Sums(Store):
     def change(self, change: Callable[[torch.Tensor], torch.Tensor]) -> None:
         """Gives its rows other values."""
         if self._parts:
-            keys, values = self.total()
-            self._parts = [SparseRows(keys, change(values))]
+            total = self.total()
+            self._parts = [SparseRows(total.keys, change(total.values))]
 
     def copy(self) -> Sums:
         """One that changes by itself."""

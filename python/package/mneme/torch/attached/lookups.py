@@ -10,14 +10,15 @@ import torch
 from torch.nn import functional
 
 from mneme import _mneme
+from mneme.torch.attached import private
 from mneme.torch.attached.attachment import AttachError
 from mneme.torch.attached.gradient import Arriving, RowGradient, Sums
 from mneme.torch.attached.remote import Remote
 from mneme.torch.attached.stores import Rows
 from mneme.torch.gradients import SparseRows
-from mneme.torch.lookup import Feature, Use, bags_of, integers
+from mneme.torch.lookup import Feature, Use, bags_of, integers, is_readable
 from mneme.torch.pooling import checked_mode
-from mneme.torch.tensors import as_array, staging, to_device, to_host
+from mneme.torch.tensors import as_array, in_memory, staging, to_device, to_host
 
 
 def is_table(tensor: Any) -> bool:
@@ -40,7 +41,7 @@ def _pull(
     use = Use(table, rows.dim, paddings, None, inserts, learns[0])  # type: ignore[arg-type]
     given = None if scales is None else (as_array(scales), learns[1])
     output = staging(feature.bags, rows.dim, device)
-    batch = _mneme.look_up([use], [feature], [given], [as_array(output)], None)
+    batch = _mneme.look_up([use], [feature], [given], [output], None)
     return to_device(output, device, weight.dtype), batch
 
 
@@ -73,15 +74,15 @@ class _Lookup(torch.autograd.Function):
         (of_weight,), batch, counts = ctx.saved_tensors, ctx.batch, ctx.counts
         _check_backward(ctx.rows)
         waits = ctx.needs_input_grad[1] or not gradient.is_cuda
-        copy = to_host(gradient, waits=waits)
+        copy = gradient if gradient.is_cpu else to_host(gradient, waits=waits)
 
         def sums() -> tuple[Any, Any]:
-            (found,), (scales,) = batch.backward([copy.float().numpy(force=True)])
+            (found,), (scales,) = batch.backward([in_memory(copy)])
             if found is not None:
                 keys, values = found
                 if counts is not None:
                     values /= counts[1][np.searchsorted(counts[0], keys), None]
-                found = SparseRows(keys, torch.from_numpy(values))
+                found = SparseRows(keys, values)
             return found, scales
 
         if waits:
@@ -109,9 +110,12 @@ class _Slice(torch.autograd.Function):
         return _gradient(ctx.rows, SparseRows(ctx.keys, values), gradient), None
 
 
+_look_up_with_gradient = private.applying(_Lookup)
+
+
 def _look_up(weight: Any, scales: Any, feature: Feature, padding: Any, by_count: bool) -> Any:
     if torch.is_grad_enabled() and (weight.requires_grad or scales is not None):
-        return _Lookup.apply(weight, scales, feature, padding, by_count)
+        return _look_up_with_gradient(weight, scales, feature, padding, by_count)
     return _pull(weight, scales, feature, padding, (False, False))[0]
 
 
@@ -177,7 +181,7 @@ def _embedding_bag(
         return functional.embedding_bag(among, rows, offsets, max_norm, norm_type, *rest)
     if max_norm is not None:
         torch.embedding_renorm_(weight.detach(), input, max_norm, norm_type)
-    ids = integers(input)
+    ids = input if is_readable(input) else integers(input)
     bags = bags_of("the input", 0, checked_mode(mode), ids, offsets, scales, include_last_offset)
     return _look_up(weight, scales, bags, padding_idx, False)
 

@@ -17,6 +17,7 @@ _NEEDED = (
     "Tensor._post_accumulate_grad_hooks",
     "Tensor._version",
     "_C.DisableTorchFunctionSubclass",
+    "_C._are_functorch_transforms_active",
     "_C._disabled_torch_function_impl",
     "_C._is_alias_of",
     "_C.DispatchKey.PythonTLSSnapshot",
@@ -45,6 +46,9 @@ FOREACH = "_foreach_"
 
 NO_TORCH_FUNCTION: Any = getattr(torch._C, "_disabled_torch_function_impl", None)
 
+#: A context in which no subclass's `__torch_function__` is called.
+no_torch_function: Any = getattr(torch._C, "DisableTorchFunctionSubclass", None)
+
 
 def check() -> None:
     """Refuses a torch that lacks one of the names."""
@@ -58,12 +62,19 @@ def check() -> None:
             ) from None
 
 
-def without_storage(cls: type, layout: torch.Tensor, **options: Any) -> Any:
-    """A tensor of a subclass, with the sizes and strides of `layout`."""
-    strides, offset = layout.stride(), layout.storage_offset()
-    tensor = torch.Tensor._make_wrapper_subclass(cls, layout.shape, strides, offset, **options)
+def without_storage(cls: type, geometry: tuple[Any, ...], dtype: Any, device: Any) -> Any:
+    """A tensor of a subclass, with these sizes, strides and offset."""
+    make = torch.Tensor._make_wrapper_subclass
+    tensor = make(cls, *geometry, None, dtype, torch.strided, device)
     torch._C._set_throw_on_mutable_data_ptr(tensor)
     return tensor
+
+
+def applying(function: Any) -> Callable[..., Any]:
+    """`apply` of an autograd function, for arguments that functorch has never wrapped."""
+    direct = super(torch.autograd.Function, function).apply
+    is_transformed = torch._C._are_functorch_transforms_active
+    return lambda *given: (function.apply if is_transformed() else direct)(*given)
 
 
 def on_data_assignment(is_allowed: Callable[[Any, Any], bool]) -> object:
@@ -81,11 +92,6 @@ def on_data_assignment(is_allowed: Callable[[Any, Any], bool]) -> object:
     library = torch.library.Library("aten", "IMPL")
     library.impl(op, ask, "PythonTLSSnapshot")
     return library
-
-
-def no_torch_function() -> Any:
-    """A context in which no subclass's `__torch_function__` is called."""
-    return torch._C.DisableTorchFunctionSubclass()
 
 
 def leaves(tree: Any) -> Any:

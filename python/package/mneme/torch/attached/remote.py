@@ -55,8 +55,11 @@ class Remote(torch.Tensor):
 
     @staticmethod
     def __new__(cls, store: Store, dtype: Any, device: Any, layout: Any = None) -> Any:
-        layout = store.rows.layout if layout is None else layout
-        tensor = private.without_storage(cls, layout, dtype=dtype, device=device)
+        if layout is None:
+            layout, geometry = store.rows.layout, store.rows.geometry
+        else:
+            geometry = _geometry(layout)[:3]
+        tensor = private.without_storage(cls, geometry, dtype, device)
         tensor.store, tensor.view_layout = store, layout
         if isinstance(store, (Rows, Local)):
             store.views[id(tensor)] = tensor
@@ -285,7 +288,7 @@ def type_after(tensor: torch.Tensor, options: dict[str, Any]) -> tuple[Any, Any]
     return options.get("dtype") or tensor.dtype, device
 
 
-def _geometry(layout: torch.Tensor) -> object:
+def _geometry(layout: torch.Tensor) -> tuple[Any, ...]:
     return layout.shape, layout.stride(), layout.storage_offset(), layout.dtype
 
 

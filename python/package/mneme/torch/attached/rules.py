@@ -81,8 +81,11 @@ def rule_of(optimizer: optim.Optimizer, group: dict[str, Any]) -> Optional[Rule]
     return Rule(name, options, ("exp_avg", "exp_avg_sq"))
 
 
-def bind(rows: Rows, optimizer: optim.Optimizer, group: dict[str, Any], rule: Rule) -> None:
-    """Makes sure that the table has the rule, and that `optimizer.state` stands for its state."""
+def bind(rows: Rows, optimizer: optim.Optimizer, group: dict[str, Any], rule: Rule) -> Any:
+    """Makes sure that the table has the rule, and that `optimizer.state` stands for its state.
+
+    Returns its entry there, which is empty if the rule has no state.
+    """
     if (chosen := rows.attachment.table_options["optimizer"]) not in (None, "none", rule.name):
         rule = Rule(chosen, {}, ())
         rows.attachment.say_once(
@@ -90,18 +93,20 @@ def bind(rows: Rows, optimizer: optim.Optimizer, group: dict[str, Any], rule: Ru
             f"this {type(optimizer).__name__}; only mneme.torch.save keeps their optimizer state"
         )
     state = optimizer.state[rows.weight] if rule.planes else {}
+    stores = {}
     for name in rule.planes:
         if type(own := state.get(name)) is LeftOut and own.state is not None:
-            state[name] = own.state
+            own = state[name] = own.state
+        stores[name] = getattr(own, "store", None)
     is_known = rows.optimizer is not None and rows.optimizer() is optimizer
     is_same_rule = rows.rule is not None and rule[:3] == rows.rule[:3]
-    stores = {name: getattr(state.get(name), "store", None) for name in rule.planes}
     if is_same_rule and stores == rows.states:
-        rows.optimizer = weakref.ref(optimizer)
+        if not is_known:
+            rows.optimizer = weakref.ref(optimizer)
         state.pop(LAST_STEPS, None)
         if rows.loaded_from in ("snapshot", "rows") and "step" in state:
             state["step"] = state["step"] * 0 + rows.source.steps
-        return
+        return state
     if rows.is_served:
         rows.check_writable("rows")
     for store in stores.values():
@@ -135,6 +140,7 @@ def bind(rows: Rows, optimizer: optim.Optimizer, group: dict[str, Any], rule: Ru
         state["step"] = torch.tensor(float(steps), dtype=torch.float32, device="cpu")
     private.on_state_dict(optimizer, after_optimizer_state_dict)
     _tell_difference(rows, rule, optimizer, group)
+    return state if rule.planes else {}
 
 
 def _tell_difference(rows: Rows, rule: Rule, optimizer: Any, group: dict[str, Any]) -> None:

@@ -8,7 +8,9 @@ finishes the push.
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import weakref
+from collections.abc import Iterator
 from typing import Any
 
 import torch
@@ -21,11 +23,13 @@ from mneme.torch.attached.remote import LeftOut, OptimizerState, is_left_out
 from mneme.torch.attached.rules import bind, rule_of
 from mneme.torch.attached.state_dicts import LAST_STEPS, Mirror
 from mneme.torch.attached.stores import Rows
-from mneme.torch.attached.weight import IGNORE_IT, Weight, rows_of
+from mneme.torch.attached.weight import GRAD, IGNORE_IT, Weight, rows_of
+from mneme.torch.gradients import SparseRows
 from mneme.torch.pushes import Push, Pusher
 from mneme.torch.ranks import is_distributed, push_together
 
-Tables = list[tuple[Rows, dict[str, Any]]]
+#: Each table with its parameter group, and its entry of `optimizer.state` if it has one.
+Tables = list[tuple[Rows, dict[str, Any], dict[str, Any]]]
 
 
 @dataclasses.dataclass
@@ -58,11 +62,9 @@ def on_any_step(optimizer: Any, args: Any, kwargs: Any) -> None:
 def _prepare(optimizer: Any) -> None:
     fetch_state_of_plain_weights(optimizer)
     _check_attached(optimizer)
-    if tables := _tables(optimizer):
+    for rows, _ in itertools.islice(_tables(optimizer), 1):
         if type(optimizer).__name__ == "ZeroRedundancyOptimizer":
-            tables[0][0].weight.refuse(
-                "ZeroRedundancyOptimizer", "give tables an optimizer of their own"
-            )
+            rows.weight.refuse("ZeroRedundancyOptimizer", "give tables an optimizer of their own")
         private.wrap_step(optimizer, _before_step, _after_step)
 
 
@@ -79,9 +81,9 @@ def _check_attached(optimizer: Any) -> None:
             )
 
 
-def _tables(optimizer: Any) -> Tables:
+def _tables(optimizer: Any) -> Iterator[tuple[Rows, dict[str, Any]]]:
     groups = optimizer.param_groups
-    return [(rows, group) for group in groups for own in group["params"] if (rows := rows_of(own))]
+    return ((rows, group) for group in groups for own in group["params"] if (rows := rows_of(own)))
 
 
 @torch.compiler.disable
@@ -116,7 +118,7 @@ def _after_step(optimizer: Any, *_: Any) -> None:
     if step := _steps.get(optimizer):
         with private.no_torch_function():
             for weight, gradient in step.hidden:
-                weight.grad = gradient
+                GRAD.__set__(weight, gradient)
         step.hidden, step.loss = [], None
 
 
@@ -156,18 +158,19 @@ def _push(optimizer: Any, step: _Step) -> None:
     with private.no_torch_function():
         pushes = []
         if not step.pusher.has_failed:
-            step.tables, step.dense = _pushing(optimizer, _tables(optimizer)), []
+            step.tables, step.dense = _pushing(optimizer), []
             # GradScaler leaves it to a fused optimizer to skip a step.
             if not getattr(optimizer, "found_inf", None):
                 pushes = _pushes(optimizer, step)
-        for rows, _ in step.tables:
+        for rows, _, _ in step.tables:
             rows.version += 1
         if step.tables:
             _send(optimizer, step, pushes)
-        step.hidden = [(rows.weight, rows.weight.grad) for rows, _ in step.tables]
-        for weight, _ in step.hidden:
-            weight.grad = None
-        torch.autograd.graph.increment_version([weight for weight, _ in step.hidden])
+        weights = [rows.weight for rows, _, _ in step.tables]
+        step.hidden = list(zip(weights, map(GRAD.__get__, weights)))
+        for weight in weights:
+            GRAD.__set__(weight, None)
+        torch.autograd.graph.increment_version(weights)
 
 
 def _send(optimizer: Any, step: _Step, pushes: list[Push]) -> None:
@@ -186,7 +189,7 @@ def _send(optimizer: Any, step: _Step, pushes: list[Push]) -> None:
     except BaseException:
         # Nobody knows which rows have taken the step, and none may take it twice.
         step.pusher.drop_failed()
-        for rows, _ in step.tables:
+        for rows, _, _ in step.tables:
             rows.weight.grad = None
         attachment.say_once("attach: a step was interrupted, and some rows may not have taken it")
         raise
@@ -194,18 +197,17 @@ def _send(optimizer: Any, step: _Step, pushes: list[Push]) -> None:
         parameter.grad = gradient * (float(scale or 1) / float(step.scale or 1))
 
 
-def _pushing(optimizer: Any, tables: Tables) -> Tables:
+def _pushing(optimizer: Any) -> Tables:
     """The tables whose step the nodes make. The optimizer runs its own operators on the others."""
     found, rules = [], {}
-    for rows, group in tables:
-        if rows.weight.grad is None:
+    for rows, group in _tables(optimizer):
+        if GRAD.__get__(rows.weight) is None:
             continue
         rows.check_finished()
         if id(group) not in rules:
             rules[id(group)] = rule_of(optimizer, group)
         if rule := rules[id(group)]:
-            bind(rows, optimizer, group, rule)
-            found.append((rows, group))
+            found.append((rows, group, bind(rows, optimizer, group, rule)))
         elif type(optimizer).__module__.startswith("torch.optim."):
             what = f"this {type(optimizer).__name__}"
             remedy = "use SGD, Adagrad, Adam or AdamW, without nesterov, dampening and amsgrad"
@@ -221,8 +223,8 @@ def _pushing(optimizer: Any, tables: Tables) -> Tables:
 def _pushes(optimizer: Any, step: _Step) -> list[Push]:
     """Counts a step for each table, and returns this rank's pushes."""
     scale, gradients, is_alone = getattr(optimizer, "grad_scale", None), [], not is_distributed()
-    for rows, group in step.tables:
-        sums = Sums.of(rows, rows.weight.grad)
+    for rows, group, _ in step.tables:
+        sums = Sums.of(rows, GRAD.__get__(rows.weight))
         if not (is_alone or sums.is_averaged()) and (ranks := rows.attachment.ranks()):
             # It was set by hand, or under `no_sync`.
             parallel.average(rows.attachment, ranks)
@@ -231,23 +233,26 @@ def _pushes(optimizer: Any, step: _Step) -> list[Push]:
             raise NotFiniteError(
                 f"a gradient of table '{rows.name}' is not finite: no step is made"
             )
-        keys, values = sums.total()
-        values = values if scale is None else values / float(scale)
-        values = -values if group.get("maximize") else values
+        total = sums.total()
+        if scale is not None:
+            total = SparseRows(total.keys, total.values / float(scale))
+        if group.get("maximize"):
+            total = SparseRows(total.keys, -total.values)
         if rows.rule.planes == ("sum",) and group["weight_decay"]:  # the nodes' adagrad has none
-            values = values + group["weight_decay"] * rows.read(keys)
-            rows.whole_reads.rows -= len(keys)
-        gradients.append((rows.table(), keys, values.numpy()))
+            decay = group["weight_decay"] * rows.read(total.keys)
+            total = SparseRows(total.keys, total.values + decay)
+            rows.whole_reads.rows -= len(total.keys)
+        gradients.append((rows.table(), total.keys, total.array()))
 
     pushes = []
-    for (rows, group), gradient in zip(step.tables, gradients):
+    for (rows, group, state), gradient in zip(step.tables, gradients):
         number = rows.source.steps + 1
-        if rows.rule.planes and "step" in (state := optimizer.state[rows.weight]):
-            number = int(count := state["step"]) + 1
-            state["step"] = number if isinstance(count, int) else count.fill_(number)
+        if isinstance(count := state.get("step"), int):
+            number = state["step"] = count + 1
+        elif count is not None:
+            count.fill_(number := int(count.item()) + 1)
         rows.source.steps, rows.pusher, rows.loaded_from = number, step.pusher, None
         lr = float(group["lr"]) / (1 + (number - 1) * group.get("lr_decay", 0))
-        pushes.append(
-            Push(*gradient, lr, number if rows.rule.step in ("caller", "catch_up") else None)
-        )
+        told = number if rows.rule.step in ("caller", "catch_up") else None
+        pushes.append(Push(*gradient, None, told, lr))
     return pushes

@@ -84,6 +84,8 @@ class Rows(Store):
         self.count: int = weight.shape[0]
         self.dim: int = weight.shape[1]
         self.layout = torch.empty(weight.shape, dtype=torch.float32, device="meta")
+        #: The sizes, strides and offset of `layout`.
+        self.geometry = tuple(weight.shape), self.layout.stride(), 0
         self.limit = attachment.limit
         self.is_hashed = attachment.is_hashed
         self.is_from_meta: bool = weight.is_meta

@@ -20,8 +20,8 @@ from mneme.torch.lookup import integers
 
 _ALONG_DIMENSION = ("index_add_", "index_copy_", "index_fill_")
 
-#: Each step calls these several times, and they need no check.
-_OF_GRADIENT = frozenset([torch.Tensor.grad.__get__, torch.Tensor.grad.__set__])
+#: torch's own descriptor. It calls `__torch_function__`, unless that is turned off.
+GRAD: Any = torch.Tensor.grad
 
 #: What to do about a library that would replace the weight by a shard of its own.
 IGNORE_IT = "give fully_shard the attached weights as ignored_params"
@@ -30,18 +30,27 @@ IGNORE_IT = "give fully_shard the attached weights as ignored_params"
 class Weight(Remote):
     """All rows of a table: the parameter itself, or its `data`."""
 
-    @classmethod
-    def __torch_function__(
-        cls, function: Any, types: Any, args: Any = (), kwargs: Any = None
-    ) -> Any:
-        if torch.compiler.is_compiling() or function not in _OF_GRADIENT:
-            return cls._call(function, args, kwargs)
+    # Each step uses `grad` several times, and a property costs less than `__torch_function__`.
+
+    @property
+    def grad(self) -> Any:
         with private.no_torch_function():
-            return function(*args)
+            return GRAD.__get__(self)
+
+    @grad.setter
+    def grad(self, new: Any) -> None:
+        with private.no_torch_function():
+            GRAD.__set__(self, new)
+
+    @grad.deleter
+    def grad(self) -> None:
+        self.grad = None
 
     @classmethod
     @torch.compiler.disable(reason=f"it reads an attached table: for one graph, {DETACH}")
-    def _call(cls, function: Any, args: Any, kwargs: Any) -> Any:
+    def __torch_function__(
+        cls, function: Any, types: Any, args: Any = (), kwargs: Any = None
+    ) -> Any:
         with private.no_torch_function():
             look_up, kwargs = LOOKUPS.get(function), kwargs or {}
             if torch.jit.is_tracing():
@@ -117,8 +126,8 @@ def move_views(origin: Any, store: Any) -> None:
 
 def rows_of(parameter: Any) -> Any:
     """The `Rows` of a parameter that `attach` has taken, or `None`."""
-    is_attached = type(parameter) is Weight and parameter.store.rows.weight is parameter
-    return parameter.store if is_attached else None
+    attached = type(parameter) is Weight and parameter.store.rows.parameter
+    return parameter.store if attached and attached() is parameter else None
 
 
 def attached(model: torch.nn.Module) -> Iterator[tuple[str, Rows]]:
