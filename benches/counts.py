@@ -480,7 +480,10 @@ def measure(build: Build, spare_archive: Path, cases: Collection[str]) -> Batche
             batches |= count_client("Python", OF_PYTHON, python, one_node)
         if "torch" in sides:
             trainer = [needs.torch_python(), shutil.copy(HERE / "counts_torch.py", work / "site")]
-            batches |= count_client("torch", OF_TORCH, trainer, cluster(1, []))
+            empty = cluster(1, [])
+            # Each has a trainer of its own, because open tables add periodic work.
+            for call in OF_TORCH:
+                batches |= count_client("torch", [call], trainer, empty)
     return batches
 
 
@@ -529,7 +532,9 @@ def toolchain(build: Build, cases: Collection[str]) -> dict[str, str]:
 
 def allowed(name: str, before: Counts) -> Counts:
     """The highest counts that pass."""
-    if " 26 x " in name:
+    if program_of(name) == "torch":
+        spare_allocations = 26 + before.allocations * 0.05  # A call spans many timers.
+    elif " 26 x " in name:
         spare_allocations = 26 / 2  # Periodic work allocates for each table.
     elif re.search("await|x 1024|4 nodes", name):
         spare_allocations = 2 + before.allocations * 0.05  # Their number of waits varies.

@@ -120,7 +120,9 @@ def test_each_saved_case_passes_unchanged_and_fails_when_it_grows(counts) -> Non
         old = counts.Counts(*saved)
         assert not list(counts.compare({name: old}, {name: old}))
         grown = {"instructions": old.instructions * 1.2, "system_calls": old.system_calls * 2 + 1}
-        if "26 x" in name or "pull 1 x 1," in name:
+        if name.startswith("torch"):
+            grown["allocations"] = old.allocations * 1.1 + 27
+        elif "26 x" in name or "pull 1 x 1," in name:
             grown["allocations"] = old.allocations + (26 if "26 x" in name else 1)
         assert len(list(counts.compare({name: old}, {name: old._replace(**grown)}))) == len(grown)
 
@@ -147,7 +149,7 @@ def test_another_toolchain_skips_only_what_depends_on_it(counts, capsys, other, 
     tools = {"rustc": "1.95", "Python": "3.11", "torch": "2.13"}
     saved = {"toolchain": tools, "counts": dict.fromkeys(["C", "Python", "torch"], (1000, 3, 5))}
     now = dict.fromkeys(saved["counts"], counts.Counts(1000, 3, 6))
-    now["C"] = counts.Counts(2000, 3, 5)
+    now |= {"C": counts.Counts(2000, 3, 5), "torch": counts.Counts(1000, 3, 60)}
     lines = counts.compare_with_saved(saved, tools | other, now)
     assert [line.partition(" grew")[0] for line in lines] == failing
     assert capsys.readouterr().out.count("SKIP") == len(other)
