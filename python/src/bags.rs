@@ -58,22 +58,18 @@ fn rank_in_bitmap(ids: &[i64], is_padding: impl Fn(i64) -> bool) -> Option<(Vec<
     for &id in ids.iter().filter(|id| !is_padding(**id)) {
         words[word(id)] |= bit(id);
     }
-    let mut keys_before = vec![0; words.len()];
     let mut count = 0;
-    for (before, bits) in keys_before.iter_mut().zip(&words) {
-        *before = count;
+    let keys_before = Vec::from_iter(words.iter().map(|bits| {
+        let before = count;
         count += bits.count_ones() as usize;
-    }
+        before
+    }));
     let mut keys = vec![0; count];
-    let mut index = vec![0; ids.len()];
-    for (position, &id) in index.iter_mut().zip(ids) {
-        if is_padding(id) {
-            *position = count;
-        } else {
-            let lower = words[word(id)] & (bit(id) - 1);
-            *position = keys_before[word(id)] + lower.count_ones() as usize;
-            keys[*position] = id;
-        }
+    let mut index = vec![keys.len(); ids.len()];
+    for (position, &id) in index.iter_mut().zip(ids).filter(|own| !is_padding(*own.1)) {
+        let lower = words[word(id)] & (bit(id) - 1);
+        *position = keys_before[word(id)] + lower.count_ones() as usize;
+        keys[*position] = id;
     }
     Some((keys, index))
 }
@@ -125,8 +121,24 @@ fn sum(format: Format<'_>, piece: Piece<'_>, out: Sums<'_>) {
     dispatch!(Level::new(), _ => format.sum(piece, out, prefetch_line));
 }
 
+/// Puts each item at the `next` place in `sorted` for its position.
+#[inline]
+fn place<T>(
+    positions: &[usize],
+    items: impl Iterator<Item = T>,
+    next: &mut [usize],
+    sorted: &mut [T],
+) {
+    for (&position, item) in positions.iter().zip(items) {
+        let at = &mut next[position];
+        sorted[*at] = item;
+        *at += 1;
+    }
+}
+
 /// Writes a row for each key to `values`: the sum of what its ids in these features get of their
 /// gradients. That is pooling too, with a bag for each key. Only [`Mode::Max`] reads the rows.
+#[inline(never)]
 pub fn sum_by_key(rows: &Rows, features: &[(&Bags, Gradients<'_>)], values: &mut [f32]) {
     let dim = rows.dim;
     // A counting sort, which keeps the order of a key's ids. Padding comes last.
@@ -149,19 +161,19 @@ pub fn sum_by_key(rows: &Rows, features: &[(&Bags, Gradients<'_>)], values: &mut
             let stride = dim;
             gradients = Gradients { values, stride };
         }
-        let is_by_id = bags.mode == Mode::Max;
-        let mut bag = 0;
-        for (id, position) in bags.positions(rows).iter().enumerate() {
-            while bags.bounds[bag + 1] <= id {
-                bag += 1;
-            }
-            let at = bounds[position + 1];
-            bounds[position + 1] += 1;
-            sorted[at] = gradients
-                .row(if is_by_id { id } else { bag }, dim)
-                .as_bytes();
-            if let Some(own) = &bags.weights {
-                weights[at] = own[id];
+        let positions = bags.positions(rows);
+        if let Some(own) = &bags.weights {
+            let mut next = bounds[1..].to_vec();
+            place(positions, own.iter().copied(), &mut next, &mut weights);
+        }
+        let row = |at: usize| gradients.row(at, dim).as_bytes();
+        let next = &mut bounds[1..];
+        if bags.mode == Mode::Max || bags.are_single {
+            place(positions, (0..positions.len()).map(row), next, &mut sorted);
+        } else {
+            for (bag, own) in bags.bounds.windows(2).enumerate() {
+                let each = std::iter::repeat(row(bag));
+                place(&positions[own[0]..own[1]], each, next, &mut sorted);
             }
         }
     }
@@ -188,6 +200,8 @@ pub struct Bags {
     pub ids: Range<usize>,
     /// The start of each bag within the feature's ids, followed by the end of the last bag.
     bounds: Vec<usize>,
+    /// Whether each bag is known to have one id.
+    are_single: bool,
     weights: Option<Vec<f32>>,
 }
 
@@ -226,6 +240,7 @@ impl Bags {
                 mode,
                 ids,
                 bounds,
+                are_single: offsets.is_none() && len == count,
                 weights,
             }),
         }

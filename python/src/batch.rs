@@ -426,8 +426,11 @@ impl Batch {
     }
 }
 
-/// The keys and summed gradients of each table, and the gradients of each feature's weights.
-type Summed<'py> = (Vec<Option<(Any<'py>, Any<'py>)>>, Vec<Option<Any<'py>>>);
+/// A table's keys, their summed gradients, and whether these are finite.
+type Sparse<'py> = (Any<'py>, Any<'py>, bool);
+
+/// The gradients of each table, and of each feature's weights.
+type Summed<'py> = (Vec<Option<Sparse<'py>>>, Vec<Option<Any<'py>>>);
 
 #[pymethods]
 impl Batch {
@@ -461,11 +464,12 @@ impl Batch {
         }
 
         let outs = Vec::from_iter(sums.iter_mut().map(|own| own.as_mut()?.floats_mut()));
+        let mut are_finite = vec![true; outs.len()];
         let of_weights = py.detach(|| {
-            for ((part, own), out) in self.parts.iter().zip(&features).zip(outs) {
-                if let Some(out) = out {
-                    sum_by_key(&part.rows, own, out);
-                }
+            for (at, out) in outs.into_iter().enumerate() {
+                let Some(out) = out else { continue };
+                sum_by_key(&self.parts[at].rows, &features[at], out);
+                are_finite[at] = all_finite(Dtype::F32, out.as_bytes());
             }
             Vec::from_iter(reached().map(|own| {
                 let (output, gradient) = own.filter(|own| own.0.trains_weights)?;
@@ -473,12 +477,12 @@ impl Batch {
                 Some(output.bags.weight_gradients(rows, gradient))
             }))
         });
-        let sparse = |part: &Part, sums: Plain<'py>| {
+        let sparse = |((part, sums), is_finite): ((&Part, Option<Plain<'py>>), bool)| {
+            let Some(sums) = sums else { return Ok(None) };
             let keys = part.key_array(py, part.rows.keys)?;
-            Ok((keys, sums.into_array().into_any()))
+            Ok(Some((keys, sums.into_array().into_any(), is_finite)))
         };
-        let of_rows = self.parts.iter().zip(sums);
-        let of_rows = of_rows.map(|(part, sums)| sums.map(|sums| sparse(part, sums)).transpose());
+        let of_rows = self.parts.iter().zip(sums).zip(are_finite).map(sparse);
         let array = |own: Option<Vec<f32>>| Some(PyArray1::from_vec(py, own?).into_any());
         let of_weights = of_weights.into_iter().map(array).collect();
         Ok((of_rows.collect::<PyResult<_>>()?, of_weights))
@@ -544,11 +548,8 @@ pub fn keys_to_pull<'py>(
     tables.iter().zip(&inputs).map(keys).collect()
 }
 
-/// Whether all values of an array of f32 are finite.
+/// Whether all values of a C-contiguous array are finite.
 #[pyfunction]
-pub fn is_finite(values: &Bound<'_, PyUntypedArray>) -> PyResult<bool> {
-    let plain = Plain::of(values);
-    let floats = plain.as_ref().and_then(Plain::floats);
-    let floats = floats.ok_or_else(|| misfit(values.py(), "the sums"))?;
-    Ok(all_finite(Dtype::F32, floats.as_bytes()))
+pub fn is_finite(values: PyReadonlyArray2<'_, f32>) -> PyResult<bool> {
+    Ok(all_finite(Dtype::F32, values.as_slice()?.as_bytes()))
 }

@@ -128,7 +128,7 @@ class Table(_mneme.Table):
     def _without_staleness(self) -> Table:
         if self._current is None and self.max_staleness is not None:
             self._current = self.with_max_staleness(None)
-        return self._current or self
+        return self if self._current is None else self._current
 
     def delete(self, keys: npt.ArrayLike, deadline: Optional[float] = None) -> _mneme.Pushed:
         """Deletes rows and their optimizer state. Keys without a row are fine."""

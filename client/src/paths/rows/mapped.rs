@@ -121,9 +121,14 @@ impl MappedShards {
     /// Gives `take` the rows of `keys` without a copy. They count only if it returns true, and
     /// [`MappedShards::is_valid`] does afterwards.
     pub(crate) fn lend(&self, keys: &[u64], take: impl FnOnce(&mut [&[u8]])) -> bool {
-        self.router.dense().is_some_and(|layout| {
-            let places = DenseKeys { layout, keys };
-            lend(&self.shards, &places, self.row_bytes(), take)
+        self.router.dense().copied().is_some_and(|layout| {
+            let place = move |key: &u64| layout.locate(*key).unwrap_or((u32::MAX, 0));
+            lend(
+                &self.shards,
+                keys.iter().map(place),
+                self.row_bytes() as u32,
+                take,
+            )
         })
     }
 

@@ -5,6 +5,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use mneme_proto::frame::Status;
+use mneme_proto::pooling::ROWS_AHEAD;
 
 use super::view::View;
 use super::{Attached, Inner, Shape, refetch_headers};
@@ -98,7 +99,11 @@ pub fn gather<P: BatchKeys + ?Sized>(
         }
     };
     // Fast path: if all regions are still live, no row needs a check of its own.
-    if !batch.is_live() {
+    let is_live = batch.all(|shard| shard.inner.coherent && shard.seems_live()) || {
+        batch.refetch_headers();
+        batch.all(Attached::seems_live)
+    };
+    if !is_live {
         batch.withdraw_dead();
     } else if found == count {
         return Gathered {
@@ -145,60 +150,48 @@ pub fn gather_one(shard: &Attached, key: u64, out: &mut [u8]) -> u8 {
     }
 }
 
-/// Gives `take` the rows of a sealed dense table where they lie, if all of them are mapped. Unless
-/// it returns true, the caller must discard what `take` has made of them.
+/// Gives `take` the rows of a sealed dense table where they lie, if all of them are mapped. Each
+/// place is a shard index and a local row. Unless it returns true, the caller must discard what
+/// `take` has made of the rows.
 #[doc(hidden)]
 #[inline]
-pub fn lend<'a, P: BatchKeys + ?Sized>(
-    shards: &'a [Option<Attached>],
-    keys: &'a P,
-    row_bytes: usize,
+pub fn lend(
+    shards: &[Option<Attached>],
+    places: impl ExactSizeIterator<Item = (u32, u64)>,
+    row_bytes: u32,
     take: impl FnOnce(&mut [&[u8]]),
 ) -> bool {
-    let batch = Batch {
-        shards,
-        keys,
-        out: &mut [],
-        status: &mut [],
-        shape: Shape {
-            kind: LayoutKind::SealedDense,
-            row_bytes: row_bytes as u32,
-        },
-    };
+    let kind = LayoutKind::SealedDense;
     // A sealed region keeps its first view, so each shard is looked at once.
-    let slab = |shard| {
-        let region = batch.region(shard)?;
+    let slab = |shard: &Option<Attached>| {
+        let region = &*shard.as_ref()?.inner;
         let view = region.views.current();
-        Some((view.slot(0, 0)?, view.slots))
+        let fits = region.shape == Shape { kind, row_bytes };
+        Some((view.slot(0, 0).filter(|_| fits)?, view.slots))
     };
-    let slabs = (0..shards.len() as u32).map(|shard| slab(shard).unwrap_or((std::ptr::null(), 0)));
-    let slabs = Vec::from_iter(slabs);
-    let row_bytes = batch.shape.row_bytes;
+    let absent = (std::ptr::null(), 0);
+    let slabs = Vec::from_iter((shards.iter()).map(|own| slab(own).unwrap_or(absent)));
     let stride = plan::sealed_stride(row_bytes, false);
-    let mut is_mapped = true;
-    let row = |index| match keys.place(index) {
-        (shard, row) if slabs.get(shard as usize).is_some_and(|own| row < own.1) => {
-            let slot = slabs[shard as usize]
-                .0
-                .wrapping_add((row * stride) as usize);
-            // SAFETY: the slot has `row_bytes`, and stays mapped as long as `shards`. Nobody writes
-            // a sealed region (I-8). Its owner may free it once the reader's lease has ended, but
-            // any bytes are valid, and the check below then discards them (I-6).
-            unsafe { std::slice::from_raw_parts(slot, row_bytes as usize) }
-        }
-        _ => {
-            is_mapped = false;
-            &[]
-        }
-    };
-    let mut rows = Vec::from_iter((0..keys.count()).map(row));
-    if is_mapped {
-        for row in rows.iter().take(mneme_proto::pooling::ROWS_AHEAD) {
-            words::prefetch(row.as_ptr(), row.len());
-        }
-        take(&mut rows);
+    let mut rows: Vec<&[u8]> = vec![&[]; places.len()];
+    for (lent, (shard, row)) in rows.iter_mut().zip(places) {
+        let Some((first, _)) = slabs.get(shard as usize).filter(|(_, slots)| row < *slots) else {
+            return false;
+        };
+        let slot = first.wrapping_add((row * stride) as usize);
+        // SAFETY: the slot has `row_bytes`, and stays mapped as long as `shards`. Nobody writes a
+        // sealed region (I-8). Its owner may free it once the reader's lease has ended, but any
+        // bytes are valid, and the check below then discards them (I-6).
+        *lent = unsafe { std::slice::from_raw_parts(slot, row_bytes as usize) };
     }
-    is_mapped && batch.is_live()
+    for row in rows.iter().take(ROWS_AHEAD) {
+        words::prefetch(row.as_ptr(), row.len());
+    }
+    take(&mut rows);
+    let mapped = || shards.iter().flatten();
+    if mapped().any(|shard| !shard.inner.coherent) {
+        refetch_headers(mapped());
+    }
+    mapped().all(Attached::seems_live)
 }
 
 /// Reads the slots of one layout.
@@ -357,15 +350,6 @@ impl<'a, P: BatchKeys + ?Sized> Batch<'a, P> {
             }
         }
         found
-    }
-
-    /// Whether every region that the batch may have read is still live.
-    #[inline(always)]
-    fn is_live(&self) -> bool {
-        self.all(|shard| shard.inner.coherent && shard.seems_live()) || {
-            self.refetch_headers();
-            self.all(Attached::seems_live)
-        }
     }
 
     /// Whether `holds` is true for every region that the batch may have read.

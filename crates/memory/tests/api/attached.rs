@@ -207,12 +207,17 @@ fn sealed_dense_rows_are_lent_while_their_regions_live() {
     let shards = [&dense, &keyed].map(|owner| Some(attach_sealed(owner)));
     let places = [(0, 2), (0, 0)];
     let check = |rows: &mut [&[u8]]| assert_eq!(rows, [row_of(2, 20), row_of(0, 20)]);
-    assert!(lend(&shards, &places[..], 20, check));
+    assert!(lend(&shards, places.into_iter(), 20, check));
     for (place, row_bytes) in [((0, 3), 20), ((1, 0), 20), ((2, 0), 20), ((0, 0), 24)] {
         let refuse = |_: &mut [&[u8]]| panic!("{place:?} was lent");
-        assert!(!lend(&shards, &[(0, 1), place][..], row_bytes, refuse));
+        assert!(!lend(
+            &shards,
+            [(0, 1), place].into_iter(),
+            row_bytes,
+            refuse
+        ));
     }
-    assert!(!lend(&shards, &places[..], 20, |_| drop(dense)));
+    assert!(!lend(&shards, places.into_iter(), 20, |_| drop(dense)));
 }
 
 /// I-3: a change of `primary_since` invalidates existing attachments.

@@ -21,10 +21,13 @@ Keys = npt.NDArray[Any]
 class SparseRows:
     """Distinct keys, and a float32 row for each. An array of rows becomes a tensor on demand."""
 
-    __slots__ = ("_rows", "keys")
+    __slots__ = ("_rows", "_was_finite", "keys")
 
-    def __init__(self, keys: Keys, rows: Union[torch.Tensor, npt.NDArray[Any]]) -> None:
-        self.keys, self._rows = keys, rows
+    def __init__(
+        self, keys: Keys, rows: Union[torch.Tensor, npt.NDArray[Any]], is_finite: bool = False
+    ) -> None:
+        """An array comes with `is_finite`. A tensor is tested each time, since it may change."""
+        self.keys, self._rows, self._was_finite = keys, rows, is_finite
 
     @property
     def values(self) -> torch.Tensor:
@@ -39,8 +42,10 @@ class SparseRows:
 
     def is_finite(self) -> bool:
         """Whether all values are finite."""
-        if isinstance(self._rows, np.ndarray) or self._rows.is_cpu:
-            return _mneme.is_finite(self.array())
+        if type(self._rows) is np.ndarray:
+            return self._was_finite
+        if self.values.is_cpu:
+            return _mneme.is_finite(self.values.numpy())
         # The sum is the faster test, but it may overflow although each value is finite.
         return bool(self.values.sum().isfinite() or self.values.isfinite().all())
 

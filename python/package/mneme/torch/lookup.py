@@ -33,6 +33,8 @@ PASSES_PER_STEP_MAX = 300
 #: A tensor, array or nested list of integers; or an array or nested list of strings.
 Ids = Any
 
+_INTEGERS = (torch.int64, torch.int32)
+
 #: The sources of this process. A graph holds a source's handle in place of its client.
 by_handle: weakref.WeakValueDictionary[str, Source] = weakref.WeakValueDictionary()
 _handles = itertools.count()
@@ -75,7 +77,7 @@ def integers(given: Any) -> Keys:
 
 def is_readable(ids: Ids) -> bool:
     """Whether Rust reads these ids from their tensor, which saves making an array of them."""
-    return type(ids) is torch.Tensor and ids.is_cpu and ids.dtype in (torch.int64, torch.int32)
+    return type(ids) is torch.Tensor and ids.is_cpu and ids.dtype in _INTEGERS
 
 
 def bags_of(
@@ -369,7 +371,7 @@ class _Lookup:
         self.starts = starts
         #: The outputs that have had a pass without `retain_graph`. Each may have its own.
         self.spent: set[int] = set()
-        self.sums: list[Optional[tuple[Keys, Keys]]] = []
+        self.sums: list[Optional[tuple[Keys, Keys, bool]]] = []
 
     def record(self, outputs: list[torch.Tensor], is_trained: bool, weights: list[Any]) -> None:
         """Makes its outputs a node of the graph. Either all have `weights` or none."""

@@ -31,6 +31,8 @@ _NO_GRADIENT = -1
 #: How long a rank waits on the host for the others, one of which may be filling or loading tables.
 _PATIENCE = datetime.timedelta(hours=24)
 
+_IS_AVAILABLE: bool = distributed.is_available()
+
 #: The gloo backend beside each process group that moves no host memory.
 _beside: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
 
@@ -47,7 +49,7 @@ class Shared(NamedTuple):
 
 def is_distributed() -> bool:
     """Whether there is a default process group."""
-    return bool(distributed.is_available() and distributed.is_initialized())
+    return _IS_AVAILABLE and bool(distributed.is_initialized())
 
 
 class Ranks:

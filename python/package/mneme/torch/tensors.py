@@ -13,6 +13,7 @@ from torch.utils import dlpack
 _NARROW_FLOATS = ("bfloat16", "float8_e4m3fn", "float8_e5m2")
 
 _HOST = torch.device("cpu")
+_NO_FLOATS = torch.empty(0, dtype=torch.float32, device=_HOST)
 
 
 def as_tensor(rows: npt.NDArray[Any]) -> Union[torch.Tensor, dict[str, torch.Tensor]]:
@@ -61,7 +62,9 @@ def to_host(tensor: torch.Tensor, *, waits: bool = True) -> torch.Tensor:
 
 def staging(rows: int, dim: int, device: torch.device) -> torch.Tensor:
     """A host buffer for rows that go to `device`. torch reuses pinned buffers."""
-    pinned = device != _HOST and device.type == "cuda"
+    if device == _HOST:
+        return _NO_FLOATS.new_empty(rows, dim)
+    pinned = device.type == "cuda"
     if pinned and torch.cuda.is_current_stream_capturing():
         raise RuntimeError(
             "a CUDA graph would replay the copy of these rows, and not their lookup: look them up "

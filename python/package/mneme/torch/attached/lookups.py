@@ -60,9 +60,8 @@ def _gradient(rows: Rows, part: Union[SparseRows, Arriving], like: torch.Tensor)
 
 class _Lookup(torch.autograd.Function):
     @staticmethod
-    def forward(
-        ctx: Any, weight: Any, scales: Any, feature: Feature, padding: Any, by_count: bool
-    ) -> Any:
+    def forward(ctx: Any, weight: Any, scales: Any, rest: tuple[Feature, Any, bool]) -> Any:
+        feature, padding, by_count = rest
         output, ctx.batch = _pull(weight, scales, feature, padding, ctx.needs_input_grad)
         ctx.rows = weight.store
         ctx.counts = np.unique(feature.ids, return_counts=True) if by_count else None
@@ -73,16 +72,17 @@ class _Lookup(torch.autograd.Function):
     def backward(ctx: Any, gradient: torch.Tensor) -> Any:
         (of_weight,), batch, counts = ctx.saved_tensors, ctx.batch, ctx.counts
         _check_backward(ctx.rows)
-        waits = ctx.needs_input_grad[1] or not gradient.is_cuda
-        copy = gradient if gradient.is_cpu else to_host(gradient, waits=waits)
+        is_on_host = gradient.is_cpu
+        waits = is_on_host or ctx.needs_input_grad[1] or not gradient.is_cuda
+        copy = gradient if is_on_host else to_host(gradient, waits=waits)
 
         def sums() -> tuple[Any, Any]:
             (found,), (scales,) = batch.backward([in_memory(copy)])
             if found is not None:
-                keys, values = found
+                keys, values, is_finite = found
                 if counts is not None:
                     values /= counts[1][np.searchsorted(counts[0], keys), None]
-                found = SparseRows(keys, values)
+                found = SparseRows(keys, values, is_finite)
             return found, scales
 
         if waits:
@@ -92,7 +92,7 @@ class _Lookup(torch.autograd.Function):
             part, scales = Arriving(stream, lambda: sums()[0]), None
         of_weight = None if part is None else _gradient(ctx.rows, part, gradient)
         of_scales = None if scales is None else torch.tensor(scales, device="cpu")
-        return of_weight, of_scales, None, None, None
+        return of_weight, of_scales, None
 
 
 class _Slice(torch.autograd.Function):
@@ -110,12 +110,13 @@ class _Slice(torch.autograd.Function):
         return _gradient(ctx.rows, SparseRows(ctx.keys, values), gradient), None
 
 
-_look_up_with_gradient = private.applying(_Lookup)
+_apply_lookup = private.direct_apply(_Lookup)
 
 
 def _look_up(weight: Any, scales: Any, feature: Feature, padding: Any, by_count: bool) -> Any:
     if torch.is_grad_enabled() and (weight.requires_grad or scales is not None):
-        return _look_up_with_gradient(weight, scales, feature, padding, by_count)
+        apply = _Lookup.apply if private.is_transformed() else _apply_lookup
+        return apply(weight, scales, (feature, padding, by_count))
     return _pull(weight, scales, feature, padding, (False, False))[0]
 
 
@@ -168,8 +169,10 @@ def _embedding_bag(
     include_last_offset: bool = False,
     padding_idx: Optional[int] = None,
 ) -> Any:
-    scales = per_sample_weights
-    if not (is_table(weight) and is_ids(input)) or scale_grad_by_freq or input.is_nested:
+    scales, is_plain = per_sample_weights, is_readable(input)
+    if not (is_table(weight) and (is_plain or is_ids(input))):
+        return None
+    if scale_grad_by_freq or input.is_nested:
         return None
     if scales is not None:
         if scales.shape != input.shape or isinstance(scales, Remote):
@@ -181,7 +184,7 @@ def _embedding_bag(
         return functional.embedding_bag(among, rows, offsets, max_norm, norm_type, *rest)
     if max_norm is not None:
         torch.embedding_renorm_(weight.detach(), input, max_norm, norm_type)
-    ids = input if is_readable(input) else integers(input)
+    ids = input if is_plain else integers(input)
     bags = bags_of("the input", 0, checked_mode(mode), ids, offsets, scales, include_last_offset)
     return _look_up(weight, scales, bags, padding_idx, False)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import functools
 import operator
 import sys
@@ -19,6 +20,7 @@ _NEEDED = (
     "_C.DisableTorchFunctionSubclass",
     "_C._are_functorch_transforms_active",
     "_C._disabled_torch_function_impl",
+    "_C._dynamo.eval_frame.get_eval_frame_callback",
     "_C._is_alias_of",
     "_C.DispatchKey.PythonTLSSnapshot",
     "_C._set_throw_on_mutable_data_ptr",
@@ -49,6 +51,12 @@ NO_TORCH_FUNCTION: Any = getattr(torch._C, "_disabled_torch_function_impl", None
 #: A context in which no subclass's `__torch_function__` is called.
 no_torch_function: Any = getattr(torch._C, "DisableTorchFunctionSubclass", None)
 
+#: Whether a transform of functorch is active.
+is_transformed: Any = getattr(torch._C, "_are_functorch_transforms_active", None)
+
+#: Returns what `torch.compile` gives each new frame to: `None` outside of a compiled function.
+compiler_callback: Any = getattr(torch._C._dynamo.eval_frame, "get_eval_frame_callback", None)
+
 
 def check() -> None:
     """Refuses a torch that lacks one of the names."""
@@ -70,11 +78,9 @@ def without_storage(cls: type, geometry: tuple[Any, ...], dtype: Any, device: An
     return tensor
 
 
-def applying(function: Any) -> Callable[..., Any]:
-    """`apply` of an autograd function, for arguments that functorch has never wrapped."""
-    direct = super(torch.autograd.Function, function).apply
-    is_transformed = torch._C._are_functorch_transforms_active
-    return lambda *given: (function.apply if is_transformed() else direct)(*given)
+def direct_apply(function: Any) -> Any:
+    """`apply` of an autograd function without its part for functorch, which must not be active."""
+    return super(torch.autograd.Function, function).apply
 
 
 def on_data_assignment(is_allowed: Callable[[Any, Any], bool]) -> object:
@@ -116,6 +122,17 @@ def written(op: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> list[Any]:
 def version(tensor: torch.Tensor) -> int:
     """A number that grows with each change in place. An inference tensor has none."""
     return 0 if tensor.is_inference() else int(tensor._version)
+
+
+def count_step(count: torch.Tensor) -> int:
+    """Adds one to an optimizer's count of steps, and returns it."""
+    is_plain = type(count) is torch.Tensor and count.dtype is torch.float32
+    if not (is_plain and count.is_cpu and count.ndim == 0):
+        return int(count.add_(1))
+    # `int` and `add_` cost several times as much, for each table and step.
+    cell = ctypes.c_float.from_address(count.data_ptr())
+    cell.value = number = int(cell.value) + 1
+    return number
 
 
 def is_alias(one: torch.Tensor, other: torch.Tensor) -> bool:

@@ -28,8 +28,8 @@ from mneme.torch.gradients import SparseRows
 from mneme.torch.pushes import Push, Pusher
 from mneme.torch.ranks import is_distributed, push_together
 
-#: Each table with its parameter group, and its entry of `optimizer.state` if it has one.
-Tables = list[tuple[Rows, dict[str, Any], dict[str, Any]]]
+#: A table, its weight, its parameter group, and its entry of `optimizer.state` if it has one.
+Tables = list[tuple[Rows, Weight, dict[str, Any], dict[str, Any]]]
 
 
 @dataclasses.dataclass
@@ -162,11 +162,11 @@ def _push(optimizer: Any, step: _Step) -> None:
             # GradScaler leaves it to a fused optimizer to skip a step.
             if not getattr(optimizer, "found_inf", None):
                 pushes = _pushes(optimizer, step)
-        for rows, _, _ in step.tables:
+        for rows, _, _, _ in step.tables:
             rows.version += 1
         if step.tables:
             _send(optimizer, step, pushes)
-        weights = [rows.weight for rows, _, _ in step.tables]
+        weights = [weight for _, weight, _, _ in step.tables]
         step.hidden = list(zip(weights, map(GRAD.__get__, weights)))
         for weight in weights:
             GRAD.__set__(weight, None)
@@ -189,8 +189,8 @@ def _send(optimizer: Any, step: _Step, pushes: list[Push]) -> None:
     except BaseException:
         # Nobody knows which rows have taken the step, and none may take it twice.
         step.pusher.drop_failed()
-        for rows, _, _ in step.tables:
-            rows.weight.grad = None
+        for _, weight, _, _ in step.tables:
+            weight.grad = None
         attachment.say_once("attach: a step was interrupted, and some rows may not have taken it")
         raise
     for parameter, gradient in step.dense:
@@ -199,15 +199,15 @@ def _send(optimizer: Any, step: _Step, pushes: list[Push]) -> None:
 
 def _pushing(optimizer: Any) -> Tables:
     """The tables whose step the nodes make. The optimizer runs its own operators on the others."""
-    found, rules = [], {}
+    found, last_group, rule = [], None, None
     for rows, group in _tables(optimizer):
-        if GRAD.__get__(rows.weight) is None:
+        if GRAD.__get__(weight := rows.weight) is None:
             continue
         rows.check_finished()
-        if id(group) not in rules:
-            rules[id(group)] = rule_of(optimizer, group)
-        if rule := rules[id(group)]:
-            found.append((rows, group, bind(rows, optimizer, group, rule)))
+        if group is not last_group:
+            last_group, rule = group, rule_of(optimizer, group)
+        if rule:
+            found.append((rows, weight, group, bind(rows, optimizer, group, rule)))
         elif type(optimizer).__module__.startswith("torch.optim."):
             what = f"this {type(optimizer).__name__}"
             remedy = "use SGD, Adagrad, Adam or AdamW, without nesterov, dampening and amsgrad"
@@ -223,12 +223,12 @@ def _pushing(optimizer: Any) -> Tables:
 def _pushes(optimizer: Any, step: _Step) -> list[Push]:
     """Counts a step for each table, and returns this rank's pushes."""
     scale, gradients, is_alone = getattr(optimizer, "grad_scale", None), [], not is_distributed()
-    for rows, group, _ in step.tables:
-        sums = Sums.of(rows, GRAD.__get__(rows.weight))
+    for rows, weight, group, _ in step.tables:
+        sums = Sums.of(rows, GRAD.__get__(weight))
         if not (is_alone or sums.is_averaged()) and (ranks := rows.attachment.ranks()):
             # It was set by hand, or under `no_sync`.
             parallel.average(rows.attachment, ranks)
-            sums = rows.weight.grad.store
+            sums = weight.grad.store
         if not sums.is_finite():
             raise NotFiniteError(
                 f"a gradient of table '{rows.name}' is not finite: no step is made"
@@ -245,12 +245,12 @@ def _pushes(optimizer: Any, step: _Step) -> list[Push]:
         gradients.append((rows.table(), total.keys, total.array()))
 
     pushes = []
-    for (rows, group, state), gradient in zip(step.tables, gradients):
+    for (rows, _, group, state), gradient in zip(step.tables, gradients):
         number = rows.source.steps + 1
-        if isinstance(count := state.get("step"), int):
+        if type(count := state.get("step")) is int:
             number = state["step"] = count + 1
         elif count is not None:
-            count.fill_(number := int(count.item()) + 1)
+            number = private.count_step(count)
         rows.source.steps, rows.pusher, rows.loaded_from = number, step.pusher, None
         lr = float(group["lr"]) / (1 + (number - 1) * group.get("lr_decay", 0))
         told = number if rows.rule.step in ("caller", "catch_up") else None

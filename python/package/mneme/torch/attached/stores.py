@@ -46,6 +46,8 @@ class WholeReads:
 
     def on(self, event: str) -> None:
         """Counts a step or a backward pass."""
+        if not self.rows and not self._events:
+            return
         before, streak = self._events.get(event, (0, 0))
         streak = streak + 1 if self.rows - before > self._count / 2 else 0
         self._events[event] = self.rows, streak
@@ -84,8 +86,8 @@ class Rows(Store):
         self.count: int = weight.shape[0]
         self.dim: int = weight.shape[1]
         self.layout = torch.empty(weight.shape, dtype=torch.float32, device="meta")
-        #: The sizes, strides and offset of `layout`.
-        self.geometry = tuple(weight.shape), self.layout.stride(), 0
+        #: The sizes of `layout`, whose strides and offset are the default ones.
+        self.geometry = tuple(weight.shape), None, None
         self.limit = attachment.limit
         self.is_hashed = attachment.is_hashed
         self.is_from_meta: bool = weight.is_meta

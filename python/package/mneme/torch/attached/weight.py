@@ -47,10 +47,20 @@ class Weight(Remote):
         self.grad = None
 
     @classmethod
-    @torch.compiler.disable(reason=f"it reads an attached table: for one graph, {DETACH}")
     def __torch_function__(
         cls, function: Any, types: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
+        if torch.compiler.is_compiling() or private.compiler_callback() is not None:
+            return cls._call_between_graphs(function, args, kwargs)
+        return cls._call(function, args, kwargs)
+
+    @classmethod
+    @torch.compiler.disable(reason=f"it reads an attached table: for one graph, {DETACH}")
+    def _call_between_graphs(cls, function: Any, args: Any, kwargs: Any) -> Any:
+        return cls._call(function, args, kwargs)
+
+    @classmethod
+    def _call(cls, function: Any, args: Any, kwargs: Any) -> Any:
         with private.no_torch_function():
             look_up, kwargs = LOOKUPS.get(function), kwargs or {}
             if torch.jit.is_tracing():
@@ -126,8 +136,11 @@ def move_views(origin: Any, store: Any) -> None:
 
 def rows_of(parameter: Any) -> Any:
     """The `Rows` of a parameter that `attach` has taken, or `None`."""
-    attached = type(parameter) is Weight and parameter.store.rows.parameter
-    return parameter.store if attached and attached() is parameter else None
+    if type(parameter) is not Weight:
+        return None
+    store = parameter.store
+    attached = store.rows.parameter
+    return store if attached and attached() is parameter else None
 
 
 def attached(model: torch.nn.Module) -> Iterator[tuple[str, Rows]]:
