@@ -8,6 +8,7 @@ FBGEMM or a `RemoteModule` behind it. The step and its tables are those of torch
 from __future__ import annotations
 
 import functools
+import inspect
 import multiprocessing
 import os
 import sys
@@ -109,7 +110,10 @@ def in_mneme(name: str, config: Path) -> torch_step.Variant:
     options |= {"replicas": 2} if name == REPLICATED else {"durability": "memory"}
     prefix = "".join(filter(str.isalpha, name.lower()))
     create = functools.partial(client.create_table, dim=DIM, init="normal:0:0.1", **options)
-    return torch_step.in_collection({f"t{at}": create(f"{prefix}{at}") for at in range(TABLES)})
+    # The build that `--before` names may lack the option.
+    can_join = "joined" in inspect.signature(mneme.torch.EmbeddingBagCollection).parameters
+    collection = torch_step.in_joined_collection if can_join else torch_step.in_collection
+    return collection({f"t{at}": create(f"{prefix}{at}") for at in range(TABLES)})
 
 
 @functools.cache

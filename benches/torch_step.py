@@ -77,6 +77,11 @@ def in_collection(tables: dict[str, mneme.Table]) -> Variant:
     return lambda ids: list(bags(dict(zip(tables, ids))).values()), [optimizer]
 
 
+def in_joined_collection(tables: dict[str, mneme.Table]) -> Variant:
+    bags = mneme.torch.EmbeddingBagCollection(tables, joined=True)
+    return lambda ids: [bags(dict(zip(tables, ids)))], [mneme.torch.Optimizer(bags, LR)]
+
+
 def in_jagged_collection(tables: dict[str, mneme.Table]) -> Variant:
     """Its input is like TorchRec's `KeyedJaggedTensor`."""
     bags = mneme.torch.EmbeddingBagCollection(tables)
