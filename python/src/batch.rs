@@ -3,6 +3,7 @@
 //!
 //! Ids, offsets and weights are copied and checked before anything is pulled.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use mneme_client::{ClientError, KeyType, Missing, PullOptions, TablePull};
@@ -319,8 +320,15 @@ impl Batch {
         let ids = &input.ids.numbers;
         let padding = &given.padding_keys(KeyType::U64)?.numbers;
         let options = given.pull_options();
+        // Padding may never get a row, so another id is read in its place.
+        let mut read = Cow::from(ids);
+        if given.inserts && !padding.is_empty() {
+            let other = ids.iter().find(|id| !padding.contains(id));
+            let or_other = |id| *other.filter(|_| padding.contains(id)).unwrap_or(id);
+            read = ids.iter().map(or_other).collect();
+        }
         detached(py, || {
-            let is_read = table.read_in_place(ids, &options, &mut |first, rows| {
+            let is_read = table.read_in_place(&read, &options, &mut |first, rows| {
                 for key in padding {
                     let pairs = rows.iter_mut().zip(&ids[first..]);
                     pairs

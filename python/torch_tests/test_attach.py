@@ -392,3 +392,20 @@ def test_the_client_of_a_tenant_creates_trains_and_publishes(cluster, tmp_path):
         mneme.torch.publish(train(model, adagrad(model), [0]), "live")
         mneme.torch.attach(server := Model(1), ann, "live", serve=True)
         assert torch.equal(server.words.weight, model.words.weight)
+
+
+def test_compiled_functions_read_the_gradient_and_make_the_step(attach):
+    def train(model, compile):
+        optimizer = torch.optim.Adagrad(model.parameters(), 0.1)
+        norm, step = compile(lambda: model.weight.grad.norm() * 2), compile(optimizer.step)
+        for ids in torch.arange(6).view(3, 2):
+            model(ids).square().sum().backward()
+            yield norm()
+            step()
+            optimizer.zero_grad()
+        yield model.weight.detach().clone()
+
+    plain = nn.Embedding(8, 4)
+    model = attach(copy.deepcopy(plain))
+    found = list(train(model, lambda call: torch.compile(call, backend="aot_eager")))
+    torch.testing.assert_close(found, list(train(plain, lambda call: call)))

@@ -42,6 +42,8 @@ def test_training_in_place_equals_that_over_the_network(cluster, create, kind):
     def train(path):
         torch.manual_seed(1)
         names = [create(dim=dim, init="constant:1", **kind).name for dim in (32, 11)]
+        for table in map(cluster.table, names):  # an empty shard is mapped only later
+            table.push(range(20), torch.randn(20, table.dim), mode="assign")
         with mneme.connect(cluster.config, path=path) as client:
             tables = dict(zip("ab", map(client.table, names)))
             bags = mneme.torch.EmbeddingBagCollection(tables, joined=True)
@@ -59,3 +61,19 @@ def test_training_in_place_equals_that_over_the_network(cluster, create, kind):
                 yield torch.from_numpy(table.pull(range(3000)))
 
     assert all(map(torch.equal, list(train("local")), list(train("tcp"))))
+
+
+def test_padding_without_a_row_does_not_keep_training_from_pooling_in_place(cluster, create):
+    name = create(init="constant:1").name
+    cluster.table(name).pull([5, 6], missing="init")  # an empty shard is mapped only later
+    with mneme.connect(cluster.config, path="local") as client:
+        bag = mneme.torch.EmbeddingBag(client.table(name), mode="sum", padding_idx=0)
+
+        def keys_read():
+            before = client.stats()["tables"][name]["pulls"]["keys"]
+            assert bag(torch.tensor([[0, 5, 5], [0, 0, 0], [6, 5, 0]]))[:, 0].tolist() == [2, 0, 2]
+            return client.stats()["tables"][name]["pulls"]["keys"] - before
+
+        # Pooling in place reads a row for each id, and a pull one for each distinct key.
+        assert any(keys_read() == 9 for _ in range(20))
+        assert len(bag.table) == 2

@@ -270,3 +270,15 @@ def test_a_gradient_that_is_not_finite_changes_no_table(create):
         sparse.step()
     sparse.step()
     assert not any(module.table.pull([1]).any() for module in model)
+
+
+def test_a_gradient_that_was_read_in_inference_mode_can_be_clipped(create):
+    table = create()
+    module = mneme.torch.Embedding(table)
+    sparse = mneme.torch.Optimizer(module, lr=1)
+    module([1, 1]).sum().backward()
+    with torch.inference_mode():
+        assert sparse.param_groups[0]["params"][0].grad.max() == 2
+    sparse.clip_grad_value_(0.5)
+    sparse.step()
+    assert table.pull([1]).tolist() == [[-0.5] * 4]

@@ -33,7 +33,8 @@ class SparseRows:
     def values(self) -> torch.Tensor:
         """The rows as a tensor."""
         if isinstance(self._rows, np.ndarray):
-            self._rows = torch.from_numpy(self._rows)
+            with torch.inference_mode(False):  # or nobody could change it afterwards
+                self._rows = torch.from_numpy(self._rows)
         return self._rows
 
     def array(self) -> Any:
