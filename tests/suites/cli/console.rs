@@ -223,7 +223,7 @@ fn a_node_is_ready_for_the_next_restart_when_its_copies_are_back() {
     assert_eq!(fleet.nodes[1].probe("/readyz/copies"), Some(200));
     fleet.ok("cluster set --copy-bandwidth 64KiB");
     fleet.lose(1);
-    let keys: Vec<u64> = (0..16384).step_by(127).collect();
+    let keys: Vec<u64> = (0..16384).step_by(3).collect();
     let ones = vec![1.0; 64 * keys.len()];
     Rows::open(&fleet.client(), "t").assign(&keys, &ones);
     fleet.start_again(1).line("ready");
