@@ -77,7 +77,7 @@ def backward_at_server(gradient: torch.Tensor) -> None:
 def join_rpc(folder: str, rank: int) -> None:
     """Uses TCP alone, as between hosts. TensorPipe would choose shared memory here."""
     os.environ.update(TP_SOCKET_IFNAME="lo", GLOO_SOCKET_IFNAME="lo")
-    warnings.filterwarnings("ignore", module="torch.distributed")
+    warnings.filterwarnings("ignore")
     options = rpc.TensorPipeRpcBackendOptions(
         init_method=f"file://{folder}/rpc", _transports=["uv"], _channels=["basic"]
     )

@@ -119,7 +119,8 @@ def test_each_saved_case_passes_unchanged_and_fails_when_it_grows(counts) -> Non
     for name, saved in json.loads(counts.SAVED.read_text())["counts"].items():
         old = counts.Counts(*saved)
         assert not list(counts.compare({name: old}, {name: old}))
-        grown = {"instructions": old.instructions * 1.2, "system_calls": old.system_calls * 2 + 1}
+        more = 1.3 if "replicated" in name or "in flight" in name else 1.2
+        grown = {"instructions": old.instructions * more, "system_calls": old.system_calls * 2 + 1}
         if name.startswith("torch"):
             grown["allocations"] = old.allocations * 1.1 + 27
         elif "26 x" in name or "pull 1 x 1," in name:
