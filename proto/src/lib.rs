@@ -35,7 +35,7 @@ pub use messages::{
 pub use messages::{bundle, map_update, publish, refusal_code};
 use released::frozen;
 #[doc(hidden)]
-pub use released::{first_version, wire4, wire5};
+pub use released::{first_version, wire4, wire5, wire6};
 pub use released::{translation, wire1, wire2, wire3};
 #[doc(hidden)]
 pub use rows::{conversion, pooling};

@@ -1,21 +1,21 @@
 //! Versions of what crosses a wire or a disk. A mismatch is an explicit error, never a guess.
 
-/// Version of frames and control messages. Release 0.6.0 speaks it, so raise it before a change:
-/// see [`released`](crate::released).
-pub const WIRE_VERSION: u16 = 6;
+/// Version of frames and control messages. No release speaks it yet, so it may still change: see
+/// [`released`](crate::released).
+pub const WIRE_VERSION: u16 = 7;
 
 /// The oldest version that clients may still speak: [`wire1`](crate::wire1).
 pub const WIRE_VERSION_MIN: u16 = 1;
 
 /// ALPN of data and control connections; carries the version.
-pub const ALPN: &[u8] = b"mneme/6";
+pub const ALPN: &[u8] = b"mneme/7";
 
 /// Version of a region's header page and slab layout.
 pub const LAYOUT_VERSION: u32 = 1;
 
-/// Version of the catalogue's log entries and snapshots. Release 0.6.0 writes it, so raise it
-/// before a change: see `meta/src/log_store/format.rs`.
-pub const CATALOGUE_VERSION: u32 = 7;
+/// Version of the catalogue's log entries and snapshots. No release writes it yet, so it may still
+/// change: see `meta/src/log_store/format.rs`.
+pub const CATALOGUE_VERSION: u32 = 8;
 
 /// The first catalogue format whose records have tagged fields.
 #[doc(hidden)]
@@ -42,7 +42,10 @@ pub const CLUSTER_VERSION_THIRD: u32 = 3;
 #[doc(hidden)]
 pub const CLUSTER_VERSION_FOURTH: u32 = 4;
 
-/// The cluster versions that this release speaks. The last one is released, so the next new format
-/// adds version 5.
+/// The fifth cluster version: wire 7, catalogue 8, and all else that is newer than release 0.6.0.
+#[doc(hidden)]
+pub const CLUSTER_VERSION_FIFTH: u32 = 5;
+
+/// The cluster versions that this release speaks.
 pub const CLUSTER_VERSIONS: std::ops::RangeInclusive<u32> =
-    CLUSTER_VERSION_FIRST..=CLUSTER_VERSION_FOURTH;
+    CLUSTER_VERSION_FIRST..=CLUSTER_VERSION_FIFTH;

@@ -294,9 +294,9 @@ fn a_rebuild_does_not_finalize_an_upgrade() {
     assert_eq!(fleet.ok("cluster show")["cluster_version"], 2);
     fleet.nodes[0].line("ready");
     fleet.refused("bundle begin ranker", &["a bundle", "cluster finalize"]);
-    wait_until(SOON, "cluster version 4", || {
+    wait_until(SOON, "cluster version 5", || {
         let finalized = fleet.mneme().run("cluster finalize --json");
-        finalized.code == 0 && finalized.json()["cluster_version"] == 4
+        finalized.code == 0 && finalized.json()["cluster_version"] == 5
     });
 }
 

@@ -12,7 +12,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::released::RELEASED;
 use mneme_proto::translation::{Server, Translation};
 use mneme_proto::version::{ALPN, CLUSTER_VERSIONS, WIRE_VERSION};
-use mneme_proto::{first_version, tags, wire3, wire4, wire5};
+use mneme_proto::{first_version, tags, wire3, wire4, wire5, wire6};
 use quinn::Connection;
 use quinn::crypto::rustls::HandshakeData;
 
@@ -23,6 +23,7 @@ fn spoken() -> impl Iterator<Item = (&'static [u8], u16)> {
     let released = RELEASED.map(|wire| (wire.alpn, wire.version));
     let untranslated = [
         (ALPN, WIRE_VERSION),
+        (wire6::ALPN, wire6::VERSION),
         (wire5::ALPN, wire5::VERSION),
         (wire4::ALPN, wire4::VERSION),
         (wire3::ALPN, wire3::VERSION),

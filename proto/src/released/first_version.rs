@@ -19,7 +19,7 @@ use crate::table_options::TableOptions;
 use crate::tenant::TenantRequest;
 use crate::traffic::TrafficRequest;
 use crate::translation::Server;
-use crate::version::{CLUSTER_VERSION_FOURTH, WIRE_VERSION};
+use crate::version::{CLUSTER_VERSION_FIFTH, CLUSTER_VERSION_FOURTH, WIRE_VERSION};
 use crate::{batch, tags};
 
 /// Checks that a server of wire `version` knows a request.
@@ -64,7 +64,8 @@ fn is_by_key(push: &[u8]) -> bool {
 fn of_control(server: Server, message: &[u8]) -> u16 {
     let of_tags = match tags::cluster_version(message) {
         0 => 0,
-        CLUSTER_VERSION_FOURTH.. => 6,
+        CLUSTER_VERSION_FIFTH.. => 7,
+        CLUSTER_VERSION_FOURTH => 6,
         _ => 5,
     };
     of_tags.max(match server {

@@ -32,6 +32,8 @@ pub mod wire3;
 pub mod wire4;
 #[doc(hidden)]
 pub mod wire5;
+#[doc(hidden)]
+pub mod wire6;
 
 use crate::translation::Translation;
 use crate::version::{LAYOUT_VERSION, WIRE_VERSION, WIRE_VERSION_MIN};
@@ -41,7 +43,7 @@ pub const RELEASED: [&Translation; 2] = [&wire2::TRANSLATION, &wire1::TRANSLATIO
 
 const _: () = assert!(
     RELEASED.len() == (wire3::VERSION - WIRE_VERSION_MIN) as usize
-        && WIRE_VERSION == wire5::VERSION + 1,
+        && WIRE_VERSION == wire6::VERSION + 1,
     "every version from WIRE_VERSION_MIN on needs a module"
 );
 
