@@ -42,6 +42,7 @@ PEER_OF = {
     "hashed collection, in place": FBGEMM,
     "`attach`, in place": FBGEMM,
     "collection, TCP with TLS": BEHIND_RPC,
+    "the same with `pool_at_nodes`": BEHIND_RPC,
 }
 
 
@@ -110,10 +111,12 @@ def in_mneme(name: str, config: Path) -> torch_step.Variant:
     options |= {"replicas": 2} if name == REPLICATED else {"durability": "memory"}
     prefix = "".join(filter(str.isalpha, name.lower()))
     create = functools.partial(client.create_table, dim=DIM, init="normal:0:0.1", **options)
-    # The build that `--before` names may lack the option.
+    # The build that `--before` names may lack both options.
     can_join = "joined" in inspect.signature(mneme.torch.EmbeddingBagCollection).parameters
-    collection = torch_step.in_joined_collection if can_join else torch_step.in_collection
-    return collection({f"t{at}": create(f"{prefix}{at}") for at in range(TABLES)})
+    tables = {f"t{at}": create(f"{prefix}{at}") for at in range(TABLES)}
+    if not can_join:
+        return torch_step.in_collection(tables)
+    return torch_step.in_joined_collection(tables, pool_at_nodes="pool_at_nodes" in name)
 
 
 @functools.cache
@@ -236,7 +239,30 @@ def replicas(options: Options, stack: ExitStack) -> None:
         row("{} x {}".format(*shape), spread(now, 1), *(ratio(now, own) for own in before))
 
 
+def overlap(options: Options, stack: ExitStack) -> None:
+    """The trainer sleeps for 50 ms after each step, as if it waited for a GPU or for data."""
+    torch.set_num_threads(1)
+    config = harness.Servers(stack, options.mneme, nodes=2).config
+    client = stack.enter_context(mneme.connect(config, path="tcp"))
+    create = functools.partial(client.create_table, kind="dense", rows=ROWS, dim=DIM, replicas=2)
+    tables = {f"t{at}": create(f"t{at}") for at in range(TABLES)}
+    bags = mneme.torch.EmbeddingBagCollection(tables, joined=True)
+
+    def step_ms(overlaps: bool, batch: int) -> float:
+        optimizer, took = mneme.torch.Optimizer(bags, LR, overlap=overlaps), 0.0
+        for ids in torch.randint(ROWS, (options.steps, TABLES, batch, 1)):
+            took += harness.timed(lambda ids=ids: bags(dict(zip(tables, ids))).sum().backward())
+            took += harness.timed(optimizer.step)
+            time.sleep(0.05)
+        return (took + harness.timed(optimizer.flush)) / options.steps * 1000
+
+    harness.table("batch", "ms of a step", "with `overlap`")
+    for batch in (SMALL_BATCH, BATCH):
+        took = alternate(options.rounds, (False, True), step_ms, batch, warm=1)
+        row(batch, *(spread(own, 1) for own in took.values()))
+
+
 if __name__ == "__main__":
     parser = harness.parser(__doc__, steps=4, rounds=5)
     parser.add_argument("--before", type=Path, help="another binary, beside its Python package")
-    harness.main(parser, peers, replicas)
+    harness.main(parser, peers, replicas, overlap)

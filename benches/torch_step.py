@@ -77,8 +77,8 @@ def in_collection(tables: dict[str, mneme.Table]) -> Variant:
     return lambda ids: list(bags(dict(zip(tables, ids))).values()), [optimizer]
 
 
-def in_joined_collection(tables: dict[str, mneme.Table]) -> Variant:
-    bags = mneme.torch.EmbeddingBagCollection(tables, joined=True)
+def in_joined_collection(tables: dict[str, mneme.Table], **options: bool) -> Variant:
+    bags = mneme.torch.EmbeddingBagCollection(tables, joined=True, **options)
     return lambda ids: [bags(dict(zip(tables, ids)))], [mneme.torch.Optimizer(bags, LR)]
 
 

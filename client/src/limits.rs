@@ -240,6 +240,14 @@ pub const JOINT_SLOW_AFTER: Duration = Duration::from_millis(20);
 /// they let the node overlap reading and sending.
 pub const FRAME_ROWS_BYTES: usize = 1 << 20;
 
+/// The most bytes of rows that nodes add up for one round of a pull of sums. A bag with more is
+/// added up by the client.
+pub(crate) const SUMMED_FRAME_BYTES: usize = 4 << 20;
+
+/// A push frame of sums stands for at most this many times [`PUSH_FRAME_BYTES`] of gradients. Each
+/// such frame carries all rows that are added up, so they should be few.
+pub(crate) const SUMS_EXPANSION_MAX: usize = 8;
+
 /// The most frames in flight of a load, or of a pull or push to one node. More would only queue.
 pub const FRAMES_IN_FLIGHT: usize = 8;
 

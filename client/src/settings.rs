@@ -229,6 +229,10 @@ pub struct PushSettings {
     /// For a restore: each row and its state are followed by the row's age and count.
     #[doc(hidden)]
     pub with_usage: bool,
+    /// For the gradient of bags: each key gets a [sum](mneme_proto::sums) of the push's rows. The
+    /// keys must be distinct, and the sums finite.
+    #[doc(hidden)]
+    pub terms: Option<std::sync::Arc<Vec<u32>>>,
 }
 
 impl PushSettings {

@@ -12,6 +12,7 @@ use crate::frame::{
 use crate::limits::ROW_BYTES_MAX;
 use crate::map::TableMap;
 use crate::refusal::Refusal;
+use crate::sums::{Terms, split_pull};
 
 /// A fuzz target: its name and its function.
 pub type Target = (&'static str, fn(&[u8]));
@@ -33,10 +34,16 @@ pub fn frame(data: &[u8]) {
 
 /// Parses a body as every kind of view, and formats each view so that all its bytes are read.
 fn views(body: &[u8]) {
-    if let Ok(view) = PullView::parse(body) {
-        std::hint::black_box(format!("{view:?}").len());
+    let (pull, terms) = split_pull(body);
+    if let Ok(view) = PullView::parse(pull) {
+        let terms = Terms::parse(terms, view.keys.len(), 4);
+        std::hint::black_box(format!("{view:?} {terms:?}").len());
     }
     if let Ok(view) = PushView::parse(body) {
+        if let Some((terms, rows)) = Terms::of_push(&view) {
+            let dim = view.header.value_bytes.get() as usize / 4;
+            terms.add_up_f32(rows, dim, &mut vec![0.0; view.keys.len() * dim]);
+        }
         std::hint::black_box(format!("{view:?}").len());
     }
     if let Ok(view) = PulledView::parse(body) {

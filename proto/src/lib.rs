@@ -24,6 +24,8 @@ pub mod since;
 pub mod tags;
 pub mod version;
 
+#[doc(hidden)]
+pub use frames::sums;
 pub use frames::{batch, frame, views};
 use messages::{attached, node_control};
 pub use messages::{

@@ -9,6 +9,10 @@ pub const FRAME_BODY_BYTES_MAX: u32 = 16 << 20;
 /// frame.
 pub const FRAME_KEYS_MAX: u32 = 65_536;
 
+/// The most bytes that a node adds up for one frame of sums. That takes a few milliseconds.
+#[doc(hidden)]
+pub const SUMMED_BYTES_MAX: usize = 64 << 20;
+
 /// The most per-shard groups of keys in one frame: enough to address every shard of a table.
 pub const FRAME_GROUPS_MAX: u32 = SHARDS_MAX;
 

@@ -11,9 +11,10 @@ use fearless_simd::{Level, dispatch};
 use mneme_memory::words::prefetch_line;
 use mneme_proto::pooling::{Format, Piece, Sums};
 use mneme_proto::schema::Dtype;
+use mneme_proto::sums::FIRST;
 use zerocopy::IntoBytes;
 
-use crate::limits::SPAN_PER_ID_MAX;
+use crate::limits::{LONG_BAG_IDS_MIN, SPAN_PER_ID_MAX};
 
 /// Returns the sorted distinct ids, and for each input id its index in that list. Padding ids are
 /// not in the list, and get the list's length as their index.
@@ -112,6 +113,15 @@ pub struct Gradients<'a> {
 }
 
 impl<'a> Gradients<'a> {
+    /// The result of [`Bags::shares`] in their place, unless that is empty.
+    const fn or_shares(self, values: &'a [f32], stride: usize) -> Self {
+        if values.is_empty() {
+            self
+        } else {
+            Self { values, stride }
+        }
+    }
+
     fn row(self, bag: usize, dim: usize) -> &'a [f32] {
         &self.values[bag * self.stride..][..dim]
     }
@@ -136,31 +146,78 @@ fn place<T>(
     }
 }
 
+/// Counts the ids of each key for a counting sort, which keeps the order of a key's ids. The ids of
+/// key `k` go to `bounds[k + 1]` and on, and padding comes last.
+fn count_by_key(rows: &Rows, features: &[(&Bags, Gradients<'_>)]) -> Vec<usize> {
+    let mut bounds = vec![0; rows.keys + 3];
+    for (bags, _) in features {
+        (bags.positions(rows).iter()).for_each(|position| bounds[position + 2] += 1);
+    }
+    let mut total = 0;
+    for bound in &mut bounds {
+        total += *bound;
+        *bound = total;
+    }
+    bounds
+}
+
+/// The number of bags, if they are so long that [`terms_by_key`] pays.
+pub fn long_bags(features: &[(&Bags, Gradients<'_>)]) -> Option<usize> {
+    let all = || features.iter().map(|own| own.0);
+    let bags = all().map(Bags::count).sum();
+    let ids: usize = all().map(|own| own.ids.len()).sum();
+    (ids >= bags * LONG_BAG_IDS_MIN && all().all(Bags::is_plain_sum)).then_some(bags)
+}
+
+/// Describes the result of [`sum_by_key`] as [terms](mneme_proto::sums) of a row for each bag,
+/// which it writes to `values`. Returns `None` if a key is in no bag, or a sum may not be finite.
+#[inline(never)]
+pub fn terms_by_key(
+    rows: &Rows,
+    features: &[(&Bags, Gradients<'_>)],
+    values: &mut [f32],
+) -> Option<Vec<u32>> {
+    let dim = rows.dim;
+    let mut bounds = count_by_key(rows, features);
+    let mut terms = vec![0; bounds[rows.keys + 2]];
+    let mut numbered = values.chunks_exact_mut(dim).zip(0..);
+    for &(bags, gradients) in features {
+        let (positions, shares) = (bags.positions(rows), bags.shares(rows, gradients));
+        let gradients = gradients.or_shares(&shares, dim);
+        for ((bag, own), (row, term)) in bags.bounds.windows(2).enumerate().zip(&mut numbered) {
+            row.copy_from_slice(gradients.row(bag, dim));
+            let each = std::iter::repeat(term);
+            place(
+                &positions[own[0]..own[1]],
+                each,
+                &mut bounds[1..],
+                &mut terms,
+            );
+        }
+    }
+    terms.truncate(bounds[rows.keys]);
+    for own in bounds[..=rows.keys].windows(2) {
+        *terms[own[0]..own[1]].first_mut()? |= FIRST;
+    }
+    // Rounding at most doubles a term.
+    let largest = f32::MAX / 4.0 / terms.len() as f32;
+    let are_small = (values.iter()).fold(true, |all, own| all & (own.abs() <= largest));
+    (are_small && !terms.is_empty()).then_some(terms)
+}
+
 /// Writes a row for each key to `values`: the sum of what its ids in these features get of their
 /// gradients. That is pooling too, with a bag for each key. Only [`Mode::Max`] reads the rows.
 #[inline(never)]
 pub fn sum_by_key(rows: &Rows, features: &[(&Bags, Gradients<'_>)], values: &mut [f32]) {
     let dim = rows.dim;
-    // A counting sort, which keeps the order of a key's ids. Padding comes last.
-    let mut counts = vec![0; rows.keys + 3];
-    let bounds = counts.as_mut_slice();
-    for (bags, _) in features {
-        (bags.positions(rows).iter()).for_each(|position| bounds[position + 2] += 1);
-    }
-    let mut total = 0;
-    for bound in &mut *bounds {
-        total += *bound;
-        *bound = total;
-    }
+    let bounds = &mut count_by_key(rows, features)[..];
+    let total = bounds[rows.keys + 2];
     let shares = Vec::from_iter(features.iter().map(|(bags, own)| bags.shares(rows, *own)));
     let is_weighted = features.iter().any(|(bags, _)| bags.weights.is_some());
     let mut weights = vec![1.0; if is_weighted { total } else { 0 }];
     let mut sorted: Vec<&[u8]> = vec![&[]; total];
-    for (&(bags, mut gradients), values) in features.iter().zip(&shares) {
-        if !values.is_empty() {
-            let stride = dim;
-            gradients = Gradients { values, stride };
-        }
+    for (&(bags, gradients), shares) in features.iter().zip(&shares) {
+        let gradients = gradients.or_shares(shares, dim);
         let positions = bags.positions(rows);
         if let Some(own) = &bags.weights {
             let mut next = bounds[1..].to_vec();
@@ -248,6 +305,30 @@ impl Bags {
 
     pub const fn count(&self) -> usize {
         self.bounds.len() - 1
+    }
+
+    /// Whether a bag is the sum of its rows, or their mean.
+    pub const fn is_plain_sum(&self) -> bool {
+        matches!(self.mode, Mode::Sum | Mode::Mean) && self.weights.is_none()
+    }
+
+    /// Its ids without padding, and the offset of each bag among them. `ids` are its table's.
+    pub fn without_padding(&self, ids: &[u64], padding: &[u64]) -> (Vec<u64>, Vec<usize>) {
+        let ids = &ids[self.ids.start..][..self.bounds[self.count()]];
+        if padding.is_empty() {
+            return (ids.to_vec(), self.bounds[..self.count()].to_vec());
+        }
+        let mut kept = Vec::with_capacity(ids.len());
+        let offsets = Vec::from_iter(self.bounds.windows(2).map(|own| {
+            let offset = kept.len();
+            kept.extend(
+                ids[own[0]..own[1]]
+                    .iter()
+                    .filter(|id| !padding.contains(id)),
+            );
+            offset
+        }));
+        (kept, offsets)
     }
 
     /// For each id of a bag, except padding: its index in the feature, and its row's position.

@@ -20,11 +20,14 @@ use pyo3::pybacked::PyBackedStr;
 use zerocopy::IntoBytes;
 
 use crate::arrays::{Plain, Shape, read_keys};
-use crate::bags::{Bags, Gradients, Mode, Rows, distinct, distinct_numbers, sum_by_key};
+use crate::bags::{
+    Bags, Gradients, Mode, Rows, distinct, distinct_numbers, long_bags, sum_by_key, terms_by_key,
+};
 use crate::dlpack::Matrix;
 use crate::errors;
 use crate::keys::Keys;
 use crate::log::detached;
+use crate::many::BagGradients;
 use crate::table::{Opened, Table};
 
 type Any<'py> = Bound<'py, PyAny>;
@@ -63,6 +66,16 @@ struct Part {
     is_trained: bool,
     /// Whether its rows are pulled, because they were not pooled in place.
     is_pulled: bool,
+    /// The bags that the nodes pool in their place.
+    at_nodes: Vec<BagsAtNodes>,
+}
+
+/// The pull of one output's sums.
+#[derive(Debug)]
+struct BagsAtNodes {
+    ids: Vec<u64>,
+    offsets: Vec<usize>,
+    sums: Vec<f32>,
 }
 
 /// One output of a batch.
@@ -143,14 +156,13 @@ impl Part {
             keys,
             rows,
             is_trained: given.is_trained,
-            is_pulled: false,
+            ..Self::default()
         })
     }
 
     /// Makes room for the rows, and sets the padding row.
     fn allocate(&mut self, given: &Use<'_>) -> PyResult<()> {
         let Rows { dim, keys, .. } = self.rows;
-        self.is_pulled = true;
         self.rows.values = vec![0.0; (keys + 1) * dim];
         match given.padding_row.as_ref().map(|row| row.as_slice()) {
             Some(Ok(row)) if row.len() == dim => {
@@ -160,6 +172,26 @@ impl Part {
             None => (),
         }
         Ok(())
+    }
+
+    /// Its gradient as [`BagGradients`] of so many `bags`, if it can be.
+    fn bag_gradients<'py>(
+        &self,
+        py: Python<'py>,
+        bags: usize,
+        features: &[(&Bags, Gradients<'_>)],
+    ) -> PyResult<Option<Any<'py>>> {
+        let shape = Shape::of_keys(py, &[bags, self.rows.dim])?;
+        let mut rows = Plain::new(&numpy::dtype::<f32>(py), &shape)?;
+        let values = rows.floats_mut().unwrap_or_default();
+        let terms = py.detach(|| terms_by_key(&self.rows, features, values));
+        let made = terms.map(|terms| BagGradients {
+            rows: rows.into_array().into_any().unbind(),
+            bags,
+            keys: self.rows.keys,
+            terms: terms.into(),
+        });
+        made.map(|made| made.into_bound_py_any(py)).transpose()
     }
 
     /// The first `count` keys as an array of int64, or of strings as objects.
@@ -237,6 +269,20 @@ impl Output {
     /// Whether the backward pass reads the rows.
     fn keeps_rows(&self) -> bool {
         self.trains_weights || self.bags.mode == Mode::Max
+    }
+}
+
+impl BagsAtNodes {
+    fn write(mut self, output: &Output, mut out: Sums<'_>) {
+        self.offsets.push(self.ids.len());
+        let sums = self.sums.chunks_exact(output.dim);
+        for (bag, (sum, own)) in sums.zip(self.offsets.windows(2)).enumerate() {
+            out.row(bag).copy_from_slice(sum);
+            if output.bags.mode == Mode::Mean {
+                let divisor = (own[1] - own[0]).max(1) as f32;
+                out.row(bag).iter_mut().for_each(|sum| *sum /= divisor);
+            }
+        }
     }
 }
 
@@ -347,6 +393,20 @@ impl Batch {
         })
     }
 
+    /// Prepares the pulls of a table's sums. There are none if a bag needs more than its sum.
+    fn bags_at_nodes(&self, given: &Use<'_>, input: &Input) -> PyResult<Vec<BagsAtNodes>> {
+        let all = input.outputs.iter().map(|at| &self.outputs[*at].bags);
+        if input.opened.key_type != KeyType::U64 || !all.clone().all(Bags::is_plain_sum) {
+            return Ok(Vec::new());
+        }
+        let padding = given.padding_keys(KeyType::U64)?.numbers;
+        Ok(Vec::from_iter(all.map(|bags| {
+            let (ids, offsets) = bags.without_padding(&input.ids.numbers, &padding);
+            let sums = vec![0.0; bags.count() * given.dim];
+            BagsAtNodes { ids, offsets, sums }
+        })))
+    }
+
     /// Pulls the rows that are wanted, in one call per client. If pulls fail, raises the first
     /// exception, whose attribute `others` lists the remaining exceptions.
     fn pull(&mut self, py: Python<'_>, tables: &[Use<'_>], inputs: &[Input]) -> PyResult<()> {
@@ -358,11 +418,16 @@ impl Batch {
             let mut pulls = Vec::with_capacity(left.len());
             let mut origins = Vec::with_capacity(left.len());
             let own = left.extract_if(.., |(_, opened)| Arc::ptr_eq(&opened.live, &first.live));
-            for ((Part { keys, rows, .. }, given), opened) in own {
-                let options = given.pull_options();
-                let out = &mut rows.values[..keys.len() * rows.dim];
-                pulls.push(TablePull::f32(opened.table(py)?, keys.lend(), out).options(options));
-                origins.push(opened);
+            for ((part, given), opened) in own {
+                let (table, options) = (opened.table(py)?, given.pull_options());
+                if part.at_nodes.is_empty() {
+                    let out = &mut part.rows.values[..part.keys.len() * part.rows.dim];
+                    pulls.push(TablePull::f32(table, part.keys.lend(), out).options(options));
+                }
+                for BagsAtNodes { ids, offsets, sums } in &mut part.at_nodes {
+                    pulls.push(TablePull::sums(table, &*ids, offsets, sums).options(options));
+                }
+                origins.resize(pulls.len(), opened);
             }
             let client = first.live.own(py)?;
             for (pulled, opened) in detached(py, || client.pull_many(pulls))?
@@ -408,8 +473,12 @@ impl Batch {
             .filter(|own| own.0.is_pulled)
         {
             let mut own = input.outputs.iter().map(|at| &self.outputs[*at]);
+            let mut at_nodes = std::mem::take(&mut part.at_nodes).into_iter();
             for output in own.clone() {
-                output.bags.pool(&part.rows, output.rows_in(outs));
+                match at_nodes.next() {
+                    Some(pulled) => pulled.write(output, output.rows_in(outs)),
+                    None => output.bags.pool(&part.rows, output.rows_in(outs)),
+                }
             }
             if !own.any(Output::keeps_rows) {
                 part.rows.values = Vec::new();
@@ -434,7 +503,7 @@ impl Batch {
     }
 }
 
-/// A table's keys, their summed gradients, and whether these are finite.
+/// A table's keys, their summed gradients or [`BagGradients`], and whether these are finite.
 type Sparse<'py> = (Any<'py>, Any<'py>, bool);
 
 /// The gradients of each table, and of each feature's weights.
@@ -465,9 +534,15 @@ impl Batch {
         }
         let dtype = numpy::dtype::<f32>(py);
         let mut sums = Vec::with_capacity(self.parts.len());
+        let mut of_bags = Vec::with_capacity(self.parts.len());
         for (part, own) in self.parts.iter().zip(&features) {
+            let is_wanted = part.is_trained && !own.is_empty();
+            let bags = long_bags(own).filter(|_| is_wanted && part.keys.strings.is_none());
+            let found = bags.map(|bags| part.bag_gradients(py, bags, own));
+            let found = found.transpose()?.flatten();
             let shape = Shape::of_keys(py, &[part.rows.keys, part.rows.dim])?;
-            let is_summed = part.is_trained && !own.is_empty();
+            let is_summed = is_wanted && found.is_none();
+            of_bags.push(found);
             sums.push(is_summed.then(|| Plain::new(&dtype, &shape)).transpose()?);
         }
 
@@ -485,11 +560,14 @@ impl Batch {
                 Some(output.bags.weight_gradients(rows, gradient))
             }))
         });
-        let sparse = |((part, sums), is_finite): ((&Part, Option<Plain<'py>>), bool)| {
+        let sparse = |((part, sums), is_finite): ((&Part, Option<Any<'py>>), bool)| {
             let Some(sums) = sums else { return Ok(None) };
-            let keys = part.key_array(py, part.rows.keys)?;
-            Ok(Some((keys, sums.into_array().into_any(), is_finite)))
+            Ok(Some((part.key_array(py, part.rows.keys)?, sums, is_finite)))
         };
+        let sums = sums
+            .into_iter()
+            .map(|own| Some(own?.into_array().into_any()));
+        let sums = sums.zip(of_bags).map(|(sums, of_bags)| sums.or(of_bags));
         let of_rows = self.parts.iter().zip(sums).zip(are_finite).map(sparse);
         let array = |own: Option<Vec<f32>>| Some(PyArray1::from_vec(py, own?).into_any());
         let of_weights = of_weights.into_iter().map(array).collect();
@@ -499,9 +577,10 @@ impl Batch {
 
 /// The forward pass: reads or pulls the rows, and pools the bags of each feature into its new
 /// tensor of `outs`. If several features have one tensor, they lie side by side in it. `pulled` has
-/// the rows of [`keys_to_pull`], if they were pulled ahead of time.
+/// the rows of [`keys_to_pull`], if they were pulled ahead of time. With `at_nodes`, the nodes pool
+/// the sums and means that are not read in place.
 #[pyfunction]
-#[pyo3(signature = (tables, features, weights, outs, pulled))]
+#[pyo3(signature = (tables, features, weights, outs, pulled, at_nodes=false))]
 pub fn look_up<'py>(
     py: Python<'py>,
     tables: Vec<Use<'py>>,
@@ -509,6 +588,7 @@ pub fn look_up<'py>(
     weights: Vec<Weights<'py>>,
     outs: Vec<Any<'py>>,
     pulled: Option<Vec<PyReadonlyArray2<'py, f32>>>,
+    at_nodes: bool,
 ) -> PyResult<Batch> {
     let (mut batch, inputs) = Batch::new(py, &tables, &features, &weights, outs.len() == 1)?;
     let mut matrices = outs.iter().map(Matrix::of).collect::<PyResult<Vec<_>>>()?;
@@ -523,12 +603,17 @@ pub fn look_up<'py>(
     for (given, input) in tables.iter().zip(&inputs) {
         let is_pooled = pulled.is_none() && batch.pool_in_place(given, input, &mut outs)?;
         let mut part = Part::default();
-        if given.is_trained || !is_pooled {
+        let asks_nodes = at_nodes && !is_pooled && pulled.is_none();
+        let bags = asks_nodes.then(|| batch.bags_at_nodes(given, input));
+        let bags = bags.transpose()?.unwrap_or_default();
+        let needs_rows = !is_pooled && bags.is_empty();
+        if given.is_trained || needs_rows {
             part = Part::new(given, input.opened.key_type, &input.ids)?;
         }
-        if !is_pooled {
+        if needs_rows {
             part.allocate(given)?;
         }
+        (part.is_pulled, part.at_nodes) = (!is_pooled, bags);
         batch.parts.push(part);
     }
     if batch.parts.iter().any(|part| part.is_pulled) {

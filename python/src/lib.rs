@@ -84,7 +84,7 @@ mod _mneme {
         jobs::Job,
         keys::string_key,
         link::{Link, configuration},
-        many::{begin_pushes, push_many},
+        many::{BagGradients, begin_pushes, push_many},
         normalize::normalize,
         notifier::Notifier,
         pulls::{begin_pulls, pull_many},

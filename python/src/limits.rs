@@ -50,3 +50,6 @@ pub const CALLBACKS_AWAITED: Duration = Duration::from_secs(3);
 pub const CALLBACKS_CHECKED_EVERY: Duration = Duration::from_millis(1);
 
 const _: () = assert!(LOOP_WAIT_MIN.as_nanos() <= LOOP_WAIT_MAX.as_nanos());
+
+/// With this many ids in an average bag, a push has the gradients of bags, and not those of keys.
+pub const LONG_BAG_IDS_MIN: usize = 3;

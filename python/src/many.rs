@@ -3,9 +3,12 @@
 use std::sync::Arc;
 
 use mneme_client::{ClientError, PushMode, PushSettings, TablePush};
+use mneme_proto::sums::Terms;
+use numpy::{PyReadonlyArray2, PyUntypedArrayMethods};
 use pyo3::prelude::*;
+use zerocopy::IntoBytes;
 
-use crate::arrays::Plain;
+use crate::arrays::{Plain, Shape};
 use crate::jobs::{self, Job};
 use crate::keys::Keys;
 use crate::link::Link;
@@ -24,6 +27,30 @@ pub struct PushArguments<'py>(
     Option<u64>,
     Option<f64>,
 );
+
+/// The values of a push as a row for each bag. A key's gradient is the sum of those of its bags.
+#[pyclass(frozen, module = "mneme._mneme")]
+#[derive(Debug)]
+pub struct BagGradients {
+    pub rows: Py<PyAny>,
+    pub bags: usize,
+    pub keys: usize,
+    pub terms: Arc<Vec<u32>>,
+}
+
+#[pymethods]
+impl BagGradients {
+    /// An array with the gradient of each key.
+    fn add_up<'py>(&self, py: Python<'py>) -> PyResult<Any<'py>> {
+        let rows: PyReadonlyArray2<'_, f32> = self.rows.extract(py)?;
+        let (dim, rows) = (rows.shape()[1], rows.as_slice()?.as_bytes());
+        let shape = Shape::of_keys(py, &[self.keys, dim])?;
+        let mut sums = Plain::new(&numpy::dtype::<f32>(py), &shape)?;
+        let out = sums.floats_mut().unwrap_or_default();
+        py.detach(|| Terms(zerocopy::transmute_ref!(&self.terms[..])).add_up_f32(rows, dim, out));
+        Ok(sums.into_array().into_any())
+    }
+}
 
 struct Push<'py> {
     opened: Arc<Opened>,
@@ -45,15 +72,22 @@ impl<'py> Push<'py> {
             table.get().check_link(py, link)?;
             table.get().opened_within(py, &mut left)?;
         }
-        let one = |PushArguments(table, given, values, mode, step, lr): PushArguments<'py>| {
+        let one = |PushArguments(table, given, mut values, mode, step, lr): PushArguments<'py>| {
             let opened = table.get().opened(py)?;
             let mut keys = Keys::NONE;
-            let shape = keys.read(&given, opened.key_type)?;
+            let mut shape = keys.read(&given, opened.key_type)?;
+            let mut settings = push_settings(step, lr, left);
+            if let Some(Ok(bags)) = values.as_ref().map(Bound::cast_exact::<BagGradients>) {
+                let bags = bags.get();
+                settings.terms = Some(Arc::clone(&bags.terms));
+                shape = Shape::of_keys(py, &[bags.bags])?;
+                values = Some(bags.rows.bind(py).clone());
+            }
             let values = values.map(|values| opened.rows.values_for(&values, &shape));
             Ok(Self {
                 mode: push_mode(py, mode.as_deref())?,
                 values: values.transpose()?,
-                settings: push_settings(step, lr, left),
+                settings,
                 opened,
                 keys,
             })

@@ -12,6 +12,7 @@ use mneme_client::{
     pull_many_into,
 };
 use tokio::time::timeout_at;
+use zerocopy::FromBytes;
 
 use crate::keys::{KeyRange, ManyKeys};
 use crate::limits::RECHECK_WITHIN;
@@ -47,6 +48,8 @@ pub struct Part {
     pub lookup: Option<Box<Lookup>>,
     pub keys: KeyRange,
     pub options: PullOptions,
+    /// For a pull of sums, where each bag begins. Its rows are then f32.
+    pub offsets: Option<Box<[usize]>>,
     pub rows: Rows,
     /// `None` if the table was not opened in time.
     pub outcome: Option<Result<Vec<Status>, Arc<ClientError>>>,
@@ -148,20 +151,32 @@ async fn pull(parts: &mut [&mut Part], call: Context<'_>, mut shared_rows: &mut 
     tables.extend(open.map(blocking::Table::to_async));
     let mut pulls = Vec::with_capacity(parts.len());
     let mut outcomes = Vec::with_capacity(parts.len());
-    let mut pushes = false;
+    let mut has_steps = false;
     for (part, table) in parts.iter_mut().zip(&tables) {
         let rows = match &mut part.rows {
             Rows::Shared(range) => shared_rows.split_off_mut(..range.len()).unwrap_or_default(),
             Rows::Own(rows) => {
-                *rows = vec![0; part.keys.len() * table.pulled_row_bytes(&part.options)];
+                let bytes = match &part.offsets {
+                    Some(own) => own.len() * table.spec().schema.dim() as usize * size_of::<f32>(),
+                    None => part.keys.len() * table.pulled_row_bytes(&part.options),
+                };
+                *rows = vec![0; bytes];
                 rows
             }
         };
-        pulls.push(TablePull::new(table, call.keys.lend(&part.keys), rows).options(part.options));
+        let keys = call.keys.lend(&part.keys);
+        let pull = match &part.offsets {
+            Some(offsets) => {
+                let sums = FromBytes::mut_from_bytes(rows).unwrap_or_default();
+                TablePull::sums(table, keys, offsets, sums)
+            }
+            None => TablePull::new(table, keys, rows),
+        };
+        pulls.push(pull.options(part.options));
         outcomes.push(&mut part.outcome);
-        pushes |= part.keys.may_push(&part.options);
+        has_steps |= part.keys.may_push(&part.options) || part.offsets.is_some();
     }
-    if pushes {
+    if has_steps {
         for (outcome, pulled) in outcomes.into_iter().zip(pull_many(pulls).boxed().await) {
             *outcome = Some(pulled.map_err(Arc::new));
         }
@@ -189,6 +204,7 @@ impl Part {
             lookup: None,
             keys,
             options,
+            offsets: None,
             rows: Rows::Own(Vec::new()),
             outcome: None,
         }

@@ -43,6 +43,8 @@ pub struct Wanted<'a, 'py> {
     pub keys: Any<'py>,
     pub out: Option<&'a Any<'py>>,
     pub options: &'a PullOptions,
+    /// For a pull of sums, where each bag begins.
+    pub offsets: Option<&'a [usize]>,
 }
 
 /// The arguments of a pull of several tables.
@@ -55,6 +57,8 @@ struct Arguments<'py> {
     options: PullOptions,
     /// Empty, or in place of `options`.
     own_options: Vec<PullOptions>,
+    /// Empty, or with an item for each table.
+    offsets: Vec<Option<Vec<usize>>>,
 }
 
 impl<'py> Arguments<'py> {
@@ -76,6 +80,7 @@ impl<'py> Arguments<'py> {
             outs: outs.unwrap_or_default(),
             options: options(of_all)?,
             own_options: own_options.collect::<PyResult<_>>()?,
+            offsets: Vec::new(),
         })
     }
 
@@ -86,6 +91,7 @@ impl<'py> Arguments<'py> {
             keys,
             out: self.outs.get(at).and_then(Option::as_ref),
             options: self.own_options.get(at).unwrap_or(&self.options),
+            offsets: self.offsets.get(at).and_then(Option::as_deref),
         })
     }
 
@@ -262,14 +268,17 @@ fn failures<T>(
 
 /// Begins `pull_many` in the background.
 #[pyfunction]
+#[pyo3(signature = (link, keys, outs, missing, deadline, offsets=Vec::new()))]
 pub fn begin_pulls<'py>(
     link: &Bound<'py, Link>,
     keys: &Bound<'py, PyDict>,
     outs: Option<Vec<Option<Any<'py>>>>,
     missing: Option<Policies>,
     deadline: Option<f64>,
+    offsets: Vec<Option<Vec<usize>>>,
 ) -> PyResult<Job> {
-    let arguments = Arguments::new(keys, outs, missing, deadline)?;
+    let mut arguments = Arguments::new(keys, outs, missing, deadline)?;
+    arguments.offsets = offsets;
     let form = arguments.form();
     begin(link, arguments.tables(), Instant::now(), deadline, form)
 }
@@ -332,7 +341,10 @@ pub fn begin<'a, 'py: 'a>(
                 (opened, false)
             }
         };
-        if let (Some(opened), Some(part)) = (&opened, pulls.parts.last_mut()) {
+        if let (Some(offsets), Some(part)) = (own.offsets, pulls.parts.last_mut()) {
+            part.offsets = Some(offsets.into());
+            part.check();
+        } else if let (Some(opened), Some(part)) = (&opened, pulls.parts.last_mut()) {
             if own.out.is_some() {
                 match opened.rows.out_for(py, own.out, &shape) {
                     Err(error) if !is_certain && errors::is_slip(py, &error) => {}
@@ -458,11 +470,13 @@ impl Delivery {
                 Rows::Shared(range) => Cow::Borrowed(&pulls.rows[range.clone()]),
                 Rows::Own(rows) => Cow::Owned(std::mem::take(rows)),
             };
+            let fill = |opened: &Opened| match &part.offsets {
+                Some(offsets) => opened.sums_of(py, &stored, offsets.len()),
+                None => opened.rows_into(py, stored, given, &own.shape),
+            };
             let filled = match (settled.next(), &own.opened) {
-                (Some(opened), _) => {
-                    opened.and_then(|o| o.rows_into(py, stored, given, &own.shape))
-                }
-                (None, Some(opened)) => opened.rows_into(py, stored, given, &own.shape),
+                (Some(opened), _) => opened.and_then(|opened| fill(&opened)),
+                (None, Some(opened)) => fill(opened),
                 (None, None) => unreachable!("a table that was not open has been settled"),
             };
             match (&self.form, filled, &part.outcome) {

@@ -182,6 +182,14 @@ impl Opened {
         Ok(out)
     }
 
+    /// Puts the sums of so many bags into a new array.
+    pub fn sums_of<'py>(&self, py: Python<'py>, sums: &[u8], bags: usize) -> PyResult<Plain<'py>> {
+        let shape = Shape::of_keys(py, &[bags, self.table(py)?.spec().schema.dim() as usize])?;
+        let mut made = Plain::new(&numpy::dtype::<f32>(py), &shape)?;
+        made.bytes_mut().copy_from_slice(sums);
+        Ok(made)
+    }
+
     pub fn origin(&self) -> Origin {
         Origin {
             live: Arc::downgrade(&self.live),
@@ -734,6 +742,7 @@ impl Table {
             keys,
             out: out.as_ref(),
             options: &options,
+            offsets: None,
         });
         let form = Form::Alone { with_status };
         pulls::begin(

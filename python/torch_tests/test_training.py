@@ -129,6 +129,46 @@ def test_a_step_that_timed_out_is_finished_by_the_next_call(server):
         assert table.pull([1, 2]).ravel().tolist() == [-2, -2]
 
 
+@pytest.mark.parametrize("is_attached", [False, True])
+def test_an_overlapping_step_returns_at_once_and_leaves_no_stale_row(server, is_attached):
+    with mneme.connect(server.config, deadline=2) as client:
+        if is_attached:
+            module = torch.nn.Embedding.from_pretrained(torch.zeros(3, 1), freeze=False)
+            mneme.torch.attach(module, client, "t", overlap=True)
+            optimizer = torch.optim.SGD(module.parameters(), 1)
+        else:
+            module = mneme.torch.Embedding(client.create_table("t", dim=1, optimizer="sgd"))
+            optimizer = mneme.torch.Optimizer(module, lr=1, overlap=True)
+        ids = torch.tensor([1, 2])
+        for step in range(20):
+            assert (rows := module(ids)).eq(-step).all()
+            rows.sum().backward()
+            if step == 10:
+                server.process.send_signal(signal.SIGSTOP)
+                os.waitpid(server.process.pid, os.WUNTRACED)
+            optimizer.step()
+            optimizer.zero_grad()
+            if step == 10:
+                with pytest.raises(mneme.MnemeError):
+                    module(ids)
+                server.process.send_signal(signal.SIGCONT)
+                optimizer.zero_grad()
+    with mneme.connect(server.config, deadline=60) as client:
+        assert client.table(client.list()[0]["name"]).pull([1]) == -20
+
+
+def test_a_checkpoint_waits_for_an_overlapping_step(cluster, tmp_path):
+    trainer = Trainer(cluster, "overlapping", overlap=True)
+    for step in range(3):
+        trainer.backward(step)
+        trainer.scaler.step(trainer.sparse)
+        trainer.finish()
+        if step == 1:
+            mneme.torch.save(trainer.model, tmp_path, trainer.state)
+    mneme.torch.load(trainer.model, tmp_path, trainer.state)
+    assert_close(trainer.train([]), Trainer(cluster, "waiting").train(range(2)), atol=0, rtol=0)
+
+
 def test_a_checkpoint_reaches_no_later_table_of_the_same_name(cluster, tmp_path):
     module = mneme.torch.Embedding(cluster.create_table("replaced", dim=1, optimizer="sgd"))
     mneme.torch.save(module, tmp_path)

@@ -45,12 +45,12 @@ class Model(nn.Module):
 
 
 class Trainer:
-    def __init__(self, client, prefix, rank=0, ranks=1):
+    def __init__(self, client, prefix, rank=0, ranks=1, overlap=False):
         self.model = Model(client, prefix)
         self.rank, self.ranks = rank, ranks
         self.wrapped = nn.parallel.DistributedDataParallel(self.model) if ranks > 1 else self.model
         self.dense = torch.optim.SGD(self.model.parameters(), 0.1, momentum=0.5)
-        self.sparse = mneme.torch.Optimizer(self.wrapped, 0.1)
+        self.sparse = mneme.torch.Optimizer(self.wrapped, 0.1, overlap=overlap)
         self.schedule = torch.optim.lr_scheduler.ExponentialLR(self.sparse, 0.95)
         self.scaler = torch.amp.GradScaler("cpu")
         self.state = {name: vars(self)[name] for name in ("dense", "sparse", "schedule", "scaler")}
@@ -78,6 +78,7 @@ class Trainer:
             self.backward(step)
             self.scaler.step(self.sparse)
             self.finish()
+        self.sparse.flush()
         return self.model.weights()
 
 
@@ -193,6 +194,32 @@ def uneven(client, prefix, rank, synchronous):
     return table.pull([0, 1, 2]).ravel().tolist()
 
 
+def overlapped(client, prefix, rank, folder):
+    """Rank 0 alone reads and saves after a step. Then the push of one rank is refused."""
+    table = client.create_table(
+        f"{prefix}-overlap", dim=1, optimizer="sgd", shards=1, exist_ok=True
+    )
+    module, ids = mneme.torch.Embedding(table).eval(), list(range(8))
+    sparse = mneme.torch.Optimizer(module, lr=1, overlap=True)
+    module.train()(ids).sum().backward()
+    sparse.step()
+    if rank == 0:
+        assert module.eval()(ids).eq(-1).all()
+        mneme.torch.save(module, f"{folder}/overlap")
+    module.train()(ids).sum().backward()
+    distributed.barrier()
+    if rank == 0:
+        table.delete([0])
+        table.set(max_rows=7)
+    sparse.step()
+    with pytest.raises(mneme.MnemeError):
+        module(ids)
+    if rank == 0:
+        table.set(max_rows=None)
+    distributed.barrier()
+    assert module(ids).ravel().tolist() == [-1] + [-2] * 7
+
+
 def late_process_group(client, prefix):
     """Returns a check, for later, that an optimizer which is older than the group warns."""
     table = client.create_table(f"{prefix}-early", dim=1, exist_ok=True)
@@ -220,6 +247,9 @@ if __name__ == "__main__":
         trainer.train(range(20, 22))
         mneme.torch.load(trainer.wrapped, folder, trainer.state)
         weights = trainer.train(range(5, 10))
+        overlapping = Trainer(client, f"{prefix}-o", int(rank), int(ranks), overlap=True)
+        assert all(map(torch.equal, overlapping.train(range(10)), weights))
+        overlapped(client, prefix, int(rank), folder)
         row = unsynchronized(client, prefix, int(rank), folder)
         torch.save((weights, trainer.scaler.get_scale(), row), f"{folder}/{rank}.pt")
         for synchronous in (True, False):

@@ -6,10 +6,10 @@ use anyhow::bail;
 use clap::Args;
 use mneme_admin::{Export, keyed};
 use mneme_cli_core::values::{RowValues, StateValues};
-use mneme_client::{PullOptions, blocking};
+use mneme_client::{Keys, PullOptions, TablePull, blocking};
 use mneme_proto::frame::Status;
 use mneme_proto::map::TableState;
-use mneme_proto::schema::TableSpec;
+use mneme_proto::schema::{Dtype, RowSchema, TableSpec};
 use serde::{Serialize, Serializer};
 
 use super::progress::with_progress;
@@ -48,6 +48,15 @@ pub struct PullArgs {
     /// Give the codes, scale and bias of a quantized row instead of its values.
     #[arg(long)]
     raw: bool,
+    /// Give the sum of each bag of keys, which the nodes add up. A bag has the keys from its offset
+    /// to the next.
+    #[arg(
+        long,
+        value_name = "0,N...",
+        value_delimiter = ',',
+        conflicts_with_all = ["out", "state", "raw"]
+    )]
+    offsets: Vec<usize>,
     #[command(flatten)]
     staleness: StalenessArgs,
 }
@@ -100,6 +109,15 @@ pub fn run(args: &PullArgs, session: &Session) -> anyhow::Result<()> {
         Some(path) => keys::of_file(path, spec.key_type)?,
         None => keys::of_argument(args.keys.as_deref().unwrap_or_default(), spec.key_type)?,
     };
+    if !args.offsets.is_empty() {
+        let schema = RowSchema::single(Dtype::F32, spec.schema.dim());
+        let mut sums = vec![0.0; args.offsets.len() * schema.dim() as usize];
+        let keys = (keys.strings.as_deref()).map_or(Keys::Numbers(&keys.numbers), Keys::Strings);
+        let pull = TablePull::sums(&table, keys, &args.offsets, &mut sums).options(options);
+        client.pull_many(vec![pull]).remove(0)?;
+        client.close();
+        return print_sums(&schema, &sums, args, session);
+    }
     if let Some(file) = &args.out {
         let export = Export::new(file).raw(args.raw).deadline(session.deadline);
         let written = with_progress(session, |show| {
@@ -140,6 +158,32 @@ pub fn run(args: &PullArgs, session: &Session) -> anyhow::Result<()> {
             .collect(),
     };
     session.print(&pulled, || text(&pulled))
+}
+
+fn print_sums(
+    schema: &RowSchema,
+    sums: &[f32],
+    args: &PullArgs,
+    session: &Session,
+) -> anyhow::Result<()> {
+    #[derive(Serialize)]
+    struct Sums<'a> {
+        table: &'a str,
+        sums: Vec<RowValues<'a>>,
+    }
+
+    let (table, bits) = (&args.name, args.bits);
+    let bytes = Vec::from_iter(sums.iter().flat_map(|sum| sum.to_le_bytes()));
+    let rows = bytes.chunks_exact(schema.row_bytes() as usize);
+    let sums = Vec::from_iter(rows.map(|bytes| RowValues {
+        schema,
+        bytes,
+        bits,
+    }));
+    let found = Sums { table, sums };
+    let cells = |(bag, sum): (usize, &RowValues<'_>)| vec![bag.to_string(), sum.text()];
+    let rows = || found.sums.iter().enumerate().map(cells);
+    session.print(&found, || columns(&["bag", "sum"], rows()))
 }
 
 fn pulled_row<'a>(
@@ -214,6 +258,7 @@ mod tests {
             state: true,
             bits: false,
             raw: false,
+            offsets: Vec::new(),
             staleness: StalenessArgs::default(),
         };
         let json = |args: &PullArgs| {

@@ -25,7 +25,7 @@ use crate::counts::stripe;
 use crate::error::ClientError;
 use crate::interrupt::Interrupts;
 use crate::limits::{TENDED_EVERY, THREAD_STRIPES};
-use crate::paths::frames::push::DIRECT;
+use crate::paths::frames::sending::DIRECT;
 
 /// A runtime on the callers' thread. All handles of a client share it.
 pub(crate) struct Driver {

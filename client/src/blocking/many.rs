@@ -19,7 +19,7 @@ impl Client {
         &self,
         pulls: Vec<TablePull<'_, Table>>,
     ) -> Vec<Result<Vec<Status>, ClientError>> {
-        if pulls.iter().any(TablePull::pushes) {
+        if pulls.iter().any(TablePull::has_steps) {
             return self.wait_for_all(pulls.into_iter().map(|pull| async move {
                 let table = self.own(pull.table)?;
                 pull.run(table).await

@@ -321,8 +321,10 @@ impl CachedMap {
 /// Fills in what depends on the client.
 fn localized(mut router: Router, cluster: &ClusterLinks) -> Router {
     let is_here = |offer: &LocalOffer| Some(&*offer.host) == cluster.nodes.host();
-    router.is_near =
-        (router.nodes.iter()).any(|node| node.local.iter().any(is_here) || !node.shared.is_empty());
+    let nodes = router.nodes.iter();
+    let near = nodes.filter(|node| node.local.iter().any(is_here) || !node.shared.is_empty());
+    let near = near.count();
+    (router.is_near, router.is_all_near) = (near > 0, near == router.nodes.len());
     router.name = cluster.table_name(&router.spec.tenant, &router.spec.name);
     router
 }

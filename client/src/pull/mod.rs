@@ -7,7 +7,7 @@
 //! * [`in_place`]: reads rows of nodes on this host directly from memory.
 //! * [`one_sided`]: rows of other hosts, by RDMA READ. [`to_device`]: the same into a GPU.
 //! * [`plan`]: the other keys of all tables without duplicates, by shard and node, cut into frames.
-//! * [`scatter`]: from an answer into the caller's buffer.
+//! * [`scatter`]: from an answer into the caller's buffer. [`sums`]: rows that the nodes add up.
 //! * [`widen`]: rows as f32. [`reused`]: the buffers that a thread keeps between calls.
 //! * [`trouble`]: counts the tables' pulls, and explains a call that was slow or has failed.
 //!
@@ -23,6 +23,7 @@ pub(crate) mod plan;
 pub(crate) mod reused;
 mod scatter;
 mod stages;
+mod sums;
 mod to_device;
 mod trouble;
 mod waits;

@@ -29,7 +29,7 @@ use super::transport::{begin, close_sessions, perform};
 use crate::limits::{COALESCE_WAITS_MAX, COALESCED_IN_FLIGHT};
 use crate::maps::CachedMap;
 use crate::paths::frames::flight::sleep_precisely;
-use crate::paths::frames::push::{Sending, may_wait_directly};
+use crate::paths::frames::sending::{Sending, may_wait_directly};
 use crate::paths::frames::together::{after_frame, is_joining};
 use crate::router::NodeRoute;
 

@@ -8,7 +8,7 @@ use mneme_proto::ids::SessionId;
 
 use super::merge::{Merged, PartKeys};
 use crate::error::{Fate, NodeFault};
-use crate::limits::{COALESCE_KEYS_MAX, COALESCED_FRAME_BYTES};
+use crate::limits::{COALESCE_KEYS_MAX, COALESCED_FRAME_BYTES, SUMS_EXPANSION_MAX};
 use crate::options::PathChoice;
 use crate::router::Router;
 
@@ -26,7 +26,9 @@ impl Push {
     /// Whether it may wait for the pushes of other callers, and travel with them.
     pub(super) fn is_small(&self) -> bool {
         let Merged { keys, values, .. } = &self.merged;
-        keys.len() / 8 <= COALESCE_KEYS_MAX && values.len() as u64 <= COALESCED_FRAME_BYTES / 2
+        keys.len() / 8 <= COALESCE_KEYS_MAX
+            && values.len() as u64 <= COALESCED_FRAME_BYTES / 2
+            && !self.merged.has_sums()
     }
 
     /// Whether parts of both pushes may be sent in one frame, which has one header.
@@ -34,6 +36,7 @@ impl Push {
         let header = |push: &Self| (push.mode, push.step, push.merged.value_bytes, push.path);
         header(self) == header(other)
             && self.is_small() == other.is_small()
+            && !(self.merged.has_sums() || other.merged.has_sums())
             && self.lr == other.lr
             && self.merged.by_key == other.merged.by_key
             && self.merged.assigned == other.merged.assigned
@@ -54,8 +57,16 @@ pub(super) struct Part {
 impl Part {
     #[inline]
     pub(super) fn of(push: &Arc<Push>, index: usize) -> Self {
-        let PartKeys { shard, keys, ids } = &push.merged.parts[index];
-        let rows_bytes = keys.len() * (8 + push.merged.value_bytes);
+        let PartKeys {
+            shard,
+            keys,
+            ids,
+            terms,
+        } = &push.merged.parts[index];
+        let mut rows_bytes = keys.len() * (8 + push.merged.value_bytes);
+        if !terms.is_empty() {
+            rows_bytes /= SUMS_EXPANSION_MAX;
+        }
         Self {
             push: push.clone(),
             index,

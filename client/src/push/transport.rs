@@ -12,7 +12,9 @@ use mneme_net::Body;
 use mneme_net::background::boxed_from;
 use mneme_proto::codec;
 use mneme_proto::control::{NodeRequest, NodeResponse};
-use mneme_proto::frame::{FrameKind, PUSH_BY_KEY, PUSH_WITH_LR, PushHeader, PushPart, PushedView};
+use mneme_proto::frame::{
+    FrameKind, PUSH_BY_KEY, PUSH_OF_SUMS, PUSH_WITH_LR, PushHeader, PushPart, PushedView,
+};
 use mneme_proto::ids::{Epoch, SessionId, ShardIndex};
 use mneme_proto::refusal::Refusal;
 use zerocopy::IntoBytes;
@@ -27,7 +29,7 @@ use crate::options::PathChoice;
 use crate::paths::frames::exchange::{Exchange, control};
 use crate::paths::frames::links::NodeLink;
 use crate::paths::frames::message::{Exchanged, Outgoing};
-use crate::paths::frames::push::Sending;
+use crate::paths::frames::sending::Sending;
 use crate::router::Router;
 
 /// Begins a push frame on this thread: see [`Sending::begin`].
@@ -145,7 +147,7 @@ impl<'a> Call<'a> {
     fn begin_push(self, parts: &[(Part, Sequence)]) -> Result<Sending, NodeFault> {
         let first = &parts[0].0;
         let node = self.node(first.shard())?;
-        let frame = encode(self.router, parts);
+        let frame = encode(self.router, &node, parts);
         Ok(Sending::begin(Exchange::new(
             &node,
             first.push.path,
@@ -257,9 +259,13 @@ fn malformed(why: &str) -> NodeFault {
 }
 
 /// The frame of these parts. Only its head is written; keys and values are not copied.
-fn encode(router: &Router, parts: &[(Part, Sequence)]) -> Outgoing {
+fn encode(router: &Router, node: &NodeLink, parts: &[(Part, Sequence)]) -> Outgoing {
     let push = &parts[0].0.push;
     let keys: usize = parts.iter().map(|(part, _)| part.keys()).sum();
+    let terms_bytes = || parts.iter().map(|(own, _)| own.ranges().terms.len()).sum();
+    let has_sums = push.merged.has_sums()
+        && push.merged.prefers_terms(keys, terms_bytes())
+        && node.quic.adds_up();
     let header = PushHeader {
         table: router.table.0.into(),
         step: push.step.into(),
@@ -271,7 +277,7 @@ fn encode(router: &Router, parts: &[(Part, Sequence)]) -> Outgoing {
         flags: if push.merged.by_key {
             PUSH_BY_KEY
         } else {
-            push.lr.map_or(0, |_| PUSH_WITH_LR)
+            push.lr.map_or(0, |_| PUSH_WITH_LR) + u8::from(has_sums) * PUSH_OF_SUMS
         },
         reserved: 0,
     };
@@ -303,9 +309,19 @@ fn encode(router: &Router, parts: &[(Part, Sequence)]) -> Outgoing {
         }
     };
     append(Merged::keys_of);
-    append(Merged::values_of);
+    append(if has_sums {
+        Merged::terms_of
+    } else {
+        Merged::values_of
+    });
     if !push.merged.ids.is_empty() {
         append(Merged::ids_of);
+    } else if has_sums {
+        let rows = (push.merged.values.len() / push.merged.value_bytes) as u32;
+        body.extend([
+            push.merged.values.clone(),
+            rows.to_le_bytes().to_vec().into(),
+        ]);
     }
     let bytes: usize = body.iter().map(Bytes::len).sum();
     Outgoing::new(FrameKind::Push, body, keys as u64, bytes as u64)

@@ -167,6 +167,8 @@ pub(crate) struct Router {
     pub(crate) nodes: Vec<Arc<NodeRoute>>,
     /// Whether any node is on this host or has a shared pool. The cached map sets it.
     pub(crate) is_near: bool,
+    /// Whether that holds for all nodes.
+    pub(crate) is_all_near: bool,
     /// Whether any node offers RDMA.
     pub(crate) offers_rdma: bool,
     /// Whether a shard may have several copies.
@@ -258,6 +260,7 @@ impl Router {
             by_rank,
             rank,
             is_near: false,
+            is_all_near: false,
             offers_rdma: nodes.iter().any(|node| node.rdma.is_some()),
             nodes,
             archive,

@@ -479,7 +479,7 @@ impl Table {
     }
 }
 
-fn extras<'a>(settings: &PushSettings, ids: Option<&'a [&'a str]>) -> Extras<'a> {
+fn extras<'a>(settings: &'a PushSettings, ids: Option<&'a [&'a str]>) -> Extras<'a> {
     let assigned = if settings.options.with_state {
         Assigned::RowsAndState
     } else {
@@ -491,6 +491,7 @@ fn extras<'a>(settings: &PushSettings, ids: Option<&'a [&'a str]>) -> Extras<'a>
         assigned,
         with_usage: settings.with_usage,
         ids,
+        terms: settings.terms.as_deref().map(Vec::as_slice),
         ..Extras::default()
     }
 }

@@ -452,6 +452,10 @@ pub const PUSH_WITH_LR: u8 = 1;
 /// row. A part then has at most [`BY_KEY_PART_KEYS_MAX`](crate::limits::BY_KEY_PART_KEYS_MAX) keys.
 pub const PUSH_BY_KEY: u8 = 2;
 
+/// Set in [`PushHeader::flags`] of a gradient: its payload describes [sums](crate::sums) of rows.
+#[doc(hidden)]
+pub const PUSH_OF_SUMS: u8 = 4;
+
 /// Start of a `Push` body.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
@@ -470,7 +474,7 @@ pub struct PushHeader {
     pub mode: u8,
     /// An [`Assigned`]; 0 in other modes than `assign`.
     pub assigned: u8,
-    /// [`PUSH_WITH_LR`], [`PUSH_BY_KEY`], or 0.
+    /// Any of [`PUSH_WITH_LR`], [`PUSH_BY_KEY`] and `PUSH_OF_SUMS`.
     pub flags: u8,
     /// Reserved, 0.
     pub reserved: u8,
@@ -582,7 +586,7 @@ pub struct PushView<'a> {
     pub parts: &'a [PushPart],
     /// Keys of all parts, in order.
     pub keys: &'a [U64],
-    /// `value_bytes` per key.
+    /// `value_bytes` per key, unless the header has `PUSH_OF_SUMS`.
     pub payload: &'a [u8],
     /// What the payload of an `assign` is.
     pub assigned: Assigned,

@@ -3,4 +3,6 @@
 
 pub mod batch;
 pub mod frame;
+#[doc(hidden)]
+pub mod sums;
 pub mod views;

@@ -5,15 +5,16 @@ use zerocopy::little_endian::{F64, U64};
 use zerocopy::{FromBytes, Immutable, KnownLayout, Unaligned};
 
 use crate::frame::{
-    Assigned, FrameError, LoadHeader, LoadView, Missing, PUSH_BY_KEY, PUSH_WITH_LR, PullGroup,
-    PullHeader, PullView, PulledHeader, PulledView, PushHeader, PushMode, PushPart, PushView,
-    PushedHeader, PushedView,
+    Assigned, FrameError, LoadHeader, LoadView, Missing, PUSH_BY_KEY, PUSH_OF_SUMS, PUSH_WITH_LR,
+    PullGroup, PullHeader, PullView, PulledHeader, PulledView, PushHeader, PushMode, PushPart,
+    PushView, PushedHeader, PushedView,
 };
 use crate::limits::{
     BY_KEY_PART_KEYS_MAX, CONTROL_BODY_BYTES_MAX, FRAME_GROUPS_MAX, FRAME_KEYS_MAX,
     PUSH_VALUE_BYTES_MAX,
 };
 use crate::string_ids::IdList;
+use crate::sums::check_payload;
 
 pub(crate) fn malformed(what: &'static str, why: impl Into<String>) -> FrameError {
     FrameError::Malformed {
@@ -168,6 +169,13 @@ impl<'a> PullView<'a> {
 }
 
 impl<'a> PushView<'a> {
+    /// The size of the values of its keys, in whatever form they have come.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn values_bytes(&self) -> usize {
+        self.keys.len() * self.header.value_bytes.get() as usize
+    }
+
     /// Parses a `Push` body.
     ///
     /// # Errors
@@ -183,7 +191,8 @@ impl<'a> PushView<'a> {
         )?;
         let mode = PushMode::from_byte(header.mode)
             .ok_or_else(|| malformed("push", format!("mode {}", header.mode)))?;
-        let (lr, rest) = match (header.flags, mode) {
+        let has_sums = header.flags & PUSH_OF_SUMS != 0 && mode == PushMode::Gradient;
+        let (lr, rest) = match (header.flags - u8::from(has_sums) * PUSH_OF_SUMS, mode) {
             (0, _) | (PUSH_BY_KEY, PushMode::Delete) => (None, rest),
             (PUSH_WITH_LR, PushMode::Gradient) => {
                 let (lr, rest) = take::<F64>("push learning rate", rest)?;
@@ -196,7 +205,12 @@ impl<'a> PushView<'a> {
             bounded("push part keys", part.keys.get(), BY_KEY_PART_KEYS_MAX)?;
         }
         let (keys, rest) = take_many::<U64>("push keys", rest, header.keys.get())?;
-        let bytes = u64::from(header.keys.get()) * u64::from(header.value_bytes.get());
+        let bytes = if has_sums {
+            check_payload(rest, header.keys.get(), header.value_bytes.get())?;
+            rest.len() as u64
+        } else {
+            u64::from(header.keys.get()) * u64::from(header.value_bytes.get())
+        };
         let (payload, rest) = take_bytes("push payload", rest, bytes)?;
         let ids = ids_left("push", rest, keys)?;
         let assigned = match (mode, header.assigned) {

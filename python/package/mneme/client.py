@@ -202,6 +202,7 @@ class Client(Bundles, Caches):
         out: Optional[Mapping[Target, Any]] = None,
         missing: PerTable[str] = "default",
         deadline: Optional[float] = None,
+        offsets: Optional[Mapping[Target, Any]] = None,
     ) -> dict[Target, Any]:
         """Pulls from several tables at once: `pull_many({users: [7], items: [1, 2]})`.
 
@@ -210,8 +211,14 @@ class Client(Bundles, Caches):
         and opens one anew if it was made again. `out` and `missing` are those of `Table.pull`, as
         dicts by table; one `missing` counts for all.
 
+        A table in `offsets` gives the float32 sum of each bag of its keys, which the nodes add up.
+        A bag has the keys from its offset to the next, as in torch's `EmbeddingBag`.
+
         Raises the error of the first table that failed; its `others` has the rest.
         """
+        if offsets is not None:
+            options: Any = {"out": out, "missing": missing, "deadline": deadline}
+            return self.pull_many_async(keys, offsets=offsets, **options).result()
         return _mneme.pull_many(self._link, *many.pulls(keys, out, missing), deadline)
 
     def pull_many_async(
@@ -221,9 +228,14 @@ class Client(Bundles, Caches):
         out: Optional[Mapping[Target, Any]] = None,
         missing: PerTable[str] = "default",
         deadline: Optional[float] = None,
+        offsets: Optional[Mapping[Target, Any]] = None,
     ) -> Call[dict[Target, Any]]:
         """`pull_many` in the background: await it, or take its `result()`."""
-        return Call(_mneme.begin_pulls(self._link, *many.pulls(keys, out, missing), deadline))
+        wanted = many.pulls(keys, out, missing)
+        if offsets is None:
+            return Call(_mneme.begin_pulls(self._link, *wanted, deadline))
+        bags = many.offsets(offsets, wanted[0], out)
+        return Call(_mneme.begin_pulls(self._link, *wanted, deadline, bags))
 
     def push_many(
         self,

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Optional, TypeVar, Union
 
+import numpy as np
+
 from mneme.calls import Call, raise_first
 from mneme.errors import InvalidError
 from mneme.table import Table
@@ -35,6 +37,24 @@ def pulls(
     if not isinstance(missing, str):
         return keys, outs, _each("missing", missing, keys, "default")
     return keys, outs, None if missing == "default" else missing
+
+
+def offsets(
+    given: Mapping[Target, Any], keys: Mapping[Target, Any], out: Optional[Mapping[Target, Any]]
+) -> list[Optional[list[int]]]:
+    """Where the bags of each table begin, if its sums are wanted."""
+    if not isinstance(given, Mapping):
+        raise TypeError(f"offsets is {type(given).__name__}: give a dict with those of each table")
+    found = []
+    for table, own in zip(keys, _each("offsets", given, keys, None)):
+        if own is not None:
+            own = np.asarray(own)
+            if own.ndim != 1 or (own.size and (own.dtype.kind not in "iu" or own.min() < 0)):
+                raise InvalidError(f"offsets: give {table!r} a list of where each bag begins")
+            if out and out.get(table) is not None:
+                raise InvalidError(f"out: the sums of {table!r} come in a new array: leave it out")
+        found.append(None if own is None else own.tolist())
+    return found
 
 
 def pushes(

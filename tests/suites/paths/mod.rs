@@ -8,6 +8,7 @@ mod cache;
 mod callers;
 mod commands;
 mod fences;
+mod sums;
 mod tcp;
 mod writers;
 

@@ -1,7 +1,8 @@
 //! Sends one frame to a node and receives its answer, over the cheapest path that carries frames.
 //! All requests to nodes go through this module. Each file imports only those listed below it.
 //!
-//! * [`push`]: a push frame on its way. [`together`]: lets the calls of one caller share frames.
+//! * [`sending`]: a frame of a push or of sums on its way.
+//! * [`together`]: lets the calls of one caller share frames.
 //! * [`flight`]: a frame on its way, with or without the runtime.
 //! * [`exchange`]: sends a frame, and hedges it over QUIC. [`repeat`] gives the outcome then.
 //! * [`ranking`]: chooses a frame's path.
@@ -24,7 +25,6 @@ pub(crate) mod links;
 pub(crate) mod message;
 pub(crate) mod pool;
 mod probes;
-pub(crate) mod push;
 mod quic;
 mod ranking;
 pub(crate) mod rdma_path;
@@ -34,6 +34,7 @@ pub(crate) mod rdma_session;
 pub(crate) mod rdma_test;
 mod repeat;
 pub(crate) mod requests;
+pub(crate) mod sending;
 pub(crate) mod socket;
 mod tcp;
 pub(crate) mod together;

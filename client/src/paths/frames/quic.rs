@@ -11,7 +11,7 @@ use mneme_host::clock;
 use mneme_net::tcp::TcpMode;
 use mneme_net::{Background, Expected, Link, NoLink, PeerLink, Role, TcpPath};
 use mneme_proto::control::{NodeRequest, NodeResponse};
-use mneme_proto::wire4;
+use mneme_proto::{wire4, wire6};
 
 use super::io_threads::IoEndpoint;
 use super::message::{Exchanged, Outgoing, classify, response};
@@ -98,7 +98,7 @@ impl QuicNode {
 
     /// Returns the open link to this node from the client's endpoint with this index, or dials a
     /// new one.
-    pub(super) async fn link(&self, endpoint: usize, deadline: Instant) -> Result<Link, NodeFault> {
+    pub(crate) async fn link(&self, endpoint: usize, deadline: Instant) -> Result<Link, NodeFault> {
         self.links[endpoint].get(deadline).await.map_err(fault_of)
     }
 
@@ -144,6 +144,12 @@ impl QuicNode {
     /// Whether the node is known to be of a release with wire 4 or an earlier one.
     pub(crate) fn is_older(&self) -> bool {
         (self.links[0].last()).is_some_and(|link| link.version() <= wire4::VERSION)
+    }
+
+    /// Whether the node is known to take [sums](mneme_proto::sums).
+    pub(crate) fn adds_up(&self) -> bool {
+        let mut links = self.links.iter().filter_map(PeerLink::last);
+        links.any(|link| link.version() > wire6::VERSION)
     }
 
     /// The fault of a request whose deadline has passed after it has `waited` this long.

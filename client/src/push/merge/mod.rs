@@ -4,6 +4,7 @@
 //! Pure: what comes out depends on the push's bytes alone (I-10).
 
 mod buffers;
+mod sums;
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -31,7 +32,7 @@ pub(crate) use buffers::Buffers;
 pub(crate) struct Merged {
     /// The keys as u64, strictly ascending within a part.
     pub(crate) keys: Bytes,
-    /// `value_bytes` per key.
+    /// `value_bytes` per key, or per row that `terms` name.
     pub(crate) values: Bytes,
     pub(crate) value_bytes: usize,
     pub(crate) assigned: Assigned,
@@ -39,6 +40,8 @@ pub(crate) struct Merged {
     pub(crate) by_key: bool,
     /// The string id of each key, as a list.
     pub(crate) ids: Bytes,
+    /// Empty, unless each key's value is a [sum](mneme_proto::sums) of rows.
+    pub(crate) terms: Bytes,
     /// The parts, ordered by shard. Each has a range of `keys`.
     pub(crate) parts: Vec<PartKeys>,
 }
@@ -51,6 +54,9 @@ impl Merged {
 
     /// The values of a part.
     pub(crate) fn values_of(&self, part: &PartKeys) -> Bytes {
+        if self.has_sums() {
+            return self.added_up(part);
+        }
         let width = self.value_bytes;
         self.values
             .slice(part.keys.start * width..part.keys.end * width)
@@ -69,6 +75,8 @@ pub(crate) struct PartKeys {
     pub(crate) keys: Range<usize>,
     /// The byte range of these keys' string ids in `Merged::ids`.
     pub(crate) ids: Range<usize>,
+    /// The byte range of their terms in `Merged::terms`.
+    pub(crate) terms: Range<usize>,
 }
 
 impl PartKeys {
@@ -78,6 +86,7 @@ impl PartKeys {
             shard: self.shard,
             keys: self.keys.start..last.keys.end,
             ids: self.ids.start..last.ids.end,
+            terms: self.terms.start..last.terms.end,
         }
     }
 }
@@ -93,6 +102,8 @@ pub(crate) struct Extras<'a> {
     pub(crate) ids: Option<&'a [&'a str]>,
     /// For a delete that reports for each key whether it had a row: the most keys of a part.
     pub(crate) by_key: Option<u32>,
+    /// For a gradient of sums: their terms.
+    pub(crate) terms: Option<&'a [u32]>,
     /// Where the buffer for the merged values comes from.
     pub(crate) buffers: Option<&'a Arc<Buffers>>,
 }
@@ -116,6 +127,9 @@ pub(crate) fn merge(
     check_lr(spec, mode, extras.lr)?;
     spec.key_type
         .check(ids.map_or(KeyType::U64, |_| KeyType::String))?;
+    if let (Some(terms), Values::F32(rows), PushMode::Gradient) = (extras.terms, values, mode) {
+        return sums::merge(router, keys, rows, terms);
+    }
     let (value_bytes, bytes) = payload(spec, mode, &extras, keys.len(), values)?;
     let id_bytes = ids.and_then(|ids| ids.iter().copied().map(listed_bytes).max());
     let key_bytes = 8 + value_bytes + id_bytes.unwrap_or(0);
@@ -152,6 +166,7 @@ pub(crate) fn merge(
         parts,
         assigned: extras.assigned,
         ids: ids.into(),
+        terms: Bytes::new(),
     })
 }
 
@@ -303,6 +318,7 @@ fn cut(
             shard,
             keys: start..end,
             ids: list_start..list.len(),
+            terms: 0..0,
         });
         start = end;
     }

@@ -19,6 +19,7 @@ mod retention;
 #[doc(hidden)]
 pub mod sessions;
 mod slots;
+pub(crate) mod sums;
 pub(crate) mod tenants;
 
 use std::cell::RefCell;
@@ -62,6 +63,8 @@ pub struct Scratch {
     pub(crate) local_keys: Vec<u64>,
     pub(crate) slots: Vec<Option<Slot>>,
     pub(crate) work: Work,
+    /// The gradients of a part that has come as sums.
+    sums: Vec<f32>,
 }
 
 impl Scratch {

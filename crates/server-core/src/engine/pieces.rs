@@ -5,6 +5,7 @@ use std::cell::RefCell;
 
 use mneme_proto::frame::PushView;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::sums::Terms;
 
 use super::pull::{self, PullContext, Pulled};
 use super::{Engine, Scratch, push};
@@ -58,7 +59,7 @@ impl Engine {
         let mut settled = Vec::with_capacity(view.parts.len());
         while !rest.parts.is_empty() {
             let piece = split_off_piece(&mut rest);
-            let bytes = piece.payload.len() + size_of_val(piece.keys);
+            let bytes = piece.values_bytes() + size_of_val(piece.keys);
             if settled.is_empty() {
                 scheduler.charge(bytes.saturating_sub(PIECE_BYTES));
             } else {
@@ -102,7 +103,38 @@ pub(super) fn split_off_parts<'a>(rest: &mut PushView<'a>, parts: usize) -> Push
         .map(|part| part.keys.get() as usize)
         .sum();
     (piece.keys, rest.keys) = rest.keys.split_at(keys);
-    (piece.payload, rest.payload) = rest.payload.split_at(keys * value_bytes);
+    if let Some((mut terms, _)) = Terms::of_push(rest) {
+        // Both keep the rows, which follow the terms.
+        rest.payload = &rest.payload[size_of_val(terms.split_off(keys).0)..];
+    } else {
+        (piece.payload, rest.payload) = rest.payload.split_at(keys * value_bytes);
+    }
     piece.ids = rest.ids.split_off_first(keys);
     piece
+}
+
+#[cfg(test)]
+mod tests {
+    use mneme_proto::frame::{PUSH_OF_SUMS, PushHeader, PushMode, PushPart};
+    use mneme_proto::sums::FIRST;
+    use zerocopy::{FromZeros, IntoBytes};
+
+    use super::*;
+
+    #[test]
+    fn each_piece_of_a_push_of_sums_has_its_terms_and_all_rows() {
+        let (mut header, mut part) = (PushHeader::new_zeroed(), PushPart::new_zeroed());
+        (header.parts, header.keys, header.value_bytes) = (2.into(), 2.into(), 4.into());
+        (header.mode, header.flags, part.keys) = (PushMode::Gradient as u8, PUSH_OF_SUMS, 1.into());
+        let payload = [FIRST, 1, FIRST | 1, 1.0_f32.to_bits(), 2.0_f32.to_bits(), 2];
+        let head = [header.as_bytes(), [part; 2].as_bytes(), &[0; 16]].concat();
+        let body = [&head, payload.as_bytes()].concat();
+        let mut rest = PushView::parse(&body).unwrap();
+        for wanted in [3.0, 2.0] {
+            let (mut terms, rows) = Terms::of_push(&split_off_parts(&mut rest, 1)).unwrap();
+            let mut sum = [0.0];
+            terms.split_off(1).add_up_f32(rows, 1, &mut sum);
+            assert_eq!(sum, [wanted]);
+        }
+    }
 }

@@ -6,6 +6,7 @@ use mneme_proto::frame::{
 };
 use mneme_proto::ids::{Epoch, ShardIndex};
 use mneme_proto::refusal::Refusal;
+use mneme_proto::sums::Terms;
 use zerocopy::IntoBytes;
 
 use crate::shard::session::Outcome;
@@ -84,14 +85,19 @@ pub fn order_parts<'t>(
     let mut all = Vec::with_capacity(view.parts.len());
     let mut left_open: Option<(u32, Refusal)> = None;
     let mut ids = view.ids;
+    let mut sums = Terms::of_push(view);
     let mut at = 0;
     let may_restore = view.mode == PushMode::Assign && view.assigned != Assigned::Initial;
     for part in view.parts {
         let to = at + part.keys.get() as usize;
+        let payload = match &mut sums {
+            None => &view.payload[at * value_bytes..to * value_bytes],
+            Some((terms, rows)) => add_up(terms, to - at, rows, value_bytes, &mut scratch.sums),
+        };
         let data = PartData {
             mode: view.mode,
             keys: &view.keys[at..to],
-            payload: &view.payload[at * value_bytes..to * value_bytes],
+            payload,
             step: view.header.step.get(),
             extras: Extras {
                 assigned: view.assigned,
@@ -126,6 +132,21 @@ pub fn order_parts<'t>(
         all.push(settled);
     }
     all
+}
+
+/// Returns the gradients of the next `keys` keys of a push of sums.
+#[inline(never)]
+fn add_up<'b>(
+    terms: &mut Terms<'_>,
+    keys: usize,
+    rows: &[u8],
+    value_bytes: usize,
+    buffer: &'b mut Vec<f32>,
+) -> &'b [u8] {
+    let dim = value_bytes / size_of::<f32>();
+    buffer.resize(buffer.len().max(keys * dim), 0.0);
+    terms.split_off(keys).add_up_f32(rows, dim, buffer);
+    buffer[..keys * dim].as_bytes()
 }
 
 impl Pushed {

@@ -17,7 +17,7 @@ use super::{Caller, Service};
 use crate::engine::replies::ReplyPermit;
 use crate::engine::tenants::Tenant;
 use crate::gate::{Gate, Queue, RequestScheduler};
-use crate::limits::{GATE_ROUND_BYTES, RATE_HOLD_MIN, REQUEST_COST_BYTES};
+use crate::limits::{GATE_ROUND_BYTES, GATHER_COST_PART, RATE_HOLD_MIN, REQUEST_COST_BYTES};
 use crate::tables::Table;
 
 /// A tenant on one serving thread.
@@ -38,6 +38,13 @@ pub(super) struct Admissions {
 pub(super) struct RequestContext<'a> {
     pub(super) caller: Caller<'a>,
     pub(super) scheduler: OnceCell<RequestScheduler>,
+}
+
+impl RequestContext<'_> {
+    /// Counts the work of adding up rows against the tenant's next turns.
+    pub(super) fn charge_for_adding(&self, bytes: usize) {
+        (self.scheduler.get()).inspect(|own| own.charge(bytes / GATHER_COST_PART));
+    }
 }
 
 /// A request that is being read from a socket.

@@ -35,6 +35,7 @@ use mneme_proto::grant::Level;
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::refusal_code::{Code, EXPIRED};
+use mneme_proto::sums::{Terms, split_pull};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use zerocopy::FromBytes;
@@ -42,7 +43,7 @@ use zerocopy::FromBytes;
 use crate::engine::pull;
 use crate::engine::pull_frame::FrameReader;
 use crate::engine::push;
-use crate::engine::{Engine, Scratch, Sent, load_of};
+use crate::engine::{Engine, Scratch, Sent, load_of, sums};
 use crate::gate::RequestScheduler;
 use crate::limits::{
     GATHER_COST_PART, GATHER_PIECE_BYTES, LOCAL_CONNECTIONS_MAX, LOCAL_STRANGERS_MAX,
@@ -256,6 +257,7 @@ impl Service {
         bytes_left: Option<&Cell<usize>>,
     ) -> Answered {
         self.check_deadline(context.caller)?;
+        let (body, terms) = split_pull(body);
         let view = PullView::parse(body).map_err(malformed)?;
         let id = TableId(view.header.table.get());
         let known = || self.engine.table_of_pull(&view);
@@ -266,8 +268,13 @@ impl Service {
             self.until_deadline(context.caller, permitted).await??
         };
         let layout = pull::layout(&table, &view)?;
+        let sums = (!terms.is_empty()).then(|| sums::Wanted::of(&table, &view, terms, layout));
+        let sums = sums.transpose()?;
         if let Some(bytes_left) = bytes_left {
-            batch::reserve(bytes_left, layout.bytes)?;
+            batch::reserve(
+                bytes_left,
+                layout.bytes.max(sums.map_or(0, |own| own.bytes)),
+            )?;
         }
         let own = self.tenant_of(context.caller.certificate);
         let rows = view.keys.len();
@@ -297,8 +304,15 @@ impl Service {
         let pulling =
             self.engine
                 .pull_scheduled(&table, &view, layout, permit, &self.scratch, turns);
-        let body = pulling.await?;
+        let mut body = pulling.await?;
         self.count_pulls(context.caller, [(&*table, &view)]);
+        // An answer with refusals has a second part.
+        if let (Some(sums), [pulled]) = (sums, &mut body[..]) {
+            // Without waiting, since it holds a reply. The client then pulls the rows.
+            let permit = own.tenant.replies.try_reserve(sums.bytes)?;
+            *pulled = sums.answer(&table, pulled, self.scratch.borrow().reply(permit));
+            context.charge_for_adding(sums.added_bytes);
+        }
         Ok(Answer::new(FrameKind::Pulled, body))
     }
 
@@ -315,10 +329,15 @@ impl Service {
             .permitted_once(context.caller, id, known, Level::Write)
             .await?;
         let own = self.tenant_of(context.caller.certificate);
-        let _in_log = self.share_of_log(&own.tenant, &table, body.len()).await?;
-        let asked = [view.keys.len(), view.payload.len()];
+        let _in_log = self
+            .share_of_log(&own.tenant, &table, body.len().max(view.values_bytes()))
+            .await?;
+        let asked = [view.keys.len(), view.values_bytes()];
         self.admit(context, &own, asked, body.len().min(PIECE_BYTES))
             .await?;
+        if let Some((terms, _)) = Terms::of_push(&view) {
+            context.charge_for_adding(terms.0.len() * view.header.value_bytes.get() as usize);
+        }
         let untouched = push::untouched(&table, &view);
         if !untouched.is_empty() {
             let background = Arc::clone(&self.background);

@@ -108,7 +108,7 @@ impl Service {
 
     pub(super) fn count_push(&self, caller: Caller<'_>, table: &Table, view: &PushView<'_>) {
         let parts = view.parts.iter().map(|p| (p.shard.get(), p.keys.get()));
-        (self.counter(caller, Operation::Push)).count(table, view.payload.len(), parts);
+        (self.counter(caller, Operation::Push)).count(table, view.values_bytes(), parts);
     }
 
     /// Records a cache write as a push, with one row for each row-sized piece of a value.

@@ -34,7 +34,7 @@ class EmbeddingBagCollection(TableModule):
 
     Features may share a table. `mode` is that of all features, or a dict by feature. `padding_idx`
     counts for all tables. With `joined=True` the output is one tensor, in which the features lie
-    side by side; that is faster than `torch.cat`. The other options are those of `Embedding`.
+    side by side; that is faster than `torch.cat`. The other options are those of `EmbeddingBag`.
     """
 
     #: The key in the input of each feature that has another name.
@@ -48,6 +48,7 @@ class EmbeddingBagCollection(TableModule):
         mode: Union[str, Mapping[str, str]] = "sum",
         padding_idx: Union[int, str, None] = None,
         joined: bool = False,
+        pool_at_nodes: bool = False,
         freeze: bool = False,
         device: Union[torch.device, str, None] = None,
         dtype: Optional[torch.dtype] = None,
@@ -63,7 +64,7 @@ class EmbeddingBagCollection(TableModule):
             features[feature] = shared.setdefault(source.identity, source)
         sources = [set_retention(source, retention) for source in shared.values()]
         super().__init__(sources, freeze, device, dtype)
-        self._source_of, self._is_joined = features, joined
+        self._source_of, self._is_joined, self.pool_at_nodes = features, joined, pool_at_nodes
         positions = {source: at for at, source in enumerate(self.sources)}
         #: The position of each feature's table, and its mode.
         self._pooling = {

@@ -17,33 +17,40 @@ from mneme.torch.watch import Watch
 #: int64 keys, or string ids as objects.
 Keys = npt.NDArray[Any]
 
+_NATIVE = np.ndarray, _mneme.BagGradients
+
 
 class SparseRows:
-    """Distinct keys, and a float32 row for each. An array of rows becomes a tensor on demand."""
+    """Distinct keys, and a float32 row for each. Other forms of rows become a tensor on demand."""
 
     __slots__ = ("_rows", "_was_finite", "keys")
 
     def __init__(
-        self, keys: Keys, rows: Union[torch.Tensor, npt.NDArray[Any]], is_finite: bool = False
+        self,
+        keys: Keys,
+        rows: Union[torch.Tensor, npt.NDArray[Any], _mneme.BagGradients],
+        is_finite: bool = False,
     ) -> None:
-        """An array comes with `is_finite`. A tensor is tested each time, since it may change."""
+        """Other forms come with `is_finite`. A tensor is tested each time, since it may change."""
         self.keys, self._rows, self._was_finite = keys, rows, is_finite
 
     @property
     def values(self) -> torch.Tensor:
         """The rows as a tensor."""
+        if isinstance(self._rows, _mneme.BagGradients):
+            self._rows = self._rows.add_up()
         if isinstance(self._rows, np.ndarray):
             with torch.inference_mode(False):  # or nobody could change it afterwards
                 self._rows = torch.from_numpy(self._rows)
         return self._rows
 
     def array(self) -> Any:
-        """The rows as an array in host memory."""
-        return self._rows if isinstance(self._rows, np.ndarray) else to_host(self._rows).numpy()
+        """The rows as a push takes them."""
+        return self._rows if type(self._rows) in _NATIVE else to_host(self.values).numpy()
 
     def is_finite(self) -> bool:
         """Whether all values are finite."""
-        if type(self._rows) is np.ndarray:
+        if type(self._rows) in _NATIVE:
             return self._was_finite
         if self.values.is_cpu:
             return _mneme.is_finite(self.values.numpy())

@@ -22,6 +22,7 @@ from mneme.calls import Call
 from mneme.client import Client
 from mneme.table import Table
 from mneme.torch.gradients import Gradient, Keys, SparseRows
+from mneme.torch.pushes import unfinished
 from mneme.torch.tensors import as_array, in_memory, staging, to_device, to_host
 
 #: The batches that a module keeps from `prefetch`. A batch that is never asked for is dropped.
@@ -180,6 +181,11 @@ class Source:
         found = ids == self.padding
         return found if self.negative_padding is None else found | (ids == self.negative_padding)
 
+    def wait_for_step(self) -> None:
+        """Finishes a step of the table that overlaps what follows it."""
+        if pusher := unfinished.get(self.identity):
+            pusher.flush()
+
     def use(self, is_training: bool) -> Use:
         """How a lookup uses the table now. In training, missing rows are created."""
         self.is_in_use = True
@@ -273,11 +279,14 @@ class Puller:
         is_training: bool,
         like: torch.Tensor,
         is_joined: bool = False,
+        at_nodes: bool = False,
     ) -> Sequence[torch.Tensor]:
         """The output of each feature, with the device and dtype of `like`.
 
         With `is_joined` they may instead lie side by side in one tensor.
         """
+        for source in sources if unfinished else ():
+            source.wait_for_step()
         uses, pulled = [source.use(is_training) for source in sources], None
         if self._prefetched:
             pulled = self._take(_mneme.keys_to_pull(uses, features), is_training)
@@ -295,7 +304,7 @@ class Puller:
         else:
             outputs = [staging(own.bags, uses[own.source].dim, device) for own in features]
             groups = _groups(uses, features, learned)
-        batch = _mneme.look_up(uses, features, given, outputs, pulled)
+        batch = _mneme.look_up(uses, features, given, outputs, pulled, at_nodes)
         for group in groups:
             starts = {at: _starts(features[at]) for at in group if at in learned}
             is_trained = not starts or uses[features[group[0]].source].is_trained
@@ -371,7 +380,7 @@ class _Lookup:
         self.starts = starts
         #: The outputs that have had a pass without `retain_graph`. Each may have its own.
         self.spent: set[int] = set()
-        self.sums: list[Optional[tuple[Keys, Keys, bool]]] = []
+        self.sums: list[Optional[tuple[Keys, Any, bool]]] = []
 
     def record(self, outputs: list[torch.Tensor], is_trained: bool, weights: list[Any]) -> None:
         """Makes its outputs a node of the graph. Either all have `weights` or none."""

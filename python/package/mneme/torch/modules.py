@@ -75,6 +75,8 @@ class TableModule(torch.nn.Module):
     _warns_of_parameters = True
     #: Whether `requires_grad_(True)` has said that it is trained among frozen parameters.
     _is_unfrozen = False
+    #: Whether the nodes pool its bags.
+    pool_at_nodes = False
 
     def __init__(
         self,
@@ -154,8 +156,9 @@ class TableModule(torch.nn.Module):
         is_transformed = torch._C._are_functorch_transforms_active()
         if is_transformed and any(own.weights is not None for own in features):
             return self._weigh_by_torch(features)
-        is_training = self._is_training()
-        return self._puller.look_up(self.sources, features, is_training, self._like, is_joined)
+        return self._puller.look_up(
+            self.sources, features, self._is_training(), self._like, is_joined, self.pool_at_nodes
+        )
 
     def _weigh_by_torch(self, features: list[Feature]) -> list[torch.Tensor]:
         """Under `vmap` Rust cannot read weights. It then gives the row of each weighted id."""
@@ -424,7 +427,9 @@ class Embedding(_OneTable):
 class EmbeddingBag(_OneTable):
     """`torch.nn.EmbeddingBag` with its rows in `table`. `mode` is "sum", "mean" or "max".
 
-    `padding_idx` is left out of its bag. The other options are those of `Embedding`.
+    `padding_idx` is left out of its bag. With `pool_at_nodes=True`, the nodes add up sums and means
+    without weights, which is faster for long bags and may change their last bits. The other options
+    are those of `Embedding`.
     """
 
     @_refuses_sizes
@@ -434,6 +439,7 @@ class EmbeddingBag(_OneTable):
         *,
         mode: str = "mean",
         include_last_offset: bool = False,
+        pool_at_nodes: bool = False,
         padding_idx: Union[int, str, None] = None,
         freeze: bool = False,
         device: Union[torch.device, str, None] = None,
@@ -443,7 +449,7 @@ class EmbeddingBag(_OneTable):
         source = set_retention(Source(table, padding_idx), retention)
         super().__init__([source], freeze, device, dtype)
         self.mode = checked_mode(mode)
-        self.include_last_offset = include_last_offset
+        self.include_last_offset, self.pool_at_nodes = include_last_offset, pool_at_nodes
 
     def forward(
         self,

@@ -47,7 +47,10 @@ def _open(name: str) -> Table:
 def _table(name: str, handle: str) -> Table:
     """The table of the module that was traced, if that is in this process."""
     source = by_handle.get(handle.removeprefix(_PROCESS))
-    return source.table if source is not None and source.name == name else _open(name)
+    if source is None or source.name != name:
+        return _open(name)
+    source.wait_for_step()
+    return source.table
 
 
 @torch.library.custom_op(

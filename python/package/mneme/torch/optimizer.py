@@ -12,7 +12,8 @@ from mneme.errors import NotFiniteError
 from mneme.torch.engram import Engram
 from mneme.torch.gradients import SparseRows
 from mneme.torch.modules import TableModule
-from mneme.torch.pushes import Push
+from mneme.torch.overlap import OverlappingPusher
+from mneme.torch.pushes import Push, Pusher
 from mneme.torch.ranks import Ranks, is_distributed, push_together
 from mneme.torch.trained import Placeholder, TrainedTables
 from mneme.torch.watch import parameters_of
@@ -31,6 +32,9 @@ class Optimizer(torch.optim.Optimizer):
     key takes one step with its gradient averaged over the ranks that have its table, and `step`
     returns when all ranks' pushes are acknowledged. With `synchronous=False` each process pushes
     its own gradients in the background, and lookups may read stale rows.
+
+    With `overlap=True`, `step` only begins the push. The next lookup, save or `flush` waits for it,
+    so no row is stale. That call raises the push's error, and a later one tries to finish the step.
     """
 
     # With this, GradScaler always calls `step`, and sets `grad_scale` and `found_inf` for it.
@@ -43,12 +47,14 @@ class Optimizer(torch.optim.Optimizer):
         *,
         synchronous: bool = True,
         process_group: Any = None,
+        overlap: bool = False,
     ) -> None:
         given = _given_groups(model)
         for module in (module for group in given for module in group["params"].modules()):
             if isinstance(module, Engram):
                 module._warn_if_untrained()
-        self._tables = TrainedTables(given, lr, synchronous, process_group)
+        pusher = (OverlappingPusher if overlap else Pusher)(synchronous)
+        self._tables = TrainedTables(given, lr, pusher, process_group)
         self._towers = [tower for group in given for tower in _towers(group["params"], [])]
         self._was_alone = synchronous and not is_distributed()
         # There is a parameter group for each given group and rate.
@@ -112,6 +118,8 @@ class Optimizer(torch.optim.Optimizer):
 
     def _step(self) -> None:
         tables = self._tables
+        if isinstance(tables.pusher, OverlappingPusher):
+            tables.pusher.flush()
         tables.settle()
         self._warn()
         try:
@@ -121,7 +129,11 @@ class Optimizer(torch.optim.Optimizer):
             pushes = self._pushes()
         finally:
             tables.clear()
-        push_together(tables.ranks, tables.pusher, pushes)
+        if isinstance(tables.pusher, OverlappingPusher):
+            own = (source.identity for table in tables for source in table.sources)
+            tables.pusher.begin(tables.ranks, pushes, own)
+        else:
+            push_together(tables.ranks, tables.pusher, pushes)
 
     def _warn(self) -> None:
         watch = self._tables.watch
@@ -166,7 +178,7 @@ class Optimizer(torch.optim.Optimizer):
         return pushes
 
     def flush(self) -> None:
-        """Waits for the push of `synchronous=False`, and finishes a step that has failed."""
+        """Waits for a push in the background, and finishes a step that has failed."""
         self._tables.pusher.flush()
 
     def state_dict(self) -> dict[str, Any]:

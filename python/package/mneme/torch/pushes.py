@@ -27,6 +27,10 @@ class Push(NamedTuple):
     lr: float
 
 
+#: The pusher of each table, by its `Source.identity`, whose step a reader must wait for.
+unfinished: dict[object, Pusher] = {}
+
+
 class Pusher:
     """The pushes of one optimizer. None is sent before those of earlier steps are applied."""
 
@@ -83,11 +87,13 @@ class Pusher:
             self._check(pushes, errors)
         self._check([], [error for failed in self._resumable for error in _errors(failed.resume)])
         while self._queued:
-            pushes = self._queued.popleft()
+            pushes = self._queued[0]
             client, tables = pushes[0].table._client, [push.table for push in pushes]
-            if last_in_background and not self._queued:
+            if last_in_background and len(self._queued) == 1:
                 self._in_flight = pushes, Calls(tables, client._begin_pushes(pushes, None))
+                self._queued.clear()
             else:
+                self._queued.popleft()
                 self._check(pushes, _errors(client._push_all, tables, pushes, None))
         self.has_failed = False
 

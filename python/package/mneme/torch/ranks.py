@@ -8,7 +8,9 @@ there are.
 from __future__ import annotations
 
 import contextlib
+import copy
 import datetime
+import itertools
 import json
 import pickle
 import weakref
@@ -36,6 +38,9 @@ _IS_AVAILABLE: bool = distributed.is_available()
 #: The gloo backend beside each process group that moves no host memory.
 _beside: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
 
+#: Numbers the backends of `Ranks.aside` within each process group.
+_asides: weakref.WeakKeyDictionary[Any, Iterator[int]] = weakref.WeakKeyDictionary()
+
 
 class Shared(NamedTuple):
     """What all ranks know of a table."""
@@ -54,6 +59,8 @@ def is_distributed() -> bool:
 
 class Ranks:
     """A process group. All its ranks must call each method, in the same order."""
+
+    _own_host: Any = None
 
     def __init__(self, group: Any, devices: Iterable[torch.device]) -> None:
         self.group = group
@@ -74,14 +81,24 @@ class Ranks:
     def _host(self) -> Any:
         """The group for data of the host. NCCL would need a GPU for each rank, which a program may
         not have chosen yet, and ends a process that waits for ten minutes."""
-        group = self.group or distributed.group.WORLD
-        if self.device.type == "cpu":
+        group = self._own_host or self.group or distributed.group.WORLD
+        if self.device.type == "cpu" or self._own_host:
             return group
         if group not in _beside:
-            store = distributed.distributed_c10d._get_process_group_store(group)
-            store = distributed.PrefixStore("mneme", store)
-            _beside[group] = distributed.ProcessGroupGloo(store, self.rank, self.size, _PATIENCE)
+            _beside[group] = self._gloo(group, "mneme")
         return _beside[group]
+
+    def _gloo(self, group: Any, name: str) -> Any:
+        store = distributed.distributed_c10d._get_process_group_store(group)
+        store = distributed.PrefixStore(name, store)
+        return distributed.ProcessGroupGloo(store, self.rank, self.size, _PATIENCE)
+
+    def aside(self) -> Ranks:
+        """The same ranks for another thread, whose calls have an order of their own."""
+        group, made = self.group or distributed.group.WORLD, copy.copy(self)
+        number = next(_asides.setdefault(group, itertools.count()))
+        made._own_host = self._gloo(group, f"mneme-{number}")
+        return made
 
     def gather(self, own: object) -> list[Any]:
         """The object of each rank."""

@@ -91,13 +91,13 @@ class TrainedTables:
     """The tables in `groups`, which are those that the optimizer was given."""
 
     def __init__(
-        self, groups: Sequence[dict[str, Any]], lr: Optional[float], synchronous: bool, group: Any
+        self, groups: Sequence[dict[str, Any]], lr: Optional[float], pusher: Pusher, group: Any
     ) -> None:
         models = [given["params"] for given in groups]
         devices = [device for model in models for device in places.devices(model)]
         self.device = devices[0] if devices else torch.device("cpu")
-        self.ranks = Ranks.of(group, devices) if synchronous else None
-        self.pusher = Pusher(synchronous)
+        self.ranks = Ranks.of(group, devices) if pusher.is_synchronous else None
+        self.pusher = pusher
         self.watch = Watch([own for model in models for own in parameters_of(model)])
         self._tables = self._own_tables(groups, lr)
         if self.ranks is not None:

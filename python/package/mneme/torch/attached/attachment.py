@@ -32,6 +32,8 @@ class Attachment:
     is_hashed: bool
     #: The arguments of `create_table`, with the optimizer.
     table_options: dict[str, Any]
+    overlap: bool = False
+    pool_at_nodes: bool = False
     #: The tables of a bundle's version that it serves, by their names.
     opened: dict[str, Table] = dataclasses.field(default_factory=dict)
     #: The `Rows` of its tables.

@@ -41,7 +41,7 @@ def _pull(
     use = Use(table, rows.dim, paddings, None, inserts, learns[0])  # type: ignore[arg-type]
     given = None if scales is None else (as_array(scales), learns[1])
     output = staging(feature.bags, rows.dim, device)
-    batch = _mneme.look_up([use], [feature], [given], [output], None)
+    batch = _mneme.look_up([use], [feature], [given], [output], None, rows.attachment.pool_at_nodes)
     return to_device(output, device, weight.dtype), batch
 
 

@@ -59,6 +59,8 @@ def attach(
     optimizer: Optional[str] = None,
     options: Optional[Mapping[str, Union[float, str]]] = None,
     process_group: Any = None,
+    overlap: bool = False,
+    pool_at_nodes: bool = False,
     **table_options: Any,
 ) -> dict[str, Table]:
     """Moves the weights of a model's embeddings into tables. Returns each module's table.
@@ -77,6 +79,8 @@ def attach(
     "hashed" table takes any 64-bit id, and has rows only for those that were trained. By default a
     table gets the rule of torch's optimizer at the first step. Call it on all ranks of
     `process_group`, before `DistributedDataParallel`. If it raises, the model is as it was.
+
+    `overlap` is that of `Optimizer`, and `pool_at_nodes` that of `EmbeddingBag`.
     """
     private.check()
     version = prefix if isinstance(prefix, BundleVersion) else None
@@ -98,6 +102,7 @@ def attach(
     given = {"optimizer": optimizer, "options": options, **table_options}
     flags = fresh, overwrite, serve, save_rows
     attachment = Attachment(client, prefix, limit, *flags, process_group, kind == "hashed", given)
+    attachment.overlap, attachment.pool_at_nodes = overlap, pool_at_nodes
     picked = _pick(model, filter)
     for path, module in picked.items() if kind == "dense" and not serve else ():
         if len(module.weight) > _DENSE_ROWS_MAX:

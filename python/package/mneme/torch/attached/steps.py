@@ -25,6 +25,7 @@ from mneme.torch.attached.state_dicts import LAST_STEPS, Mirror
 from mneme.torch.attached.stores import Rows
 from mneme.torch.attached.weight import GRAD, IGNORE_IT, Weight, rows_of
 from mneme.torch.gradients import SparseRows
+from mneme.torch.overlap import OverlappingPusher
 from mneme.torch.pushes import Push, Pusher
 from mneme.torch.ranks import is_distributed, push_together
 
@@ -159,6 +160,10 @@ def _push(optimizer: Any, step: _Step) -> None:
         pushes = []
         if not step.pusher.has_failed:
             step.tables, step.dense = _pushing(optimizer), []
+            if step.tables and step.tables[0][0].attachment.overlap:
+                if type(step.pusher) is Pusher:
+                    step.pusher = OverlappingPusher()
+                step.pusher.flush()
             # GradScaler leaves it to a fused optimizer to skip a step.
             if not getattr(optimizer, "found_inf", None):
                 pushes = _pushes(optimizer, step)
@@ -177,6 +182,9 @@ def _send(optimizer: Any, step: _Step, pushes: list[Push]) -> None:
     attachment, scale = step.tables[0][0].attachment, getattr(optimizer, "grad_scale", None)
     if ranks := attachment.ranks():
         ranks.reduce(0)  # another rank may still be reading the rows of the last step
+    if type(step.pusher) is OverlappingPusher:
+        step.pusher.begin(ranks, pushes, (own[0].source.identity for own in step.tables))
+        return
     try:
         push_together(ranks, step.pusher, pushes)
     except MnemeError:

@@ -20,7 +20,7 @@ from mneme.torch.attached import private
 from mneme.torch.attached.attachment import AttachError, Attachment
 from mneme.torch.gradients import Keys
 from mneme.torch.lookup import Source
-from mneme.torch.pushes import Pusher
+from mneme.torch.pushes import Pusher, unfinished
 from mneme.torch.ranks import together
 
 #: Work on a whole table goes in pieces of at most this many elements.
@@ -172,6 +172,8 @@ class Rows(Store):
 
     def table(self) -> Table:
         """The handle for a call."""
+        if unfinished:
+            self.source.wait_for_step()
         if self.assigned is not None:
             tensor, version = self.assigned[0](), self.assigned[1]
             if tensor is not None and private.version(tensor) != version:
@@ -243,6 +245,8 @@ class Rows(Store):
 
     def check_finished(self) -> None:
         """Refuses to build on a step that only some rows have taken."""
+        if unfinished:
+            self.source.wait_for_step()
         if self.pusher.has_failed:
             raise PushError(
                 f"the last step of table '{self.name}' has failed: call step() again to finish "

@@ -1,15 +1,15 @@
-//! A push frame on its way to a node: alone, or beside other frames of its caller.
+//! A push, or a pull of sums, on its way to a node: alone, or beside other frames of its caller.
 
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Poll, Waker, ready};
 
+use bytes::Bytes;
 use futures::future::{BoxFuture, Either};
 use mneme_host::clock;
 use mneme_net::BusyPoll;
 use mneme_net::background::boxed_from;
 use mneme_net::limits::TCP_AT_ONCE_BYTES_MAX;
-use mneme_proto::frame::FrameKind;
 use tokio::time::timeout_at;
 
 use super::coalescer::Share;
@@ -32,7 +32,7 @@ pub(crate) fn may_wait_directly() -> bool {
     DIRECT.try_with(|_| ()).is_ok()
 }
 
-/// A push frame that was sent, or is about to be.
+/// A frame that was sent, or is about to be.
 pub(crate) enum Sending {
     Ended(Exchanged),
     /// Sent by the caller's thread, which may [wait](Sending::wait_directly) for the answer.
@@ -96,8 +96,8 @@ impl Sending {
 
     /// Returns the frame's outcome if that is known, and otherwise the frame.
     pub(crate) fn try_outcome(mut self) -> Either<Exchanged, Self> {
-        if let Self::Joined(share, _) = &mut self
-            && let Poll::Ready(Some(exchanged)) = poll_share(share, Waker::noop())
+        if let Self::Joined(share, of) = &mut self
+            && let Poll::Ready(Some(exchanged)) = poll_share(share, of, Waker::noop())
         {
             return Either::Left(exchanged);
         }
@@ -115,7 +115,7 @@ impl Sending {
             Self::Alone(exchange) => return exchange.await,
             Self::Joined(share, of) => (share, of),
         };
-        let answered = poll_fn(|cx| poll_share(&mut share, cx.waker()));
+        let answered = poll_fn(|cx| poll_share(&mut share, &of, cx.waker()));
         // The shared frame's timeout tells more, so it comes first if both are due.
         match timeout_at((of.deadline + TIMER_STEP).into(), answered).await {
             Err(_) => Exchanged::InDoubt(NodeFault::Deadline("the answer")),
@@ -125,15 +125,20 @@ impl Sending {
     }
 }
 
-/// The outcome of a push in a shared frame. `None` if the node wants it in a frame of its own.
-fn poll_share(share: &mut Share<Requests>, waker: &Waker) -> Poll<Option<Exchanged>> {
+/// The outcome of a request in a shared frame. `None` if the node wants it in a frame of its own.
+fn poll_share(
+    share: &mut Share<Requests>,
+    of: &Exchange,
+    waker: &Waker,
+) -> Poll<Option<Exchanged>> {
     let (answers, at, _) = ready!(share.poll(waker));
     let reply = match answers {
         Answers::All(reply) => Some(reply.clone()),
-        _ => (answers.items(at).next()).map(|item| item.reply(FrameKind::Push)),
+        _ => (answers.items(at).next()).map(|item| item.reply(of.send.kind)),
     };
     Poll::Ready(match reply {
         Some(Reply::Frame(exchanged)) => Some(exchanged),
+        Some(Reply::Item(body)) => Some(Exchanged::Answered(Bytes::copy_from_slice(body).into())),
         _ => None,
     })
 }

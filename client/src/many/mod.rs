@@ -1,5 +1,7 @@
 //! Pulls and pushes of several tables in one call.
 
+mod sums;
+
 use std::cmp::Reverse;
 use std::iter::once_with;
 
@@ -25,6 +27,15 @@ pub enum Keys<'a> {
     Numbers(&'a [u64]),
     /// The ids of a table of [`crate::KeyType::String`].
     Strings(&'a [String]),
+}
+
+impl Keys<'_> {
+    const fn len(self) -> usize {
+        match self {
+            Self::Numbers(keys) => keys.len(),
+            Self::Strings(ids) => ids.len(),
+        }
+    }
 }
 
 impl<'a> From<&'a [u64]> for Keys<'a> {
@@ -68,13 +79,15 @@ pub struct TablePull<'a, T = Table> {
     converted: Option<Box<Converted>>,
 }
 
-/// What a pull by string ids, or of rows that are not f32 into f32, needs besides its buffers.
+/// What a pull by string ids, of sums, or of other dtypes into f32, needs besides its buffers.
 #[derive(Debug, Default)]
 struct Converted {
     keys: Vec<u64>,
     widening: Option<Widening>,
     /// The rows as they are stored, if there is a `widening`.
     stored: Vec<u8>,
+    /// Where each bag begins, for a pull of sums.
+    offsets: Option<Vec<usize>>,
 }
 
 impl<'a, T> TablePull<'a, T> {
@@ -86,6 +99,24 @@ impl<'a, T> TablePull<'a, T> {
     /// A pull of rows as f32, as by [`Table::pull_f32`].
     pub fn f32(table: &'a T, keys: impl Into<Keys<'a>>, out: &'a mut [f32]) -> Self {
         Self::into_buffer(table, keys.into(), Buffer::F32(out))
+    }
+
+    /// A pull of the sum of each *bag* of rows, as f32. A bag has the keys from its offset to the
+    /// next, so `offsets` ascend from 0. `out` takes `dim` numbers for each, and an empty bag gives
+    /// zeros. The result has the status of each key.
+    ///
+    /// Nodes on other hosts add up their rows of a bag, in the order of its keys, and send one row
+    /// for it. The client adds those. With several nodes the last bits can therefore differ from
+    /// those of one sum in order, which is what the client computes in place or after a fault.
+    pub fn sums(
+        table: &'a T,
+        keys: impl Into<Keys<'a>>,
+        offsets: &[usize],
+        out: &'a mut [f32],
+    ) -> Self {
+        let mut pull = Self::f32(table, keys, out);
+        pull.converted.get_or_insert_default().offsets = Some(offsets.to_vec());
+        pull
     }
 
     fn into_buffer(table: &'a T, keys: Keys<'a>, out: Buffer<'a>) -> Self {
@@ -105,14 +136,20 @@ impl<'a, T> TablePull<'a, T> {
         self
     }
 
-    /// Whether it may create rows with string ids, which takes a push between two pulls.
-    pub(crate) fn pushes(&self) -> bool {
+    /// Whether it takes more than a plain pull: it is of sums, or may create rows with string ids,
+    /// which takes a push between two pulls.
+    pub(crate) fn has_steps(&self) -> bool {
         self.options.missing == Missing::Init && matches!(self.keys, Keys::Strings(_))
+            || self.converted.is_some()
     }
 
     pub(crate) async fn run(self, table: &Table) -> Result<Vec<Status>, ClientError> {
         let options = &self.options;
+        let offsets = self.converted.and_then(|own| own.offsets);
         match (self.keys, self.out) {
+            (keys, Buffer::F32(out)) if offsets.is_some() => {
+                Box::pin(table.pull_sums(keys, &offsets.unwrap_or_default(), out, options)).await
+            }
             (Keys::Numbers(keys), Buffer::Rows(out)) => table.pull(keys, out, options).await,
             (Keys::Numbers(keys), Buffer::F32(out)) => table.pull_f32(keys, out, options).await,
             (Keys::Strings(ids), Buffer::Rows(out)) => table.pull_strings(ids, out, options).await,
@@ -123,10 +160,7 @@ impl<'a, T> TablePull<'a, T> {
     }
 
     const fn len(&self) -> usize {
-        match self.keys {
-            Keys::Numbers(keys) => keys.len(),
-            Keys::Strings(ids) => ids.len(),
-        }
+        self.keys.len()
     }
 
     /// Reads what is in place, and returns the tables that need a call. `handle` returns the async
@@ -358,7 +392,7 @@ impl<'a, T> TablePush<'a, T> {
 /// [`Client::pull_many`] for bindings that have only the tables' handles.
 #[doc(hidden)]
 pub async fn pull_many(pulls: Vec<TablePull<'_>>) -> Vec<Result<Vec<Status>, ClientError>> {
-    if pulls.iter().any(TablePull::pushes) {
+    if pulls.iter().any(TablePull::has_steps) {
         let mut calls = Vec::with_capacity(pulls.len());
         for pull @ TablePull { table, .. } in pulls {
             calls.push(pull.run(table));

@@ -1,0 +1,68 @@
+"""Steps whose pushes go on while the program runs. Whatever next reads their tables waits."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import contextlib
+import os
+import threading
+from collections.abc import Iterable, Sequence
+from typing import Optional
+
+from mneme.errors import MnemeError
+from mneme.torch.pushes import Push, Pusher, unfinished
+from mneme.torch.ranks import Ranks, push_together
+
+os.register_at_fork(after_in_child=unfinished.clear)
+
+
+class OverlappingPusher(Pusher):
+    """It gives up no failed step: each `flush` tries to finish it, until a checkpoint is loaded."""
+
+    def __init__(self, is_synchronous: bool = True) -> None:
+        super().__init__(is_synchronous)
+        self._background, self._lock = Pusher(False), threading.Lock()
+        #: The identities of the tables of the step that is under way.
+        self._tables: Optional[list[object]] = None
+        #: Ranks tell each other of its end in a thread, so that each may be the first to read.
+        self._ranks: Optional[Ranks] = None
+        self._thread = concurrent.futures.ThreadPoolExecutor(1, "mneme-step")
+        self._ending: Optional[concurrent.futures.Future[None]] = None
+
+    def begin(
+        self, ranks: Optional[Ranks], pushes: Sequence[Push], tables: Iterable[object]
+    ) -> None:
+        """Begins a step on all ranks. The last one must have been flushed."""
+        with self._lock:
+            self._ranks = self._ranks or (ranks and ranks.aside())
+            self._tables = list(tables)
+            unfinished.update(dict.fromkeys(self._tables, self))
+            with contextlib.suppress(MnemeError):  # It stays queued, and so `flush` raises.
+                self._background.push(pushes)
+            if self._ranks is not None:
+                self._ending = self._thread.submit(push_together, self._ranks, self._background, [])
+
+    def flush(self) -> None:
+        with self._lock:
+            if ending := self._ended():
+                ending.result()
+            elif self._tables is not None:
+                push_together(self._ranks, self._background, [])
+            self._forget()
+
+    def abandon(self) -> None:
+        with self._lock:
+            self._ended()
+            self._background.abandon()
+            self._forget()
+
+    def _ended(self) -> Optional[concurrent.futures.Future[None]]:
+        if (ending := self._ending) is not None:
+            ending.exception()
+        self._ending = None
+        return ending
+
+    def _forget(self) -> None:
+        for table in self._tables or ():
+            unfinished.pop(table, None)
+        self._tables = None
