@@ -119,7 +119,8 @@ impl PullArgs<'_> {
             body.extend_from_slice(terms.as_bytes());
             let rows = cut.keys.len().max(bags.len()) as u64;
             let bytes = rows * widest as u64;
-            let mut frame = Outgoing::new(FrameKind::Pull, vec![body.into()], rows, bytes);
+            let frame = Outgoing::new(FrameKind::Pull, vec![body.into()], rows, bytes);
+            let mut frame = frame.adding(terms.len() * widest);
             frame.reads_disk = routes.is_on_disk;
             Request {
                 cut: cut.clone(),

@@ -248,6 +248,10 @@ fn pushed(exchanged: Exchanged, parts: &[(Part, Sequence)]) -> Reply {
             Ok(results) => Reply::Pushed(results),
             Err(why) => Reply::Unanswered(NodeFault::Malformed(why)),
         },
+        // The node was rolled back to an earlier release, so the next frame will have no sums.
+        Exchanged::Refused(Refusal::Malformed { why }) if parts[0].0.push.merged.has_sums() => {
+            Reply::Failed(NodeFault::Lost(why))
+        }
         Exchanged::Refused(refusal) => Reply::Failed(NodeFault::Refused(refusal)),
         Exchanged::NotSent(fault) => Reply::Failed(fault),
         Exchanged::InDoubt(fault) => Reply::Unanswered(fault),
@@ -262,7 +266,7 @@ fn malformed(why: &str) -> NodeFault {
 fn encode(router: &Router, node: &NodeLink, parts: &[(Part, Sequence)]) -> Outgoing {
     let push = &parts[0].0.push;
     let keys: usize = parts.iter().map(|(part, _)| part.keys()).sum();
-    let terms_bytes = || parts.iter().map(|(own, _)| own.ranges().terms.len()).sum();
+    let terms_bytes = || -> usize { parts.iter().map(|own| own.0.ranges().terms.len()).sum() };
     let has_sums = push.merged.has_sums()
         && push.merged.prefers_terms(keys, terms_bytes())
         && node.quic.adds_up();
@@ -324,7 +328,11 @@ fn encode(router: &Router, node: &NodeLink, parts: &[(Part, Sequence)]) -> Outgo
         ]);
     }
     let bytes: usize = body.iter().map(Bytes::len).sum();
-    Outgoing::new(FrameKind::Push, body, keys as u64, bytes as u64)
+    let frame = Outgoing::new(FrameKind::Push, body, keys as u64, bytes as u64);
+    if has_sums {
+        return frame.adding(terms_bytes() / size_of::<u32>() * push.merged.value_bytes);
+    }
+    frame
 }
 
 /// The result of each part of a frame, or what is wrong with the answer.

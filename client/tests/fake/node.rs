@@ -18,6 +18,7 @@ use mneme_proto::limits::SESSION_WINDOW;
 use mneme_proto::map::{Descriptor, RegionState, TableMap};
 use mneme_proto::mix64::shard_of_key;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::sums::Terms;
 use mneme_proto::views::pad_to_8;
 use tokio::sync::watch;
 use zerocopy::IntoBytes;
@@ -219,7 +220,10 @@ impl State {
     ) -> (FrameKind, Vec<Bytes>) {
         match kind {
             FrameKind::Pull => (FrameKind::Pulled, self.pull(body, refuse)),
-            FrameKind::Push => (FrameKind::Pushed, self.push(body, refuse)),
+            FrameKind::Push => match refuse {
+                Some(why @ Refusal::Malformed { .. }) => (FrameKind::Refused, vec![why.to_bytes()]),
+                refuse => (FrameKind::Pushed, self.push(body, refuse)),
+            },
             FrameKind::Batch => {
                 let items = batch::parse(body).expect("a batch").into_iter().flatten();
                 let answers = items.map(|(kind, body)| Some(self.work(kind, body, refuse.clone())));
@@ -339,12 +343,17 @@ impl State {
         let width = view.header.value_bytes.get() as usize;
         let (mut outcomes, mut refusals, mut at) = (Vec::new(), Vec::new(), 0);
         let mut left_open = None;
+        let mut sums = vec![0.0; view.values_bytes() / 4];
+        let payload = Terms::of_push(&view).map_or(view.payload, |(terms, rows)| {
+            terms.add_up_f32(rows, width / 4, &mut sums);
+            sums.as_bytes()
+        });
         for part in view.parts {
             let range = at..at + part.keys.get() as usize;
             at = range.end;
             let keys: Vec<u64> = view.keys[range.clone()].iter().map(|k| k.get()).collect();
             assert!(keys.is_sorted_by(|a, b| a < b), "keys ascend strictly");
-            let values = &view.payload[range.start * width..range.end * width];
+            let values = &payload[range.start * width..range.end * width];
             let done = match (&refuse, &left_open) {
                 (Some(refusal), _) => Err(refusal.clone()),
                 (_, Some((of, refusal))) if *of == part.shard => Err(Refusal::clone(refusal)),

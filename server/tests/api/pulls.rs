@@ -5,6 +5,7 @@ use mneme_proto::frame::{FrameKind, Missing, PulledView, PushMode, Status};
 use mneme_proto::ids::{Epoch, NodeId, TableGeneration};
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::sums::FIRST;
 use mneme_server::NodeHandle;
 
 use crate::support::{
@@ -95,6 +96,28 @@ fn idle_threads_keep_no_memory_of_a_dropped_table() {
     world.drop_table();
     until("its memory to be free", || used() == 0);
     assert!(readers.iter().all(|reader| reader.row(1, 0, 7).is_err()));
+}
+
+/// I-12
+#[test]
+fn the_sums_of_a_batch_share_one_limit_and_count_towards_the_rates() {
+    let (_world, node, owner) = World::with_table(in_memory(spec(1024, sgd(1.0))));
+    let pull = |terms: Vec<u32>| {
+        let pull = pull_body(TABLE.0, 0, Missing::Default, 0, &[(0, 1, &[7])]);
+        Vec::from_iter(
+            pull.into_iter()
+                .chain(terms.into_iter().flat_map(u32::to_le_bytes)),
+        )
+    };
+    owner.open(1).unwrap();
+    owner.call(FrameKind::Pull, pull(vec![FIRST; 256])).unwrap();
+    assert!(metric(&node, "mneme_tenant_bytes_total") >= 1 << 20);
+    let long = pull([vec![FIRST], vec![0; 9000]].concat());
+    let answer = owner
+        .call(FrameKind::Batch, batch_of(vec![long; 2]))
+        .unwrap();
+    let items = batch::parse(&answer).unwrap().into_iter().flatten();
+    assert_eq!(items.filter(|item| item.0 == FrameKind::Refused).count(), 1);
 }
 
 /// The sizes cross the limits of a prefetched group, of a TLS record and of the thread's buffer.

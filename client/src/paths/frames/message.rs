@@ -5,10 +5,12 @@ use mneme_net::{Body, CallError, NetError};
 use mneme_proto::batch;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::FrameKind;
+use mneme_proto::limits::SUMMED_BYTES_MAX;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::refusal_code::Code;
 
 use crate::error::NodeFault;
+use crate::limits::BATCH_BYTES;
 
 /// A frame to be sent.
 #[derive(Debug, Clone)]
@@ -51,6 +53,14 @@ impl Outgoing {
 
     pub(super) fn body_bytes(&self) -> usize {
         self.body.iter().map(Bytes::len).sum()
+    }
+
+    /// Makes a frame whose node adds up so many `bytes` count as so large that no batch exceeds the
+    /// limit of sums.
+    pub(crate) fn adding(mut self, bytes: usize) -> Self {
+        let share = (bytes as u64).div_ceil(SUMMED_BYTES_MAX as u64 / BATCH_BYTES);
+        self.bytes = self.bytes.max(share);
+        self
     }
 
     pub(super) fn control(request: &NodeRequest) -> Self {

@@ -148,8 +148,8 @@ impl QuicNode {
 
     /// Whether the node is known to take [sums](mneme_proto::sums).
     pub(crate) fn adds_up(&self) -> bool {
-        let mut links = self.links.iter().filter_map(PeerLink::last);
-        links.any(|link| link.version() > wire6::VERSION)
+        let links = self.links.iter().filter_map(PeerLink::last);
+        links.map(|link| link.version()).min() > Some(wire6::VERSION)
     }
 
     /// The fault of a request whose deadline has passed after it has `waited` this long.

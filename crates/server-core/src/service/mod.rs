@@ -18,7 +18,7 @@ mod threads;
 mod traffic;
 mod views;
 
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{OnceCell, RefCell};
 use std::os::fd::OwnedFd;
 use std::pin::pin;
 use std::rc::Rc;
@@ -234,7 +234,7 @@ impl Service {
         }
         let answered = match kind {
             FrameKind::Pull => self.pull(context, &body, None).await,
-            FrameKind::Push => return self.push(context, &body, Sent::Alone).await,
+            FrameKind::Push => return self.push(context, &body, None).await,
             FrameKind::Batch => self.batch(context, &body).await,
             FrameKind::Load => self.load(context, body).await,
             FrameKind::Fill => self.fill(context, &body).await,
@@ -249,12 +249,12 @@ impl Service {
         answered.map(Some)
     }
 
-    /// Answers a pull. In a batch, `bytes_left` is the space left in the batch's answer.
+    /// Answers a pull, which may be one of a `batch`.
     async fn pull(
         &self,
         context: &RequestContext<'_>,
         body: &[u8],
-        bytes_left: Option<&Cell<usize>>,
+        batch: Option<&batch::Used>,
     ) -> Answered {
         self.check_deadline(context.caller)?;
         let (body, terms) = split_pull(body);
@@ -270,17 +270,16 @@ impl Service {
         let layout = pull::layout(&table, &view)?;
         let sums = (!terms.is_empty()).then(|| sums::Wanted::of(&table, &view, terms, layout));
         let sums = sums.transpose()?;
-        if let Some(bytes_left) = bytes_left {
-            batch::reserve(
-                bytes_left,
-                layout.bytes.max(sums.map_or(0, |own| own.bytes)),
-            )?;
+        let sums_bytes = sums.map_or(0, |own| own.bytes);
+        if let Some(batch) = batch {
+            batch.add_up(sums.map_or(0, |own| own.added_bytes))?;
+            batch.pull(layout.bytes.max(sums_bytes))?;
         }
         let own = self.tenant_of(context.caller.certificate);
         let rows = view.keys.len();
         let cost_bytes = layout.bytes.min(GATHER_PIECE_BYTES) / GATHER_COST_PART;
-        self.admit(context, &own, [rows, rows * layout.row_bytes], cost_bytes)
-            .await?;
+        let asked = [rows, sums_bytes.max(rows * layout.row_bytes)];
+        self.admit(context, &own, asked, cost_bytes).await?;
         let needs_primary = |group: &&_| {
             table
                 .recent_copy(&view, group, || self.engine.moment())
@@ -296,7 +295,7 @@ impl Service {
         let permit = match own.tenant.replies.try_reserve(layout.bytes) {
             Ok(permit) => permit,
             // Do not wait: this batch may hold the memory. The client retries the pull alone.
-            Err(full) if bytes_left.is_some() => return Err(full),
+            Err(full) if batch.is_some() => return Err(full),
             Err(_) => own.tenant.replies.reserve(layout.bytes).await?,
         };
         self.check_deadline(context.caller)?;
@@ -320,9 +319,14 @@ impl Service {
         &self,
         context: &RequestContext<'_>,
         body: &[u8],
-        sent: Sent,
+        batch: Option<&batch::Used>,
     ) -> Result<Option<Answer>, Refusal> {
         let view = PushView::parse(body).map_err(malformed)?;
+        let value_bytes = view.header.value_bytes.get() as usize;
+        let added_bytes = Terms::of_push(&view).map(|(terms, _)| terms.0.len() * value_bytes);
+        if let (Some(batch), Some(bytes)) = (batch, added_bytes) {
+            batch.add_up(bytes)?;
+        }
         let id = TableId(view.header.table.get());
         let known = || self.engine.table_of_push(&view);
         let table = self
@@ -335,8 +339,8 @@ impl Service {
         let asked = [view.keys.len(), view.values_bytes()];
         self.admit(context, &own, asked, body.len().min(PIECE_BYTES))
             .await?;
-        if let Some((terms, _)) = Terms::of_push(&view) {
-            context.charge_for_adding(terms.0.len() * view.header.value_bytes.get() as usize);
+        if let Some(bytes) = added_bytes {
+            context.charge_for_adding(bytes);
         }
         let untouched = push::untouched(&table, &view);
         if !untouched.is_empty() {
@@ -347,6 +351,7 @@ impl Service {
         }
         let shards = view.parts.iter().map(|part| part.shard.get());
         self.engine.until_open(&table, shards).await;
+        let sent = batch.map_or(Sent::Alone, |_| Sent::InBatch);
         let body = self
             .engine
             .push_sent(sent, context.scheduler.get(), &table, &view, &self.scratch)
