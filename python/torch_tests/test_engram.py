@@ -6,6 +6,7 @@ import dataclasses
 import itertools
 import pathlib
 from typing import Any
+from unittest import mock
 
 import mneme
 import mneme.torch
@@ -117,6 +118,17 @@ def test_rows_take_the_steps_of_torch(
     assert torch.equal(module(tokens, layer, last), rows)
     assert not module.eval()(tokens).requires_grad
     assert not module.train().requires_grad_(False)(tokens).requires_grad
+
+
+@pytest.mark.parametrize("reader", ["forward", "prefetch"])
+def test_evaluation_finishes_an_overlapping_step(cluster: mneme.Embedded, reader: str) -> None:
+    module, tokens = mneme.torch.Engram(trainable(cluster), freeze=False), torch.tensor([1, 2])
+    sparse = mneme.torch.Optimizer(module, lr=1, overlap=True)
+    (rows := module(tokens)).sum().backward()
+    with mock.patch.object(cluster, "_begin_pushes", side_effect=mneme.PushError("no")):
+        sparse.step()
+    getattr(module.eval(), reader)(tokens)
+    assert module(tokens).lt(rows).all()
 
 
 def test_the_optimizer_says_once_that_rows_are_not_trained(

@@ -169,6 +169,83 @@ def test_a_checkpoint_waits_for_an_overlapping_step(cluster, tmp_path):
     assert_close(trainer.train([]), Trainer(cluster, "waiting").train(range(2)), atol=0, rtol=0)
 
 
+def overlapping(client, name, is_attached):
+    """A module, and a function that makes a step which subtracts 1 from row 1."""
+    if is_attached:
+        module = torch.nn.Embedding.from_pretrained(torch.zeros(3, 1), freeze=False)
+        mneme.torch.attach(module, client, name, overlap=True)
+        optimizer = torch.optim.SGD(module.parameters(), 1)
+    else:
+        module = mneme.torch.Embedding(client.create_table(name, dim=1, optimizer="sgd"))
+        optimizer = mneme.torch.Optimizer(module, lr=1, overlap=True)
+
+    def step():
+        optimizer.zero_grad()
+        module(torch.tensor([1])).sum().backward()
+        optimizer.step()
+
+    return module, optimizer, step
+
+
+@pytest.mark.parametrize("is_attached", [False, True])
+def test_a_load_gives_up_the_overlapping_step_of_any_optimizer(cluster, tmp_path, is_attached):
+    module, _, step = overlapping(cluster, f"given-up-{int(is_attached)}", is_attached)
+    mneme.torch.save(module, tmp_path)
+    refusing = mock.patch.object(cluster, "_begin_pushes", side_effect=mneme.PushError("no"))
+    with refusing:
+        step()
+    if not is_attached:
+        mneme.torch.Optimizer(module, lr=1)
+    with mock.patch.object(cluster, "_push_all") as pushing:
+        mneme.torch.load(module, tmp_path)
+        assert module(torch.tensor([1])) == 0
+    pushing.assert_not_called()
+
+
+@pytest.mark.parametrize("reader", ["save", "publish", "flush", "prefetch"])
+def test_readers_finish_the_overlapping_step_of_an_earlier_optimizer(cluster, tmp_path, reader):
+    module, _, step = overlapping(cluster, f"earlier-{reader}", False)
+    with mock.patch.object(cluster, "_begin_pushes", side_effect=mneme.PushError("no")):
+        step()
+    mneme.torch.Optimizer(module, lr=1)
+    {
+        "save": lambda: mneme.torch.save(module, tmp_path),
+        "publish": lambda: mneme.torch.publish_bundle(torch.nn.Sequential(module), "earlier"),
+        "flush": lambda: mneme.torch.flush(module),
+        "prefetch": lambda: module.prefetch(torch.tensor([1])),
+    }[reader]()
+    assert cluster.table(f"earlier-{reader}").pull([1]) == -1
+
+
+@pytest.mark.parametrize("is_attached", [False, True])
+def test_ctrl_c_applies_no_overlapping_step_twice(cluster, is_attached):
+    module, optimizer, step = overlapping(cluster, f"ctrl-c-{int(is_attached)}", is_attached)
+    begin = cluster._begin_pushes
+
+    def interrupted(*arguments):
+        for call in begin(*arguments):
+            call.result()
+        raise KeyboardInterrupt
+
+    with mock.patch.object(cluster, "_begin_pushes", interrupted), pytest.raises(KeyboardInterrupt):
+        step()
+    optimizer.step()
+    assert module(torch.tensor([1])) == -1
+
+
+@pytest.mark.filterwarnings("ignore:.*fork")
+def test_a_fork_waits_for_an_overlapping_step(cluster):
+    module, _, step = overlapping(cluster, "forked", False)
+    call = mock.Mock()
+    with mock.patch.object(cluster, "_begin_pushes", return_value=[call]):
+        step()
+    if not (child := os.fork()):
+        os._exit(0)
+    os.waitpid(child, 0)
+    call.result.assert_called()
+    mneme.torch.flush(module)
+
+
 def test_a_checkpoint_reaches_no_later_table_of_the_same_name(cluster, tmp_path):
     module = mneme.torch.Embedding(cluster.create_table("replaced", dim=1, optimizer="sgd"))
     mneme.torch.save(module, tmp_path)

@@ -29,6 +29,7 @@ from mneme.torch.modules import Embedding, EmbeddingBag, dense_state_dict
 from mneme.torch.offloading import offload
 from mneme.torch.operators import use_client
 from mneme.torch.optimizer import Optimizer
+from mneme.torch.places import flush
 from mneme.torch.tensors import as_tensor
 
 __all__ = [
@@ -45,6 +46,7 @@ __all__ = [
     "attach",
     "dense_state_dict",
     "detach",
+    "flush",
     "load",
     "offload",
     "publish",

@@ -108,6 +108,7 @@ def _all_sources(model: nn.Module) -> dict[str, Source]:
 
 
 def _finish_step(model: nn.Module) -> None:
+    places.flush(model)
     for rows in places.attached(model).values():
         rows.check_finished()
     for pusher in places.pushers(model):

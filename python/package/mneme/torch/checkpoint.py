@@ -30,7 +30,7 @@ from mneme.torch.attached.weight import attached
 from mneme.torch.combined import sparse_of
 from mneme.torch.lookup import Source
 from mneme.torch.modules import dense_only, dense_state_dict, table_modules
-from mneme.torch.pushes import Pusher
+from mneme.torch.pushes import Pusher, unfinished
 from mneme.torch.ranks import Ranks, together
 from mneme.torch.restoring import Saved
 from mneme.torch.wrappers import embeddings, plain_name, unwrapped
@@ -117,6 +117,7 @@ def _save(
             rows.check_finished()
         if any(pusher.is_synchronous and pusher.has_failed for pusher in pushers):
             raise PushError("the last step has failed: call step() again before you save")
+        places.flush(model)
         for pusher in pushers:
             pusher.flush()
         for source in places.sources(model).values():
@@ -292,6 +293,8 @@ def load(
     # Rank 0 may still be saving, and the others pushing.
     with together(ranks, "the checkpoint"):
         for source in sources.values():
+            if overlapping := unfinished.get(source.identity):
+                overlapping.abandon()
             if source.gradient is not None:
                 source.gradient.clear()
                 source.gradient.watch.on_clear()

@@ -96,6 +96,10 @@ class Engram(torch.nn.Module):
     def _is_trained(self) -> bool:
         return "rows" in self._modules and self.rows._is_training() and not self.rows._is_sealed()
 
+    def _wait_for_step(self) -> None:
+        if "rows" in self._modules:
+            self.rows.sources[0].wait_for_step()
+
     def _warn_if_untrained(self) -> None:
         """An optimizer calls this for the modules of its model."""
         if not self._warns:
@@ -130,6 +134,7 @@ class Engram(torch.nn.Module):
             for row_ids in self._row_ids(ids, self.layer, last):
                 self.rows.prefetch(row_ids)
             return
+        self._wait_for_step()
         texts, wanted = self._texts(ids, last)
         ticket = self._engram.prefetch(texts, self.layer, wanted)
         self._step = _Step(ids, last, ticket, set(self._chosen(self.layer)))
@@ -158,6 +163,7 @@ class Engram(torch.nn.Module):
         return [self._engram.row_ids(texts, own, wanted) for own in self._chosen(layer)]
 
     def _read(self, ids: Array, layer: Optional[int], last: Optional[int]) -> Array:
+        self._wait_for_step()
         rows = self._prefetched(ids, layer, last)
         if rows is not None:
             return rows

@@ -254,6 +254,8 @@ class Puller:
 
     def prefetch(self, sources: list[Source], features: list[Feature], is_training: bool) -> None:
         """Begins to pull a batch in the background."""
+        for source in sources if unfinished else ():
+            source.wait_for_step()
         uses = [source.use(is_training) for source in sources]
         self._prefetched.append(_Prefetched(uses, _mneme.keys_to_pull(uses, features), is_training))
 

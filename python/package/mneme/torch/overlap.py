@@ -13,7 +13,13 @@ from mneme.errors import MnemeError
 from mneme.torch.pushes import Push, Pusher, unfinished
 from mneme.torch.ranks import Ranks, push_together
 
-os.register_at_fork(after_in_child=unfinished.clear)
+
+def _wait_for_all() -> None:
+    for pusher in set(unfinished.values()):
+        pusher.wait()
+
+
+os.register_at_fork(before=_wait_for_all, after_in_child=unfinished.clear)
 
 
 class OverlappingPusher(Pusher):
@@ -55,6 +61,12 @@ class OverlappingPusher(Pusher):
             self._ended()
             self._background.abandon()
             self._forget()
+
+    def wait(self) -> None:
+        with self._lock:
+            if self._ending is not None:
+                self._ending.exception()
+            self._background.wait()
 
     def _ended(self) -> Optional[concurrent.futures.Future[None]]:
         if (ending := self._ending) is not None:

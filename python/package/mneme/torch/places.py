@@ -12,7 +12,7 @@ from mneme.torch.attached import weight
 from mneme.torch.attached.stores import Rows
 from mneme.torch.lookup import Source
 from mneme.torch.modules import table_modules
-from mneme.torch.pushes import Pusher
+from mneme.torch.pushes import Pusher, unfinished
 from mneme.torch.wrappers import embeddings, plain_name
 
 #: What a checkpoint says of a table at one place: "place", "name", "steps" and "padding_row".
@@ -72,6 +72,15 @@ def pushers(model: torch.nn.Module) -> set[Pusher]:
     """The pushers of the optimizers that train the model."""
     found = {own.gradient.pusher for own in sources(model).values() if own.gradient is not None}
     return found | {without_tables[part] for part in model.modules() if part in without_tables}
+
+
+def flush(model: torch.nn.Module) -> None:
+    """Waits until the model's tables have taken a step that was made with `overlap=True`.
+
+    Lookups, `save` and publishing do that too. Call it before you read a table in another way.
+    """
+    for source in sources(model).values() if unfinished else ():
+        source.wait_for_step()
 
 
 def devices(model: torch.nn.Module) -> Iterator[torch.device]:

@@ -75,10 +75,14 @@ class Pusher:
 
     def abandon(self) -> None:
         """Waits until no push is in flight, and gives up all that is not applied."""
-        if self._in_flight is not None:
-            _errors(self._in_flight[1].result)
+        self.wait()
         self._in_flight = None
         self.drop_failed()
+
+    def wait(self) -> None:
+        """Waits until no push is in flight. The next `flush` raises their errors."""
+        if self._in_flight is not None:
+            _errors(self._in_flight[1].result)
 
     def _send(self, last_in_background: bool) -> None:
         if self._in_flight is not None:
@@ -87,13 +91,16 @@ class Pusher:
             self._check(pushes, errors)
         self._check([], [error for failed in self._resumable for error in _errors(failed.resume)])
         while self._queued:
-            pushes = self._queued[0]
+            # Ctrl-C may come when a push has begun, and then it must not be queued.
+            pushes = self._queued.popleft()
             client, tables = pushes[0].table._client, [push.table for push in pushes]
-            if last_in_background and len(self._queued) == 1:
-                self._in_flight = pushes, Calls(tables, client._begin_pushes(pushes, None))
-                self._queued.clear()
+            if last_in_background and not self._queued:
+                try:
+                    self._in_flight = pushes, Calls(tables, client._begin_pushes(pushes, None))
+                except MnemeError:
+                    self._queued.append(pushes)
+                    raise
             else:
-                self._queued.popleft()
                 self._check(pushes, _errors(client._push_all, tables, pushes, None))
         self.has_failed = False
 

@@ -182,10 +182,9 @@ def _send(optimizer: Any, step: _Step, pushes: list[Push]) -> None:
     attachment, scale = step.tables[0][0].attachment, getattr(optimizer, "grad_scale", None)
     if ranks := attachment.ranks():
         ranks.reduce(0)  # another rank may still be reading the rows of the last step
-    if type(step.pusher) is OverlappingPusher:
-        step.pusher.begin(ranks, pushes, (own[0].source.identity for own in step.tables))
-        return
     try:
+        if type(step.pusher) is OverlappingPusher:
+            return step.pusher.begin(ranks, pushes, (own[0].source.identity for own in step.tables))
         push_together(ranks, step.pusher, pushes)
     except MnemeError:
         attachment.say_once("attach: a push has failed; call step() again to finish that step")
