@@ -1,7 +1,9 @@
 //! A row of a table with `step=catch_up` makes up only for steps that it has missed.
 
-use mneme_tests::Fleet;
+use mneme_tests::fleet::NodeSetup;
+use mneme_tests::limits::SOON;
 use mneme_tests::rows::Rows;
+use mneme_tests::{Fleet, wait_until};
 
 const GRADIENT: [f32; 2] = [0.01; 2];
 
@@ -59,4 +61,45 @@ fn a_delta_with_counts_of_updates_is_refused() {
     fleet.ok("export source d.safetensors --since ./saved@a --until ./saved@b --state");
     create(&fleet, "t", "catch_up");
     fleet.refused("import t d.safetensors --delta", &["step=row", "--replace"]);
+}
+
+#[test]
+fn a_written_row_has_missed_no_step() {
+    let fleet = Fleet::start(&[64; 2]);
+    for (name, rule) in [("adamw", ""), ("sgd", "--opt momentum=0.9")] {
+        let shape = "--kind hashed --dtype bf16 --master f32 --dim 2 --shards 1 --replicas 2";
+        let options = "--opt lr=0.001 --opt weight_decay=0.1 --opt step=catch_up";
+        fleet.ok(&format!(
+            "table create {name} {shape} --optimizer {name} {rule} {options}"
+        ));
+        let table = Rows::open(&fleet.client(), name);
+        table.gradient_at(1, &[1, 2], &[0.01; 4]);
+        for (mode, key) in [("assign", 1), ("add", 2)] {
+            fleet.ok(&format!(
+                "push {name} --mode {mode} --keys {key} --values [[1,1]]"
+            ));
+            table.gradient_at(100_001, &[key], &GRADIENT);
+            assert!(table.lane(key) > 0.95, "{name}, {mode}");
+        }
+    }
+}
+
+#[test]
+fn a_written_row_keeps_its_step_until_the_upgrade_is_finalized() {
+    let mut fleet = Fleet::start(&[]);
+    fleet.meta.kill();
+    fleet.wipe_member(1);
+    fleet.start_member_after(1, "export MNEME_TEST_CLUSTER_VERSION=4");
+    fleet.add_ready(NodeSetup::with_mib(64));
+    let table = create(&fleet, "t", "catch_up");
+    table.gradient_at(3, &[1], &GRADIENT);
+    let last_step = || {
+        table.assign(&[1], &[1.0; 2]);
+        table.row_and_state(1).1[4]
+    };
+    assert_eq!(last_step(), 3.0);
+    fleet.restart_meta();
+    wait_until(SOON, "cluster version 5", || {
+        fleet.mneme().run("cluster finalize").code == 0 && last_step() == 0.0
+    });
 }

@@ -43,7 +43,7 @@ pub struct Adam {
     keep: f32,
     /// `keep` before it is rounded.
     exact_keep: f64,
-    catches_up: bool,
+    pub(super) catches_up: bool,
     written: schema::Adam,
 }
 

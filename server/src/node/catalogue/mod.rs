@@ -86,7 +86,7 @@ pub(crate) struct CatalogueConnection {
     pub(super) activity: ActivityBoard,
     pub(super) health: HealthBoard,
     /// The cluster version as of the last heartbeat; 0 before it.
-    version: AtomicU32,
+    pub(super) version: Arc<AtomicU32>,
     pub(super) revoked: Revoked,
     /// Used to end sessions whose certificates have expired or were revoked.
     sharing: Arc<SharedRegions>,
@@ -124,7 +124,7 @@ impl CatalogueConnection {
             counts: Mutex::default(),
             activity: ActivityBoard::default(),
             health: HealthBoard::default(),
-            version: AtomicU32::new(0),
+            version: Arc::default(),
             revoked,
             sharing: Arc::clone(sharing),
             stop: Stop::default(),

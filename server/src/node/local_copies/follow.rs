@@ -260,7 +260,10 @@ impl LocalCopies {
             {
                 Arc::clone(&table.rules)
             }
-            _ => Arc::new(TableRules::with_options(map.table, &map.spec, &map.options)),
+            _ => {
+                let rules = TableRules::with_options(map.table, &map.spec, &map.options);
+                Arc::new(rules.in_cluster(&self.catalogue.version))
+            }
         };
         Ok(Table {
             id: map.table,

@@ -230,15 +230,20 @@ impl Rule {
         }
     }
 
-    /// Makes the state consistent with a row that was assigned or added to. Only FTRL needs this,
-    /// because its row is a function of its state; other rules keep their state. Returns false if
-    /// the new state is not finite.
+    /// Makes the state consistent with a row that was assigned or added to. FTRL's row is a
+    /// function of its state. A row that catches up forgets its last step, because its new value
+    /// has missed none. Returns false if the new state is not finite.
     pub fn agree(&self, row: &[f32], state: &mut [f32]) -> bool {
-        let Self::Ftrl(ftrl) = self else {
-            return true;
-        };
-        ftrl.agree(row, state);
-        all_finite(state)
+        match self {
+            Self::Ftrl(ftrl) => {
+                ftrl.agree(row, state);
+                return all_finite(state);
+            }
+            Self::MomentumCatchingUp(_) => state[row.len()] = 0.0,
+            Self::Adam(adam) if adam.catches_up => state[2 * row.len()] = 0.0,
+            _ => {}
+        }
+        true
     }
 }
 

@@ -11,7 +11,7 @@ use zerocopy::little_endian::F32;
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::{PartData, ShardView, Work};
-use crate::optimizer::{Block, Rule, all_finite, all_finite_le};
+use crate::optimizer::{Block, all_finite, all_finite_le};
 use crate::shard::narrow::{Narrow, Salt};
 use crate::shard::rows::Rows;
 use crate::shard::rules::TableRules;
@@ -157,7 +157,7 @@ impl Work {
     /// an add. Returns false if the new state is not finite.
     #[inline]
     pub(super) fn agree(&mut self, rules: &TableRules, at: usize) -> bool {
-        if !matches!(rules.rule, Rule::Ftrl(_)) {
+        if !rules.may_derive_state || rules.keeps_last_step() {
             return true;
         }
         if let Some(narrow) = &rules.narrow {
