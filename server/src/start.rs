@@ -1,6 +1,7 @@
 //! Starting and stopping a node. This is the only module that knows the node, its serving threads
 //! and its HTTP server.
 
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Once, mpsc};
@@ -147,12 +148,21 @@ impl NodeSettings {
             };
             node.check()?;
         }
-        if let Some(dir) = &self.cache_dir {
-            CacheDir::check(dir).map_err(|error| {
-                let dir = dir.display();
-                let why = format!("--cache-dir {dir}: {error}: give a directory that takes files");
-                NodeError::Options(why)
-            })?;
+        if let Some(dir) = &self.cache_dir
+            && let Err(error) = CacheDir::check(dir)
+        {
+            let dir = dir.display();
+            let why = format!("--cache-dir {dir}: {error}: give a directory that takes files");
+            // A drive that has failed must not keep the node's tables down.
+            let has_data = options
+                .data
+                .read_dir()
+                .is_ok_and(|mut all| all.next().is_some());
+            let is_no_folder = [ErrorKind::NotADirectory, ErrorKind::AlreadyExists];
+            if !has_data || is_no_folder.contains(&error.kind()) {
+                return Err(NodeError::Options(why));
+            }
+            tracing::warn!("caches have only their memory: {why}");
         }
         let pools = options.pools.iter().cloned().map(Pool::open);
         let pools = pools.collect::<Result<Vec<_>, _>>()?;

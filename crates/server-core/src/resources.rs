@@ -5,15 +5,18 @@
 use std::fs::{File, read_to_string};
 use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::sync::LazyLock;
+use std::sync::{LazyLock, Mutex};
+use std::time::Instant;
 
 use mneme_host::blocking::cores;
+use mneme_host::clock;
+use mneme_host::sync::lock;
 use mneme_proto::refusal::Refusal;
 use rustix::process::{Resource, getrlimit};
 
 use crate::limits::{
-    DISK_FREE_MIN_BYTES, FILES_SPARE, MAPPINGS_PER_REGION, MAPPINGS_SPARE, MAPPINGS_SPARE_PER_CORE,
-    TCP_CONNECTIONS_MAX,
+    DISK_FREE_MIN_BYTES, FILES_SPARE, MAPPINGS_COUNTED_EVERY, MAPPINGS_PER_REGION, MAPPINGS_SPARE,
+    MAPPINGS_SPARE_PER_CORE, TCP_CONNECTIONS_MAX,
 };
 
 /// Checks that the disk under `folder` is not full.
@@ -62,6 +65,7 @@ pub fn check_files(more: u64) -> Result<(), String> {
 /// make.
 pub fn check_mappings(more: u64, promised: u64) -> Result<(), String> {
     static AT_FIRST: LazyLock<u64> = LazyLock::new(mappings);
+    static LAST: Mutex<LastCount> = Mutex::new(LastCount(None));
     let text = read_to_string("/proc/sys/vm/max_map_count").unwrap_or_default();
     let limit = text.trim().parse().unwrap_or(u64::MAX);
     let kept = promised + MAPPINGS_SPARE + MAPPINGS_SPARE_PER_CORE * cores() as u64;
@@ -69,14 +73,40 @@ pub fn check_mappings(more: u64, promised: u64) -> Result<(), String> {
     if *AT_FIRST + 2 * MAPPINGS_PER_REGION * open_files() + kept + more < limit / 2 {
         return Ok(());
     }
-    let used = mappings() + kept;
-    if used + more <= limit {
-        return Ok(());
+    let taken = lock(&LAST).take(more, limit, clock::now(), || mappings() + kept);
+    taken.map_err(|used| {
+        format!(
+            "the table takes {more} memory mappings there, and {used} of {limit} are in use or \
+             reserved: give fewer --shards, or raise the host's sysctl vm.max_map_count"
+        )
+    })
+}
+
+/// When the mappings were last counted, and how many more may be made without a new count.
+struct LastCount(Option<(Instant, u64)>);
+
+impl LastCount {
+    /// Gives out `more` mappings, or returns how many are in use. A count serves for a moment,
+    /// until half of the room that it found is given out.
+    fn take(
+        &mut self,
+        more: u64,
+        limit: u64,
+        now: Instant,
+        count: impl FnOnce() -> u64,
+    ) -> Result<(), u64> {
+        if let Some((at, spare)) = &mut self.0
+            && now.duration_since(*at) < MAPPINGS_COUNTED_EVERY
+            && more <= *spare
+        {
+            *spare -= more;
+            return Ok(());
+        }
+        let used = count();
+        let left = limit.checked_sub(used + more);
+        self.0 = left.map(|left| (now, left / 2));
+        left.map(drop).ok_or(used)
     }
-    Err(format!(
-        "the table takes {more} memory mappings there, and {used} of {limit} are in use or \
-         reserved: give fewer --shards, or raise the host's sysctl vm.max_map_count"
-    ))
 }
 
 fn mappings() -> u64 {
@@ -97,5 +127,32 @@ pub fn open_files() -> u64 {
     match folder.metadata().map(|folder| folder.len()) {
         Ok(open @ 1..) => open,
         _ => folder.read_dir().map_or(0, |files| files.count() as u64),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mappings_are_counted_seldom_and_never_exceed_their_limit() {
+        let (mut last, now) = (LastCount(None), clock::now());
+        let (mut used, mut counts) = (30_000, 0);
+        let refused = loop {
+            let count = || {
+                counts += 1;
+                used
+            };
+            match last.take(10, 60_000, now, count) {
+                Ok(()) => used += 10,
+                Err(in_use) => break in_use,
+            }
+        };
+        assert_eq!(refused, 60_000);
+        assert!(counts < 20, "{counts}");
+
+        assert_eq!(last.take(10, 60_000, now, || 0), Ok(()));
+        let later = now + MAPPINGS_COUNTED_EVERY;
+        assert_eq!(last.take(10, 60_000, later, || 60_000), Err(60_000));
     }
 }

@@ -154,6 +154,10 @@ fn a_cache_with_a_disk_lies_only_where_its_files_have_room() {
         cache.put(&["a"], &[&[b"value"]], None).unwrap() == [true]
             && fleet.problems() == ["n1 cache_disk"]
     });
+    // No file can be made there, as on a drive that has failed.
+    fleet.setup(1).options = "--cache-dir /proc/self";
+    fleet.restart(1).line("ready");
+    assert_contains!(fleet.nodes[1].stderr(), "caches have only their memory");
     fleet.setup(1).options = "--cache-dir /dev/null/cache";
     fleet
         .restart(1)

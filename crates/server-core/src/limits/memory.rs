@@ -98,6 +98,9 @@ pub(crate) const SESSIONS_EXPIRED_EVERY_MS: u64 = 600_000;
 #[doc(hidden)]
 pub const MAPPINGS_PER_REGION: u64 = 2;
 
+/// For how long a count of the mappings serves. Counting 30,000 takes a few percent of that.
+pub(crate) const MAPPINGS_COUNTED_EVERY: std::time::Duration = std::time::Duration::from_secs(2);
+
 /// The mappings that stay free for threads, buffers and shards that grow. A thread takes four.
 pub(crate) const MAPPINGS_SPARE: u64 = 768;
 /// The same for each core.
