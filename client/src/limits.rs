@@ -544,6 +544,9 @@ pub(crate) const RDMA_HINTS_DEFAULT: usize = 1_500_000;
 /// The keys of one search for an erasure: half a megabyte, which fits a control frame.
 pub(crate) const KEYS_SEARCHED_AT_ONCE: usize = 1 << 16;
 
+/// The same where each search reads whole files: half of the largest control frame.
+pub(crate) const KEYS_SEARCHED_IN_FILES_AT_ONCE: usize = 1 << 19;
+
 /// The default of `slow_after`. It is far above any healthy call of a serving path.
 pub(crate) const SLOW_AFTER_DEFAULT: Duration = Duration::from_millis(100);
 

@@ -186,6 +186,15 @@ pub const TABLES_MAX: usize = 16_384;
 /// The most grants on a table. Nodes receive them in the table's map, where this many take 150 KB.
 pub const GRANTS_MAX: usize = 1024;
 
+/// When a member says that it has not joined yet. A group that runs takes it in well before.
+pub(crate) const JOIN_WARNED_AFTER: Duration = Duration::from_secs(5);
+
+/// How many dropped tables keep the time of their last erasure: about a megabyte of names.
+pub(crate) const DROPPED_ERASURES_KEPT: usize = 4096;
+
+/// How many sources a table remembers. Each of its maps has them.
+pub(crate) const TABLE_SOURCES_KEPT: usize = 16;
+
 /// The most bytes of one bundle's record: about 3,000 tables over all its versions.
 pub(crate) const BUNDLE_BYTES_MAX: usize = 256 << 10;
 

@@ -73,6 +73,10 @@ pub(crate) type DiskUsedBytes = Tag<29>;
 pub(crate) type DiskHits = Tag<30>;
 pub(crate) type DiskErrors = Tag<31>;
 pub(crate) type EvictedUnwritten = Tag<32>;
+pub(crate) type ErasedAt = Tag<33, 5>;
+pub(crate) type TableSources = Tag<34, 5>;
+pub(crate) type KnownErasures = Tag<35, 5>;
+pub(crate) type VersionSources = Tag<36, 5>;
 
 /// Begins a section. No text begins with its first byte.
 const MAGIC: &[u8] = b"\xFFmnemetg";

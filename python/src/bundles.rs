@@ -119,7 +119,9 @@ pub struct NewVersion {
     number: Option<u64>,
     writers: Vec<String>,
     replace_open: bool,
+    replace_open_after_ms: Option<u64>,
     reuse: Vec<String>,
+    without: Vec<String>,
     force: bool,
     label: Option<String>,
 }
@@ -131,7 +133,9 @@ impl From<NewVersion> for NewBundleVersion {
             .number(new.number)
             .writers(new.writers)
             .replace_open(new.replace_open)
+            .replace_open_after(new.replace_open_after_ms.map(Duration::from_millis))
             .reuse(new.reuse)
+            .without(new.without)
             .force(new.force)
             .label(new.label)
     }
@@ -199,6 +203,7 @@ impl BundleLink {
         py: Python<'_>,
         name: &str,
         idle: Option<f64>,
+        keep: usize,
         with_mutable: Vec<u64>,
         dry_run: bool,
     ) -> PyResult<String> {
@@ -207,6 +212,7 @@ impl BundleLink {
             idle.map_err(|_| errors::plain(py, "InvalidError", "idle: give seconds from 0 on"))?;
         let prune = Prune::new(name)
             .idle(idle)
+            .keep(keep)
             .with_mutable(with_mutable)
             .dry_run(dry_run);
         (self.0.get()).call(py, None, |client| json(&prune.run(client)?))

@@ -69,6 +69,7 @@ pub struct RestoreOptions {
     seal: bool,
     grants: bool,
     rows_only: bool,
+    refuse_erased: bool,
     version: VersionOptions,
     replicas: Option<u32>,
     nodes: Option<u32>,
@@ -198,6 +199,7 @@ impl Snapshots {
             .seal(options.seal)
             .grants(options.grants)
             .rows_only(options.rows_only)
+            .refuse_erased(options.refuse_erased)
             .replicas(options.replicas)
             .nodes(options.nodes)
             .tier(tier.map_err(|error| errors::plain(py, "InvalidError", error))?)

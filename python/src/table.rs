@@ -792,6 +792,11 @@ impl Table {
         Ok(Scan::new(scan, self.name.clone(), opened.rows.row_bytes))
     }
 
+    /// How often this process has switched the table to another version. It does no I/O.
+    fn _version_switches(&self, py: Python<'_>) -> PyResult<u64> {
+        Ok(self.opened(py)?.table(py)?.version_switches())
+    }
+
     /// Where a key's row is, as `mneme where --json` prints it.
     fn locate(&self, py: Python<'_>, key: &Bound<'_, PyAny>) -> PyResult<String> {
         let opened = self.opened(py)?;

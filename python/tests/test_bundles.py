@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import pickle
+import signal
+import time
 
 import mneme
 import pytest
-from programs import run, until
+from nodes import Nodes
+from programs import freeze, run, start, until
 
 
 def fill(client, name, value):
@@ -57,7 +60,7 @@ def test_a_version_that_fails_leaves_nothing(cluster, name):
     assert sum(own["name"].startswith(f"{name}.") for own in cluster.list()) == 2
 
     new = cluster.begin_bundle(name, label="canary")
-    with pytest.raises(mneme.InvalidError, match="force"), new:
+    with pytest.raises(mneme.InvalidError, match="without='items'"), new:
         fill(cluster, f"{new.prefix}.users", 4)
         new.commit()
     new.commit(force=True)
@@ -100,6 +103,59 @@ def test_a_reader_says_why_it_stays_behind(cluster, name, caplog):
     cluster.label_bundle(name, "canary", None)
     until(lambda: "stays at version 1" in caplog.text)
     assert "no label 'canary'" in canary.fault and canary.current().number == 1
+
+
+def test_a_reader_gives_up_a_version_that_its_label_has_left(cluster, tmp_path):
+    with Nodes(tmp_path, 1) as nodes, mneme.connect(nodes.config, deadline=30) as client:
+        publish(client, "ranker", 1)
+        publish(client, "ranker", 2, label=None)
+        nodes.add("n1")
+        with client.begin_bundle("ranker", number=3, reuse="items") as new:
+            users = client.create_table(f"{new.prefix}.users", "dense", 2, rows=4, shards=1)
+            users.seal()
+        assert users.where(0)["node"] == "n1"
+        program = f"""
+            import os, mneme
+            client = mneme.connect("{nodes.config}", path="tcp")
+            live = client.bundle("ranker@live")
+            for _ in range(20):  # meanwhile its watch reaches the catalogue
+                client.bundle("ranker@1")
+            print(live.current().number, flush=True)
+            while live.current().number == 1 and live.fault is None:
+                os.sched_yield()
+            print(live.current().number, live.fault)
+        """
+        with start(cluster, program) as reader:
+            assert reader.stdout.readline() == "1\n"
+            # It learns of version 3 only when that is withdrawn, and its node hangs.
+            freeze(reader)
+            try:
+                client.label_bundle("ranker", "live", 3)
+                freeze(nodes.processes["n1"])
+                client.label_bundle("ranker", "live", 2)
+            finally:
+                reader.send_signal(signal.SIGCONT)
+            assert reader.communicate(timeout=60)[0] == "2 None\n"
+
+
+def test_a_forked_child_keeps_a_pinned_version_that_it_has_not_used(cluster, name):
+    publish(cluster, name, 1, label=None)
+    publish(cluster, name, 2)
+    program = f"""
+        import os, sys, mneme
+        version = mneme.connect(deadline=30).bundle("{name}@1").current()
+        if os.fork():
+            os._exit(0)
+        sys.stdin.read()
+        print(version["users"].pull([0])[0, 0])
+    """
+    with start(cluster, program) as parent:
+        parent.wait()
+        # Only the child can have reported a handle after the parent's end.
+        ended = time.monotonic()
+        until(lambda: time.monotonic() > ended + 6)
+        assert cluster.prune_bundle(name, idle=5)["dropped"] == []
+        assert parent.communicate()[0] == "1.0\n"
 
 
 def test_a_forked_child_follows_by_itself(cluster, name):

@@ -37,3 +37,15 @@ def test_every_nth_snapshot_since_the_latest_is_a_full_one(cluster, name, tmp_pa
     assert [own.since is None for own in taken] == [True, False, False, True, False]
     with pytest.raises(mneme.MnemeError, match="latest"):
         snapshots.create(name, since=taken[0].name, full_every=3)
+
+
+def test_an_older_snapshot_warns_or_is_refused(cluster, name, tmp_path):
+    users = cluster.create_table(name, dim=1, shards=1)
+    users.push([7], [[1]])
+    snapshots = cluster.snapshots(tmp_path)
+    snapshots.create(name)
+    users.erase([7])
+    with pytest.raises(mneme.TableStateError, match="leave refuse_erased out"):
+        snapshots.restore(replace=True, refuse_erased=True)
+    with pytest.warns(UserWarning, match="erased after the snapshot"):
+        snapshots.restore(replace=True)

@@ -121,9 +121,11 @@ def test_a_merge_may_only_delete(cluster, name, tmp_path, form, keys):
     (tmp_path / "failed.csv").write_text("Access Denied\n")
     for file, key in zip(("none.csv", "none"), keys):
         options = {"seal": True, "merge": True, "delete_keys": [key], **form}
-        for slip, gone in (file, None), ("failed.csv", [key]):
+        quiet = {**options, "delete_keys": None}
+        for slip in options, quiet:
             with pytest.raises(mneme.MnemeError, match="no rows"):
-                cluster.import_file(name, tmp_path / slip, **{**options, "delete_keys": gone})
+                cluster.import_file(name, tmp_path / "failed.csv", **slip)
+        assert cluster.import_file(name, tmp_path / file, **quiet).deleted_rows == 0
         for dry_run in True, False:
             assert key in contents(cluster.table(name))
             merge = cluster.import_file(name, tmp_path / file, dry_run=dry_run, **options)
@@ -163,6 +165,25 @@ def test_slips_are_named(cluster, name, tmp_path):
     (tmp_path / "gone.txt").write_text("id\n7\n")
     merge = ("import", name, path, "--seal", "--merge", "--delete-keys", tmp_path / "gone.txt")
     assert "if it is a header" in command(cluster, *merge).stderr
+
+
+def test_files_of_keys_are_read_as_an_import_reads_them(cluster, name, tmp_path):
+    (tmp_path / "rows.emb").write_text("3 1\n5 1.5\n6 2.5\n7 3.5\n")
+    cluster.import_file(name, tmp_path / "rows.emb", create=True, seal=True, key_type="u64")
+    pq.write_table(pa.table({"user_id": [5], "reason": ["left"]}), tmp_path / "gone.parquet")
+    erased = command(cluster, "table", "erase", name, "--keys-file", tmp_path / "gone.parquet")
+    assert erased.returncode == 0 and sorted(contents(cluster.table(name))) == [6, 7]
+
+    (tmp_path / "rows.csv").write_text("sku,x\na ,1.5\nb,2.5\n")
+    with pytest.warns(UserWarning, match="blanks or quotes around 1 id"):
+        cluster.import_file(f"{name}-s", tmp_path / "rows.csv", create=True)
+    pulled = command(cluster, "pull", f"{name}-s", "--keys-file", tmp_path / "rows.csv")
+    assert "blanks or quotes around 1 id" in pulled.stderr
+
+    np.save(tmp_path / "rows.npy", np.ones((1, 1), np.float32))
+    pq.write_table(pa.table({"id": [1], "user_id": [2]}), tmp_path / "two.parquet")
+    with pytest.warns(UserWarning, match="'id' may not be the right one"):
+        cluster.import_file(name, tmp_path / "rows.npy", keys=tmp_path / "two.parquet", seal=True)
 
 
 def test_of_two_jobs_that_merge_the_second_is_refused(cluster, name, tmp_path, shared):

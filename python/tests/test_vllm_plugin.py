@@ -29,6 +29,16 @@ def test_with_a_table_it_needs_vllm(monkeypatch):
         mneme_vllm.register()
 
 
+def test_a_step_logs_a_change_of_version(cluster, name, caplog):
+    cluster.create_table(f"{name}-source", "dense", 3, "u8", rows=8)
+    cluster.publish(name, source=f"{name}-source")
+    step, layer = Step(cluster.table(name)), Layer(range(8), [np.zeros((1, 2, 3), np.uint8)])
+    for logged in range(2):
+        step.gather(layer, np.zeros((1, 2), np.uint64))
+        assert caplog.text.count("prefix caches keep") == logged
+        cluster.publish(name, source=f"{name}-source")
+
+
 def test_the_layers_of_a_step_get_the_rows_of_one_moment(cluster, name):
     table = cluster.create_table(name, "dense", 3, "u8", rows=20, nodes=1)
     step = Step(table)

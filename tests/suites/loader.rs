@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use mneme_admin::snapshots::{DeltaExport, Place, Restore, Snapshot};
-use mneme_admin::{EngramImport, Export, Import, JobOptions, Progress, Publish, RowKeys};
+use mneme_admin::{EngramImport, Erase, Export, Import, JobOptions, Progress, Publish, RowKeys};
 use mneme_client::blocking::Client;
 use mneme_client::{PushMode, PushOptions, Values};
 use mneme_proto::schema::Optimizer;
@@ -216,6 +216,40 @@ impl<'a> Case<'a> {
         }
     }
 
+    /// Erases a key without a row from `table`, at the first step or once all rows are done.
+    fn eraser(
+        &self,
+        table: String,
+        is_late: bool,
+    ) -> impl FnMut(usize, Progress) -> ControlFlow<()> {
+        let mut erase = Some(Erase::new([table]).keys(vec![ROWS as u64]));
+        move |_, now| {
+            if let Some(erase) = erase.take_if(|_| !is_late || now.done_rows == ROWS as u64) {
+                assert!(erase.run(&self.client).unwrap().remaining.is_empty());
+            }
+            ControlFlow::Continue(())
+        }
+    }
+
+    /// Runs while the target is erased, or the table that it copies.
+    fn meet_erasures(&self) {
+        let copies = matches!(self.source, Source::Table | Source::Through);
+        for table in [self.name.clone()]
+            .into_iter()
+            .chain(copies.then(|| self.origin()))
+        {
+            for (is_late, no_publish) in [(false, false), (true, false), (false, true)] {
+                let options = Options {
+                    no_publish,
+                    ..Options::default()
+                };
+                let refusal = self.refused(options, self.eraser(table.clone(), is_late));
+                assert_contains!(refusal, "erased from it after this job began");
+                assert!(self.is_untouched(), "{refusal}");
+            }
+        }
+    }
+
     fn meet_all_safeguards(&self) {
         let (source, plain) = (self.source, Options::default());
         let go_on = |_, _| ControlFlow::Continue(());
@@ -252,6 +286,9 @@ impl<'a> Case<'a> {
         }
 
         let version = self.reset();
+        if self.client.has_cluster_version(5).unwrap() {
+            self.meet_erasures();
+        }
         let min_rows = ROWS as u64 + 1;
         assert_contains!(self.refused(Options { min_rows, ..plain }, go_on), "301");
         let if_version = Some(version + 1);

@@ -224,3 +224,16 @@ fn doubled(group: &mut Fleet) {
     group.mneme().refused(1, add, &["it answers"]);
     until_votes(group, &[3, 4, 5]);
 }
+
+#[test]
+fn a_member_that_nobody_lets_in_says_so() {
+    let mut group = Fleet::with_three_members(&[]);
+    (1..=3).for_each(|id| group.member(id).kill());
+    group.wipe_member(2);
+    let member = group.launch_member(2, Start::Join);
+    wait_until(limits::SOON, "a warning", || {
+        member
+            .stderr()
+            .contains("--join needs the address of another member")
+    });
+}

@@ -69,7 +69,7 @@ const SHARED: [&str; 5] = [
     "returned.json",
 ];
 
-/// The records of new clusters, whose own id and table ids are random.
+/// The records of new clusters. Their ids are random, and their cluster version is the newest.
 const NEW_CLUSTERS: [&str; 3] = ["rebuilt.json", "shipped.json", "labels.json"];
 
 /// Further keys that vary in the `SHARED` records. Any copy may be the primary after a restart,
@@ -123,7 +123,7 @@ fn differences(at: &str, then: &Value, now: &Value, found: &mut Vec<String>) {
     // A later release speaks later cluster versions.
     let is_version = key == "finalizable_version" || at.ends_with(".processes.max");
     let is_new_cluster = NEW_CLUSTERS.iter().any(|record| at.starts_with(record))
-        && ["cluster", "id"].contains(&key);
+        && ["cluster", "cluster_version", "id"].contains(&key);
     // A new table is placed by free memory, and a heartbeat may not have told of the last drop yet.
     let is_new_place = at.contains(": table create ") && at.ends_with(".placement.node");
     let varies = VARYING.contains(&key)

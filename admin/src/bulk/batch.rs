@@ -38,6 +38,18 @@ impl<'a> Keys<'a> {
         }
     }
 
+    /// Some of these keys.
+    pub(crate) fn at(&self, positions: &[usize]) -> Self {
+        let positions = positions.iter();
+        match self {
+            Self::Range(ids) => {
+                Self::Integers(positions.map(|at| ids.start + *at as u64).collect())
+            }
+            Self::Integers(keys) => Self::Integers(positions.map(|at| keys[*at]).collect()),
+            Self::Strings(ids) => Self::Strings(positions.map(|at| ids[*at]).collect()),
+        }
+    }
+
     /// The key at a position, as errors name it.
     pub(crate) fn text(&self, at: usize) -> String {
         match self {

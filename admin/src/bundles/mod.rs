@@ -4,11 +4,13 @@ mod prune;
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
+use std::time::Duration;
 
 use mneme_client::ClientError;
 use mneme_client::blocking::Client;
 use mneme_proto::bundle::{
-    BundleEdit, BundleName, BundleRecord, LIVE, PREVIOUS, Selector, WEIGHTS, check_label,
+    BundleEdit, BundleName, BundleRecord, LIVE, OpenVersion, PREVIOUS, Selector, WEIGHTS,
+    check_label,
 };
 use mneme_proto::control::TableSummary;
 use mneme_proto::map::TableState;
@@ -46,7 +48,9 @@ pub struct NewBundleVersion {
     number: Option<u64>,
     writers: Vec<String>,
     replace_open: bool,
+    replace_open_after: Option<Duration>,
     reuse: Vec<String>,
+    without: Vec<String>,
     force: bool,
     label: Option<String>,
 }
@@ -90,8 +94,11 @@ impl NewBundleVersion {
         pub fn number(impl Into<Option<u64>>);
         /// Discards the version that is open, if there is one, with its tables.
         pub fn replace_open(bool);
+        /// Discards the open version only if it was begun at least this long ago, so that a job
+        /// replaces a dead publisher's version and not a living one's.
+        pub fn replace_open_after(impl Into<Option<Duration>>);
         /// Commits even if the version lacks a table of `live`, has under half the rows of one, or
-        /// has a NaN or an infinity.
+        /// has a NaN or an infinity. Each of these is logged as a warning.
         pub fn force(bool);
         /// A label to point to the version after its commit.
         pub fn label(impl Into<Option<String>>);
@@ -109,6 +116,25 @@ impl NewBundleVersion {
         Self { reuse, ..self }
     }
 
+    /// Tables of `live` that the version may lack. Unlike `force`, this keeps the other checks.
+    pub fn without(self, tables: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        let without = tables.into_iter().map(Into::into).collect();
+        Self { without, ..self }
+    }
+
+    /// Whether the bundle has an open version that is old enough to be replaced.
+    fn is_overdue(&self, client: &Client) -> Result<bool, ClientError> {
+        let Some(after) = self.replace_open_after else {
+            return Ok(false);
+        };
+        let name = client.bundle_name(&self.bundle)?;
+        let all = client.bundle_records()?;
+        let record = all.bundles.into_iter().find(|own| own.name == name);
+        let age =
+            |open: OpenVersion| Duration::from_millis(all.now_ms.saturating_sub(open.begun_ms));
+        Ok(record.and_then(|own| own.open).map(age) >= Some(after))
+    }
+
     /// Opens the version. Create its tables under [`OpenBundleVersion::prefix`].
     ///
     /// # Errors
@@ -124,7 +150,7 @@ impl NewBundleVersion {
             number: self.number,
             note: self.note.clone(),
             writers: self.writers.clone(),
-            replace_open: self.replace_open,
+            replace_open: self.replace_open || self.is_overdue(client)?,
         };
         let number = client.edit_bundle(&self.bundle, edit)?;
         let number = number.ok_or_else(|| Refusal::internal("no version was begun"))?;
@@ -176,8 +202,24 @@ impl NewBundleVersion {
                 )).into());
             }
         }
-        if is_open && !self.force {
-            check(client, &record, number, &reuse)?;
+        if is_open {
+            let reused = reuse.iter().map(|(short, _)| short);
+            let excused = Vec::from_iter(reused.chain(&self.without));
+            let name = &record.name;
+            match faults_of(client, &record, number, &excused) {
+                Ok(faults) if self.force => faults.iter().for_each(|(fault, _)| {
+                    tracing::warn!("version {number} of bundle '{name}' {fault}, and is forced");
+                }),
+                Err(error) if self.force => {
+                    tracing::warn!("version {number} of bundle '{name}' is not checked: {error}");
+                }
+                faults => {
+                    if let Some((fault, remedy)) = faults?.first() {
+                        let why = format!("version {number} {fault}: {remedy}");
+                        return Err(name.refused(why).into());
+                    }
+                }
+            }
         }
         self.finish(client, number, reuse, false)
     }
@@ -351,39 +393,43 @@ fn tables_of(
     Ok(own.collect())
 }
 
-/// Refuses a version that looks broken: by itself, or beside `live`.
-fn check(
+/// What makes a version look broken, by itself or beside `live`, each with its remedy. It need not
+/// have the `excused` tables of `live`.
+fn faults_of(
     client: &Client,
     record: &BundleRecord,
     number: u64,
-    reuse: &[(String, u64)],
-) -> Result<(), ClientError> {
-    let refuse = |why: String| {
-        let why = format!("version {number} {why} --force if that is meant");
-        Err(record.name.refused(why).into())
-    };
+    excused: &[&String],
+) -> Result<Vec<(String, String)>, ClientError> {
+    let force = || "give --force if that is meant".to_owned();
+    let mut faults = Vec::new();
     let own = tables_of(client, &record.name, number)?;
     for (short, table) in &own {
         let map = client.table_by_id(table.table)?.map();
         let note = map.options.version_notes.get(&map.generation);
         if let rows @ 1.. = note.map_or(0, |note| note.non_finite_rows) {
             let rows = of(rows, "row");
-            return refuse(format!("has NaN or infinity in {rows} of '{short}': give"));
+            faults.push((
+                format!("has NaN or infinity in {rows} of '{short}'"),
+                force(),
+            ));
         }
     }
     let live = record.resolve(&Selector::Label(LIVE.into()));
     let Some((_, live)) = live.ok().filter(|_| !own.is_empty()) else {
-        return Ok(());
+        return Ok(faults);
     };
     let listed = client.list_tables()?;
     for (short, old) in &live.tables {
         let new = match own.get(short) {
-            _ if reuse.iter().any(|(reused, _)| reused == short) => continue,
+            None if excused.contains(&short) => continue,
             Some(_) if short == WEIGHTS => continue,
             Some(new) => new,
             None => {
-                let remedy = "share it by --reuse, or give";
-                return refuse(format!("lacks the table '{short}' of live: {remedy}"));
+                let remedy =
+                    format!("share it by --reuse, or give --without='{short}' if that is meant");
+                faults.push((format!("lacks the table '{short}' of live"), remedy));
+                continue;
             }
         };
         let rows = match new.spec.kind {
@@ -399,10 +445,11 @@ fn check(
         let before = old.map_or(0, |old| rows_of(&old.spec.kind, old.rows));
         if rows < before.div_ceil(2) {
             let (rows, before) = (of(rows, "row"), count(before));
-            return refuse(format!(
-                "has {rows} in '{short}', and live has {before}: give"
+            faults.push((
+                format!("has {rows} in '{short}', and live has {before}"),
+                force(),
             ));
         }
     }
-    Ok(())
+    Ok(faults)
 }

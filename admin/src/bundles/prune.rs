@@ -21,6 +21,7 @@ use crate::text::joined;
 pub struct Prune {
     bundle: String,
     idle: Option<Duration>,
+    keep: usize,
     dry_run: bool,
     with_mutable: Vec<u64>,
 }
@@ -55,6 +56,7 @@ impl Prune {
         Self {
             bundle: name.into(),
             idle: None,
+            keep: 0,
             dry_run: false,
             with_mutable: Vec::new(),
         }
@@ -64,6 +66,8 @@ impl Prune {
         /// For how long a version must have had no pull, push or open handle: ten minutes by
         /// default. A time below 5 s counts as that, because readers report with a delay.
         pub fn idle(impl Into<Option<Duration>>);
+        /// Keeps at least so many of the newest versions.
+        pub fn keep(usize);
         /// Drops nothing, and says what would go.
         pub fn dry_run(bool);
         /// The versions that may go although they have mutable tables.
@@ -107,6 +111,9 @@ impl Prune {
             _ if !labels.is_empty() => format!("it is labelled {labels}"),
             None => "the bundle has no label live".into(),
             Some(live) if number > *live => "it is newer than live".into(),
+            Some(_) if record.versions.range(number..).count() <= self.keep => {
+                format!("it is among the newest {}", self.keep)
+            }
             // Its readers could not be told from those of the others.
             Some(_) if tables.is_empty() => "other versions reuse all its tables".into(),
             Some(_) => {

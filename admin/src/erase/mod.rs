@@ -11,17 +11,20 @@ use std::time::Duration;
 
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientError, KeyType, NodeProblem, Refusal};
-use mneme_files::RowKeys;
+use mneme_files::{RowKeys, is_padded, padded_warning};
 use mneme_proto::bundle::BundleName;
 use mneme_proto::cache::not_for_caches;
 use mneme_proto::health::Sickness;
 use mneme_proto::map::TableState;
+use mneme_proto::publish::Source;
 use mneme_proto::version::CLUSTER_VERSION_FOURTH;
 
 use crate::AdminError;
+use crate::limits::ERASURE_ROUNDS_MAX;
 use crate::progress::OnProgress;
 use crate::setters::setters;
-use crate::text::{joined, of};
+use crate::text::joined;
+use crate::version::current_map;
 pub use report::{Erased, ErasedTable};
 use table::TableErasure;
 
@@ -98,7 +101,7 @@ impl Erase {
         progress: OnProgress<'_>,
     ) -> Result<Erased, AdminError> {
         let mut erased = Erased::default();
-        let tables = self.open(client, &mut erased)?;
+        let mut tables = self.open(client, &mut erased)?;
         let keys = self.keys.clone().into_type(key_type_of(&tables)?);
         let keys = keys.map_err(AdminError::Mismatch)?;
         let mut seen = BTreeSet::new();
@@ -109,20 +112,41 @@ impl Erase {
             erased.remaining.clear();
             return Ok(erased);
         }
-        let is_padded = |id: &&String| id.trim().trim_matches('"') != id.as_str();
-        if let padded @ 1.. = keys.strings.iter().flatten().filter(is_padded).count() {
-            erased.warnings.push(format!(
-                "blanks or quotes around {} count as part of the id: if they are not, erase \
-                 again without them",
-                of(padded as u64, "id")
-            ));
+        let padded = keys.strings.iter().flatten().filter(|id| is_padded(id));
+        erased
+            .warnings
+            .extend(padded_warning(padded.count() as u64));
+        let mut done = Vec::<Table>::new();
+        // Meanwhile a name may pass to another table, and a bundle may get a version.
+        for _ in 0..ERASURE_ROUNDS_MAX {
+            for table in tables {
+                let mut erasure = TableErasure::new(self, client, &table, &keys);
+                let ended = erasure.run(&mut erased.remaining, progress);
+                erased.tables.push(erasure.done);
+                erased.warnings.append(&mut erasure.warnings);
+                ended.map_err(|error| stopped(error, &erased))?;
+                done.push(table);
+            }
+            let mut now = Erased::default();
+            let opened = self.open(client, &mut now);
+            tables = opened.map_err(|error| stopped(error, &erased))?;
+            tables.retain(|table| done.iter().all(|own| own.id() != table.id()));
+            now.remaining
+                .retain(|line| !erased.remaining.contains(line));
+            erased.remaining.append(&mut now.remaining);
+            if tables.is_empty() {
+                break;
+            }
         }
-        for table in &tables {
-            let mut erasure = TableErasure::new(self, client, table, &keys);
-            let ended = erasure.run(&mut erased.remaining, progress);
-            erased.tables.push(erasure.done);
-            erased.warnings.append(&mut erasure.warnings);
-            ended.map_err(|error| stopped(error, &erased))?;
+        let late = |table| format!("table '{}' is new: stop what makes it", name_of(table));
+        erased.remaining.extend(tables.iter().map(late));
+        erased.copies = copies_of(client, &done)?;
+        if !erased.copies.is_empty() {
+            erased.warnings.push(format!(
+                "other tables were published from these, and may have the rows too: run `mneme \
+                 table erase {}` with the same keys",
+                erased.copies.join(" ")
+            ));
         }
         erased.remaining.extend(of_nodes(client)?);
         let repositories = client.repositories()?;
@@ -211,7 +235,23 @@ fn by_name(client: &Client, name: &str, warnings: &mut Vec<String>) -> Result<Ta
     Ok(table)
 }
 
-/// The table `short` of each version of a bundle, the open one included.
+/// The names of the other tables that were published from the `erased` ones.
+fn copies_of(client: &Client, erased: &[Table]) -> Result<Vec<String>, ClientError> {
+    let sources = Vec::from_iter(erased.iter().map(|table| Source::of(&table.spec())));
+    let mut names = Vec::new();
+    for other in client.list_tables()? {
+        if erased.iter().all(|table| table.id() != other.table)
+            && let Some(map) = current_map(client, other.table)?
+            && map.options.sources.iter().any(|own| sources.contains(own))
+        {
+            names.push(map.spec.full_name());
+        }
+    }
+    Ok(names)
+}
+
+/// The table `short` of each version of a bundle. That includes the open one, and those whose
+/// record was lost with the catalogue, since servers may still read them.
 fn of_bundle(
     client: &Client,
     bundle: &str,
@@ -221,15 +261,14 @@ fn of_bundle(
     let (record, _) = client.bundle_record(bundle)?;
     let all = record.versions.values().flat_map(|own| &own.tables);
     let mut all = Vec::from_iter(all.map(|(name, table)| (name.clone(), table.id)));
-    if let Some(open) = &record.open {
-        for table in client.list_tables()? {
-            if let Some((name, number, own)) =
-                BundleName::of_table(&table.spec.tenant, &table.spec.name)
-                && (&name, number) == (&record.name, open.number)
-            {
-                all.push((own.into(), table.table));
-            }
+    for table in client.list_tables()? {
+        if let Some((name, _, own)) = BundleName::of_table(&table.spec.tenant, &table.spec.name)
+            && name == record.name
+        {
+            all.push((own.into(), table.table));
         }
+    }
+    if let Some(open) = &record.open {
         remaining.push(format!(
             "version {} of bundle '{bundle}' is open, and may still get the rows: wait until it is \
              committed or dropped",
@@ -260,7 +299,7 @@ fn of_nodes(client: &Client) -> Result<Vec<String>, ClientError> {
     for problem in client.health()?.nodes {
         // A node cannot delete files from a sick disk, or renew its log there.
         let of_disk = [Sickness::DiskHung, Sickness::DiskFull, Sickness::DiskFailed];
-        if problem.cause == NodeProblem::FILES_ASIDE
+        if [NodeProblem::FILES_ASIDE, NodeProblem::LOG_KEPT].contains(&&*problem.cause)
             || of_disk.iter().any(|own| own.word() == problem.cause)
         {
             lines.push(format!("node '{}': {}", problem.node, problem.what));

@@ -15,6 +15,9 @@ pub struct Erased {
     /// What in the cluster may still hold the rows, each with its remedy. Unless this is empty,
     /// apply those and repeat the erasure.
     pub remaining: Vec<String>,
+    /// The other tables that were published from these, and that the client may read. They may
+    /// have the rows too.
+    pub copies: Vec<String>,
     /// The repositories that the client may see. Their snapshots, and the files that bulk jobs have
     /// staged there, keep rows until they are deleted.
     pub repositories: Vec<String>,

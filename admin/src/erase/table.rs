@@ -10,12 +10,13 @@ use mneme_proto::ids::TableGeneration;
 use mneme_proto::map::{TableMap, TableState};
 use mneme_proto::publish::{EraseStep, FoundRows};
 use mneme_proto::schema::TableKind;
+use mneme_proto::version::CLUSTER_VERSION_FIFTH;
 
 use super::{Erase, ErasedTable, name_of};
 use crate::bulk::{self, Batch, ConvertedRows, Keys, RowSink, RowSource};
 use crate::limits::{ERASURE_PUSH_DEADLINE, ERASURE_ROUNDS_MAX};
 use crate::progress::{OnProgress, report};
-use crate::version::{Changes, MergedRows, NewVersion, Target, VersionOptions};
+use crate::version::{Began, Changes, MergedRows, NewVersion, Target, VersionOptions};
 use crate::{AdminError, Progress, capacity, holders_text, keyed};
 
 /// The version under which nodes search the mutable rows that the first version replaced.
@@ -141,6 +142,10 @@ impl<'a> TableErasure<'a> {
         if releases.mutable {
             self.step(EraseStep::ReleaseMutable)?;
             self.done.released_mutable = true;
+        }
+        if self.client.has_cluster_version(CLUSTER_VERSION_FIFTH)? {
+            // A job that began until now is refused, unless the next map shows its version.
+            self.step(EraseStep::End(()))?;
         }
         let after = self.map()?;
         Ok(after.generation == base
@@ -390,7 +395,11 @@ impl<'a> TableErasure<'a> {
         if self.erase.dry_run {
             return Ok(None);
         }
-        let target = Target::Existing(self.table.clone(), base);
+        let began = Began {
+            version: base,
+            ..Began::default()
+        };
+        let target = Target::Existing(self.table.clone(), began);
         let version = NewVersion::new(self.client, &self.done.table, target, &self.options);
         Ok(Some(version.publish(rows, progress)?.generation))
     }

@@ -24,7 +24,7 @@ use mneme_snapshot::{Row, RowHashes};
 use super::{Import, Imported};
 use crate::bulk::{self, Batch, ConvertedRows, Converter, RowSink, RowSource, elements};
 use crate::progress::OnProgress;
-use crate::version::{self, MergedRows, NewVersion, Target};
+use crate::version::{self, Began, MergedRows, NewVersion, Target};
 use crate::{AdminError, Published, Removals, capacity, keyed};
 
 /// A delta that has been read and checked against the table's definition.
@@ -122,6 +122,7 @@ impl Delta {
         &self,
         import: &Import,
         client: &Client,
+        mut began: Began,
         progress: OnProgress<'_>,
     ) -> Result<Imported, AdminError> {
         let table = client.table(&import.name)?;
@@ -145,7 +146,8 @@ impl Delta {
         report.deleted_rows = self.hashes.len() as u64 - report.rows;
         report.bytes = report.rows * self.stride as u64;
         if generation.0 != 0 {
-            let version = self.merge(import, client, &table, generation, progress)?;
+            began.version = generation;
+            let version = self.merge(import, client, &table, began, progress)?;
             report.add(version);
             report.generation = report.generation.max(generation.0);
         } else if !import.dry_run {
@@ -320,7 +322,7 @@ impl Delta {
         import: &Import,
         client: &Client,
         table: &Table,
-        base: TableGeneration,
+        began: Began,
         progress: OnProgress<'_>,
     ) -> Result<Published, AdminError> {
         let dense_rows = match self.note.kind {
@@ -335,7 +337,7 @@ impl Delta {
         let source_digest = converter.as_ref().map(|_| self.note.until.digest);
         let mut assigned = AssignedRows(self);
         let changes = version::Changes {
-            base,
+            base: began.version,
             rows: ConvertedRows::new(&mut assigned, converter),
             deleted: &self
                 .changes
@@ -346,7 +348,7 @@ impl Delta {
         };
         let mut rows = MergedRows::plan(client, table, changes, progress)?;
         rows.source_digest = source_digest;
-        let target = Target::Existing(table.clone(), base);
+        let target = Target::Existing(table.clone(), began);
         let version = NewVersion::new(client, &import.name, target, &import.version);
         if import.dry_run {
             version.check_merge(table, &rows)

@@ -14,8 +14,9 @@ mod target;
 use std::ops::ControlFlow;
 use std::sync::mpsc::{self, RecvTimeoutError};
 
-use mneme_client::TableOptions;
 use mneme_client::blocking::{Client, Table};
+use mneme_client::{ClientError, TableOptions};
+use mneme_files::{is_padded, padded_warning};
 use mneme_proto::control::TableSummary;
 use mneme_proto::map::TableState;
 use mneme_proto::schema::RowSchema;
@@ -30,7 +31,7 @@ use crate::limits::INTERRUPT_POLL_INTERVAL;
 use crate::progress::{self, OnProgress};
 use crate::s3::LocalCopy;
 use crate::text::in_full;
-use crate::version::{self, Changes, MergedRows, NewVersion, Target, VersionRows};
+use crate::version::{self, Began, Changes, MergedRows, NewVersion, Target, VersionRows};
 use crate::{AdminError, Progress, Removals, bulk};
 use delta::Delta;
 use source::FileRows;
@@ -62,6 +63,15 @@ struct Existing {
     listed: TableSummary,
     table: Table,
     options: TableOptions,
+}
+
+impl Existing {
+    const fn began(&self) -> Began {
+        Began {
+            version: self.listed.generation,
+            erased_ms: self.options.erased_ms,
+        }
+    }
 }
 
 /// What the file holds.
@@ -229,14 +239,34 @@ impl CheckedImport<'_> {
         let read = self.read;
         let import = &read.import;
         let client = self.client;
+        let began = read
+            .existing
+            .as_ref()
+            .map(Existing::began)
+            .unwrap_or_default();
+        // The loader of versions has its own checks.
+        let assigned = (read.existing.as_ref())
+            .filter(|_| !import.seal && !import.dry_run && began.version.0 == 0);
+        let known = Vec::from_iter(assigned.map(|own| began.erasure(own.listed.table)));
+        version::check_erasures(client, &known)?;
         let stored = match read.contents {
             Contents::Rows(source) => {
                 import.store_rows(client, read.existing.as_ref(), *source, progress)
             }
-            Contents::Delta(delta) => delta.apply(import, client, progress),
+            Contents::Delta(delta) => delta.apply(import, client, began, progress),
         };
         let mut report = stored.map_err(|error| explain(&read.copies, error))?;
         report.name_for(client);
+        if let Err(ClientError::Refused(_)) = version::check_erasures(client, &known) {
+            report.warnings.push(format!(
+                "rows of table '{}' were erased during the import, which may have brought them \
+                 back: erase them again",
+                import.name
+            ));
+        }
+        let deleted = import.delete_keys.strings.iter().flatten();
+        let padded = deleted.filter(|id| is_padded(id)).count();
+        report.warnings.extend(padded_warning(padded as u64));
         report.warnings.extend(
             self.lacks_base
                 .then(|| version::no_base_warning(&import.name)),
@@ -304,7 +334,7 @@ impl Import {
         progress: OnProgress<'_>,
     ) -> Result<(), AdminError> {
         let target = match existing {
-            Some(own) => Target::Existing(own.table.clone(), own.listed.generation),
+            Some(own) => Target::Existing(own.table.clone(), own.began()),
             None => Target::New(target::new_table(self, client, &source).into()),
         };
         let mut version = NewVersion::new(client, &self.name, target, &self.version);

@@ -63,9 +63,10 @@ impl FileRows {
         };
         let columns = existing.map_or(&[][..], |own| &own.options.columns);
         let mut file = open_file(import, source_spec.as_ref(), key_type, planes, columns)?;
+        let mut warnings = Vec::new();
         let (keys, is_signed) = match key_file {
             Some(path) => (
-                Some(keys_of_file(path, &file, import)?),
+                Some(keys_of_file(path, &file, import, &mut warnings)?),
                 files::has_signed_keys(path),
             ),
             None => (file.take_spooled_keys()?, file.selection().signed_keys),
@@ -79,7 +80,7 @@ impl FileRows {
             definition,
             key_file: key_file.map(Path::to_owned),
             is_signed,
-            warnings: Vec::new(),
+            warnings,
         };
         source.check_not_bare_codes(import)?;
         let origin = import.file.display().to_string();
@@ -174,6 +175,14 @@ impl FileRows {
         let mut origin = self.key_origin(import);
         let key_type = key_type.unwrap_or(keys.key_type());
         let keys = self.converted(keys, key_type, &origin)?;
+        if key_type == KeyType::String {
+            let mut padded = 0;
+            keys.for_each(|_, entry| {
+                padded += u64::from(files::is_padded(entry.id));
+                Ok::<_, FileError>(())
+            })?;
+            self.warnings.extend(files::padded_warning(padded));
+        }
         self.dropped = find_duplicates(&keys, import.on_duplicate)?.map_err(|mut cause| {
             if let KeysError::Duplicates(duplicates) = &mut cause {
                 for (text, first, second) in &mut duplicates.named {
@@ -586,7 +595,7 @@ fn open_file(
     // The loader records the digest of the rows that it casts, for later deltas.
     options.defers_cast = import.seal && import.version.quantize.is_none() && !import.dry_run;
     options.planes_of_empty = spec
-        .filter(|_| !import.delete_keys.numbers.is_empty())
+        .filter(|_| import.merge || !import.delete_keys.numbers.is_empty())
         .map(|spec| &spec.schema.planes[..]);
     let opened = files::open_with(&import.file, &options);
     opened.map_err(|error| match spec.and_then(|spec| spec.schema.quantization()) {
@@ -600,8 +609,16 @@ fn open_file(
 }
 
 /// Reads the keys from a separate key file, and leaves out the keys of skipped rows.
-fn keys_of_file(path: &Path, rows: &RowFile, import: &Import) -> Result<Spool, AdminError> {
-    let keys = files::spooled_keys_of(path)?;
+fn keys_of_file(
+    path: &Path,
+    rows: &RowFile,
+    import: &Import,
+    warnings: &mut Vec<String>,
+) -> Result<Spool, AdminError> {
+    let (keys, doubt) = files::keys_and_doubt(path)?;
+    // A header that was taken for a key shows in their number.
+    let guess = doubt.and_then(|doubt| doubt.guess(KeyType::U64));
+    warnings.extend(guess.map(|why| format!("{}: {why}", path.display())));
     let selection = rows.selection();
     let found = keys.count();
     let wanted = rows.rows() + selection.skipped_rows.len() as u64;

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 use std::ops::ControlFlow;
+use std::time::UNIX_EPOCH;
 
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{CreateOptions, NodeFault};
@@ -32,8 +33,8 @@ use crate::setters::setters;
 use crate::snapshots::{Earlier, StagedRows, Staging};
 use crate::text::of;
 use crate::version::{
-    Changes, Load, MergedRows, NewVersion, Target, VersionOptions, VersionRows, check_mergeable,
-    not_begun, version_setters,
+    Began, Changes, Load, MergedRows, NewVersion, Target, VersionOptions, VersionRows,
+    check_mergeable, not_begun, version_setters,
 };
 use crate::{AdminError, Definition, Meaning, Merged, Published, Quantized, RowKeys};
 
@@ -83,6 +84,9 @@ pub struct VersionJob {
     /// The version that it had then.
     #[serde(default)]
     began: TableGeneration,
+    /// Its last erasure then, or without a table the time. A job of release 0.6.0 has none.
+    #[serde(default)]
+    erased_ms: Option<u64>,
     /// No digest of a table covers this key's row.
     pub(super) padding_key: Option<u64>,
 }
@@ -120,8 +124,11 @@ impl VersionRows for JobRows<'_> {
     ) -> Result<(), AdminError> {
         self.staging.claim(table, load.loader.generation())?;
         self.rows.fill(table, load, progress)?;
-        // Older nodes do not count these rows, and none has seen the rows before their conversion.
-        load.sums.non_finite_rows = self.written.iter().map(|own| own.non_finite_rows).sum();
+        if self.merged().is_none() {
+            // Older nodes do not count these rows.
+            load.sums.non_finite_rows = self.written.iter().map(|own| own.non_finite_rows).sum();
+        }
+        // No node has seen the rows before their conversion.
         let mut filled = self.written.iter().filter(|own| own.stored.is_some());
         let digest = filled.try_fold(0, |sum, own| Some(own.source_digest?.wrapping_add(sum)));
         load.has_source_digest = digest.is_some() && self.merged().is_none();
@@ -224,10 +231,16 @@ impl JobOptions {
             None => Some(client.table(&self.name)?),
         };
         check_permitted(client, &self.name, table.as_ref())?;
-        let began = table
-            .as_ref()
-            .map(|own| own.map().generation)
-            .unwrap_or_default();
+        let Began {
+            version: began,
+            erased_ms,
+        } = match &table {
+            Some(table) => Began::of(&table.map()),
+            None => Began {
+                version: TableGeneration(0),
+                erased_ms: UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64,
+            },
+        };
         let spec = self.spec(client, table.as_ref().map(Table::spec).as_deref())?;
         if let Some(required) = self.version.if_version {
             check_published(&spec, began, required.into())?;
@@ -254,6 +267,7 @@ impl JobOptions {
             },
             table: table.map(|table| table.id()),
             began,
+            erased_ms: Some(erased_ms),
             options: self,
         })
     }
@@ -492,7 +506,7 @@ impl VersionJob {
                 check_mergeable(&table.map(), deleted)?;
                 let mut read = staged.for_nodes(1);
                 let changes = Changes {
-                    base: *base,
+                    base: base.version,
                     rows: ConvertedRows::new(&mut read, None),
                     deleted,
                     dense_rows: None,
@@ -591,6 +605,10 @@ impl VersionJob {
             return Ok(Target::New(options.new_table(spec).into()));
         };
         options.check_table(&table, &spec)?;
-        Ok(Target::Existing(table, self.began))
+        let began = Began {
+            version: self.began,
+            erased_ms: self.erased_ms.unwrap_or(table.map().options.erased_ms),
+        };
+        Ok(Target::Existing(table, began))
     }
 }

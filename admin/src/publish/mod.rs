@@ -18,6 +18,7 @@ use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientError, CreateOptions, Missing, PullOptions};
 use mneme_files::Spool;
 use mneme_proto::map::{TableMap, TableState};
+use mneme_proto::publish::{KnownErasure, Source};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Optimizer, TableKind, TableSpec, TierChoice};
 
@@ -32,7 +33,7 @@ use crate::progress::{OnProgress, report};
 use crate::setters::setters;
 use crate::snapshots::StagedRows;
 use crate::version::{
-    Loaded, NewVersion, Target, VersionOptions, VersionRows, publish_all, version_setters,
+    Loaded, NewVersion, Origin, Target, VersionOptions, VersionRows, publish_all, version_setters,
 };
 use crate::{AdminError, Meaning, Progress, Published};
 
@@ -270,6 +271,10 @@ impl Publish {
         let target = target.unwrap_or_else(|| Target::New((spec, options).into()));
         let mut version = NewVersion::new(client, &self.name, target, &self.version);
         version.meaning = Meaning::of(&begun.options);
+        version.origin = Origin {
+            sources: Source::of_copy(&begun.spec, &begun.options.sources),
+            erasures: vec![KnownErasure::of(begun)],
+        };
         let load = |source: &mut dyn VersionRows, progress: OnProgress<'_>| match source.rows() {
             0 => Err(AdminError::Mismatch(format!(
                 "{origin} has no rows to publish"

@@ -85,6 +85,8 @@ struct Base<'a> {
     rows: Vec<u64>,
     /// The slots of one step, if the nodes copy the rows.
     step_slots: Option<u64>,
+    /// Its rows with a NaN or an infinity, if the nodes copy the rows.
+    non_finite_rows: u64,
     deadline: Duration,
 }
 
@@ -118,8 +120,16 @@ impl<'a> Base<'a> {
                 .filter(|copy| !map.nodes[copy.node as usize].dead);
             has_all_copies &= live.all(|copy| copy.region.is_some());
         }
-        let at_nodes = has_all_copies && client.has_cluster_version(CLUSTER_VERSION_FOURTH)?;
+        let note = map.options.version_notes.get(&map.generation);
+        let non_finite_rows = note.map_or(0, |note| note.non_finite_rows);
+        // Which of those are cut off shows only if all rows are read.
+        let cuts_non_finite =
+            non_finite_rows > 0 && shrunk.is_some_and(|(all, to)| to < all.rows());
+        let at_nodes = has_all_copies
+            && !cuts_non_finite
+            && client.has_cluster_version(CLUSTER_VERSION_FOURTH)?;
         Ok(Self {
+            non_finite_rows: if at_nodes { non_finite_rows } else { 0 },
             step_slots: at_nodes.then(|| MergeStep::slots_max(&map.spec).into()),
             deadline: changes.deadline,
             client,
@@ -178,6 +188,22 @@ impl<'a> Base<'a> {
             })
         };
         Ok(numbers.into_iter().zip(slots).map(position).collect())
+    }
+
+    /// How many of the base's `non_finite_rows` are those of the keys at these positions.
+    fn non_finite_among(&self, keys: &Keys<'_>, positions: &[usize]) -> Result<u64, ClientError> {
+        if self.non_finite_rows == 0 || positions.is_empty() {
+            return Ok(0);
+        }
+        let stride = self.spec().row_bytes() as usize;
+        let mut rows = vec![0; positions.len() * stride];
+        let options = PullOptions {
+            deadline: Some(self.deadline),
+            ..PullOptions::default()
+        };
+        let table = self.table.without_staleness();
+        keys.at(positions).pull(&table, &mut rows, &options)?;
+        Ok(self.spec().schema.non_finite_rows(&rows, stride))
     }
 
     /// Asks the nodes for the slots of hashed keys, and another copy if a node fails.
@@ -267,6 +293,8 @@ pub(crate) struct MergedRows<'a> {
     added_counts: Vec<u64>,
     pub(crate) incoming: Incoming,
     merged: Merged,
+    /// The rows with a NaN or an infinity that the nodes copy from the base.
+    kept_non_finite: u64,
     errors: Errors,
     /// The digest of the rows from which the new version counts as converted.
     pub(crate) source_digest: Option<u64>,
@@ -292,23 +320,29 @@ impl<'a> MergedRows<'a> {
         };
         let stride = spec.row_bytes() as usize;
         let mut deleted = HashSet::new();
+        let mut gone_non_finite = 0;
         for batch in bulk::batch_ranges(changes.deleted.numbers.len(), stride) {
             report(progress, Progress::new(0, 0), AdminError::Interrupted)?;
             let keys = Keys::select(changes.deleted, batch);
-            for (entry, position) in keys.entries().zip(base.positions(&keys, progress)?) {
+            let positions = base.positions(&keys, progress)?;
+            let mut gone = Vec::new();
+            for (at, (entry, position)) in keys.entries().zip(positions).enumerate() {
                 let is_new = deleted.insert(entry.key) && Some(entry.key) != spec.padding_key;
                 if let Some(position) = position.filter(|_| is_new) {
                     edits.push(position)?;
                     counts[base.shard_of(entry.key)] -= 1;
                     merged.deleted_rows += 1;
+                    gone.push(at);
                 }
             }
+            gone_non_finite += base.non_finite_among(&keys, &gone)?;
         }
         let (mut last_key, mut id_bytes) = (0, 0);
         let progress = RefCell::new(progress);
         let mut sort = |batch: &Batch<'_>| {
             let positions = base.positions(&batch.keys, *progress.borrow_mut())?;
             let rows = batch.keys.entries().zip(batch.rows.chunks_exact(stride));
+            let mut gone = Vec::new();
             for (at, ((entry, row), position)) in rows.zip(positions).enumerate() {
                 id_bytes += entry.id.len() as u64;
                 if deleted.contains(&entry.key) {
@@ -320,6 +354,7 @@ impl<'a> MergedRows<'a> {
                 } else if let Some(position) = position {
                     edits.push(mneme_files::Entry::from(position).with(row))?;
                     merged.replaced_rows += 1;
+                    gone.push(at);
                 } else {
                     added.push(entry.with(row))?;
                     added_counts[base.shard_of(entry.key)] += 1;
@@ -327,6 +362,7 @@ impl<'a> MergedRows<'a> {
                     merged.added_rows += 1;
                 }
             }
+            gone_non_finite += base.non_finite_among(&batch.keys, &gone)?;
             Ok(())
         };
         let shared = &mut |now| progress.borrow_mut()(now);
@@ -362,6 +398,7 @@ impl<'a> MergedRows<'a> {
                 .map(|own| own.conversion.errors)
                 .unwrap_or_default(),
             source_digest: None,
+            kept_non_finite: base.non_finite_rows.saturating_sub(gone_non_finite),
             added_counts,
             merged,
             base,
@@ -481,6 +518,7 @@ impl VersionRows for MergedRows<'_> {
         load.errors = self.errors;
         load.has_source_digest = self.source_digest.is_some();
         load.sums.source_digest = self.source_digest.unwrap_or(0);
+        load.sums.non_finite_rows = self.kept_non_finite;
         self.put_added(load, progress)?;
         match self.base.step_slots {
             Some(each) => self.copy_at_nodes(each, load, progress),

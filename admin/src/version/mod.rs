@@ -8,6 +8,7 @@
 mod load;
 mod merge;
 mod options;
+mod origin;
 mod report;
 mod switch;
 
@@ -16,10 +17,10 @@ use mneme_client::{ClientError, CreateOptions, Level, check_version_rows};
 use mneme_proto::control::SealedReplica;
 use mneme_proto::ids::TableGeneration;
 use mneme_proto::map::TableState;
-use mneme_proto::publish::{Switch, VersionNote, check_published};
+use mneme_proto::publish::{Source, Switch, VersionNote, check_published};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableSpec;
-use mneme_proto::version::CLUSTER_VERSION_FOURTH;
+use mneme_proto::version::{CLUSTER_VERSION_FIFTH, CLUSTER_VERSION_FOURTH};
 
 use crate::capacity::{self, Incoming};
 use crate::definition::Meaning;
@@ -31,6 +32,7 @@ pub(crate) use merge::{
     Changes, MergedRows, check_mergeable, check_nothing_staged, no_base_warning,
 };
 pub(crate) use options::{VersionOptions, version_setters};
+pub(crate) use origin::{Began, Origin, check_erasures, current_map};
 pub use report::{Merged, Published};
 pub(crate) use report::{non_finite_warning, replaced_line};
 pub(crate) use switch::{Loaded, publish_all};
@@ -69,15 +71,15 @@ pub(crate) trait VersionRows {
 /// The table that gets a version.
 #[derive(Clone)]
 pub(crate) enum Target {
-    /// A table, and the version that it had when the work began.
-    Existing(Table, TableGeneration),
+    /// A table, and how it was when the work began.
+    Existing(Table, Began),
     New(Box<(TableSpec, CreateOptions)>),
 }
 
 impl Target {
     /// A table whose map is from before the source was read.
     pub(crate) fn existing(table: &Table) -> Self {
-        Self::Existing(table.clone(), table.map().generation)
+        Self::Existing(table.clone(), Began::of(&table.map()))
     }
 }
 
@@ -89,6 +91,7 @@ pub(crate) struct NewVersion<'a> {
     target: Target,
     options: &'a VersionOptions,
     pub(crate) meaning: Meaning,
+    pub(crate) origin: Origin,
     /// The file that the rows come from, for the error if they do not fit.
     pub(crate) file: Option<String>,
 }
@@ -106,6 +109,7 @@ impl<'a> NewVersion<'a> {
             target,
             options,
             meaning: Meaning::default(),
+            origin: Origin::default(),
             file: None,
         }
     }
@@ -218,9 +222,19 @@ impl<'a> NewVersion<'a> {
         progress: OnProgress<'_>,
     ) -> Result<Loaded<'a>, AdminError> {
         let rows = source.rows();
+        let is_fifth = self.client.has_cluster_version(CLUSTER_VERSION_FIFTH)?;
+        let mut origin = self.origin.clone();
+        if let Target::Existing(table, began) = &self.target {
+            origin.erasures.push(began.erasure(table.id()));
+        }
+        if !is_fifth || self.options.is_erasure {
+            origin = Origin::default();
+        }
+        // A job that cannot publish must not cost the previous version.
+        check_erasures(self.client, &origin.erasures)?;
         let mut report = self.check(rows, source.merged())?;
         let (table, from) = match &self.target {
-            Target::Existing(table, began) => (table.clone(), *began),
+            Target::Existing(table, began) => (table.clone(), began.version),
             Target::New(new) => {
                 let options = new.1.to_load(true).expected_rows(Some(rows));
                 let table = self.client.create_table_with(new.0.clone(), options)?;
@@ -236,6 +250,7 @@ impl<'a> NewVersion<'a> {
                 from: required.unwrap_or(from),
                 to: TableGeneration(0),
                 replicas: Vec::new(),
+                erasures: origin.erasures,
             },
             is_conditional: required.is_some(),
             is_erasure: self.options.is_erasure,
@@ -250,7 +265,7 @@ impl<'a> NewVersion<'a> {
             loaded.record_meaning();
         }
         let mut load = self.begin(source, &loaded.table, progress)?;
-        match self.complete(source, &mut load, &mut loaded, progress) {
+        match self.complete(source, origin.sources, &mut load, &mut loaded, progress) {
             Ok(replicas) => loaded.switch.replicas = replicas,
             Err(error) => {
                 load.loader.abandon();
@@ -298,6 +313,7 @@ impl<'a> NewVersion<'a> {
     fn complete(
         &self,
         source: &mut dyn VersionRows,
+        sources: Vec<Source>,
         load: &mut Load,
         loaded: &mut Loaded<'_>,
         progress: OnProgress<'_>,
@@ -317,9 +333,9 @@ impl<'a> NewVersion<'a> {
             non_finite_rows: load.sums.non_finite_rows,
             published_ms: None,
         };
-        if note != VersionNote::default() {
+        if note != VersionNote::default() || !sources.is_empty() {
             if self.client.has_cluster_version(CLUSTER_VERSION_FOURTH)? {
-                load.loader.note(note)?;
+                load.loader.note(note, sources)?;
             } else if let Some(base) = note.base.filter(|_| report.staged) {
                 report.warnings.push(format!(
                     "before cluster version 4, only `mneme table publish {} --if-version {base}` \
@@ -327,6 +343,10 @@ impl<'a> NewVersion<'a> {
                     report.full_name
                 ));
             }
+        }
+        if report.staged {
+            // A later erasure finds this load, or names its table by the sources.
+            check_erasures(self.client, &loaded.switch.erasures)?;
         }
         let replicas = load.loader.finish()?.to_vec();
         source.confirm()?;

@@ -8,7 +8,7 @@ use mneme_proto::ids::TableGeneration;
 use mneme_proto::publish::{EraseStep, Switch, check_published};
 use mneme_proto::refusal::Refusal;
 
-use super::Published;
+use super::{Published, check_erasures};
 use crate::definition::Meaning;
 use crate::limits::{PUBLISH_TRIES, SWITCHED_REPLICAS_MAX};
 use crate::{AdminError, bulk};
@@ -57,8 +57,15 @@ impl Loaded<'_> {
         Ok(true)
     }
 
-    /// Replaces the error of a merge whose base has vanished under it by the reason for that.
+    /// Replaces the error of a load that an erasure has ended, or of a merge whose base has
+    /// vanished under it, by that reason.
     pub(super) fn explain(&mut self, error: AdminError) -> AdminError {
+        if error.refusal().is_some()
+            && let Err(cause @ ClientError::Refused(_)) =
+                check_erasures(self.client, &self.switch.erasures)
+        {
+            return cause.into();
+        }
         let may_be_late = self.is_conditional && error.refusal().is_some();
         match may_be_late.then(|| self.follow_table()) {
             Some(Err(cause @ AdminError::Refused(_))) => cause,

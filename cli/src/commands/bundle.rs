@@ -88,6 +88,9 @@ enum Command {
         /// as 5s [default: 10m].
         #[arg(long, value_name = "TIME")]
         idle: Option<Span>,
+        /// Keep at least the newest N versions.
+        #[arg(long, value_name = "N")]
+        keep: Option<usize>,
         /// Let this version go although it has mutable tables; may be repeated.
         #[arg(long, value_name = "NUMBER")]
         with_mutable: Vec<u64>,
@@ -181,6 +184,9 @@ struct BeginArgs {
     /// Discard the version that is open, if there is one, with its tables.
     #[arg(long)]
     replace_open: bool,
+    /// Discard it only if it was begun at least this long ago, so that its publisher is dead.
+    #[arg(long, value_name = "TIME", conflicts_with = "replace_open")]
+    replace_open_after: Option<Span>,
 }
 
 #[derive(Debug, Args)]
@@ -188,8 +194,11 @@ struct CommitArgs {
     /// Share this table with live, or as TABLE@NUMBER with that version; may be repeated.
     #[arg(long, value_name = "TABLE", value_delimiter = ',')]
     reuse: Vec<String>,
+    /// A table of live that the version may lack; may be repeated.
+    #[arg(long, value_name = "TABLE", value_delimiter = ',')]
+    without: Vec<String>,
     /// Commit even if the version lacks a table of live, has under half the rows of one, or has a
-    /// NaN or an infinity.
+    /// NaN or an infinity. Each of these is then a warning.
     #[arg(long)]
     force: bool,
     /// Then point this label to the version.
@@ -203,12 +212,14 @@ impl BeginArgs {
             .note(self.note.clone().unwrap_or_default())
             .number(self.number)
             .replace_open(self.replace_open)
+            .replace_open_after(self.replace_open_after.map(|span| span.0))
     }
 }
 
 impl CommitArgs {
     fn add_to(&self, new: NewBundleVersion) -> NewBundleVersion {
         new.reuse(&self.reuse)
+            .without(&self.without)
             .force(self.force)
             .label(self.label.clone())
     }
@@ -273,11 +284,13 @@ pub fn run(args: &BundleArgs, session: &Session) -> anyhow::Result<()> {
         Command::Prune {
             bundle,
             idle,
+            keep,
             with_mutable,
             dry_run,
         } => {
             let prune = Prune::new(bundle)
                 .idle(idle.map(|span| span.0))
+                .keep(keep.unwrap_or(0))
                 .with_mutable(with_mutable.clone())
                 .dry_run(*dry_run);
             let pruned = session.with_client(|client| prune.run(client))?;

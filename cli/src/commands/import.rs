@@ -212,9 +212,8 @@ pub fn run(command: &ImportCommand, session: &Session) -> anyhow::Result<()> {
                 "{} is a delta, not a list of keys: import it with --delta",
                 path.display()
             );
-        } else if !std::fs::metadata(path).is_ok_and(|file| file.is_file() && file.len() == 0) {
-            deleted = super::keys::of_file(path, key_type)?;
         }
+        deleted = super::keys::to_import(path, key_type)?;
     }
     let import = Import::from(&command.args)
         .merge(command.merge)

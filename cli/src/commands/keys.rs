@@ -1,11 +1,35 @@
 //! Keys of either type, from arguments and files.
 
-pub(super) use mneme_cli_core::key_files::{of_file, of_plain_file};
+use std::path::Path;
+
+use mneme_cli_core::key_files;
 use mneme_client::KeyType;
 
 use super::Keys;
 use crate::failure::Usage;
-use crate::files::RowKeys;
+use crate::files::{RowKeys, is_padded, padded_warning};
+use crate::output::{plain, print_stderr};
+
+fn warn(line: Option<String>) {
+    if let Some(line) = line {
+        print_stderr(&plain(&format!("warning: {line}")));
+    }
+}
+
+/// The keys of a file for an import, which itself warns of blanks around ids.
+pub(super) fn to_import(path: &Path, key_type: KeyType) -> anyhow::Result<RowKeys> {
+    let (keys, guess) = key_files::of_file(path, key_type)?;
+    warn(guess);
+    Ok(keys)
+}
+
+/// The keys of a file for a pull or a push.
+pub(super) fn of_file(path: &Path, key_type: KeyType) -> anyhow::Result<RowKeys> {
+    let keys = to_import(path, key_type)?;
+    let padded = keys.strings.iter().flatten().filter(|id| is_padded(id));
+    warn(padded_warning(padded.count() as u64));
+    Ok(keys)
+}
 
 /// The keys of `--keys`. String ids are one line of CSV: quotes keep a comma in one.
 pub(super) fn of_argument(text: &str, key_type: KeyType) -> anyhow::Result<RowKeys> {

@@ -30,7 +30,7 @@ pub struct PullArgs {
         required_unless_present = "keys_file"
     )]
     keys: Option<String>,
-    /// A file of keys instead: text with one on each line, an npy array, or `keys` of an export.
+    /// A file of keys instead: text with one on each line, an npy array, or a column of ids.
     #[arg(long, value_name = "FILE", conflicts_with = "keys")]
     keys_file: Option<PathBuf>,
     /// Write keys and rows to a file, in request order: .npz, .safetensors, .npy or .parquet.

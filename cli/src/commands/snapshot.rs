@@ -128,6 +128,9 @@ struct RestoreArgs {
     /// have another optimizer.
     #[arg(long, conflicts_with = "seal")]
     rows_only: bool,
+    /// Refuse a snapshot that is older than an erasure of one of its tables, instead of warning.
+    #[arg(long)]
+    refuse_erased: bool,
     /// Shards of new tables, a power of two [default: as in the snapshot].
     #[arg(long, value_name = "S")]
     shards: Option<NonZeroU32>,
@@ -255,6 +258,7 @@ fn restore(args: &RestoreArgs, session: &Session) -> anyhow::Result<()> {
         .no_publish(args.no_publish)
         .grants(args.grants)
         .rows_only(args.rows_only)
+        .refuse_erased(args.refuse_erased)
         .shards(args.shards)
         .replicas(args.replicas)
         .nodes(args.nodes)

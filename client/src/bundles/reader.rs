@@ -75,11 +75,9 @@ impl Client {
             given: name.into(),
             selector: selector.parse()?,
         };
-        let request = reader.request(None, 0);
-        let answer = self.cluster().ask(request, self.patient_deadline()).await;
-        let (number, version) = reader.version_in(answer.map_err(explained)?)?;
+        let (number, version) = reader.selected().await?;
         let shared = Arc::new(Followed {
-            current: ArcSwap::from_pointee(reader.open(number, version).await?),
+            current: ArcSwap::from_pointee(reader.open_latest(number, version).await?),
             fault: ArcSwapOption::empty(),
         });
         let following = matches!(reader.selector, Selector::Label(_)).then(|| {
@@ -209,6 +207,49 @@ impl Reader {
         })
     }
 
+    /// Opens the selected version, beginning with this one. If the label moves meanwhile, it gives
+    /// that up for the next, so it never returns a version that was withdrawn.
+    async fn open_latest(
+        &self,
+        mut number: u64,
+        mut version: VersionRecord,
+    ) -> Result<Opened, ClientError> {
+        if matches!(self.selector, Selector::Number(_)) {
+            return self.open(number, version).await;
+        }
+        loop {
+            let known = (number, version.committed_ms);
+            let is_known =
+                |(number, own): &(u64, VersionRecord)| (*number, own.committed_ms) == known;
+            let moved = async {
+                loop {
+                    match self.next(Some(known)).await {
+                        Ok(now) if is_known(&now) => {}
+                        Ok(now) => return now,
+                        // The check after the opening decides.
+                        Err(_) => tokio::time::sleep(FOLLOW_PAUSE_MAX).await,
+                    }
+                }
+            };
+            (number, version) = tokio::select! {
+                biased;
+                opened = self.open(number, version) => match self.selected().await {
+                    Ok(now) if is_known(&now) => return opened,
+                    Ok(now) => now,
+                    Err(error) => return opened.and(Err(error)),
+                },
+                now = moved => now,
+            };
+        }
+    }
+
+    /// The version that is selected now.
+    async fn selected(&self) -> Result<(u64, VersionRecord), ClientError> {
+        let (cluster, deadline) = (self.client.cluster(), self.client.patient_deadline());
+        let answer = cluster.ask(self.request(None, 0), deadline).await;
+        self.version_in(answer.map_err(explained)?)
+    }
+
     /// Waits until the selected version is not the `known` one, or for some time.
     async fn next(&self, known: Option<(u64, u64)>) -> Result<(u64, VersionRecord), ClientError> {
         let request = self.request(known, IDLE_WATCH_WAIT.as_millis() as u32);
@@ -238,13 +279,18 @@ impl Reader {
             let next = self.next(Some(own).filter(|_| failures == 0)).await;
             let opened = match next {
                 Ok((number, version)) if is_own(number, &version) => Ok(None),
-                Ok((number, version)) => self.open(number, version).await.map(Some),
+                Ok((number, version)) => self.open_latest(number, version).await.map(Some),
                 Err(error) => Err(error),
             };
             match opened {
                 Ok(opened) => {
                     failures = 0;
-                    if let Some(opened) = opened {
+                    // The label may have come back to the version that is in use.
+                    let is_other = |new: &Opened| {
+                        !new.tables.values().map(Table::id).eq(ids.iter().copied())
+                            || new.number != own.0
+                    };
+                    if let Some(opened) = opened.filter(is_other) {
                         shared.current.store(Arc::new(opened));
                     }
                     shared.fault.store(None);

@@ -1,5 +1,6 @@
 //! The requests of an erasure, which `mneme_admin` directs.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -8,11 +9,12 @@ use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, NodeRequest, NodeResponse, TableRef,
 };
 use mneme_proto::ids::{ShardIndex, TableGeneration};
+use mneme_proto::mix64::shard_of_key;
 use mneme_proto::publish::{EraseStep, FoundRows};
 
 use crate::cluster::{done, unexpected};
 use crate::error::ClientError;
-use crate::limits::KEYS_SEARCHED_AT_ONCE;
+use crate::limits::{KEYS_SEARCHED_AT_ONCE, KEYS_SEARCHED_IN_FILES_AT_ONCE};
 use crate::maps;
 use crate::table::Table;
 
@@ -37,7 +39,8 @@ impl Table {
     }
 
     /// Searches a version at all live nodes. The result has the shards that were searched for all
-    /// keys. Version 0 stands for the mutable rows that the first version replaced.
+    /// keys. Version 0 stands for the mutable rows that the first version replaced. Those go
+    /// only as a whole, so their search ends with the first keys that it finds.
     #[doc(hidden)]
     pub async fn find_rows(
         &self,
@@ -48,7 +51,18 @@ impl Table {
         let (cached, router) = (self.cached(), self.cached().router());
         let mut found = FoundRows::default();
         found.shards.extend((0..router.shards()).map(ShardIndex));
-        for keys in keys.chunks(KEYS_SEARCHED_AT_ONCE) {
+        let mut keys = Cow::Borrowed(keys);
+        let mut at_once = KEYS_SEARCHED_AT_ONCE;
+        if generation.0 == 0 {
+            // A node reads the whole file of each shard that a request has a key of.
+            let dense = router.dense().map(|own| own.with_rows(u64::MAX));
+            keys.to_mut().sort_by_cached_key(|key| match dense {
+                Some(dense) => dense.shard_of(*key),
+                None => shard_of_key(*key, router.shards()),
+            });
+            at_once = KEYS_SEARCHED_IN_FILES_AT_ONCE;
+        }
+        for keys in keys.chunks(at_once) {
             let until = self.cluster().deadline(deadline);
             let request = NodeRequest::FindRows {
                 table: router.table,
@@ -70,6 +84,9 @@ impl Table {
                 found.has_files |= own.has_files;
             }
             found.shards.retain(|shard| searched.contains(shard));
+            if generation.0 == 0 && !found.keys.is_empty() {
+                break;
+            }
         }
         found.keys.sort_unstable();
         found.keys.dedup();

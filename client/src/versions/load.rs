@@ -12,13 +12,14 @@ use mneme_proto::control::{CatalogueRequest, NodeRequest, SealedReplica};
 use mneme_proto::dense::DenseLayout;
 use mneme_proto::ids::{ShardIndex, TableGeneration};
 use mneme_proto::limits::FRAME_KEYS_MAX;
-use mneme_proto::publish::{MergeStep, VersionNote};
+use mneme_proto::publish::{MergeStep, Source, VersionNote};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{TableKind, TableSpec};
 use mneme_proto::snapshot::SnapshotRequest;
 use mneme_proto::string_ids;
 use tokio::task::JoinSet;
 
+use super::check_version_rows;
 use super::copies::{Participant, Participants};
 use super::frame::{self, LoadFrame};
 use super::seal::sealed_of;
@@ -64,6 +65,8 @@ pub struct Loader {
     /// The layout of the new version, if the table is dense.
     dense: Option<DenseLayout>,
     deadline: Option<Duration>,
+    /// The rows of the new version.
+    rows: u64,
     /// The extra time of the steps that process all rows.
     whole: Duration,
     /// The number of rows put so far, per shard. For a hashed shard it is the next row's slot.
@@ -159,6 +162,7 @@ impl Table {
         let nodes = router.copies_by_node(|node, _| !node.dead);
         let put = vec![0; router.shards() as usize];
         let row_bytes = router.spec.row_bytes().into();
+        let all_rows: u64 = counts.iter().sum();
         let mut loader = Loader {
             table: self.clone(),
             router,
@@ -166,7 +170,8 @@ impl Table {
             generation,
             dense,
             deadline,
-            whole: made_within(counts.iter().sum::<u64>().saturating_mul(row_bytes)),
+            rows: all_rows,
+            whole: made_within(all_rows.saturating_mul(row_bytes)),
             put,
             sending: JoinSet::new(),
             renewing: JoinSet::new(),
@@ -367,14 +372,16 @@ impl Loader {
         Ok(())
     }
 
-    /// Has the catalogue record a note of this version. It needs cluster version 4.
+    /// Has the catalogue record a note of this version. It needs cluster version 4, and with
+    /// `sources` 5.
     #[doc(hidden)]
     #[blocking(uninterrupted)]
-    pub async fn note(&self, note: VersionNote) -> Result<(), ClientError> {
+    pub async fn note(&self, note: VersionNote, sources: Vec<Source>) -> Result<(), ClientError> {
         let request = CatalogueRequest::NoteVersion {
             table: self.table.id(),
             generation: self.generation,
             note,
+            sources,
         };
         done(self.table.cached().ask(request, self.until()).await?)
     }
@@ -437,12 +444,15 @@ impl Loader {
     }
 
     /// Publishes the generation atomically to all readers (I-8). Calls `finish` first if needed.
+    /// It logs a warning if the version has no rows, or fewer than half of those before.
     ///
     /// # Errors
     /// [`Refusal::Conflict`] if a replica changed since it was finished.
     #[blocking(uninterrupted)]
     pub async fn publish(mut self) -> Result<TableGeneration, ClientError> {
         self.finish_or_discard().await?;
+        let before = self.table.published_rows();
+        let warning = check_version_rows(&self.table.name(), self.rows, before, 0)?;
         let replicas = std::mem::take(&mut self.replicas);
         let published = self
             .table
@@ -454,7 +464,11 @@ impl Loader {
         if !self.over {
             self.abandon().await;
         }
-        published.map(|()| generation)
+        published?;
+        if let Some(warning) = warning {
+            tracing::warn!("{warning}");
+        }
+        Ok(generation)
     }
 
     /// Cancels the load and tells the nodes to discard it.

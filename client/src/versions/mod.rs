@@ -177,6 +177,7 @@ impl Table {
                     from: from.into(),
                     to: generation,
                     replicas: newest.replicas,
+                    erasures: Vec::new(),
                 };
                 switch::switch_all(std::slice::from_ref(self), vec![switch], until).await?;
             }

@@ -1,64 +1,42 @@
-//! Keys of either type, from files.
+//! The one reader of files of keys, for every command that takes one.
 
-use std::fs::File;
-use std::io::{BufRead, BufReader};
 use std::path::Path;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{anyhow, bail};
 use mneme_client::KeyType;
-use mneme_files::{Format, RowKeys, keys_of};
+use mneme_files::{RowKeys, keys_and_doubt};
 
-/// The keys of a file. Integers in text may also be joined by commas or blanks.
-pub fn of_file(path: &Path, key_type: KeyType) -> anyhow::Result<RowKeys> {
-    let mut keys = keys_of(path)?;
-    if let (Some(lines), KeyType::U64) = (&keys.strings, key_type) {
-        let words = lines.iter().flat_map(|line| line.split([',', ' ', '\t']));
-        keys = RowKeys::of_strings(words.filter(|w| !w.is_empty()).map(str::to_owned).collect());
-    }
-    if let (Some([first, ..]), KeyType::U64) = (keys.strings.as_deref(), key_type)
-        && RowKeys::integer_of(first).is_err()
-    {
-        bail!(
-            "{}: the table has integer keys, and the file begins with '{first:.40}': delete that \
-             line if it is a header",
-            path.display()
-        );
-    }
-    keys.into_type(key_type)
-        .map_err(|why| anyhow!("{}: {why}", path.display()))
-}
-
-/// Like [`of_file`], for a command that cannot be undone. It refuses a file whose keys it would
-/// have to guess: a line with several fields may be a list of keys, or a key and its data.
-pub fn of_plain_file(path: &Path, key_type: KeyType) -> anyhow::Result<RowKeys> {
+/// The keys of a file, and what had to be guessed to find them, with the remedy. A command warns of
+/// that, or refuses the file if it cannot be undone. A file without bytes has no keys.
+pub fn of_file(path: &Path, key_type: KeyType) -> anyhow::Result<(RowKeys, Option<String>)> {
     let name = path.display();
-    if matches!(Format::of(path), Ok(Format::Delimited)) {
-        let mut first = Vec::new();
-        let read = File::open(path).and_then(|f| BufReader::new(f).read_until(b'\n', &mut first));
-        read.with_context(|| name.to_string())?;
-        let first = String::from_utf8_lossy(&first);
-        let fields = Vec::from_iter(first.split([',', ';', '\t']));
-        let is_keys = |field: &&str| field.trim().trim_matches(['\u{feff}', '"']) == "keys";
-        if (fields.len() > 1 || key_type == KeyType::String) && !fields.iter().any(is_keys) {
+    let is_empty = path
+        .metadata()
+        .is_ok_and(|own| own.is_file() && own.len() == 0);
+    let (mut keys, doubt) = if is_empty {
+        (RowKeys::default(), None)
+    } else {
+        let (keys, doubt) = keys_and_doubt(path)?;
+        (keys.into_keys()?, doubt)
+    };
+    let mut guess = doubt.and_then(|doubt| doubt.guess(key_type));
+    if let (Some(lines), KeyType::U64) = (&keys.strings, key_type) {
+        let words = |line| str::split(line, [',', ' ', '\t']).filter(|word| !word.is_empty());
+        if let Some(line) = lines.iter().find(|line| words(line).nth(1).is_some()) {
+            guess = Some(format!(
+                "'{line:.40}' may be several keys, or a key and its data: give one on each line"
+            ));
+        }
+        let all = Vec::from_iter(lines.iter().flat_map(|line| words(line)).map(str::to_owned));
+        if let Some(first) = all.first().filter(|own| RowKeys::integer_of(own).is_err()) {
             bail!(
-                "{name}: its first line names no column `keys`: add such a header, or give a \
-                 .txt file with one key on each line"
+                "{name}: the table has integer keys, and the file begins with '{first:.40}': \
+                 delete that line if it is a header"
             );
         }
+        keys = RowKeys::of_strings(all);
     }
-    let mut keys = keys_of(path)?;
-    if let (Some(lines), KeyType::U64) = (&keys.strings, key_type) {
-        let lines = lines.iter().map(|line| line.trim());
-        let integer = |line| {
-            RowKeys::integer_of(line).map_err(|_| {
-                anyhow!(
-                    "{name}: '{line:.40}' is no integer: give one key on each line, and no header"
-                )
-            })
-        };
-        let numbers = lines.filter(|line| !line.is_empty()).map(integer);
-        keys = numbers.collect::<Result<Vec<_>, _>>()?.into();
-    }
-    keys.into_type(key_type)
-        .map_err(|why| anyhow!("{name}: {why}"))
+    let keys = keys.into_type(key_type);
+    let keys = keys.map_err(|why| anyhow!("{name}: {why}"))?;
+    Ok((keys, guess.map(|why| format!("{name}: {why}"))))
 }

@@ -83,6 +83,7 @@ pub use {
     checkpoint_writer::{CheckpointWriter, RowTensors},
     duplicates::{Dropped, find_duplicates},
     element::has_npy_type,
+    row_keys::{is_padded, padded_warning},
     sorter::{Order, Sorter},
     spool::{Entry, Spool, SpoolReader},
 };
@@ -198,6 +199,7 @@ impl Format {
         let streamed = [
             (".txt", Self::Words),
             (".vec", Self::Words),
+            (".emb", Self::Words),
             (".bin", Self::WordsBinary),
             (".csv", Self::Delimited),
             (".tsv", Self::Delimited),
@@ -212,7 +214,7 @@ impl Format {
         });
         found.map(|(_, format)| format).ok_or_else(|| {
             let why = "its name tells no known format: use FILE.safetensors, .npy, .npz, \
-                       .parquet, or to import also .csv, .tsv, .txt, .vec, .bin, a \
+                       .parquet, or to import also .csv, .tsv, .txt, .vec, .emb, .bin, a \
                        .safetensors.index.json, a manifest FILE.json or a folder";
             FileError::unsuitable(path, why)
         })
@@ -418,15 +420,17 @@ fn open_npz(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, FileError
 /// # Errors
 /// [`FileError`] when the file is damaged or has no keys.
 pub fn keys_of(path: &Path) -> Result<RowKeys, FileError> {
-    spooled_keys_of(path)?.into_keys()
+    keys_and_doubt(path)?.0.into_keys()
 }
 
-/// As [`keys_of`], without holding the keys in memory.
+/// As [`keys_of`], without holding the keys in memory. It also says if the file does not make clear
+/// where they are.
 #[doc(hidden)]
-pub fn spooled_keys_of(path: &Path) -> Result<Spool, FileError> {
+pub fn keys_and_doubt(path: &Path) -> Result<(Spool, Option<Doubt>), FileError> {
     if !path.is_dir() && Format::of(path).is_err() {
-        return text::keys(path);
+        return Ok((text::keys(path)?, None));
     }
+    let mut doubt = None;
     let (format, file) = Format::of_existing(path)?;
     let named = |arrays: Vec<array::Array>| {
         let keys = arrays.into_iter().find(|array| array.name == rows::KEYS);
@@ -437,23 +441,54 @@ pub fn spooled_keys_of(path: &Path) -> Result<Spool, FileError> {
         Format::SafetensorsIndex => named(sharded::arrays(&file, &Wanted::default())?),
         Format::Npz => named(npz::arrays(&file)?),
         Format::Npy => npy_array(&file)?.read_keys().map(Some),
-        Format::Parquet => parquet_keys(&file).map(|found| found.map(|(keys, _)| keys)),
+        Format::Parquet => parquet_keys(&file, &mut doubt).map(|found| found.map(|(keys, _)| keys)),
         Format::Words => text::keys(path).map(Some),
-        Format::Delimited => text::delimited::keys(path),
+        Format::Delimited => text::delimited::keys(path, &mut doubt),
         Format::Parts | Format::WordsBinary => open(path, &Wanted::default())?.take_spooled_keys(),
         Format::HugeCtr => hugectr::open(&file)?.take_spooled_keys(),
         Format::Manifest => raw::open(&file)?.take_spooled_keys(),
     };
-    keys?.ok_or_else(|| FileError::unsuitable(path, "it has no `keys`"))
+    let keys = keys?.ok_or_else(|| FileError::unsuitable(path, "it has no `keys`"))?;
+    Ok((keys, doubt))
+}
+
+/// What was guessed about a file of keys.
+#[doc(hidden)]
+#[derive(Debug)]
+pub enum Doubt {
+    /// The first line of a single column was taken as a key, and may be a header.
+    FirstLine,
+    /// This column was taken, although its name does not single it out.
+    Column(String),
+}
+
+impl Doubt {
+    /// The guess and its remedy. There is none about a header if the keys are integers.
+    #[must_use]
+    pub fn guess(self, key_type: KeyType) -> Option<String> {
+        match self {
+            Self::Column(column) => Some(format!(
+                "it has no column `keys`, and '{column}' may not be the right one: name that `keys`"
+            )),
+            Self::FirstLine => (key_type == KeyType::String).then(|| {
+                "it has no column `keys`, and its first line may be a header: add that header, or \
+                 give a .txt file"
+                    .into()
+            }),
+        }
+    }
 }
 
 #[cfg(feature = "parquet")]
-fn parquet_keys(path: &Path) -> Result<Option<(Spool, bool)>, FileError> {
-    parquet::keys_of(path)
+fn parquet_keys(
+    path: &Path,
+    doubt: &mut Option<Doubt>,
+) -> Result<Option<(Spool, bool)>, FileError> {
+    parquet::keys_of(path, doubt)
 }
 
 #[cfg(not(feature = "parquet"))]
-fn parquet_keys(path: &Path) -> Result<Option<(Spool, bool)>, FileError> {
+fn parquet_keys(path: &Path, _: &mut Option<Doubt>) -> Result<Option<(Spool, bool)>, FileError> {
     Err(no_parquet(path))
 }
 
@@ -502,7 +537,7 @@ pub fn has_signed_keys(path: &Path) -> bool {
         Format::Npy => npy_array(&file).map(|array| is_signed(&array)),
         Format::Npz => npz::arrays(&file).map(named),
         Format::Safetensors => safetensors::arrays(&file).map(named),
-        Format::Parquet => Ok(parquet_keys(&file)?.is_some_and(|(_, signed)| signed)),
+        Format::Parquet => Ok(parquet_keys(&file, &mut None)?.is_some_and(|(_, signed)| signed)),
         _ => Ok(false),
     });
     found.unwrap_or(false)

@@ -136,3 +136,21 @@ pub(crate) fn integer(text: &str) -> Option<u64> {
         .or_else(|_| text.parse().map(i64::cast_unsigned))
         .ok()
 }
+
+/// Whether a string id has blanks or quotes around it, as a careless export leaves them.
+#[must_use]
+pub fn is_padded(id: &str) -> bool {
+    id.trim() != id || id.len() > 2 && id.starts_with('"') && id.ends_with('"')
+}
+
+/// The warning about so many ids for which [`is_padded`] holds.
+#[must_use]
+pub fn padded_warning(ids: u64) -> Option<String> {
+    let plural = if ids == 1 { "" } else { "s" };
+    (ids > 0).then(|| {
+        format!(
+            "blanks or quotes around {ids} id{plural} count as part of the id: if they are not, \
+             repeat this without them"
+        )
+    })
+}

@@ -268,7 +268,7 @@ impl Spool {
     }
 
     /// All keys, in memory.
-    pub(crate) fn into_keys(self) -> Result<RowKeys, FileError> {
+    pub fn into_keys(self) -> Result<RowKeys, FileError> {
         Ok(self.reader().take(usize::MAX)?.0)
     }
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mneme_proto::limits::ID_BYTES_MAX;
 use mneme_proto::map::TableMap;
+use mneme_proto::publish::Source;
 use mneme_proto::retention::Retention;
 use mneme_proto::schema::{Optimizer, TableKind, TableSpec, validate_name};
 use mneme_proto::snapshot::{
@@ -95,6 +96,14 @@ pub struct StoredTable {
     /// The table's settings for admission, time to live and eviction.
     #[serde(default)]
     pub retention: Retention,
+    /// The time of the table's last erasure by the catalogue's clock, or 0. Clients before release
+    /// 0.7.0 leave it out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub erased_ms: Option<u64>,
+    /// The tables that its rows were published from.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sources: Vec<Source>,
     /// All shards, in order.
     pub shards: Vec<StoredShard>,
 }
@@ -139,6 +148,8 @@ impl StoredTable {
             replicas: map.options.copies(),
             min_replicas: map.options.min_copies(),
             retention: map.options.retention,
+            erased_ms: Some(map.options.erased_ms),
+            sources: map.options.sources.clone(),
             shards: Vec::new(),
         }
     }

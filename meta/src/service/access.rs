@@ -319,6 +319,16 @@ pub(super) fn check(
     request: &mut CatalogueRequest,
     state: &State,
 ) -> Result<(), Refusal> {
+    if let CatalogueRequest::PublishAll(all) = request {
+        // A refusal must say nothing about the tables of others (I-13).
+        let is_readable = |id| {
+            let table = state.table(&TableRef::Id(id));
+            table.is_ok_and(|table| may_read(peer, table, state))
+        };
+        for switch in all {
+            switch.erasures.retain(|known| is_readable(known.table));
+        }
+    }
     let action = word(request);
     let allowed = match rule(request) {
         Rule::Anyone => true,

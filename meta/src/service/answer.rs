@@ -15,7 +15,7 @@ use mneme_proto::map_update::MapUpdate;
 use mneme_proto::publish::EraseStep;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::refusal_code::NOT_FOUNDED;
-use mneme_proto::version::CLUSTER_VERSION_FOURTH;
+use mneme_proto::version::{CLUSTER_VERSION_FIFTH, CLUSTER_VERSION_FOURTH};
 use ring::digest::{Context, SHA256};
 
 use crate::raft::{DiskId, MemberNode};
@@ -499,7 +499,8 @@ impl LeaderView<'_> {
                     }
                     _ => Vec::new(),
                 };
-                Command::Erase(table, step, stand_ins)
+                let command = Command::Erase(table, step, stand_ins);
+                self.dated(CLUSTER_VERSION_FIFTH, command)
             }
             Ask::ReleasePrevious { table } => Command::ReleasePrevious { table },
             Ask::RestoreMutable { table } => Command::RestoreMutable { table },
@@ -523,18 +524,24 @@ impl LeaderView<'_> {
                 table,
                 generation,
                 replicas,
-            } => self.dated(Command::Publish {
-                table,
-                generation,
-                replicas,
-                keep_mutable: true,
-            }),
-            Ask::PublishAll(switches) => self.dated(Command::PublishAll(switches)),
+            } => self.dated(
+                CLUSTER_VERSION_FOURTH,
+                Command::Publish {
+                    table,
+                    generation,
+                    replicas,
+                    keep_mutable: true,
+                },
+            ),
+            Ask::PublishAll(switches) => {
+                self.dated(CLUSTER_VERSION_FOURTH, Command::PublishAll(switches))
+            }
             Ask::NoteVersion {
                 table,
                 generation,
                 note,
-            } => Command::NoteVersion(table, generation, note),
+                sources,
+            } => Command::NoteVersion(table, generation, note, sources),
             Ask::SetTable { table, options } => {
                 self.check_placeable(&table, &options)?;
                 Command::SetTable { table, options }
@@ -555,9 +562,9 @@ impl LeaderView<'_> {
         })
     }
 
-    /// Adds the time to a command, once all members can read that.
-    fn dated(&self, command: Command) -> Command {
-        if self.state.upkeep().version >= CLUSTER_VERSION_FOURTH {
+    /// Adds the time to a command, from the cluster version on in which all members use it.
+    fn dated(&self, since: u32, command: Command) -> Command {
+        if self.state.upkeep().version >= since {
             Command::Dated(now_ms(), command.into())
         } else {
             command

@@ -63,7 +63,7 @@ pub(super) fn describe(request: &CatalogueRequest, state: &State) -> Option<Stri
             (table, EraseStep::Announce(keys)) => {
                 format!("started to erase rows of {} (keys: {keys})", named(table))
             }
-            (_, EraseStep::BeginLoad) => return None,
+            (_, EraseStep::BeginLoad | EraseStep::End(())) => return None,
             (table, EraseStep::Replace(Switch { from, to, .. })) => {
                 format!(
                     "replaced version {from} of {} by {to} to erase rows",

@@ -15,7 +15,9 @@ use mneme_proto::version::CLUSTER_VERSION_FIRST;
 use openraft::ServerState;
 use tokio::time::{sleep, timeout};
 
-use crate::limits::{CATCH_UP_WAIT, OFFER_INTERVAL, READY_POLL_INTERVAL, SEEDS_WAIT};
+use crate::limits::{
+    CATCH_UP_WAIT, JOIN_WARNED_AFTER, OFFER_INTERVAL, READY_POLL_INTERVAL, SEEDS_WAIT,
+};
 use crate::service::member::{Declined, Member};
 use crate::service::{Catalogue, CatalogueOpenError};
 use crate::state::command::Command;
@@ -168,7 +170,23 @@ impl Member {
         if seeds.is_empty() {
             seeds = self.until_contacted().await;
         }
+        let given = Vec::from_iter(seeds.iter().map(ToString::to_string)).join(",");
+        let warn = async {
+            sleep(JOIN_WARNED_AFTER).await;
+            tracing::warn!(
+                "not let in yet at {given}: --join needs the address of another member that runs"
+            );
+            std::future::pending().await
+        };
         let catalogue = CatalogueLink::new(endpoint.clone(), seeds);
+        tokio::select! {
+            biased;
+            why = self.ask_to_join(&catalogue) => why,
+            never = warn => never,
+        }
+    }
+
+    async fn ask_to_join(&self, catalogue: &CatalogueLink) -> String {
         let (member, node) = self.transport.me();
         let mut last_error = String::new();
         loop {

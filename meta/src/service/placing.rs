@@ -149,6 +149,8 @@ impl Member {
         options.was_replicated = false;
         options.version_notes.clear();
         options.filled_from = None;
+        options.erased_ms = 0;
+        options.sources.clear();
         options.row_seed.get_or_insert(RowSeed::of_new_table(&spec));
         let turn = self.placing.lock().await;
         let placed = self.leader.read(|view| {

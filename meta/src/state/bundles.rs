@@ -3,7 +3,7 @@
 //! A version owns the tables with its prefix. They are created only while it is open, protected by
 //! its commit, and dropped only with the last version that has them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mneme_host::sort::SharedSort;
 use mneme_proto::bundle::{
@@ -17,6 +17,7 @@ use mneme_proto::ids::{Revision, TableId};
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableSpec;
+use mneme_proto::version::CLUSTER_VERSION_FIFTH;
 use serde::{Deserialize, Serialize};
 
 use crate::limits::{
@@ -33,6 +34,51 @@ pub(super) struct Bundles {
     records: BTreeMap<BundleName, BundleRecord>,
     /// The revision of the last change to any of them.
     changed: Revision,
+    /// What clients need not know of them. It is kept from cluster version 5 on.
+    #[serde(
+        deserialize_with = "mneme_proto::since::version::<8, _, _>",
+        skip_serializing_if = "mneme_proto::since::omits::<8, _>"
+    )]
+    numbers: BTreeMap<BundleName, Numbers>,
+}
+
+/// What decides whether a number may be used again.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+struct Numbers {
+    /// The bundle's `last` before its open version was begun.
+    last_before_open: Option<u64>,
+    /// The versions that were adopted. A second adoption may add what they reuse.
+    adopted: BTreeSet<u64>,
+}
+
+impl Numbers {
+    /// Frees the number of a version that its own publisher has discarded, so that the same job can
+    /// run again. No reader has had it. It stays in `ended`, which keeps late writers out.
+    fn free(&self, record: &mut BundleRecord, number: u64) {
+        if let Some(before) = self.last_before_open.filter(|_| record.last == number) {
+            let dropped = record.ended.iter().filter(|(_, committed)| **committed);
+            let spent = record.versions.keys().chain(dropped.map(|own| own.0));
+            record.last = spent.fold(before, |last, own| last.max(*own));
+        }
+    }
+
+    /// Refuses an adoption that would give a number a second meaning, or pass a commit's checks.
+    fn check_adoption(&self, record: &BundleRecord, number: u64) -> Result<(), Refusal> {
+        let oldest = record.ended.keys().next();
+        let is_forgotten = record.ended.len() == BUNDLE_ENDED_KEPT && Some(&number) < oldest;
+        let why = if record.open_as(number).is_some() {
+            "is open: commit it without --adopt"
+        } else if self.adopted.contains(&number) {
+            return Ok(());
+        } else if record.versions.contains_key(&number) {
+            "is committed, and its tables are fixed: begin a new version"
+        } else if record.ended.get(&number) == Some(&true) || is_forgotten {
+            "was dropped, and no number is used twice: begin a new version"
+        } else {
+            return Ok(());
+        };
+        Err(record.name.refused(format!("version {number} {why}")))
+    }
 }
 
 impl Bundles {
@@ -281,6 +327,8 @@ impl State {
             dropped: self.dropped_by(&record, &edit),
             ..TableChanges::default()
         };
+        let is_fifth = self.upkeep.version >= CLUSTER_VERSION_FIFTH;
+        let mut numbers = self.bundles.numbers.get(&name).cloned().unwrap_or_default();
         let mut begun = None;
         let is_dropped = edit == BundleEdit::DropAll;
         // A full record must still allow a rollback, and whatever makes room.
@@ -294,9 +342,19 @@ impl State {
             } => {
                 let is_named = |own: &String| self.check_grantee(Grantee::of(own), true);
                 writers.iter().try_for_each(is_named)?;
+                if is_fifth {
+                    check_limit("writers of the version", writers.len(), 0, GRANTS_MAX)?;
+                }
                 writers.extend(by);
+                // A number that was freed is taken again only on request.
+                let highest = record
+                    .ended
+                    .keys()
+                    .fold(record.last, |last, own| last.max(*own));
+                let last = if is_fifth { highest } else { record.last };
+                numbers.last_before_open = Some(record.last);
                 let open = OpenVersion {
-                    number: number.unwrap_or(record.last.saturating_add(1).max(now_ms / 1000)),
+                    number: number.unwrap_or(last.saturating_add(1).max(now_ms / 1000)),
                     note,
                     begun_ms: now_ms,
                     writers,
@@ -315,13 +373,20 @@ impl State {
                 adopt,
             } => {
                 let version = self.version_to_commit(&record, number, reuse, adopt, now_ms)?;
+                if adopt && is_fifth && record.versions.get(&number) != Some(&version) {
+                    numbers.check_adoption(&record, number)?;
+                    numbers.adopted.insert(number);
+                }
                 if adopt && record.versions.is_empty() {
                     self.adopt_grants(&mut record, &version);
                 }
                 self.commit_version(&mut record, number, version, &mut tables);
             }
             BundleEdit::Discard { number } if record.open_as(number).is_none() => {}
-            BundleEdit::Discard { number } => end(&mut record, number),
+            BundleEdit::Discard { number } => {
+                end(&mut record, number);
+                numbers.free(&mut record, number);
+            }
             BundleEdit::Label { label, from, to } => move_label(&mut record, label, from, to)?,
             BundleEdit::Drop { number, unused } => {
                 check_drop(&record, number, unused.as_deref())?;
@@ -350,19 +415,8 @@ impl State {
                 self.restore_versions(&mut record, *saved, before.is_none(), &mut tables);
             }
         }
-        let bytes_before = before.as_ref().map_or(0, BundleRecord::bytes);
-        if let more @ 1.. = record.bytes().saturating_sub(bytes_before)
-            && may_be_full
-        {
-            let what = format!("bytes of the record of bundle '{name}', which a prune frees");
-            check_limit(&what, more, bytes_before, BUNDLE_BYTES_MAX)?;
-            let all = self.bundles().map(BundleRecord::bytes).sum();
-            check_limit(
-                "bytes of the records of bundles",
-                more,
-                all,
-                BUNDLES_BYTES_MAX,
-            )?;
+        if may_be_full {
+            self.check_room(before.as_ref(), &record)?;
         }
         tables
             .grants
@@ -370,6 +424,14 @@ impl State {
         if is_dropped || before.as_ref() != Some(&record) || !tables.grants.is_empty() {
             self.bundles.changed = self.advance();
             self.change_tables(tables);
+            numbers.last_before_open.take_if(|_| record.open.is_none());
+            numbers
+                .adopted
+                .retain(|own| record.versions.contains_key(own));
+            self.bundles.numbers.remove(&name);
+            if is_fifth && !is_dropped && numbers != Numbers::default() {
+                self.bundles.numbers.insert(name.clone(), numbers);
+            }
             if is_dropped {
                 self.bundles.records.remove(&name)
             } else {
@@ -377,6 +439,35 @@ impl State {
             };
         }
         Ok(begun.map_or_else(|| self.done(), Outcome::BundleBegun))
+    }
+
+    /// Checks that a record may grow from `before` to `now`.
+    fn check_room(&self, before: Option<&BundleRecord>, now: &BundleRecord) -> Result<(), Refusal> {
+        let bytes_before = before.map_or(0, BundleRecord::bytes);
+        let more @ 1.. = now.bytes().saturating_sub(bytes_before) else {
+            return Ok(());
+        };
+        let name = &now.name;
+        let what = format!("bytes of the record of bundle '{name}', which a prune frees");
+        check_limit(&what, more, bytes_before, BUNDLE_BYTES_MAX)?;
+        let all: usize = self.bundles().map(BundleRecord::bytes).sum();
+        if self.upkeep.version < CLUSTER_VERSION_FIFTH {
+            return check_limit(
+                "bytes of the records of bundles",
+                more,
+                all,
+                BUNDLES_BYTES_MAX,
+            );
+        }
+        // A tenant gets half of what the others leave, so none can take all (I-13).
+        let own = self.bundles().filter(|own| own.name.tenant == name.tenant);
+        let own: usize = own.map(BundleRecord::bytes).sum();
+        let share = BUNDLES_BYTES_MAX.saturating_sub(all - own) / 2;
+        let what = format!(
+            "bytes of the bundles of tenant '{}', which a prune frees",
+            name.tenant
+        );
+        check_limit(&what, more, own, share)
     }
 
     fn new_bundle(
@@ -437,6 +528,9 @@ impl State {
         }
         if let Some(other) = record.open.take() {
             end(record, other.number);
+        }
+        if self.upkeep.version >= CLUSTER_VERSION_FIFTH {
+            record.ended.remove(&number);
         }
         record.last = number;
         record.open = Some(open);

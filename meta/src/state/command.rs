@@ -15,7 +15,7 @@ use mneme_proto::ids::{
 };
 use mneme_proto::maintenance::{Maintenance, Versions};
 use mneme_proto::moves::FinishedMove;
-use mneme_proto::publish::{EraseStep, Switch, VersionNote};
+use mneme_proto::publish::{EraseStep, Source, Switch, VersionNote};
 use mneme_proto::recovery::CopyPosition;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::repository::RepositoryChange;
@@ -319,11 +319,16 @@ pub enum Command {
     Batch(#[serde(serialize_with = "mneme_proto::since::needs::<6, _, _>")] Vec<Command>),
     /// [`Command::Publish`] for several tables, all or none, if each has the expected version.
     PublishAll(#[serde(serialize_with = "mneme_proto::since::needs::<7, _, _>")] Vec<Switch>),
-    /// Records the note of a version that is being loaded.
+    /// Records the note and the sources of a version that is being loaded.
     NoteVersion(
         #[serde(serialize_with = "mneme_proto::since::needs::<7, _, _>")] TableId,
         TableGeneration,
         VersionNote,
+        #[serde(
+            deserialize_with = "mneme_proto::since::version::<8, _, _>",
+            skip_serializing_if = "mneme_proto::since::omits::<8, _>"
+        )]
+        Vec<Source>,
     ),
     /// A command with the leader's time, in milliseconds since 1970, for the versions that it
     /// makes.

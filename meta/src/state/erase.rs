@@ -1,25 +1,59 @@
 //! The steps of an erasure. They alone pass a table's protection, and change the rows of a version
 //! of a bundle.
 
+use std::collections::BTreeMap;
+
 use mneme_proto::control::TableRef;
 use mneme_proto::publish::EraseStep;
 use mneme_proto::refusal::Refusal;
+use serde::{Deserialize, Serialize};
 
+use crate::limits::DROPPED_ERASURES_KEPT;
 use crate::state::State;
 use crate::state::command::{Move, Outcome};
 use crate::state::record::{MUTABLE, TableRecord};
 
+/// The last erasures of dropped tables, by their full names. A new table of such a name takes its
+/// erasure over, so that a restore into it can warn.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct DroppedErasures(BTreeMap<String, u64>);
+
+impl DroppedErasures {
+    pub(super) fn keep(&mut self, dropped: &TableRecord) {
+        if let erased_ms @ 1.. = dropped.options.erased_ms {
+            self.0.insert(dropped.spec.full_name(), erased_ms);
+        }
+        if self.0.len() > DROPPED_ERASURES_KEPT {
+            let oldest_ms = self.0.values().copied().min();
+            self.0.retain(|_, erased_ms| Some(*erased_ms) != oldest_ms);
+        }
+    }
+
+    pub(super) fn pass_to(&mut self, new: &mut TableRecord) {
+        new.options.erased_ms = self.0.remove(&new.spec.full_name()).unwrap_or(0);
+    }
+}
+
 impl State {
+    /// A step has a time only from cluster version 5 on, which records erasures.
     pub(super) fn erase(
         &mut self,
         table: &TableRef,
         step: EraseStep,
         stand_ins: &[Move],
+        now_ms: Option<u64>,
     ) -> Result<Outcome, Refusal> {
         let record = self.table(table)?;
         let id = record.id;
         match step {
-            EraseStep::Announce(_) => record.check_not_cache("an erasure")?,
+            EraseStep::Announce(_) | EraseStep::End(()) => {
+                record.check_not_cache("an erasure")?;
+                if let Some(now_ms) = now_ms {
+                    let erased_ms = now_ms.max(record.options.erased_ms + 1);
+                    self.advance();
+                    self.reshape(id, |record| record.options.erased_ms = erased_ms);
+                }
+            }
             _ if record.generation == MUTABLE => {
                 return Err(record.wrong_state("it has no version any more: erase again"));
             }

@@ -135,6 +135,11 @@ pub struct State {
         skip_serializing_if = "mneme_proto::since::omits::<7, _>"
     )]
     bundles: Bundles,
+    #[serde(
+        deserialize_with = "mneme_proto::since::version::<8, _, _>",
+        skip_serializing_if = "mneme_proto::since::omits::<8, _>"
+    )]
+    dropped_erasures: erase::DroppedErasures,
     #[serde(skip)]
     feeds: Feeds,
 }
@@ -193,8 +198,10 @@ impl State {
                 keep_mutable,
             } => self.publish(table, generation, replicas, keep_mutable, now_ms),
             Command::PublishAll(switches) => self.publish_all(switches, now_ms),
-            Command::NoteVersion(table, version, note) => self.note_version(table, version, note),
-            Command::Erase(table, step, stand_ins) => self.erase(&table, step, &stand_ins),
+            Command::NoteVersion(table, version, note, sources) => {
+                self.note_version(table, version, note, sources)
+            }
+            Command::Erase(table, step, stand_ins) => self.erase(&table, step, &stand_ins, now_ms),
             Command::RestoreMutable { table } => self.restore_mutable(&table),
             Command::ReleaseMutable { table } => self.release_mutable(&table),
             Command::ReleasePrevious { table } => self.release_previous(&table),

@@ -9,11 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use mneme_proto::control::{SealedReplica, SealedVersion, TableRef, TableVersions};
 use mneme_proto::ids::{NodeId, ShardIndex, TableGeneration, TableId};
 use mneme_proto::map::RegionState;
-use mneme_proto::publish::{Switch, VersionNote, check_published};
+use mneme_proto::publish::{Source, Switch, VersionNote, check_published};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{TableKind, TableSpec};
 use mneme_proto::table_options::ReplacedTable;
 
+use crate::limits::TABLE_SOURCES_KEPT;
 use crate::state::State;
 use crate::state::command::Outcome;
 use crate::state::node_registry::NodeRegistry;
@@ -63,6 +64,11 @@ impl State {
                 return Err(Refusal::malformed(format!("table '{name}' is named twice")));
             }
             if switch.to == MUTABLE || record.generation != switch.to {
+                for known in &switch.erasures {
+                    if let Ok(now) = self.table(&TableRef::Id(known.table)) {
+                        known.check(&now.spec, &now.options)?;
+                    }
+                }
                 check_published(&record.spec, record.generation, switch.from)?;
                 checked.extend(self.check_publish(
                     switch.table,
@@ -172,6 +178,7 @@ impl State {
         table: TableId,
         generation: TableGeneration,
         note: VersionNote,
+        sources: Vec<Source>,
     ) -> Result<Outcome, Refusal> {
         let record = self.table(&TableRef::Id(table))?;
         if !record.loads.contains(&generation) {
@@ -180,6 +187,13 @@ impl State {
         self.advance();
         self.reshape(table, |record| {
             record.options.version_notes.insert(generation, note);
+            // Those of earlier versions stay, because a merge or a rollback keeps their rows.
+            let all = &mut record.options.sources;
+            for source in sources {
+                all.retain(|own| *own != source);
+                all.push(source);
+                all.drain(..all.len().saturating_sub(TABLE_SOURCES_KEPT));
+            }
         });
         Ok(self.done())
     }

@@ -82,6 +82,7 @@ impl State {
         *self = Self {
             snapshot_times: Default::default(),
             bundles: Default::default(),
+            dropped_erasures: Default::default(),
             cluster: Some(rebuilt.cluster),
             revision,
             given: LastIds {

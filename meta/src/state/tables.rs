@@ -120,6 +120,7 @@ impl State {
             options,
             changes: SetChanges::default(),
         };
+        self.dropped_erasures.pass_to(&mut record);
         record.count();
         self.nodes.count_replicas(&record, 1);
         self.tables.insert(record, creation);
@@ -177,6 +178,7 @@ impl State {
     pub(super) fn forget_table(&mut self, id: TableId) {
         self.note(Change::Dropped(id));
         self.nodes.count_replicas(&self.tables[id], -1);
+        self.dropped_erasures.keep(&self.tables[id]);
         self.tables.remove(id);
         self.nodes.forget_removed();
     }

@@ -14,6 +14,7 @@ use crate::fixture::{Cluster, Process, refusal_of, shard_id, spec};
 fn loaded(cluster: &mut Cluster, table: TableId, nodes: &mut [Process]) -> Switch {
     Switch {
         table,
+        erasures: Vec::new(),
         from: cluster.record(table).generation,
         to: cluster.begin_load(table),
         replicas: cluster.sealed(table, nodes),
@@ -74,7 +75,7 @@ fn a_version_with_a_base_replaces_no_other_until_it_has_been_published() {
         let merge = loaded(&mut cluster, table, &mut nodes);
         let noted = cluster
             .state
-            .apply(Command::NoteVersion(table, merge.to, note));
+            .apply(Command::NoteVersion(table, merge.to, note, Vec::new()));
         assert_matches!(noted, Outcome::Done { .. });
         merge
     });
@@ -103,7 +104,7 @@ fn a_version_with_a_base_replaces_no_other_until_it_has_been_published() {
     refusal_of(
         cluster
             .state
-            .apply(Command::NoteVersion(table, first.to, note)),
+            .apply(Command::NoteVersion(table, first.to, note, Vec::new())),
     );
 }
 
@@ -255,6 +256,7 @@ fn an_erasure_passes_the_protection_and_keeps_the_previous_version() {
     let replicas = cluster.sealed(table, &mut nodes);
     let switch = Switch {
         table,
+        erasures: Vec::new(),
         from: published,
         to,
         replicas,

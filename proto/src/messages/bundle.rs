@@ -182,7 +182,7 @@ pub struct OpenVersion {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BundleRecord {
     pub name: BundleName,
-    /// The highest number that was ever begun.
+    /// The highest number that was begun, unless its own publisher has discarded that version.
     pub last: u64,
     pub open: Option<OpenVersion>,
     pub versions: BTreeMap<u64, VersionRecord>,
@@ -295,7 +295,8 @@ pub enum BundleEdit {
         reuse: Vec<(String, u64)>,
         adopt: bool,
     },
-    /// Drops the version with its tables if it is still open.
+    /// Drops the version with its tables if it is still open. Only its publisher sends this, so
+    /// from cluster version 5 on its number is free again.
     Discard { number: u64 },
     /// Moves a label that points to `from`. `None` stands for no label.
     Label {

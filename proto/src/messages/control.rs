@@ -28,7 +28,7 @@ use crate::maintenance::{ClusterSettings, Maintenance, MaintenanceStatus, StopOb
 use crate::map::{Descriptor, Medium};
 use crate::map_update::MapUpdate;
 use crate::moves::{FinishedMove, RemovedCopy};
-use crate::publish::{EraseStep, Switch, VersionNote};
+use crate::publish::{EraseStep, Source, Switch, VersionNote};
 use crate::records::{NodeRecords, RebuildPlan};
 use crate::recovery::{CopyPosition, NodeState};
 use crate::refusal::Refusal;
@@ -391,6 +391,9 @@ pub enum CatalogueRequest {
         table: TableId,
         generation: TableGeneration,
         note: VersionNote,
+        /// The tables that its rows come from.
+        #[rkyv(with = crate::tags::VersionSources)]
+        sources: Vec<Source>,
     },
     /// Change a bundle. The answer is `BundleBegun` for a `Begin`, and else `Done`.
     #[doc(hidden)]

@@ -115,6 +115,8 @@ impl NodeProblem {
     pub const DAMAGED_FILE: &str = "damaged_file";
     /// A cache cannot use its file in the node's `--cache-dir`.
     pub const CACHE_DISK: &str = "cache_disk";
+    /// The node cannot replace the files of its log, which keep deleted rows.
+    pub const LOG_KEPT: &str = "log_kept";
 
     /// A problem of `node`.
     #[must_use]

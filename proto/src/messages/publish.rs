@@ -6,13 +6,16 @@
 
 use mneme_macros::serializable;
 use rkyv::{Archive, Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::control::SealedReplica;
 use crate::ids::{ShardIndex, TableGeneration, TableId};
 use crate::limits::{FRAME_KEYS_MAX, ID_BYTES_MAX, MERGE_STEP_BYTES};
+use crate::map::TableMap;
 use crate::refusal::Refusal;
 use crate::schema::{KeyType, TableSpec};
 use crate::snapshot::row_hash;
+use crate::table_options::TableOptions;
 
 /// One table's part of a compare-and-swap of versions.
 #[serializable]
@@ -26,13 +29,73 @@ pub struct Switch {
     pub to: TableGeneration,
     /// Every replica of every shard of that version.
     pub replicas: Vec<SealedReplica>,
+    /// What the job knew of its target and its source when it began. A later erasure of either
+    /// refuses the switch.
+    #[rkyv(with = crate::tags::KnownErasures)]
+    #[serde(default, with = "crate::tags::KnownErasures")]
+    pub erasures: Vec<KnownErasure>,
+}
+
+/// The last erasure of a table that a job knows of.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct KnownErasure {
+    /// The table.
+    pub table: TableId,
+    /// Its [`TableOptions::erased_ms`].
+    pub erased_ms: u64,
+}
+
+impl KnownErasure {
+    /// The last erasure in a map, which must be from before the job has read any row.
+    #[must_use]
+    pub const fn of(map: &TableMap) -> Self {
+        Self {
+            table: map.table,
+            erased_ms: map.options.erased_ms,
+        }
+    }
+
+    /// Checks that the table, as it is now, has had no later erasure.
+    ///
+    /// # Errors
+    /// [`Refusal::Conflict`].
+    pub fn check(self, spec: &TableSpec, options: &TableOptions) -> Result<(), Refusal> {
+        if options.erased_ms <= self.erased_ms {
+            return Ok(());
+        }
+        Err(Refusal::conflict(
+            format!("table '{}'", spec.full_name()),
+            "rows were erased from it after this job began, and the job may still have them: start \
+             it again, from data without those rows",
+        ))
+    }
+}
+
+/// A table that rows were copied from. It is a hash of the name, so it outlasts a drop or a restore
+/// of that table, and does not name it to another tenant (I-13).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Source(u64);
+
+impl Source {
+    /// The source that stands for this table.
+    #[must_use]
+    pub fn of(spec: &TableSpec) -> Self {
+        Self(xxh3_64(spec.full_name().as_bytes()))
+    }
+
+    /// The sources of a copy of the table `spec`, whose own sources are `earlier`.
+    #[must_use]
+    pub fn of_copy(spec: &TableSpec, earlier: &[Self]) -> Vec<Self> {
+        [earlier, &[Self::of(spec)]].concat()
+    }
 }
 
 /// A step of an erasure. It passes the table's protection, and needs the grant `admin`.
 #[serializable]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EraseStep {
-    /// Only writes to the audit log that so many keys are being erased.
+    /// Writes to the audit log that so many keys are being erased. From cluster version 5 on it
+    /// also records the erasure, so that no job that began earlier can publish.
     Announce(u64),
     /// As `BeginLoad` with stand-ins, for a table that has a version.
     BeginLoad,
@@ -42,6 +105,8 @@ pub enum EraseStep {
     ReleasePrevious(TableGeneration),
     /// As `ReleaseMutable`.
     ReleaseMutable,
+    /// Records the erasure once more when the rows are gone, for the jobs that began during it.
+    End(#[serde(serialize_with = "crate::since::needs::<8, _, _>")] ()),
 }
 
 /// What a node has found in the shards of a version.

@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::ids::{TableGeneration, TableId};
 use crate::limits::{COLUMN_NAMES_BYTES_MAX, REPLICAS_MAX};
-use crate::publish::VersionNote;
+use crate::publish::{Source, VersionNote};
 use crate::refusal::Refusal;
 use crate::retention::Retention;
 use crate::schema::{Dtype, KeyType, SchemaError, TableKind, TableSpec, TierChoice};
@@ -119,6 +119,17 @@ pub struct TableOptions {
     #[rkyv(with = crate::tags::CacheDiskBytes)]
     #[serde(default, with = "crate::tags::CacheDiskBytes")]
     pub cache_disk_bytes: u64,
+    /// The leader's time at the table's last erasure, in milliseconds since 1970, or 0. Each
+    /// erasure raises it, whatever the clock does. Only the catalogue sets it.
+    #[doc(hidden)]
+    #[rkyv(with = crate::tags::ErasedAt)]
+    #[serde(default, with = "crate::tags::ErasedAt")]
+    pub erased_ms: u64,
+    /// The tables that its versions were made from, the latest last. Only the catalogue sets them.
+    #[doc(hidden)]
+    #[rkyv(with = crate::tags::TableSources)]
+    #[serde(default, with = "crate::tags::TableSources")]
+    pub sources: Vec<Source>,
     /// The most nodes that each copy of a new table with a given number of shards is spread over,
     /// or 0. It is a hint, and is not stored.
     #[doc(hidden)]

@@ -12,6 +12,7 @@ use crate::control::{CatalogueRequest, NodeRequest, ShardStatus};
 use crate::frame::{FrameKind, LoadHeader, PUSH_BY_KEY, PushHeader};
 use crate::maintenance::Maintenance;
 use crate::optimizer::Optimizer;
+use crate::publish::EraseStep;
 use crate::rdma::RdmaRequest;
 use crate::refusal::Refusal;
 use crate::snapshot::{PlaceRequest, SnapshotRequest, StoredFile};
@@ -180,6 +181,7 @@ fn of_catalogue(request: CatalogueRequest) -> u16 {
         | Ask::NoteSnapshot(_)
         | Ask::LastSnapshot { .. } => 4,
         Ask::WatchTables { .. } | Ask::UpdateMaps(_) => 5,
+        Ask::Erase(erase) if erase.1 == EraseStep::End(()) => 7,
         Ask::PublishAll(_)
         | Ask::NoteVersion { .. }
         | Ask::EditBundle(_)

@@ -228,6 +228,7 @@ class Table:
     @property
     def dim(self) -> int:
         """Elements of a row."""
+    def _version_switches(self) -> int: ...
     @overload
     def pull(
         self,
@@ -340,7 +341,12 @@ class BundleLink:
     def rollback(self, name: str, left: Optional[int]) -> int: ...
     def remove(self, name: str, number: Optional[int]) -> None: ...
     def prune(
-        self, name: str, idle: Optional[float], with_mutable: Sequence[int], dry_run: bool
+        self,
+        name: str,
+        idle: Optional[float],
+        keep: int,
+        with_mutable: Sequence[int],
+        dry_run: bool,
     ) -> str: ...
     def list(self) -> str: ...
     def describe(self, name: str) -> str: ...

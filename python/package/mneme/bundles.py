@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Callable, Literal, Optional, Union, cast
 
 from mneme import _mneme, words
-from mneme.errors import MnemeError, NoTableError
+from mneme.errors import InvalidError, MnemeError, NoTableError
 from mneme.table import Table
 
 if TYPE_CHECKING:
@@ -27,11 +27,17 @@ FOLLOW_INTERVAL_S = 0.05
 #: For how long the end of the interpreter waits for a version that is being loaded, in seconds.
 _EXIT_WAIT_S = 10.0
 
+#: When a forked child opens the pinned versions that it has inherited, in seconds. A child that
+#: ends or runs another program before that makes no connection.
+_PIN_AFTER_FORK_S = 1.0
+
 _log = logging.getLogger("mneme")
 _is_exiting = threading.Event()
 _followers: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
+_pinned: weakref.WeakValueDictionary[int, BundleVersion] = weakref.WeakValueDictionary()
 
 Names = Union[str, Iterable[str]]
+Seconds = Union[float, datetime.timedelta, None]
 
 
 class BundleVersion(Mapping[str, Table]):
@@ -46,6 +52,8 @@ class BundleVersion(Mapping[str, Table]):
 
     def __init__(self, client: Client, bundle: str, native: _mneme.OpenedVersion) -> None:
         self._client, self._bundle, self._native = client, bundle, native
+        #: Keeps the version open in a forked child.
+        self._pin: Optional[_mneme.BundleReader] = None
         self.number, self.note = native.number, native.note
         self.prefix = f"{bundle}.{native.number}"
         tenant = "".join(bundle.rpartition("/")[:2])
@@ -108,6 +116,8 @@ class Bundle:
             bundle = self._name.partition("@")[0]
             version = self._version = BundleVersion(self._client, bundle, found)
             self._follower.start()
+            if self._follower.is_pinned:
+                _pinned[id(version)] = version
         assert version is not None
         return version
 
@@ -130,7 +140,7 @@ class Follower:
     def __init__(self, name: str, method: Callable[[], None]) -> None:
         self._method = weakref.WeakMethod(method)
         self._process = 0
-        self._is_pinned = name.partition("@")[2].isdecimal()
+        self.is_pinned = name.partition("@")[2].isdecimal()
 
     def is_started(self) -> bool:
         """Whether this process has called `start`. A forked child has not."""
@@ -139,16 +149,33 @@ class Follower:
     def start(self) -> None:
         """Starts the thread, unless this process has it, or the version is pinned."""
         is_started, self._process = self.is_started(), os.getpid()
-        if not (is_started or self._is_pinned):
-            thread = threading.Thread(target=self._run, name="mneme-bundle", daemon=True)
-            _followers.add(thread)
-            thread.start()
+        if not (is_started or self.is_pinned):
+            _start(self._run)
 
     def _run(self) -> None:
         with contextlib.suppress(MnemeError):  # the client was closed
             while not _is_exiting.wait(FOLLOW_INTERVAL_S) and (method := self._method()):
                 method()
                 del method
+
+
+def _start(run: Callable[[], None]) -> None:
+    thread = threading.Thread(target=run, name="mneme-bundle", daemon=True)
+    _followers.add(thread)
+    thread.start()
+
+
+def _pin_again() -> None:
+    """Keeps inherited versions from `prune`. The parent's handles count only while it has them."""
+    if not _is_exiting.wait(_PIN_AFTER_FORK_S):
+        for version in [*_pinned.values()]:
+            with contextlib.suppress(MnemeError):  # the version's first use reports it
+                name = f"{version._bundle}@{version.number}"
+                version._pin = _mneme.BundleReader(version._client._link, name)
+                version._pin.fault()  # opens it
+
+
+os.register_at_fork(after_in_child=lambda: _start(_pin_again) if _pinned else None)
 
 
 @atexit.register
@@ -172,6 +199,7 @@ class OpenBundleVersion:
 
     def __init__(self, link: _mneme.Link, options: dict[str, Any]) -> None:
         self._native, self._options, self._has_ended = _mneme.BundleLink(link), options, False
+        self._is_discarded = False
         self.number = self._native.begin(options)
         self.prefix = f"{options['bundle']}.{self.number}"
 
@@ -202,9 +230,10 @@ class OpenBundleVersion:
         self._native.commit(options, self.number, False)
 
     def discard(self) -> None:
-        """Gives the version up, and drops its tables."""
-        self._native.discard(self._options["bundle"], self.number)
-        self._has_ended = True
+        """Gives the version up, and drops its tables. Its number is free again."""
+        if not self._is_discarded:  # by now the number may be that of another attempt
+            self._native.discard(self._options["bundle"], self.number)
+        self._has_ended = self._is_discarded = True
 
 
 class Bundles:
@@ -233,6 +262,8 @@ class Bundles:
         number: Optional[int] = None,
         writers: Names = (),
         replace_open: bool = False,
+        replace_open_after: Seconds = None,
+        without: Names = (),
         force: bool = False,
     ) -> OpenBundleVersion:
         """Opens a new version, whose tables any call may then create under its `prefix`.
@@ -240,12 +271,13 @@ class Bundles:
         The bundle is created if it does not exist. Readers get `note` with the version. `number`
         must exceed all earlier ones, and is by default the time in seconds. `writers` are further
         clients that may create its tables. A bundle has one open version: `replace_open` discards
-        that of a publisher which has died. `reuse`, `label` and `force` are those of
-        `commit_bundle`.
+        it, and `replace_open_after` does so only if it is that many seconds old, so that its
+        publisher is dead. `reuse`, `without`, `label` and `force` are those of `commit_bundle`.
 
         Raises `InvalidError`, `NotPermittedError`, `LimitError`.
         """
-        options = _options(name, reuse, label, force, note, number, writers, replace_open)
+        options = _options(name, reuse, without, label, force)
+        options |= _begin_options(note, number, writers, replace_open, replace_open_after)
         return OpenBundleVersion(self._link, options)
 
     def commit_bundle(
@@ -255,17 +287,19 @@ class Bundles:
         *,
         reuse: Names = (),
         label: Optional[str] = None,
+        without: Names = (),
         force: bool = False,
         adopt: bool = False,
     ) -> None:
         """Fixes and protects the tables of an open version, and then points `label` to it.
 
         `reuse` names tables that it shares with `live`, or as "TABLE@NUMBER" with another version.
-        Without `force` it raises `InvalidError` if the version lacks a table of `live`, has under
-        half the rows of one, or has a NaN or an infinity. `adopt` makes a version of the tables
-        with its prefix, after its record was lost with the catalogue.
+        It raises `InvalidError` if the version lacks a table of `live` that `without` does not
+        name, has under half the rows of one, or has a NaN or an infinity. `force` logs these as
+        warnings instead. `adopt` makes a version of the tables with its prefix, after its record
+        was lost with the catalogue.
         """
-        options = _options(name, reuse, label, force)
+        options = _options(name, reuse, without, label, force)
         _mneme.BundleLink(self._link).commit(options, words.number(number), adopt)
 
     def publish_bundle(
@@ -279,6 +313,8 @@ class Bundles:
         label: Optional[str] = None,
         number: Optional[int] = None,
         replace_open: bool = False,
+        replace_open_after: Seconds = None,
+        without: Names = (),
         force: bool = False,
         mutable: bool = False,
         **options: Any,
@@ -294,7 +330,8 @@ class Bundles:
         if unknown := options.keys() - known:
             raise TypeError(f"publish_bundle() got an unexpected keyword argument '{min(unknown)}'")
         snapshots = cast("Client", self).snapshots(place)
-        snapshots._into = _options(name, reuse, label, force, note, number, (), replace_open)
+        begin = _begin_options(note, number, (), replace_open, replace_open_after)
+        snapshots._into = _options(name, reuse, without, label, force) | begin
         return int(snapshots.restore(snapshot, seal=not mutable, **options)["number"])
 
     def label_bundle(self, name: str, label: str, number: Optional[int]) -> Optional[int]:
@@ -316,18 +353,21 @@ class Bundles:
         self,
         name: str,
         *,
-        idle: Union[float, datetime.timedelta, None] = None,
+        idle: Seconds = None,
+        keep: int = 0,
         with_mutable: Iterable[int] = (),
         dry_run: bool = False,
     ) -> dict[str, Any]:
         """Drops the versions that are older than "live", have no label and are not in use.
 
         A version must have had no pull, push or open handle for `idle` seconds: 600 by default, and
-        at least 5. One with mutable tables goes only if `with_mutable` names it. Returns what
-        `mneme bundle prune --json` prints.
+        at least 5. One with mutable tables goes only if `with_mutable` names it. The newest
+        `keep` versions stay. Returns what `mneme bundle prune --json` prints.
         """
-        idle = idle.total_seconds() if isinstance(idle, datetime.timedelta) else idle
-        report = _mneme.BundleLink(self._link).prune(name, idle, [*with_mutable], dry_run)
+        if keep < 0:
+            raise InvalidError(f"keep is {keep}: give a number of versions")
+        link = _mneme.BundleLink(self._link)
+        report = link.prune(name, _seconds(idle), keep, [*with_mutable], dry_run)
         return dict(json.loads(report))
 
     def drop_bundle(self, name: str, number: Union[int, Literal["all"]]) -> None:
@@ -354,22 +394,42 @@ class Bundles:
         return _mneme.BundleLink(self._link).grant(name, principal, level)
 
 
+def _seconds(time: Seconds) -> Optional[float]:
+    return time.total_seconds() if isinstance(time, datetime.timedelta) else time
+
+
+def _text(what: str, text: str) -> str:
+    if not isinstance(text, str):
+        raise TypeError(f"{what} is {text!r:.60}: give a string")
+    return text
+
+
 def _options(
-    name: str,
-    reuse: Names,
-    label: Optional[str],
-    force: bool,
-    note: str = "",
-    number: Optional[int] = None,
-    writers: Names = (),
-    replace_open: bool = False,
+    name: str, reuse: Names, without: Names, label: Optional[str], force: bool
 ) -> dict[str, Any]:
-    for what, text in (("name", name), ("note", note), ("label", "" if label is None else label)):
-        if not isinstance(text, str):
-            raise TypeError(f"{what} is {text!r:.60}: give a string")
-    options = {"bundle": name, "note": note, "number": words.number(number), "label": label}
-    options |= {"reuse": listed(reuse), "writers": listed(writers)}
-    return options | {"force": bool(force), "replace_open": bool(replace_open)}
+    """The options of a commit, with the defaults of a begin."""
+    return _begin_options("", None, (), False, None) | {
+        "bundle": _text("name", name),
+        "label": None if label is None else _text("label", label),
+        "reuse": listed(reuse),
+        "without": listed(without),
+        "force": bool(force),
+    }
+
+
+def _begin_options(
+    note: str, number: Optional[int], writers: Names, replace_open: bool, after: Seconds
+) -> dict[str, Any]:
+    after_s = _seconds(after)
+    if after_s is not None and not 0 <= after_s < 2**40:
+        raise InvalidError(f"replace_open_after is {after}: give seconds from 0 on")
+    return {
+        "note": _text("note", note),
+        "number": words.number(number),
+        "writers": listed(writers),
+        "replace_open": bool(replace_open),
+        "replace_open_after_ms": None if after_s is None else int(after_s * 1000),
+    }
 
 
 def listed(names: Names) -> list[str]:

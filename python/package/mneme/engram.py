@@ -21,7 +21,7 @@ from typing import Any, Literal, Optional, Union
 import numpy as np
 import numpy.typing as npt
 
-from mneme import _mneme, arrays, files, words
+from mneme import _mneme, arrays, files, notices, words
 from mneme.client import Client, _nodes
 from mneme.table import Table
 
@@ -229,6 +229,7 @@ class Engram:
     ) -> None:
         known = None if vocabulary is None else arrays.keys(vocabulary).tolist()
         self.table = table
+        self._switches: Optional[int] = None
         self._arguments = (table, vocabulary, compressed)
         self._lookup = _mneme.Lookup(table, known, compressed)
         #: Multipliers, primes and offsets: as `Geometry.numbers`.
@@ -263,6 +264,7 @@ class Engram:
         filled in place. Errors are those of `Table.pull`.
         """
         wanted = self._wanted(tokens, layer, last)
+        self._switches = notices.of_engram_version(self.table, self._switches)
         rows = self._lookup.pull(wanted.ids, wanted.which, wanted.shape, out, deadline)
         return rows if out is None else out
 
@@ -271,6 +273,7 @@ class Engram:
     ) -> Ticket:
         """Begins to fetch the rows of tokens and returns at once."""
         wanted = self._wanted(tokens, layer, last)
+        self._switches = notices.of_engram_version(self.table, self._switches)
         return Ticket(self._lookup.prefetch(wanted.ids, wanted.which), wanted.shape)
 
     def _wanted(self, tokens: npt.ArrayLike, layer: Optional[int], last: Optional[int]) -> _Wanted:

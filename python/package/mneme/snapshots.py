@@ -233,6 +233,7 @@ class Snapshots:
         no_publish: bool = False,
         grants: bool = False,
         rows_only: bool = False,
+        refuse_erased: bool = False,
     ) -> dict[str, Any]:
         """Restores a snapshot's tables, and returns what `mneme snapshot restore --json` prints.
 
@@ -242,6 +243,8 @@ class Snapshots:
         for serving. `shards`, `replicas` and `tier` of new tables are by default the snapshot's.
         `nodes` places each copy of a new table on that many nodes. `rows_only` leaves the optimizer
         state and the ages of rows out, so that a table that is replaced may have another optimizer.
+        A snapshot that is older than an erasure of one of its tables causes a warning, and with
+        `refuse_erased` a `TableStateError`.
 
         All sealed versions are published at once, or none is. `cast`, `quantize`, `min_rows`,
         `if_version` and `no_publish` apply to them as in `Client.publish`. `grants` gives the
@@ -261,6 +264,7 @@ class Snapshots:
             "seal": seal,
             "grants": grants,
             "rows_only": rows_only,
+            "refuse_erased": refuse_erased,
             "version": files.version_options(
                 cast=cast,
                 quantize=quantize,

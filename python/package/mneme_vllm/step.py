@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Optional
 
 import numpy as np
 import numpy.typing as npt
-from mneme import OutOfRangeError, Table
+from mneme import OutOfRangeError, Table, notices
 
 #: Row ids within a layer: (tokens, heads).
 Ids = npt.NDArray[np.uint64]
@@ -29,6 +30,7 @@ class Step:
         self.table = table
         self._announced: dict[Layer, Ids] = {}
         self._filled: set[Layer] = set()
+        self._switches: Optional[int] = None
         # Kept between steps, because a new array of a prefill's size costs its page faults.
         self._rows = table.pull(np.empty(0, np.uint64))
 
@@ -55,6 +57,7 @@ class Step:
             self._rows = np.empty((keys.size, *self._rows.shape[1:]), self._rows.dtype)
         rows = self._rows[: keys.size]
         self.table.pull(keys.ravel(), rows)
+        self._switches = notices.of_engram_version(self.table, self._switches)
         rows = rows.view(np.uint8).reshape(*keys.shape, -1)
         for layer, ids in wanted.items():
             tokens, start = len(ids), 0

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use mneme_host::blocking::block_in_place;
 use mneme_memory::{PoolError, SmallPages};
+use mneme_proto::health::NodeProblem;
 use mneme_proto::heartbeat::TableCount;
 use rustc_hash::FxHashSet;
 use tokio::time::MissedTickBehavior;
@@ -77,7 +78,12 @@ impl Node {
             self.engine().pieces.forget_old(now_ms());
             self.engine().lanes.forget_idle(now_ms());
             self.local_copies.write_pending_records().await;
-            self.local_copies.release_unclaimed();
+            let is_kept = self.local_copies.release_unclaimed() || self.scrubber.is_renewal_stuck();
+            let what = "its log keeps deleted rows, because it cannot replace its files: mend or \
+                        drop the tables that `mneme status` shows as lost or out of service there, \
+                        or else see its log";
+            (self.catalogue.health)
+                .set_problem(NodeProblem::LOG_KEPT, is_kept.then(|| what.into()));
             let tables = self.engine().tables.all();
             block_in_place(|| {
                 for table in &tables {

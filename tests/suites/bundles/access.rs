@@ -96,3 +96,22 @@ fn a_bundle_takes_no_table_of_a_stranger_and_counts_against_the_quota() {
     as_ann.ok("bundle begin empty");
     dev.refused("tenant drop red", &["bundle"]);
 }
+
+/// I-13.
+#[test]
+fn a_tenant_leaves_room_for_the_bundles_of_others() {
+    let dev = Dev::start();
+    let [red, blue] = ["red", "blue"].map(|tenant| {
+        dev.ok(&format!("tenant create {tenant}"));
+        client_of(&dev, &format!("job-of-{tenant}"), tenant).0
+    });
+    let begin = |client: &Client, bundle: usize, writers: usize| {
+        let writers = (0..writers).map(|at| format!("red/{at:060}"));
+        let new = mneme_admin::NewBundleVersion::new(format!("b{bundle}")).writers(writers);
+        new.begin(client).map(|open| open.keep())
+    };
+    assert_contains!(begin(&red, 0, 1025).unwrap_err().to_string(), "writers");
+    let refusal = (0..40).find_map(|bundle| begin(&red, bundle, 1000).err());
+    assert_contains!(refusal.unwrap().to_string(), "bundles of tenant 'red'");
+    begin(&blue, 0, 1000).unwrap();
+}

@@ -136,3 +136,16 @@ fn a_rebuilt_catalogue_guesses_no_label() {
     fleet.ok("bundle label ranker live 1");
     wait_until(SOON, "the old reader", || reader.current().number() == 1);
 }
+
+#[test]
+fn an_erasure_covers_a_version_that_the_rebuilt_catalogue_lacks() {
+    let mut fleet = two_versions();
+    fleet.ok("catalogue backup catalogue.backup");
+    super::publish(&fleet.client(), 3, &["users", "items"], Some("live"));
+    rebuild(&mut fleet, "--from catalogue.backup");
+    wait_until(SOON, "an erasure, once the node has returned", || {
+        fleet.mneme().run("table erase ranker:users --keys 0").code == 0
+    });
+    let lacked = mneme_tests::rows::Rows::open(&fleet.client(), "ranker.3.users");
+    assert_eq!(lacked.pull(&[0, 1]), [0.0, 0.0, 3.0, 3.0]);
+}

@@ -1,7 +1,10 @@
 //! `mneme bundle`, and the slips of those who type it.
 
+use std::time::Duration;
+
 use mneme_admin::NewBundleVersion;
 use mneme_tests::files::write_f32_npy;
+use mneme_tests::fleet::NodeSetup;
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::{Rows, dense, hashed, sgd};
 use mneme_tests::{Dev, Fleet, wait_until};
@@ -111,9 +114,11 @@ fn a_version_that_looks_broken_is_committed_only_by_force() {
         &["3 rows", "live has 8"],
     );
     dev.refused("bundle label ranker live 2", &["2"]);
-    for _ in 0..2 {
-        dev.ok("bundle commit ranker@2 --reuse items --force");
-    }
+    dev.refused("bundle commit ranker@2 --without items", &["3 rows"]);
+    dev.refused("bundle commit ranker@2 --adopt", &["is open"]);
+    let force = "bundle commit ranker@2 --reuse items --force";
+    assert_contains!(dev.mneme().ok(force).stderr, "live has 8, and is forced");
+    dev.ok(force);
     dev.refused(
         "bundle commit ranker@2 --reuse shops",
         &["committed without 'shops'"],
@@ -125,6 +130,109 @@ fn a_version_that_looks_broken_is_committed_only_by_force() {
         dev.ok("bundle describe ranker")["labels"],
         json!({"live": 1})
     );
+}
+
+#[test]
+fn a_nan_counts_until_its_own_row_is_replaced_or_deleted() {
+    let dev = Dev::start();
+    let import = |rows: &str, options: &str| {
+        std::fs::write(dev.path("rows.csv"), format!("id,x\n{rows}")).unwrap();
+        dev.ok(&format!("import ranker.1.t rows.csv --seal {options}"));
+    };
+    dev.ok("bundle begin ranker --number 1");
+    import("1,inf\n2,inf\n3,inf\n4,0.5\n5,0.5\n", "--create");
+    import("4,1.5\n6,inf\n", "--merge");
+    import("", "--merge");
+    dev.ok("table erase ranker.1.t --keys 1,5");
+    dev.refused("bundle commit ranker@1", &["infinity in 3 rows"]);
+    std::fs::write(dev.path("gone.txt"), "2\n2\n6\n").unwrap();
+    import("3,0.5\n", "--merge --delete-keys gone.txt");
+    dev.ok("bundle commit ranker@1");
+}
+
+#[test]
+fn a_number_is_free_again_only_if_its_publisher_has_discarded_it() {
+    let dev = Dev::start();
+    let client = dev.client();
+    train(&dev, 1.0);
+    let job = "bundle publish ranker --from ./steps --label live";
+    dev.ok(&format!("{job} --number 1"));
+    // Neither the number from the clock nor the given one is spent.
+    dev.refused(&format!("{job} --table users"), &["--without='items'"]);
+    dev.refused(&format!("{job} --table users --number 2"), &["'items'"]);
+    assert!(load(&client, "ranker.2.late", 1.0, 2, 1).is_err());
+    for number in [2, 3] {
+        dev.ok(&format!(
+            "{job} --table users --number {number} --without items"
+        ));
+    }
+
+    dev.ok("bundle begin ranker --number 4");
+    dev.refused(
+        "bundle begin ranker --replace-open-after 1h",
+        &["has been open"],
+    );
+    let new = NewBundleVersion::new("ranker").number(5);
+    drop(
+        new.replace_open_after(Duration::ZERO)
+            .begin(&client)
+            .unwrap(),
+    );
+    dev.refused("bundle begin ranker --number 4", &["not above"]);
+    dev.ok("bundle begin ranker --number 5");
+    dev.ok("bundle drop ranker@5");
+    dev.refused("bundle begin ranker --number 5", &["not above"]);
+
+    let kept = dev.ok("bundle prune ranker --keep 3")["kept"].clone();
+    assert_eq!(kept[0]["why"], "it is among the newest 3");
+}
+
+/// Members of release 0.6.0 must be able to apply every command, with the same result.
+#[test]
+fn numbers_and_erasures_follow_the_old_rules_until_the_upgrade_is_finalized() {
+    let mut fleet = Fleet::start(&[]);
+    fleet.meta.kill();
+    fleet.wipe_member(1);
+    fleet.start_member_after(1, "export MNEME_TEST_CLUSTER_VERSION=4");
+    fleet.add_ready(NodeSetup::with_mib(64));
+    load(&fleet.client(), "users", 1.0, 2, 1).unwrap();
+    let assert_rules = |fleet: &Fleet, are_new: bool| {
+        let client = fleet.client();
+        let begin = || {
+            let new = NewBundleVersion::new("ranker").number(1 + u64::from(are_new));
+            new.begin(&client).map(drop)
+        };
+        begin().unwrap();
+        assert_eq!(begin().is_ok(), are_new);
+        fleet.ok("table publish live --from users");
+        let erased = fleet.ok("table erase users --keys 1");
+        assert_eq!(erased["copies"] != json!([]), are_new);
+        let options = client.table("users").unwrap().map().options;
+        assert_eq!(options.erased_ms > 0, are_new);
+    };
+    assert_rules(&fleet, false);
+    fleet.restart_meta();
+    wait_until(SOON, "cluster version 5", || {
+        fleet.mneme().run("cluster finalize").code == 0
+    });
+    assert_rules(&fleet, true);
+}
+
+#[test]
+fn an_adoption_changes_no_version_that_is_or_was_committed() {
+    let dev = Dev::start();
+    let client = dev.client();
+    publish(&client, 1, &["users", "items"], None);
+    dev.ok("bundle begin ranker --number 2");
+    load(&client, "ranker.2.users", 2.0, 2, 1).unwrap();
+    dev.ok("bundle commit ranker@2 --reuse items@1");
+    publish(&client, 3, &["users"], None);
+    dev.refused(
+        "bundle commit ranker@3 --adopt --reuse items@1",
+        &["is committed"],
+    );
+    dev.ok("bundle drop ranker@1");
+    dev.refused("bundle commit ranker@1 --adopt", &["was dropped"]);
 }
 
 #[test]

@@ -142,9 +142,11 @@ every!(catalogue_requests(of: &Target) -> CatalogueRequest {
         from: TableGeneration(0),
         to: GENERATION,
         replicas: vec![],
+        erasures: vec![],
     }]),
     CatalogueRequest::NoteVersion { .. } => CatalogueRequest::NoteVersion {
         table: of.id,
+        sources: vec![],
         generation: GENERATION,
         note: VersionNote::default(),
     },

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{PathChoice, PushMode, PushOptions, Status};
-use mneme_tests::files::{f32_bytes, files_below, write_f32_npy};
+use mneme_tests::files::{f32_bytes, files_below, flip_bit, write_f32_npy};
 use mneme_tests::fleet::{Fleet, NodeSetup};
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::{Rows, pull_within};
@@ -258,8 +258,15 @@ fn an_erasure_guesses_no_keys() {
         format!("table erase {table} --keys-file {file}")
     };
     dev.refused(&erase("h", "a.csv", "1,2\n"), &["no column `keys`"]);
-    dev.refused(&erase("s", "a.csv", "id\na\n"), &["no column `keys`"]);
-    dev.refused(&erase("h", "a.txt", "1\n2 3\n"), &["'2 3' is no integer"]);
+    dev.refused(&erase("s", "a.csv", "ann\nbob\n"), &["may be a header"]);
+    dev.refused(
+        &erase("h", "a.csv", "id,user_id\n1,2\n"),
+        &["'id' may not be"],
+    );
+    dev.refused(
+        &erase("h", "a.txt", "1\n2 3\n"),
+        &["'2 3' may be several keys"],
+    );
     assert_eq!(rows.pull(&[1, 2, 3]), [1.0, 2.0, 3.0]);
 
     dev.ok(&erase("h", "a.csv", "count,keys\n2,1\n"));
@@ -268,6 +275,130 @@ fn an_erasure_guesses_no_keys() {
     assert_eq!(rows.pull(&[1, 2, 3]), [0.0, 2.0, 0.0]);
     let erased = dev.ok(&erase("s", "a.txt", "\"a\"\nb \nc\n"));
     assert_contains!(erased["warnings"].to_string(), "around 2 ids");
+
+    for (table, text, keys) in [
+        ("h", "user_id,requested\n2,2027-01-01\n", 1),
+        ("h", "user_id\n", 0),
+        ("s", "sku\na\nb\n", 2),
+        ("s", "sku,requested\n", 0),
+        ("s", "", 0),
+    ] {
+        assert_eq!(dev.ok(&erase(table, "a.csv", text))["keys"], keys, "{text}");
+    }
+    assert_eq!(rows.pull(&[2]), [0.0]);
+}
+
+#[test]
+fn a_restore_says_that_its_snapshot_is_older_than_an_erasure() {
+    let dev = Dev::start_with(&["--nodes", "1"]);
+    dev.ok("table create users --kind hashed --dtype f32 --dim 1");
+    Rows::open(&dev.client(), "users").assign(&[7, 8], &[1.0, 2.0]);
+    dev.ok("snapshot create users --to ./s --name old");
+    dev.ok("table erase users --keys 7");
+    dev.ok("snapshot create users --to ./s --name new");
+    dev.ok("snapshot restore ./s@new --replace --refuse-erased");
+    let refused = |options: &str| {
+        let line = format!("snapshot restore ./s@old --refuse-erased {options}");
+        dev.refused(&line, &["erased since the snapshot"]);
+    };
+    refused("--replace");
+    refused("--as copy --seal");
+    assert_eq!(Rows::open(&dev.client(), "users").pull(&[7, 8]), [0.0, 2.0]);
+    let warns = |line: &str, table: &str| {
+        let advice = format!("mneme table erase default/{table}`");
+        assert_contains!(dev.ok(line)["warnings"].to_string(), &advice);
+    };
+    warns(
+        "bundle publish ranker --from ./s@old --number 1",
+        "ranker.1.users",
+    );
+    warns("snapshot restore ./s@old --replace", "users");
+
+    // A dropped table passes its erasure on.
+    dev.ok("table drop users");
+    refused("");
+    assert!(dev.client().table("users").is_err());
+    warns("snapshot restore ./s@old", "users");
+}
+
+#[test]
+fn an_erasure_names_the_tables_that_were_published_from_its_own() {
+    let dev = Dev::start_with(&["--nodes", "1"]);
+    dev.ok("table create users --kind hashed --dtype f32 --dim 1");
+    Rows::open(&dev.client(), "users").assign(&[7, 8], &[1.0, 2.0]);
+    dev.ok("table publish live --from users");
+    dev.ok("table publish staged --from live --no-publish");
+    dev.ok("snapshot create live --to ./s");
+    dev.ok("snapshot restore ./s --as restored");
+    let all = json!(["default/live", "default/staged", "default/restored"]);
+    assert_eq!(
+        dev.ok("table erase users --keys 7 --dry-run")["copies"],
+        all
+    );
+    let erased = dev.ok("table erase users live --keys 7");
+    let advice = "mneme table erase default/staged default/restored";
+    assert_contains!(erased["warnings"].to_string(), advice);
+    // The version that the erasure has made keeps its sources.
+    assert_eq!(dev.ok("table erase users --keys 8")["copies"], all);
+}
+
+#[test]
+fn an_erasure_names_a_node_whose_log_waits_for_another_table() {
+    let mut fleet = Fleet::start(&[]);
+    fleet.add_ready(NodeSetup::with_mib(64).options("--scrub-interval 1s"));
+    fleet.ok("table create other --kind hashed --dtype f32 --dim 8 --shards 1");
+    Rows::open(&fleet.client(), "other").assign(&[1], &MARKED_ROW);
+    let row = [f32_bytes(&MARKED_ROW)];
+    let is_checkpoint = |file: &PathBuf| file.extension().is_some_and(|end| end == "checkpoint");
+    wait_until(
+        SOON,
+        "a row that only a checkpoint has",
+        || matches!(&holders(&fleet, &row)[..], [only] if is_checkpoint(only)),
+    );
+    fleet.nodes[0].kill();
+    for file in holders(&fleet, &row) {
+        let at = memchr::memmem::find(&std::fs::read(&file).unwrap(), &row[0]).unwrap();
+        flip_bit(&file, at as u64);
+    }
+    fleet.start_again(0).line("ready");
+    fleet.ok("table create users --kind hashed --dtype f32 --dim 1");
+    wait_until(SOON, "the problem", || {
+        fleet.problems().contains(&"n0 log_kept".into())
+    });
+    let named = fleet.mneme().run("table erase users --keys 7");
+    assert_contains!(named.stderr, "node 'n0': its log keeps deleted rows");
+    assert_eq!(named.code, 1);
+    fleet.ok("table drop other");
+    wait_until(SOON, "an erasure that ends", || {
+        fleet.mneme().run("table erase users --keys 7").code == 0
+    });
+}
+
+#[test]
+fn kept_mutable_rows_are_read_once_for_many_keys() {
+    const ROWS: u64 = 50_000;
+    let fleet = Fleet::start(&[64]);
+    fleet.ok("table create t --kind hashed --dtype f32 --dim 16 --shards 2 --durability memory");
+    let rows = vec![1.0; 16 * ROWS as usize];
+    Rows::open(&fleet.client(), "t").assign(&Vec::from_iter(0..ROWS), &rows);
+    fleet.ok("table seal t");
+    let table = fleet.client().table("t").unwrap();
+    let read_bytes = |keys: u64| {
+        let so_far = || {
+            let io = std::fs::read_to_string(format!("/proc/{}/io", fleet.nodes[0].pid())).unwrap();
+            io.split_whitespace()
+                .nth(1)
+                .unwrap()
+                .parse::<u64>()
+                .unwrap()
+        };
+        let (before, absent) = (so_far(), Vec::from_iter(ROWS..ROWS + keys));
+        let found = table.find_rows(0.into(), &absent, Some(SOON)).unwrap();
+        assert_eq!((found.shards.len(), found.keys.len()), (2, 0));
+        so_far() - before
+    };
+    let few = read_bytes(100);
+    assert!(read_bytes(300_000) < 3 * few);
 }
 
 #[test]

@@ -9,6 +9,7 @@
 
 mod all;
 mod bundles;
+mod erasures;
 mod fill;
 mod grants;
 pub(super) mod staging;
@@ -32,7 +33,7 @@ use crate::limits::HEARTBEAT_POLL_INTERVAL;
 use crate::progress::OnProgress;
 use crate::setters::setters;
 use crate::text::{as_listed, in_full};
-use crate::version::{self as loader, Loaded, NewVersion, VersionOptions, version_setters};
+use crate::version::{self as loader, Began, Loaded, NewVersion, VersionOptions, version_setters};
 use crate::{Removals, capacity};
 use fill::Filler;
 use target::Target;
@@ -51,6 +52,7 @@ pub struct Restore {
     seal: bool,
     grants: bool,
     rows_only: bool,
+    refuse_erased: bool,
     replicas: Option<u32>,
     nodes: Option<u32>,
     tier: Option<TierChoice>,
@@ -71,6 +73,7 @@ impl Restore {
             seal: false,
             grants: false,
             rows_only: false,
+            refuse_erased: false,
             replicas: None,
             nodes: None,
             tier: None,
@@ -95,6 +98,9 @@ impl Restore {
         /// Leaves the optimizer state and the ages of rows out, so that a table that is replaced
         /// may have another optimizer. The rows pass through this process.
         pub fn rows_only(bool);
+        /// Refuses a snapshot that is older than an erasure of one of its tables. Otherwise that is
+        /// a warning.
+        pub fn refuse_erased(bool);
         /// The copies of each shard of new tables. By default they are as in the snapshot.
         pub fn replicas(impl Into<Option<u32>>);
         /// The nodes that each copy of a new table is placed on. A snapshot does not record them.
@@ -143,6 +149,7 @@ impl Restore {
             self.begin_with_catalogue(client, &snapshots, &manifest)?;
         let bundles = self.saved_bundles(client, &snapshots, &manifest)?;
         let mut targets = self.targets(client, &manifest, &bundles)?;
+        self.find_erasures(client, manifest.created_ms, &mut targets, true)?;
         if !has_catalogue {
             self.find_grants(client, &snapshots, &manifest, &mut targets)?;
         }
@@ -168,10 +175,23 @@ impl Restore {
             tally: Tally::new(targets.iter().map(|target| target.stored.rows()).sum()).into(),
             deadline: self.version.deadline(),
         };
-        let filled = self.fill_all(&filler, &mut targets, by_turns, progress);
+        let filled = self.fill_all(
+            &filler,
+            manifest.created_ms,
+            &mut targets,
+            by_turns,
+            progress,
+        );
         filled.map_err(|error| error.during(target::undo(client, &targets)))?;
         let mut mutable = targets.iter().filter(|target| !target.is_sealed);
         mutable.try_for_each(|target| target.complete(client))?;
+        let erased = self.find_erasures(client, manifest.created_ms, &mut targets, false);
+        let unknown = |error| {
+            vec![format!(
+                "the snapshot may be older than an erasure: {error}"
+            )]
+        };
+        warnings.extend(erased.unwrap_or_else(unknown));
         let table = |target: &Target<'_>| RestoredTable {
             table: target.name.clone(),
             tenant: target.spec.tenant.clone(),
@@ -206,6 +226,7 @@ impl Restore {
     fn fill_all(
         &self,
         filler: &Filler<'_>,
+        created_ms: u64,
         targets: &mut [Target<'_>],
         by_turns: bool,
         progress: OnProgress<'_>,
@@ -222,7 +243,14 @@ impl Restore {
         });
         for (target, options) in order {
             room.take(client, target.copy_bytes())?;
+            // The last check before a table is emptied.
+            loader::check_erasures(client, &target.erasures)?;
             let table = target.open(client, by_turns)?;
+            if target.existing.is_none() {
+                // A new table takes over the last erasure of a dropped one.
+                target.began = Began::of(&table.map());
+                self.find_erasures(client, created_ms, std::slice::from_mut(target), true)?;
+            }
             target.restore_grants(client, self.grants)?;
             if !target.is_sealed {
                 filler.fill(target, &table, progress)?;
@@ -241,6 +269,7 @@ impl Restore {
             let into = loader::Target::Existing(table, target.began);
             let mut version = NewVersion::new(client, &target.name, into, options);
             version.meaning = target.meaning();
+            version.origin = target.origin();
             let mut rows = StoredRows {
                 filler: filler.clone(),
                 source: target.stored.into(),

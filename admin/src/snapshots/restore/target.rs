@@ -12,7 +12,7 @@ use mneme_proto::grant::Grant;
 use mneme_proto::ids::TableGeneration;
 use mneme_proto::map::TableState;
 use mneme_proto::optimizer::Optimizer;
-use mneme_proto::publish::check_published;
+use mneme_proto::publish::{KnownErasure, Source, check_published};
 use mneme_proto::quota::QuotaCost;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{RowSchema, TableKind, TableSpec, TierChoice};
@@ -26,6 +26,7 @@ use crate::bulk::{ForeignSteps, elements, quantize_remedy};
 use crate::capacity::{self, Growth, check_cluster};
 use crate::limits::{LAST_USE_WAIT, SERVED_PULLS_PER_S};
 use crate::snapshots::SnapshotError;
+use crate::version::{Began, Origin};
 use crate::{AdminError, Meaning, Published, Refused};
 
 /// A table of the snapshot, and the table that it becomes.
@@ -36,8 +37,10 @@ pub(super) struct Target<'a> {
     pub(super) spec: TableSpec,
     pub(super) is_sealed: bool,
     pub(super) existing: Option<Table>,
-    /// The version that the existing table had before the restore.
-    pub(super) began: TableGeneration,
+    /// The table as it was before the restore.
+    pub(super) began: Began,
+    /// The tables whose next erasure ends the restore.
+    pub(super) erasures: Vec<KnownErasure>,
     /// Its new version, once the nodes hold that.
     pub(super) loaded: Option<TableGeneration>,
     /// The report on its sealed version, once that is published or staged.
@@ -138,7 +141,8 @@ impl<'a> Target<'a> {
             spec,
             is_sealed,
             existing: None,
-            began: TableGeneration(0),
+            began: Began::default(),
+            erasures: Vec::new(),
             loaded: None,
             version: None,
             grants: Vec::new(),
@@ -169,7 +173,7 @@ impl<'a> Target<'a> {
         // The loader checks this too, but only after other tables may have changed.
         check_version_rows(name, stored.rows(), 0, version.min_rows)?;
         if let Some(required) = restore.version.if_version {
-            check_published(&target.spec, target.began, required.into())?;
+            check_published(&target.spec, target.began.version, required.into())?;
         }
         Ok(target)
     }
@@ -237,7 +241,10 @@ impl<'a> Target<'a> {
             let warning = self.foreign_steps.as_ref().map(|own| own.warning.clone());
             self.warnings.extend(warning);
         }
-        self.began = found.generation;
+        self.began = Began {
+            version: found.generation,
+            erased_ms: table.map().options.erased_ms,
+        };
         let other_columns = self.meaning().check(&table.map())?;
         self.warnings
             .extend(other_columns.filter(|_| !self.is_sealed));
@@ -351,6 +358,14 @@ impl<'a> Target<'a> {
         remedy
             .or_else(|| quantize_remedy(table, own))
             .filter(|_| is_possible)
+    }
+
+    /// The origin of its sealed version.
+    pub(super) fn origin(&self) -> Origin {
+        let mut sources = Source::of_copy(&self.stored.spec, &self.stored.sources);
+        sources.retain(|source| *source != Source::of(&self.spec));
+        let erasures = self.erasures.clone();
+        Origin { sources, erasures }
     }
 
     pub(super) fn meaning(&self) -> Meaning {

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use anyhow::bail;
 use clap::Args;
 use mneme_admin::Erase;
+use mneme_cli_core::key_files;
 
 use crate::commands::progress::interruptible;
 use crate::commands::{Session, keys};
-use crate::files::RowKeys;
 use crate::interrupt::Interrupt;
 
 /// Erase rows from tables and all their versions, even protected ones. It needs the grant admin.
@@ -30,7 +30,7 @@ pub struct EraseArgs {
         required_unless_present = "keys_file"
     )]
     keys: Option<String>,
-    /// A file of keys instead: text with one on each line, an npy array, or `keys` of an export.
+    /// A file of keys instead: text with one on each line, an npy array, or a column of ids.
     #[arg(long, value_name = "FILE", conflicts_with = "keys")]
     keys_file: Option<PathBuf>,
     /// Delete all the mutable rows that a sealed version replaced, if they have one of the keys.
@@ -50,15 +50,10 @@ pub(super) fn run(args: &EraseArgs, session: &Session) -> anyhow::Result<()> {
         .deadline(session.deadline);
     let key_type = erase.key_type(&client)?;
     let erase = erase.keys(match &args.keys_file {
-        // A daily list may be empty.
-        Some(path)
-            if path
-                .metadata()
-                .is_ok_and(|file| file.is_file() && file.len() == 0) =>
-        {
-            RowKeys::default()
-        }
-        Some(path) => keys::of_plain_file(path, key_type)?,
+        Some(path) => match key_files::of_file(path, key_type)? {
+            (keys, None) => keys,
+            (_, Some(guess)) => bail!("{guess}"),
+        },
         None => keys::of_argument(args.keys.as_deref().unwrap_or_default(), key_type)?,
     });
     let interrupt = Interrupt::watch()?;

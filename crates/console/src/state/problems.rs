@@ -172,9 +172,10 @@ fn of_processes(now: &Overview, found: &mut Found) {
 fn of_health(seen: &Observation, found: &mut Found) {
     for problem in seen.health.nodes.iter().take(PROBLEMS_OF_A_KIND_MAX) {
         let severity = match problem.cause.as_str() {
-            NodeProblem::FILES_ASIDE | NodeProblem::DAMAGED_FILE | NodeProblem::CACHE_DISK => {
-                Severity::Warning
-            }
+            NodeProblem::FILES_ASIDE
+            | NodeProblem::DAMAGED_FILE
+            | NodeProblem::CACHE_DISK
+            | NodeProblem::LOG_KEPT => Severity::Warning,
             _ => Severity::Critical,
         };
         let what = format!("Node {}: {}.", problem.node, problem.what);

@@ -193,6 +193,28 @@ pub fn choose_key(fields: &[Field], request: &Request<'_>) -> Result<Choice, Str
     .with_rest(fields, request))
 }
 
+/// Chooses the column of a file of which only the keys are read: `keys`, or else as an import does.
+pub(crate) fn only_key(
+    fields: &[Field],
+    keys_by_position: bool,
+    doubt: &mut Option<crate::Doubt>,
+) -> Result<Option<usize>, String> {
+    if let Some(exported) = choose_key(fields, &Request::default())?.key {
+        return Ok(Some(exported));
+    }
+    let request = Request {
+        keys: KeysFrom::Name,
+        keys_by_position,
+        ..Request::default()
+    };
+    let unclear = "it does not show which column holds the keys: name that one `keys`";
+    let choice = choose_key(fields, &request).map_err(|_| unclear)?;
+    let is_guess = |own: &&Field| !keys::is_named_like_ids(own) || !choice.other_ids.is_empty();
+    let guessed = choice.key.map(|at| &fields[at]).filter(is_guess);
+    *doubt = guessed.map(|field| crate::Doubt::Column(field.name.clone()));
+    Ok(choice.key)
+}
+
 impl Choice {
     /// Lists the columns that were not chosen, and warns if one of them may hold the keys.
     fn with_rest(mut self, fields: &[Field], request: &Request<'_>) -> Self {

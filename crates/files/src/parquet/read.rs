@@ -64,12 +64,15 @@ pub(super) fn open_part(
 
 /// Reads the keys of a file, if it has a column of them, whatever the others hold.
 /// The flag says whether they are signed.
-pub(crate) fn keys_of(path: &Path) -> Result<Option<(Spool, bool)>, FileError> {
+pub(crate) fn keys_of(
+    path: &Path,
+    doubt: &mut Option<crate::Doubt>,
+) -> Result<Option<(Spool, bool)>, FileError> {
     guarded(path, || {
         let options = ReadOptions::default();
         let table = Table::new(ParquetFile::open(path)?, &options, &Context::default());
-        let choice = columns::choose_key(&table.fields, &options.request());
-        let key = choice.map_err(|why| table.unsuitable(why))?.key;
+        let key = columns::only_key(&table.fields, false, doubt);
+        let key = key.map_err(|why| table.unsuitable(why))?;
         key.map(|at| table.keys(at, &mut BadRows::default()))
             .transpose()
     })

@@ -14,7 +14,7 @@ use crate::columns::{self, Choice, Kind, Origin, Request, names};
 use crate::limits::SAMPLE_ROWS;
 use crate::row_keys::integer;
 use crate::rows::{KeySource, Keys, Selection};
-use crate::{FileError, KeysFrom, ReadOptions, RowFile, Spool};
+use crate::{Doubt, FileError, KeysFrom, ReadOptions, RowFile, Spool};
 
 /// The first words of a line that sums up a table.
 const TOTALS: [&str; 10] = [
@@ -400,21 +400,18 @@ fn read(
 }
 
 /// The keys of a file, whatever else it holds. A single column needs no header.
-pub(crate) fn keys(path: &Path) -> Result<Option<Spool>, FileError> {
+pub(crate) fn keys(path: &Path, doubt: &mut Option<Doubt>) -> Result<Option<Spool>, FileError> {
     let unsuitable = |why: String| FileError::unsuitable(path, why);
     let sheet = Sheet::open(path)?;
     if matches!(&sheet.fields[..], [only] if !names::may_hold_keys(&only.name)) {
+        *doubt = Some(Doubt::FirstLine);
         return super::keys(path).map(Some);
     }
-    let request = Request {
-        keys: KeysFrom::Name,
-        keys_by_position: true,
-        ..Request::default()
-    };
-    let Some(at) = columns::choose_key(&sheet.fields, &request)
-        .map_err(unsuitable)?
-        .key
-    else {
+    let has_header = (sheet.fields.iter()).any(|field| names::may_hold_keys(&field.name));
+    if has_header && sheet.records()?.next().is_none() {
+        return Ok(Some(Spool::new(KeyType::String)));
+    }
+    let Some(at) = columns::only_key(&sheet.fields, true, doubt).map_err(unsuitable)? else {
         return Ok(None);
     };
     let mut options = ReadOptions::default();

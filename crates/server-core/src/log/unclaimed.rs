@@ -35,6 +35,15 @@ impl Log {
         self.queue.state().garbage.extend(unclaimed.files);
     }
 
+    /// Whether it keeps files or records that no journal claims.
+    #[doc(hidden)]
+    pub fn has_unclaimed(&self) -> bool {
+        let (Some(unclaimed), Some(found)) = (&*lock(&self.unclaimed), self.found.get()) else {
+            return false;
+        };
+        !unclaimed.files.is_empty() || lock(&found.records).keys().any(|id| !self.holds(*id))
+    }
+
     /// Restricts `cut` so that it keeps the unclaimed checkpoints and records that have not been
     /// released yet.
     pub(super) fn sparing_unclaimed(&self, mut cut: Cut) -> Cut {

@@ -52,6 +52,7 @@ impl Recording {
         let table = self.cluster.served_table(spec("ranker.2.t"), &mut nodes);
         let switch = Switch {
             table,
+            erasures: Vec::new(),
             from: self.cluster.import(table, &mut nodes),
             to: self.cluster.begin_load(table),
             replicas: self.cluster.sealed(table, &mut nodes),
@@ -62,7 +63,7 @@ impl Recording {
             non_finite_rows: 44,
             published_ms: None,
         };
-        self.apply(Command::NoteVersion(table, switch.to, note));
+        self.apply(Command::NoteVersion(table, switch.to, note, Vec::new()));
         let publish = Command::PublishAll(vec![switch.clone()]);
         self.apply(Command::Dated(45, publish.into()));
         self.apply(edit(BundleEdit::Commit {

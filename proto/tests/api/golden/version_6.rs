@@ -211,6 +211,7 @@ fn bundles() {
 fn merges_and_erasures() {
     let switch = Switch {
         table: TABLE,
+        erasures: Vec::new(),
         from: GENERATION,
         to: TableGeneration(49),
         replicas: vec![SealedReplica {

@@ -61,10 +61,12 @@ pub(super) fn requests() -> Vec<CatalogueRequest> {
             from: 100.into(),
             to: GENERATION,
             replicas: Vec::new(),
+            erasures: Vec::new(),
         }]),
         CatalogueRequest::NoteVersion {
             table: TABLE,
             generation: GENERATION,
+            sources: Vec::new(),
             note: VersionNote {
                 base: Some(101.into()),
                 source_digest: Some(102),

@@ -19,7 +19,7 @@ from sglang.srt.model_executor.runner_backend_utils.breakable_cuda_graph import 
     breakable_cuda_graph as graphs,
 )
 
-from mneme import _mneme, qwen4
+from mneme import _mneme, notices, qwen4
 from mneme.adapters import log
 from mneme.client import connect
 from mneme.errors import (
@@ -96,6 +96,7 @@ class EngramStorage(HiCacheEngramStorage):
         self._client = connect(config, **(client or {}))
         #: The table, its row for id 0, and the number of ids.
         self._rows: Optional[tuple[Table, int, int]] = None
+        self._switches: Optional[int] = None
         self._imported = None if load_rows else qwen4.ModelTable(self._client.table(table))
         if self._imported is not None:
             if module is None or embedding is None:
@@ -152,6 +153,7 @@ class EngramStorage(HiCacheEngramStorage):
                 "other --cuda-graph-backend-prefill than breakable"
             )
         table, first, count = self._rows or self._open()
+        self._switches = notices.of_engram_version(table, self._switches)
         local = ids.cpu().numpy().reshape(-1).astype(np.int64)
         wrong = local[(local < -1) | (local >= count)]
         if wrong.size:

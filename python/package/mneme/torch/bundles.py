@@ -60,6 +60,8 @@ def publish_bundle(
     reuse: Names = (),
     number: Optional[int] = None,
     replace_open: bool = False,
+    replace_open_after: bundles.Seconds = None,
+    without: Names = (),
     force: bool = False,
     weights: Optional[Tensors] = None,
     weights_limit: int = 2 << 30,
@@ -92,6 +94,7 @@ def publish_bundle(
     rows = _rows_of_weights(model, weights, weights_limit, force)
 
     more: dict[str, Any] = {"number": number, "replace_open": replace_open, "force": force}
+    more |= {"replace_open_after": replace_open_after, "without": without}
     with client.begin_bundle(name, note=note, label=label, reuse=reuse, **more) as new:
         tables = _tables(model, new.prefix)
         for short in (own.partition("@")[0] for own in bundles.listed(reuse)):
@@ -158,10 +161,12 @@ def _rows_of_weights(model: nn.Module, given: Optional[Tensors], limit: int, for
     for place, source in _all_sources(model).items():
         more |= {} if source.padding is None else {_MORE + place: source.padding_row}
     stored.check(state | more)
-    for name in () if force else parameters.keys() & state.keys():
+    for name in parameters.keys() & state.keys():
         if state[name].element_size() > 1 and not state[name].isfinite().all():
             line = f"parameter '{name}' has a NaN or an infinity"
-            raise NotFiniteError(f"{line}: give force=True if that is meant")
+            if not force:
+                raise NotFiniteError(f"{line}: give force=True if that is meant")
+            _log.warning("%s, and is forced", line)
     metadata = {_ATTACHED: json.dumps(sorted(_paths(model).values()))}
     if sum(own.nbytes for own in state.values()) <= limit:
         return stored.to_rows(state | more, metadata)

@@ -41,7 +41,7 @@ use crate::limits::MAPPINGS_PER_REGION;
 use crate::metrics::copies::CopyMetrics;
 use crate::resources::{check_disk, check_files, check_mappings};
 use crate::senders::Links;
-use crate::tables::Table;
+use crate::tables::{Outage, Table};
 use refresh::Lookups;
 
 pub(crate) use joining::without_rows;
@@ -190,18 +190,30 @@ impl LocalCopies {
     }
 
     /// Lets the log delete files that belong to no known shard, unless a shard may need them to
-    /// recover missing rows.
-    pub(super) fn release_unclaimed(&self) {
-        let misses_rows = |table: &Arc<Table>| {
+    /// recover missing rows. Returns whether such a shard keeps the log from being renewed.
+    pub(super) fn release_unclaimed(&self) -> bool {
+        if !*self.followed.borrow() || !self.recovering.is_empty() {
+            return false;
+        }
+        let (mut may_miss_rows, mut misses_rows, mut pins_log) = (false, false, false);
+        for table in self.engine.tables.all() {
+            let misses_replaced = self.misses_replaced(&table);
+            may_miss_rows |= misses_replaced.unwrap_or(table.is_sealed());
+            misses_rows |= misses_replaced == Some(true);
             let on_disk = table.spec.durability == Durability::Disk;
-            let mut own = table.places.iter().filter(|local| local.mine);
-            self.misses_replaced(table)
-                || table.is_mutable()
-                    && own.any(|local| local.outage.is_some() || local.lost && on_disk)
-        };
-        let has_all_tables = *self.followed.borrow() && self.recovering.is_empty();
-        if has_all_tables && !self.engine.tables.all().iter().any(misses_rows) {
+            for local in table
+                .places
+                .iter()
+                .filter(|own| own.mine && table.is_mutable())
+            {
+                may_miss_rows |= local.outage.is_some();
+                misses_rows |= local.lost && on_disk;
+                pins_log |= matches!(local.outage, Some(Outage::Failed(_))) && on_disk;
+            }
+        }
+        if !may_miss_rows && !misses_rows {
             self.storage.log.release_unclaimed();
         }
+        pins_log || misses_rows && self.storage.log.has_unclaimed()
     }
 }

@@ -123,15 +123,14 @@ impl LocalCopies {
     }
 
     /// Whether a shard that is kept for a rollback is missing, so that unreferenced log files may
-    /// hold its rows. To be safe, it also returns true for a sealed table that is locked.
-    pub(super) fn misses_replaced(&self, table: &Table) -> bool {
+    /// hold its rows. Returns `None` if the table is locked.
+    pub(super) fn misses_replaced(&self, table: &Table) -> Option<bool> {
         let cell = self.held.cell(table.id);
-        let Ok(held) = cell.try_lock() else {
-            return table.is_sealed();
-        };
+        let held = cell.try_lock().ok()?;
         let own = table.own_shards();
         let mut states = own.map(|(index, local)| state_of(&held, index, local.began));
-        held.keeps_replaced() && states.any(|state| matches!(state, ReplacedShard::Missing(_)))
+        let is_missing = |state| matches!(state, ReplacedShard::Missing(_));
+        Some(held.keeps_replaced() && states.any(is_missing))
     }
 }
 

@@ -16,7 +16,7 @@ mod versions;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -55,6 +55,7 @@ pub(super) struct Scrubber {
     steps: AtomicU64,
     /// When the last complete renewal of the log began.
     renewed: Mutex<Option<SystemTime>>,
+    is_renewal_stuck: AtomicBool,
 }
 
 /// Which files a scrub checks, and how fast.
@@ -117,6 +118,7 @@ impl Scrubber {
             turn: tokio::sync::Mutex::default(),
             steps: AtomicU64::new(0),
             renewed: Mutex::default(),
+            is_renewal_stuck: AtomicBool::new(false),
         }
     }
 

@@ -9,6 +9,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use mneme_host::blocking::block_in_place;
@@ -50,7 +51,10 @@ impl Scrubber {
         let began = clock::wall();
         let mut renewing = pin!(self.local_copies.storage.log.renew());
         loop {
-            match timeout(RENEWAL_WARNED_EVERY, &mut renewing).await {
+            let outcome = timeout(RENEWAL_WARNED_EVERY, &mut renewing).await;
+            let is_stuck = !matches!(outcome, Ok(Ok(())));
+            self.is_renewal_stuck.store(is_stuck, Ordering::Relaxed);
+            match outcome {
                 Ok(Ok(())) => return self.note_renewal(began),
                 Ok(Err(error)) => return tracing::warn!("deleted rows stay in the log: {error}"),
                 Err(_) => tracing::warn!(
@@ -59,6 +63,11 @@ impl Scrubber {
                 ),
             }
         }
+    }
+
+    /// Whether the last renewal has failed, or is still waiting after a long time.
+    pub(in crate::node) fn is_renewal_stuck(&self) -> bool {
+        self.is_renewal_stuck.load(Ordering::Relaxed)
     }
 
     /// The time since the last complete renewal began. The log has no older record.
