@@ -207,6 +207,7 @@ soak: vm debug test-address soak-upgrade soak-faults soak-commands soak-s3 sim-p
 	for round in {1..20}; do MNEME_SOAK=1 $(MAKE) test-workspace test-long || exit 1; done
 	MNEME_FRAMES=2000 scripts/test_python $(TARGET) python/tests/test_columns.py
 	MNEME_SOAK=1 scripts/test_python $(TARGET) python/tests/test_{caches,processes,retention}.py
+	scripts/test_exits $(TARGET)
 	MNEME_CACHE_SEEDS=10000 $(CARGO) test --locked -p mneme-tests --test suites caches::
 	MNEME_QUOTA_SEEDS=100 $(CARGO) test --locked -p mneme-tests --test suites grants::quotas::
 	MNEME_SOAK=1 scripts/test_torch $(TARGET)

@@ -25,6 +25,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Callable, Optional, Union
 
 import mneme
+import prometheus_client
+from mneme.prometheus import Collector
 
 ROOT = pathlib.Path(__file__).parents[1]
 SECTION = re.compile(r"(<!-- generated: (\S+) -->\n)(.*?)(<!-- end -->)", re.DOTALL)
@@ -133,7 +135,7 @@ def scrape(binary: str) -> dict[str, str]:
                 assert line.startswith("ready"), "`mneme dev` did not start"
                 make_all_series_appear(folder)
                 direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-                return {
+                return {"client": client_metrics(folder)} | {
                     name: direct.open(f"http://{address}/metrics").read().decode()
                     for name, address in addresses.items()
                 }
@@ -158,6 +160,19 @@ def make_all_series_appear(folder: str) -> None:
         except mneme.NotFiniteError:
             return
     raise AssertionError("a push that overflows its row was accepted")
+
+
+def client_metrics(folder: str) -> str:
+    with mneme.connect(f"{folder}/client.toml", path="tcp") as client:
+        client.publish("sealed", source="overflowing")
+        opened = client.table("sealed"), client.bundle("ranker")
+        opened[0].pull([1])
+        registry = prometheus_client.CollectorRegistry()
+        registry.register(Collector(client))
+        # As in the format of the servers, a counter's name is without its suffix.
+        return re.sub(
+            r"(# \w+ \w+)_total", r"\1", prometheus_client.generate_latest(registry).decode()
+        )
 
 
 def metrics(exposition: str, old: str) -> str:
@@ -321,6 +336,8 @@ def python_api() -> str:
 
 PACKAGE = ROOT / "python/package"
 
+TORCH_MODULES = ("torch", "lightning", "accelerate", "transformers", "torchrec")
+
 Definition = Union[ast.ClassDef, ast.FunctionDef]
 
 
@@ -375,9 +392,9 @@ def definition_text(module: str, node: Definition) -> Iterator[str]:
             yield from paragraphs(ast.get_docstring(member))
 
 
-def torch_api() -> str:
+def parsed_api(*modules: str) -> str:
     parts = []
-    for module in ("torch", "lightning", "accelerate", "transformers", "torchrec"):
+    for module in modules:
         module = f"mneme.{module}"
         assignments = (node for node in parsed(module) if isinstance(node, ast.Assign))
         names = next(own.value for own in assignments if ast.unparse(own.targets[0]) == "__all__")
@@ -394,11 +411,13 @@ def generators(binary: str) -> dict[str, Callable[[str], str]]:
         "configuration": configuration,
         "node-metrics": lambda old: metrics(scraped["node-1"], old),
         "catalogue-metrics": lambda old: metrics(scraped["catalogue"], old),
+        "client-metrics": lambda old: metrics(scraped["client"], old),
         "python-errors": python_errors,
         "client-errors": lambda old: rust_errors("client", "ClientError", old),
         "refusals": lambda old: rust_errors("proto", "Refusal", old),
         "python-api": lambda _: python_api(),
-        "torch-api": lambda _: torch_api(),
+        "integrations-api": lambda _: parsed_api("prometheus", "ray", "spark"),
+        "torch-api": lambda _: parsed_api(*TORCH_MODULES),
     }
 
 

@@ -290,7 +290,10 @@ impl Client {
                 self.0.open_served(&map, deadline).await
             };
             match served.await {
-                Ok(table) => Ok(table),
+                Ok(table) => {
+                    table.cached().resets.note_own();
+                    Ok(table)
+                }
                 Err(error) => Err(self.with_reset_outcome(name, error).await),
             }
         };

@@ -3,7 +3,7 @@
 //! All table operations use these links, but this module knows nothing about tables.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -55,6 +55,8 @@ pub(crate) struct ClusterLinks {
     pub(crate) full_names: bool,
     pub(crate) calls: CallLog,
     pub(crate) overloads: Overloads,
+    /// How many resets of its open tables the client has heard of.
+    pub(crate) resets: AtomicU64,
     counts: Mutex<ClientCounts>,
     pub(crate) joint_counts: JointCounts,
     used_tenants: Mutex<BTreeMap<String, Option<String>>>,
@@ -95,6 +97,7 @@ impl ClusterLinks {
             counts: Mutex::default(),
             joint_counts: JointCounts::new(),
             used_tenants: Mutex::default(),
+            resets: AtomicU64::new(0),
             is_closed: AtomicBool::new(false),
             endpoint,
             config,

@@ -406,6 +406,7 @@ impl ClientCounts {
             version: None,
             pulls: pulls.into(),
             pushes: pushes.into(),
+            is_open: false,
         };
         let all = all.into_iter();
         all.map(|(name, (_, sums))| (name, stats(&sums))).collect()

@@ -26,6 +26,10 @@ pub struct TableStats {
     pub pulls: CallStats,
     /// Its pushes, deletes included.
     pub pushes: CallStats,
+    /// Whether the client has it open, and has not heard that it was dropped.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub is_open: bool,
 }
 
 /// The pulls or the pushes of one table.

@@ -511,6 +511,12 @@ type Summed<'py> = (Vec<Option<Sparse<'py>>>, Vec<Option<Any<'py>>>);
 
 #[pymethods]
 impl Batch {
+    /// Whether all rows were read in place, so that sharing a pull would have saved nothing.
+    #[getter]
+    fn is_in_place(&self) -> bool {
+        !self.parts.iter().any(|part| part.is_pulled)
+    }
+
     /// The backward pass, from the gradient of each tensor of outputs, whose rows are contiguous. A
     /// result is `None` if it is not trained or none of its outputs has a gradient.
     fn backward<'py>(

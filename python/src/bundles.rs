@@ -95,8 +95,13 @@ impl BundleReader {
         }))
     }
 
+    /// The client logs a fault, and an idle process makes no other call that would pass that on.
     fn fault(&self, py: Python<'_>) -> PyResult<Option<String>> {
-        Ok(self.opened(py)?.handle.own(py)?.fault())
+        let fault = self.opened(py)?.handle.own(py)?.fault();
+        if fault.is_some() {
+            crate::log::forward(py)?;
+        }
+        Ok(fault)
     }
 }
 

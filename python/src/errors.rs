@@ -13,7 +13,7 @@ use pyo3::exceptions::{PyKeyboardInterrupt, PyTypeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyString};
 
-use crate::callbacks;
+use crate::{callbacks, progress};
 
 thread_local! {
     /// What a signal's handler raised while this thread waited for a call.
@@ -40,11 +40,14 @@ pub const SIGNALS: Interrupt = Interrupt(|| {
 /// A callback that receives the progress of bulk work, and may stop it.
 pub type OnProgress<'a> = &'a mut dyn FnMut(Progress) -> ControlFlow<()>;
 
-/// Calls `work`, without the GIL, with a callback that stops it once a signal's handler has raised.
-/// That exception replaces the result, even if it ended a call whose error `work` has ignored.
+/// Calls `work`, without the GIL, with a callback that shows its progress, and stops it once a
+/// signal's handler has raised. That exception replaces the result, even if it ended a call whose
+/// error `work` has ignored.
 pub fn interruptible<T>(work: impl FnOnce(OnProgress<'_>) -> T) -> PyResult<T> {
     RAISED.take();
-    let done = work(&mut |_| {
+    let mut line = progress::Line::new();
+    let done = work(&mut |now| {
+        line.show(now);
         let raised = RAISED.take();
         let has_raised = raised.is_some();
         RAISED.set(raised);

@@ -143,13 +143,15 @@ pub fn erase(
     py: Python<'_>,
     link: &Link,
     tables: Vec<String>,
-    keys: Keys<'_>,
+    keys_and_hash_ids: (Keys<'_>, bool),
     dry_run: bool,
     release_mutable: bool,
     deadline: Option<f64>,
 ) -> PyResult<String> {
+    let (keys, hash_ids) = keys_and_hash_ids;
     let erase = mneme_admin::Erase::new(&tables)
         .keys(keys)
+        .hash_ids(hash_ids)
         .dry_run(dry_run)
         .release_mutable(release_mutable)
         .deadline(deadline_of(py, deadline)?);

@@ -8,6 +8,7 @@
 //!   `loop_pulls`: small pulls that an event loop polls itself.
 //! * `engram`: row lookup by tokens. `files`: import and export. `snapshots`: also repositories.
 //! * `log`: the client's log. `callbacks`: all calls into Python code, which end before an exit.
+//! * `progress`: the line that long work shows on a terminal.
 //! * `errors`: the client's errors as the package's exceptions. `resume`: failed pushes.
 //! * `spec`: the specs of new tables. `versions`: versions that many processes write.
 //! * `caches`: values by name. `views`: sealed rows without a copy. `bundles`: whole models.
@@ -44,6 +45,7 @@ mod many;
 mod names;
 mod normalize;
 mod notifier;
+mod progress;
 mod pulling;
 mod pulls;
 mod registered;

@@ -49,6 +49,11 @@ pub const LOOP_WAIT_MAX: Duration = Duration::from_millis(10);
 pub const CALLBACKS_AWAITED: Duration = Duration::from_secs(3);
 pub const CALLBACKS_CHECKED_EVERY: Duration = Duration::from_millis(1);
 
+/// Work on rows shows its progress once it has taken this long, so that short calls print nothing.
+/// It then draws the line at this interval.
+pub const PROGRESS_AFTER: Duration = Duration::from_secs(1);
+pub const PROGRESS_EVERY: Duration = Duration::from_millis(100);
+
 const _: () = assert!(LOOP_WAIT_MIN.as_nanos() <= LOOP_WAIT_MAX.as_nanos());
 
 /// With this many ids in an average bag, a push has the gradients of bags, and not those of keys.

@@ -10,6 +10,8 @@ use mneme_admin::reports::{Description, Recovery, Scrub, Status, TableLine, Veri
 use mneme_client::{CONFIG_VARIABLE, ClientError, ClientSettings, Level, TENANT_DEFAULT, blocking};
 use mneme_host::sync::lock;
 use mneme_proto::ids::TableGeneration;
+use mneme_proto::status::TableSummary;
+use mneme_proto::tenant::listed_name;
 use numpy::PyUntypedArray;
 use pyo3::prelude::*;
 use serde::Serialize;
@@ -389,6 +391,26 @@ impl Link {
     fn stats(&self, py: Python<'_>) -> PyResult<String> {
         self.live_at_once(py)?;
         self.call(py, None, |client| json(&client.stats()))
+    }
+
+    /// Counts the resets of open tables. It does no I/O.
+    fn resets_heard(&self, py: Python<'_>) -> PyResult<u64> {
+        Ok(self.live(py)?.own(py)?.resets_heard())
+    }
+
+    /// The tables of `stats` that no longer exist. It asks the catalogue unless all are open.
+    fn dropped_tables(&self, py: Python<'_>) -> PyResult<Vec<String>> {
+        self.call(py, None, |client| {
+            let mut closed = client.stats().tables;
+            closed.retain(|_, table| !table.is_open);
+            if !closed.is_empty() {
+                for TableSummary { spec, .. } in client.list_tables()? {
+                    let tenant = &client.config().tenant;
+                    closed.remove(&listed_name(&spec.tenant, &spec.name, tenant));
+                }
+            }
+            Ok(closed.into_keys().collect())
+        })
     }
 
     fn cache_stats(&self, py: Python<'_>) -> PyResult<String> {

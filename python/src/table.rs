@@ -494,6 +494,11 @@ impl Table {
         json(py, &Settings::of(self.opened(py)?.table(py)?))
     }
 
+    /// The number of the sealed version that the cached map has, or 0 for mutable rows.
+    fn _generation(&self, py: Python<'_>) -> PyResult<u64> {
+        Ok(self.opened(py)?.table(py)?.cached_version().1.0)
+    }
+
     /// Elements of a row.
     #[getter]
     fn dim(&self, py: Python<'_>) -> PyResult<u32> {
@@ -752,6 +757,11 @@ impl Table {
             deadline,
             form,
         )
+    }
+
+    /// The last reset that the client has heard of, and its own last one. It does no I/O.
+    fn _resets(&self, py: Python<'_>) -> PyResult<[u64; 2]> {
+        Ok(self.opened(py)?.table(py)?.resets())
     }
 
     /// Whether a call can begin without the catalogue.

@@ -103,6 +103,23 @@ def test_a_reader_says_why_it_stays_behind(cluster, name, caplog):
     cluster.label_bundle(name, "canary", None)
     until(lambda: "stays at version 1" in caplog.text)
     assert "no label 'canary'" in canary.fault and canary.current().number == 1
+    cluster.describe_bundle(name)
+    assert caplog.text.count("stays at version") == 1
+
+
+def test_errors_name_the_right_tenant_and_pruning(tmp_path):
+    with Nodes(tmp_path, 1) as nodes, mneme.connect(nodes.config, deadline=30) as admin:
+        admin.tenants.create("red", max_tables=2)
+        publish(admin, "red/ranker", 1)
+        with pytest.raises(mneme.QuotaError, match=r"prune_bundle\('red/ranker'\)"):
+            publish(admin, "red/ranker", 2)
+        with pytest.raises(mneme.NoTableError, match="name it 'red/ranker'"):
+            admin.bundle("ranker@live")
+        nodes._run("cert issue bob --authority ca --out bob")
+        admin.grant_bundle("red/ranker", "bob", "read")
+        bob = mneme.connect(nodes.config, identity=tmp_path / "bob")
+        with bob, pytest.raises(mneme.NotPermittedError, match="name it 'red/ranker'"):
+            bob.bundle("ranker@live")
 
 
 def test_a_reader_gives_up_a_version_that_its_label_has_left(cluster, tmp_path):

@@ -30,6 +30,20 @@ def test_rows_are_erased_from_a_table_and_its_versions(cluster, name):
         users.erase("gone.txt")
 
 
+def test_hashed_string_ids_are_erased_only_on_request(cluster, name):
+    users, ids = cluster.create_table(name, dim=1), ["ann", "1001", "bob"]
+    keys = mneme.string_keys(ids)
+    assert [int(own) % 2**64 for own in keys] == [*map(mneme.string_key, ids)]
+    users.push([*keys, 1001], [[1]] * 4, mode="assign")
+    with pytest.raises(mneme.InvalidError, match="'ann' is no integer.* give hash_ids"):
+        users.erase(ids)
+    with pytest.raises(mneme.InvalidError, match="hash_ids takes string ids"):
+        users.erase(keys, hash_ids=True)
+    assert users.erase([], hash_ids=True)["keys"] == 0
+    users.erase(ids[:2], hash_ids=True)
+    assert users.pull([*keys, 1001]).ravel().tolist() == [0, 0, 1, 1]
+
+
 def test_every_nth_snapshot_since_the_latest_is_a_full_one(cluster, name, tmp_path):
     cluster.create_table(name, dim=1, shards=1).push([7], [[1]])
     snapshots = cluster.snapshots(tmp_path)

@@ -7,6 +7,8 @@ import os
 import re
 import shutil
 import signal
+import subprocess
+import sys
 
 import mneme
 import programs
@@ -172,3 +174,91 @@ def test_a_forked_child_has_its_own_events_and_counts(cluster, name):
     *lines, ids = ended.out.splitlines()
     logged = [re.match(r"(\d+) a pull was slow .*keys=(\d)", line).groups() for line in lines]
     assert logged == list(zip(ids.split(), "13")), ended
+
+
+def samples(collector, metric):
+    found = (own for family in collector.collect() for own in family.samples)
+    return {tuple(own.labels.values()): own.value for own in found if own.name == metric}
+
+
+def test_the_metrics_forget_a_dropped_table_and_keep_a_closed_one(cluster, name):
+    for own in ("closed", "dropped", "held"):
+        cluster.create_table(f"{name}-{own}", dim=1, shards=1)
+    with mneme.connect(cluster.config, deadline=30) as client:
+        collector, held = Collector(client), client.table(f"{name}-held")
+        for own in ("closed", "dropped", "held"):
+            client.table(f"{name}-{own}").pull([1])
+        assert len(samples(collector, "mneme_client_keys_total")) == 6
+        cluster.drop(f"{name}-dropped")
+        cluster.drop(held.name)
+        kept = {(f"{name}-closed", "pull"): 1, (f"{name}-closed", "push"): 0}
+        until(lambda: samples(collector, "mneme_client_keys_total") == kept)
+
+
+def test_the_series_of_a_bundle_go_on_over_its_versions(cluster, name):
+    def publish(number):
+        with cluster.begin_bundle(name, number=number, label="canary") as new:
+            cluster.create_table(f"{new.prefix}.emb.items", dim=1, shards=1)
+
+    publish(1)
+    with mneme.connect(cluster.config, deadline=30) as client:
+        collector, canary = Collector(client, by_bundle=True), client.bundle(f"{name}@canary")
+        for number in (2, 3):
+            canary.current()["emb.items"].pull(range(100))
+            publish(number)
+            until(lambda number=number: canary.current().number == number)
+            cluster.drop_bundle(name, number - 1)
+            keys = samples(collector, "mneme_client_keys_total")
+            # A version is also pulled from when it is warmed.
+            assert keys[name, "emb.items", "pull"] // 100 == number - 1 and len(keys) == 2
+        assert samples(collector, "mneme_client_bundle_fault") == {(name, "canary"): 0}
+        cluster.label_bundle(name, "canary", None)
+        until(lambda: samples(collector, "mneme_client_bundle_fault") == {(name, "canary"): 1})
+        # A program may have given its collector this label before the metric had it.
+        named = Collector(client, {"bundle": "mine"})
+        assert samples(named, "mneme_client_bundle_version") == {(name, "canary"): 3}
+
+
+def test_workers_differ_in_their_label(cluster, name):
+    cluster.create_table(name, dim=1)
+    program = f"""
+        import os, mneme, mneme.prometheus, prometheus_client
+        client = mneme.connect(deadline=30)
+        table = client.table("{name}")
+        table.pull([1, 2, 3])
+        prometheus_client.REGISTRY.register(mneme.prometheus.Collector(client, by_process=True))
+        if os.fork():
+            os.wait()
+        table.pull([1])
+        labels = dict(pid=str(os.getpid()), table="{name}", op="pull")
+        print(prometheus_client.REGISTRY.get_sample_value("mneme_client_keys_total", labels))
+    """
+    assert programs.run(cluster, program).out.split() == ["1", "4"]
+
+
+def test_a_long_publish_shows_its_progress_only_on_a_terminal(own_cluster):
+    own_cluster.create_table("source", "dense", 1, rows=5000, shards=4)
+    program = """if True:
+        import signal, sys, time, mneme
+        client = mneme.connect(deadline=60)
+        def make_long(_, frame):
+            if "options" in frame.f_locals and frame.f_code.co_name == "_publish":
+                hits.append(True)
+                time.sleep(1.1 * (len(hits) <= 2))  # the first may be before the work begins
+        hits = []
+        signal.signal(signal.SIGALRM, make_long)
+        signal.setitimer(signal.ITIMER_REAL, 0.001, 0.001)
+        client.publish("served", source="source")
+        signal.setitimer(signal.ITIMER_REAL, 0)
+    """
+    command, environment = [sys.executable, "-c", program], programs.environment(own_cluster)
+    screen, terminal = os.openpty()
+    with open(screen, "rb", 0) as screen, open(terminal, "wb") as terminal:
+        subprocess.run(command, env=environment, stderr=terminal, check=True)
+        terminal.write(b"end")
+        terminal.flush()
+        shown = b""
+        while not shown.endswith(b"end"):
+            shown += screen.read(4096)
+    assert re.fullmatch(rb"(\rmneme: [\d,]+ of 5,000 rows\x1b\[K)+\r\x1b\[Kend", shown)
+    assert not subprocess.run(command, env=environment, capture_output=True, check=True).stderr

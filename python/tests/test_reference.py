@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import ast
+import inspect
 import pathlib
 import re
 import runpy
@@ -11,6 +13,7 @@ import sys
 import mneme
 from pages import BUILT, ROOT
 
+PACKAGE = ROOT / "python/package/mneme"
 BOOK = runpy.run_path(str(ROOT / "scripts/book_sources.py"))
 
 
@@ -20,10 +23,31 @@ def test_the_reference_is_current() -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_the_reference_has_the_inherited_methods_of_a_client() -> None:
-    page = (ROOT / "docs/reference/python.md").read_text()
-    public = [name for name in dir(mneme.Client) if not name.startswith("_")]
-    assert not [name for name in public if f"### Client.{name}\n" not in page]
+def test_the_reference_has_every_public_name() -> None:
+    """A member may stand under its class or a base, as a heading or as an attribute."""
+    pages = "".join((ROOT / f"docs/reference/{own}.md").read_text() for own in ("python", "torch"))
+    sections = dict(re.findall(r"^## mneme\.(\S+)\n(.*?)(?=^## |\Z)", pages, re.M | re.S))
+    missing = []
+    for prefix, module in ("", mneme), ("engram.", mneme.engram):
+        for name in (own for own in dir(module) if not own.startswith("_")):
+            item = getattr(module, name)
+            if inspect.ismodule(item) or (inspect.isclass(item) and issubclass(item, Exception)):
+                continue
+            classes = [own for own in getattr(item, "__mro__", ()) if "mneme" in own.__module__]
+            text = "".join(sections.get(prefix + own.__name__, "") for own in classes)
+            members = {member for own in classes for member in vars(own) if member[0] != "_"}
+            missing += [name] * (prefix + name not in sections)
+            for member in members - mneme.table._INNER:
+                if not re.search(rf"^(### \w+\.{member}\n\n[^#]|\| `{member}` )", text, re.M):
+                    missing.append(f"{name}.{member}")
+    # The other modules are for programs too, unless an engine or Feast loads them by itself.
+    for file in {*PACKAGE.glob("*.py"), PACKAGE / "torch/__init__.py"}:
+        module = file.parent.name if file.stem == "__init__" else file.stem
+        listed = re.search(r"^__all__ = (\[.*?\])", file.read_text(), re.M | re.S)
+        if listed and module not in ("mneme", "feast", "lmcache", "vllm"):
+            names = (f"{module}.{own}" for own in ast.literal_eval(listed[1]))
+            missing += [name for name in names if name not in sections]
+    assert not missing
 
 
 def test_the_reference_has_the_metrics_that_start_empty() -> None:

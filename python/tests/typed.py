@@ -5,8 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 import mneme
+import mneme.torch
 import numpy as np
 import numpy.typing as npt
+import torch
 
 if TYPE_CHECKING:
     from typing_extensions import assert_type
@@ -35,3 +37,15 @@ def refused(table: mneme.Table) -> None:
     """Option values that the type checker must reject."""
     table.push([1], [2], mode="set")  # type: ignore[arg-type]
     table.pull_async([1], missing="zeros")  # type: ignore[call-overload]
+
+
+class Ranker(torch.nn.Module):  # type: ignore[misc]
+    """A model."""
+
+
+def served(client: mneme.Client) -> None:
+    """A served model has its class, and a publish knows its options."""
+    with mneme.torch.serve(Ranker, client, "ranker") as ranker:
+        assert_type(ranker.current().model, Ranker)
+    mneme.torch.publish_bundle(Ranker(), "ranker", quantize="int8")
+    mneme.torch.publish_bundle(Ranker(), "ranker", quantise="int8")  # type: ignore[call-arg]

@@ -44,6 +44,7 @@ use table::TableErasure;
 pub struct Erase {
     tables: Vec<String>,
     keys: RowKeys,
+    hash_ids: bool,
     dry_run: bool,
     release_mutable: bool,
     deadline: Option<Duration>,
@@ -56,6 +57,7 @@ impl Erase {
         Self {
             tables: tables.into_iter().map(Into::into).collect(),
             keys: RowKeys::default(),
+            hash_ids: false,
             dry_run: false,
             release_mutable: false,
             deadline: None,
@@ -65,6 +67,9 @@ impl Erase {
     setters! {
         /// The keys or string ids whose rows are erased.
         pub fn keys(impl Into<RowKeys>);
+        /// The keys are string ids, and tables of integer keys have their rows under their
+        /// [`string_key`](mneme_client::string_key), as the hashed tables of torch's `attach` do.
+        pub fn hash_ids(bool);
         /// Changes nothing, and says what would go.
         pub fn dry_run(bool);
         /// Deletes all the mutable rows that a sealed version replaced, if they have one of the
@@ -79,7 +84,32 @@ impl Erase {
     /// The type of the tables' keys, for a caller that has them as text.
     #[doc(hidden)]
     pub fn key_type(&self, client: &Client) -> Result<KeyType, AdminError> {
+        if self.hash_ids {
+            return Ok(KeyType::String);
+        }
         key_type_of(&self.open(client, &mut Erased::default())?)
+    }
+
+    /// The keys as string ids if they are hashed, and otherwise in the type of the tables' keys.
+    fn keys_for(&self, tables: &[Table]) -> Result<RowKeys, AdminError> {
+        let (keys, wanted) = (self.keys.clone(), key_type_of(tables)?);
+        if !self.hash_ids {
+            let mut ids = keys.strings.iter().flatten();
+            if wanted == KeyType::U64
+                && let Some(id) = ids.find(|id| RowKeys::integer_of(id).is_err())
+            {
+                return Err(AdminError::Mismatch(format!(
+                    "id '{id:.40}' is no integer: if the tables have hashed string ids, give \
+                     --hash-ids"
+                )));
+            }
+            return keys.into_type(wanted).map_err(AdminError::Mismatch);
+        }
+        if keys.strings.is_none() && !keys.numbers.is_empty() {
+            let line = "--hash-ids takes string ids: leave it out for keys that are hashed already";
+            return Err(AdminError::Options(line.into()));
+        }
+        Ok(keys)
     }
 
     /// Erases the rows. They are gone from the tables only if [`Erased::remaining`] is empty.
@@ -102,11 +132,10 @@ impl Erase {
     ) -> Result<Erased, AdminError> {
         let mut erased = Erased::default();
         let mut tables = self.open(client, &mut erased)?;
-        let keys = self.keys.clone().into_type(key_type_of(&tables)?);
-        let keys = keys.map_err(AdminError::Mismatch)?;
+        let keys = self.keys_for(&tables)?;
         let mut seen = BTreeSet::new();
         let firsts = (0..keys.numbers.len()).filter(|at| seen.insert(keys.numbers[*at]));
-        let keys = keys.select(Vec::from_iter(firsts).into_iter());
+        let mut keys = keys.select(Vec::from_iter(firsts).into_iter());
         (erased.keys, erased.dry_run) = (keys.numbers.len() as u64, self.dry_run);
         if keys.numbers.is_empty() {
             erased.remaining.clear();
@@ -116,6 +145,9 @@ impl Erase {
         erased
             .warnings
             .extend(padded_warning(padded.count() as u64));
+        if key_type_of(&tables)? == KeyType::U64 {
+            keys.strings = None;
+        }
         let mut done = Vec::<Table>::new();
         // Meanwhile a name may pass to another table, and a bundle may get a version.
         for _ in 0..ERASURE_ROUNDS_MAX {

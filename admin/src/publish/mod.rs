@@ -234,13 +234,22 @@ impl Publish {
         let targets = all.iter().map(|own| existing(client, &own.name));
         let targets = targets.map(|found| Ok(found?.as_ref().map(Target::existing)));
         let targets: Vec<_> = targets.collect::<Result<_, AdminError>>()?;
+        let open = |own: &Self| (client.table(&own.source)).map(|table| (table.resets(), table));
+        let sources: Vec<_> = all.iter().map(open).collect::<Result<_, _>>()?;
         let load = |(own, target)| Self::load(own, client, target, all.len() > 1, progress);
-        publish_all(
-            all.iter()
-                .zip(targets)
-                .map(load)
-                .collect::<Result<_, _>>()?,
-        )
+        let loaded = all.iter().zip(targets).map(load);
+        let loaded = loaded.collect::<Result<_, _>>()?;
+        // A restore may have come between two sources.
+        for (own, (resets, table)) in all.iter().zip(sources) {
+            if client.table_by_id(table.id())?.resets() != resets {
+                let name = &own.source;
+                let line = format!("table '{name}' was restored or reset during the publish");
+                return Err(AdminError::Mismatch(format!(
+                    "{line}: no table has switched"
+                )));
+            }
+        }
+        publish_all(loaded)
     }
 
     fn load<'a>(

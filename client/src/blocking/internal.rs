@@ -1,6 +1,7 @@
 //! Undocumented calls that only the blocking client has, for `mneme_admin` and the bindings.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use mneme_net::Role;
@@ -37,6 +38,13 @@ impl Client {
     #[must_use]
     pub fn name_in_errors(&self, spec: &TableSpec) -> String {
         self.inner.cluster().table_name(&spec.tenant, &spec.name)
+    }
+
+    /// A number that grows whenever [`Table::resets`] of one of its tables has a new last reset.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn resets_heard(&self) -> u64 {
+        self.inner.cluster().resets.load(Ordering::Acquire)
     }
 
     /// Tells the catalogue of a snapshot that was begun at `began`. A failure is only logged.
@@ -91,6 +99,14 @@ impl Table {
     #[must_use]
     pub fn is_gone(&self) -> bool {
         self.inner.cached().is_gone()
+    }
+
+    /// The last reset that the client has heard of, and the last that it has asked for itself. Each
+    /// is a number that all clients agree on, or 0 if there was none while the table was open.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn resets(&self) -> [u64; 2] {
+        self.inner.cached().resets.get()
     }
 
     /// Drops the handle. If it was the last one, returns what is left, for the caller to drop.

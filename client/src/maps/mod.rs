@@ -4,6 +4,7 @@
 //! * [`follow`]: decides when to request a map after a change was announced.
 //! * [`watch`]: receives the catalogue's announcements.
 //! * [`withdrawn`]: follows a publish or rollback that only a node has told of.
+//! * [`resets`]: notices that a table was reset.
 //! * [`confirm`]: waits until the nodes have taken over a change.
 //! * [`fail_over`]: leaves a copy that has failed or is no longer the primary.
 //! * [`avoid`]: reads other copies while one fails or is often late.
@@ -20,6 +21,7 @@ pub(crate) mod fail_over;
 mod follow;
 pub(crate) mod nodes;
 pub(crate) mod patience;
+mod resets;
 pub(crate) mod watch;
 mod withdrawn;
 
@@ -68,6 +70,7 @@ pub(crate) struct CachedMap {
     switches: AtomicU64,
     /// Maps before this revision are those of a table that was dropped or is no longer granted.
     gone_at: AtomicU64,
+    pub(crate) resets: resets::Resets,
 }
 
 impl CachedMap {
@@ -87,6 +90,7 @@ impl CachedMap {
             replaced: Notify::new(),
             switches: AtomicU64::new(0),
             gone_at: AtomicU64::new(0),
+            resets: resets::Resets::default(),
             refreshing: Mutex::new(()),
             soon: AtomicBool::new(false),
             following: std::sync::Mutex::default(),
@@ -163,6 +167,7 @@ impl CachedMap {
                 (router.generation != cached.generation).into(),
                 Ordering::SeqCst,
             );
+            self.resets.follow(&cached, &router, &self.cluster.resets);
             self.replace(with_preference(router, &preference));
         }
         Ok(self.router())

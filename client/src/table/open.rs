@@ -160,6 +160,7 @@ impl Tables {
         let mut tables = self.cluster.counts().tables();
         for table in self.in_use().iter().filter(|own| !own.map.is_gone()) {
             if let Some(stats) = tables.get_mut(&table.puller.counts.name) {
+                stats.is_open = true;
                 stats.version = Some(table.map.router().generation.0).filter(|own| *own != 0);
             }
         }

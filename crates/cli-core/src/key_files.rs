@@ -31,7 +31,7 @@ pub fn of_file(path: &Path, key_type: KeyType) -> anyhow::Result<(RowKeys, Optio
         if let Some(first) = all.first().filter(|own| RowKeys::integer_of(own).is_err()) {
             bail!(
                 "{name}: the table has integer keys, and the file begins with '{first:.40}': \
-                 delete that line if it is a header"
+                 delete that line if it is a header, or erase hashed string ids with --hash-ids"
             );
         }
         keys = RowKeys::of_strings(all);

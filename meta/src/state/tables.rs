@@ -14,7 +14,7 @@ use mneme_proto::schema::{Durability, SchemaError, TableSpec, TierChoice};
 use mneme_proto::schema::{Initializer, TableKind};
 use mneme_proto::table_options::RowSeed;
 use mneme_proto::table_options::TableOptions;
-use mneme_proto::version::{CLUSTER_VERSION_FOURTH, CLUSTER_VERSION_THIRD};
+use mneme_proto::version::{CLUSTER_VERSION_FIFTH, CLUSTER_VERSION_FOURTH, CLUSTER_VERSION_THIRD};
 
 use crate::limits::{LOADS_OPEN_MAX, TERM_NUMBERS_BITS};
 use crate::state::State;
@@ -236,6 +236,9 @@ impl State {
             .find(|o| TableOptions::is_of_fourth_version(o))
         {
             self.upkeep.check_version(name, CLUSTER_VERSION_FOURTH)?;
+        }
+        if options.iter().any(|own| own.0 == TableOptions::RESTORE_ID) {
+            (self.upkeep).check_version(TableOptions::RESTORE_ID, CLUSTER_VERSION_FIFTH)?;
         }
         let mut spec = record.spec.with_optimizer_of(options)?;
         let mut settings = record.options.clone();

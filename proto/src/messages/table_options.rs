@@ -136,6 +136,12 @@ pub struct TableOptions {
     #[rkyv(with = crate::tags::NodesMax)]
     #[serde(skip)]
     pub nodes_max: u32,
+    /// While it is `restoring`: the random number of the last restore that has begun, or 0. The
+    /// resets of two restores may be one, so only this tells them which may go on.
+    #[doc(hidden)]
+    #[rkyv(with = crate::tags::RestoreId)]
+    #[serde(default, with = "crate::tags::RestoreId")]
+    pub restore_id: u64,
     #[cfg(test)]
     #[rkyv(with = crate::tags::tests::AddedOption)]
     #[serde(default, with = "crate::tags::tests::AddedOption")]
@@ -154,6 +160,9 @@ impl TableOptions {
     pub const COLUMNS: &str = "columns";
     /// The name under which `SetTable` changes [`TableOptions::restoring`].
     pub const RESTORING: &str = "restoring";
+    /// The name under which `SetTable` changes `restore_id`. It needs cluster version 5.
+    #[doc(hidden)]
+    pub const RESTORE_ID: &str = "restore_id";
     /// The name under which `SetTable` changes [`TableOptions::padded`].
     pub const PADDED: &str = "padded";
     /// The name under which `SetTable` changes [`TableOptions::row_seed`].
@@ -365,7 +374,15 @@ impl TableOptions {
             }
             Self::SIGNED_KEYS => self.signed_keys = flag()?,
             Self::COLUMNS => self.columns = value.split_terminator(',').map(Into::into).collect(),
-            Self::RESTORING => self.restoring = flag()?,
+            Self::RESTORING => {
+                self.restoring = flag()?;
+                self.restore_id = 0;
+            }
+            Self::RESTORE_ID => {
+                let why = || SchemaError::new(name, "only a restore sets it");
+                let id = value.parse().ok().filter(|_| self.restoring);
+                self.restore_id = id.ok_or_else(why)?;
+            }
             Self::PADDED => self.padded = flag()?,
             Self::PREVIOUS_ON_DISK => self.previous_on_disk = flag()?,
             Self::ROW_SEED => self.row_seed = Some(value.parse()?),

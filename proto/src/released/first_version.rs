@@ -86,6 +86,11 @@ fn of_catalogue(request: CatalogueRequest) -> u16 {
         {
             4
         }
+        Ask::SetTable { options, .. }
+            if options.iter().any(|own| own.0 == TableOptions::RESTORE_ID) =>
+        {
+            7
+        }
         Ask::SetTable { options, .. } if options.iter().any(TableOptions::is_of_fourth_version) => {
             6
         }

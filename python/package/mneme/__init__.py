@@ -13,6 +13,7 @@ class tells shapes and errors. Rows of Engram tables by the tokens of a text: `m
 from mneme import engram
 from mneme._mneme import Pushed, Registration, string_key
 from mneme._mneme import __version__ as __version__
+from mneme.arrays import string_keys
 from mneme.arrow import Partition
 from mneme.bundles import Bundle, BundleVersion, OpenBundleVersion
 from mneme.caches import Cache
@@ -94,6 +95,7 @@ __all__ = [
     "dev",
     "engram",
     "string_key",
+    "string_keys",
 ]
 
 

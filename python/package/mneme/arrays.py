@@ -13,7 +13,7 @@ from typing import Any, Optional
 import numpy as np
 import numpy.typing as npt
 
-from mneme import dlpack
+from mneme import _mneme, dlpack
 from mneme.errors import InvalidError, NotFiniteError
 from mneme.status import Status
 
@@ -132,6 +132,16 @@ def strings(given: object) -> tuple[list[str], tuple[int, ...]]:
         if not isinstance(item, str):
             raise TypeError(f"a key is {item!r:.60}: the table has string ids")
     return ids, array.shape
+
+
+def string_keys(ids: Iterable[Any]) -> npt.NDArray[np.int64]:
+    """The `string_key` of each id of an array or a nested list, in an array of that shape.
+
+    They are int64, which torch takes for ids. Half are negative, and stand for the same 64 bits.
+    """
+    flat, shape = strings(ids)
+    hashed = np.fromiter(map(_mneme.string_key, flat), np.uint64, len(flat))
+    return hashed.view(np.int64).reshape(shape)
 
 
 def begin_with_text(given: object) -> bool:

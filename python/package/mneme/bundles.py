@@ -6,7 +6,6 @@ import atexit
 import contextlib
 import datetime
 import json
-import logging
 import os
 import threading
 import weakref
@@ -15,7 +14,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Callable, Literal, Optional, Union, cast
 
 from mneme import _mneme, words
-from mneme.errors import InvalidError, MnemeError, NoTableError
+from mneme.errors import InvalidError, MnemeError, NoTableError, NotPermittedError, QuotaError
 from mneme.table import Table
 
 if TYPE_CHECKING:
@@ -31,7 +30,6 @@ _EXIT_WAIT_S = 10.0
 #: ends or runs another program before that makes no connection.
 _PIN_AFTER_FORK_S = 1.0
 
-_log = logging.getLogger("mneme")
 _is_exiting = threading.Event()
 _followers: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
 _pinned: weakref.WeakValueDictionary[int, BundleVersion] = weakref.WeakValueDictionary()
@@ -98,7 +96,10 @@ class Bundle:
         self._client, self._name = client, name
         self._reader = _mneme.BundleReader(client._link, name)
         self._version: Optional[BundleVersion] = None
-        self._fault: Optional[str] = None
+        #: The `mneme.torch.Served` that reads it, whose model may be of an earlier version.
+        self._served: Callable[[], Any] = lambda: None
+        readers = client._bundles.setdefault(name.partition("@")[0], set())
+        readers.add(weakref.ref(self, readers.discard))
         # Without it an idle process would keep its old version from `prune`.
         self._follower = Follower(name, self._follow)
 
@@ -128,10 +129,13 @@ class Bundle:
 
     def _follow(self) -> None:
         self.current()
-        fault, before = self.fault, self._fault
-        self._fault = fault
-        if fault is not None and before is None:
-            _log.warning("%s", fault)
+        self._reader.fault()  # this logs a new one
+
+    def _state(self) -> tuple[str, int, bool]:
+        """Its label, the number that is served, and whether it has a fault."""
+        served = self._served()
+        version = self.current() if served is None else served.current().version
+        return self._name.partition("@")[2] or "live", version.number, bool((served or self).fault)
 
 
 class Follower:
@@ -150,17 +154,19 @@ class Follower:
         """Starts the thread, unless this process has it, or the version is pinned."""
         is_started, self._process = self.is_started(), os.getpid()
         if not (is_started or self.is_pinned):
-            _start(self._run)
+            _start(self._run, self._process)
 
-    def _run(self) -> None:
+    def _run(self, process: int) -> None:
         with contextlib.suppress(MnemeError):  # the client was closed
             while not _is_exiting.wait(FOLLOW_INTERVAL_S) and (method := self._method()):
+                if process != os.getpid():
+                    return  # under gevent it is a greenlet, which a forked child inherits
                 method()
                 del method
 
 
-def _start(run: Callable[[], None]) -> None:
-    thread = threading.Thread(target=run, name="mneme-bundle", daemon=True)
+def _start(run: Callable[..., None], *arguments: int) -> None:
+    thread = threading.Thread(target=run, name="mneme-bundle", args=arguments, daemon=True)
     _followers.add(thread)
     thread.start()
 
@@ -222,6 +228,7 @@ class OpenBundleVersion:
         else:
             with contextlib.suppress(MnemeError):  # `mneme status` shows the open version
                 self.discard()
+            _suggest_pruning(error, self._options["bundle"])
 
     def commit(self, *, force: bool = False) -> None:
         """Commits the version, as `Client.commit_bundle` does. If that fails, it stays open."""
@@ -240,16 +247,27 @@ class Bundles:
     """The calls of `Client` that concern bundles. `TENANT/BUNDLE` names one of another tenant."""
 
     _link: _mneme.Link
+    #: The bundles that it has opened, each with its present readers.
+    _bundles: dict[str, set[weakref.ref[Bundle]]]
 
     def bundle(self, name: str) -> Bundle:
         """Opens "ranker@live" to follow that label, or "ranker@5000" to pin that version.
 
         Take `current()` once for each request. When the label moves, the new version is opened and
-        warmed in the background. Raises `NoTableError` if there is no such bundle, label or
-        version.
+        warmed in the background. Raises `NoTableError` if there is no such label or version. For a
+        bundle that does not exist, only an admin gets that error: other clients get
+        `NotPermittedError`, as for one that they may not read.
         """
         bundle = Bundle(cast("Client", self), name)
-        bundle.current()
+        try:
+            bundle.current()
+        except (NoTableError, NotPermittedError) as error:
+            short = name.partition("@")[0]
+            found = [own["listed_name"] for own in self.bundles() if own["name"] == short]
+            if found and short not in found:
+                line = f"this client can read no bundle '{short}' in its own tenant"
+                error.args = (f"{line}: for that of another tenant, name it '{found[0]}'",)
+            raise
         return bundle
 
     def begin_bundle(
@@ -332,7 +350,11 @@ class Bundles:
         snapshots = cast("Client", self).snapshots(place)
         begin = _begin_options(note, number, (), replace_open, replace_open_after)
         snapshots._into = _options(name, reuse, without, label, force) | begin
-        return int(snapshots.restore(snapshot, seal=not mutable, **options)["number"])
+        try:
+            return int(snapshots.restore(snapshot, seal=not mutable, **options)["number"])
+        except QuotaError as error:
+            _suggest_pruning(error, name)
+            raise
 
     def label_bundle(self, name: str, label: str, number: Optional[int]) -> Optional[int]:
         """Points a label to a version, or with `None` removes it. Returns its former version.
@@ -402,6 +424,11 @@ def _text(what: str, text: str) -> str:
     if not isinstance(text, str):
         raise TypeError(f"{what} is {text!r:.60}: give a string")
     return text
+
+
+def _suggest_pruning(error: Optional[BaseException], bundle: str) -> None:
+    if isinstance(error, QuotaError) and error.quota.startswith("max_"):
+        error.args = (f"{error}; old versions count too, until prune_bundle('{bundle}')",)
 
 
 def _options(

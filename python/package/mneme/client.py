@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Literal, Optional, TypeVar, Union
 
-from mneme import _mneme, many, notices, shutdown, versions, views, words
+from mneme import _mneme, green, many, notices, shutdown, versions, views, words
 from mneme.bundles import Bundles
 from mneme.caches import Caches
 from mneme.calls import Call, Pushes, drain
@@ -103,6 +103,8 @@ class Client(Bundles, Caches):
         self._link = link
         self._pushes = Pushes()
         self._on_device = Registrations()
+        self._bundles = {}
+        green.watch()
         shutdown.clients.add(self)
         # Its pushes go on without it: somebody has to hear how they end.
         weakref.finalize(self, shutdown.leave, self._pushes).atexit = False
@@ -742,6 +744,7 @@ class Client(Bundles, Caches):
         tables: Union[str, Table, Sequence[Union[str, Table]]],
         keys: Any,
         *,
+        hash_ids: bool = False,
         dry_run: bool = False,
         release_mutable: bool = False,
         deadline: Optional[float] = None,
@@ -752,6 +755,8 @@ class Client(Bundles, Caches):
         table in all versions of a bundle. A previous version that has one of the rows is deleted,
         so a table may lose its rollback. The mutable rows that a sealed version replaced are
         deleted only with `release_mutable`. It needs the grant admin, and passes the protection.
+        With `hash_ids`, the keys are string ids, and the tables have their rows under their
+        `string_keys`, as the hashed tables of `mneme.torch.attach` do.
 
         Raises `TableStateError` while anything in the cluster may still hold the rows. Do what it
         says, and call it again. A dry run lists that under `remaining` instead.
@@ -760,7 +765,7 @@ class Client(Bundles, Caches):
             raise TypeError("keys: an array or a list of keys is wanted")
         given = [tables] if isinstance(tables, (str, Table)) else tables
         names = [own._checked_name() if isinstance(own, Table) else own for own in given]
-        wanted = keys_to_delete(keys, "keys")
+        wanted = keys_to_delete(keys, "keys"), hash_ids
         report = json.loads(
             _mneme.erase(self._link, names, wanted, dry_run, release_mutable, deadline)
         )

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import functools
 import os
 import sys
-from typing import TYPE_CHECKING, Optional
+from typing import TYPE_CHECKING, NoReturn, Optional
 from weakref import WeakSet
 
-from mneme import _mneme
+from mneme import _mneme, green
 from mneme.calls import Pushes, drain
 from mneme.snapshots import finish_snapshots
 
@@ -72,6 +73,8 @@ atexit.register(setattr, _AfterExitHandlers(), "is_due", True)
 def watch_worker() -> None:
     """Workers of `multiprocessing` may end without exit handlers, but run finalizers of theirs."""
     global _worker
+    if "billiard" in sys.modules or "rq" in sys.modules:
+        _wrap_exit()
     workers = sys.modules.get("multiprocessing.process")
     if _worker == os.getpid() or workers is None or workers.parent_process() is None:
         return
@@ -82,11 +85,26 @@ def watch_worker() -> None:
     Finalize(None, _drain_all, exitpriority=-100)
 
 
+@functools.cache
+def _wrap_exit() -> None:
+    """The children of RQ and of Celery's pool, billiard, end by `os._exit`. RQ has no hook."""
+    end = os._exit
+
+    def drain_and_end(status: int) -> NoReturn:
+        try:
+            _drain_all()
+        finally:
+            end(status)
+
+    os._exit = drain_and_end
+
+
 def _in_child() -> None:
     _mneme.reseed()
     for client in _open_clients():
         client._pushes.forget()
     _left.clear()
+    green.watch()  # a worker of gunicorn patches after the fork
 
 
 os.register_at_fork(after_in_child=_in_child)

@@ -498,14 +498,14 @@ class Table(_mneme.Table):
         self,
         keys: npt.ArrayLike,
         *,
+        hash_ids: bool = False,
         dry_run: bool = False,
         release_mutable: bool = False,
         deadline: Optional[float] = None,
     ) -> dict[str, Any]:
         """Erases rows from this table and all its versions: see `Client.erase`."""
-        return self._client.erase(
-            self, keys, dry_run=dry_run, release_mutable=release_mutable, deadline=deadline
-        )
+        flags = {"hash_ids": hash_ids, "dry_run": dry_run, "release_mutable": release_mutable}
+        return self._client.erase(self, keys, deadline=deadline, **flags)
 
     def recover(
         self, *, accept_loss: bool = False, deadline: Optional[float] = None

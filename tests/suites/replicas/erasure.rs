@@ -276,6 +276,16 @@ fn an_erasure_guesses_no_keys() {
     let erased = dev.ok(&erase("s", "a.txt", "\"a\"\nb \nc\n"));
     assert_contains!(erased["warnings"].to_string(), "around 2 ids");
 
+    let hashed = ["ann", "2", "bob"].map(mneme_client::string_key);
+    rows.assign(&hashed, &[1.0; 3]);
+    dev.mneme()
+        .refused(2, "table erase h --keys ann", &["--hash-ids"]);
+    dev.refused(&erase("h", "a.txt", "ann\n"), &["--hash-ids"]);
+    dev.ok("table erase h --keys ann --hash-ids");
+    dev.ok(&(erase("h", "a.txt", "2\n") + " --hash-ids"));
+    assert_eq!(rows.pull(&hashed), [0.0, 0.0, 1.0]);
+    assert_eq!(rows.pull(&[2]), [2.0]);
+
     for (table, text, keys) in [
         ("h", "user_id,requested\n2,2027-01-01\n", 1),
         ("h", "user_id\n", 0),

@@ -64,6 +64,23 @@ fn a_table_that_is_being_restored_does_not_pass_for_complete() {
 }
 
 #[test]
+fn a_restore_that_another_takes_over_fails() {
+    let (fleet, client) = saved();
+    let table = client.table("t").unwrap();
+    let mut is_taken = false;
+    let mut take_over = |_| {
+        if table.map().options.restoring && !std::mem::replace(&mut is_taken, true) {
+            fleet.ok("snapshot restore shared@a --replace");
+        }
+        ControlFlow::Continue(())
+    };
+    let restored = restore_a().replace(true).run_with(&client, &mut take_over);
+    let line = restored.unwrap_err().to_string();
+    assert!(line.contains("another restore has taken it over"), "{line}");
+    assert_ne!(fleet.ok("table describe t")["restoring"], true);
+}
+
+#[test]
 fn a_failed_restore_drops_only_the_table_that_it_created() {
     let (fleet, client) = saved();
     let restore = restore_a().rename(None, "u");

@@ -100,8 +100,10 @@ impl Filler<'_> {
         if target.rows_only {
             let sink = bulk::assign_to(table, bulk::push_settings(false, Some(self.deadline)));
             let stride = target.spec.row_bytes() as usize;
-            let store = |_: &_, rows: &mut [Row<'_>]| sink(&Batch::gather(rows, stride, None));
-            return self.read_here(source, progress, store);
+            return self.read_here(source, progress, |_, rows| {
+                target.check_owned(table)?;
+                sink(&Batch::gather(rows, stride, None))
+            });
         }
         if self.snapshots.directory().is_none() && target.foreign_steps.is_none() {
             let (_, nodes) = table.serving_nodes()?;
@@ -115,6 +117,7 @@ impl Filler<'_> {
         settings.with_usage = shape.has_usage;
         let sink = bulk::assign_to(table, settings);
         self.read_here(source, progress, |shard, rows| {
+            target.check_owned(table)?;
             let clock = shape.has_usage.then_some(shard.clock);
             let batch = Batch::gather(rows, shape.record_bytes(), clock);
             match &target.foreign_steps {

@@ -254,6 +254,7 @@ impl Restore {
             target.restore_grants(client, self.grants)?;
             if !target.is_sealed {
                 filler.fill(target, &table, progress)?;
+                target.check_owned(&table)?;
                 let uncounted = fill::check_rows(target, &table)?;
                 target.warnings.extend(uncounted);
                 // The table is new or was emptied, and removes no row until it is complete.

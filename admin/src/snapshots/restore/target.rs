@@ -18,7 +18,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{RowSchema, TableKind, TableSpec, TierChoice};
 use mneme_proto::table_options::TableOptions;
 use mneme_proto::traffic::Operation;
-use mneme_proto::version::CLUSTER_VERSION_FOURTH;
+use mneme_proto::version::{CLUSTER_VERSION_FIFTH, CLUSTER_VERSION_FOURTH};
 use mneme_snapshot::{StoredTable, group_of};
 
 use super::Restore;
@@ -72,6 +72,8 @@ pub(super) struct Target<'a> {
     pub(super) name: String,
     /// What the restore adds to the use of its tenant's quota.
     quota_bytes: u64,
+    /// The option `restore_id` that this restore has given the table, or 0.
+    restore_id: u64,
 }
 
 const SHORTER_TTL: &str = "has a shorter --ttl than the snapshot, so restored rows might expire at \
@@ -159,6 +161,7 @@ impl<'a> Target<'a> {
             replace_previous: restore.version.replace_previous,
             is_touched: false,
             is_first_fill: true,
+            restore_id: 0,
         };
         match found {
             Some(found) => target.replace(restore, client, found)?,
@@ -531,11 +534,17 @@ impl<'a> Target<'a> {
                 if !self.is_gone && self.gives_optimizer_to(&table.spec()) {
                     client.set_table(name, &self.spec.optimizer.to_set())?;
                 }
+                let mut options = vec![option(TableOptions::RESTORING, true)];
+                if client.has_cluster_version(CLUSTER_VERSION_FIFTH)? {
+                    self.restore_id = rand::random_range(1..=u64::MAX);
+                    options.push(option(TableOptions::RESTORE_ID, self.restore_id));
+                }
                 self.is_touched = true;
-                client.set_table(name, &[option(TableOptions::RESTORING, true)])?;
+                client.set_table(name, &options)?;
                 client.reset_table(name)?
             }
         };
+        self.check_owned(&table)?;
         if self.is_emptied() {
             let mut options = if self.gives_optimizer_to(&table.spec()) {
                 self.spec.optimizer.to_set()
@@ -551,6 +560,16 @@ impl<'a> Target<'a> {
             capacity::retry_if_emptied(self.is_emptied() || follows_publish, check)?;
         }
         Ok(table)
+    }
+
+    /// Fails if the cached map shows that another restore has begun or ended since this one began.
+    pub(super) fn check_owned(&self, table: &Table) -> Result<(), SnapshotError> {
+        if self.restore_id == 0 || table.map().options.restore_id == self.restore_id {
+            return Ok(());
+        }
+        let what = format!("table '{}'", self.name);
+        let why = "another restore has taken it over: let that one end";
+        Err(Refusal::conflict(what, why).into())
     }
 
     /// Whether the table waits for its first version. Protection does not keep that from it.
@@ -581,7 +600,7 @@ impl<'a> Target<'a> {
             options.push(option(TableOptions::PADDED, true));
         }
         let mut own = self.created.iter().chain(&self.existing);
-        own.try_for_each(|table| check_name(client, table))?;
+        own.try_for_each(|table| check_name(client, table).and_then(|()| self.check_owned(table)))?;
         Ok(client.set_table(&self.name, &options)?)
     }
 

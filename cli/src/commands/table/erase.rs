@@ -9,6 +9,7 @@ use mneme_cli_core::key_files;
 
 use crate::commands::progress::interruptible;
 use crate::commands::{Session, keys};
+use crate::failure::Usage;
 use crate::interrupt::Interrupt;
 
 /// Erase rows from tables and all their versions, even protected ones. It needs the grant admin.
@@ -33,6 +34,10 @@ pub struct EraseArgs {
     /// A file of keys instead: text with one on each line, an npy array, or a column of ids.
     #[arg(long, value_name = "FILE", conflicts_with = "keys")]
     keys_file: Option<PathBuf>,
+    /// The keys are string ids, and the tables have their rows under their hashes, as with torch's
+    /// `attach`.
+    #[arg(long)]
+    hash_ids: bool,
     /// Delete all the mutable rows that a sealed version replaced, if they have one of the keys.
     #[arg(long)]
     release_mutable: bool,
@@ -45,6 +50,7 @@ pub struct EraseArgs {
 pub(super) fn run(args: &EraseArgs, session: &Session) -> anyhow::Result<()> {
     let client = session.client()?;
     let erase = Erase::new(&args.tables)
+        .hash_ids(args.hash_ids)
         .release_mutable(args.release_mutable)
         .dry_run(args.dry_run)
         .deadline(session.deadline);
@@ -54,7 +60,14 @@ pub(super) fn run(args: &EraseArgs, session: &Session) -> anyhow::Result<()> {
             (keys, None) => keys,
             (_, Some(guess)) => bail!("{guess}"),
         },
-        None => keys::of_argument(args.keys.as_deref().unwrap_or_default(), key_type)?,
+        None => keys::of_argument(args.keys.as_deref().unwrap_or_default(), key_type).map_err(
+            |error| match error.downcast() {
+                Ok(Usage(why)) => {
+                    Usage(format!("{why}; for hashed string ids, give --hash-ids")).into()
+                }
+                Err(error) => error,
+            },
+        )?,
     });
     let interrupt = Interrupt::watch()?;
     let erased = interruptible(session, &interrupt, |show| erase.run_with(&client, show))?;
