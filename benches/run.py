@@ -89,6 +89,8 @@ merge: namespace
 bundles: numpy
     benches/bundles.py --rows {10000|1000 --rounds 1}
     benches/bundles.py --rows {250000|2000 --rounds 1}
+served: torch
+    benches/served.py {|--rounds 1}
 s3: seaweedfs
     benches/s3.py {--mib 512|--mib 64 --rounds 1}
 caches: namespace numpy valkey fio

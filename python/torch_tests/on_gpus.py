@@ -122,6 +122,10 @@ def a_server_follows_its_dense_weights_to_the_gpu():
     capturing = mock.patch("torch.cuda.is_current_stream_capturing", return_value=True)
     with capturing, pytest.raises(RuntimeError, match="CUDA graph"):
         server(batch(0))
+    with mneme.connect(sys.argv[1], path="tcp", deadline=60) as remote:  # so that lookups wait
+        mneme.torch.attach(server := Model().cuda(), remote, "gpu-live", serve=True)
+        server.load_state_dict(mneme.torch.dense_state_dict(model))
+        assert_close(server(on_gpu(0)).cpu(), model(on_gpu(0)).cpu())
 
 
 def a_fused_optimizer_goes_on_after_detach():

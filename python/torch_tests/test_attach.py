@@ -163,11 +163,11 @@ def test_a_large_model_from_the_meta_device_resumes(attach, caplog, tmp_path, sa
         return model, make(model)
 
     first = new("")
-    assert "mneme.torch.save" in caplog.text
     with pytest.raises(AttachError, match="save_rows=False"):
         first[0].state_dict()
     mneme.torch.save(train(*first, range(saved_at)), tmp_path, {"optimizer": first[1]})
     wanted = attached.weights(train(*first, range(saved_at, 6)))
+    assert "mneme.torch.save" in caplog.text
     for model, optimizer in (first, new(""), new("-other")):
         mneme.torch.load(model, tmp_path, {"optimizer": optimizer})
         assert_close(

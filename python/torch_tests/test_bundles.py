@@ -5,6 +5,7 @@ usage: test_bundles.py CLIENT_TOML BUNDLE@LABEL
 
 from __future__ import annotations
 
+import collections
 import copy
 import functools
 import itertools
@@ -15,6 +16,7 @@ import subprocess
 import sys
 import threading
 import time
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 
 import mneme
@@ -160,6 +162,104 @@ class Words(nn.Module):
 def test_extra_state_of_any_length_travels_with_its_version(cluster, attach, name):
     publish_bundle(attach(Words(b"sku-17")), name, label="live")
     assert serve(Words, cluster, name).current().model.text == b"sku-17"
+
+
+class Vocabulary(nn.Module):
+    def __init__(self, state=None):
+        super().__init__()
+        self.state, self.rows = state, nn.Sequential(nn.Embedding(8, 2), nn.Linear(2, 1))
+
+    def get_extra_state(self):
+        return self.state
+
+    def set_extra_state(self, state):
+        self.state = state
+
+
+def test_a_vocabulary_of_plain_types_travels_with_its_version(cluster, attach, name):
+    state = {
+        "ids": {"sku-17": 1, "é\ud800": 2**70, (1, "a"): None, 3: {"tensor": 0}},
+        "more": [collections.Counter("aab"), collections.OrderedDict(a=-torch.inf), {b"\0"}, True],
+        "arrays": (np.array([["a", "bc"]]), np.array(["a", ()], object), np.ones((0, 2), "f2")),
+        "tensors": [torch.arange(3), torch.ones(1, dtype=torch.bfloat16)],
+    }
+    model = attach(Vocabulary(state))
+    publish_bundle(model, name, number=1, label="live")
+    served = serve(Vocabulary, cluster, name)
+    assert repr(served.current().model.state) == repr(state)
+
+    model.state = dict(zip(np.array(["a"]), np.arange(1)))
+    publish_bundle(model, name, number=2, label="live")
+    until(lambda: served.current().model.state == {"a": 0})
+    saved = copy.deepcopy(mneme.torch.dense_state_dict(model))
+    publish_bundle(model, name, number=3, weights_limit=1)
+    for given in saved, {**saved, "_extra_state": "that of another day"}:
+        assert serve(Vocabulary, cluster, f"{name}@3", weights=given).current().model.state == {
+            "a": 0
+        }
+    with pytest.raises(mneme.InvalidError, match="has extra state, and the model none"):
+        serve(lambda: nn.ModuleDict({"rows": Vocabulary().rows}), cluster, name)
+    model.state = {"ids": collections.defaultdict(int)}
+    with pytest.raises(mneme.InvalidError, match="'_extra_state' has a defaultdict, and nothing"):
+        publish_bundle(model, name)
+
+
+class Names(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.users = nn.Embedding(2**52, 2, device="meta")
+        self.tags = nn.EmbeddingBag(2**52, 2, device="meta")
+
+    def forward(self, users):
+        return self.users(users) * self.tags([[own, "all"] for own in users])
+
+
+def test_string_ids_are_trained_resumed_served_and_erased(cluster, attach, name, tmp_path):
+    users = [f"user-{at}" for at in range(9)] + ["1001"]
+    keys = torch.from_numpy(mneme.string_keys(users))
+    assert keys.min() < 0 < keys.max()
+    model = attach(Names(), kind="hashed")
+    optimizer = torch.optim.Adam(model.parameters())
+    model(users).sum().backward()
+    nn.utils.clip_grad_norm_(model.parameters(), 1)
+    optimizer.step()
+    mneme.torch.save(model, tmp_path)
+    mneme.torch.load(model, tmp_path)
+    with torch.no_grad():
+        model.users.weight[keys[keys < 0]] = 5.0
+        rows, answer = model.users(users), model(users)
+        assert (rows[keys < 0] == 5).all() and rows.all()
+        for ids in keys, keys.view(torch.uint64), np.array(users):
+            assert torch.equal(model.users(ids), rows) and torch.equal(
+                model.users.weight[ids], rows
+            )
+        assert torch.equal(model.users(users[0]), rows[0])
+    publish_bundle(model, name, label="live")
+    served = serve(Names, cluster, name)
+    assert torch.equal(served(users), answer) and not served(["new"]).any()
+
+    tables = [f"{attach.prefix}.users", f"{name}:users"]
+    erased = cluster.erase(tables, users[-2:], hash_ids=True)
+    assert [own["rows"] for own in erased["tables"]] == [2, 2]
+    answer[-2:] = 0
+    until(lambda: torch.equal(served(users), answer))
+    for ids in users, keys.view(torch.uint64):
+        with pytest.raises(mneme.torch.AttachError, match='int64 or int32.*kind="hashed"'):
+            attach(Ranker(), "dense").users(ids)
+
+
+def test_a_closed_server_lets_its_version_go(cluster, attach, name):
+    model = attach(Ranker())
+    publish_bundle(model, name, number=1, label="live")
+    threads = set(threading.enumerate())
+    with serve(Ranker, cluster, name) as served:
+        served(IDS)
+        threads, kept = set(threading.enumerate()) - threads, weakref.ref(served.current().model)
+    until(lambda: kept() is None and not any(own.is_alive() for own in threads))
+    served.close()
+    assert "closed" in repr(served) and served.fault is None
+    with pytest.raises(mneme.InvalidError, match="is closed"):
+        served(IDS)
 
 
 def test_a_version_that_does_not_fit_leaves_the_old_model_serving(cluster, attach, name, caplog):

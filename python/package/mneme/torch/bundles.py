@@ -13,17 +13,19 @@ import threading
 import time
 import weakref
 from collections.abc import Iterator, Mapping
-from typing import Any, Callable, NamedTuple, Optional, Union
+from typing import Any, Callable, Generic, Literal, Optional, TypedDict, TypeVar, Union
 
 import torch
 from torch import nn
+from torch.nn.parameter import is_lazy
+from typing_extensions import NamedTuple, Unpack  # which torch needs too
 
 from mneme import bundles
 from mneme.bundles import BundleVersion, Follower, Names
 from mneme.client import Client
-from mneme.errors import InvalidError, NoTableError, NotFiniteError, PushError
+from mneme.errors import InvalidError, NoTableError, NotFiniteError, NotPermittedError, PushError
 from mneme.table import Table
-from mneme.torch import modules, naming, places
+from mneme.torch import deferred, extra_state, fence, modules, naming, places
 from mneme.torch import weights as stored
 from mneme.torch.attached import private
 from mneme.torch.attached.models import attach
@@ -50,6 +52,22 @@ _loaded: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 
 _log = logging.getLogger("mneme")
 
+M = TypeVar("M", bound=nn.Module)
+
+
+class _TableOptions(TypedDict, total=False):
+    """The options of `Client.publish_all`."""
+
+    through: Optional[str]
+    cast: Optional[object]
+    quantize: Optional[Literal["int8", "int4"]]
+    tier: Optional[Literal["auto", "dram", "cxl", "disk"]]
+    nodes: Optional[int]
+    replace_previous: bool
+    min_rows: int
+    shards: Optional[int]
+    deadline: Optional[float]
+
 
 def publish_bundle(
     model: nn.Module,
@@ -65,7 +83,7 @@ def publish_bundle(
     force: bool = False,
     weights: Optional[Tensors] = None,
     weights_limit: int = 2 << 30,
-    **options: Any,
+    **options: Unpack[_TableOptions],
 ) -> int:
     """Publishes a model's tables and dense weights as one version of a bundle, for `serve`.
 
@@ -90,6 +108,7 @@ def publish_bundle(
     known = set(inspect.signature(Client.publish_all).parameters) - {"self", "sources"}
     if unknown := options.keys() - known:
         raise TypeError(f"publish_bundle() got an unexpected keyword argument '{min(unknown)}'")
+    fence.check_now(places.sources(model).values())
     _finish_step(model)
     rows = _rows_of_weights(model, weights, weights_limit, force)
 
@@ -103,6 +122,7 @@ def publish_bundle(
             client.publish_all(tables, **options)
         replicas = max(own.table.describe()["replicas"] for own in sources.values())
         stored.store(client, f"{new.prefix}.{stored.TABLE}", rows, replicas)
+        fence.check_now(places.sources(model).values())
     return new.number
 
 
@@ -158,6 +178,7 @@ def _rows_of_weights(model: nn.Module, given: Optional[Tensors], limit: int, for
     }
     state = {name: own for name, own in state.items() if not rows_of(parameters.get(name))}
     more = {name: getattr(module, own) for name, module, own in _buffers(model)}
+    more |= extra_state.to_tensors(extra_state.take(state))
     for place, source in _all_sources(model).items():
         more |= {} if source.padding is None else {_MORE + place: source.padding_row}
     stored.check(state | more)
@@ -174,14 +195,14 @@ def _rows_of_weights(model: nn.Module, given: Optional[Tensors], limit: int, for
     return stored.to_rows(more, metadata | {_LEFT_OUT: stored.digest(state)})
 
 
-class ModelVersion(NamedTuple):
+class ModelVersion(NamedTuple, Generic[M]):
     """A model with the version that its rows and weights are from."""
 
-    model: Any
+    model: M
     version: BundleVersion
 
 
-class Served:
+class Served(Generic[M]):
     """The model of a pinned version or of a label: `serve` makes one. Threads may share it.
 
     Calling it calls the current model. For several calls within one request, take `current()`.
@@ -190,7 +211,10 @@ class Served:
     def __init__(
         self, bundle: bundles.Bundle, load: Callable[[BundleVersion], Any], fallback: bool = False
     ) -> None:
-        self._bundle, self._load = bundle, load
+        self._name, self._load = bundle._name, load
+        #: Both are `None` once it is closed.
+        self._bundle: Optional[bundles.Bundle] = bundle
+        self._current: Optional[ModelVersion[M]] = None
         #: The version that could not be loaded, why, the time of the next try, and the wait for it.
         self._failed: Optional[tuple[int, str, float, float]] = None
         version = bundle.current()
@@ -203,9 +227,10 @@ class Served:
             if earlier is None or not fallback:
                 raise
             self._current = ModelVersion(load(earlier), earlier)
-            self._note_failure(version, error, RETRY_S[0])
+            self._note_failure(version, earlier, error, RETRY_S[0])
         #: Lets one thread of a forked child load the model. A parent's lock might be held for good.
         self._first_calls: dict[int, threading.Lock] = {}
+        bundle._served = weakref.ref(self)
         self._follower = Follower(bundle._name, self._follow)
         self._follower.start()
 
@@ -213,25 +238,51 @@ class Served:
         return self.current().model(*arguments, **options)
 
     def __repr__(self) -> str:
-        return f"<mneme.torch.Served '{self._bundle._name}' at {self._current.version.number}>"
+        current = self._current
+        state = "closed" if current is None else f"at {current.version.number}"
+        return f"<mneme.torch.Served '{self._name}' {state}>"
 
-    def current(self) -> ModelVersion:
+    def __enter__(self) -> Served[M]:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Stops following the label, and frees the model, so that `prune` may drop its version.
+
+        Requests that have begun end as usual, and later ones raise `InvalidError`. The client stays
+        open. The end of a `with` calls it.
+        """
+        self._bundle = self._current = None
+
+    def _closed(self) -> InvalidError:
+        return InvalidError(f"the served model '{self._name}' is closed: call serve again")
+
+    def current(self) -> ModelVersion[M]:
         """The model for one request, and its version. Only the first call after a fork does I/O."""
         if not self._follower.is_started():  # a forked child, whose model may be old by now
             with self._first_calls.setdefault(os.getpid(), threading.Lock()):
                 if not self._follower.is_started():
                     self._follow()
                     self._follower.start()
-        return self._current
+        if (current := self._current) is None:
+            raise self._closed()
+        return current
 
     @property
     def fault(self) -> Optional[str]:
         """Why it stays with its model although the label has moved or gone, if it does."""
-        failed = self._failed
-        return self._bundle.fault if failed is None else failed[1]
+        failed, bundle = self._failed, self._bundle
+        if bundle is None:
+            return None
+        return bundle.fault if failed is None else failed[1]
 
     def _follow(self) -> None:
-        version, old = self._bundle.current(), self._current.version
+        bundle, current = self._bundle, self._current
+        if bundle is None or current is None:
+            raise self._closed()  # which ends the thread
+        version, old = bundle.current(), current.version
         if self._failed is not None and self._failed[0] != version.number:
             self._failed = None
         *_, due, wait = self._failed or (-math.inf, RETRY_S[0] / 2)
@@ -240,13 +291,18 @@ class Served:
         try:
             self._current, self._failed = ModelVersion(self._load(version), version), None
         except Exception as error:  # the program's own code runs here
-            self._note_failure(version, error, min(2 * wait, RETRY_S[1]))
+            self._note_failure(version, old, error, min(2 * wait, RETRY_S[1]))
+        if self._bundle is None:  # it was closed during the load
+            self._current = None
 
-    def _note_failure(self, version: BundleVersion, error: Exception, wait: float) -> None:
+    def _note_failure(
+        self, version: BundleVersion, old: BundleVersion, error: Exception, wait: float
+    ) -> None:
         why = f"version {version.number} cannot be loaded: {type(error).__name__}: {error}"
+        is_known = self._failed is not None and self._failed[1] == why
         self._failed = version.number, why, time.monotonic() + wait, wait
-        served = self._current.version.number
-        _log.warning("%s stays with version %d: %s", self._bundle._name, served, why)
+        if not is_known:
+            _log.warning("%s stays with version %d: %s", self._name, old.number, why)
 
 
 def _earlier(bundle: bundles.Bundle, live: BundleVersion) -> Optional[BundleVersion]:
@@ -264,24 +320,24 @@ def _when_published(client: Client, name: str, wait: float) -> bundles.Bundle:
     while True:
         try:
             return client.bundle(name)
-        except NoTableError:
+        except (NoTableError, NotPermittedError):  # only an admin is told that there is none
             if time.monotonic() >= until:
                 raise
         time.sleep(max(0, min(RETRY_S[0], until - time.monotonic())))
 
 
 def serve(
-    build: Callable[..., nn.Module],
+    build: Callable[..., M],
     client: Client,
     name: str,
     *,
     device: Union[torch.device, str] = "cpu",
     weights: Union[Tensors, Callable[[BundleVersion], Tensors], None] = None,
-    prepare: Optional[Callable[[Any], Any]] = None,
+    prepare: Optional[Callable[[M], object]] = None,
     limit: int = 256 << 20,
     fallback: bool = False,
     wait: float = 0,
-) -> Served:
+) -> Served[M]:
     """The model of "ranker@5000", or one that follows "ranker@live" and swaps between requests.
 
     `build()` makes a new plain model, whose embeddings get no memory. If it needs an argument, it
@@ -289,6 +345,8 @@ def serve(
     and dense weights, in its own dtypes, and is in `eval()` mode without gradients.
     `prepare(model)` may warm it, or return what is called instead, as `torch.compile` does. `limit`
     is that of `attach`.
+
+    The lookups that a call of the model makes before it uses any of their results are one pull.
 
     A version that has no dense weights needs `weights`: a `state_dict`, or a function that returns
     that of a version. They are checked against the version's checksum, if it has one.
@@ -351,6 +409,7 @@ def _load(
     more = {name: tensors.pop(name) for name in [*tensors] if name.startswith(_MORE)}
     if _LEFT_OUT in metadata and given is not None:
         tensors = dict(given(version) if callable(given) else given)
+    states = extra_state.take(tensors) | extra_state.from_tensors(more)
 
     def is_in_table(path: str, _: nn.Module) -> bool:
         has_rows = (
@@ -379,13 +438,20 @@ def _load(
 
     wanted = modules.dense_state_dict(model)
     if _LEFT_OUT in metadata:
-        tensors = _checked(about, wanted, None if given is None else tensors, metadata[_LEFT_OUT])
-    _assign(about, model, wanted, tensors, device)
+        rest = {name: own for name, own in wanted.items() if name not in states}
+        tensors = _checked(about, rest, None if given is None else tensors, metadata[_LEFT_OUT])
+    _assign(about, model, wanted, tensors, states, device)
     for name, module, own in _buffers(model):
         if name in more:
             setattr(module, own, more[name].to(device, getattr(module, own).dtype, copy=True))
     _refuse_meta(model)
     model.to(device).eval().requires_grad_(False)
+    served = [own for _, own in embeddings(model) if rows_of(private.own_parameter(own, "weight"))]
+    of_mneme = [own for _, own in modules.table_modules(model)]
+    deferred.group_lookups(model, {*served, *of_mneme})
+    for module in of_mneme if len(served) + len(of_mneme) > 1 else ():
+        module._shares_pulls = True
+        deferred.probe(module.sources)
 
 
 def _claim(model: nn.Module) -> None:
@@ -417,27 +483,34 @@ def _checked(about: str, wanted: Tensors, given: Optional[Tensors], digest: str)
     return tensors
 
 
-def _assign(about: str, model: nn.Module, wanted: Tensors, found: Tensors, device: Any) -> None:
+def _assign(
+    about: str, model: nn.Module, wanted: Tensors, found: Tensors, extra: Any, device: Any
+) -> None:
     # A module's `set_extra_state` takes any shape and dtype, such as a vocabulary that has grown.
-    extra = {name for name in wanted if name.rpartition(".")[2] == "_extra_state"}
-    for name in sorted(wanted.keys() | found.keys()):
-        if name in found and (name in extra or nn.parameter.is_lazy(wanted.get(name))):
+    state = extra | {name: own.clone() for name, own in found.items() if extra_state.is_extra(name)}
+    both = {**found, **state}
+    for name in sorted(wanted.keys() | both.keys()):
+        if name in wanted and (name in state or (name in found and is_lazy(wanted[name]))):
             continue
-        has, needs = (tuple(own[name].shape) if name in own else None for own in (found, wanted))
+        has, needs = (_described(name, own) for own in (both, wanted))
         if has != needs:
-            has_it, needs_it = ("none" if own is None else f"shape {own}" for own in (has, needs))
             raise InvalidError(
-                f"for '{name}' {about} has {has_it}, and the model {needs_it}: let build make the "
-                "model that was published"
+                f"for '{name}' {about} has {has}, and the model {needs}: let build make the model "
+                "that was published"
             )
-    state = {name: found[name].clone() for name in extra}
-    found = {name: own for name, own in found.items() if name not in extra}
+    found = {name: own for name, own in found.items() if name not in state}
     for name in [name for name, own in found.items() if own.dtype != wanted[name].dtype][:1]:
         dtypes = found[name].dtype, wanted[name].dtype
         _log.warning("%s has '%s' as %s, and the model converts it to %s", about, name, *dtypes)
     state |= {name: own.to(device, wanted[name].dtype, copy=True) for name, own in found.items()}
     with modules.dense_only():
         model.load_state_dict(state, assign=True)
+
+
+def _described(name: str, state: Tensors) -> str:
+    if name not in state:
+        return "none"
+    return "extra state" if extra_state.is_extra(name) else f"shape {tuple(state[name].shape)}"
 
 
 def _refuse_meta(model: nn.Module) -> None:
@@ -455,4 +528,5 @@ def _release(tables: list[Rows]) -> None:
     """`Rows` wait for a collection of cycles, and their open tables would keep `prune` waiting."""
     for rows in tables:
         rows.attachment.opened.clear()
+        rows.kept = None
         vars(rows).pop("source", None)

@@ -23,7 +23,7 @@ import torch
 from mneme import paths
 from mneme.client import Client
 from mneme.errors import FileError, InvalidError, MnemeError, PushError
-from mneme.torch import places
+from mneme.torch import fence, places
 from mneme.torch.attached.rules import bind_loaded
 from mneme.torch.attached.stores import Rows
 from mneme.torch.attached.weight import attached
@@ -113,6 +113,7 @@ def _save(
     elif places.attached(model) and not pushers:
         ranks = None
     with together(ranks, "the checkpoint"):
+        fence.check(places.sources(model).values())
         for rows in places.attached(model).values():
             rows.check_finished()
         if any(pusher.is_synchronous and pusher.has_failed for pusher in pushers):
@@ -179,6 +180,7 @@ def _write(
     if client is not None:
         snapshot = client.snapshots(repository or folder / TABLES).create(names).name
     try:
+        fence.check_now(places.sources(model).values())
         with open(pending, "wb") as out:
             torch.save({**saved, "snapshot": snapshot, "repository": repository}, out)
             out.flush()
@@ -284,6 +286,8 @@ def load(
 
     Each object in `state` gets its `load_state_dict`. Returns all saved state by name. All ranks
     must call it and see the folder. The snapshot is verified before the first row is replaced.
+    Another job that trains these tables then raises `TableStateError` when it steps, saves or
+    publishes.
     """
     if not (tables or parameters or state):
         raise ValueError("tables=False and parameters=False leave nothing to load: drop one")
@@ -326,6 +330,10 @@ def load(
         rows.reopen()
         rows.note_loaded("rows" if rows_only else "snapshot")
         _saved(model, folder, saved["repository"], saved["snapshot"]).allow_reload(rows, entry)
+    restorer = _client(model) if found else None
+    for source in (sources[place] for place in found):
+        if (ranks and ranks.rank) or source.table._client is not restorer:
+            fence.accept(source)
     for own in (state or {}).values() if tables else ():
         bind_loaded(own)
     return dict(saved["state"])

@@ -114,12 +114,15 @@ class Source:
     pulls_padding = False
     #: Whether its module has looked up a row.
     is_in_use = False
+    #: The table's last reset that this job knows of: see `fence`.
+    reset = 0
 
     def __init__(self, table: Table, padding_idx: Union[int, str, None]) -> None:
         if not isinstance(table, Table):
             raise TypeError(f"{table!r:.60} is no mneme.Table: open one with client.table(name)")
         described = table._shape()
         self.table = table
+        self.reset = table._resets()[0]
         #: Equal for all handles of one table.
         self.identity = (table._client._link.about(), described["id"])
         self.dim: int = described["dim"]

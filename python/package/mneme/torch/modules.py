@@ -16,7 +16,7 @@ import torch
 from mneme.errors import MnemeError
 from mneme.status import Status
 from mneme.table import Table
-from mneme.torch import operators
+from mneme.torch import deferred, operators
 from mneme.torch.lookup import Feature, Ids, Puller, Source, bags_of
 from mneme.torch.pooling import Pulled, checked_mode, pool
 
@@ -77,6 +77,8 @@ class TableModule(torch.nn.Module):
     _is_unfrozen = False
     #: Whether the nodes pool its bags.
     pool_at_nodes = False
+    #: Whether it is one of several modules that look up rows in a served model.
+    _shares_pulls = False
 
     def __init__(
         self,
@@ -156,9 +158,22 @@ class TableModule(torch.nn.Module):
         is_transformed = torch._C._are_functorch_transforms_active()
         if is_transformed and any(own.weights is not None for own in features):
             return self._weigh_by_torch(features)
+        if self._shares_pulls and not is_joined and (found := self._in_request(features)):
+            return found
         return self._puller.look_up(
             self.sources, features, self._is_training(), self._like, is_joined, self.pool_at_nodes
         )
+
+    def _in_request(self, features: list[Feature]) -> list[Any]:
+        """The outputs, whose pull may wait for the other lookups of a request, or none."""
+        request, found = deferred.current(), []
+        if request is None or self._is_training() or self._puller._prefetched:
+            return []
+        for own in features if not deferred.is_in_place(self.sources[0]) else ():
+            (source := self.sources[own.source]).wait_for_step()
+            use, own = source.use(False), own._replace(source=0)
+            found.append(request.look_up(source, use, own, self._like, self.pool_at_nodes))
+        return [] if any(own is None for own in found) else found
 
     def _weigh_by_torch(self, features: list[Feature]) -> list[torch.Tensor]:
         """Under `vmap` Rust cannot read weights. It then gives the row of each weighted id."""

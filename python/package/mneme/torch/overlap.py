@@ -28,6 +28,7 @@ class OverlappingPusher(Pusher):
     def __init__(self, is_synchronous: bool = True) -> None:
         super().__init__(is_synchronous)
         self._background, self._lock = Pusher(False), threading.Lock()
+        self._background.fence = self.fence
         #: The identities of the tables of the step that is under way.
         self._tables: Optional[list[object]] = None
         #: Ranks tell each other of its end in a thread, so that each may be the first to read.
@@ -39,6 +40,8 @@ class OverlappingPusher(Pusher):
         self, ranks: Optional[Ranks], pushes: Sequence[Push], tables: Iterable[object]
     ) -> None:
         """Begins a step on all ranks. The last one must have been flushed."""
+        if ranks is None:  # ranks hear of it together, in `flush`
+            self.fence.check()
         with self._lock:
             self._ranks = self._ranks or (ranks and ranks.aside())
             self._tables = list(tables)

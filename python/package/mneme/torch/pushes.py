@@ -13,6 +13,7 @@ from mneme.client import Client
 from mneme.errors import MnemeError
 from mneme.many import Calls
 from mneme.table import Table
+from mneme.torch.fence import Fence
 
 
 class Push(NamedTuple):
@@ -36,6 +37,7 @@ class Pusher:
 
     def __init__(self, is_synchronous: bool) -> None:
         self.is_synchronous = is_synchronous
+        self.fence = Fence()
         #: Whether the last step has failed, here or on another synchronous rank.
         self.has_failed = False
         #: Each entry is one call: the pushes of one step through one client.
@@ -58,6 +60,7 @@ class Pusher:
 
     def push(self, pushes: Sequence[Push]) -> None:
         """Finishes earlier steps, and then makes this one. An asynchronous step is only begun."""
+        self.fence.check()
         calls: dict[Client, list[Push]] = {}
         for push in pushes:
             calls.setdefault(push.table._client, []).append(push)
@@ -66,6 +69,7 @@ class Pusher:
 
     def flush(self) -> None:
         """Returns when all steps are applied."""
+        self.fence.check()
         self._send(last_in_background=False)
 
     def drop_failed(self) -> None:

@@ -107,6 +107,7 @@ class TrainedTables:
         for table in self:
             for source in table.sources:
                 source.gradient = table.gradient
+                self.pusher.fence.add(source)
         self._is_settled, self.ranks_are_finite = False, True
 
     def __iter__(self) -> Iterator[TrainedTable]:

@@ -46,6 +46,8 @@ class Attachment:
     defers_average: bool = False
     #: Whether the ranks have compared their tables.
     has_met: bool = False
+    #: The notices for the first step, which a load makes needless.
+    unless_loaded: list[str] = dataclasses.field(default_factory=list)
     _said: set[str] = dataclasses.field(default_factory=set)
 
     @property
@@ -75,6 +77,11 @@ class Attachment:
         if line not in self._said:
             self._said.add(line)
             logging.getLogger("mneme").warning(line)
+
+
+def some_of(names: list[str]) -> str:
+    """The first few tables of a notice."""
+    return ", ".join(names[:2]) + f" and {len(names) - 2} more" * (len(names) > 2)
 
 
 def is_restarted() -> bool:

@@ -3,13 +3,16 @@ would give dense gradients. Each returns `None` for arguments that it leaves to 
 
 from __future__ import annotations
 
+import functools
 from typing import Any, Callable, Optional, Union
 
 import numpy as np
 import torch
+from torch import nn
 from torch.nn import functional
 
-from mneme import _mneme
+from mneme import _mneme, arrays
+from mneme.torch import deferred
 from mneme.torch.attached import private
 from mneme.torch.attached.attachment import AttachError
 from mneme.torch.attached.gradient import Arriving, RowGradient, Sums
@@ -29,6 +32,24 @@ def is_table(tensor: Any) -> bool:
 def is_ids(ids: Any) -> bool:
     """Whether something is a tensor of the integers that torch takes for ids."""
     return isinstance(ids, torch.Tensor) and ids.dtype in (torch.int64, torch.int32)
+
+
+def as_ids(given: Any, weight: Any) -> Any:
+    """Turns what only a hashed table takes, strings and uint64, into int64."""
+    if isinstance(given, torch.Tensor):
+        if given.dtype is not torch.uint64 or not is_table(weight):
+            return given
+    elif not (is_table(weight) and arrays.begin_with_text(given)):
+        return given
+    if not weight.store.is_hashed:
+        raise AttachError(
+            f"table '{weight.store.name}' is dense, and takes ids of int64 or int32: for strings "
+            'and uint64, give attach kind="hashed"'
+        )
+    if isinstance(given, torch.Tensor):
+        return given.view(torch.int64)
+    keys = torch.from_numpy(arrays.string_keys([given] if isinstance(given, str) else given))
+    return keys[0] if isinstance(given, str) else keys
 
 
 def _pull(
@@ -113,11 +134,28 @@ class _Slice(torch.autograd.Function):
 _apply_lookup = private.direct_apply(_Lookup)
 
 
+def _in_request(weight: Any, feature: Feature, padding: Optional[int], shape: Any = None) -> Any:
+    """The output if a served model is answering a request, or `None`. Its pull may wait."""
+    if (request := deferred.current()) is None or weight.requires_grad:
+        return None
+    rows = weight.store
+    rows.is_in_use = True
+    paddings: Any = None if padding is None else [range(rows.count)[padding]]
+    use = Use(rows.table(), rows.dim, paddings, None, False, False)
+    return request.look_up(rows.source, use, feature, weight, rows.attachment.pool_at_nodes, shape)
+
+
 def _look_up(weight: Any, scales: Any, feature: Feature, padding: Any, by_count: bool) -> Any:
-    if torch.is_grad_enabled() and (weight.requires_grad or scales is not None):
-        apply = _Lookup.apply if private.is_transformed() else _apply_lookup
-        return apply(weight, scales, (feature, padding, by_count))
-    return _pull(weight, scales, feature, padding, (False, False))[0]
+    if not (torch.is_grad_enabled() and weight.requires_grad):
+        if (
+            weight.store.attachment.serve
+            and (rows := _in_request(weight, feature, padding)) is not None
+        ):
+            return rows
+        if scales is None or not torch.is_grad_enabled():
+            return _pull(weight, scales, feature, padding, (False, False))[0]
+    apply = _Lookup.apply if private.is_transformed() else _apply_lookup
+    return apply(weight, scales, (feature, padding, by_count))
 
 
 def _copy_of_rows(ids: Any, weight: Any, padding: Optional[int]) -> tuple[Any, Any, Optional[int]]:
@@ -137,7 +175,7 @@ def _embedding(
     scale_grad_by_freq: bool = False,
     sparse: bool = False,
 ) -> Any:
-    if not (is_table(weight) and is_ids(input)):
+    if not (is_table(weight) and (is_ids(input) or is_ids(input := as_ids(input, weight)))):
         return None
     if max_norm is not None and weight.store.is_served:
         return functional.embedding(
@@ -145,15 +183,21 @@ def _embedding(
         )
     if max_norm is not None:
         torch.embedding_renorm_(weight.detach(), input, max_norm, norm_type)
-    ids = integers(input).ravel()
+    is_plain = type(input) is torch.Tensor and input.is_cpu and input.dtype is torch.int64
+    ids = (input.numpy() if is_plain else integers(input)).ravel()
+    feature = Feature("the input", 0, "select", ids, len(ids))
+    shape = None if input.dim() == 1 else (*input.shape, weight.store.dim)
+    is_served = weight.store.attachment.serve
+    if is_served and (rows := _in_request(weight, feature, None, shape)) is not None:
+        return rows
     if weight.is_cuda:  # each row crosses the bus once
         ids, among = np.unique(ids, return_inverse=True)
         among = to_device(torch.from_numpy(among).view(input.shape), weight.device, torch.int64)
-    feature = Feature("the input", 0, "select", ids, len(ids))
+        feature = Feature("the input", 0, "select", ids, len(ids))
     rows = _look_up(weight, None, feature, padding_idx, scale_grad_by_freq)
     if weight.is_cuda:
         return functional.embedding(among, rows, scale_grad_by_freq=scale_grad_by_freq)
-    return rows if input.dim() == 1 else rows.view(*input.shape, weight.store.dim)
+    return rows if shape is None else rows.view(shape)
 
 
 def _embedding_bag(
@@ -170,11 +214,12 @@ def _embedding_bag(
     padding_idx: Optional[int] = None,
 ) -> Any:
     scales, is_plain = per_sample_weights, is_readable(input)
-    if not (is_table(weight) and (is_plain or is_ids(input))):
+    if not (is_table(weight) and (is_plain or is_ids(input := as_ids(input, weight)))):
         return None
     if scale_grad_by_freq or input.is_nested:
         return None
     if scales is not None:
+        deferred.settle([scales])
         if scales.shape != input.shape or isinstance(scales, Remote):
             return None
         scales = scales.to("cpu", torch.float32).contiguous().view(-1)
@@ -194,18 +239,24 @@ def _index_select(input: Any, dim: int, index: Any, out: Any = None) -> Any:
     return _embedding(index.reshape(-1), input) if takes_rows else None
 
 
+def _columns(rows: Any, chosen: list[Any]) -> Any:
+    return rows[(..., *chosen)] if chosen else rows
+
+
 def _getitem(weight: Any, index: Any) -> Any:
     ids, *rest = index if isinstance(index, tuple) and index else (index,)
     rest = [] if len(rest) == 1 and rest[0] is ... else rest
     if not is_table(weight) or len(rest) > 1 or not all(type(own) in (int, slice) for own in rest):
         return None
-    count = weight.store.count
+    count, ids = weight.store.count, as_ids(ids, weight)
     if isinstance(ids, (np.ndarray, np.integer)) or (
         isinstance(ids, list) and all(type(own) is int for own in ids)
     ):
-        ids = torch.tensor(ids, device="cpu")
+        ids = as_ids(torch.tensor(ids, device="cpu"), weight)
+    if is_ids(ids) and weight.store.is_hashed:  # a negative id is a key like any other
+        return _columns(_embedding(ids, weight), rest)
     if is_ids(ids) and ids.dim():
-        return _embedding(torch.where(ids < 0, ids + count, ids), weight)[(..., *rest)]
+        return _columns(_embedding(torch.where(ids < 0, ids + count, ids), weight), rest)
     if not (weight.requires_grad and torch.is_grad_enabled()):
         return None
     if type(ids) is int or is_ids(ids):
@@ -224,3 +275,43 @@ LOOKUPS: dict[Any, Callable[..., Any]] = {
     torch.Tensor.index_select: _index_select,
     torch.Tensor.__getitem__: _getitem,
 }
+
+
+def _is_common(module: Any, weight: Any, input: Any) -> bool:
+    """Whether a module's call needs neither torch's dispatch nor the checks above, which would take
+    longer than the lookup."""
+    is_plain = is_readable(input) and not (input.is_nested or private.is_observed())
+    return is_plain and module.max_norm is None and is_table(weight)
+
+
+@functools.wraps(nn.Embedding.forward)
+def _embedding_forward(self: Any, input: Any) -> Any:
+    is_compiled = torch.compiler.is_dynamo_compiling() or private.compiler_callback()
+    if not is_compiled and _is_common(self, weight := self._parameters.get("weight"), input):
+        ids = input.numpy().astype(np.int64, copy=False)
+        feature = Feature("the input", 0, "select", ids.ravel(), ids.size)
+        shape = None if ids.ndim == 1 else (*ids.shape, weight.store.dim)
+        with private.no_torch_function():
+            if (rows := _in_request(weight, feature, None, shape)) is not None:
+                return rows
+    return nn.Embedding.forward(self, input)
+
+
+@functools.wraps(nn.EmbeddingBag.forward)
+def _bag_forward(self: Any, input: Any, offsets: Any = None, per_sample_weights: Any = None) -> Any:
+    is_compiled = torch.compiler.is_dynamo_compiling() or private.compiler_callback()
+    is_plain = not is_compiled and per_sample_weights is None
+    if is_plain and _is_common(self, weight := self._parameters.get("weight"), input):
+        ids = input.numpy().astype(np.int64, copy=False)
+        bags = bags_of(
+            "the input", 0, checked_mode(self.mode), ids, offsets, None, self.include_last_offset
+        )
+        with private.no_torch_function():
+            if (rows := _in_request(weight, bags, self.padding_idx)) is not None:
+                return rows
+    return nn.EmbeddingBag.forward(self, input, offsets, per_sample_weights)
+
+
+deferred.SHORTCUTS[nn.Embedding.forward] = _embedding_forward
+deferred.SHORTCUTS[nn.EmbeddingBag.forward] = _bag_forward
+private.never_compile(_embedding_forward, _bag_forward, but_its_calls=True)

@@ -23,9 +23,9 @@ from mneme.bundles import BundleVersion
 from mneme.client import Client
 from mneme.errors import InvalidError, MnemeError, NoTableError, QuotaError, TableStateError
 from mneme.table import Table
-from mneme.torch import filling, initializers, naming
+from mneme.torch import deferred, filling, initializers, naming
 from mneme.torch.attached import parallel, private, rules, state_dicts, steps
-from mneme.torch.attached.attachment import AttachError, Attachment, is_restarted
+from mneme.torch.attached.attachment import AttachError, Attachment, is_restarted, some_of
 from mneme.torch.attached.gradient import RowGradient
 from mneme.torch.attached.remote import Remote, may_assign_data
 from mneme.torch.attached.stores import Local, Rows
@@ -76,9 +76,10 @@ def attach(
     bundle. With `save_rows=False` a `state_dict` leaves the rows out.
 
     `kind`, `optimizer`, `options` and `table_options` are those of `Client.create_table`. A
-    "hashed" table takes any 64-bit id, and has rows only for those that were trained. By default a
-    table gets the rule of torch's optimizer at the first step. Call it on all ranks of
-    `process_group`, before `DistributedDataParallel`. If it raises, the model is as it was.
+    "hashed" table takes any 64-bit id, and has rows only for those that were trained. It also takes
+    strings, as their `mneme.string_keys`. By default a table gets the rule of torch's optimizer at
+    the first step. Call it on all ranks of `process_group`, before `DistributedDataParallel`. If it
+    raises, the model is as it was.
 
     `overlap` is that of `Optimizer`, and `pool_at_nodes` that of `EmbeddingBag`.
     """
@@ -124,14 +125,15 @@ def attach(
     _move(model, attachment, modules, {**given, "options": options})
 
     _install_hooks(model)
+    deferred.probe(rows.source for rows in modules if serve)
     if version is None:  # a server attaches those in a thread, perhaps during a step
         steps.embeddings.update({own: own.weight.store.name for own in picked.values()})
     for rows in modules:
         parallel.watch(attachment, rows.weight)
         rows.weight.requires_grad &= not rows.is_served
     if save_rows and (large := [own.name for own in modules if not (own.fits() or own.is_served)]):
-        attachment.say_once(
-            f"attach: a state_dict or stock checkpoint cannot hold {', '.join(large)}, hashed or "
+        attachment.unless_loaded.append(
+            f"attach: a state_dict or stock checkpoint cannot hold {some_of(large)}, hashed or "
             f"over the limit of {limit} B: {state_dicts.HOW_TO_SAVE}"
         )
     names = {path: own.weight.store.name for path, own in picked.items()}
@@ -227,7 +229,8 @@ def _inits(
     inits, own = {}, torchrec_adapter().initializers(model) if torchrec_adapter() else {}
     for rows, module in modules.items():
         inits[rows] = given or initializers.of_module(rows.name, module, own.get(module), "attach")
-        if module.weight.is_meta and not given and module not in own:
+        is_guessed = module.weight.is_meta and not given and module not in own
+        if is_guessed and (rows.attachment.fresh or not any(_described([rows]))):
             rows.attachment.say_once(
                 f"attach: new tables from the meta device get the init {inits[rows]} of "
                 "reset_parameters; if the model initializes them otherwise, give attach that init"
@@ -312,11 +315,15 @@ def _prepare_existing(attachment: Attachment, tables: list[Rows], given: dict[st
         for rows in found:
             attachment.client.drop(rows.name)
     elif found:
-        listed = [
-            rows.name + " (sealed, so it is not trained)" * bool(own["generation"])
-            for rows, own in found.items()
-        ]
-        attachment.say_once(f"attach: these tables exist, and keep their rows: {', '.join(listed)}")
+        line = (
+            f"attach: these tables exist, and keep their rows: {some_of([r.name for r in found])}"
+        )
+        if sealed := [rows.name for rows, own in found.items() if own["generation"]]:
+            attachment.say_once(f"{line}; sealed, and so not trained: {', '.join(sealed)}")
+        elif all(rows.is_from_meta for rows in found):  # no weights are ignored
+            attachment.unless_loaded.append(line)
+        else:
+            attachment.say_once(line)
 
 
 def _try_options(like: Rows, given: dict[str, Any]) -> None:
@@ -332,16 +339,37 @@ def _install_hooks(model: nn.Module) -> None:
     """Leaves hooks on the modules that have attached weights, and on no others."""
     _install_global_hooks()
     holders = {model.get_submodule(name.rpartition(".")[0]) for name, _ in attached(model)}
+    served = [name for name, rows in attached(model) if rows.attachment.serve]
+    deferred.group_lookups(model, {model.get_submodule(own.rpartition(".")[0]) for own in served})
     for module in model.modules():
         private.remove_state_dict_hooks(
             module, (state_dicts.after_state_dict, state_dicts.before_load)
         )
+        if module in holders:
+            module.extra_repr = _WithTable(module)
+        elif isinstance(vars(module).get("extra_repr"), _WithTable):
+            del module.extra_repr
         if module in holders or (holders and module is model):
             module.register_state_dict_post_hook(state_dicts.after_state_dict)
             module.register_load_state_dict_pre_hook(state_dicts.before_load)
             module.__prepare_scriptable__ = BeforeScripting(module, _refuse_script)
         elif isinstance(vars(module).get("__prepare_scriptable__"), BeforeScripting):
             del module.__prepare_scriptable__
+
+
+class _WithTable:
+    """As a module's `extra_repr`, it adds the table. It is weak, as `BeforeScripting` is."""
+
+    def __init__(self, module: nn.Module) -> None:
+        self._module = weakref.ref(module)
+
+    def __reduce__(self) -> Any:
+        return _WithTable, (self._module(),)
+
+    def __call__(self) -> str:
+        module: Any = self._module()
+        tables = [f"table='{rows.name}'" for name, rows in attached(module) if "." not in name]
+        return ", ".join(filter(None, [type(module).extra_repr(module), *tables]))
 
 
 def _refuse_script(module: nn.Module) -> None:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import functools
 import operator
 import sys
 from collections.abc import Collection, Iterator, Sequence
+from itertools import islice
 from types import FrameType
 from typing import Any, Callable, Optional
 
@@ -18,13 +20,20 @@ _NEEDED = (
     "Tensor._post_accumulate_grad_hooks",
     "Tensor._version",
     "_C.DisableTorchFunctionSubclass",
+    "_C._EnableTorchFunction",
+    "_C._ForceDispatchKeyGuard",
     "_C._are_functorch_transforms_active",
     "_C._disabled_torch_function_impl",
     "_C._dynamo.eval_frame.get_eval_frame_callback",
+    "_C._dynamo.eval_frame.set_code_exec_strategy",
     "_C._is_alias_of",
     "_C.DispatchKey.PythonTLSSnapshot",
     "_C._set_throw_on_mutable_data_ptr",
     "_C._storage_Use_Count",
+    "_C._swap_tensor_impl",
+    "_dynamo.utils.orig_code_map",
+    "_functionalize_unsafe_set",
+    "_guards.CompileContext.try_get",
     "autograd.Variable._execution_engine.queue_callback",
     "distributed.distributed_c10d._get_process_group_store",
     "nn.Module._apply",
@@ -57,6 +66,13 @@ is_transformed: Any = getattr(torch._C, "_are_functorch_transforms_active", None
 #: Returns what `torch.compile` gives each new frame to: `None` outside of a compiled function.
 compiler_callback: Any = getattr(torch._C._dynamo.eval_frame, "get_eval_frame_callback", None)
 
+#: Exchanges what two tensors are in C++, without the checks of `swap`.
+swap_contents: Any = getattr(torch._C, "_swap_tensor_impl", None)
+
+with torch.inference_mode(False):
+    #: The dispatch keys that a thread without modes includes and excludes.
+    _KEYS = torch._C._dispatch_tls_local_include_set(), torch._C._dispatch_tls_local_exclude_set()
+
 
 def check() -> None:
     """Refuses a torch that lacks one of the names."""
@@ -76,6 +92,54 @@ def without_storage(cls: type, geometry: tuple[Any, ...], dtype: Any, device: An
     tensor = make(cls, *geometry, None, dtype, torch.strided, device)
     torch._C._set_throw_on_mutable_data_ptr(tensor)
     return tensor
+
+
+def never_compile(*functions: Any, but_its_calls: bool = False) -> None:
+    """Makes `torch.compile` run these as they are. `torch.compiler.disable` costs for each call."""
+    frames: Any = torch._C._dynamo.eval_frame
+    if hasattr(frames, "set_code_exec_strategy"):
+        skip, default = frames._FrameAction.SKIP, frames._FrameAction.DEFAULT
+        strategy = frames._FrameExecStrategy(skip, default if but_its_calls else skip)
+        for function in functions:
+            frames.set_code_exec_strategy(function.__code__, strategy)
+
+
+def is_observed() -> bool:
+    """Whether a tracer or a mode wants to see this thread's calls of torch."""
+    return bool(torch._C._is_torch_function_mode_enabled() or torch._C._is_tracing())
+
+
+def without_modes() -> Any:
+    """A context that sets this thread's modes aside, such as `no_grad` and `autocast`, so that
+    other greenlets can run. `None` if it cannot."""
+    has_stack = torch._C._len_torch_function_stack() or torch._C._len_torch_dispatch_stack()
+    return None if has_stack or is_transformed() or is_compiler_at_work() else _without_modes()
+
+
+@contextlib.contextmanager
+def _without_modes() -> Iterator[None]:
+    c: Any = torch._C
+    dtypes = {device: torch.get_autocast_dtype(device) for device in ("cpu", "cuda")}
+    try:
+        with (
+            c._EnableTorchFunction(),
+            torch.inference_mode(False),
+            c._ForceDispatchKeyGuard(*_KEYS),
+        ):
+            yield
+    finally:
+        for device, dtype in dtypes.items():
+            torch.set_autocast_dtype(device, dtype)
+
+
+def is_compiler_at_work() -> bool:
+    """Whether this thread compiles. `torch.compiler.is_compiling` is true if any does."""
+    return torch._guards.CompileContext.try_get() is not None
+
+
+def is_compiler_error(error: BaseException) -> bool:
+    """Whether `torch.compile` has raised it."""
+    return type(error).__module__ == "torch._dynamo.exc"
 
 
 def direct_apply(function: Any) -> Any:
@@ -140,6 +204,11 @@ def is_alias(one: torch.Tensor, other: torch.Tensor) -> bool:
     return bool(torch._C._is_alias_of(one, other))
 
 
+def give_memory(tensor: torch.Tensor, other: torch.Tensor) -> None:
+    """Gives a tensor without storage that of another."""
+    torch._functionalize_unsafe_set(tensor, other)
+
+
 def has_alias(tensor: torch.Tensor) -> bool:
     """Whether any other tensor has its storage."""
     return bool(torch._C._storage_Use_Count(tensor.untyped_storage()._cdata) > 2)
@@ -163,6 +232,16 @@ def is_called_by(package: str) -> bool:
     plumbing = ("mneme.", "torch._", "torch.overrides", "torch.utils.")
     names = (frame.f_globals.get("__name__", "") for frame in _frames())
     return next((own for own in names if not own.startswith(plumbing)), "").startswith(package)
+
+
+def is_called_by_compiled_code() -> bool:
+    """Whether `torch.compile` has rewritten the innermost caller outside mneme and torch.
+
+    It leaves a loop as it is if the graph breaks there.
+    """
+    libraries = ("mneme.", "torch.")
+    callers = (f for f in _frames() if not f.f_globals.get("__name__", "").startswith(libraries))
+    return any(own.f_code in torch._dynamo.utils.orig_code_map for own in islice(callers, 1))
 
 
 def is_within(package: str) -> bool:

@@ -11,7 +11,7 @@ import torch
 from mneme.client import Client
 from mneme.errors import InvalidError, TableStateError
 from mneme.table import Table
-from mneme.torch import filling, modules, naming, places
+from mneme.torch import fence, filling, modules, naming, places
 from mneme.torch.attached.stores import Rows
 from mneme.torch.attached.weight import rows_of
 
@@ -49,6 +49,7 @@ def publish(model: torch.nn.Module, prefix: str, **options: Any) -> dict[str, in
         )
     for name, rows in tables.items():
         by_client.setdefault(rows.attachment.client, {})[name] = rows.table()
+    fence.check_now(rows.source for rows in paths)  # `publish_all` refuses a later reset
     versions: dict[str, int] = {}
     for client, sources in by_client.items():
         versions |= client.publish_all(sources, **options)

@@ -11,7 +11,7 @@ from typing import Any, NoReturn, Optional
 import numpy as np
 import torch
 
-from mneme.torch import modules
+from mneme.torch import deferred, modules
 from mneme.torch.attached import pieces, private
 from mneme.torch.attached.attachment import AttachError
 from mneme.torch.attached.stores import Local, Rows, State, Store
@@ -78,6 +78,14 @@ class Remote(torch.Tensor):
         with private.no_torch_function():
             span = self._span()
             return self._within(_fetch(self, span, what).values, span.start)
+
+    def for_reading(self, what: object) -> torch.Tensor:
+        """Its values, which must be neither changed nor passed on."""
+        if isinstance(self.store, Rows):
+            kept = self.store.all_if_kept(len(self._span()), self.dtype.to_real(), self.device)
+            if kept is not None:
+                return self._within(kept, 0)
+        return self.fetch(what)
 
     def is_within_limit(self) -> bool:
         """Whether it may be fetched."""
@@ -276,6 +284,8 @@ def is_left_out(state: Any) -> bool:
 
 def may_assign_data(old: Any, new: Any) -> bool:
     """Refuses `plain.data = weight.data`, after which torch would follow a null pointer."""
+    if type(new) is deferred.Deferred:
+        private.give_memory(new, new.rows)
     if isinstance(new, Remote) and not isinstance(old, Remote):
         new.refuse("sharing `data` with a plain tensor", "assign a clone(), or tie the parameters")
     return isinstance(new, Remote)
@@ -320,7 +330,7 @@ def _with_values(op: Any, name: str, args: Sequence[Any], kwargs: dict[str, Any]
 
     def plain(own: Remote) -> torch.Tensor:
         if id(own) not in values:
-            values[id(own)] = own.fetch(name).resolve_conj()
+            values[id(own)] = own.for_reading(name).resolve_conj()
         return values[id(own)]
 
     given, named = private.map_leaves(Remote, plain, (args, kwargs))

@@ -14,6 +14,7 @@ import torch
 from torch import optim
 
 from mneme.errors import LimitError, MnemeError
+from mneme.torch import fence
 from mneme.torch.attached import private
 from mneme.torch.attached.attachment import AttachError, Attachment
 from mneme.torch.attached.gradient import Sums
@@ -121,6 +122,7 @@ def bind(rows: Rows, optimizer: optim.Optimizer, group: dict[str, Any], rule: Ru
 
     ranks, steps = rows.attachment.ranks(), 0
     with together(ranks, "the optimizer's first step"), rows.loading():
+        fence.check([rows.source])
         if not (ranks and ranks.rank):
             rule, is_new = _give_rule(rows, rule)
             steps = _give_state(rows, rule, state, is_known, is_new)

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from mneme.torch import modules
+from mneme.torch import fence, modules
 from mneme.torch.attached import private
 from mneme.torch.attached.lookups import is_table
 from mneme.torch.attached.remote import LeftOut, OptimizerState, Remote
@@ -218,6 +218,8 @@ def before_load(module: torch.nn.Module, state: Any, prefix: str, metadata: Any,
         for rows in sorted(given, key=lambda own: own.is_writable and not own.attachment.ranks()):
             if rows.is_writable or rows.attachment.ranks():
                 rows.note_loaded("state_dict")
+                if not rows.attachment.awaits_rank_zero():  # which writes the rows
+                    fence.accept(rows.source)
             if private.is_assigning(metadata):
                 rows.weight.data = given[rows]
             else:

@@ -187,7 +187,8 @@ def _send(optimizer: Any, step: _Step, pushes: list[Push]) -> None:
             return step.pusher.begin(ranks, pushes, (own[0].source.identity for own in step.tables))
         push_together(ranks, step.pusher, pushes)
     except MnemeError:
-        attachment.say_once("attach: a push has failed; call step() again to finish that step")
+        if step.pusher.has_failed:
+            attachment.say_once("attach: a push has failed; call step() again to finish that step")
         if not step.dense:
             dense = (own for group in optimizer.param_groups for own in group["params"])
             dense = (own for own in dense if own.grad is not None and not rows_of(own))
@@ -258,7 +259,12 @@ def _pushes(optimizer: Any, step: _Step) -> list[Push]:
             number = state["step"] = count + 1
         elif count is not None:
             number = private.count_step(count)
-        rows.source.steps, rows.pusher, rows.loaded_from = number, step.pusher, None
+        if rows.pusher is not step.pusher:
+            rows.pusher = step.pusher
+            step.pusher.fence.add(rows.source)
+            for line in rows.attachment.unless_loaded:
+                rows.attachment.say_once(line)
+        rows.source.steps, rows.loaded_from = number, None
         lr = float(group["lr"]) / (1 + (number - 1) * group.get("lr_decay", 0))
         told = number if rows.rule.step in ("caller", "catch_up") else None
         pushes.append(Push(*gradient, None, told, lr))

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import os
+import threading
+import time
 import warnings
 import weakref
 import zlib
@@ -15,7 +18,7 @@ import torch
 
 from mneme.errors import InvalidError, PushError
 from mneme.table import Table
-from mneme.torch import filling
+from mneme.torch import deferred, fence, filling
 from mneme.torch.attached import private
 from mneme.torch.attached.attachment import AttachError, Attachment
 from mneme.torch.gradients import Keys
@@ -32,9 +35,16 @@ ALLOW_WRITES = "give attach overwrite=True, and run initializers only before att
 #: After so many steps in a row that have read most of a table, each step is taken to do so.
 WHOLE_STEPS = 3
 
+#: A sealed table is kept in the process once an operator needs this share of its rows.
+KEPT_SHARE = 0.1
+
+#: Kept rows are used only if the table was pulled within so many seconds. Its nodes tell a client
+#: of an erasure whose notification it has missed, and of the end of its grant.
+KEPT_CHECK_S = 1.0
+
 
 class WholeReads:
-    """Warns once if each step, or each backward pass, has read most of a table."""
+    """Warns once if each step, backward pass or request has read most of a table."""
 
     def __init__(self, name: str, count: int) -> None:
         self._name, self._count = name, count
@@ -45,7 +55,7 @@ class WholeReads:
         self._has_warned = False
 
     def on(self, event: str) -> None:
-        """Counts a step or a backward pass."""
+        """Counts a step, a backward pass or a request."""
         if not self.rows and not self._events:
             return
         before, streak = self._events.get(event, (0, 0))
@@ -53,11 +63,20 @@ class WholeReads:
         self._events[event] = self.rows, streak
         if streak == WHOLE_STEPS and not self._has_warned:
             self._has_warned = True
-            warnings.warn(
+            line = (
                 f"each step reads the whole table '{self._name}', so it gains nothing from mneme: "
-                "use only a batch's rows, or leave its module out with attach's filter",
-                stacklevel=1,
+                "use only a batch's rows, or leave its module out with attach's filter"
             )
+            if event == "request":
+                line = (
+                    f"each request reads the whole table '{self._name}': a server keeps a table "
+                    "only if it is published, and within the limit of serve or attach"
+                )
+            warnings.warn(line, stacklevel=1)
+
+    def on_request(self) -> None:
+        """Counts a request."""
+        self.on("request")
 
 
 class Store:
@@ -113,6 +132,12 @@ class Rows(Store):
         #: The planes of optimizer state, by the names that torch has for them.
         self.states: dict[str, State] = {}
         self.whole_reads = WholeReads(name, self.count)
+        #: All rows of a sealed version, after its number, their dtype and their device.
+        self.kept: Optional[tuple[tuple[Any, ...], torch.Tensor]] = None
+        #: When the nodes have last confirmed those rows.
+        self.confirmed_at = 0.0
+        #: Lets one thread fetch the rows to keep. A forked child has its own.
+        self._keeping: dict[int, threading.Lock] = {}
 
     @property
     def is_created(self) -> bool:
@@ -256,11 +281,43 @@ class Rows(Store):
     def note_loaded(self, origin: str) -> None:
         """A checkpoint replaces all rows, so a step that has failed is given up."""
         self.pusher.abandon()
+        self.attachment.unless_loaded.clear()
         self.loaded_from = origin
         self.version += 1
 
+    def all_if_kept(self, needed: int, dtype: Any, device: Any) -> Optional[torch.Tensor]:
+        """All rows of a sealed table, for an operator that reads `needed` and changes none.
+
+        They are fetched once for a version. An erasure makes another.
+        """
+        is_wanted = self.kept is not None or needed >= self.count * KEPT_SHARE
+        if not (is_wanted and self.fits() and self.is_served):
+            return None
+        table = self.table()
+        if (now := time.monotonic()) > self.confirmed_at + KEPT_CHECK_S and self.kept is not None:
+            table.pull([0])
+            self.confirmed_at = now
+        with self._keeping.setdefault(os.getpid(), threading.Lock()):
+            wanted = table._generation(), dtype, device
+            if self.kept is None or self.kept[0] != wanted:
+                self.kept = None
+                if not wanted[0]:
+                    return None
+                with torch.inference_mode(False):
+                    values = torch.empty(self.count, self.dim, dtype=dtype, device=device)
+                    for own in self.pieces():  # each within a server's short deadline
+                        values[own] = self._pull(np.arange(own.start, own.stop))
+                self.kept = wanted, values
+                self.confirmed_at = now
+            return self.kept[1]
+
     def read(self, keys: Keys) -> torch.Tensor:
         self.whole_reads.rows += len(keys)
+        if request := deferred.current():
+            request.at_end.add(self.whole_reads.on_request)
+        return self._pull(keys)
+
+    def _pull(self, keys: Keys) -> torch.Tensor:
         values = torch.empty(len(keys), self.dim, dtype=torch.float32, device="cpu")
         self.table().pull(keys, out=values)
         return values
@@ -280,6 +337,7 @@ class Rows(Store):
             warnings.warn(f"{line}: only those of rank 0 count", stacklevel=1)
         self.version += 1
         with together(ranks, "a write"):
+            fence.check([self.source])
             is_initializer = self.has_skipped and not (self.is_in_use or self.is_loading)
             is_skipped = is_initializer and not (self.is_writable or self.is_served)
             if len(keys) and not (is_skipped or (ranks and ranks.rank)):

@@ -11,6 +11,7 @@ import numpy as np
 import torch
 
 from mneme.errors import OutOfRangeError
+from mneme.torch import deferred
 from mneme.torch.attached import pieces, private
 from mneme.torch.attached.gradient import RowGradient, Sums
 from mneme.torch.attached.lookups import LOOKUPS, is_ids, is_table
@@ -57,7 +58,11 @@ class Weight(Remote):
     @classmethod
     @torch.compiler.disable(reason=f"it reads an attached table: for one graph, {DETACH}")
     def _call_between_graphs(cls, function: Any, args: Any, kwargs: Any) -> Any:
-        return cls._call(function, args, kwargs)
+        found = cls._call(function, args, kwargs)
+        # The guards of the next graph would pull the rows at once, and at a higher cost.
+        if type(found) is deferred.Deferred and private.is_called_by_compiled_code():
+            deferred.settle([found])
+        return found
 
     @classmethod
     def _call(cls, function: Any, args: Any, kwargs: Any) -> Any:
@@ -75,6 +80,7 @@ class Weight(Remote):
                 "torch.distributed.checkpoint"
             ):
                 return RowGradient(Sums(args[0].store, []), args[0].dtype, args[0].device)
+            deferred.settle((args, [*kwargs.values()]))
             found = function(*args, **kwargs)
             for view in found if type(found) is tuple else (found,):
                 if isinstance(view, Remote) and view.grad_fn is not None:
@@ -167,9 +173,9 @@ def _write_by_ids(op: Any, name: str, args: Sequence[Any], kwargs: dict[str, Any
         return False
 
     given = integers(ids)
-    if ((given < -rows.count) | (given >= rows.count)).any():
+    if not rows.is_hashed and ((given < -rows.count) | (given >= rows.count)).any():
         raise OutOfRangeError(f"an index is outside the {rows.count} rows of table '{rows.name}'")
-    keys, inverse = np.unique(given % rows.count, return_inverse=True)
+    keys, inverse = np.unique(given if rows.is_hashed else given % rows.count, return_inverse=True)
     among, fetched = torch.from_numpy(inverse).view(ids.shape).to(ids), Fetched(own, keys)
     rest = list(args[1:])
     rest[name in _ALONG_DIMENSION] = [among, *rest[0][1:]] if name == "index_put_" else among

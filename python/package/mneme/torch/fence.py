@@ -1,0 +1,91 @@
+"""Stops a job whose tables another job has restored or reset.
+
+A job is one client, or the ranks of one `torch.distributed`. Its client notices a reset in the maps
+that it follows anyway, so a step sends no request for this. Each `Source` keeps the last reset
+that its model's rows are known to follow.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Iterable
+from typing import Any
+
+from torch import distributed
+
+from mneme import _mneme
+from mneme.errors import TableStateError
+
+#: The seconds for which a rank waits for another to say that a reset was its own, and between its
+#: looks. That rank says so at its next step.
+_RANKS_WAIT_S, _RANKS_POLL_S = 3.0, 0.01
+
+
+class Fence:
+    """`check` for each step of an optimizer, which reads one number for each client."""
+
+    def __init__(self) -> None:
+        self._sources: list[Any] = []
+        #: The resets that each client had heard of at the last check.
+        self._checked: dict[_mneme.Link, int] = {}
+
+    def add(self, source: Any) -> None:
+        """The optimizer trains this table."""
+        if source not in self._sources:
+            self._sources.append(source)
+            self._checked[source.table._client._link] = -1
+
+    def check(self) -> None:
+        """Raises if the client has heard of another job's reset."""
+        for link, checked in self._checked.items():
+            if (heard := link.resets_heard()) != checked:
+                check(self._sources)
+                self._checked[link] = heard
+
+
+def check(sources: Iterable[Any]) -> None:
+    """Raises if the client has heard of another job's reset."""
+    resets = [(source, *source.table._resets()) for source in sources]
+    # A rank tells of its own resets before it waits for those of others.
+    for source, last, own in sorted(resets, key=lambda found: found[1] != found[2]):
+        if last not in (0, source.reset) and not _is_of_job(source.name, last, last == own):
+            error = TableStateError(
+                f"another job has restored or reset table '{source.name}', so its rows are no "
+                "longer this model's: let this job end if it was started twice, or take the table "
+                "back with mneme.torch.load"
+            )
+            error.table = source.name
+            raise error
+        source.reset = last
+
+
+def check_now(sources: Iterable[Any]) -> None:
+    """`check`, with all that the catalogue knows. It also raises for a table that was dropped."""
+    check([_refreshed(source) for source in sources])
+
+
+def accept(source: Any) -> None:
+    """This job has just replaced all rows of the table, perhaps through another client."""
+    source.reset = _refreshed(source).table._resets()[0]
+
+
+def _refreshed(source: Any) -> Any:
+    source.table._client.table(source.table._checked_name())  # its handles share one map
+    return source
+
+
+def _is_of_job(table: str, reset: int, is_own: bool) -> bool:
+    """Whether this client or another rank has asked for the reset. It is not collective."""
+    if distributed.is_available() and distributed.is_initialized():
+        store = distributed.distributed_c10d._get_default_store()
+        key, until = f"mneme/reset/{table}/{reset}", time.monotonic() + _RANKS_WAIT_S
+        with contextlib.suppress(RuntimeError):  # the rank that has the store may have ended
+            if is_own:
+                store.set(key, "1")
+            while not store.check([key]):
+                if time.monotonic() > until or distributed.get_world_size() == 1:
+                    return False
+                time.sleep(_RANKS_POLL_S)
+            return True
+    return is_own

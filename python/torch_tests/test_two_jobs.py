@@ -1,0 +1,228 @@
+"""A job whose tables another has restored or reset cannot step, save or publish."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
+
+import mneme
+import mneme.torch
+import pytest
+import torch
+from attached import Model, adagrad, assert_same, batch, train
+from mneme.torch import fence
+from test_attach import run_ranks
+from torch import distributed, nn
+
+STOPPED = {"expected_exception": mneme.TableStateError, "match": "another job has restored"}
+
+
+class Own(nn.Module):
+    def __init__(self, client, prefix, **options):
+        super().__init__()
+        name = f"{prefix}.words"
+        client.create_table(name, dim=4, shards=2, exist_ok=True, **options)
+        self.words = mneme.torch.Embedding(client.table(name))
+
+    def forward(self, ids):
+        return self.words(ids).sum()
+
+
+def job(client, prefix, kind, **options):
+    overlap = kind.endswith("overlap")
+    if kind.startswith("attach"):
+        mneme.torch.attach(model := Model(), client, prefix, shards=2, overlap=overlap, **options)
+        return model, adagrad(model)
+    model = Own(client, prefix, **options)
+    return model, mneme.torch.Optimizer(model, synchronous=kind != "asynchronous", overlap=overlap)
+
+
+@pytest.fixture
+def other(cluster):
+    with mneme.connect(cluster.config, deadline=60) as client:
+        yield client
+
+
+@pytest.mark.parametrize("kind", ["attach", "modules", "asynchronous"])
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_the_later_load_stops_the_earlier_job(cluster, other, attach, tmp_path, kind, replicas):
+    model, optimizer = job(cluster, attach.prefix, kind, replicas=replicas)
+    mneme.torch.save(train(model, optimizer, range(2)), tmp_path)
+    train(model, optimizer, range(2))
+    getattr(optimizer, "flush", bool)()
+    second = job(other, attach.prefix, kind, replicas=replicas)
+    mneme.torch.load(second[0], tmp_path)
+    files, table = sorted(tmp_path.rglob("*")), other.table(f"{attach.prefix}.words")
+    rows = table.pull(range(24))
+
+    for publish in [mneme.torch.publish_bundle] + [mneme.torch.publish] * (kind == "attach"):
+        with pytest.raises(**STOPPED):
+            publish(model, attach.prefix + "-live")
+    with pytest.raises(**STOPPED):
+        mneme.torch.save(model, tmp_path)
+    for own in optimizer, optimizer, adagrad(model) if kind == "attach" else optimizer:
+        with pytest.raises(**STOPPED):
+            train(model, own, [0])
+    assert (table.pull(range(24)) == rows).all() and sorted(tmp_path.rglob("*")) == files
+    mneme.torch.save(train(*second, range(2)), tmp_path)
+
+    mneme.torch.load(model, tmp_path)
+    mneme.torch.save(train(model, optimizer, range(2)), tmp_path)
+    with pytest.raises(**STOPPED):
+        train(*second, [0])
+
+
+@pytest.mark.parametrize("kind", ["attach", "attach-overlap", "modules", "overlap"])
+def test_a_step_notices_a_load_after_its_lookups(cluster, other, attach, tmp_path, kind):
+    model, optimizer = job(cluster, attach.prefix, kind)
+    mneme.torch.save(train(model, optimizer, range(2)), tmp_path)
+    model(batch(0)).sum().backward()
+    mneme.torch.load(job(other, attach.prefix, kind)[0], tmp_path)
+    rows = (table := other.table(f"{attach.prefix}.words")).pull(range(24))
+    with pytest.raises(**STOPPED):
+        optimizer.step()
+    assert (table.pull(range(24)) == rows).all()
+    mneme.torch.load(model, tmp_path)
+    train(model, optimizer, range(2))
+    other.table(table.name).reset()  # with overlap, a step is under way
+    mneme.torch.load(model, tmp_path)
+    mneme.torch.save(train(model, optimizer, range(2)), tmp_path)
+
+
+def test_of_two_loads_at_one_time_at_most_one_goes_on(cluster, other, attach, tmp_path):
+    def go_on(model, _):
+        with contextlib.suppress(mneme.MnemeError):
+            try:
+                meeting.wait(60)
+                mneme.torch.load(model, tmp_path / "first")
+            finally:
+                meeting.wait(60)
+            fence.check_now(model.words.sources)
+            return True
+        return False
+
+    jobs = [job(client, attach.prefix, "modules") for client in (cluster, other)]
+    mneme.torch.save(train(*jobs[0], [0]), tmp_path / "first")
+    with ThreadPoolExecutor(2) as threads:
+        meeting = threading.Barrier(2)
+        assert max(sum(threads.map(go_on, *zip(*jobs))) for _ in range(10)) == 1
+
+
+@pytest.mark.parametrize("way", ["publish_bundle", "save"])
+def test_a_reset_while_the_rows_are_read_is_noticed(cluster, other, attach, tmp_path, way):
+    model = train(*job(cluster, attach.prefix, "attach"), range(2))
+    owner, name = (mneme.Snapshots, "create") if way == "save" else (mneme.Client, "publish_all")
+    read = getattr(owner, name)
+
+    def reset_and_read(*arguments, **options):
+        other.table(f"{attach.prefix}.bags").reset()
+        return read(*arguments, **options)
+
+    with mock.patch.object(owner, name, reset_and_read), pytest.raises(**STOPPED):
+        getattr(mneme.torch, way)(model, tmp_path if way == "save" else attach.prefix + "-live")
+    assert not [own for own in cluster.list() if own["name"].startswith(attach.prefix + "-live")]
+    assert not list(tmp_path.rglob("*.snapshot")) + list(tmp_path.glob("*.pt*"))
+
+
+def test_a_reset_between_two_tables_of_a_publish_is_noticed(cluster, other, attach):
+    model, live = train(*job(cluster, attach.prefix, "attach"), [0]), attach.prefix + "-live"
+
+    def reset_once(_, frame):
+        """A publish runs the handlers of signals between its pieces."""
+        if frame.f_code.co_name == "_publish" and any(live in own["name"] for own in other.list()):
+            signal.signal(signal.SIGALRM, signal.SIG_IGN)
+            other.table(f"{attach.prefix}.bags").reset()
+
+    before = signal.signal(signal.SIGALRM, reset_once)
+    signal.setitimer(signal.ITIMER_REAL, 0.001, 0.001)
+    try:
+        with pytest.raises(mneme.InvalidError, match="reset"):
+            mneme.torch.publish(model, live)
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, before)
+    assert not [own for own in cluster.list() if live in own["name"]]
+
+
+def test_own_resets_erasures_and_stock_checkpoints_stop_nothing(cluster, other, attach, tmp_path):
+    model, optimizer = job(cluster, attach.prefix, "attach", overwrite=True)
+    name, plain = f"{attach.prefix}.words", Model(1)
+    train(model, optimizer, [0])
+    other.erase(name, batch(0).flatten())
+    train(model, optimizer, [0])
+    cluster.table(name).reset()
+    mneme.torch.save(train(model, optimizer, [0]), tmp_path)
+    other.table(name).reset()
+    model.load_state_dict(plain.state_dict())
+    assert_same(model, plain)
+    mneme.torch.save(train(model, optimizer, [0]), tmp_path)
+
+
+def test_a_restart_of_a_node_and_a_move_stop_nothing(tmp_path):
+    with mneme.dev(memory="dram:256MiB", deadline=60) as client:
+        node = client.start_node("added")
+        client.cluster.drain("node-1", wait=True)
+        model, optimizer = job(client, "moved", "modules")
+        # Shards without a push are made anew at a restart.
+        node.kill()
+        node.wait()
+        client.start_node("added")
+        train(model, optimizer, [0])
+        client.cluster.undrain("node-1")
+        client.cluster.drain("added", wait=True)
+        mneme.torch.save(train(model, optimizer, [0]), tmp_path)
+
+
+def test_a_job_that_resumes_gives_no_notice(attach, tmp_path, caplog):
+    def start():
+        model = nn.Sequential(nn.Embedding(2**52, 4, device="meta"), nn.Linear(4, 1))
+        return attach(model, kind="hashed"), adagrad(model)
+
+    def step(model, optimizer):
+        model(batch(0)).sum().backward()
+        optimizer.step()
+
+    step(*(first := start()))
+    mneme.torch.save(first[0], tmp_path, {"optimizer": first[1]})
+    assert "get the init" in caplog.text and "cannot hold" in caplog.text
+    caplog.clear()
+    model, optimizer = start()
+    mneme.torch.load(model, tmp_path, {"optimizer": optimizer})
+    step(model, optimizer)
+    assert not caplog.text
+    step(*start())
+    assert "keep their rows" in caplog.text
+
+
+def test_ranks_are_one_job(cluster, tmp_path):
+    run_ranks(__file__, cluster.config, tmp_path)
+
+
+def as_rank(client, other, rank, folder):
+    store = distributed.FileStore(f"{folder}/store", 2)
+    distributed.init_process_group("gloo", store=store, rank=rank, world_size=2)
+    for kind in ("attach", "modules", "attach-overlap", "overlap"):
+        model, optimizer = job(client, f"ranks-{kind}", kind)
+        mneme.torch.save(train(model, optimizer, [rank]), f"{folder}/{kind}")
+        mneme.torch.load(model, f"{folder}/{kind}")
+        for resetter in client, other:
+            train(model, optimizer, [rank])(batch(0))  # which waits for an overlapping step
+            if rank == 0:
+                resetter.table(f"ranks-{kind}.words").reset()
+            distributed.barrier()
+        with pytest.raises(**STOPPED), mock.patch("mneme.torch.fence._RANKS_WAIT_S", 0):
+            train(model, optimizer, [rank])(batch(0))
+        mneme.torch.load(model, f"{folder}/{kind}")
+        train(model, optimizer, [rank])(batch(0))
+    distributed.destroy_process_group()
+
+
+if __name__ == "__main__":
+    with mneme.connect(sys.argv[1], deadline=60) as own, mneme.connect(sys.argv[1]) as another:
+        torch.set_num_threads(1)
+        as_rank(own, another, int(os.environ["RANK"]), sys.argv[2])
