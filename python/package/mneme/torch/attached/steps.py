@@ -184,7 +184,8 @@ def _send(optimizer: Any, step: _Step, pushes: list[Push]) -> None:
         ranks.reduce(0)  # another rank may still be reading the rows of the last step
     try:
         if type(step.pusher) is OverlappingPusher:
-            return step.pusher.begin(ranks, pushes, (own[0].source.identity for own in step.tables))
+            step.pusher.begin(ranks, pushes, (own[0].source.identity for own in step.tables))
+            return
         push_together(ranks, step.pusher, pushes)
     except MnemeError:
         if step.pusher.has_failed:
