@@ -288,7 +288,7 @@ impl Reader {
                     // The label may have come back to the version that is in use.
                     let is_other = |new: &Opened| {
                         !new.tables.values().map(Table::id).eq(ids.iter().copied())
-                            || new.number != own.0
+                            || (new.number, new.committed_ms) != own
                     };
                     if let Some(opened) = opened.filter(is_other) {
                         shared.current.store(Arc::new(opened));

@@ -456,7 +456,7 @@ pub fn keys_and_doubt(path: &Path) -> Result<(Spool, Option<Doubt>), FileError> 
 #[doc(hidden)]
 #[derive(Debug)]
 pub enum Doubt {
-    /// The first line of a single column was taken as a key, and may be a header.
+    /// The first line of a single column may be a header or a key.
     FirstLine,
     /// This column was taken, although its name does not single it out.
     Column(String),
@@ -471,8 +471,8 @@ impl Doubt {
                 "it has no column `keys`, and '{column}' may not be the right one: name that `keys`"
             )),
             Self::FirstLine => (key_type == KeyType::String).then(|| {
-                "it has no column `keys`, and its first line may be a header: add that header, or \
-                 give a .txt file"
+                "it has no column `keys`, and its first line may be a header or a key: add that \
+                 header, or give a .txt file"
                     .into()
             }),
         }

@@ -3,9 +3,11 @@
 
 use std::collections::BTreeMap;
 
+use mneme_proto::bundle::BundleName;
 use mneme_proto::control::TableRef;
 use mneme_proto::publish::EraseStep;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::TableSpec;
 use serde::{Deserialize, Serialize};
 
 use crate::limits::DROPPED_ERASURES_KEPT;
@@ -14,14 +16,17 @@ use crate::state::command::{Move, Outcome};
 use crate::state::record::{MUTABLE, TableRecord};
 
 /// The last erasures of dropped tables, by their full names. A new table of such a name takes its
-/// erasure over, so that a restore into it can warn.
+/// erasure over, so that a restore into it can warn. The names of a bundle's tables never return, so
+/// these count as `BUNDLE:TABLE`, and every later version takes the erasure over.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct DroppedErasures(BTreeMap<String, u64>);
 
 impl DroppedErasures {
     pub(super) fn keep(&mut self, dropped: &TableRecord) {
         if let erased_ms @ 1.. = dropped.options.erased_ms {
-            self.0.insert(dropped.spec.full_name(), erased_ms);
+            let name = in_bundle(&dropped.spec).unwrap_or_else(|| dropped.spec.full_name());
+            let kept_ms = self.0.entry(name).or_default();
+            *kept_ms = erased_ms.max(*kept_ms);
         }
         if self.0.len() > DROPPED_ERASURES_KEPT {
             let oldest_ms = self.0.values().copied().min();
@@ -30,8 +35,17 @@ impl DroppedErasures {
     }
 
     pub(super) fn pass_to(&mut self, new: &mut TableRecord) {
-        new.options.erased_ms = self.0.remove(&new.spec.full_name()).unwrap_or(0);
+        let erased_ms = match in_bundle(&new.spec) {
+            Some(name) => self.0.get(&name).copied(),
+            None => self.0.remove(&new.spec.full_name()),
+        };
+        new.options.erased_ms = erased_ms.unwrap_or(0);
     }
+}
+
+fn in_bundle(spec: &TableSpec) -> Option<String> {
+    let (bundle, _, short) = BundleName::of_table(&spec.tenant, &spec.name)?;
+    Some(format!("{}/{}:{short}", bundle.tenant, bundle.name))
 }
 
 impl State {

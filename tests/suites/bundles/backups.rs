@@ -133,6 +133,11 @@ fn a_rebuilt_catalogue_guesses_no_label() {
     fleet.ok("bundle commit ranker@2 --adopt --reuse items@1 --label live");
     assert_second_is_live(&fleet);
     assert_ann_is_admin(&fleet);
+    // Until a reader has the new record of its version, it asks for it without a pause.
+    let adopted = fleet.client().bundle("ranker@2").unwrap().current();
+    wait_until(SOON, "the adopted version", || {
+        reader.current().committed_ms() == adopted.committed_ms()
+    });
     fleet.ok("bundle label ranker live 1");
     wait_until(SOON, "the old reader", || reader.current().number() == 1);
 }

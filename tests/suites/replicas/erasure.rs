@@ -267,6 +267,16 @@ fn an_erasure_guesses_no_keys() {
         &erase("h", "a.txt", "1\n2 3\n"),
         &["'2 3' may be several keys"],
     );
+    for text in [
+        "id,user\n1,2\n",
+        "ticket_id,account\n1,2\n",
+        "item_id,user\n1,2\n",
+    ] {
+        dev.refused(&erase("h", "a.csv", text), &["may not be the right one"]);
+    }
+    for text in ["SKU-123A\nSKU-124B\n", "ann@mail.co.id\n"] {
+        dev.refused(&erase("s", "a.csv", text), &["may be a header"]);
+    }
     assert_eq!(rows.pull(&[1, 2, 3]), [1.0, 2.0, 3.0]);
 
     dev.ok(&erase("h", "a.csv", "count,keys\n2,1\n"));
@@ -288,6 +298,8 @@ fn an_erasure_guesses_no_keys() {
 
     for (table, text, keys) in [
         ("h", "user_id,requested\n2,2027-01-01\n", 1),
+        ("h", "id,requested\n2,2027-01-01\n", 1),
+        ("h", "user_id,reason\n2,asked\n", 1),
         ("h", "user_id\n", 0),
         ("s", "sku\na\nb\n", 2),
         ("s", "sku,requested\n", 0),
@@ -329,6 +341,32 @@ fn a_restore_says_that_its_snapshot_is_older_than_an_erasure() {
     refused("");
     assert!(dev.client().table("users").is_err());
     warns("snapshot restore ./s@old", "users");
+
+    // So does a dropped version of a bundle.
+    dev.ok("bundle publish pruned --from ./s@new --number 1");
+    dev.ok("snapshot create pruned.1.users --to ./s --name version");
+    dev.ok("table erase pruned:users --keys 8");
+    dev.ok("bundle drop pruned@1");
+    warns(
+        "bundle publish pruned --from ./s@version --number 2",
+        "pruned.2.users",
+    );
+}
+
+#[test]
+fn a_restore_that_refuses_an_erasure_empties_no_table() {
+    let dev = Dev::start_with(&["--nodes", "1"]);
+    dev.ok("table create large --kind hashed --dtype f32 --dim 1");
+    dev.ok("table create small --kind hashed --dtype f32 --dim 1");
+    let large = Rows::open(&dev.client(), "large");
+    large.assign(&Vec::from_iter(0..1000), &[1.0; 1000]);
+    dev.ok("snapshot create large small --to ./s");
+    large.assign(&[0], &[2.0]);
+    dev.ok("table erase small --keys 7");
+    dev.ok("table drop small");
+    let restore = "snapshot restore ./s --replace --refuse-erased";
+    dev.refused(restore, &["erased since the snapshot"]);
+    assert_eq!(large.pull(&[0]), [2.0]);
 }
 
 #[test]

@@ -236,10 +236,14 @@ impl Restore {
         let options = Vec::from_iter(targets.iter().map(|own| self.version_of(own.stored)));
         let mut loaded = Vec::new();
         // The largest shards go first, because small ones that are spread evenly leave no room for
-        // them.
+        // them. Only a new table shows the erasure of a dropped one, which may end the restore.
         let mut order = Vec::from_iter(targets.iter_mut().zip(&options));
         order.shared_sort_by_key(|(own, _)| {
-            Reverse(own.copy_bytes() / u64::from(own.spec.shards.max(1)))
+            let shard_bytes = own.copy_bytes() / u64::from(own.spec.shards.max(1));
+            (
+                self.refuse_erased && own.existing.is_some(),
+                Reverse(shard_bytes),
+            )
         });
         for (target, options) in order {
             room.take(client, target.copy_bytes())?;

@@ -209,7 +209,14 @@ pub(crate) fn only_key(
     };
     let unclear = "it does not show which column holds the keys: name that one `keys`";
     let choice = choose_key(fields, &request).map_err(|_| unclear)?;
-    let is_guess = |own: &&Field| !keys::is_named_like_ids(own) || !choice.other_ids.is_empty();
+    let is_guess = |own: &&Field| {
+        let is_rival = |other: &Field| {
+            matches!(other.kind, Kind::Integer | Kind::Text)
+                && other != *own
+                && names::is_rival(&own.name, &other.name)
+        };
+        !keys::is_named_like_ids(own) || !choice.other_ids.is_empty() || fields.iter().any(is_rival)
+    };
     let guessed = choice.key.map(|at| &fields[at]).filter(is_guess);
     *doubt = guessed.map(|field| crate::Doubt::Column(field.name.clone()));
     Ok(choice.key)

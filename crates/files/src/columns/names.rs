@@ -176,6 +176,17 @@ pub(super) fn is_row_id(name: &str) -> bool {
     subject(name).is_none_or(|subject| ENTITIES.contains(&subject.as_str()))
 }
 
+/// Whether the column `other` may hold the keys of a list instead of the id column `chosen`, as
+/// `user` may beside `id` or `ticket_id`. Beside `user_id`, only the name of another entity counts.
+pub(super) fn is_rival(chosen: &str, other: &str) -> bool {
+    let last = words(other).pop();
+    if is_row_id(chosen) && !is_clear(chosen) {
+        return is_one_of(last.as_ref(), &ENTITIES);
+    }
+    let dates = ["date", "day", "time", "timestamp", "at", "on", "requested"];
+    !is_one_of(last.as_ref(), &dates)
+}
+
 /// Whether programs give this name to the row numbers that they add.
 pub(super) fn is_counter(name: &str) -> bool {
     let is_r_name = name

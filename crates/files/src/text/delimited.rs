@@ -403,17 +403,25 @@ fn read(
 pub(crate) fn keys(path: &Path, doubt: &mut Option<Doubt>) -> Result<Option<Spool>, FileError> {
     let unsuitable = |why: String| FileError::unsuitable(path, why);
     let sheet = Sheet::open(path)?;
-    if matches!(&sheet.fields[..], [only] if !names::may_hold_keys(&only.name)) {
-        *doubt = Some(Doubt::FirstLine);
-        return super::keys(path).map(Some);
+    // An id may read like the name of an id column, as `SKU-123A` and `ann@mail.co.id` do.
+    let is_like_id = |name: &str| name.contains(|c: char| !c.is_alphabetic() && !"_ #".contains(c));
+    let mut first_line = None;
+    if let [only] = &sheet.fields[..] {
+        if !names::may_hold_keys(&only.name) {
+            *doubt = Some(Doubt::FirstLine);
+            return super::keys(path).map(Some);
+        }
+        first_line = is_like_id(&only.name).then_some(Doubt::FirstLine);
     }
     let has_header = (sheet.fields.iter()).any(|field| names::may_hold_keys(&field.name));
     if has_header && sheet.records()?.next().is_none() {
+        *doubt = first_line;
         return Ok(Some(Spool::new(KeyType::String)));
     }
     let Some(at) = columns::only_key(&sheet.fields, true, doubt).map_err(unsuitable)? else {
         return Ok(None);
     };
+    *doubt = doubt.take().or(first_line);
     let mut options = ReadOptions::default();
     options.wanted.key_type = Some(KeyType::String);
     let mut key = KeyColumn::new(&sheet, at, &options).map_err(unsuitable)?;
