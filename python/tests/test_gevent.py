@@ -15,7 +15,7 @@ import pytest
 from programs import freeze, until
 
 APP = """
-import mneme, numpy as np
+import mneme, mneme.prometheus, numpy as np
 client = mneme.connect(path="tcp", deadline=60)
 ranker, out, waiting = client.bundle("ranker"), np.zeros((1, 1), "f4"), []
 counts = client.table("counts")
@@ -30,6 +30,7 @@ def app(request, start_response):
         "/push": lambda: counts.push([1], [[1]], mode="add"),
         "/flush": lambda: (counts.push_async([1], [[1]], mode="add"), counts.flush()),
         "/open": lambda: client.table("counts"),
+        "/metrics": lambda: [*mneme.prometheus.Collector(client).collect()],
     }
     answer = f"{version.number} {len(waiting)} {out[0, 0]}"
     if call := calls.get(request["PATH_INFO"]):
@@ -41,6 +42,7 @@ def app(request, start_response):
     elif request["PATH_INFO"] == "/time-out":
         gevent.killall(waiting, gevent.Timeout(), block=False)
     elif request["PATH_INFO"] == "/rows":
+        client.table("closed").pull([1])  # a scrape asks the catalogue whether it was dropped
         answer = f"{items.pull([1])[0, 0]} {counts.pull([1])[0, 0]} {out[0, 0]}"
     start_response("200 OK", [])
     return [answer.encode()]
@@ -59,7 +61,8 @@ def test_a_worker_of_gunicorn_serves_on_while_its_node_is_silent(own_cluster, tm
             return got.read().decode()
 
     publish(1)
-    own_cluster.create_table("counts", dim=1)
+    for name in "counts", "closed":
+        own_cluster.create_table(name, dim=1)
     (tmp_path / "app.py").write_text(APP)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         command = [sys.executable, "-m", "gunicorn", "app:app", "-k", "gevent", *preload]
@@ -70,11 +73,11 @@ def test_a_worker_of_gunicorn_serves_on_while_its_node_is_silent(own_cluster, tm
             try:
                 assert get("rows") == "1.0 0.0 0.0"
                 freeze(own_cluster._process)
-                with concurrent.futures.ThreadPoolExecutor(5) as pool:
-                    answers = pool.map(get, ["pull", "many", "push", "flush", "open"])
-                    until(lambda: get("health") == "1 5 0.0")
+                with concurrent.futures.ThreadPoolExecutor(6) as pool:
+                    answers = pool.map(get, ["pull", "many", "push", "flush", "open", "metrics"])
+                    until(lambda: get("health") == "1 6 0.0")
                     get("time-out")
-                    assert [*answers] == ["timeout"] * 5
+                    assert [*answers] == ["timeout"] * 6
                 own_cluster._process.send_signal(signal.SIGCONT)
                 publish(2)
                 # The pushes have gone on, and no pull has written.

@@ -234,6 +234,9 @@ def test_string_ids_are_trained_resumed_served_and_erased(cluster, attach, name,
                 model.users.weight[ids], rows
             )
         assert torch.equal(model.users(users[0]), rows[0])
+        for key in np.int64(5), torch.tensor(6):
+            model.users.weight[key].fill_(7)
+            assert (model.users(torch.as_tensor(key)) == 7).all()
     publish_bundle(model, name, label="live")
     served = serve(Names, cluster, name)
     assert torch.equal(served(users), answer) and not served(["new"]).any()

@@ -102,8 +102,9 @@ def test_no_request_fails_or_mixes_two_models(tmp_path, preload):
         begin_job(21).kill()
         earlier, later = begin_job(22), begin_job(23)
         assert "TableStateError: another job has restored" in earlier.communicate("", 120)[1]
-        assert (later.communicate("", 120)[1], later.returncode) == ("", 0)
-        assert [has_trained(user) for user in (21, 22, 23)] == [False, False, True]
+        (terminal.directory / "erased.txt").write_text("24\n")  # who clicks afterwards
+        assert (later.communicate("24,101,1,0\n", 120)[1], later.returncode) == ("", 0)
+        assert [has_trained(user) for user in (21, 22, 23, 24)] == [False, False, True, False]
         note_version()
 
         terminal.follow(erase)

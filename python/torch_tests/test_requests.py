@@ -513,7 +513,7 @@ def test_a_tied_head_is_fetched_once_for_a_version_and_again_after_an_erasure(cl
     assert pulled_keys(remote, f"{name}.1.items") - before < 2 * ROWS
 
     weight = served.current().model.items.weight
-    for own in weight.clone(), copy.deepcopy(weight), weight.contiguous() + 0:
+    for own in weight.clone(), copy.deepcopy(weight), weight + 0, weight.unsafe_chunk(2)[0]:
         own.zero_()
     assert_same(served(IDS), plain(IDS))
     cluster.erase(f"{name}:items", [7])

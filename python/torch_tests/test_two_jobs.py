@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -129,6 +130,67 @@ def test_a_reset_while_the_rows_are_read_is_noticed(cluster, other, attach, tmp_
     assert not list(tmp_path.rglob("*.snapshot")) + list(tmp_path.glob("*.pt*"))
 
 
+def test_a_state_dict_does_not_hide_a_load(cluster, other, attach, tmp_path):
+    model = train(*job(cluster, attach.prefix, "attach"), [0])
+    mneme.torch.save(model, tmp_path)
+    state, watcher = model.state_dict(), job(cluster, attach.prefix, "attach")[0]
+    mneme.torch.load(job(other, attach.prefix, "attach")[0], tmp_path)
+    for call in model.state_dict, lambda: model.load_state_dict(state):
+        with pytest.raises(**STOPPED):
+            call()
+    watcher.state_dict()  # it does not train
+
+
+def test_a_publish_checks_the_tables_of_each_client(cluster, other, attach):
+    model = nn.ModuleList(nn.Embedding(8, 4) for _ in range(2))
+    for at, client in enumerate([cluster, other]):
+        mneme.torch.attach(model[at], client, f"{attach.prefix}-{at}", shards=2)
+    read = mneme.Client.publish_all
+
+    def reset_and_read(*arguments, **options):
+        cluster.table(f"{attach.prefix}-1.weight").reset()
+        return read(*arguments, **options)
+
+    with mock.patch.object(mneme.Client, "publish_all", reset_and_read), pytest.raises(**STOPPED):
+        mneme.torch.publish(model, attach.prefix + "-live")
+
+
+def test_a_detached_table_stops_nothing(cluster, attach):
+    optimizer = adagrad(model := Model())
+    for at in range(2):
+        with mneme.connect(cluster.config, deadline=60) as client:
+            mneme.torch.attach(model, client, f"{attach.prefix}-{at}", shards=2)
+            mneme.torch.detach(train(model, optimizer, [0]))
+    assert optimizer.state[model.words.weight]["step"] == 2
+
+
+def test_a_paused_job_notices_a_load_after_a_restart_of_its_node(tmp_path):
+    program = """if True:
+        import sys, torch, mneme.torch
+        mneme.torch.attach(model := torch.nn.Embedding(64, 4), mneme.connect(sys.argv[1]), "paused")
+        mneme.torch.save(model, sys.argv[2])
+        input("ready\\n")
+        mneme.torch.publish_bundle(model, "live")
+    """
+    with mneme.dev(memory="dram:256MiB", deadline=60) as client:
+        node = client.start_node("added")
+        client.cluster.drain("node-1", wait=True)
+        pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE)
+        command = [sys.executable, "-c", program, client.config, tmp_path]
+        with subprocess.Popen(command, text=True, **pipes) as first:
+            assert first.stdout.readline() == "ready\n"
+            first.send_signal(signal.SIGSTOP)
+            try:
+                node.kill()
+                node.wait()
+                client.start_node("added")
+                mneme.torch.attach(model := nn.Embedding(64, 4), client, "paused")
+                mneme.torch.load(model, tmp_path)
+            finally:
+                first.send_signal(signal.SIGCONT)
+            assert STOPPED["match"] in first.communicate("\n", 120)[1]
+
+
 def test_a_reset_between_two_tables_of_a_publish_is_noticed(cluster, other, attach):
     model, live = train(*job(cluster, attach.prefix, "attach"), [0]), attach.prefix + "-live"
 
@@ -219,6 +281,19 @@ def as_rank(client, other, rank, folder):
             train(model, optimizer, [rank])(batch(0))
         mneme.torch.load(model, f"{folder}/{kind}")
         train(model, optimizer, [rank])(batch(0))
+
+    # A rank need not step before the others learn that a reset was its own.
+    model, optimizer = job(client, "ranks-apart", "asynchronous")
+    snapshots = client.snapshots(f"{folder}/{rank}")
+    snapshots.create([(table := client.table("ranks-apart.words")).name])
+    for reset in table.reset, lambda: snapshots.restore(replace=True):
+        distributed.barrier()
+        if rank == 0:
+            reset()
+        distributed.barrier()
+        if rank == 1:
+            fence.check_now(model.words.sources)
+    distributed.barrier()
     distributed.destroy_process_group()
 
 

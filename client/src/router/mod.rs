@@ -148,6 +148,8 @@ pub(crate) struct Router {
     pub(crate) name: String,
     /// Whether a restore has begun and not ended.
     pub(crate) is_restoring: bool,
+    /// The number of the table's last reset, or 0.
+    pub(crate) reset_at: u64,
     /// Whether rows are padded: each holds a length and a value of that length.
     pub(crate) is_padded: bool,
     /// Whether any rows are served from disk, or are about to be. Pulls then go by frames.
@@ -247,6 +249,7 @@ impl Router {
             name: spec.name.clone(),
             spec: Arc::new(spec),
             is_restoring: map.options.restoring,
+            reset_at: map.options.reset_at,
             is_padded: map.options.padded,
             is_on_disk,
             is_plain,

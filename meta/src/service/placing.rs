@@ -149,7 +149,7 @@ impl Member {
         options.was_replicated = false;
         options.version_notes.clear();
         options.filled_from = None;
-        options.erased_ms = 0;
+        (options.erased_ms, options.reset_at, options.restore_id) = (0, 0, 0);
         options.sources.clear();
         options.row_seed.get_or_insert(RowSeed::of_new_table(&spec));
         let turn = self.placing.lock().await;

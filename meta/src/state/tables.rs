@@ -207,7 +207,14 @@ impl State {
         let all = (0..record.shards.len()).filter(|_| record.is_replicated());
         let sets = record.refilled(all, moves, &self.nodes);
         self.advance();
-        self.reshape(id, |record| record.reset(sets));
+        let is_noted = self.upkeep.version >= CLUSTER_VERSION_FIFTH;
+        let revision = self.revision.0;
+        self.reshape(id, |record| {
+            record.reset(sets);
+            if is_noted {
+                record.options.reset_at = revision.max(record.options.reset_at + 1);
+            }
+        });
         Ok(self.table_outcome(id))
     }
 

@@ -142,6 +142,12 @@ pub struct TableOptions {
     #[rkyv(with = crate::tags::RestoreId)]
     #[serde(default, with = "crate::tags::RestoreId")]
     pub restore_id: u64,
+    /// The catalogue's revision at the table's last reset, or 0. Each reset raises it. Only the
+    /// catalogue sets it.
+    #[doc(hidden)]
+    #[rkyv(with = crate::tags::ResetAt)]
+    #[serde(default, with = "crate::tags::ResetAt")]
+    pub reset_at: u64,
     #[cfg(test)]
     #[rkyv(with = crate::tags::tests::AddedOption)]
     #[serde(default, with = "crate::tags::tests::AddedOption")]

@@ -27,7 +27,7 @@ _WAITING = {
     _mneme: "begin_pushes look_up pull_many push_many",
     _mneme.CacheLink: "delete exists get put touch",
     _mneme.FailedPush: "resume",
-    _mneme.Link: "describe list_tables status",
+    _mneme.Link: "describe dropped_tables list_tables status",
     _mneme.Table: "_checked_name pull_raw push",
 }
 

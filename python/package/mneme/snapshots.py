@@ -20,7 +20,7 @@ from typing import Any, Literal, Optional, Union
 
 from mneme import _mneme, files, notices, paths, words
 from mneme.errors import DeadlineError, InvalidError, MnemeError
-from mneme.table import Table
+from mneme.table import Table, after_reset
 
 #: How long a wait blocks before Python's signal handlers run, in seconds.
 _WAIT_STEP_S = 0.05
@@ -279,6 +279,8 @@ class Snapshots:
             "tier": tier,
         }
         report = dict(json.loads(self._native.restore(name, options, self._into)))
+        for call in after_reset:
+            call()
         for line in report["warnings"]:
             warnings.warn(words.in_python(line), stacklevel=2)
         return report

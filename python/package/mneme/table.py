@@ -9,7 +9,7 @@ import json
 import os
 import warnings
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Literal, Optional, Union, overload
+from typing import TYPE_CHECKING, Any, Callable, Literal, Optional, Union, overload
 
 import numpy as np
 import numpy.typing as npt
@@ -25,6 +25,9 @@ from mneme.views import View
 if TYPE_CHECKING:
     from mneme._mneme import Missing, Mode, Statuses
     from mneme.client import Client
+
+#: Each is called after this process has reset or restored a table.
+after_reset: list[Callable[[], None]] = []
 
 Array = npt.NDArray[Any]
 
@@ -547,3 +550,5 @@ class Table(_mneme.Table):
         with contextlib.suppress(MnemeError):  # whatever became of them, their rows go
             self.flush()
         self._client._link.reset_table(self._checked_name())
+        for call in after_reset:
+            call()

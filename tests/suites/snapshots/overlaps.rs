@@ -81,6 +81,21 @@ fn a_restore_that_another_takes_over_fails() {
 }
 
 #[test]
+fn a_restore_neither_completes_nor_drops_a_new_table_that_another_has_taken() {
+    let (fleet, client) = saved();
+    let restored = during(&client, &restore_a().rename(None, "u"), || {
+        train(&client, "t", 0..200, 2);
+        fleet.ok("snapshot create t --to shared --name b");
+        fleet.ok("snapshot restore shared@b --as u --replace");
+        client.table("u").unwrap();
+        ControlFlow::Continue(())
+    });
+    let line = restored.unwrap_err().to_string();
+    assert!(line.contains("another restore has taken it over"), "{line}");
+    assert!(contents(&client, "u") == contents(&client, "t"));
+}
+
+#[test]
 fn a_failed_restore_drops_only_the_table_that_it_created() {
     let (fleet, client) = saved();
     let restore = restore_a().rename(None, "u");

@@ -564,7 +564,12 @@ impl<'a> Target<'a> {
 
     /// Fails if the cached map shows that another restore has begun or ended since this one began.
     pub(super) fn check_owned(&self, table: &Table) -> Result<(), SnapshotError> {
-        if self.restore_id == 0 || table.map().options.restore_id == self.restore_id {
+        let now = table.map().options;
+        let is_owned = match self.created {
+            Some(_) => (now.restore_id, now.reset_at) == (0, 0),
+            None => self.restore_id == 0 || now.restore_id == self.restore_id,
+        };
+        if is_owned {
             return Ok(());
         }
         let what = format!("table '{}'", self.name);
@@ -787,7 +792,7 @@ pub(super) fn undo(client: &Client, targets: &[Target<'_>]) -> String {
                 }
                 client.drop_table(&target.name)
             };
-            own.id() == found.id() && drop().is_err()
+            own.id() == found.id() && target.check_owned(&found).is_ok() && drop().is_err()
         }
         (_, Err(ClientError::Refused(Refusal::UnknownTable { .. }))) => false,
         _ => true,

@@ -9,17 +9,20 @@ from __future__ import annotations
 
 import contextlib
 import time
+import weakref
 from collections.abc import Iterable
 from typing import Any
 
 from torch import distributed
 
-from mneme import _mneme
-from mneme.errors import TableStateError
+from mneme import _mneme, table
+from mneme.errors import MnemeError, TableStateError
 
 #: The seconds for which a rank waits for another to say that a reset was its own, and between its
-#: looks. That rank says so at its next step.
+#: looks. That rank says so after a reset or a restore, and otherwise at its next step.
 _RANKS_WAIT_S, _RANKS_POLL_S = 3.0, 0.01
+
+_trained: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 class Fence:
@@ -34,7 +37,13 @@ class Fence:
         """The optimizer trains this table."""
         if source not in self._sources:
             self._sources.append(source)
+            _trained.add(source)
             self._checked[source.table._client._link] = -1
+
+    def discard(self, source: Any) -> None:
+        """It no longer does."""
+        self._sources = [own for own in self._sources if own is not source]
+        self._checked = {own.table._client._link: -1 for own in self._sources}
 
     def check(self) -> None:
         """Raises if the client has heard of another job's reset."""
@@ -49,7 +58,7 @@ def check(sources: Iterable[Any]) -> None:
     resets = [(source, *source.table._resets()) for source in sources]
     # A rank tells of its own resets before it waits for those of others.
     for source, last, own in sorted(resets, key=lambda found: found[1] != found[2]):
-        if last not in (0, source.reset) and not _is_of_job(source.name, last, last == own):
+        if last not in (0, source.reset) and not _is_of_job(last, last == own):
             error = TableStateError(
                 f"another job has restored or reset table '{source.name}', so its rows are no "
                 "longer this model's: let this job end if it was started twice, or take the table "
@@ -75,11 +84,11 @@ def _refreshed(source: Any) -> Any:
     return source
 
 
-def _is_of_job(table: str, reset: int, is_own: bool) -> bool:
+def _is_of_job(reset: int, is_own: bool) -> bool:
     """Whether this client or another rank has asked for the reset. It is not collective."""
     if distributed.is_available() and distributed.is_initialized():
         store = distributed.distributed_c10d._get_default_store()
-        key, until = f"mneme/reset/{table}/{reset}", time.monotonic() + _RANKS_WAIT_S
+        key, until = f"mneme/reset/{reset}", time.monotonic() + _RANKS_WAIT_S
         with contextlib.suppress(RuntimeError):  # the rank that has the store may have ended
             if is_own:
                 store.set(key, "1")
@@ -89,3 +98,13 @@ def _is_of_job(table: str, reset: int, is_own: bool) -> bool:
                 time.sleep(_RANKS_POLL_S)
             return True
     return is_own
+
+
+def _tell_ranks() -> None:
+    for source in [*_trained]:
+        with contextlib.suppress(MnemeError):  # its client was closed
+            if own := source.table._resets()[1]:
+                _is_of_job(own, True)
+
+
+table.after_reset.append(_tell_ranks)

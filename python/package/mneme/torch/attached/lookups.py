@@ -253,7 +253,8 @@ def _getitem(weight: Any, index: Any) -> Any:
         isinstance(ids, list) and all(type(own) is int for own in ids)
     ):
         ids = as_ids(torch.tensor(ids, device="cpu"), weight)
-    if is_ids(ids) and weight.store.is_hashed:  # a negative id is a key like any other
+    # A negative id is a key like any other. A single row of the weight stays a view.
+    if is_ids(ids) and weight.store.is_hashed and (ids.dim() or not 0 <= int(ids) < count):
         return _columns(_embedding(ids, weight), rest)
     if is_ids(ids) and ids.dim():
         return _columns(_embedding(torch.where(ids < 0, ids + count, ids), weight), rest)

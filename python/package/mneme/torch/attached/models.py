@@ -421,6 +421,7 @@ def detach(model: M) -> M:
         except BaseException:
             rows.limit = limit
             raise
+        rows.pusher.fence.discard(rows.source)
         move_views(rows, Local(rows, weight.detach()))
         if rows.optimizer and (optimizer := rows.optimizer()):
             steps.fetch_state_of_plain_weights(optimizer)

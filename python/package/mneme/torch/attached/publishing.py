@@ -49,9 +49,9 @@ def publish(model: torch.nn.Module, prefix: str, **options: Any) -> dict[str, in
         )
     for name, rows in tables.items():
         by_client.setdefault(rows.attachment.client, {})[name] = rows.table()
-    fence.check_now(rows.source for rows in paths)  # `publish_all` refuses a later reset
     versions: dict[str, int] = {}
     for client, sources in by_client.items():
+        fence.check_now(rows.source for rows in paths)  # `publish_all` refuses a later reset
         versions |= client.publish_all(sources, **options)
     return versions
 

@@ -321,6 +321,7 @@ def _with_values(op: Any, name: str, args: Sequence[Any], kwargs: dict[str, Any]
 
     # The changed views of a store share one copy, since they may overlap.
     copies, values = [], {}
+    kept: list[torch.Tensor] = []
     for store in dict.fromkeys(own.store for own in changed):
         views = [own for own in changed if own.store is store]
         spans = [own._span() for own in views]
@@ -331,6 +332,8 @@ def _with_values(op: Any, name: str, args: Sequence[Any], kwargs: dict[str, Any]
     def plain(own: Remote) -> torch.Tensor:
         if id(own) not in values:
             values[id(own)] = own.for_reading(name).resolve_conj()
+            if own.store.rows.kept:
+                kept.append(values[id(own)])
         return values[id(own)]
 
     given, named = private.map_leaves(Remote, plain, (args, kwargs))
@@ -341,4 +344,10 @@ def _with_values(op: Any, name: str, args: Sequence[Any], kwargs: dict[str, Any]
     for copy in copies:
         copy.write_back()
     remote = {id(values[id(own)]): own for own in changed}
-    return private.map_leaves(torch.Tensor, lambda own: remote.get(id(own), own), result)
+
+    def given_out(own: torch.Tensor) -> torch.Tensor:
+        # Some operators return a view without saying so.
+        is_view = own.layout == torch.strided and any(private.is_alias(own, one) for one in kept)
+        return remote[id(own)] if id(own) in remote else own.clone() if is_view else own
+
+    return private.map_leaves(torch.Tensor, given_out, result)

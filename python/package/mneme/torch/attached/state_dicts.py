@@ -39,6 +39,7 @@ class _Copy:
         self.is_moved = size > weight.store.rows.limit and not weight.is_cpu
         self.weight = weight.on_host() if self.is_moved else weight
         self.values = self.weight.fetch("a state_dict").contiguous()
+        self._check()
         self._seen: object = self._version()
 
     def __deepcopy__(self, memo: Any) -> None:
@@ -47,9 +48,15 @@ class _Copy:
     def _version(self) -> object:
         return self.weight.store, self.weight.store.version
 
+    def _check(self) -> None:
+        """A job must not save the rows that another has put in the place of its own."""
+        if isinstance(store := self.weight.store, Rows) and store.optimizer:
+            fence.check([store.source])
+
     def refresh(self) -> None:
         if self._seen != self._version():
             self.values.data.copy_(self.weight)
+            self._check()
             self._seen = self._version()
 
     def before_change(self) -> torch.Tensor:
@@ -218,7 +225,9 @@ def before_load(module: torch.nn.Module, state: Any, prefix: str, metadata: Any,
         for rows in sorted(given, key=lambda own: own.is_writable and not own.attachment.ranks()):
             if rows.is_writable or rows.attachment.ranks():
                 rows.note_loaded("state_dict")
-                if not rows.attachment.awaits_rank_zero():  # which writes the rows
+                own = given[rows]
+                follows = isinstance(own, Mirror) and own.origin.weight.store is rows
+                if not (follows or rows.attachment.awaits_rank_zero()):  # which writes the rows
                     fence.accept(rows.source)
             if private.is_assigning(metadata):
                 rows.weight.data = given[rows]
