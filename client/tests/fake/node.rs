@@ -253,7 +253,14 @@ impl State {
             FrameKind::Pull => Seen::Pull(keys(body).collect()),
             FrameKind::Batch => {
                 let items = batch::parse(body).expect("a batch").into_iter().flatten();
-                Seen::Pull(items.flat_map(|(_, body)| keys(body)).collect())
+                let (pulls, others): (Vec<_>, _) = items.partition(|own| own.0 == FrameKind::Pull);
+                for (kind, body) in others {
+                    self.note(kind, body);
+                }
+                if pulls.is_empty() {
+                    return;
+                }
+                Seen::Pull(pulls.into_iter().flat_map(|(_, body)| keys(body)).collect())
             }
             FrameKind::Push => {
                 let view = PushView::parse(body).expect("a push");
