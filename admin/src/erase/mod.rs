@@ -15,8 +15,8 @@ use mneme_files::{RowKeys, is_padded, padded_warning};
 use mneme_proto::bundle::BundleName;
 use mneme_proto::cache::not_for_caches;
 use mneme_proto::health::Sickness;
-use mneme_proto::map::TableState;
-use mneme_proto::publish::Source;
+use mneme_proto::map::{TableMap, TableState};
+use mneme_proto::publish::{FoundRows, Source};
 use mneme_proto::version::CLUSTER_VERSION_FOURTH;
 
 use crate::AdminError;
@@ -172,7 +172,7 @@ impl Erase {
         }
         let late = |table| format!("table '{}' is new: stop what makes it", name_of(table));
         erased.remaining.extend(tables.iter().map(late));
-        erased.copies = copies_of(client, &done)?;
+        erased.copies = copies_of(client, &done, &keys.numbers)?;
         if !erased.copies.is_empty() {
             erased.warnings.push(format!(
                 "other tables were published from these, and may have the rows too: run `mneme \
@@ -267,14 +267,28 @@ fn by_name(client: &Client, name: &str, warnings: &mut Vec<String>) -> Result<Ta
     Ok(table)
 }
 
-/// The names of the other tables that were published from the `erased` ones.
-fn copies_of(client: &Client, erased: &[Table]) -> Result<Vec<String>, ClientError> {
+/// The names of the other tables that were published from the `erased` ones. A table of a bundle
+/// has only one version, so it is left out if that has none of the keys.
+fn copies_of(client: &Client, erased: &[Table], keys: &[u64]) -> Result<Vec<String>, ClientError> {
+    let lacks_keys = |map: &TableMap| {
+        let search = |table: Table| table.find_rows(map.generation, keys, None);
+        let is_none =
+            |found: FoundRows| found.keys.is_empty() && found.shards.len() == map.shards.len();
+        BundleName::of_table(&map.spec.tenant, &map.spec.name).is_some()
+            && map.options.protected
+            && (map.state, map.previous.0) == (TableState::Sealed, 0)
+            && client
+                .table_by_id(map.table)
+                .and_then(search)
+                .is_ok_and(is_none)
+    };
     let sources = Vec::from_iter(erased.iter().map(|table| Source::of(&table.spec())));
     let mut names = Vec::new();
     for other in client.list_tables()? {
         if erased.iter().all(|table| table.id() != other.table)
             && let Some(map) = current_map(client, other.table)?
             && map.options.sources.iter().any(|own| sources.contains(own))
+            && !lacks_keys(&map)
         {
             names.push(map.spec.full_name());
         }

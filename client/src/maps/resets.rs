@@ -1,5 +1,5 @@
-//! Notices in its maps that a table was reset, as a restore also does. A trainer learns in this way,
-//! without a request, that its rows are gone.
+//! Notices in its maps that a table was reset, as a restore also does. A trainer learns in this
+//! way, without a request, that its rows are gone.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -16,8 +16,8 @@ use crate::state::command::{Move, Outcome};
 use crate::state::record::{MUTABLE, TableRecord};
 
 /// The last erasures of dropped tables, by their full names. A new table of such a name takes its
-/// erasure over, so that a restore into it can warn. The names of a bundle's tables never return, so
-/// these count as `BUNDLE:TABLE`, and every later version takes the erasure over.
+/// erasure over, so that a restore into it can warn. The names of a bundle's tables never return,
+/// so these count as `BUNDLE:TABLE`, and every later version takes the erasure over.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct DroppedErasures(BTreeMap<String, u64>);
 

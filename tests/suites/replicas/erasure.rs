@@ -388,6 +388,15 @@ fn an_erasure_names_the_tables_that_were_published_from_its_own() {
     assert_contains!(erased["warnings"].to_string(), advice);
     // The version that the erasure has made keeps its sources.
     assert_eq!(dev.ok("table erase users --keys 8")["copies"], all);
+
+    // A daily job erases its list again, which its bundle has never had.
+    dev.ok("table create trained --kind hashed --dtype f32 --dim 1");
+    Rows::open(&dev.client(), "trained").assign(&[8], &[2.0]);
+    dev.ok("snapshot create trained --to ./t");
+    dev.ok("bundle publish ranker --from ./t --number 1");
+    let copies = |key| dev.ok(&format!("table erase trained --keys {key}"))["copies"].clone();
+    assert_eq!(copies(7), json!([]));
+    assert_eq!(copies(8), json!(["default/ranker.1.trained"]));
 }
 
 #[test]
