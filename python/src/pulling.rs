@@ -146,13 +146,13 @@ impl Pulls {
 
 /// Pulls parts that have passed [`Part::check`].
 async fn pull(parts: &mut [&mut Part], call: Context<'_>, mut shared_rows: &mut [u8]) {
-    let mut tables = Vec::with_capacity(parts.len());
-    let open = parts.iter().filter_map(|part| part.table.as_deref());
-    tables.extend(open.map(blocking::Table::to_async));
     let mut pulls = Vec::with_capacity(parts.len());
     let mut outcomes = Vec::with_capacity(parts.len());
     let mut has_steps = false;
-    for (part, table) in parts.iter_mut().zip(&tables) {
+    for part in parts {
+        let Some(table) = part.table.as_deref().map(blocking::Table::as_async) else {
+            continue;
+        };
         let rows = match &mut part.rows {
             Rows::Shared(range) => shared_rows.split_off_mut(..range.len()).unwrap_or_default(),
             Rows::Own(rows) => {

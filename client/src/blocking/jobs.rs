@@ -101,6 +101,13 @@ impl Table {
     pub fn to_async(&self) -> crate::Table {
         self.inner.clone()
     }
+
+    /// As [`Table::to_async`], without a clone.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn as_async(&self) -> &crate::Table {
+        &self.inner
+    }
 }
 
 /// Starts the thread, which ends when the returned queue is dropped.

@@ -167,6 +167,10 @@ pub struct CopyRemoval {
 
 /// A request to the catalogue.
 #[derive(Debug, Clone, PartialEq, Archive, Serialize, Deserialize)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "requests are few, and a box would change the released archive"
+)]
 pub enum CatalogueRequest {
     /// Which cluster is this?
     Hello,
