@@ -138,7 +138,7 @@ def test_a_server_may_start_from_the_version_before_but_not_a_withdrawn_one(clus
 
 
 def test_a_server_may_wait_for_the_first_version(cluster, attach, name):
-    with pytest.raises(mneme.NoTableError):
+    with pytest.raises(mneme.NoTableError, match="give serve a longer `wait`"):
         serve(Ranker, cluster, name, wait=0.05)
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(serve, Ranker, cluster, name, wait=120)

@@ -67,6 +67,13 @@ def test_no_request_fails_or_mixes_two_models(tmp_path, preload):
         scores[live] = float(weight @ rows + bias), float(weight[8:] @ rows[8:] + bias)
         until(lambda: asking.result() if asking.done() else live in versions())
 
+    def run_job(*arguments):
+        """From another directory."""
+        command = [sys.executable, terminal.directory / "job.py", *arguments]
+        environment = {**os.environ, "MNEME_CONFIG": client.config}
+        options = {"input": clicks(25), "text": True, "capture_output": True, "timeout": 120}
+        return subprocess.run(command, cwd=tmp_path.parent, env=environment, check=False, **options)
+
     def has_trained(user):
         with contextlib.suppress(mneme.MnemeError):  # while the job restores the table
             return user in client.table("train.ids.user")
@@ -102,6 +109,7 @@ def test_no_request_fails_or_mixes_two_models(tmp_path, preload):
         begin_job(21).kill()
         earlier, later = begin_job(22), begin_job(23)
         assert "TableStateError: another job has restored" in earlier.communicate("", 120)[1]
+        assert run_job("2027-01-01", "user", "item").returncode == 0  # and stops nothing
         (terminal.directory / "erased.txt").write_text("24\n")  # who clicks afterwards
         assert (later.communicate("24,101,1,0\n", 120)[1], later.returncode) == ("", 0)
         assert [has_trained(user) for user in (21, 22, 23, 24)] == [False, False, True, False]
@@ -110,7 +118,10 @@ def test_no_request_fails_or_mixes_two_models(tmp_path, preload):
         terminal.follow(erase)
         is_erased, count = True, len(answers)
         until(lambda: len(answers) > count + 5)
+        assert "without" in run_job("2027-01-03", "user", "itme", "shop").stderr
+        client.table("train.ids.shop").push([9], [[1] * 8], "assign")
         terminal.follow(last_day)
+        assert 9 not in client.table("train.ids.shop") and not has_trained(25)
         assert not has_trained(7) and has_trained(23)
         note_version()
 

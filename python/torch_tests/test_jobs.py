@@ -256,6 +256,24 @@ def test_a_model_with_another_feature_and_wider_layers_gets_the_tables(attach, t
         mneme.torch.load(new, tmp_path, tables=False, parameters=False)
 
 
+def test_a_vocabulary_is_loaded_with_the_tables(attach, tmp_path, caplog):
+    class Words(nn.Sequential):
+        words = None
+
+        def get_extra_state(self):
+            return self.words
+
+        def set_extra_state(self, words):
+            self.words = words
+
+    old = nn.ModuleDict({name: Words(nn.Embedding(4, 2)) for name in ("kept", "gone")})
+    old["kept"].words = {"ann": 1}
+    mneme.torch.save(attach(old), tmp_path)
+    new = attach(nn.ModuleDict({"kept": Words(nn.Embedding(4, 2))}), "-new")
+    mneme.torch.load(new, tmp_path, strict=False, parameters=False)
+    assert new["kept"].words == {"ann": 1} and "gone._extra_state" in caplog.text
+
+
 def test_a_job_with_another_optimizer_restarts_from_its_first_checkpoint(attach, tmp_path):
     train(old := attach(Model()), optimizer := adagrad(old), range(3))
     mneme.torch.save(old, tmp_path, {"optimizer": optimizer})

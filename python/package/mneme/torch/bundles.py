@@ -320,8 +320,9 @@ def _when_published(client: Client, name: str, wait: float) -> bundles.Bundle:
     while True:
         try:
             return client.bundle(name)
-        except (NoTableError, NotPermittedError):  # only an admin is told that there is none
+        except (NoTableError, NotPermittedError) as error:  # only an admin hears that there is none
             if time.monotonic() >= until:
+                error.args = (f"{error}; if it is yet to be published, give serve a longer `wait`",)
                 raise
         time.sleep(max(0, min(RETRY_S[0], until - time.monotonic())))
 

@@ -27,6 +27,7 @@ from mneme.torch import fence, places
 from mneme.torch.attached.rules import bind_loaded
 from mneme.torch.attached.stores import Rows
 from mneme.torch.attached.weight import attached
+from mneme.torch.extra_state import is_extra
 from mneme.torch.combined import sparse_of
 from mneme.torch.lookup import Source
 from mneme.torch.modules import dense_only, dense_state_dict, table_modules
@@ -282,7 +283,7 @@ def load(
     A dense table may be longer than the checkpoint's. `rows_only=True` leaves the tables' optimizer
     state out. With `strict=False`, it loads the tables and parameters that both have, and tells the
     logger `mneme` of the others. `parameters=False` loads no layers, for a model whose layers have
-    other shapes.
+    other shapes. Extra state, such as a vocabulary, is loaded with the tables all the same.
 
     Each object in `state` gets its `load_state_dict`. Returns all saved state by name. All ranks
     must call it and see the folder. The snapshot is verified before the first row is replaced.
@@ -307,13 +308,15 @@ def load(
                 source.table.flush()
     with together(ranks, "the checkpoint"):
         saved = _read(folder)
-        saved["model"] = saved["model"] if parameters else None
+        if not parameters:  # a vocabulary belongs to the rows
+            every = (saved["model"] or {}).items() if tables else ()
+            saved["model"] = {name: own for name, own in every if is_extra(name)} or None
         _rename(model, saved)
         found = _find(model, folder, saved, ranks, strict) if tables else {}
         names = _new_names(folder, found, sources)
         if tables:
             _warn_of_unloaded(model, saved)
-        _load_process(model, folder, saved, state or {}, ranks, strict, tables)
+        _load_process(model, folder, saved, state or {}, ranks, strict, tables, parameters)
         _load_entries(model, folder, saved, found)
     told = ranks.gather((names, places.entries(model))) if ranks else [(names, [])]
     for pusher in places.pushers(model) if tables else ():
@@ -428,6 +431,7 @@ def _load_process(
     ranks: Optional[Ranks],
     strict: bool,
     tables: bool,
+    parameters: bool,
 ) -> None:
     """Loads the state that each process has for itself."""
     if absent := [name for name in state if name not in saved["state"]]:
@@ -454,12 +458,16 @@ def _load_process(
         # A weight that was plain in the saved model has its rows among the parameters.
         given = weights | saved["model"] if tables and not strict else saved["model"] | weights
         try:
-            keys = model.load_state_dict(given, strict=strict)
+            keys = model.load_state_dict(given, strict=strict and parameters)
         except RuntimeError as error:
             if tables and "size mismatch" in str(error):
                 error.args = (f"{error}\nTo load only the tables, give load parameters=False.",)
             raise
-        if not strict and keys is not None:  # a model's own `load_state_dict` may return nothing
+        # A model's own `load_state_dict` may return nothing.
+        if keys is not None and not parameters:
+            lacking = {*filter(is_extra, keys.missing_keys)}
+            _tell_left_out(folder, "extra state", {*keys.unexpected_keys}, lacking)
+        elif keys is not None and not strict:
             _tell_left_out(folder, "parameters", {*keys.unexpected_keys}, {*keys.missing_keys})
     for name, own in state.items():
         if hasattr(own, "load_state_dict"):
