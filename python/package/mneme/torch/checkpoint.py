@@ -27,8 +27,8 @@ from mneme.torch import fence, places
 from mneme.torch.attached.rules import bind_loaded
 from mneme.torch.attached.stores import Rows
 from mneme.torch.attached.weight import attached
-from mneme.torch.extra_state import is_extra
 from mneme.torch.combined import sparse_of
+from mneme.torch.extra_state import is_extra
 from mneme.torch.lookup import Source
 from mneme.torch.modules import dense_only, dense_state_dict, table_modules
 from mneme.torch.pushes import Pusher, unfinished
