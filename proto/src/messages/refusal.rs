@@ -331,8 +331,8 @@ impl Refusal {
             table: spec.name.clone(),
             state: "being restored or imported, or that was interrupted".into(),
             remedy: format!(
-                "let a running one end; otherwise repeat it with --replace, or accept its rows with \
-                 `mneme table set {} --opt restoring=false`",
+                "let a running one end; otherwise repeat the restore or import with --replace, or \
+                 accept its rows with `mneme table set {} --opt restoring=false`",
                 spec.full_name()
             ),
         }
