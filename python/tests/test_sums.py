@@ -12,6 +12,7 @@ import mneme
 import numpy as np
 import pytest
 from nodes import Nodes
+from programs import until
 
 
 @pytest.fixture(params=["tcp", "quic", "local"])
@@ -87,8 +88,8 @@ def test_wrong_bags_are_refused(client: mneme.Client, name: str) -> None:
     with pytest.raises(mneme.OutOfRangeError):
         client.pull_many({table: [9]}, offsets={table: [0]})
     client.drop(name)
-    with pytest.raises(mneme.NoTableError):
-        client.pull_many({table: [1]}, offsets={table: [0]})
+    with pytest.raises(mneme.NoTableError):  # once its node has heard
+        until(lambda: not client.pull_many({table: [1]}, offsets={table: [0]}))
 
 
 def test_sums_outlast_a_frozen_copy_and_follow_a_publish(tmp_path: pathlib.Path) -> None:
