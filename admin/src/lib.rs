@@ -43,6 +43,7 @@ mod erase;
 mod error;
 pub mod export;
 pub mod import;
+mod incomplete;
 pub mod keyed;
 pub mod limits;
 pub mod missing;

@@ -7,6 +7,7 @@ use mneme_proto::backup::{BackupStage, CatalogueBackup, LastSnapshot, SnapshotNo
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::TableSpec;
 
 use crate::client::Client;
 use crate::cluster::unexpected;
@@ -34,12 +35,31 @@ impl Client {
         }
     }
 
+    /// The time of the last erasure of a dropped table. It is 0 if there was none, if the cluster
+    /// does not record it, or if this client may not create such a table.
+    #[blocking(hidden)]
+    pub(crate) async fn dropped_erasure(&self, spec: &TableSpec) -> Result<u64, ClientError> {
+        let table = (spec.tenant.clone(), spec.name.clone());
+        match self
+            .ask_catalogue(CatalogueRequest::DroppedErasure(table.into()))
+            .await
+        {
+            Ok(CatalogueResponse::DroppedErasure(erased_ms)) => Ok(erased_ms),
+            Ok(other) => Err(unexpected(&other)),
+            Err(ClientError::Refused(
+                Refusal::Version { .. } | Refusal::PermissionDenied { .. },
+            )) => Ok(0),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Fills the catalogue from a backup if it has never had a table. Returns whether it was
-    /// filled.
+    /// filled, or in a dry run would be.
     #[blocking(hidden)]
     pub(crate) async fn fill_catalogue(
         &self,
         backup: CatalogueBackup,
+        dry_run: bool,
     ) -> Result<bool, ClientError> {
         match self.ask_catalogue(CatalogueRequest::Hello).await? {
             CatalogueResponse::Hello { young: true, .. } => {}
@@ -47,12 +67,12 @@ impl Client {
             other => return Err(unexpected(&other)),
         }
         let request = CatalogueRequest::RebuildFrom {
-            dry_run: false,
+            dry_run,
             sure: false,
             backup: Box::new(backup),
         };
         match self.ask_catalogue(request).await? {
-            CatalogueResponse::Rebuilt(plan) => Ok(plan.done.is_some()),
+            CatalogueResponse::Rebuilt(plan) => Ok(plan.done.is_some() || dry_run),
             other => Err(unexpected(&other)),
         }
     }

@@ -279,10 +279,22 @@ impl Client {
     /// # Errors
     /// [`Refusal::UnknownTable`], [`Refusal::TableState`]; [`ClientError::Catalogue`]. The reset
     /// may have taken effect despite a timeout or a failed node, and the message then says so.
-    #[tracing::instrument(level = "debug", skip_all, fields(table = name))]
     pub async fn reset_table(&self, name: &str) -> Result<Table, ClientError> {
+        self.reset_and_mark(name, 0).await
+    }
+
+    /// As [`Client::reset_table`]. Unless `restore_id` is 0, the same step marks the table as
+    /// incomplete, which needs cluster version 5.
+    #[blocking(hidden)]
+    #[tracing::instrument(name = "reset_table", level = "debug", skip_all, fields(table = name))]
+    pub(crate) async fn reset_and_mark(
+        &self,
+        name: &str,
+        restore_id: u64,
+    ) -> Result<Table, ClientError> {
         let request = CatalogueRequest::ResetTable {
             table: self.named(name),
+            restore_id,
         };
         let reset = |deadline| async move {
             let served = async {

@@ -220,7 +220,7 @@ fn named_table(request: &CatalogueRequest) -> Option<(&str, &str)> {
         Ask::CreateTable { spec, .. } => Some((&spec.tenant, &spec.name)),
         Ask::Tenant(TenantRequest::CheckRoom { tenant, table, .. }) => Some((tenant, table)),
         Ask::GetMap { table }
-        | Ask::ResetTable { table }
+        | Ask::ResetTable { table, .. }
         | Ask::SetTable { table, .. }
         | Ask::Grant { table, .. }
         | Ask::Grants { table } => match table {

@@ -70,6 +70,7 @@ pub struct RestoreOptions {
     grants: bool,
     rows_only: bool,
     refuse_erased: bool,
+    dry_run: bool,
     version: VersionOptions,
     replicas: Option<u32>,
     nodes: Option<u32>,
@@ -200,6 +201,7 @@ impl Snapshots {
             .grants(options.grants)
             .rows_only(options.rows_only)
             .refuse_erased(options.refuse_erased)
+            .dry_run(options.dry_run)
             .replicas(options.replicas)
             .nodes(options.nodes)
             .tier(tier.map_err(|error| errors::plain(py, "InvalidError", error))?)

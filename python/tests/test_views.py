@@ -243,3 +243,26 @@ def test_moves_wait_for_views_unless_they_are_forced(how: str) -> None:
         move(client, True)
         assert not view.valid
         assert np.array_equal(table.view().array, rows_of(9))
+
+
+@pytest.mark.parametrize("way", ["command", "call"])
+def test_a_drop_that_has_waited_spares_a_new_table(
+    cluster: mneme.Embedded, name: str, way: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def replace(*_: object) -> None:
+        with view:
+            cluster._link.drop_table(name)
+            cluster.create_table(name, dim=1)
+
+    view = publish(cluster, name, rows_of(1), shards=1).view()
+    if way == "call":
+        monkeypatch.setattr(mneme._mneme, "wait_for_views", replace)
+        with pytest.raises(mneme.TableStateError, match="the new one stays"):
+            cluster.drop(name)
+    else:
+        line = [sys.executable, "-m", "mneme", "table", "drop", name, "--config", cluster.config]
+        with subprocess.Popen(line, stderr=subprocess.PIPE, text=True) as waiting:
+            assert "until they are closed" in waiting.stderr.readline()
+            replace()
+            assert "the new one stays" in waiting.stderr.read()
+    assert cluster.table(name).dim == 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import os
 import signal
 import subprocess
@@ -223,6 +224,33 @@ def test_own_resets_erasures_and_stock_checkpoints_stop_nothing(cluster, other, 
     model.load_state_dict(plain.state_dict())
     assert_same(model, plain)
     mneme.torch.save(train(model, optimizer, [0]), tmp_path)
+
+
+@pytest.mark.parametrize("kind", ["attach", "modules"])
+def test_a_checkpoint_from_before_an_erasure_warns_or_is_refused(cluster, attach, tmp_path, kind):
+    model, optimizer = job(cluster, attach.prefix, kind)
+    mneme.torch.save(train(model, optimizer, range(2)), tmp_path)
+    mneme.torch.load(model, tmp_path, refuse_erased=True)
+    train(model, optimizer, range(2))
+    cluster.erase([f"{attach.prefix}.words"], [1])
+    before = copy.deepcopy(mneme.torch.dense_state_dict(model))
+    with pytest.raises(mneme.TableStateError, match="leave refuse_erased out"):
+        mneme.torch.load(model, tmp_path, refuse_erased=True)
+    torch.testing.assert_close(mneme.torch.dense_state_dict(model), before, rtol=0, atol=0)
+    with pytest.warns(UserWarning, match="erased after the snapshot"):
+        mneme.torch.load(model, tmp_path)
+
+
+def test_another_optimizer_after_an_erasure_costs_no_loaded_rows(cluster, attach, tmp_path):
+    mneme.torch.save(train(*job(cluster, attach.prefix, "attach"), range(2)), tmp_path)
+    model, _ = job(cluster, f"{attach.prefix}-b", "attach")
+    mneme.torch.load(model, tmp_path, refuse_erased=True)
+    words = f"{attach.prefix}-b.words"
+    cluster.erase([words], [1])
+    before = cluster.table(words).pull([2, 3]).tolist()
+    with pytest.raises(mneme.TableStateError, match="erased since"):
+        train(model, torch.optim.SGD(model.parameters(), 0.1), range(1))
+    assert cluster.table(words).pull([2, 3]).tolist() == before
 
 
 def test_a_restart_of_a_node_and_a_move_stop_nothing(tmp_path):

@@ -19,6 +19,7 @@ use crate::limits::SCAN_RESTARTS_PER_SHARD;
 pub(crate) struct ReadVersion<'a> {
     table: &'a Table,
     switches: u64,
+    resets: [u64; 2],
     pub(crate) map: TableMap,
 }
 
@@ -29,21 +30,25 @@ impl<'a> ReadVersion<'a> {
         Self {
             table,
             switches,
+            resets: table.resets(),
             map: table.map(),
         }
     }
 
     /// Fails if a call since then may have read another version, even one that is rolled back
-    /// (I-8).
+    /// (I-8), or the rows after a reset.
     pub(crate) fn check(&self) -> Result<(), String> {
-        if self.table.version_switches() == self.switches {
-            Ok(())
+        let event = if self.table.version_switches() != self.switches {
+            "got another version"
+        } else if self.table.resets() != self.resets {
+            "was reset"
         } else {
-            Err(format!(
-                "table '{}' got another version while it was read: try again",
-                self.map.spec.full_name()
-            ))
-        }
+            return Ok(());
+        };
+        let name = self.map.spec.full_name();
+        Err(format!(
+            "table '{name}' {event} while it was read: try again"
+        ))
     }
 }
 

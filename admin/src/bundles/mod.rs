@@ -9,13 +9,13 @@ use std::time::Duration;
 use mneme_client::ClientError;
 use mneme_client::blocking::Client;
 use mneme_proto::bundle::{
-    BundleEdit, BundleName, BundleRecord, LIVE, OpenVersion, PREVIOUS, Selector, WEIGHTS,
-    check_label,
+    BundleEdit, BundleName, BundleRecord, LIVE, PREVIOUS, Selector, WEIGHTS, check_label,
 };
 use mneme_proto::control::TableSummary;
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableKind;
+use mneme_proto::version::CLUSTER_VERSION_FIFTH;
 use serde::Serialize;
 
 use crate::progress::OnProgress;
@@ -122,19 +122,6 @@ impl NewBundleVersion {
         Self { without, ..self }
     }
 
-    /// Whether the bundle has an open version that is old enough to be replaced.
-    fn is_overdue(&self, client: &Client) -> Result<bool, ClientError> {
-        let Some(after) = self.replace_open_after else {
-            return Ok(false);
-        };
-        let name = client.bundle_name(&self.bundle)?;
-        let all = client.bundle_records()?;
-        let record = all.bundles.into_iter().find(|own| own.name == name);
-        let age =
-            |open: OpenVersion| Duration::from_millis(all.now_ms.saturating_sub(open.begun_ms));
-        Ok(record.and_then(|own| own.open).map(age) >= Some(after))
-    }
-
     /// Opens the version. Create its tables under [`OpenBundleVersion::prefix`].
     ///
     /// # Errors
@@ -146,11 +133,17 @@ impl NewBundleVersion {
         if !self.reuse.is_empty() {
             self.reused(&client.bundle_record(&self.bundle)?.0)?;
         }
+        let after = self.replace_open_after.filter(|_| !self.replace_open);
+        if after.is_some() && !client.has_cluster_version(CLUSTER_VERSION_FIFTH)? {
+            let what = "--replace-open-after";
+            return Err(Refusal::needs_cluster_version(what, CLUSTER_VERSION_FIFTH).into());
+        }
         let edit = BundleEdit::Begin {
             number: self.number,
             note: self.note.clone(),
             writers: self.writers.clone(),
-            replace_open: self.replace_open || self.is_overdue(client)?,
+            replace_open: self.replace_open || after.is_some(),
+            spare_ms: after.map_or(0, |after| after.as_millis().try_into().unwrap_or(u64::MAX)),
         };
         let number = client.edit_bundle(&self.bundle, edit)?;
         let number = number.ok_or_else(|| Refusal::internal("no version was begun"))?;
@@ -290,18 +283,40 @@ impl NewBundleVersion {
         restore: Restore,
         progress: OnProgress<'_>,
     ) -> Result<PublishedBundle, SnapshotError> {
-        // A wrong snapshot must not cost the open version.
         let restore = restore.pinned(client)?;
+        let under = |prefix| {
+            let skipped = self.reuse.iter().map(|table| split_reused(table).0.into());
+            restore.clone().into_bundle(prefix, skipped.collect())
+        };
+        if let Some(open) = self.replaceable(client) {
+            let plan = under(format!("{}.{}", self.bundle, open.saturating_add(1))).dry_run(true);
+            plan.run_with(client, progress)
+                .map(drop)
+                .or_else(|error| match error.refusal() {
+                    // The open version may hold that room, and the new one brings the right to it.
+                    Some(
+                        Refusal::Limit { .. }
+                        | Refusal::OverQuota { .. }
+                        | Refusal::NotPermitted { .. },
+                    ) => Ok(()),
+                    _ => Err(error),
+                })?;
+        }
         let new = self.begin(client)?;
-        let skipped = self.reuse.iter().map(|table| split_reused(table).0.into());
-        let restore = restore.into_bundle(new.prefix(), skipped.collect());
-        let restored = restore.run_with(client, progress)?;
+        let restored = under(new.prefix()).run_with(client, progress)?;
         self.commit(client, new.number)?;
         Ok(PublishedBundle {
             bundle: self.bundle.clone(),
             number: new.keep(),
             restored,
         })
+    }
+
+    /// The open version, if the options may discard it. A restore that is sure to fail must not.
+    fn replaceable(&self, client: &Client) -> Option<u64> {
+        let replaces = self.replace_open || self.replace_open_after.is_some();
+        let (record, _) = replaces.then(|| client.bundle_record(&self.bundle))?.ok()?;
+        record.open.map(|open| open.number)
     }
 
     /// Each reused table with the version that has it.

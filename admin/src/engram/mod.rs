@@ -12,8 +12,8 @@ mod source;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 
+use mneme_client::CreateOptions;
 use mneme_client::blocking::Client;
-use mneme_client::{CreateOptions, TableOptions};
 use mneme_proto::engram::{EngramModel, EngramSpec};
 use mneme_proto::map::TableMap;
 use mneme_proto::refusal::Refusal;
@@ -22,6 +22,7 @@ use mneme_proto::schema::{Optimizer, RowSchema, TableKind, TableSpec, TierChoice
 use crate::bulk::{self, ConvertedRows, Converter, RowSource};
 use crate::error::check_same_nodes;
 use crate::import::{elements, find};
+use crate::incomplete::Mark;
 use crate::progress::OnProgress;
 use crate::setters::setters;
 use crate::text::of;
@@ -319,15 +320,19 @@ impl EngramImport {
         let name = &self.base.name;
         let table = client.create_table_with(spec, options)?;
         let settings = bulk::push_settings(false, Some(self.base.version.deadline()));
-        let complete = [(TableOptions::RESTORING.into(), false.to_string())];
+        let mark = Mark::OF_NEW_TABLE;
         bulk::copy(source, &mut bulk::assign_to(&table, settings), progress)
-            .and_then(|()| Ok(client.set_table(name, &complete)?))
-            .inspect_err(|_| bulk::drop_if_unpublished(client, name, &table))
+            .and_then(|()| Ok(mark.clear(client, name, &table, Vec::new())?))
+            .inspect_err(|_| {
+                if !mark.is_lost(client, name) {
+                    bulk::drop_if_unpublished(client, name, &table);
+                }
+            })
     }
 }
 
 /// Returns a warning if the source of the rows and the table differ in their [padding
-/// rule](TableOptions::pad_ends_text): whether n-grams restart after the end-of-text id.
+/// rule](mneme_client::TableOptions::pad_ends_text): whether n-grams restart after the end-of-text id.
 pub(crate) fn other_rule(table: &TableMap, pad_ends_text: bool) -> Option<String> {
     (table.options.pad_ends_text != pad_ends_text).then(|| {
         let how = if pad_ends_text {

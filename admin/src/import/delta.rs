@@ -23,6 +23,7 @@ use mneme_snapshot::{Row, RowHashes};
 
 use super::{Import, Imported};
 use crate::bulk::{self, Batch, ConvertedRows, Converter, RowSink, RowSource, elements};
+use crate::incomplete::Mark;
 use crate::progress::OnProgress;
 use crate::version::{self, Began, MergedRows, NewVersion, Target};
 use crate::{AdminError, Published, Removals, capacity, keyed};
@@ -126,6 +127,7 @@ impl Delta {
         progress: OnProgress<'_>,
     ) -> Result<Imported, AdminError> {
         let table = client.table(&import.name)?;
+        let mark = Mark::of_whole(&table);
         let is_converted = elements(&self.note.schema) != elements(&table.spec().schema);
         let (generation, digest) = if is_converted {
             self.source_digest(import, &table)?
@@ -153,6 +155,7 @@ impl Delta {
         } else if !import.dry_run {
             let removals = Removals::before_load(&table);
             self.apply_in_place(client, &table, progress)?;
+            mark.check_now(client, &table)?;
             report.warnings = removals.warnings(&table);
         }
         Ok(report)

@@ -410,8 +410,7 @@ impl Import {
         if let Some(found) = listed {
             target::check_replacement(self, client, found, &mut source, progress)?;
         }
-        let table = target::open(self, client, listed, &source)?;
-        let is_marked = listed.is_none_or(|found| target::empties(self, found));
+        let (mark, table) = target::open(self, client, listed, &source)?;
         let removals = Removals::before_load(&table);
         let stored = target::fits_nodes(self, client, &source, &table)
             .map_err(|error| error.about(self.file.display()))
@@ -425,17 +424,24 @@ impl Import {
                 }
                 let settings = bulk::push_settings(self.state, Some(self.version.deadline()));
                 let assign = bulk::assign_to(&table, settings);
-                let assign = |batch: &Batch<'_>| match &foreign {
-                    Some(steps) => assign(&steps.cleared(batch)),
-                    None => assign(batch),
+                let assign = |batch: &Batch<'_>| {
+                    mark.check(&table)?;
+                    match &foreign {
+                        Some(steps) => assign(&steps.cleared(batch)),
+                        None => assign(batch),
+                    }
                 };
                 let warning = count_non_finite(&mut source, shape, assign, progress)?;
-                if is_marked {
-                    target::complete(client, &self.name, &table)?;
+                if listed.is_none_or(|found| target::empties(self, found)) {
+                    mark.clear(client, &self.name, &table, Vec::new())?;
+                } else {
+                    mark.check_now(client, &table)?;
                 }
                 Ok(warning)
             });
-        if stored.is_err() && self.create {
+        if stored.is_err() && mark.is_lost(client, &self.name) {
+            return Err(mneme_client::Refusal::taken_over(&table.spec()).into());
+        } else if stored.is_err() && self.create {
             bulk::drop_if_unpublished(client, &self.name, &table);
         }
         report.warnings.extend(stored.map_err(|error| {

@@ -16,6 +16,7 @@ use super::Import;
 use super::source::FileRows;
 use crate::capacity::{self, Incoming, check_cluster};
 use crate::error::check_same_tier;
+use crate::incomplete::{Mark, option};
 use crate::progress::OnProgress;
 use crate::{AdminError, Refused, bulk};
 
@@ -139,14 +140,13 @@ pub(super) const fn empties(import: &Import, table: &TableSummary) -> bool {
     import.replace || !import.seal && matches!(table.state, TableState::Lost | TableState::Loading)
 }
 
-/// Opens the mutable table, after creating or emptying it if necessary. Such a table is marked as
-/// incomplete until [`complete`].
+/// Opens the mutable table, after creating or emptying it if necessary. Such a table is marked.
 pub(super) fn open(
     import: &Import,
     client: &Client,
     existing: Option<&TableSummary>,
     source: &FileRows,
-) -> Result<Table, AdminError> {
+) -> Result<(Mark, Table), AdminError> {
     Ok(match existing {
         None => {
             let (spec, options) = new_table(import, client, source);
@@ -156,24 +156,20 @@ pub(super) fn open(
             let options = options.expected_rows(Some(source.rows()));
             let table = client.create_table_with(spec, options.restoring(!is_of_bundle))?;
             if is_of_bundle {
-                mark_incomplete(client, &import.name, true)?;
+                client.set_table(&import.name, &[option(TableOptions::RESTORING, true)])?;
             }
-            table
+            (Mark::OF_NEW_TABLE, table)
         }
         Some(found) if empties(import, found) => {
             let table = client.table_by_id(found.table)?;
             crate::error::check_not_cache(&table, "an import")?;
-            let map = table.map();
-            map.spec.check_not_quantized()?;
-            mark_incomplete(client, &import.name, true)?;
-            let reset = client.reset_table(&import.name);
-            if let Err(ClientError::Refused(Refusal::TableState { .. })) = reset {
-                // The table has been sealed or protected meanwhile, and keeps its rows.
-                mark_incomplete(client, &import.name, map.options.restoring)?;
-            }
-            reset?
+            table.spec().check_not_quantized()?;
+            Mark::empty(client, &import.name)?
         }
-        Some(_) => client.table(&import.name)?,
+        Some(_) => {
+            let table = client.table(&import.name)?;
+            (Mark::of_whole(&table), table)
+        }
     })
 }
 
@@ -190,20 +186,6 @@ pub(super) fn check_complete(import: &Import, table: &Table) -> Result<(), Refus
         }
     }
     checked
-}
-
-fn mark_incomplete(client: &Client, name: &str, is_incomplete: bool) -> Result<(), ClientError> {
-    let mark = (TableOptions::RESTORING.into(), is_incomplete.to_string());
-    client.set_table(name, &[mark])
-}
-
-/// Takes the mark of [`open`] from a table that has got all its rows.
-pub(super) fn complete(client: &Client, name: &str, table: &Table) -> Result<(), AdminError> {
-    if client.table(name)?.id() != table.id() {
-        let why = "it was dropped and created again during the import";
-        return Err(Refusal::conflict(format!("table '{name}'"), why).into());
-    }
-    Ok(mark_incomplete(client, name, false)?)
 }
 
 /// Checks that each node of a mutable table has memory for its share of the rows.

@@ -241,9 +241,13 @@ impl Publish {
         let loaded = loaded.collect::<Result<_, _>>()?;
         // A restore may have come between two sources.
         for (own, (resets, table)) in all.iter().zip(sources) {
-            if client.table_by_id(table.id())?.resets() != resets {
-                let name = &own.source;
-                let line = format!("table '{name}' was restored or reset during the publish");
+            let name = &own.source;
+            let event = match client.table_by_id(table.id()) {
+                Err(ClientError::Refused(Refusal::UnknownTable { .. })) => Some("dropped"),
+                now => (now?.resets() != resets).then_some("restored or reset"),
+            };
+            if let Some(event) = event {
+                let line = format!("table '{name}' was {event} during the publish");
                 return Err(AdminError::Mismatch(format!(
                     "{line}: no table has switched"
                 )));

@@ -132,6 +132,9 @@ pub struct Restored {
     /// Whether the catalogue was filled from the snapshot's backup of it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub catalogue: bool,
+    /// Whether nothing was changed.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub dry_run: bool,
     /// Warnings about a tenant or setting that unexpectedly differs from the snapshot's, and about
     /// a time to live or eviction that removes restored rows.
     pub warnings: Vec<String>,
@@ -193,6 +196,10 @@ impl Restored {
             .into_iter()
             .chain(tables)
             .chain(warnings)
+            .chain(
+                self.dry_run
+                    .then(|| "this was a dry run: nothing has changed\n".into()),
+            )
             .collect()
     }
 }

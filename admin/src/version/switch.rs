@@ -5,6 +5,7 @@ use std::time::Duration;
 use mneme_client::ClientError;
 use mneme_client::blocking::{Client, Table};
 use mneme_proto::ids::TableGeneration;
+use mneme_proto::map::TableState;
 use mneme_proto::publish::{EraseStep, Switch, check_published};
 use mneme_proto::refusal::Refusal;
 
@@ -94,9 +95,20 @@ impl Drop for Loaded<'_> {
         if self.report.created && is_published {
             // An older catalogue has published it alone, and a first version has no rollback.
             let _ = self.client.drop_table(&self.report.table);
-        } else if self.report.created {
+        } else if self.report.created && !self.has_other_rows() {
             bulk::drop_if_unpublished(self.client, &self.report.table, &self.table);
         }
+    }
+}
+
+impl Loaded<'_> {
+    /// Whether another job has meanwhile filled the new table, or staged a version of it.
+    fn has_other_rows(&self) -> bool {
+        self.client.table_by_id(self.table.id()).is_ok_and(|now| {
+            let staged = now.versions().map(|all| all.staged).unwrap_or_default();
+            now.state() != TableState::Loading
+                || staged.iter().any(|own| own.generation != self.switch.to)
+        })
     }
 }
 

@@ -131,6 +131,9 @@ struct RestoreArgs {
     /// Refuse a snapshot that is older than an erasure of one of its tables, instead of warning.
     #[arg(long)]
     refuse_erased: bool,
+    /// Change nothing; check the tables, their room and the snapshot, and say what would happen.
+    #[arg(long)]
+    dry_run: bool,
     /// Shards of new tables, a power of two [default: as in the snapshot].
     #[arg(long, value_name = "S")]
     shards: Option<NonZeroU32>,
@@ -259,6 +262,7 @@ fn restore(args: &RestoreArgs, session: &Session) -> anyhow::Result<()> {
         .grants(args.grants)
         .rows_only(args.rows_only)
         .refuse_erased(args.refuse_erased)
+        .dry_run(args.dry_run)
         .shards(args.shards)
         .replicas(args.replicas)
         .nodes(args.nodes)

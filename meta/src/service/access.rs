@@ -89,6 +89,7 @@ pub(super) fn word(request: &CatalogueRequest) -> &'static str {
         CatalogueRequest::NoteSnapshot(_) => "note_snapshot",
         CatalogueRequest::LastSnapshot { .. } => "last_snapshot",
         CatalogueRequest::Erase(_) => "erase",
+        CatalogueRequest::DroppedErasure(_) => "dropped_erasure",
         CatalogueRequest::EditBundle(_) => "edit_bundle",
         CatalogueRequest::ReadBundles(_) => "read_bundles",
     }
@@ -197,6 +198,7 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
         | Ask::TakeGenerations { node, .. }
         | Ask::NodeTables { node, .. } => Rule::Node(*node),
         Ask::CreateTable { spec, .. } => Rule::Creators(&spec.tenant, &spec.name),
+        Ask::DroppedErasure(table) => Rule::Creators(&table.0, &table.1),
         Ask::Tenant(request) => match request {
             TenantRequest::Edit(_) => Rule::Admins,
             TenantRequest::List => Rule::Anyone,
@@ -226,7 +228,7 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
         Ask::Erase(erase) => Rule::Table(&mut erase.0, Level::Admin),
         Ask::DropTable { table }
         | Ask::SetTable { table, .. }
-        | Ask::ResetTable { table }
+        | Ask::ResetTable { table, .. }
         | Ask::RestoreMutable { table }
         | Ask::ReleaseMutable { table }
         | Ask::ReplaceLostShards { table }

@@ -335,6 +335,9 @@ impl Member {
             Ask::NoteExport { .. } => self.done_without_change(),
             Ask::NoteSnapshot(note) => self.note_snapshot(peer, note).await,
             Ask::LastSnapshot { table } => self.view.read(|state| last_snapshot(state, &table)),
+            Ask::DroppedErasure(table) => Ok(CatalogueResponse::DroppedErasure(
+                (self.view).read(|state| state.dropped_erasure(&table.0, &table.1)),
+            )),
             Ask::Grants { table } => self.view.read(|state| -> Answer {
                 Ok(CatalogueResponse::Grants(state.table(&table)?.grants()))
             }),
@@ -480,7 +483,7 @@ impl LeaderView<'_> {
         use CatalogueRequest as Ask;
         Ok(match request {
             Ask::DropTable { table } => Command::DropTable { table },
-            Ask::ResetTable { table } => self.reset_command(table)?,
+            Ask::ResetTable { table, restore_id } => self.reset_command(table, restore_id)?,
             Ask::BeginLoad { table, stand_ins } => {
                 check_loadable(self.state, &table)?;
                 let stand_ins = if stand_ins {

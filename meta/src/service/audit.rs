@@ -50,7 +50,7 @@ pub(super) fn describe(request: &CatalogueRequest, state: &State) -> Option<Stri
     Some(match request {
         Ask::CreateTable { spec, .. } => format!("created table {}", spec.full_name()),
         Ask::DropTable { table } => format!("dropped {}", named(table)),
-        Ask::ResetTable { table } => format!("emptied {}", named(table)),
+        Ask::ResetTable { table, .. } => format!("emptied {}", named(table)),
         Ask::NoteExport { table } => format!("started an export of {}", named(table)),
         Ask::Publish {
             table, generation, ..
@@ -82,7 +82,10 @@ pub(super) fn describe(request: &CatalogueRequest, state: &State) -> Option<Stri
         }
         Ask::SetTable { table, options } => {
             let ends_restore = (TableOptions::RESTORING.into(), false.to_string());
-            let set = Vec::from_iter(options.iter().map(|(name, to)| format!("{name}={to}")));
+            let told = options
+                .iter()
+                .filter(|own| !TableOptions::is_of_fifth_version(own));
+            let set = Vec::from_iter(told.map(|(name, to)| format!("{name}={to}")));
             if options.contains(&ends_restore) {
                 format!(
                     "restored {} from a snapshot, or completed its import ({})",
@@ -167,11 +170,15 @@ fn of_cluster(request: &CatalogueRequest) -> Option<String> {
 fn of_bundle(name: &BundleName, edit: &BundleEdit) -> String {
     let bundle = format!("bundle {name}");
     match edit {
-        BundleEdit::Begin { replace_open, .. } => {
-            let instead = if *replace_open {
-                ", in place of any open one"
-            } else {
-                ""
+        BundleEdit::Begin {
+            replace_open,
+            spare_ms,
+            ..
+        } => {
+            let instead = match (replace_open, spare_ms) {
+                (false, _) => "",
+                (true, 0) => ", in place of any open one",
+                (true, _) => ", in place of an open one that is too old",
             };
             format!("opened a version of {bundle}{instead}")
         }

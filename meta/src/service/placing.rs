@@ -384,10 +384,18 @@ impl LeaderView<'_> {
     }
 
     /// The command that empties a table and, if it is replicated, refills its replica sets.
-    pub(super) fn reset_command(&self, table: TableRef) -> Result<Command, Refusal> {
+    pub(super) fn reset_command(
+        &self,
+        table: TableRef,
+        restore_id: u64,
+    ) -> Result<Command, Refusal> {
         let all: Choose = |_, table| (0..table.spec.shards).map(ShardIndex).collect();
         let moves = self.new_members(&table, all)?.unwrap_or_default();
-        Ok(Command::ResetTable { table, moves })
+        Ok(Command::ResetTable {
+            table,
+            moves,
+            restore_id,
+        })
     }
 
     /// Chooses live nodes in place of dead ones. In a replicated table `choose` selects the shards.

@@ -279,7 +279,7 @@ impl Member {
         request: &CatalogueRequest,
     ) -> Result<Option<MutexGuard<'_, ()>>, Refusal> {
         use CatalogueRequest as Ask;
-        let (Ask::ResetTable { table }
+        let (Ask::ResetTable { table, .. }
         | Ask::RestoreMutable { table }
         | Ask::SetTable { table, .. }) = request
         else {

@@ -339,6 +339,7 @@ impl State {
                 note,
                 mut writers,
                 replace_open,
+                spare_ms,
             } => {
                 let is_named = |own: &String| self.check_grantee(Grantee::of(own), true);
                 writers.iter().try_for_each(is_named)?;
@@ -360,7 +361,9 @@ impl State {
                     writers,
                 };
                 begun = Some(open.number);
-                self.begin_version(&mut record, open, replace_open)?;
+                let is_young = |own: &OpenVersion| now_ms.saturating_sub(own.begun_ms) < spare_ms;
+                let is_spared = record.open.as_ref().is_some_and(is_young);
+                self.begin_version(&mut record, open, replace_open && !is_spared)?;
             }
             BundleEdit::Commit {
                 number,

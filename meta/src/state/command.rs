@@ -118,6 +118,12 @@ pub enum Command {
         /// New nodes for the replica sets that lack copies or have copies on dead nodes.
         #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
         moves: Vec<Move>,
+        /// Unless it is 0, the table is also marked as incomplete, with this id.
+        #[serde(
+            deserialize_with = "mneme_proto::since::version::<8, _, _>",
+            skip_serializing_if = "mneme_proto::since::omits::<8, _>"
+        )]
+        restore_id: u64,
     },
     /// Allocates a table generation to load, or to seal into.
     BeginLoad {

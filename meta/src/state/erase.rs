@@ -3,11 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use mneme_proto::bundle::BundleName;
 use mneme_proto::control::TableRef;
-use mneme_proto::publish::EraseStep;
+use mneme_proto::publish::{EraseStep, erased_name};
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::TableSpec;
 use serde::{Deserialize, Serialize};
 
 use crate::limits::DROPPED_ERASURES_KEPT;
@@ -15,16 +13,15 @@ use crate::state::State;
 use crate::state::command::{Move, Outcome};
 use crate::state::record::{MUTABLE, TableRecord};
 
-/// The last erasures of dropped tables, by their full names. A new table of such a name takes its
-/// erasure over, so that a restore into it can warn. The names of a bundle's tables never return,
-/// so these count as `BUNDLE:TABLE`, and every later version takes the erasure over.
+/// The last erasures of dropped tables, by their [`erased_name`], so that a restore can warn. A new
+/// table of such a name takes its erasure over, and so does every later version of a bundle.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct DroppedErasures(BTreeMap<String, u64>);
 
 impl DroppedErasures {
     pub(super) fn keep(&mut self, dropped: &TableRecord) {
         if let erased_ms @ 1.. = dropped.options.erased_ms {
-            let name = in_bundle(&dropped.spec).unwrap_or_else(|| dropped.spec.full_name());
+            let name = erased_name(&dropped.spec.tenant, &dropped.spec.name);
             let kept_ms = self.0.entry(name).or_default();
             *kept_ms = erased_ms.max(*kept_ms);
         }
@@ -35,20 +32,19 @@ impl DroppedErasures {
     }
 
     pub(super) fn pass_to(&mut self, new: &mut TableRecord) {
-        let erased_ms = match in_bundle(&new.spec) {
-            Some(name) => self.0.get(&name).copied(),
-            None => self.0.remove(&new.spec.full_name()),
-        };
-        new.options.erased_ms = erased_ms.unwrap_or(0);
+        let name = erased_name(&new.spec.tenant, &new.spec.name);
+        new.options.erased_ms = self.0.get(&name).copied().unwrap_or(0);
+        self.0.remove(&new.spec.full_name());
     }
 }
 
-fn in_bundle(spec: &TableSpec) -> Option<String> {
-    let (bundle, _, short) = BundleName::of_table(&spec.tenant, &spec.name)?;
-    Some(format!("{}/{}:{short}", bundle.tenant, bundle.name))
-}
-
 impl State {
+    /// The last erasure of the dropped tables of this name, or 0.
+    pub(crate) fn dropped_erasure(&self, tenant: &str, table: &str) -> u64 {
+        let kept = self.dropped_erasures.0.get(&erased_name(tenant, table));
+        kept.copied().unwrap_or(0)
+    }
+
     /// A step has a time only from cluster version 5 on, which records erasures.
     pub(super) fn erase(
         &mut self,

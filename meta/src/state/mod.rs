@@ -189,7 +189,11 @@ impl State {
             }
             Command::AbandonTable { table } => self.abandon_table(table),
             Command::DropTable { table } => self.drop_table(&table),
-            Command::ResetTable { table, moves } => self.reset_table(&table, &moves),
+            Command::ResetTable {
+                table,
+                moves,
+                restore_id,
+            } => self.reset_table(&table, &moves, restore_id),
             Command::BeginLoad { table, stand_ins } => self.begin_load(&table, &stand_ins),
             Command::Publish {
                 table,

@@ -191,9 +191,10 @@ impl State {
         &mut self,
         table: &TableRef,
         moves: &[Move],
+        restore_id: u64,
     ) -> Result<Outcome, Refusal> {
         let record = self.table(table)?;
-        record.check_unprotected("emptied", record.options.restoring)?;
+        record.check_unprotected("emptied", record.options.restoring || restore_id != 0)?;
         record.spec.check_not_quantized()?;
         if record.state() == TableState::Sealed {
             let remedy = "its rows never change; import a new version, or drop it";
@@ -201,7 +202,16 @@ impl State {
         }
         record.check_in_memory()?;
         let id = record.id;
+        let mark = |record: &mut TableRecord| {
+            if restore_id != 0 {
+                (record.options.restoring, record.options.restore_id) = (true, restore_id);
+            }
+        };
         if record.state() == TableState::Creating {
+            if restore_id != 0 {
+                self.advance();
+                self.reshape(id, mark);
+            }
             return Ok(self.table_outcome(id));
         }
         let all = (0..record.shards.len()).filter(|_| record.is_replicated());
@@ -211,6 +221,7 @@ impl State {
         let revision = self.revision.0;
         self.reshape(id, |record| {
             record.reset(sets);
+            mark(record);
             if is_noted {
                 record.options.reset_at = revision.max(record.options.reset_at + 1);
             }
@@ -244,8 +255,11 @@ impl State {
         {
             self.upkeep.check_version(name, CLUSTER_VERSION_FOURTH)?;
         }
-        if options.iter().any(|own| own.0 == TableOptions::RESTORE_ID) {
-            (self.upkeep).check_version(TableOptions::RESTORE_ID, CLUSTER_VERSION_FIFTH)?;
+        if let Some((name, _)) = options
+            .iter()
+            .find(|o| TableOptions::is_of_fifth_version(o))
+        {
+            self.upkeep.check_version(name, CLUSTER_VERSION_FIFTH)?;
         }
         let mut spec = record.spec.with_optimizer_of(options)?;
         let mut settings = record.options.clone();
@@ -261,6 +275,12 @@ impl State {
                 }
                 Retention::YES => is_confirmed = flag()?,
                 Optimizer::OPTION => {}
+                // A table without a mark passes, so that the request can be repeated.
+                TableOptions::IF_RESTORE_ID => {
+                    if record.options.restoring && value.parse() != Ok(record.options.restore_id) {
+                        return Err(Refusal::taken_over(&record.spec));
+                    }
+                }
                 "rdma_reads" => spec.rdma_reads = flag()?,
                 _ if spec.limits.set(name, value)? || settings.set(name, value)? => {}
                 _ => {

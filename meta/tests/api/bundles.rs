@@ -31,6 +31,7 @@ fn begin(number: u64) -> BundleEdit {
         note: String::new(),
         writers: Vec::new(),
         replace_open: true,
+        spare_ms: 0,
     }
 }
 
@@ -115,4 +116,26 @@ fn a_table_of_a_version_is_not_abandoned_while_it_is_reset() {
         assert!(!matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
     }
     assert_eq!(cluster.table_state(table), TableState::Creating);
+}
+
+#[test]
+fn of_two_jobs_that_find_a_version_too_old_only_one_replaces_it() {
+    let mut cluster = Cluster::new();
+    let mut begin_at = |now_ms, at_stake| {
+        let edit = BundleEdit::Begin {
+            number: None,
+            note: String::new(),
+            writers: Vec::new(),
+            replace_open: true,
+            spare_ms: 1000,
+        };
+        let command = Command::EditBundle(name(), None, edit, at_stake);
+        cluster.state.apply(Command::Dated(now_ms, command.into()))
+    };
+    assert_matches!(begin_at(0, None), Outcome::BundleBegun(_));
+    assert_matches!(begin_at(1000, Some(Vec::new())), Outcome::BundleBegun(_));
+    assert_contains!(
+        refusal_of(begin_at(1001, Some(Vec::new()))),
+        "has been open"
+    );
 }

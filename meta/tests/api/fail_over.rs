@@ -306,7 +306,11 @@ fn only_the_primary_of_the_epoch_removes_copies() {
     assert_eq!(set.members(), [0]);
     let moves = [3, 1, 2].map(|node| (SHARD, set.nodes[node].node)).to_vec();
     let table = TableRef::Id(set.table);
-    set.apply(Command::ResetTable { table, moves });
+    set.apply(Command::ResetTable {
+        table,
+        moves,
+        restore_id: 0,
+    });
     assert_eq!((set.members(), set.primary()), (vec![0, 3, 1], Some(0)));
 }
 

@@ -2,8 +2,10 @@
 
 use mneme_meta::limits::LOADS_OPEN_MAX;
 use mneme_meta::state::command::{Command, Outcome};
+use mneme_meta::state::maintenance::Announcer;
 use mneme_proto::control::{SealedReplica, ShardReport, ShardStatus, TableRef};
 use mneme_proto::ids::{Epoch, Generation, ShardIndex, TableGeneration, TableId};
+use mneme_proto::maintenance::{Maintenance, Versions};
 use mneme_proto::map::TableState;
 use mneme_proto::publish::{EraseStep, Switch, VersionNote};
 use mneme_proto::refusal::Refusal;
@@ -276,4 +278,37 @@ fn an_erasure_passes_the_protection_and_keeps_the_previous_version() {
     assert_eq!(versions.previous.map(|own| own.generation), Some(previous));
     erase(&mut cluster, EraseStep::ReleasePrevious(previous));
     assert_eq!(cluster.map(table).previous.0, 0);
+}
+
+#[test]
+fn only_the_last_command_that_has_marked_a_table_completes_it() {
+    let mut cluster = Cluster::new();
+    let (who, versions) = (Announcer::Member(1), Versions::new(1, 5, "0.7.0"));
+    cluster.state.apply(Command::Announce { who, versions });
+    let (change, members) = (Maintenance::Finalize, vec![1]);
+    cluster.state.apply(Command::Maintain { change, members });
+    let mut nodes = cluster.register_all(["n1"]);
+    let table = cluster.served_table(spec("t"), &mut nodes);
+    for restore_id in [1, 2] {
+        let (table, moves) = (TableRef::Id(table), Vec::new());
+        cluster.state.apply(Command::ResetTable {
+            table,
+            moves,
+            restore_id,
+        });
+    }
+    assert!(cluster.map(table).options.restoring);
+    let mut set = |options: [(&str, &str); 2]| {
+        let options = options.map(|(name, to)| (name.into(), to.into())).into();
+        let table = TableRef::Id(table);
+        cluster.state.apply(Command::SetTable { table, options })
+    };
+    let first = set([("if_restore_id", "1"), ("restoring", "false")]);
+    assert_contains!(refusal_of(first), "taken it over");
+    for _ in 0..2 {
+        assert_matches!(
+            set([("if_restore_id", "2"), ("restoring", "false")]),
+            Outcome::Done { .. }
+        );
+    }
 }

@@ -98,7 +98,10 @@ async fn a_repeat_shows_nothing_new() {
     tokio::spawn(TestNode::enter(&site, &catalogue, "n1").await.run(false));
     let ann = Peer::new(&catalogue, "ann");
     ann.create("t").await;
-    let reset = CatalogueRequest::ResetTable { table: named("t") };
+    let reset = CatalogueRequest::ResetTable {
+        table: named("t"),
+        restore_id: 0,
+    };
     let answer = ann.ask(2, reset.clone()).await;
     assert_matches!(answer, CatalogueResponse::Map(_));
     let begin = begin_load("t");

@@ -287,6 +287,10 @@ pub enum BundleEdit {
         note: String,
         writers: Vec<String>,
         replace_open: bool,
+        /// `replace_open` spares a version that is younger than this.
+        #[rkyv(with = crate::tags::SparedAge)]
+        #[serde(default, with = "crate::tags::SparedAge")]
+        spare_ms: u64,
     },
     /// Fixes and protects the tables with the version's prefix. `reuse` names further tables, each
     /// with the version that has it. With `adopt` the version is not open, and its record was lost.

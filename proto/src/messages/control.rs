@@ -211,7 +211,13 @@ pub enum CatalogueRequest {
     /// Remove a table and its rows.
     DropTable { table: TableRef },
     /// Empty a mutable or lost table: a new epoch, no rows.
-    ResetTable { table: TableRef },
+    ResetTable {
+        table: TableRef,
+        /// Unless it is 0, the table also gets the option `restoring`, with this `restore_id`.
+        #[doc(hidden)]
+        #[rkyv(with = crate::tags::ResetMark)]
+        restore_id: u64,
+    },
     /// Allocate a table generation for a load or a seal. With `stand_ins`, each shard of a dead
     /// node also gets a substitute replica on a live node, which the map lists last and marks as
     /// lost. The substitute takes over the shard if `Publish` includes it.
@@ -412,6 +418,9 @@ pub enum CatalogueRequest {
     /// Take a step of an erasure. The answer is `Load` for a `BeginLoad`, and else `Done`.
     #[doc(hidden)]
     Erase(Box<(TableRef, EraseStep)>),
+    /// Ask for the last erasure of a dropped table, by its tenant and name.
+    #[doc(hidden)]
+    DroppedErasure(Box<(String, String)>),
 }
 
 /// A table's sealed generations.
@@ -586,4 +595,7 @@ pub enum CatalogueResponse {
     /// The number of the version that was begun.
     #[doc(hidden)]
     BundleBegun(u64),
+    /// The `erased_ms` that a new table of that name would take over, or 0.
+    #[doc(hidden)]
+    DroppedErasure(u64),
 }

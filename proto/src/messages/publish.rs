@@ -8,6 +8,7 @@ use mneme_macros::serializable;
 use rkyv::{Archive, Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::bundle::BundleName;
 use crate::control::SealedReplica;
 use crate::ids::{ShardIndex, TableGeneration, TableId};
 use crate::limits::{FRAME_KEYS_MAX, ID_BYTES_MAX, MERGE_STEP_BYTES};
@@ -68,6 +69,16 @@ impl KnownErasure {
             "rows were erased from it after this job began, and the job may still have them: start \
              it again, from data without those rows",
         ))
+    }
+}
+
+/// The name under which a table's erasures outlast it. The names of a bundle's tables never return,
+/// so these count as `TENANT/BUNDLE:TABLE`.
+#[must_use]
+pub fn erased_name(tenant: &str, table: &str) -> String {
+    match BundleName::of_table(tenant, table) {
+        Some((bundle, _, short)) => format!("{tenant}/{}:{short}", bundle.name),
+        None => format!("{tenant}/{table}"),
     }
 }
 

@@ -338,6 +338,14 @@ impl Refusal {
         }
     }
 
+    /// The refusal of a restore or import whose table another command has emptied again.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn taken_over(spec: &TableSpec) -> Self {
+        let why = "another restore, import or reset has taken it over: let that one end";
+        Self::conflict(format!("table '{}'", spec.full_name()), why)
+    }
+
     /// Whether a retry with a fresh table map may succeed.
     #[must_use]
     pub const fn wants_new_map(&self) -> bool {

@@ -136,8 +136,8 @@ pub struct TableOptions {
     #[rkyv(with = crate::tags::NodesMax)]
     #[serde(skip)]
     pub nodes_max: u32,
-    /// While it is `restoring`: the random number of the last restore that has begun, or 0. The
-    /// resets of two restores may be one, so only this tells them which may go on.
+    /// While it is `restoring`: the random number of the last restore or import that has emptied
+    /// it, or 0. The resets of two may be one, so only this tells them which may go on.
     #[doc(hidden)]
     #[rkyv(with = crate::tags::RestoreId)]
     #[serde(default, with = "crate::tags::RestoreId")]
@@ -166,9 +166,9 @@ impl TableOptions {
     pub const COLUMNS: &str = "columns";
     /// The name under which `SetTable` changes [`TableOptions::restoring`].
     pub const RESTORING: &str = "restoring";
-    /// The name under which `SetTable` changes `restore_id`. It needs cluster version 5.
+    /// Makes a `SetTable` fail if the table has another `restore_id`. It needs cluster version 5.
     #[doc(hidden)]
-    pub const RESTORE_ID: &str = "restore_id";
+    pub const IF_RESTORE_ID: &str = "if_restore_id";
     /// The name under which `SetTable` changes [`TableOptions::padded`].
     pub const PADDED: &str = "padded";
     /// The name under which `SetTable` changes [`TableOptions::row_seed`].
@@ -215,6 +215,13 @@ impl TableOptions {
         name == Self::SIGNED_KEYS
             || name == Self::COLUMNS
             || name == Self::PROTECT && value == Self::PROTECT_FROM_DROP
+    }
+
+    /// Whether an option of `SetTable` needs cluster version 5.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_of_fifth_version((name, _): &(String, String)) -> bool {
+        name == Self::IF_RESTORE_ID
     }
 
     /// Refuses what would destroy rows of a protected table; `what` completes "it cannot be". A
@@ -383,11 +390,6 @@ impl TableOptions {
             Self::RESTORING => {
                 self.restoring = flag()?;
                 self.restore_id = 0;
-            }
-            Self::RESTORE_ID => {
-                let why = || SchemaError::new(name, "only a restore sets it");
-                let id = value.parse().ok().filter(|_| self.restoring);
-                self.restore_id = id.ok_or_else(why)?;
             }
             Self::PADDED => self.padded = flag()?,
             Self::PREVIOUS_ON_DISK => self.previous_on_disk = flag()?,

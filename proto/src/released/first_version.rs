@@ -86,11 +86,7 @@ fn of_catalogue(request: CatalogueRequest) -> u16 {
         {
             4
         }
-        Ask::SetTable { options, .. }
-            if options.iter().any(|own| own.0 == TableOptions::RESTORE_ID) =>
-        {
-            7
-        }
+        Ask::SetTable { options, .. } if options.iter().any(TableOptions::is_of_fifth_version) => 7,
         Ask::SetTable { options, .. } if options.iter().any(TableOptions::is_of_fourth_version) => {
             6
         }
@@ -187,6 +183,7 @@ fn of_catalogue(request: CatalogueRequest) -> u16 {
         | Ask::LastSnapshot { .. } => 4,
         Ask::WatchTables { .. } | Ask::UpdateMaps(_) => 5,
         Ask::Erase(erase) if erase.1 == EraseStep::End(()) => 7,
+        Ask::DroppedErasure(_) => 7,
         Ask::PublishAll(_)
         | Ask::NoteVersion { .. }
         | Ask::EditBundle(_)

@@ -234,6 +234,7 @@ class Snapshots:
         grants: bool = False,
         rows_only: bool = False,
         refuse_erased: bool = False,
+        dry_run: bool = False,
     ) -> dict[str, Any]:
         """Restores a snapshot's tables, and returns what `mneme snapshot restore --json` prints.
 
@@ -244,7 +245,7 @@ class Snapshots:
         `nodes` places each copy of a new table on that many nodes. `rows_only` leaves the optimizer
         state and the ages of rows out, so that a table that is replaced may have another optimizer.
         A snapshot that is older than an erasure of one of its tables causes a warning, and with
-        `refuse_erased` a `TableStateError`.
+        `refuse_erased` a `TableStateError`. `dry_run` makes the checks, and changes nothing.
 
         All sealed versions are published at once, or none is. `cast`, `quantize`, `min_rows`,
         `if_version` and `no_publish` apply to them as in `Client.publish`. `grants` gives the
@@ -265,6 +266,7 @@ class Snapshots:
             "grants": grants,
             "rows_only": rows_only,
             "refuse_erased": refuse_erased,
+            "dry_run": dry_run,
             "version": files.version_options(
                 cast=cast,
                 quantize=quantize,

@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from mneme import _mneme, arrays, dlpack
-from mneme.errors import InvalidError, OutOfRangeError
+from mneme.errors import InvalidError, OutOfRangeError, TableStateError
 
 Array = npt.NDArray[Any]
 
@@ -157,6 +157,10 @@ def drop(link: _mneme.Link, name: str, force: bool, timeout: Optional[float]) ->
     # The drop of a protected table is refused, so there is nothing to wait for.
     if table is not None and not force and not is_protected:
         _mneme.wait_for_views(link, (table, False), False, timeout)
+        if (_mneme.viewable(link, name) or [None])[0] != table:
+            raise TableStateError(
+                f"table '{name}' was dropped and created again: the new one stays"
+            )
     link.drop_table(name)
     if table is not None and force:
         _mneme.wait_for_views(link, (table, False), True, timeout)

@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use mneme_admin::Import;
+use mneme_admin::{Export, Import};
 use mneme_tests::Fleet;
 use mneme_tests::files::write_filled_npy;
 use mneme_tests::limits::SOON;
@@ -65,4 +65,81 @@ fn an_interrupted_replacement_costs_no_backup_and_can_be_repeated() {
     fleet.ok("table set t --protect=drop");
     fleet.refused("import t old.npy --replace", &["protected"]);
     assert!(!is_marked(&fleet));
+}
+
+#[test]
+fn an_import_neither_completes_nor_drops_a_table_that_another_has_taken() {
+    let fleet = Fleet::start(&[64]);
+    let client = fleet.client();
+    write_filled_npy(&fleet.path("rows.npy"), &[100, 1], 1.0);
+    let import = || Import::new("t", fleet.path("rows.npy"));
+    for first in [import().create(true), import().replace(true)] {
+        let mut second = Some(import().replace(true));
+        let stored = first.check(&client).unwrap().store(&mut |_| {
+            // The second import empties the table, and is interrupted.
+            if let Some(second) = second.take_if(|_| is_marked(&fleet)) {
+                let resets = || client.table("t").unwrap().resets();
+                let before = resets();
+                let stopped = second.check(&client).unwrap().store(&mut |_| {
+                    if resets() == before {
+                        ControlFlow::Continue(())
+                    } else {
+                        ControlFlow::Break(())
+                    }
+                });
+                stopped.unwrap_err();
+            }
+            ControlFlow::Continue(())
+        });
+        let line = stored.unwrap_err().to_string();
+        assert!(
+            line.contains("taken it over") && !line.contains("again"),
+            "{line}"
+        );
+        assert!(is_marked(&fleet));
+        fleet.ok("import t rows.npy --replace");
+    }
+}
+
+#[test]
+fn a_failed_first_version_does_not_drop_what_another_import_has_stored() {
+    let fleet = Fleet::start(&[64]);
+    let client = fleet.client();
+    write_filled_npy(&fleet.path("rows.npy"), &[100, 1], 1.0);
+    for (name, options) in [("filled", ""), ("staged", "--seal --no-publish")] {
+        let first = Import::new(name, fleet.path("rows.npy")).create(true);
+        let stored = first.seal(true).check(&client).unwrap().store(&mut |_| {
+            if client.table(name).is_err() {
+                return ControlFlow::Continue(());
+            }
+            fleet.ok(&format!("import {name} rows.npy {options}"));
+            ControlFlow::Break(())
+        });
+        stored.unwrap_err();
+    }
+    fleet.ok("table publish staged");
+    for name in ["filled", "staged"] {
+        assert_eq!(Rows::open(&client, name).pull(&[99]), [1.0]);
+    }
+}
+
+#[test]
+fn an_import_or_export_that_meets_a_reset_fails() {
+    let fleet = Fleet::start(&[64]);
+    let client = fleet.client();
+    write_filled_npy(&fleet.path("rows.npy"), &[100, 1], 1.0);
+    fleet.ok("import t rows.npy --create");
+    let table = client.table("t").unwrap();
+    let exported = Export::new(fleet.path("rows.npy")).run_with(&table, &mut |_| {
+        fleet.ok("table reset t");
+        // The next pull would bring the new map.
+        client.table("t").unwrap();
+    });
+    assert_contains!(exported.unwrap_err().to_string(), "reset while it was read");
+    let import = Import::new("t", fleet.path("rows.npy"));
+    let stored = import.check(&client).unwrap().store(&mut |_| {
+        fleet.ok("table reset t");
+        ControlFlow::Continue(())
+    });
+    assert_contains!(stored.unwrap_err().to_string(), "taken it over");
 }

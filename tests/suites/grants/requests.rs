@@ -31,7 +31,7 @@ fn tells_nothing(request: &CatalogueRequest, answer: &CatalogueResponse, of: &Ta
             matches!(request, CatalogueRequest::CreateTable { .. })
         }
         CatalogueResponse::Refused(refusal) => denies(refusal),
-        CatalogueResponse::Hello { .. } => true,
+        CatalogueResponse::Hello { .. } | CatalogueResponse::DroppedErasure(0) => true,
         CatalogueResponse::MapUpdates(all) => {
             matches!(&all[..], [MapUpdate::Refused(why)] if denies(why))
         }

@@ -118,7 +118,10 @@ every!(catalogue_requests(of: &Target) -> CatalogueRequest {
         options: Default::default(),
     },
     CatalogueRequest::DropTable { .. } => CatalogueRequest::DropTable { table: of.table.clone() },
-    CatalogueRequest::ResetTable { .. } => CatalogueRequest::ResetTable { table: of.table.clone() },
+    CatalogueRequest::ResetTable { .. } => CatalogueRequest::ResetTable {
+        table: of.table.clone(),
+        restore_id: 0,
+    },
     CatalogueRequest::BeginLoad { .. } => CatalogueRequest::BeginLoad {
         table: of.table.clone(),
         stand_ins: true,
@@ -155,6 +158,9 @@ every!(catalogue_requests(of: &Target) -> CatalogueRequest {
         BundleEdit::DropAll,
     ))),
     CatalogueRequest::ReadBundles(_) => CatalogueRequest::ReadBundles(BundleQuery::List.into()),
+    CatalogueRequest::DroppedErasure(_) => {
+        CatalogueRequest::DroppedErasure((of.spec.tenant.clone(), of.spec.name.clone()).into())
+    },
     CatalogueRequest::Status => CatalogueRequest::Status,
     CatalogueRequest::Versions { .. } => CatalogueRequest::Versions { table: of.table.clone() },
     CatalogueRequest::SetTable { .. } => CatalogueRequest::SetTable {

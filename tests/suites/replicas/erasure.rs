@@ -1,8 +1,10 @@
 //! Rows that are erased from tables, their versions, the nodes' files and the backups.
 
+use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use mneme_admin::Publish;
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{PathChoice, PushMode, PushOptions, Status};
 use mneme_tests::files::{f32_bytes, files_below, flip_bit, write_f32_npy};
@@ -339,7 +341,9 @@ fn a_restore_says_that_its_snapshot_is_older_than_an_erasure() {
     // A dropped table passes its erasure on.
     dev.ok("table drop users");
     refused("");
+    refused("--as copy");
     assert!(dev.client().table("users").is_err());
+    warns("snapshot restore ./s@old --as copy", "copy");
     warns("snapshot restore ./s@old", "users");
 
     // So does a dropped version of a bundle.
@@ -351,6 +355,31 @@ fn a_restore_says_that_its_snapshot_is_older_than_an_erasure() {
         "bundle publish pruned --from ./s@version --number 2",
         "pruned.2.users",
     );
+
+    // A version that is newer than the erasure stays clean when an erased one is dropped.
+    dev.ok("bundle publish ranker --from ./s@new --number 2");
+    dev.ok("table erase ranker:users --keys 9");
+    dev.ok("bundle publish ranker --from ./s@new --number 3");
+    dev.ok("snapshot create ranker.3.users --to ./s --name clean");
+    dev.ok("bundle drop ranker@1");
+    dev.ok("snapshot restore ./s@clean --as clean --refuse-erased");
+}
+
+#[test]
+fn a_source_that_is_erased_and_dropped_ends_its_publish() {
+    let dev = Dev::start_with(&["--nodes", "1"]);
+    let client = dev.client();
+    dev.ok("table create users --kind hashed --dtype f32 --dim 1");
+    Rows::open(&client, "users").assign(&[7, 8], &[1.0, 2.0]);
+    let published = Publish::new("live", "users").run_with(&client, &mut |now| {
+        if now.done_rows == 2 && client.table("users").is_ok() {
+            dev.ok("table erase users --keys 7");
+            dev.ok("table drop users");
+        }
+        ControlFlow::Continue(())
+    });
+    assert_contains!(published.unwrap_err().to_string(), "users");
+    assert!(client.table("live").is_err());
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use std::ops::ControlFlow;
 
+use mneme_admin::NewBundleVersion;
 use mneme_admin::snapshots::{Place, Restore, Restored, Snapshot, SnapshotError};
 use mneme_client::blocking::Table;
 use mneme_client::{ClientConfig, ClientError, LoadRows, PathChoice, PullOptions, Refusal};
@@ -64,6 +65,49 @@ fn a_table_that_is_being_restored_does_not_pass_for_complete() {
 }
 
 #[test]
+fn a_dry_run_refuses_what_the_restore_would_and_changes_nothing() {
+    let (fleet, client) = saved();
+    train(&client, "t", 0..200, 2);
+    let before = contents(&client, "t");
+    fleet.refused("snapshot restore shared@a --dry-run", &["exists already"]);
+    for options in ["--replace", "--as u --seal"] {
+        let planned = fleet.ok(&format!("snapshot restore shared@a {options} --dry-run"));
+        assert_eq!(planned["tables"][0]["rows"], 100);
+    }
+    let bundle = NewBundleVersion::new("ranker").publish(&client, restore_a().dry_run(true));
+    assert_contains!(bundle.unwrap_err().to_string(), "no dry run");
+    assert_eq!(client.list_tables().unwrap().len(), 1);
+    assert!(contents(&client, "t") == before);
+}
+
+#[test]
+fn a_restore_that_cannot_succeed_costs_no_table_and_no_open_version() {
+    let (fleet, client) = saved();
+    fleet.ok("bundle begin ranker --number 1");
+    fleet.ok("snapshot restore shared --as ranker.1.t");
+    let publish = "bundle publish ranker --from shared --replace-open --replicas 3";
+    fleet.refused(publish, &["copies"]);
+    assert!(contents(&client, "ranker.1.t") == contents(&client, "t"));
+
+    fleet.ok("table create small --kind hashed --dtype f32 --dim 1");
+    fleet.ok("snapshot create t small --to ./both");
+    train(&client, "t", 0..200, 2);
+    let before = contents(&client, "t");
+    fleet.ok("bundle commit ranker@1");
+    fleet.refused(
+        "snapshot restore ./both --replace --as small=ranker.1.small",
+        &["ranker"],
+    );
+    assert!(contents(&client, "t") == before);
+
+    std::fs::remove_dir_all(fleet.path("both/data")).unwrap();
+    fleet.refused(
+        "snapshot restore ./both --table t --as u --dry-run",
+        &["both"],
+    );
+}
+
+#[test]
 fn a_restore_that_another_takes_over_fails() {
     let (fleet, client) = saved();
     let table = client.table("t").unwrap();
@@ -76,7 +120,10 @@ fn a_restore_that_another_takes_over_fails() {
     };
     let restored = restore_a().replace(true).run_with(&client, &mut take_over);
     let line = restored.unwrap_err().to_string();
-    assert!(line.contains("another restore has taken it over"), "{line}");
+    assert!(
+        line.contains("taken it over") && !line.contains("repeat"),
+        "{line}"
+    );
     assert_ne!(fleet.ok("table describe t")["restoring"], true);
 }
 
@@ -91,7 +138,10 @@ fn a_restore_neither_completes_nor_drops_a_new_table_that_another_has_taken() {
         ControlFlow::Continue(())
     });
     let line = restored.unwrap_err().to_string();
-    assert!(line.contains("another restore has taken it over"), "{line}");
+    assert!(
+        line.contains("taken it over") && !line.contains("repeat"),
+        "{line}"
+    );
     assert!(contents(&client, "u") == contents(&client, "t"));
 }
 

@@ -33,6 +33,10 @@ fn reserving<'a>(
 impl Restore {
     /// Checks that the snapshot exists and has the tables, and names it if it is just the newest.
     pub(crate) fn pinned(mut self, client: &Client) -> Result<Self, SnapshotError> {
+        if self.dry_run {
+            let why = "the publish of a bundle has no dry run: leave that option out";
+            return Err(SnapshotError::Options(why.into()));
+        }
         let snapshots = Snapshots::open(client, &self.from.place)?.deadline(self.version.deadline);
         self.from.name = Some(self.manifest(client, &snapshots)?.name);
         Ok(self)

@@ -1,38 +1,33 @@
 //! Finds the erasures that a restore may undo, because its snapshot is older.
 
+use std::collections::BTreeMap;
+
 use mneme_client::blocking::Client;
 use mneme_client::{ClientError, Refusal};
-use mneme_proto::bundle::BundleName;
-use mneme_proto::map::TableMap;
-use mneme_proto::publish::KnownErasure;
+use mneme_proto::publish::{KnownErasure, erased_name};
 use mneme_proto::schema::TableSpec;
 
 use super::Restore;
 use super::target::Target;
 use crate::version::current_map;
 
-/// Whether two tables have one name, or are one table in two versions of a bundle.
-fn are_namesakes(one: &TableSpec, other: &TableSpec) -> bool {
-    fn in_bundle(spec: &TableSpec) -> Option<(BundleName, &str)> {
-        BundleName::of_table(&spec.tenant, &spec.name).map(|(bundle, _, short)| (bundle, short))
-    }
-    (&one.tenant, &one.name) == (&other.tenant, &other.name)
-        || in_bundle(one).is_some_and(|own| Some(own) == in_bundle(other))
+fn name_of(spec: &TableSpec) -> String {
+    erased_name(&spec.tenant, &spec.name)
 }
 
 impl Target<'_> {
-    /// Whether the snapshot, which was begun at `created_ms`, is older than the last erasure of
-    /// the table `map`. No two clocks are compared where the snapshot is of that table.
-    fn precedes_erasure(&self, map: &TableMap, created_ms: u64) -> bool {
-        let is_same = map.spec.full_name() == self.stored.spec.full_name();
+    /// Whether the snapshot, which was begun at `created_ms`, is older than an erasure of the table
+    /// `spec`. No two clocks are compared where the snapshot is of that table.
+    fn precedes_erasure(&self, spec: &TableSpec, erased_ms: u64, created_ms: u64) -> bool {
+        let is_same = spec.full_name() == self.stored.spec.full_name();
         let known_ms = self.stored.erased_ms.filter(|_| is_same);
-        map.options.erased_ms > known_ms.unwrap_or(created_ms)
+        erased_ms > known_ms.unwrap_or(created_ms)
     }
 }
 
 impl Restore {
-    /// Looks at the tables that have the name of a target, or of its table in the snapshot. Returns
-    /// a warning for each target whose snapshot is older than an erasure of one of those.
+    /// Looks at the tables, also dropped ones, that have the name of a target or of its table in
+    /// the snapshot. Returns a warning for each target whose snapshot is older than their erasure.
     ///
     /// With `may_refuse` the option `refuse_erased` makes that an error, and keeps a sealed version
     /// from being published after a later erasure.
@@ -47,20 +42,32 @@ impl Restore {
         if may_refuse && !self.refuse_erased {
             return Ok(warnings);
         }
-        let listed = client.list_tables()?;
+        let mut listed = BTreeMap::<_, Vec<_>>::new();
+        for table in client.list_tables()? {
+            listed
+                .entry(name_of(&table.spec))
+                .or_default()
+                .push(table.table);
+        }
         for target in targets {
-            let names = [&target.spec, &target.stored.spec];
-            let mut maps = Vec::new();
-            for table in &listed {
-                if names.iter().any(|own| are_namesakes(own, &table.spec)) {
-                    maps.extend(current_map(client, table.table)?);
+            let specs = [&target.spec, &target.stored.spec];
+            let (mut known, mut erasures) = (Vec::new(), Vec::new());
+            for (name, spec) in BTreeMap::from(specs.map(|spec| (name_of(spec), spec))) {
+                for id in listed.get(&name).into_iter().flatten() {
+                    if let Some(map) = current_map(client, *id)? {
+                        known.push(KnownErasure::of(&map));
+                        erasures.push((map.spec, map.options.erased_ms));
+                    }
+                }
+                let dropped_ms = client.dropped_erasure(spec)?;
+                // The time of a bundle may be that of another version than the snapshot's.
+                if name == spec.full_name() || dropped_ms > created_ms {
+                    erasures.push((spec.clone(), dropped_ms));
                 }
             }
-            target.erasures = maps.iter().map(KnownErasure::of).collect();
-            let mut erased = maps
-                .iter()
-                .filter(|map| target.precedes_erasure(map, created_ms));
-            let Some(erased) = erased.next().map(|map| map.spec.full_name()) else {
+            target.erasures = known;
+            erasures.retain(|(spec, ms)| target.precedes_erasure(spec, *ms, created_ms));
+            let Some(erased) = erasures.first().map(|(spec, _)| spec.full_name()) else {
                 continue;
             };
             if may_refuse {

@@ -101,7 +101,7 @@ impl Filler<'_> {
             let sink = bulk::assign_to(table, bulk::push_settings(false, Some(self.deadline)));
             let stride = target.spec.row_bytes() as usize;
             return self.read_here(source, progress, |_, rows| {
-                target.check_owned(table)?;
+                target.mark.check(table)?;
                 sink(&Batch::gather(rows, stride, None))
             });
         }
@@ -117,7 +117,7 @@ impl Filler<'_> {
         settings.with_usage = shape.has_usage;
         let sink = bulk::assign_to(table, settings);
         self.read_here(source, progress, |shard, rows| {
-            target.check_owned(table)?;
+            target.mark.check(table)?;
             let clock = shape.has_usage.then_some(shard.clock);
             let batch = Batch::gather(rows, shape.record_bytes(), clock);
             match &target.foreign_steps {

@@ -1,24 +1,25 @@
 //! Restores the tables of a snapshot.
 //!
-//! `all` first fills a new cluster's catalogue, if that is asked for.
-//! `target` checks each table before anything changes, and then creates or empties it. `fill` moves
-//! the rows, and `version` gives them to the loader of sealed versions, which are all published at
-//! the end. If that fails, the tables that the restore has created are dropped. A table that is
-//! created or emptied has the option `restoring` until all tables are complete. `bundles`
-//! restores the records of bundles last.
+//! `all` first fills a new cluster's catalogue, if that is asked for. The plan changes nothing, and
+//! a dry run ends with it: `target` checks each table, and `room` all of them together.
+//!
+//! Then `target` creates or empties each table, which stays marked until all are complete. `fill`
+//! moves the rows, and `version` gives them to the loader of sealed versions, which are all
+//! published at the end. If that fails, the tables that the restore has created are dropped.
+//! `bundles` restores the records of bundles last.
 
 mod all;
 mod bundles;
 mod erasures;
 mod fill;
 mod grants;
+mod room;
 pub(super) mod staging;
 mod target;
 mod version;
 
 use std::cmp::Reverse;
 use std::ops::ControlFlow;
-use std::time::Instant;
 
 use mneme_client::blocking::Client;
 use mneme_client::{ClientError, Refusal};
@@ -29,13 +30,13 @@ use mneme_snapshot::{Manifest, StoredTable};
 
 use super::parallel::Tally;
 use super::{Restored, RestoredTable, SnapshotError, SnapshotRef, Snapshots};
-use crate::limits::HEARTBEAT_POLL_INTERVAL;
 use crate::progress::OnProgress;
 use crate::setters::setters;
 use crate::text::{as_listed, in_full};
 use crate::version::{self as loader, Began, Loaded, NewVersion, VersionOptions, version_setters};
 use crate::{Removals, capacity};
 use fill::Filler;
+use room::Room;
 use target::Target;
 use version::StoredRows;
 
@@ -53,6 +54,7 @@ pub struct Restore {
     grants: bool,
     rows_only: bool,
     refuse_erased: bool,
+    dry_run: bool,
     replicas: Option<u32>,
     nodes: Option<u32>,
     tier: Option<TierChoice>,
@@ -74,6 +76,7 @@ impl Restore {
             grants: false,
             rows_only: false,
             refuse_erased: false,
+            dry_run: false,
             replicas: None,
             nodes: None,
             tier: None,
@@ -101,6 +104,9 @@ impl Restore {
         /// Refuses a snapshot that is older than an erasure of one of its tables. Otherwise that is
         /// a warning.
         pub fn refuse_erased(bool);
+        /// Changes nothing: makes the checks that come before the first change, and says what would
+        /// be restored.
+        pub fn dry_run(bool);
         /// The copies of each shard of new tables. By default they are as in the snapshot.
         pub fn replicas(impl Into<Option<u32>>);
         /// The nodes that each copy of a new table is placed on. A snapshot does not record them.
@@ -153,38 +159,26 @@ impl Restore {
         if !has_catalogue {
             self.find_grants(client, &snapshots, &manifest, &mut targets)?;
         }
-        let by_turns = match target::check_room(client, &snapshot, &targets) {
-            Ok(()) => false,
-            Err(error) if self.version.no_publish || !error.is_lack_of_room() => return Err(error),
-            Err(error) if target::check_room_by_turns(client, &snapshot, &mut targets).is_err() => {
-                let mut tables = targets.iter().filter_map(|own| own.existing.as_ref());
-                let staged = tables.find_map(loader::staged_line);
-                return Err(staged.iter().fold(error, SnapshotError::during));
-            }
-            Err(_) => true,
-        };
+        let by_turns = self.needs_turns(client, &snapshot, &mut targets)?;
         warnings.extend(by_turns.then(|| BY_TURNS.into()));
         // Before existing rows are deleted, verify the snapshot and protect it from deletion.
-        let is_at_stake = |target: &&Target<'_>| by_turns || target.loses_rows();
+        let is_at_stake = |target: &&Target<'_>| by_turns || self.dry_run || target.loses_rows();
         let at_stake = Vec::from_iter(targets.iter().filter(is_at_stake).map(|own| own.stored));
-        let _held = (!at_stake.is_empty()).then(|| snapshots.hold(&manifest.name));
+        let is_held = !at_stake.is_empty() && !self.dry_run;
+        let _held = is_held.then(|| snapshots.hold(&manifest.name));
         snapshots.verify_tables(&at_stake, progress)?;
-        let filler = Filler {
-            client,
-            snapshots: &snapshots,
-            tally: Tally::new(targets.iter().map(|target| target.stored.rows()).sum()).into(),
-            deadline: self.version.deadline(),
-        };
-        let filled = self.fill_all(
-            &filler,
-            manifest.created_ms,
-            &mut targets,
-            by_turns,
-            progress,
-        );
-        filled.map_err(|error| error.during(target::undo(client, &targets)))?;
-        let mut mutable = targets.iter().filter(|target| !target.is_sealed);
-        mutable.try_for_each(|target| target.complete(client))?;
+        if !self.dry_run {
+            let filler = Filler {
+                client,
+                snapshots: &snapshots,
+                tally: Tally::new(targets.iter().map(|target| target.stored.rows()).sum()).into(),
+                deadline: self.version.deadline(),
+            };
+            let filled = self.fill_all(&filler, &mut targets, by_turns, progress);
+            filled.map_err(|error| error.during(target::undo(client, &targets)))?;
+            let mut mutable = targets.iter().filter(|target| !target.is_sealed);
+            mutable.try_for_each(|target| target.complete(client))?;
+        }
         let erased = self.find_erasures(client, manifest.created_ms, &mut targets, false);
         let unknown = |error| {
             vec![format!(
@@ -211,14 +205,36 @@ impl Restore {
         };
         let tables = targets.iter().map(table).collect();
         warnings.extend(targets.into_iter().flat_map(Target::into_warnings));
-        warnings.extend(self.restore_bundles(client, bundles, has_catalogue));
+        if !self.dry_run {
+            warnings.extend(self.restore_bundles(client, bundles, has_catalogue));
+        }
         Ok(Restored {
             snapshot,
             name: manifest.name.clone(),
             tables,
             catalogue: has_catalogue,
+            dry_run: self.dry_run,
             warnings,
         })
+    }
+
+    /// Checks the room for all tables. Returns whether their versions fit only one after the other.
+    fn needs_turns(
+        &self,
+        client: &Client,
+        snapshot: &str,
+        targets: &mut [Target<'_>],
+    ) -> Result<bool, SnapshotError> {
+        match room::check_room(client, snapshot, targets) {
+            Ok(()) => Ok(false),
+            Err(error) if self.version.no_publish || !error.is_lack_of_room() => Err(error),
+            Err(error) if room::check_room_by_turns(client, snapshot, targets).is_err() => {
+                let mut tables = targets.iter().filter_map(|own| own.existing.as_ref());
+                let staged = tables.find_map(loader::staged_line);
+                Err(staged.iter().fold(error, SnapshotError::during))
+            }
+            Err(_) => Ok(true),
+        }
     }
 
     /// Fills the mutable tables and loads the sealed versions, and then publishes those together.
@@ -226,7 +242,6 @@ impl Restore {
     fn fill_all(
         &self,
         filler: &Filler<'_>,
-        created_ms: u64,
         targets: &mut [Target<'_>],
         by_turns: bool,
         progress: OnProgress<'_>,
@@ -235,15 +250,12 @@ impl Restore {
         let mut room = Room::default();
         let options = Vec::from_iter(targets.iter().map(|own| self.version_of(own.stored)));
         let mut loaded = Vec::new();
-        // The largest shards go first, because small ones that are spread evenly leave no room for
-        // them. Only a new table shows the erasure of a dropped one, which may end the restore.
+        // New tables go first, so that none is refused after another was emptied. So do the largest
+        // shards, because small ones that are spread evenly leave no room for them.
         let mut order = Vec::from_iter(targets.iter_mut().zip(&options));
         order.shared_sort_by_key(|(own, _)| {
             let shard_bytes = own.copy_bytes() / u64::from(own.spec.shards.max(1));
-            (
-                self.refuse_erased && own.existing.is_some(),
-                Reverse(shard_bytes),
-            )
+            (own.existing.is_some(), Reverse(shard_bytes))
         });
         for (target, options) in order {
             room.take(client, target.copy_bytes())?;
@@ -253,12 +265,11 @@ impl Restore {
             if target.existing.is_none() {
                 // A new table takes over the last erasure of a dropped one.
                 target.began = Began::of(&table.map());
-                self.find_erasures(client, created_ms, std::slice::from_mut(target), true)?;
             }
             target.restore_grants(client, self.grants)?;
             if !target.is_sealed {
                 filler.fill(target, &table, progress)?;
-                target.check_owned(&table)?;
+                target.mark.check(&table)?;
                 let uncounted = fill::check_rows(target, &table)?;
                 target.warnings.extend(uncounted);
                 // The table is new or was emptied, and removes no row until it is complete.
@@ -412,8 +423,8 @@ impl Restore {
     }
 }
 
-const BY_TURNS: &str = "all new versions together did not fit beside the old ones, so the tables \
-                        switched one after the other: --replace-previous makes room for all";
+const BY_TURNS: &str = "all new versions together do not fit beside the old ones, so the tables \
+                        switch one after the other: --replace-previous makes room for all";
 
 /// Publishes the versions of these tables, all or none.
 fn publish(
@@ -440,46 +451,6 @@ fn publish(
     targets
         .iter()
         .try_for_each(|target| target.complete(client))
-}
-
-/// Keeps a restore from outrunning the heartbeats, by whose free bytes the catalogue places shards.
-#[derive(Default)]
-struct Room {
-    /// The bytes that even the fullest node takes; `None` before the first table.
-    spare_bytes: Option<u64>,
-}
-
-impl Room {
-    /// Counts a table of `bytes`. If some node might not take it, first waits for new heartbeats.
-    fn take(&mut self, client: &Client, bytes: u64) -> Result<(), ClientError> {
-        let begun = Instant::now();
-        let is_first = self.spare_bytes.is_none();
-        while self.spare_bytes.is_none_or(|spare| spare < bytes) {
-            let waited = begun.elapsed();
-            let mut nodes = client.status()?.nodes;
-            nodes.retain(|node| node.alive);
-            if is_first
-                || nodes
-                    .iter()
-                    .all(|node| u128::from(node.silent_ms) < waited.as_millis())
-            {
-                let memory = nodes
-                    .iter()
-                    .flat_map(|node| &node.pools)
-                    .map(|pool| pool.limit_bytes.saturating_sub(pool.used_bytes));
-                let disks = nodes
-                    .iter()
-                    .flat_map(|node| &node.disk)
-                    .map(|disk| disk.free_bytes);
-                // Half is left for keys, indexes and rounding.
-                self.spare_bytes = memory.chain(disks).min().map(|free| free / 2);
-                break;
-            }
-            std::thread::sleep(HEARTBEAT_POLL_INTERVAL);
-        }
-        self.spare_bytes = self.spare_bytes.map(|spare| spare.saturating_sub(bytes));
-        Ok(())
-    }
 }
 
 /// Whether the client may create tables in a tenant.

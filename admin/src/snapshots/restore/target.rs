@@ -4,9 +4,7 @@ use std::collections::BTreeMap;
 
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientError, CreateOptions, check_version_rows};
-use mneme_host::sort::SharedSort;
 use mneme_memory::StringIds;
-use mneme_proto::capacity::MemoryNeed;
 use mneme_proto::control::TableSummary;
 use mneme_proto::grant::Grant;
 use mneme_proto::ids::TableGeneration;
@@ -18,12 +16,13 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{RowSchema, TableKind, TableSpec, TierChoice};
 use mneme_proto::table_options::TableOptions;
 use mneme_proto::traffic::Operation;
-use mneme_proto::version::{CLUSTER_VERSION_FIFTH, CLUSTER_VERSION_FOURTH};
+use mneme_proto::version::CLUSTER_VERSION_FOURTH;
 use mneme_snapshot::{StoredTable, group_of};
 
 use super::Restore;
 use crate::bulk::{ForeignSteps, elements, quantize_remedy};
-use crate::capacity::{self, Growth, check_cluster};
+use crate::capacity::{self, Growth};
+use crate::incomplete::{Mark, check_name, option};
 use crate::limits::{LAST_USE_WAIT, SERVED_PULLS_PER_S};
 use crate::snapshots::SnapshotError;
 use crate::version::{Began, Origin};
@@ -50,9 +49,9 @@ pub(super) struct Target<'a> {
     pub(super) warnings: Vec<String>,
     created: Option<Table>,
     /// The memory of the existing table that the rows can use.
-    reused_bytes: u64,
+    pub(super) reused_bytes: u64,
     /// The additional memory that the existing table needs on each node.
-    growth: Growth,
+    pub(super) growth: Growth,
     /// Whether the existing table is lost or was never loaded, so that it serves no shard.
     is_gone: bool,
     /// Whether the existing table had no rows.
@@ -62,8 +61,8 @@ pub(super) struct Target<'a> {
     /// Where the snapshot may have counts of updates, and the table has step numbers.
     pub(super) foreign_steps: Option<ForeignSteps>,
     options: CreateOptions,
-    copies: u32,
-    replace_previous: bool,
+    pub(super) copies: u32,
+    pub(super) replace_previous: bool,
     /// Whether the restore may have created or emptied the table, or published its new version.
     pub(super) is_touched: bool,
     /// Whether the table is new, or is left from a restore that has not ended.
@@ -71,9 +70,8 @@ pub(super) struct Target<'a> {
     /// The name that the user knows it by, which may be `TENANT/TABLE`.
     pub(super) name: String,
     /// What the restore adds to the use of its tenant's quota.
-    quota_bytes: u64,
-    /// The option `restore_id` that this restore has given the table, or 0.
-    restore_id: u64,
+    pub(super) quota_bytes: u64,
+    pub(super) mark: Mark,
 }
 
 const SHORTER_TTL: &str = "has a shorter --ttl than the snapshot, so restored rows might expire at \
@@ -161,7 +159,7 @@ impl<'a> Target<'a> {
             replace_previous: restore.version.replace_previous,
             is_touched: false,
             is_first_fill: true,
-            restore_id: 0,
+            mark: Mark::default(),
         };
         match found {
             Some(found) => target.replace(restore, client, found)?,
@@ -524,6 +522,7 @@ impl<'a> Target<'a> {
             None => {
                 let created = client.create_table_with(self.spec.clone(), self.options);
                 self.is_touched = !matches!(created, Err(ClientError::Refused(_)));
+                self.mark = Mark::OF_NEW_TABLE;
                 self.created.insert(created?).clone()
             }
             Some(table) if self.is_sealed => table.clone(),
@@ -534,17 +533,13 @@ impl<'a> Target<'a> {
                 if !self.is_gone && self.gives_optimizer_to(&table.spec()) {
                     client.set_table(name, &self.spec.optimizer.to_set())?;
                 }
-                let mut options = vec![option(TableOptions::RESTORING, true)];
-                if client.has_cluster_version(CLUSTER_VERSION_FIFTH)? {
-                    self.restore_id = rand::random_range(1..=u64::MAX);
-                    options.push(option(TableOptions::RESTORE_ID, self.restore_id));
-                }
                 self.is_touched = true;
-                client.set_table(name, &options)?;
-                client.reset_table(name)?
+                let (mark, table) = Mark::empty(client, name)?;
+                self.mark = mark;
+                table
             }
         };
-        self.check_owned(&table)?;
+        self.mark.check(&table)?;
         if self.is_emptied() {
             let mut options = if self.gives_optimizer_to(&table.spec()) {
                 self.spec.optimizer.to_set()
@@ -562,21 +557,6 @@ impl<'a> Target<'a> {
         Ok(table)
     }
 
-    /// Fails if the cached map shows that another restore has begun or ended since this one began.
-    pub(super) fn check_owned(&self, table: &Table) -> Result<(), SnapshotError> {
-        let now = table.map().options;
-        let is_owned = match self.created {
-            Some(_) => (now.restore_id, now.reset_at) == (0, 0),
-            None => self.restore_id == 0 || now.restore_id == self.restore_id,
-        };
-        if is_owned {
-            return Ok(());
-        }
-        let what = format!("table '{}'", self.name);
-        let why = "another restore has taken it over: let that one end";
-        Err(Refusal::conflict(what, why).into())
-    }
-
     /// Whether the table waits for its first version. Protection does not keep that from it.
     pub(super) fn has_no_rows(&self) -> bool {
         let mut own = self.created.iter().chain(&self.existing);
@@ -585,7 +565,7 @@ impl<'a> Target<'a> {
 
     /// Marks the table as complete, and protects a new one if the snapshot's was protected.
     pub(super) fn complete(&self, client: &Client) -> Result<(), SnapshotError> {
-        let mut options = vec![option(TableOptions::RESTORING, false)];
+        let mut options = Vec::new();
         if self.stored.protected && self.is_first_fill {
             // An older cluster has only the stricter protection.
             let from_drop = self.stored.protected_from_drop
@@ -605,8 +585,8 @@ impl<'a> Target<'a> {
             options.push(option(TableOptions::PADDED, true));
         }
         let mut own = self.created.iter().chain(&self.existing);
-        own.try_for_each(|table| check_name(client, table).and_then(|()| self.check_owned(table)))?;
-        Ok(client.set_table(&self.name, &options)?)
+        Ok(own
+            .try_for_each(|table| (self.mark).clear(client, &self.name, table, options.clone()))?)
     }
 
     /// The memory that the string ids of one copy take.
@@ -623,7 +603,7 @@ impl<'a> Target<'a> {
     }
 
     /// A lower bound on the additional memory that all copies of the table need.
-    fn bytes(&self) -> u64 {
+    pub(super) fn bytes(&self) -> u64 {
         let copies = if self.is_gone { 1 } else { self.copies };
         self.copy_bytes()
             .saturating_sub(self.reused_bytes)
@@ -644,121 +624,11 @@ fn is_being_read(client: &Client, table: &Table) -> Result<bool, ClientError> {
     Ok(is_pulled && !requests.contains_key(&Operation::Push))
 }
 
-fn option(name: &str, value: impl ToString) -> (String, String) {
-    (name.into(), value.to_string())
-}
-
-/// Checks that a table still has its name, so that a change by that name affects no other table.
-fn check_name(client: &Client, table: &Table) -> Result<(), SnapshotError> {
-    let name = &table.spec().full_name();
-    if client.table(&table.spec().full_name())?.id() == table.id() {
-        return Ok(());
-    }
-    let what = format!("table '{name}'");
-    let why = "it was dropped and created again during the restore";
-    Err(Refusal::conflict(what, why).into())
-}
-
 fn first_of(checks: &[(&'static str, bool)]) -> Option<&'static str> {
     checks
         .iter()
         .find(|(_, holds)| *holds)
         .map(|(what, _)| *what)
-}
-
-/// Checks that all tables together fit their quotas and the cluster's memory.
-pub(super) fn check_room(
-    client: &Client,
-    snapshot: &str,
-    targets: &[Target<'_>],
-) -> Result<(), SnapshotError> {
-    check_quotas(client, targets)?;
-    check_memory(client, snapshot, targets)
-}
-
-/// As [`check_room`], if each version is published before the next is loaded. That frees the
-/// previous version of its table, so only the largest table counts with three versions.
-pub(super) fn check_room_by_turns(
-    client: &Client,
-    snapshot: &str,
-    targets: &mut [Target<'_>],
-) -> Result<(), SnapshotError> {
-    let mut sealed = Vec::from_iter(
-        targets
-            .iter_mut()
-            .filter(|own| own.is_sealed && !own.replace_previous),
-    );
-    sealed.retain(|target| target.existing.is_some());
-    sealed.shared_sort_by_key(|target| target.copy_bytes());
-    sealed.pop();
-    for target in sealed {
-        let table = target.existing.as_ref().expect("the others were left out");
-        if let Some(previous) = table.versions()?.previous {
-            let cost = capacity::quota_cost(&table.map(), true);
-            let freed = cost
-                .rows_of_version(&target.spec, &previous)
-                .saturating_mul(cost.row_bytes);
-            target.quota_bytes = target.quota_bytes.saturating_sub(freed);
-            target.growth.free(&previous);
-            let bytes: u64 = previous.replicas.iter().map(|copy| copy.region.bytes).sum();
-            target.reused_bytes = bytes / u64::from(target.copies);
-        }
-    }
-    check_room(client, snapshot, targets)
-}
-
-/// Checks that the quota of each tenant has room for all its tables together.
-fn check_quotas(client: &Client, targets: &[Target<'_>]) -> Result<(), ClientError> {
-    let mut tenants = BTreeMap::<&str, (&str, u64)>::new();
-    for target in targets {
-        let (_, bytes) = tenants
-            .entry(&target.spec.tenant)
-            .or_insert((&target.name, 0));
-        *bytes = bytes.saturating_add(target.quota_bytes);
-    }
-    (tenants.into_values()).try_for_each(|(table, bytes)| client.check_quota(table, bytes))
-}
-
-/// Checks that the cluster has room for each new table, and for all tables together.
-fn check_memory(
-    client: &Client,
-    snapshot: &str,
-    targets: &[Target<'_>],
-) -> Result<(), SnapshotError> {
-    let new = Vec::from_iter(targets.iter().filter(|target| target.existing.is_none()));
-    for target in &new {
-        let what = format!("table '{}' of {snapshot}", target.stored.spec.full_name());
-        let table = (target.spec.clone(), target.copies);
-        check_cluster(
-            client,
-            &what,
-            table,
-            target.stored.rows(),
-            target.is_sealed,
-            0,
-        )?;
-    }
-    if targets.iter().any(Target::loses_rows) {
-        capacity::await_heartbeats(client)?;
-    }
-    let [first, _, ..] = targets else {
-        return Ok(());
-    };
-    let all = targets.iter().map(Target::bytes);
-    let mut needs = vec![MemoryNeed {
-        nodes: Vec::new(),
-        bytes: all.fold(0, u64::saturating_add),
-    }];
-    let growth = targets.iter().map(|target| &target.growth);
-    needs.extend(growth.fold(Growth::default(), Growth::and).needs());
-    let any_tier = TableSpec {
-        tier: TierChoice::Auto,
-        ..first.spec.clone()
-    };
-    let prefix = format!("{snapshot}: ");
-    let remedy = "add a node or larger pools";
-    capacity::check_needs(client, &any_tier, &needs, &prefix, "its tables", remedy)?;
-    Ok(())
 }
 
 /// Drops the tables that a failed restore has created, unless it has published a version. Returns a
@@ -792,9 +662,10 @@ pub(super) fn undo(client: &Client, targets: &[Target<'_>]) -> String {
                 }
                 client.drop_table(&target.name)
             };
-            own.id() == found.id() && target.check_owned(&found).is_ok() && drop().is_err()
+            own.id() == found.id() && target.mark.check(&found).is_ok() && drop().is_err()
         }
         (_, Err(ClientError::Refused(Refusal::UnknownTable { .. }))) => false,
+        (None, Ok(found)) => target.mark.check(&found).is_ok(),
         _ => true,
     };
     let touched = targets.iter().filter(|target| target.is_touched);

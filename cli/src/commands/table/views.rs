@@ -77,6 +77,10 @@ pub(super) fn drop(args: &DropArgs, session: &Session) -> anyhow::Result<()> {
         holders::warn(&client, views, args.force)?;
         if !args.force {
             holders::wait(&client, views, false, session)?;
+            let name = &args.name;
+            if client.table(name)?.id() != table.id() {
+                anyhow::bail!("table '{name}' was dropped and created again: the new one stays");
+            }
         }
     }
     client.drop_table(&args.name)?;

@@ -96,6 +96,7 @@ fn commands_of_tables() -> Vec<Command> {
     vec![
         create(options),
         Command::ResetTable {
+            restore_id: 0,
             table: table(),
             moves: moves(),
         },

@@ -26,6 +26,7 @@ fn begin(number: u64) -> Command {
         note: "late".into(),
         writers: vec!["bob".into()],
         replace_open: false,
+        spare_ms: 0,
     })
 }
 

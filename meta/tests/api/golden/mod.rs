@@ -173,6 +173,7 @@ fn commands() -> Vec<Command> {
         Command::AbandonTable { table: id },
         Command::DropTable { table: table() },
         Command::ResetTable {
+            restore_id: 0,
             table: table(),
             moves: vec![],
         },

@@ -31,7 +31,7 @@ frozen! {
             options: Default::default(),
         },
         DropTable { table: TableRef },
-        ResetTable { table: TableRef },
+        ResetTable { table: TableRef; restore_id: 0 },
         BeginLoad { table: TableRef, stand_ins: bool },
         Publish {
             table: TableId,
@@ -74,6 +74,7 @@ frozen! {
         Today::WatchTables { .. } | Today::UpdateMaps(_) => None,
         Today::PublishAll(_) | Today::NoteVersion { .. } | Today::Erase(_) => None,
         Today::EditBundle(_) | Today::ReadBundles(_) | Today::EvenPrimaries(_) => None,
+        Today::DroppedErasure(_) => None,
         Today::SetReadOnly { .. } | Today::ListReadOnly => None,
     }
 
@@ -112,7 +113,7 @@ frozen! {
         Today::Tenants(_) | Today::Claimed { .. } => None,
         Today::Followed(_) | Today::Rejoins(_) | Today::Backup(_) | Today::Health(_) => None,
         Today::ReadOnly(_) | Today::LastSnapshot(_) | Today::MapUpdates(_) => None,
-        Today::Bundles(_) | Today::BundleBegun(_) => None,
+        Today::Bundles(_) | Today::BundleBegun(_) | Today::DroppedErasure(_) => None,
     }
 
     struct TableSummary = control::TableSummary {

@@ -152,6 +152,7 @@ fn bundles() {
             note: "late".into(),
             writers: vec!["bob".into()],
             replace_open: true,
+            spare_ms: 0,
         },
         BundleEdit::Commit {
             number: 35,

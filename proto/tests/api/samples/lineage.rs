@@ -84,6 +84,7 @@ pub(super) fn requests() -> Vec<CatalogueRequest> {
             super::by_name(),
             EraseStep::ReleasePrevious(106.into()),
         ))),
+        CatalogueRequest::DroppedErasure(Box::new(("red".into(), "users".into()))),
     ]
 }
 
@@ -105,5 +106,6 @@ pub(super) fn responses() -> Vec<CatalogueResponse> {
         CatalogueResponse::MapUpdates(vec![MapUpdate::Whole(vec![100])]),
         CatalogueResponse::Bundles(BundleList::default()),
         CatalogueResponse::BundleBegun(106),
+        CatalogueResponse::DroppedErasure(107),
     ]
 }

@@ -322,6 +322,7 @@ pub fn catalogue_requests() -> Vec<CatalogueRequest> {
         },
         CatalogueRequest::DropTable { table: by_name() },
         CatalogueRequest::ResetTable {
+            restore_id: 0,
             table: TableRef::Id(TABLE),
         },
         CatalogueRequest::BeginLoad {

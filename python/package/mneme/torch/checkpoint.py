@@ -8,6 +8,7 @@ checkpoint whole.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import io
 import logging
 import os
@@ -272,6 +273,7 @@ def load(
     parameters: bool = True,
     rows_only: bool = False,
     strict: bool = True,
+    refuse_erased: bool = False,
     process_group: Any = None,
 ) -> dict[str, Any]:
     """Loads what `save` wrote. It replaces all rows and optimizer state of the model's tables.
@@ -288,7 +290,8 @@ def load(
     Each object in `state` gets its `load_state_dict`. Returns all saved state by name. All ranks
     must call it and see the folder. The snapshot is verified before the first row is replaced.
     Another job that trains these tables then raises `TableStateError` when it steps, saves or
-    publishes.
+    publishes. A checkpoint that is older than an erasure of one of its tables causes a warning, and
+    with `refuse_erased` a `TableStateError`.
     """
     if not (tables or parameters or state):
         raise ValueError("tables=False and parameters=False leave nothing to load: drop one")
@@ -316,6 +319,13 @@ def load(
         names = _new_names(folder, found, sources)
         if tables:
             _warn_of_unloaded(model, saved)
+    if refuse_erased:
+        of_ranks = ranks.gather(names) if ranks else [names]
+        with together(ranks, "the checkpoint"):
+            every = {old: new for own in of_ranks for old, new in own.items()}
+            if every and not (ranks and ranks.rank):
+                _of_load(model, folder, saved, refuse_erased).check_not_erased(every)
+    with together(ranks, "the checkpoint"):
         _load_process(model, folder, saved, state or {}, ranks, strict, tables, parameters)
         _load_entries(model, folder, saved, found)
     told = ranks.gather((names, places.entries(model))) if ranks else [(names, [])]
@@ -325,14 +335,16 @@ def load(
     with together(ranks, "the checkpoint"):
         if tables and (ranks is None or ranks.rank == 0):
             by_rank = [names for names, _ in told]
-            rows_only = _restore(model, folder, saved, found, by_rank, rows_only, strict)
+            if wanted := _names_to_restore(model, folder, saved, by_rank, strict):
+                snapshot = _of_load(model, folder, saved, refuse_erased)
+                rows_only = snapshot.restore(wanted, _attached(model, found), rows_only)
     rows_only = ranks.gather(rows_only)[0] if ranks else rows_only
     for place in found if rows_only else ():
         sources[place].steps = 0
     for rows, entry in _attached(model, found).items():
         rows.reopen()
         rows.note_loaded("rows" if rows_only else "snapshot")
-        _saved(model, folder, saved["repository"], saved["snapshot"]).allow_reload(rows, entry)
+        _of_load(model, folder, saved, refuse_erased).allow_reload(rows, entry)
     restorer = _client(model) if found else None
     for source in (sources[place] for place in found):
         if (ranks and ranks.rank) or source.table._client is not restorer:
@@ -502,19 +514,19 @@ def _load_entries(model: torch.nn.Module, folder: pathlib.Path, saved: Any, foun
         module._puller.forget()
 
 
-def _restore(
+def _of_load(model: torch.nn.Module, folder: pathlib.Path, saved: Any, refuses: bool) -> Saved:
+    snapshot = _saved(model, folder, saved["repository"], saved["snapshot"])
+    return dataclasses.replace(snapshot, refuse_erased=refuses)
+
+
+def _names_to_restore(
     model: torch.nn.Module,
     folder: pathlib.Path,
     saved: Any,
-    found: Any,
     by_rank: Sequence[dict[str, str]],
-    rows_only: bool,
     strict: bool,
-) -> bool:
-    """Replaces the rows of all ranks' tables. `by_rank` has the new names that each rank wants.
-
-    Returns whether their optimizer state was left out.
-    """
+) -> dict[str, str]:
+    """The new names of all ranks' tables. `by_rank` has those that each rank wants."""
     names = {old: new for own in reversed(by_rank) for old, new in own.items()}
     if lacking := {new for own in by_rank for new in own.values()} - set(names.values()):
         line = f"{folder} has no rows for the tables {sorted(lacking)} of other ranks"
@@ -522,10 +534,7 @@ def _restore(
     unused = {entry["name"] for entry in _all_entries(saved)} - set(names)
     if unused and strict and not places.sources(model, sealed=True):
         warnings.warn(f"no rank has the tables {sorted(unused)} of {folder}", stacklevel=3)
-    if not names:
-        return rows_only
-    snapshot = _saved(model, folder, saved["repository"], saved["snapshot"])
-    return snapshot.restore(names, _attached(model, found), rows_only)
+    return names
 
 
 def _read(folder: pathlib.Path) -> Any:

@@ -34,6 +34,13 @@ class Saved:
     snapshot: str
     #: Whether the model has looked up rows, so that the tables' reader may be this process.
     has_read: bool = False
+    refuse_erased: bool = False
+
+    def check_not_erased(self, names: dict[str, str]) -> None:
+        """Raises what `restore` would because of an erasure. Changes nothing."""
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            self._try(names, rows_only=True, dry_run=True)
 
     def restore(self, names: dict[str, str], attached: dict[Rows, Entry], rows_only: bool) -> bool:
         """Restores tables under new names. Returns whether their state was left out."""
@@ -65,9 +72,10 @@ class Saved:
             _put_back(rows, found[rows.name.rpartition("/")[2]], keys, values)
         return rows_only
 
-    def _try(self, names: dict[str, str], rows_only: bool) -> Any:
+    def _try(self, names: dict[str, str], rows_only: bool, dry_run: bool = False) -> Any:
         """The number of rows that each table has got, or how one differs from the saved one."""
         options: dict[str, Any] = {"tables": list(names), "rename": names, "rows_only": rows_only}
+        options |= {"refuse_erased": self.refuse_erased, "dry_run": dry_run}
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", ".* is longer than the snapshot")
             if self.has_read:
@@ -89,6 +97,8 @@ class Saved:
 
     def _reload(self, rows: Rows, entry: Entry) -> None:
         self.client.snapshots(self.place).verify(self.snapshot)
+        if self.refuse_erased:
+            self.check_not_erased({entry["name"]: rows.name})
         keys, values = _beyond(rows, entry)
         rows.create_again(optimizer=None, options=None)
         found = self._try({entry["name"]: rows.name}, rows_only=True)

@@ -19,6 +19,7 @@ async fn publish(scene: &Scene, number: u64) -> Result<(), ClientError> {
         note: String::new(),
         writers: Vec::new(),
         replace_open: true,
+        spare_ms: 0,
     };
     scene.client.edit_bundle("ranker", begin).await?;
     let (keys, rows) = (keys(), (number as f32).to_le_bytes().repeat(KEYS));

@@ -1,0 +1,102 @@
+//! The mark of a mutable table that a command has created or emptied, and has not yet filled.
+//!
+//! A marked table refuses pulls, so a killed command leaves nothing that looks whole. A second
+//! command may take the table over and empty it again. From cluster version 5 on the first can then
+//! no longer take the mark away.
+
+use mneme_client::blocking::{Client, Table};
+use mneme_client::{ClientError, Refusal, TableState};
+use mneme_proto::table_options::TableOptions;
+use mneme_proto::version::CLUSTER_VERSION_FIFTH;
+
+/// The `restore_id` and `reset_at` that a table has while it belongs to this command, if the cluster
+/// records them.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Mark(Option<(u64, u64)>);
+
+pub(crate) fn option(name: &str, value: impl ToString) -> (String, String) {
+    (name.into(), value.to_string())
+}
+
+impl Mark {
+    /// The mark of a table that was created with the option `restoring`.
+    pub(crate) const OF_NEW_TABLE: Self = Self(Some((0, 0)));
+
+    /// Notices later resets of a table that is written without being emptied.
+    pub(crate) fn of_whole(table: &Table) -> Self {
+        Self(Some((0, table.map().options.reset_at)))
+    }
+
+    /// Marks a table and empties it. That takes it from the command that has marked it before.
+    pub(crate) fn empty(client: &Client, name: &str) -> Result<(Self, Table), ClientError> {
+        if client.has_cluster_version(CLUSTER_VERSION_FIFTH)? {
+            let id = rand::random_range(1..=u64::MAX);
+            let table = client.reset_and_mark(name, id)?;
+            return Ok((Self(Some((id, table.map().options.reset_at))), table));
+        }
+        let was_marked = client.table(name)?.map().options.restoring;
+        client.set_table(name, &[option(TableOptions::RESTORING, true)])?;
+        let reset = client.reset_table(name);
+        if let Err(ClientError::Refused(Refusal::TableState { .. })) = reset
+            && client.table(name)?.state() != TableState::Creating
+        {
+            // The table has been sealed or protected meanwhile, and keeps its rows.
+            client.set_table(name, &[option(TableOptions::RESTORING, was_marked)])?;
+        }
+        Ok((Self(None), reset?))
+    }
+
+    /// Fails if the cached map shows that another command has taken the table over.
+    pub(crate) fn check(self, table: &Table) -> Result<(), Refusal> {
+        let map = table.map();
+        match self.0 {
+            Some(own) if own != (map.options.restore_id, map.options.reset_at) => {
+                Err(Refusal::taken_over(&map.spec))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// As [`Mark::check`], with the map as of now.
+    pub(crate) fn check_now(self, client: &Client, table: &Table) -> Result<(), ClientError> {
+        check_name(client, table)?;
+        Ok(self.check(table)?)
+    }
+
+    /// Whether another command has taken over the table that now has this name.
+    pub(crate) fn is_lost(self, client: &Client, name: &str) -> bool {
+        client
+            .table(name)
+            .is_ok_and(|now| self.check(&now).is_err())
+    }
+
+    /// Takes the mark from a table that has all its rows, and sets `more` options with that.
+    pub(crate) fn clear(
+        self,
+        client: &Client,
+        name: &str,
+        table: &Table,
+        more: Vec<(String, String)>,
+    ) -> Result<(), ClientError> {
+        let mut options = Vec::new();
+        if let Some((id, _)) = self.0
+            && client.has_cluster_version(CLUSTER_VERSION_FIFTH)?
+        {
+            options.push(option(TableOptions::IF_RESTORE_ID, id));
+        }
+        options.push(option(TableOptions::RESTORING, false));
+        options.extend(more);
+        self.check_now(client, table)?;
+        client.set_table(name, &options)
+    }
+}
+
+/// Checks that a table still has its name, so that a change by that name affects no other table.
+pub(crate) fn check_name(client: &Client, table: &Table) -> Result<(), ClientError> {
+    let name = table.spec().full_name();
+    if client.table(&name)?.id() == table.id() {
+        return Ok(());
+    }
+    let why = "it was dropped and created again meanwhile";
+    Err(Refusal::conflict(format!("table '{name}'"), why).into())
+}

@@ -1,0 +1,150 @@
+//! Checks that the tables of a restore fit their quotas and the cluster's memory.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use mneme_client::ClientError;
+use mneme_client::blocking::Client;
+use mneme_host::sort::SharedSort;
+use mneme_proto::capacity::MemoryNeed;
+use mneme_proto::schema::{TableSpec, TierChoice};
+
+use super::target::Target;
+use crate::capacity::{self, Growth, check_cluster};
+use crate::limits::HEARTBEAT_POLL_INTERVAL;
+use crate::snapshots::SnapshotError;
+
+/// Checks that all tables together fit their quotas and the cluster's memory.
+pub(super) fn check_room(
+    client: &Client,
+    snapshot: &str,
+    targets: &[Target<'_>],
+) -> Result<(), SnapshotError> {
+    check_quotas(client, targets)?;
+    check_memory(client, snapshot, targets)
+}
+
+/// As [`check_room`], if each version is published before the next is loaded. That frees the
+/// previous version of its table, so only the largest table counts with three versions.
+pub(super) fn check_room_by_turns(
+    client: &Client,
+    snapshot: &str,
+    targets: &mut [Target<'_>],
+) -> Result<(), SnapshotError> {
+    let mut sealed = Vec::from_iter(
+        targets
+            .iter_mut()
+            .filter(|own| own.is_sealed && !own.replace_previous),
+    );
+    sealed.retain(|target| target.existing.is_some());
+    sealed.shared_sort_by_key(|target| target.copy_bytes());
+    sealed.pop();
+    for target in sealed {
+        let table = target.existing.as_ref().expect("the others were left out");
+        if let Some(previous) = table.versions()?.previous {
+            let cost = capacity::quota_cost(&table.map(), true);
+            let freed = cost
+                .rows_of_version(&target.spec, &previous)
+                .saturating_mul(cost.row_bytes);
+            target.quota_bytes = target.quota_bytes.saturating_sub(freed);
+            target.growth.free(&previous);
+            let bytes: u64 = previous.replicas.iter().map(|copy| copy.region.bytes).sum();
+            target.reused_bytes = bytes / u64::from(target.copies);
+        }
+    }
+    check_room(client, snapshot, targets)
+}
+
+/// Checks that the quota of each tenant has room for all its tables together.
+fn check_quotas(client: &Client, targets: &[Target<'_>]) -> Result<(), ClientError> {
+    let mut tenants = BTreeMap::<&str, (&str, u64)>::new();
+    for target in targets {
+        let (_, bytes) = tenants
+            .entry(&target.spec.tenant)
+            .or_insert((&target.name, 0));
+        *bytes = bytes.saturating_add(target.quota_bytes);
+    }
+    (tenants.into_values()).try_for_each(|(table, bytes)| client.check_quota(table, bytes))
+}
+
+/// Checks that the cluster has room for each new table, and for all tables together.
+fn check_memory(
+    client: &Client,
+    snapshot: &str,
+    targets: &[Target<'_>],
+) -> Result<(), SnapshotError> {
+    let new = Vec::from_iter(targets.iter().filter(|target| target.existing.is_none()));
+    for target in &new {
+        let what = format!("table '{}' of {snapshot}", target.stored.spec.full_name());
+        let table = (target.spec.clone(), target.copies);
+        check_cluster(
+            client,
+            &what,
+            table,
+            target.stored.rows(),
+            target.is_sealed,
+            0,
+        )?;
+    }
+    if targets.iter().any(Target::loses_rows) {
+        capacity::await_heartbeats(client)?;
+    }
+    let [first, _, ..] = targets else {
+        return Ok(());
+    };
+    let all = targets.iter().map(Target::bytes);
+    let mut needs = vec![MemoryNeed {
+        nodes: Vec::new(),
+        bytes: all.fold(0, u64::saturating_add),
+    }];
+    let growth = targets.iter().map(|target| &target.growth);
+    needs.extend(growth.fold(Growth::default(), Growth::and).needs());
+    let any_tier = TableSpec {
+        tier: TierChoice::Auto,
+        ..first.spec.clone()
+    };
+    let prefix = format!("{snapshot}: ");
+    let remedy = "add a node or larger pools";
+    capacity::check_needs(client, &any_tier, &needs, &prefix, "its tables", remedy)?;
+    Ok(())
+}
+
+/// Keeps a restore from outrunning the heartbeats, by whose free bytes the catalogue places shards.
+#[derive(Default)]
+pub(super) struct Room {
+    /// The bytes that even the fullest node takes; `None` before the first table.
+    spare_bytes: Option<u64>,
+}
+
+impl Room {
+    /// Counts a table of `bytes`. If some node might not take it, first waits for new heartbeats.
+    pub(super) fn take(&mut self, client: &Client, bytes: u64) -> Result<(), ClientError> {
+        let begun = Instant::now();
+        let is_first = self.spare_bytes.is_none();
+        while self.spare_bytes.is_none_or(|spare| spare < bytes) {
+            let waited = begun.elapsed();
+            let mut nodes = client.status()?.nodes;
+            nodes.retain(|node| node.alive);
+            if is_first
+                || nodes
+                    .iter()
+                    .all(|node| u128::from(node.silent_ms) < waited.as_millis())
+            {
+                let memory = nodes
+                    .iter()
+                    .flat_map(|node| &node.pools)
+                    .map(|pool| pool.limit_bytes.saturating_sub(pool.used_bytes));
+                let disks = nodes
+                    .iter()
+                    .flat_map(|node| &node.disk)
+                    .map(|disk| disk.free_bytes);
+                // Half is left for keys, indexes and rounding.
+                self.spare_bytes = memory.chain(disks).min().map(|free| free / 2);
+                break;
+            }
+            std::thread::sleep(HEARTBEAT_POLL_INTERVAL);
+        }
+        self.spare_bytes = self.spare_bytes.map(|spare| spare.saturating_sub(bytes));
+        Ok(())
+    }
+}
