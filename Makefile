@@ -19,7 +19,7 @@ WITH_C := $(BINARY) $(if $(filter dev,$(PROFILE)),,-p mneme-c --lib)
 DEMO_TABLE := .demo/model.safetensors
 DEMO_TENSOR := embeddings.word_embeddings.weight
 
-.PHONY: help demo build wheel dist release docs debug test test-all test-released test-build test-deploy test-hosts test-workspace test-long test-python test-torch test-redis test-engines test-serving test-trainers test-bulk test-guests test-doc test-simulation test-loom test-address test-miri vm bench bench-counts lint fuzz sim sim-cluster sim-planted soak soak-upgrade soak-faults soak-commands soak-s3
+.PHONY: help demo build wheel dist release docs debug test test-all test-released test-build test-deploy test-hosts test-workspace test-long test-python test-torch test-redis test-engines test-serving test-trainers test-bulk test-guests test-doc test-simulation test-loom test-address test-miri vm bench bench-counts lint fuzz sim sim-cluster sim-planted soak soak-upgrade soak-faults soak-commands soak-planted soak-s3
 
 help: ## List the targets.
 	@sed -nE 's/^([a-z-]+):[^#]*## (.*)/\1 \2/p' Makefile | while read -r name what; do printf '%-14s %s\n' "$$name" "$$what"; done
@@ -200,7 +200,7 @@ sim-cluster: ## Simulate whole clusters of real members, nodes and clients: SEED
 sim-planted: ## Plant faults in a copy of the tree, and count the seeds that find each: PLANTED=--help lists the options.
 	python3 tests/simulation/planted.py --folder $(TARGET)/planted $(PLANTED)
 
-soak: vm debug test-address soak-upgrade soak-faults soak-commands soak-s3 sim-planted ## Long runs, not in CI: property tests with many cases, deeper loom, process tests repeated, random faults, an upgrade.
+soak: vm debug test-address soak-upgrade soak-faults soak-commands soak-planted soak-s3 sim-planted ## Long runs, not in CI: property tests with many cases, deeper loom, process tests repeated, random faults, an upgrade.
 	PROPTEST_CASES=20000 $(CARGO) test --locked --release -p mneme-proto -p mneme-memory -p mneme-net -p mneme-meta -p mneme-server-core -p mneme-server -p mneme-client
 	LOOM_MAX_PREEMPTIONS=5 RUSTFLAGS="--cfg loom -A dead_code -A unused" $(CARGO) test --locked --release -p mneme-memory --lib --target-dir $(TARGET)/loom
 	$(MAKE) test-released
@@ -236,8 +236,12 @@ soak-upgrade: debug ## A rolling upgrade from the last release under pushes and 
 
 FIRST_SEED ?= 0
 COMMAND_SEEDS ?= 300
+WITH_MODULE := PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=$$(scripts/python_site $(TARGET)) $$(scripts/python_env $(TARGET))/bin/python
 soak-commands: debug build ## Random commands against a model of all rows, for COMMAND_SEEDS=300 from FIRST_SEED=0.
-	PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=$$(scripts/python_site $(TARGET)) $$(scripts/python_env $(TARGET))/bin/python python/tests/random_commands.py $(FIRST_SEED) $(COMMAND_SEEDS) $(BUILT)/mneme
+	$(WITH_MODULE) python/tests/random_commands.py $(BUILT)/mneme $(FIRST_SEED) $(COMMAND_SEEDS)
+
+soak-planted: debug ## Plant faults in the commands of a copy of the tree, and name the step of the random commands that finds each.
+	$(WITH_MODULE) tests/simulation/planted.py --folder $(TARGET)/planted --commands
 
 soak-s3: build ## Snapshots, a prune and a restore while a real S3 server is killed (installs it into the user's cache).
 	benches/s3.py --mneme $(BUILT)/mneme --away 60

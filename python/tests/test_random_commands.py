@@ -1,4 +1,4 @@
-"""The short form of random_commands.py. `make soak-commands` runs many more seeds."""
+"""Each step of random_commands.py, once. `make soak-commands` runs them in random orders."""
 
 from __future__ import annotations
 
@@ -6,10 +6,11 @@ import pathlib
 
 from mneme import _mneme
 from nodes import MNEME
-from random_commands import run_seed
+from random_commands import play
 
 
-def test_random_commands_keep_all_rows(tmp_path):
+def test_every_command_keeps_all_rows():
     # The binary starts much faster than an interpreter. Cargo puts it beside the module.
     binary = pathlib.Path(_mneme.__file__).resolve().with_name("mneme")
-    run_seed(tmp_path, 0, [str(binary)] if binary.is_file() else MNEME)
+    failure = play([binary] if binary.is_file() else MNEME, 0, each_step=True)
+    assert not failure, failure

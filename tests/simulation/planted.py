@@ -2,7 +2,7 @@
 
 Plants the faults of planted_faults.py in a copy of the tree, switches them on one at a time, and
 prints how many seeds find each, or whether its scenario does. Fails if a fault is missed, or no
-longer applies to the source.
+longer applies to the source. With --commands it checks the test of random commands instead.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -19,7 +20,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import NamedTuple
 
-from planted_faults import FAULTS, Fault
+from planted_faults import COMMAND_FAULTS, FAULTS, Fault
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -138,6 +139,30 @@ def play(fault: Fault, planted: Build, unchanged: Build) -> bool:
     return is_found
 
 
+def check_commands(folder: Path) -> None:
+    """Builds `mneme` with the faults of the commands, and prints the step that finds each."""
+    copy_tree(folder / "tree", planted_files(COMMAND_FAULTS))
+    command = ["cargo", "build", "--locked", "--workspace", "--bin", "mneme", "--target-dir"]
+    subprocess.run([*command, str(folder / "build")], cwd=folder / "tree", check=True)
+    test = [ROOT / "python/tests/random_commands.py", folder / "build/debug/mneme", "--each-step"]
+
+    def failed_step(name: str) -> str:
+        variables = {**os.environ, "MNEME_PLANTED": name}
+        ran = subprocess.run([sys.executable, *test], env=variables, capture_output=True, text=True)
+        found = re.search(r"^seed 0, (.*)", ran.stdout, re.MULTILINE)
+        if ran.returncode and not found:
+            sys.exit(ran.stderr)
+        return found[1] if found else ""
+
+    names = [fault.name for fault in COMMAND_FAULTS]
+    with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
+        unplanted, *steps = pool.map(failed_step, ["", *names])
+    for name, step in zip(names, steps):
+        print(f"{name:36} {step[:100] or 'MISSED'}")
+    if unplanted or not all(steps):
+        sys.exit(f"without a planted fault: {unplanted}" if unplanted else "a fault was missed")
+
+
 def main() -> None:
     known = {fault.name: fault for fault in FAULTS}
     parser = argparse.ArgumentParser(description=__doc__)
@@ -145,6 +170,7 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=100, help="seeds for each fault (100)")
     parser.add_argument("--quick", action="store_true", help="leave a fault once it is found")
     parser.add_argument("--check", action="store_true", help="only check that the faults apply")
+    parser.add_argument("--commands", action="store_true", help="plant the faults of the commands")
     parser.add_argument(
         "--folder", type=Path, default=ROOT / "target/planted", help="for the copy and its builds"
     )
@@ -154,11 +180,14 @@ def main() -> None:
     faults = [known[name] for name in options.names or known]
     # All of them, so that a run for other faults needs no other build.
     switched = [fault for fault in FAULTS if "$ON" in fault.wrong]
-    for together in [switched, *([fault] for fault in faults)]:
+    for together in [switched, COMMAND_FAULTS, *([fault] for fault in faults)]:
         planted_files(together)
     if options.check:
         return
     folder = options.folder.resolve()
+    if options.commands:
+        check_commands(folder)
+        return
     unchanged = build(folder, "switched", switched)
     print(f"{'fault':36} seeds failed wrong row  first failures", flush=True)
     missed = []

@@ -366,3 +366,73 @@ FAULTS = [
         "(Some(doubt), _) => if $ON { Fate::NotSent(doubt) } else { Fate::InDoubt(doubt) },",
     ),
 ]
+
+#: Faults of the commands. The steps of python/tests/test_random_commands.py must find each.
+COMMAND_FAULTS = [
+    Fault(
+        "erasure-deletes-before-it-checks",
+        "admin/src/erase/table.rs",
+        "let base = before.generation;",
+        "if $ON { self.release_versions(&mut releases, left)?; }\nlet base = before.generation;",
+    ),
+    Fault(
+        "job-outlasts-an-erasure",
+        "proto/src/messages/publish.rs",
+        "if options.erased_ms <= self.erased_ms {",
+        "if $ON || options.erased_ms <= self.erased_ms {",
+    ),
+    Fault(
+        "restore-ignores-an-erasure",
+        "admin/src/snapshots/restore/erasures.rs",
+        "erased_ms > known_ms.unwrap_or(created_ms)",
+        "!$ON && erased_ms > known_ms.unwrap_or(created_ms)",
+    ),
+    Fault(
+        "erasure-trusts-a-bundles-record",
+        "admin/src/erase/mod.rs",
+        "&& name == record.name",
+        "&& name == record.name && !$ON",
+    ),
+    Fault(
+        "erasure-names-no-published-copy",
+        "admin/src/erase/mod.rs",
+        "&& !lacks_keys(&map)",
+        "&& !lacks_keys(&map) && !$ON",
+    ),
+    Fault(
+        "counts-of-updates-become-steps",
+        "admin/src/bulk/steps.rs",
+        "if source_catches_up ||",
+        "if $ON || source_catches_up ||",
+    ),
+    Fault(
+        "emptied-table-has-no-mark",
+        "admin/src/incomplete.rs",
+        "let id = rand::random_range(1..=u64::MAX);",
+        "let id = if $ON { 0 } else { rand::random_range(1..=u64::MAX) };",
+    ),
+    Fault(
+        "merge-forgets-a-nan",
+        "admin/src/version/merge.rs",
+        "load.sums.non_finite_rows = self.kept_non_finite;",
+        "load.sums.non_finite_rows = if $ON { 0 } else { self.kept_non_finite };",
+    ),
+    Fault(
+        "dropped-table-forces-a-commit",
+        "admin/src/bundles/mod.rs",
+        "Ok(faults) if self.force =>",
+        "Ok(faults) if self.force || $ON && !self.without.is_empty() =>",
+    ),
+    Fault(
+        "failed-publish-spends-its-number",
+        "meta/src/state/bundles.rs",
+        "numbers.free(&mut record, number);",
+        "if !$ON { numbers.free(&mut record, number); }",
+    ),
+    Fault(
+        "adoption-uses-a-number-twice",
+        "meta/src/state/bundles.rs",
+        "numbers.check_adoption(&record, number)?;",
+        "if !$ON { numbers.check_adoption(&record, number)?; }",
+    ),
+]
