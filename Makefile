@@ -118,7 +118,7 @@ test-trainers: debug ## Test mneme.torch with Lightning, accelerate, transformer
 test-bulk: debug ## Test mneme.spark and mneme.ray with those engines and 10 million rows (installs them into the user's cache; not in CI).
 	PYTHONPATH=$$(scripts/python_site $(TARGET)) scripts/bulk_python -m pytest -c python/pyproject.toml -W ignore python/bulk_tests
 
-test-deploy: debug ## Test the console in Chromium, the Helm chart, compose, alerts and packages (as root; not in CI).
+test-deploy: debug ## Test the console in Chromium, the Helm chart, the image, compose, the units, alerts and packages (as root; installs podman with apt; not in CI).
 	scripts/test_deploy $(TARGET)
 
 test-hosts: $(DEMO_TABLE) release ## Test the release on old kernels, gVisor, glibc 2.28 and emulated aarch64, and run `make vm` (as root; installs them into the user's cache; not in CI).

@@ -9,14 +9,16 @@ from collections.abc import Iterator
 import pytest
 from containers import Network
 from kubernetes import Kubernetes
+from podman import Podman
 from support import Processes
 
 
 @pytest.fixture(scope="session", autouse=True)
 def private_home(tmp_path_factory: pytest.TempPathFactory) -> None:
     """No program reads or writes the user's own settings, or asks a proxy."""
+    prefixes = ("MNEME_", "XDG_", "KUBE", "CONTAINER", "STORAGE_", "DOCKER_", "COMPOSE_")
     for name in list(os.environ):
-        if name.startswith(("MNEME_", "XDG_", "KUBE")) or name.lower().endswith("_proxy"):
+        if name.startswith(prefixes) or name.lower().endswith("_proxy"):
             del os.environ[name]
     # The packages' notices need cargo and its crates.
     for tool in "cargo", "rustup":
@@ -39,3 +41,9 @@ def network(tmp_path_factory: pytest.TempPathFactory) -> Network:
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kubernetes]:
     with Processes(tmp_path_factory.mktemp("kubernetes")) as processes:
         yield Kubernetes(processes)
+
+
+@pytest.fixture(scope="session")
+def podman(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Podman]:
+    with Podman(tmp_path_factory.mktemp("podman")) as engine:
+        yield engine

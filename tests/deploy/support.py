@@ -29,6 +29,10 @@ def run(*command: Any, **options: Any) -> str:
     return done.stdout
 
 
+def succeeds(*command: Any) -> bool:
+    return subprocess.run(list(map(str, command)), capture_output=True).returncode == 0
+
+
 def wait_for(what: str, find: Callable[[], T], within: float = 120) -> T:
     """The first result of `find` that is true."""
     until = time.monotonic() + within

@@ -1,111 +1,138 @@
-"""The compose file forms a cluster, and its Prometheus answers every query of the dashboard."""
+"""The image and the compose file under podman. Prometheus answers every query of the dashboard."""
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import json
 import math
-import os
 import pathlib
 import re
+import shlex
+import shutil
 import subprocess
 import urllib.parse
 from collections.abc import Iterator
 from typing import Any
 
+import numpy as np
 import pytest
 import yaml
-from containers import USER, Container, Network
-from support import ROOT, Process, Processes, get_json, run, wait_for
+from podman import Podman
+from support import ROOT, Processes, get, get_json, run, succeeds, wait_for
 
 MONITORING = ROOT / "deploy/monitoring"
+SOCKET = pathlib.Path("/run/podman.sock")
 
 
 class Compose:
-    """The services of the file, as `docker compose config` reads it."""
+    """Docker Compose, with podman as its engine."""
 
-    def __init__(self, processes: Processes, network: Network) -> None:
-        self.processes, self.network = processes, network
-        line = ["docker-compose", "-f", ROOT / "deploy/compose.yaml", "--profile", "tools"]
-        text = run(*line, "config", "--format", "json").replace("$$", "$")
-        self.services = json.loads(text)["services"]
-        self.containers = {name: self._container(name) for name in self.services}
-        self.started: dict[str, Process] = {}
+    def __init__(self, processes: Processes) -> None:
+        # netavark 1.4 lets the bridge, which serves DNS, change its MAC address with its ports.
+        pathlib.Path("/proc/sys/net/ipv4/conf/default/arp_notify").write_text("1")
+        processes.start("service", "podman", "system", "service", "--time=0", f"unix://{SOCKET}")
+        wait_for("podman's socket", SOCKET.exists)
+        self.line = [
+            "docker-compose",
+            f"--host=unix://{SOCKET}",
+            "-f",
+            ROOT / "deploy/compose.yaml",
+        ]
 
-    def _container(self, name: str) -> Container:
-        service, mounts = self.services[name], {}
-        for volume in service["volumes"]:
-            # A bind mount has an absolute path, which replaces the folder.
-            path = self.processes.folder / volume["source"]
-            if not path.exists():
-                path.mkdir()
-                # A new volume gets the owner that its directory has in the image.
-                owner = USER if volume["target"] in ("/var/lib/mneme", "/prometheus") else 0
-                os.chown(path, owner, owner)
-            mounts[volume["target"]] = (path, volume.get("read_only", False))
-        user = 0 if service.get("user") == "root" else USER
-        environment = service.get("environment", {})
-        return Container(self.network, self.network.add(name), user, environment, mounts)
+    def __call__(self, line: str) -> str:
+        return run(*self.line, *shlex.split(line), stdin=subprocess.DEVNULL, timeout=300)
 
-    def up(self) -> None:
-        for name in sorted(self.services, key=lambda name: name != "certificates"):
-            service, container = self.services[name], self.containers[name]
-            if name == "console":
-                # An engine would restart it until the catalogue answers.
-                wait_for("all health checks", self.is_healthy)
-            if "profiles" not in service:
-                words = [*(service.get("entrypoint") or ["mneme"]), *service["command"]]
-                self.started[name] = self.processes.start(name, *container.command(*words))
-            if name == "certificates":
-                self.started[name].succeed()
+    def mneme(self, line: str, options: str = "") -> Any:
+        """The JSON of a command, in a container of its own."""
+        # With --rm, podman 4.3 loses the exit status.
+        return json.loads(self(f"run {options} mneme {line} --json"))
 
-    def is_healthy(self) -> bool:
-        for name, service in self.services.items():
-            if check := service.get("healthcheck"):
-                command = self.containers[name].command(*check["test"][1:])
-                if subprocess.run(command, capture_output=True).returncode:
-                    return False
-        return True
+    def up(self, options: str = "") -> None:
+        self(f"up --detach --no-build {options}")
+        # podman leaves it to systemd to run them.
+        for name in (f"mneme-{kind}{at}-1" for kind in ("meta", "node") for at in (1, 2, 3)):
+            wait_for(name, functools.partial(succeeds, "podman", "healthcheck", "run", name))
 
 
 @pytest.fixture(scope="module")
-def compose(tmp_path_factory: pytest.TempPathFactory, network: Network) -> Iterator[Compose]:
+def compose(tmp_path_factory: pytest.TempPathFactory, podman: Podman) -> Iterator[Compose]:
+    # conda-forge's Prometheus takes the place of the registry's image.
+    services = yaml.safe_load((ROOT / "deploy/compose.yaml").read_text())["services"]
+    steps = "COPY prometheus /bin/\nRUN install -d -o nobody /prometheus\nUSER nobody"
+    image = services["prometheus"]["image"]
+    podman.derive(image, f"FROM {podman.base}\n{steps}", shutil.which("prometheus"))
     with Processes(tmp_path_factory.mktemp("compose")) as processes:
-        services = Compose(processes, network)
-        services.services["console"] = services.services.pop("console")
-        services.up()
-        yield services
+        compose = Compose(processes)
+        processes.callback(compose, "down --volumes --remove-orphans")
+        processes.callback(lambda: (processes.folder / "compose.log").write_text(compose("logs")))
+        compose.up()
+        yield compose
 
 
-def test_the_services_serve_and_keep_their_rows(compose: Compose) -> None:
-    mneme = compose.containers["mneme"].mneme
-    mneme("table create kept --kind hashed --dtype f32 --dim 2 --replicas 2")
-    mneme("push kept --mode assign --keys 7 --values [[1,2]]")
-    cluster = mneme("status")["cluster"]
-    for process in compose.started.values():
-        process.stop()
+def test_the_image_has_the_rdma_core_of_the_page(podman: Podman) -> None:
+    query = ["--entrypoint=dpkg-query", podman.image, "--show", "ibverbs-providers"]
+    release = run("podman", "run", "--rm", "--network=none", *query).split()[1].split(".")[0]
+    assert f"image has release {release}." in (ROOT / "docs/rdma.md").read_text()
+
+
+def test_rows_are_read_in_place_after_containers_are_replaced(
+    compose: Compose, tmp_path: pathlib.Path
+) -> None:
+    rows = np.arange(1 << 22, dtype=np.float32).reshape(-1, 16)
+    np.save(tmp_path / "rows.npy", rows)
+    (tmp_path / "local.toml").write_text(
+        'catalogue = ["meta1:7400"]\nidentity = "/etc/mneme/client/identity"\npath = "local"\n'
+    )
+    run("chmod", "-R", "a+rX", tmp_path)
+    files = f"--volume {tmp_path}:/mnt:ro"
+    compose.mneme("import loaded /mnt/rows.npy --create --seal --shards 8", files)
+    # Without replicas, some of these rows can only come from the node that is replaced.
+    assert "node2" in str(compose.mneme("table describe loaded")["placement"])
+    keys = range(0, len(rows), len(rows) // 48)
+    compose.mneme("table create kept --kind hashed --dtype f32 --dim 2 --replicas 2")
+    compose.mneme("push kept --mode assign --keys 7 --values [[1,2]]")
+    cluster = compose.mneme("status")["cluster"]
+
+    def check() -> None:
+        pull = f"pull loaded --keys {','.join(map(str, keys))} --deadline 30s"
+        pulled = compose.mneme(f"{pull} --config /mnt/local.toml", files)["rows"]
+        assert [row["values"] for row in pulled] == rows[keys].tolist()
+        assert compose.mneme("pull kept --keys 7 --deadline 30s")["rows"][0]["values"] == [1, 2]
+        status = compose.mneme("status")
+        assert (status["cluster"], len(status["members"]), len(status["nodes"])) == (cluster, 3, 3)
+
+    check()
+    before = compose("ps --quiet node2")
+    compose("kill node2")
+    compose.up("--force-recreate --no-deps node2")
+    assert compose("ps --quiet node2") != before
+    check()
+    compose("down --remove-orphans")
     compose.up()
-    assert mneme("pull kept --keys 7 --deadline 30s")["rows"][0]["values"] == [1, 2]
-    status = mneme("status")
-    assert (status["cluster"], len(status["members"]), len(status["nodes"])) == (cluster, 3, 3)
+    check()
 
 
-def test_the_console_speaks_tls(compose: Compose) -> None:
-    url, console = compose.started["console"].line("ready url="), compose.containers["console"]
-    curl = ["curl", "--silent", "--show-error", "--cacert", "/etc/mneme/client/console.crt"]
-    overview = json.loads(run(*console.command(*curl, url.replace("/?", "/api/overview?"))))
+def test_the_console_speaks_tls(compose: Compose, tmp_path: pathlib.Path) -> None:
+    [*_, url] = wait_for("its URL", lambda: re.findall(r"ready url=(\S+)", compose("logs console")))
+    (authority := tmp_path / "crt").write_text(
+        compose("exec console cat /etc/mneme/client/console.crt")
+    )
+    overview = json.loads(get(url.replace("/?", "/api/overview?"), authority)[1])
     assert overview["viewer"]["principal"] == "admin 'admin'"
-    assert "token" in run(*console.command(*curl, url.split("?")[0] + "api/overview"))
+    assert "token" in get(url.split("?")[0] + "api/overview", authority)[1]
 
 
 def test_every_query_of_the_dashboard_returns_data(compose: Compose) -> None:
-    client = compose.containers["mneme"]
-    prometheus = f"http://{compose.containers['prometheus'].address}:9090/api/v1"
-    client.mneme("tenant create red --max-tables 4")
-    client.mneme("table create red/t --kind dense --rows 10000 --dtype f32 --dim 16 --replicas 2")
-    with Processes(compose.processes.folder) as load:
+    prometheus = "http://127.0.0.1:9090/api/v1"
+    compose.mneme("tenant create red --max-tables 4")
+    compose.mneme("table create red/t --kind dense --rows 10000 --dtype f32 --dim 16 --replicas 2")
+    with contextlib.ExitStack() as load:
         for what in ("pull red/t --path local", "push red/t --path tcp"):
-            line = f"mneme bench {what} --batch 48 --seconds 120".split()
-            load.start(what.split()[0], "nice", *client.command(*line))
+            bench = f"--entrypoint nice mneme mneme bench {what} --batch 48 --seconds 120"
+            load.callback(
+                run, "podman", "rm", "--force", "--time=0", compose(f"run --detach {bench}").strip()
+            )
 
         def values(query: str) -> list[float]:
             query = query.replace("$job", "mneme").replace("$__rate_interval", "20s")
