@@ -11,6 +11,9 @@ image:
 
 clusterDomain: cluster.local
 
+# Whether the first address of a pod is an IPv6 address.
+ipv6: false
+
 # The number of the pods' user and group. With `auto` the cluster must assign them, as OpenShift does.
 user: 7400
 
@@ -92,6 +95,12 @@ nodes:
   # Further volumes, such as a directory repository or the authority of an S3 server.
   extraVolumes: []
   extraVolumeMounts: []
+  # Further resources, such as a DAX device or an SR-IOV function from a device plugin.
+  extraResources: {}
+  # Further capabilities. A `numa:` pool needs SYS_NICE.
+  extraCapabilities: []
+  # For the nodes' pods alone, such as k8s.v1.cni.cncf.io/networks. They override `podAnnotations`.
+  podAnnotations: {}
   # The resources of each init container. Nodes have no CPU limit, so add a LimitRange if the
   # namespace has a quota on limits.cpu.
   initResources:

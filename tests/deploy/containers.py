@@ -1,4 +1,4 @@
-"""A stand-in for a container engine. A container is a process with a network namespace, a user, an
+"""The mock kubelet's containers. Each is a process with a network namespace, a user, an
 environment and a root directory of its own. Its image is this host's /usr with the binary.
 """
 
@@ -8,17 +8,15 @@ import dataclasses
 import json
 import pathlib
 import shlex
-import shutil
 import tempfile
 import threading
 from typing import Any
 
 from support import MNEME, run
 
-#: The user of the Containerfile.
-USER = 7400
-#: The tests' own address on the containers' network.
-GATEWAY = "10.74.0.1"
+#: The start of the containers' addresses, and the bits of their network. The tests have number 1.
+IPV4 = ("10.74.0.", 24)
+IPV6 = ("fd74::", 64)
 
 
 class Network:
@@ -31,24 +29,24 @@ class Network:
         self._addresses = {"localhost": "127.0.0.1"}
         self._count = 1
         self._lock = threading.Lock()
-        pathlib.Path("/run/netns").mkdir(exist_ok=True)
-        run("mount", "-t", "tmpfs", "none", "/run/netns")
         run("ip", "link", "add", "bridge0", "address", "02:00:00:00:00:01", "type", "bridge")
-        run("ip", "address", "add", f"{GATEWAY}/24", "dev", "bridge0")
+        for start, bits in IPV4, IPV6:
+            run("ip", "address", "add", f"{start}1/{bits}", "dev", "bridge0", "nodad")
         run("ip", "link", "set", "bridge0", "up")
 
-    def add(self, name: str) -> str:
+    def add(self, name: str, family: tuple[str, int]) -> str:
         """Makes a host with a new address, which `name` stands for from now on."""
+        start, bits = family
         with self._lock:
             self._count += 1
-            address, link = f"10.74.0.{self._count}", f"host{self._count}"
+            address, link = f"{start}{self._count}", f"host{self._count}"
         run("ip", "netns", "add", address)
         run("ip", "link", "add", link, "type", "veth", "peer", "name", "eth0", "netns", address)
         run("ip", "link", "set", link, "master", "bridge0", "up")
-        run("ip", "-n", address, "address", "add", f"{address}/24", "dev", "eth0")
+        run("ip", "-n", address, "address", "add", f"{address}/{bits}", "dev", "eth0", "nodad")
         for device in ("lo", "eth0"):
             run("ip", "-n", address, "link", "set", device, "up")
-        run("ip", "-n", address, "route", "add", "default", "via", GATEWAY)
+        run("ip", "-n", address, "route", "add", "default", "via", f"{start}1")
         # Containers read this file meanwhile, so it is never empty. It never gets shorter.
         with self._lock, self.hosts.open("r+") as hosts:
             self._addresses[name] = address
@@ -77,8 +75,7 @@ class Container:
             (root / name).mkdir()
         (root / "var/run").symlink_to("../run")
         (root / "etc/nsswitch.conf").write_text("hosts: files\n")
-        files = {"/opt/bin/mneme": self.binary, "/opt/bin/prometheus": shutil.which("prometheus")}
-        files |= {"/etc/hosts": self.network.hosts}
+        files = {"/opt/bin/mneme": self.binary, "/etc/hosts": self.network.hosts}
         steps = []
         for inside, outside in files.items():
             target = root / inside[1:]

@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from containers import Container, Network
+from containers import IPV4, Container, Network
 from kubernetes import NAMESPACE, SERVER, ZONES, Kubernetes
 from support import Process, get
 
@@ -34,6 +34,8 @@ class Kubelet(contextlib.ExitStack):
         self.cluster, self.network = cluster, network
         #: The binary of each image.
         self.images = images
+        #: The addresses of new pods.
+        self.family = IPV4
         #: Pods of these names do not run, however often they are replaced.
         self.down: set[str] = set()
         #: All pods that there have been, by their uid, the oldest first.
@@ -140,15 +142,17 @@ class Pod:
         )
         [port] = [p["containerPort"] for p in self.main["ports"] if p["name"] == asked["port"]]
         if "path" in asked:
-            return get(f"http://{self.address}:{port}{asked['path']}")[0] == 200
-        with socket.socket() as probe:
-            return probe.connect_ex((self.address, port)) == 0
+            host = f"[{self.address}]" if ":" in self.address else self.address
+            return get(f"http://{host}:{port}{asked['path']}")[0] == 200
+        with contextlib.suppress(OSError), socket.create_connection((self.address, port)):
+            return True
+        return False
 
     def live(self) -> None:
         binding = {"metadata": {"name": self.name}, "target": {"name": self.host}}
         self.cluster.ask("POST", f"pods/{self.name}/binding", binding)
         domain = f"{self.spec.get('subdomain')}.{NAMESPACE}.svc.cluster.local"
-        self.address = self.kubelet.network.add(f"{self.name}.{domain}")
+        self.address = self.kubelet.network.add(f"{self.name}.{domain}", self.kubelet.family)
         phase = "Pending"
         with relay_in(self.address):
             while self._goes_on():

@@ -24,6 +24,7 @@ VARIANTS = [
     "certificates.source=cert-manager,certificates.clients={trainer},monitoring.podMonitor=true",
     f"certificates.source=existing,nodes.storage.className=fast,{GATEWAY},resp.map.item:=items",
     "user=auto,serviceAccount.annotations.role=s3,global.any=1,enabled=true",
+    r"ipv6=true,nodes.extraCapabilities={SYS_NICE},nodes.extraResources.example\.com/dax=1",
 ]
 
 
@@ -79,6 +80,24 @@ def test_every_pod_takes_labels_and_annotations() -> None:
         metadata = spec["template"]["metadata"]
         assert metadata["labels"]["mesh"] == "false" and "mesh" not in str(spec.get("selector"))
         assert metadata["annotations"]["prometheus.io/scrape"] == "false"
+
+
+def test_nodes_alone_take_their_annotations() -> None:
+    objects = render("podAnnotations.a=all,podAnnotations.b=all,nodes.podAnnotations.b=node")
+    for found in objects:
+        if template := found.get("spec", {}).get("template"):
+            annotations = template["metadata"]["annotations"]
+            is_node = found["metadata"]["name"].endswith("-node")
+            assert (annotations["a"], annotations["b"]) == ("all", "node" if is_node else "all")
+
+
+@pytest.mark.parametrize("rdma", [False, True])
+def test_nodes_take_a_capability_and_a_device_with_or_without_rdma(rdma: bool) -> None:
+    values = f"nodes.rdma.enabled={rdma}"
+    [expected] = pod_of(render(values), "node")["containers"]
+    expected["securityContext"]["capabilities"].setdefault("add", []).append("SYS_NICE")
+    expected["resources"]["limits"]["example.com/dax"] = 1
+    assert pod_of(render(f"{values},{VARIANTS[-1]},ipv6=false"), "node")["containers"] == [expected]
 
 
 def test_every_group_of_values_refuses_an_unknown_key() -> None:

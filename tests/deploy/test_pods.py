@@ -11,7 +11,7 @@ import signal
 from collections.abc import Iterator
 
 import pytest
-from containers import Network
+from containers import IPV6, Network
 from kubelet import Kubelet
 from kubernetes import Kubernetes
 from release import CHART, GATEWAY, IMAGES, SMALL, Release, released_chart
@@ -33,6 +33,7 @@ def release(
 
 
 def make_secrets_of_the_gateway(folder: pathlib.Path) -> None:
+    run("kubectl", "delete", "secret", "tls", "password", "--ignore-not-found")
     files = ["-keyout", folder / "tls.key", "-out", folder / "tls.crt"]
     run("openssl", "req", "-x509", "-nodes", "-newkey", "rsa", "-subj", "/CN=localhost", *files)
     pair = [f"--cert={folder}/tls.crt", f"--key={folder}/tls.key"]
@@ -94,6 +95,29 @@ def test_the_pods_serve_through_a_restart_and_a_lost_disk(release: Release) -> N
     assert after[admin]["data"] != before[admin]["data"]
     *kept, added = release.pods("node")
     assert kept == nodes and added.is_ready and release.pods("meta") == members
+    release.check_rows()
+
+
+def test_the_pods_serve_and_are_updated_on_ipv6(release: Release, tmp_path: pathlib.Path) -> None:
+    release.kubelet.family = IPV6
+    make_secrets_of_the_gateway(tmp_path)
+    # The update must find a node by its address if its certificate has another name than its pod.
+    run("mneme", "cert", "init", tmp_path / "ca")
+    roles = {"admin": "admin", "client-resp": "client"}
+    roles |= {f"meta-{at}": "catalogue" for at in range(3)}
+    roles |= {f"node-{at}": "node" for at in range(2)}
+    for name, role in roles.items():
+        issue = f"mneme cert issue {name} --authority ca --role {role} --out {name}"
+        run(*issue.split(), cwd=tmp_path)
+        files = ("tls.crt=cert.pem", "tls.key=key.pem", "ca.crt=ca.pem")
+        secret = ["secret", "generic", f"{release.name}-{name}"]
+        run("kubectl", "create", *secret, *(f"--from-file={f}" for f in files), cwd=tmp_path / name)
+    values = f"{SMALL},{GATEWAY},ipv6=true,nodes.replicas=2,certificates.source=existing"
+    release.helm("install", CHART, "--set", values, "--wait").succeed()
+    release.create("t", "--replicas 2")
+    helm = release.upgrade("--set", "nodes.memory=300Mi")
+    release.job_says("all pods are up to date")
+    helm.succeed()
     release.check_rows()
 
 

@@ -72,9 +72,10 @@ meta_is_needed() {
 node_is_needed() {
     ask nodes node list || return
     # A certificate that the chart has not issued may give the node another name than its pod's.
+    # Of the brackets around an IPv6 address, `records` leaves the first.
     node=$(records '
         field["name"] == pod { named = pod }
-        field["address"] == address { found = field["name"] }
+        field["address"] == address || field["address"] == "[" address { found = field["name"] }
         END { print named ? named : found }' pod="$pod" address="$ip:7401" $work/nodes)
     [ -n "$node" ] || { [ "$state" != ready ] || echo "it is not in \`mneme node list\`"; return; }
     ask obstacles node stoppable "$node" && ask tables table list || return

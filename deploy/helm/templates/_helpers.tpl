@@ -33,7 +33,8 @@ app.kubernetes.io/managed-by: {{ (first .).Release.Service }}
 {{- end -}}
 {{- $scrape := ternary (dict "prometheus.io/scrape" "true" "prometheus.io/port" (last .)) dict (eq (len .) 3) -}}
 labels: {{- toYaml $labels | nindent 2 }}
-{{- with mergeOverwrite $scrape ($values.podAnnotations | default dict) }}
+{{- $own := eq (index . 1) "node" | ternary $values.nodes.podAnnotations dict }}
+{{- with mergeOverwrite $scrape ($values.podAnnotations | default dict) ($own | default dict) }}
 annotations: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}
@@ -49,6 +50,11 @@ annotations: {{- toYaml . | nindent 2 }}
 {{- range $at := until (int .Values.members.replicas) -}}
 {{ if $at }},{{ end }}{{ include "mneme.name" $ }}-meta-{{ $at }}.{{ include "mneme.domain" (list $ "meta") }}:7400
 {{- end -}}
+{{- end }}
+
+{{/* The address on which a pod listens. */}}
+{{- define "mneme.anyAddress" -}}
+{{ if .Values.ipv6 }}[::]{{ else }}0.0.0.0{{ end }}
 {{- end }}
 
 {{/* A string or a number as text. Helm reads numbers as floats, and would print 6.801028e+06. */}}

@@ -58,8 +58,8 @@ spec:
           args:
             - --bootstrap
             - --join={{ include "mneme.catalogue" . }}
-            - --listen=0.0.0.0:7400
-            - --http=0.0.0.0:7480
+            - --listen={{ include "mneme.anyAddress" . }}:7400
+            - --http={{ include "mneme.anyAddress" . }}:7480
             - --data=/var/lib/mneme/meta
             {{- include "mneme.items" .Values.members.extraArgs | indent 12 }}
           env:

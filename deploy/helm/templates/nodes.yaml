@@ -11,8 +11,11 @@
 {{- $request = printf "%dMi" $overhead -}}
 {{- $_ := set $limits "hugepages-2Mi" $nodes.memory -}}
 {{- end -}}
+{{- $limits = merge $limits ($nodes.extraResources | default dict) -}}
+{{- $capabilities := $nodes.extraCapabilities | default list -}}
 {{- if $nodes.rdma.enabled -}}
 {{- $limits = merge $limits $nodes.rdma.resources -}}
+{{- $capabilities = concat (list "IPC_LOCK" "DAC_OVERRIDE" "FOWNER") $capabilities -}}
 {{- end -}}
 {{- if gt (int $nodes.replicas) (int .Values.certificates.maxNodes) -}}
 {{- fail "nodes.replicas is above certificates.maxNodes: raise that too, which restarts the nodes one by one" -}}
@@ -135,18 +138,16 @@ spec:
       {{- end }}
       containers:
         - name: node
-          {{- if $nodes.rdma.enabled }}
           {{- include "mneme.image" . | nindent 10 }}
-          # Registered memory counts as locked, and only root is given a container's capabilities.
           securityContext:
+            {{- if $nodes.rdma.enabled }}
+            # Registered memory counts as locked, and only root is given a container's capabilities.
             runAsNonRoot: false
             runAsUser: 0
+            {{- end }}
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL], add: [IPC_LOCK, DAC_OVERRIDE, FOWNER]}
-          {{- else }}
-          {{- include "mneme.container" . | nindent 10 }}
-          {{- end }}
+            capabilities: {drop: [ALL]{{ with $capabilities }}, add: {{ toJson . }}{{ end }}}
           command:
             - /bin/sh
             - -euc
@@ -161,10 +162,10 @@ spec:
             - start
           args:
             - --catalogue={{ include "mneme.catalogue" . }}
-            - --listen=0.0.0.0:7401
+            - --listen={{ include "mneme.anyAddress" . }}:7401
             # A new address reaches clients with the map at once; a name would wait for DNS caches.
-            - --advertise=$(POD_IP):7401
-            - --http=0.0.0.0:7481
+            - --advertise={{ if .Values.ipv6 }}[$(POD_IP)]{{ else }}$(POD_IP){{ end }}:7401
+            - --http={{ include "mneme.anyAddress" . }}:7481
             - --data=/var/lib/mneme/server
             - --memory=dram:{{ $pool }}MiB{{ if $nodes.hugePages }},huge=2M{{ end }}
             - --threads={{ $nodes.cores }}

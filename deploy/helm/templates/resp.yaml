@@ -48,7 +48,7 @@ spec:
           {{- include "mneme.container" . | nindent 10 }}
           command: [mneme, resp]
           args:
-            - --listen=0.0.0.0:6379
+            - --listen={{ include "mneme.anyAddress" . }}:6379
             - --password-file=/etc/mneme/password/password
             - --tls-cert=/etc/mneme/tls/tls.crt
             - --tls-key=/etc/mneme/tls/tls.key
