@@ -9,8 +9,8 @@ use mneme_client::{ClientError, Refusal, TableState};
 use mneme_proto::table_options::TableOptions;
 use mneme_proto::version::CLUSTER_VERSION_FIFTH;
 
-/// The `restore_id` and `reset_at` that a table has while it belongs to this command, if the cluster
-/// records them.
+/// The `restore_id` and `reset_at` that a table has while it belongs to this command, if the
+/// cluster records them.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Mark(Option<(u64, u64)>);
 

@@ -53,26 +53,32 @@ impl Client {
         }
     }
 
+    /// Whether the catalogue has never had a table.
+    #[blocking(hidden)]
+    pub(crate) async fn is_new_cluster(&self) -> Result<bool, ClientError> {
+        match self.ask_catalogue(CatalogueRequest::Hello).await? {
+            CatalogueResponse::Hello { young, .. } => Ok(young),
+            other => Err(unexpected(&other)),
+        }
+    }
+
     /// Fills the catalogue from a backup if it has never had a table. Returns whether it was
-    /// filled, or in a dry run would be.
+    /// filled.
     #[blocking(hidden)]
     pub(crate) async fn fill_catalogue(
         &self,
         backup: CatalogueBackup,
-        dry_run: bool,
     ) -> Result<bool, ClientError> {
-        match self.ask_catalogue(CatalogueRequest::Hello).await? {
-            CatalogueResponse::Hello { young: true, .. } => {}
-            CatalogueResponse::Hello { .. } => return Ok(false),
-            other => return Err(unexpected(&other)),
+        if !self.is_new_cluster().await? {
+            return Ok(false);
         }
         let request = CatalogueRequest::RebuildFrom {
-            dry_run,
+            dry_run: false,
             sure: false,
             backup: Box::new(backup),
         };
         match self.ask_catalogue(request).await? {
-            CatalogueResponse::Rebuilt(plan) => Ok(plan.done.is_some() || dry_run),
+            CatalogueResponse::Rebuilt(plan) => Ok(plan.done.is_some()),
             other => Err(unexpected(&other)),
         }
     }

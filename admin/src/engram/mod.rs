@@ -331,8 +331,8 @@ impl EngramImport {
     }
 }
 
-/// Returns a warning if the source of the rows and the table differ in their [padding
-/// rule](mneme_client::TableOptions::pad_ends_text): whether n-grams restart after the end-of-text id.
+/// Returns a warning if the source of the rows and the table differ in their padding rule,
+/// `pad_ends_text`: whether n-grams restart after the end-of-text id.
 pub(crate) fn other_rule(table: &TableMap, pad_ends_text: bool) -> Option<String> {
     (table.options.pad_ends_text != pad_ends_text).then(|| {
         let how = if pad_ends_text {

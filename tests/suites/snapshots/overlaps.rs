@@ -78,6 +78,14 @@ fn a_dry_run_refuses_what_the_restore_would_and_changes_nothing() {
     assert_contains!(bundle.unwrap_err().to_string(), "no dry run");
     assert_eq!(client.list_tables().unwrap().len(), 1);
     assert!(contents(&client, "t") == before);
+
+    fleet.ok("tenant create red");
+    let all = fleet.path("all").display().to_string();
+    fleet.ok(&format!("snapshot create --all --to {all}"));
+    let new = cluster(&[256]);
+    let planned = new.ok(&format!("snapshot restore {all} --all --dry-run"));
+    assert_eq!(planned["catalogue"], true);
+    assert!(!new.ok("tenant list").to_string().contains("red"));
 }
 
 #[test]

@@ -60,9 +60,11 @@ impl Restore {
             // This is refused while nodes await a rebuild, which only an operator may begin.
             let kept = keep_quotas(&client.catalogue_backup()?, &mut backup);
             let mut lost = backup.repositories.clone();
-            if client.fill_catalogue(backup, self.dry_run)? {
+            if self.dry_run && client.is_new_cluster()? {
+                warnings.extend(kept);
+                return Ok((true, warnings));
+            } else if !self.dry_run && client.fill_catalogue(backup)? {
                 let present = client.repositories()?;
-                lost.retain(|_| !self.dry_run);
                 lost.retain(|old| present.iter().all(|own| own.url != old.url));
                 warnings.extend(kept.into_iter().chain(lost.iter().map(|old| {
                     format!(
