@@ -397,7 +397,10 @@ class History(SeededShell):
             self.kill(f"{line} {self.number} {options}")
         self.number += 1
         self.run(f"{line} {self.number} --replace-open", False)
-        self.run(f"{line} {self.number} {options}")
+        # The last request of the killed job may still move the label.
+        if not self.run(f"{line} {self.number} {options}", None if is_killed else True):
+            assert "changed meanwhile" in self.last_error, "the next job has failed"
+            self.run(f"bundle label team/ranker live {self.number}")
         if is_killed and self.number - 1 in self.labels():
             self.versions[self.number - 1] = rows
         self.versions[self.number] = rows

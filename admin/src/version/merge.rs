@@ -190,6 +190,16 @@ impl<'a> Base<'a> {
         Ok(numbers.into_iter().zip(slots).map(position).collect())
     }
 
+    /// An upper bound of the memory that the string id of a row takes on average.
+    fn id_bytes_max(&self) -> u64 {
+        let sets = self.version.map.shards.iter();
+        let regions =
+            sets.filter_map(|set| set.replicas.iter().find_map(|own| own.region.as_ref()));
+        let bytes: u64 = regions.map(|region| region.bytes).sum();
+        let of_row = bytes.div_ceil(self.rows.iter().sum::<u64>().max(1));
+        of_row.saturating_sub(self.spec().row_bytes().into())
+    }
+
     /// How many of the base's `non_finite_rows` are those of the keys at these positions.
     fn non_finite_among(&self, keys: &Keys<'_>, positions: &[usize]) -> Result<u64, ClientError> {
         if self.non_finite_rows == 0 || positions.is_empty() {
@@ -320,7 +330,7 @@ impl<'a> MergedRows<'a> {
         };
         let stride = spec.row_bytes() as usize;
         let mut deleted = HashSet::new();
-        let mut gone_non_finite = 0;
+        let (mut gone_non_finite, mut id_bytes) = (0, 0);
         for batch in bulk::batch_ranges(changes.deleted.numbers.len(), stride) {
             report(progress, Progress::new(0, 0), AdminError::Interrupted)?;
             let keys = Keys::select(changes.deleted, batch);
@@ -332,12 +342,13 @@ impl<'a> MergedRows<'a> {
                     edits.push(position)?;
                     counts[base.shard_of(entry.key)] -= 1;
                     merged.deleted_rows += 1;
+                    id_bytes += entry.id.len() as u64;
                     gone.push(at);
                 }
             }
             gone_non_finite += base.non_finite_among(&keys, &gone)?;
         }
-        let (mut last_key, mut id_bytes) = (0, 0);
+        let mut last_key = 0;
         let progress = RefCell::new(progress);
         let mut sort = |batch: &Batch<'_>| {
             let positions = base.positions(&batch.keys, *progress.borrow_mut())?;
@@ -383,14 +394,19 @@ impl<'a> MergedRows<'a> {
             )));
         }
         let has_ids = spec.key_type == mneme_proto::schema::KeyType::String;
-        let given = merged.replaced_rows + merged.added_rows;
+        // The ids of the other rows are taken to be as long as those of the changes.
+        let changed = merged.replaced_rows + merged.added_rows + merged.deleted_rows;
+        let id_bytes = match mean_id_cost(id_bytes, changed) {
+            mean if merged.added_rows == 0 => mean.min(base.id_bytes_max()),
+            mean => mean,
+        };
         Ok(Self {
             edits: edits.last_of_each()?,
             added: added.last_of_each()?,
             incoming: Incoming {
                 rows: merged.rows,
                 counts,
-                id_bytes: u64::from(has_ids) * mean_id_cost(id_bytes, given),
+                id_bytes: u64::from(has_ids) * id_bytes,
             },
             errors: changes
                 .rows

@@ -554,3 +554,40 @@ fn an_erasure_releases_versions_for_its_quota_only_if_that_is_enough() {
         assert_eq!(erased["tables"][0]["released_staged"], json!([3]));
     }
 }
+
+#[test]
+fn an_erasure_counts_string_ids_before_it_releases_a_version_for_its_quota() {
+    let fleet = Fleet::start(&[64]);
+    fleet.ok("tenant create red");
+    let id = |number: u32| format!("u{number:0100}");
+    for (rows, options) in [(1, "--create"), (1000, "")] {
+        let lines = String::from_iter((0..rows).map(|number| id(number) + ",1\n"));
+        std::fs::write(fleet.path("rows.csv"), format!("id,x\n{lines}")).unwrap();
+        fleet.ok(&format!("import red/t rows.csv --seal {options}"));
+    }
+    let used = fleet.ok("tenant describe red")["used"]["bytes"].as_u64();
+    let with_room_for_rows_alone = used.unwrap() + (64 << 10);
+    fleet.ok(&format!(
+        "tenant set red --max-bytes {with_room_for_rows_alone}"
+    ));
+    for options in ["", "--dry-run"] {
+        fleet.refused(
+            &format!("table erase red/t --keys {} {options}", id(0)),
+            &["quota"],
+        );
+        assert_eq!(fleet.ok("table describe red/t")["previous_generation"], 1);
+    }
+
+    // One long id does not make a table of short ones look large.
+    let long = "u".repeat(250);
+    let lines = String::from_iter((0..1000).map(|number| format!("u{number},1\n")));
+    std::fs::write(fleet.path("rows.csv"), format!("id,x\n{long},1\n{lines}")).unwrap();
+    fleet.ok("tenant set red --max-bytes none");
+    fleet.ok("import red/short rows.csv --create --seal");
+    let used = fleet.ok("tenant describe red")["used"]["bytes"].as_u64();
+    fleet.ok(&format!(
+        "tenant set red --max-bytes {}",
+        used.unwrap() + (200 << 10)
+    ));
+    fleet.ok(&format!("table erase red/short --keys {long}"));
+}
