@@ -95,7 +95,7 @@ impl Drop for Loaded<'_> {
         if self.report.created && is_published {
             // An older catalogue has published it alone, and a first version has no rollback.
             let _ = self.client.drop_table(&self.report.table);
-        } else if self.report.created && !self.has_other_rows() {
+        } else if self.report.created && matches!(self.has_other_rows(), Ok(false)) {
             bulk::drop_if_unpublished(self.client, &self.report.table, &self.table);
         }
     }
@@ -103,12 +103,11 @@ impl Drop for Loaded<'_> {
 
 impl Loaded<'_> {
     /// Whether another job has meanwhile filled the new table, or staged a version of it.
-    fn has_other_rows(&self) -> bool {
-        self.client.table_by_id(self.table.id()).is_ok_and(|now| {
-            let staged = now.versions().map(|all| all.staged).unwrap_or_default();
-            now.state() != TableState::Loading
-                || staged.iter().any(|own| own.generation != self.switch.to)
-        })
+    fn has_other_rows(&self) -> Result<bool, ClientError> {
+        let now = self.client.table_by_id(self.table.id())?;
+        let staged = now.versions()?.staged;
+        Ok(now.state() != TableState::Loading
+            || staged.iter().any(|own| own.generation != self.switch.to))
     }
 }
 
