@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Counts the instructions, system calls and allocations of one call, at the client and the node.
 
-It fails if a count has grown since counts.json was saved, or against another build. RESULTS.md
-describes the method under "Counts per call".
+It fails if a count has grown since counts.json was saved, or against another build.
+results/build.md describes the method under "Counts per call".
 """
 
 from __future__ import annotations

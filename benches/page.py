@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Fills a copy of benches/RESULTS.md from one whole run, in the folder `page` beside that run.
+"""Fills copies of RESULTS.md and results/*.md from one whole run, in the folder `page` beside it.
 
 The text between `<!-- bench: SECTION -->` and `<!-- end -->` is replaced. If a section has several
-such places, each takes one table, and the last takes the rest.
+such places, they must be on one page. Each takes one table, and the last takes the rest.
 
 Each line of ratios.csv is a line of the summary. It names the cells that a row must have and the
 columns to read, both joined by `|`. `A / B` divides one row by another, and the form `time` inverts
@@ -126,11 +126,12 @@ def write_page(run: str, folder: Path) -> None:
         raise ValueError("the run was quick or has failed: repeat `make bench`")
     head, *rest = re.split(r"^## (\S+)\n", run, flags=re.M)
     ran = dict(zip(rest[::2], rest[1::2]), machine=head.partition("\n")[2], summary="")
-    page = (HERE / "RESULTS.md").read_text()
-    places = PLACE.findall(page)
+    paths = [HERE / "RESULTS.md", *sorted(HERE.glob("results/*.md"))]
+    pages = {path.relative_to(HERE): path.read_text() for path in paths}
+    places = [name for page in pages.values() for name in PLACE.findall(page)]
     if missing := [name for name in places if name not in ran]:
         raise ValueError(f"it lacks the section {missing[0]}: run `make bench` without ONLY")
-    folder.mkdir(exist_ok=True)
+    (folder / "results").mkdir(parents=True, exist_ok=True)
     measured = {name: text for name, text in ran.items() if TABLE.search(text)}
     ran["summary"] = f"{summary(measured)}\n{plots(measured, folder)}"
     left = {name: pieces(text) for name, text in ran.items()}
@@ -141,7 +142,9 @@ def write_page(run: str, folder: Path) -> None:
         text, left[name] = "".join(left[name][:count]), left[name][count:]
         return f"<!-- bench: {name} -->\n\n{text.strip()}\n\n<!-- end -->"
 
-    (folder / "RESULTS.md").write_text(PLACE.sub(fill, page))
+    for path, page in pages.items():
+        if PLACE.search(page):
+            (folder / path).write_text(PLACE.sub(fill, page))
     print(f"written: {folder}; to publish it, copy its files into benches/")
 
 

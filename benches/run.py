@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs the sections of benches/RESULTS.md and writes their tables to target/bench/RESULTS.md.
+"""Runs the sections of benches/results and writes their tables to target/bench/RESULTS.md.
 
 `make bench` builds and then runs this. A section that the machine cannot run is skipped with the
 reason. After a failure the other sections still run, and the exit code is 1. A whole run at full

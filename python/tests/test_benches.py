@@ -104,11 +104,18 @@ def test_the_page_keeps_no_figure_of_an_earlier_run(tmp_path: Path) -> None:
     )
     made = make_page(tmp_path, "".join(f"## {name}\n\n{text}\n\n" for name, text in ran.items()))
     assert made.returncode == 0, made.stderr
-    page = (tmp_path / "page/RESULTS.md").read_text()
+    page = "".join(path.read_text() for path in sorted((tmp_path / "page").rglob("*.md")))
     filled = "".join(re.findall("<!-- bench: .*?<!-- end -->", page, re.S))
     assert re.findall(r"\| (\S*\d\S*) \|\n", filled) == ["**0.25**", "2.00", "0.50"]
     assert filled.count("| lookup | bags x ids |") == 1
     assert set(names) - set(re.findall(r"<!-- bench: (\S+)", page)) == {"before"}
+
+
+def test_all_tables_of_a_section_are_on_one_page() -> None:
+    """page.py hands them out in order, so a second page would get the wrong ones."""
+    pages = [BENCHES / "RESULTS.md", *BENCHES.glob("results/*.md")]
+    names = [n for page in pages for n in set(re.findall(r"<!-- bench: (\S+)", page.read_text()))]
+    assert len(names) == len(set(names))
 
 
 def test_a_partial_or_failed_run_gives_no_page(tmp_path: Path) -> None:

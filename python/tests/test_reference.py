@@ -62,9 +62,11 @@ def test_the_reference_has_the_metrics_that_start_empty() -> None:
 
 
 def anchors(page: pathlib.Path) -> set[str]:
-    """The anchors that GitHub and mdBook make of a page's headings."""
-    headings = re.findall(r"^#+ (.*)", BOOK["without_code"](page.read_text()), re.MULTILINE)
-    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+    """The anchors that GitHub and mdBook make of headings, and those kept for moved sections."""
+    text = BOOK["without_code"](page.read_text())
+    headings = re.findall(r"^#+ (.*)", text, re.MULTILINE)
+    made = {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+    return made | set(re.findall(r'<a id="([\w-]+)"></a>', text))
 
 
 def test_links_lead_to_files_and_headings() -> None:
