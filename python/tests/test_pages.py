@@ -53,6 +53,7 @@ def test_a_newcomer_can_follow(terminal: Terminal, page: str) -> None:
     [
         "bundles",
         "tables",
+        "versions",
         "retention",
         "quantization",
         "disk",
