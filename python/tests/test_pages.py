@@ -41,7 +41,13 @@ def follow(terminal: Terminal, block: Block) -> None:
         terminal.follow(block)
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/tutorial.md", "docs/serving.md"])
+def test_the_readme_installs_what_exists() -> None:
+    """Its only other block needs torch, so `python/torch_tests/test_readme.py` runs it."""
+    installation, _ = blocks("README.md")
+    check_installation(installation)
+
+
+@pytest.mark.parametrize("page", ["docs/tutorial.md", "docs/serving.md"])
 def test_a_newcomer_can_follow(terminal: Terminal, page: str) -> None:
     for block in blocks(page):
         assert not block.directive.startswith("needs "), f"{block.place} must be run"
