@@ -11,7 +11,7 @@ PROFILE ?= release
 BUILT := $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))
 # All that is built in the tests' profile has the same features, so that nothing is compiled twice.
 # The list, with the default features, has all but `ibverbs`, which needs libclang.
-ALL := --locked --workspace --features mneme-client/rdma,mneme-server/rdma,mneme-net/fake-nic
+ALL := --locked --workspace --features mneme-client/rdma,mneme-server/rdma
 BINARY := $(if $(filter dev,$(PROFILE)),$(ALL) --lib --bins --examples,--locked -p mneme-cli --bin mneme)
 # With the binary's package beside it, the C library's dependencies have the features of `make build`.
 WITH_C := $(BINARY) $(if $(filter dev,$(PROFILE)),,-p mneme-c --lib)

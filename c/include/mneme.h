@@ -333,7 +333,7 @@ void mneme_job_close(mneme_job *job);
 
 /* ---- Pulls into GPU memory ------------------------------------------------------------------- */
 
-/* Memory of a GPU that is registered with all RDMA ports of one client. The CPU never touches
+/* Memory of a GPU that is registered with the RDMA ports of one client. The CPU never touches
  * it. */
 typedef struct mneme_device_buffer mneme_device_buffer;
 
@@ -345,6 +345,11 @@ int mneme_device_register(const mneme_client *client, void *address, size_t byte
 /* Registers the `bytes` at `offset` of a dma-buf. The caller may close `fd` afterwards. */
 int mneme_device_register_dma_buf(const mneme_client *client, int fd, size_t offset, size_t bytes,
                                   mneme_device_buffer **buffer);
+
+/* Names the GPU that has the memory by its PCI address, as `cudaDeviceGetPCIBusId` gives it.
+ * Pulls into the buffer then use the cards that are nearest to it. After an error they use any
+ * card. */
+int mneme_device_buffer_set_gpu(const mneme_device_buffer *buffer, const char *pci_address);
 
 /* Deregisters the memory. */
 void mneme_device_buffer_close(mneme_device_buffer *buffer);

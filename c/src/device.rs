@@ -1,7 +1,7 @@
 //! Pulls into GPU memory.
 //! In `SAFETY` comments, "the conventions" are the rules for C callers in `conventions.txt`.
 
-use std::ffi::{c_int, c_void};
+use std::ffi::{c_char, c_int, c_void};
 use std::os::fd::BorrowedFd;
 
 use ::mneme_client::{DeviceBuffer, DeviceMemory};
@@ -13,7 +13,7 @@ use crate::handle::{self, Handle};
 use crate::pull::{MNEME_PULL_F32, MNEME_PULL_PARTIAL, mneme_pull_options};
 use crate::table::mneme_table;
 
-/// Memory of a GPU that is registered with all RDMA ports of one client. The CPU never touches it.
+/// Memory of a GPU that is registered with the RDMA ports of one client. The CPU never touches it.
 pub type mneme_device_buffer = Handle<DeviceBuffer>;
 
 /// Registers memory by its address, which needs a peer memory driver such as nvidia-peermem. It
@@ -60,6 +60,21 @@ pub unsafe extern "C" fn mneme_device_register_dma_buf(
 fn register(connection: &Connection, memory: DeviceMemory) -> Result<DeviceBuffer> {
     let registered = connection.client.register_device(memory);
     registered.map_err(|error| Error::new(MNEME_ERROR_NOT_DIRECT, error.to_string()))
+}
+
+/// Names the GPU that has the memory by its PCI address, as `cudaDeviceGetPCIBusId` gives it. Pulls
+/// into the buffer then use the cards that are nearest to it. After an error they use any card.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn mneme_device_buffer_set_gpu(
+    buffer: *const mneme_device_buffer,
+    pci_address: *const c_char,
+) -> c_int {
+    // SAFETY: the conventions.
+    boundary(|| unsafe {
+        let address = foreign::text("pci_address", pci_address)?;
+        let set = handle::get("buffer", buffer)?.set_gpu(address);
+        set.map_err(|error| Error::invalid(error.to_string()))
+    })
 }
 
 /// Deregisters the memory.

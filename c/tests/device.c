@@ -12,6 +12,7 @@ void device_refusals(void) {
     FAILS(INVALID, "`fd`", mneme_device_register_dma_buf(client, 1 << 20, 0, ALL, &buffer));
     FAILS(NOT_DIRECT, "RDMA", mneme_device_register_dma_buf(client, STDIN_FILENO, 0, ALL, &buffer));
     CHECK(!buffer);
+    FAILS(INVALID, "`buffer`", mneme_device_buffer_set_gpu(NULL, "0000:3b:00.0"));
 }
 
 /* It needs RDMA. */

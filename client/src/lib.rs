@@ -179,6 +179,7 @@ pub use options::{
     Transport, Values, WhereReport,
 };
 pub use paths::adapter::RdmaStats;
+pub use paths::frames::rdma_features::RdmaFeatureTest;
 pub use paths::frames::rdma_test::RdmaPortTest;
 #[doc(hidden)]
 pub use paths::frames::together::together;

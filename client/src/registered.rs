@@ -58,6 +58,15 @@ impl DeviceBuffer {
     pub fn bytes(&self) -> usize {
         self.landing.bytes()
     }
+
+    /// Names the GPU that has the memory by its PCI address, such as `0000:3b:00.0`. Pulls into the
+    /// buffer then use only the cards that are nearest to it, of those that reach a node.
+    ///
+    /// # Errors
+    /// [`RdmaError::NoGpu`] if sysfs has no such device. The buffer can still be used.
+    pub fn set_gpu(&self, pci_address: &str) -> Result<(), RdmaError> {
+        self.landing.set_gpu(pci_address)
+    }
 }
 
 #[mneme_macros::blocking]
@@ -121,11 +130,12 @@ impl Client {
         }
     }
 
-    /// Registers memory of a GPU with all RDMA ports of this client that are up, as the target of
-    /// [`Table::pull_to_device`]. The call blocks, so register once and pull many times.
+    /// Registers memory of a GPU with this client's RDMA ports that accept it, as the target of
+    /// [`Table::pull_to_device`]. The call blocks, so register once and pull many times. On a host
+    /// with several cards, call [`DeviceBuffer::set_gpu`] next.
     ///
     /// # Errors
-    /// The client has no RDMA port, or a card refuses the memory.
+    /// The client has no RDMA port, or all cards refuse the memory.
     pub fn register_device(&self, memory: DeviceMemory) -> Result<DeviceBuffer, RdmaError> {
         let adapter = self.cluster().nodes.adapter();
         Ok(DeviceBuffer {
@@ -141,7 +151,8 @@ impl Client {
     }
 
     /// Finds out which RDMA ports of this host reach the node of this name, and measures latency
-    /// and bandwidth on each. It takes about a second for each port, and reads no rows.
+    /// and bandwidth on each. It also tries the features that mneme uses, and compares the bytes
+    /// that arrive. It takes about a second for each port, and reads no rows of a table.
     ///
     /// # Errors
     /// [`ClientError::Refused`] if no such node is alive; [`ClientError::Node`] if either

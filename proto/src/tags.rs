@@ -81,6 +81,8 @@ pub(crate) type RestoreId = Tag<37, 5>;
 pub(crate) type ResetAt = Tag<38, 5>;
 pub(crate) type SparedAge = Tag<39, 5>;
 pub(crate) type ResetMark = Tag<40, 5>;
+pub(crate) type PairQos = Tag<41>;
+pub(crate) type NodeIsFull = Tag<42>;
 
 /// Begins a section. No text begins with its first byte.
 const MAGIC: &[u8] = b"\xFFmnemetg";

@@ -28,8 +28,13 @@ pub struct Registration {
 
 #[derive(Debug)]
 enum Pinned {
-    Host { _landing: Arc<Landing> },
-    Device(Arc<DeviceBuffer>),
+    Host {
+        _landing: Arc<Landing>,
+    },
+    Device {
+        buffer: Arc<DeviceBuffer>,
+        _owner: Py<PyAny>,
+    },
 }
 
 impl Registration {
@@ -66,7 +71,10 @@ impl Registration {
             Some(_) => return Err(std::io::Error::from_raw_os_error(libc::EBADF).into()),
         };
         let buffer = owner.py().detach(|| client.register_device(memory));
-        Ok(Self::of(buffer.map(|own| Pinned::Device(own.into()))))
+        Ok(Self::of(buffer.map(|own| Pinned::Device {
+            buffer: own.into(),
+            _owner: owner.clone().unbind(),
+        })))
     }
 
     fn of(pinned: Result<Pinned, RdmaError>) -> Self {
@@ -79,7 +87,7 @@ impl Registration {
     /// The GPU's memory, while this process has it registered.
     pub fn device_buffer(&self) -> Option<Arc<DeviceBuffer>> {
         match lock(&self.pinned).as_ref()?.get()? {
-            Pinned::Device(buffer) => Some(Arc::clone(buffer)),
+            Pinned::Device { buffer, .. } => Some(Arc::clone(buffer)),
             Pinned::Host { .. } => None,
         }
     }
@@ -91,6 +99,12 @@ impl Registration {
     fn close(&self) {
         let pinned = lock(&self.pinned).take();
         drop(pinned);
+    }
+
+    /// Names the GPU by its PCI address. Returns why that has failed, if it has.
+    fn _set_gpu(&self, pci_address: &str) -> Option<String> {
+        let set = self.device_buffer()?.set_gpu(pci_address);
+        set.err().map(|error| error.to_string())
     }
 
     fn _is_on_device(&self) -> bool {

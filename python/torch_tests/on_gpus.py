@@ -216,6 +216,36 @@ def only_stored_rows_in_a_registered_range_are_left_to_the_card():
     assert buffer[3:6].cpu().equal(table.pull([2, 1, 2], torch.empty_like(buffer[3:6].cpu())))
 
 
+def a_tensor_is_registered_as_a_dma_buf_near_its_gpu():
+    """The driver is a stand-in, and the test looks at what it and the extension are asked for."""
+    tensor, ranges, files = torch.zeros(3000).cuda()[5:], [], []
+
+    def export(file, first, size, kind, flags):
+        ranges.append((first.value, first.value + size.value))
+        file._obj.value = os.open(os.devnull, os.O_RDONLY)
+        files.append(file._obj.value)
+        return 0
+
+    def name(text, room, device):
+        text.value = b"0000:3B:00.0"
+        return 0
+
+    driver = mock.Mock(cuMemGetHandleForAddressRange=export, cuDeviceGetPCIBusId=name)
+    driver.cuDeviceGet.return_value = 0
+    for faults in [None], ["refused", None]:
+        link, made = mock.Mock(), [mock.Mock(fault=fault) for fault in faults]
+        link.register_device.side_effect = made
+        with mock.patch("mneme.device._driver", return_value=driver):
+            assert mneme.device.Registrations().add(link, tensor, None) is made[-1]
+        (first, end), address = ranges[-1], tensor.data_ptr()
+        assert first % 4096 == end % 4096 == 0
+        assert first <= address and address + tensor.nbytes <= end
+        given = [call.args[2] for call in link.register_device.call_args_list]
+        assert given == [(files[-1], address - first), None][: len(faults)]
+        made[-1]._set_gpu.assert_called_once_with("0000:3B:00.0")
+        assert not os.path.exists(f"/proc/self/fd/{files[-1]}")
+
+
 def as_rank(folder, rank):
     """The ranks attach before they have chosen a device."""
 
@@ -245,5 +275,6 @@ if __name__ == "__main__":
             data_parallel_is_named()
             pulls_go_through_pinned_memory()
             only_stored_rows_in_a_registered_range_are_left_to_the_card()
+            a_tensor_is_registered_as_a_dma_buf_near_its_gpu()
     # torch's threads for the devices do not expect their library to be unloaded.
     os._exit(0)

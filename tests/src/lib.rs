@@ -7,6 +7,7 @@
 //! * [`folder`]: the certificates, configuration and clients of a fleet.
 //! * [`hosts`]: hosts that can be partitioned from each other, and disks that fill up.
 //! * [`guest`]: emulated machines with RDMA and CXL devices, for the tests in `vm/`.
+//! * [`cards`]: simulated RDMA cards, behind a stand-in for libibverbs.
 //! * [`command`]: `mneme` commands that end: exit code, stdout (JSON), stderr.
 //! * [`rows`]: small test tables on the blocking client.
 //! * [`cxl`]: what must hold of a `dax:` pool, over a file and over a device.
@@ -22,6 +23,7 @@
 #![forbid(unsafe_code)]
 
 mod assertions;
+pub mod cards;
 pub mod command;
 pub mod cxl;
 pub mod dev;

@@ -2,7 +2,7 @@
 //! that the client's generic code is compiled once. Each module is a suite:
 //! `cargo nextest run --test suites durability::` runs one.
 
-#![forbid(unsafe_code)]
+#![deny(unsafe_code)]
 #![allow(clippy::unwrap_used, reason = "a panic is a failed test")]
 
 #[macro_use]

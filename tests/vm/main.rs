@@ -2,5 +2,8 @@
 
 mod cxl;
 mod doctor;
+#[allow(dead_code, reason = "soft-RoCE takes no dma-buf")]
+#[path = "../suites/rdma/gpu.rs"]
+mod gpu;
 mod hosts;
 mod rdma;

@@ -5,10 +5,10 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use crate::gpu::StandInGpu;
 use mneme_client::blocking::Client;
 use mneme_client::{ClientConfig, Optimizer, PathChoice, PullOptions};
 use mneme_net::limits::{RDMA_RECEIVE_SLOTS, RDMA_RECEIVE_STEPS, RDMA_SLOT_BYTES};
-use mneme_net::rdma::fake::StandInGpu;
 use mneme_tests::files::{Tensor, write_safetensors};
 use mneme_tests::guest::{Guest, python, shell};
 use mneme_tests::limits::SOON;

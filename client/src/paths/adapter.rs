@@ -42,6 +42,15 @@ pub(crate) struct Counts {
     pub(crate) fallbacks: AtomicU64,
 }
 
+/// What a client warns of once.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Warning {
+    SetUp,
+    NoFrames,
+    RequiredPathLeft,
+    OtherQos,
+}
+
 #[derive(Debug)]
 pub(crate) struct Adapter {
     pub(crate) rdma: Rdma,
@@ -57,7 +66,8 @@ pub(crate) struct Adapter {
     landings: ArcSwap<Vec<Weak<Landing>>>,
     /// Whether RDMA is turned off, or the host was found to have no device.
     is_absent: AtomicBool,
-    has_warned: AtomicBool,
+    /// Which kinds of [`Warning`] have been logged.
+    has_warned: [AtomicBool; 4],
     pub(crate) counts: Counts,
 }
 
@@ -66,6 +76,8 @@ pub(crate) struct Adapter {
 struct Parts {
     domain: Domain,
     readers: Vec<Reader>,
+    /// A reader that never polls and waits for interrupts, for a test of the device.
+    sleeper: Option<Reader>,
     ports: Vec<FramePort>,
 }
 
@@ -101,7 +113,7 @@ impl Adapter {
             salt: mneme_host::random(),
             landings: ArcSwap::default(),
             is_absent: AtomicBool::new(config.rdma == Rdma::Off),
-            has_warned: AtomicBool::new(false),
+            has_warned: Default::default(),
             counts: Counts::default(),
         }
     }
@@ -140,6 +152,17 @@ impl Adapter {
                 .iter()
                 .for_each(|landing| landing.leave_ended());
         }
+        // A new port must know its distance from the GPUs before routes are chosen.
+        let mut on_gpus = self.live_landings();
+        on_gpus.retain(|landing| landing.is_on_device());
+        let mut new = usable.clone().unwrap_or_default();
+        let mut all = lock(&self.parts);
+        new.retain(|device| all.iter().all(|parts| parts.domain.device() != device));
+        for landing in on_gpus {
+            if let Err(error) = Self::offer(&mut all, &landing, &new) {
+                tracing::warn!("no port can write a GPU's memory: {error}");
+            }
+        }
         usable
     }
 
@@ -158,6 +181,7 @@ impl Adapter {
             all.push(Parts {
                 domain: device.domain()?,
                 readers: Vec::new(),
+                sleeper: None,
                 ports: Vec::new(),
             });
         }
@@ -192,6 +216,23 @@ impl Adapter {
         Ok(pairs)
     }
 
+    /// Like [`Adapter::read_pairs`], for pairs whose completions are found by interrupts.
+    pub(crate) fn sleeping_pairs(
+        &self,
+        device: &Device,
+        per_thread: usize,
+    ) -> Result<Vec<Unconnected<ReadPair>>, RdmaError> {
+        let mut all = lock(&self.parts);
+        let Parts {
+            domain, sleeper, ..
+        } = Self::parts_on(&mut all, device)?;
+        let reader = match sleeper {
+            Some(reader) => reader,
+            None => sleeper.insert(Reader::new(domain, &self.runtimes[0], Duration::ZERO)?),
+        };
+        reader.pairs(per_thread * self.threads())
+    }
+
     /// Creates one queue pair for frames on each runtime.
     pub(crate) fn frame_pairs(
         &self,
@@ -220,8 +261,7 @@ impl Adapter {
         Ok(self.keep(landing))
     }
 
-    /// Registers device memory with every port that is up. Rows cannot be copied into it, so a
-    /// port that refuses must show now, and not in some later pull.
+    /// Registers device memory with every port that is up and accepts it; at least one.
     pub(crate) fn register_device(
         self: &Arc<Self>,
         memory: DeviceMemory,
@@ -229,10 +269,36 @@ impl Adapter {
         let usable = self.usable()?;
         let mut all = lock(&self.parts);
         let landing = Landing::in_device(memory);
-        for device in &usable {
-            landing.add(&Self::parts_on(&mut all, device)?.domain)?;
-        }
+        Self::offer(&mut all, &landing, &usable)?;
         Ok(self.keep(landing.into()))
+    }
+
+    /// Registers device memory with these ports. Fails if no port has it then.
+    fn offer(all: &mut Vec<Parts>, landing: &Landing, usable: &[Device]) -> Result<(), RdmaError> {
+        let refused = Vec::from_iter(usable.iter().filter_map(|device| {
+            let added = Self::parts_on(all, device).and_then(|own| landing.add(&own.domain));
+            Some((device, added.err()?))
+        }));
+        let has_it = |device: &&Device| landing.distance(device).is_some();
+        let gbits = |device: &Device| device.port().map_or(0, |port| port.gbits);
+        let known = all.iter().map(|parts| parts.domain.device());
+        let fastest = known.filter(has_it).map(gbits).max();
+        for (device, mut error) in refused {
+            let name = device.name();
+            let Some(fastest) = fastest else {
+                if let RdmaError::Verb { why, .. } = &mut error {
+                    *why = format!("{why} on {name}, and no other port accepts it");
+                }
+                return Err(error);
+            };
+            if gbits(device) > fastest {
+                tracing::warn!(%error, device = name, "calls take slower ports that write the GPU");
+            } else {
+                tracing::debug!(%error, device = name, "calls take other ports");
+            }
+            device.note_refusal();
+        }
+        Ok(())
     }
 
     /// Lists a buffer for the devices that are used later. The caller holds the lock of `parts`.
@@ -260,10 +326,19 @@ impl Adapter {
     /// Counts and logs a failed set-up. Only the first is logged as a warning.
     pub(crate) fn setup_failed(&self, node: &str, why: impl Display) {
         self.fell_back();
-        if self.has_warned.swap(true, Ordering::Relaxed) {
-            tracing::debug!(node, "calls take another path: {why}")
+        self.warn(
+            Warning::SetUp,
+            node,
+            format_args!("calls take another path: {why}"),
+        );
+    }
+
+    /// Logs the first warning of each kind as such, and later ones for debugging.
+    pub(crate) fn warn(&self, kind: Warning, node: &str, what: impl Display) {
+        if self.has_warned[kind as usize].swap(true, Ordering::Relaxed) {
+            tracing::debug!(node, "{what}")
         } else {
-            tracing::warn!(node, "calls take another path: {why}")
+            tracing::warn!(node, "{what}")
         }
     }
 

@@ -309,6 +309,7 @@ impl DevicePull<'_> {
         };
         // After a failed set-up, further ones run in the background.
         let path = &node.link.rdma.reads;
+        path.follow_gpus(&node.link.quic, call.deadline).await;
         let is_required = !path.set_up.has_failed();
         let opening = rdma_path::Call {
             is_required,
@@ -327,12 +328,15 @@ impl DevicePull<'_> {
         }
         let ready = node.ready(shards.rows, call).await;
         let (session, attached) = ready.ok_or(NodeFault::Deadline("it to register its rows"))?;
-        let reaches = |rail: &usize| {
-            attached.has_windows(*rail) && self.to.0.is_on(&session.rails[*rail].route.device)
+        let distance = |rail: usize| {
+            let distance = self.to.0.distance(&session.rails[rail].route.device);
+            distance.filter(|_| attached.has_windows(rail))
         };
-        let mut usable = Vec::from_iter(session.rails_for(call.bytes).filter(reaches));
+        let least = (0..session.rails.len()).filter_map(distance).min();
+        let is_nearest = |rail: &usize| least.is_some() && distance(*rail) == least;
+        let mut usable = Vec::from_iter(session.rails_for(call.bytes).filter(is_nearest));
         if usable.is_empty() {
-            usable.extend((0..session.rails.len()).find(reaches));
+            usable.extend((0..session.rails.len()).find(is_nearest));
         }
         let mut rails = vec![Vec::new(); session.rails.len()];
         for (turn, &position) in part.positions.iter().enumerate() {

@@ -499,8 +499,18 @@ pub(crate) const RDMA_INLINE_BYTES: [u32; 3] = [220, 96, 0];
 /// How long an RDMA port's attributes are cached, unless its device reports an event first.
 pub(crate) const RDMA_FACTS_KEPT: Duration = Duration::from_secs(5);
 
-/// How often a process looks for devices that have appeared.
+/// How often a process looks in sysfs for devices that have appeared.
 pub(crate) const RDMA_LISTED_EVERY: Duration = Duration::from_secs(2);
+
+/// A new device may not be usable before udev has named it and made its file. So devices are listed
+/// again after this many seconds, and then after pauses that grow by this factor.
+pub(crate) const RDMA_LISTING_BACKOFF: u32 = 5;
+
+/// The longest such pause. A device whose permissions were mended is found within it.
+pub(crate) const RDMA_LISTING_PAUSE_MAX: Duration = Duration::from_secs(600);
+
+/// The most queue pairs for READs that share a completion queue on a node.
+pub const RDMA_TARGETS_PER_QUEUE: usize = 127;
 
 /// How long the kernel may take to destroy the objects of a device that is being removed.
 #[cfg(feature = "rdma")]

@@ -7,6 +7,8 @@ use std::sync::atomic::AtomicU8;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::ids::{Epoch, Generation, ShardIndex, TableGeneration, TableId};
+use crate::mix64::mix64;
+use crate::tags;
 
 /// One end of a reliably connected queue pair.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -23,6 +25,29 @@ pub struct PairAddress {
     pub first_packet: u32,
     /// The most outstanding READs that its device allows on one pair (`max_rd_atomic`).
     pub reads_max: u8,
+    /// What its end is configured to send with.
+    #[rkyv(with = tags::PairQos)]
+    pub qos: Qos,
+}
+
+/// The quality of service of a queue pair's packets. `None` is not configured.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Qos {
+    /// The traffic class.
+    pub traffic_class: Option<u8>,
+    /// The service level.
+    pub service_level: Option<u8>,
+}
+
+impl Qos {
+    /// These values, and those of `other` for any that is not configured.
+    #[must_use]
+    pub fn or(self, other: Self) -> Self {
+        Self {
+            traffic_class: self.traffic_class.or(other.traffic_class),
+            service_level: self.service_level.or(other.service_level),
+        }
+    }
 }
 
 impl PairAddress {
@@ -57,7 +82,7 @@ pub enum Purpose {
     Frames,
     /// READs of this table, and of others that the client may read.
     Reads(TableId),
-    /// READs of a window of zeros, to measure the network.
+    /// READs of a window without rows, to measure the network.
     Test,
 }
 
@@ -177,6 +202,9 @@ pub enum RdmaResponse {
     Unavailable {
         /// The reason, and what to do.
         why: String,
+        /// Whether the node is out of queue pairs or memory, so that another route would not help.
+        #[rkyv(with = tags::NodeIsFull)]
+        is_full: bool,
     },
     /// The answer to `Ports`; at least one.
     Ports(Vec<PortOffer>),
@@ -186,16 +214,31 @@ pub enum RdmaResponse {
         session: u64,
         /// The node's ends of the queue pairs, in request order.
         pairs: Vec<PairAddress>,
-        /// `RDMA_TEST_BYTES` of zeros.
+        /// `RDMA_TEST_BYTES` of [`test_byte`].
         window: Window,
     },
 }
+
+/// The byte at an offset of the window for tests. Nodes before wire 7 have zeros there.
+#[must_use]
+pub fn test_byte(offset: usize) -> u8 {
+    mix64(offset as u64) as u8
+}
+
+/// Begins a control frame that a node sends back over RDMA, for a test. Nodes before wire 7 refuse.
+pub const ECHO: &[u8] = b"mneme echo";
 
 /// A byte that a network card may read while its owner writes it. Safe code can neither read nor
 /// write it: a slice of these only conveys the memory's address and lifetime.
 #[derive(Debug, Default)]
 #[repr(transparent)]
 pub struct ExposedByte(AtomicU8);
+
+impl From<u8> for ExposedByte {
+    fn from(byte: u8) -> Self {
+        Self(byte.into())
+    }
+}
 
 #[cfg(test)]
 mod tests {

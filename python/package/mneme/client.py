@@ -164,8 +164,8 @@ class Client(Bundles, Caches):
         without a copy. The array cannot be resized meanwhile. Without a device pulls fill it as any
         other, and the result's `fault` says why.
 
-        A CUDA tensor is registered for `Table.pull_to_device`. That needs a peer memory driver, or
-        `dma_buf`: the descriptor of a dma-buf, and the tensor's offset in it.
+        A CUDA tensor is registered for `Table.pull_to_device`. It is exported as a dma-buf, or else
+        needs a peer memory driver. `dma_buf` gives your own descriptor, and the tensor's offset.
 
         Raises `InvalidError` for an array that is not C-contiguous and writeable.
         """

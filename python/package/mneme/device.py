@@ -5,6 +5,11 @@ torch is imported only by the calls, whose caller has a tensor of it already.
 
 from __future__ import annotations
 
+import contextlib
+import ctypes
+import functools
+import logging
+import mmap
 import operator
 import os
 import time
@@ -62,7 +67,14 @@ class Registrations:
         if dma_buf is not None:
             _check_dma_buf(dma_buf)
         storage, address = tensor.untyped_storage(), tensor.data_ptr()
-        made = link.register_device(storage, (address, tensor.nbytes), dma_buf)
+        span = (address, tensor.nbytes)
+        with _exported(tensor) if dma_buf is None else contextlib.nullcontext() as exported:
+            made = link.register_device(storage, span, dma_buf or exported)
+        if exported is not None and made.fault is not None:
+            made = link.register_device(storage, span, None)
+        gpu = _pci_address(tensor.device.index)
+        if gpu is not None and (why := made._set_gpu(gpu)) is not None:
+            logging.getLogger("mneme").info("pulls into the GPU may use any card: %s", why)
         self._ranges[made] = _Range(
             weakref.ref(storage), storage.data_ptr(), address, address + tensor.nbytes
         )
@@ -115,6 +127,49 @@ def pull_with_options(table: Table, keys: Any, out: Any, options: tuple[Any, ...
     missing, deadline, return_status, default, rows = options
     _, status = pull(table, keys, out, missing, deadline, default=default, default_rows=rows)
     return (out, status) if return_status else out
+
+
+@functools.cache
+def _driver() -> Any:
+    """CUDA's driver library, or `None` on a host without it."""
+    try:
+        return ctypes.CDLL("libcuda.so.1")
+    except OSError:
+        return None
+
+
+def _succeeds(function: str, *arguments: Any) -> bool:
+    """Calls a function of the driver, which an old driver may lack."""
+    found = getattr(_driver(), function, None)
+    return found is not None and found(*arguments) == 0
+
+
+def _pci_address(index: int) -> Optional[str]:
+    device, text = ctypes.c_int(), ctypes.create_string_buffer(32)
+    is_found = _succeeds("cuDeviceGet", ctypes.byref(device), index) and _succeeds(
+        "cuDeviceGetPCIBusId", text, len(text), device
+    )
+    return text.value.decode() if is_found else None
+
+
+@contextlib.contextmanager
+def _exported(tensor: Any) -> Iterator[Optional[tuple[int, int]]]:
+    """A dma-buf of a tensor's pages and its offset in them, or `None` if the driver gives none."""
+    import torch
+
+    offset, file, dma_buf_type = tensor.data_ptr() % mmap.PAGESIZE, ctypes.c_int(), 1
+    first = ctypes.c_uint64(tensor.data_ptr() - offset)
+    size = ctypes.c_size_t(-(-(offset + tensor.nbytes) // mmap.PAGESIZE) * mmap.PAGESIZE)
+    with torch.cuda.device(tensor.device):
+        # This makes the GPU's context current in the calling thread.
+        torch.cuda.current_stream().synchronize()
+        arguments = ctypes.byref(file), first, size, dma_buf_type, ctypes.c_uint64(0)
+        is_exported = _succeeds("cuMemGetHandleForAddressRange", *arguments)
+    try:
+        yield (file.value, offset) if is_exported else None
+    finally:
+        if is_exported:
+            os.close(file.value)
 
 
 def _check_dma_buf(given: Any) -> None:

@@ -7,12 +7,13 @@ use mneme_client::{
     ClientConfig, ClientError, CreateOptions, DeviceBuffer, Level, LoadAt, LoadRows, Missing,
     Optimizer, PathChoice, PullOptions, Rdma, RdmaError, Refusal, TableSpec,
 };
-use mneme_net::rdma::fake::{Faults, StandInGpu};
-use mneme_tests::rows::{dense, hashed, pull_within, with_shards};
+use mneme_tests::cards::{Card, Faults};
+use mneme_tests::rows::{Rows, dense, hashed, pull_within, with_shards};
 use mneme_tests::wait_until;
 use zerocopy::IntoBytes;
 
-use super::rig::{PATIENCE, Rig, scattered, values};
+use super::gpu::StandInGpu;
+use super::rig::{PATIENCE, Rig, card, scattered, values};
 
 /// They fill one block and half of another, so two shards on different nodes have rows.
 const ROWS: u64 = 200_000;
@@ -319,4 +320,72 @@ fn wrong_keys_lost_grants_and_refused_memory_are_errors() {
     });
     let refused = register(&admin).unwrap().unwrap_err();
     assert!(refused.to_string().contains("peer memory"), "{refused}");
+    assert_contains!(refused.to_string(), "card0");
 }
+
+#[test]
+fn only_the_nearest_cards_that_have_a_route_write_a_gpu() {
+    let rig = Rig::new(1);
+    create(&rig, 1);
+    let card = |bridges, cpus: &str| Card {
+        bridges,
+        cpus: cpus.into(),
+        ..card("10.0.0.2")
+    };
+    let mut cards = vec![card("pci0000:00/0000:00:01.0", "0-65535"); 5];
+    cards.extend([
+        card("pci0000:90", "7"),
+        card("pci0000:80/0000:80:02.0", "7"),
+        Card {
+            network: None,
+            ..card("pci0000:80/0000:80:01.0", "7")
+        },
+        // A card for management, which has the best route.
+        Card {
+            writes_gpus: false,
+            gbits: 800,
+            ..card("pci0000:00", "0-65535")
+        },
+    ]);
+    let host = rig.fabric.host(&cards);
+    host.plug_in("pci0000:80/0000:80:01.0", "0000:8b:00.0", "7");
+    let config = ClientConfig {
+        rdma: host.rdma(),
+        ..rig.config("admin", PathChoice::Rdma)
+    };
+    let client = Client::connect(config).unwrap();
+    assert_eq!(Rows::open(&client, "t").pull(&[1]), values(&[1], DIM));
+    let reader = Reader::new(client);
+    assert_eq!(reader.version(), 0);
+    let cards_used = || {
+        reader.version();
+        let before = host.records();
+        assert_eq!(reader.version(), 0);
+        let after = host.records();
+        Vec::from_iter((0..cards.len()).filter(|at| after[*at].carried > before[*at].carried))
+    };
+    for wrong in ["0000:8c:00.0", "8b", ""] {
+        assert_matches!(reader.buffer.set_gpu(wrong), Err(RdmaError::NoGpu(_)));
+    }
+    reader.buffer.set_gpu("00000000:8B:00.0").unwrap();
+    assert_eq!(cards_used(), [6]);
+    host.fail_completion_queues(6);
+    let opened = host.records()[6].listings;
+    wait_until(PATIENCE, "the card is opened again", || {
+        host.records()[6].listings > opened
+    });
+    wait_until(PATIENCE, "the nearest card", || cards_used() == [6]);
+    host.set_down(6, true);
+    assert_eq!(cards_used(), [5]);
+}
+
+also_on! {[
+    rows_land_through_a_publish_and_a_lost_replica,
+    rows_land_from_several_nodes,
+    failing_pairs_mix_no_versions,
+    nothing_lands_after_a_missed_deadline,
+    a_set_up_that_takes_long_is_a_refusal,
+    a_range_of_a_dma_buf_is_written_at_its_offset,
+    what_cannot_come_by_read_is_refused_before_any_write,
+    wrong_keys_lost_grants_and_refused_memory_are_errors,
+]}

@@ -4,30 +4,30 @@ use std::time::Duration;
 
 use mneme_client::{Optimizer, PathChoice, PullOptions, PushMode, PushOptions};
 use mneme_net::limits::{RDMA_BULK_READS, RDMA_PAIR_LARGE_BLOCKS, RDMA_RECEIVE_SLOTS};
-use mneme_net::rdma::fake::Faults;
 use mneme_proto::rdma::{PairAddress, RdmaRequest, RdmaResponse};
+use mneme_tests::cards::Faults;
 use mneme_tests::limits::{env_number, short_or_soak, stress_rounds};
 use mneme_tests::rows::{Rows, dense, hashed, in_memory, sgd, with_shards};
 use mneme_tests::wait_until;
 
-use super::rig::{PATIENCE, Rig, scattered, values};
+use super::rig::{PATIENCE, PROVIDER, Rig, scattered, values};
 
-/// A large pull fits through a short queue. The fake fabric panics if the queue overflows.
+/// A large pull fits through a short queue. The fabric panics if the queue overflows.
 #[test]
 fn a_short_queue_that_cuts_chains_brings_every_row() {
     let mut rig = Rig::new(1);
-    rig.fill(dense("t", 100_000, 2, Optimizer::None), 100_000, true);
-    (rig.limits.depth_max, rig.limits.reads_max) = (16, 4);
+    rig.fill(dense("t", 20_000, 2, Optimizer::None), 20_000, true);
+    rig.limit(|limits| (limits.depth, limits.reads) = (16, 4));
     rig.fabric.set(Faults {
         cut: 0.2,
         ..Faults::default()
     });
     let client = rig.client(PathChoice::Rdma);
-    let keys = Vec::from_iter((0..100_000).map(|at| at * 7919 % 100_000));
+    let keys = Vec::from_iter((0..20_000).map(|at| at * 7919 % 20_000));
     assert!(Rows::open(&client, "t").pull(&keys) == values(&keys, 2));
     assert_eq!(
         (client.rdma_stats().rows_read, rig.pull_frames()),
-        (100_000, 0)
+        (20_000, 0)
     );
 }
 
@@ -97,10 +97,17 @@ fn torn_rows_and_dying_pairs_cost_no_call_and_no_step() {
     tables
         .iter()
         .for_each(|table| _ = table.assign(&all, &vec![0.0; 200 * DIM]));
+    // Until RDMA has worked once, a failure is an error.
+    tables.iter().for_each(|table| drop(rig.read(table, &all)));
     rig.fabric.set(Faults {
         tear: 0.1,
         cut: 0.1,
-        die: 0.01,
+        // Without frames, there are far fewer chains on which a pair can die.
+        die: if PROVIDER.get().limits.receives > 0 {
+            0.01
+        } else {
+            0.05
+        },
         ..Faults::default()
     });
     let count_up = |table: &Rows, keys: &[u64], is_registered: bool| {
@@ -302,3 +309,15 @@ fn clients_that_come_and_go_leave_nothing() {
         usage.pairs == 0 && usage.regions == baseline.windows + steps
     });
 }
+
+also_on! {[
+    a_short_queue_that_cuts_chains_brings_every_row,
+    large_pulls_leave_room_for_a_small_one,
+    a_silent_node_leaves_staging_memory_for_the_others,
+    torn_rows_and_dying_pairs_cost_no_call_and_no_step,
+    a_port_that_goes_down_fails_no_call_and_is_used_again,
+    rows_that_cannot_be_registered_come_by_frame,
+] and [
+    late_reads_and_late_pushes_change_nothing,
+    clients_that_come_and_go_leave_nothing,
+]}

@@ -5,8 +5,8 @@ use mneme_client::blocking::Client;
 use mneme_client::{
     ClientError, Level, Missing, Optimizer, PathChoice, Refusal, ShardIndex, TableSpec,
 };
-use mneme_net::rdma::fake::Faults;
 use mneme_proto::rdma::{PairAddress, RdmaRequest, RdmaResponse, Window};
+use mneme_tests::cards::Faults;
 use mneme_tests::rows::{Rows, dense, with_shards};
 use mneme_tests::wait_until;
 
@@ -264,3 +264,13 @@ fn a_domain_holds_only_what_all_its_readers_may_read() {
         rig.ask("ann", RdmaRequest::Renew { session: of_ann }) == Ok(RdmaResponse::Closed)
     });
 }
+
+also_on! {[
+    a_read_that_is_delayed_past_deregistration_finds_no_other_rows,
+    a_key_of_an_earlier_life_opens_nothing,
+    mutable_rows_that_arrive_after_the_lease_do_not_count,
+    memory_is_given_back_only_when_it_is_deregistered,
+    a_domain_holds_only_what_all_its_readers_may_read,
+] and [
+    a_lost_grant_and_a_tables_ban_end_reads,
+]}

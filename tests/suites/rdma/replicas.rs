@@ -25,3 +25,7 @@ fn reads_follow_a_fail_over() {
     });
     assert_eq!(rig.read(&readers[0], &keys), pushers[0].pull(&keys));
 }
+
+also_on! {[
+    reads_follow_a_fail_over,
+]}

@@ -1,12 +1,11 @@
-//! A catalogue, nodes and clients in this process, each with a card of one fake fabric.
+//! A catalogue, nodes and clients in this process, each with a card of one simulated fabric.
 
+use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use mneme_client::blocking::Client;
 use mneme_client::{ClientConfig, HostPort, PathChoice, Rdma, TableSpec};
 use mneme_meta::{Catalogue, CatalogueOptions, Clock};
-use mneme_net::rdma::DeviceLimits;
-use mneme_net::rdma::fake::{Fabric, LIMITS};
 use mneme_net::{Endpoint, Identity, LinkOptions, Role, init_authority, issue};
 use mneme_proto::codec;
 use mneme_proto::control::{NodeRequest, NodeResponse};
@@ -14,6 +13,7 @@ use mneme_proto::frame::FrameKind;
 use mneme_proto::rdma::{RdmaRequest, RdmaResponse};
 use mneme_proto::refusal::Refusal;
 use mneme_server::{Node, NodeHandle, NodeOptions};
+use mneme_tests::cards::{Card, Fabric, Host, Limits, MLX5, Provider};
 use mneme_tests::limits::env_number;
 use mneme_tests::rows::Rows;
 use mneme_tests::wait_until;
@@ -23,14 +23,28 @@ use tokio::runtime::Runtime;
 /// The timeout for calls and conditions that must succeed.
 pub const PATIENCE: Duration = Duration::from_secs(30);
 
+thread_local! {
+    /// The provider of the cards in this thread's test.
+    pub static PROVIDER: Cell<Provider> = const { Cell::new(MLX5) };
+}
+
+/// A card of the test's provider.
+pub fn card(address: &str) -> Card {
+    Card::new(PROVIDER.get(), address)
+}
+
+pub fn fabric() -> Fabric {
+    Fabric::new(env_number("MNEME_SEED").unwrap_or_else(rand::random))
+}
+
 pub struct Rig {
     pub nodes: Vec<NodeHandle>,
     catalogue: Option<Catalogue>,
     address: HostPort,
     runtime: Runtime,
-    /// The limits of the cards that are created from now on.
-    pub limits: DeviceLimits,
-    /// The RDMA setting of nodes started from now on. By default each gets one card with `limits`.
+    /// The host of the nodes and clients that are created from now on.
+    pub host: Host,
+    /// The RDMA setting of nodes started from now on. By default it is that of `host`.
     pub node_rdma: Option<Rdma>,
     /// The pool of the nodes that are started from now on.
     pub pool: String,
@@ -68,7 +82,7 @@ impl Rig {
         }));
         let catalogue = catalogue.expect("a catalogue");
         runtime.block_on(catalogue.ready()).expect("it leads");
-        let seed = env_number("MNEME_SEED").unwrap_or_else(rand::random);
+        let fabric = fabric();
         let mut rig = Self {
             nodes: Vec::new(),
             address: catalogue
@@ -78,14 +92,21 @@ impl Rig {
                 .expect("an address"),
             catalogue: Some(catalogue),
             runtime,
-            limits: LIMITS,
+            host: fabric.host(&[card("10.0.0.1")]),
             node_rdma: None,
             pool: "dram:1GiB".into(),
             dir,
-            fabric: Fabric::new(seed),
+            fabric,
         };
         (0..nodes).for_each(|_| rig.start_node());
         rig
+    }
+
+    /// Changes the limits of the cards that nodes and clients get from now on.
+    pub fn limit(&mut self, change: impl FnOnce(&mut Limits)) {
+        let mut card = card("10.0.0.2");
+        change(&mut card.provider.limits);
+        self.host = self.fabric.host(&[card]);
     }
 
     /// Starts the next node, or again the last one that was taken out of `nodes`.
@@ -105,10 +126,7 @@ impl Rig {
             threads: 2,
             busy_poll: Duration::ZERO,
             local: false,
-            rdma: self
-                .node_rdma
-                .clone()
-                .unwrap_or_else(|| Rdma::Open(self.fabric.device(self.limits))),
+            rdma: self.node_rdma.clone().unwrap_or_else(|| self.host.rdma()),
             links: LinkOptions::default(),
         });
         let node = node.expect("a node");
@@ -135,7 +153,7 @@ impl Rig {
         );
         ClientConfig {
             path,
-            rdma: Rdma::Open(self.fabric.device(self.limits)),
+            rdma: self.host.rdma(),
             deadline: PATIENCE,
             busy_poll_us: 0,
             ..ClientConfig::new(vec![self.address.clone()], self.dir.path().join(name))

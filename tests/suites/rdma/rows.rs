@@ -133,7 +133,7 @@ fn auto_comes_to_rdma_unless_the_configuration_forbids_it() {
 #[test]
 fn a_shard_over_max_mr_size_has_several_windows() {
     let mut rig = Rig::new(0);
-    rig.limits.region_bytes_max = 2 << 20;
+    rig.limit(|limits| limits.region_bytes = 2 << 20);
     rig.start_node();
     rig.fill(
         with_shards(1, dense("t", 20_000, 66, Optimizer::None)),
@@ -181,3 +181,13 @@ fn rows_by_read_are_counted() {
         paths.any(|path| path.name == "rdma-read" && path.rates.pulled_rows_per_s > 0.0)
     });
 }
+
+also_on! {[
+    every_kind_of_table_is_read_as_quic_answers_it,
+    auto_comes_to_rdma_unless_the_configuration_forbids_it,
+    a_shard_over_max_mr_size_has_several_windows,
+    rows_by_read_are_counted,
+] and [
+    a_hint_follows_pushes_deletes_and_growth,
+    pages_of_a_disk_are_not_registered,
+]}

@@ -173,6 +173,8 @@ fn unsafe_code_stays_where_it_may_be() {
         "python/",
         "c/",
         "tests/simulation/cluster/src/stacks.rs",
+        "tests/suites/rdma/gpu.rs",
+        "tests/verbs/",
     ];
     let elsewhere = |s: &Source| !allowed.iter().any(|a| s.path.starts_with(a));
     let found = lines_where(&rust_sources(), elsewhere, |_, _, line| {
@@ -182,7 +184,7 @@ fn unsafe_code_stays_where_it_may_be() {
         (code && words.iter().any(|w| bare.contains(w))).then(|| bare.to_owned())
     });
     report(
-        "unsafe code is only in memory, net's rdma, python, c and the simulation's stacks",
+        "unsafe code is only in memory, net's rdma, python, c and stand-ins of the tests",
         &found,
     );
 }

@@ -1,6 +1,7 @@
 //! DAX devices: CXL memory and NVDIMMs, either mapped directly or given to the kernel as RAM.
 
 use std::io::ErrorKind;
+use std::path::PathBuf;
 
 use mneme_memory::sysfs::{DaxDevice, DaxMode};
 
@@ -30,10 +31,42 @@ pub(super) fn check(host: &Host) -> Vec<Finding> {
         .into_iter()
         .map(|device| diagnose(&device, host))
         .collect();
-    if findings.is_empty() {
-        return vec![Finding::ok(CHECK, "no device")];
+    if !findings.is_empty() {
+        return findings;
     }
-    findings
+    let found = Finding::ok(CHECK, "no device");
+    let cxl = host.names("/sys/bus/cxl/devices");
+    let has = |kind| cxl.iter().any(|name| name.starts_with(kind));
+    if has("mem") && !has("region") {
+        return vec![found.warn(
+            "the host has CXL memory, but the firmware has set up no region for it",
+            "`cxl create-region --type ram` at every boot, as docs/cxl.md shows",
+        )];
+    }
+    vec![found]
+}
+
+/// Warns of the shared devices in a client's setting `devices` that this kernel may use as RAM.
+pub(super) fn check_shared(host: &Host, shared: &[PathBuf]) -> Vec<Finding> {
+    let is_shared = |name: &str| {
+        let real = |path: &PathBuf| path.canonicalize().unwrap_or_else(|_| path.clone());
+        shared.iter().any(|path| real(path).ends_with(name))
+    };
+    let devices = host.sysfs().dax_devices().into_iter();
+    let unsafe_ones = devices.filter(|own| own.mode == DaxMode::SystemRam && is_shared(&own.name));
+    Vec::from_iter(unsafe_ones.map(|DaxDevice { name, .. }| {
+        Finding::ok(
+            CHECK,
+            format!("{name} is in the client's `devices`, and in mode system-ram"),
+        )
+        .warn(
+            "once its memory is online, this kernel overwrites rows that other hosts read",
+            format!(
+                "boot with memhp_default_state=offline, and run `systemctl enable --now \
+                 mneme-cxl@{name}`; docs/cxl.md says what to do if the memory was online"
+            ),
+        )
+    }))
 }
 
 fn diagnose(device: &DaxDevice, host: &Host) -> Finding {

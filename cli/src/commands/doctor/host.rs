@@ -42,6 +42,13 @@ impl Host {
         Some(self.text(path)?.split(['[', ']']).nth(1)?.to_owned())
     }
 
+    /// The full name of a file that this process has mapped, and whose name begins with `start`.
+    pub(super) fn mapped(&self, start: &str) -> Option<String> {
+        let maps = self.text("/proc/self/maps")?;
+        let mut names = maps.lines().filter_map(|line| line.rsplit('/').next());
+        names.find(|name| name.starts_with(start)).map(String::from)
+    }
+
     /// The names in a folder, sorted.
     pub(super) fn names(&self, path: &str) -> Vec<String> {
         let entries = fs::read_dir(self.path(path)).into_iter().flatten();

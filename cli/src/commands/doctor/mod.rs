@@ -37,8 +37,8 @@ const CHECKS: &[fn(&Host) -> Vec<Finding>] = &[
 pub struct DoctorArgs {
     #[command(flatten)]
     rdma: RdmaArgs,
-    /// Instead, find out which RDMA ports of this host reach this node of the cluster, and measure
-    /// latency and bandwidth on each.
+    /// Instead, find out which RDMA ports of this host reach this node of the cluster, measure
+    /// latency and bandwidth on each, and try the features that mneme uses.
     #[arg(long, value_name = "NODE", conflicts_with = "no_rdma")]
     rdma_test: Option<String>,
 }
@@ -74,7 +74,14 @@ pub fn run(args: DoctorArgs, session: &Session) -> anyhow::Result<()> {
     let report = match &args.rdma_test {
         Some(node) => Report::new(rdma_test::check(node, args.rdma.into(), session)?),
         None => {
-            let mut findings = Report::of(&Host::at("/"), &args.rdma.into()).findings;
+            let host = Host::at("/");
+            let mut findings = Report::of(&host, &args.rdma.into()).findings;
+            // A host needs no client configuration to be checked.
+            let shared = session
+                .client_settings()
+                .ok()
+                .and_then(|own| own.config.devices);
+            findings.extend(dax::check_shared(&host, &shared.unwrap_or_default()));
             findings.extend(process::try_node());
             Report::new(findings)
         }

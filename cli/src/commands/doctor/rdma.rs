@@ -17,7 +17,9 @@ pub(super) fn check(host: &Host, rdma: &Rdma) -> Vec<Finding> {
         return vec![Finding::ok(CHECK, "turned off")];
     };
     let is_expected = choice.name.is_some() || !host.names("/sys/class/infiniband").is_empty();
-    match survey() {
+    let surveyed = survey();
+    let omitted = omitted(host, surveyed.as_deref().unwrap_or_default());
+    let findings = match surveyed {
         Ok(ports) => {
             let used = ports.iter().filter(|port| choice.allows(port));
             let tested =
@@ -38,7 +40,31 @@ pub(super) fn check(host: &Host, rdma: &Rdma) -> Vec<Finding> {
             CHECK,
             "no RDMA device: other hosts are reached by TCP or QUIC",
         )],
-    }
+    };
+    findings.into_iter().chain(omitted).collect()
+}
+
+/// The InfiniBand and RoCE devices that this user may open, and that libibverbs does not offer.
+pub(super) fn omitted(host: &Host, ports: &[PortFacts]) -> Vec<Finding> {
+    const VERBS: &str = "/sys/class/infiniband_verbs";
+    let finding = |verbs: String| {
+        let name = host.text(&format!("{VERBS}/{verbs}/ibdev"))?;
+        let abi = host.text(&format!("{VERBS}/{verbs}/abi_version"))?;
+        host.may_use(&format!("/dev/infiniband/{verbs}")).ok()?;
+        let kind = host.text(&format!("/sys/class/infiniband/{name}/node_type"))?;
+        let is_omitted = kind.ends_with("CA") && ports.iter().all(|port| port.device != name);
+        is_omitted.then(|| {
+            Finding::ok(
+                CHECK,
+                format!("the kernel has {name}, but libibverbs does not offer it"),
+            )
+            .warn(
+                format!("no installed provider fits its driver, whose ABI has version {abi}"),
+                "install a newer rdma-core, or the provider from the vendor of the kernel driver",
+            )
+        })
+    };
+    host.names(VERBS).into_iter().filter_map(finding).collect()
 }
 
 #[cfg(feature = "ibverbs")]

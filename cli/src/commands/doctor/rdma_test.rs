@@ -4,6 +4,7 @@ use mneme_client::blocking::Client;
 use mneme_client::{Rdma, RdmaPortTest};
 
 use super::finding::Finding;
+use super::host::Host;
 use crate::commands::Session;
 
 const CHECK: &str = "rdma-test";
@@ -20,15 +21,52 @@ pub(super) fn check(node: &str, rdma: Rdma, session: &Session) -> anyhow::Result
         settings.config.rdma = rdma;
     }
     let tests = Client::connect_with_settings(settings)?.test_rdma(node)?;
-    Ok(tests.into_iter().map(diagnose).collect())
+    let host = Host::at("/");
+    Ok(tests
+        .into_iter()
+        .map(|test| diagnose(test, &host))
+        .collect())
 }
 
-fn diagnose(test: RdmaPortTest) -> Finding {
+/// What the reader of a bug report must know of a port's card and host.
+fn identify(port: &str, host: &Host) -> String {
+    let card = format!(
+        "/sys/class/infiniband/{}",
+        port.split(',').next().unwrap_or(port)
+    );
+    let uevent = format!("{card}/device/uevent");
+    let facts = [
+        ("driver", host.field(&uevent, "DRIVER=")),
+        ("PCI id", host.field(&uevent, "PCI_ID=")),
+        ("firmware", host.text(&format!("{card}/fw_ver"))),
+        ("Linux", host.text("/proc/sys/kernel/osrelease")),
+        ("library", host.mapped("libibverbs.so")),
+        ("mneme", Some(env!("CARGO_PKG_VERSION").into())),
+    ];
+    let known = facts
+        .into_iter()
+        .filter_map(|(name, fact)| Some((name, fact?)));
+    let known = known.filter(|(_, fact)| !fact.is_empty());
+    Vec::from_iter(known.map(|(name, fact)| format!("{name} {fact}"))).join(", ")
+}
+
+fn diagnose(test: RdmaPortTest, host: &Host) -> Finding {
     let port = &test.port;
     let mut found = match test.reaches.first() {
         Some(first) => Finding::ok(CHECK, format!("{port} to the node's {first}")),
         None => Finding::ok(CHECK, format!("{port} does not reach the node")),
     };
+    found = found.detail(identify(port, host));
+    if !test.reaches.is_empty() {
+        let (class, level) = (test.traffic_class, test.service_level);
+        found = found.detail(format!("traffic class {class}, service level {level}"));
+    }
+    for feature in &test.features {
+        found = found.detail(match &feature.fault {
+            None => format!("works: {}", feature.name),
+            Some(why) => format!("FAILS: {}: {why}", feature.name),
+        });
+    }
     if let Some((row, step)) = test.row_us.zip(test.step_us) {
         found = found.detail(format!(
             "a READ of 264 B takes {row:.1} us, 48 take {step:.1} us"
@@ -59,6 +97,10 @@ fn diagnose(test: RdmaPortTest) -> Finding {
             why,
             "give all interfaces and switches of the fabric one MTU",
         ),
+        None if test.features.iter().any(|own| own.fault.is_some()) => found.warn(
+            "a feature that mneme uses does not work on this route",
+            "leave the card out of the setting `rdma`, and report a bug with this output",
+        ),
         None if is_narrow || test.row_us > Some(ROW_US_WANTED) => found.warn(
             "that is slow for a card, though usual for soft-RoCE",
             "look for lost packets in `rdma statistic show`, a narrow PCIe link in `lspci -vv`, \
@@ -76,6 +118,7 @@ mod tests {
 
     #[test]
     fn a_port_that_is_slow_or_leads_nowhere_gets_a_warning() {
+        let diagnose = |test| diagnose(test, &Host::at("/"));
         let mut test = RdmaPortTest::default();
         test.fault = Some("transport retry counter exceeded".into());
         assert!(

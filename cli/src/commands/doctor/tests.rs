@@ -166,3 +166,42 @@ fn what_cannot_be_read_is_not_called_ok() {
     assert!(text.starts_with(start), "{text}");
     warns(&[("proc/sys/vm/max_map_count", "many")], "mappings: run");
 }
+
+#[test]
+fn cxl_memory_needs_a_region() {
+    let none = ("sys/bus/dax/devices/dax0.0/size", "0");
+    let memory = ("sys/bus/cxl/devices/mem0", "");
+    warns(&[none, memory], "dax: `cxl create-region");
+    passes(&[none, memory, ("sys/bus/cxl/devices/region0", "")]);
+}
+
+#[test]
+fn a_clients_shared_device_must_not_be_ram() {
+    let warnings = |changes, device: &str| {
+        let root = host(changes);
+        super::dax::check_shared(&Host::at(root.path()), &[device.into()]).len()
+    };
+    let ram = &[(DRIVER, "../drivers/kmem")];
+    assert_eq!(warnings(ram, "/dev/dax0.0"), 1);
+    assert_eq!(warnings(ram, "/dev/dax1.0"), 0);
+    assert_eq!(warnings(&[], "/dev/dax0.0"), 0);
+}
+
+#[test]
+fn a_card_without_a_fitting_provider_is_named() {
+    let root = host(&[
+        ("sys/class/infiniband_verbs/uverbs1/ibdev", "bnxt_re0"),
+        ("sys/class/infiniband_verbs/uverbs1/abi_version", "8"),
+        ("sys/class/infiniband/bnxt_re0/node_type", "1: CA"),
+        ("dev/infiniband/uverbs1", ""),
+    ]);
+    let omitted = |device: &str| {
+        let port = mneme_net::rdma::PortFacts {
+            device: device.into(),
+            ..Default::default()
+        };
+        Report::new(super::rdma::omitted(&Host::at(root.path()), &[port])).text()
+    };
+    assert!(omitted("mlx5_0").contains("the kernel has bnxt_re0"));
+    assert!(omitted("bnxt_re0").ends_with("0 warnings"));
+}

@@ -27,6 +27,7 @@ pub(crate) mod pool;
 mod probes;
 mod quic;
 mod ranking;
+pub(crate) mod rdma_features;
 pub(crate) mod rdma_path;
 pub(crate) mod rdma_rail;
 mod rdma_routes;

@@ -366,6 +366,9 @@ impl NodeLink {
             deadline,
         };
         let session = self.rdma.frames.session(&self.quic, call).await?;
+        if is_required && session.is_none() {
+            self.rdma.leave(&self.quic)?;
+        }
         Ok(session.map(|session| {
             let pair = Arc::clone(session.pair(send.bytes));
             let connection = Connection::Rdma(Arc::clone(&pair), session.ports.wire_version);

@@ -3,7 +3,7 @@
 //! With the path `auto`, no call waits for a set-up. A session is opened in the background once it
 //! would have paid for itself. READs are used while they are cheaper than frames on any path. With
 //! the path `rdma`, calls wait for the session, and fail if RDMA has never worked to this node. In
-//! both cases, later failures fall back to QUIC.
+//! both cases, later failures fall back to QUIC. With `rdma`, the first such call logs a warning.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
 use mneme_host::clock;
+use mneme_host::sync::lock;
 use mneme_net::background::boxed;
 use mneme_net::rdma::{FramePair, Pair, ReadPair};
 use mneme_net::{Breaker, SingleFlight};
@@ -28,7 +29,7 @@ use crate::limits::{
     RDMA_RETRIED_AFTER, RDMA_SLOW_FAILURE, RDMA_UNUSED_MAX,
 };
 use crate::options::Transport;
-use crate::paths::adapter::Adapter;
+use crate::paths::adapter::{Adapter, Warning};
 use crate::paths::choice::{Chooser, PathEstimate};
 use crate::paths::cost::{Observed, RDMA_FRAME_COST};
 use crate::router::NodeRoute;
@@ -41,6 +42,8 @@ pub(crate) struct RdmaNode {
     pub(crate) frames: Arc<RdmaPath<FramePair>>,
     /// The choice between READs and frames.
     pub(super) chooser: Mutex<Chooser>,
+    /// Why a call that required RDMA got no session for READs.
+    reads_fault: Mutex<Option<NodeFault>>,
 }
 
 /// What both uses of RDMA have learned about a node.
@@ -62,6 +65,7 @@ impl RdmaNode {
             reads: RdmaPath::new(Adapter::read_pairs, read_cost, history.clone()),
             frames: RdmaPath::new(Adapter::frame_pairs, RDMA_FRAME_COST, history),
             chooser: Mutex::default(),
+            reads_fault: Mutex::default(),
         }
     }
 
@@ -69,6 +73,40 @@ impl RdmaNode {
     /// back.
     pub(crate) fn has_worked(&self) -> bool {
         self.reads.history.has_worked.load(Ordering::Relaxed)
+    }
+
+    /// Keeps the fault of a set-up for READs, for the frames that take their place. A frame gets
+    /// a node's refusal by itself.
+    pub(crate) fn reads_failed(&self, why: NodeFault) {
+        if why.is_final() || why.is_deadline() {
+            *lock(&self.reads_fault) = Some(why);
+        }
+    }
+
+    /// Lets a frame that requires RDMA, and has no session, take another path after a warning.
+    ///
+    /// # Errors
+    /// The fault of the READs, if the cards take no frames and RDMA has never worked to this node.
+    pub(super) fn leave(&self, to: &QuicNode) -> Result<(), NodeFault> {
+        if !self.has_worked()
+            && let Some(why) = lock(&self.reads_fault).clone()
+        {
+            return Err(why);
+        }
+        let (kind, why) = if self.frames.is_unsupported() {
+            (
+                Warning::NoFrames,
+                "a card has no shared receive queue, so only READs use RDMA",
+            )
+        } else {
+            (
+                Warning::RequiredPathLeft,
+                "RDMA has failed: try `mneme doctor --rdma-test NODE`",
+            )
+        };
+        let what = format_args!("a call takes TCP or QUIC although its path is `rdma`: {why}");
+        to.adapter().warn(kind, &to.route.name, what);
+        Ok(())
     }
 }
 
@@ -283,6 +321,13 @@ impl<P: Pair> RdmaPath<P> {
             }
             drop(to);
             tokio::time::sleep(RDMA_RENEWED_EVERY).await;
+        }
+    }
+
+    /// Ends the session if its routes were chosen before a GPU changed the ranks of the cards.
+    pub(crate) async fn follow_gpus(&self, to: &Arc<QuicNode>, deadline: Instant) {
+        if let Some(session) = self.live().filter(|own| own.ports.has_new_ranks()) {
+            session.close(to, deadline).await;
         }
     }
 

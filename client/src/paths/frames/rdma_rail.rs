@@ -11,14 +11,14 @@ use mneme_host::clock;
 use mneme_net::rdma::{Device, Pair, RdmaError, Read, Route, Unconnected};
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::limits::RDMA_SESSION_PAIRS_MAX;
-use mneme_proto::rdma::{PairAddress, Purpose, RdmaRequest, RdmaResponse, Window};
+use mneme_proto::rdma::{PairAddress, Purpose, Qos, RdmaRequest, RdmaResponse, Window};
 use tokio::time::timeout;
 
 use super::quic::QuicNode;
 use crate::error::NodeFault;
 use crate::limits::{CONNECT_TIMEOUT, RDMA_PAIRS_PER_THREAD_MAX, RDMA_READS_UNDER_WAY};
 use crate::options::Transport;
-use crate::paths::adapter::Adapter;
+use crate::paths::adapter::{Adapter, Warning};
 
 /// Creates the client's queue pairs of a rail on a device. The `usize` is the count per I/O thread.
 pub(super) type MakePairs<P> =
@@ -33,8 +33,27 @@ pub(crate) struct Rail<P> {
     pub(super) pairs: Vec<Arc<P>>,
     threads: usize,
     turn: AtomicUsize,
-    /// The zeroed memory that the node offers for READs, if the rail is for a speed test.
+    /// The memory that the node offers for READs, if the rail is for a test.
     pub(super) window: Option<Window>,
+    /// What both ends send with.
+    pub(super) qos: Qos,
+}
+
+/// Why a rail did not open.
+#[derive(Debug)]
+pub(super) struct RailFault {
+    pub(super) why: NodeFault,
+    /// Whether the node is out of queue pairs or memory.
+    pub(super) is_full: bool,
+}
+
+impl From<NodeFault> for RailFault {
+    fn from(why: NodeFault) -> Self {
+        Self {
+            why,
+            is_full: false,
+        }
+    }
 }
 
 /// The fault for a node that cannot be reached over RDMA.
@@ -120,7 +139,7 @@ impl<P: Pair> Rail<P> {
         purpose: Purpose,
         route: Route,
         is_spare: bool,
-    ) -> Result<Self, NodeFault> {
+    ) -> Result<Self, RailFault> {
         let adapter = to.adapter().clone();
         let threads = to.adapter().threads();
         let way = route.clone();
@@ -160,11 +179,19 @@ impl<P: Pair> Rail<P> {
                 pairs,
                 window,
             } => (session, pairs, Some(window)),
-            RdmaResponse::Unavailable { why } => {
-                return Err(no_path(format!("at the node: {why}")));
+            RdmaResponse::Unavailable { why, is_full } => {
+                let why = no_path(format!("at the node: {why}"));
+                return Err(RailFault { why, is_full });
             }
-            _ => return Err(unexpected()),
+            _ => return Err(unexpected().into()),
         };
+        let wanted = own[0].address().qos;
+        let qos = peers.first().map_or(wanted, |peer| peer.qos.or(wanted));
+        if wanted.or(qos) != qos {
+            let what = "the node's traffic class and service level replace this client's: remove \
+                        `tclass` and `sl` from its setting `rdma`, or give both the same";
+            to.adapter().warn(Warning::OtherQos, &to.route.name, what);
+        }
         let pairs = if [own.len(), threads].contains(&peers.len()) {
             connect(own, peers).await
         } else {
@@ -181,6 +208,7 @@ impl<P: Pair> Rail<P> {
             threads,
             turn: AtomicUsize::new(0),
             window,
+            qos,
         })
     }
 

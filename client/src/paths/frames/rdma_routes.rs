@@ -12,7 +12,7 @@ use mneme_proto::rdma::{PortOffer, Purpose, RdmaRequest, RdmaResponse};
 use rustc_hash::FxHashMap;
 
 use super::quic::QuicNode;
-use super::rdma_rail::{MakePairs, Rail, ask, in_device, no_path, soon, unexpected};
+use super::rdma_rail::{MakePairs, Rail, RailFault, ask, in_device, no_path, soon, unexpected};
 use crate::error::NodeFault;
 use crate::limits::{RDMA_FAILED_ROUTE_KEPT, RDMA_ROUTE_ROUNDS};
 
@@ -23,6 +23,8 @@ const WIRE_WITH_PORTS: u16 = 3;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Ports {
     pub(super) own: Vec<Device>,
+    /// The distance of each from the client's GPUs.
+    gpu_distances: Vec<u32>,
     /// `None` for a node of an earlier release, which has one port.
     pub(super) offers: Option<Vec<PortOffer>>,
     /// The version of the wire that the node speaks.
@@ -54,7 +56,7 @@ impl Ports {
         let offers = if wire_version >= WIRE_WITH_PORTS {
             match ask(to, RdmaRequest::Ports, soon()).await? {
                 RdmaResponse::Ports(offers) => Some(offers),
-                RdmaResponse::Unavailable { why } => {
+                RdmaResponse::Unavailable { why, .. } => {
                     return Err(no_path(format!("at the node: {why}")));
                 }
                 _ => return Err(unexpected()),
@@ -63,10 +65,16 @@ impl Ports {
             None
         };
         Ok(Self {
+            gpu_distances: own.iter().map(Device::gpu_distance).collect(),
             own,
             offers,
             wire_version,
         })
+    }
+
+    pub(super) fn has_new_ranks(&self) -> bool {
+        let now = self.own.iter().map(Device::gpu_distance);
+        now.ne(self.gpu_distances.iter().copied())
     }
 
     /// All routes that may work, the best first.
@@ -112,7 +120,11 @@ impl Ports {
                         lock(&failed_routes.0).remove(&names(route));
                         rails.push(rail);
                     }
-                    Err(why @ NodeFault::NoPath { .. }) => {
+                    Err(RailFault { why, is_full }) if why.is_final() => {
+                        // The next set-up begins with other routes, in case only one card is full.
+                        if is_full {
+                            routes.clear();
+                        }
                         let node = &to.route.name;
                         let ports = route.names();
                         tracing::debug!(%node, ?ports, %why, "a route fails");
@@ -120,7 +132,7 @@ impl Ports {
                         fault = fault.or(Some(why));
                     }
                     // The node does not answer or refuses, so other routes would not help.
-                    Err(why) => {
+                    Err(RailFault { why, .. }) => {
                         routes.clear();
                         fault = Some(why);
                     }

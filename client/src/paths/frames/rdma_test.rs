@@ -10,6 +10,7 @@ use mneme_proto::limits::RDMA_TEST_BYTES;
 use mneme_proto::rdma::Purpose;
 
 use super::quic::QuicNode;
+use super::rdma_features::{RdmaFeatureTest, test_features};
 use super::rdma_rail::{Rail, in_device, no_path, soon, unexpected};
 use super::rdma_routes::Ports;
 use crate::error::NodeFault;
@@ -45,6 +46,12 @@ pub struct RdmaPortTest {
     pub gbits: Option<f64>,
     /// Why a figure is missing.
     pub fault: Option<String>,
+    /// The traffic class that both ends send in.
+    pub traffic_class: u8,
+    /// The service level that both ends send with.
+    pub service_level: u8,
+    /// The features that were tried, if the measurements succeeded.
+    pub features: Vec<RdmaFeatureTest>,
 }
 
 /// Tests every port of this host, also those that are down.
@@ -87,6 +94,9 @@ pub(crate) async fn test_ports(to: &Arc<QuicNode>) -> Result<Vec<RdmaPortTest>, 
                 test.takes_frames = route.takes_frames();
                 let measured =
                     with_rail(to, route, async |rail| measure(rail, &mut test).await).await;
+                if let Ok(Ok(())) = measured {
+                    test.features = test_features(to, route, ports.wire_version).await;
+                }
                 measured.map_or_else(
                     |why| Some(reason(&why)),
                     |ended| ended.err().map(String::from),
@@ -101,7 +111,7 @@ pub(crate) async fn test_ports(to: &Arc<QuicNode>) -> Result<Vec<RdmaPortTest>, 
 }
 
 /// The message of a fault, without its advice to run this test.
-fn reason(fault: &NodeFault) -> String {
+pub(super) fn reason(fault: &NodeFault) -> String {
     match fault {
         NodeFault::NoPath { why, .. } => why.split(": `mneme doctor --rdma-test").take(1).collect(),
         other => other.to_string(),
@@ -113,7 +123,8 @@ async fn with_rail<T>(
     route: &Route,
     work: impl AsyncFnOnce(&Rail<ReadPair>) -> T,
 ) -> Result<T, NodeFault> {
-    let rail = Rail::open(to, Adapter::read_pairs, Purpose::Test, route.clone(), false).await?;
+    let rail = Rail::open(to, Adapter::read_pairs, Purpose::Test, route.clone(), false).await;
+    let rail = rail.map_err(|fault| fault.why)?;
     rail.window.ok_or_else(unexpected)?;
     let done = work(&rail).await;
     rail.close(to).await;
@@ -124,6 +135,8 @@ async fn measure(rail: &Rail<ReadPair>, test: &mut RdmaPortTest) -> Result<(), &
     const LOST: &str = "READs are lost, although the first packet was acknowledged";
     const TOO_LARGE: &str = "small READs work and large ones are lost: a switch or an interface on \
                              the way has a smaller MTU than the ports";
+    test.traffic_class = rail.qos.traffic_class.unwrap_or(0);
+    test.service_level = rail.qos.service_level.unwrap_or(0);
     let us = |time: Duration| Some(time.as_secs_f64() * 1e6);
     test.row_us = us(median_time(rail, (1, STEP.1)).await.ok_or(LOST)?);
     test.step_us = us(median_time(rail, STEP).await.ok_or(LOST)?);

@@ -81,7 +81,8 @@ impl NodeWindows {
         if !call.is_required && !to.chooses_reads(call.rows, call.bytes) {
             return None;
         }
-        let session = to.rdma.reads.session(&to.quic, call).await.ok()??;
+        let session = to.rdma.reads.session(&to.quic, call).await;
+        let session = session.map_err(|why| to.rdma.reads_failed(why)).ok()??;
         let attached = || {
             self.attached
                 .load_full()

@@ -1,7 +1,10 @@
 //! The operator's choice of RDMA device: `DEVICE[+DEVICE...][,OPTION=N...]`.
 
 use std::fmt;
+use std::path::PathBuf;
 use std::str::FromStr;
+
+use mneme_proto::rdma::Qos;
 
 use crate::limits::RDMA_DEPTH;
 
@@ -24,9 +27,19 @@ pub struct DeviceChoice {
     pub depth: Option<u16>,
     /// The key of the InfiniBand partition, with or without its membership bit.
     pub partition_key: Option<u16>,
+    /// A stand-in to load in the place of libibverbs, for tests with several hosts in one process.
+    #[doc(hidden)]
+    pub library: Option<PathBuf>,
 }
 
 impl DeviceChoice {
+    pub(super) fn qos(&self) -> Qos {
+        Qos {
+            traffic_class: self.traffic_class.map(|class| class as u8),
+            service_level: self.service_level.map(|level| level as u8),
+        }
+    }
+
     /// Whether the device of this name may be used.
     pub(super) fn names(&self, device: &str) -> bool {
         let names = self.name.as_deref();

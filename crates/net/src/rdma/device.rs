@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
@@ -20,6 +20,12 @@ use crate::limits::{RDMA_ADDRESS_ALIGN_BYTES, RDMA_DEPTH, RDMA_FACTS_KEPT};
 /// The lowest remote address that this process has never given to a registration.
 static NEXT_ADDRESS: AtomicU64 = AtomicU64::new(RDMA_ADDRESS_ALIGN_BYTES);
 
+/// The distance of a card from a GPU whose place is not known.
+pub(super) const FAR: u32 = u32::MAX - 1;
+
+/// The distance of a card that cannot write a GPU's memory.
+pub(super) const UNREACHABLE: u32 = u32::MAX;
+
 /// One port of a network card. Clones share it.
 #[derive(Debug, Clone)]
 pub struct Device(Arc<Inner>);
@@ -36,6 +42,7 @@ struct Inner {
     /// The cached index of the chosen partition key. Finding it queries the card many times.
     partition: Mutex<Option<u16>>,
     has_ended: AtomicBool,
+    gpu_distance: AtomicU32,
 }
 
 impl PartialEq for Device {
@@ -64,6 +71,7 @@ impl Device {
             port: Mutex::default(),
             partition: Mutex::default(),
             has_ended: AtomicBool::new(false),
+            gpu_distance: AtomicU32::new(FAR),
         }))
     }
 
@@ -148,6 +156,25 @@ impl Device {
             reads_max: port.limits.reads_max,
             takes_frames: port.limits.takes_frames(),
         })
+    }
+
+    /// The distance to the nearest GPU whose memory has been registered with it. Less is nearer.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn gpu_distance(&self) -> u32 {
+        self.0.gpu_distance.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn note_gpu(&self, distance: u32) {
+        self.0.gpu_distance.fetch_min(distance, Ordering::Relaxed);
+    }
+
+    /// Records that it has refused a GPU's memory which another card has accepted.
+    #[doc(hidden)]
+    pub fn note_refusal(&self) {
+        let (distance, order) = (&self.0.gpu_distance, Ordering::Relaxed);
+        // A card that is known to be near another GPU keeps its rank.
+        let _ = distance.compare_exchange(FAR, UNREACHABLE, order, order);
     }
 
     pub(super) fn choice(&self) -> &DeviceChoice {

@@ -1,23 +1,79 @@
 //! The open RDMA ports of a process. A device that is removed, or has had a fatal event, is closed,
 //! and reopened when it is back.
 
+use std::collections::BTreeSet;
+use std::os::unix::fs::DirEntryExt;
+use std::path::{Path, PathBuf};
 use std::sync::Mutex;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use mneme_host::sync::lock;
 
 use super::device::Device;
 use super::error::RdmaError;
 use super::open::Rdma;
-use crate::limits::RDMA_LISTED_EVERY;
+use crate::limits::{RDMA_LISTED_EVERY, RDMA_LISTING_BACKOFF, RDMA_LISTING_PAUSE_MAX};
 
 /// All ports that an [`Rdma`] setting allows.
 #[derive(Debug)]
 pub struct Devices {
     rdma: Rdma,
     open: Mutex<Vec<Device>>,
-    /// When the host's devices were last listed. The lock is held during a listing.
-    listed: Mutex<Instant>,
+    /// The lock is held during a listing.
+    listing: Mutex<Listing>,
+}
+
+/// Decides when to list the host's devices. That is rare while sysfs stays the same, because
+/// libibverbs prints a warning each time for a card whose provider does not fit.
+#[derive(Debug)]
+struct Listing {
+    folder: PathBuf,
+    /// The inodes of the folder's devices. A driver that is loaded again gets new ones.
+    seen: BTreeSet<u64>,
+    compared: Instant,
+    listed: Instant,
+    pause: Duration,
+}
+
+impl Listing {
+    fn new(folder: &Path) -> Self {
+        let now = Instant::now();
+        Self {
+            folder: folder.into(),
+            seen: Self::devices_in(folder),
+            compared: now,
+            listed: now,
+            pause: Duration::from_secs(RDMA_LISTING_BACKOFF.into()),
+        }
+    }
+
+    fn devices_in(folder: &Path) -> BTreeSet<u64> {
+        let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+        let devices = entries.filter(|entry| entry.path().join("uevent").exists());
+        devices.map(|entry| entry.ino()).collect()
+    }
+
+    fn is_due(&mut self) -> bool {
+        if self.compared.elapsed() < RDMA_LISTED_EVERY {
+            return false;
+        }
+        self.compared = Instant::now();
+        let before = std::mem::replace(&mut self.seen, Self::devices_in(&self.folder));
+        if before != self.seen {
+            self.restart();
+        }
+        let is_due = self.listed.elapsed() >= self.pause;
+        if is_due {
+            self.listed = self.compared;
+            let pause = self.pause.max(Duration::from_secs(1)) * RDMA_LISTING_BACKOFF;
+            self.pause = pause.min(RDMA_LISTING_PAUSE_MAX);
+        }
+        is_due
+    }
+
+    const fn restart(&mut self) {
+        self.pause = Duration::ZERO;
+    }
 }
 
 impl Devices {
@@ -26,10 +82,11 @@ impl Devices {
     /// # Errors
     /// As [`Rdma::open`].
     pub fn open(rdma: &Rdma) -> Result<Self, RdmaError> {
+        let open = rdma.open_all()?;
         Ok(Self {
-            open: Mutex::new(rdma.open_all()?),
             rdma: rdma.clone(),
-            listed: Mutex::new(Instant::now()),
+            listing: Listing::new(open[0].nic().class_folder()).into(),
+            open: open.into(),
         })
     }
 
@@ -48,11 +105,12 @@ impl Devices {
     /// # Errors
     /// [`RdmaError::Port`] if no port is up.
     pub fn refresh(&self) -> Result<Vec<Device>, RdmaError> {
-        let mut listed = lock(&self.listed);
+        let mut listing = lock(&self.listing);
         let mut open = self.all();
         open.retain(|device| {
             let is_there = device.port().is_ok() || !device.has_ended();
             if !is_there {
+                listing.restart();
                 tracing::warn!(
                     device = device.name(),
                     "the RDMA device has failed or was removed"
@@ -60,8 +118,7 @@ impl Devices {
             }
             is_there
         });
-        if listed.elapsed() >= RDMA_LISTED_EVERY {
-            *listed = Instant::now();
+        if listing.is_due() {
             // A device that cannot be opened yet is tried again the next time.
             for device in self.rdma.open_others(&open).unwrap_or_default() {
                 tracing::info!(device = device.name(), "an RDMA device has appeared");

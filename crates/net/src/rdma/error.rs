@@ -55,9 +55,25 @@ pub enum RdmaError {
     /// The caller's deadline passed.
     #[error("no answer over RDMA in time")]
     Deadline,
+    /// The host has no GPU with this PCI address, or sysfs does not show where its cards are.
+    #[error(
+        "sysfs shows no PCI device '{0}' beside the RDMA cards: give the GPU's address as in \
+         /sys/bus/pci/devices, such as 0000:3b:00.0"
+    )]
+    NoGpu(String),
 }
 
+/// What a device cannot do if it has no route to the peer.
+pub(super) const REACH: &str = "reach its peer";
+
 impl RdmaError {
+    /// Whether the failure is of one route, and not a lack of queue pairs or memory.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_of_route(&self) -> bool {
+        matches!(self, Self::Port(_) | Self::Verb { what: REACH, .. })
+    }
+
     /// Returns a function for `map_err` that wraps the error of the verb `what`.
     pub(super) fn of(what: &'static str) -> impl FnOnce(io::Error) -> Self {
         move |error| Self::Verb {

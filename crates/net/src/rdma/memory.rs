@@ -13,7 +13,7 @@ use mneme_proto::rdma::ExposedByte;
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous, munmap};
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::device::{Device, Domain, Object};
+use super::device::{Device, Domain, FAR, Object};
 use super::error::RdmaError;
 use super::nic::{Access, Buffer};
 
@@ -244,8 +244,10 @@ impl Drop for Registration {
 pub struct Landing {
     memory: Memory,
     access: Access,
-    /// The buffer's registrations, one for each device.
-    regions: RwLock<Vec<Arc<Registration>>>,
+    /// The buffer's registrations, one for each device, and the device's distance from the GPU.
+    regions: RwLock<Vec<(Arc<Registration>, u32)>>,
+    /// The PCI address of the GPU that has the memory.
+    gpu: RwLock<Option<String>>,
 }
 
 impl Landing {
@@ -271,6 +273,7 @@ impl Landing {
             memory,
             access,
             regions: RwLock::default(),
+            gpu: RwLock::default(),
         }
     }
 
@@ -281,11 +284,44 @@ impl Landing {
         self.memory.extent.0.len()
     }
 
-    /// Whether the readers of this device can write the buffer.
+    /// Whether it is device memory.
     #[doc(hidden)]
     #[must_use]
-    pub fn is_on(&self, device: &Device) -> bool {
-        self.on(device).is_some()
+    pub fn is_on_device(&self) -> bool {
+        self.access != Access::Local
+    }
+
+    /// The distance of a device from the buffer's GPU; `None` if it cannot write the buffer.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn distance(&self, device: &Device) -> Option<u32> {
+        let regions = read_lock(&self.regions);
+        let found = regions.iter().find(|own| own.0.object.device == *device);
+        found.map(|(_, distance)| *distance)
+    }
+
+    /// Says which GPU has the memory.
+    ///
+    /// # Errors
+    /// [`RdmaError::NoGpu`] if no card's distance from that address is known.
+    #[doc(hidden)]
+    pub fn set_gpu(&self, address: &str) -> Result<(), RdmaError> {
+        let unknown = || RdmaError::NoGpu(address.into());
+        // CUDA writes capitals, and `nvidia-smi` a domain of eight digits.
+        let (domain, rest) = address.split_once(':').ok_or_else(unknown)?;
+        let domain = u32::from_str_radix(domain, 16).map_err(|_| unknown())?;
+        let name = format!("{domain:04x}:{}", rest.to_lowercase());
+        let mut regions = write_lock(&self.regions);
+        let distance = |own: &(Arc<Registration>, _)| own.0.object.nic().distance(&name);
+        if !regions.iter().any(|own| distance(own).is_some()) {
+            return Err(unknown());
+        }
+        for own in regions.iter_mut() {
+            own.1 = distance(own).unwrap_or(FAR);
+            own.0.object.device.note_gpu(own.1);
+        }
+        *write_lock(&self.gpu) = Some(name);
+        Ok(())
     }
 
     /// Registers the buffer for the readers of another device too.
@@ -304,24 +340,30 @@ impl Landing {
             });
         }
         let region = Arc::new(Registration::new(domain, self.memory.share(), self.access)?);
-        write_lock(&self.regions).push(region);
+        let mut regions = write_lock(&self.regions);
+        let gpu = read_lock(&self.gpu);
+        let distance = gpu
+            .as_ref()
+            .and_then(|gpu| region.object.nic().distance(gpu));
+        let distance = distance.unwrap_or(FAR);
+        if self.is_on_device() {
+            domain.device().note_gpu(distance);
+        }
+        regions.push((region, distance));
         Ok(())
     }
 
     /// Drops the registrations on devices that have failed or were removed. Blocks.
     pub fn leave_ended(&self) {
         let mut regions = write_lock(&self.regions);
-        let ended =
-            Vec::from_iter(regions.extract_if(.., |region| region.object.device.has_ended()));
+        let ended = Vec::from_iter(regions.extract_if(.., |own| own.0.object.device.has_ended()));
         drop((regions, ended));
     }
 
     pub(super) fn on(&self, device: &Device) -> Option<Arc<Registration>> {
         let regions = read_lock(&self.regions);
-        regions
-            .iter()
-            .find(|region| region.object.device == *device)
-            .cloned()
+        let found = regions.iter().find(|own| own.0.object.device == *device);
+        found.map(|(region, _)| Arc::clone(region))
     }
 
     /// The offset of `bytes` in this buffer, or `None` if they do not lie entirely within it.

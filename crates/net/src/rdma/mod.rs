@@ -3,7 +3,7 @@
 //! From the bottom up:
 //!
 //! * `nic`: the verbs that mneme uses, as a trait. `verbs` implements it with libibverbs (cargo
-//!   feature `rdma`); `fake` implements it in memory, with fault injection (feature `fake-nic`).
+//!   feature `rdma`).
 //! * `choice`, `survey`, `routes`: select ports and GIDs, and pair them with those of a peer.
 //! * `open`, `devices`: open the chosen ports, and follow their removal and return.
 //! * `device`, `memory`, `completions`, `pair`: owners of the device's objects. Each holds what it
@@ -23,13 +23,11 @@ mod completions;
 mod device;
 mod devices;
 mod error;
-#[cfg(feature = "fake-nic")]
-pub mod fake;
 mod frames;
 mod memory;
 #[cfg_attr(
-    not(all(feature = "rdma", feature = "fake-nic")),
-    allow(dead_code, reason = "its implementations read the fields")
+    not(feature = "rdma"),
+    allow(dead_code, reason = "its implementation reads the fields")
 )]
 mod nic;
 mod open;

@@ -1,9 +1,10 @@
-//! The verbs that mneme uses, as a trait. They are as unsafe as those of libibverbs. The safe
-//! wrappers are built on top of this trait, so tests with the fake NIC cover them too.
+//! The verbs that mneme uses, as a trait, so that the safe wrappers also build without the feature
+//! `rdma`. They are as unsafe as those of libibverbs.
 
 use std::fmt::Debug;
 use std::io;
 use std::os::fd::{OwnedFd, RawFd};
+use std::path::Path;
 
 use mneme_proto::rdma::PairAddress;
 
@@ -50,7 +51,8 @@ pub(super) enum Kind {
     Pair,
 }
 
-/// The access rights of registered memory. Remote writes are never allowed.
+/// The access rights of registered memory. Remote writes are never allowed. The device may read and
+/// write bytes in any order (relaxed ordering): mneme relies on checksums and on completions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Access {
     /// This host's work requests may read and write the memory.
@@ -59,8 +61,7 @@ pub(super) enum Access {
     Device,
     /// As `Device`, for a range of this dma-buf. The addresses are offsets in it.
     DmaBuf(RawFd),
-    /// Peers may read the memory, at this remote address. The device may fetch its bytes in any
-    /// order (relaxed ordering): readers rely on checksums, not on an order.
+    /// Peers may read the memory, at this remote address.
     RemoteRead(u64),
 }
 
@@ -123,12 +124,18 @@ pub(super) trait Nic: Debug + Send + Sync {
     fn port(&self) -> Result<PortFacts, RdmaError>;
 
     /// Reads the device's events, and returns how many changes of its ports they have reported so
-    /// far. `None` once the device has had a fatal event or is being removed.
+    /// far. `None` once the device or one of its queues has failed, or it is being removed.
     fn events(&self) -> Option<u64>;
 
     /// Waits until the kernel has destroyed all objects of a device that is being removed. Returns
     /// false if that is not known to have happened.
     fn wait_for_removal(&self) -> bool;
+
+    /// The folder of sysfs that lists the devices of libibverbs.
+    fn class_folder(&self) -> &Path;
+
+    /// The distance to the PCI device with this address; `None` if sysfs lacks either device.
+    fn distance(&self, address: &str) -> Option<u32>;
 
     /// The index of a partition's key in the port's table.
     fn partition(&self, key: u16) -> Option<u16>;
@@ -146,7 +153,8 @@ pub(super) trait Nic: Debug + Send + Sync {
     /// Creates a queue pair, and returns its handle and its number.
     unsafe fn create_pair(&self, spec: &PairSpec) -> io::Result<(Handle, u32)>;
 
-    /// Makes a pair ready to receive and to send. `gid` is the index of its own GID.
+    /// Makes a pair ready to receive and to send. `gid` is the index of its own GID. The
+    /// pair sends with the quality of service of `own`.
     unsafe fn connect(
         &self,
         pair: Handle,

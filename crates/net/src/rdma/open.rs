@@ -23,36 +23,7 @@ pub enum Rdma {
     On(DeviceChoice),
     /// Use a device that is already open.
     Open(Device),
-    /// Use the cards of a simulated host.
-    #[cfg(feature = "fake-nic")]
-    #[doc(hidden)]
-    Simulated(Opener),
 }
-
-/// Opens those cards of a simulated host whose names are wanted.
-#[cfg(feature = "fake-nic")]
-#[derive(Clone)]
-pub struct Opener(pub(super) std::sync::Arc<OpenCards>);
-
-#[cfg(feature = "fake-nic")]
-type OpenCards = dyn Fn(&dyn Fn(&str) -> bool) -> Vec<Device> + Send + Sync;
-
-#[cfg(feature = "fake-nic")]
-impl fmt::Debug for Opener {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Opener")
-    }
-}
-
-#[cfg(feature = "fake-nic")]
-impl PartialEq for Opener {
-    fn eq(&self, other: &Self) -> bool {
-        std::sync::Arc::ptr_eq(&self.0, &other.0)
-    }
-}
-
-#[cfg(feature = "fake-nic")]
-impl Eq for Opener {}
 
 impl Default for Rdma {
     fn default() -> Self {
@@ -94,8 +65,6 @@ impl Rdma {
                 Ok(vec![device.clone()])
             }
             Self::Open(_) => Ok(Vec::new()),
-            #[cfg(feature = "fake-nic")]
-            Self::Simulated(host) => Ok(host.0(&is_new)),
         }
     }
 
@@ -104,7 +73,7 @@ impl Rdma {
     #[must_use]
     pub fn may_use_several(&self) -> bool {
         let limit = getrlimit(Resource::Memlock).current;
-        !matches!(self, Self::On(_))
+        !matches!(self, Self::On(choice) if choice.library.is_none())
             || geteuid().is_root()
             || limit.is_none_or(|bytes| bytes >= RDMA_RAILS_MEMLOCK_BYTES)
     }
@@ -146,8 +115,6 @@ impl fmt::Display for Rdma {
             Self::Off => f.write_str("off"),
             Self::On(choice) => choice.fmt(f),
             Self::Open(device) => f.write_str(device.name()),
-            #[cfg(feature = "fake-nic")]
-            Self::Simulated(_) => f.write_str("auto"),
         }
     }
 }

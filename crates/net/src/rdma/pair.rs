@@ -4,16 +4,17 @@ use std::collections::VecDeque;
 use std::fmt::{self, Debug};
 use std::net::Ipv6Addr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 
+use mneme_host::sync::lock;
 use mneme_proto::rdma::PairAddress;
 use ring::rand::{SystemRandom, generate};
 
 use super::completions::Completions;
 use super::device::{Domain, Object};
-use super::error::RdmaError;
+use super::error::{REACH, RdmaError};
 use super::nic::{PairSpec, Work};
-use crate::limits::{RDMA_CHAIN_MAX, RDMA_POST_TRIES, RDMA_WORK_BYTES};
+use crate::limits::{RDMA_CHAIN_MAX, RDMA_POST_TRIES, RDMA_TARGETS_PER_QUEUE, RDMA_WORK_BYTES};
 
 /// A client's end of a connected pair.
 pub trait Pair: Debug + Send + Sync + 'static {
@@ -92,7 +93,7 @@ impl<P> Unconnected<P> {
     }
 
     /// Connects the pair, with the largest MTU and number of concurrent READs that both ends
-    /// support.
+    /// support. The peer's quality of service comes before this end's own.
     ///
     /// # Errors
     /// `RdmaError::Verb` if the device refuses, on RoCE also if there is no route to the peer.
@@ -101,13 +102,14 @@ impl<P> Unconnected<P> {
         let mut own = self.queue.address;
         own.mtu_bytes = own.mtu_bytes.min(peer.mtu_bytes);
         own.reads_max = own.reads_max.min(peer.reads_max);
+        own.qos = peer.qos.or(own.qos);
         // SAFETY: the handle lives as long as its object.
         unsafe {
             object
                 .nic()
                 .connect(object.handle, self.queue.gid, &own, peer)
         }
-        .map_err(RdmaError::of("reach its peer"))?;
+        .map_err(RdmaError::of(REACH))?;
         Ok((self.finish)(self.queue))
     }
 }
@@ -162,6 +164,7 @@ impl QueuePair {
                 gid: gid.address.octets(),
                 lid: port.lid,
                 mtu_bytes: port.mtu_bytes,
+                qos: device.choice().qos(),
             },
             gid: gid.index,
             id: (random >> 33 << 32) | u64::from(number),
@@ -249,8 +252,9 @@ pub struct ReadTarget {
 #[derive(Debug, Clone)]
 pub struct ReadTargets {
     domain: Domain,
-    /// Every queue pair needs a completion queue, although targets post no work.
-    completions: Arc<Completions>,
+    /// Targets post no work, but a Broadcom card writes an entry for each that fails. Every pair
+    /// holds a reference to its queue.
+    queues: Arc<Mutex<Vec<Arc<Completions>>>>,
 }
 
 impl ReadTargets {
@@ -259,11 +263,26 @@ impl ReadTargets {
     /// # Errors
     /// `RdmaError::Memlock` or `RdmaError::Verb` if the completion queue cannot be created.
     pub fn new(domain: Domain) -> Result<Self, RdmaError> {
-        let (completions, _) = Completions::new(domain.device(), 1)?;
-        Ok(Self {
-            domain,
-            completions,
-        })
+        let queues = Arc::default();
+        let targets = Self { domain, queues };
+        targets.queue().map(|_| targets)
+    }
+
+    /// Returns a completion queue with room for another pair, and removes at least as many
+    /// entries as that pair can write. So the queue cannot overflow.
+    fn queue(&self) -> Result<Arc<Completions>, RdmaError> {
+        /// One for a pair's send queue, and one for its receive queue.
+        const ENTRIES: usize = 2;
+        let mut queues = lock(&self.queues);
+        let has_room = |queue: &&Arc<_>| Arc::strong_count(queue) <= RDMA_TARGETS_PER_QUEUE;
+        if let Some(queue) = queues.iter().find(has_room).cloned() {
+            // A poll skips all entries that stand for no work request, but on irdma only one.
+            (0..ENTRIES).for_each(|_| queue.poll(&mut Vec::new()));
+            return Ok(queue);
+        }
+        let (queue, _) = Completions::new(self.domain.device(), ENTRIES * RDMA_TARGETS_PER_QUEUE)?;
+        queues.push(Arc::clone(&queue));
+        Ok(queue)
     }
 
     /// The protection domain of the targets.
@@ -277,16 +296,17 @@ impl ReadTargets {
     /// # Errors
     /// `RdmaError` if the port is down or the queue pair cannot be created.
     pub fn pair(&self) -> Result<Unconnected<ReadTarget>, RdmaError> {
+        let completions = self.queue()?;
         let spec = PairSpec {
             domain: self.domain.0.handle,
-            completions: self.completions.object.handle,
+            completions: completions.object.handle,
             receives: None,
             depth: 1,
             is_target: true,
             partition: self.domain.device().partition()?,
         };
         // SAFETY: the pair holds the completion queue, which is of the domain's device.
-        let queue = unsafe { QueuePair::new(&self.domain, &spec, self.completions.clone()) }?;
+        let queue = unsafe { QueuePair::new(&self.domain, &spec, completions) }?;
         Ok(queue.then(|_queue| ReadTarget { _queue }))
     }
 }

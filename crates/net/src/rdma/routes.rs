@@ -9,7 +9,7 @@ use mneme_proto::mix64::mix64;
 use mneme_proto::rdma::{PairAddress, PortOffer};
 use rustc_hash::FxBuildHasher;
 
-use super::device::Device;
+use super::device::{Device, UNREACHABLE};
 use super::survey::{Gid, PortFacts};
 use crate::limits::RDMA_RAILS_MAX;
 
@@ -23,6 +23,7 @@ pub struct Route {
     /// The node's port, and its GID that fits best. `None` if the node does not list its ports.
     pub peer: Option<(PortOffer, Ipv6Addr)>,
     gid: Gid,
+    gpu_distance: u32,
 }
 
 impl Route {
@@ -76,7 +77,13 @@ impl Route {
             .peer
             .as_ref()
             .is_some_and(|(_, gid)| !self.gid.is_in_subnet_of(*gid));
-        (self.gid.class(), Reverse(self.gbits()), is_routed)
+        let refuses_gpu = self.gpu_distance == UNREACHABLE;
+        (
+            refuses_gpu,
+            self.gid.class(),
+            Reverse(self.gbits()),
+            is_routed,
+        )
     }
 }
 
@@ -88,8 +95,9 @@ pub fn current_cpu() -> u32 {
 }
 
 /// The routes from `devices` to the ports in `offers`, the best first. Among equally good ones,
-/// devices near `cpu` come first, and `salt` decides the rest, so that clients spread over all
-/// ports. Without `offers` each device has one route, to the port that the node will choose.
+/// devices near a registered GPU come first, and then those near `cpu`. `salt` decides the rest, so
+/// that clients spread over all ports. Without `offers` each device has one route, to the port that
+/// the node will choose.
 #[must_use]
 pub fn routes(devices: &[Device], offers: Option<&[PortOffer]>, cpu: u32, salt: u64) -> Vec<Route> {
     let mut routes = Vec::new();
@@ -102,6 +110,7 @@ pub fn routes(devices: &[Device], offers: Option<&[PortOffer]>, cpu: u32, salt: 
             port: port.clone(),
             peer,
             gid,
+            gpu_distance: device.gpu_distance(),
         };
         let toward = |offer: &PortOffer| {
             let fitting = offer
@@ -132,6 +141,7 @@ pub fn routes(devices: &[Device], offers: Option<&[PortOffer]>, cpu: u32, salt: 
         let crosses = are_alike && own != theirs;
         (
             route.grade(),
+            route.gpu_distance,
             !route.port.is_near(cpu),
             drawn(own),
             crosses,
@@ -164,7 +174,8 @@ pub fn port_toward<'a>(devices: &'a [Device], peer: &PairAddress) -> Option<&'a 
 }
 
 /// Removes and returns the routes to try next in parallel: the first, and others of equal rank that
-/// `may_join` accepts. No two share a device, and they spread over NUMA nodes and remote ports.
+/// `may_join` accepts. No two share a device. They are as near to a registered GPU as they can be,
+/// and otherwise spread over NUMA nodes and remote ports.
 pub fn next_routes(routes: &mut Vec<Route>, may_join: impl Fn(&Route) -> bool) -> Vec<Route> {
     let mut taken = Vec::from_iter(routes.drain(..routes.len().min(1)));
     while (1..RDMA_RAILS_MAX).contains(&taken.len()) {
@@ -177,6 +188,7 @@ pub fn next_routes(routes: &mut Vec<Route>, may_join: impl Fn(&Route) -> bool) -
         });
         let best = joiners.min_by_key(|(_, route)| {
             (
+                route.gpu_distance,
                 any(&|other| other.port.near_cpus == route.port.near_cpus),
                 any(&|other| other.names().1 == route.names().1),
             )
@@ -185,68 +197,4 @@ pub fn next_routes(routes: &mut Vec<Route>, may_join: impl Fn(&Route) -> bool) -
         taken.push(routes.remove(at));
     }
     taken
-}
-
-#[cfg(test)]
-#[cfg(feature = "fake-nic")]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use super::*;
-    use crate::rdma::Devices;
-    use crate::rdma::fake::{Fabric, Profile};
-
-    /// Four slow ports that lead to the host's own NVSwitch, and four cards on each of two sockets.
-    fn hgx(fabric: &Fabric) -> Vec<Device> {
-        let cards = (0..8).map(|card| Profile::connectx("fe80::1").infiniband().near(card / 4));
-        let ports = Vec::from_iter(std::iter::repeat_n(Profile::nowhere(), 4).chain(cards));
-        Devices::open(&fabric.host(&ports).rdma()).unwrap().all()
-    }
-
-    fn offers(devices: &[Device]) -> Vec<PortOffer> {
-        devices
-            .iter()
-            .map(|device| device.offer().unwrap())
-            .collect()
-    }
-
-    #[test]
-    fn clients_spread_over_the_fast_cards_and_begin_with_a_near_one() {
-        let fabric = Fabric::new(0);
-        let own = hgx(&fabric);
-        let offers = offers(&hgx(&fabric));
-        let mut firsts = BTreeSet::new();
-        for salt in 0..100 {
-            let cpu = salt as u32 % 2;
-            let rails = next_routes(&mut routes(&own, Some(&offers), cpu, salt), |_| true);
-            assert_eq!(rails.len(), RDMA_RAILS_MAX);
-            assert!(
-                rails
-                    .iter()
-                    .all(|rail| rail.gbits() == 400 && rail.names().0 == rail.names().1)
-            );
-            assert!(rails[0].port.is_near(cpu) && rails[1].port.is_near(1 - cpu));
-            firsts.insert(rails[0].names().0.to_owned());
-        }
-        assert_eq!(firsts.len(), 8);
-    }
-
-    #[test]
-    fn infiniband_is_no_route_to_a_node_on_ethernet() {
-        let fabric = Fabric::new(0);
-        let host = |ports: &[Profile]| Devices::open(&fabric.host(ports).rdma()).unwrap().all();
-        let own = host(&[
-            Profile::connectx("fe80::1").infiniband(),
-            Profile::e810("10.0.0.1"),
-        ]);
-        let found = routes(
-            &own,
-            Some(&offers(&host(&[Profile::connectx("10.0.0.2")]))),
-            0,
-            0,
-        );
-        let names = Vec::from_iter(found.iter().map(Route::names));
-        assert_eq!(names, [("fake1,port=1", "fake0,port=1")]);
-        assert!(!found[0].takes_frames());
-    }
 }

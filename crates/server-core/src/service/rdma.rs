@@ -10,7 +10,7 @@ use mneme_host::blocking::block_in_place;
 use mneme_net::Certificate;
 use mneme_net::rdma::IncomingFrame;
 use mneme_proto::frame::FrameKind;
-use mneme_proto::rdma::{Purpose, RdmaRequest, RdmaResponse};
+use mneme_proto::rdma::{ECHO, Purpose, RdmaRequest, RdmaResponse};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::traffic::TrafficPath;
 use tokio::runtime::Handle;
@@ -36,7 +36,10 @@ pub(super) fn serve(service: &Rc<Service>, busy_poll: Duration) -> impl Future<O
 }
 
 async fn serve_request(service: Rc<Service>, certificate: Arc<Certificate>, frame: IncomingFrame) {
-    if frame.kind == FrameKind::Control {
+    if frame.kind == FrameKind::Control && frame.body.starts_with(ECHO) {
+        let body = frame.body.clone();
+        return frame.answer(FrameKind::Control, vec![body]);
+    } else if frame.kind == FrameKind::Control {
         // Refused, because answers to control requests contain secrets: tickets and rkeys.
         let refusal = Refusal::mode(
             "a control request over RDMA",

@@ -264,7 +264,7 @@ frozen! {
         Attached { shards: Vec<ShardWindows>, fault: Option<String> },
         Lease { sealed_ms: u32, mutable_ms: u32 },
         Closed,
-        Unavailable { why: String },
+        Unavailable { why: String; is_full: false },
     } else {
         Today::Ports(_) | Today::Testing { .. } => None,
     }
@@ -274,7 +274,8 @@ frozen! {
         mtu_bytes: u16,
         number: u32,
         first_packet: u32,
-        reads_max: u8,
+        reads_max: u8;
+        qos: rdma::Qos::default()
     }
     struct ShardWindows = rdma::ShardWindows {
         shard: ShardIndex,

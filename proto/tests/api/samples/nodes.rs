@@ -248,6 +248,7 @@ pub fn node_responses() -> Vec<NodeResponse> {
 
 fn pair() -> PairAddress {
     PairAddress {
+        qos: Default::default(),
         gid: [52; 16],
         lid: 53,
         mtu_bytes: 1024,

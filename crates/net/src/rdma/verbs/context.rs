@@ -26,9 +26,9 @@ pub(super) struct Context {
     pub(super) limits: DeviceLimits,
     ports: u8,
     /// The device's sysfs folder. The kernel removes it after destroying the device's objects.
-    folder: Folder,
+    pub(super) folder: Folder,
     /// The sysfs folder of its character device. The kernel removes it before `folder`.
-    verbs_folder: Folder,
+    pub(super) verbs_folder: Folder,
     /// The number of changes of ports so far; `None` once the device has failed or is removed.
     events: Mutex<Option<u64>>,
     /// When the first object began to wait for the end of a removal.
@@ -61,9 +61,12 @@ pub(super) fn made<T>(pointer: *mut T) -> io::Result<*mut T> {
 impl Context {
     /// Opens the accessible InfiniBand and RoCE devices whose names `wanted` accepts. The list is
     /// empty only if the host has devices and `wanted` rejects them all.
-    pub(super) fn all(wanted: &dyn Fn(&str) -> bool) -> Result<Vec<Self>, RdmaError> {
-        let library = Library::get()?;
-        let mut why = "if the host has one, load its driver and pass /dev/infiniband to containers"
+    pub(super) fn all(
+        library: &'static Library,
+        wanted: &dyn Fn(&str) -> bool,
+    ) -> Result<Vec<Self>, RdmaError> {
+        let mut why = "if the host has one, load its driver, install its provider of libibverbs, \
+                       and pass /dev/infiniband to containers"
             .to_owned();
         let mut opened = Vec::new();
         let mut count = 0;
@@ -155,7 +158,7 @@ impl Context {
     }
 
     /// Reads the device's events, and returns the number of changes of its ports so far. `None`
-    /// after a fatal event or a removal.
+    /// after a fatal event, the failure of a queue, or a removal.
     pub(super) fn events(&self) -> Option<u64> {
         let mut events = lock(&self.events);
         let mut event = ibv_async_event::default();
@@ -163,6 +166,13 @@ impl Context {
         while unsafe { (self.library.ibv_get_async_event)(self.raw, &raw mut event) } == 0 {
             *events = match event.event_type {
                 IBV_EVENT_DEVICE_FATAL => None,
+                // Such a queue never works again. Opening the device anew replaces all its owners.
+                IBV_EVENT_CQ_ERR | IBV_EVENT_SRQ_ERR => {
+                    if events.is_some() {
+                        tracing::warn!(device = self.name, "a queue of the RDMA device has failed");
+                    }
+                    None
+                }
                 IBV_EVENT_PORT_ACTIVE
                 | IBV_EVENT_PORT_ERR
                 | IBV_EVENT_LID_CHANGE

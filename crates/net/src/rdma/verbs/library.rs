@@ -6,7 +6,8 @@
 //! is therefore also defined here under its C name, as a forwarder. These symbols are hidden, so
 //! other users of libibverbs in the process, such as NCCL, never see them.
 
-use std::ffi::{CStr, c_char, c_int, c_uint, c_void};
+use std::ffi::{CStr, CString, c_char, c_int, c_uint, c_void};
+use std::path::Path;
 use std::sync::OnceLock;
 
 use super::abi::*;
@@ -125,18 +126,27 @@ impl Library {
     /// Loads the library on first use, and returns the process-wide instance.
     pub(super) fn get() -> Result<&'static Self, RdmaError> {
         static LOADED: OnceLock<Result<Library, String>> = OnceLock::new();
-        let loaded = LOADED.get_or_init(|| {
-            // SAFETY: the system's library, whose initialisers change nothing of this program's.
-            let handle = unsafe { libc::dlopen(c"libibverbs.so.1".as_ptr(), libc::RTLD_NOW) };
-            if handle.is_null() {
-                let remedy = "install libibverbs1 and ibverbs-providers";
-                return Err(format!("libibverbs.so.1 cannot be loaded: {remedy}"));
-            }
-            Self::of(handle)
-        });
+        let loaded = LOADED.get_or_init(|| Self::load(c"libibverbs.so.1"));
         loaded
             .as_ref()
             .map_err(|why| RdmaError::NoDevice(why.clone()))
+    }
+
+    /// Loads a test's stand-in, and never frees it.
+    pub(super) fn at(file: &Path) -> Result<&'static Self, RdmaError> {
+        let file = CString::new(file.as_os_str().as_encoded_bytes()).unwrap_or_default();
+        let loaded = Self::load(&file).map_err(RdmaError::NoDevice)?;
+        Ok(Box::leak(loaded.into()))
+    }
+
+    fn load(file: &CStr) -> Result<Self, String> {
+        // SAFETY: the library's initialisers change nothing of this program's.
+        let handle = unsafe { libc::dlopen(file.as_ptr(), libc::RTLD_NOW) };
+        if handle.is_null() {
+            let remedy = "install libibverbs1 and ibverbs-providers";
+            return Err(format!("libibverbs.so.1 cannot be loaded: {remedy}"));
+        }
+        Self::of(handle)
     }
 
     /// The status of a completion in words.

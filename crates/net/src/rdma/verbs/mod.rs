@@ -13,11 +13,12 @@ use std::ffi::{c_int, c_uint};
 use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::{BorrowedFd, FromRawFd, OwnedFd};
+use std::path::Path;
 use std::ptr::{null_mut, with_exposed_provenance_mut};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Once};
 
-use mneme_proto::rdma::PairAddress;
+use mneme_proto::rdma::{PairAddress, Qos};
 
 use super::choice::DeviceChoice;
 use super::device::Device;
@@ -33,7 +34,7 @@ use library::Library;
 const POLLED_MAX: usize = 32;
 
 pub(super) fn survey() -> Result<Vec<PortFacts>, RdmaError> {
-    let ports: Result<Vec<_>, _> = Context::all(&|_| true)?
+    let ports: Result<Vec<_>, _> = Context::all(Library::get()?, &|_| true)?
         .iter()
         .map(Context::ports)
         .collect();
@@ -47,7 +48,11 @@ pub(super) fn open(
 ) -> Result<Vec<Device>, RdmaError> {
     let mut devices = Vec::new();
     let mut fault = None;
-    for context in Context::all(&|name| choice.names(name) && wanted(name))?
+    let library = choice
+        .library
+        .as_deref()
+        .map_or_else(Library::get, Library::at)?;
+    for context in Context::all(library, &|name| choice.names(name) && wanted(name))?
         .into_iter()
         .map(Arc::new)
     {
@@ -59,7 +64,6 @@ pub(super) fn open(
             let nic = Verbs {
                 context: Arc::clone(&context),
                 port,
-                choice: choice.clone(),
                 next_vector: AtomicU32::new(0),
                 inline_bytes: AtomicU32::new(u32::MAX),
             };
@@ -90,7 +94,6 @@ pub(super) fn allow_fork() {
 struct Verbs {
     context: Arc<Context>,
     port: u8,
-    choice: DeviceChoice,
     /// Assigns completion queues to the device's interrupt vectors round-robin.
     next_vector: AtomicU32,
     /// The least inline size that a pair for frames was created with.
@@ -128,17 +131,17 @@ impl Verbs {
         check(unsafe { (self.context.library.ibv_modify_qp)(raw(pair), &raw mut to, fields) })
     }
 
-    fn route_to(&self, gid: u8, peer: &PairAddress) -> ibv_ah_attr {
+    fn route_to(&self, gid: u8, qos: Qos, peer: &PairAddress) -> ibv_ah_attr {
         ibv_ah_attr {
             grh: ibv_global_route {
                 dgid: ibv_gid { raw: peer.gid },
                 flow_label: 0,
                 sgid_index: gid,
                 hop_limit: u8::MAX,
-                traffic_class: self.choice.traffic_class.unwrap_or(0) as u8,
+                traffic_class: qos.traffic_class.unwrap_or(0),
             },
             dlid: peer.lid,
-            sl: self.choice.service_level.unwrap_or(0) as u8,
+            sl: qos.service_level.unwrap_or(0) & 0xf,
             // Set even within an InfiniBand subnet: virtual functions share a LID and need a GRH.
             is_global: 1,
             port_num: self.port,
@@ -207,6 +210,14 @@ impl Nic for Verbs {
 
     fn wait_for_removal(&self) -> bool {
         self.context.wait_for_removal()
+    }
+
+    fn class_folder(&self) -> &Path {
+        self.context.verbs_folder.parent()
+    }
+
+    fn distance(&self, address: &str) -> Option<u32> {
+        self.context.folder.distance(address)
     }
 
     fn partition(&self, key: u16) -> Option<u16> {
@@ -292,7 +303,7 @@ impl Nic for Verbs {
     ) -> io::Result<()> {
         let receiving = ibv_qp_attr {
             qp_state: IBV_QPS_RTR,
-            ah_attr: self.route_to(gid, peer),
+            ah_attr: self.route_to(gid, own.qos, peer),
             path_mtu: (own.mtu_bytes / 128).max(2).ilog2(),
             dest_qp_num: peer.number,
             rq_psn: peer.first_packet,
@@ -335,13 +346,11 @@ impl Nic for Verbs {
         to: Access,
     ) -> io::Result<(Handle, u32)> {
         let (address, rights) = match to {
-            // The flag is optional: a kernel or device that lacks it ignores it.
-            Access::RemoteRead(address) => (
-                address,
-                IBV_ACCESS_REMOTE_READ | IBV_ACCESS_RELAXED_ORDERING,
-            ),
+            Access::RemoteRead(address) => (address, IBV_ACCESS_REMOTE_READ),
             _ => (memory.addr() as u64, IBV_ACCESS_LOCAL_WRITE),
         };
+        // The flag is optional: a kernel or device that lacks it ignores it.
+        let rights = rights | IBV_ACCESS_RELAXED_ORDERING;
         let library = self.context.library;
         let domain = raw(domain);
         let bytes = memory.len();
@@ -395,6 +404,10 @@ impl Nic for Verbs {
                 next_element = next_element.wrapping_add(1);
                 request.num_sge += 1;
             }
+            // irdma takes the first element of any list that is not null, whatever its length.
+            if request.num_sge == 0 {
+                request.sg_list = null_mut();
+            }
             // SAFETY: the chain is no longer than the array.
             unsafe { first.add(at).write(request) };
         }
@@ -430,8 +443,7 @@ impl Nic for Verbs {
         let poll = self.driver().poll_cq.expect(DRIVER);
         // SAFETY: the trait's contract; `polled` has the length that is passed.
         let count = unsafe { poll(raw(queue), POLLED_MAX as c_int, polled.as_mut_ptr()) };
-        // A failed queue returns no completions. Its pairs then stall and are closed for that
-        // reason.
+        // A failed queue returns no completions. The device reports it by an event.
         into.extend(
             polled[..count.max(0) as usize]
                 .iter()

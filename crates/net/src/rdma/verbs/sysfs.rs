@@ -1,10 +1,10 @@
-//! Device properties that libibverbs does not report: speed, NUMA node, which GIDs belong to this
-//! network namespace, and whether the device still exists.
+//! Device properties that libibverbs does not report: speed, NUMA node, place on the PCI bus, which
+//! GIDs belong to this network namespace, and whether the device still exists.
 
 use std::fs::File;
 use std::net::Ipv6Addr;
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::sys::socket::SockaddrStorage;
@@ -30,6 +30,24 @@ impl Folder {
     pub(super) fn is_removed(&self) -> Option<bool> {
         let found = statat(self.open.as_ref()?, "uevent", AtFlags::empty());
         Some(found.err() == Some(Errno::NOENT))
+    }
+
+    pub(super) fn parent(&self) -> &Path {
+        self.path.parent().unwrap_or(&self.path)
+    }
+
+    /// The distance from the device to another on the PCI bus. It counts the bridges above the
+    /// other device that are not above this one, and then whether their NUMA nodes differ.
+    pub(super) fn distance(&self, address: &str) -> Option<u32> {
+        let own = self.path.join("device").canonicalize().ok()?;
+        let other = own
+            .join("subsystem/devices")
+            .join(address)
+            .canonicalize()
+            .ok()?;
+        let shared = own.iter().zip(&other).take_while(|(a, b)| a == b).count();
+        let cpus = |device: &Path| std::fs::read(device.join("local_cpulist")).ok();
+        Some(2 * (other.iter().count() - shared) as u32 + u32::from(cpus(&own) != cpus(&other)))
     }
 
     fn text(&self, file: &str) -> String {

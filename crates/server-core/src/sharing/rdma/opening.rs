@@ -38,7 +38,9 @@ fn connect_all<P>(
     let connect = |address: &mut PairAddress| {
         let mut pair = make()?;
         pair.aim(Ipv6Addr::from(address.gid), address.is_infiniband());
-        let peer = std::mem::replace(address, pair.address());
+        let mut peer = std::mem::replace(address, pair.address());
+        // Both ends send with the node's values, or with the client's if the node has none.
+        peer.qos = address.qos.or(peer.qos);
         pair.connect(&peer)
     };
     addresses.iter_mut().map(connect).collect()
@@ -52,6 +54,7 @@ impl RdmaSharing {
             Ok(devices) => RdmaResponse::Ports(devices.iter().filter_map(offer).collect()),
             Err(why) => RdmaResponse::Unavailable {
                 why: why.to_string(),
+                is_full: false,
             },
         }
     }
@@ -67,18 +70,19 @@ impl RdmaSharing {
         tables: &Tables,
     ) -> Result<RdmaResponse, Refusal> {
         check_count("queue pairs", wanted.pairs.len(), RDMA_SESSION_PAIRS_MAX)?;
-        let unavailable = |why| Ok(RdmaResponse::Unavailable { why });
+        let unavailable = |why, is_full| Ok(RdmaResponse::Unavailable { why, is_full });
         if let Err(why) = &self.devices {
-            return unavailable(why.to_string());
+            return unavailable(why.to_string(), false);
         }
         let permits = match self.take_permits(&certificate, &mut wanted) {
             Ok(permits) => permits,
-            Err(why) if wanted.needed == 0 => return unavailable(why.to_string()),
-            Err(why) => return unavailable(self.failed(&why)),
+            // A node that refuses optional pairs may still have room for those that are needed.
+            Err(why) if wanted.needed == 0 => return unavailable(why.to_string(), false),
+            Err(why) => return unavailable(self.failed(&why), true),
         };
         let made = match self.make_session(certificate, &mut wanted, permits, tables) {
             Ok(made) => made,
-            Err(why) => return unavailable(self.failed(&why)),
+            Err(why) => return unavailable(self.failed(&why), !why.is_of_route()),
         };
         let session = mneme_host::random();
         let pairs = wanted.pairs;
@@ -157,12 +161,12 @@ impl RdmaSharing {
                 (Pairs::Frames(connect_all(addresses, make)?), None)
             }
             Purpose::Test => {
-                let zeros = self.ports.zeros(&device)?;
-                let _targets = connect_all(addresses, || zeros.targets.pair())?;
+                let test = self.ports.test_window(&device)?;
+                let _targets = connect_all(addresses, || test.targets.pair())?;
                 (
                     Pairs::Test {
                         _targets,
-                        window: zeros.window(),
+                        window: test.window(),
                     },
                     None,
                 )

@@ -1,5 +1,5 @@
 //! Per-device RDMA resources: each serving thread's port for frames, and a registered range
-//! (*window*) of zeros for test READs. Each is created on first use.
+//! (*window*) for test READs. Each is created on first use.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -11,7 +11,7 @@ use mneme_net::rdma::{
     Device, FramePair, FramePort, IncomingFrame, RdmaError, ReadTargets, RemoteMemory, Unconnected,
 };
 use mneme_proto::limits::RDMA_TEST_BYTES;
-use mneme_proto::rdma::{ExposedByte, Window};
+use mneme_proto::rdma::{ExposedByte, Window, test_byte};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -31,17 +31,17 @@ pub struct FrameThread {
 pub(super) struct Ports {
     threads: Mutex<Vec<(FrameThread, Vec<Arc<FramePort>>)>>,
     turn: AtomicUsize,
-    zeros: Mutex<Vec<Arc<Zeros>>>,
+    tests: Mutex<Vec<Arc<TestWindow>>>,
 }
 
-/// A protection domain that has nothing but a window of zeros.
+/// A protection domain that has nothing but a window for tests.
 #[derive(Debug)]
-pub(super) struct Zeros {
+pub(super) struct TestWindow {
     pub(super) targets: ReadTargets,
     memory: RemoteMemory,
 }
 
-impl Zeros {
+impl TestWindow {
     pub(super) const fn window(&self) -> Window {
         Window {
             offset: 0,
@@ -90,25 +90,25 @@ impl Ports {
         port.serving_pair(move |frame| drop(requests.send((Arc::clone(&peer), frame))))
     }
 
-    pub(super) fn zeros(&self, device: &Device) -> Result<Arc<Zeros>, RdmaError> {
-        let mut all = lock(&self.zeros);
+    pub(super) fn test_window(&self, device: &Device) -> Result<Arc<TestWindow>, RdmaError> {
+        let mut all = lock(&self.tests);
         if let Some(found) = all
             .iter()
-            .find(|zeros| zeros.targets.domain().device() == device)
+            .find(|test| test.targets.domain().device() == device)
         {
             return Ok(Arc::clone(found));
         }
         let targets = ReadTargets::new(device.domain()?)?;
-        let bytes = Vec::from_iter((0..RDMA_TEST_BYTES).map(|_| ExposedByte::default()));
+        let bytes = Vec::from_iter((0..RDMA_TEST_BYTES).map(|at| ExposedByte::from(test_byte(at))));
         let memory = RemoteMemory::new(targets.domain(), Arc::new(bytes))?;
-        let made = Arc::new(Zeros { targets, memory });
+        let made = Arc::new(TestWindow { targets, memory });
         all.push(Arc::clone(&made));
         Ok(made)
     }
 
-    /// Drops the ports and zero windows of devices that are no longer usable. Blocks.
+    /// Drops the ports and test windows of devices that are no longer usable. Blocks.
     pub(super) fn leave_ended(&self) {
-        lock(&self.zeros).retain(|zeros| !zeros.targets.domain().device().has_ended());
+        lock(&self.tests).retain(|test| !test.targets.domain().device().has_ended());
         for (_, ports) in lock(&self.threads).iter_mut() {
             ports.retain(|port| !port.device().has_ended());
         }

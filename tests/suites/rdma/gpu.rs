@@ -1,62 +1,31 @@
 //! A stand-in for the memory of a GPU, which also works with soft-RoCE: a memfd that is mapped
 //! twice. One mapping has the device's addresses, and the other shows what a kernel would see.
 
+#![allow(unsafe_code)]
+
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::ptr::{null_mut, with_exposed_provenance, with_exposed_provenance_mut};
 use std::sync::Arc;
 
-use rustix::fs::{MemfdFlags, fstat, ftruncate, memfd_create};
-use rustix::io::Errno;
-use rustix::mm::{MapFlags, MprotectFlags, MremapFlags, ProtFlags, mmap, mprotect, mremap, munmap};
-
-use crate::rdma::memory::DeviceMemory;
+use mneme_client::DeviceMemory;
+use rustix::fs::{MemfdFlags, ftruncate, memfd_create};
+use rustix::mm::{MapFlags, MprotectFlags, ProtFlags, mmap, mprotect, munmap};
 
 /// A writable mapping of shared pages.
 #[derive(Debug)]
-pub(super) struct Mapping {
+struct Mapping {
     base: usize,
     bytes: usize,
-    /// The bytes before the range that was asked for.
-    skipped: usize,
 }
 
 impl Mapping {
-    /// Maps `bytes` at `offset` of a file. Like a card, it refuses a range beyond the file's end.
-    pub(super) fn of_file(file: BorrowedFd<'_>, offset: usize, bytes: usize) -> io::Result<Self> {
-        let end = offset.saturating_add(bytes);
-        if bytes == 0 || end > fstat(file)?.st_size as usize {
-            return Err(Errno::INVAL.into());
-        }
+    fn of_file(file: BorrowedFd<'_>, bytes: usize) -> io::Result<Self> {
         let access = ProtFlags::READ | ProtFlags::WRITE;
         // SAFETY: the system chooses addresses that are free.
-        let base = unsafe { mmap(null_mut(), end, access, MapFlags::SHARED, file, 0) }?;
-        Ok(Self {
-            base: base.expose_provenance(),
-            bytes: end,
-            skipped: offset,
-        })
-    }
-
-    /// Maps the pages of a range again. Fails unless they are those of a shared mapping.
-    pub(super) fn of_shared(address: usize, bytes: usize) -> io::Result<Self> {
-        // SAFETY: `sysconf` has no preconditions.
-        let skipped = address % unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize;
-        let bytes = skipped + bytes;
-        let old = with_exposed_provenance_mut(address - skipped);
-        // SAFETY: with an old size of 0, the old mapping stays as it is.
-        let base = unsafe { mremap(old, 0, bytes, MremapFlags::MAYMOVE) }?;
-        let mapping = Self {
-            base: base.expose_provenance(),
-            bytes,
-            skipped,
-        };
-        mapping.protect(MprotectFlags::READ | MprotectFlags::WRITE)?;
-        Ok(mapping)
-    }
-
-    pub(super) const fn first(&self) -> usize {
-        self.base + self.skipped
+        let base = unsafe { mmap(null_mut(), bytes, access, MapFlags::SHARED, file, 0) }?;
+        let base = base.expose_provenance();
+        Ok(Self { base, bytes })
     }
 
     fn protect(&self, access: MprotectFlags) -> io::Result<()> {
@@ -87,8 +56,8 @@ impl StandInGpu {
         let file = memfd_create("gpu", MemfdFlags::CLOEXEC)?;
         ftruncate(&file, bytes as u64)?;
         Ok(Self {
-            of_device: Mapping::of_file(file.as_fd(), 0, bytes)?.into(),
-            of_test: Mapping::of_file(file.as_fd(), 0, bytes)?,
+            of_device: Mapping::of_file(file.as_fd(), bytes)?.into(),
+            of_test: Mapping::of_file(file.as_fd(), bytes)?,
             file,
         })
     }
@@ -106,7 +75,7 @@ impl StandInGpu {
         own.protect(MprotectFlags::empty()).map(|()| registered)
     }
 
-    /// A range of the memory, which only a fake card takes for a dma-buf.
+    /// A range of the memory, which only a simulated card takes for a dma-buf.
     ///
     /// # Errors
     /// The process has too many descriptors.
