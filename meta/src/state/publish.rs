@@ -13,6 +13,7 @@ use mneme_proto::publish::{Source, Switch, VersionNote, check_published};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{TableKind, TableSpec};
 use mneme_proto::table_options::ReplacedTable;
+use mneme_proto::version::CLUSTER_VERSION_FIFTH;
 
 use crate::limits::TABLE_SOURCES_KEPT;
 use crate::state::State;
@@ -155,9 +156,12 @@ impl State {
         if !all.is_empty() {
             self.advance();
         }
+        let keeps_incomplete = self.upkeep.version < CLUSTER_VERSION_FIFTH;
         for checked in all {
             self.reshape(checked.table, |record| {
-                if keep_mutable && record.takes_pushes() && record.made {
+                // A rollback would serve incomplete rows without their mark.
+                let is_kept = keep_mutable && (keeps_incomplete || !record.options.restoring);
+                if is_kept && record.takes_pushes() && record.made {
                     let kind = record.spec.kind;
                     record.options.replaced = Some(ReplacedTable { kind });
                 }

@@ -221,10 +221,15 @@ impl State {
         let revision = self.revision.0;
         self.reshape(id, |record| {
             record.reset(sets);
-            mark(record);
             if is_noted {
-                record.options.reset_at = revision.max(record.options.reset_at + 1);
+                let options = &mut record.options;
+                options.reset_at = revision.max(options.reset_at + 1);
+                if options.restoring {
+                    // The command that has marked the table must not complete it now.
+                    options.restore_id = options.reset_at;
+                }
             }
+            mark(record);
         });
         Ok(self.table_outcome(id))
     }
