@@ -28,10 +28,19 @@ pub fn of_file(path: &Path, key_type: KeyType) -> anyhow::Result<(RowKeys, Optio
             ));
         }
         let all = Vec::from_iter(lines.iter().flat_map(|line| words(line)).map(str::to_owned));
-        if let Some(first) = all.first().filter(|own| RowKeys::integer_of(own).is_err()) {
+        if let Some(at) = all.iter().position(|own| RowKeys::integer_of(own).is_err()) {
+            let word = &all[at];
+            let remedy = if word.parse().is_ok_and(f64::is_finite) {
+                "write each key as a 64-bit integer, such as 7 for 7.0"
+            } else if at == 0 {
+                "delete that line if it is a header, or erase hashed string ids with --hash-ids"
+            } else {
+                "correct or delete it"
+            };
             bail!(
-                "{name}: the table has integer keys, and the file begins with '{first:.40}': \
-                 delete that line if it is a header, or erase hashed string ids with --hash-ids"
+                "{name}: the table has integer keys, and key {} of the file is '{word:.40}': \
+                 {remedy}",
+                at + 1
             );
         }
         keys = RowKeys::of_strings(all);

@@ -188,7 +188,8 @@ impl BundleReport {
         let labels = self.unconfirmed_labels.iter().map(|(label, number)| {
             format!(
                 "the backup has the label {label} at {number}, and it may have moved since: \
-                 confirm it with `mneme bundle label {name} {label} {number}`"
+                 confirm it with `mneme bundle label {name} {label} {number}`, or first bring a \
+                 later version back with `mneme bundle commit {name}@NUMBER --adopt`"
             )
         });
         let backup = self.left_out_of_backup.then(|| {

@@ -510,14 +510,20 @@ impl State {
             BUNDLE_NOTE_BYTES_MAX,
         )?;
         if number <= record.last {
+            let open = String::from_iter(record.open.as_ref().map(|open| {
+                let number = open.number;
+                format!(", and --replace-open if the publisher of open version {number} has ended")
+            }));
             return Err(name.refused(format!(
-                "the number {number} is not above its last one, {}: give a higher one, or none",
+                "the number {number} is not above its last one, {}: give a higher one, or \
+                 none{open}",
                 record.last
             )));
         }
         if let Some(table) = self.tables_under(&name, Some(number)).first() {
             return Err(name.refused(format!(
-                "table '{}' has the prefix of version {number} already: give another number",
+                "table '{}' has the prefix of version {number} already: give another number, or \
+                 bring that version back with `mneme bundle commit {name}@{number} --adopt`",
                 table.spec.name
             )));
         }

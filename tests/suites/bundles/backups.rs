@@ -153,4 +153,6 @@ fn an_erasure_covers_a_version_that_the_rebuilt_catalogue_lacks() {
     });
     let lacked = mneme_tests::rows::Rows::open(&fleet.client(), "ranker.3.users");
     assert_eq!(lacked.pull(&[0, 1]), [0.0, 0.0, 3.0, 3.0]);
+    assert_contains!(fleet.mneme().ok("status").stdout, "ranker@NUMBER --adopt");
+    fleet.refused("bundle begin ranker --number 3", &["ranker@3 --adopt"]);
 }

@@ -180,6 +180,7 @@ fn a_number_is_free_again_only_if_its_publisher_has_discarded_it() {
     );
     dev.refused("bundle begin ranker --number 4", &["not above"]);
     dev.ok("bundle begin ranker --number 5");
+    dev.refused("bundle begin ranker --number 5", &["open version 5"]);
     dev.ok("bundle drop ranker@5");
     dev.refused("bundle begin ranker --number 5", &["not above"]);
 

@@ -69,6 +69,10 @@ pub(super) fn rollback(args: &RollbackArgs, session: &Session) -> anyhow::Result
 /// Runs `table release`.
 pub(super) fn release(args: &ReleaseArgs, session: &Session) -> anyhow::Result<()> {
     let (client, table) = session.table(&args.name)?;
+    let before = table.map();
+    let had_any = args.mutable && before.options.replaced.is_some()
+        || args.previous && before.previous.0 != 0
+        || args.staged && !before.loads.is_empty();
     if args.mutable {
         table.release_mutable()?;
     }
@@ -85,6 +89,10 @@ pub(super) fn release(args: &ReleaseArgs, session: &Session) -> anyhow::Result<(
         generation: None,
     };
     let name = session.listed(&args.name)?;
-    let line = || format!("table '{name}' keeps no such rows any more");
-    session.print(&done, line)
+    let outcome = if had_any {
+        "keeps no such rows any more"
+    } else {
+        "had no such rows, so nothing was deleted"
+    };
+    session.print(&done, || format!("table '{name}' {outcome}"))
 }
