@@ -120,6 +120,9 @@ pub(crate) const PUBLISH_TRIES: u32 = 8;
 pub(crate) const SWITCHED_REPLICAS_MAX: usize =
     (mneme_proto::limits::SHARDS_MAX * mneme_proto::limits::REPLICAS_MAX) as usize;
 
+/// How long a load asks a node that still awaits a finished rebuild. Nodes look once a second.
+pub(crate) const REBUILD_NOTICED_WITHIN: Duration = Duration::from_secs(3);
+
 /// How long a merge asks for another copy of its base. A dead node's lease ends within 2.5 s.
 pub(crate) const FAIL_OVER_WITHIN: Duration = Duration::from_secs(10);
 

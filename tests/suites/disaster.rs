@@ -280,3 +280,21 @@ fn a_node_that_shares_no_table_is_missed_too() {
     wait_until(limits::SOON, "the other node", || waiting(&mneme) == ["n2"]);
     mneme.refused(1, "catalogue rebuild", &["n1", "--yes"]);
 }
+
+#[test]
+fn a_version_is_loaded_right_after_a_rebuild() {
+    let mut trio = Trio::start();
+    let mneme = trio.mneme();
+    write_f32_npy(&trio.path("rows.npy"), &[9, 1], &[1.0; 9]);
+    trio.ok("import t rows.npy --seal --create");
+    // A node notices a rebuild within a second, so one round may come too late to show a fault.
+    for _ in 0..2 {
+        assert_eq!(Rows::open(&trio.client(), "t").pull(&[8]), [1.0]);
+        trio.lose_catalogue();
+        wait_until(limits::SOON, "two nodes that wait", || {
+            waiting(&mneme).len() == 2
+        });
+        trio.ok("catalogue rebuild");
+        trio.ok("import t rows.npy --seal");
+    }
+}

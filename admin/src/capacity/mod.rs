@@ -10,7 +10,7 @@ mod sizes;
 pub use cluster::check_cluster;
 pub(crate) use free_memory::{await_heartbeats, check_needs, retry_if_emptied};
 pub(crate) use nodes::{
-    Growth, Incoming, check_erasure, ensure_version_fits, for_replacement, for_spooled_keys,
+    Growth, Incoming, check_version_room, ensure_version_fits, for_replacement, for_spooled_keys,
     has_bad_blocks, plan_version, scrub_if_on_disk,
 };
 pub use nodes::{for_keys, for_version};

@@ -21,8 +21,8 @@ use mneme_proto::string_ids::KeyType;
 use super::free_memory::{await_heartbeats, check_needs, shortage};
 use super::quota::{mean_id_bytes, missing, quota_cost, with_ids, within_limits};
 use super::sizes::{page_bytes, takes_shards};
-use crate::text::of;
-use crate::{AdminError, Views};
+use crate::text::{bytes, of};
+use crate::{AdminError, Refused, Views};
 
 const REMEDY: &str = "give it a larger pool, or add nodes and import into a new table";
 const SEALED_REMEDY: &str = "give it a larger pool, or add nodes and import into a new table, or \
@@ -219,16 +219,16 @@ pub(crate) fn plan_version(
     plan_without(client, table, incoming, replace_previous, &[])
 }
 
-/// Checks that the version of an erasure fits the memory and the quota once the `staged` versions
-/// are released, and with `replace_previous` the previous one too.
-pub(crate) fn check_erasure(
+/// Checks that a version fits the memory and the quota once the `staged` versions are released, and
+/// with `replace_previous` the previous one too. Changes nothing.
+pub(crate) fn check_version_room(
     client: &Client,
     table: &Table,
     incoming: &Incoming,
     replace_previous: bool,
     staged: &[SealedVersion],
 ) -> Result<(), AdminError> {
-    if !replace_previous {
+    if !replace_previous || table.versions()?.previous.is_none() {
         check_version_quota(client, &table.map(), incoming, staged)?;
     }
     plan_without(client, table, incoming, replace_previous, staged).map(drop)
@@ -406,14 +406,33 @@ fn check_version_quota<'v>(
     map: &TableMap,
     incoming: &Incoming,
     released: impl IntoIterator<Item = &'v SealedVersion>,
-) -> Result<(), ClientError> {
+) -> Result<(), AdminError> {
     let rows = with_ids(&map.spec, incoming.rows, incoming.id_bytes, true);
     let cost = quota_cost(map, true);
     let freed = released
         .into_iter()
         .map(|own| cost.rows_of_version(&map.spec, own));
     let more = freed.fold(rows, u64::saturating_sub);
-    client.check_quota(&map.spec.full_name(), more.saturating_mul(cost.row_bytes))
+    let name = map.spec.full_name();
+    match client.check_quota(&name, more.saturating_mul(cost.row_bytes)) {
+        // The catalogue's words would advise a release that is counted already.
+        Err(ClientError::Refused(
+            refusal @ Refusal::OverQuota {
+                asked, used, limit, ..
+            },
+        )) if more < rows => {
+            let (tenant, needed) = (&map.spec.tenant, used.saturating_add(asked));
+            let line = format!(
+                "tenant '{tenant}' is at its quota of {}, and a new version of '{name}' needs {} \
+                 even without the versions that it would delete: free room in another table, or \
+                 have an admin run `mneme tenant set {tenant} --max-bytes {needed}`",
+                bytes(limit),
+                bytes(needed)
+            );
+            Err(Refused::new(line, refusal).into())
+        }
+        checked => Ok(checked?),
+    }
 }
 
 /// Checks that the rows fit the table after a reset, and returns the additional memory needed. A

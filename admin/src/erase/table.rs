@@ -3,8 +3,10 @@
 //! A round plans first, then replaces the published version, and deletes the others last. It
 //! deletes them earlier only for their room, once it knows that the new version will fit.
 
+use std::time::Duration;
+
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{PullOptions, PushMode, PushOptions, Refusal, Status, Values};
+use mneme_client::{ClientError, PullOptions, PushMode, PushOptions, Refusal, Status, Values};
 use mneme_files::RowKeys;
 use mneme_proto::ids::TableGeneration;
 use mneme_proto::map::{TableMap, TableState};
@@ -305,14 +307,7 @@ impl<'a> TableErasure<'a> {
             report(progress, now, AdminError::Interrupted)?;
             let keys = self.keys.select(batch.filter(may_have_row));
             self.done.rows += if self.erase.dry_run {
-                let options = PullOptions {
-                    deadline,
-                    ..PullOptions::default()
-                };
-                let mut rows = vec![0; keys.numbers.len() * stride];
-                let statuses =
-                    keyed::pull(&self.table.without_staleness(), &keys, &mut rows, &options)?;
-                statuses.iter().filter(|own| **own == Status::Found).count() as u64
+                served_rows(self.table, &keys, deadline)?
             } else {
                 let options = PushOptions {
                     deadline,
@@ -356,14 +351,15 @@ impl<'a> TableErasure<'a> {
             deadline: self.options.deadline(),
         };
         let mut rows = MergedRows::plan(self.client, self.table, changes, progress)?;
-        let merged = capacity::check_erasure(self.client, self.table, &rows.incoming, false, &[])
-            .and_then(|()| self.publish(base, &mut rows, progress));
+        let merged =
+            capacity::check_version_room(self.client, self.table, &rows.incoming, false, &[])
+                .and_then(|()| self.publish(base, &mut rows, progress));
         self.done.new_version = match merged {
             Err(error) if is_lack_of_room(&error) && releases.has_versions() => {
                 let mut staged = self.table.versions()?.staged;
                 staged.retain(|own| releases.staged.contains(&own.generation));
                 let previous = releases.previous.is_some();
-                capacity::check_erasure(
+                capacity::check_version_room(
                     self.client,
                     self.table,
                     &rows.incoming,
@@ -425,6 +421,27 @@ impl<'a> TableErasure<'a> {
             )
         }))
     }
+}
+
+/// How many of the keys a pull finds.
+pub(super) fn served_rows(
+    table: &Table,
+    keys: &RowKeys,
+    deadline: Option<Duration>,
+) -> Result<u64, ClientError> {
+    let options = PullOptions {
+        deadline,
+        ..PullOptions::default()
+    };
+    let stride = table.spec().row_bytes() as usize;
+    let mut found = 0;
+    for batch in bulk::batch_ranges(keys.numbers.len(), stride) {
+        let mut rows = vec![0; batch.len() * stride];
+        let keys = keys.select(batch);
+        let statuses = keyed::pull(&table.without_staleness(), &keys, &mut rows, &options)?;
+        found += statuses.iter().filter(|own| **own == Status::Found).count() as u64;
+    }
+    Ok(found)
 }
 
 fn is_lack_of_room(error: &AdminError) -> bool {

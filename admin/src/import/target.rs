@@ -75,8 +75,8 @@ pub(super) fn fits(
         Import { dry_run: false, .. } => Ok(()),
         Import { seal: true, .. } => {
             let incoming = incoming(&table, source)?;
-            capacity::plan_version(client, &table, &incoming, import.version.replace_previous)
-                .map(drop)
+            let replace_previous = import.version.replace_previous;
+            capacity::check_version_room(client, &table, &incoming, replace_previous, &[])
         }
         Import { .. } => fits_nodes(import, client, source, &table),
     };
@@ -137,7 +137,11 @@ fn fits_quota(
 
 /// Whether the import resets the table: on request, or to push to a lost or loading table.
 pub(super) const fn empties(import: &Import, table: &TableSummary) -> bool {
-    import.replace || !import.seal && matches!(table.state, TableState::Lost | TableState::Loading)
+    import.replace || !import.seal && has_no_rows(table.state)
+}
+
+const fn has_no_rows(state: TableState) -> bool {
+    matches!(state, TableState::Lost | TableState::Loading)
 }
 
 /// Opens the mutable table, after creating or emptying it if necessary. Such a table is marked.
@@ -164,6 +168,11 @@ pub(super) fn open(
             let table = client.table_by_id(found.table)?;
             crate::error::check_not_cache(&table, "an import")?;
             table.spec().check_not_quantized()?;
+            if !import.replace && !has_no_rows(table.state()) {
+                let what = format!("table '{}'", found.spec.full_name());
+                let why = "it has got rows while the file was read: run the import again";
+                return Err(Refusal::conflict(what, why).into());
+            }
             Mark::empty(client, &import.name)?
         }
         Some(_) => {

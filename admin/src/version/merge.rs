@@ -11,10 +11,12 @@ use std::time::{Duration, Instant};
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientError, NodeFault, PullOptions, Status};
 use mneme_files::{Order, RowKeys, Sorter, Spool};
+use mneme_memory::StringIds;
+use mneme_memory::plan::{sealed_bytes_on, sealed_stride};
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::conversion::Errors;
 use mneme_proto::ids::{ShardIndex, TableGeneration};
-use mneme_proto::map::{TableMap, TableState};
+use mneme_proto::map::{ReplicaEntry, TableMap, TableState};
 use mneme_proto::mix64::shard_of_key;
 use mneme_proto::publish::{MergeStep, check_published};
 use mneme_proto::refusal::Refusal;
@@ -24,7 +26,7 @@ use mneme_snapshot::Row;
 
 use super::{Load, Merged, VersionRows};
 use crate::bulk::{self, Batch, ConvertedRows, Keys, ReadVersion};
-use crate::capacity::{Incoming, mean_id_cost};
+use crate::capacity::{Incoming, page_bytes};
 use crate::limits::{FAIL_OVER_WITHIN, HEARTBEAT_POLL_INTERVAL};
 use crate::progress::{OnProgress, report};
 use crate::{AdminError, Progress};
@@ -190,14 +192,24 @@ impl<'a> Base<'a> {
         Ok(numbers.into_iter().zip(slots).map(position).collect())
     }
 
-    /// An upper bound of the memory that the string id of a row takes on average.
-    fn id_bytes_max(&self) -> u64 {
-        let sets = self.version.map.shards.iter();
-        let regions =
-            sets.filter_map(|set| set.replicas.iter().find_map(|own| own.region.as_ref()));
-        let bytes: u64 = regions.map(|region| region.bytes).sum();
-        let of_row = bytes.div_ceil(self.rows.iter().sum::<u64>().max(1));
-        of_row.saturating_sub(self.spec().row_bytes().into())
+    /// The memory of all string ids, a little too high: the regions' bytes less those of the rows.
+    fn id_bytes(&self) -> u64 {
+        let (map, spec) = (&self.version.map, self.spec());
+        let of_copy = |copy: &ReplicaEntry| {
+            let (node, region) = (&map.nodes[copy.node as usize], copy.region.as_ref()?);
+            let beyond = |bytes| region.bytes.saturating_sub(bytes);
+            Some(if node.has_on_disk(region) {
+                // Such a region counts each id twice: in memory, and without overhead in its file.
+                let twice = beyond(region.rows * sealed_stride(spec.row_bytes(), true));
+                (twice + region.rows * StringIds::cost("")) / 2
+            } else {
+                let page = page_bytes([node], spec.tier);
+                beyond(sealed_bytes_on(page, region.rows, spec.row_bytes(), true))
+            })
+        };
+        let sets = map.shards.iter();
+        sets.filter_map(|set| set.replicas.iter().find_map(of_copy))
+            .sum()
     }
 
     /// How many of the base's `non_finite_rows` are those of the keys at these positions.
@@ -330,7 +342,8 @@ impl<'a> MergedRows<'a> {
         };
         let stride = spec.row_bytes() as usize;
         let mut deleted = HashSet::new();
-        let (mut gone_non_finite, mut id_bytes) = (0, 0);
+        let mut gone_non_finite = 0;
+        let mut id_bytes = base.id_bytes();
         for batch in bulk::batch_ranges(changes.deleted.numbers.len(), stride) {
             report(progress, Progress::new(0, 0), AdminError::Interrupted)?;
             let keys = Keys::select(changes.deleted, batch);
@@ -342,7 +355,7 @@ impl<'a> MergedRows<'a> {
                     edits.push(position)?;
                     counts[base.shard_of(entry.key)] -= 1;
                     merged.deleted_rows += 1;
-                    id_bytes += entry.id.len() as u64;
+                    id_bytes = id_bytes.saturating_sub(StringIds::cost(entry.id));
                     gone.push(at);
                 }
             }
@@ -355,7 +368,6 @@ impl<'a> MergedRows<'a> {
             let rows = batch.keys.entries().zip(batch.rows.chunks_exact(stride));
             let mut gone = Vec::new();
             for (at, ((entry, row), position)) in rows.zip(positions).enumerate() {
-                id_bytes += entry.id.len() as u64;
                 if deleted.contains(&entry.key) {
                     let key = batch.keys.text(at);
                     let line = format!("key {key} has a row and is to be deleted: leave one out");
@@ -367,6 +379,7 @@ impl<'a> MergedRows<'a> {
                     merged.replaced_rows += 1;
                     gone.push(at);
                 } else {
+                    id_bytes += StringIds::cost(entry.id);
                     added.push(entry.with(row))?;
                     added_counts[base.shard_of(entry.key)] += 1;
                     last_key = last_key.max(entry.key);
@@ -394,19 +407,13 @@ impl<'a> MergedRows<'a> {
             )));
         }
         let has_ids = spec.key_type == mneme_proto::schema::KeyType::String;
-        // The ids of the other rows are taken to be as long as those of the changes.
-        let changed = merged.replaced_rows + merged.added_rows + merged.deleted_rows;
-        let id_bytes = match mean_id_cost(id_bytes, changed) {
-            mean if merged.added_rows == 0 => mean.min(base.id_bytes_max()),
-            mean => mean,
-        };
         Ok(Self {
             edits: edits.last_of_each()?,
             added: added.last_of_each()?,
             incoming: Incoming {
                 rows: merged.rows,
                 counts,
-                id_bytes: u64::from(has_ids) * id_bytes,
+                id_bytes: u64::from(has_ids) * id_bytes.div_ceil(merged.rows.max(1)),
             },
             errors: changes
                 .rows

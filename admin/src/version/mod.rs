@@ -12,6 +12,8 @@ mod origin;
 mod report;
 mod switch;
 
+use std::time::Instant;
+
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientError, CreateOptions, Level, check_version_rows};
 use mneme_proto::control::SealedReplica;
@@ -24,6 +26,7 @@ use mneme_proto::version::{CLUSTER_VERSION_FIFTH, CLUSTER_VERSION_FOURTH};
 
 use crate::capacity::{self, Incoming};
 use crate::definition::Meaning;
+use crate::limits::{HEARTBEAT_POLL_INTERVAL, REBUILD_NOTICED_WITHIN};
 use crate::progress::{self, OnProgress};
 use crate::text::in_full;
 use crate::{AdminError, Progress, Quantized};
@@ -35,7 +38,7 @@ pub(crate) use options::{VersionOptions, version_setters};
 pub(crate) use origin::{Began, Origin, check_erasures, current_map};
 pub use report::{Merged, Published};
 pub(crate) use report::{non_finite_warning, replaced_line};
-pub(crate) use switch::{Loaded, publish_all};
+pub(crate) use switch::{Loaded, has_other_rows, publish_all};
 
 /// The rows of a new version.
 pub(crate) trait VersionRows {
@@ -134,7 +137,8 @@ impl<'a> NewVersion<'a> {
         if replaces && table.versions()?.previous.is_some() {
             capacity::scrub_if_on_disk(self.client, table)?;
         }
-        capacity::plan_version(self.client, table, &rows.incoming, replaces)?;
+        capacity::check_version_room(self.client, table, &rows.incoming, replaces, &[])
+            .map_err(|error| self.with_quota_remedy(error, table, &rows.incoming))?;
         self.check(rows.rows(), rows.merged())
     }
 
@@ -306,7 +310,37 @@ impl<'a> NewVersion<'a> {
             let context = self.file.clone().into_iter().chain(staged_line(table));
             context.fold(error, AdminError::about)
         })?;
-        Load::begin(table, &incoming, self.options).map_err(|error| not_begun(error, &self.name))
+        let begun = Instant::now();
+        loop {
+            match Load::begin(table, &incoming, self.options) {
+                // The catalogue knows the table, so this node has yet to notice the rebuild.
+                Err(ClientError::Refused(Refusal::AwaitsRebuild { .. }))
+                    if begun.elapsed() < REBUILD_NOTICED_WITHIN =>
+                {
+                    std::thread::sleep(HEARTBEAT_POLL_INTERVAL);
+                }
+                Err(error) => {
+                    let error = not_begun(error, &self.name);
+                    return Err(self.with_quota_remedy(error, table, &incoming));
+                }
+                Ok(load) => return Ok(load),
+            }
+        }
+    }
+
+    /// Names `--replace-previous` in the refusal of a quota, if the version fits with that option.
+    fn with_quota_remedy(&self, error: AdminError, table: &Table, rows: &Incoming) -> AdminError {
+        let helps = matches!(error.refusal(), Some(Refusal::OverQuota { .. }))
+            && !(self.options.replace_previous || self.options.is_erasure)
+            && matches!(
+                capacity::plan_version(self.client, table, rows, true),
+                Ok((_, Some(_)))
+            );
+        if helps {
+            error.about("the version fits only with --replace-previous")
+        } else {
+            error
+        }
     }
 
     /// Fills and seals the load, and returns its replicas.

@@ -95,20 +95,27 @@ impl Drop for Loaded<'_> {
         if self.report.created && is_published {
             // An older catalogue has published it alone, and a first version has no rollback.
             let _ = self.client.drop_table(&self.report.table);
-        } else if self.report.created && matches!(self.has_other_rows(), Ok(false)) {
+        } else if self.report.created
+            && matches!(
+                has_other_rows(self.client, &self.table, Some(self.switch.to)),
+                Ok(false)
+            )
+        {
             bulk::drop_if_unpublished(self.client, &self.report.table, &self.table);
         }
     }
 }
 
-impl Loaded<'_> {
-    /// Whether another job has meanwhile filled the new table, or staged a version of it.
-    fn has_other_rows(&self) -> Result<bool, ClientError> {
-        let now = self.client.table_by_id(self.table.id())?;
-        let staged = now.versions()?.staged;
-        Ok(now.state() != TableState::Loading
-            || staged.iter().any(|own| own.generation != self.switch.to))
-    }
+/// Whether another job has filled the table that was `created` for the version `own`, or has staged
+/// a version of it.
+pub(crate) fn has_other_rows(
+    client: &Client,
+    created: &Table,
+    own: Option<TableGeneration>,
+) -> Result<bool, ClientError> {
+    let now = client.table_by_id(created.id())?;
+    let staged = now.versions()?.staged;
+    Ok(now.state() != TableState::Loading || staged.iter().any(|one| Some(one.generation) != own))
 }
 
 /// Publishes all versions that are not to stay staged, or none. Returns the reports in order.
