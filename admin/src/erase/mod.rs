@@ -26,7 +26,7 @@ use crate::setters::setters;
 use crate::text::joined;
 use crate::version::current_map;
 pub use report::{Erased, ErasedTable};
-use table::TableErasure;
+use table::{TableErasure, served_rows};
 
 /// An erasure, with the options of `mneme table erase`.
 ///
@@ -172,18 +172,55 @@ impl Erase {
         }
         let late = |table| format!("table '{}' is new: stop what makes it", name_of(table));
         erased.remaining.extend(tables.iter().map(late));
+        let missed = self.missed_warning(&erased, &done, &keys);
+        erased.warnings.extend(missed);
         erased.copies = copies_of(client, &done, &keys.numbers)?;
-        if !erased.copies.is_empty() {
-            erased.warnings.push(format!(
-                "other tables were published from these, and may have the rows too: run `mneme \
-                 table erase {}` with the same keys",
-                erased.copies.join(" ")
-            ));
-        }
+        erased.warnings.extend(self.advice(
+            "other tables were published from these, and may have the rows too",
+            &erased.copies,
+        ));
+        erased.warnings.extend(self.advice(
+            "these tables were published from others that may still have the rows, so the next \
+             publish would bring them back",
+            &sources_of(client, &done, &keys)?,
+        ));
         erased.remaining.extend(of_nodes(client)?);
         let repositories = client.repositories()?;
         erased.repositories = repositories.into_iter().map(|own| own.name).collect();
         Ok(erased)
+    }
+
+    /// Advises the same erasure for other tables, if there are any.
+    fn advice(&self, why: &str, tables: &[String]) -> Option<String> {
+        let option = if self.hash_ids { " --hash-ids" } else { "" };
+        let names = tables.join(" ");
+        (!tables.is_empty())
+            .then(|| format!("{why}: run `mneme table erase {names}{option}` with the same keys"))
+    }
+
+    /// The warning of an erasure that may have looked for the wrong keys.
+    fn missed_warning(&self, erased: &Erased, tables: &[Table], keys: &RowKeys) -> Option<String> {
+        let mut ids = self.keys.strings.iter().flatten();
+        let has_missed = erased.tables.iter().all(|own| own.rows < erased.keys);
+        if has_missed && ids.any(|id| id.contains([',', '\t'])) {
+            let line = "not all ids were found, and a comma or a tab counts as part of an id: if \
+                        it is not, repeat this with one id on each line";
+            return Some(line.into());
+        }
+        if !erased.remaining.is_empty() || erased.tables.iter().any(ErasedTable::had_rows) {
+            return None;
+        }
+        let is_hashed = |table: &Table| table.spec().dense_layout().is_none();
+        let cause = if keys.strings.is_some() || !tables.iter().any(is_hashed) {
+            ""
+        } else if self.hash_ids {
+            "; if they are the tables' own integer keys, leave --hash-ids out"
+        } else {
+            "; if the tables have hashed string ids, give --hash-ids"
+        };
+        Some(format!(
+            "none of the keys was found: they are erased already, or belong to another table{cause}"
+        ))
     }
 
     /// Opens all tables, each once, and checks that the client may erase their rows.
@@ -294,6 +331,24 @@ fn copies_of(client: &Client, erased: &[Table], keys: &[u64]) -> Result<Vec<Stri
         }
     }
     Ok(names)
+}
+
+/// The names of the other tables that the `erased` ones were published from, unless a pull shows
+/// that they have none of the keys.
+fn sources_of(
+    client: &Client,
+    erased: &[Table],
+    keys: &RowKeys,
+) -> Result<Vec<String>, ClientError> {
+    let sources = Vec::from_iter(erased.iter().flat_map(|table| table.map().options.sources));
+    let found = |id| served_rows(&client.table_by_id(id)?, keys, None);
+    let mut others = client.list_tables()?;
+    others.retain(|other| {
+        sources.contains(&Source::of(&other.spec))
+            && erased.iter().all(|table| table.id() != other.table)
+            && !matches!(found(other.table), Ok(0))
+    });
+    Ok(others.iter().map(|other| other.spec.full_name()).collect())
 }
 
 /// The table `short` of each version of a bundle. That includes the open one, and those whose

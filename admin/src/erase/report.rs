@@ -50,11 +50,15 @@ pub struct ErasedTable {
 }
 
 impl ErasedTable {
-    pub(super) fn has_changed(&self) -> bool {
+    pub(super) fn had_rows(&self) -> bool {
         self.rows > 0
             || self.released_previous.is_some()
             || self.released_mutable
-            || self.released_staged.len() + self.ended_loads.len() > 0
+            || !self.released_staged.is_empty()
+    }
+
+    pub(super) fn has_changed(&self) -> bool {
+        self.had_rows() || !self.ended_loads.is_empty()
     }
 
     pub(super) fn text(&self, dry_run: bool) -> String {
