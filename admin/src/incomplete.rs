@@ -6,8 +6,11 @@
 
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientError, Refusal, TableState};
+use mneme_proto::map::TableMap;
 use mneme_proto::table_options::TableOptions;
 use mneme_proto::version::CLUSTER_VERSION_FIFTH;
+
+use crate::text::{count, of};
 
 /// The `restore_id` and `reset_at` that a table has while it belongs to this command, if the
 /// cluster records them.
@@ -50,11 +53,32 @@ impl Mark {
     pub(crate) fn check(self, table: &Table) -> Result<(), Refusal> {
         let map = table.map();
         match self.0 {
+            Some(_) if self.is_cleared(&map) => Err(Refusal::conflict(
+                format!("table '{}'", map.spec.full_name()),
+                "another command has declared it complete too early",
+            )),
             Some(own) if own != (map.options.restore_id, map.options.reset_at) => {
                 Err(Refusal::taken_over(&map.spec))
             }
             _ => Ok(()),
         }
+    }
+
+    /// Whether the mark was cleared without a condition, as clients before 0.7.0 do, and the table
+    /// has been neither emptied nor sealed since.
+    fn is_cleared(self, map: &TableMap) -> bool {
+        let is_own = |(id, reset_at)| id != 0 && reset_at == map.options.reset_at;
+        self.0.is_some_and(is_own) && !map.options.restoring && map.generation.0 == 0
+    }
+
+    /// Marks the table of a failed command again if its mark was cleared. Returns whether it was.
+    pub(crate) fn put_back(self, client: &Client, name: &str) -> bool {
+        let is_cleared = (client.table(name)).is_ok_and(|now| self.is_cleared(&now.map()));
+        if is_cleared {
+            // The command's own error says that the table is incomplete.
+            let _ = client.set_table(name, &[option(TableOptions::RESTORING, true)]);
+        }
+        is_cleared
     }
 
     /// As [`Mark::check`], with the map as of now.
@@ -89,6 +113,23 @@ impl Mark {
         self.check_now(client, table)?;
         client.set_table(name, &options)
     }
+}
+
+/// The warning of a command that empties a hashed table for under half as many rows.
+pub(crate) fn shrink_warning(table: &Table, rows: u64) -> Option<String> {
+    let map = table.map();
+    if map.options.restoring || map.spec.dense_layout().is_some() {
+        return None;
+    }
+    let before = table.describe().ok()?.rows;
+    (rows < before.div_ceil(2)).then(|| {
+        format!(
+            "table '{}' is replaced by {} and had {}, without a rollback: check the source",
+            map.spec.full_name(),
+            of(rows, "row"),
+            count(before)
+        )
+    })
 }
 
 /// Checks that a table still has its name, so that a change by that name affects no other table.

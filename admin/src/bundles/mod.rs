@@ -293,12 +293,8 @@ impl NewBundleVersion {
             plan.run_with(client, progress)
                 .map(drop)
                 .or_else(|error| match error.refusal() {
-                    // The open version may hold that room, and the new one brings the right to it.
-                    Some(
-                        Refusal::Limit { .. }
-                        | Refusal::OverQuota { .. }
-                        | Refusal::NotPermitted { .. },
-                    ) => Ok(()),
+                    // The new version brings the right to its tables.
+                    Some(Refusal::NotPermitted { .. }) => Ok(()),
                     _ => Err(error),
                 })?;
         }

@@ -27,6 +27,7 @@ pub use report::{Imported, PreviewRow};
 pub use target::find;
 
 use crate::bulk::{Batch, ConvertedRows, Converter, ForeignSteps, RowSource};
+use crate::incomplete::shrink_warning;
 use crate::limits::INTERRUPT_POLL_INTERVAL;
 use crate::progress::{self, OnProgress};
 use crate::s3::LocalCopy;
@@ -394,6 +395,9 @@ impl Import {
         let meaning = source.meaning(self, existing)?;
         if let Some(own) = existing {
             report.warnings.extend(meaning.check(&own.table.map())?);
+            if self.replace {
+                (report.warnings).extend(shrink_warning(&own.table, source.rows()));
+            }
         }
         let schema = source.schema.clone();
         let shape = (&schema, source.file.row_bytes());
@@ -439,7 +443,8 @@ impl Import {
                 }
                 Ok(warning)
             });
-        if stored.is_err() && mark.is_lost(client, &self.name) {
+        if stored.is_err() && !mark.put_back(client, &self.name) && mark.is_lost(client, &self.name)
+        {
             return Err(mneme_client::Refusal::taken_over(&table.spec()).into());
         } else if stored.is_err() && self.create {
             bulk::drop_if_unpublished(client, &self.name, &table);

@@ -143,3 +143,49 @@ fn an_import_or_export_that_meets_a_reset_fails() {
     });
     assert_contains!(stored.unwrap_err().to_string(), "taken it over");
 }
+
+#[test]
+fn an_import_without_replace_keeps_rows_that_came_while_it_read_its_file() {
+    let fleet = Fleet::start(&[64]);
+    let client = fleet.client();
+    write_filled_npy(&fleet.path("old.npy"), &[100, 1], 1.0);
+    write_filled_npy(&fleet.path("new.npy"), &[100, 1], 2.0);
+    fleet.ok("import t old.npy --create --seal --no-publish");
+    let import = Import::new("t", fleet.path("old.npy"));
+    let checked = import.check(&client).unwrap();
+    fleet.ok("import t new.npy");
+    let stored = checked.store(&mut |_| ControlFlow::Continue(()));
+    assert_contains!(stored.unwrap_err().to_string(), "has got rows");
+    assert_eq!(Rows::open(&client, "t").pull(&[99]), [2.0]);
+}
+
+#[test]
+fn an_import_that_fails_because_its_mark_was_cleared_puts_it_back() {
+    let fleet = Fleet::start(&[64]);
+    let client = fleet.client();
+    write_filled_npy(&fleet.path("rows.npy"), &[100, 1], 1.0);
+    fleet.ok("import t rows.npy --create");
+    let import = Import::new("t", fleet.path("rows.npy")).replace(true);
+    let stored = import.check(&client).unwrap().store(&mut |_| {
+        // So ends the restore of an earlier release.
+        fleet.ok("table set t --opt restoring=false");
+        ControlFlow::Continue(())
+    });
+    assert_contains!(stored.unwrap_err().to_string(), "import again");
+    assert!(is_marked(&fleet));
+}
+
+#[test]
+fn a_reset_takes_a_marked_table_from_its_command() {
+    let fleet = Fleet::start(&[64]);
+    let client = fleet.client();
+    fleet.ok("table create t --kind hashed --dtype f32 --dim 1");
+    client.reset_and_mark("t", u64::MAX).unwrap();
+    fleet.ok("table reset t");
+    let complete = [
+        ("if_restore_id".into(), u64::MAX.to_string()),
+        ("restoring".into(), false.to_string()),
+    ];
+    let completed = client.set_table("t", &complete);
+    assert_contains!(completed.unwrap_err().to_string(), "taken it over");
+}

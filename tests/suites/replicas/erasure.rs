@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use mneme_admin::Publish;
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{PathChoice, PushMode, PushOptions, Status};
-use mneme_tests::files::{f32_bytes, files_below, flip_bit, write_f32_npy};
+use mneme_tests::files::{f32_bytes, files_below, flip_bit, write_f32_npy, write_filled_npy};
 use mneme_tests::fleet::{Fleet, NodeSetup};
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::{Rows, pull_within};
@@ -590,4 +590,128 @@ fn an_erasure_counts_string_ids_before_it_releases_a_version_for_its_quota() {
         used.unwrap() + (200 << 10)
     ));
     fleet.ok(&format!("table erase red/short --keys {long}"));
+}
+
+#[test]
+fn a_short_id_does_not_make_a_table_of_long_ones_look_small() {
+    for tier in ["auto", "disk"] {
+        let fleet = Fleet::start(&[64]);
+        fleet.ok("tenant create red");
+        let create = format!("--create --shards 1 --tier {tier}");
+        for (rows, options) in [(0, &*create), (1000, "")] {
+            let lines = String::from_iter((0..rows).map(|number| format!("u{number:0100},1\n")));
+            std::fs::write(fleet.path("rows.csv"), format!("id,x\nu1,1\n{lines}")).unwrap();
+            fleet.ok(&format!("import red/t rows.csv --seal {options}"));
+        }
+        let used = fleet.ok("tenant describe red")["used"]["bytes"].as_u64();
+        let leave_kib = |room: u64| {
+            let bytes = used.unwrap() + (room << 10);
+            fleet.ok(&format!("tenant set red --max-bytes {bytes}"));
+        };
+        leave_kib(150);
+        for options in ["--dry-run", ""] {
+            fleet.refused(
+                &format!("table erase red/t --keys u1 {options}"),
+                &["quota"],
+            );
+            assert_eq!(fleet.ok("table describe red/t")["previous_generation"], 1);
+        }
+        leave_kib(250);
+        fleet.ok("table erase red/t --keys u1");
+    }
+}
+
+#[test]
+fn a_full_quota_is_refused_in_dry_runs_too_and_with_a_remedy_that_helps() {
+    let fleet = Fleet::start(&[64]);
+    fleet.ok("tenant create red");
+    write_filled_npy(&fleet.path("rows.npy"), &[1024, 256], 1.0);
+    write_filled_npy(&fleet.path("one.npy"), &[1, 256], 2.0);
+    fleet.ok("import red/t rows.npy --seal --create --shards 1");
+    fleet.ok("import red/t rows.npy --seal");
+    fleet.ok("tenant set red --max-bytes 2560KiB");
+    for options in ["--dry-run", ""] {
+        let merge = format!("import red/t one.npy --no-keys --seal --merge {options}");
+        fleet.refused(&merge, &["quota", "fits only with --replace-previous"]);
+    }
+
+    fleet.ok("tenant set red --max-bytes 1536KiB");
+    let erase = "table erase red/t --keys 0";
+    let line = fleet.refused(erase, &["even without the versions"]).stderr;
+    fleet.ok(line.split('`').nth(1).unwrap().trim_start_matches("mneme "));
+    fleet.ok(erase);
+    let released = fleet.mneme().ok("table release red/t --previous").stdout;
+    assert_contains!(released, "nothing was deleted");
+}
+
+#[test]
+fn an_erasure_names_the_sources_that_have_its_keys_and_repeats_hash_ids() {
+    let dev = Dev::start_with(&["--nodes", "1"]);
+    dev.ok("table create users --kind hashed --dtype f32 --dim 1");
+    let keys = ["ann", "bob"].map(mneme_client::string_key);
+    Rows::open(&dev.client(), "users").assign(&keys, &[1.0; 2]);
+    dev.ok("table publish live --from users");
+    let erase = |line: &str| dev.ok(&format!("table erase {line} --hash-ids"))["warnings"].clone();
+    assert_contains!(erase("live --keys ann"), "erase default/users --hash-ids`");
+    assert_contains!(erase("users --keys bob"), "erase default/live --hash-ids`");
+    assert_eq!(erase("live --keys bob"), json!([]));
+}
+
+#[test]
+fn an_erasure_that_misses_its_rows_names_the_likely_cause() {
+    let dev = Dev::start_with(&["--nodes", "1"]);
+    dev.ok("table create h --kind hashed --dtype f32 --dim 1");
+    dev.ok("table create s --kind hashed --key-type string --dtype f32 --dim 1");
+    Rows::open(&dev.client(), "h").assign(&[7, mneme_client::string_key("1001")], &[1.0; 2]);
+    let erase = |options: &str, text: &str| {
+        std::fs::write(dev.path("keys.txt"), text).unwrap();
+        format!("table erase {options} --keys-file keys.txt")
+    };
+    for (options, text, cause) in [
+        ("h", "1001\n", "give --hash-ids"),
+        ("h --hash-ids", "7.0\n", "leave --hash-ids out"),
+        ("s", "ann,2027-01-04\n", "a comma or a tab"),
+        ("s", "ann\t2027-01-04\n", "a comma or a tab"),
+        ("s", "ann\n", "none of the keys"),
+    ] {
+        assert_contains!(dev.ok(&erase(options, text))["warnings"], cause);
+    }
+    dev.refused(&erase("h", "7.0\n8.0\n"), &["7 for 7.0"]);
+    dev.refused(&erase("h", "7\nNULL\n"), &["key 2", "correct or delete"]);
+    assert_eq!(dev.ok(&erase("h", "7\n9\n"))["warnings"], json!([]));
+}
+
+/// Starts a cluster whose table `users` has a backup from before an erasure, and one from after it.
+fn backed_up_around_an_erasure() -> Fleet {
+    let dev = Dev::start_with(&["--nodes", "1"]);
+    dev.ok("table create users --kind hashed --dtype f32 --dim 1");
+    Rows::open(&dev.client(), "users").assign(&[7, 8], &[1.0, 2.0]);
+    dev.ok("snapshot create --all --to ./s --name old");
+    dev.ok("table erase users --keys 7");
+    dev.ok("snapshot create --all --to ./s --name new");
+    dev
+}
+
+#[test]
+fn a_restore_warns_of_an_erasure_before_it_changes_a_table() {
+    let dev = backed_up_around_an_erasure();
+    for line in [
+        "snapshot restore ./s@old --replace",
+        "bundle publish ranker --from ./s@old",
+    ] {
+        assert_contains!(dev.mneme().ok(line).stderr, "even if this restore is");
+    }
+}
+
+#[test]
+fn a_new_cluster_learns_of_an_erasure_from_a_later_backup() {
+    let old = backed_up_around_an_erasure();
+    let place = old.path("s").display().to_string();
+    let dev = Dev::start_with(&["--nodes", "1"]);
+    dev.ok(&format!("snapshot restore {place} --all"));
+    dev.ok(&format!("snapshot create users --to {place} --name own"));
+    let restore = |name| format!("snapshot restore {place}@{name} --replace --refuse-erased");
+    dev.refused(&restore("old"), &["erased since the snapshot"]);
+    dev.ok(&restore("new"));
+    dev.ok(&restore("own"));
 }

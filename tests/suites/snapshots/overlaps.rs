@@ -3,6 +3,7 @@
 use std::ops::ControlFlow;
 
 use mneme_admin::NewBundleVersion;
+use mneme_admin::limits::SNAPSHOT_REQUESTS_PER_NODE;
 use mneme_admin::snapshots::{Place, Restore, Restored, Snapshot, SnapshotError};
 use mneme_client::blocking::Table;
 use mneme_client::{ClientConfig, ClientError, LoadRows, PathChoice, PullOptions, Refusal};
@@ -151,6 +152,106 @@ fn a_restore_neither_completes_nor_drops_a_new_table_that_another_has_taken() {
         "{line}"
     );
     assert!(contents(&client, "u") == contents(&client, "t"));
+}
+
+#[test]
+fn nodes_stop_restoring_into_a_table_that_another_has_taken() {
+    let fleet = cluster(&[256]);
+    let client = fleet.client();
+    let kind = "--kind hashed --dtype f32 --dim 1 --optimizer sgd --durability memory";
+    fleet.ok(&format!("table create t {kind} --shards 128"));
+    train(&client, "t", 0..12_800, 1);
+    fleet.ok("snapshot create t --to shared --name a");
+    let restored = during(&client, &restore_a().rename(None, "u"), || {
+        client.reset_and_mark("u", 7).unwrap();
+        ControlFlow::Continue(())
+    });
+    assert_contains!(restored.unwrap_err().to_string(), "taken it over");
+    // Only the steps that were under way have arrived, each with one shard.
+    let rows = client.table("u").unwrap().describe().unwrap().rows;
+    assert!(rows < 150 * SNAPSHOT_REQUESTS_PER_NODE as u64, "{rows}");
+}
+
+#[test]
+fn a_failed_restore_keeps_the_version_that_another_has_given_its_table() {
+    let (fleet, client) = saved();
+    for (name, seal) in [("sealed", true), ("mutable", false)] {
+        let restore = restore_a().rename(None, name).seal(seal);
+        let mut is_done = false;
+        let restored = restore.run_with(&client, &mut |_| {
+            if client.table(name).is_ok() && !std::mem::replace(&mut is_done, true) {
+                fleet.ok(&format!(
+                    "snapshot restore shared --as {name} --seal --replace"
+                ));
+                return ControlFlow::Break(());
+            }
+            ControlFlow::Continue(())
+        });
+        restored.unwrap_err();
+        assert_eq!(contents(&client, name).len(), 100);
+    }
+}
+
+#[test]
+fn a_staged_restore_leaves_the_mark_of_another_command() {
+    let (fleet, client) = saved();
+    let restore = restore_a().replace(true).seal(true).no_publish(true);
+    let restored = during(&client, &restore, || {
+        fleet.ok("table set t --opt restoring=true");
+        ControlFlow::Continue(())
+    });
+    restored.unwrap();
+    assert_eq!(fleet.ok("table describe t")["restoring"], true);
+}
+
+#[test]
+fn no_rollback_serves_the_incomplete_rows_that_a_version_has_replaced() {
+    let (fleet, _client) = saved();
+    fleet.ok("table set t --opt restoring=true");
+    let restored = fleet.ok("snapshot restore shared --replace --seal");
+    fleet.refused("table rollback t", &["no version"]);
+    assert!(!restored.to_string().contains("rollback"), "{restored}");
+}
+
+#[test]
+fn a_restore_that_refuses_erasures_fails_at_one_of_its_source() {
+    let (fleet, client) = saved();
+    let restore = restore_a().rename(None, "u").refuse_erased(true);
+    let restored = during(&client, &restore, || {
+        fleet.ok("table erase t --keys 7");
+        ControlFlow::Continue(())
+    });
+    assert_contains!(restored.unwrap_err().to_string(), "erased");
+    assert!(client.table("u").is_err());
+}
+
+#[test]
+fn a_full_quota_hides_no_fault_of_what_would_replace_an_open_version() {
+    let (fleet, client) = saved();
+    fleet.ok("tenant create red");
+    fleet.ok("snapshot create t --to ./own");
+    fleet.ok("bundle begin red/ranker --number 1");
+    fleet.ok("snapshot restore ./own --as red/ranker.1.t");
+    fleet.ok("tenant set red --max-bytes 1KiB");
+    let publish = "bundle publish red/ranker --from ./own --replace-open";
+    fleet.refused(&format!("{publish} --replicas 3"), &["copies"]);
+    std::fs::remove_dir_all(fleet.path("own/data")).unwrap();
+    fleet.refused(publish, &["own"]);
+    assert_eq!(contents(&client, "red/ranker.1.t").len(), 100);
+}
+
+#[test]
+fn a_replacement_by_far_fewer_mutable_rows_warns() {
+    let (fleet, client) = saved();
+    fleet.ok("export t t.npz");
+    train(&client, "t", 0..1000, 2);
+    for line in [
+        "snapshot restore shared --replace --dry-run",
+        "import t t.npz --replace --dry-run",
+        "import t t.npz --replace",
+    ] {
+        assert_contains!(fleet.ok(line)["warnings"], "100 rows and had 1,000");
+    }
 }
 
 #[test]

@@ -6,9 +6,12 @@ use mneme_client::blocking::Client;
 use mneme_client::{ClientError, Refusal};
 use mneme_proto::publish::{KnownErasure, erased_name};
 use mneme_proto::schema::TableSpec;
+use mneme_proto::snapshot::SnapshotState;
+use mneme_snapshot::Manifest;
 
 use super::Restore;
 use super::target::Target;
+use crate::snapshots::{SnapshotError, Snapshots};
 use crate::version::current_map;
 
 fn name_of(spec: &TableSpec) -> String {
@@ -25,23 +28,60 @@ impl Target<'_> {
     }
 }
 
+fn refusal(table: String) -> Refusal {
+    let remedy = "restore a newer one, or leave --refuse-erased out and erase the same keys again \
+                  afterwards";
+    Refusal::table_state(table, "erased since the snapshot was taken", remedy)
+}
+
 impl Restore {
+    /// Returns the warnings that are known before the first change. With `refuse_erased` it fails
+    /// instead, also for an erasure that only a later snapshot in the same place records: a cluster
+    /// that was restored from a backup does not know those of the old one.
+    pub(super) fn check_erasures(
+        &self,
+        client: &Client,
+        snapshots: &Snapshots,
+        manifest: &Manifest,
+        targets: &mut [Target<'_>],
+    ) -> Result<Vec<String>, SnapshotError> {
+        let created_ms = manifest.created_ms;
+        let found = self.find_erasures(client, created_ms, targets, self.refuse_erased);
+        if !self.refuse_erased {
+            // The restore looks again at its end, and reports such an error then.
+            return Ok(found.unwrap_or_default());
+        }
+        let warnings = found?;
+        let mut later = snapshots.list()?;
+        later.retain(|own| own.state == SnapshotState::Complete && own.created_ms > created_ms);
+        for snapshot in later {
+            let tables = Manifest::read(snapshots, &snapshot.name)?.map(|own| own.tables);
+            for table in tables.into_iter().flatten() {
+                let erased_ms = table.erased_ms.unwrap_or(0);
+                let is_older = |target: &Target<'_>| {
+                    name_of(&target.stored.spec) == name_of(&table.spec)
+                        && target.precedes_erasure(&table.spec, erased_ms, created_ms)
+                };
+                if erased_ms > created_ms && targets.iter().any(is_older) {
+                    return Err(refusal(table.spec.full_name()).into());
+                }
+            }
+        }
+        Ok(warnings)
+    }
+
     /// Looks at the tables, also dropped ones, that have the name of a target or of its table in
     /// the snapshot. Returns a warning for each target whose snapshot is older than their erasure.
     ///
-    /// With `may_refuse` the option `refuse_erased` makes that an error, and keeps a sealed version
-    /// from being published after a later erasure.
+    /// `refuses` makes that an error, and keeps the restore from completing after a later erasure.
     pub(super) fn find_erasures(
         &self,
         client: &Client,
         created_ms: u64,
         targets: &mut [Target<'_>],
-        may_refuse: bool,
+        refuses: bool,
     ) -> Result<Vec<String>, ClientError> {
         let mut warnings = Vec::new();
-        if may_refuse && !self.refuse_erased {
-            return Ok(warnings);
-        }
         let mut listed = BTreeMap::<_, Vec<_>>::new();
         for table in client.list_tables()? {
             listed
@@ -65,16 +105,15 @@ impl Restore {
                     erasures.push((spec.clone(), dropped_ms));
                 }
             }
-            target.erasures = known;
+            if refuses {
+                target.erasures = known;
+            }
             erasures.retain(|(spec, ms)| target.precedes_erasure(spec, *ms, created_ms));
             let Some(erased) = erasures.first().map(|(spec, _)| spec.full_name()) else {
                 continue;
             };
-            if may_refuse {
-                let remedy = "restore a newer one, or leave --refuse-erased out and erase the same \
-                              keys again afterwards";
-                let state = "erased since the snapshot was taken";
-                return Err(Refusal::table_state(erased, state, remedy).into());
+            if refuses {
+                return Err(refusal(erased).into());
             }
             warnings.push(format!(
                 "rows of table '{erased}' were erased after the snapshot was taken, and may be \

@@ -23,6 +23,7 @@ use mneme_snapshot::{Files, Index, Row, StoredTable, group_of, read_rows};
 
 use super::target::Target;
 use crate::bulk::{self, Batch};
+use crate::incomplete::Mark;
 use crate::limits::{SNAPSHOT_REQUESTS_PER_NODE, SNAPSHOT_THREADS_MAX};
 use crate::progress::OnProgress;
 use crate::snapshots::parallel::Tally;
@@ -80,6 +81,8 @@ struct Task<'a> {
     table: &'a Table,
     /// The version that is being loaded, or 0 for a mutable table.
     generation: TableGeneration,
+    /// The mark of a mutable table.
+    mark: Option<Mark>,
     node: &'a Node,
     targets: Vec<ShardIndex>,
     sources: Vec<&'a StoredShard>,
@@ -108,7 +111,14 @@ impl Filler<'_> {
         if self.snapshots.directory().is_none() && target.foreign_steps.is_none() {
             let (_, nodes) = table.serving_nodes()?;
             return self
-                .read_at_nodes(source, table, TableGeneration(0), &nodes, progress)
+                .read_at_nodes(
+                    source,
+                    table,
+                    TableGeneration(0),
+                    Some(target.mark),
+                    &nodes,
+                    progress,
+                )
                 .map(drop);
         }
         let shape = target.stored.shape();
@@ -211,6 +221,7 @@ impl Filler<'_> {
         source: Source<'_>,
         table: &Table,
         generation: TableGeneration,
+        mark: Option<Mark>,
         nodes: &[Node],
         progress: OnProgress<'_>,
     ) -> Result<Found, SnapshotError> {
@@ -233,6 +244,7 @@ impl Filler<'_> {
                 source,
                 table,
                 generation,
+                mark,
                 node,
                 targets,
                 sources: sources.get(&group).cloned().unwrap_or_default(),
@@ -295,6 +307,10 @@ impl Filler<'_> {
         for source in &task.sources {
             let mut next = Some(0);
             while let Some(first_chunk) = next {
+                // A node takes rows in any epoch, also after another command has emptied the table.
+                if let Some(mark) = task.mark {
+                    mark.check_now(self.client, task.table)?;
+                }
                 let request = SnapshotRequest::Restore {
                     repository: self.snapshots.place().to_owned(),
                     source: (*source).clone(),

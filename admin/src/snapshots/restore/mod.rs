@@ -155,7 +155,7 @@ impl Restore {
             self.begin_with_catalogue(client, &snapshots, &manifest)?;
         let bundles = self.saved_bundles(client, &snapshots, &manifest)?;
         let mut targets = self.targets(client, &manifest, &bundles)?;
-        self.find_erasures(client, manifest.created_ms, &mut targets, true)?;
+        let erased = self.check_erasures(client, &snapshots, &manifest, &mut targets)?;
         if !has_catalogue {
             self.find_grants(client, &snapshots, &manifest, &mut targets)?;
         }
@@ -168,6 +168,10 @@ impl Restore {
         let _held = is_held.then(|| snapshots.hold(&manifest.name));
         snapshots.verify_tables(&at_stake, progress)?;
         if !self.dry_run {
+            for line in erased {
+                // A restore that is interrupted or killed has no report.
+                tracing::warn!("{line}, even if this restore is interrupted");
+            }
             let filler = Filler {
                 client,
                 snapshots: &snapshots,
@@ -225,6 +229,10 @@ impl Restore {
         snapshot: &str,
         targets: &mut [Target<'_>],
     ) -> Result<bool, SnapshotError> {
+        if self.dry_run && self.bundle.is_some() {
+            // The open version that this one replaces may hold the room.
+            return room::check_placement(client, snapshot, targets).map(|()| false);
+        }
         match room::check_room(client, snapshot, targets) {
             Ok(()) => Ok(false),
             Err(error) if self.version.no_publish || !error.is_lack_of_room() => Err(error),
@@ -250,6 +258,8 @@ impl Restore {
         let mut room = Room::default();
         let options = Vec::from_iter(targets.iter().map(|own| self.version_of(own.stored)));
         let mut loaded = Vec::new();
+        let mutable = targets.iter().filter(|own| !own.is_sealed);
+        let erasures = Vec::from_iter(mutable.flat_map(|own| own.erasures.clone()));
         // New tables go first, so that none is refused after another was emptied. So do the largest
         // shards, because small ones that are spread evenly leave no room for them.
         let mut order = Vec::from_iter(targets.iter_mut().zip(&options));
@@ -300,6 +310,8 @@ impl Restore {
                 capacity::await_heartbeats(client)?;
             }
         }
+        // The catalogue checks those of the sealed versions.
+        loader::check_erasures(client, &erasures)?;
         publish(client, loaded)
     }
 

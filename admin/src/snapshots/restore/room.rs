@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use mneme_client::ClientError;
 use mneme_client::blocking::Client;
+use mneme_client::{ClientError, Refusal};
 use mneme_host::sort::SharedSort;
 use mneme_proto::capacity::MemoryNeed;
 use mneme_proto::schema::{TableSpec, TierChoice};
@@ -67,14 +67,22 @@ fn check_quotas(client: &Client, targets: &[Target<'_>]) -> Result<(), ClientErr
     (tenants.into_values()).try_for_each(|(table, bytes)| client.check_quota(table, bytes))
 }
 
-/// Checks that the cluster has room for each new table, and for all tables together.
-fn check_memory(
+/// Checks that the cluster has the nodes and tiers for each new table, whatever its free memory.
+pub(super) fn check_placement(
     client: &Client,
     snapshot: &str,
     targets: &[Target<'_>],
 ) -> Result<(), SnapshotError> {
-    let new = Vec::from_iter(targets.iter().filter(|target| target.existing.is_none()));
-    for target in &new {
+    let check = |target| match check_new(client, snapshot, target) {
+        Err(error) if matches!(error.refusal(), Some(Refusal::Limit { .. })) => Ok(()),
+        checked => checked,
+    };
+    targets.iter().try_for_each(check)
+}
+
+/// Checks that the cluster has room for a table, if that is new.
+fn check_new(client: &Client, snapshot: &str, target: &Target<'_>) -> Result<(), SnapshotError> {
+    if target.existing.is_none() {
         let what = format!("table '{}' of {snapshot}", target.stored.spec.full_name());
         let table = (target.spec.clone(), target.copies);
         check_cluster(
@@ -85,6 +93,18 @@ fn check_memory(
             target.is_sealed,
             0,
         )?;
+    }
+    Ok(())
+}
+
+/// Checks that the cluster has room for each new table, and for all tables together.
+fn check_memory(
+    client: &Client,
+    snapshot: &str,
+    targets: &[Target<'_>],
+) -> Result<(), SnapshotError> {
+    for target in targets {
+        check_new(client, snapshot, target)?;
     }
     if targets.iter().any(Target::loses_rows) {
         capacity::await_heartbeats(client)?;

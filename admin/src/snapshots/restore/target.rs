@@ -22,10 +22,10 @@ use mneme_snapshot::{StoredTable, group_of};
 use super::Restore;
 use crate::bulk::{ForeignSteps, elements, quantize_remedy};
 use crate::capacity::{self, Growth};
-use crate::incomplete::{Mark, check_name, option};
+use crate::incomplete::{Mark, check_name, option, shrink_warning};
 use crate::limits::{LAST_USE_WAIT, SERVED_PULLS_PER_S};
 use crate::snapshots::SnapshotError;
-use crate::version::{Began, Origin};
+use crate::version::{Began, Origin, has_other_rows};
 use crate::{AdminError, Meaning, Published, Refused};
 
 /// A table of the snapshot, and the table that it becomes.
@@ -72,6 +72,8 @@ pub(super) struct Target<'a> {
     /// What the restore adds to the use of its tenant's quota.
     pub(super) quota_bytes: u64,
     pub(super) mark: Mark,
+    /// Whether its version stays staged beside other rows, whose mark is another command's.
+    leaves_mark: bool,
 }
 
 const SHORTER_TTL: &str = "has a shorter --ttl than the snapshot, so restored rows might expire at \
@@ -160,6 +162,7 @@ impl<'a> Target<'a> {
             is_touched: false,
             is_first_fill: true,
             mark: Mark::default(),
+            leaves_mark: false,
         };
         match found {
             Some(found) => target.replace(restore, client, found)?,
@@ -225,6 +228,14 @@ impl<'a> Target<'a> {
         self.copies = table.map().options.copies();
         self.is_gone = found.state == TableState::Loading
             || found.state == TableState::Lost && !self.is_sealed;
+        if self.is_sealed && self.is_gone {
+            // It is completed before its first version is published, unless it was taken over.
+            self.mark = Mark::of_whole(&table);
+        }
+        self.leaves_mark = restore.version.no_publish && !self.is_gone;
+        if restore.dry_run && !self.is_sealed {
+            (self.warnings).extend(shrink_warning(&table, self.stored.rows()));
+        }
         if !self.is_sealed || self.replace_previous {
             self.reused_bytes = found.bytes;
         }
@@ -584,6 +595,10 @@ impl<'a> Target<'a> {
         if self.stored.padded && self.existing.is_some() {
             options.push(option(TableOptions::PADDED, true));
         }
+        if let Some(table) = self.existing.as_ref().filter(|_| self.leaves_mark) {
+            check_name(client, table)?;
+            return Ok(client.set_table(&self.name, &options)?);
+        }
         let mut own = self.created.iter().chain(&self.existing);
         Ok(own
             .try_for_each(|table| (self.mark).clear(client, &self.name, table, options.clone()))?)
@@ -657,6 +672,14 @@ pub(super) fn undo(client: &Client, targets: &[Target<'_>]) -> String {
     let is_left = |target: &&Target<'_>| match (&target.created, client.table(&target.name)) {
         (Some(own), Ok(found)) => {
             let drop = || {
+                let is_taken = if target.is_sealed {
+                    has_other_rows(client, own, target.loaded)?
+                } else {
+                    found.map().generation.0 != 0
+                };
+                if is_taken {
+                    return Ok(());
+                }
                 if target.stored.protected {
                     client.set_table(&target.name, &[option(TableOptions::PROTECT, false)])?;
                 }
@@ -665,7 +688,9 @@ pub(super) fn undo(client: &Client, targets: &[Target<'_>]) -> String {
             own.id() == found.id() && target.mark.check(&found).is_ok() && drop().is_err()
         }
         (_, Err(ClientError::Refused(Refusal::UnknownTable { .. }))) => false,
-        (None, Ok(found)) => target.mark.check(&found).is_ok(),
+        (None, Ok(found)) => {
+            target.mark.check(&found).is_ok() || target.mark.put_back(client, &target.name)
+        }
         _ => true,
     };
     let touched = targets.iter().filter(|target| target.is_touched);

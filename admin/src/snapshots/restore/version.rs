@@ -59,7 +59,7 @@ impl VersionRows for StoredRows<'_> {
         let converter = Converter::between(&source.spec.schema, &table.spec().schema, origin);
         if filler.snapshots.directory().is_none() {
             let (generation, nodes) = (load.loader.generation(), load.loader.nodes());
-            let found = filler.read_at_nodes(*source, table, generation, &nodes, progress)?;
+            let found = filler.read_at_nodes(*source, table, generation, None, &nodes, progress)?;
             load.has_source_digest = converter.is_some();
             load.errors = found.errors;
             found.sums.into_values().for_each(|sums| load.sums += sums);
