@@ -210,7 +210,7 @@ fn no_rollback_serves_the_incomplete_rows_that_a_version_has_replaced() {
     fleet.ok("table set t --opt restoring=true");
     let restored = fleet.ok("snapshot restore shared --replace --seal");
     fleet.refused("table rollback t", &["no version"]);
-    assert!(!restored.to_string().contains("rollback"), "{restored}");
+    assert_contains!(restored["warnings"], "whose rows are deleted");
 }
 
 #[test]
