@@ -83,6 +83,7 @@ pub(crate) type SparedAge = Tag<39, 5>;
 pub(crate) type ResetMark = Tag<40, 5>;
 pub(crate) type PairQos = Tag<41>;
 pub(crate) type NodeIsFull = Tag<42>;
+pub(crate) type ReplacedMark = Tag<43, 5>;
 
 /// Begins a section. No text begins with its first byte.
 const MAGIC: &[u8] = b"\xFFmnemetg";

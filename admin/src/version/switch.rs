@@ -77,14 +77,8 @@ impl Loaded<'_> {
     fn into_report(mut self) -> Published {
         self.is_held = false;
         self.record_meaning();
-        // An incomplete table is not kept, and a cluster of release 0.2.0 keeps none.
-        let options = self.table.map().options;
-        if options.replaced.is_none() {
-            if options.restoring && self.report.replaced_rows.is_some() {
-                let line =
-                    "it replaced a mutable table that was incomplete, whose rows are deleted";
-                self.report.warnings.push(line.into());
-            }
+        // A cluster of release 0.2.0 does not keep the replaced table.
+        if self.table.map().options.replaced.is_none() {
             (self.report.replaced_rows, self.report.replaced_incomplete) = (None, false);
         }
         std::mem::take(&mut self.report)

@@ -156,14 +156,13 @@ impl State {
         if !all.is_empty() {
             self.advance();
         }
-        let keeps_incomplete = self.upkeep.version < CLUSTER_VERSION_FIFTH;
+        let notes_mark = self.upkeep.version >= CLUSTER_VERSION_FIFTH;
         for checked in all {
             self.reshape(checked.table, |record| {
-                // A rollback would serve incomplete rows without their mark.
-                let is_kept = keep_mutable && (keeps_incomplete || !record.options.restoring);
-                if is_kept && record.takes_pushes() && record.made {
+                if keep_mutable && record.takes_pushes() && record.made {
                     let kind = record.spec.kind;
-                    record.options.replaced = Some(ReplacedTable { kind });
+                    let was_marked = notes_mark && record.options.restoring;
+                    record.options.replaced = Some(ReplacedTable { kind, was_marked });
                 }
                 // A rollback keeps the time, so that old rows show as old.
                 if record.loads.contains(&checked.generation) {

@@ -32,6 +32,7 @@ impl State {
         self.reshape(id, |record| {
             record.spec = spec;
             record.unseal();
+            record.options.restoring |= replaced.was_marked;
             for shard in record.shards.iter_mut().filter(|s| s.has_several_copies()) {
                 let is_live = |copy: &ReplicaRecord| !copy.gone && !dead.contains(&copy.node);
                 if shard.primary().is_some_and(|primary| !is_live(primary)) {

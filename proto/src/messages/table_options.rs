@@ -413,6 +413,11 @@ impl TableOptions {
 pub struct ReplacedTable {
     /// The mutable table's kind. A sealed version of a dense table may have another number of rows.
     pub kind: TableKind,
+    /// Whether it was marked as incomplete. A rollback marks it again.
+    #[doc(hidden)]
+    #[rkyv(with = crate::tags::ReplacedMark)]
+    #[serde(default, with = "crate::tags::ReplacedMark")]
+    pub was_marked: bool,
 }
 
 /// What a node has of one shard of a [`ReplacedTable`].

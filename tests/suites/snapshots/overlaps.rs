@@ -208,9 +208,12 @@ fn a_staged_restore_leaves_the_mark_of_another_command() {
 fn no_rollback_serves_the_incomplete_rows_that_a_version_has_replaced() {
     let (fleet, _client) = saved();
     fleet.ok("table set t --opt restoring=true");
-    let restored = fleet.ok("snapshot restore shared --replace --seal");
-    fleet.refused("table rollback t", &["no version"]);
-    assert_contains!(restored["warnings"], "whose rows are deleted");
+    fleet.ok("snapshot restore shared --replace --seal");
+    fleet.ok("pull t --keys 7");
+    fleet.ok("table rollback t");
+    fleet.refused("pull t --keys 7", &["restor"]);
+    fleet.ok("table set t --opt restoring=false");
+    fleet.ok("pull t --keys 7");
 }
 
 #[test]
