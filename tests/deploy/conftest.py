@@ -7,8 +7,7 @@ import pathlib
 from collections.abc import Iterator
 
 import pytest
-from containers import Network
-from kubernetes import Kubernetes
+from kubernetes import IPV4, Kubernetes
 from podman import Podman
 from support import Processes
 
@@ -32,15 +31,12 @@ def processes(tmp_path: pathlib.Path) -> Iterator[Processes]:
         yield started
 
 
-@pytest.fixture(scope="session")
-def network(tmp_path_factory: pytest.TempPathFactory) -> Network:
-    return Network(tmp_path_factory.mktemp("network"))
-
-
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kubernetes]:
+def cluster(
+    tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
+) -> Iterator[Kubernetes]:
     with Processes(tmp_path_factory.mktemp("kubernetes")) as processes:
-        yield Kubernetes(processes)
+        yield Kubernetes(processes, getattr(request, "param", IPV4))
 
 
 @pytest.fixture(scope="session")

@@ -3,23 +3,18 @@
 from __future__ import annotations
 
 import itertools
-import os
+import json
 import pathlib
+import shlex
 from typing import Any
 
-import yaml
-from kubelet import Kubelet, Pod
-from support import MNEME, ROOT, Process, run, wait_for
+from pods import Pod, Pods
+from support import ROOT, Process, run, wait_for
 
 CHART = ROOT / "deploy/helm"
 GATEWAY = "resp.enabled=true,resp.passwordSecret=password,resp.tlsSecret=tls"
 SMALL = "nodes.memory=256Mi,nodes.cores=1,nodes.extraArgs={--busy-poll-us=0}"
-#: The chart of release 0.3.0 has the appVersion 0.2.0. Its image has today's binary, unless
-#: RELEASED_BINARY names that of the release.
-IMAGES = {
-    "mneme:0.2.0": pathlib.Path(os.environ.get("RELEASED_BINARY", MNEME)),
-    f"mneme:{yaml.safe_load((CHART / 'Chart.yaml').read_text())['appVersion']}": MNEME,
-}
+SMALL += ",members.resources.requests.cpu=100m,resp.resources.requests.cpu=100m"
 #: A dense table is spread in blocks of 2 MiB. These rows fill eight, and each has some of the keys.
 ROWS = 1 << 18
 KEYS = ",".join(str(at * ROWS // 48) for at in range(48))
@@ -33,8 +28,8 @@ def released_chart(folder: pathlib.Path) -> pathlib.Path:
 
 
 class Release:
-    def __init__(self, kubelet: Kubelet, name: str) -> None:
-        self.kubelet, self.cluster, self.name = kubelet, kubelet.cluster, name
+    def __init__(self, watch: Pods, name: str) -> None:
+        self.watch, self.cluster, self.name = watch, watch.cluster, name
         self._runs = itertools.count()
         self._pushes: dict[str, int] = {}
 
@@ -44,24 +39,24 @@ class Release:
 
     def upgrade(self, *arguments: Any) -> Process:
         """Starts an upgrade, and waits until it has its job."""
-        before = self.kubelet.newest(f"{self.name}-update")
+        before = self.watch.newest(f"{self.name}-update")
         helm = self.helm("upgrade", CHART, "--reuse-values", *arguments)
 
         def has_job() -> bool:
-            assert not self.kubelet.unsafe_stops, self.kubelet.unsafe_stops
+            assert not self.watch.unsafe_stops, self.watch.unsafe_stops
             assert helm.child.poll() is None, helm.log.read_text()
-            return self.kubelet.newest(f"{self.name}-update") is not before
+            return self.watch.newest(f"{self.name}-update") is not before
 
         wait_for("the job", has_job)
         return helm
 
     def pod(self, suffix: str) -> Pod:
         """The newest pod whose name goes on with `suffix`."""
-        return wait_for(suffix, lambda: self.kubelet.newest(f"{self.name}-{suffix}"))
+        return wait_for(suffix, lambda: self.watch.newest(f"{self.name}-{suffix}"))
 
     def pods(self, component: str) -> list[Pod]:
         """The pods of a StatefulSet that are not deleted."""
-        owned = (p for p in list(self.kubelet.pods.values()) if p.owner.endswith(f"-{component}"))
+        owned = (p for p in list(self.watch.all.values()) if p.owner.endswith(f"-{component}"))
         return sorted((pod for pod in owned if not pod.is_deleted), key=lambda pod: pod.name)
 
     def old(self, component: str) -> list[int]:
@@ -74,14 +69,14 @@ class Release:
         """Waits until the last line of the update's job has `text`."""
 
         def says() -> bool:
-            assert not self.kubelet.unsafe_stops, self.kubelet.unsafe_stops
+            assert not self.watch.unsafe_stops, self.watch.unsafe_stops
             return text in "".join(self.pod("update").log().splitlines()[-1:])
 
         wait_for(f"the job to say '{text}'", says, within=240)
 
     def mneme(self, line: str) -> Any:
         wait_for("the console", lambda: self.pod("console").is_running)
-        return self.pod("console").container.mneme(line)
+        return json.loads(self.pod("console").run("mneme", *shlex.split(line), "--json"))
 
     def create(self, table: str, options: str) -> None:
         shape = f"--kind dense --rows {ROWS} --dtype f32 --dim 16 --shards 8"

@@ -1,4 +1,4 @@
-"""The chart's pods under Kubernetes' real controllers: they serve, and updates lose nothing."""
+"""The chart's pods in a real Kubernetes cluster: they serve, and updates lose nothing."""
 
 from __future__ import annotations
 
@@ -11,25 +11,39 @@ import signal
 from collections.abc import Iterator
 
 import pytest
-from containers import IPV6, Network
-from kubelet import Kubelet
-from kubernetes import Kubernetes
-from release import CHART, GATEWAY, IMAGES, SMALL, Release, released_chart
+from hosts import ZONES, Hosts, build_images
+from kubernetes import IPV6, NAMESPACE, Kubernetes
+from podman import Podman
+from pods import Pod
+from release import CHART, GATEWAY, SMALL, Release, released_chart
 from support import get, run, wait_for
 
 
+@pytest.fixture(scope="module")
+def images(podman: Podman) -> Podman:
+    build_images(podman)
+    return podman
+
+
+@pytest.fixture(scope="module")
+def hosts(images: Podman, cluster: Kubernetes) -> Iterator[Hosts]:
+    with Hosts() as hosts:
+        hosts.start(cluster, images)
+        yield hosts
+
+
 @pytest.fixture
-def release(
-    cluster: Kubernetes, network: Network, request: pytest.FixtureRequest
-) -> Iterator[Release]:
+def release(hosts: Hosts, request: pytest.FixtureRequest) -> Iterator[Release]:
     """Each test has a release of its own, so that it finds no secrets and no data."""
-    with Kubelet(cluster, network, IMAGES) as kubelet:
-        release = Release(kubelet, f"mneme-{request.function.__code__.co_firstlineno}")
-        yield release
-        run("helm", "uninstall", release.name, "--ignore-not-found")
-        run("kubectl", "delete", "jobs", "--all")
-        wait_for("the pods to end", lambda: not cluster.all("pods"))
-    assert not kubelet.unsafe_stops
+    hosts.add_disks()
+    hosts.pods.unsafe_stops.clear()
+    release = Release(hosts.pods, f"mneme-{request.function.__code__.co_firstlineno}")
+    yield release
+    print(run("kubectl", "get", "pods", "--output=wide"))
+    run("helm", "uninstall", release.name, "--ignore-not-found")
+    run("kubectl", "delete", "jobs", "--all")
+    wait_for("the pods to end", lambda: not hosts.cluster.all("pods"))
+    assert not hosts.pods.unsafe_stops
 
 
 def make_secrets_of_the_gateway(folder: pathlib.Path) -> None:
@@ -41,88 +55,74 @@ def make_secrets_of_the_gateway(folder: pathlib.Path) -> None:
     run("kubectl", "create", "secret", "generic", "password", "--from-literal=password=open-sesame")
 
 
+def expiry(node: Pod) -> float:
+    metrics = get(f"http://{node.address}:7481/metrics")[1]
+    return float(re.findall(r"^mneme_cert_not_after_seconds\S* (.*)", metrics, re.M)[0])
+
+
 def test_the_pods_serve_through_a_restart_and_a_lost_disk(release: Release) -> None:
-    cluster, kubelet, mneme = release.cluster, release.kubelet, release.mneme
+    cluster, mneme = release.cluster, release.mneme
     make_secrets_of_the_gateway(cluster.folder)
-    values = f"{SMALL},nodes.socketDir=/run/mneme,{GATEWAY}"
+    values = f"{SMALL},nodes.replicas=2,nodes.socketDir=/run/mneme,{GATEWAY}"
     release.helm("install", CHART, "--set", values, "--wait").succeed()
     nodes, members = release.pods("node"), release.pods("meta")
-    assert [pod.is_ready and pod.probe("livenessProbe") for pod in members + nodes] == [True] * 6
+    assert [pod.is_ready for pod in members + nodes] == [True] * 5
     status = mneme("status")
-    domains = {node["name"]: node["domain"] for node in status["nodes"]}
-    assert [domains[node.name] for node in nodes] == ["zone-a", "zone-b", "host-2"]
     console = release.pod("console")
-    url = console.process.line("ready url=")
-    assert "<title>mneme" in run(*console.container.command("curl", "--silent", "--fail", url))
+    [url] = wait_for("its URL", lambda: re.findall("^ready url=(.*)", console.log(), re.M))
+    forward = cluster.processes.start("forward", "kubectl", "port-forward", console.name, 7490)
+    forward.line("Forwarding from")
+    assert "<title>mneme" in get(url)[1]
 
     release.create("t", "--replicas 2")
     mneme("grant t resp read")
-    redis = ["openssl", "s_client", "-quiet", "-connect", f"{release.pod('resp').address}:6379"]
-    answers = run(*redis, input="AUTH open-sesame\r\nEXISTS t:0\r\nQUIT\r\n")
+    redis = ["openssl", "s_client", "-quiet", "-connect", f"{release.name}-resp:6379"]
+    answers = console.run(*redis, input="AUTH open-sesame\r\nEXISTS t:0\r\nQUIT\r\n")
     assert answers.split()[:2] == ["+OK", ":1"]
 
     # A push while a node is away takes its copies out of their sets.
     mneme("cluster set --copy-bandwidth 64KiB")
-    node = nodes[2]
-    kubelet.down.add(node.name)
-    wait_for("the node to stop", lambda: not node.is_running)
+    node = nodes[1]
+    node.crash()
     release.push("t")
-    kubelet.down.clear()
+    node.recover()
     wait_for("the node to serve", lambda: get(f"http://{node.address}:7481/readyz")[0] == 200)
-    assert not node.probe(), "its copies cannot be back yet"
+    assert get(f"http://{node.address}:7481/readyz/copies")[0] != 200
+    assert not node.is_ready, "its copies cannot be back yet"
     mneme("cluster set --copy-bandwidth 64MiB")
-    wait_for("its copies", node.probe)
+    wait_for("its copies", lambda: node.is_ready)
     assert mneme("table describe t")["under_replicated_shards"] == 0
 
     # The member that founded the cluster comes back without its disk, and founds no other.
     member = members[0]
-    kubelet.down.add(member.name)
-    wait_for("the member to stop", lambda: member.process.child.poll())
-    shutil.rmtree(member.data)
-    kubelet.down.clear()
+    member.crash()
+    shutil.rmtree(member.disk() / "meta")
+    member.recover()
     wait_for("its request", lambda: "mneme meta add 1" in member.log())
-    assert not member.probe()
+    assert not member.is_ready
     mneme("meta add 1")
-    wait_for("the member", member.probe)
+    wait_for("the member", lambda: member.is_ready)
     assert mneme("status")["cluster"] == status["cluster"]
 
-    # More nodes get certificates, and no pod restarts.
+    # More nodes get certificates, the others get new ones, and no pod restarts.
     before = cluster.all("secrets")
-    release.upgrade("--set", "nodes.replicas=4").succeed()
+    first_expiry = expiry(nodes[0])
+    release.upgrade("--set", "nodes.replicas=3").succeed()
     after = cluster.all("secrets")
     authority, admin = f"{release.name}-authority", f"{release.name}-admin"
     assert after[authority]["data"] == before[authority]["data"]
     assert after[admin]["data"] != before[admin]["data"]
     *kept, added = release.pods("node")
     assert kept == nodes and added.is_ready and release.pods("meta") == members
+    domains = {node["name"]: node["domain"] for node in mneme("status")["nodes"]}
+    assert domains == {node.name: ZONES[node.host] or node.host for node in [*kept, added]}
+    assert len(set(domains.values())) == 3
     release.check_rows()
-
-
-def test_the_pods_serve_and_are_updated_on_ipv6(release: Release, tmp_path: pathlib.Path) -> None:
-    release.kubelet.family = IPV6
-    make_secrets_of_the_gateway(tmp_path)
-    # The update must find a node by its address if its certificate has another name than its pod.
-    run("mneme", "cert", "init", tmp_path / "ca")
-    roles = {"admin": "admin", "client-resp": "client"}
-    roles |= {f"meta-{at}": "catalogue" for at in range(3)}
-    roles |= {f"node-{at}": "node" for at in range(2)}
-    for name, role in roles.items():
-        issue = f"mneme cert issue {name} --authority ca --role {role} --out {name}"
-        run(*issue.split(), cwd=tmp_path)
-        files = ("tls.crt=cert.pem", "tls.key=key.pem", "ca.crt=ca.pem")
-        secret = ["secret", "generic", f"{release.name}-{name}"]
-        run("kubectl", "create", *secret, *(f"--from-file={f}" for f in files), cwd=tmp_path / name)
-    values = f"{SMALL},{GATEWAY},ipv6=true,nodes.replicas=2,certificates.source=existing"
-    release.helm("install", CHART, "--set", values, "--wait").succeed()
-    release.create("t", "--replicas 2")
-    helm = release.upgrade("--set", "nodes.memory=300Mi")
-    release.job_says("all pods are up to date")
-    helm.succeed()
-    release.check_rows()
+    wait_for("the new certificate", lambda: expiry(nodes[0]) > first_expiry, within=180)
 
 
 def test_commands_and_nodes_have_places_to_write(release: Release, tmp_path: pathlib.Path) -> None:
-    (shared := tmp_path / "shared").mkdir()
+    (shared := release.cluster.folder / "shared").mkdir()
     shutil.chown(shared, 1234)
     volumes = {
         "extraVolumes": [
@@ -131,12 +131,13 @@ def test_commands_and_nodes_have_places_to_write(release: Release, tmp_path: pat
         "extraVolumeMounts": [{"name": "shared", "mountPath": "/mnt/shared"}],
     }
     (tmp_path / "values").write_text(json.dumps({"nodes": volumes, "console": volumes}))
-    values = ["--set", f"{SMALL},members.replicas=1,user=1234", "-f", tmp_path / "values"]
-    release.helm("install", CHART, *values).succeed()
+    values = f"{SMALL},members.replicas=1,user=1234,nodes.hostNetwork=true"
+    release.helm("install", CHART, "--set", values, "-f", tmp_path / "values").succeed()
     release.create("t", "")
     release.mneme("export t t.npy")
+    run("kubectl", "cp", f"{release.pod('console').name}:t.npy", tmp_path / "t.npy")
     release.mneme("import copy t.npy --create")
-    run(*release.pod("console").container.command("mktemp"))
+    release.pod("console").run("mktemp")
     release.mneme("repository add backups /mnt/shared")
     release.mneme("snapshot create t --to backups")
     release.mneme("snapshot verify /mnt/shared")
@@ -144,6 +145,21 @@ def test_commands_and_nodes_have_places_to_write(release: Release, tmp_path: pat
     release.upgrade("--set", "backup.enabled=true,backup.schedule=* * * * *").succeed()
     wait_for("a backup", lambda: "verified" in release.pod("backup").log(), within=180)
     assert "all tables (copy, t), the catalogue" in release.pod("backup").log()
+
+
+def test_another_pod_of_the_host_reads_in_place(release: Release, tmp_path: pathlib.Path) -> None:
+    one = {"replicas": 1, "nodeSelector": {"kubernetes.io/hostname": "host-1"}}
+    console = {
+        "extraVolumes": [{"name": "socket", "hostPath": {"path": "/run/mneme"}}],
+        "extraVolumeMounts": [{"name": "socket", "mountPath": "/run/mneme"}],
+    }
+    values = {"members": one, "nodes": one | {"socketDir": "/run/mneme"}, "console": console}
+    (tmp_path / "values").write_text(json.dumps(values))
+    release.helm("install", CHART, "--set", SMALL, "-f", tmp_path / "values").succeed()
+    release.create("t", "")
+    copy = """cp -rL /etc/mneme/client/* . && sed -i '1i path = "local"' client.toml"""
+    release.pod("console").run("sh", "-c", copy)
+    assert release.mneme("pull t --keys 0 --config client.toml")["rows"][0]["values"][0] == 1
 
 
 def test_a_lost_authority_is_not_replaced(release: Release, tmp_path: pathlib.Path) -> None:
@@ -175,7 +191,6 @@ def test_a_lost_authority_is_not_replaced(release: Release, tmp_path: pathlib.Pa
 def test_an_update_of_the_released_chart_waits_for_pods_that_are_down(
     release: Release, tmp_path: pathlib.Path
 ) -> None:
-    kubelet = release.kubelet
     release.helm("install", released_chart(tmp_path), "--set", SMALL, "--wait").succeed()
     release.create("on-disk", "--replicas 2")
     release.create("in-memory", "--replicas 2 --durability memory")
@@ -183,8 +198,8 @@ def test_an_update_of_the_released_chart_waits_for_pods_that_are_down(
     release.create("single", "")
     release.create("strict", "--replicas 3 --min-replicas 3")
     node, member = release.pod("node-0"), release.pod("meta-0")
-    kubelet.down |= {node.name, member.name}
-    wait_for("both to stop", lambda: not node.is_running and not member.is_running)
+    node.crash()
+    member.crash()
 
     # The pods that are down are replaced, and no other. helm gives up, and the job goes on.
     helm = release.upgrade("--timeout", "40s")
@@ -194,16 +209,16 @@ def test_an_update_of_the_released_chart_waits_for_pods_that_are_down(
     release.push("in-memory")
 
     # The majority also needs a member that is not ready.
-    release.pod("meta-1").fails_probes = True
+    release.pod("meta-1").fail_readiness_probes()
     release.job_says("meta-1, which cannot stop yet: only 1 of 3")
 
-    kubelet.down.remove(member.name)
+    member.recover()
     release.job_says(f"waiting for {node.name} (down)")
     assert (release.old("meta"), release.old("node")) == ([], [1, 2])
     release.push("in-memory")
 
     # The job is cut off in the middle, and Kubernetes runs it again.
-    kubelet.down.clear()
+    node.recover()
     wait_for("the next node", lambda: release.old("node") == [1])
     run("kubectl", "delete", "pod", release.pod("update").name)
     release.job_says("all pods are up to date")
@@ -241,7 +256,7 @@ def test_a_bad_update_stops_at_its_first_pod_and_is_rolled_back(release: Release
     helm.stop(signal.SIGTERM)
     assert release.pods("node")[:2] == nodes[:2]
     # This node is not ready, but has last copies until the first one is back.
-    nodes[0].fails_probes = True
+    nodes[0].fail_readiness_probes()
     # The upgrade's job runs until the rollback deletes it, so either job may replace the bad pod.
     upgrading = release.pod("update")
     release.helm("rollback", "1", "--wait").succeed()
@@ -253,27 +268,50 @@ def test_a_bad_update_stops_at_its_first_pod_and_is_rolled_back(release: Release
 
 
 def test_an_update_asks_the_cluster_what_readiness_does_not_tell(release: Release) -> None:
-    kubelet, mneme = release.kubelet, release.mneme
     release.helm("install", CHART, "--set", f"{SMALL},members.replicas=1").succeed()
     release.create("t", "--replicas 2 --durability memory")
     nodes = release.pods("node")
 
     # Without the catalogue no node is ready, but they all hold rows.
-    kubelet.down.add(release.pod("meta-0").name)
+    release.pod("meta-0").crash()
     wait_for("the leases to end", lambda: not any(node.is_ready for node in nodes))
     helm = release.upgrade("--set", "nodes.memory=300Mi")
     release.job_says("meta-0 (down)")
     run("kubectl", "delete", "job", f"{release.name}-update", "--cascade=foreground")
     helm.stop(signal.SIGTERM)
     assert release.pods("node") == nodes
-    kubelet.down.clear()
+    release.pod("meta-0").recover()
     wait_for("the leases", lambda: all(node.is_ready for node in nodes))
 
     # A node is scaled away without a drain. The others are ready, and have the last copies.
     helm = release.upgrade("--set", "nodes.memory=300Mi,nodes.replicas=2")
     release.job_says("it has the last copy of shards of t")
     assert release.pods("node") == nodes[:2]
-    mneme(f"node drain {nodes[2].name}")
+    release.mneme(f"node drain {nodes[2].name}")
     helm.succeed()
     assert release.old("node") == []
+    release.check_rows()
+
+
+@pytest.mark.parametrize("cluster", [IPV6], ids=["ipv6"], indirect=True)
+def test_the_pods_serve_and_are_updated_on_ipv6(release: Release, tmp_path: pathlib.Path) -> None:
+    run("kubectl", "label", "namespace", NAMESPACE, "pod-security.kubernetes.io/enforce=restricted")
+    make_secrets_of_the_gateway(tmp_path)
+    # The update must find a node by its address if its certificate has another name than its pod.
+    run("mneme", "cert", "init", tmp_path / "ca")
+    roles = {"admin": "admin", "client-resp": "client"}
+    roles |= {f"meta-{at}": "catalogue" for at in range(3)}
+    roles |= {f"node-{at}": "node" for at in range(2)}
+    for name, role in roles.items():
+        issue = f"mneme cert issue {name} --authority ca --role {role} --out {name}"
+        run(*issue.split(), cwd=tmp_path)
+        files = ("tls.crt=cert.pem", "tls.key=key.pem", "ca.crt=ca.pem")
+        secret = ["secret", "generic", f"{release.name}-{name}"]
+        run("kubectl", "create", *secret, *(f"--from-file={f}" for f in files), cwd=tmp_path / name)
+    values = f"{SMALL},{GATEWAY},ipv6=true,nodes.replicas=2,certificates.source=existing"
+    release.helm("install", CHART, "--set", values, "--wait").succeed()
+    release.create("t", "--replicas 2")
+    helm = release.upgrade("--set", "nodes.memory=300Mi")
+    release.job_says("all pods are up to date")
+    helm.succeed()
     release.check_rows()
