@@ -67,6 +67,7 @@ def test_the_pods_serve_through_a_restart_and_a_lost_disk(release: Release) -> N
     release.helm("install", CHART, "--set", values, "--wait").succeed()
     nodes, members = release.pods("node"), release.pods("meta")
     assert [pod.is_ready for pod in members + nodes] == [True] * 5
+    assert {member.host for member in members} == set(ZONES)
     status = mneme("status")
     console = release.pod("console")
     [url] = wait_for("its URL", lambda: re.findall("^ready url=(.*)", console.log(), re.M))

@@ -241,16 +241,23 @@ updateStrategy:
   rollingUpdate: null
 {{- end }}
 
-{{/* Spreads a component's pods over zones and hosts. Takes (list $ VALUES COMPONENT). */}}
+{{/*
+Spreads a component's pods over zones and hosts. topologySpreadConstraints would not: they leave out
+every host that lacks the zone's label. Takes (list $ VALUES COMPONENT).
+*/}}
 {{- define "mneme.placement" -}}
-{{- $selector := include "mneme.selector" (list (first .) (last .)) | fromYaml -}}
-topologySpreadConstraints:
-  {{- range list (first .).Values.zoneLabel "kubernetes.io/hostname" | compact | uniq }}
-  - topologyKey: {{ . }}
-    maxSkew: 1
-    whenUnsatisfiable: ScheduleAnyway
-    labelSelector: {matchLabels: {{ toJson $selector }}}
-  {{- end }}
+{{- $selector := include "mneme.selector" (list (first .) (last .)) | fromYaml | toJson -}}
+affinity:
+  podAntiAffinity:
+    preferredDuringSchedulingIgnoredDuringExecution:
+      {{- range list (first .).Values.zoneLabel "kubernetes.io/hostname" | compact | uniq }}
+      - weight: 100
+        podAffinityTerm: {topologyKey: {{ . }}, labelSelector: {matchLabels: {{ $selector }}}}
+      {{- end }}
+    {{- if and (eq (last .) "node") (not (index . 1).shareHosts) }}
+    requiredDuringSchedulingIgnoredDuringExecution:
+      - {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {{ $selector }}}}
+    {{- end }}
 {{- range $key, $value := pick (index . 1) "nodeSelector" "tolerations" "priorityClassName" }}
 {{- if $value }}
 {{ $key }}: {{ toJson $value }}

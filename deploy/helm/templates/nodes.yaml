@@ -103,14 +103,6 @@ spec:
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
       {{- end }}
-      {{- if not $nodes.shareHosts }}
-      affinity:
-        podAntiAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels: {{- include "mneme.selector" $component | nindent 18 }}
-      {{- end }}
       {{- if or .Values.zoneLabel $nodes.socketDir }}
       initContainers:
         {{- with .Values.zoneLabel }}
