@@ -163,6 +163,17 @@ def test_another_pod_of_the_host_reads_in_place(release: Release, tmp_path: path
     assert release.mneme("pull t --keys 0 --config client.toml")["rows"][0]["values"][0] == 1
 
 
+def test_a_pod_that_waits_for_its_certificate_stops_when_asked(release: Release) -> None:
+    """The first process of a container ignores each signal for which it has no handler."""
+    values = f"{SMALL},members.replicas=1,nodes.replicas=1,certificates.source=existing"
+    release.helm("install", CHART, "--set", values, "--no-hooks").succeed()
+    pods = [release.pod("meta-0"), release.pod("node-0")]
+    wait_for("both to wait", lambda: all("waiting for the secret" in pod.log() for pod in pods))
+    release.helm("uninstall").succeed()
+    wait_for("both to stop", lambda: all("terminated" in pod.container["state"] for pod in pods))
+    assert [pod.container["state"]["terminated"]["exitCode"] for pod in pods] == [1, 1]
+
+
 def test_a_lost_authority_is_not_replaced(release: Release, tmp_path: pathlib.Path) -> None:
     authority, admin = f"{release.name}-authority", f"{release.name}-admin"
     values = f"{SMALL},members.replicas=1,nodes.replicas=1,console.enabled=false"

@@ -121,8 +121,9 @@ volumes, so each pod picks its own. Takes (list $ COUNT COMPONENT).
       {{- end }}
 {{- end }}
 
-{{/* The start of a pod's script. */}}
+{{/* The start of a pod's script. As a container's first process, it would ignore SIGTERM. */}}
 {{- define "mneme.awaitCertificate" -}}
+trap 'exit 1' TERM
 cert=/etc/mneme/certs/$POD_NAME
 [ -e "$cert/key.pem" ] || echo "waiting for the secret $POD_NAME" >&2
 until [ -e "$cert/key.pem" ]; do sleep 1; done
