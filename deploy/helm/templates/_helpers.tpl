@@ -121,8 +121,9 @@ volumes, so each pod picks its own. Takes (list $ COUNT COMPONENT).
       {{- end }}
 {{- end }}
 
-{{/* The start of a pod's script. */}}
+{{/* The start of a pod's script. As a container's first process, it would ignore SIGTERM. */}}
 {{- define "mneme.awaitCertificate" -}}
+trap 'exit 1' TERM
 cert=/etc/mneme/certs/$POD_NAME
 [ -e "$cert/key.pem" ] || echo "waiting for the secret $POD_NAME" >&2
 until [ -e "$cert/key.pem" ]; do sleep 1; done
@@ -241,16 +242,23 @@ updateStrategy:
   rollingUpdate: null
 {{- end }}
 
-{{/* Spreads a component's pods over zones and hosts. Takes (list $ VALUES COMPONENT). */}}
+{{/*
+Spreads a component's pods over zones and hosts. topologySpreadConstraints would not: they leave out
+every host that lacks the zone's label. Takes (list $ VALUES COMPONENT).
+*/}}
 {{- define "mneme.placement" -}}
-{{- $selector := include "mneme.selector" (list (first .) (last .)) | fromYaml -}}
-topologySpreadConstraints:
-  {{- range list (first .).Values.zoneLabel "kubernetes.io/hostname" | compact | uniq }}
-  - topologyKey: {{ . }}
-    maxSkew: 1
-    whenUnsatisfiable: ScheduleAnyway
-    labelSelector: {matchLabels: {{ toJson $selector }}}
-  {{- end }}
+{{- $selector := include "mneme.selector" (list (first .) (last .)) | fromYaml | toJson -}}
+affinity:
+  podAntiAffinity:
+    preferredDuringSchedulingIgnoredDuringExecution:
+      {{- range list (first .).Values.zoneLabel "kubernetes.io/hostname" | compact | uniq }}
+      - weight: 100
+        podAffinityTerm: {topologyKey: {{ . }}, labelSelector: {matchLabels: {{ $selector }}}}
+      {{- end }}
+    {{- if and (eq (last .) "node") (not (index . 1).shareHosts) }}
+    requiredDuringSchedulingIgnoredDuringExecution:
+      - {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {{ $selector }}}}
+    {{- end }}
 {{- range $key, $value := pick (index . 1) "nodeSelector" "tolerations" "priorityClassName" }}
 {{- if $value }}
 {{ $key }}: {{ toJson $value }}
