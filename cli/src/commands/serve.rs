@@ -174,7 +174,7 @@ enum ServerCommand {
 #[derive(Debug, Args)]
 pub struct RdmaArgs {
     /// The RDMA devices: `auto` for all, or names joined by `+`; then any of
-    /// `,port=N,gid=N,tclass=N,sl=N,pkey=N`. `mneme doctor` lists them.
+    /// `,port=N,gid=N,tclass=N,sl=N,pkey=N,depth=N`. `mneme doctor` lists them.
     #[arg(long, value_name = "DEVICE", default_value_t)]
     rdma: Rdma,
     /// Turn off RDMA, which is not encrypted.

@@ -232,6 +232,9 @@ fn by_rdma(
         }
         _ if node.quic.adapter().is_absent() => Err("this client has no device"),
         _ if !node.may_take_rdma(path) => Err("dearer"),
+        _ if !is_readable && reads.set_up.has_failed() => {
+            by_frame.or(reads.verdict(false).map(|()| "by READ"))
+        }
         _ if !is_readable => by_frame,
         _ => reads
             .verdict(is_required || node.prefers_reads(bytes))

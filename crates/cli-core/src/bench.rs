@@ -178,8 +178,11 @@ impl Job {
             }
             over_rdma += u64::from(rdma_work() > before);
         }
+        // No path is chosen if RDMA is required and calls have fallen back.
         if let Ok(place) = table.where_key(keys[0])
-            && let Some(path) = place.paths.iter().find(|path| path.chosen)
+            && let mut paths = place.paths.iter()
+            && let Some(path) = (paths.clone().find(|path| path.chosen))
+                .or_else(|| paths.find(|path| path.transport == Transport::Rdma))
         {
             // Whether RDMA is chosen depends on a call's size: report the majority. TCP is listed
             // last, and is measured only if it was used.

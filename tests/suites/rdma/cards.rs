@@ -374,12 +374,21 @@ fn rdma_that_is_required_and_never_works_is_an_error() {
             network: None,
             ..Card::new(provider, "10.0.0.2")
         };
-        let client = client_on(&rig, &rig.fabric.host(&[unplugged]), PathChoice::Rdma);
-        for _ in 0..3 {
+        let host = rig.fabric.host(&[unplugged]);
+        let client = client_on(&rig, &host, PathChoice::Rdma);
+        let began = std::time::Instant::now();
+        for _ in 0..5 {
             let pulled = Rows::open(&client, "t").pull_with(&[1], Default::default());
             let said = pulled.unwrap_err().to_string();
             assert_contains!(said, "no `rdma` path", "doctor --rdma-test");
         }
+        assert!(began.elapsed() >= 4 * mneme_client::limits::PATH_REST_FIRST);
+        let client = client_on(&rig, &host, PathChoice::Auto);
+        let table = Rows::open(&client, "t");
+        wait_until(PATIENCE, "`where` names the fault", || {
+            assert!(table.pull(&[1]) == values(&[1], DIM));
+            table.table.where_key(1).unwrap().paths[0].why == "its set-up failed"
+        });
     }
 }
 

@@ -114,7 +114,7 @@ fn doctor_tries_every_feature_and_compares_the_bytes() {
     let fabric = fabric();
     let (fleet, host) = cluster(&fabric, card("127.0.0.1"));
     let doctor = || {
-        let line = "doctor --rdma auto,tclass=106 --rdma-test n0";
+        let line = "doctor --rdma card0+card9,tclass=106 --rdma-test n0";
         let output = mneme_on(&fleet, &host, line).output().unwrap();
         assert!(output.status.success(), "{output:?}");
         String::from_utf8(output.stdout).unwrap()
@@ -129,6 +129,7 @@ fn doctor_tries_every_feature_and_compares_the_bytes() {
     assert_contains!(
         said,
         "traffic class 106",
+        "there is no device 'card9'",
         "library libibverbs.so.1",
         "mneme 0."
     );
@@ -147,12 +148,17 @@ fn doctor_tries_every_feature_and_compares_the_bytes() {
 fn a_required_path_that_is_left_is_logged() {
     let fabric = fabric();
     let (fleet, host) = cluster(&fabric, Card::new(IRDMA, "127.0.0.1"));
-    fleet.ok("table create h --kind hashed --dtype f32 --dim 4 --optimizer sgd");
+    fleet.ok("table create h --kind hashed --dtype f32 --dim 4 --rdma-reads false --optimizer sgd");
     let line = "bench push h --path rdma --seconds 1";
     let output = mneme_on(&fleet, &host, line).output().unwrap();
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{said}");
     assert_eq!(said.matches("shared receive queue").count(), 1, "{said}");
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(
+        report.contains("tcp") || report.contains("quic"),
+        "{report}"
+    );
 }
 
 also_on! {[

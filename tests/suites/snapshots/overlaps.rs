@@ -210,7 +210,8 @@ fn no_rollback_serves_the_incomplete_rows_that_a_version_has_replaced() {
     fleet.ok("table set t --opt restoring=true");
     fleet.ok("snapshot restore shared --replace --seal");
     fleet.ok("pull t --keys 7");
-    fleet.ok("table rollback t");
+    let rolled_back = fleet.mneme().run("table rollback t");
+    assert_contains!(rolled_back.stderr, "incomplete", "mneme table publish");
     fleet.refused("pull t --keys 7", &["restor"]);
     fleet.ok("table set t --opt restoring=false");
     fleet.ok("pull t --keys 7");

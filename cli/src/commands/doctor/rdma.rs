@@ -95,7 +95,7 @@ fn diagnose(ports: &[PortFacts], choice: &DeviceChoice) -> Vec<Finding> {
     let chosen = choice.port_among(ports).ok();
     let unknown = Finding::ok(CHECK, format!("there is no device '{choice}'")).warn(
         "other hosts are reached by TCP or QUIC",
-        "give --rdma one of the devices below",
+        "give --rdma one of the devices and ports below",
     );
     let is_used = |port| choice.allows(port) && choice.gid_of(port).is_ok();
     let of_port = |port| match (chosen == Some(port), is_used(port)) {
@@ -103,12 +103,27 @@ fn diagnose(ports: &[PortFacts], choice: &DeviceChoice) -> Vec<Finding> {
         (false, true) => judge_used(port, "used where no better port reaches a peer", choice),
         (false, false) => describe(port, "not used", None),
     };
+    let names = ports.iter().map(|port| &*port.device);
     chosen
-        .is_none()
-        .then_some(unknown)
+        .map_or(Some(unknown), |_| unknown_names(choice, names))
         .into_iter()
         .chain(ports.iter().map(of_port))
         .collect()
+}
+
+/// Warns of the names in a list of devices that the host lacks.
+pub(super) fn unknown_names<'a>(
+    choice: &DeviceChoice,
+    known: impl Iterator<Item = &'a str>,
+) -> Option<Finding> {
+    let found = Finding::ok(
+        CHECK,
+        format!("there is no device '{}'", choice.unknown_names(known)?),
+    );
+    Some(found.warn(
+        "only the other devices of the list are used",
+        "correct its name",
+    ))
 }
 
 /// Describes a port. `gid` is the index of the chosen GID, with the reason for the choice.

@@ -20,12 +20,15 @@ pub(super) fn check(node: &str, rdma: Rdma, session: &Session) -> anyhow::Result
     if rdma != Rdma::default() {
         settings.config.rdma = rdma;
     }
+    let choice = settings.config.rdma.clone();
     let tests = Client::connect_with_settings(settings)?.test_rdma(node)?;
     let host = Host::at("/");
-    Ok(tests
-        .into_iter()
-        .map(|test| diagnose(test, &host))
-        .collect())
+    let unknown = match choice {
+        Rdma::On(choice) => super::rdma::unknown_names(&choice, tests.iter().map(|own| &*own.port)),
+        _ => None,
+    };
+    let findings = tests.into_iter().map(|test| diagnose(test, &host));
+    Ok(findings.chain(unknown).collect())
 }
 
 /// What the reader of a bug report must know of a port's card and host.
@@ -57,9 +60,11 @@ fn diagnose(test: RdmaPortTest, host: &Host) -> Finding {
         None => Finding::ok(CHECK, format!("{port} does not reach the node")),
     };
     found = found.detail(identify(port, host));
-    if !test.reaches.is_empty() {
-        let (class, level) = (test.traffic_class, test.service_level);
+    if let Some((class, level)) = test.traffic_class.zip(test.service_level) {
         found = found.detail(format!("traffic class {class}, service level {level}"));
+    } else if test.row_us.is_some() {
+        found =
+            found.detail("the node is too old to agree on a traffic class: set it at both ends");
     }
     for feature in &test.features {
         found = found.detail(match &feature.fault {

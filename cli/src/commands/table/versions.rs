@@ -49,6 +49,12 @@ pub(super) fn rollback(args: &RollbackArgs, session: &Session) -> anyhow::Result
         table.rollback(deadline)?.0
     };
     let full = table.spec().full_name();
+    if table.map().options.restoring {
+        tracing::warn!(
+            "the rows of table '{full}' are incomplete, so it refuses pulls: `mneme table publish \
+             {full}` serves generation {published} again"
+        );
+    }
     client.close();
     if generation != 0 {
         return print_outcome(session, name, "rolled back", Some(generation));

@@ -25,8 +25,8 @@ use super::rdma_session::{RdmaSession, outdated};
 use crate::clock::{halfway, now_ns};
 use crate::error::NodeFault;
 use crate::limits::{
-    PATH_REST_MAX, RDMA_GIVEN_UP_AFTER, RDMA_PORTS_COMPARED_EVERY, RDMA_RENEWED_EVERY,
-    RDMA_RETRIED_AFTER, RDMA_SLOW_FAILURE, RDMA_UNUSED_MAX,
+    PATH_REST_FIRST, PATH_REST_MAX, RDMA_GIVEN_UP_AFTER, RDMA_PORTS_COMPARED_EVERY,
+    RDMA_RENEWED_EVERY, RDMA_RETRIED_AFTER, RDMA_SLOW_FAILURE, RDMA_UNUSED_MAX,
 };
 use crate::options::Transport;
 use crate::paths::adapter::{Adapter, Warning};
@@ -130,6 +130,8 @@ pub(crate) struct RdmaPath<P> {
     opening: SingleFlight<Result<(), NodeFault>>,
     /// The circuit breaker for sessions that do not open.
     pub(crate) set_up: Breaker,
+    /// When a set-up has last failed; 0 if none has.
+    failed_ns: AtomicU64,
     /// The circuit breaker for sessions that open but then stall calls, for example on a fabric
     /// that drops large packets.
     pub(crate) flapping: Breaker,
@@ -148,6 +150,7 @@ impl<P: Pair> RdmaPath<P> {
             session: ArcSwapOption::empty(),
             opening: SingleFlight::default(),
             set_up: Breaker::default(),
+            failed_ns: AtomicU64::new(0),
             flapping: Breaker::default(),
             unsupported_until_ns: AtomicU64::new(0),
             cost,
@@ -250,10 +253,17 @@ impl<P: Pair> RdmaPath<P> {
         if self.live().is_some() {
             return Ok(()); // another call has opened one meanwhile
         }
+        // Calls that require RDMA ignore the circuit breaker until it has worked once.
+        let failed_ns = self.failed_ns.load(Ordering::Relaxed);
+        let since = Duration::from_nanos(now_ns().saturating_sub(failed_ns));
+        if failed_ns != 0 && since < PATH_REST_FIRST {
+            tokio::time::sleep(PATH_REST_FIRST - since).await;
+        }
         let opened =
             RdmaSession::open(&to, &self.history.failed_routes, self.make, call.purpose).await;
         let opened = opened.inspect_err(|why| {
             self.set_up.failed(now_ns());
+            self.failed_ns.store(now_ns(), Ordering::Relaxed);
             let is_told = call.is_required && !self.history.has_worked.load(Ordering::Relaxed);
             if why.is_final() && !is_told {
                 to.adapter().setup_failed(&to.route.name, why);

@@ -8,6 +8,7 @@ use mneme_host::clock;
 use mneme_net::rdma::{Destination, Device, Read, ReadPair, Reader, Route};
 use mneme_proto::limits::RDMA_TEST_BYTES;
 use mneme_proto::rdma::Purpose;
+use mneme_proto::wire6;
 
 use super::quic::QuicNode;
 use super::rdma_features::{RdmaFeatureTest, test_features};
@@ -46,10 +47,10 @@ pub struct RdmaPortTest {
     pub gbits: Option<f64>,
     /// Why a figure is missing.
     pub fault: Option<String>,
-    /// The traffic class that both ends send in.
-    pub traffic_class: u8,
-    /// The service level that both ends send with.
-    pub service_level: u8,
+    /// The traffic class that both ends send in. A node of release 0.6.0 or older does not tell.
+    pub traffic_class: Option<u8>,
+    /// The service level that both ends send with, likewise.
+    pub service_level: Option<u8>,
     /// The features that were tried, if the measurements succeeded.
     pub features: Vec<RdmaFeatureTest>,
 }
@@ -92,8 +93,14 @@ pub(crate) async fn test_ports(to: &Arc<QuicNode>) -> Result<Vec<RdmaPortTest>, 
             (_, Some(route), _) => {
                 test.link_gbits = route.gbits();
                 test.takes_frames = route.takes_frames();
-                let measured =
-                    with_rail(to, route, async |rail| measure(rail, &mut test).await).await;
+                let measured = with_rail(to, route, async |rail| {
+                    if ports.wire_version > wire6::VERSION {
+                        test.traffic_class = rail.qos.traffic_class.or(Some(0));
+                        test.service_level = rail.qos.service_level.or(Some(0));
+                    }
+                    measure(rail, &mut test).await
+                })
+                .await;
                 if let Ok(Ok(())) = measured {
                     test.features = test_features(to, route, ports.wire_version).await;
                 }
@@ -135,8 +142,6 @@ async fn measure(rail: &Rail<ReadPair>, test: &mut RdmaPortTest) -> Result<(), &
     const LOST: &str = "READs are lost, although the first packet was acknowledged";
     const TOO_LARGE: &str = "small READs work and large ones are lost: a switch or an interface on \
                              the way has a smaller MTU than the ports";
-    test.traffic_class = rail.qos.traffic_class.unwrap_or(0);
-    test.service_level = rail.qos.service_level.unwrap_or(0);
     let us = |time: Duration| Some(time.as_secs_f64() * 1e6);
     test.row_us = us(median_time(rail, (1, STEP.1)).await.ok_or(LOST)?);
     test.step_us = us(median_time(rail, STEP).await.ok_or(LOST)?);

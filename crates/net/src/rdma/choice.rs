@@ -40,6 +40,15 @@ impl DeviceChoice {
         }
     }
 
+    /// The names that none of these devices or ports has, joined by `+`.
+    #[doc(hidden)]
+    pub fn unknown_names<'a>(&self, known: impl Iterator<Item = &'a str>) -> Option<String> {
+        let known = Vec::from_iter(known.filter_map(|name| name.split(',').next()));
+        let names = self.name.as_deref()?.split('+');
+        let unknown = Vec::from_iter(names.filter(|name| !known.contains(name)));
+        (!unknown.is_empty()).then(|| unknown.join("+"))
+    }
+
     /// Whether the device of this name may be used.
     pub(super) fn names(&self, device: &str) -> bool {
         let names = self.name.as_deref();
@@ -53,7 +62,7 @@ impl FromStr for DeviceChoice {
     fn from_str(text: &str) -> Result<Self, String> {
         let wrong = || {
             format!(
-                "'{text}' is no RDMA device: write auto or its name, then any of \
+                "'{text}' is no RDMA device: write auto, or names joined by +, then any of \
                  ,port=N,gid=N,tclass=N,sl=N,pkey=N,depth=N"
             )
         };

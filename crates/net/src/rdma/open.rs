@@ -45,6 +45,12 @@ impl Rdma {
         let mut devices = self.open_others(&[])?;
         devices
             .sort_by_cached_key(|device| device.choice().rank(&device.port().unwrap_or_default()));
+        if let Self::On(choice) = self
+            && !devices.is_empty()
+            && let Some(unknown) = choice.unknown_names(devices.iter().map(Device::name))
+        {
+            tracing::warn!("RDMA device '{unknown}' is not available: see `mneme doctor`");
+        }
         match self {
             _ if !devices.is_empty() => Ok(devices),
             Self::On(choice) => Err(choice.absent()),
