@@ -69,8 +69,11 @@ fn another_host_reads_a_shared_device_by_load() {
             import(&dev, "hashed", 1);
             import_engram(&dev);
             peer.send_cluster(&dev);
+            peer.wait("warm");
+            let before = metric(&mut dev, "pulls_total");
+            peer.mark("counted");
             peer.wait("read");
-            assert_eq!(metric(&mut dev, "pulls_total"), 0);
+            assert_eq!(metric(&mut dev, "pulls_total"), before);
             (2..=4).for_each(|next| import(&dev, "hashed", next));
             peer.wait("done");
         },
@@ -82,6 +85,10 @@ fn another_host_reads_a_shared_device_by_load() {
                 ..ClientConfig::load(&config).unwrap()
             };
             std::fs::write(&config, patient.to_toml().unwrap()).unwrap();
+            // The first run of Python is so slow in a guest that its pull may take a frame.
+            python(&config, TICKET);
+            peer.mark("warm");
+            peer.wait("counted");
             let client = Client::connect(patient).unwrap();
             look_up_engram(&Mneme::on(&config), &client);
             let rows = Rows::open(&client, "hashed");
