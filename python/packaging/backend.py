@@ -46,6 +46,9 @@ def get_requires_for_build_wheel(config_settings=None):
     return []
 
 
+get_requires_for_build_editable = get_requires_for_build_sdist = get_requires_for_build_wheel
+
+
 def build_wheel(wheel_directory, config_settings=None, metadata_directory=None):
     import maturin
 
@@ -62,20 +65,10 @@ def prepare_metadata_for_build_wheel(metadata_directory, config_settings=None):
     return maturin.prepare_metadata_for_build_wheel(metadata_directory, config_settings)
 
 
-def get_requires_for_build_editable(config_settings=None):
-    _check_host()
-    return []
-
-
 def build_editable(wheel_directory, config_settings=None, metadata_directory=None):
     import maturin
 
     return maturin.build_editable(wheel_directory, config_settings, metadata_directory)
-
-
-def get_requires_for_build_sdist(config_settings=None):
-    _check_host()
-    return []
 
 
 def _sources_only(member):

@@ -41,11 +41,9 @@ impl Shape {
     /// There are more axes than keys may have.
     pub fn of_keys(py: Python<'_>, sizes: &[usize]) -> PyResult<Self> {
         if sizes.len() > KEY_AXES_MAX {
-            let line = format!(
-                "keys have {} axes: at most {KEY_AXES_MAX} are taken",
-                sizes.len()
-            );
-            return Err(errors::plain(py, "InvalidError", line));
+            let axes = sizes.len();
+            let line = format!("keys have {axes} axes: at most {KEY_AXES_MAX} are taken");
+            return Err(errors::invalid(py, line));
         }
         let mut shape = Self::NONE;
         shape.axes = sizes.len();
@@ -321,11 +319,6 @@ pub fn status_array<'py>(
     Ok(made.into_array())
 }
 
-/// Bytes as an array of one axis, without a copy.
-pub fn byte_array(py: Python<'_>, bytes: Vec<u8>) -> Bound<'_, numpy::PyArray1<u8>> {
-    numpy::PyArray1::from_vec(py, bytes)
-}
-
 /// Raises `InvalidError` with `line` if two arrays that one call writes share memory.
 pub fn check_disjoint<'a, 'py: 'a>(
     py: Python<'py>,
@@ -336,7 +329,7 @@ pub fn check_disjoint<'a, 'py: 'a>(
     ranges.retain(|range| !range.is_empty());
     ranges.sort_unstable_by_key(|range| range.start);
     if ranges.windows(2).any(|pair| pair[0].end > pair[1].start) {
-        Err(errors::plain(py, "InvalidError", line))
+        Err(errors::invalid(py, line))
     } else {
         Ok(())
     }

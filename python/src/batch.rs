@@ -28,6 +28,7 @@ use crate::errors;
 use crate::keys::Keys;
 use crate::log::detached;
 use crate::many::BagGradients;
+use crate::pulls::raise_first;
 use crate::table::{Opened, Table};
 
 type Any<'py> = Bound<'py, PyAny>;
@@ -105,7 +106,7 @@ pub struct Batch {
 
 /// The error for inconsistent arguments, which `mneme.torch.lookup` should never pass.
 fn misfit(py: Python<'_>, what: &str) -> PyErr {
-    errors::plain(py, "InvalidError", format!("{what} do not fit the lookup"))
+    errors::invalid(py, format!("{what} do not fit the lookup"))
 }
 
 impl Use<'_> {
@@ -245,7 +246,7 @@ impl Output {
         let offsets = given.offsets.as_ref().map(|_| offsets.as_slice());
         let copied = weights.as_ref().map(|(own, _)| own.to_vec()).transpose()?;
         let bags = Bags::new(mode, first..ids.len(), given.bags, offsets, copied);
-        let wrong = |why| errors::plain(py, "InvalidError", format!("{}: {why}", given.name));
+        let wrong = |why| errors::invalid(py, format!("{}: {why}", given.name));
         Ok(Self {
             part: given.source,
             bags: bags.map_err(wrong)?,
@@ -442,13 +443,7 @@ impl Batch {
                 failures.push(exception);
             }
         }
-        let mut failures = failures.into_iter();
-        let Some(first) = failures.next() else {
-            return Ok(());
-        };
-        let others: Vec<_> = failures.map(|other| other.into_value(py)).collect();
-        first.value(py).setattr("others", others)?;
-        Err(first)
+        raise_first(py, failures.into_iter())
     }
 
     /// Takes rows that were pulled ahead of time.

@@ -213,8 +213,7 @@ impl BundleLink {
         dry_run: bool,
     ) -> PyResult<String> {
         let idle = idle.map(Duration::try_from_secs_f64).transpose();
-        let idle =
-            idle.map_err(|_| errors::plain(py, "InvalidError", "idle: give seconds from 0 on"))?;
+        let idle = idle.map_err(|_| errors::invalid(py, "idle: give seconds from 0 on"))?;
         let prune = Prune::new(name)
             .idle(idle)
             .keep(keep)

@@ -19,6 +19,9 @@ use crate::link::{Link, Live, json};
 use crate::log::detached;
 use crate::table::deadline_of;
 
+/// The names of the values of one call.
+type Names = Vec<PyBackedBytes>;
+
 /// For each value, its buffers.
 type Values<'py> = Vec<Vec<Bound<'py, PyUntypedArray>>>;
 
@@ -73,7 +76,7 @@ fn plain<'py>(values: &Values<'py>, writes: bool) -> PyResult<Vec<Vec<Plain<'py>
     let of = |array: &Bound<'py, PyUntypedArray>| {
         let plain = Plain::of(array).filter(|_| !writes || is_writeable(array));
         let line = "a buffer must be C-contiguous, and writeable for a get";
-        plain.ok_or_else(|| errors::plain(array.py(), "InvalidError", line))
+        plain.ok_or_else(|| errors::invalid(array.py(), line))
     };
     let of_value = |value: &Vec<_>| value.iter().map(of).collect();
     values.iter().map(of_value).collect()
@@ -101,7 +104,7 @@ impl CacheLink {
     fn put(
         &self,
         py: Python<'_>,
-        names: Vec<PyBackedBytes>,
+        names: Names,
         values: Values<'_>,
         deadline: Option<f64>,
     ) -> PyResult<Vec<bool>> {
@@ -116,7 +119,7 @@ impl CacheLink {
     fn get(
         &self,
         py: Python<'_>,
-        names: Vec<PyBackedBytes>,
+        names: Names,
         into: Values<'_>,
         deadline: Option<f64>,
     ) -> PyResult<Vec<Option<u64>>> {
@@ -130,48 +133,27 @@ impl CacheLink {
         self.call(py, |cache| cache.get(&names, &mut into, deadline))
     }
 
-    fn exists(
-        &self,
-        py: Python<'_>,
-        names: Vec<PyBackedBytes>,
-        deadline: Option<f64>,
-    ) -> PyResult<Vec<bool>> {
+    fn exists(&self, py: Python<'_>, names: Names, deadline: Option<f64>) -> PyResult<Vec<bool>> {
         let deadline = deadline_of(py, deadline)?;
         self.call(py, |cache| cache.exists(&names, deadline))
     }
 
-    fn touch(
-        &self,
-        py: Python<'_>,
-        names: Vec<PyBackedBytes>,
-        deadline: Option<f64>,
-    ) -> PyResult<Vec<bool>> {
+    fn touch(&self, py: Python<'_>, names: Names, deadline: Option<f64>) -> PyResult<Vec<bool>> {
         let deadline = deadline_of(py, deadline)?;
         self.call(py, |cache| cache.touch(&names, deadline))
     }
 
     /// Returns the values' locations, as `mneme cache locate --json` prints them.
-    fn locate(
-        &self,
-        py: Python<'_>,
-        names: Vec<PyBackedBytes>,
-        deadline: Option<f64>,
-    ) -> PyResult<String> {
+    fn locate(&self, py: Python<'_>, names: Names, deadline: Option<f64>) -> PyResult<String> {
         let deadline = deadline_of(py, deadline)?;
         self.call(py, |cache| {
-            let places = cache.locate(&names, deadline)?.into_iter();
-            json(&Vec::from_iter(
-                places.map(|p| p.as_ref().map(ValuePlace::json)),
-            ))
+            let places = cache.locate(&names, deadline)?;
+            let places = places.iter().map(|p| p.as_ref().map(ValuePlace::json));
+            json(&Vec::from_iter(places))
         })
     }
 
-    fn delete(
-        &self,
-        py: Python<'_>,
-        names: Vec<PyBackedBytes>,
-        deadline: Option<f64>,
-    ) -> PyResult<Vec<bool>> {
+    fn delete(&self, py: Python<'_>, names: Names, deadline: Option<f64>) -> PyResult<Vec<bool>> {
         let deadline = deadline_of(py, deadline)?;
         self.call(py, |cache| cache.delete(&names, deadline))
     }
@@ -206,7 +188,7 @@ pub struct NewCache {
 /// Creates a cache.
 #[pyfunction]
 pub fn create_cache(py: Python<'_>, link: &Link, name: &str, new: NewCache) -> PyResult<()> {
-    let invalid = |line: String| errors::plain(py, "InvalidError", line);
+    let invalid = |line: String| errors::invalid(py, line);
     let size = |field, text| parse_size(text).map_err(|why| invalid(format!("{field}: {why}")));
     let mut options = CacheOptions::new(size("bytes", &new.bytes)?);
     options.disk_bytes = size("disk_bytes", &new.disk_bytes)?;

@@ -75,15 +75,13 @@ impl ClusterLink {
     }
 
     fn back_up(&self, py: Python<'_>, file: PathBuf) -> PyResult<String> {
-        let written = self
-            .0
-            .get()
-            .call(py, None, |client| match backup::write(client, &file) {
-                Ok(report) => json(&report).map(Ok),
-                Err(BackupError::Client(error)) => Err(error),
-                Err(other) => Ok(Err(other)),
-            })?;
-        written.map_err(|error| errors::plain(py, "InvalidError", error))
+        let link = self.0.get();
+        let written = link.call(py, None, |client| match backup::write(client, &file) {
+            Ok(report) => json(&report).map(Ok),
+            Err(BackupError::Client(error)) => Err(error),
+            Err(other) => Ok(Err(other)),
+        })?;
+        written.map_err(|error| errors::invalid(py, error))
     }
 
     fn stop_obstacles(&self, py: Python<'_>, node: &str) -> PyResult<String> {

@@ -11,6 +11,7 @@ use serde::Deserialize;
 
 use crate::arrays::{Shape, read_keys};
 use crate::errors;
+use crate::files::{from_json, json};
 use crate::fork::ProcessLocal;
 use crate::log::{detached, forward};
 use crate::table::{Opened, Table, deadline_of};
@@ -96,8 +97,7 @@ impl Lookup {
             None if compressed => Vocabulary::Compressed,
             None => Vocabulary::Plain,
         };
-        let opened = table.get().opened(py)?;
-        let made = make(py, table.get(), opened, &vocabulary)?;
+        let made = make(py, table.get(), table.get().opened(py)?, &vocabulary)?;
         Ok(Self {
             table,
             vocabulary,
@@ -108,8 +108,7 @@ impl Lookup {
     /// The table's Engram hash parameters, as JSON.
     fn numbers(&self, py: Python<'_>) -> PyResult<String> {
         let (opened, _) = self.made(py)?;
-        let spec = opened.table(py)?.spec();
-        serde_json::to_string(&spec.engram).map_err(|e| errors::plain(py, "MnemeError", e))
+        json(py, &opened.table(py)?.spec().engram)
     }
 
     /// Row ids of tokens: layer after layer, text after text, token after token, head after head.
@@ -235,10 +234,9 @@ pub fn engram_numbers(
     geometry: &str,
     vocabulary: Option<Vec<u64>>,
 ) -> PyResult<String> {
-    let read: Result<Geometry, _> = serde_json::from_str(geometry);
-    let asked = read.map_err(|e| errors::plain(py, "InvalidError", e))?;
+    let asked: Geometry = from_json(py, geometry)?;
     let model: Result<EngramModel, _> = asked.model.parse();
-    let model = model.map_err(|e| errors::plain(py, "InvalidError", e))?;
+    let model = model.map_err(|e| errors::invalid(py, e))?;
     let geometry = EngramGeometry {
         vocab: asked.vocab,
         orders: asked.orders,
@@ -250,6 +248,5 @@ pub fn engram_numbers(
         vocabulary: vocabulary.map(|map| VocabularyDigest::of(&map)),
     };
     let spec = py.detach(|| geometry.spec_of(model));
-    let spec = spec.map_err(|e| errors::plain(py, "InvalidError", e))?;
-    serde_json::to_string(&spec).map_err(|e| errors::plain(py, "MnemeError", e))
+    json(py, &spec.map_err(|e| errors::invalid(py, e))?)
 }

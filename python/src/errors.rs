@@ -7,11 +7,11 @@ use std::ops::ControlFlow;
 use mneme_admin::Progress;
 use mneme_admin::text::tenant_note;
 use mneme_client::blocking::Client;
-use mneme_client::{ClientError, Interrupt, PushFailure};
+use mneme_client::{ClientError, Interrupt, PartFate};
 use mneme_proto::refusal::Refusal;
 use pyo3::exceptions::{PyKeyboardInterrupt, PyTypeError, PyValueError};
 use pyo3::prelude::*;
-use pyo3::types::{PyDict, PyString};
+use pyo3::types::PyDict;
 
 use crate::{callbacks, progress};
 
@@ -27,14 +27,11 @@ pub const SIGNALS: Interrupt = Interrupt(|| {
         return false;
     }
     // An interpreter that is shutting down runs no handlers.
-    let handled = Python::try_attach(|py| py.check_signals());
-    match handled {
-        Some(Err(raised)) => {
-            RAISED.set(Some(raised));
-            true
-        }
-        _ => false,
-    }
+    let Some(Err(raised)) = Python::try_attach(|py| py.check_signals()) else {
+        return false;
+    };
+    RAISED.set(Some(raised));
+    true
 });
 
 /// A callback that receives the progress of bulk work, and may stop it.
@@ -60,30 +57,19 @@ pub fn interruptible<T>(work: impl FnOnce(OnProgress<'_>) -> T) -> PyResult<T> {
     RAISED.take().map_or(Ok(done), Err)
 }
 
-/// An exception of the package: `class` of `mneme.errors`, whose attributes are set by name.
-pub fn exception(
-    py: Python<'_>,
-    class: &str,
-    line: &str,
-    attributes: &[(&str, Option<Bound<'_, PyAny>>)],
-) -> PyErr {
+/// An exception of `class` of `mneme.errors`, without attributes.
+pub fn plain(py: Python<'_>, class: &str, line: impl Display) -> PyErr {
     let made = || {
         let class = py.import("mneme.errors")?.getattr(class)?;
-        let line = py
-            .import("mneme.words")?
-            .call_method1("in_python", (line,))?;
-        let error = class.call1((line,))?;
-        for (name, value) in attributes {
-            error.setattr(*name, value)?;
-        }
-        Ok(PyErr::from_value(error))
+        let line = callbacks::call(py, "mneme.words", "in_python", (line.to_string(),))?;
+        Ok(PyErr::from_value(class.call1((line,))?))
     };
     callbacks::run(py, made).unwrap_or_else(|failed: PyErr| failed)
 }
 
-/// An exception without attributes.
-pub fn plain(py: Python<'_>, class: &str, line: impl Display) -> PyErr {
-    exception(py, class, &line.to_string(), &[])
+/// An `InvalidError` without attributes.
+pub fn invalid(py: Python<'_>, line: impl Display) -> PyErr {
+    plain(py, "InvalidError", line)
 }
 
 /// The exception for a client error of a call on `table`.
@@ -114,145 +100,116 @@ pub fn with_message(
         let raised = RAISED.take();
         return raised.unwrap_or_else(|| PyKeyboardInterrupt::new_err(()));
     }
-    let about = About { py, table, line };
+    let made = || {
+        let attributes = PyDict::new(py);
+        attributes.set_item("table", table)?;
+        let exception = plain(py, classify(error, &attributes)?, line);
+        for (name, value) in &attributes {
+            exception.value(py).setattr(name.str()?, value)?;
+        }
+        Ok(exception)
+    };
+    made().unwrap_or_else(|failed: PyErr| failed)
+}
+
+/// Returns the class of an error's exception, and adds the error's details to `attributes`.
+fn classify(error: &ClientError, attributes: &Bound<'_, PyDict>) -> PyResult<&'static str> {
     // A push that was applied in part stays a `PushError`, so that nobody repeats it as a whole.
-    let is_partial = matches!(
-        error,
-        ClientError::InDoubt(_) | ClientError::PartlyRefused(_)
-    );
-    if let Some(refusal) = error.over_quota().filter(|_| !is_partial) {
-        return of_refusal(&about, refusal);
+    if let ClientError::InDoubt(failure) | ClientError::PartlyRefused(failure) = error {
+        let outcome = |part| part_outcome(attributes.py(), part);
+        let parts: PyResult<Vec<_>> = failure.parts.iter().map(outcome).collect();
+        attributes.set_item("parts", parts?)?;
+        return Ok("PushError");
     }
-    match error {
-        ClientError::Config(_) | ClientError::Identity(_) => about.raise("ConfigError", &[]),
-        ClientError::Refused(refusal) => of_refusal(&about, refusal),
+    if let Some(refusal) = error.over_quota() {
+        return classify_refusal(refusal, attributes);
+    }
+    Ok(match error {
+        ClientError::Config(_) | ClientError::Identity(_) => "ConfigError",
+        ClientError::Refused(refusal) => classify_refusal(refusal, attributes)?,
         ClientError::NonFinite { key, index, .. } => {
-            about.raise("NotFiniteError", &[("key", *key), ("index", *index as u64)])
+            attributes.set_item("key", key)?;
+            attributes.set_item("index", index)?;
+            "NotFiniteError"
         }
         ClientError::MissingIds { ids, total } => {
-            let named = [
-                ("key", ids.first().into_pyobject(py).ok()),
-                ("keys", ids.into_pyobject(py).ok().map(Bound::into_any)),
-            ];
-            about.raise_with("MissingKeysError", &[("total", *total)], &named)
+            attributes.set_item("key", ids.first())?;
+            attributes.set_item("keys", ids)?;
+            attributes.set_item("total", total)?;
+            "MissingKeysError"
         }
-        ClientError::InDoubt(failure) | ClientError::PartlyRefused(failure) => {
-            of_push(&about, failure)
-        }
-        _ if error.is_deadline() => about.raise("DeadlineError", &[]),
+        _ if error.is_deadline() => "DeadlineError",
         ClientError::Unavailable(_)
         | ClientError::Prefetch { .. }
         | ClientError::Catalogue(_)
-        | ClientError::Socket(_) => about.raise("UnavailableError", &[]),
-        _ => about.raise("MnemeError", &[]),
-    }
+        | ClientError::Socket(_) => "UnavailableError",
+        _ => "MnemeError",
+    })
 }
 
-struct About<'a> {
-    py: Python<'a>,
-    table: Option<&'a str>,
-    line: String,
-}
-
-impl About<'_> {
-    fn raise(&self, class: &str, numbers: &[(&str, u64)]) -> PyErr {
-        self.raise_with(class, numbers, &[])
-    }
-
-    fn raise_with(
-        &self,
-        class: &str,
-        numbers: &[(&str, u64)],
-        others: &[(&str, Option<Bound<'_, PyAny>>)],
-    ) -> PyErr {
-        let object = |n: u64| n.into_pyobject(self.py).ok().map(Bound::into_any);
-        let table = self.table.and_then(|t| t.into_pyobject(self.py).ok());
-        let mut attributes = vec![("table", table.map(Bound::into_any))];
-        attributes.extend(numbers.iter().map(|&(name, n)| (name, object(n))));
-        attributes.extend(others.iter().cloned());
-        exception(self.py, class, &self.line, &attributes)
-    }
-}
-
-fn of_refusal(about: &About<'_>, refusal: &Refusal) -> PyErr {
-    match refusal {
-        Refusal::PermissionDenied { .. } | Refusal::NotPermitted { .. } => {
-            about.raise("NotPermittedError", &[])
-        }
+/// Like [`classify`], for the refusal of a node or of the catalogue.
+fn classify_refusal(refusal: &Refusal, attributes: &Bound<'_, PyDict>) -> PyResult<&'static str> {
+    Ok(match refusal {
+        Refusal::PermissionDenied { .. } | Refusal::NotPermitted { .. } => "NotPermittedError",
         Refusal::Schema { .. }
         | Refusal::Mode { .. }
         | Refusal::Shape { .. }
-        | Refusal::IdCollision { .. } => about.raise("InvalidError", &[]),
-        Refusal::UnknownTable { .. } | Refusal::UnknownBundle { .. } => {
-            about.raise("NoTableError", &[])
-        }
-        Refusal::TableExists { .. } => about.raise("TableExistsError", &[]),
-        Refusal::TableState { .. } | Refusal::TableLost { .. } => {
-            about.raise("TableStateError", &[])
-        }
+        | Refusal::IdCollision { .. } => "InvalidError",
+        Refusal::UnknownTable { .. } | Refusal::UnknownBundle { .. } => "NoTableError",
+        Refusal::TableExists { .. } => "TableExistsError",
+        Refusal::TableState { .. } | Refusal::TableLost { .. } => "TableStateError",
         Refusal::RowOutOfRange { row, rows } => {
-            about.raise("OutOfRangeError", &[("key", *row), ("limit", *rows)])
+            attributes.set_item("key", row)?;
+            attributes.set_item("limit", rows)?;
+            "OutOfRangeError"
         }
         Refusal::MissingKeys { keys, total } => {
-            let first = keys.first().copied().unwrap_or_default();
-            let named = keys.into_pyobject(about.py).ok();
-            about.raise_with(
-                "MissingKeysError",
-                &[("key", first), ("total", *total)],
-                &[("keys", named.map(Bound::into_any))],
-            )
+            attributes.set_item("key", keys.first().copied().unwrap_or_default())?;
+            attributes.set_item("keys", keys)?;
+            attributes.set_item("total", total)?;
+            "MissingKeysError"
         }
-        Refusal::NonFinite { key, .. } => about.raise("NotFiniteError", &[("key", *key)]),
+        Refusal::NonFinite { key, .. } => {
+            attributes.set_item("key", key)?;
+            "NotFiniteError"
+        }
         Refusal::Limit {
             asked, used, limit, ..
         }
         | Refusal::TableLimit {
             asked, used, limit, ..
-        } => about.raise(
-            "LimitError",
-            &[("limit", *limit), ("used", *used), ("asked", *asked)],
-        ),
-        Refusal::OverQuota {
-            tenant,
-            quota,
-            asked,
-            used,
-            limit,
-            ..
-        } => {
-            let text = |text: &str| Some(PyString::new(about.py, text).into_any());
-            let retry_after = refusal.retry_after().map(|wait| wait.as_secs_f64());
-            let others = [
-                ("tenant", text(tenant)),
-                ("quota", text(&quota.word().replace('-', "_"))),
-                ("retry_after", retry_after.into_pyobject(about.py).ok()),
-            ];
-            let numbers = [("limit", *limit), ("used", *used), ("asked", *asked)];
-            about.raise_with("QuotaError", &numbers, &others)
         }
-        Refusal::Unavailable { .. } | Refusal::NoNodes => about.raise("UnavailableError", &[]),
-        _ => about.raise("MnemeError", &[]),
-    }
+        | Refusal::OverQuota {
+            asked, used, limit, ..
+        } => {
+            attributes.set_item("limit", limit)?;
+            attributes.set_item("used", used)?;
+            attributes.set_item("asked", asked)?;
+            let Refusal::OverQuota { tenant, quota, .. } = refusal else {
+                return Ok("LimitError");
+            };
+            let retry_after = refusal.retry_after().map(|wait| wait.as_secs_f64());
+            attributes.set_item("tenant", tenant)?;
+            attributes.set_item("quota", quota.word().replace('-', "_"))?;
+            attributes.set_item("retry_after", retry_after)?;
+            "QuotaError"
+        }
+        Refusal::Unavailable { .. } | Refusal::NoNodes => "UnavailableError",
+        _ => "MnemeError",
+    })
 }
 
-/// A `PushError` whose `parts` attribute has a dict with the outcome of each part.
-fn of_push(about: &About<'_>, failure: &PushFailure) -> PyErr {
-    let part = |part: &mneme_client::PartFate| {
-        let told = PyDict::new(about.py);
-        told.set_item("shard", part.shard)?;
-        told.set_item("keys", part.keys)?;
-        told.set_item("fate", part.fate.word())?;
-        told.set_item("why", part.fate.why())?;
-        Ok(told)
-    };
-    let parts: PyResult<Vec<_>> = failure.parts.iter().map(part).collect();
-    match parts.and_then(|parts| parts.into_pyobject(about.py)) {
-        Ok(parts) => about.raise_with("PushError", &[], &[("parts", Some(parts))]),
-        Err(failed) => failed,
-    }
+/// The dict of one part in `PushError.parts`.
+fn part_outcome<'py>(py: Python<'py>, part: &PartFate) -> PyResult<Bound<'py, PyDict>> {
+    let outcome = PyDict::new(py);
+    outcome.set_item("shard", part.shard)?;
+    outcome.set_item("keys", part.keys)?;
+    outcome.set_item("fate", part.fate.word())?;
+    outcome.set_item("why", part.fate.why())?;
+    Ok(outcome)
 }
 
-/// Whether an argument does not fit, which it may for another table. An interrupt is no such error.
-pub fn is_slip(py: Python<'_>, error: &PyErr) -> bool {
+/// Whether an error blames an argument, which might fit another table. An interrupt does not.
+pub fn is_bad_argument(py: Python<'_>, error: &PyErr) -> bool {
     error.is_instance_of::<PyTypeError>(py) || error.is_instance_of::<PyValueError>(py)
 }

@@ -36,21 +36,14 @@ pub struct VersionOptions {
     pub replace_previous: bool,
 }
 
-/// Sets [`VersionOptions`] in a builder of `mneme_admin`.
+/// Sets [`VersionOptions`] in a builder of `mneme_admin`. The caller imports [`parsed`].
 macro_rules! with_version {
     ($py:expr, $builder:expr, $options:expr) => {{
+        use mneme_client::{Dtype, Quantization};
         let options = &$options;
         $builder
-            .cast(crate::files::parsed::<mneme_client::Dtype>(
-                $py,
-                "cast: ",
-                options.cast.as_deref(),
-            )?)
-            .quantize(crate::files::parsed::<mneme_client::Quantization>(
-                $py,
-                "",
-                options.quantize.as_deref(),
-            )?)
+            .cast(parsed::<Dtype>($py, "cast: ", options.cast.as_ref())?)
+            .quantize(parsed::<Quantization>($py, "", options.quantize.as_ref())?)
             .shards(options.shards)
             .min_rows(options.min_rows)
             .if_version(options.if_version)
@@ -65,10 +58,10 @@ pub(crate) use with_version;
 pub fn parsed<T: FromStr<Err: Display>>(
     py: Python<'_>,
     prefix: &str,
-    word: Option<&str>,
+    word: Option<impl AsRef<str>>,
 ) -> PyResult<Option<T>> {
-    let parsed = word.map(str::parse).transpose();
-    parsed.map_err(|error| errors::plain(py, "InvalidError", format!("{prefix}{error}")))
+    let parsed = word.map(|word| word.as_ref().parse()).transpose();
+    parsed.map_err(|error| errors::invalid(py, format!("{prefix}{error}")))
 }
 
 /// Keys of either type.
@@ -130,8 +123,34 @@ pub fn import_file(
 ) -> PyResult<String> {
     let deadline = deadline_of(py, options.deadline)?;
     let import = with_version!(py, Import::new(&name, path), options.version);
-    let import = options.add_to(import.delete_keys(deleted).deadline(deadline));
-    let import = import.map_err(|line| errors::plain(py, "InvalidError", line))?;
+    let invalid = |line: String| errors::invalid(py, line);
+    let key_type = options.key_type.map(|word| word.parse::<KeyType>());
+    let key_type = key_type.transpose();
+    let import = import
+        .delete_keys(deleted)
+        .deadline(deadline)
+        .tier(parsed::<TierChoice>(py, "", options.tier)?)
+        .tensor(options.tensor)
+        .keys(options.keys)
+        .no_keys(options.no_keys)
+        .dtype(parsed::<Dtype>(py, "", options.dtype)?)
+        .key_type(key_type.map_err(|error| invalid(format!("key_type: {}", error.why)))?)
+        .values(options.values)
+        .skip_bad_rows(options.skip_bad_rows)
+        .replace(options.replace)
+        .dry_run(options.dry_run)
+        .delta(options.delta)
+        .matching(options.pattern)
+        .prefix(options.prefix)
+        .padded(options.padded)
+        .state(options.state)
+        .create(options.create)
+        .replicas(options.replicas)
+        .min_replicas(options.min_replicas)
+        .nodes(options.nodes)
+        .seal(options.seal)
+        .merge(options.merge)
+        .on_duplicate(options.on_duplicate.parse().map_err(invalid)?);
     report_import(py, link, &name, |client, check| {
         import.check_with(client, check)?.store(check)
     })
@@ -178,30 +197,6 @@ struct EngramOptions {
     nodes: Option<u32>,
 }
 
-fn engram_import(
-    name: &str,
-    path: PathBuf,
-    options: &str,
-) -> Result<EngramImport, Box<dyn std::error::Error>> {
-    let options: EngramOptions = serde_json::from_str(options)?;
-    let optimizer = options
-        .optimizer
-        .map(|(word, own)| Optimizer::from_options(&word, &own));
-    let tier = options.tier.map(|word| word.parse::<TierChoice>());
-    Ok(EngramImport::new(name, path)
-        .tensors(options.tensor)
-        .scales(options.scale)
-        .one_plane(options.one_plane)
-        .numbers(options.numbers)
-        .raw_index(options.raw_index)
-        .create(options.create)
-        .optimizer(optimizer.transpose()?)
-        .tier(tier.transpose()?)
-        .replicas(options.replicas)
-        .min_replicas(options.min_replicas)
-        .nodes(options.nodes))
-}
-
 /// Brings a model's Engram rows into a table. Returns what `mneme engram import --json` prints.
 #[pyfunction]
 pub fn import_engram(
@@ -213,8 +208,21 @@ pub fn import_engram(
     version: VersionOptions,
     deadline: Option<f64>,
 ) -> PyResult<String> {
-    let import = engram_import(name, path, options)
-        .map_err(|error| errors::plain(py, "InvalidError", error))?
+    let options: EngramOptions = from_json(py, options)?;
+    let optimizer = |(word, own): (String, Vec<_>)| Optimizer::from_options(&word, &own);
+    let optimizer = options.optimizer.map(optimizer).transpose();
+    let import = EngramImport::new(name, path)
+        .tensors(options.tensor)
+        .scales(options.scale)
+        .one_plane(options.one_plane)
+        .numbers(options.numbers)
+        .raw_index(options.raw_index)
+        .create(options.create)
+        .optimizer(optimizer.map_err(|error| errors::invalid(py, error))?)
+        .tier(parsed::<TierChoice>(py, "", options.tier)?)
+        .replicas(options.replicas)
+        .min_replicas(options.min_replicas)
+        .nodes(options.nodes)
         .deadline(deadline_of(py, deadline)?);
     let import = with_version!(py, import, version);
     report_import(py, link, name, |client, check| {
@@ -235,11 +243,7 @@ pub fn export_engram(
     let export = EngramExport::new(folder)
         .model(model)
         .deadline(deadline_of(py, deadline)?);
-    let report = link.call(
-        py,
-        Some(name),
-        |client| Ok(export.run(&client.table(name)?)),
-    )?;
+    let report = link.call_table(py, name, |table| Ok(export.run(table)))?;
     json(py, &report.map_err(|error| export_error(py, name, &error))?)
 }
 
@@ -258,7 +262,7 @@ pub fn export_file(
     cast: Option<String>,
     deadline: Option<f64>,
 ) -> PyResult<String> {
-    let cast = parsed::<Dtype>(py, "cast: ", cast.as_deref())?;
+    let cast = parsed::<Dtype>(py, "cast: ", cast)?;
     let deadline = deadline_of(py, deadline)?;
     let live = link.live(py)?;
     let client = live.own(py)?;
@@ -297,13 +301,12 @@ pub fn publish_from(
     options: PublishOptions,
 ) -> PyResult<String> {
     let publish = |(name, source): &(String, String)| {
-        Ok(
-            with_version!(py, Publish::new(name, source), options.version)
-                .through(options.through.clone())
-                .nodes(options.nodes)
-                .tier(parsed::<TierChoice>(py, "", options.tier.as_deref())?)
-                .deadline(deadline_of(py, options.deadline)?),
-        )
+        let publish = with_version!(py, Publish::new(name, source), options.version);
+        Ok(publish
+            .through(options.through.clone())
+            .nodes(options.nodes)
+            .tier(parsed::<TierChoice>(py, "", options.tier.as_ref())?)
+            .deadline(deadline_of(py, options.deadline)?))
     };
     let all: Vec<_> = sources.iter().map(publish).collect::<PyResult<_>>()?;
     let name = sources.first().map_or("", |(name, _)| name);
@@ -315,7 +318,7 @@ pub fn publish_from(
 /// The JSON by which a data frame describes its table.
 #[pyfunction]
 pub fn definition(py: Python<'_>, link: &Link, name: &str) -> PyResult<String> {
-    let map = link.call(py, Some(name), |client| Ok(client.table(name)?.map()))?;
+    let map = link.call_table(py, name, |table| Ok(table.map()))?;
     json(py, &Definition::for_frames(&map))
 }
 
@@ -337,46 +340,12 @@ pub fn record_meaning(
     })
 }
 
-impl Options {
-    fn add_to(self, import: Import) -> Result<Import, String> {
-        let dtype = self.dtype.map(|word| word.parse::<Dtype>()).transpose();
-        let key_type = self
-            .key_type
-            .map(|word| word.parse::<KeyType>())
-            .transpose();
-        let tier = self.tier.map(|word| word.parse::<TierChoice>());
-        Ok(import
-            .tier(tier.transpose().map_err(|error| error.to_string())?)
-            .tensor(self.tensor)
-            .keys(self.keys)
-            .no_keys(self.no_keys)
-            .dtype(dtype.map_err(|error| format!("dtype: {error}"))?)
-            .key_type(key_type.map_err(|error| format!("key_type: {}", error.why))?)
-            .values(self.values)
-            .skip_bad_rows(self.skip_bad_rows)
-            .replace(self.replace)
-            .dry_run(self.dry_run)
-            .delta(self.delta)
-            .matching(self.pattern)
-            .prefix(self.prefix)
-            .padded(self.padded)
-            .state(self.state)
-            .create(self.create)
-            .replicas(self.replicas)
-            .min_replicas(self.min_replicas)
-            .nodes(self.nodes)
-            .seal(self.seal)
-            .merge(self.merge)
-            .on_duplicate(self.on_duplicate.parse()?))
-    }
-}
-
 pub fn json(py: Python<'_>, report: &impl serde::Serialize) -> PyResult<String> {
-    serde_json::to_string(report).map_err(|error| errors::plain(py, "InvalidError", error))
+    serde_json::to_string(report).map_err(|error| errors::invalid(py, error))
 }
 
 pub fn from_json<T: serde::de::DeserializeOwned>(py: Python<'_>, text: &str) -> PyResult<T> {
-    serde_json::from_str(text).map_err(|error| errors::plain(py, "InvalidError", error))
+    serde_json::from_str(text).map_err(|error| errors::invalid(py, error))
 }
 
 /// The message of an error, with terminal control characters escaped.
@@ -406,7 +375,7 @@ pub fn import_error(py: Python<'_>, table: &str, error: AdminError) -> PyErr {
         }
         AdminError::Staging(_) => errors::plain(py, "SnapshotError", line),
         AdminError::File(FileError::Io { .. }) => errors::plain(py, "FileError", line),
-        _ => errors::plain(py, "InvalidError", line),
+        _ => errors::invalid(py, line),
     }
 }
 
@@ -414,6 +383,6 @@ fn export_error(py: Python<'_>, table: &str, error: &ExportError) -> PyErr {
     match error {
         ExportError::Client(cause) => errors::with_message(py, Some(table), cause, line(error)),
         ExportError::File(FileError::Io { .. }) => errors::plain(py, "FileError", line(error)),
-        _ => errors::plain(py, "InvalidError", line(error)),
+        _ => errors::invalid(py, line(error)),
     }
 }

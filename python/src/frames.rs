@@ -1,13 +1,14 @@
 //! Exposes two parts of `mneme import` for data frames: the choice of columns, and the parser for
 //! vectors in text.
 
-use mneme_client::{Dtype, KeyType, Plane};
+use mneme_client::{Dtype, Plane};
 use mneme_files::cells;
 use mneme_files::columns::{Field, KeysFrom, Kind, Origin, Request, choose};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
 use crate::errors;
+use crate::keys::key_type;
 
 /// The kinds of columns, by their names in Python.
 const KINDS: [(&str, Kind); 11] = [
@@ -81,41 +82,28 @@ pub fn choose_columns(
         None if wanted.no_keys => KeysFrom::Position,
         None => KeysFrom::Name,
     };
-    request.key_type = wanted.strings.map(|strings| {
-        if strings {
-            KeyType::String
-        } else {
-            KeyType::U64
-        }
-    });
+    request.key_type = wanted.strings.map(key_type);
     request.values = &wanted.values;
     request.columns = &wanted.columns;
     request.planes = if planes.len() > 1 { &planes } else { &[] };
     request.dim = Some(planes.iter().map(|plane| plane.width).sum()).filter(|dim| *dim > 0);
-    match choose(&fields, &request) {
-        Ok(choice) => Ok((
-            choice.key,
-            choice.values,
-            choice.left_out,
-            choice.warnings,
-            choice.element_names,
-        )),
-        Err(why) => Err(errors::plain(
-            py,
-            "InvalidError",
-            format!("the data frame: {why}"),
-        )),
-    }
+    let invalid = |why| errors::invalid(py, format!("the data frame: {why}"));
+    let choice = choose(&fields, &request).map_err(invalid)?;
+    Ok((
+        choice.key,
+        choice.values,
+        choice.left_out,
+        choice.warnings,
+        choice.element_names,
+    ))
 }
 
 /// Infers the kind of a string column from a sample of its cells.
 #[pyfunction]
 pub fn kind_of_strings(sample: Vec<String>) -> &'static str {
     let found = cells::kind_of_strings(sample.iter().map(String::as_str));
-    KINDS
-        .iter()
-        .find(|(_, kind)| *kind == found)
-        .map_or("text", |(word, _)| word)
+    let known = KINDS.iter().find(|(_, kind)| *kind == found);
+    known.map_or("text", |(word, _)| word)
 }
 
 /// The numbers of a vector that is written as text.

@@ -11,7 +11,7 @@ use pyo3::types::{PyIterator, PyList};
 
 use crate::arrays::{Shape, append_keys, read_keys};
 use crate::callbacks;
-use crate::errors::is_slip;
+use crate::errors::is_bad_argument;
 
 /// The keys of one call.
 #[derive(Debug, Clone, Default)]
@@ -193,14 +193,9 @@ impl ManyKeys {
         let list = Keys::list_of_iterator(given)?;
         let given = list.as_ref().unwrap_or(given);
         match self.read(given, likely, shape) {
-            Err(error) if is_slip(py, &error) => {
+            Err(error) if is_bad_argument(py, &error) => {
                 let is_text = callbacks::call(py, "mneme.arrays", "begin_with_text", (given,))?;
-                let key_type = if is_text.extract()? {
-                    KeyType::String
-                } else {
-                    KeyType::U64
-                };
-                self.read(given, key_type, shape)
+                self.read(given, key_type(is_text.extract()?), shape)
             }
             read => read,
         }
@@ -216,6 +211,15 @@ impl ManyKeys {
             KeyType::U64 => self.numbers[positions].into(),
             KeyType::String => self.strings[positions].into(),
         }
+    }
+}
+
+/// The type of keys that are strings, or else integers.
+pub const fn key_type(is_text: bool) -> KeyType {
+    if is_text {
+        KeyType::String
+    } else {
+        KeyType::U64
     }
 }
 

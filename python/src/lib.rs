@@ -93,6 +93,7 @@ mod _mneme {
         registered::Registration,
         resume::FailedPush,
         rows::Decoder,
+        run,
         scan::Scan,
         snapshots::{
             PendingSnapshot, Snapshots, fault_of_path, grant_repository, list_repositories,
@@ -103,9 +104,6 @@ mod _mneme {
         versions::{TaskWriter, VersionJob, begin_version},
         views::{Mapping, create_to_load, load_sealed, view_holders, viewable, wait_for_views},
     };
-
-    #[pymodule_export]
-    use super::run;
 
     #[pymodule_init]
     fn init(module: &pyo3::Bound<'_, pyo3::types::PyModule>) -> pyo3::PyResult<()> {

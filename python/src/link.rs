@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::path::Path;
+use std::str::FromStr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -9,7 +10,6 @@ use mneme_admin::limits::LONG_STEP_DEADLINE;
 use mneme_admin::reports::{Description, Recovery, Scrub, Status, TableLine, Verification};
 use mneme_client::{CONFIG_VARIABLE, ClientError, ClientSettings, Level, TENANT_DEFAULT, blocking};
 use mneme_host::sync::lock;
-use mneme_proto::ids::TableGeneration;
 use mneme_proto::status::TableSummary;
 use mneme_proto::tenant::listed_name;
 use numpy::PyUntypedArray;
@@ -17,6 +17,7 @@ use pyo3::prelude::*;
 use serde::Serialize;
 
 use crate::errors::{self, SIGNALS};
+use crate::files::parsed;
 use crate::fork::ProcessLocal;
 use crate::log::detached;
 use crate::names::Names;
@@ -70,7 +71,10 @@ impl Link {
             }
             Connection::Made(_) | Connection::Later => (),
         }
-        let made = connect(py, &self.settings, make)?;
+        mneme_client::log_queue::install();
+        let connected = detached(py, || make(self.settings.clone()))?;
+        let client = connected.map_err(|error| errors::of_client(py, None, &error))?;
+        let made = Arc::new(ProcessLocal::new(client));
         let mut connection = lock(&self.live);
         match &*connection {
             // Another thread has connected meanwhile.
@@ -105,29 +109,22 @@ impl Link {
         done.map_err(|error| errors::of_lookup(py, client, table, &error))
     }
 
-    /// Switches a table to another version, and returns that version's number.
-    fn switch(
+    /// Like [`Link::call`], for a call of the table with this name.
+    pub(crate) fn call_table<T: Send>(
         &self,
         py: Python<'_>,
         name: &str,
-        deadline: Option<f64>,
-        to: fn(&blocking::Table, Option<Duration>) -> Result<TableGeneration, ClientError>,
-    ) -> PyResult<u64> {
-        let deadline = deadline_of(py, deadline)?.unwrap_or(LONG_STEP_DEADLINE);
-        let generation = self.call(py, Some(name), |client| {
-            to(&client.table(name)?, Some(deadline))
-        })?;
-        Ok(generation.0)
+        call: impl FnOnce(&blocking::Table) -> Result<T, ClientError> + Send,
+    ) -> PyResult<T> {
+        self.call(py, Some(name), |client| call(&client.table(name)?))
     }
 }
 
 type Connect = fn(ClientSettings) -> Result<blocking::Client, ClientError>;
 
-fn connect(py: Python<'_>, settings: &ClientSettings, make: Connect) -> PyResult<Arc<Live>> {
-    mneme_client::log_queue::install();
-    let connected = detached(py, || make(settings.clone()))?;
-    let client = connected.map_err(|error| errors::of_client(py, None, &error))?;
-    Ok(Arc::new(ProcessLocal::new(client)))
+/// The deadline of a step that may take long: the caller's, or else [`LONG_STEP_DEADLINE`].
+fn long_deadline(py: Python<'_>, seconds: Option<f64>) -> PyResult<Option<Duration>> {
+    Ok(deadline_of(py, seconds)?.or(Some(LONG_STEP_DEADLINE)))
 }
 
 /// A report as the command line prints it with `--json`.
@@ -147,20 +144,15 @@ impl Link {
         let mut settings = read.map_err(|error| errors::plain(py, "ConfigError", error))?;
         settings.config.interrupt = Some(SIGNALS);
         settings.full_names = true;
-        let connection = if now {
-            Connection::Made(connect(
-                py,
-                &settings,
-                blocking::Client::connect_with_settings,
-            )?)
-        } else {
-            Connection::Later
-        };
-        Ok(Self {
+        let link = Self {
             settings,
-            live: Mutex::new(connection),
+            live: Mutex::new(Connection::Later),
             names: Names::default(),
-        })
+        };
+        if now {
+            link.live(py)?;
+        }
+        Ok(link)
     }
 
     /// The configuration as TOML, from which another process can create the same client.
@@ -179,15 +171,11 @@ impl Link {
 
     /// A human-readable description of the cluster that this client connects to.
     pub fn about(&self) -> String {
-        let members = self
-            .settings
-            .config
-            .catalogue
-            .iter()
-            .map(ToString::to_string);
+        let config = &self.settings.config;
+        let members = config.catalogue.iter().map(ToString::to_string);
         let mut about = members.collect::<Vec<_>>().join(", ");
-        if self.settings.config.tenant != TENANT_DEFAULT {
-            about += &format!(", tenant '{}'", self.settings.config.tenant);
+        if config.tenant != TENANT_DEFAULT {
+            about += &format!(", tenant '{}'", config.tenant);
         }
         if matches!(*lock(&self.live), Connection::Closed) {
             about += ", closed";
@@ -222,21 +210,20 @@ impl Link {
         let name = spec.name.clone();
         self.call(py, Some(&name), |client| {
             let [protect, protect_from_drop, signed_keys, padded, restoring] = flags;
-            let options = mneme_client::CreateOptions::default();
-            let options = options
+            let (replicas, min_replicas, nodes) = copies;
+            let options = mneme_client::CreateOptions::default()
                 .protected(protect)
                 .protected_from_drop(protect_from_drop)
                 .signed_keys(signed_keys)
                 .padded(padded)
-                .restoring(restoring);
-            let options = options
-                .replicas(copies.0)
-                .min_replicas(copies.1)
-                .nodes(copies.2);
-            let options = options.expected_rows(expected_rows).exist_ok(exist_ok);
-            client
-                .create_table_with(spec, options.retention(retention))
-                .map(drop)
+                .restoring(restoring)
+                .replicas(replicas)
+                .min_replicas(min_replicas)
+                .nodes(nodes)
+                .expected_rows(expected_rows)
+                .exist_ok(exist_ok)
+                .retention(retention);
+            client.create_table_with(spec, options).map(drop)
         })
     }
 
@@ -251,7 +238,8 @@ impl Link {
     }
 
     fn seal_table(&self, py: Python<'_>, name: &str, deadline: Option<f64>) -> PyResult<u64> {
-        self.switch(py, name, deadline, blocking::Table::seal)
+        let deadline = long_deadline(py, deadline)?;
+        self.call_table(py, name, |table| Ok(table.seal(deadline)?.0))
     }
 
     /// Returns the version's number, and warnings.
@@ -263,30 +251,27 @@ impl Link {
         if_version: Option<u64>,
         deadline: Option<f64>,
     ) -> PyResult<(u64, Vec<String>)> {
-        let deadline = deadline_of(py, deadline)?.or(Some(LONG_STEP_DEADLINE));
-        let report = self.call(py, Some(name), |client| {
-            client
-                .table(name)?
-                .publish_if(if_version, min_rows, deadline)
+        let deadline = long_deadline(py, deadline)?;
+        let report = self.call_table(py, name, |table| {
+            table.publish_if(if_version, min_rows, deadline)
         })?;
         Ok((report.generation.0, report.warnings))
     }
 
-    fn rollback_table(&self, py: Python<'_>, name: &str, deadline: Option<f64>) -> PyResult<u64> {
-        self.switch(py, name, deadline, blocking::Table::rollback)
-    }
-
-    fn rollback_to_mutable(
+    /// Returns the number of the version that is published now, or 0 for the mutable table.
+    fn rollback_table(
         &self,
         py: Python<'_>,
         name: &str,
+        to_mutable: bool,
         deadline: Option<f64>,
     ) -> PyResult<u64> {
-        self.switch(py, name, deadline, |table, deadline| {
-            table
-                .rollback_to_mutable(deadline)
-                .map(|_| TableGeneration(0))
-        })
+        let deadline = long_deadline(py, deadline)?;
+        if to_mutable {
+            self.call_table(py, name, |table| table.rollback_to_mutable(deadline))?;
+            return Ok(0);
+        }
+        self.call_table(py, name, |table| Ok(table.rollback(deadline)?.0))
     }
 
     fn release(
@@ -297,8 +282,7 @@ impl Link {
         previous: bool,
         staged: bool,
     ) -> PyResult<()> {
-        self.call(py, Some(name), |client| {
-            let table = client.table(name)?;
+        self.call_table(py, name, |table| {
             mutable.then(|| table.release_mutable()).transpose()?;
             previous.then(|| table.release_previous()).transpose()?;
             staged.then(|| table.release_staged()).transpose().map(drop)
@@ -313,30 +297,22 @@ impl Link {
         accept_loss: bool,
         deadline: Option<f64>,
     ) -> PyResult<String> {
-        let deadline = deadline_of(py, deadline)?.unwrap_or(LONG_STEP_DEADLINE);
-        self.call(py, Some(name), |client| {
-            json(&Recovery::run(
-                &client.table(name)?,
-                accept_loss,
-                Some(deadline),
-            )?)
+        let deadline = long_deadline(py, deadline)?;
+        self.call_table(py, name, |table| {
+            json(&Recovery::run(table, accept_loss, deadline)?)
         })
     }
 
     /// As `mneme table verify --json`.
     fn verify_table(&self, py: Python<'_>, name: &str, deadline: Option<f64>) -> PyResult<String> {
-        let deadline = deadline_of(py, deadline)?.unwrap_or(LONG_STEP_DEADLINE);
-        self.call(py, Some(name), |client| {
-            json(&Verification::run(&client.table(name)?, Some(deadline))?)
-        })
+        let deadline = long_deadline(py, deadline)?;
+        self.call_table(py, name, |table| json(&Verification::run(table, deadline)?))
     }
 
     /// As `mneme table scrub --json`.
     fn scrub_table(&self, py: Python<'_>, name: &str, deadline: Option<f64>) -> PyResult<String> {
         let deadline = deadline_of(py, deadline)?;
-        self.call(py, Some(name), |client| {
-            json(&Scrub::run(&client.table(name)?, deadline)?)
-        })
+        self.call_table(py, name, |table| json(&Scrub::run(table, deadline)?))
     }
 
     fn set_table(
@@ -357,12 +333,7 @@ impl Link {
         principal: &str,
         level: Option<&str>,
     ) -> PyResult<Vec<String>> {
-        let known = |word: &str| Level::ALL.into_iter().find(|level| level.word() == word);
-        if let Some(word) = level.filter(|word| known(word).is_none()) {
-            let line = format!("level: '{word}' is none of read, write, admin");
-            return Err(errors::plain(py, "InvalidError", line));
-        }
-        let level = level.and_then(known);
+        let level = parsed::<Level>(py, "", level)?;
         self.call(py, Some(name), |client| {
             Ok(client.grant_with_report(name, principal, level)?.unreached)
         })
@@ -425,9 +396,8 @@ impl Link {
     /// The warnings about loaded rows that the table removes. The caller passes the number of rows
     /// that it had evicted before the load.
     fn removal_warnings(&self, py: Python<'_>, name: &str, evicted: u64) -> PyResult<Vec<String>> {
-        self.call(py, Some(name), |client| {
-            Ok(mneme_admin::Removals::after(evicted).warnings(&client.table(name)?))
-        })
+        let removals = mneme_admin::Removals::after(evicted);
+        self.call_table(py, name, |table| Ok(removals.warnings(table)))
     }
 
     /// As `mneme status --json`.
@@ -461,9 +431,8 @@ fn left_out(changes: &toml::Table) -> Option<&'static str> {
 #[pyfunction]
 pub fn configuration(py: Python<'_>, file: Option<OsString>, changes: &str) -> PyResult<String> {
     let wrong = |error: String| errors::plain(py, "ConfigError", error);
-    let changes: toml::Table = changes
-        .parse()
-        .map_err(|e: toml::de::Error| wrong(e.to_string()))?;
+    let parse = |text: &str| toml::Table::from_str(text).map_err(|e| wrong(e.to_string()));
+    let changes = parse(changes)?;
     let whole = changes.contains_key("catalogue") && changes.contains_key("identity");
     let mut keys = toml::Table::new();
     if file.is_some() || !whole {
@@ -473,10 +442,7 @@ pub fn configuration(py: Python<'_>, file: Option<OsString>, changes: &str) -> P
             let left_out = left_out(&changes).filter(|_| !is_named);
             wrong(left_out.map_or_else(|| format!("{error:#}"), str::to_owned))
         })?;
-        let text = found.to_toml().map_err(|error| wrong(error.to_string()))?;
-        keys = text
-            .parse()
-            .map_err(|e: toml::de::Error| wrong(e.to_string()))?;
+        keys = parse(&found.to_toml().map_err(|error| wrong(error.to_string()))?)?;
     }
     keys.extend(changes);
     let made = ClientSettings::from_toml(&keys.to_string());

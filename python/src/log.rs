@@ -37,11 +37,7 @@ pub fn forward(py: Python<'_>) -> PyResult<()> {
 
 #[cold]
 fn log_from(py: Python<'_>, first: (Level, String)) -> PyResult<()> {
-    let events = Vec::from_iter(
-        [first]
-            .into_iter()
-            .chain(std::iter::from_fn(log_queue::next)),
-    );
+    let events = Vec::from_iter(std::iter::successors(Some(first), |_| log_queue::next()));
     IS_FORWARDING.set(true);
     let logged = events.into_iter().try_for_each(|(level, line)| {
         let level = match level {

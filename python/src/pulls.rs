@@ -197,7 +197,7 @@ fn pull_open(
             arguments.by_table.set_item(&wanted.target, &list)?;
             wanted.keys = list;
         }
-        let is_outdated = |error: &PyErr| is_name(&wanted) && errors::is_slip(py, error);
+        let is_outdated = |error: &PyErr| is_name(&wanted) && errors::is_bad_argument(py, error);
         let mut shape = Shape::NONE;
         let range = match keys.read(&wanted.keys, opened.key_type, &mut shape) {
             Err(error) if is_outdated(&error) => return Ok(false),
@@ -347,7 +347,7 @@ pub fn begin<'a, 'py: 'a>(
         } else if let (Some(opened), Some(part)) = (&opened, pulls.parts.last_mut()) {
             if own.out.is_some() {
                 match opened.rows.out_for(py, own.out, &shape) {
-                    Err(error) if !is_certain && errors::is_slip(py, &error) => {}
+                    Err(error) if !is_certain && errors::is_bad_argument(py, &error) => {}
                     out => outs.push(out?),
                 }
             }
@@ -528,13 +528,9 @@ impl Delivery {
                 self.deadline,
                 self.link.get().about()
             );
-            let table = Some(PyString::new(py, name).into_any());
-            return Err(errors::exception(
-                py,
-                "DeadlineError",
-                &line,
-                &[("table", table)],
-            ));
+            let error = errors::plain(py, "DeadlineError", line);
+            error.value(py).setattr("table", name)?;
+            return Err(error);
         };
         let is_gone = outcome.as_ref().is_err_and(|error| is_gone(error));
         if !receiver.is_certain && (is_gone || part.table.is_none()) {
@@ -574,7 +570,7 @@ impl Delivery {
 }
 
 /// Raises the first error, with the rest in its `others`.
-fn raise_first(py: Python<'_>, mut errors: impl Iterator<Item = PyErr>) -> PyResult<()> {
+pub fn raise_first(py: Python<'_>, mut errors: impl Iterator<Item = PyErr>) -> PyResult<()> {
     let Some(first) = errors.next() else {
         return Ok(());
     };

@@ -44,7 +44,7 @@ impl Registration {
         let py = array.py();
         let Some(plain) = Plain::of(array).filter(|_| arrays::is_writeable(array)) else {
             let line = "an array to be registered must be C-contiguous and writeable";
-            return Err(errors::plain(py, "InvalidError", line));
+            return Err(errors::invalid(py, line));
         };
         let memory = plain.into_memory()?;
         let landing = py.detach(|| client.register_memory(memory));

@@ -36,21 +36,14 @@ impl Origin {
 
     fn attach(&self, exception: &Bound<'_, PyAny>, failure: &PushFailure) -> PyResult<()> {
         let py = exception.py();
-        let (not_applied, in_doubt) = if self.key_type == KeyType::String {
+        if self.key_type == KeyType::String {
             let ids = |ids: Vec<String>| callbacks::call(py, "numpy", "array", (ids, "object"));
-            (
-                ids(failure.ids_not_applied())?,
-                ids(failure.ids_in_doubt())?,
-            )
+            exception.setattr("not_applied", ids(failure.ids_not_applied())?)?;
+            exception.setattr("in_doubt", ids(failure.ids_in_doubt())?)?;
         } else {
-            let keys = |keys: Vec<u64>| keys.into_pyarray(py).into_any();
-            (
-                keys(failure.keys_not_applied()),
-                keys(failure.keys_in_doubt()),
-            )
-        };
-        exception.setattr("not_applied", not_applied)?;
-        exception.setattr("in_doubt", in_doubt)?;
+            exception.setattr("not_applied", failure.keys_not_applied().into_pyarray(py))?;
+            exception.setattr("in_doubt", failure.keys_in_doubt().into_pyarray(py))?;
+        }
         let push = self.live.upgrade().map(|live| FailedPush {
             failure: ProcessLocal::new(failure.clone()),
             origin: self.clone(),

@@ -148,14 +148,14 @@ impl RowType {
             return Ok(plain);
         }
         let view = self.convert("out_array", out, keys)?;
-        match writeable(&view) {
-            Some(plain) => Ok(plain),
-            None => Err(PyErr::from_value(self.convert(
-                "refuse_out",
-                &view,
-                keys,
-            )?)),
+        if let Some(plain) = writeable(&view) {
+            return Ok(plain);
         }
+        Err(PyErr::from_value(self.convert(
+            "refuse_out",
+            &view,
+            keys,
+        )?))
     }
 
     /// The values of a push as a C-contiguous array: the caller's if it fits, else a converted one.

@@ -7,7 +7,6 @@ use mneme_host::sync::lock;
 use numpy::PyArray1;
 use pyo3::prelude::*;
 
-use crate::arrays::byte_array;
 use crate::errors;
 use crate::fork::ProcessLocal;
 
@@ -57,7 +56,7 @@ impl Scan {
             }
         };
         let keys = PyArray1::from_vec(py, piece.keys);
-        Ok(Some((keys, piece.ids, byte_array(py, rows))))
+        Ok(Some((keys, piece.ids, PyArray1::from_vec(py, rows))))
     }
 }
 

@@ -18,7 +18,7 @@ use serde::Serialize;
 
 use crate::bundles::NewVersion;
 use crate::errors::{self, OnProgress};
-use crate::files::{VersionOptions, json, line, with_version};
+use crate::files::{VersionOptions, json, line, parsed, with_version};
 use crate::fork::ProcessLocal;
 use crate::link::Link;
 use crate::log::detached;
@@ -84,8 +84,8 @@ impl Snapshots {
         [name, since, group]: [Option<&str>; 3],
         full_every: Option<NonZeroU32>,
     ) -> Snapshot {
-        let snapshot = Snapshot::new(tables, self.place.clone()).deadline(self.deadline);
-        snapshot
+        Snapshot::new(tables, self.place.clone())
+            .deadline(self.deadline)
             .name(name)
             .since(since)
             .full_every(full_every)
@@ -191,8 +191,6 @@ impl Snapshots {
         options: RestoreOptions,
         into: Option<NewVersion>,
     ) -> PyResult<String> {
-        let tier = options.tier.map(|word| word.parse::<TierChoice>());
-        let tier = tier.transpose();
         let mut restore = with_version!(py, Restore::new(self.place.at(name)), options.version)
             .all(options.all)
             .tables(options.tables)
@@ -204,7 +202,7 @@ impl Snapshots {
             .dry_run(options.dry_run)
             .replicas(options.replicas)
             .nodes(options.nodes)
-            .tier(tier.map_err(|error| errors::plain(py, "InvalidError", error))?)
+            .tier(parsed::<TierChoice>(py, "", options.tier)?)
             .deadline(self.deadline);
         for (old, new) in &options.names {
             restore = restore.rename(old.as_deref(), new);
@@ -347,11 +345,10 @@ pub fn grant_repository(
     principal: String,
     level: Option<&str>,
 ) -> PyResult<()> {
-    let level = level.map(str::parse::<Level>).transpose();
     let change = RepositoryChange::Grant {
         name,
         principal,
-        level: level.map_err(|error| errors::plain(py, "InvalidError", error))?,
+        level: parsed::<Level>(py, "", level)?,
     };
     call(py, link, |client, _| Ok(client.change_repository(change)?))
 }

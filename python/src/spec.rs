@@ -54,7 +54,7 @@ impl Wanted {
             ("hashed", Some(_)) => {
                 return wrong(
                     "rows",
-                    "they are for dense tables: a hashed one grows with its keys",
+                    "only dense tables have a fixed number: leave it out",
                 );
             }
             ("dense", _) => return wrong("rows", "a dense table has a fixed number, at least 1"),

@@ -7,19 +7,18 @@ use std::time::{Duration, Instant};
 
 use mneme_admin::import::elements;
 use mneme_admin::reports::Settings;
-use mneme_client::Values;
 use mneme_client::{
     ClientError, PullOptions, PushMode, PushOptions, PushReport, PushSettings, Refusal, Status,
-    TableId, blocking,
+    TableId, Values, blocking,
 };
 use mneme_host::sync::lock;
 use mneme_proto::schema::{KeyType, TableKind};
-use numpy::{PyArrayDescr, PyUntypedArray};
+use numpy::{PyArray1, PyArrayDescr, PyUntypedArray};
 use pyo3::intern;
 use pyo3::prelude::*;
 use pyo3::types::PyList;
 
-use crate::arrays::{Plain, Shape, byte_array, read_keys, status_array};
+use crate::arrays::{Plain, Shape, read_keys, status_array};
 use crate::callbacks;
 use crate::errors;
 use crate::files::{from_json, json};
@@ -131,10 +130,6 @@ impl Opened {
         self.table.get().is_none_or(|table| table.is_gone())
     }
 
-    pub const fn rows(&self) -> &RowType {
-        &self.rows
-    }
-
     /// Puts rows as they are stored into `out`, or into a new array.
     #[inline(always)]
     pub fn rows_into<'py>(
@@ -161,16 +156,14 @@ impl Opened {
     ) -> PyResult<Plain<'py>> {
         let is_large = stored.len() > COPIED_BYTES_MAX;
         if is_large && out.is_none() && self.rows.quantized.is_none() {
-            let rows = byte_array(py, stored.into_owned());
+            let rows = PyArray1::from_vec(py, stored.into_owned());
             let rows = rows.call_method1("view", (&self.rows.dtype,))?;
             let rows = rows.call_method1("reshape", (keys.of_rows(self.rows.dim).sizes(),))?;
             return self.rows.out_for(py, Some(&rows), keys);
         }
         let mut out = self.rows.out_for(py, out, keys)?;
-        if !self
-            .rows
-            .is_stored(&out, stored.len() / self.rows.row_bytes)
-        {
+        let count = stored.len() / self.rows.row_bytes;
+        if !self.rows.is_stored(&out, count) {
             let (spec, to) = (self.table(py)?.spec(), out.floats_mut().unwrap_or_default());
             py.detach(|| spec.widen_rows(&stored, to));
         } else if is_large {
@@ -224,12 +217,10 @@ impl From<PushReport> for Pushed {
 #[pymethods]
 impl Pushed {
     fn __repr__(&self) -> String {
-        let Self {
-            rows,
-            ignored,
-            parts,
-        } = self;
-        format!("Pushed(rows={rows}, ignored={ignored}, parts={parts})")
+        format!(
+            "Pushed(rows={}, ignored={}, parts={})",
+            self.rows, self.ignored, self.parts
+        )
     }
 }
 
@@ -278,7 +269,7 @@ impl Table {
             let replaced = Refusal::UnknownTable {
                 table: self.name.clone(),
             };
-            return Err(errors::of_client(py, Some(&self.name), &replaced.into()));
+            return Err(self.error(py, &replaced.into()));
         }
         *lock(&self.opened) = Some(made.clone());
         Ok(made)
@@ -298,7 +289,7 @@ impl Table {
         let opened = lock(&self.opened).clone();
         let name = opened.as_ref().map_or(&self.name, |o| &o.rows.listed_name);
         let line = format!("table '{name}' was opened by another client");
-        errors::plain(py, "InvalidError", line)
+        errors::invalid(py, line)
     }
 
     /// Makes this a handle of a table that is open already.
@@ -313,6 +304,26 @@ impl Table {
     /// Converts the error of a call on this table to an exception.
     pub fn error(&self, py: Python<'_>, error: &ClientError) -> PyErr {
         errors::of_client(py, Some(&self.name), error)
+    }
+
+    /// Pulls stored rows of `row_bytes` each into a new array of uint8.
+    fn pull_bytes<'py>(
+        &self,
+        opened: &Opened,
+        keys: &Bound<'py, PyAny>,
+        row_bytes: usize,
+        options: &PullOptions,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let py = keys.py();
+        let table = opened.table(py)?;
+        let mut copied = Keys::NONE;
+        let shape = copied.read(keys, opened.key_type)?.of_rows(Some(row_bytes));
+        let mut rows = Plain::new(&numpy::dtype::<u8>(py), &shape)?;
+        let bytes = rows.bytes_mut();
+        let mut statuses = vec![Status::Missing; copied.len()];
+        let pulled = detached(py, || copied.pull(table, bytes, &mut statuses, options))?;
+        pulled.map_err(|error| self.error(py, &error))?;
+        Ok(rows.into_array().into_any())
     }
 
     /// The array for rows in the table's own dtype: `out`, or a new one.
@@ -330,11 +341,8 @@ impl Table {
         if rows.quantized.is_some() || rows.is_stored(&plain, keys.sizes().iter().product()) {
             return Ok(plain);
         }
-        let line = format!(
-            "out: it takes rows of table '{}' in their own dtype",
-            self.name
-        );
-        Err(errors::plain(py, "InvalidError", line))
+        let line = format!("out must have the dtype of table '{}'", self.name);
+        Err(errors::invalid(py, line))
     }
 }
 
@@ -353,7 +361,7 @@ pub fn deadline_of(py: Python<'_>, seconds: Option<f64>) -> PyResult<Option<Dura
         "deadline: {seconds} is out of range: give more than 0 and at most {DEADLINE_MAX_S} \
          seconds, or None for the default"
     );
-    Err(errors::plain(py, "InvalidError", line))
+    Err(errors::invalid(py, line))
 }
 
 fn is_on_gpu(out: &Bound<'_, PyAny>) -> bool {
@@ -373,7 +381,7 @@ pub fn pull_options(
 ) -> PyResult<PullOptions> {
     let missing = missing.map(str::parse).transpose();
     let missing = missing
-        .map_err(|why| errors::plain(py, "InvalidError", why))?
+        .map_err(|why| errors::invalid(py, why))?
         .unwrap_or_default();
     Ok(PullOptions {
         missing,
@@ -397,7 +405,7 @@ pub fn push_settings(
 
 pub fn push_mode(py: Python<'_>, mode: Option<&str>) -> PyResult<PushMode> {
     let mode = mode.map_or(Ok(PushMode::Gradient), str::parse);
-    mode.map_err(|why| errors::plain(py, "InvalidError", why))
+    mode.map_err(|why| errors::invalid(py, why))
 }
 
 #[pymethods]
@@ -415,7 +423,7 @@ impl Table {
         let bound = max_staleness.map(|seconds| {
             Duration::try_from_secs_f64(seconds).map_err(|_| {
                 let line = format!("max_staleness: {seconds} is not within 1 and 30 seconds");
-                errors::plain(py, "InvalidError", line)
+                errors::invalid(py, line)
             })
         });
         let max_staleness = bound.transpose()?.or(link.get().settings.max_staleness);
@@ -452,7 +460,7 @@ impl Table {
         let opened = self.opened(py)?;
         let table = opened.table(py)?;
         let found = py.detach(|| table.versions());
-        found.map_err(|error| errors::of_client(py, Some(&self.name), &error))?;
+        found.map_err(|error| self.error(py, &error))?;
         Ok(&self.name)
     }
 
@@ -596,17 +604,8 @@ impl Table {
         deadline: Option<f64>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let opened = self.opened(py)?;
-        let table = opened.table(py)?;
         let options = pull_options(py, missing, deadline)?;
-        let mut copied = Keys::NONE;
-        let shape = copied.read(keys, opened.key_type)?;
-        let shape = shape.of_rows(Some(opened.rows.row_bytes));
-        let mut rows = Plain::new(&numpy::dtype::<u8>(py), &shape)?;
-        let bytes = rows.bytes_mut();
-        let mut statuses = vec![Status::Missing; copied.len()];
-        let pulled = detached(py, || copied.pull(table, bytes, &mut statuses, &options))?;
-        pulled.map_err(|error| self.error(py, &error))?;
-        Ok(rows.into_array().into_any())
+        self.pull_bytes(&opened, keys, opened.rows.row_bytes, &options)
     }
 
     /// READs stored rows to `offset` of a GPU's memory. Returns why not, if only frames can
@@ -639,22 +638,12 @@ impl Table {
     fn _pull_with_state<'py>(&self, keys: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
         let py = keys.py();
         let opened = self.opened(py)?;
-        let table = opened.table(py)?;
-        let mut copied = Keys::NONE;
-        let record_bytes = opened.rows.row_bytes + table.spec().state_bytes() as usize;
-        let shape = copied
-            .read(keys, opened.key_type)?
-            .of_rows(Some(record_bytes));
-        let mut records = Plain::new(&numpy::dtype::<u8>(py), &shape)?;
-        let bytes = records.bytes_mut();
-        let mut statuses = vec![Status::Missing; copied.len()];
+        let record_bytes = opened.rows.row_bytes + opened.table(py)?.spec().state_bytes() as usize;
         let options = PullOptions {
             with_state: true,
             ..PullOptions::default()
         };
-        detached(py, || copied.pull(table, bytes, &mut statuses, &options))?
-            .map_err(|error| self.error(py, &error))?;
-        Ok(records.into_array().into_any())
+        self.pull_bytes(&opened, keys, record_bytes, &options)
     }
 
     /// Assigns what `_pull_with_state` returns.
@@ -750,13 +739,8 @@ impl Table {
             offsets: None,
         });
         let form = Form::Alone { with_status };
-        pulls::begin(
-            this.get().link.bind(py),
-            wanted,
-            Instant::now(),
-            deadline,
-            form,
-        )
+        let link = this.get().link.bind(py);
+        pulls::begin(link, wanted, Instant::now(), deadline, form)
     }
 
     /// The last reset that the client has heard of, and its own last one. It does no I/O.
@@ -774,9 +758,8 @@ impl Table {
     fn _partitions(&self, py: Python<'_>) -> PyResult<Vec<String>> {
         let opened = self.opened(py)?;
         let table = opened.table(py)?;
-        let all = py
-            .detach(|| table.partitions())
-            .map_err(|error| self.error(py, &error))?;
+        let all = py.detach(|| table.partitions());
+        let all = all.map_err(|error| self.error(py, &error))?;
         all.iter().map(|partition| json(py, partition)).collect()
     }
 
@@ -815,7 +798,6 @@ impl Table {
         read_keys(&PyList::new(py, [key])?.into_any(), &mut keys)?;
         let found = py.detach(|| table.where_key(keys[0]));
         let found = found.map_err(|error| self.error(py, &error))?;
-        let report = mneme_admin::reports::Whereabouts::from(found);
-        serde_json::to_string(&report).map_err(|e| errors::plain(py, "MnemeError", e))
+        json(py, &mneme_admin::reports::Whereabouts::from(found))
     }
 }

@@ -39,19 +39,16 @@ pub fn begin_version(
     options: Options,
 ) -> PyResult<String> {
     let (dtype, dim) = options.create.unzip();
-    let create = parsed(py, "", dtype.as_deref())?.zip(dim);
+    let create = parsed(py, "", dtype)?.zip(dim);
+    let definition = |text: String| serde_json::from_str(&text).ok();
     let job = with_version!(py, JobOptions::new(name, options.through), options.version)
         .create(create.map(|(dtype, dim)| RowSchema::single(dtype, dim)))
-        .key_type(parsed::<KeyType>(py, "", options.key_type.as_deref())?)
+        .key_type(parsed::<KeyType>(py, "", options.key_type)?)
         .dense(options.dense)
         .replicas(options.replicas)
-        .tier(parsed::<TierChoice>(py, "", options.tier.as_deref())?)
+        .tier(parsed::<TierChoice>(py, "", options.tier)?)
         .merge(options.merge)
-        .definition(
-            options
-                .definition
-                .and_then(|text| serde_json::from_str(&text).ok()),
-        )
+        .definition(options.definition.and_then(definition))
         .deadline(deadline_of(py, options.deadline)?);
     report_import(py, link, name, |client, _| job.begin(client))
 }
@@ -89,10 +86,8 @@ impl VersionJob {
     }
 
     fn writer(&self, py: Python<'_>, shards: Vec<u32>) -> PyResult<TaskWriter> {
-        let writer = self
-            .1
-            .writer(shards)
-            .map_err(|error| import_error(py, &self.0, error))?;
+        let writer = self.1.writer(shards);
+        let writer = writer.map_err(|error| import_error(py, &self.0, error))?;
         Ok(TaskWriter(self.0.clone(), Some(writer)))
     }
 
@@ -110,10 +105,8 @@ impl VersionJob {
             signed_keys,
             columns,
         });
-        let receipts: Vec<Receipt> = receipts
-            .iter()
-            .map(|text| from_json(py, text))
-            .collect::<PyResult<_>>()?;
+        let receipts = receipts.iter().map(|text| from_json(py, text));
+        let receipts: Vec<Receipt> = receipts.collect::<PyResult<_>>()?;
         report_import(py, link, &self.0, |client, check| {
             job.commit_with(client, &receipts, deleted, check)
         })
@@ -153,10 +146,10 @@ impl TaskWriter {
 
     fn finish(&mut self, py: Python<'_>) -> PyResult<String> {
         let writer = self.1.take().expect(UNFINISHED);
+        let receipt = crate::log::detached(py, || writer.finish())?;
         json(
             py,
-            &crate::log::detached(py, || writer.finish())?
-                .map_err(|error| import_error(py, &self.0, error))?,
+            &receipt.map_err(|error| import_error(py, &self.0, error))?,
         )
     }
 }

@@ -79,9 +79,8 @@ impl Mapping {
 /// A table's id, and whether it is protected. `None` if it can have no views.
 #[pyfunction]
 pub fn viewable(py: Python<'_>, link: &Link, name: &str) -> PyResult<Option<(u64, bool)>> {
-    link.call(py, Some(name), |client| {
-        let table = client.table(name)?;
-        Ok(Views::are_possible(&table).then(|| (table.id().0, table.map().options.protected)))
+    link.call_table(py, name, |table| {
+        Ok(Views::are_possible(table).then(|| (table.id().0, table.map().options.protected)))
     })
 }
 
@@ -158,11 +157,7 @@ pub fn create_to_load(
 #[pyfunction]
 pub fn load_sealed(link: &Link, name: &str, rows: &Bound<'_, PyUntypedArray>) -> PyResult<()> {
     let Some(plain) = Plain::of(rows) else {
-        return Err(errors::plain(
-            rows.py(),
-            "InvalidError",
-            "rows: they must be C-contiguous",
-        ));
+        return Err(errors::invalid(rows.py(), "rows must be C-contiguous"));
     };
     let bytes = plain.bytes();
     report_import(rows.py(), link, name, |client, check| {

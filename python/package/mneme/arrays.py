@@ -203,8 +203,7 @@ def _floats(array: Array, table: str) -> Array:
     beyond = np.isinf(made) & np.isfinite(array)
     if beyond.any():
         error = NotFiniteError(f"value {array[beyond][0]} is beyond float32")
-        error.table, error.index = table, int(np.argwhere(beyond)[0][0])
-        raise error
+        raise error._with(table=table, index=int(np.argwhere(beyond)[0][0]))
     return made
 
 
@@ -256,9 +255,7 @@ def fill_defaults(
 
 def invalid(line: str, table: Optional[str] = None) -> InvalidError:
     """An error about an argument."""
-    error = InvalidError(line)
-    error.table = table
-    return error
+    return InvalidError(line)._with(table=table)
 
 
 def _words(dtype: np.dtype[Any]) -> str:

@@ -10,14 +10,13 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Optional
 
 import numpy as np
-import numpy.typing as npt
 
 from mneme import _mneme, arrays
+from mneme.arrays import Array
 
 if TYPE_CHECKING:
     from mneme.table import Table
 
-Array = npt.NDArray[Any]
 
 #: The most rows in a batch. A node sends fewer if they are large.
 BATCH_ROWS = 65536

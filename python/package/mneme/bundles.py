@@ -10,7 +10,6 @@ import os
 import threading
 import weakref
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from types import TracebackType
 from typing import TYPE_CHECKING, Any, Callable, Literal, Optional, Union, cast
 
 from mneme import _mneme, words
@@ -215,12 +214,7 @@ class OpenBundleVersion:
     def __enter__(self) -> OpenBundleVersion:
         return self
 
-    def __exit__(
-        self,
-        kind: Optional[type[BaseException]],
-        error: Optional[BaseException],
-        trace: Optional[TracebackType],
-    ) -> None:
+    def __exit__(self, kind: object, error: Optional[BaseException], trace: object) -> None:
         if self._has_ended:
             return
         if kind is None:

@@ -157,6 +157,14 @@ class Call(Coroutine[Any, Any, T], Generic[T]):
             self.cancel()
 
 
+def outcome(call: Call[Any]) -> Any:
+    """Waits for a call, and returns its result or its exception."""
+    try:
+        return call.result()
+    except Exception as error:
+        return error
+
+
 def raise_first(errors: list[Any]) -> None:
     """Raises the first error, with the rest in its `others`. A shared one is listed once."""
     if errors:
@@ -212,14 +220,9 @@ class Pushes:
         # They stay on the list: after a timeout or Ctrl-C the next flush must wait for them too.
         for call in mine:
             call._job.wait(None if until is None else max(0.0, until - time.monotonic()))
-        errors = []
         running = sum(not call.done() for call in mine)
-        for call in mine:
-            if call.done() and not self._is_over(call):
-                try:
-                    call.result()
-                except Exception as error:
-                    errors.append(error)
+        outcomes = (outcome(call) for call in mine if call.done() and not self._is_over(call))
+        errors = [own for own in outcomes if isinstance(own, Exception)]
         self.is_empty()
         raise_first(errors)
         if running:
@@ -266,11 +269,8 @@ def _why(call: Call[Any]) -> str:
         return "the catalogue does not answer, so its table is not open yet"
     if not call.done():
         return "its node does not answer"
-    try:
-        call.result(0)
-    except Exception as error:
-        return str(error)
-    return "it ended in time after all"
+    error = outcome(call)
+    return str(error) if isinstance(error, Exception) else "it ended in time after all"
 
 
 class _Loop:

@@ -8,17 +8,16 @@ import os
 import warnings
 import weakref
 from collections.abc import Iterable, Mapping, Sequence
-from types import TracebackType
 from typing import Any, Literal, Optional, TypeVar, Union
 
-from mneme import _mneme, green, many, notices, shutdown, versions, views, words
+from mneme import _mneme, files, green, many, notices, shutdown, versions, views, words
 from mneme.bundles import Bundles
 from mneme.caches import Caches
 from mneme.calls import Call, Pushes, drain
 from mneme.cluster import Cluster
 from mneme.device import Registrations
 from mneme.errors import InvalidError, TableStateError
-from mneme.files import Imported, import_file, keys_to_delete, version_options
+from mneme.files import Imported, keys_to_delete, version_options
 from mneme.many import PerTable, Target
 from mneme.snapshots import Repositories, Snapshots, finish_snapshots
 from mneme.table import Table
@@ -28,11 +27,11 @@ C = TypeVar("C", bound="Client")
 Level = Literal["read", "write", "admin"]
 
 
-class _Unsaid(str):
-    """An argument's default, where what was said must be told from what was not."""
+class _Default(str):
+    """An argument's default, which can be told apart from the same string given by the caller."""
 
 
-_ADAGRAD = _Unsaid("adagrad")
+_ADAGRAD = _Default("adagrad")
 
 
 #: The `max_bytes` of a table that `mneme.torch` is filling, which counts it up as it goes.
@@ -85,9 +84,8 @@ def _copies(name: str, given: object) -> int:
     """A number of copies or nodes. The extension checks it against the limits."""
     count = words.number(given)
     if isinstance(count, bool) or not isinstance(count, int) or not 0 <= count < 2**32:
-        raise InvalidError(
-            f"{name}: {given!r} is no number of {'nodes' if name == 'nodes' else 'copies'}"
-        )
+        what = "nodes" if name == "nodes" else "copies"
+        raise InvalidError(f"{name}: {given!r} is no number of {what}")
     return count
 
 
@@ -112,12 +110,7 @@ class Client(Bundles, Caches):
     def __enter__(self: C) -> C:
         return self
 
-    def __exit__(
-        self,
-        kind: Optional[type[BaseException]],
-        error: Optional[BaseException],
-        trace: Optional[TracebackType],
-    ) -> None:
+    def __exit__(self, kind: object, error: Optional[BaseException], trace: object) -> None:
         try:
             if kind is None:
                 self.flush()
@@ -149,11 +142,6 @@ class Client(Bundles, Caches):
         Raises the first error that nobody was told yet; `DeadlineError` after `timeout` seconds.
         """
         self._pushes.flush(None, timeout)
-
-    def _pushes_on(self, table: str, call: Call[_mneme.Pushed]) -> None:
-        """A background push has begun."""
-        self._pushes.add(table, call)
-        shutdown.watch_worker()
 
     def register(
         self, array: Any, *, dma_buf: Optional[tuple[int, int]] = None
@@ -291,7 +279,8 @@ class Client(Bundles, Caches):
         jobs = self._pushes.deferred.begin(self._link, pushes, deadline)
         calls: list[Call[_mneme.Pushed]] = [Call(job) for job in jobs]
         for (table, *_), call in zip(pushes, calls):
-            self._pushes_on(table.name, call)
+            self._pushes.add(table.name, call)
+            shutdown.watch_worker()
         return calls
 
     def create_table(
@@ -376,7 +365,7 @@ class Client(Bundles, Caches):
         given = [("values", dtype, dim)] if planes is None else planes
         columns = [(plane, words.dtype(of), width) for plane, of, width in given]
         whole = any(word in ("i8", "u8") for _, word, _ in columns)
-        if isinstance(optimizer, _Unsaid) and whole and not options:
+        if isinstance(optimizer, _Default) and whole and not options:
             optimizer = None
         rules: dict[str, Any] = {"admit_after": admit_after, "sketch_bytes": sketch_bytes}
         rules |= {"ttl": ttl, "evict": evict}
@@ -650,15 +639,14 @@ class Client(Bundles, Caches):
         """
         options = {
             "tensor": tensor,
-            "keys": keys,
+            "keys": None if keys is None else os.fspath(keys),
             "no_keys": no_keys,
-            "dtype": dtype,
+            "dtype": None if dtype is None else words.dtype(dtype),
             "key_type": key_type,
             "state": state,
             "create": create,
             "seal": seal,
             "merge": merge,
-            "delete_keys": delete_keys,
             "version": version_options(
                 cast=cast,
                 quantize=quantize,
@@ -672,7 +660,7 @@ class Client(Bundles, Caches):
             "min_replicas": None if min_replicas is None else _copies("min_replicas", min_replicas),
             "nodes": _nodes(nodes),
             "on_duplicate": on_duplicate,
-            "values": values,
+            "values": files.names(values),
             "skip_bad_rows": skip_bad_rows,
             "replace": replace,
             "dry_run": dry_run,
@@ -683,7 +671,10 @@ class Client(Bundles, Caches):
             "tier": tier,
             "deadline": deadline,
         }
-        return import_file(self._link, name, path, options)
+        deleted = keys_to_delete(delete_keys)
+        report = json.loads(_mneme.import_file(self._link, name, os.fspath(path), options, deleted))
+        report["warnings"] = files.warn(report.get("warnings", ()), stacklevel=3)
+        return Imported(**report)
 
     def snapshots(
         self, place: Union[str, os.PathLike[str]], *, deadline: Optional[float] = None
@@ -703,21 +694,18 @@ class Client(Bundles, Caches):
 
     def list(self) -> Sequence[dict[str, Any]]:
         """The tables that this client may read: as `mneme table list --json`."""
-        found: Sequence[dict[str, Any]] = json.loads(self._link.list_tables())
-        return found
+        return [*json.loads(self._link.list_tables())]
 
     def describe(self, name: str) -> dict[str, Any]:
         """Everything effective about a table, its rows and bytes: as `mneme table describe --json`.
 
         Raises `NoTableError`.
         """
-        found: dict[str, Any] = json.loads(self._link.describe(name))
-        return found
+        return dict(json.loads(self._link.describe(name)))
 
     def status(self) -> dict[str, Any]:
         """The cluster's members, nodes and tables: as `mneme status --json`."""
-        found: dict[str, Any] = json.loads(self._link.status())
-        return found
+        return dict(json.loads(self._link.status()))
 
     @property
     def cluster(self) -> Cluster:
@@ -766,9 +754,8 @@ class Client(Bundles, Caches):
         given = [tables] if isinstance(tables, (str, Table)) else tables
         names = [own._checked_name() if isinstance(own, Table) else own for own in given]
         wanted = keys_to_delete(keys, "keys"), hash_ids
-        report = json.loads(
-            _mneme.erase(self._link, names, wanted, dry_run, release_mutable, deadline)
-        )
+        text = _mneme.erase(self._link, names, wanted, dry_run, release_mutable, deadline)
+        report = json.loads(text)
         notices.of_each(report["warnings"])
         if report["remaining"] and not dry_run:
             remaining = words.in_python("; ".join(report["remaining"]))

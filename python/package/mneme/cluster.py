@@ -24,13 +24,11 @@ class Cluster:
 
     def show(self) -> dict[str, Any]:
         """The settings, the versions and the copies that move: as `mneme cluster show --json`."""
-        found: dict[str, Any] = json.loads(self._link.show(False))
-        return found
+        return dict(json.loads(self._link.show(False)))
 
     def traffic(self) -> dict[str, Any]:
         """Rows per second and latency by table, path, tenant and node: as `mneme top --json`."""
-        found: dict[str, Any] = json.loads(self._link.traffic())
-        return found
+        return dict(json.loads(self._link.traffic()))
 
     def set(
         self,
@@ -88,18 +86,15 @@ class Cluster:
 
         A table whose counts are both 0 waits for copies that are returning to another node.
         """
-        found: list[dict[str, Any]] = json.loads(self._link.stop_obstacles(node))
-        return found
+        return [*json.loads(self._link.stop_obstacles(node))]
 
     def back_up(self, file: Union[str, os.PathLike[str]]) -> dict[str, Any]:
         """Writes a backup of the catalogue for `mneme catalogue rebuild --from`, and describes it.
 
         An existing file is replaced only if it is a backup of this cluster.
         """
-        report: dict[str, Any] = json.loads(self._link.back_up(os.fspath(file)))
-        return report
+        return dict(json.loads(self._link.back_up(os.fspath(file))))
 
     def finalize(self) -> int:
         """Raises the cluster version to the highest that all processes speak, and returns it."""
-        version: int = json.loads(self._link.finalize())["cluster_version"]
-        return version
+        return int(json.loads(self._link.finalize())["cluster_version"])

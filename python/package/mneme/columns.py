@@ -10,11 +10,9 @@ import uuid
 from typing import Any, Optional
 
 import numpy as np
-import numpy.typing as npt
 
 from mneme import _mneme, arrays, arrow
-
-Array = npt.NDArray[Any]
+from mneme.arrays import Array
 
 #: Cells that tell what a column of objects holds.
 SAMPLE_ROWS = 64

@@ -205,9 +205,7 @@ def _begin_all(queue: SimpleQueue[Optional[DeferredCall]]) -> None:
 
 def _not_sent(table: str, seconds: float) -> DeadlineError:
     why = f"no answer from the catalogue within {seconds:g} s"
-    error = DeadlineError(f"nothing was sent to table '{table}': {why}")
-    error.table = table
-    return error
+    return DeadlineError(f"nothing was sent to table '{table}': {why}")._with(table=table)
 
 
 def _without_tenants(names: Iterable[str]) -> set[str]:

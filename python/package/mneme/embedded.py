@@ -19,7 +19,7 @@ import time
 import weakref
 from typing import Any, Union
 
-from mneme import _mneme, paths
+from mneme import _mneme, files
 from mneme.client import Client, _configuration
 from mneme.command import main
 from mneme.errors import InvalidError, MnemeError
@@ -62,7 +62,7 @@ class Embedded(Client):
         data: Union[str, os.PathLike[str], None],
         options: dict[str, Any],
     ) -> None:
-        kept = None if data is None else paths.local("data", data).absolute()
+        kept = None if data is None else files.local_path("data", data).absolute()
         self._folder = pathlib.Path(tempfile.mkdtemp(prefix="mneme-"))
         self._data = kept or self._folder
         self._memory = memory
@@ -73,14 +73,7 @@ class Embedded(Client):
         self._stop = weakref.finalize(self, _stop, self._processes, self._folder, os.getpid())
         self._stop.atexit = False
         try:
-            arguments = [
-                "--data",
-                self._data,
-                "--listen",
-                "127.0.0.1:0",
-                "--nodes",
-                nodes,
-            ]
+            arguments = ["--data", self._data, "--listen", "127.0.0.1:0", "--nodes", nodes]
             self._process = self._start("dev", *arguments, "--memory", memory, "--no-console")
             self.config = self._ready(self._process, "cluster").replace("ready config=", "", 1)
             super().__init__(_mneme.Link(_configuration(self.config, options), True))

@@ -22,10 +22,9 @@ import numpy as np
 import numpy.typing as npt
 
 from mneme import _mneme, arrays, files, notices, words
+from mneme.arrays import Array
 from mneme.client import Client, _nodes
 from mneme.table import Table
-
-Array = npt.NDArray[Any]
 
 
 def __dir__() -> list[str]:
@@ -88,8 +87,7 @@ class Geometry:
         }
         text = json.dumps(asked, default=words.in_json)
         found = _mneme.engram_numbers(text, None if known is None else known.tolist())
-        numbers: dict[str, Any] = json.loads(found)
-        return numbers
+        return dict(json.loads(found))
 
 
 def create_table(client: Client, name: str, geometry: Geometry, **options: Any) -> Table:
@@ -247,8 +245,8 @@ class Engram:
         self, tokens: npt.ArrayLike, layer: Optional[int] = None, last: Optional[int] = None
     ) -> npt.NDArray[np.uint64]:
         """The table's row ids of tokens: `(batch, length, heads)`."""
-        wanted = self._wanted(tokens, layer, last)
-        return self._lookup.row_ids(wanted.ids, wanted.which).reshape(wanted.shape)
+        ids, wanted, shape = self._request(tokens, layer, last)
+        return self._lookup.row_ids(ids, wanted).reshape(shape)
 
     def lookup(
         self,
@@ -263,20 +261,23 @@ class Engram:
         With `last` only those of each text's last tokens, as a decoding step needs them. `out` is
         filled in place. Errors are those of `Table.pull`.
         """
-        wanted = self._wanted(tokens, layer, last)
+        ids, wanted, shape = self._request(tokens, layer, last)
         self._switches = notices.of_engram_version(self.table, self._switches)
-        rows = self._lookup.pull(wanted.ids, wanted.which, wanted.shape, out, deadline)
+        rows = self._lookup.pull(ids, wanted, shape, out, deadline)
         return rows if out is None else out
 
     def prefetch(
         self, tokens: npt.ArrayLike, layer: Optional[int] = None, last: Optional[int] = None
     ) -> Ticket:
         """Begins to fetch the rows of tokens and returns at once."""
-        wanted = self._wanted(tokens, layer, last)
+        ids, wanted, shape = self._request(tokens, layer, last)
         self._switches = notices.of_engram_version(self.table, self._switches)
-        return Ticket(self._lookup.prefetch(wanted.ids, wanted.which), wanted.shape)
+        return Ticket(self._lookup.prefetch(ids, wanted), shape)
 
-    def _wanted(self, tokens: npt.ArrayLike, layer: Optional[int], last: Optional[int]) -> _Wanted:
+    def _request(
+        self, tokens: Any, layer: Optional[int], last: Optional[int]
+    ) -> tuple[Array, dict[str, Any], list[int]]:
+        """The token ids, which of their rows are wanted, and the shape of the row ids."""
         ids = arrays.keys(tokens)
         if ids.ndim > 2:
             raise arrays.invalid(f"tokens have shape {ids.shape}: (batch, length) is wanted")
@@ -284,14 +285,7 @@ class Engram:
         shape = [*ids.shape[:-1], length, self._heads]
         if layer is None and self._layers > 1:
             shape.insert(0, self._layers)
-        return _Wanted(ids, {"last": length, "layer": layer}, shape)
-
-
-@dataclass(frozen=True)
-class _Wanted:
-    ids: npt.NDArray[np.uint64]
-    which: dict[str, Any]
-    shape: list[int]
+        return ids, {"last": length, "layer": layer}, shape
 
 
 class Ticket:

@@ -15,6 +15,8 @@ if typing.TYPE_CHECKING:
 
     from mneme._mneme import FailedPush, Pushed
 
+_E = typing.TypeVar("_E", bound="MnemeError")
+
 
 class MnemeError(Exception):
     """Any failure of the service or its client."""
@@ -35,6 +37,10 @@ class MnemeError(Exception):
     others: Sequence[MnemeError] = ()
 
     _push: Optional[FailedPush] = None
+
+    def _with(self: _E, **attributes: Any) -> _E:
+        vars(self).update(attributes)
+        return self
 
     def resume(self, deadline: Optional[float] = None) -> Pushed:
         """Finishes the push that raised this error, so that each key is applied exactly once.

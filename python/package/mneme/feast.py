@@ -201,12 +201,9 @@ def _write(table: Table, config: Any, view: Any, data: Sequence[Any]) -> None:
                 f"tag {ROW_BYTES_TAG}, then apply and materialize again"
             )
     if changed:
-        payload = np.frombuffer(
-            b"".join(row.write(table.dim) for row in changed.values()), np.uint8
-        )
-        table.push(
-            np.array(list(changed), np.uint64), payload.reshape(-1, table.dim), mode="assign"
-        )
+        payload = b"".join(row.write(table.dim) for row in changed.values())
+        records = np.frombuffer(payload, np.uint8).reshape(-1, table.dim)
+        table.push(np.array(list(changed), np.uint64), records, mode="assign")
 
 
 class MnemeOnlineStore(OnlineStore):

@@ -1,9 +1,9 @@
-"""Files of rows into tables and back: what `mneme import` and `mneme export` do, from Python."""
+"""The results of imports and exports, and the arguments that they have in common."""
 
 from __future__ import annotations
 
-import json
 import os
+import pathlib
 import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -127,53 +127,22 @@ def keys_to_delete(given: Any, argument: str = "delete_keys") -> Any:
     return arrays.keys(keys if len(keys) else []).ravel()
 
 
-def import_file(
-    link: _mneme.Link, name: str, path: Union[str, os.PathLike[str]], options: dict[str, Any]
-) -> Imported:
-    """See `Client.import_file`."""
-    if options["keys"] is not None:
-        options["keys"] = os.fspath(options["keys"])
-    options["values"] = names(options["values"])
-    if options["dtype"] is not None:
-        options["dtype"] = words.dtype(options["dtype"])
-    deleted = keys_to_delete(options["delete_keys"])
-    report = json.loads(_mneme.import_file(link, name, os.fspath(path), options, deleted))
-    return Imported(**{**report, "warnings": warn(report.get("warnings", ()))})
-
-
 def names(given: Union[str, Sequence[str], None]) -> list[str]:
     """One name or several as a list."""
     return [given] if isinstance(given, str) else [str(name) for name in given or ()]
 
 
-def warn(lines: Sequence[str]) -> list[str]:
-    """Issues the warnings of an import at the line that called it, and returns them."""
+def warn(lines: Sequence[str], stacklevel: int = 4) -> list[str]:
+    """Issues a report's warnings with Python's names for options, and returns them."""
     lines = [words.in_python(line) for line in lines]
     for line in lines:
-        warnings.warn(line, stacklevel=4)
+        warnings.warn(line, stacklevel=stacklevel)
     return lines
 
 
-def export_file(
-    link: _mneme.Link,
-    name: str,
-    path: Union[str, os.PathLike[str]],
-    state: bool,
-    min_count: int,
-    deadline: Optional[float],
-    raw: bool = False,
-    partial: bool = False,
-    cast: Optional[object] = None,
-) -> Exported:
-    """See `Table.export_file`."""
-    dtype = None if cast is None else words.dtype(cast)
-    report = _mneme.export_file(
-        link, name, os.fspath(path), state, min_count, raw, partial, dtype, deadline
-    )
-    exported = Exported(**json.loads(report))
-    if exported.missing_shards or exported.lost_rows:
-        lacks = (
-            f"{len(exported.missing_shards)} shards, and {exported.lost_rows} rows in bad blocks"
-        )
-        warnings.warn(f"the export of '{name}' lacks {lacks}", stacklevel=3)
-    return exported
+def local_path(name: str, given: Union[str, os.PathLike[str]]) -> pathlib.Path:
+    """The path of the argument `name`. A URL is refused, since it would become a local folder."""
+    fault = _mneme.fault_of_path(os.fspath(given))
+    if fault is not None:
+        raise arrays.invalid(f"{name}: {fault}")
+    return pathlib.Path(given)

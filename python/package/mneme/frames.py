@@ -9,15 +9,14 @@ import importlib
 from typing import TYPE_CHECKING, Any, Optional
 
 import numpy as np
-import numpy.typing as npt
 
 from mneme import _mneme, arrays, arrow, errors, files
+from mneme.arrays import Array
 from mneme.columns import Column, Faults, columns_of
 
 if TYPE_CHECKING:
     from mneme.table import Table
 
-Array = npt.NDArray[Any]
 
 #: Rows of a data frame go to the cluster in pushes of so many bytes: enough to be fast, and a
 #: deadline is for one of them.
@@ -148,11 +147,9 @@ def _check_keys(ids: Array, described: dict[str, Any]) -> None:
     if described["kind"] == "dense" and len(known):
         for key in (int(known[0]), int(known[-1])):
             if not 0 <= key < described["rows"]:
-                error = errors.OutOfRangeError(
-                    f"key {key} is out of range: table '{name}' has {described['rows']} rows"
-                )
-                error.table, error.key, error.limit = name, arrays.key(key), described["rows"]
-                raise error
+                line = f"key {key} is out of range: table '{name}' has {described['rows']} rows"
+                error = errors.OutOfRangeError(line)
+                raise error._with(table=name, key=arrays.key(key), limit=described["rows"])
 
 
 def export_dataframe(table: Table, library: str, deadline: Optional[float]) -> Any:

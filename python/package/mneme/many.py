@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Optional, TypeVar, Union
 
 import numpy as np
 
-from mneme.calls import Call, raise_first
+from mneme.calls import Call, outcome, raise_first
 from mneme.errors import InvalidError
 from mneme.table import Table
 
@@ -100,7 +100,7 @@ def _each(name: str, option: Any, tables: Mapping[Any, Any], default: Any) -> li
 
 def collect(tables: Iterable[Target], outcomes: Sequence[Any]) -> dict[Target, Any]:
     """The results by table. Raises the first error, with the rest in its `others`."""
-    raise_first([outcome for outcome in outcomes if isinstance(outcome, Exception)])
+    raise_first([own for own in outcomes if isinstance(own, Exception)])
     return dict(zip(tables, outcomes))
 
 
@@ -126,7 +126,7 @@ class Calls(Call[dict[Target, Any]]):
         self._tables, self._calls = list(tables), calls
 
     def _end(self) -> dict[Target, Any]:
-        return collect(self._tables, [_outcome(call) for call in self._calls])
+        return collect(self._tables, [outcome(call) for call in self._calls])
 
     def _give_up(self) -> None:
         for call in self._calls:
@@ -134,10 +134,3 @@ class Calls(Call[dict[Target, Any]]):
 
     def __await__(self) -> Generator[Any, Any, dict[Target, Any]]:
         return (yield from super().__await__()) if self._calls else {}
-
-
-def _outcome(call: Call[Any]) -> Any:
-    try:
-        return call.result()
-    except Exception as error:
-        return error

@@ -12,7 +12,7 @@ from ray.data.block import BlockMetadata
 from mneme import arrays, arrow, shuffle
 from mneme.client import Client
 from mneme.files import Imported
-from mneme.table import Table
+from mneme.table import Table, checked_table
 from mneme.versions import VersionJob
 
 __all__ = ["read", "write"]
@@ -25,7 +25,7 @@ def _blocks(partition: arrow.Partition, deadline: Optional[float]) -> Iterator[A
 class _MnemeDatasource(Datasource):
     def __init__(self, table: Table, deadline: Optional[float]) -> None:
         super().__init__()
-        self.partitions = shuffle.partitions(table)
+        self.partitions = checked_table(table).partitions()
         self._deadline = deadline
 
     def estimate_inmemory_data_size(self) -> None:
@@ -73,11 +73,8 @@ def write(
             batches = block.to_batches(arrow.BATCH_ROWS)
             for cells in shuffle.split(job, batches):
                 # The cells of a shard may have more than 2 GiB.
-                yield (
-                    arrow.library()
-                    .table(cells)
-                    .set_column(1, "cell", cells[1].cast("large_binary"))
-                )
+                large = cells[1].cast("large_binary")
+                yield arrow.library().table(cells).set_column(1, "cell", large)
 
         def write_shards(block: Any) -> Any:
             return arrow.library().table(next(write_cells([block])))

@@ -18,7 +18,6 @@ from mneme.client import Client
 from mneme.columns import SAMPLE_ROWS
 from mneme.errors import InvalidError, MnemeError
 from mneme.files import Imported, keys_to_delete
-from mneme.table import Table
 from mneme.versions import MISSING, Rows, VersionJob
 
 #: Rows are gathered up to this size before they are split, so that cells are large.
@@ -67,13 +66,6 @@ def write(job: VersionJob, batches: Iterable[Any]) -> Iterator[Any]:
 
     receipt = job._write(pieces())
     yield _cells([*shards], [receipt] * len(shards))
-
-
-def partitions(table: Table) -> list[arrow.Partition]:
-    """The partitions of what the user has given as a table."""
-    if not isinstance(table, Table):
-        raise TypeError(f"{table!r:.60} is no mneme.Table: open one with client.table(name)")
-    return table.partitions()
 
 
 def publish(

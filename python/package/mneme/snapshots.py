@@ -18,7 +18,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, Optional, Union
 
-from mneme import _mneme, files, notices, paths, words
+from mneme import _mneme, files, notices, words
 from mneme.errors import DeadlineError, InvalidError, MnemeError
 from mneme.table import Table, after_reset
 
@@ -143,7 +143,7 @@ class Snapshots:
         self, link: _mneme.Link, place: Union[str, os.PathLike[str]], deadline: Optional[float]
     ) -> None:
         if not isinstance(place, str):
-            place = os.path.join(os.path.abspath(paths.local("place", place)), "")
+            place = os.path.join(os.path.abspath(files.local_path("place", place)), "")
         self._native = _mneme.Snapshots(link, place, deadline)
         #: The options of the bundle's version that `restore` makes, for `Client.publish_bundle`.
         self._into: Optional[dict[str, Any]] = None
@@ -283,8 +283,7 @@ class Snapshots:
         report = dict(json.loads(self._native.restore(name, options, self._into)))
         for call in after_reset:
             call()
-        for line in report["warnings"]:
-            warnings.warn(words.in_python(line), stacklevel=2)
+        files.warn(report["warnings"], stacklevel=3)
         return report
 
     def list(self) -> Sequence[dict[str, Any]]:

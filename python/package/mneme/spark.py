@@ -16,7 +16,7 @@ from pyspark.sql.pandas.types import from_arrow_schema
 from mneme import arrow, shuffle
 from mneme.client import Client
 from mneme.files import Imported
-from mneme.table import Table
+from mneme.table import Table, checked_table
 from mneme.versions import VersionJob
 
 __all__ = ["read", "write"]
@@ -56,7 +56,7 @@ def read(spark: SparkSession, table: Table, *, deadline: Optional[float] = None)
 
     Spark has no unsigned integers: keys from 2^63 on are negative, and u8 becomes `short`.
     """
-    partitions = shuffle.partitions(table)
+    partitions = checked_table(table).partitions()
     if spark not in _sessions:
         spark.dataSource.register(_Source)
         _sessions.add(spark)

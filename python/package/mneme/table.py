@@ -15,9 +15,10 @@ import numpy as np
 import numpy.typing as npt
 
 from mneme import _mneme, arrays, arrow, device, words
+from mneme.arrays import Array
 from mneme.calls import Call
 from mneme.errors import MnemeError, OutOfRangeError, UnavailableError
-from mneme.files import Exported, Imported, export_file
+from mneme.files import Exported, Imported
 from mneme.frames import export_dataframe, import_dataframe
 from mneme.status import Status
 from mneme.views import View
@@ -29,7 +30,6 @@ if TYPE_CHECKING:
 #: Each is called after this process has reset or restored a table.
 after_reset: list[Callable[[], None]] = []
 
-Array = npt.NDArray[Any]
 
 #: What `mneme.Table` has for this package alone.
 _INNER = frozenset({"begin_pull", "begin_push", "begin_scan", "locate"})
@@ -44,6 +44,13 @@ def _finish_pull(
         arrays.fill_defaults(rows, status, default, default_rows)
     result = rows if out is None else out
     return (result, status) if return_status else result
+
+
+def checked_table(given: object) -> Table:
+    """Returns an argument that is a `Table`, and raises `TypeError` for any other."""
+    if not isinstance(given, Table):
+        raise TypeError(f"{given!r:.60} is no mneme.Table: open one with client.table(name)")
+    return given
 
 
 class Table(_mneme.Table):
@@ -312,18 +319,16 @@ class Table(_mneme.Table):
 
         `force` makes the views invalid.
         """
-        return list(
-            json.loads(_mneme.view_holders(self._client._link, self._checked_name(), force))
-        )
+        holders = _mneme.view_holders(self._client._link, self._checked_name(), force)
+        return list(json.loads(holders))
 
     def access(self) -> list[dict[str, Any]]:
         """Each "principal" that has access, with its "level" and the "reason".
 
         These are the entries of `mneme table access --json`. It needs the grant `admin`.
         """
-        return list(
-            json.loads(_mneme.table_access(self._client._link, self._checked_name()))["access"]
-        )
+        report = _mneme.table_access(self._client._link, self._checked_name())
+        return list(json.loads(report)["access"])
 
     def where(self, key: Union[int, str]) -> dict[str, Any]:
         """Where a key's row is, and what every path to it costs: as `mneme where --json`."""
@@ -402,7 +407,16 @@ class Table(_mneme.Table):
         `deadline` is that of each step, in seconds. Raises `FileError`.
         """
         link, name = self._client._link, self._checked_name()
-        return export_file(link, name, path, state, min_count, deadline, raw, partial, cast)
+        dtype = None if cast is None else words.dtype(cast)
+        report = _mneme.export_file(
+            link, name, os.fspath(path), state, min_count, raw, partial, dtype, deadline
+        )
+        exported = Exported(**json.loads(report))
+        shards, rows = len(exported.missing_shards), exported.lost_rows
+        if shards or rows:
+            line = f"the export of '{name}' lacks {shards} shards, and {rows} rows in bad blocks"
+            warnings.warn(line, stacklevel=2)
+        return exported
 
     def import_dataframe(
         self,
@@ -481,9 +495,7 @@ class Table(_mneme.Table):
         Returns the version's number, 0 for the mutable table. Raises `TableStateError` if there is
         nothing to go back to.
         """
-        if to_mutable:
-            return self._client._link.rollback_to_mutable(self._checked_name(), deadline)
-        return self._client._link.rollback_table(self._checked_name(), deadline)
+        return self._client._link.rollback_table(self._checked_name(), bool(to_mutable), deadline)
 
     def release(
         self, *, mutable: bool = False, previous: bool = False, staged: bool = False
@@ -518,10 +530,8 @@ class Table(_mneme.Table):
         Other shards keep their rows. Without `accept_loss` nothing changes. Returns what each shard
         keeps and loses, as `mneme table recover --json`. A sealed table raises `TableStateError`.
         """
-        report: dict[str, Any] = json.loads(
-            self._client._link.recover_table(self._checked_name(), accept_loss, deadline)
-        )
-        return report
+        report = self._client._link.recover_table(self._checked_name(), accept_loss, deadline)
+        return dict(json.loads(report))
 
     def verify(self, *, deadline: Optional[float] = None) -> dict[str, Any]:
         """Compares the copies of each shard: keys, rows, optimizer state and string ids.
@@ -529,10 +539,7 @@ class Table(_mneme.Table):
         Returns what `mneme table verify --json` prints; its "equal" is the result. Copies are
         compared at one log position, so pushes must pause for a moment within `deadline` seconds.
         """
-        report: dict[str, Any] = json.loads(
-            self._client._link.verify_table(self._checked_name(), deadline)
-        )
-        return report
+        return dict(json.loads(self._client._link.verify_table(self._checked_name(), deadline)))
 
     def scrub(self, *, deadline: Optional[float] = None) -> dict[str, Any]:
         """Checks the table's files on all nodes, and writes the damaged ones again.
@@ -540,10 +547,7 @@ class Table(_mneme.Table):
         Returns what `mneme table scrub --json` prints; its "intact" is the result. The call takes
         as long as the nodes need: `deadline` bounds only the seconds for which one may be silent.
         """
-        report: dict[str, Any] = json.loads(
-            self._client._link.scrub_table(self._checked_name(), deadline)
-        )
-        return report
+        return dict(json.loads(self._client._link.scrub_table(self._checked_name(), deadline)))
 
     def reset(self) -> None:
         """Removes all rows of a mutable table, or of one that is lost, which can be used again."""

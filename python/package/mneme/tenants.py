@@ -71,13 +71,11 @@ class Tenants:
 
     def list(self) -> Sequence[dict[str, Any]]:
         """The tenants that this client may see, each as `describe` returns it."""
-        found: Sequence[dict[str, Any]] = json.loads(self._link.list())
-        return found
+        return [*json.loads(self._link.list())]
 
     def describe(self, name: str) -> dict[str, Any]:
         """A tenant's admins, limits and use: as `mneme tenant describe --json`."""
-        found: dict[str, Any] = json.loads(self._link.describe(name))
-        return found
+        return dict(json.loads(self._link.describe(name)))
 
     def drop(self, name: str) -> None:
         """Removes a tenant that has no tables, and all grants to it."""

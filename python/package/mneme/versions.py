@@ -13,13 +13,12 @@ import numpy as np
 import numpy.typing as npt
 
 from mneme import _mneme, arrays, arrow, files, frames, words
+from mneme.arrays import Array
 from mneme.columns import Column, Faults, columns_of
 from mneme.errors import InvalidError, MnemeError, NoTableError, NotFiniteError, NotPermittedError
 
 if TYPE_CHECKING:
     from mneme.client import Client
-
-Array = npt.NDArray[Any]
 
 
 #: A client with few rights is not told whether a table exists.
@@ -111,10 +110,8 @@ def begin(
     else:
         described = table.describe()
         planes = arrays.pulled_planes(described)
-        wanted["columns"], wanted["has_names"] = (
-            described.get("columns", []),
-            "columns" in described,
-        )
+        wanted["columns"] = described.get("columns", [])
+        wanted["has_names"] = "columns" in described
         wanted["is_first"] = not (described["generation"] or described["rows"])
         # A merge says nothing about the order of the rows that it leaves.
         wanted["has_names"] |= options["merge"] and not wanted["is_first"]

@@ -8,9 +8,8 @@ import numpy as np
 import numpy.typing as npt
 
 from mneme import _mneme, arrays, dlpack
+from mneme.arrays import Array
 from mneme.errors import InvalidError, OutOfRangeError, TableStateError
-
-Array = npt.NDArray[Any]
 
 
 class _Rows(np.ndarray):
@@ -34,19 +33,6 @@ class _Rows(np.ndarray):
 
     def __dlpack_device__(self) -> Any:
         return (1, 0)
-
-
-class _Shard:
-    """The base of a shard's array, which keeps the mapping."""
-
-    def __init__(self, mapping: _mneme.Mapping, address: int, shape: tuple[int, int]) -> None:
-        self.mapping = mapping
-        self.__array_interface__ = {
-            "version": 3,
-            "data": (address, True),
-            "shape": shape,
-            "typestr": "|u1",
-        }
 
 
 class View:
@@ -93,9 +79,10 @@ class View:
         if address is None and rows:
             return None
         dtype, stride = arrays.row_dtype(self.planes), self.stride_bytes
-        whole: Any = (
-            b"" if address is None else np.asarray(_Shard(mapping, address, (rows, stride)))
-        )
+        whole: Any = b""
+        if address is not None:
+            data = address, True  # read-only
+            whole = dlpack.borrow(mapping, data=data, shape=(rows, stride), typestr="|u1")
         if dtype.fields is not None:
             return _Rows((rows,), dtype, whole, 0, (stride,))
         width = sum(width for _, _, width in self.planes)
@@ -140,8 +127,7 @@ class View:
         ids, count = arrays.keys(rows), len(self.shards)
         if ids.size and (key := int(ids.max())) >= self.rows:
             error = OutOfRangeError(f"row {key} is beyond the view's {self.rows} rows")
-            error.key, error.limit = key, self.rows
-            raise error
+            raise error._with(key=key, limit=self.rows)
         block, within = np.divmod(ids.view(np.int64), self.block_rows)
         return block % count, block // count * self.block_rows + within
 

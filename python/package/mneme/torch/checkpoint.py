@@ -8,7 +8,6 @@ checkpoint whole.
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import io
 import logging
 import os
@@ -21,7 +20,7 @@ from typing import Any, Callable, Optional, Union
 
 import torch
 
-from mneme import paths
+from mneme import files
 from mneme.client import Client
 from mneme.errors import FileError, InvalidError, MnemeError, PushError
 from mneme.torch import fence, places
@@ -107,7 +106,7 @@ def _save(
     repository: Optional[str],
     ranks: Optional[Ranks],
 ) -> None:
-    paths.local("folder", folder)
+    files.local_path("folder", folder)
     pushers = places.pushers(model)
     writes, by_rank = ranks is None or ranks.rank == 0, {}
     if ranks is not None and pushers and all(pusher.is_synchronous for pusher in pushers):
@@ -181,10 +180,11 @@ def _write(
     snapshot, pending = None, folder / f"{MANIFEST}.{os.getpid()}"
     if client is not None:
         snapshot = client.snapshots(repository or folder / TABLES).create(names).name
+    saved.update(snapshot=snapshot, repository=repository)
     try:
         fence.check_now(places.sources(model).values())
         with open(pending, "wb") as out:
-            torch.save({**saved, "snapshot": snapshot, "repository": repository}, out)
+            torch.save(saved, out)
             out.flush()
             os.fsync(out.fileno())
     except BaseException:
@@ -199,7 +199,7 @@ def _write(
         os.close(descriptor)
     for rows, entry in _attached(model, saved["tables"]).items():
         if rows.reload and rows.reload[1] == rows.version:  # the earlier snapshot may go
-            _saved(model, folder, repository, snapshot).allow_reload(rows, entry)
+            _saved(model, folder, saved, False).allow_reload(rows, entry)
     if earlier is not None and not earlier["repository"]:
         _delete(client, folder / TABLES, earlier["snapshot"])
 
@@ -210,12 +210,14 @@ def _attached(model: torch.nn.Module, entries: Any) -> dict[Rows, places.Entry]:
     return {rows: entries[place] for rows, place in at if place in entries}
 
 
-def _saved(model: torch.nn.Module, folder: pathlib.Path, repository: Any, snapshot: Any) -> Saved:
+def _saved(model: torch.nn.Module, folder: pathlib.Path, saved: Any, refuse_erased: bool) -> Saved:
+    """The snapshot that the contents of a `checkpoint.pt` name."""
     if (client := _client(model)) is None:
         raise InvalidError(f"rank 0 has no table through which to load {folder}: give it one")
     users: list[Any] = [*places.attached(model).values(), *places.sources(model).values()]
     has_read = any(own.is_in_use for own in users)
-    return Saved(client, folder, repository or folder.absolute() / TABLES, snapshot, has_read)
+    place = saved["repository"] or folder.absolute() / TABLES
+    return Saved(client, folder, place, saved["snapshot"], has_read, refuse_erased)
 
 
 def _dense(model: torch.nn.Module) -> dict[str, Any]:
@@ -295,7 +297,7 @@ def load(
     """
     if not (tables or parameters or state):
         raise ValueError("tables=False and parameters=False leave nothing to load: drop one")
-    model, folder = unwrapped(model), paths.local("folder", folder)
+    model, folder = unwrapped(model), files.local_path("folder", folder)
     ranks = Ranks.of(process_group, places.devices(model))
     sources = places.sources(model) if tables else {}
     # Rank 0 may still be saving, and the others pushing.
@@ -324,7 +326,7 @@ def load(
         with together(ranks, "the checkpoint"):
             every = {old: new for own in of_ranks for old, new in own.items()}
             if every and not (ranks and ranks.rank):
-                _of_load(model, folder, saved, refuse_erased).check_not_erased(every)
+                _saved(model, folder, saved, refuse_erased).check_not_erased(every)
     with together(ranks, "the checkpoint"):
         _load_process(model, folder, saved, state or {}, ranks, strict, tables, parameters)
         _load_entries(model, folder, saved, found)
@@ -336,7 +338,7 @@ def load(
         if tables and (ranks is None or ranks.rank == 0):
             by_rank = [names for names, _ in told]
             if wanted := _names_to_restore(model, folder, saved, by_rank, strict):
-                snapshot = _of_load(model, folder, saved, refuse_erased)
+                snapshot = _saved(model, folder, saved, refuse_erased)
                 rows_only = snapshot.restore(wanted, _attached(model, found), rows_only)
     rows_only = ranks.gather(rows_only)[0] if ranks else rows_only
     for place in found if rows_only else ():
@@ -344,7 +346,7 @@ def load(
     for rows, entry in _attached(model, found).items():
         rows.reopen()
         rows.note_loaded("rows" if rows_only else "snapshot")
-        _of_load(model, folder, saved, refuse_erased).allow_reload(rows, entry)
+        _saved(model, folder, saved, refuse_erased).allow_reload(rows, entry)
     restorer = _client(model) if found else None
     for source in (sources[place] for place in found):
         if (ranks and ranks.rank) or source.table._client is not restorer:
@@ -512,11 +514,6 @@ def _load_entries(model: torch.nn.Module, folder: pathlib.Path, saved: Any, foun
             source.padding_row = row
     for _, module in table_modules(model):
         module._puller.forget()
-
-
-def _of_load(model: torch.nn.Module, folder: pathlib.Path, saved: Any, refuses: bool) -> Saved:
-    snapshot = _saved(model, folder, saved["repository"], saved["snapshot"])
-    return dataclasses.replace(snapshot, refuse_erased=refuses)
 
 
 def _names_to_restore(

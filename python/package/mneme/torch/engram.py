@@ -12,11 +12,10 @@ import numpy.typing as npt
 import torch
 
 from mneme import arrays, engram, qwen4
+from mneme.arrays import Array
 from mneme.table import Table
 from mneme.torch.modules import Embedding, is_traced
 from mneme.torch.tensors import as_tensor
-
-Array = npt.NDArray[Any]
 
 #: A scale of one byte is a power of two, and this is its exponent's bias (E8M0).
 _SCALE_BIAS = 127

@@ -59,13 +59,11 @@ def check(sources: Iterable[Any]) -> None:
     # A rank tells of its own resets before it waits for those of others.
     for source, last, own in sorted(resets, key=lambda found: found[1] != found[2]):
         if last not in (0, source.reset) and not _is_of_job(last, last == own):
-            error = TableStateError(
+            raise TableStateError(
                 f"another job has restored or reset table '{source.name}', so its rows are no "
                 "longer this model's: let this job end if it was started twice, or take the table "
                 "back with mneme.torch.load"
-            )
-            error.table = source.name
-            raise error
+            )._with(table=source.name)
         source.reset = last
 
 

@@ -20,7 +20,7 @@ from torch.autograd import forward_ad
 from mneme import _mneme, arrays
 from mneme.calls import Call
 from mneme.client import Client
-from mneme.table import Table
+from mneme.table import Table, checked_table
 from mneme.torch.gradients import Gradient, Keys, SparseRows
 from mneme.torch.pushes import unfinished
 from mneme.torch.tensors import as_array, in_memory, staging, to_device, to_host
@@ -118,9 +118,7 @@ class Source:
     reset = 0
 
     def __init__(self, table: Table, padding_idx: Union[int, str, None]) -> None:
-        if not isinstance(table, Table):
-            raise TypeError(f"{table!r:.60} is no mneme.Table: open one with client.table(name)")
-        described = table._shape()
+        described = checked_table(table)._shape()
         self.table = table
         self.reset = table._resets()[0]
         #: Equal for all handles of one table.

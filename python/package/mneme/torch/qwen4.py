@@ -22,7 +22,7 @@ from torch.nn.modules.module import register_module_module_registration_hook
 
 from mneme import qwen4
 from mneme.errors import InvalidError
-from mneme.table import Table
+from mneme.table import Table, checked_table
 from mneme.torch.engram import Engram, _Step
 from mneme.torch.modules import eager
 
@@ -147,9 +147,7 @@ class Attachment:
     """Gives one model a table: `building` surrounds its construction, and `finish` follows it."""
 
     def __init__(self, table: Table, freeze: Optional[bool], deadline: Optional[float]) -> None:
-        if not isinstance(table, Table):
-            raise TypeError(f"{table!r:.60} is no mneme.Table: open one with client.table(name)")
-        self._table = qwen4.ModelTable(table)
+        self._table = qwen4.ModelTable(checked_table(table))
         found = self._table.description
         if qwen4.is_nvfp4(self._table.planes):
             raise InvalidError(f"table '{table.name}' has NVFP4 rows: serve it with vLLM")

@@ -15,9 +15,7 @@ from typing import Any, Callable, Literal, Optional, TypeVar, Union
 
 import torch
 from torch import nn
-from torch.optim.optimizer import (
-    register_optimizer_step_pre_hook,
-)
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from mneme.bundles import BundleVersion
 from mneme.client import Client
@@ -208,19 +206,13 @@ def _move(
             elif not (attachment.awaits_rank_zero() or (ranks and ranks.rank)):
                 _prepare_existing(attachment, list(modules), given)
                 for rows, module in modules.items():
-                    wanted = _shape(rows, rows.count) | {"seed": torch.initial_seed()}
+                    wanted = rows.table_shape(rows.count) | {"seed": torch.initial_seed()}
                     wanted |= {**given, "init": inits[rows]}
                     fill = functools.partial(filling.fill, plain[rows], module.padding_idx)
                     if filling.open_or_fill(attachment.client, rows.name, wanted, fill)[1]:
                         rows.created_with = wanted
         for rows in () if attachment.awaits_rank_zero() else modules:
             rows.table()
-
-
-def _shape(rows: Rows, count: int) -> dict[str, Any]:
-    """The arguments of `create_table` for a table like this one."""
-    kind = {"kind": "hashed"} if rows.is_hashed else {"kind": "dense", "rows": count}
-    return {**kind, "dim": rows.dim}
 
 
 def _inits(
@@ -330,7 +322,7 @@ def _try_options(like: Rows, given: dict[str, Any]) -> None:
     """Creates and drops a tiny table, so that a wrong option costs no rows."""
     client, name = like.attachment.client, f"{like.name[:100]}.trial-{secrets.token_hex(4)}"
     with contextlib.suppress(QuotaError):  # the tables that are dropped make room
-        shape = _shape(like, min(like.count, given.get("shards") or 1))
+        shape = like.table_shape(min(like.count, given.get("shards") or 1))
         client.create_table(name, **{**shape, **given, "protect": False})
         client.drop(name)
 

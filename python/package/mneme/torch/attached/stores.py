@@ -175,12 +175,15 @@ class Rows(Store):
         """Follows a table that rank 0 may have created again, or given an optimizer."""
         self.source.table = self.attachment.client.table(self.name)
 
+    def table_shape(self, count: int) -> dict[str, Any]:
+        """The arguments of `create_table` for a table like this one, with `count` rows if dense."""
+        kind = {"kind": "hashed"} if self.is_hashed else {"kind": "dense", "rows": count}
+        return {**kind, "dim": self.dim}
+
     def check_fit(self, found: dict[str, Any]) -> None:
         """Raises if the table of this description cannot be the weight."""
         self.is_hashed |= self.attachment.serve and found["kind"] == "hashed"
-        wanted: dict[str, Any]
-        wanted = {"kind": "hashed"} if self.is_hashed else {"kind": "dense", "rows": self.count}
-        wanted |= {"dim": self.dim, "key_type": "u64", "padding_key": None}
+        wanted = self.table_shape(self.count) | {"key_type": "u64", "padding_key": None}
         for what in (what for what in wanted if found[what] != wanted[what]):
             remedy = f'kind="{found[what]}", or ' if what == "kind" else ""
             remedy = f"give attach {remedy}another prefix"
