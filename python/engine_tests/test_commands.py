@@ -34,7 +34,7 @@ def check_adapter(module: str, name: str, options: dict[str, Any]) -> None:
     assert options["cache"] and options["layout"]["revision"]
 
 
-def test_sglang(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_documented_commands_of_sglang_parse(monkeypatch: pytest.MonkeyPatch) -> None:
     # These rules apply after parsing, and need torchvision.
     monkeypatch.setitem(sys.modules, "sglang.srt.arg_groups.model_overrides", mock.Mock())
     from sglang.srt.server_args import ServerArgs
@@ -59,7 +59,7 @@ def test_sglang(monkeypatch: pytest.MonkeyPatch) -> None:
         parser.parse_args(["--model-path", "MODEL", "--disable-cuda-graph"])
 
 
-def test_vllm(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_documented_commands_of_vllm_parse(monkeypatch: pytest.MonkeyPatch) -> None:
     from vllm.platforms import current_platform
 
     # The parser's defaults need a device.
@@ -74,7 +74,7 @@ def test_vllm(monkeypatch: pytest.MonkeyPatch) -> None:
             check_adapter(tier["module_path"], tier["type"], tier)
 
 
-def test_lmcache() -> None:
+def test_the_documented_commands_of_lmcache_parse() -> None:
     from lmcache.cli.commands import register_commands
     from lmcache.v1.distributed.config import parse_args_to_config
 

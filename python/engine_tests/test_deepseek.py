@@ -132,8 +132,8 @@ def test_a_table_of_another_model_is_refused(cluster, engines, model, name, engi
 
     refused("nothing", table="nothing")
     refused("name an Engram table", table=cluster.create_table(name).name)
-    refused("32 x u8 . 2 x u8, and the model of 64 x f8e4m3", table=model("mxfp4").name)
-    refused("and the model of 128 x f8e4m3", engram_head_dim=128)
+    refused("32 x u8 . 2 x u8, the model needs 64 x f8e4m3", table=model("mxfp4").name)
+    refused("the model needs 128 x f8e4m3", engram_head_dim=128)
     refused("engram_layer_ids", engram_layer_ids=[1, 14])
     for setting in ("compressed_vocab_size", "max_ngram_size", "n_heads", "vocab_size"):
         refused(f"in its engram_{setting}", **{f"engram_{setting}": 2})

@@ -153,7 +153,7 @@ def test_a_table_of_another_model_is_refused(cluster, engines, model, tmp_path, 
     refused("eos_token_id", eos_token_id=11)
     refused("ple_layer_ids", ple_layer_ids=[2])
     refused("ngram_vocab_size_base", table=model("fp8").name)
-    refused("160 x bf16, and the model of 160 x f8e4m3", ple_embedding_dtype="float8_e4m3fn")
+    refused("160 x bf16, the model needs 160 x f8e4m3", ple_embedding_dtype="float8_e4m3fn")
     cluster.publish(f"{name}.wide", source=folder.name, cast="f32")
     refused("--cast bf16", table=f"{name}.wide")
     other = {f"{checkpoints.prefix(11)}.layer_multipliers": torch.tensor([1, 3, 5, 7])}

@@ -60,7 +60,7 @@ def test_each_replay_of_a_breakable_graph_pulls_into_the_captured_buffer(name: s
         assert torch.equal(rows, weights(1)[ids])
 
 
-def test_the_table_wins(name: str) -> None:
+def test_an_existing_table_overrides_the_engine_s_rows(name: str) -> None:
     create(name).initialize(weights(1))
     storage = create(name)
     with pytest.warns(RuntimeWarning, match="digest [0-9a-f]+, and the model has [0-9a-f]+"):
@@ -79,7 +79,7 @@ def test_other_back_ends_are_left_to_sglang(name: str) -> None:
         create(name, tabel="t")
 
 
-def test_engines_come_and_go_and_versions_change(
+def test_engines_restart_and_follow_new_versions(
     cluster: mneme.Embedded, name: str, tmp_path: pathlib.Path
 ) -> None:
     config = json.dumps({"backend": "mneme", "table": name})

@@ -32,9 +32,7 @@ def _check_host() -> None:
     assert wanted is not None, "the workspace states its Rust version"
     need = f"Rust {wanted[1]}.{wanted[2]} or later (cargo and rustc) on PATH"
     if shutil.which("cargo") is None or shutil.which("rustc") is None:
-        raise SystemExit(
-            f"mneme: building this package needs {need}; neither pip nor it installs one"
-        )
+        raise SystemExit(f"mneme: building this package needs {need}; pip does not install it")
     said = subprocess.run(["rustc", "--version"], capture_output=True, text=True, check=True).stdout
     found = re.match(r"rustc (\d+)\.(\d+)", said)
     if found and tuple(map(int, found.groups())) < tuple(map(int, wanted.groups())):

@@ -176,7 +176,7 @@ def test_a_pipeline_larger_than_the_sockets_is_answered(cluster, name, gateway):
     assert replies == (b"$256\r\n" + b"A" * 256 + b"\r\n") * 60_000 + b"+OK\r\n"
 
 
-def test_limits_hold_before_the_bytes_arrive(cluster, name, gateway):
+def test_oversized_requests_are_refused_before_their_bytes_arrive(cluster, name, gateway):
     """I-12."""
     byte_table(cluster, name, 65536)
     port = gateway()

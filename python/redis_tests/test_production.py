@@ -135,7 +135,7 @@ def test_scan_and_dbsize_see_every_key_once(cluster, name, gateway):
         assert sorted(scan()) == sorted(keys[150:])
 
 
-def test_a_delete_makes_room_and_two_names_keep_one_order(cluster, name, gateway):
+def test_a_delete_makes_room_in_a_pipeline_through_two_prefixes(cluster, name, gateway):
     byte_table(cluster, name, 1, max_rows=1, shards=1)
     port = gateway("--map", f"a:={name}", f"b:=default/{name}")
     assert exchange(port, b"SET a:0 x\r\n") == b"+OK\r\n" * 2

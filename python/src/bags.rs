@@ -106,14 +106,14 @@ impl Rows {
 /// The gradient of each bag of a feature.
 #[derive(Debug, Clone, Copy)]
 pub struct Gradients<'a> {
-    /// It begins with the first bag's.
+    /// The gradients, from the first bag's on.
     pub values: &'a [f32],
-    /// The elements from the start of one to the next.
+    /// The elements from the start of one bag's gradient to the next.
     pub stride: usize,
 }
 
 impl<'a> Gradients<'a> {
-    /// The result of [`Bags::shares`] in their place, unless that is empty.
+    /// Replaces the gradients by the result of [`Bags::shares`], unless that is empty.
     const fn or_shares(self, values: &'a [f32], stride: usize) -> Self {
         if values.is_empty() {
             self
@@ -428,8 +428,8 @@ impl Bags {
         }
     }
 
-    /// What its ids get of the gradients, unless that is a bag's whole gradient: a row for each bag
-    /// of [`Mode::Mean`], and for each id of [`Mode::Max`].
+    /// The ids' shares of the gradients: a row for each bag of [`Mode::Mean`], and for each id of
+    /// [`Mode::Max`]. It is empty in other modes, where each id gets its bag's whole gradient.
     fn shares(&self, rows: &Rows, gradients: Gradients<'_>) -> Vec<f32> {
         let dim = rows.dim;
         let mut shares = Vec::new();

@@ -67,7 +67,7 @@ struct Part {
     is_trained: bool,
     /// Whether its rows are pulled, because they were not pooled in place.
     is_pulled: bool,
-    /// The bags that the nodes pool in their place.
+    /// The bags that the nodes pool, so that their rows are not pulled.
     at_nodes: Vec<BagsAtNodes>,
 }
 
@@ -175,7 +175,7 @@ impl Part {
         Ok(())
     }
 
-    /// Its gradient as [`BagGradients`] of so many `bags`, if it can be.
+    /// The table's gradient as [`BagGradients`] of so many `bags`, if it can take that form.
     fn bag_gradients<'py>(
         &self,
         py: Python<'py>,

@@ -31,7 +31,7 @@ struct Connected<T> {
     live: Arc<Live>,
 }
 
-/// One version, as the process that took it has it open.
+/// One version of a bundle, open in the process that took it.
 #[pyclass(frozen, module = "mneme._mneme")]
 pub struct OpenedVersion {
     opened: Connected<blocking::BundleVersion>,
@@ -95,7 +95,7 @@ impl BundleReader {
         }))
     }
 
-    /// The client logs a fault, and an idle process makes no other call that would pass that on.
+    /// Returns the fault, and forwards its log line: an idle process makes no other call to do so.
     fn fault(&self, py: Python<'_>) -> PyResult<Option<String>> {
         let fault = self.opened(py)?.handle.own(py)?.fault();
         if fault.is_some() {
@@ -213,7 +213,7 @@ impl BundleLink {
         dry_run: bool,
     ) -> PyResult<String> {
         let idle = idle.map(Duration::try_from_secs_f64).transpose();
-        let idle = idle.map_err(|_| errors::invalid(py, "idle: give seconds from 0 on"))?;
+        let idle = idle.map_err(|_| errors::invalid(py, "idle: give 0 or more seconds"))?;
         let prune = Prune::new(name)
             .idle(idle)
             .keep(keep)

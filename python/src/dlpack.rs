@@ -99,7 +99,7 @@ pub struct Matrix<'py> {
 
 impl<'py> Matrix<'py> {
     /// # Errors
-    /// It is no such tensor.
+    /// `BufferError` unless the tensor is in host memory, and has one or two axes.
     pub fn of(given: &Bound<'py, PyAny>) -> PyResult<Self> {
         static EXPORT: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
         let export = EXPORT.import(given.py(), "torch.utils.dlpack", "to_dlpack")?;
@@ -111,7 +111,9 @@ impl<'py> Matrix<'py> {
             _ => [-1; 4],
         };
         if axes.iter().any(|own| *own < 0) || !HOST_DEVICES.contains(&tensor.device[0]) {
-            return Err(PyBufferError::new_err("it is no matrix in host memory"));
+            return Err(PyBufferError::new_err(
+                "the tensor is not a matrix in host memory",
+            ));
         }
         let [rows, columns, stride, step] = axes.map(|own| own as usize);
         let data = tensor.data.wrapping_add(tensor.byte_offset as usize);
@@ -124,7 +126,7 @@ impl<'py> Matrix<'py> {
         })
     }
 
-    /// All from its first element to its last, if they are `T`s of DLPack's type `code`.
+    /// The memory from its first element to its last, if they are `T`s of DLPack's type `code`.
     fn span<T>(&self, code: u8) -> Option<*mut [T]> {
         let ([rows, columns], [stride, step]) = (self.shape, self.strides);
         let (data, count) = match rows * columns {

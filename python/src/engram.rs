@@ -201,7 +201,7 @@ impl Ticket {
         let table = self.table.get();
         let mut rows = table.own_rows_for(py, out, &self.opened.rows, &shape)?;
         let Some(ticket) = self.ticket.get().and_then(|ticket| lock(ticket).take()) else {
-            let line = "these rows were taken already, or by a forked process";
+            let line = "the rows were taken already, or were prefetched before a fork";
             return Err(errors::plain(py, "MnemeError", line));
         };
         let waited = self.opened.rows.fill(py, &mut rows, |bytes| {
@@ -213,7 +213,7 @@ impl Ticket {
     }
 }
 
-/// What a model's configuration says, as JSON.
+/// The hash settings of a model's configuration, as JSON.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Geometry {

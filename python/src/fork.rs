@@ -78,7 +78,7 @@ impl<T> ProcessLocal<T> {
 
 #[cold]
 fn forked(py: Python<'_>) -> PyErr {
-    errors::plain(py, "MnemeError", "the process was forked in this call")
+    errors::plain(py, "MnemeError", "the process was forked during this call")
 }
 
 impl<T> Drop for ProcessLocal<T> {

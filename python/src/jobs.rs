@@ -109,7 +109,7 @@ impl Push {
     }
 }
 
-/// What starts a job of `live`. A job that only pulls names its number of keys.
+/// Returns the function that starts a job of `live`. A job that only pulls gives `pulled_keys`.
 ///
 /// # Errors
 /// The operating system cannot start the thread for background calls.
@@ -119,7 +119,7 @@ pub fn spawner(
     pulled_keys: Option<usize>,
 ) -> PyResult<impl Fn(BoxFuture<'static, ()>)> {
     live.own(py)?.spawner_for(pulled_keys).map_err(|error| {
-        let line = format!("no thread for background calls: {error}");
+        let line = format!("cannot start the thread for background calls: {error}");
         errors::plain(py, "UnavailableError", line)
     })
 }
@@ -269,7 +269,7 @@ impl Job {
 
     fn running(&self, py: Python<'_>) -> PyResult<&Running> {
         self.own.get().ok_or_else(|| {
-            let line = "the call was begun by the process that this one was forked from";
+            let line = "the call was begun before a fork, and belongs to the parent process";
             errors::plain(py, "MnemeError", line)
         })
     }

@@ -135,7 +135,7 @@ impl KeyRange {
         self.key_type == KeyType::String && options.missing == Missing::Init
     }
 
-    /// No keys are keys of any type.
+    /// An empty range fits any table, so it takes the table's key type.
     pub fn retype_if_empty(&mut self, key_type: KeyType) {
         if self.positions.is_empty() {
             self.key_type = key_type;

@@ -45,7 +45,7 @@ pub const LOOP_WAIT_MIN: Duration = Duration::from_millis(1);
 pub const LOOP_WAIT_MAX: Duration = Duration::from_millis(10);
 
 /// How long an interpreter that exits waits for daemon threads in Python code that this module has
-/// called, such as a slow log handler, and how often it looks. One that is stuck there is left.
+/// called, such as a slow log handler, and how often it polls. A stuck thread is abandoned.
 pub const CALLBACKS_AWAITED: Duration = Duration::from_secs(3);
 pub const CALLBACKS_CHECKED_EVERY: Duration = Duration::from_millis(1);
 

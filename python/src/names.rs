@@ -24,9 +24,9 @@ pub type Opening = Shared<oneshot::Receiver<Result<blocking::Table, Arc<ClientEr
 /// What a name stands for.
 #[derive(Debug, Clone)]
 pub enum Named {
-    /// It may have been dropped a moment ago.
+    /// An open table, which may have been dropped a moment ago.
     Open(Arc<Opened>),
-    /// `is_own` unless an earlier call began it, when the table may not have existed.
+    /// `is_own` is false if an earlier call began the opening: the table may not have existed then.
     Opening { table: Opening, is_own: bool },
 }
 

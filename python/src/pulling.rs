@@ -60,9 +60,9 @@ pub struct Part {
 pub struct Lookup {
     /// Gives the table, if that is not open yet.
     pub opening: Option<Opening>,
-    /// The name, if it may stand for another table by now.
+    /// The name, if the table may have been dropped and created again since it was opened.
     pub unchecked: Option<Box<str>>,
-    /// That of a handle, in place of the client's.
+    /// A handle's bound on staleness, which overrides the client's.
     pub max_staleness: Option<Option<Duration>>,
     /// The only table that a handle may be opened as.
     pub id: Option<TableId>,

@@ -117,7 +117,7 @@ impl<'a> Target<'a> {
     fn name_of(given: &'a Any<'_>) -> PyResult<Cow<'a, str>> {
         let Ok(name) = given.cast::<PyString>() else {
             let key = given.repr()?;
-            let line = format!("the dict's key {key} is no table: give a Table or its name");
+            let line = format!("the dict's key {key} is not a table: give a Table or its name");
             return Err(PyTypeError::new_err(line));
         };
         name.to_cow()
@@ -435,7 +435,7 @@ struct Receiver {
     target: Py<PyAny>,
     /// The table as it was known when the call began.
     opened: Option<Arc<Opened>>,
-    /// Whether that is an open handle's.
+    /// Whether `opened` is from an open handle, so that it cannot be another table by now.
     is_certain: bool,
     shape: Shape,
     out: Option<Py<PyAny>>,
@@ -537,7 +537,9 @@ impl Delivery {
             names.forget(name);
         }
         let Some(table) = part.table.as_deref() else {
-            let error = outcome.as_ref().expect_err("no table, no rows");
+            let error = outcome
+                .as_ref()
+                .expect_err("a pull without a table has failed");
             return Err(errors::of_lookup(py, self.live.own(py)?, Some(name), error));
         };
         let opened = match (&receiver.opened, &target) {

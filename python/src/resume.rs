@@ -67,7 +67,7 @@ impl FailedPush {
     /// See `MnemeError.resume`.
     fn resume(&self, py: Python<'_>, deadline: Option<f64>) -> PyResult<Pushed> {
         let Some((failure, client)) = self.failure.get().zip(self.live.get()) else {
-            let line = "only the process that made a push can resume it, and this is a fork of it";
+            let line = "the push was made before a fork, so only the parent process can resume it";
             return Err(errors::plain(py, "MnemeError", line));
         };
         let deadline = deadline_of(py, deadline)?;

@@ -73,7 +73,10 @@ impl Wanted {
         if let Some(word) = &self.optimizer {
             spec.optimizer = Optimizer::from_options(word, &self.options)?;
         } else if let Some((option, _)) = self.options.first() {
-            return wrong(option, "it is an option of an optimizer, and there is none");
+            return wrong(
+                option,
+                "this option needs an optimizer, and the table has none",
+            );
         }
         spec.init = self.init.parse::<Initializer>()?;
         spec.seed = self.seed;

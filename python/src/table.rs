@@ -525,7 +525,7 @@ impl Table {
     /// write grant. `deadline` is in seconds. With `return_status` the answer is `(rows, status)`,
     /// with a `mneme.Status` for each key.
     ///
-    /// Raises `TypeError` and `OverflowError` for what is no key, `OutOfRangeError` for keys
+    /// Raises `TypeError` and `OverflowError` for an invalid key, `OutOfRangeError` for keys
     /// beyond a dense table, `InvalidError` (a `ValueError`) for an `out` that does not fit,
     /// `DeadlineError` and `UnavailableError` when nodes do not answer.
     #[pyo3(

@@ -44,7 +44,7 @@ impl TenantLink {
             change = match (quota, limit) {
                 (Some(quota), Some(limit)) => change.limit(quota, limit),
                 (Some(quota), None) => change.no_limit(quota),
-                (None, _) => return Err(errors::invalid(py, word + " is no quota")),
+                (None, _) => return Err(errors::invalid(py, word + " is not a quota")),
             };
         }
         for (principal, is_admin) in admins {

@@ -24,7 +24,7 @@ pub struct Options {
     replicas: Option<u32>,
     tier: Option<String>,
     merge: bool,
-    /// What the frame says of the table that it is from.
+    /// The definition of the frame's source table, as JSON.
     definition: Option<String>,
     version: VersionOptions,
     deadline: Option<f64>,
@@ -117,7 +117,7 @@ impl VersionJob {
     }
 }
 
-/// An attempt, until it is finished.
+/// One attempt of a task: its table's name, and its writer until it is finished.
 #[pyclass(module = "mneme._mneme")]
 #[derive(Debug)]
 pub struct TaskWriter(String, Option<mneme_admin::TaskWriter>);

@@ -66,7 +66,7 @@ def test_every_task_of_a_call_gets_its_outcome(table: mneme.Table) -> None:
 
 
 @pytest.mark.parametrize("has_started", [False, True])
-def test_a_cancelled_task_gives_its_pull_up(table: mneme.Table, has_started: bool) -> None:
+def test_a_cancelled_task_cancels_its_pull(table: mneme.Table, has_started: bool) -> None:
     async def work() -> None:
         out = np.full((1, 2), -1, np.float32)
         call = table.pull_async([3], out=out)
@@ -179,7 +179,9 @@ def test_a_signal_handler_can_flush_during_a_blocking_call(own_cluster: mneme.Em
     assert table.pull([1]).tolist() == [[5]]
 
 
-def test_a_dropped_table_is_not_its_namesake(cluster: mneme.Embedded, name: str) -> None:
+def test_a_dropped_table_is_not_confused_with_a_new_one_of_its_name(
+    cluster: mneme.Embedded, name: str
+) -> None:
     old = cluster.create_table(name, dim=1)
     cluster.drop(name)
     new = cluster.create_table(name, dim=1)
@@ -200,7 +202,7 @@ def test_a_client_reads_the_version_that_it_has_published(
         assert table.pull_async([3]).result().tolist() == [[turn % 2]]
 
 
-def test_flush_tells_what_nobody_heard(table: mneme.Table) -> None:
+def test_flush_raises_unreported_errors(table: mneme.Table) -> None:
     failed = table.push_async([1], [[np.nan, 0]])
     with pytest.raises(mneme.NotFiniteError):
         table.flush()

@@ -65,7 +65,7 @@ def test_a_section_that_imports_numpy_installs_it() -> None:
     assert not lacking
 
 
-def test_a_storm_that_does_not_end_is_a_result_and_the_last_one(monkeypatch, capsys) -> None:
+def test_a_storm_that_never_ends_is_reported_and_ends_the_run(monkeypatch, capsys) -> None:
     monkeypatch.syspath_prepend(BENCHES)
     fleet = importlib.import_module("fleet")
     clients = Mock(members=[Mock()], tell=Mock(return_value=float("inf")))

@@ -120,7 +120,7 @@ def test_commits_at_the_same_time_publish_once(cluster, staging, name):
 
 
 @pytest.mark.parametrize(("days", "stays"), [(2, True), (8, False)])
-def test_a_prune_leaves_a_job_a_week(cluster, staging, name, days, stays):
+def test_prune_keeps_an_unfinished_job_for_a_week(cluster, staging, name, days, stays):
     with cluster.begin_version(name, through="staging", like=frame_of([1], rows_of(1))):
         (path,) = staging.glob("*.unfinished")
         announced = json.loads(path.read_text())
@@ -176,7 +176,7 @@ def test_a_job_gives_the_rows_of_an_import(cluster, staging, name, options, tmp_
         ([0, 1, 2], [[1, 2], [1], [1, 2]], "key 1 .* has 1 numbers"),
         ([0, 1], [[1], [1, 2]], "key 0 .* has 1 numbers"),
         ([0, 1], [[1, 2], [1, 1e9]], "key 1 has a value that f16 does not hold"),
-        ([0, 1], [[1, 2], [1, 1e99]], "key 1: .* beyond float32"),
+        ([0, 1], [[1, 2], [1, 1e99]], "key 1: .* outside the range of float32"),
         ([0, None], [[1, 2]] * 2, "a row .* has a null"),
         ([0, -1], [[1, 2]] * 2, "key -1 .* no row of a dense table"),
         ([0, 2], [[1, 2]] * 2, "2 rows and the key 2"),
@@ -282,7 +282,7 @@ print(re.search(r"VmHWM:\s*(\d+)", open("/proc/self/status").read())[1])
 """
 
 
-def test_commands_do_not_hold_the_keys(own_cluster, tmp_path):
+def test_commands_do_not_keep_all_keys_in_memory(own_cluster, tmp_path):
     # Rows that are read in place would count as memory of the command.
     (tmp_path / "quic.toml").write_text(own_cluster._link.config())
 

@@ -34,7 +34,7 @@ def test_a_label_is_followed_and_a_number_stays(cluster, name):
     first = live.current()
     assert (first.number, first.note, [*first]) == (1, "step 1", ["items", "users"])
     assert live.current() is first and first.get("shops") is None
-    with pytest.raises(mneme.NoTableError, match="no table 'shops', but items, users"):
+    with pytest.raises(mneme.NoTableError, match="no table 'shops': it has items, users"):
         first["shops"]
 
     publish(cluster, name, 2, ["users"], reuse="items")

@@ -31,7 +31,7 @@ def cache(cluster: mneme.Embedded, name: str) -> Iterator[mneme.Cache]:
     cluster.drop(name)
 
 
-def test_an_existing_cache_gains_no_disk_in_silence(name: str, tmp_path: pathlib.Path) -> None:
+def test_asking_an_existing_cache_for_a_disk_warns(name: str, tmp_path: pathlib.Path) -> None:
     flags = f"dev --data {tmp_path}/data --cache-dir {tmp_path}/cold --listen 127.0.0.1:0"
     command = [*MNEME, *flags.split(), "--no-console"]
     environment = {**os.environ, "XDG_STATE_HOME": str(tmp_path)}
@@ -236,7 +236,7 @@ def test_what_does_not_fit_is_refused(cluster: mneme.Embedded, cache: mneme.Cach
     assert cache.name in [found["name"] for found in cluster.caches()]
 
 
-def test_a_cache_is_no_table(
+def test_table_calls_on_a_cache_are_refused(
     cluster: mneme.Embedded, cache: mneme.Cache, tmp_path: pathlib.Path
 ) -> None:
     table = cluster.table(cache.name)

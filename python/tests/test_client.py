@@ -48,13 +48,13 @@ def test_what_is_missing_is_named(monkeypatch: pytest.MonkeyPatch, tmp_path: pat
         mneme.connect(identity=tmp_path)
 
 
-def test_nobody_answers(cluster: mneme.Embedded) -> None:
+def test_connect_fails_if_no_member_answers(cluster: mneme.Embedded) -> None:
     with pytest.raises(mneme.UnavailableError) as caught:
         mneme.connect(cluster.config, catalogue=["127.0.0.1:1"], connect_timeout=0.3)
     assert isinstance(caught.value, ConnectionError)
 
 
-def test_tables_come_and_go(cluster: mneme.Embedded, name: str) -> None:
+def test_tables_are_created_listed_and_dropped(cluster: mneme.Embedded, name: str) -> None:
     table = cluster.create_table(name, "dense", 4, rows=100, optimizer="sgd", options={"lr": 0.5})
     with pytest.raises(mneme.TableExistsError) as caught:
         cluster.create_table(name)
@@ -77,7 +77,7 @@ def test_tables_come_and_go(cluster: mneme.Embedded, name: str) -> None:
         assert isinstance(gone.value, LookupError)
 
 
-def test_numbers_may_be_numpys(cluster: mneme.Embedded, name: str) -> None:
+def test_arguments_may_be_numpy_scalars(cluster: mneme.Embedded, name: str) -> None:
     """Scalars of numpy, and its dtypes."""
     ids = np.array([3, 8], np.uint64)
     table = cluster.create_table(
@@ -134,7 +134,7 @@ def test_options_are_refused_by_name(
         cluster.create_table(name, **options)  # type: ignore[arg-type]
 
 
-def test_a_closed_client(cluster: mneme.Embedded, name: str) -> None:
+def test_a_closed_client_refuses_calls(cluster: mneme.Embedded, name: str) -> None:
     cluster.create_table(name, dim=1)
     with mneme.connect(cluster.config) as client:
         table = client.table(name)

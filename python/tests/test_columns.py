@@ -130,7 +130,11 @@ def test_cells_of_all_kinds(cluster: mneme.Embedded, name: str, library: Any) ->
         table.import_dataframe(library.DataFrame(columns))
         assert table.pull([7]).tolist() == [[0, 1.5]]
         table.delete([7])
-    for other, says in (([None, 1.5], "null"), ([[0.5], [1.5]], "no list"), ("abc", "no number")):
+    for other, says in (
+        ([None, 1.5], "null"),
+        ([[0.5], [1.5]], "not a list"),
+        ("abc", "no number"),
+    ):
         columns = {"id": [7], "x": [9.5], "y": [9.5], "embedding": [other]}
         with pytest.raises(mneme.InvalidError, match=f"'embedding'.*{says}"):
             table.import_dataframe(library.DataFrame(columns))

@@ -72,7 +72,7 @@ def test_ids_outside_the_vocabulary_are_refused(rows: engram.Engram) -> None:
     assert rows.row_ids([1000, 5, 9, 2], last=1, layer=1)[0, 0] == 42
 
 
-def test_rows_stand_by_text_token_and_head(rows: engram.Engram) -> None:
+def test_rows_are_ordered_by_text_token_and_head(rows: engram.Engram) -> None:
     """The result's axes are text, token and head."""
     tokens = np.array([[5, 9, 2], [999, 0, 999]])
     found = rows.lookup(tokens, layer=1)
@@ -94,7 +94,7 @@ def test_rows_stand_by_text_token_and_head(rows: engram.Engram) -> None:
     assert rows.lookup(np.zeros((0, 3), int), layer=1).shape == (0, 3, 4, 2)
 
 
-def test_rows_travel_while_the_caller_computes(rows: engram.Engram) -> None:
+def test_a_prefetch_runs_while_the_caller_computes(rows: engram.Engram) -> None:
     tokens = np.array([[5, 9, 2]])
     tickets = [rows.prefetch(tokens, layer=layer) for layer in (1, 15)]
     found = [ticket.wait(timeout=30) for ticket in tickets]
@@ -127,7 +127,7 @@ def test_an_export_keeps_the_numbers(cluster, rows: engram.Engram, tmp_path, for
     np.testing.assert_array_equal(copy.row_ids(tokens), rows.row_ids(tokens))
 
 
-def test_what_tokens_have_in_common() -> None:
+def test_token_texts_are_normalized() -> None:
     for text, wanted in (
         ("The", "the"),
         ("ＡＢＣ", "abc"),

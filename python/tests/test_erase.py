@@ -26,7 +26,7 @@ def test_rows_are_erased_from_a_table_and_its_versions(cluster, name):
     assert users.erase([8], release_mutable=True)["tables"][0]["released_mutable"]
     with pytest.raises(mneme.InvalidError, match="no integer"):
         users.erase(["user-8"])
-    with pytest.raises(TypeError, match="keys: an array"):
+    with pytest.raises(TypeError, match="keys: give an array"):
         users.erase("gone.txt")
 
 

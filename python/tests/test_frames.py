@@ -43,7 +43,9 @@ def test_columns_of_numbers_are_rows(cluster: mneme.Embedded, name: str, library
     """The values are all remaining numeric columns, or the named ones."""
     table = cluster.create_table(name, "dense", 2, rows=3)
     frame = library.DataFrame({"id": [2, 0], "x": [1.0, 2.0], "y": [3.0, 4.0], "z": [5.0, 6.0]})
-    with pytest.raises(mneme.InvalidError, match="3 of numbers; a row has 2: name them by values"):
+    with pytest.raises(
+        mneme.InvalidError, match="3 of numbers; a row has 2: name the columns with values="
+    ):
         table.import_dataframe(frame)
     assert table.import_dataframe(frame, values=["x", "z"]).left_out == ["y"]
     assert table.pull([0, 1, 2]).tolist() == [[2, 6], [0, 0], [1, 5]]

@@ -54,7 +54,9 @@ def test_a_client_that_cannot_receive_says_so(tmp_path: pathlib.Path) -> None:
     ],
     ids=["Linux 4.18 and a soft limit", "a sandbox", "few addresses", "little private memory"],
 )
-def test_a_node_falls_back(tmp_path: pathlib.Path, host: list[str]) -> None:
+def test_a_node_serves_on_a_host_with_missing_features(
+    tmp_path: pathlib.Path, host: list[str]
+) -> None:
     with Nodes(tmp_path, 0) as nodes:
         nodes.add("n0", [*host, *MNEME])
         with mneme.connect(nodes.config) as client:

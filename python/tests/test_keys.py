@@ -67,7 +67,7 @@ def test_signed_keys_are_their_twos_complement(rows: mneme.Table) -> None:
         (np.array(["1"]), TypeError),
     ],
 )
-def test_what_is_no_key_is_refused(rows: mneme.Table, keys: Any, error: type[Exception]) -> None:
+def test_invalid_keys_are_refused(rows: mneme.Table, keys: Any, error: type[Exception]) -> None:
     with pytest.raises(error):
         rows.pull(keys)
     with pytest.raises(error):
@@ -97,7 +97,7 @@ def test_keys_of_any_shape(rows: mneme.Table) -> None:
         rows.pull(np.zeros([1] * 8, int))
 
 
-def test_no_keys(rows: mneme.Table) -> None:
+def test_calls_without_keys_succeed(rows: mneme.Table) -> None:
     for keys in ([], np.array([], np.int64), np.zeros((0,), np.uint32)):
         pulled, status = rows.pull(keys, return_status=True)
         assert (pulled.shape, pulled.dtype, status.shape) == ((0, 2), np.float32, (0,))
@@ -105,7 +105,9 @@ def test_no_keys(rows: mneme.Table) -> None:
     assert rows.push([], [], mode="assign") == rows.push([], np.zeros((0, 2), "f4"), "assign")
 
 
-def test_a_dense_table_has_no_row_before_the_first(cluster: mneme.Embedded, name: str) -> None:
+def test_negative_keys_are_out_of_range_of_a_dense_table(
+    cluster: mneme.Embedded, name: str
+) -> None:
     """-1 is not the last row."""
     table = cluster.create_table(name, kind="dense", rows=10, dim=1)
     for keys in ([-1], np.array([-1]), [10]):

@@ -55,7 +55,9 @@ def test_each_table_has_its_own_error(cluster: mneme.Embedded, name: str, backgr
     assert (len(a), b.pull([1]).item(), len(c)) == (0, 2.0, 0)
 
 
-def test_slips_are_refused_before_anything_is_sent(cluster: mneme.Embedded, name: str) -> None:
+def test_bad_arguments_are_refused_before_anything_is_sent(
+    cluster: mneme.Embedded, name: str
+) -> None:
     a, b = (cluster.create_table(f"{name}-{at}", dim=1) for at in range(2))
     good, out = ([1], [[1.0]]), np.empty((1, 1), np.float32)
     with mneme.connect(cluster.config) as other:
@@ -75,8 +77,8 @@ def test_slips_are_refused_before_anything_is_sent(cluster: mneme.Embedded, name
 
 
 @pytest.mark.parametrize("call", ["pull_many", "pull_many_async", "push_many", "push_many_async"])
-def test_a_key_that_is_no_table_is_named(cluster: mneme.Embedded, call: str) -> None:
-    with pytest.raises(TypeError, match="key 1 is no table: give a Table or its name"):
+def test_a_key_that_is_not_a_table_is_named(cluster: mneme.Embedded, call: str) -> None:
+    with pytest.raises(TypeError, match="key 1 is not a table: give a Table or its name"):
         getattr(cluster, call)({1: [7]})
 
 

@@ -20,7 +20,7 @@ def table(cluster: mneme.Embedded) -> mneme.Table:
     return table
 
 
-def test_a_default_is_told_from_a_row(table: mneme.Table) -> None:
+def test_the_status_tells_a_default_from_a_row(table: mneme.Table) -> None:
     rows, status = table.pull([1, 999], return_status=True)
     assert rows.tolist() == [[1, 1], [0.25, 0.25]]
     assert status.tolist() == [mneme.Status.FOUND, mneme.Status.DEFAULT]

@@ -58,7 +58,7 @@ def test_a_name_follows_its_table_when_that_is_made_again(cluster, name, pull) -
 
 
 @both_forms
-def test_slips_with_names(cluster, name, pull) -> None:
+def test_bad_arguments_of_pulls_by_name_are_refused(cluster, name, pull) -> None:
     cluster.create_table(name, "dense", rows=2, dim=2)
     cluster.create_table(f"{name}-s", key_type="string", dim=2)
     one, both = np.ones((1, 2), np.float32), {name: [1], f"{name}-s": ["a"]}
@@ -80,7 +80,7 @@ def test_slips_with_names(cluster, name, pull) -> None:
     assert len(cluster.table(f"{name}-s")) == 0 and one.all()
 
 
-def test_an_interrupt_is_not_taken_for_a_slip(cluster, name) -> None:
+def test_an_interrupt_is_not_taken_for_a_bad_argument(cluster, name) -> None:
     class Key:
         interrupts = iter([KeyboardInterrupt])
 
@@ -116,7 +116,7 @@ def test_a_name_keeps_nothing_of_a_dropped_table_or_an_old_version(cluster, name
         until(is_gone)
 
 
-def test_a_name_holds_no_version_of_a_bundle(cluster, name) -> None:
+def test_a_pull_by_name_does_not_pin_a_version_of_a_bundle(cluster, name) -> None:
     def publish():
         with cluster.begin_bundle(name, label="live", force=True) as version:
             cluster.create_table(f"{version.prefix}.t", "dense", rows=4, dim=1).seal()
@@ -254,7 +254,7 @@ def test_no_push_overtakes_one_whose_table_is_being_opened(cluster, name, later)
     assert table.pull([1]).tolist() == [[2]]
 
 
-def test_pushes_by_name_belong_to_the_table_of_their_time(cluster, name) -> None:
+def test_pushes_by_name_go_to_the_table_that_existed_when_they_began(cluster, name) -> None:
     async def pushes():
         for _ in range(2):
             table = cluster.create_table(name, dim=1)
@@ -274,7 +274,7 @@ def test_pushes_by_name_belong_to_the_table_of_their_time(cluster, name) -> None
     cluster.close()
 
 
-def test_a_push_that_a_close_leaves_behind_names_the_catalogue(hung) -> None:
+def test_the_warning_of_a_push_unsent_at_close_names_the_catalogue(hung) -> None:
     async def push():
         hung.push_many_async({"mutable": ([1], [[1]])})
 
@@ -306,7 +306,7 @@ def test_a_flush_reports_a_push_whose_table_was_not_found(cluster, name) -> None
     assert ([*map(type, raised.value.others)], len(table)) == ([TypeError], 0)
 
 
-def test_a_name_that_a_call_gave_up_on_is_open_for_the_next(nodes, hung) -> None:
+def test_a_table_keeps_opening_after_its_call_timed_out(nodes, hung) -> None:
     def pulls_without_the_catalogue():
         try:
             return hung.pull_many({"cold": [1]}, deadline=0.5)

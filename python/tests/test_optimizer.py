@@ -34,7 +34,9 @@ def after_steps(table, keys=KEYS):
         ("adamw", {"beta1": 0.5}, {"kind": "hashed"}),
     ],
 )
-def test_it_trains_as_one_that_was_created_with_it(cluster, name, rule, options, settings):
+def test_an_added_optimizer_trains_like_one_given_at_creation(
+    cluster, name, rule, options, settings
+):
     late = filled(cluster, name, optimizer=None, **settings)
     early = filled(cluster, f"{name}-early", optimizer=rule, options=options, **settings)
     keys = KEYS * 2 if "kind" in settings else KEYS

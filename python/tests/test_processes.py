@@ -137,7 +137,7 @@ def test_ctrl_c_ends_a_call_that_waits(own_cluster: mneme.Embedded, call: str) -
         assert process.wait(60) == 0
 
 
-def test_a_forked_child_that_ends_takes_nothing_along(cluster: mneme.Embedded) -> None:
+def test_the_exit_of_a_forked_child_leaves_the_cluster_running(cluster: mneme.Embedded) -> None:
     """The child runs its exit handlers, and its parent's cluster keeps running."""
     program = """
     import mneme, os, sys
@@ -218,7 +218,7 @@ BEGIN = """
         ("threading.Thread(target=table.pull, args=([1],)).start()", 0),
     ],
 )
-def test_an_end_with_a_push_in_flight(table: mneme.Table, end: str, code: int) -> None:
+def test_exit_with_a_push_in_flight(table: mneme.Table, end: str, code: int) -> None:
     """The process exits with its own exit code, and the push has arrived."""
     before = table.pull([900])[0, 0]
     push = '    table.push_async([900], [[1.0, 1.0]])\n    print("ends", flush=True)\n'
@@ -260,13 +260,13 @@ print("ends", flush=True)
 
 
 @pytest.mark.parametrize("keys", ["[1]", "map(busy, [1])", "range(9)", "['text']"])
-def test_an_end_with_daemon_threads_in_calls(table: mneme.Table, keys: str) -> None:
+def test_exit_with_daemon_threads_in_calls(table: mneme.Table, keys: str) -> None:
     for _ in range(50 if os.environ.get("MNEME_SOAK") else 2):
         ended = run(table._client, DAEMONS.format(keys))  # type: ignore[arg-type]
         assert (ended.code, ended.err) == (0, "")
 
 
-def test_an_end_while_the_servers_are_silent(own_cluster: mneme.Embedded) -> None:
+def test_exit_while_the_servers_are_silent(own_cluster: mneme.Embedded) -> None:
     """The process reports that it cannot flush, and exits without waiting for the deadline."""
     own_cluster.create_table("processes", dim=1, optimizer="sgd")
     program = """

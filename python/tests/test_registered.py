@@ -22,6 +22,6 @@ def test_an_array_that_no_pull_could_fill_is_refused(cluster):
             cluster.register(array)
 
 
-def test_a_table_forbids_reads(cluster):
+def test_a_table_can_forbid_rdma_reads(cluster):
     cluster.create_table("unread", rdma_reads=False)
     assert cluster.describe("unread")["rdma_reads"] is False

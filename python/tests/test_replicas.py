@@ -16,7 +16,7 @@ from programs import until
 
 def test_copies_are_made_compared_and_sealed(tmp_path: pathlib.Path) -> None:
     with mneme.dev(nodes=2) as client:
-        for wrong, why in [(3, "need 3 nodes"), (0, "at least 1"), (-1, "no number of copies")]:
+        for wrong, why in [(3, "need 3 nodes"), (0, "at least 1"), (-1, "not a number of copies")]:
             with pytest.raises(mneme.InvalidError, match=why):
                 client.create_table("t", replicas=wrong)
         table = client.create_table("t", dim=4, shards=2, key_type="string", replicas=2)

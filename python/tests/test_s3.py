@@ -175,7 +175,9 @@ def test_a_snapshot_is_taken_again(s3: tuple[Server, mneme.Embedded], name: str)
     snapshots.delete("again")
 
 
-def test_a_commit_without_an_answer_counts(s3: tuple[Server, mneme.Embedded], name: str):
+def test_a_snapshot_is_complete_although_the_answer_to_its_commit_is_lost(
+    s3: tuple[Server, mneme.Embedded], name: str
+):
     (server, cluster), has_ended = s3, threading.Event()
 
     def fault(request: Request) -> Optional[Response]:
@@ -191,7 +193,7 @@ def test_a_commit_without_an_answer_counts(s3: tuple[Server, mneme.Embedded], na
     cluster.snapshots("cloud").delete("late")
 
 
-def test_a_late_lane_leaves_no_file(s3: tuple[Server, mneme.Embedded], name: str):
+def test_a_late_upload_leaves_no_file(s3: tuple[Server, mneme.Embedded], name: str):
     (server, cluster), has_begun, has_ended, is_removed = s3, *(threading.Event() for _ in range(3))
 
     def fault(request: Request) -> Optional[Response]:
@@ -246,7 +248,9 @@ def test_many_tables_share_the_memory_for_parts(s3: tuple[Server, mneme.Embedded
     snapshots.delete("full", "next")
 
 
-def test_a_repository_is_tried(s3: tuple[Server, mneme.Embedded], name: str, caplog: Any):
+def test_adding_a_repository_tests_its_access(
+    s3: tuple[Server, mneme.Embedded], name: str, caplog: Any
+):
     (server, cluster), table = s3, s3[1].create_table(name, dim=1)
 
     def add(fault: Callable[[Request], Any]) -> tuple[bool, str]:
@@ -269,7 +273,7 @@ def test_a_repository_is_tried(s3: tuple[Server, mneme.Embedded], name: str, cap
     assert add(lambda r: refusal(403) if r.method == "PUT" and "/data/" in r.path else None)[0]
 
 
-def test_a_prefix_is_judged_like_a_folder(s3: tuple[Server, mneme.Embedded], name, tmp_path):
+def test_an_s3_prefix_is_imported_like_a_folder(s3: tuple[Server, mneme.Embedded], name, tmp_path):
     (server, cluster), table = s3, s3[1].create_table(name, dim=2)
     table.push([3, 9], np.array([[1, 2], [3, 4]], np.float32), mode="assign")
     part, tensors = (
@@ -363,7 +367,7 @@ def test_a_download_goes_on_while_bytes_arrive(s3, name: str, monkeypatch):
     assert cluster.import_file(f"{name}-copy", "s3://bucket/slow.npz", create=True).rows == 256
 
 
-def test_a_url_is_no_local_path(s3: tuple[Server, mneme.Embedded]):
+def test_a_url_is_refused_as_a_local_path(s3: tuple[Server, mneme.Embedded]):
     with pytest.raises(mneme.InvalidError, match="place: it is a URL"):
         s3[1].snapshots(pathlib.Path("s3://bucket/checkpoints"))
     with pytest.raises(mneme.InvalidError, match="data: it is a URL"):

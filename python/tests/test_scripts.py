@@ -32,7 +32,7 @@ def test_skipped_tests_are_in_the_summary() -> None:
     assert steps(some, "--beside", nothing) == (0, [("passed", "some"), *skipped])
 
 
-def test_a_step_is_not_charged_for_the_steps_beside(tmp_path) -> None:
+def test_a_step_is_not_charged_for_concurrent_steps(tmp_path) -> None:
     # At idle priority, the step beside might not get its processor time on a busy host.
     (tmp_path / "chrt").write_text('#!/bin/sh\nshift 2; exec "$@"')
     (tmp_path / "chrt").chmod(0o755)
@@ -49,7 +49,7 @@ def test_a_step_is_not_charged_for_the_steps_beside(tmp_path) -> None:
     assert done.stdout.endswith(f" 0 s  {waits}\n")
 
 
-def test_a_signal_ends_the_steps_beside(tmp_path) -> None:
+def test_a_signal_ends_concurrent_steps(tmp_path) -> None:
     os.mkfifo(tmp_path / "pipe")
     command = [ROOT / "scripts/steps", "true", "--beside", "exec tail -f /dev/null 3>pipe"]
     with subprocess.Popen(command, cwd=tmp_path, start_new_session=True) as run:

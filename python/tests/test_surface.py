@@ -7,7 +7,7 @@ import json
 import surface
 
 
-def test_what_was_offered_is_offered() -> None:
+def test_the_recorded_api_is_still_there() -> None:
     """Names, parameters and defaults: see `surface.py`."""
     record = json.loads(surface.RECORD.read_text())
     assert surface.differences(record, surface.surface()) == []

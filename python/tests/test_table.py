@@ -21,7 +21,7 @@ def test_a_table_is_a_container(cluster: mneme.Embedded, name: str) -> None:
     assert 1 in table
     assert np.uint64(2**64 - 1) in table
     assert 2 not in table
-    with pytest.raises(TypeError, match="an int is wanted"):
+    with pytest.raises(TypeError, match="give an int"):
         assert "1" in table
     dense = cluster.create_table(f"{name}-dense", "dense", 1, rows=3)
     assert (len(dense), 2 in dense, 3 in dense) == (3, True, False)
@@ -46,7 +46,7 @@ def test_versions(cluster: mneme.Embedded, name: str, tmp_path: pathlib.Path) ->
     assert table.pull([3]).tolist() == [[1, 2]]
 
 
-def test_reset(cluster: mneme.Embedded, name: str) -> None:
+def test_a_reset_removes_all_rows(cluster: mneme.Embedded, name: str) -> None:
     """No row is left, and the table takes new ones."""
     table = cluster.create_table(name, dim=1)
     table.push([1, 2], [[1], [2]], mode="assign")
@@ -56,7 +56,9 @@ def test_reset(cluster: mneme.Embedded, name: str) -> None:
     assert table.pull([1, 2]).tolist() == [[0], [3]]
 
 
-def test_limits(cluster: mneme.Embedded, name: str) -> None:
+def test_a_push_over_a_limit_is_refused_with_its_figures(
+    cluster: mneme.Embedded, name: str
+) -> None:
     """The refusal of a push over a limit has the figures, and says how to raise it in Python."""
     table = cluster.create_table(name, dim=1, shards=1, max_rows=np.int64(2))
     table.push([1, 2], [[1], [2]], mode="assign")
@@ -92,7 +94,7 @@ def test_files_go_both_ways(
         table.export_file(tmp_path / "nowhere" / f"rows.{ending}")
 
 
-def test_what_is_shown(cluster: mneme.Embedded, name: str) -> None:
+def test_repr_needs_no_request(cluster: mneme.Embedded, name: str) -> None:
     """`repr` tells what is known without a call, also of what is closed."""
     cluster.create_table(name, dim=4)
     dense = cluster.create_table(f"{name}-dense", "dense", 2, np.float16, rows=9)

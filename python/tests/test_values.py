@@ -60,7 +60,7 @@ def test_numbers_of_numpy_are_rounded_as_those_of_lists(
     table.push([30, 31], G.astype(np.float64) / 3, mode="assign")
     np.testing.assert_array_equal(table.pull([30, 31]), (G.astype(np.float64) / 3).astype("f4"))
     for beyond in (np.full((1, 4), 1e300), [[1e300] * 4]):
-        with pytest.raises(mneme.NotFiniteError, match="beyond float32"):
+        with pytest.raises(mneme.NotFiniteError, match="outside the range of float32"):
             table.push([30], beyond, mode="assign")
     whole = cluster.create_table(name, dim=2, dtype=np.uint8)
     whole.push([1], np.array([[255.0, 1.0]]), mode="assign")
@@ -94,7 +94,7 @@ def test_out_must_fit(table: mneme.Table, out: Any, error: type[Exception], says
         table.pull([1, 2], out=out)
 
 
-def test_narrow_rows(cluster: mneme.Embedded, name: str) -> None:
+def test_narrow_dtypes_are_pushed_and_pulled(cluster: mneme.Embedded, name: str) -> None:
     """Values in the table's dtype or f32, rows in the table's dtype, or f32 by `out`."""
     for word, dtype in (
         ("f16", np.float16),
@@ -144,7 +144,7 @@ def test_rows_of_one_element(cluster: mneme.Embedded, name: str) -> None:
     assert table.pull([42]).tolist() == [[0.5625]]
 
 
-def test_not_finite(table: mneme.Table) -> None:
+def test_a_value_that_is_not_finite_refuses_the_whole_push(table: mneme.Table) -> None:
     """The whole push is refused, and the key named."""
     table.push([50, 51], G, mode="assign")
     bad = G.copy()

@@ -152,7 +152,7 @@ def test_a_staged_restore_does_not_open_a_half_restored_table(cluster, name, tmp
     assert cluster.table(name).pull([1]).tolist() == [[1]]
 
 
-def test_slips_are_named(cluster, name, tmp_path):
+def test_bad_arguments_are_named(cluster, name, tmp_path):
     path = write(tmp_path / "rows.parquet", [5], [[1]])
     with pytest.raises(mneme.MnemeError, match="does not exist, so it has no version 3"):
         cluster.import_file(name, path, create=True, seal=True, if_version=3)
@@ -318,7 +318,7 @@ def test_columns_are_taken_by_their_names(cluster, name, tmp_path, shared, way):
         load(frame.rename_columns(["id", "clicks", "price", "rating"]))
 
 
-def test_no_way_into_a_table_swaps_its_columns(cluster, name, tmp_path, shared):
+def test_no_kind_of_import_swaps_the_columns_of_a_table(cluster, name, tmp_path, shared):
     def file(text):
         (tmp_path / "in.csv").write_text(text)
         return tmp_path / "in.csv"
@@ -398,7 +398,7 @@ def test_negative_ids_come_back_as_they_went_in(cluster, name, tmp_path):
     assert pa.table(cluster.table(f"{name}-old"))[0].type == pa.uint64()
 
 
-def test_a_table_that_is_protected_from_a_drop_still_does_its_daily_work(cluster, name, tmp_path):
+def test_a_table_that_is_protected_from_a_drop_still_takes_versions(cluster, name, tmp_path):
     table = cluster.create_table(name, dim=1, protect="drop")
     table.push([7], [[1]], mode="assign")
     cluster.snapshots(tmp_path).create(table)

@@ -224,7 +224,7 @@ def test_a_server_answers_as_the_training_and_a_failed_publish_changes_nothing(a
         attach(Model(), "-live", fresh=True)
 
 
-def test_slips_leave_the_model_as_it_was(attach, monkeypatch):
+def test_bad_arguments_leave_the_model_as_it_was(attach, monkeypatch):
     model = attach(attach(Model()))
     with pytest.raises(AttachError, match="already"):
         attach(model, "-other")
@@ -362,7 +362,7 @@ def test_max_norm_is_served_without_a_write(attach, caplog):
     assert_close(server(all_rows(0)), Model(max_norm=1.0)(all_rows(0)))
 
 
-def test_a_slip_costs_no_rows_and_leaves_no_table(attach, cluster):
+def test_a_bad_argument_costs_no_rows_and_leaves_no_table(attach, cluster):
     model, live = attach(Model()), f"{attach.prefix}-live"
     for slip in ({"fesh": True}, {"fresh": True, "replicas": 3}):
         with pytest.raises((TypeError, mneme.InvalidError)):

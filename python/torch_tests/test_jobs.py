@@ -228,7 +228,7 @@ def test_a_longer_model_keeps_its_own_rows(attach, tmp_path):
         assert torch.equal(weights(longer)[0][kept], before[kept])
 
 
-def test_a_load_that_is_not_strict_leaves_no_rows_out_in_silence(attach, tmp_path):
+def test_a_load_that_is_not_strict_omits_no_rows_silently(attach, tmp_path):
     mneme.torch.save(saved := attach(Model(), filter=lambda name, _: name == "words"), tmp_path)
     mneme.torch.load(model := attach(Model(1), "-all"), tmp_path, strict=False)
     assert_equal(model, saved)
@@ -339,7 +339,7 @@ def test_hashed_ids_are_trained_resumed_and_served(attach, cluster, tmp_path, na
             refused()
 
 
-def test_a_rule_that_was_chosen_wins(attach, cluster, caplog):
+def test_the_optimizer_given_to_attach_overrides_that_of_torch(attach, cluster, caplog):
     model = attach(Model(), optimizer="rowwise_adagrad")
     before = weights(model)[0]
     assert not torch.equal(weights(train(model, adagrad(model), range(2)))[0], before)
@@ -367,7 +367,7 @@ def test_many_lookups_of_a_table_are_joined_a_few_times(attach):
     assert torch.equal(module.weight.grad.clone(), torch.ones(1000, 4))
 
 
-def test_a_weight_that_a_library_has_replaced_is_not_trained_in_silence(attach):
+def test_training_a_weight_that_a_library_has_replaced_is_refused(attach):
     model = attach(Model())
     model.words._parameters["weight"] = nn.Parameter(torch.zeros(ROWS, 4))
     with pytest.raises(AttachError, match="ignored_params"):

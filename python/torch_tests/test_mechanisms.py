@@ -92,7 +92,7 @@ def test_the_second_step_of_another_optimizer_warns_of_waiting_gradients(model):
 
 
 @pytest.mark.parametrize("slip", ["zero_grad", "clip_grad_norm_", "clip_grad_value_", "inputs"])
-def test_what_goes_through_the_parameters_alone_warns(model, slip):
+def test_changing_only_the_gradients_of_parameters_warns(model, slip):
     dense, sparse = torch.optim.SGD(model.parameters(), 0.1), mneme.torch.Optimizer(model)
     inputs = list(model.parameters()) if slip == "inputs" else None
     model(IDS).sum().backward(inputs=inputs)
@@ -119,7 +119,7 @@ def test_gradients_that_outlive_a_skipped_step_warn(model):
         model(IDS).sum().backward()
 
 
-def test_a_step_by_hand_is_no_slip(model):
+def test_a_manual_step_gives_no_warning(model):
     sparse = mneme.torch.Optimizer(model)
     model(IDS).sum().backward()
     with torch.no_grad():
@@ -137,7 +137,7 @@ def test_a_table_counts_once_in_a_norm_over_the_optimizers_own_groups(model):
     assert sparse.clip_grad_norm_(torch.inf, own) == sparse.clip_grad_norm_(torch.inf)
 
 
-def test_a_second_backward_pass_of_the_parameters_alone_is_no_slip(model):
+def test_a_second_backward_pass_of_the_parameters_alone_gives_no_warning(model):
     dense, sparse = torch.optim.SGD(model.parameters(), 0.1), mneme.torch.Optimizer(model)
     model(IDS).sum().backward()
     sum(own.square().sum() for own in model.parameters()).backward()

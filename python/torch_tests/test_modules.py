@@ -304,7 +304,7 @@ def test_prefetched_rows_are_used_once_and_are_stale(create):
     assert [module(ids)[0, 0].item() for ids in (IDS[:1], IDS, IDS)] == [5, 1, 5]
 
 
-def test_slips_are_named(create):
+def test_bad_arguments_are_named(create):
     from torch.distributed.checkpoint.state_dict import get_model_state_dict
 
     model = nn.Sequential(mneme.torch.Embedding(create()), nn.Linear(4, 1))

@@ -93,7 +93,7 @@ def test_arguments_of_a_wrong_type_are_named(cluster):
         mneme.torch.offload(model, cluster, "typed", optimizer=torch.optim.SGD)
 
 
-def test_a_weight_answers_what_needs_no_rows(offload):
+def test_an_offloaded_weight_keeps_its_metadata(offload):
     model = nn.Sequential(nn.Embedding(5, 4, dtype=torch.bfloat16))
     old = model[0].weight
     offload(model, kind="hashed")
@@ -156,7 +156,7 @@ def test_a_module_on_the_meta_device_keeps_its_distribution(offload):
         offload(changed)
 
 
-def test_nobody_takes_a_table_for_whole_while_it_is_being_filled(cluster, offload, monkeypatch):
+def test_a_table_is_not_used_while_it_is_being_filled(cluster, offload, monkeypatch):
     def model(value):
         return nn.Sequential(nn.Embedding.from_pretrained(torch.full((5, 4), value)))
 
@@ -224,7 +224,7 @@ def test_a_weight_of_f64_warns(offload):
         offload(nn.Sequential(nn.Embedding(5, 4)).double())
 
 
-def test_what_misses_the_tables_names_attach(offload, caplog):
+def test_warnings_of_offload_recommend_attach(offload, caplog):
     model = Model()
     old = model.words
     old.scale, old.bias = 3.0, None

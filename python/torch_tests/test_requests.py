@@ -223,7 +223,7 @@ def test_rows_in_place_are_read_at_once(cluster, features, pulls):
     assert set(pulls) == {1}
 
 
-def test_lookups_that_are_always_alone_stop_waiting_until_a_branch_gains(
+def test_lookups_that_never_share_a_pull_stop_waiting_until_a_new_branch(
     remote, features, pulls, monkeypatch
 ):
     def product(model, ids, other, uses):

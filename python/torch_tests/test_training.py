@@ -406,7 +406,7 @@ def test_new_keys_get_the_same_rows_after_a_load_from_a_repository(cluster, crea
     assert torch.equal(modules[0]([1, 2]), modules[1]([1, 2]))
 
 
-def test_what_was_offered_is_offered():
+def test_the_recorded_api_is_still_there():
     surface = runpy.run_path(str(ROOT / "python/tests/surface.py"))
     record, found = (
         json.loads(surface["TORCH_RECORD"].read_text()),

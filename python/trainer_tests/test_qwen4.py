@@ -280,7 +280,9 @@ def test_an_exported_checkpoint_loads_without_mneme(
         assert torch.equal(logits(Auto.from_pretrained(exported)), logits(model))
 
 
-def test_slips_are_named(cluster: mneme.Embedded, folder: pathlib.Path, table: mneme.Table) -> None:
+def test_bad_arguments_are_named(
+    cluster: mneme.Embedded, folder: pathlib.Path, table: mneme.Table
+) -> None:
     with pytest.raises(TypeError, match=r"client\.table"):
         from_pretrained(folder, table.name)
     with pytest.raises(mneme.InvalidError, match="no multipliers"):

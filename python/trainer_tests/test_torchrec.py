@@ -86,7 +86,7 @@ def test_dlrm_trains_stops_resumes_and_ends_as_in_torch(cluster, tmp_path):
 
 
 @pytest.mark.parametrize("case", ["weighted", "shared feature", "variable batch", "filtered"])
-def test_a_collection_gives_what_it_gave(cluster, case):
+def test_an_offloaded_collection_gives_the_same_outputs(cluster, case):
     features = (["a", "b"], ["b"]) if case == "shared feature" else (["a"], ["c", "b"])
     local = nn.Sequential(collection(features, is_weighted=case == "weighted"))
     remote, given = copy.deepcopy(local), jagged(0)

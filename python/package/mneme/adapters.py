@@ -33,8 +33,8 @@ _TOUCH_SECONDS = 0.5
 class Prompts:
     """The order of the blocks in recent prompts.
 
-    An engine looks a prompt up as a whole, but stores it in several calls. The cache would take the
-    blocks of the last call for the most useful ones.
+    An engine looks a prompt up as a whole, but stores it in several calls. The cache would then
+    treat the blocks of the last call as the most recently used.
     """
 
     def __init__(self) -> None:
@@ -96,7 +96,7 @@ class Store:
         self.client = connect(config, **(client or {}))
         try:
             self.cache = self._open(cache, given, bytes)
-            # An engine that says nothing leaves the whole layout to its operator.
+            # If the engine gives no layout, the operator supplies all of it.
             if engine_layout:
                 _check(self.cache, given)
             elif layout is not None:

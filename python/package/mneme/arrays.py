@@ -1,7 +1,7 @@
-"""Unusual arguments: what is not yet a plain array that the Rust half reads in place.
+"""Converts arguments to the plain arrays that the Rust module reads in place.
 
-It calls these functions by name. Each makes one copy, or says what is wrong with an argument, and
-names both sides.
+That module calls these functions by name. Each makes one copy, or raises an error that names what
+was given and what the table expects.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ Array = npt.NDArray[Any]
 
 
 def element_dtype(word: str) -> np.dtype[Any]:
-    """The numpy dtype of an element type by its word in mneme."""
+    """The numpy dtype for mneme's name of an element type, such as "f32"."""
     plain = {"f32": "=f4", "f16": "=f2", "i8": "i1", "u8": "u1"}
     if word in plain:
         return np.dtype(plain[word])
@@ -92,17 +92,17 @@ def keys(given: object) -> npt.NDArray[np.uint64]:
     if _is_array(given):
         array = dlpack.as_array(given)
         if array.ndim == 0:
-            raise TypeError("keys: a single number is no array of keys; write [key]")
+            raise TypeError("keys: a single number is not an array of keys; write [key]")
         if array.dtype.kind == "i":
             return np.require(array, np.int64, ["C", "A"]).view(np.uint64)
         if array.dtype.kind == "u":
             return np.require(array, np.uint64, ["C", "A"])
-        if array.dtype.kind == "O":  # what numpy makes of ints that fit no dtype of its own
+        if array.dtype.kind == "O":  # numpy stores ints that fit no dtype as objects
             flat = [key(item) for item in array.ravel().tolist()]
             return np.array(flat, dtype=np.uint64).reshape(array.shape)
-        raise TypeError(f"keys have dtype {array.dtype}: integers are wanted")
+        raise TypeError(f"keys have dtype {array.dtype}: give integers")
     if isinstance(given, (str, bytes)) or not isinstance(given, Iterable):
-        raise TypeError(f"keys are {type(given).__name__}: an array or a list of ints is wanted")
+        raise TypeError(f"keys are {type(given).__name__}: give an array or a list of ints")
     items = list(given)
     if items and all(isinstance(item, (list, tuple)) for item in items):
         inner = [keys(item) for item in items]
@@ -115,7 +115,7 @@ def keys(given: object) -> npt.NDArray[np.uint64]:
 def key(item: object) -> int:
     """One key; a negative one as its two's complement."""
     if isinstance(item, (bool, np.bool_)) or not hasattr(item, "__index__"):
-        raise TypeError(f"a key is {item!r}: an int is wanted")
+        raise TypeError(f"a key is {item!r}: give an int")
     number = operator.index(item)
     if not -(2**63) <= number < 2**64:
         raise OverflowError(f"key {number} is outside -2^63 to 2^64 - 1")
@@ -125,7 +125,7 @@ def key(item: object) -> int:
 def strings(given: object) -> tuple[list[str], tuple[int, ...]]:
     """String ids as a flat list, and the shape that they had."""
     if isinstance(given, (str, bytes)) or not isinstance(given, Iterable):
-        raise TypeError(f"keys are {type(given).__name__}: an array or a list of str is wanted")
+        raise TypeError(f"keys are {type(given).__name__}: give an array or a list of str")
     array = np.asarray(given if hasattr(given, "__array__") else list(given), dtype=object)
     ids: list[str] = array.ravel().tolist()
     for item in ids:
@@ -161,7 +161,7 @@ def values(given: object, dtype: np.dtype[Any], shape: tuple[int, ...], table: s
     if _is_array(given):
         array = _as_planes(dlpack.as_array(given), dtype)
         native = array.dtype.newbyteorder("=")
-        if native == np.float64:  # what numpy makes when nobody names a dtype
+        if native == np.float64:  # numpy's default dtype
             array = numbers(array, dtype, table)
             native = array.dtype
         elif native not in (dtype, np.dtype(np.float32)):
@@ -172,7 +172,7 @@ def values(given: object, dtype: np.dtype[Any], shape: tuple[int, ...], table: s
         array = numbers(given, dtype, table)
         native = array.dtype
         if array.size == 0 and 0 in shape:
-            return array.reshape(shape)  # a list of no rows does not tell their width
+            return array.reshape(shape)  # an empty list has no axis for the width
     shape = _shape_of(native, dtype, shape)
     # Rows of one element may come without an axis of their own.
     narrow = dtype.fields is None and shape[-1] == 1 and array.shape == shape[:-1]
@@ -197,12 +197,12 @@ def numbers(given: object, dtype: np.dtype[Any], table: str) -> Array:
 
 
 def _floats(array: Array, table: str) -> Array:
-    """Numbers rounded to f32; those beyond it are refused, not made infinite."""
+    """Rounds numbers to f32. One that would overflow to infinity is refused."""
     with np.errstate(over="ignore"):
         made = array.astype(np.float32)
     beyond = np.isinf(made) & np.isfinite(array)
     if beyond.any():
-        error = NotFiniteError(f"value {array[beyond][0]} is beyond float32")
+        error = NotFiniteError(f"value {array[beyond][0]} is outside the range of float32")
         raise error._with(table=table, index=int(np.argwhere(beyond)[0][0]))
     return made
 
@@ -220,7 +220,7 @@ def out_array(out: object, dtype: np.dtype[Any], shape: tuple[int, ...], table: 
 def refuse_out(out: object, dtype: np.dtype[Any], shape: tuple[int, ...], table: str) -> Exception:
     """Why a pull cannot write to `out`."""
     if not isinstance(out, np.ndarray):
-        return TypeError(f"out is {type(out).__name__}: a numpy array or a tensor is wanted")
+        return TypeError(f"out is {type(out).__name__}: give a numpy array or a tensor")
     if out.dtype not in (dtype, np.dtype(np.float32)) or out.dtype.byteorder == ">":
         return TypeError(f"out has dtype {out.dtype}, table '{table}' gives {_words(dtype)}")
     shape = _shape_of(out.dtype, dtype, shape)
@@ -244,12 +244,12 @@ def fill_defaults(
     if default is not None:
         row = dlpack.as_array(default)
         if row.shape not in ((), rows.shape[-1:]):
-            raise invalid(f"default has shape {row.shape}: () or {rows.shape[-1:]} is wanted")
+            raise invalid(f"default has shape {row.shape}: expected () or {rows.shape[-1:]}")
         rows[absent] = row.astype(rows.dtype)
     if default_rows is not None:
         each = dlpack.as_array(default_rows)
         if each.shape != rows.shape:
-            raise invalid(f"default_rows has shape {each.shape}: {rows.shape} is wanted")
+            raise invalid(f"default_rows has shape {each.shape}: expected {rows.shape}")
         rows[absent] = each[absent].astype(rows.dtype)
 
 

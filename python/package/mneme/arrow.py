@@ -61,7 +61,7 @@ def schema_of(table: Table) -> Any:
     fields = [("keys", pa.string() if table.key_type == "string" else integers)]
     for plane in arrays.pulled_planes(described):
         if plane["name"] == "keys":
-            raise arrays.invalid("a plane named 'keys' cannot stand beside the keys", table.name)
+            raise arrays.invalid("the plane 'keys' has the name of the key column", table.name)
         element = {"i8": pa.int8(), "u8": pa.uint8()}.get(plane["dtype"], pa.float32())
         width = plane["width"]
         fields.append((plane["name"], element if width == 1 else pa.list_(element, width)))
@@ -69,21 +69,21 @@ def schema_of(table: Table) -> Any:
 
 
 def definition_of(frame: Any) -> Optional[str]:
-    """What a frame of Arrow says of the table that it is from."""
+    """The definition of the source table in an Arrow frame's metadata, if it has one."""
     metadata = getattr(getattr(frame, "schema", None), "metadata", None)
     note = metadata.get(NOTE.encode()) if isinstance(metadata, dict) else None
     return None if note is None else str(note.decode(errors="replace"))
 
 
 def check_columns(name: str, definition: Optional[str], wanted: dict[str, Any]) -> None:
-    """Refuses vectors of a table that has the columns of the table `name` in another order."""
+    """Refuses vectors whose source table orders the same columns differently than `name`."""
     given: list[str] = []
     with contextlib.suppress(ValueError, TypeError, KeyError):
         given = json.loads(definition or "")["meaning"]["columns"]
     own = wanted["columns"]
     if not wanted["values"] and given != own and sorted(given) == sorted(own):
         line = f"table '{name}' has the columns {own}, and these rows {given}"
-        raise arrays.invalid(f"{line}: name the values to take them as they are", name)
+        raise arrays.invalid(f"{line}: give values= to accept their order", name)
 
 
 def batches(schema: Any, pieces: Iterable[tuple[Array, Array]]) -> Iterator[Any]:
@@ -103,7 +103,7 @@ def batches(schema: Any, pieces: Iterable[tuple[Array, Array]]) -> Iterator[Any]
 
 
 def cells_of(column: Any) -> tuple[Array, Array, Any]:
-    """Which cells are null, and the others twice: as an array, and with any nulls inside them."""
+    """Returns the null mask, the other cells as an array, and those with inner nulls kept."""
     pa = library()
     if isinstance(column, pa.ChunkedArray):
         column = column.chunk(0) if column.num_chunks == 1 else column.combine_chunks()

@@ -19,7 +19,7 @@ from mneme.table import Table
 if TYPE_CHECKING:
     from mneme.client import Client
 
-#: The seconds between two looks at a label, which the client follows by itself. No request is sent.
+#: How often the client's cached label is polled, in seconds. This sends no request.
 FOLLOW_INTERVAL_S = 0.05
 
 #: For how long the end of the interpreter waits for a version that is being loaded, in seconds.
@@ -44,7 +44,7 @@ class BundleVersion(Mapping[str, Table]):
     number: int
     #: The text that its publisher has given it.
     note: str
-    #: `BUNDLE.NUMBER`, with which the names of the tables begin that it has made.
+    #: `BUNDLE.NUMBER`: the prefix of the tables that were created for this version.
     prefix: str
 
     def __init__(self, client: Client, bundle: str, native: _mneme.OpenedVersion) -> None:
@@ -64,7 +64,7 @@ class BundleVersion(Mapping[str, Table]):
 
     def __getitem__(self, name: str) -> Table:
         if name not in self._tables:
-            line = f"{self._bundle}@{self.number} has no table {name!r}, but {', '.join(self)}"
+            line = f"{self._bundle}@{self.number} has no table {name!r}: it has {', '.join(self)}"
             raise _NoSuchTable(line)
         return self._tables[name]
 
@@ -123,7 +123,7 @@ class Bundle:
 
     @property
     def fault(self) -> Optional[str]:
-        """Why it stays with its version although the label has moved or gone, if it does."""
+        """Why it keeps its version although the label has moved or was removed, or `None`."""
         return self._reader.fault()
 
     def _follow(self) -> None:
@@ -138,7 +138,7 @@ class Bundle:
 
 
 class Follower:
-    """A thread that calls a method again and again, while its object lives and has a client."""
+    """A thread that polls a method until the method's object is freed or its client closed."""
 
     def __init__(self, name: str, method: Callable[[], None]) -> None:
         self._method = weakref.WeakMethod(method)
@@ -260,7 +260,7 @@ class Bundles:
             found = [own["listed_name"] for own in self.bundles() if own["name"] == short]
             if found and short not in found:
                 line = f"this client can read no bundle '{short}' in its own tenant"
-                error.args = (f"{line}: for that of another tenant, name it '{found[0]}'",)
+                error.args = (f"{line}: to open another tenant's, name it '{found[0]}'",)
             raise
         return bundle
 
@@ -392,7 +392,7 @@ class Bundles:
         Tables that other versions reuse stay. "all" drops a bundle without labels whole.
         """
         if number != "all" and not isinstance(words.number(number), int):
-            raise TypeError(f'number is {number!r:.60}: give that of a version, or "all"')
+            raise TypeError(f'number is {number!r:.60}: give a version number, or "all"')
         _mneme.BundleLink(self._link).remove(name, None if number == "all" else int(number))
 
     def describe_bundle(self, name: str) -> dict[str, Any]:
@@ -422,7 +422,7 @@ def _text(what: str, text: str) -> str:
 
 def _suggest_pruning(error: Optional[BaseException], bundle: str) -> None:
     if isinstance(error, QuotaError) and error.quota.startswith("max_"):
-        error.args = (f"{error}; old versions count too, until prune_bundle('{bundle}')",)
+        error.args = (f"{error}; old versions count too: call prune_bundle('{bundle}')",)
 
 
 def _options(
@@ -443,7 +443,7 @@ def _begin_options(
 ) -> dict[str, Any]:
     after_s = _seconds(after)
     if after_s is not None and not 0 <= after_s < 2**40:
-        raise InvalidError(f"replace_open_after is {after}: give seconds from 0 on")
+        raise InvalidError(f"replace_open_after is {after}: give 0 or more seconds")
     return {
         "note": _text("note", note),
         "number": words.number(number),

@@ -25,8 +25,8 @@ class Cache:
     bytes, a memoryview, a numpy array or a tensor.
 
     A get returns all bytes of one finished put of that name, or a miss. A node that does not answer
-    within `deadline` seconds causes misses for its own names, which `failures` counts. A failure
-    that will not pass raises, such as `UnavailableError` for a revoked certificate.
+    within `deadline` seconds causes misses for its own names, which `failures` counts. A permanent
+    failure raises, such as `UnavailableError` for a revoked certificate.
 
     The names of one call count as used together, the first most recently. So a prompt whose blocks
     are named in order loses its last blocks first.
@@ -123,7 +123,7 @@ class Caches:
     _link: _mneme.Link
 
     def cache(self, name: str, layout: Optional[Layout] = None) -> Cache:
-        """Opens a cache. `layout` is what this program takes the values to be; None accepts any.
+        """Opens a cache. `layout` is the one that this program expects; None accepts any.
 
         Raises `NoTableError`, and `InvalidError` naming the field if the cache has another layout.
         """
@@ -176,20 +176,20 @@ class Caches:
 
 def _json(layout: Layout) -> str:
     if not isinstance(layout, Mapping):
-        raise TypeError(f"layout is {type(layout).__name__}: a dict is wanted")
+        raise TypeError(f"layout is {type(layout).__name__}: give a dict")
     return json.dumps(dict(layout), default=words.in_json)
 
 
 def _names(names: Iterable[Name]) -> list[bytes]:
     if isinstance(names, (str, bytes, bytearray)):
-        raise TypeError("names: a single name is no list of names; write [name]")
+        raise TypeError("names: a single name is not a list of names; write [name]")
     # A memoryview refuses a number, of which `bytes` would make zeros.
     return [n.encode() if isinstance(n, str) else bytes(memoryview(n)) for n in names]
 
 
 def _values(what: str, values: Iterable[Any], writes: bool) -> list[list[npt.NDArray[np.uint8]]]:
     if isinstance(values, (bytes, bytearray, memoryview)):
-        raise TypeError(f"{what}: a single buffer is no list of values; write [buffer]")
+        raise TypeError(f"{what}: a single buffer is not a list of values; write [buffer]")
     parts = (value if isinstance(value, (list, tuple)) else (value,) for value in values)
     return [[_bytes(what, buffer, writes) for buffer in buffers] for buffers in parts]
 

@@ -22,8 +22,8 @@ from mneme.errors import DeadlineError
 T = TypeVar("T")
 Job = Union[_mneme.Job, DeferredJob]
 
-#: Calls that nobody has asked about are kept for `flush`. From this many on, and whenever there are
-#: twice as many again, those that went well are forgotten.
+#: Calls whose result was not read are kept for `flush`. The successful ones are dropped when there
+#: are this many calls, and then whenever their number has doubled.
 KEPT = 256
 
 #: A background push waits while those to its table that have not ended take this many bytes.
@@ -33,8 +33,8 @@ QUEUED_BYTES_MAX = 64 << 20
 #: What a background push takes besides its arrays.
 PUSH_BYTES = 4096
 
-#: How long an end waits for the next background push to end, in seconds. With a goodbye to peers
-#: that do not answer it is out within two.
+#: How long a close or an exit waits for the next background push to end, in seconds. Together with
+#: closing the connections to silent peers, that takes under two seconds.
 QUIET_S = 0.8
 
 #: Stands for the value of a call whose job still has it.
@@ -199,7 +199,7 @@ class Pushes:
                 queued.remove((job, total))
 
     def add(self, table: str, call: Call[_mneme.Pushed]) -> None:
-        """A push has begun."""
+        """Records a push that has begun."""
         if len(self._calls) >= self._full:
             self.is_empty()
             self._full = max(KEPT, 2 * len(self._calls))
@@ -210,18 +210,20 @@ class Pushes:
         queued.append((call._job, total))
 
     @staticmethod
-    def _is_over(call: Call[_mneme.Pushed]) -> bool:
+    def _needs_no_report(call: Call[_mneme.Pushed]) -> bool:
         return not call._job.failed() or call._asked
 
     def flush(self, table: Optional[str], timeout: Optional[float]) -> None:
-        """Waits for all (of a table), then raises the first error that nobody was told."""
+        """Waits for all (of a table), then raises the first unreported error."""
         until = None if timeout is None else time.monotonic() + timeout
         mine = [call for call, name in self._calls.copy().items() if table in (None, name)]
         # They stay on the list: after a timeout or Ctrl-C the next flush must wait for them too.
         for call in mine:
             call._job.wait(None if until is None else max(0.0, until - time.monotonic()))
         running = sum(not call.done() for call in mine)
-        outcomes = (outcome(call) for call in mine if call.done() and not self._is_over(call))
+        outcomes = (
+            outcome(call) for call in mine if call.done() and not self._needs_no_report(call)
+        )
         errors = [own for own in outcomes if isinstance(own, Exception)]
         self.is_empty()
         raise_first(errors)
@@ -229,13 +231,13 @@ class Pushes:
             raise DeadlineError(f"{running} of the pushes have not ended within {timeout} s")
 
     def forget(self) -> None:
-        """They belong to the process that this one was forked from."""
+        """Drops all pushes in a forked child, since they belong to its parent."""
         self._calls, self._queued, self.deferred = {}, {}, Deferred()
 
     def is_empty(self) -> bool:
-        """Forgets what went well. Whether nothing is left to wait for or to tell."""
+        """Drops the successful pushes, and returns whether none is left to await or report."""
         for call in self._calls.copy():
-            if call.done() and self._is_over(call):
+            if call.done() and self._needs_no_report(call):
                 self._calls.pop(call, None)
         return not self._calls
 
@@ -243,7 +245,7 @@ class Pushes:
 def drain(clients: Iterable[Pushes]) -> bool:
     """Waits for as long as background pushes keep ending, and warns of those that did not succeed.
 
-    Whether all have ended. Raises nothing but what a signal's handler does.
+    Returns whether all have ended. Only a signal handler can make it raise.
     """
     mine: list[Call[_mneme.Pushed]] = []
     for pushes in clients:
@@ -255,7 +257,7 @@ def drain(clients: Iterable[Pushes]) -> bool:
         still = [call for call in waiting if not call.done()]
         if len(still) < len(waiting):
             waiting, until = still, time.monotonic() + QUIET_S
-    unheard = [call for call in mine if call.done() and not Pushes._is_over(call)]
+    unheard = [call for call in mine if call.done() and not Pushes._needs_no_report(call)]
     lost = len(waiting) + len(unheard)
     if lost:
         what = "a background push was" if lost == 1 else f"{lost} background pushes were"

@@ -44,7 +44,7 @@ def connect(config: Union[str, os.PathLike[str], None] = None, **options: Any) -
 
     `config` is a `client.toml`, as `mneme dev` writes it. Without one it is the file that
     `MNEME_CONFIG` names, else that of the last `mneme dev`. `options` are keys of that file and
-    come before it. With `catalogue=["host:7400"]` and `identity="certs/me"` no file is needed at
+    override it. With `catalogue=["host:7400"]` and `identity="certs/me"` no file is needed at
     all; others are `tenant`, `deadline` and `connect_timeout` (in seconds), `path` ("auto",
     "local", "rdma", "tcp" or "quic"), `tcp` ("tls", "clear" or "off"), `cache_bytes` (for hot rows
     of sealed tables), `rdma` ("auto", "off" or a device), `rdma_hints`, `coalesce_us`,
@@ -55,7 +55,7 @@ def connect(config: Union[str, os.PathLike[str], None] = None, **options: Any) -
     (0.1), or fails, leaves a record of the level INFO in the logger `mneme`. With
     `shed_load=False`, pulls are sent even while their nodes answer too late for their deadline.
 
-    Raises `ConfigError` for what cannot be used, by name; `UnavailableError` if no member of the
+    Raises `ConfigError` naming an unusable setting; `UnavailableError` if no member of the
     catalogue answers.
     """
     return Client(_mneme.Link(_configuration(config, options), True))
@@ -85,7 +85,7 @@ def _copies(name: str, given: object) -> int:
     count = words.number(given)
     if isinstance(count, bool) or not isinstance(count, int) or not 0 <= count < 2**32:
         what = "nodes" if name == "nodes" else "copies"
-        raise InvalidError(f"{name}: {given!r} is no number of {what}")
+        raise InvalidError(f"{name}: {given!r} is not a number of {what}")
     return count
 
 
@@ -104,7 +104,7 @@ class Client(Bundles, Caches):
         self._bundles = {}
         green.watch()
         shutdown.clients.add(self)
-        # Its pushes go on without it: somebody has to hear how they end.
+        # Its pushes outlive it, and their failures must still be reported.
         weakref.finalize(self, shutdown.leave, self._pushes).atexit = False
 
     def __enter__(self: C) -> C:
@@ -139,7 +139,7 @@ class Client(Bundles, Caches):
     def flush(self, timeout: Optional[float] = None) -> None:
         """Waits until all background pushes (`Table.push_async`) have ended.
 
-        Raises the first error that nobody was told yet; `DeadlineError` after `timeout` seconds.
+        Raises the first error that was not reported yet; `DeadlineError` after `timeout` seconds.
         """
         self._pushes.flush(None, timeout)
 
@@ -160,7 +160,7 @@ class Client(Bundles, Caches):
         if getattr(array, "is_cuda", False):
             return self._on_device.add(self._link, array, dma_buf)
         if dma_buf is not None:
-            raise InvalidError("dma_buf: it is for a CUDA tensor, and the array is in host memory")
+            raise InvalidError("dma_buf needs a CUDA tensor, but this array is in host memory")
         return self._link.register(array)
 
     def stats(self) -> dict[str, Any]:
@@ -333,7 +333,7 @@ class Client(Bundles, Caches):
         and u8 never do. Its state takes memory beside each row.
 
         `init` makes new rows ("zeros", "constant:V", "uniform:A:B", "normal:MEAN:STD", with
-        `seed`); `default` is every element of what answers an absent key; `padding_key` always
+        `seed`); `default` fills the row that an absent key reads as; `padding_key` always
         reads as zeros and ignores pushes. `rounding="stochastic"` and `master=True` keep small
         updates of rows narrower than f32. Pushes that would add more than `max_rows` rows or take
         more than `max_bytes` of memory are refused. `engram` is for `mneme.engram.create_table`.
@@ -343,7 +343,7 @@ class Client(Bundles, Caches):
         dropped, reset or sealed; `protect="drop"` still allows restores, and new versions once it
         is sealed. With `padded=True` its rows of u8 take Redis values of any length up to 4 B less
         than a row. With `signed_keys=True` exports and data frames give its ids as int64.
-        `describe` tells all that is effective.
+        `describe` shows the settings in effect.
 
         `replicas` is the number of copies of each shard, each on a node of its own. With 2 or more
         the table loses no acknowledged push and is served while any one node fails. A shard refuses
@@ -697,7 +697,7 @@ class Client(Bundles, Caches):
         return [*json.loads(self._link.list_tables())]
 
     def describe(self, name: str) -> dict[str, Any]:
-        """Everything effective about a table, its rows and bytes: as `mneme table describe --json`.
+        """A table's settings in effect, its rows and bytes: as `mneme table describe --json`.
 
         Raises `NoTableError`.
         """
@@ -750,7 +750,7 @@ class Client(Bundles, Caches):
         says, and call it again. A dry run lists that under `remaining` instead.
         """
         if keys is None:
-            raise TypeError("keys: an array or a list of keys is wanted")
+            raise TypeError("keys: give an array or a list of keys")
         given = [tables] if isinstance(tables, (str, Table)) else tables
         names = [own._checked_name() if isinstance(own, Table) else own for own in given]
         wanted = keys_to_delete(keys, "keys"), hash_ids
@@ -785,7 +785,7 @@ class Client(Bundles, Caches):
         `force` ends them, as `drop` does.
         """
         if hard and level is not None:
-            raise InvalidError("hard: it goes with the level None")
+            raise InvalidError("hard=True only applies to a revocation: give level=None")
         unreached = self._link.grant(name, principal, level)
         if hard:
             self.table(name).compact(wait=True)
@@ -794,9 +794,9 @@ class Client(Bundles, Caches):
         return unreached
 
     def _abandon(self) -> None:
-        """Ends without a goodbye to peers that do not answer."""
+        """Ends at exit without closing the connections, since the peers do not answer."""
 
 
 def _again(config: str) -> Client:
-    """A client that was pickled."""
+    """Recreates a pickled client. Stored pickles name this function."""
     return Client(_mneme.Link(config, False))

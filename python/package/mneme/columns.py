@@ -14,7 +14,7 @@ import numpy as np
 from mneme import _mneme, arrays, arrow
 from mneme.arrays import Array
 
-#: Cells that tell what a column of objects holds.
+#: The cells that are sampled to infer what a column of objects holds.
 SAMPLE_ROWS = 64
 
 #: The most numbers in a row.
@@ -24,7 +24,7 @@ ROW_NUMBERS_MAX = 65536
 class Faults:
     """The rows with a null or an unreadable cell. The first is refused, unless they are skipped."""
 
-    other_keys = "name another column by keys, or say no_keys"
+    other_keys = "name another column with keys=, or give no_keys=True"
 
     def __init__(self, rows: int, skip: bool, table: str) -> None:
         self.is_bad = np.zeros(rows, dtype=bool)
@@ -98,7 +98,9 @@ class Column:
                 bad.append((at, str(error)))
         if not (vectors or width) and len(self._is_null):
             why = bad[0][1] if bad else "holds nothing but nulls"
-            line = f"the data frame: column '{self.name}' {why}; values names the columns of rows"
+            line = (
+                f"the data frame: column '{self.name}' {why}; name the value columns with values="
+            )
             raise arrays.invalid(line, faults.table)
         lengths = collections.Counter(len(vector) for vector in vectors.values())
         width = width or (lengths.most_common(1)[0][0] if lengths else 1)
@@ -131,7 +133,7 @@ def columns_of(frame: Any) -> list[Column]:
         frame = arrow.library().table(frame)
         return [Column(*named) for named in zip(frame.column_names, frame.columns)]
     if not hasattr(frame, "columns") or not hasattr(frame, "iloc"):
-        wanted = "a DataFrame of pandas or polars is wanted, or an Arrow table"
+        wanted = "give a DataFrame of pandas or polars, or an Arrow table"
         raise TypeError(f"frame is {type(frame).__name__}: {wanted}")
     columns = [Column(str(name), series) for name, series in frame.items()]
     index = frame.index
@@ -222,9 +224,9 @@ def _vector(cell: Any) -> Array:
     if vector.dtype.kind == "O" and all(isinstance(x, numbers.Number) for x in vector.flat):
         vector = vector.astype(np.float64)
     if vector.ndim > 1:
-        raise ValueError(f"has the shape {vector.shape}, which is no list of numbers")
+        raise ValueError(f"has the shape {vector.shape}, which is not a list of numbers")
     if vector.dtype.kind not in "iuf" or vector.size == 0:
-        raise ValueError(f"has {cell!r:.40}, which is no list of numbers")
+        raise ValueError(f"has {cell!r:.40}, which is not a list of numbers")
     return vector.reshape(-1)
 
 

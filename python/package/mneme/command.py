@@ -11,8 +11,8 @@ from mneme import _mneme
 
 def main() -> None:
     """Runs the command line and ends the process with its exit code."""
-    # Ctrl-C is the command's own business: Python's handler would only take note of it.
+    # The command handles Ctrl-C itself. Python's handler would only set a flag.
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     code = _mneme.run(["mneme", *sys.argv[1:]])
-    # Nothing of Python's is left to do, and threads of a cluster that was stopped may linger.
+    # Python has nothing to clean up, and the threads of a stopped cluster may linger.
     os._exit(code)

@@ -23,7 +23,7 @@ import numpy as np
 from mneme import _mneme, dlpack
 from mneme.errors import DeadlineError, MnemeError
 
-#: What is counted for each number or string in a list.
+#: The memory that is counted for each number or string in a list.
 ITEM_BYTES = 32
 
 
@@ -90,7 +90,7 @@ class DeferredJob:
         """The job, or why there will be none. `None` while that is not known."""
         call = self._call
         if call.process != os.getpid():
-            raise MnemeError("the call was begun by the process that this one was forked from")
+            raise MnemeError("the call was begun before a fork, and belongs to the parent process")
         if not call.is_settled():
             return None
         if not call.begun.cancelled():
@@ -167,7 +167,7 @@ class Deferred:
     def wait(
         self, link: _mneme.Link, names: Sequence[str], deadline: Optional[float]
     ) -> Optional[float]:
-        """Waits until earlier pushes to these tables have begun. Returns the deadline's rest."""
+        """Waits until earlier pushes to these tables have begun. Returns the time that is left."""
         if not self._waiting or not self._before(names):
             return deadline
         seconds = link.deadline(deadline)

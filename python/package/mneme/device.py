@@ -107,7 +107,7 @@ def pull(
     if isinstance(keys, Iterator):
         keys = list(keys)
     try:
-        # If RDMA fails, frames need the other half.
+        # Half of the deadline is left for an ordinary pull, in case RDMA fails.
         why = _read(table, keys, out, missing, deadline / 2)
     except UnavailableError as error:
         why = str(error)
@@ -180,7 +180,7 @@ def _check_dma_buf(given: Any) -> None:
         offset = -1
     if offset < 0 or not isinstance(given, tuple):
         raise arrays.invalid(
-            f"dma_buf: {given!r:.60} is no tuple of an open descriptor and an offset"
+            f"dma_buf: {given!r:.60} is not a tuple of an open descriptor and an offset"
         )
 
 

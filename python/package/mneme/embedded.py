@@ -27,7 +27,7 @@ from mneme.errors import InvalidError, MnemeError
 #: How long a cluster may take to serve, in seconds: one over a large directory reads it first.
 READY_S = 120.0
 
-#: How long it may take to end; it promises two seconds.
+#: How long it may take to stop before it is killed. Its own limit is two seconds.
 END_S = 10.0
 
 
@@ -44,7 +44,7 @@ def dev(
     cluster, and a table that had some is `lost` then, until it is reset or imported. Without `data`
     all tables end with the cluster. `options` are those of `mneme.connect`.
 
-    Raises `MnemeError` with what the cluster said, if it does not start.
+    Raises `MnemeError` with the cluster's error output if it does not start.
     """
     return Embedded(nodes, memory, data, options)
 
@@ -69,7 +69,7 @@ class Embedded(Client):
         #: The cluster's process, and then those of `start_node`.
         self._processes: list[subprocess.Popen[bytes]] = []
         self._added: dict[str, subprocess.Popen[bytes]] = {}
-        # Also for one that nobody closes. When the interpreter ends `Client` sees to it, in order.
+        # Stops a cluster that is never closed. At exit `shutdown` does that, after the pushes.
         self._stop = weakref.finalize(self, _stop, self._processes, self._folder, os.getpid())
         self._stop.atexit = False
         try:
@@ -95,7 +95,7 @@ class Embedded(Client):
                 f"name: {name!r} is not a letter and up to 31 letters, digits, - or _"
             )
         if re.fullmatch(r"node-\d+", name):
-            raise InvalidError(f"name: {name!r} is kept for the nodes of `mneme.dev`: give another")
+            raise InvalidError(f"name: {name!r} is reserved for the nodes of `mneme.dev`")
         if name in self._added and self._added[name].poll() is None:
             return self._added[name]
         address = self.status()["members"][0]["address"]
@@ -148,7 +148,7 @@ class Embedded(Client):
             piece = os.read(out.fileno(), 4096)
             if not piece:
                 log = self._log(self._processes.index(process))
-                said = log.read_text(errors="replace").strip() or "it said nothing"
+                said = log.read_text(errors="replace").strip() or "it printed no error"
                 raise MnemeError(f"the embedded {what} did not start: {said}")
             text += piece
         return text.decode().split("\n")[0]
@@ -159,7 +159,7 @@ class Embedded(Client):
         self._abandon()
 
     def _abandon(self) -> None:
-        # Taken out and called here: when the interpreter ends, finalizers no longer run.
+        # The finalizer is detached and called here, because finalizers do not run at exit.
         if found := self._stop.detach():
             _, stop, arguments, _ = found
             stop(*arguments)
@@ -189,6 +189,6 @@ def _end_with_parent() -> None:
 
 
 def run() -> None:
-    """What the child does."""
+    """The child process's entry point."""
     threading.Thread(target=_end_with_parent, daemon=True).start()
     main()

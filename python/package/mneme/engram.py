@@ -42,7 +42,7 @@ def __dir__() -> list[str]:
 
 @dataclass(frozen=True)
 class Geometry:
-    """What the configuration of an Engram model says."""
+    """The hash settings in an Engram model's configuration."""
 
     #: Rows of a head, for each order: a head gets the next prime that no other has.
     sizes: Sequence[int]
@@ -52,7 +52,7 @@ class Geometry:
     layers: Sequence[int]
     #: The id (a compressed one, below `vocab`) that stands before the first token of a text.
     pad: int
-    #: Ids are below this: compressed ones, where there is a map, whose largest is the default.
+    #: The number of ids, after compression. By default it follows from `vocabulary`.
     vocab: Optional[int] = None
     #: Lengths of the n-grams; 2, 3 and so on by default.
     orders: Optional[Sequence[int]] = None
@@ -72,7 +72,7 @@ class Geometry:
         vocab = self.vocab
         if vocab is None:
             if known is None:
-                raise arrays.invalid("vocab: how many ids are there? it or vocabulary is needed")
+                raise arrays.invalid("the number of token ids is unknown: give vocab or vocabulary")
             # Negative entries are positions without a token.
             vocab = int(known.view(np.int64).max(initial=0)) + 1
         asked = {
@@ -150,7 +150,7 @@ def import_checkpoint(
     `FileError`, `TableExistsError` and `LimitError`. Nothing is stored then.
     """
     if options and optimizer is None:
-        raise arrays.invalid("options are those of an optimizer, and there is none")
+        raise arrays.invalid("options need an optimizer: give one, or leave them out")
     pairs = [(option, str(words.number(value))) for option, value in (options or {}).items()]
     asked = {
         "numbers": metadata.numbers() if isinstance(metadata, Geometry) else metadata,
@@ -280,7 +280,7 @@ class Engram:
         """The token ids, which of their rows are wanted, and the shape of the row ids."""
         ids = arrays.keys(tokens)
         if ids.ndim > 2:
-            raise arrays.invalid(f"tokens have shape {ids.shape}: (batch, length) is wanted")
+            raise arrays.invalid(f"tokens have shape {ids.shape}: expected (batch, length)")
         length = ids.shape[-1] if last is None else min(last, ids.shape[-1])
         shape = [*ids.shape[:-1], length, self._heads]
         if layer is None and self._layers > 1:
@@ -289,7 +289,7 @@ class Engram:
 
 
 class Ticket:
-    """Rows on their way. One that is dropped takes the fetch back."""
+    """A prefetch in flight. Dropping the ticket cancels it."""
 
     def __init__(self, ticket: _mneme.Ticket, shape: list[int]) -> None:
         self._ticket = ticket
@@ -305,11 +305,11 @@ class Ticket:
 
 
 def normalize(texts: Iterable[str]) -> Iterator[str]:
-    """What tokens have in common that count as one: the published normalisation of Engram models.
+    """Normalizes token texts as Engram models do. Tokens with equal results count as one.
 
-    Compatible forms and letter cases are one, accents fall away, blanks are single spaces, and none
-    stands at an end unless there is nothing else. The result is that of `tokenizers` 0.x, with
-    which the models were trained.
+    It applies NFKC, lowers the case, strips accents, collapses whitespace, and trims the text
+    unless that is a single space. The result is that of `tokenizers` 0.x, with which the models
+    were trained.
     """
     return map(_mneme.normalize, texts)
 
@@ -327,7 +327,7 @@ def vocabulary(tokenizer: Any) -> npt.NDArray[np.uint64]:
     known: dict[str, int] = {}
     found = np.empty(count, np.uint64)
     for token, (text, normal) in enumerate(zip(texts, normalize(texts))):
-        # Part of a character has no text of its own: the token's own name tells it from others.
+        # Part of a character has no text of its own: the token's name identifies it.
         key = word(token) if "\ufffd" in text else normal or text
         found[token] = known.setdefault(key, len(known))
     return found

@@ -1,4 +1,4 @@
-"""What calls end with. One line each: what, where, what to do.
+"""The exceptions of the package. A message is one line: what failed, where, and what to do.
 
 Each class is also the built-in one that fits, so that `except TimeoutError` works as expected.
 Arguments that are wrong whatever the table is raise plain `TypeError` and `OverflowError`.
@@ -54,8 +54,8 @@ class MnemeError(Exception):
         """
         if self._push is None:
             raise MnemeError(
-                "there is no push to resume: this error is of another call, of a push that was "
-                "refused as a whole, or of a client that is gone or in another process"
+                "there is no push to resume: the failed call was not a push, the push was refused "
+                "as a whole, or its client is gone or in another process"
             ) from self
         try:
             return self._push.resume(deadline)
@@ -88,7 +88,7 @@ class NotFiniteError(InvalidError):
 
 
 class OutOfRangeError(MnemeError, IndexError):
-    """`key` is no row of a dense table, which has `limit` of them."""
+    """`key` is out of range of a dense table, which has `limit` rows."""
 
 
 class MissingKeysError(MnemeError, LookupError):

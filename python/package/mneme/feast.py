@@ -102,7 +102,7 @@ def _by_hash(view: Any, others: Iterable[str] = ()) -> dict[bytes, str]:
     names: dict[bytes, str] = {}
     for name in (*(feature.name for feature in view.features), *others):
         if (first := names.setdefault(_hash(name), name)) != name:
-            raise InvalidError(f"the features {first!r} and {name!r} have one hash: rename one")
+            raise InvalidError(f"the features {first!r} and {name!r} hash alike: rename one")
     return names
 
 
@@ -184,7 +184,9 @@ def _write(table: Table, config: Any, view: Any, data: Sequence[Any]) -> None:
     for key, digest, (entity, values, time, _) in zip(keys, digests, data):
         event_us, before = _microseconds(time), rows[key]
         if before is not None and before.digest != digest:
-            raise InvalidError(f"view '{view.name}': another entity has the row of {entity}")
+            raise InvalidError(
+                f"view '{view.name}': another entity has the same row key as {entity}"
+            )
         kept = {k: v for k, v in before.values.items() if k in known} if before else {}
         new = {_hash(name): value.SerializeToString() for name, value in values.items()}
         if before is None or before.event_us <= event_us:

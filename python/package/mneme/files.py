@@ -103,7 +103,7 @@ def version_options(
     """The options that every source of a sealed version has."""
     shards = words.number(shards)
     if isinstance(shards, int) and not 0 < shards < 2**32:
-        raise arrays.invalid(f"shards: {shards} is no number of shards")
+        raise arrays.invalid(f"shards: {shards} is not a number of shards")
     return {
         "cast": None if cast is None else words.dtype(cast),
         "quantize": quantize,
@@ -118,7 +118,7 @@ def version_options(
 def keys_to_delete(given: Any, argument: str = "delete_keys") -> Any:
     """The keys of an argument: integers as an array, or string ids as a list."""
     if isinstance(given, (str, bytes, os.PathLike)):
-        raise TypeError(f"{argument}: an array or a list of keys is wanted")
+        raise TypeError(f"{argument}: give an array or a list of keys")
     if hasattr(given, "to_numpy"):
         given = given.to_numpy()
     keys = given if hasattr(given, "shape") else list(() if given is None else given)

@@ -102,11 +102,11 @@ def _positions(rows: int, described: dict[str, Any], no_keys: bool) -> Array:
     """The ids of a frame without keys, if positions may stand for them."""
     name = described["name"]
     if described["kind"] == "dense" and rows != described["rows"]:
-        line = f"the data frame has {rows} rows, table '{name}' {described['rows']}"
-        raise arrays.invalid(f"{line}: name the column with their ids by keys", name)
+        line = f"the data frame has {rows} rows, but table '{name}' has {described['rows']}"
+        raise arrays.invalid(f"{line}: name their id column with keys=", name)
     if described["kind"] != "dense" and not no_keys:
-        line = "the data frame has no key column (id, key, *_id, sku): name it by keys"
-        raise arrays.invalid(f"{line}, or say no_keys", name)
+        line = "the data frame has no key column (id, key, *_id, sku): name one with keys="
+        raise arrays.invalid(f"{line}, or give no_keys=True", name)
     return np.arange(rows, dtype=np.uint64)
 
 
@@ -123,11 +123,11 @@ def rows_of(
     if sum(widths) != dim:
         has = f"no column of vectors, and {len(parts)} of numbers"
         has = has if max(widths) == 1 else f"{sum(widths)} numbers a row in {names}"
-        line = f"the data frame has {has}; a row has {dim}: name them by values"
+        line = f"the data frame has {has}; a row has {dim}: name the columns with values="
         raise arrays.invalid(line, table)
     if (len(parts) == len(planes) or dtype.fields) and widths != [*planes.values()]:
         line = f"the columns {names} have {widths} numbers a row, the table's planes {planes}"
-        raise arrays.invalid(f"{line}: name a column for each plane by values", table)
+        raise arrays.invalid(f"{line}: name a column for each plane with values=", table)
     if dtype.fields is None:
         whole = parts[0] if len(parts) == 1 else np.concatenate(parts, axis=1)
         return arrays.numbers(whole, dtype, table)

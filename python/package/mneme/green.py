@@ -85,7 +85,7 @@ def _install() -> None:
 
 
 def _in_thread(call: Callable[..., Any], must_end: bool = False) -> Callable[..., Any]:
-    """With `must_end` a timeout is raised only after the call, which writes to the caller."""
+    """With `must_end` a timeout is raised only after the call, which writes to its buffers."""
     gevent = sys.modules["gevent"]
 
     def outcome(arguments: Any, options: Any) -> tuple[Any, Optional[Exception]]:

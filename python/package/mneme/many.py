@@ -30,9 +30,7 @@ def pulls(
     if type(keys) is not dict:
         keys = dict(_mapping(keys))
     if not (out is None or isinstance(out, Mapping)):
-        raise TypeError(
-            f"out is {type(out).__name__}: a dict with an array for each table is wanted"
-        )
+        raise TypeError(f"out is {type(out).__name__}: give a dict with an array for each table")
     outs = None if out is None else _each("out", out, keys, None)
     if not isinstance(missing, str):
         return keys, outs, _each("missing", missing, keys, "default")
@@ -64,7 +62,7 @@ def pushes(
     tables = _tables(client, given)
     for table, pair in zip(tables, given.values()):
         if not isinstance(pair, tuple) or len(pair) != 2:
-            raise TypeError(f"the push to table '{table.name}' is no tuple of keys and values")
+            raise TypeError(f"the push to table '{table.name}' is not a tuple of keys and values")
     modes = _each("mode", mode, given, "gradient")
     options = zip(modes, _each("step", step, given, None), _each("lr", lr, given, None))
     return [(table, *pair, *own) for table, pair, own in zip(tables, given.values(), options)]
@@ -72,14 +70,14 @@ def pushes(
 
 def _mapping(given: Mapping[Target, Any]) -> Mapping[Target, Any]:
     if not isinstance(given, Mapping):
-        raise TypeError(f"{type(given).__name__} is no dict with an entry for each table")
+        raise TypeError(f"{type(given).__name__} is not a dict with an entry for each table")
     return given
 
 
 def _tables(client: Client, given: Mapping[Any, Any]) -> list[Table]:
     for table in _mapping(given):
         if not isinstance(table, (str, Table)):
-            raise TypeError(f"the dict's key {table!r} is no table: give a Table or its name")
+            raise TypeError(f"the dict's key {table!r} is not a table: give a Table or its name")
     return [_named(client, table) if isinstance(table, str) else table for table in given]
 
 

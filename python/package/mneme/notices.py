@@ -1,4 +1,4 @@
-"""The client's log, and what a call that has succeeded says about access and repositories.
+"""The client's log, and the notices of successful calls about access and repositories.
 
 Both go to the logger `mneme`, which prints warnings to stderr by default. As Python warnings these
 would fail the programs that turn warnings into errors.

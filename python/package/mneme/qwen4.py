@@ -18,7 +18,7 @@ ROWS = r"\.ngram_embedding\.(shard_\d+\.)?weight$"
 def numbers_of(config: Any) -> dict[str, Any]:
     """The hash parameters of a text model's configuration."""
     eos = config.eos_token_id
-    # A `Geometry` could not say seed 0.
+    # A `Geometry` cannot express the seed 0.
     geometry = {
         "model": "qwen4-exp",
         "vocab": config.vocab_size,
@@ -100,7 +100,7 @@ class ModelTable:
         if {*own, *wanted} <= {(width, "f32"), (width, "f16"), (width, "bf16")}:
             remedy = f"serve the result of `mneme table publish NEW --from {name} --cast {dtype}`"
         has, needs = (" + ".join(f"{n} x {of}" for n, of in row) for row in (own, wanted))
-        raise InvalidError(f"table '{name}' has rows of {has}, and the model of {needs}: {remedy}")
+        raise InvalidError(f"table '{name}' has rows of {has}, the model needs {needs}: {remedy}")
 
     def misfit(self, setting: str) -> InvalidError:
         """The error for a model with another `setting`."""

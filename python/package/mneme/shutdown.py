@@ -28,7 +28,7 @@ _worker: Optional[int] = None
 
 
 def leave(pushes: Pushes) -> None:
-    """A client is garbage-collected."""
+    """Keeps the background pushes of a client that is garbage-collected."""
     _left.add(pushes)
     _left.difference_update([earlier for earlier in _left.copy() if earlier.is_empty()])
 
@@ -47,7 +47,7 @@ def _drain_all() -> bool:
 
 @atexit.register
 def _end() -> None:
-    """The interpreter ends."""
+    """Waits for background work, and closes the clients, when the interpreter exits."""
     answered = _drain_all()
     for client in _open_clients():
         if answered:

@@ -52,7 +52,7 @@ class Created:
 class PendingSnapshot:
     """A snapshot whose points are fixed, and whose files are being written.
 
-    Closing the client waits for it, and warns if it has failed and nobody was told.
+    Closing the client waits for it, and warns if it has failed and no `wait` has raised that.
     """
 
     def __init__(self, link: _mneme.Link, native: _mneme.PendingSnapshot) -> None:
@@ -98,7 +98,7 @@ class PendingSnapshot:
         return self._outcome
 
 
-#: The snapshots whose outcome nobody has been told.
+#: The snapshots whose outcome `wait` has not returned or raised yet.
 _unreported: set[PendingSnapshot] = set()
 
 

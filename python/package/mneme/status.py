@@ -1,4 +1,4 @@
-"""What a pull says of each key."""
+"""The status of each key of a pull."""
 
 from __future__ import annotations
 

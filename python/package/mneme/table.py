@@ -1,4 +1,4 @@
-"""A table: what `mneme._mneme.Table` has, and what is not in the way of a row."""
+"""A table: `mneme._mneme.Table`, extended by the calls that are not on the data path."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 after_reset: list[Callable[[], None]] = []
 
 
-#: What `mneme.Table` has for this package alone.
+#: The internal methods of `mneme.Table`, which `dir` hides.
 _INNER = frozenset({"begin_pull", "begin_push", "begin_scan", "locate"})
 
 
@@ -49,7 +49,7 @@ def _finish_pull(
 def checked_table(given: object) -> Table:
     """Returns an argument that is a `Table`, and raises `TypeError` for any other."""
     if not isinstance(given, Table):
-        raise TypeError(f"{given!r:.60} is no mneme.Table: open one with client.table(name)")
+        raise TypeError(f"{given!r:.60} is not a mneme.Table: open one with client.table(name)")
     return given
 
 
@@ -132,7 +132,7 @@ class Table(_mneme.Table):
         return Table(self._client, self.name, True, 0 if seconds is None else seconds, self)
 
     def _shape(self) -> dict[str, Any]:
-        """`describe`, but for the counts. A bundle's table cannot change, so nobody is asked."""
+        """`describe` without the counts. A bundle's table is fixed, so that needs no request."""
         return dict(json.loads(self._settings())) if self._is_of_bundle else self.describe()
 
     def _without_staleness(self) -> Table:
@@ -262,7 +262,7 @@ class Table(_mneme.Table):
     def flush(self, timeout: Optional[float] = None) -> None:
         """Waits until all background pushes to this table have ended.
 
-        Raises the first error that nobody was told yet; `DeadlineError` after `timeout` seconds.
+        Raises the first error that was not reported yet; `DeadlineError` after `timeout` seconds.
         """
         self._client._pushes.flush(self.name, timeout)
 
@@ -339,7 +339,7 @@ class Table(_mneme.Table):
         return {**found, "key": int(found["key"])}
 
     def describe(self) -> dict[str, Any]:
-        """Everything effective about the table: see `Client.describe`."""
+        """The table's settings in effect, its rows and bytes: see `Client.describe`."""
         return self._client.describe(self._checked_name())
 
     def set(
@@ -551,7 +551,7 @@ class Table(_mneme.Table):
 
     def reset(self) -> None:
         """Removes all rows of a mutable table, or of one that is lost, which can be used again."""
-        with contextlib.suppress(MnemeError):  # whatever became of them, their rows go
+        with contextlib.suppress(MnemeError):  # the reset removes their rows in any case
             self.flush()
         self._client._link.reset_table(self._checked_name())
         for call in after_reset:

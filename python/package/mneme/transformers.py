@@ -119,7 +119,7 @@ class Trainer(transformers.Trainer):
         if trained and combined.sparse_of(dense) is None:
             if self.lr_scheduler is not None:
                 raise ValueError(
-                    "this scheduler would not set the tables' rate: make it of a "
+                    "this scheduler would not set the tables' rate: build it on a "
                     "mneme.torch.CombinedOptimizer, and give both to the trainer"
                 )
             sparse = optimizer.Optimizer(self.model, dense.defaults.get("lr"))

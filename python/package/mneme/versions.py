@@ -56,9 +56,9 @@ class Receipt:
 
 
 class _Refusing(Faults):
-    """Refuses the first bad row by its key. Its position in a batch would tell nobody anything."""
+    """Refuses the first bad row, and names its key: its position in a batch would not help."""
 
-    other_keys = "name another column by keys"
+    other_keys = "name another column with keys="
 
     def __init__(self, table: str, keys: Optional[Array] = None) -> None:
         super().__init__(0, False, table)
@@ -79,7 +79,7 @@ def _choose(name: str, frame: Any, wanted: dict[str, Any]) -> tuple[Column, list
     kinds = [(column.name, column.kind, column.is_index) for column in columns]
     key, values, left_out, warnings, elements = _mneme.choose_columns(kinds, wanted)
     if key is None:
-        line = "the data frame has no key column (id, key, *_id, sku): name it by keys"
+        line = "the data frame has no key column (id, key, *_id, sku): name one with keys="
         raise arrays.invalid(line, name)
     chosen = [columns[at] for at in values]
     names = tuple(column.name for column in chosen)
@@ -152,7 +152,7 @@ def _dtype(rows: Array) -> str:
 
 
 def _definition(like: Any, wanted: dict[str, Any]) -> tuple[dict[str, Any], list[tuple[str, int]]]:
-    """What a frame says of its table, with the planes, unless the user has chosen other columns."""
+    """The table definition in a frame, and its planes, unless the user chose other columns."""
     with contextlib.suppress(ValueError, TypeError, KeyError):
         definition = json.loads(arrow.definition_of(like) or "")
         planes = [(plane["name"], plane["width"]) for plane in definition["planes"]]
@@ -263,13 +263,13 @@ class VersionJob:
         if len({choice[:2] for choice in choices}) > 1:
             one, last = ([own.key, *own.values] for own in (choices[0], choices[-1]))
             line = f"some rows are from the columns {one}, and others from {last}"
-            raise arrays.invalid(f"{line}: name them by keys and values", self._name)
+            raise arrays.invalid(f"{line}: name them with keys= and values=", self._name)
         link, wanted = self._client._link, self._wanted
         first = choices[0] if choices else Choice("", (), (), ())
         defined = wanted.get("meaning", {})
         is_signed = wanted["is_first"] and any(choice.has_negative_keys for choice in choices)
         names = [] if wanted["has_names"] else [*first.names] or defined.get("columns", [])
-        # Spark shows unsigned keys as negative too, so the word of their table counts.
+        # Spark shows unsigned keys as negative too, so the source table's definition decides.
         meaning = (bool(defined.get("signed_keys", is_signed)), names)
         tokens = [receipt._token for receipt in receipts]
         report = json.loads(self._job.commit(link, tokens, deleted, meaning))

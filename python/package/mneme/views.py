@@ -24,7 +24,7 @@ class _Rows(np.ndarray):
         copy: Any = None,
     ) -> Any:
         if stream is not None or (dl_device is not None and tuple(dl_device) != (1, 0)):
-            raise BufferError("the rows are in host memory")
+            raise BufferError("a view is in host memory, and cannot be exported to another device")
         array: Any = self.copy() if copy else self
         if array.dtype.fields is not None:
             array = array.view(np.dtype((np.uint8, (array.dtype.itemsize,))))

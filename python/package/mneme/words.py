@@ -1,6 +1,6 @@
-"""Arguments and errors in the words of both sides: Python's, and those of the command line.
+"""Translates arguments and error messages between Python's names and the command line's.
 
-It imports nothing of the package, as errors are made with it.
+It imports nothing from the package, because the package's errors are built with it.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _ADVICE = re.compile(
 
 
 def in_python(line: str) -> str:
-    """An error's line with Python's arguments for the options of the command line."""
+    """Replaces the command line options in a message by the names of Python's arguments."""
     return _ADVICE.sub(_in_python, line)
 
 
@@ -92,8 +92,8 @@ def table_options(options: Mapping[str, Any]) -> list[tuple[str, str]]:
 
 
 def in_json(given: Any) -> Any:
-    """For `json.dumps`: what it does not know."""
+    """The `default` hook of `json.dumps`, which converts scalars of numpy and torch."""
     plain = number(given)
     if plain is given:
-        raise TypeError(f"{given!r:.60} is no number")
+        raise TypeError(f"{given!r:.60} is not a number")
     return plain

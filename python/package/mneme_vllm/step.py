@@ -51,7 +51,7 @@ class Step:
     def _pull(self, wanted: dict[Layer, Ids]) -> None:
         for layer, ids in wanted.items():
             if (most := ids.item(ids.argmax())) >= len(layer.rows):
-                raise OutOfRangeError(f"id {most} is none of a layer's {len(layer.rows)} rows")
+                raise OutOfRangeError(f"id {most} is outside the layer's {len(layer.rows)} rows")
         keys = np.concatenate([ids + layer.rows.start for layer, ids in wanted.items()])
         if len(self._rows) < keys.size:
             self._rows = np.empty((keys.size, *self._rows.shape[1:]), self._rows.dtype)

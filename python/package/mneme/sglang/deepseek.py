@@ -34,7 +34,7 @@ class TableBackend(EngramStorage):
         """The arguments after the options of `--hi-engram-config` are `EngramEmbedding`'s."""
         if unknown := sorted(set(options) - set(_OPTIONS)):
             raise InvalidError(
-                f"--hi-engram-config: for DeepSeek mneme has no {unknown}; it has {list(_OPTIONS)}"
+                f"--hi-engram-config: unknown options {unknown}; DeepSeek takes {list(_OPTIONS)}"
             )
         if options.get("load_rows", False) is not False:
             raise InvalidError(

@@ -38,7 +38,7 @@ Bytes = npt.NDArray[np.uint8]
 _COMPARED_BYTES = 1 << 30
 _PULLED_BYTES = 16 << 20
 
-#: How long another engine's load of the same table is waited for, and how often it is looked at.
+#: How long another engine's load of the same table is waited for, and how often it is polled.
 _LOAD_SECONDS = 3600.0
 _POLL_SECONDS = 0.1
 
@@ -51,7 +51,7 @@ def from_options(options: Mapping[str, Any]) -> EngramStorage:
     """The storage of the JSON object of `--hi-engram-config`."""
     known = set(inspect.signature(EngramStorage).parameters)
     if unknown := sorted(set(options) - known):
-        raise InvalidError(f"--hi-engram-config: mneme has no {unknown}; it has {sorted(known)}")
+        raise InvalidError(f"--hi-engram-config: unknown options {unknown}; known: {sorted(known)}")
     return EngramStorage(**options)
 
 
@@ -84,8 +84,8 @@ class EngramStorage(HiCacheEngramStorage):
             raise InvalidError(f"load_rows: {load_rows!r} is neither true nor false")
         if not load_rows and (verify or first_row is not None or replicas != 1):
             raise InvalidError(
-                "verify, first_row and replicas need the engine's own rows: leave them or "
-                "load_rows out"
+                "verify, first_row and replicas need the engine's own rows: leave them out, or "
+                "set load_rows to true"
             )
         self._name, self._verify, self._replicas = table, verify, replicas
         self._first_row, self._deadline = first_row, deadline
@@ -113,7 +113,7 @@ class EngramStorage(HiCacheEngramStorage):
             return
         if rows.dtype != torch.uint8 or rows.ndim != 2 or rows.device.type != "cpu":
             found = f"{tuple(rows.shape)} of {rows.dtype} on {rows.device}"
-            raise InvalidError(f"rows are {found}: (rows, bytes) of uint8 on the CPU is wanted")
+            raise InvalidError(f"rows are {found}: expected (rows, bytes) of uint8 on the CPU")
         own = np.ascontiguousarray(rows.numpy())
         name, first, count, is_shared = self._place()
         is_loaded = not is_shared and self._load(name, own)
@@ -133,7 +133,7 @@ class EngramStorage(HiCacheEngramStorage):
     def lookup(self, ids: torch.Tensor) -> torch.Tensor:
         """The rows of `ids`, on their device; zeros for -1. A failure is an exception."""
         if ids.dtype not in (torch.int32, torch.int64):
-            raise TypeError(f"ids have dtype {ids.dtype}: int32 or int64 is wanted")
+            raise TypeError(f"ids have dtype {ids.dtype}: give int32 or int64")
         # With this setting Qwen4 looks rows up on a side stream, where a graph cannot break.
         is_captured = self._module and graphs.get_breakable_capture_recorder() is not None
         if is_captured and self._module.config.ple_offload_embedding:
@@ -157,7 +157,7 @@ class EngramStorage(HiCacheEngramStorage):
         local = ids.cpu().numpy().reshape(-1).astype(np.int64)
         wrong = local[(local < -1) | (local >= count)]
         if wrong.size:
-            raise OutOfRangeError(f"id {wrong[0]} is none of the {count} rows in '{table.name}'")
+            raise OutOfRangeError(f"id {wrong[0]} is outside the {count} rows of '{table.name}'")
         shape = (local.size, _row_bytes(table))
         out = torch.empty(shape, dtype=torch.uint8, device="cpu", pin_memory=ids.is_cuda)
         rows, is_own = out.numpy(), local >= 0

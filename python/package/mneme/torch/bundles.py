@@ -97,14 +97,14 @@ def publish_bundle(
     those of `Client.begin_bundle`; `force` also allows a NaN among the weights.
     """
     if not isinstance(model, nn.Module):
-        raise TypeError(f"{model!r:.60} is no nn.Module: call publish_bundle(model, name)")
+        raise TypeError(f"{model!r:.60} is not an nn.Module: call publish_bundle(model, name)")
     model = unwrapped(model)
     sources = _all_sources(model)
     if not sources:
         raise ValueError("the model has no table: call mneme.torch.attach first")
     client = next(iter(sources.values())).table._client
     if len({own.identity[0] for own in sources.values()}) > 1:
-        raise ValueError("the model has tables in several clusters, and a bundle is in one")
+        raise ValueError("the model has tables in several clusters, but a bundle needs just one")
     known = set(inspect.signature(Client.publish_all).parameters) - {"self", "sources"}
     if unknown := options.keys() - known:
         raise TypeError(f"publish_bundle() got an unexpected keyword argument '{min(unknown)}'")
@@ -187,7 +187,7 @@ def _rows_of_weights(model: nn.Module, given: Optional[Tensors], limit: int, for
             line = f"parameter '{name}' has a NaN or an infinity"
             if not force:
                 raise NotFiniteError(f"{line}: give force=True if that is meant")
-            _log.warning("%s, and is forced", line)
+            _log.warning("%s, and is published because of force=True", line)
     metadata = {_ATTACHED: json.dumps(sorted(_paths(model).values()))}
     if sum(own.nbytes for own in state.values()) <= limit:
         return stored.to_rows(state | more, metadata)
@@ -272,7 +272,7 @@ class Served(Generic[M]):
 
     @property
     def fault(self) -> Optional[str]:
-        """Why it stays with its model although the label has moved or gone, if it does."""
+        """Why it keeps its model although the label has moved or was removed, or `None`."""
         failed, bundle = self._failed, self._bundle
         if bundle is None:
             return None
@@ -359,7 +359,7 @@ def serve(
     """
     naming.check_arguments(client, name, None)
     if isinstance(build, nn.Module) or not callable(build):
-        raise TypeError("build is no class or function: give one that makes a new model each time")
+        raise TypeError("build must be a class or function that makes a new model each time")
     if isinstance(weights, Mapping) and not name.partition("@")[2].isdecimal():
         raise ValueError(
             f"one state_dict does not fit all versions of '{name}': pin a number, or give weights "
@@ -370,7 +370,7 @@ def serve(
         with _WithoutRows():
             model = build(version) if _needs_argument(build) else build()
         if not isinstance(model, nn.Module):
-            raise TypeError(f"build has returned {model!r:.60}, which is no nn.Module")
+            raise TypeError(f"build has returned {model!r:.60}, which is not an nn.Module")
         _load(model, client, version, weights, torch.device(device), limit)
         prepared = None if prepare is None else prepare(model)
         return prepared if callable(prepared) else model
@@ -480,7 +480,9 @@ def _checked(about: str, wanted: Tensors, given: Optional[Tensors], digest: str)
     tensors = {name: own for name, own in (given or {}).items() if name in wanted}
     stored.check(tensors)
     if digest and tensors.keys() == wanted.keys() and stored.digest(tensors) != digest:
-        raise InvalidError(f"these weights are not those of {about}: give the ones of its step")
+        raise InvalidError(
+            f"these weights are not those of {about}: give those it was published with"
+        )
     return tensors
 
 
@@ -515,18 +517,18 @@ def _described(name: str, state: Tensors) -> str:
 
 
 def _refuse_meta(model: nn.Module) -> None:
-    """Most operators take a tensor without values in silence."""
+    """Refuses tensors on the meta device, which most operators would accept without an error."""
     for path, module in model.named_modules():
         own = {**vars(module), **dict(module.named_buffers(recurse=False))}
         for name in (name for name in own if getattr(own[name], "is_meta", None) is True):
             raise InvalidError(
                 f"'{f'{path}.{name}'.lstrip('.')}' is on the meta device, as are the embeddings "
-                "while the model is built: make it otherwise, or publish it as a buffer"
+                "while the model is built: do not derive it from them, or publish it as a buffer"
             )
 
 
 def _release(tables: list[Rows]) -> None:
-    """`Rows` wait for a collection of cycles, and their open tables would keep `prune` waiting."""
+    """Closes the tables now. Until the cycle collector frees `Rows`, they would block `prune`."""
     for rows in tables:
         rows.attachment.opened.clear()
         rows.kept = None

@@ -172,7 +172,7 @@ def _write(
     saved["tables"] = {entry["place"]: entry for entry in places.entries(model)}
     names = sorted({entry["name"] for entry in _all_entries(saved)})
     if names and client is None:
-        raise InvalidError(f"rank 0 has no table through which to save {names}: give it one")
+        raise InvalidError(f"rank 0 cannot save {names}: give its model a mutable table too")
     for name, value in (*saved["state"].items(), *(saved["model"] or {}).items()):
         _check_loadable(name, value)
     _check_loadable("repository", repository)
@@ -213,7 +213,7 @@ def _attached(model: torch.nn.Module, entries: Any) -> dict[Rows, places.Entry]:
 def _saved(model: torch.nn.Module, folder: pathlib.Path, saved: Any, refuse_erased: bool) -> Saved:
     """The snapshot that the contents of a `checkpoint.pt` name."""
     if (client := _client(model)) is None:
-        raise InvalidError(f"rank 0 has no table through which to load {folder}: give it one")
+        raise InvalidError(f"rank 0 cannot load {folder}: give its model a mutable table too")
     users: list[Any] = [*places.attached(model).values(), *places.sources(model).values()]
     has_read = any(own.is_in_use for own in users)
     place = saved["repository"] or folder.absolute() / TABLES
@@ -409,7 +409,7 @@ def _find(
             "use these names, or as many ranks"
         )
     if set(by_place) - set(sealed) == set(sources) or not strict:
-        _tell_left_out(folder, "tables", by_place.keys() - sealed.keys(), sources.keys())
+        _log_left_out(folder, "tables", by_place.keys() - sealed.keys(), sources.keys())
         return {place: by_place[place] for place in sources if place in by_place}
     if ranks is not None and all(by_name.values()):
         return by_name
@@ -421,7 +421,7 @@ def _find(
     )
 
 
-def _tell_left_out(folder: pathlib.Path, what: str, saved: Set[str], own: Set[str]) -> None:
+def _log_left_out(folder: pathlib.Path, what: str, saved: Set[str], own: Set[str]) -> None:
     if unused := sorted(saved - own):
         _log.warning("the model lacks the %s %s of %s, which are left out", what, unused, folder)
     if lacking := sorted(own - saved):
@@ -453,7 +453,7 @@ def _load_process(
     for name, own in state.items():
         if _is_of_another_optimizer(own, saved["state"][name]):
             raise InvalidError(
-                f"{name!r} in {folder} is of another optimizer than this {type(own).__name__}: "
+                f"{name!r} in {folder} was saved by another optimizer than {type(own).__name__}: "
                 "leave it out of this load"
             )
     if ranks is not None and len(saved.get("rank_states", ())) == ranks.size:
@@ -480,16 +480,16 @@ def _load_process(
         # A model's own `load_state_dict` may return nothing.
         if keys is not None and not parameters:
             lacking = {*filter(is_extra, keys.missing_keys)}
-            _tell_left_out(folder, "extra state", {*keys.unexpected_keys}, lacking)
+            _log_left_out(folder, "extra state", {*keys.unexpected_keys}, lacking)
         elif keys is not None and not strict:
-            _tell_left_out(folder, "parameters", {*keys.unexpected_keys}, {*keys.missing_keys})
+            _log_left_out(folder, "parameters", {*keys.unexpected_keys}, {*keys.missing_keys})
     for name, own in state.items():
         if hasattr(own, "load_state_dict"):
             own.load_state_dict(saved["state"][name])
 
 
 def _is_of_another_optimizer(own: Any, saved: Any) -> bool:
-    """torch would load that, and fail in the next step, after the tables have taken it."""
+    """torch would load such state, and fail in the next step after the tables have stepped."""
     if not type(own).__module__.startswith("torch.optim.") or not hasattr(own, "defaults"):
         return False
     telling = {"betas", "lr_decay", "nesterov"}
@@ -566,5 +566,5 @@ def _client(model: torch.nn.Module) -> Optional[Client]:
         own.table._checked_name()  # snapshots go by name
     clients = {own.identity[0]: own.table._client for own in places.sources(model).values()}
     if len(clients) > 1:
-        raise InvalidError(f"a checkpoint has the tables of one cluster, not of {list(clients)}")
+        raise InvalidError(f"a checkpoint needs its tables in one cluster, not in {list(clients)}")
     return next(iter(clients.values()), None)

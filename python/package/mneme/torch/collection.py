@@ -143,7 +143,7 @@ class EmbeddingBagCollection(TableModule):
     def _keys(self, features: Any) -> dict[str, str]:
         """The key in the input of each feature."""
         if not (isinstance(features, Mapping) or hasattr(features, "lengths")):
-            raise TypeError(f"features are {type(features).__name__}: a dict by feature is wanted")
+            raise TypeError(f"features are {type(features).__name__}: give a dict by feature")
         names = dict.fromkeys(features.keys())
         keys = {name: self._key_of.get(name, name) for name in self._source_of}
         if absent := [key for key in keys.values() if key not in names]:

@@ -94,8 +94,8 @@ class CombinedOptimizer(torch.optim.Optimizer):
                 own["lr"] == rate and "initial_lr" not in own for own in self.sparse.param_groups
             ):
                 _log.warning(
-                    f"the dense optimizer's rate has changed, and the tables keep {rate}: make the "
-                    "scheduler of the CombinedOptimizer, or use mneme.torch.attach"
+                    f"the dense optimizer's rate has changed, and the tables keep {rate}: give the "
+                    "CombinedOptimizer to the scheduler, or use mneme.torch.attach"
                 )
 
     def state_dict(self) -> dict[str, Any]:
@@ -105,7 +105,7 @@ class CombinedOptimizer(torch.optim.Optimizer):
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Loads what `state_dict` has returned."""
         if set(state_dict) != {"dense", "sparse"}:
-            raise ValueError("this is no state of a CombinedOptimizer: load it into its `dense`")
+            raise ValueError("this is not a CombinedOptimizer's state: load it into `dense`")
         self.dense.load_state_dict(state_dict["dense"])
         self.sparse.load_state_dict(state_dict["sparse"])
 

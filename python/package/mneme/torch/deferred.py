@@ -31,12 +31,12 @@ from mneme.torch.tensors import as_array, staging, to_device
 #: A call that makes more lookups than this and uses none pulls them in several steps.
 WAITING_MAX = 1024
 
-#: After so many lookups of a table that were all pulled alone, only one in so many waits.
+#: After this many lookups of a table that shared no pull, only one in this many is deferred.
 ALONE_STREAK = 61
 
 _T = torch.Tensor
 
-#: These need no values.
+#: The functions that read only metadata.
 _DESCRIBING = {
     getattr(_T, name)
     for name in ("__len__", "dim", "is_contiguous", "numel", "size", "storage_offset", "stride")
@@ -45,7 +45,7 @@ _DESCRIBING = {
     for name in ("device", "dtype", "is_cpu", "is_cuda", "ndim", "requires_grad", "shape")
 }
 
-#: These need none either, if their result has the memory of their first argument.
+#: The functions that need no values if their result is a view of their first argument.
 _VIEWING = {_T.view, _T.float} | {
     getattr(owner, name)
     for owner in (torch, _T)
@@ -269,7 +269,7 @@ def _values(tensor: Any) -> torch.Tensor:
         return attributes.get("_rows", tensor)
     with lookup.request.lock:
         request, lookup.history.has_shared = lookup.request, True
-        # A guard hides its error, and asks again for a new graph, which nobody needs.
+        # A compiler guard swallows the error and recompiles, which must not pull again.
         if request.error is not None and private.is_compiler_at_work():
             raise request.error
         try:

@@ -72,7 +72,7 @@ class Engram(torch.nn.Module):
         widths = self._widths
         is_scaled = set(widths) == {"weight", "scale"} and widths["weight"] % widths["scale"] == 0
         if len(widths) > 1 and not is_scaled:
-            why = "one is wanted, or 'weight' and a 'scale' for equal runs of it"
+            why = "expected one plane, or 'weight' and a 'scale' for equal blocks of it"
             raise arrays.invalid(f"table '{table.name}' has the planes {widths}: {why}")
         #: The model's layers that have rows.
         self.layers: list[int] = [found["layer"] for found in self._engram.numbers["layers"]]

@@ -18,8 +18,8 @@ from torch import distributed
 from mneme import _mneme, table
 from mneme.errors import MnemeError, TableStateError
 
-#: The seconds for which a rank waits for another to say that a reset was its own, and between its
-#: looks. That rank says so after a reset or a restore, and otherwise at its next step.
+#: The seconds for which a rank waits for another to claim a reset as its own, and between its
+#: polls. That rank claims it after a reset or a restore, and otherwise at its next step.
 _RANKS_WAIT_S, _RANKS_POLL_S = 3.0, 0.01
 
 _trained: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -34,14 +34,14 @@ class Fence:
         self._checked: dict[_mneme.Link, int] = {}
 
     def add(self, source: Any) -> None:
-        """The optimizer trains this table."""
+        """Checks this table, which the optimizer trains, from now on."""
         if source not in self._sources:
             self._sources.append(source)
             _trained.add(source)
             self._checked[source.table._client._link] = -1
 
     def discard(self, source: Any) -> None:
-        """It no longer does."""
+        """Stops checking a table that the optimizer does not train any more."""
         self._sources = [own for own in self._sources if own is not source]
         self._checked = {own.table._client._link: -1 for own in self._sources}
 

@@ -2,7 +2,7 @@
 
 Only the process whose `create_table` succeeds fills the table. Until it is done the table has a
 `max_bytes` that no cluster reaches. That mark is set together with the table, so no other process
-can take a table for whole that is still being filled, or whose filler has died. For all other
+can mistake a table for complete that is still being filled, or whose filler has died. For all other
 clients the table is `restoring`, so the nodes refuse to read it.
 """
 
@@ -111,7 +111,7 @@ def fill(weight: torch.Tensor, padding_idx: Optional[int], table: Table) -> Iter
 
 
 def is_same(has: Any, wanted: Any) -> bool:
-    """A table keeps numbers as f32."""
+    """Compares an option with that of a table, which stores numbers as f32."""
     return (
         math.isclose(has, float(wanted), rel_tol=1e-6) if isinstance(has, float) else has == wanted
     )

@@ -56,7 +56,7 @@ class Use(NamedTuple):
 class Feature(NamedTuple):
     """The input of one output. Rust reads the fields by name, and checks offsets and weights."""
 
-    #: What errors call it.
+    #: Its name in error messages.
     name: str
     #: The position of its table among the module's.
     source: int
@@ -381,7 +381,7 @@ class _Lookup:
         self.count, self.group = count, group
         #: Where the bags begin, for each output with learned weights.
         self.starts = starts
-        #: The outputs that have had a pass without `retain_graph`. Each may have its own.
+        #: The outputs that have had a pass without `retain_graph`. Each output may have one.
         self.spent: set[int] = set()
         self.sums: list[Optional[tuple[Keys, Any, bool]]] = []
 

@@ -15,9 +15,9 @@ _NAME_MAX = 128
 def check_arguments(client: object, prefix: object, optimizer: object) -> None:
     """Raises `TypeError` for arguments that were mixed up."""
     if not isinstance(client, Client):
-        raise TypeError(f"{client!r:.60} is no mneme.Client: make one with mneme.connect()")
+        raise TypeError(f"{client!r:.60} is not a mneme.Client: make one with mneme.connect()")
     if not isinstance(prefix, str):
-        raise TypeError(f"prefix is {prefix!r:.60}: give a string, with which tables' names begin")
+        raise TypeError(f"prefix is {prefix!r:.60}: give a string to begin the tables' names")
     if not isinstance(optimizer, (str, type(None))):
         raise TypeError(f'optimizer is {optimizer!r:.60}: give a name, such as "sgd" or "adagrad"')
 

@@ -242,7 +242,7 @@ def _given_groups(model: Any) -> list[dict[str, Any]]:
         if not isinstance(group, dict) or not isinstance(group.get("params"), torch.nn.Module):
             raise TypeError("mneme.torch.Optimizer takes the model, not its parameters")
         if unknown := set(group) - {"params", "lr", "initial_lr", "name"}:
-            raise ValueError(f"{sorted(unknown)}: give these options when creating the table")
+            raise ValueError(f"a group takes no {sorted(unknown)}: give them to create_table")
     return groups
 
 

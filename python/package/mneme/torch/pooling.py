@@ -21,7 +21,7 @@ class Pulled(NamedTuple):
 
 
 def checked_mode(mode: str) -> str:
-    """A mode of pooling."""
+    """Returns a valid mode of pooling, and raises `ValueError` for any other."""
     if mode not in _MODES:
         raise ValueError(f"mode: {mode!r} is none of sum, mean, max")
     return mode

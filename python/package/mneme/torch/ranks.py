@@ -31,7 +31,7 @@ from mneme.torch.tensors import to_host
 _NO_GRADIENT = -1
 
 #: How long a rank waits on the host for the others, one of which may be filling or loading tables.
-_PATIENCE = datetime.timedelta(hours=24)
+_HOST_TIMEOUT = datetime.timedelta(hours=24)
 
 _IS_AVAILABLE: bool = distributed.is_available()
 
@@ -91,7 +91,7 @@ class Ranks:
     def _gloo(self, group: Any, name: str) -> Any:
         store = distributed.distributed_c10d._get_process_group_store(group)
         store = distributed.PrefixStore(name, store)
-        return distributed.ProcessGroupGloo(store, self.rank, self.size, _PATIENCE)
+        return distributed.ProcessGroupGloo(store, self.rank, self.size, _HOST_TIMEOUT)
 
     def aside(self) -> Ranks:
         """The same ranks for another thread, whose calls have an order of their own."""

@@ -19,7 +19,7 @@ from mneme.torch.wrappers import BeforeScripting
 
 
 class Weight:
-    """What a model may still ask of a weight whose rows are in a table."""
+    """Stands in for a weight whose rows are in a table. It has metadata, but no values."""
 
     def __init__(self, module: TableModule, shape: torch.Size) -> None:
         self._module, self.shape = module, shape

@@ -60,7 +60,7 @@ class Saved:
                 named[0].create_again(optimizer=None, options=None)
                 untrained.remove(named[0])
             else:
-                remedy = "the right one"
+                remedy = "the right checkpoint"
                 if found.endswith(_OF_TRAINING):
                     remedy = "it with rows_only=True, which drops its optimizer state"
                 raise InvalidError(
@@ -116,7 +116,7 @@ def _may_get_optimizer_later(rows: Rows) -> bool:
 def _beyond(rows: Rows, entry: Entry) -> tuple[Keys, torch.Tensor]:
     """The rows that the checkpoint may lack, and that the table cannot draw again.
 
-    These began as the weights that the model has brought along. Otherwise it is its padding row.
+    These are the extra rows that came from the model's own weights, or else just its padding row.
     """
     keys = np.array([] if rows.padding_idx is None else [rows.padding_idx], np.int64)
     if not (rows.is_from_meta or rows.is_hashed) and "rows" in entry:

@@ -65,7 +65,7 @@ def check(tensors: Mapping[str, Any]) -> None:
         is_plain = type(own) in (torch.Tensor, torch.nn.Parameter) and not own.is_meta
         if not (is_plain and own.layout == torch.strided and own.dtype in _WORDS):
             raise InvalidError(
-                f"'{name}' is no plain tensor with values: give weights={{name: tensor}}, with "
+                f"'{name}' is not a plain tensor with values: give weights={{name: tensor}}, with "
                 "whole tensors in place of sharded ones, and without other state"
             )
 
@@ -123,7 +123,7 @@ def fetch(table: Table) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
     shape = table._shape()
     try:
         if (shape["kind"], table.dtype, table.dim) != ("dense", np.dtype("u1"), _ROW_BYTES):
-            raise ValueError("it has other rows")
+            raise ValueError("its rows have another kind, dtype or width")
         rows = np.empty((shape["rows"], _ROW_BYTES), np.uint8)
         for start in range(0, len(rows), _ROWS_AT_ONCE):
             out = rows[start : start + _ROWS_AT_ONCE]
@@ -141,7 +141,7 @@ def from_rows(rows: Bytes) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
     mark, length, checksum = _HEAD.unpack_from(rows[0].data)
     file = rows[1:].reshape(-1)[:length]
     if mark != _MARK:
-        raise ValueError("its first row is unknown")
+        raise ValueError("its first row has an unknown header")
     if len(file) != length or hashlib.sha256(file.data).digest() != checksum:
         raise ValueError("its checksum is wrong")
     start = 8 + struct.unpack_from("<Q", file.data)[0]

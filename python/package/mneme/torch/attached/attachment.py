@@ -46,7 +46,7 @@ class Attachment:
     defers_average: bool = False
     #: Whether the ranks have compared their tables.
     has_met: bool = False
-    #: The notices for the first step, which a load makes needless.
+    #: The notices for the first step, unless a checkpoint is loaded before it.
     unless_loaded: list[str] = dataclasses.field(default_factory=list)
     _said: set[str] = dataclasses.field(default_factory=set)
 
@@ -56,7 +56,7 @@ class Attachment:
         return [rows.weight for rows in self.tables if rows.weight is not None]
 
     def ranks(self) -> Optional[Ranks]:
-        """They are looked up at each use, because a trainer may make its process group late."""
+        """The ranks, looked up at each use because a trainer may make its process group late."""
         if not is_distributed():
             return None
         return Ranks.of(self.process_group, (weight.device for weight in self.weights))

@@ -19,7 +19,7 @@ from mneme.torch.attached.stores import Rows, Store
 from mneme.torch.gradients import Keys, SparseRows, summed
 from mneme.torch.tensors import to_device, to_host
 
-#: The norms that ranks tell each other.
+#: The orders of the norms that ranks exchange.
 NORMS = (1, 2, math.inf)
 
 _DETACH = torch.ops.aten.detach.default
@@ -27,7 +27,7 @@ _SCALING = ("mul", "div", "neg")
 _CLAMPING = ("clamp", "clamp_min", "clamp_max", "nan_to_num")
 _OF_LISTS = ("norm", "zero_", "mul_", "div_", "clamp_min_", "clamp_max_")
 
-#: What these say of a gradient that is finite.
+#: The result of each of these tests for a finite gradient.
 _TESTS = {
     getattr(owner, name): name == "isfinite"
     for owner in (torch, torch.Tensor)
@@ -71,7 +71,7 @@ class Sums(Store):
 
     @classmethod
     def of(cls, rows: Rows, gradient: torch.Tensor) -> Sums:
-        """The sums of any tensor."""
+        """Converts any gradient tensor to its sums by row."""
         if isinstance(gradient, RowGradient):
             return gradient.store
         dense = gradient.fetch("a gradient") if isinstance(gradient, Remote) else gradient.detach()
@@ -80,7 +80,7 @@ class Sums(Store):
 
     @property
     def parts(self) -> list[SparseRows]:
-        """They are all in host memory."""
+        """The parts, once their copies have arrived in host memory."""
         return [own.get() if isinstance(own, Arriving) else own for own in self._parts]
 
     def add(self, more: Sums) -> None:
@@ -109,13 +109,13 @@ class Sums(Store):
             self._parts = [SparseRows(total.keys, change(total.values))]
 
     def copy(self) -> Sums:
-        """One that changes by itself."""
+        """A copy that can be changed independently."""
         made = Sums(self.rows, self._parts)
         made.norms, made.are_norms_current = self.norms, self.are_norms_current
         return made
 
     def is_finite(self) -> bool:
-        """Among ranks it is true of all shares."""
+        """Whether all values are finite, among ranks in all shares."""
         return self.total().is_finite() if self.norms is None else bool(self.norms[-1].isfinite())
 
     def check_whole(self) -> None:

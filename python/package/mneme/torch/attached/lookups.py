@@ -69,8 +69,8 @@ def _pull(
 def _check_backward(rows: Rows) -> None:
     if torch.is_grad_enabled():
         raise AttachError(
-            f"the gradient of table '{rows.name}' has no derivative: with create_graph=True, take "
-            "gradients by the module's output, or leave the module out with attach's filter"
+            f"the gradient of table '{rows.name}' has no derivative: with create_graph=True, "
+            "differentiate by the module's output, or leave the module out with attach's filter"
         )
     rows.check_finished()
 
@@ -159,7 +159,7 @@ def _look_up(weight: Any, scales: Any, feature: Feature, padding: Any, by_count:
 
 
 def _copy_of_rows(ids: Any, weight: Any, padding: Optional[int]) -> tuple[Any, Any, Optional[int]]:
-    """The same three for a plain weight with only these rows, which `max_norm` may change."""
+    """The ids, weight and padding of a copy of these rows, which `max_norm` may change."""
     last = ids.new_tensor([(padding or 0) % len(weight)])
     keys, among = torch.cat([ids.flatten(), last]).unique(return_inverse=True)
     padding = None if padding is None else int(among[-1])

@@ -85,7 +85,7 @@ def attach(
     version = prefix if isinstance(prefix, BundleVersion) else None
     prefix = prefix.prefix if isinstance(prefix, BundleVersion) else prefix
     if version is not None and not serve:
-        raise ValueError("a version is attached with serve=True: to train, give its prefix")
+        raise ValueError("a bundle's version needs serve=True: to train, give its prefix")
     naming.check_arguments(client, prefix, optimizer)
     if serve and (fresh or overwrite):
         raise ValueError("serve=True changes no table: leave fresh and overwrite out")
@@ -142,7 +142,7 @@ def attach(
 
 def _pick(model: nn.Module, filter: Any) -> dict[str, nn.Module]:
     if not isinstance(model, nn.Module):
-        raise TypeError(f"{model!r:.60} is no nn.Module: call attach(model, client, prefix)")
+        raise TypeError(f"{model!r:.60} is not an nn.Module: call attach(model, client, prefix)")
     if any(isinstance(own, nn.parallel.DistributedDataParallel) for own in model.modules()):
         raise TypeError("call attach before you wrap the model in DistributedDataParallel")
     picked, skipped = {}, []
@@ -166,7 +166,7 @@ def _obstacle(model: nn.Module, weight: Any) -> Optional[str]:
     if rows_of(weight):
         return None
     if type(weight) is not nn.Parameter or not (weight.is_floating_point() and weight.numel()):
-        return "its weight is no plain parameter with floats"
+        return "its weight is not a plain parameter of floats"
     if not weight.is_meta and private.has_alias(weight):
         for name, other in (*model.named_parameters(), *model.named_buffers()):
             is_plain = type(other) in (torch.Tensor, nn.Parameter) and other.layout == torch.strided
@@ -177,7 +177,7 @@ def _obstacle(model: nn.Module, weight: Any) -> Optional[str]:
 
 
 def _check_repeated(rows: Rows, name: str, new: Attachment) -> None:
-    """The same call again may change what the process is allowed, and nothing else."""
+    """A repeated `attach` may change only `overwrite`, `save_rows` and `limit`."""
     old = rows.attachment
     if new.fresh or (name, new.client, new.serve) != (rows.name, old.client, old.serve):
         raise AttachError(

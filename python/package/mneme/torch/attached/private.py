@@ -1,4 +1,4 @@
-"""All that attached tables use of torch's private names."""
+"""Every use that attached tables make of torch's private API."""
 
 from __future__ import annotations
 

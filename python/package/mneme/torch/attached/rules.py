@@ -141,11 +141,13 @@ def bind(rows: Rows, optimizer: optim.Optimizer, group: dict[str, Any], rule: Ru
     elif rule.name != "sgd" or rule.catches_up:
         state["step"] = torch.tensor(float(steps), dtype=torch.float32, device="cpu")
     private.on_state_dict(optimizer, after_optimizer_state_dict)
-    _tell_difference(rows, rule, optimizer, group)
+    _log_differences_from_torch(rows, rule, optimizer, group)
     return state if rule.planes else {}
 
 
-def _tell_difference(rows: Rows, rule: Rule, optimizer: Any, group: dict[str, Any]) -> None:
+def _log_differences_from_torch(
+    rows: Rows, rule: Rule, optimizer: Any, group: dict[str, Any]
+) -> None:
     has_momentum = rule.planes and (group.get("momentum") or isinstance(optimizer, optim.Adam))
     if has_momentum and not rule.catches_up:
         rows.attachment.say_once(
@@ -197,7 +199,7 @@ def _give_rule(rows: Rows, rule: Rule) -> tuple[Rule, bool]:
 
 
 def _give_state(rows: Rows, rule: Rule, state: Any, is_known: bool, is_new: bool) -> int:
-    """Writes the state that the optimizer has loaded. Returns the steps behind the table's."""
+    """Writes the state that the optimizer has loaded. Returns the table's number of steps."""
     loaded, steps = _loaded_state(rows, rule, state, is_known), int(state.get("step", 0))
     if not loaded:
         return _keep_state(rows, rule, state, is_new) if rule.planes or rule.step else steps
@@ -237,7 +239,7 @@ def _loaded_state(rows: Rows, rule: Rule, state: Any, is_known: bool) -> dict[st
 
 
 def _keep_state(rows: Rows, rule: Rule, state: Any, is_new: bool) -> int:
-    """Says that the table keeps its state, and returns the number of steps behind that state."""
+    """Logs that the table keeps its state, and returns the steps that produced that state."""
     steps = 0 if rows.loaded_from == "rows" else int(state.get("step", 0)) or rows.source.steps
     if is_new and not steps:
         return steps

@@ -196,7 +196,7 @@ def _send(optimizer: Any, step: _Step, pushes: list[Push]) -> None:
             step.dense, step.scale = [(own, own.grad.clone()) for own in dense], scale
         raise
     except BaseException:
-        # Nobody knows which rows have taken the step, and none may take it twice.
+        # It is unknown which rows have taken the step, and none may take it twice.
         step.pusher.drop_failed()
         for _, weight, _, _ in step.tables:
             weight.grad = None

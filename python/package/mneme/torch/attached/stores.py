@@ -1,4 +1,4 @@
-"""What stands behind a tensor without storage: a matrix that is read and written by rows."""
+"""The backing store of a tensor without storage: a matrix that is read and written by rows."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from mneme.torch.ranks import together
 #: Work on a whole table goes in pieces of at most this many elements.
 PIECE_ELEMENTS = 1 << 20
 
-#: The first part alone would let each restart replace the trained rows.
+#: With `overwrite=True` alone, the initializers would replace the trained rows at each restart.
 ALLOW_WRITES = "give attach overwrite=True, and run initializers only before attach"
 
 #: After so many steps in a row that have read most of a table, each step is taken to do so.
@@ -80,10 +80,10 @@ class WholeReads:
 
 
 class Store:
-    """It has the shape of the table `rows`."""
+    """A matrix with the shape of the table `rows`."""
 
     rows: Rows
-    #: It grows with each change that this process knows of.
+    #: A counter of the changes that this process knows of.
     version = 0
 
     def read(self, keys: Keys) -> torch.Tensor:
@@ -100,7 +100,7 @@ class Rows(Store):
 
     def __init__(self, attachment: Attachment, name: str, weight: torch.Tensor) -> None:
         self.rows, self.attachment, self.name = self, attachment, name
-        #: It is weak, because Python collects no cycle through a gradient or a hook.
+        #: A weak reference, because Python collects no cycle through a gradient or a hook.
         self.parameter: Optional[weakref.ref[torch.Tensor]] = None
         self.count: int = weight.shape[0]
         self.dim: int = weight.shape[1]
@@ -132,7 +132,7 @@ class Rows(Store):
         #: The planes of optimizer state, by the names that torch has for them.
         self.states: dict[str, State] = {}
         self.whole_reads = WholeReads(name, self.count)
-        #: All rows of a sealed version, after its number, their dtype and their device.
+        #: The cache key (version, dtype, device), and all rows of that sealed version.
         self.kept: Optional[tuple[tuple[Any, ...], torch.Tensor]] = None
         #: When the nodes have last confirmed those rows.
         self.confirmed_at = 0.0
@@ -237,7 +237,7 @@ class Rows(Store):
         """Ranges that cover so many rows, or all, each within the limit."""
         count = self.count if count is None else count
         if self.is_hashed:
-            self.check_limit(count, "this", "use only some rows, as weight[ids]")
+            self.check_limit(count, "this operation", "use only some rows, as weight[ids]")
         step = max(1, int(min(PIECE_ELEMENTS, self.limit / 4)) // self.dim)
         return (slice(at, min(at + step, count)) for at in range(0, count, step))
 
@@ -417,7 +417,7 @@ class LastSteps(State):
         super().__init__(rows, planes, 1)
 
     def check_current(self) -> None:
-        """It is the same for all optimizers."""
+        """Does nothing: these numbers are the same for all optimizers."""
 
 
 class Local(Store):
@@ -428,7 +428,7 @@ class Local(Store):
         self.views: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 
     def is_constant(self) -> bool:
-        """Whether it is still the number that it began as."""
+        """Whether it is still one expanded number, so that it was never written."""
         return not any(self.values.stride())
 
     @property
