@@ -32,9 +32,7 @@ def _check_host() -> None:
     assert wanted is not None, "the workspace states its Rust version"
     need = f"Rust {wanted[1]}.{wanted[2]} or later (cargo and rustc) on PATH"
     if shutil.which("cargo") is None or shutil.which("rustc") is None:
-        raise SystemExit(
-            f"mneme: building this package needs {need}; neither pip nor it installs one"
-        )
+        raise SystemExit(f"mneme: building this package needs {need}; pip does not install it")
     said = subprocess.run(["rustc", "--version"], capture_output=True, text=True, check=True).stdout
     found = re.match(r"rustc (\d+)\.(\d+)", said)
     if found and tuple(map(int, found.groups())) < tuple(map(int, wanted.groups())):
@@ -44,6 +42,9 @@ def _check_host() -> None:
 def get_requires_for_build_wheel(config_settings=None):
     _check_host()
     return []
+
+
+get_requires_for_build_editable = get_requires_for_build_sdist = get_requires_for_build_wheel
 
 
 def build_wheel(wheel_directory, config_settings=None, metadata_directory=None):
@@ -62,20 +63,10 @@ def prepare_metadata_for_build_wheel(metadata_directory, config_settings=None):
     return maturin.prepare_metadata_for_build_wheel(metadata_directory, config_settings)
 
 
-def get_requires_for_build_editable(config_settings=None):
-    _check_host()
-    return []
-
-
 def build_editable(wheel_directory, config_settings=None, metadata_directory=None):
     import maturin
 
     return maturin.build_editable(wheel_directory, config_settings, metadata_directory)
-
-
-def get_requires_for_build_sdist(config_settings=None):
-    _check_host()
-    return []
 
 
 def _sources_only(member):

@@ -8,17 +8,16 @@ import os
 import warnings
 import weakref
 from collections.abc import Iterable, Mapping, Sequence
-from types import TracebackType
 from typing import Any, Literal, Optional, TypeVar, Union
 
-from mneme import _mneme, green, many, notices, shutdown, versions, views, words
+from mneme import _mneme, files, green, many, notices, shutdown, versions, views, words
 from mneme.bundles import Bundles
 from mneme.caches import Caches
 from mneme.calls import Call, Pushes, drain
 from mneme.cluster import Cluster
 from mneme.device import Registrations
 from mneme.errors import InvalidError, TableStateError
-from mneme.files import Imported, import_file, keys_to_delete, version_options
+from mneme.files import Imported, keys_to_delete, version_options
 from mneme.many import PerTable, Target
 from mneme.snapshots import Repositories, Snapshots, finish_snapshots
 from mneme.table import Table
@@ -28,11 +27,11 @@ C = TypeVar("C", bound="Client")
 Level = Literal["read", "write", "admin"]
 
 
-class _Unsaid(str):
-    """An argument's default, where what was said must be told from what was not."""
+class _Default(str):
+    """An argument's default, which can be told apart from the same string given by the caller."""
 
 
-_ADAGRAD = _Unsaid("adagrad")
+_ADAGRAD = _Default("adagrad")
 
 
 #: The `max_bytes` of a table that `mneme.torch` is filling, which counts it up as it goes.
@@ -45,7 +44,7 @@ def connect(config: Union[str, os.PathLike[str], None] = None, **options: Any) -
 
     `config` is a `client.toml`, as `mneme dev` writes it. Without one it is the file that
     `MNEME_CONFIG` names, else that of the last `mneme dev`. `options` are keys of that file and
-    come before it. With `catalogue=["host:7400"]` and `identity="certs/me"` no file is needed at
+    override it. With `catalogue=["host:7400"]` and `identity="certs/me"` no file is needed at
     all; others are `tenant`, `deadline` and `connect_timeout` (in seconds), `path` ("auto",
     "local", "rdma", "tcp" or "quic"), `tcp` ("tls", "clear" or "off"), `cache_bytes` (for hot rows
     of sealed tables), `rdma` ("auto", "off" or a device), `rdma_hints`, `coalesce_us`,
@@ -56,7 +55,7 @@ def connect(config: Union[str, os.PathLike[str], None] = None, **options: Any) -
     (0.1), or fails, leaves a record of the level INFO in the logger `mneme`. With
     `shed_load=False`, pulls are sent even while their nodes answer too late for their deadline.
 
-    Raises `ConfigError` for what cannot be used, by name; `UnavailableError` if no member of the
+    Raises `ConfigError` naming an unusable setting; `UnavailableError` if no member of the
     catalogue answers.
     """
     return Client(_mneme.Link(_configuration(config, options), True))
@@ -85,9 +84,8 @@ def _copies(name: str, given: object) -> int:
     """A number of copies or nodes. The extension checks it against the limits."""
     count = words.number(given)
     if isinstance(count, bool) or not isinstance(count, int) or not 0 <= count < 2**32:
-        raise InvalidError(
-            f"{name}: {given!r} is no number of {'nodes' if name == 'nodes' else 'copies'}"
-        )
+        what = "nodes" if name == "nodes" else "copies"
+        raise InvalidError(f"{name}: {given!r} is not a number of {what}")
     return count
 
 
@@ -106,18 +104,13 @@ class Client(Bundles, Caches):
         self._bundles = {}
         green.watch()
         shutdown.clients.add(self)
-        # Its pushes go on without it: somebody has to hear how they end.
+        # Its pushes outlive it, and their failures must still be reported.
         weakref.finalize(self, shutdown.leave, self._pushes).atexit = False
 
     def __enter__(self: C) -> C:
         return self
 
-    def __exit__(
-        self,
-        kind: Optional[type[BaseException]],
-        error: Optional[BaseException],
-        trace: Optional[TracebackType],
-    ) -> None:
+    def __exit__(self, kind: object, error: Optional[BaseException], trace: object) -> None:
         try:
             if kind is None:
                 self.flush()
@@ -146,14 +139,9 @@ class Client(Bundles, Caches):
     def flush(self, timeout: Optional[float] = None) -> None:
         """Waits until all background pushes (`Table.push_async`) have ended.
 
-        Raises the first error that nobody was told yet; `DeadlineError` after `timeout` seconds.
+        Raises the first error that was not reported yet; `DeadlineError` after `timeout` seconds.
         """
         self._pushes.flush(None, timeout)
-
-    def _pushes_on(self, table: str, call: Call[_mneme.Pushed]) -> None:
-        """A background push has begun."""
-        self._pushes.add(table, call)
-        shutdown.watch_worker()
 
     def register(
         self, array: Any, *, dma_buf: Optional[tuple[int, int]] = None
@@ -172,7 +160,7 @@ class Client(Bundles, Caches):
         if getattr(array, "is_cuda", False):
             return self._on_device.add(self._link, array, dma_buf)
         if dma_buf is not None:
-            raise InvalidError("dma_buf: it is for a CUDA tensor, and the array is in host memory")
+            raise InvalidError("dma_buf needs a CUDA tensor, but this array is in host memory")
         return self._link.register(array)
 
     def stats(self) -> dict[str, Any]:
@@ -291,7 +279,8 @@ class Client(Bundles, Caches):
         jobs = self._pushes.deferred.begin(self._link, pushes, deadline)
         calls: list[Call[_mneme.Pushed]] = [Call(job) for job in jobs]
         for (table, *_), call in zip(pushes, calls):
-            self._pushes_on(table.name, call)
+            self._pushes.add(table.name, call)
+            shutdown.watch_worker()
         return calls
 
     def create_table(
@@ -344,7 +333,7 @@ class Client(Bundles, Caches):
         and u8 never do. Its state takes memory beside each row.
 
         `init` makes new rows ("zeros", "constant:V", "uniform:A:B", "normal:MEAN:STD", with
-        `seed`); `default` is every element of what answers an absent key; `padding_key` always
+        `seed`); `default` fills the row that an absent key reads as; `padding_key` always
         reads as zeros and ignores pushes. `rounding="stochastic"` and `master=True` keep small
         updates of rows narrower than f32. Pushes that would add more than `max_rows` rows or take
         more than `max_bytes` of memory are refused. `engram` is for `mneme.engram.create_table`.
@@ -354,7 +343,7 @@ class Client(Bundles, Caches):
         dropped, reset or sealed; `protect="drop"` still allows restores, and new versions once it
         is sealed. With `padded=True` its rows of u8 take Redis values of any length up to 4 B less
         than a row. With `signed_keys=True` exports and data frames give its ids as int64.
-        `describe` tells all that is effective.
+        `describe` shows the settings in effect.
 
         `replicas` is the number of copies of each shard, each on a node of its own. With 2 or more
         the table loses no acknowledged push and is served while any one node fails. A shard refuses
@@ -376,7 +365,7 @@ class Client(Bundles, Caches):
         given = [("values", dtype, dim)] if planes is None else planes
         columns = [(plane, words.dtype(of), width) for plane, of, width in given]
         whole = any(word in ("i8", "u8") for _, word, _ in columns)
-        if isinstance(optimizer, _Unsaid) and whole and not options:
+        if isinstance(optimizer, _Default) and whole and not options:
             optimizer = None
         rules: dict[str, Any] = {"admit_after": admit_after, "sketch_bytes": sketch_bytes}
         rules |= {"ttl": ttl, "evict": evict}
@@ -650,15 +639,14 @@ class Client(Bundles, Caches):
         """
         options = {
             "tensor": tensor,
-            "keys": keys,
+            "keys": None if keys is None else os.fspath(keys),
             "no_keys": no_keys,
-            "dtype": dtype,
+            "dtype": None if dtype is None else words.dtype(dtype),
             "key_type": key_type,
             "state": state,
             "create": create,
             "seal": seal,
             "merge": merge,
-            "delete_keys": delete_keys,
             "version": version_options(
                 cast=cast,
                 quantize=quantize,
@@ -672,7 +660,7 @@ class Client(Bundles, Caches):
             "min_replicas": None if min_replicas is None else _copies("min_replicas", min_replicas),
             "nodes": _nodes(nodes),
             "on_duplicate": on_duplicate,
-            "values": values,
+            "values": files.names(values),
             "skip_bad_rows": skip_bad_rows,
             "replace": replace,
             "dry_run": dry_run,
@@ -683,7 +671,10 @@ class Client(Bundles, Caches):
             "tier": tier,
             "deadline": deadline,
         }
-        return import_file(self._link, name, path, options)
+        deleted = keys_to_delete(delete_keys)
+        report = json.loads(_mneme.import_file(self._link, name, os.fspath(path), options, deleted))
+        report["warnings"] = files.warn(report.get("warnings", ()), stacklevel=3)
+        return Imported(**report)
 
     def snapshots(
         self, place: Union[str, os.PathLike[str]], *, deadline: Optional[float] = None
@@ -703,21 +694,18 @@ class Client(Bundles, Caches):
 
     def list(self) -> Sequence[dict[str, Any]]:
         """The tables that this client may read: as `mneme table list --json`."""
-        found: Sequence[dict[str, Any]] = json.loads(self._link.list_tables())
-        return found
+        return [*json.loads(self._link.list_tables())]
 
     def describe(self, name: str) -> dict[str, Any]:
-        """Everything effective about a table, its rows and bytes: as `mneme table describe --json`.
+        """A table's settings in effect, its rows and bytes: as `mneme table describe --json`.
 
         Raises `NoTableError`.
         """
-        found: dict[str, Any] = json.loads(self._link.describe(name))
-        return found
+        return dict(json.loads(self._link.describe(name)))
 
     def status(self) -> dict[str, Any]:
         """The cluster's members, nodes and tables: as `mneme status --json`."""
-        found: dict[str, Any] = json.loads(self._link.status())
-        return found
+        return dict(json.loads(self._link.status()))
 
     @property
     def cluster(self) -> Cluster:
@@ -762,13 +750,12 @@ class Client(Bundles, Caches):
         says, and call it again. A dry run lists that under `remaining` instead.
         """
         if keys is None:
-            raise TypeError("keys: an array or a list of keys is wanted")
+            raise TypeError("keys: give an array or a list of keys")
         given = [tables] if isinstance(tables, (str, Table)) else tables
         names = [own._checked_name() if isinstance(own, Table) else own for own in given]
         wanted = keys_to_delete(keys, "keys"), hash_ids
-        report = json.loads(
-            _mneme.erase(self._link, names, wanted, dry_run, release_mutable, deadline)
-        )
+        text = _mneme.erase(self._link, names, wanted, dry_run, release_mutable, deadline)
+        report = json.loads(text)
         notices.of_each(report["warnings"])
         if report["remaining"] and not dry_run:
             remaining = words.in_python("; ".join(report["remaining"]))
@@ -798,7 +785,7 @@ class Client(Bundles, Caches):
         `force` ends them, as `drop` does.
         """
         if hard and level is not None:
-            raise InvalidError("hard: it goes with the level None")
+            raise InvalidError("hard=True only applies to a revocation: give level=None")
         unreached = self._link.grant(name, principal, level)
         if hard:
             self.table(name).compact(wait=True)
@@ -807,9 +794,9 @@ class Client(Bundles, Caches):
         return unreached
 
     def _abandon(self) -> None:
-        """Ends without a goodbye to peers that do not answer."""
+        """Ends at exit without closing the connections, since the peers do not answer."""
 
 
 def _again(config: str) -> Client:
-    """A client that was pickled."""
+    """Recreates a pickled client. Stored pickles name this function."""
     return Client(_mneme.Link(config, False))

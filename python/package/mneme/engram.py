@@ -22,10 +22,9 @@ import numpy as np
 import numpy.typing as npt
 
 from mneme import _mneme, arrays, files, notices, words
+from mneme.arrays import Array
 from mneme.client import Client, _nodes
 from mneme.table import Table
-
-Array = npt.NDArray[Any]
 
 
 def __dir__() -> list[str]:
@@ -43,7 +42,7 @@ def __dir__() -> list[str]:
 
 @dataclass(frozen=True)
 class Geometry:
-    """What the configuration of an Engram model says."""
+    """The hash settings in an Engram model's configuration."""
 
     #: Rows of a head, for each order: a head gets the next prime that no other has.
     sizes: Sequence[int]
@@ -53,7 +52,7 @@ class Geometry:
     layers: Sequence[int]
     #: The id (a compressed one, below `vocab`) that stands before the first token of a text.
     pad: int
-    #: Ids are below this: compressed ones, where there is a map, whose largest is the default.
+    #: The number of ids, after compression. By default it follows from `vocabulary`.
     vocab: Optional[int] = None
     #: Lengths of the n-grams; 2, 3 and so on by default.
     orders: Optional[Sequence[int]] = None
@@ -73,7 +72,7 @@ class Geometry:
         vocab = self.vocab
         if vocab is None:
             if known is None:
-                raise arrays.invalid("vocab: how many ids are there? it or vocabulary is needed")
+                raise arrays.invalid("the number of token ids is unknown: give vocab or vocabulary")
             # Negative entries are positions without a token.
             vocab = int(known.view(np.int64).max(initial=0)) + 1
         asked = {
@@ -88,8 +87,7 @@ class Geometry:
         }
         text = json.dumps(asked, default=words.in_json)
         found = _mneme.engram_numbers(text, None if known is None else known.tolist())
-        numbers: dict[str, Any] = json.loads(found)
-        return numbers
+        return dict(json.loads(found))
 
 
 def create_table(client: Client, name: str, geometry: Geometry, **options: Any) -> Table:
@@ -152,7 +150,7 @@ def import_checkpoint(
     `FileError`, `TableExistsError` and `LimitError`. Nothing is stored then.
     """
     if options and optimizer is None:
-        raise arrays.invalid("options are those of an optimizer, and there is none")
+        raise arrays.invalid("options need an optimizer: give one, or leave them out")
     pairs = [(option, str(words.number(value))) for option, value in (options or {}).items()]
     asked = {
         "numbers": metadata.numbers() if isinstance(metadata, Geometry) else metadata,
@@ -247,8 +245,8 @@ class Engram:
         self, tokens: npt.ArrayLike, layer: Optional[int] = None, last: Optional[int] = None
     ) -> npt.NDArray[np.uint64]:
         """The table's row ids of tokens: `(batch, length, heads)`."""
-        wanted = self._wanted(tokens, layer, last)
-        return self._lookup.row_ids(wanted.ids, wanted.which).reshape(wanted.shape)
+        ids, wanted, shape = self._request(tokens, layer, last)
+        return self._lookup.row_ids(ids, wanted).reshape(shape)
 
     def lookup(
         self,
@@ -263,39 +261,35 @@ class Engram:
         With `last` only those of each text's last tokens, as a decoding step needs them. `out` is
         filled in place. Errors are those of `Table.pull`.
         """
-        wanted = self._wanted(tokens, layer, last)
+        ids, wanted, shape = self._request(tokens, layer, last)
         self._switches = notices.of_engram_version(self.table, self._switches)
-        rows = self._lookup.pull(wanted.ids, wanted.which, wanted.shape, out, deadline)
+        rows = self._lookup.pull(ids, wanted, shape, out, deadline)
         return rows if out is None else out
 
     def prefetch(
         self, tokens: npt.ArrayLike, layer: Optional[int] = None, last: Optional[int] = None
     ) -> Ticket:
         """Begins to fetch the rows of tokens and returns at once."""
-        wanted = self._wanted(tokens, layer, last)
+        ids, wanted, shape = self._request(tokens, layer, last)
         self._switches = notices.of_engram_version(self.table, self._switches)
-        return Ticket(self._lookup.prefetch(wanted.ids, wanted.which), wanted.shape)
+        return Ticket(self._lookup.prefetch(ids, wanted), shape)
 
-    def _wanted(self, tokens: npt.ArrayLike, layer: Optional[int], last: Optional[int]) -> _Wanted:
+    def _request(
+        self, tokens: Any, layer: Optional[int], last: Optional[int]
+    ) -> tuple[Array, dict[str, Any], list[int]]:
+        """The token ids, which of their rows are wanted, and the shape of the row ids."""
         ids = arrays.keys(tokens)
         if ids.ndim > 2:
-            raise arrays.invalid(f"tokens have shape {ids.shape}: (batch, length) is wanted")
+            raise arrays.invalid(f"tokens have shape {ids.shape}: expected (batch, length)")
         length = ids.shape[-1] if last is None else min(last, ids.shape[-1])
         shape = [*ids.shape[:-1], length, self._heads]
         if layer is None and self._layers > 1:
             shape.insert(0, self._layers)
-        return _Wanted(ids, {"last": length, "layer": layer}, shape)
-
-
-@dataclass(frozen=True)
-class _Wanted:
-    ids: npt.NDArray[np.uint64]
-    which: dict[str, Any]
-    shape: list[int]
+        return ids, {"last": length, "layer": layer}, shape
 
 
 class Ticket:
-    """Rows on their way. One that is dropped takes the fetch back."""
+    """A prefetch in flight. Dropping the ticket cancels it."""
 
     def __init__(self, ticket: _mneme.Ticket, shape: list[int]) -> None:
         self._ticket = ticket
@@ -311,11 +305,11 @@ class Ticket:
 
 
 def normalize(texts: Iterable[str]) -> Iterator[str]:
-    """What tokens have in common that count as one: the published normalisation of Engram models.
+    """Normalizes token texts as Engram models do. Tokens with equal results count as one.
 
-    Compatible forms and letter cases are one, accents fall away, blanks are single spaces, and none
-    stands at an end unless there is nothing else. The result is that of `tokenizers` 0.x, with
-    which the models were trained.
+    It applies NFKC, lowers the case, strips accents, collapses whitespace, and trims the text
+    unless that is a single space. The result is that of `tokenizers` 0.x, with which the models
+    were trained.
     """
     return map(_mneme.normalize, texts)
 
@@ -333,7 +327,7 @@ def vocabulary(tokenizer: Any) -> npt.NDArray[np.uint64]:
     known: dict[str, int] = {}
     found = np.empty(count, np.uint64)
     for token, (text, normal) in enumerate(zip(texts, normalize(texts))):
-        # Part of a character has no text of its own: the token's own name tells it from others.
+        # Part of a character has no text of its own: the token's name identifies it.
         key = word(token) if "\ufffd" in text else normal or text
         found[token] = known.setdefault(key, len(known))
     return found

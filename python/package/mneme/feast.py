@@ -102,7 +102,7 @@ def _by_hash(view: Any, others: Iterable[str] = ()) -> dict[bytes, str]:
     names: dict[bytes, str] = {}
     for name in (*(feature.name for feature in view.features), *others):
         if (first := names.setdefault(_hash(name), name)) != name:
-            raise InvalidError(f"the features {first!r} and {name!r} have one hash: rename one")
+            raise InvalidError(f"the features {first!r} and {name!r} hash alike: rename one")
     return names
 
 
@@ -184,7 +184,9 @@ def _write(table: Table, config: Any, view: Any, data: Sequence[Any]) -> None:
     for key, digest, (entity, values, time, _) in zip(keys, digests, data):
         event_us, before = _microseconds(time), rows[key]
         if before is not None and before.digest != digest:
-            raise InvalidError(f"view '{view.name}': another entity has the row of {entity}")
+            raise InvalidError(
+                f"view '{view.name}': another entity has the same row key as {entity}"
+            )
         kept = {k: v for k, v in before.values.items() if k in known} if before else {}
         new = {_hash(name): value.SerializeToString() for name, value in values.items()}
         if before is None or before.event_us <= event_us:
@@ -201,12 +203,9 @@ def _write(table: Table, config: Any, view: Any, data: Sequence[Any]) -> None:
                 f"tag {ROW_BYTES_TAG}, then apply and materialize again"
             )
     if changed:
-        payload = np.frombuffer(
-            b"".join(row.write(table.dim) for row in changed.values()), np.uint8
-        )
-        table.push(
-            np.array(list(changed), np.uint64), payload.reshape(-1, table.dim), mode="assign"
-        )
+        payload = b"".join(row.write(table.dim) for row in changed.values())
+        records = np.frombuffer(payload, np.uint8).reshape(-1, table.dim)
+        table.push(np.array(list(changed), np.uint64), records, mode="assign")
 
 
 class MnemeOnlineStore(OnlineStore):

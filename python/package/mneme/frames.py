@@ -9,15 +9,14 @@ import importlib
 from typing import TYPE_CHECKING, Any, Optional
 
 import numpy as np
-import numpy.typing as npt
 
 from mneme import _mneme, arrays, arrow, errors, files
+from mneme.arrays import Array
 from mneme.columns import Column, Faults, columns_of
 
 if TYPE_CHECKING:
     from mneme.table import Table
 
-Array = npt.NDArray[Any]
 
 #: Rows of a data frame go to the cluster in pushes of so many bytes: enough to be fast, and a
 #: deadline is for one of them.
@@ -103,11 +102,11 @@ def _positions(rows: int, described: dict[str, Any], no_keys: bool) -> Array:
     """The ids of a frame without keys, if positions may stand for them."""
     name = described["name"]
     if described["kind"] == "dense" and rows != described["rows"]:
-        line = f"the data frame has {rows} rows, table '{name}' {described['rows']}"
-        raise arrays.invalid(f"{line}: name the column with their ids by keys", name)
+        line = f"the data frame has {rows} rows, but table '{name}' has {described['rows']}"
+        raise arrays.invalid(f"{line}: name their id column with keys=", name)
     if described["kind"] != "dense" and not no_keys:
-        line = "the data frame has no key column (id, key, *_id, sku): name it by keys"
-        raise arrays.invalid(f"{line}, or say no_keys", name)
+        line = "the data frame has no key column (id, key, *_id, sku): name one with keys="
+        raise arrays.invalid(f"{line}, or give no_keys=True", name)
     return np.arange(rows, dtype=np.uint64)
 
 
@@ -124,11 +123,11 @@ def rows_of(
     if sum(widths) != dim:
         has = f"no column of vectors, and {len(parts)} of numbers"
         has = has if max(widths) == 1 else f"{sum(widths)} numbers a row in {names}"
-        line = f"the data frame has {has}; a row has {dim}: name them by values"
+        line = f"the data frame has {has}; a row has {dim}: name the columns with values="
         raise arrays.invalid(line, table)
     if (len(parts) == len(planes) or dtype.fields) and widths != [*planes.values()]:
         line = f"the columns {names} have {widths} numbers a row, the table's planes {planes}"
-        raise arrays.invalid(f"{line}: name a column for each plane by values", table)
+        raise arrays.invalid(f"{line}: name a column for each plane with values=", table)
     if dtype.fields is None:
         whole = parts[0] if len(parts) == 1 else np.concatenate(parts, axis=1)
         return arrays.numbers(whole, dtype, table)
@@ -148,11 +147,9 @@ def _check_keys(ids: Array, described: dict[str, Any]) -> None:
     if described["kind"] == "dense" and len(known):
         for key in (int(known[0]), int(known[-1])):
             if not 0 <= key < described["rows"]:
-                error = errors.OutOfRangeError(
-                    f"key {key} is out of range: table '{name}' has {described['rows']} rows"
-                )
-                error.table, error.key, error.limit = name, arrays.key(key), described["rows"]
-                raise error
+                line = f"key {key} is out of range: table '{name}' has {described['rows']} rows"
+                error = errors.OutOfRangeError(line)
+                raise error._with(table=name, key=arrays.key(key), limit=described["rows"])
 
 
 def export_dataframe(table: Table, library: str, deadline: Optional[float]) -> Any:

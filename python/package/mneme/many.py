@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Optional, TypeVar, Union
 
 import numpy as np
 
-from mneme.calls import Call, raise_first
+from mneme.calls import Call, outcome, raise_first
 from mneme.errors import InvalidError
 from mneme.table import Table
 
@@ -30,9 +30,7 @@ def pulls(
     if type(keys) is not dict:
         keys = dict(_mapping(keys))
     if not (out is None or isinstance(out, Mapping)):
-        raise TypeError(
-            f"out is {type(out).__name__}: a dict with an array for each table is wanted"
-        )
+        raise TypeError(f"out is {type(out).__name__}: give a dict with an array for each table")
     outs = None if out is None else _each("out", out, keys, None)
     if not isinstance(missing, str):
         return keys, outs, _each("missing", missing, keys, "default")
@@ -64,7 +62,7 @@ def pushes(
     tables = _tables(client, given)
     for table, pair in zip(tables, given.values()):
         if not isinstance(pair, tuple) or len(pair) != 2:
-            raise TypeError(f"the push to table '{table.name}' is no tuple of keys and values")
+            raise TypeError(f"the push to table '{table.name}' is not a tuple of keys and values")
     modes = _each("mode", mode, given, "gradient")
     options = zip(modes, _each("step", step, given, None), _each("lr", lr, given, None))
     return [(table, *pair, *own) for table, pair, own in zip(tables, given.values(), options)]
@@ -72,14 +70,14 @@ def pushes(
 
 def _mapping(given: Mapping[Target, Any]) -> Mapping[Target, Any]:
     if not isinstance(given, Mapping):
-        raise TypeError(f"{type(given).__name__} is no dict with an entry for each table")
+        raise TypeError(f"{type(given).__name__} is not a dict with an entry for each table")
     return given
 
 
 def _tables(client: Client, given: Mapping[Any, Any]) -> list[Table]:
     for table in _mapping(given):
         if not isinstance(table, (str, Table)):
-            raise TypeError(f"the dict's key {table!r} is no table: give a Table or its name")
+            raise TypeError(f"the dict's key {table!r} is not a table: give a Table or its name")
     return [_named(client, table) if isinstance(table, str) else table for table in given]
 
 
@@ -100,7 +98,7 @@ def _each(name: str, option: Any, tables: Mapping[Any, Any], default: Any) -> li
 
 def collect(tables: Iterable[Target], outcomes: Sequence[Any]) -> dict[Target, Any]:
     """The results by table. Raises the first error, with the rest in its `others`."""
-    raise_first([outcome for outcome in outcomes if isinstance(outcome, Exception)])
+    raise_first([own for own in outcomes if isinstance(own, Exception)])
     return dict(zip(tables, outcomes))
 
 
@@ -126,7 +124,7 @@ class Calls(Call[dict[Target, Any]]):
         self._tables, self._calls = list(tables), calls
 
     def _end(self) -> dict[Target, Any]:
-        return collect(self._tables, [_outcome(call) for call in self._calls])
+        return collect(self._tables, [outcome(call) for call in self._calls])
 
     def _give_up(self) -> None:
         for call in self._calls:
@@ -134,10 +132,3 @@ class Calls(Call[dict[Target, Any]]):
 
     def __await__(self) -> Generator[Any, Any, dict[Target, Any]]:
         return (yield from super().__await__()) if self._calls else {}
-
-
-def _outcome(call: Call[Any]) -> Any:
-    try:
-        return call.result()
-    except Exception as error:
-        return error

@@ -8,7 +8,6 @@ checkpoint whole.
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import io
 import logging
 import os
@@ -21,7 +20,7 @@ from typing import Any, Callable, Optional, Union
 
 import torch
 
-from mneme import paths
+from mneme import files
 from mneme.client import Client
 from mneme.errors import FileError, InvalidError, MnemeError, PushError
 from mneme.torch import fence, places
@@ -107,7 +106,7 @@ def _save(
     repository: Optional[str],
     ranks: Optional[Ranks],
 ) -> None:
-    paths.local("folder", folder)
+    files.local_path("folder", folder)
     pushers = places.pushers(model)
     writes, by_rank = ranks is None or ranks.rank == 0, {}
     if ranks is not None and pushers and all(pusher.is_synchronous for pusher in pushers):
@@ -173,7 +172,7 @@ def _write(
     saved["tables"] = {entry["place"]: entry for entry in places.entries(model)}
     names = sorted({entry["name"] for entry in _all_entries(saved)})
     if names and client is None:
-        raise InvalidError(f"rank 0 has no table through which to save {names}: give it one")
+        raise InvalidError(f"rank 0 cannot save {names}: give its model a mutable table too")
     for name, value in (*saved["state"].items(), *(saved["model"] or {}).items()):
         _check_loadable(name, value)
     _check_loadable("repository", repository)
@@ -181,10 +180,11 @@ def _write(
     snapshot, pending = None, folder / f"{MANIFEST}.{os.getpid()}"
     if client is not None:
         snapshot = client.snapshots(repository or folder / TABLES).create(names).name
+    saved.update(snapshot=snapshot, repository=repository)
     try:
         fence.check_now(places.sources(model).values())
         with open(pending, "wb") as out:
-            torch.save({**saved, "snapshot": snapshot, "repository": repository}, out)
+            torch.save(saved, out)
             out.flush()
             os.fsync(out.fileno())
     except BaseException:
@@ -199,7 +199,7 @@ def _write(
         os.close(descriptor)
     for rows, entry in _attached(model, saved["tables"]).items():
         if rows.reload and rows.reload[1] == rows.version:  # the earlier snapshot may go
-            _saved(model, folder, repository, snapshot).allow_reload(rows, entry)
+            _saved(model, folder, saved, False).allow_reload(rows, entry)
     if earlier is not None and not earlier["repository"]:
         _delete(client, folder / TABLES, earlier["snapshot"])
 
@@ -210,12 +210,14 @@ def _attached(model: torch.nn.Module, entries: Any) -> dict[Rows, places.Entry]:
     return {rows: entries[place] for rows, place in at if place in entries}
 
 
-def _saved(model: torch.nn.Module, folder: pathlib.Path, repository: Any, snapshot: Any) -> Saved:
+def _saved(model: torch.nn.Module, folder: pathlib.Path, saved: Any, refuse_erased: bool) -> Saved:
+    """The snapshot that the contents of a `checkpoint.pt` name."""
     if (client := _client(model)) is None:
-        raise InvalidError(f"rank 0 has no table through which to load {folder}: give it one")
+        raise InvalidError(f"rank 0 cannot load {folder}: give its model a mutable table too")
     users: list[Any] = [*places.attached(model).values(), *places.sources(model).values()]
     has_read = any(own.is_in_use for own in users)
-    return Saved(client, folder, repository or folder.absolute() / TABLES, snapshot, has_read)
+    place = saved["repository"] or folder.absolute() / TABLES
+    return Saved(client, folder, place, saved["snapshot"], has_read, refuse_erased)
 
 
 def _dense(model: torch.nn.Module) -> dict[str, Any]:
@@ -295,7 +297,7 @@ def load(
     """
     if not (tables or parameters or state):
         raise ValueError("tables=False and parameters=False leave nothing to load: drop one")
-    model, folder = unwrapped(model), paths.local("folder", folder)
+    model, folder = unwrapped(model), files.local_path("folder", folder)
     ranks = Ranks.of(process_group, places.devices(model))
     sources = places.sources(model) if tables else {}
     # Rank 0 may still be saving, and the others pushing.
@@ -324,7 +326,7 @@ def load(
         with together(ranks, "the checkpoint"):
             every = {old: new for own in of_ranks for old, new in own.items()}
             if every and not (ranks and ranks.rank):
-                _of_load(model, folder, saved, refuse_erased).check_not_erased(every)
+                _saved(model, folder, saved, refuse_erased).check_not_erased(every)
     with together(ranks, "the checkpoint"):
         _load_process(model, folder, saved, state or {}, ranks, strict, tables, parameters)
         _load_entries(model, folder, saved, found)
@@ -336,7 +338,7 @@ def load(
         if tables and (ranks is None or ranks.rank == 0):
             by_rank = [names for names, _ in told]
             if wanted := _names_to_restore(model, folder, saved, by_rank, strict):
-                snapshot = _of_load(model, folder, saved, refuse_erased)
+                snapshot = _saved(model, folder, saved, refuse_erased)
                 rows_only = snapshot.restore(wanted, _attached(model, found), rows_only)
     rows_only = ranks.gather(rows_only)[0] if ranks else rows_only
     for place in found if rows_only else ():
@@ -344,7 +346,7 @@ def load(
     for rows, entry in _attached(model, found).items():
         rows.reopen()
         rows.note_loaded("rows" if rows_only else "snapshot")
-        _of_load(model, folder, saved, refuse_erased).allow_reload(rows, entry)
+        _saved(model, folder, saved, refuse_erased).allow_reload(rows, entry)
     restorer = _client(model) if found else None
     for source in (sources[place] for place in found):
         if (ranks and ranks.rank) or source.table._client is not restorer:
@@ -407,7 +409,7 @@ def _find(
             "use these names, or as many ranks"
         )
     if set(by_place) - set(sealed) == set(sources) or not strict:
-        _tell_left_out(folder, "tables", by_place.keys() - sealed.keys(), sources.keys())
+        _log_left_out(folder, "tables", by_place.keys() - sealed.keys(), sources.keys())
         return {place: by_place[place] for place in sources if place in by_place}
     if ranks is not None and all(by_name.values()):
         return by_name
@@ -419,7 +421,7 @@ def _find(
     )
 
 
-def _tell_left_out(folder: pathlib.Path, what: str, saved: Set[str], own: Set[str]) -> None:
+def _log_left_out(folder: pathlib.Path, what: str, saved: Set[str], own: Set[str]) -> None:
     if unused := sorted(saved - own):
         _log.warning("the model lacks the %s %s of %s, which are left out", what, unused, folder)
     if lacking := sorted(own - saved):
@@ -451,7 +453,7 @@ def _load_process(
     for name, own in state.items():
         if _is_of_another_optimizer(own, saved["state"][name]):
             raise InvalidError(
-                f"{name!r} in {folder} is of another optimizer than this {type(own).__name__}: "
+                f"{name!r} in {folder} was saved by another optimizer than {type(own).__name__}: "
                 "leave it out of this load"
             )
     if ranks is not None and len(saved.get("rank_states", ())) == ranks.size:
@@ -478,16 +480,16 @@ def _load_process(
         # A model's own `load_state_dict` may return nothing.
         if keys is not None and not parameters:
             lacking = {*filter(is_extra, keys.missing_keys)}
-            _tell_left_out(folder, "extra state", {*keys.unexpected_keys}, lacking)
+            _log_left_out(folder, "extra state", {*keys.unexpected_keys}, lacking)
         elif keys is not None and not strict:
-            _tell_left_out(folder, "parameters", {*keys.unexpected_keys}, {*keys.missing_keys})
+            _log_left_out(folder, "parameters", {*keys.unexpected_keys}, {*keys.missing_keys})
     for name, own in state.items():
         if hasattr(own, "load_state_dict"):
             own.load_state_dict(saved["state"][name])
 
 
 def _is_of_another_optimizer(own: Any, saved: Any) -> bool:
-    """torch would load that, and fail in the next step, after the tables have taken it."""
+    """torch would load such state, and fail in the next step after the tables have stepped."""
     if not type(own).__module__.startswith("torch.optim.") or not hasattr(own, "defaults"):
         return False
     telling = {"betas", "lr_decay", "nesterov"}
@@ -512,11 +514,6 @@ def _load_entries(model: torch.nn.Module, folder: pathlib.Path, saved: Any, foun
             source.padding_row = row
     for _, module in table_modules(model):
         module._puller.forget()
-
-
-def _of_load(model: torch.nn.Module, folder: pathlib.Path, saved: Any, refuses: bool) -> Saved:
-    snapshot = _saved(model, folder, saved["repository"], saved["snapshot"])
-    return dataclasses.replace(snapshot, refuse_erased=refuses)
 
 
 def _names_to_restore(
@@ -569,5 +566,5 @@ def _client(model: torch.nn.Module) -> Optional[Client]:
         own.table._checked_name()  # snapshots go by name
     clients = {own.identity[0]: own.table._client for own in places.sources(model).values()}
     if len(clients) > 1:
-        raise InvalidError(f"a checkpoint has the tables of one cluster, not of {list(clients)}")
+        raise InvalidError(f"a checkpoint needs its tables in one cluster, not in {list(clients)}")
     return next(iter(clients.values()), None)

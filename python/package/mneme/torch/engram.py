@@ -12,11 +12,10 @@ import numpy.typing as npt
 import torch
 
 from mneme import arrays, engram, qwen4
+from mneme.arrays import Array
 from mneme.table import Table
 from mneme.torch.modules import Embedding, is_traced
 from mneme.torch.tensors import as_tensor
-
-Array = npt.NDArray[Any]
 
 #: A scale of one byte is a power of two, and this is its exponent's bias (E8M0).
 _SCALE_BIAS = 127
@@ -73,7 +72,7 @@ class Engram(torch.nn.Module):
         widths = self._widths
         is_scaled = set(widths) == {"weight", "scale"} and widths["weight"] % widths["scale"] == 0
         if len(widths) > 1 and not is_scaled:
-            why = "one is wanted, or 'weight' and a 'scale' for equal runs of it"
+            why = "expected one plane, or 'weight' and a 'scale' for equal blocks of it"
             raise arrays.invalid(f"table '{table.name}' has the planes {widths}: {why}")
         #: The model's layers that have rows.
         self.layers: list[int] = [found["layer"] for found in self._engram.numbers["layers"]]

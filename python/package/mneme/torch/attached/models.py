@@ -15,9 +15,7 @@ from typing import Any, Callable, Literal, Optional, TypeVar, Union
 
 import torch
 from torch import nn
-from torch.optim.optimizer import (
-    register_optimizer_step_pre_hook,
-)
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from mneme.bundles import BundleVersion
 from mneme.client import Client
@@ -87,7 +85,7 @@ def attach(
     version = prefix if isinstance(prefix, BundleVersion) else None
     prefix = prefix.prefix if isinstance(prefix, BundleVersion) else prefix
     if version is not None and not serve:
-        raise ValueError("a version is attached with serve=True: to train, give its prefix")
+        raise ValueError("a bundle's version needs serve=True: to train, give its prefix")
     naming.check_arguments(client, prefix, optimizer)
     if serve and (fresh or overwrite):
         raise ValueError("serve=True changes no table: leave fresh and overwrite out")
@@ -144,7 +142,7 @@ def attach(
 
 def _pick(model: nn.Module, filter: Any) -> dict[str, nn.Module]:
     if not isinstance(model, nn.Module):
-        raise TypeError(f"{model!r:.60} is no nn.Module: call attach(model, client, prefix)")
+        raise TypeError(f"{model!r:.60} is not an nn.Module: call attach(model, client, prefix)")
     if any(isinstance(own, nn.parallel.DistributedDataParallel) for own in model.modules()):
         raise TypeError("call attach before you wrap the model in DistributedDataParallel")
     picked, skipped = {}, []
@@ -168,7 +166,7 @@ def _obstacle(model: nn.Module, weight: Any) -> Optional[str]:
     if rows_of(weight):
         return None
     if type(weight) is not nn.Parameter or not (weight.is_floating_point() and weight.numel()):
-        return "its weight is no plain parameter with floats"
+        return "its weight is not a plain parameter of floats"
     if not weight.is_meta and private.has_alias(weight):
         for name, other in (*model.named_parameters(), *model.named_buffers()):
             is_plain = type(other) in (torch.Tensor, nn.Parameter) and other.layout == torch.strided
@@ -179,7 +177,7 @@ def _obstacle(model: nn.Module, weight: Any) -> Optional[str]:
 
 
 def _check_repeated(rows: Rows, name: str, new: Attachment) -> None:
-    """The same call again may change what the process is allowed, and nothing else."""
+    """A repeated `attach` may change only `overwrite`, `save_rows` and `limit`."""
     old = rows.attachment
     if new.fresh or (name, new.client, new.serve) != (rows.name, old.client, old.serve):
         raise AttachError(
@@ -208,19 +206,13 @@ def _move(
             elif not (attachment.awaits_rank_zero() or (ranks and ranks.rank)):
                 _prepare_existing(attachment, list(modules), given)
                 for rows, module in modules.items():
-                    wanted = _shape(rows, rows.count) | {"seed": torch.initial_seed()}
+                    wanted = rows.table_shape(rows.count) | {"seed": torch.initial_seed()}
                     wanted |= {**given, "init": inits[rows]}
                     fill = functools.partial(filling.fill, plain[rows], module.padding_idx)
                     if filling.open_or_fill(attachment.client, rows.name, wanted, fill)[1]:
                         rows.created_with = wanted
         for rows in () if attachment.awaits_rank_zero() else modules:
             rows.table()
-
-
-def _shape(rows: Rows, count: int) -> dict[str, Any]:
-    """The arguments of `create_table` for a table like this one."""
-    kind = {"kind": "hashed"} if rows.is_hashed else {"kind": "dense", "rows": count}
-    return {**kind, "dim": rows.dim}
 
 
 def _inits(
@@ -330,7 +322,7 @@ def _try_options(like: Rows, given: dict[str, Any]) -> None:
     """Creates and drops a tiny table, so that a wrong option costs no rows."""
     client, name = like.attachment.client, f"{like.name[:100]}.trial-{secrets.token_hex(4)}"
     with contextlib.suppress(QuotaError):  # the tables that are dropped make room
-        shape = _shape(like, min(like.count, given.get("shards") or 1))
+        shape = like.table_shape(min(like.count, given.get("shards") or 1))
         client.create_table(name, **{**shape, **given, "protect": False})
         client.drop(name)
 
