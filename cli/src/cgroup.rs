@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lowest_limit_above_a_process_counts() {
+    fn the_lowest_limit_of_a_cgroup_and_its_ancestors_applies() {
         let folder = tempfile::tempdir().expect("a folder");
         let point = folder.path().display();
         std::fs::create_dir_all(folder.path().join("pod/app")).expect("made");
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn the_process_keeps_a_part_for_itself() {
+    fn pools_leave_part_of_the_limit_to_the_process() {
         let mib = [128, 512, 1024, 16_384, 1 << 20].map(|mib| for_pools(mib << 20) >> 20);
         assert_eq!(mib, [64, 384, 768, 15_360, 1_032_192]);
     }

@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 
+use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use mneme_admin::text;
 use mneme_client::{ClientError, Span};
@@ -93,8 +94,7 @@ pub fn run(arguments: Vec<OsString>) -> u8 {
         Err(code) => return code,
     };
     if let Err(why) = start_log(&cli) {
-        print_stderr(&format!("error: --log: {why}"));
-        return USAGE;
+        return fail(USAGE, &format!("--log: {why}"));
     }
     let session = Session {
         json: cli.json,
@@ -104,14 +104,16 @@ pub fn run(arguments: Vec<OsString>) -> u8 {
     match dispatch(cli.command, &session) {
         Ok(()) => 0,
         Err(error) => {
-            print_stderr(&format!(
-                "error: {}{}",
-                line(&error),
-                tenant_note(&error, &session)
-            ));
-            if error.is::<Usage>() { USAGE } else { FAILED }
+            let code = if error.is::<Usage>() { USAGE } else { FAILED };
+            fail(code, &(line(&error) + &tenant_note(&error, &session)))
         }
     }
+}
+
+/// Prints the line of an error, and returns `code`.
+fn fail(code: u8, line: &str) -> u8 {
+    print_stderr(&format!("error: {line}"));
+    code
 }
 
 /// Names the tenant in which a table was not found.
@@ -129,28 +131,21 @@ fn tenant_note(error: &anyhow::Error, session: &Session) -> String {
 /// Parses the arguments, with defaults from the environment and the configuration file. Returns the
 /// exit code instead if there is nothing to run.
 fn parse(arguments: &[OsString]) -> Result<(Cli, Option<ConfigFile>), u8> {
-    let fail = |error: anyhow::Error| {
-        print_stderr(&format!("error: {}", line(&error)));
-        FAILED
-    };
-    let file = ConfigFile::named(arguments).map_err(fail)?;
+    let failed = |error: anyhow::Error| fail(FAILED, &line(&error));
+    let file = ConfigFile::named(arguments).map_err(failed)?;
     let mut command = with_environment(Cli::command());
     if let Some(file) = &file {
-        command = with_file(command, file).map_err(fail)?;
+        command = with_file(command, file).map_err(failed)?;
     }
     let parsed = without_urls(command)
         .try_get_matches_from(arguments)
         .and_then(|matches| Cli::from_arg_matches(&matches));
     match parsed {
         Ok(cli) => Ok((cli, file)),
-        Err(error) if error.use_stderr() => {
-            if error.kind() == clap::error::ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
-                print_stderr("error: which command? see --help");
-            } else {
-                print_stderr(&format!("error: {}", usage_line(&error)));
-            }
-            Err(USAGE)
+        Err(error) if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
+            Err(fail(USAGE, "a command is missing; see --help"))
         }
+        Err(error) if error.use_stderr() => Err(fail(USAGE, &usage_line(&error))),
         Err(help) => {
             // Help or version text. A closed pipe is not an error.
             let _ = help.print();

@@ -12,89 +12,63 @@ use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Instant, SystemTime};
 
 use anyhow::{Context, anyhow, bail};
-use mneme_client::{Client, ClientConfig, Rdma, RdmaError, TcpMode};
+use mneme_client::{Client, ClientConfig, RdmaError};
 use mneme_memory::PoolSpec;
 use mneme_net::cert::{CA_FILE, CERT_FILE};
 use mneme_net::limits::CERT_WARNINGS;
-use mneme_net::{CertError, HostPort, Identity, LinkOptions, Role, cert, private};
+use mneme_net::{CertError, HostPort, Identity, Role, cert, private};
 use mneme_proto::map::TableState;
 use mneme_server::limits::SERVING_THREADS_MAX;
-use mneme_server::{Node, NodeHandle, NodeOptions, NodeSettings, preflight};
+use mneme_server::{Node, NodeHandle, NodeSettings, preflight};
 use rustix::fs::{FlockOperation, flock};
 use tokio::task::JoinSet;
 
 use crate::limits::{CLOSE_WAIT, LOCK_WAIT, READY_POLL};
 use crate::members::{self, Members};
+use crate::serving::ServingArgs;
 
 /// The path of the admin's certificate, relative to the cluster's directory.
 const CLIENT_IDENTITY: &str = "certs/client";
 
-/// What a cluster in one process is made of.
-#[derive(Debug, Clone)]
+/// The options of a cluster in one process.
+#[derive(Debug)]
 pub struct ClusterOptions {
-    /// The cluster's directory; made where it is not there.
+    /// The cluster's directory; it is created if it does not exist.
     pub dir: PathBuf,
     /// The number of storage nodes. The default is the number found in `dir`, or 1.
     pub nodes: Option<u32>,
     /// The number of catalogue members. The default is the number found in `dir`, or 1.
     pub members: Option<u32>,
-    /// Serving threads of each node; without a number the nodes share the cores.
-    pub threads: Option<usize>,
-    /// How long a serving thread polls for the next request before it sleeps.
-    pub busy_poll: Duration,
     /// Where the catalogue answers; further members and nodes take free ports of the same address.
     pub listen: SocketAddr,
     /// The pools of each node.
     pub memory: Vec<PoolSpec>,
-    /// Whether clients on this host may read its nodes' memory in place.
-    pub local: bool,
-    /// Whether clients may use RDMA, and on which device.
-    pub rdma: Rdma,
-    /// What clients may use over TCP.
-    pub tcp: TcpMode,
-    /// Whether nodes share their threads among active tenants by weight.
-    pub fair_service: bool,
     /// Where the catalogue serves HTTP; nodes take free ports of the same address.
     pub http: Option<SocketAddr>,
-    /// Whether `/metrics` names tables and tenants.
-    pub metrics_names: bool,
-    /// Bytes of log between two checkpoints of a shard, if not the default.
-    pub checkpoint_after: Option<u64>,
-    /// Each node's bytes for hot rows of tables on disk, if not the default.
-    pub disk_cache: Option<u64>,
-    /// Where the nodes keep the cold values of caches.
-    pub cache_dir: Option<PathBuf>,
+    /// How each node serves.
+    pub serving: ServingArgs,
 }
 
 impl ClusterOptions {
-    /// The settings of one node. `share` is its default number of serving threads.
-    fn of_node(&self, identity: Identity, catalogue: Vec<HostPort>, share: usize) -> NodeSettings {
-        let name = identity.principal().name.clone();
+    /// The settings of one node.
+    fn of_node(
+        &self,
+        identity: Identity,
+        catalogue: Vec<HostPort>,
+        threads: usize,
+    ) -> NodeSettings {
+        let name = &identity.principal().name;
+        let pools = self.memory.iter().map(|pool| pool.for_node(name)).collect();
+        let data = self.dir.join("nodes").join(name);
         let free_port = |addr: SocketAddr| SocketAddr::new(addr.ip(), 0);
-        let mut settings = NodeSettings::from(NodeOptions {
-            listen: free_port(self.listen),
-            advertise: None,
-            catalogue,
-            pools: self.memory.iter().map(|p| p.for_node(&name)).collect(),
-            data: self.dir.join("nodes").join(&name),
-            identity,
-            domain: name,
-            http: self.http.map(free_port),
-            metrics_names: self.metrics_names,
-            threads: self.threads.unwrap_or(share),
-            checkpoint_after: self.checkpoint_after,
-            busy_poll: self.busy_poll,
-            local: self.local,
-            rdma: self.rdma.clone(),
-            links: LinkOptions::default(),
-        });
-        settings.tcp = self.tcp;
-        settings.disk_cache_bytes = self.disk_cache;
-        settings.cache_dir.clone_from(&self.cache_dir);
-        settings.fair_service = self.fair_service;
+        let listen = free_port(self.listen);
+        let mut settings = self
+            .serving
+            .settings(identity, listen, catalogue, pools, data, threads);
+        settings.options.http = self.http.map(free_port);
         settings
     }
 }
@@ -123,13 +97,13 @@ impl Cluster {
         let names = node_names(dir, options.nodes)?;
         let device = options.memory.iter().find(|pool| pool.device.is_some());
         if let Some(pool) = device.filter(|_| names.len() > 1) {
-            bail!("pool '{pool}': a device has one owner: give --nodes 1");
+            bail!("pool '{pool}': only one node can own a device: give --nodes 1");
         }
         let bytes_beside_pools = crate::cgroup::fit(&mut options.memory, names.len());
-        let share = NodeOptions::threads_among(names.len());
+        let threads = options.serving.threads(names.len());
         let planned = preflight::Nodes {
             count: names.len(),
-            threads: options.threads.unwrap_or(share).min(SERVING_THREADS_MAX),
+            threads: threads.min(SERVING_THREADS_MAX),
             pools: &options.memory,
         };
         planned.check()?;
@@ -137,27 +111,23 @@ impl Cluster {
         let settings = read_client_config(&config)?;
         let certs = Certificates::new(dir)?;
         let identity = |name: &str| certs.identity(Role::Catalogue, name);
-        let members = options.members;
-        let listen = options.listen;
-        let catalogue = Members::start(dir, members, listen, options.http, identity).await?;
+        let catalogue =
+            Members::start(dir, options.members, options.listen, options.http, identity).await?;
         let addresses = catalogue.addresses();
         // Write the client's files before the nodes start: they may wait for `mneme catalogue
         // rebuild`, which needs these files.
         certs.identity(Role::Admin, "client")?;
         write_client_config(&config, &settings, addresses.clone())?;
         // Check for a device here, so that the warning is logged once and not by every node.
-        let absent = options
-            .rdma
-            .open()
+        let opened = options.serving.rdma.choice().open();
+        let absent = opened
             .err()
             .filter(|why| matches!(why, RdmaError::NoDevice(_)));
-        if absent.is_some() {
-            options.rdma = Rdma::Off;
-        }
+        options.serving.rdma.no_rdma |= absent.is_some();
         let mut starting = JoinSet::new();
         for name in names {
-            let mut node =
-                options.of_node(certs.identity(Role::Node, &name)?, addresses.clone(), share);
+            let identity = certs.identity(Role::Node, &name)?;
+            let mut node = options.of_node(identity, addresses.clone(), threads);
             node.bytes_beside_pools = bytes_beside_pools;
             node.is_host_checked = true;
             starting
@@ -258,9 +228,14 @@ impl Cluster {
             closing.spawn(self.catalogue.shutdown());
             while closing.join_next().await.is_some() {}
         };
-        if tokio::time::timeout(CLOSE_WAIT, closed).await.is_err() {
-            tracing::warn!("not everything closed in time; nothing acknowledged is lost by that");
-        }
+        close_in_time(closed).await;
+    }
+}
+
+/// Waits for a shutdown, but no longer than [`CLOSE_WAIT`].
+pub async fn close_in_time(closed: impl Future<Output = ()>) {
+    if tokio::time::timeout(CLOSE_WAIT, closed).await.is_err() {
+        tracing::warn!("the shutdown timed out; no acknowledged write is lost");
     }
 }
 
@@ -360,11 +335,11 @@ impl Certificates {
     /// start, and again if it expires soon or has another role.
     fn identity(&self, role: Role, name: &str) -> Result<Identity, CertError> {
         let dir = self.dir.join(name);
-        let there = dir.join(CERT_FILE).exists();
+        let exists = dir.join(CERT_FILE).exists();
         let lasts = |loaded: &Identity| {
             cert::left(loaded.not_after(), SystemTime::now()) > CERT_WARNINGS[0]
         };
-        match there.then(|| Identity::load(&dir)) {
+        match exists.then(|| Identity::load(&dir)) {
             Some(Ok(loaded)) if loaded.principal().role == role && lasts(&loaded) => Ok(loaded),
             Some(Err(error)) if !matches!(error, CertError::Expired { .. }) => Err(error),
             Some(_) | None => {
@@ -389,7 +364,7 @@ fn read_client_config(path: &Path) -> anyhow::Result<toml::Table> {
         let line = 1 + before.filter(|byte| *byte == b'\n').count();
         let path = path.display();
         let why = error.message();
-        anyhow!("'{path}', line {line}: {why}: mend the file, or remove it")
+        anyhow!("'{path}', line {line}: {why}: correct the file, or remove it")
     })
 }
 
@@ -425,10 +400,12 @@ fn write_whole(path: &Path, text: &str) -> anyhow::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use mneme_client::Rdma;
+
     use super::*;
 
     #[test]
-    fn a_directory_is_taken_once() {
+    fn a_directory_is_locked_by_one_process() {
         let dir = tempfile::tempdir().expect("a folder");
         let held = lock(dir.path()).expect("free");
         let error = lock(dir.path()).expect_err("taken").to_string();

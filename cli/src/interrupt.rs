@@ -14,7 +14,7 @@ use crate::limits::CLEAN_UP_NOTED_AFTER;
 use crate::output::print_stderr;
 
 /// A flag that a termination signal sets. It is initially clear.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Default)]
 pub struct Interrupt(Arc<AtomicBool>);
 
 impl Interrupt {

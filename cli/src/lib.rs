@@ -7,9 +7,9 @@
 //!
 //! Internal modules: `cli` parses and dispatches; `settings` adds options from the environment and
 //! a file; `commands` has one module per command; `cluster` runs a whole cluster in one process for
-//! `dev` and `demo`, and `members` runs its catalogue; `interrupt` handles signals during an
-//! import; `output`, `failure` and `log` format what is printed. What rows pass through is in
-//! `mneme_cli_core`, because releases do not optimize this crate.
+//! `dev` and `demo`, and `members` runs its catalogue; `serving` has the options of a node;
+//! `interrupt` handles signals during an import; `output`, `failure` and `log` format what is
+//! printed. Loops over rows are in `mneme_cli_core`, because releases do not optimize this crate.
 //!
 //! It promises: exit code 0 only for success, 1 for failure, 2 for wrong usage; errors are one
 //! line on stderr; stdout holds results only, with `--json` one JSON document; a file that is
@@ -34,6 +34,7 @@ mod log;
 mod members;
 mod output;
 pub mod reports;
+mod serving;
 mod settings;
 
 pub use cli::run;

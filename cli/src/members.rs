@@ -48,8 +48,8 @@ fn numbers(dir: &Path, asked: Option<u32>) -> anyhow::Result<Vec<u64>> {
     let asked = asked.map(|asked| asked as usize);
     if asked.is_some_and(|asked| asked < found) {
         bail!(
-            "{} holds {found} catalogue members: leave --members out, and take members out by \
-             `mneme meta remove ID` while it runs",
+            "{} holds {found} catalogue members: start without --members, and then remove members \
+             with `mneme meta remove ID`",
             dir.display()
         );
     }
@@ -89,7 +89,7 @@ impl Members {
             members.shutdown().await;
             match error.downcast_ref() {
                 Some(CatalogueOpenError::Store(StoreOpenError::Removed { member, .. })) => {
-                    tracing::info!(%member, "the data of a member that was taken out is deleted");
+                    tracing::info!(%member, "deleting the data of a removed member");
                     let data = data(dir, *member);
                     std::fs::remove_dir_all(&data).with_context(|| data.display().to_string())?;
                 }
@@ -145,8 +145,8 @@ impl Members {
         for (_, member) in &self.0 {
             let Ok(ready) = timeout(MEMBERS_WAIT, member.ready()).await else {
                 bail!(
-                    "no catalogue member of {} was elected within {} s: more than half of those \
-                     that it had must have their data there, and {} have",
+                    "the catalogue in {} elected no leader within {} s: more than half of its \
+                     members must have their data there, and {} do",
                     dir.display(),
                     MEMBERS_WAIT.as_secs(),
                     self.0.len()

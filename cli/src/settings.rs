@@ -224,7 +224,7 @@ pub fn with_file(command: Command, file: &ConfigFile) -> anyhow::Result<Command>
             let what = if known {
                 "cannot be a table"
             } else {
-                "is no option of mneme"
+                "is not an option of mneme"
             };
             bail!("'{}': '{key}' {what}", file.path.display());
         };
@@ -363,7 +363,7 @@ mod tests {
         let error = with_file(command(), &file("bath = 64")).expect_err("unknown");
         assert_eq!(
             error.to_string(),
-            "'/etc/mneme.toml': 'bath' is no option of mneme"
+            "'/etc/mneme.toml': 'bath' is not an option of mneme"
         );
         let error = with_file(command(), &file("[batch]\nx = 1")).expect_err("a table");
         assert!(error.to_string().contains("'batch' cannot be a table"));
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn the_client_part_of_a_file() {
+    fn client_settings_are_read_from_their_keys_of_a_file() {
         let text = "catalogue = ['127.0.0.1:7400']\nidentity = 'certs/client'\nbatch = 64";
         let config = file(text).client().expect("a client's").config;
         assert_eq!(config.identity, Path::new("/etc/certs/client"));
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_of_the_environment_may_come_later() {
+    fn the_file_in_mneme_config_need_not_exist_until_it_is_used() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("client.toml");
         let file = ConfigFile::of_environment(&path).expect("nobody needs it yet");

@@ -17,7 +17,6 @@ use super::progress::interruptible;
 use super::snapshot::renamed;
 use super::{Session, unreached};
 use crate::failure::Usage;
-use crate::interrupt::Interrupt;
 use crate::output::{plain, print_stderr};
 
 /// Ship a model's tables together: numbered versions, and labels that servers follow.
@@ -44,15 +43,15 @@ enum Command {
         #[arg(long, value_name = "PRINCIPAL")]
         writer: Vec<String>,
     },
-    /// Fix and protect the tables of an open version, so that readers can open it.
+    /// Commit an open version: its tables are protected, and readers can open it.
     Commit {
         /// The version.
         #[arg(value_name = "BUNDLE@NUMBER")]
         version: String,
         #[command(flatten)]
         commit: CommitArgs,
-        /// Make a version of the tables with its prefix, after its record was lost with the
-        /// catalogue.
+        /// Recreate the version from the tables named BUNDLE.NUMBER.*, if its record was lost with
+        /// the catalogue.
         #[arg(long)]
         adopt: bool,
     },
@@ -72,11 +71,11 @@ enum Command {
         /// The label.
         label: String,
     },
-    /// Move live back to the version of previous.
+    /// Move the label live back to the version that the label previous points to.
     Rollback {
         /// The bundle.
         bundle: String,
-        /// Change nothing once live has left this version.
+        /// Roll back only if live still points to this version.
         #[arg(long, value_name = "NUMBER")]
         from: Option<u64>,
     },
@@ -91,10 +90,10 @@ enum Command {
         /// Keep at least the newest N versions.
         #[arg(long, value_name = "N")]
         keep: Option<usize>,
-        /// Let this version go although it has mutable tables; may be repeated.
+        /// Allow dropping this version although it has mutable tables; may be repeated.
         #[arg(long, value_name = "NUMBER")]
         with_mutable: Vec<u64>,
-        /// Drop nothing; name the versions that would go.
+        /// Drop nothing; name the versions that would be dropped.
         #[arg(long)]
         dry_run: bool,
     },
@@ -163,7 +162,7 @@ struct PublishArgs {
     /// Place each copy of a table on N nodes [default: its shards are spread over all nodes].
     #[arg(long, value_name = "N")]
     nodes: Option<u32>,
-    /// Where the rows lie [default: as in the snapshot].
+    /// The tier that holds the rows [default: as in the snapshot].
     #[arg(long, value_name = "dram|cxl|disk|auto")]
     tier: Option<TierChoice>,
     #[command(flatten)]
@@ -184,14 +183,14 @@ struct BeginArgs {
     /// Discard the version that is open, if there is one, with its tables.
     #[arg(long)]
     replace_open: bool,
-    /// Discard it only if it was begun at least this long ago, so that its publisher is dead.
+    /// Like --replace-open, but only if that version was begun at least this long ago.
     #[arg(long, value_name = "TIME", conflicts_with = "replace_open")]
     replace_open_after: Option<Span>,
 }
 
 #[derive(Debug, Args)]
 struct CommitArgs {
-    /// Share this table with live, or as TABLE@NUMBER with that version; may be repeated.
+    /// Reuse this table of live, or with TABLE@NUMBER of that version; may be repeated.
     #[arg(long, value_name = "TABLE", value_delimiter = ',')]
     reuse: Vec<String>,
     /// A table of live that the version may lack; may be repeated.
@@ -336,11 +335,9 @@ fn publish(args: &PublishArgs, session: &Session) -> anyhow::Result<()> {
         .deadline(session.deadline);
     let restore = renamed(restore, &args.names);
     let new = args.commit.add_to(args.begin.of(&args.bundle));
-    let client = session.client()?;
-    let interrupt = Interrupt::watch()?;
-    let publish = |show: &mut dyn FnMut(_) -> _| new.publish_with(&client, restore, show);
-    let published = interruptible(session, &interrupt, publish)?;
-    client.close();
+    let published = session.with_client(|client| {
+        interruptible(session, |show| new.publish_with(client, restore, show))
+    })?;
     // Only the number goes to stdout, so that a script can take it.
     for line in published.restored.text().lines().filter(|_| !session.json) {
         print_stderr(&plain(line));
@@ -392,5 +389,5 @@ fn grant(
         "bundle": bundle, "principal": principal, "level": word, "unreached": done.unreached
     });
     let text = granted_text(grantee, level, &format!("bundle '{bundle}'"), had_none);
-    session.print(&report, || text + &unreached::note(&done))
+    session.print(&report, || text + &unreached::note(&done.unreached))
 }

@@ -43,7 +43,7 @@ enum Command {
     Get(Transfer),
     /// Show where values are, and what a get of each costs from this host.
     Locate(Names),
-    /// Count a use of values, so that they are evicted last. The first name stays longest.
+    /// Mark values as used, so that they are evicted last. The first name stays longest.
     Touch(Names),
     /// Delete values. Their bytes stay in memory and on disk until other values overwrite them.
     Delete(Names),
@@ -82,7 +82,7 @@ struct CreateArgs {
     /// each, as far as the nodes have room].
     #[arg(long, value_name = "S")]
     shards: Option<u32>,
-    /// The memory that the values lie in. auto: any.
+    /// The kind of memory that holds the values. auto takes any.
     #[arg(long, value_name = "dram|cxl|auto", default_value_t)]
     tier: TierChoice,
 }
@@ -133,19 +133,11 @@ pub fn run(args: &CacheArgs, session: &Session) -> anyhow::Result<()> {
         Command::Locate(args) => locate(&open(&args.cache)?, &args.names)?,
         Command::Touch(args) => {
             let cache = open(&args.cache)?;
-            let touched = cache.touch(&args.names, None)?;
-            check_answered(&cache)?;
-            let count = touched.iter().filter(|exists| **exists).count() as u64;
-            let text = format!("{} touched", of(count, "value"));
-            (json!({ "cache": args.cache, "touched": touched }), text)
+            tally(&cache, args, "touched", &cache.touch(&args.names, None)?)?
         }
         Command::Delete(args) => {
             let cache = open(&args.cache)?;
-            let deleted = cache.delete(&args.names, None)?;
-            check_answered(&cache)?;
-            let count = deleted.iter().filter(|existed| **existed).count() as u64;
-            let text = format!("{} deleted", of(count, "value"));
-            (json!({ "cache": args.cache, "deleted": deleted }), text)
+            tally(&cache, args, "deleted", &cache.delete(&args.names, None)?)?
         }
         // Opening the cache first keeps a mistyped name from emptying or dropping a table.
         Command::Clear { cache } => {
@@ -196,6 +188,14 @@ fn check_answered(cache: &Cache) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// The report of a command that `did` something to each name that it `found`.
+fn tally(cache: &Cache, args: &Names, did: &str, found: &[bool]) -> anyhow::Result<Report> {
+    check_answered(cache)?;
+    let count = found.iter().filter(|found| **found).count() as u64;
+    let text = format!("{} {did}", of(count, "value"));
+    Ok((json!({ "cache": args.cache, did: found }), text))
+}
+
 fn put(cache: &Cache, args: &Transfer) -> anyhow::Result<Report> {
     let name = &args.name;
     let limit = cache.geometry().value_bytes_max();
@@ -206,7 +206,7 @@ fn put(cache: &Cache, args: &Transfer) -> anyhow::Result<Report> {
     if value.len() as u64 > limit {
         let file = named(&args.file);
         let limit = bytes(limit);
-        bail!("{file} is over the {limit} of a value: create a cache with larger shards");
+        bail!("{file} exceeds the largest value size, {limit}: create a cache with larger shards");
     }
     let was_present = cache.exists(&[name], None)?[0];
     if !was_present && !cache.put(&[name], &[&[&value]], None)?[0] {
@@ -230,13 +230,10 @@ fn get(cache: &Cache, args: &Transfer) -> anyhow::Result<Report> {
         check_answered(cache)?;
         bail!("cache '{}' has no value '{name}'", args.cache);
     };
+    let file = named(&args.file);
     std::fs::write(&args.file, &value[..length as usize])
-        .with_context(|| format!("cannot write {}", named(&args.file)))?;
-    let text = format!(
-        "'{name}' written to {}: {}",
-        named(&args.file),
-        bytes(length)
-    );
+        .with_context(|| format!("cannot write {file}"))?;
+    let text = format!("'{name}' written to {file}: {}", bytes(length));
     let report = json!({ "cache": args.cache, "name": name, "length": length });
     Ok((report, text))
 }

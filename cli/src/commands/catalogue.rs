@@ -8,7 +8,7 @@ use anyhow::bail;
 use clap::{Args, Subcommand};
 use mneme_admin::backup::{self, BackupReport};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
-use mneme_proto::records::{PlannedNode, PlannedTable, RebuildPlan};
+use mneme_proto::records::{PlannedNode, PlannedTable};
 use serde::Serialize;
 
 use super::Session;
@@ -24,8 +24,8 @@ pub struct CatalogueArgs {
 
 #[derive(Debug, Subcommand)]
 enum CatalogueCommand {
-    /// Write what nodes do not record to a file, while the cluster serves: tenants, quotas,
-    /// repositories, settings, drains and dropped tables, and the grants by table name.
+    /// Save the metadata that nodes do not record to a file, while the cluster serves: tenants,
+    /// quotas, repositories, settings, drains, dropped tables, and the grants by table name.
     ///
     /// The file says nothing about where rows are, so an old one is safe to use. Never back up the
     /// catalogue by copying a member's --data.
@@ -36,12 +36,12 @@ enum CatalogueCommand {
     /// Rebuild a catalogue that lost all its disks from the records of the nodes: tables, grants
     /// and the places of rows.
     ///
-    /// First found a new catalogue at the old address (`mneme meta --init` over an empty directory)
-    /// and wait until the nodes have found it. The command lists the nodes that have answered and
+    /// First start a new catalogue at the old address (`mneme meta --init` on an empty directory)
+    /// and wait until the nodes have reached it. The command lists the nodes that have answered and
     /// those that are missing.
     Rebuild {
-        /// Take what nodes do not record from this file of `mneme catalogue backup`. In a new
-        /// cluster it also leaves the grants for the tables that are restored afterwards.
+        /// Restore the metadata that nodes do not record from this file of `mneme catalogue
+        /// backup`. In a new cluster, tables that are restored later also get their grants from it.
         #[arg(long, value_name = "FILE")]
         from: Option<PathBuf>,
         /// Show what would be done, and do nothing.
@@ -83,32 +83,6 @@ struct Table {
     missing: Vec<String>,
 }
 
-impl From<&RebuildPlan> for Rebuild {
-    fn from(plan: &RebuildPlan) -> Self {
-        let node = |node: &PlannedNode| Node {
-            name: node.name.clone(),
-            address: node.address.clone(),
-            answered: node.answered,
-            lives: node.lives,
-        };
-        let table = |table: &PlannedTable| Table {
-            tenant: table.tenant.clone(),
-            name: table.name.clone(),
-            comes_back: table.fate.word(),
-            missing: table.missing.clone(),
-        };
-        Self {
-            cluster: format!("{:016x}", plan.cluster.0),
-            term: plan.term,
-            done: plan.done.is_some(),
-            nodes: plan.nodes.iter().map(node).collect(),
-            tables: plan.tables.iter().map(table).collect(),
-            backup: None,
-            not_found: Vec::new(),
-        }
-    }
-}
-
 impl Rebuild {
     fn text(&self) -> String {
         let backup = self.backup.as_ref().map(BackupReport::text);
@@ -142,12 +116,8 @@ impl Rebuild {
             [node.name.clone(), node.address.clone(), state.into()]
         });
         let tables = self.tables.iter().map(|table| {
-            let comes_back = table.comes_back.into();
-            [
-                format!("{}/{}", table.tenant, table.name),
-                comes_back,
-                table.missing.join(", "),
-            ]
+            let name = format!("{}/{}", table.tenant, table.name);
+            [name, table.comes_back.into(), table.missing.join(", ")]
         });
         let done = if self.done { "\n\nrebuilt" } else { "" };
         format!(
@@ -198,23 +168,39 @@ fn rebuild(
     let usual = (!dry_run).then_some(MEMBERS_DEADLINE);
     let answer = session.ask_catalogue(request, usual)?;
     let CatalogueResponse::Rebuilt(plan) = answer else {
-        bail!("the catalogue answered something else than a plan");
+        bail!("the catalogue gave an unexpected answer to the rebuild request");
     };
     if plan.done.is_none() && !dry_run {
         let missing: Vec<_> = plan.missing().map(|node| node.name.as_str()).collect();
         bail!(
-            "nothing was rebuilt: no answer yet from {}: start what is down, see with --dry-run \
-             what would be missed, or go on without it with --yes",
+            "nothing was rebuilt: no answer yet from {}: start these nodes, use --dry-run to see \
+             what would be missing, or give --yes to rebuild without them",
             missing.join(", ")
         );
     }
     for table in &plan.tables {
         not_found.remove(&format!("{}/{}", table.tenant, table.name));
     }
+    let node = |node: PlannedNode| Node {
+        name: node.name,
+        address: node.address,
+        answered: node.answered,
+        lives: node.lives,
+    };
+    let table = |table: PlannedTable| Table {
+        tenant: table.tenant,
+        name: table.name,
+        comes_back: table.fate.word(),
+        missing: table.missing,
+    };
     let rebuild = Rebuild {
+        cluster: format!("{:016x}", plan.cluster.0),
+        term: plan.term,
+        done: plan.done.is_some(),
+        nodes: plan.nodes.into_iter().map(node).collect(),
+        tables: plan.tables.into_iter().map(table).collect(),
         backup: report,
         not_found: not_found.into_iter().collect(),
-        ..Rebuild::from(&plan)
     };
     session.print(&rebuild, || rebuild.text())
 }

@@ -12,8 +12,10 @@ use mneme_net::limits::CERT_BACKDATE;
 use serde::Serialize;
 
 use super::Session;
+use super::manual::Written;
 use super::revoke::{self, RevokeArgs, UnrevokeArgs};
 use crate::limits::{CERT_DAYS, CERT_DAYS_MAX};
+use crate::output::joined;
 
 /// Make a cluster's certificates.
 #[derive(Debug, Args)]
@@ -39,7 +41,7 @@ enum CertCommand {
 /// Issue a certificate: ca.pem, cert.pem and key.pem.
 #[derive(Debug, Args)]
 struct IssueArgs {
-    /// Whom it names: the name of a member, a node or a client.
+    /// The name of the member, node or client.
     name: String,
     /// Where its files go; an earlier certificate of the same principal is replaced.
     #[arg(long, value_name = "DIR")]
@@ -48,9 +50,9 @@ struct IssueArgs {
     /// it, whichever holds one].
     #[arg(long, value_name = "DIR")]
     authority: Option<PathBuf>,
-    /// What the principal may be [default: the role of the certificate that is renewed; else told
-    /// by the name: `meta` and `catalogue`, `node` and `server`, or `admin`, alone or before a
-    /// digit, '-', '_' or '.'; else client].
+    /// The principal's role [default: that of the certificate that is renewed; else inferred from a
+    /// name that is `meta`, `catalogue`, `node`, `server` or `admin`, alone or before a digit, '-',
+    /// '_' or '.'; else client].
     #[arg(long, value_enum, value_name = "ROLE")]
     role: Option<RoleWord>,
     /// The tenant that a client belongs to. It creates tables only there, and counts towards that
@@ -84,11 +86,10 @@ impl IssueArgs {
         };
         let found = places.iter().find(|dir| cert::is_authority(dir));
         found.copied().with_context(|| {
-            let places: Vec<String> = places.iter().map(|dir| dir.display().to_string()).collect();
             format!(
                 "there is no authority in {}: make one with `mneme cert init DIR`, and name it \
                  with --authority DIR",
-                places.join(" or ")
+                joined(places.iter().map(|dir| dir.display()), " or ")
             )
         })
     }
@@ -144,9 +145,9 @@ pub enum RoleWord {
     Catalogue,
     /// A storage node: `mneme server`.
     Node,
-    /// Anything that only asks: what it made itself and what it is granted (`mneme grant`).
+    /// A client with access to the tables that it created or was granted (`mneme grant`).
     Client,
-    /// A client that may everything, grants included.
+    /// A client that may do everything, including changes of grants.
     Admin,
 }
 
@@ -162,17 +163,14 @@ impl From<RoleWord> for Role {
 }
 
 #[derive(Serialize)]
-struct CertReport<'a> {
-    dir: &'a PathBuf,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    principal: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    role: Option<&'static str>,
+struct Issued<'a> {
+    dir: &'a Path,
+    principal: String,
+    role: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     tenant: Option<&'a str>,
     /// The last day of its validity, in UTC.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    expires: Option<String>,
+    expires: String,
 }
 
 /// Runs the command.
@@ -184,59 +182,51 @@ pub fn run(args: &CertArgs, session: &Session) -> anyhow::Result<()> {
     match &args.command {
         CertCommand::Init { dir } => {
             cert::init_authority(dir)?;
-            let made = CertReport {
-                dir,
-                principal: None,
-                role: None,
-                tenant: None,
-                expires: None,
-            };
             let text = || format!("authority made in {}", dir.display());
-            session.print(&made, text)?;
+            session.print(&Written { dir }, text)
         }
-        CertCommand::Issue(args) => {
-            if let Some((tenant, name)) = args.name.split_once('/') {
-                bail!(
-                    "a name has no slash: for a tenant's client, give `{name} --tenant {tenant}`"
-                );
-            }
-            let role = args.role();
-            if args.tenant.is_some() && role != Role::Client {
-                let name = &args.name;
-                bail!(
-                    "--tenant is for clients only, and '{name}' gets the role {role}: see --role"
-                );
-            }
-            args.check_free(role)?;
-            let now = SystemTime::now();
-            let until = now + Duration::from_secs(u64::from(args.days) * 86_400);
-            let authority = args.authority()?;
-            let since = now - CERT_BACKDATE;
-            let name = args.name.clone();
-            let tenant = args.tenant.as_deref();
-            let principal = Principal { role, name };
-            cert::issue_in_tenant(authority, &principal, tenant, &args.out, since, until)?;
-            let principal = principal.to_string();
-            let of_tenant = tenant.map_or_else(String::new, |t| format!(" of tenant '{t}'"));
-            let expires = utc(until);
-            let text = format!(
-                "certificate of {principal}{of_tenant} in {}, valid until {expires}",
-                args.out.display()
-            );
-            let made = CertReport {
-                dir: &args.out,
-                principal: Some(principal),
-                role: Some(role.word()),
-                tenant,
-                expires: Some(expires),
-            };
-            session.print(&made, || text)?;
-        }
-        CertCommand::Revoke(args) => revoke::revoke(args, session)?,
-        CertCommand::Unrevoke(args) => revoke::unrevoke(args, session)?,
-        CertCommand::Revoked => revoke::list(session)?,
+        CertCommand::Issue(args) => issue(args, session),
+        CertCommand::Revoke(args) => revoke::revoke(args, session),
+        CertCommand::Unrevoke(args) => revoke::unrevoke(args, session),
+        CertCommand::Revoked => revoke::list(session),
     }
-    Ok(())
+}
+
+fn issue(args: &IssueArgs, session: &Session) -> anyhow::Result<()> {
+    if let Some((tenant, name)) = args.name.split_once('/') {
+        bail!(
+            "a name cannot contain a slash: for a tenant's client, give `{name} --tenant {tenant}`"
+        );
+    }
+    let role = args.role();
+    if args.tenant.is_some() && role != Role::Client {
+        let name = &args.name;
+        bail!("--tenant is for clients only, and '{name}' gets the role {role}: see --role");
+    }
+    args.check_free(role)?;
+    let now = SystemTime::now();
+    let until = now + Duration::from_secs(u64::from(args.days) * 86_400);
+    let authority = args.authority()?;
+    let since = now - CERT_BACKDATE;
+    let name = args.name.clone();
+    let tenant = args.tenant.as_deref();
+    let principal = Principal { role, name };
+    cert::issue_in_tenant(authority, &principal, tenant, &args.out, since, until)?;
+    let principal = principal.to_string();
+    let of_tenant = tenant.map_or_else(String::new, |t| format!(" of tenant '{t}'"));
+    let expires = utc(until);
+    let text = format!(
+        "certificate of {principal}{of_tenant} in {}, valid until {expires}",
+        args.out.display()
+    );
+    let made = Issued {
+        dir: &args.out,
+        principal,
+        role: role.word(),
+        tenant,
+        expires,
+    };
+    session.print(&made, || text)
 }
 
 #[cfg(test)]
@@ -245,7 +235,7 @@ mod tests {
 
     /// I-13: a name that merely begins with a role's name gets the role client.
     #[test]
-    fn only_a_whole_word_tells_a_role() {
+    fn a_role_is_inferred_only_from_a_whole_word() {
         for (name, role) in [
             ("node", Role::Node),
             ("node1", Role::Node),

@@ -14,8 +14,8 @@ pub struct CopyArgs {
     /// Refuse pushes to a shard while it has fewer copies [default: 1].
     #[arg(long, value_name = "N")]
     pub min_replicas: Option<u32>,
-    /// Place each copy of the new table on N nodes, so that a pull asks no more. Each needs free
-    /// memory for four times its part [default: by the table's size].
+    /// Place each copy of the new table on N nodes, so that a pull contacts at most N. Each needs
+    /// free memory for four times its part [default: by the table's size].
     #[arg(long, value_name = "N")]
     pub nodes: Option<u32>,
 }

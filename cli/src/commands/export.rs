@@ -13,14 +13,14 @@ use super::progress::with_progress;
 /// Write a table's rows to a file: .safetensors, .npy, .npz or .parquet.
 ///
 /// The file holds a tensor (or column) for every plane, named as it is, and `keys` where the table
-/// is hashed. Of a hashed table FILE.npy holds the rows, their planes one after the other, and
+/// is hashed. For a hashed table FILE.npy holds the rows, their planes one after the other, and
 /// FILE.keys.npy the keys. A .safetensors or .parquet file also describes the table, for `import
 /// --create`. The output says what another format does not keep.
 #[derive(Debug, Args)]
 pub struct ExportArgs {
     /// The table.
     name: String,
-    /// The file, or its s3:// URL; what is there is replaced once the new one is complete.
+    /// The file, or its s3:// URL; an existing one is replaced once the new one is complete.
     file: PathBuf,
     /// Write the optimizer state too, as `state_acc`, `state_m` and so on; not to .npy.
     #[arg(long)]

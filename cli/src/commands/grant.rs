@@ -88,7 +88,7 @@ struct Granted<'a> {
 pub fn run(args: &GrantArgs, session: &Session) -> anyhow::Result<()> {
     let level = args.level.level();
     if args.hard && level.is_some() {
-        bail!("--hard goes with the level none: a client with a grant may map the new regions too");
+        bail!("--hard needs the level none: a client with a grant may map the new regions too");
     }
     let client = session.client()?;
     let grantee = Grantee::of(&args.principal);
@@ -125,7 +125,7 @@ pub fn run(args: &GrantArgs, session: &Session) -> anyhow::Result<()> {
             grant.level, grant.principal
         );
     }
-    text += &unreached::note(&report);
+    text += &unreached::note(&report.unreached);
     if may_be_cut_off {
         text += &format!(
             "; a node that is cut off may answer pulls with max_staleness by the old grants \

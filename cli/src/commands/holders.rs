@@ -16,7 +16,7 @@ pub(super) fn warn(client: &Client, views: &Views, force: bool) -> anyhow::Resul
         let what = if force {
             "these views will be invalid"
         } else {
-            "these views keep their rows in memory until they are closed, or --force"
+            "these views keep their rows in memory until they are closed, or ended with --force"
         };
         print_stderr(&format!("{what}: {}", plain(&holders_text(&holders))));
     }

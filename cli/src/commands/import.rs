@@ -11,9 +11,8 @@ use mneme_proto::schema::{Dtype, KeyType, TierChoice};
 use super::Session;
 use super::copies::CopyArgs;
 use super::progress::interruptible;
-use crate::interrupt::Interrupt;
 
-/// Bring the rows of a file, or of Redis, into a table.
+/// Import the rows of a file, or of Redis, into a table.
 ///
 /// FILE is .safetensors, .npy, .npz, .parquet, .csv, .tsv, word vectors (.txt, .vec, .bin), a
 /// .safetensors.index.json, or a manifest .json of raw rows; or a folder that holds parquet files,
@@ -82,7 +81,7 @@ pub struct ImportCommand {
     /// first wildcard].
     #[arg(long, value_name = "TEXT")]
     prefix: Option<String>,
-    /// Store each Redis value behind its length, and record in the table that it is padded. A table
+    /// Store each Redis value with a length prefix, and record that the table is padded. A table
     /// that is padded already needs no option.
     #[arg(long)]
     padded: bool,
@@ -95,24 +94,24 @@ pub struct ImportCommand {
 pub struct ImportArgs {
     /// The table.
     pub name: String,
-    /// The file or folder, or its s3:// URL: a 2-D array, a row of it a row of the table. Or a
+    /// A file, folder or s3:// URL with a 2-D array, whose rows become the table's rows. Or a
     /// redis:// URL, with --match.
     pub file: PathBuf,
     /// The tensor or column that holds the rows, where there are several, or a prefix of its name.
     #[arg(long, value_name = "T")]
     pub tensor: Option<String>,
-    /// The rows' keys: a column of FILE, a .npy file, or text with one on each line. Negative ones
-    /// are taken as their two's complement, and among a table's first rows mark it as signed.
+    /// The rows' keys: a column of FILE, a .npy file, or text with one on each line. Negative keys
+    /// are taken as their two's complement. In a table's first rows they mark its keys as signed.
     #[arg(long, value_name = "FILE|COLUMN")]
     pub keys: Option<PathBuf>,
     /// Take no column for keys: the position of a row, from 0, is its id.
     #[arg(long, conflicts_with = "keys")]
     pub no_keys: bool,
-    /// What bytes without a type are, or integers of as many bytes: npy has no type for bf16 (<V2,
-    /// <i2) and fp8 (<V1, |u1) [default for untyped bytes: the table's].
+    /// Read untyped bytes, or integers of the same size, as this dtype. npy has no type for bf16
+    /// (<V2, <i2) and fp8 (<V1, |u1) [default for untyped bytes: the table's].
     #[arg(long, value_name = "D")]
     pub dtype: Option<Dtype>,
-    /// Convert the values to this dtype, to nearest even; one that overflows it is refused.
+    /// Convert the values to this dtype, rounding to nearest even. An overflow is an error.
     #[arg(long, value_name = "D")]
     pub cast: Option<Dtype>,
     /// What the keys of a new table are, u64 or string [default: as in the file].
@@ -127,7 +126,7 @@ pub struct ImportArgs {
     /// Load a sealed generation and publish it whole; else the rows are assigned.
     #[arg(long)]
     pub seal: bool,
-    /// Leave the sealed generation to wait for `table publish`.
+    /// Stage the sealed generation for `table publish`, instead of publishing it.
     #[arg(long, requires = "seal")]
     pub no_publish: bool,
     /// Release the version that is kept for a rollback first: the table then takes the memory of
@@ -138,11 +137,11 @@ pub struct ImportArgs {
     /// file's size, so that a small one is on one node].
     #[arg(long, value_name = "S", requires = "create")]
     pub shards: Option<NonZeroU32>,
-    /// The memory that the rows of the new table lie in [default: auto, which is any].
+    /// The tier that holds the rows of the new table [default: auto, which takes any memory].
     /// disk serves sealed rows from their files. It needs --seal.
     #[arg(long, value_name = "dram|cxl|disk|auto")]
     pub tier: Option<TierChoice>,
-    /// What to do when a key stands twice.
+    /// What to do when a key appears twice.
     #[arg(long, value_enum, value_name = "HOW", default_value = "refuse")]
     pub on_duplicate: OnDuplicate,
 }
@@ -235,8 +234,7 @@ pub fn run(command: &ImportCommand, session: &Session) -> anyhow::Result<()> {
         .deadline(session.deadline);
     let checked = import.check(&client)?;
     // Until here a signal ends the process at once, because there is nothing to undo.
-    let interrupt = Interrupt::watch()?;
-    let imported = interruptible(session, &interrupt, |show| checked.store(show))?;
+    let imported = interruptible(session, |show| checked.store(show))?;
     client.close();
     session.print(&imported, || imported.text())
 }

@@ -1,19 +1,30 @@
 //! Keys of either type, from arguments and files.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use clap::Args;
 use mneme_cli_core::key_files;
 use mneme_client::KeyType;
 
-use super::Keys;
+use super::parse_keys;
 use crate::failure::Usage;
 use crate::files::{RowKeys, is_padded, padded_warning};
-use crate::output::{plain, print_stderr};
+use crate::output::warn;
 
-fn warn(line: Option<String>) {
-    if let Some(line) = line {
-        print_stderr(&plain(&format!("warning: {line}")));
-    }
+// A doc comment would replace the help text of the command that has these options.
+#[derive(Debug, Default, Args)]
+pub(super) struct KeyArgs {
+    /// Keys (row ids of a dense table) or string ids, joined by commas.
+    #[arg(
+        long,
+        value_name = "K,K...",
+        allow_hyphen_values = true,
+        required_unless_present = "keys_file"
+    )]
+    pub(super) keys: Option<String>,
+    /// A file of keys instead: text with one on each line, an npy array, or a column of ids.
+    #[arg(long, value_name = "FILE", conflicts_with = "keys")]
+    pub(super) keys_file: Option<PathBuf>,
 }
 
 /// The keys of a file for an import, which itself warns of blanks around ids.
@@ -32,12 +43,11 @@ pub(super) fn of_file(path: &Path, key_type: KeyType) -> anyhow::Result<RowKeys>
 }
 
 /// The keys of `--keys`. String ids are one line of CSV: quotes keep a comma in one.
-pub(super) fn of_argument(text: &str, key_type: KeyType) -> anyhow::Result<RowKeys> {
+pub(super) fn of_argument(text: Option<&str>, key_type: KeyType) -> anyhow::Result<RowKeys> {
+    let text = text.unwrap_or_default();
     if key_type == KeyType::U64 {
-        let keys = text
-            .parse::<Keys>()
-            .map_err(|why| Usage(format!("--keys: {why}")))?;
-        return Ok(keys.0.into());
+        let keys = parse_keys(text).map_err(|why| Usage(format!("--keys: {why}")))?;
+        return Ok(keys.into());
     }
     let mut lines = csv::ReaderBuilder::new()
         .has_headers(false)

@@ -27,9 +27,10 @@ pub struct ManArgs {
     dir: PathBuf,
 }
 
+/// The report of a command that has filled a directory.
 #[derive(Serialize)]
-struct Written<'a> {
-    dir: &'a PathBuf,
+pub(super) struct Written<'a> {
+    pub(super) dir: &'a PathBuf,
 }
 
 /// Runs `completions`.

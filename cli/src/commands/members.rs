@@ -57,14 +57,26 @@ impl From<MemberStatus> for Member {
 }
 
 impl Members {
+    /// Asks the catalogue for the problems of the members that answer.
+    fn add_problems(&mut self, session: &Session) {
+        let health = session.ask_catalogue(CatalogueRequest::Health, Some(MEMBER_DEADLINE));
+        // A catalogue of release 0.3.0 or older does not answer this.
+        if let Ok(CatalogueResponse::Health(mut health)) = health {
+            let serves = |m: &&mut Member| m.answers && m.role != MemberRole::Waiting.word();
+            for member in self.members.iter_mut().filter(serves) {
+                member.problem = health.members.remove(&member.id);
+            }
+        }
+    }
+
     /// A message that says what to do, if fewer than a majority of the voters answer.
     fn lacks_majority(&self) -> Option<String> {
         let has_vote = |member: &&Member| matches!(member.role, "leader" | "voter");
         let voters = self.members.iter().filter(has_vote);
         let count = voters.clone().count();
-        let there = voters.filter(|m| m.answers).count();
-        (there * 2 <= count).then(|| {
-            format!("{there} of {count} members with a vote answer: more than half must run")
+        let answering = voters.filter(|m| m.answers).count();
+        (answering * 2 <= count).then(|| {
+            format!("{answering} of {count} members with a vote answer: more than half must run")
         })
     }
 
@@ -78,22 +90,17 @@ impl Members {
                 answers.into(),
             ]
         };
-        let mut members = columns(
-            &["member", "address", "role", "answers"],
-            self.members.iter().map(line),
-        );
-        for member in &self.members {
-            members.extend(
-                member
-                    .problem
+        let header = ["member", "address", "role", "answers"];
+        let mut text = columns(&header, self.members.iter().map(line));
+        for Member { id, problem, .. } in &self.members {
+            text.extend(
+                problem
                     .iter()
-                    .map(|what| format!("\n\nmember {}: {what}", member.id)),
+                    .map(|what| format!("\n\nmember {id}: {what}")),
             );
         }
-        match self.lacks_majority() {
-            Some(why) => format!("{members}\n\n{why}"),
-            None => members,
-        }
+        text.extend(self.lacks_majority().map(|why| format!("\n\n{why}")));
+        text
     }
 }
 
@@ -103,27 +110,16 @@ impl Members {
 /// No member answers, a change is asked for without a majority, or the catalogue refuses the
 /// change.
 pub fn run(command: &MembersCommand, session: &Session) -> anyhow::Result<()> {
-    let members =
-        match ask(session, CatalogueRequest::Members, None) {
-            // There is no leader, or no member runs. Ask any one member which others it can reach.
-            Err(silence) => {
-                let hears = ask(session, CatalogueRequest::Answering, Some(MEMBER_DEADLINE));
-                hears.map_err(|_| silence)?
-            }
-            Ok(mut members) => {
-                // A catalogue of release 0.3.0 or older does not answer this.
-                if let Ok(CatalogueResponse::Health(mut health)) =
-                    session.ask_catalogue(CatalogueRequest::Health, Some(MEMBER_DEADLINE))
-                {
-                    for member in members.members.iter_mut().filter(|member| {
-                        member.answers && member.role != MemberRole::Waiting.word()
-                    }) {
-                        member.problem = health.members.remove(&member.id);
-                    }
-                }
-                members
-            }
-        };
+    let members = match ask(session, CatalogueRequest::Members, None) {
+        Ok(mut members) => {
+            members.add_problems(session);
+            members
+        }
+        // There is no leader, or no member runs. Ask any one member which others it can reach.
+        Err(error) => {
+            ask(session, CatalogueRequest::Answering, Some(MEMBER_DEADLINE)).or(Err(error))?
+        }
+    };
     let change = match command {
         MembersCommand::Add { id } => CatalogueRequest::AddMember { member: *id },
         MembersCommand::Remove { id } => CatalogueRequest::RemoveMember { member: *id },
@@ -143,7 +139,7 @@ fn ask(
     usual: Option<Duration>,
 ) -> anyhow::Result<Members> {
     let CatalogueResponse::Members(members) = session.ask_catalogue(request, usual)? else {
-        bail!("the catalogue answered something else than its members");
+        bail!("the catalogue gave an unexpected answer to the request for its members");
     };
     let members = members.into_iter().map(Member::from).collect();
     Ok(Members { members })

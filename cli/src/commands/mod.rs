@@ -42,7 +42,7 @@ use std::io::{self, BufWriter, ErrorKind, Write};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use mneme_client::{ClientConfig, ClientSettings, TENANT_DEFAULT, blocking};
+use mneme_client::{ClientSettings, TENANT_DEFAULT, blocking};
 use mneme_net::{CatalogueLink, Endpoint, Identity, LinkOptions};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::frame::Missing;
@@ -88,20 +88,12 @@ impl Session {
         }
     }
 
-    /// How to reach the cluster.
-    ///
-    /// # Errors
-    /// No cluster is configured, or the configuration file is unreadable or invalid.
-    pub fn client_config(&self) -> anyhow::Result<ClientConfig> {
-        Ok(self.client_settings()?.config)
-    }
-
     /// Returns the tenant in which a client would look up bare table names, without connecting.
     ///
     /// # Errors
-    /// As [`Session::client_config`].
+    /// As [`Session::client_settings`].
     pub fn tenant(&self) -> anyhow::Result<String> {
-        let config = self.client_config()?;
+        let config = self.client_settings()?.config;
         // An identity that cannot be used is reported when the client connects.
         let identity = (config.tenant == TENANT_DEFAULT).then(|| Identity::load(&config.identity));
         Ok(match identity {
@@ -120,7 +112,7 @@ impl Session {
     /// All settings of a client of the cluster.
     ///
     /// # Errors
-    /// As [`Session::client_config`].
+    /// No cluster is configured, or the configuration file is unreadable or invalid.
     pub fn client_settings(&self) -> anyhow::Result<ClientSettings> {
         let mut settings = settings::client_settings(self.file.as_ref())?;
         settings.full_names = true;
@@ -136,9 +128,8 @@ impl Session {
     /// # Errors
     /// The configuration is missing or invalid, or the catalogue is unreachable.
     pub fn client(&self) -> anyhow::Result<blocking::Client> {
-        Ok(blocking::Client::connect_with_settings(
-            self.client_settings()?,
-        )?)
+        let settings = self.client_settings()?;
+        Ok(blocking::Client::connect_with_settings(settings)?)
     }
 
     /// Connects, calls `work`, and closes the client if that has succeeded.
@@ -162,7 +153,7 @@ impl Session {
         request: CatalogueRequest,
         usual: Option<Duration>,
     ) -> anyhow::Result<CatalogueResponse> {
-        let config = self.client_config()?;
+        let config = self.client_settings()?.config;
         let identity = Identity::load(&config.identity)?;
         runtime()?.block_on(async {
             let endpoint = Endpoint::dialer(identity, LinkOptions::default())?;
@@ -189,23 +180,12 @@ impl Session {
     }
 }
 
-/// Keys on a command line: whole numbers joined by commas, none for the empty text.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Keys(pub Vec<u64>);
-
-impl std::str::FromStr for Keys {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        if text.trim().is_empty() {
-            return Ok(Self(Vec::new()));
-        }
-        let parse = |key: &str| parse_key(key.trim());
-        text.split(',')
-            .map(parse)
-            .collect::<Result<_, _>>()
-            .map(Self)
+/// Parses integer keys that are joined by commas. The empty text has none.
+fn parse_keys(text: &str) -> Result<Vec<u64>, String> {
+    if text.trim().is_empty() {
+        return Ok(Vec::new());
     }
+    text.split(',').map(|key| parse_key(key.trim())).collect()
 }
 
 /// Parses one integer key. A negative one stands for its two's complement.
@@ -262,7 +242,14 @@ pub fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
         ..getrlimit(Resource::Core)
     };
     setrlimit(Resource::Core, core).context("turning core files off")?;
-    raise_open_files();
+    // Raise the soft limit of open files to the hard one: each region of a table is a file.
+    if let Some(files @ ..OPEN_FILES_WANTED) = preflight::raise(Resource::Nofile) {
+        tracing::warn!(
+            files,
+            "the limit of open files is low, and each shard takes up to three: raise the hard \
+             limit to {OPEN_FILES_WANTED} (LimitNOFILE in systemd, `ulimit -Hn` in a shell)"
+        );
+    }
     preflight::raise(Resource::Fsize);
     mneme_memory::addresses::share_heaps_if_limited();
     let workers = std::thread::available_parallelism().map_or(1, usize::from);
@@ -275,26 +262,13 @@ pub fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
         .context("starting the runtime")
 }
 
-/// Raises the soft limit of open files to the hard one: each region of a table is a file.
-fn raise_open_files() {
-    if let Some(files) =
-        preflight::raise(Resource::Nofile).filter(|files| *files < OPEN_FILES_WANTED)
-    {
-        tracing::warn!(
-            files,
-            "this process may open few files, and each shard of a table takes some: raise the hard \
-             limit to {OPEN_FILES_WANTED} (LimitNOFILE in systemd, `ulimit -Hn` in a shell)"
-        );
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_all_of_u64() {
-        let keys = |text: &str| text.parse::<Keys>().map(|k| k.0);
+    fn keys_cover_the_whole_range_of_u64() {
+        let keys = parse_keys;
         assert_eq!(keys("18446744073709551615, 0"), Ok(vec![u64::MAX, 0]));
         assert_eq!(keys(""), Ok(vec![]));
         assert_eq!(keys("-1"), Ok(vec![u64::MAX]));

@@ -2,6 +2,7 @@
 
 use anyhow::bail;
 use clap::{Args, Subcommand};
+use mneme_admin::reports::{NodeProblems, Obstacle, state_word};
 use mneme_admin::{Awaited, Views};
 use mneme_client::{ClientError, Maintenance, MoveCause, Refusal};
 use mneme_proto::control::{CatalogueRequest, NodeStatus, PoolReport};
@@ -10,9 +11,7 @@ use mneme_proto::tenant::split_name;
 use serde::Serialize;
 
 use super::{Session, holders, moves};
-use crate::files::listed;
-use crate::output::{bytes, columns};
-use mneme_admin::reports::{NodeProblems, Obstacle, state_word};
+use crate::output::{bytes, columns, listed};
 
 /// List, drain, rebalance, rename, remove and take back storage nodes.
 #[derive(Debug, Args)]
@@ -54,8 +53,8 @@ enum NodeCommand {
         #[arg(long)]
         cancel: bool,
     },
-    /// Exit with 0 only if every shard is still served, and takes pushes, when this node stops, and
-    /// none of them waits for a copy on a node that has restarted.
+    /// Check whether a node can stop. Exits with 0 only if every shard would still serve pulls and
+    /// pushes, and none waits for a copy on a node that has restarted.
     Stoppable {
         /// The node.
         name: String,
@@ -177,7 +176,7 @@ pub fn run(args: &NodeArgs, session: &Session) -> anyhow::Result<()> {
 fn rejoin(node: &str, session: &Session) -> anyhow::Result<()> {
     session.ask_catalogue(CatalogueRequest::RejoinNode { name: node.into() }, None)?;
     let rejoined = serde_json::json!({"node": node, "did": "rejoined"});
-    let line = || format!("node '{node}' is taken back: start it, unless it runs");
+    let line = || format!("node '{node}' is taken back: start it if it is not running");
     session.print(&rejoined, line)
 }
 
@@ -275,8 +274,8 @@ fn stoppable(node: &str, session: &Session) -> anyhow::Result<()> {
         if only_waits {
             bail!(
                 "node '{node}' is needed until the copies of {names} are back on another node: \
-                 wait, or start the node that `mneme status` names. If that one stays away, `mneme \
-                 node drain` it, and `mneme cluster wait` until its copies are made elsewhere"
+                 wait, or start the node that `mneme status` names. If that node does not return, \
+                 run `mneme node drain` on it, and then `mneme cluster wait`"
             );
         }
         bail!(

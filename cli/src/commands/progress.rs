@@ -9,13 +9,13 @@ use mneme_admin::Progress;
 use super::Session;
 use crate::interrupt::Interrupt;
 
-/// Calls `work` with a function that shows its progress, and stops it after a signal.
-pub fn interruptible<T>(
+/// Calls `work` with a function that shows its progress, and stops it after SIGINT or SIGTERM.
+pub fn interruptible<T, E: Into<anyhow::Error>>(
     session: &Session,
-    interrupt: &Interrupt,
-    work: impl FnOnce(&mut dyn FnMut(Progress) -> ControlFlow<()>) -> T,
-) -> T {
-    with_progress(session, |show| {
+    work: impl FnOnce(&mut dyn FnMut(Progress) -> ControlFlow<()>) -> Result<T, E>,
+) -> anyhow::Result<T> {
+    let interrupt = Interrupt::watch()?;
+    let done = with_progress(session, |show| {
         work(&mut |progress| {
             show(progress);
             if interrupt.is_set() {
@@ -24,7 +24,8 @@ pub fn interruptible<T>(
                 ControlFlow::Continue(())
             }
         })
-    })
+    });
+    done.map_err(Into::into)
 }
 
 /// Calls `work` with a function that shows its progress.

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail};
 use clap::{Args, ValueEnum};
 use mneme_cli_core::values::parse_rows;
 use mneme_client::{ClientError, Fate, PartFate, PushFailure, PushOptions, PushSettings, Values};
@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use super::Session;
 use crate::files::{self, Format, KeysFrom, RowKeys, Wanted};
-use crate::output::of;
+use crate::output::{of, warn};
 
 /// Change rows.
 #[derive(Debug, Args)]
@@ -95,25 +95,22 @@ struct Failed<'a> {
 impl Failed<'_> {
     /// Names the first keys that were not applied or are in doubt, and says what to do about them.
     fn advice(&self) -> String {
-        let named = |keys: &[String], what: &str, remedy: &str| {
-            let first = keys[..keys.len().min(ERROR_KEYS_NAMED_MAX)].join(",");
-            let more = if keys.len() > ERROR_KEYS_NAMED_MAX {
-                ",..."
-            } else {
-                ""
-            };
+        let groups = [
+            (&self.not_applied, "not applied", "push only these again"),
+            (
+                &self.in_doubt,
+                "in doubt",
+                "pull these before you push them again",
+            ),
+        ];
+        let mut advice = String::new();
+        for (keys, what, remedy) in groups.iter().filter(|(keys, ..)| !keys.is_empty()) {
+            let (first, rest) = keys.split_at(keys.len().min(ERROR_KEYS_NAMED_MAX));
+            let more = if rest.is_empty() { "" } else { ",..." };
             let count = of(keys.len() as u64, "key");
-            (!keys.is_empty()).then(|| format!("{count} {what} ({first}{more}): {remedy}; "))
-        };
-        let not_applied = named(&self.not_applied, "not applied", "push only these again");
-        let in_doubt = named(
-            &self.in_doubt,
-            "in doubt",
-            "pull these before you push them again",
-        );
-        let not_applied = not_applied.unwrap_or_default();
-        let in_doubt = in_doubt.unwrap_or_default();
-        format!("{not_applied}{in_doubt}--json lists the keys")
+            advice += &format!("{count} {what} ({}{more}): {remedy}; ", first.join(","));
+        }
+        advice + "--json lists the keys"
     }
 }
 
@@ -135,11 +132,9 @@ struct FailedPart {
 /// applied or are in doubt, `--json` prints every part and the keys that remain.
 pub fn run(args: &PushArgs, session: &Session) -> anyhow::Result<()> {
     let (client, table) = session.table(&args.name)?;
-    table
-        .spec()
-        .check_not_quantized()
-        .map_err(ClientError::from)?;
-    let batch = PushInput::of(args, &table.spec(), &table.map().options.columns)?;
+    let spec = table.spec();
+    spec.check_not_quantized().map_err(ClientError::from)?;
+    let batch = PushInput::of(args, &spec, &table.map().options.columns)?;
     let values = match (args.mode, batch.dtype) {
         (Mode::Delete, _) => Values::None,
         (_, Some(dtype)) => Values::Of(dtype, &batch.values),
@@ -204,8 +199,7 @@ impl PushInput {
         if let Some(path) = &args.file {
             return Self::of_file(path, args.mode, spec, columns);
         }
-        let keys =
-            super::keys::of_argument(args.keys.as_deref().unwrap_or_default(), spec.key_type)?;
+        let keys = super::keys::of_argument(args.keys.as_deref(), spec.key_type)?;
         Ok(Self {
             values: payload(args, keys.numbers.len(), spec)?,
             keys,
@@ -244,17 +238,14 @@ impl PushInput {
         let mut options = files::ReadOptions::from(wanted);
         options.columns = columns;
         let mut file = files::open_with(path, &options)?;
-        for warning in &file.selection().warnings {
-            crate::output::print_stderr(&format!("warning: {warning}"));
-        }
+        warn(&file.selection().warnings);
         let Some(keys) = file.take_keys()? else {
-            bail!("{}: it has no `keys`", path.display());
+            bail!("{} has no `keys`", path.display());
         };
-        let keys = keys
-            .into_type(spec.key_type)
-            .map_err(anyhow::Error::msg)
-            .with_context(|| path.display().to_string())?;
-        let rows = usize::try_from(file.rows()).context("more rows than this machine addresses")?;
+        let keys = keys.into_type(spec.key_type);
+        let keys = keys.map_err(|why| anyhow!("{}: {why}", path.display()))?;
+        let rows = usize::try_from(file.rows())
+            .context("the file has more rows than this machine can address")?;
         if keys.numbers.len() != rows {
             let keys = of(keys.numbers.len() as u64, "key");
             let rows = of(rows as u64, "row");
@@ -283,16 +274,14 @@ fn payload(args: &PushArgs, keys: usize, spec: &TableSpec) -> anyhow::Result<Vec
         bail!("--values is missing: give one list of values per key, as '[[..],[..]]'");
     };
     if args.mode == Mode::Delete {
-        bail!("--values has no place in a delete: leave it out");
+        bail!("--values cannot be used with --mode delete: leave it out");
     }
     let floats = RowSchema::single(Dtype::F32, spec.schema.dim());
     let schema = match args.mode {
         Mode::Assign => &spec.schema,
         _ => &floats,
     };
-    let rows = parse_rows(json, schema)
-        .map_err(anyhow::Error::msg)
-        .context("--values")?;
+    let rows = parse_rows(json, schema).map_err(|why| anyhow!("--values: {why}"))?;
     if rows.len() != keys {
         bail!("--values has {} rows for {keys} keys", rows.len());
     }
@@ -333,7 +322,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_of_a_failed_push() {
+    fn a_failed_push_reports_each_part() {
         let refused = Fate::Refused(Refusal::NonFinite {
             what: "the row".into(),
             key: 7,

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::Session;
 use super::grant::{LevelWord, granted_text};
-use crate::output::{columns, plain, print_stderr};
+use crate::output::{columns, joined, warn};
 
 /// Manage repositories: places for snapshots that all nodes write and read in parallel.
 ///
@@ -75,10 +75,7 @@ pub fn run(args: RepositoryArgs, session: &Session) -> anyhow::Result<()> {
         } => {
             let new = NewRepository::new(name, url).group(group.as_deref());
             let added = new.read_only(read_only).run(&client)?;
-            added
-                .warnings
-                .iter()
-                .for_each(|why| print_stderr(&format!("warning: {}", plain(why))));
+            warn(&added.warnings);
             (json!(added), added.text())
         }
         Command::List => {
@@ -137,11 +134,11 @@ fn list_text(all: &[ListedRepository]) -> String {
         let repository = &listed.repository;
         let mark = if listed.read_only { " (read-only)" } else { "" };
         let grants = repository.grants.iter();
-        let grants = Vec::from_iter(grants.map(|g| format!("{} {}", g.principal, g.level)));
-        vec![
+        let grants = joined(grants.map(|g| format!("{} {}", g.principal, g.level)), ", ");
+        [
             repository.name.clone(),
             repository.url.clone() + mark,
-            grants.join(", "),
+            grants,
         ]
     };
     columns(&["NAME", "URL", "GRANTS"], all.iter().map(row))

@@ -20,7 +20,7 @@ const LISTEN_DEFAULT: &str = "127.0.0.1:6379";
 ///
 /// It answers GET, MGET, SET, MSET, DEL, EXISTS, SCAN and DBSIZE, and keeps no state. All its
 /// clients act with its certificate. On a node's host it reads the node's rows in place. Prints
-/// `ready listen=ADDRESS` when it serves. After the signal it answers what has arrived.
+/// `ready listen=ADDRESS` when it serves. After the signal it answers the pending commands.
 #[derive(Debug, Args)]
 pub struct RespArgs {
     /// The address. Any but a loopback address needs --password-file, --tls-cert and --tls-key.
@@ -45,7 +45,7 @@ pub struct RespArgs {
     #[arg(long, value_name = "N", default_value_t = CONNECTIONS_DEFAULT)]
     max_connections: usize,
     /// The memory for the commands and replies of all connections. Slow clients are disconnected
-    /// while others wait for it [default: 256MiB].
+    /// if others are waiting for this memory [default: 256MiB].
     #[arg(long, value_name = "SIZE", value_parser = mneme_memory::parse_size)]
     max_buffer_bytes: Option<u64>,
     #[command(flatten)]

@@ -15,12 +15,12 @@ use serde::Serialize;
 
 use super::Session;
 use super::cert::RoleWord;
-use crate::output::{columns, print_stderr};
+use crate::output::{columns, warn};
 
 /// Revoke the certificates of a name that were issued until now.
 ///
 /// Members and nodes close their links within seconds and refuse new ones. A certificate that is
-/// issued later under the same name is good. Only admins may do this.
+/// issued later under the same name is valid. Only admins may do this.
 #[derive(Debug, Args)]
 pub struct RevokeArgs {
     /// The name in the certificates of every tenant, or TENANT/NAME for those of one.
@@ -30,7 +30,7 @@ pub struct RevokeArgs {
     role: Option<RoleWord>,
 }
 
-/// Take all revocations of a name back: its certificates are good again until they expire.
+/// Undo all revocations of a name: its certificates are valid again until they expire.
 #[derive(Debug, Args)]
 pub struct UnrevokeArgs {
     /// NAME or TENANT/NAME, as it was revoked.
@@ -131,9 +131,9 @@ fn remaining(args: &RevokeArgs, session: &Session) -> Remaining {
     if let (Some(tenant), Ok(all)) = (Grantee::of(&args.name).tenant(), client.tenants())
         && all.iter().all(|known| known.name != tenant)
     {
-        print_stderr(&format!(
-            "warning: there is no tenant '{tenant}': see `mneme tenant list`"
-        ));
+        warn([format!(
+            "there is no tenant '{tenant}': see `mneme tenant list`"
+        )]);
     }
     let remaining = Remaining::of_certificates(&client, &args.name);
     client.close();
@@ -187,13 +187,13 @@ pub fn list(session: &Session) -> anyhow::Result<()> {
 fn revocations(session: &Session) -> anyhow::Result<Vec<Revocation>> {
     match session.ask_catalogue(CatalogueRequest::Revocations, None)? {
         CatalogueResponse::Revocations(revocations) => Ok(revocations.list),
-        other => bail!("the catalogue answered {other:?}"),
+        other => bail!("the catalogue gave an unexpected answer: {other:?}"),
     }
 }
 
 fn change(session: &Session, request: CatalogueRequest) -> anyhow::Result<()> {
     match session.ask_catalogue(request, None)? {
         CatalogueResponse::Done { .. } => Ok(()),
-        other => bail!("the catalogue answered {other:?}"),
+        other => bail!("the catalogue gave an unexpected answer: {other:?}"),
     }
 }

@@ -2,26 +2,23 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use mneme_client::Span;
-use mneme_memory::{PoolSpec, parse_size};
+use mneme_memory::PoolSpec;
 use mneme_meta::{Catalogue, CatalogueOptions, Clock};
-use mneme_net::rdma::Rdma;
-use mneme_net::tcp::TcpMode;
 use mneme_net::{HostPort, Identity, LinkOptions};
-use mneme_server::limits::{BUSY_POLL_US_DEFAULT, SERVING_THREADS_MAX};
-use mneme_server::{Node, NodeError, NodeHandle, NodeOptions, NodeSettings};
+use mneme_server::{Node, NodeError, NodeHandle};
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::timeout;
 
 use super::members::{self, MembersCommand};
 use super::{Session, check, runtime};
+use crate::cluster::close_in_time;
 use crate::failure::Usage;
-use crate::limits::{CLOSE_WAIT, READY_POLL, SHUTDOWN_WAIT};
+use crate::limits::{READY_POLL, SHUTDOWN_WAIT};
+use crate::serving::ServingArgs;
 
 /// Run a member of the catalogue, or list, add and remove members.
 ///
@@ -61,15 +58,15 @@ struct MemberArgs {
     /// The directory of a certificate with the role catalogue, made by `cert issue`.
     #[arg(long, value_name = "DIR", required = true)]
     cert: Option<PathBuf>,
-    /// Found a cluster if the data directory holds none.
+    /// Create a new cluster if the data directory holds none.
     #[arg(long, conflicts_with = "join")]
     init: bool,
     /// Join the cluster at these addresses if the data directory holds none.
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
     join: Vec<HostPort>,
     /// Let all members start with the same command, whose --join lists them all as they advertise
-    /// themselves. Member 1 founds a cluster if its data directory holds none and each other member
-    /// answers that it has none either.
+    /// themselves. Member 1 creates a cluster if its data directory holds none and each other
+    /// member answers that it has none either.
     #[arg(long, conflicts_with = "init")]
     bootstrap: bool,
     /// The address that serves /livez, /readyz and /metrics.
@@ -116,44 +113,12 @@ pub struct ServerArgs {
     /// The address that serves /livez, /readyz and /metrics.
     #[arg(long, value_name = "HOST:PORT")]
     http: Option<HostPort>,
-    /// Hide the names of tables and tenants in /metrics: tables are labelled by id.
-    #[arg(long)]
-    no_metrics_names: bool,
-    /// Serving threads [default: one for each core that the process may use].
-    #[arg(long, value_name = "N", value_parser = serving_threads)]
-    threads: Option<usize>,
-    /// Microseconds of polling for the next request before a thread sleeps; 0 turns polling off.
-    #[arg(long, value_name = "US", default_value_t = BUSY_POLL_US_DEFAULT)]
-    busy_poll_us: u64,
-    /// Turn off the local socket and reads in place: clients on this host use the network too.
-    #[arg(long)]
-    no_local: bool,
-    /// Serve requests as they arrive, instead of sharing threads and log among active tenants by
-    /// their weights. Quotas hold either way.
-    #[arg(long)]
-    no_fair_service: bool,
+    #[command(flatten)]
+    serving: ServingArgs,
     /// Put the local socket into this directory, for clients in other containers that mount it at
     /// the same path [default: an abstract socket, which only this network namespace sees].
     #[arg(long, value_name = "DIR", conflicts_with = "no_local")]
     socket_dir: Option<PathBuf>,
-    /// What clients may use over TCP, at the port number of UDP: `tls`, `off`, or `clear`, which
-    /// also lets rows travel without encryption to clients that allow it too.
-    #[arg(long, value_name = "MODE", default_value_t)]
-    tcp: TcpMode,
-    #[command(flatten)]
-    rdma: RdmaArgs,
-    /// Write-ahead log between two checkpoints of a shard, such as 4GiB. Less shortens restarts
-    /// and costs disk bandwidth [default: the size of a node's tables on disk, at least 256MiB].
-    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
-    checkpoint_after: Option<u64>,
-    /// The most memory, beside the pools, for hot rows of tables on disk; 0 turns that cache off
-    /// [default: up to 256MiB].
-    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
-    disk_cache: Option<u64>,
-    /// A directory on a fast local drive, in which caches with --disk-bytes keep their cold values
-    /// [default: none, and such caches are placed elsewhere].
-    #[arg(long, value_name = "DIR")]
-    cache_dir: Option<PathBuf>,
     /// The time between two checks of each sealed file and checkpoint in the background, such as
     /// 12h. The log's files are replaced as often, so that deleted rows leave them [default: 7d].
     #[arg(long, value_name = "TIME")]
@@ -170,31 +135,6 @@ enum ServerCommand {
     Check(check::CheckArgs),
 }
 
-// A node's RDMA options. This is no doc comment, which clap would show as the command's help.
-#[derive(Debug, Args)]
-pub struct RdmaArgs {
-    /// The RDMA devices: `auto` for all, or names joined by `+`; then any of
-    /// `,port=N,gid=N,tclass=N,sl=N,pkey=N,depth=N`. `mneme doctor` lists them.
-    #[arg(long, value_name = "DEVICE", default_value_t)]
-    rdma: Rdma,
-    /// Turn off RDMA, which is not encrypted.
-    #[arg(long)]
-    no_rdma: bool,
-}
-
-impl From<RdmaArgs> for Rdma {
-    fn from(args: RdmaArgs) -> Self {
-        if args.no_rdma { Self::Off } else { args.rdma }
-    }
-}
-
-/// The value of `--threads`.
-pub(super) fn serving_threads(text: &str) -> Result<usize, String> {
-    let threads = text.parse().ok();
-    let legal = threads.filter(|threads| (1..=SERVING_THREADS_MAX).contains(threads));
-    legal.ok_or_else(|| format!("a node has 1 to {SERVING_THREADS_MAX} serving threads"))
-}
-
 fn links(no_gso: bool) -> LinkOptions {
     LinkOptions {
         segmentation_offload: !no_gso,
@@ -206,9 +146,9 @@ fn links(no_gso: bool) -> LinkOptions {
 #[derive(Serialize)]
 pub(super) struct Ready {
     ready: bool,
-    listen: String,
+    listen: SocketAddr,
     #[serde(skip_serializing_if = "Option::is_none")]
-    http: Option<String>,
+    http: Option<SocketAddr>,
 }
 
 impl Ready {
@@ -219,13 +159,11 @@ impl Ready {
     ) -> anyhow::Result<()> {
         let ready = Self {
             ready: true,
-            listen: listen.to_string(),
-            http: http.map(|addr| addr.to_string()),
+            listen,
+            http,
         };
-        session.print(&ready, || {
-            let http = ready.http.iter().map(|addr| format!(" http={addr}"));
-            format!("ready listen={}{}", ready.listen, http.collect::<String>())
-        })
+        let http = String::from_iter(http.map(|addr| format!(" http={addr}")));
+        session.print(&ready, || format!("ready listen={listen}{http}"))
     }
 }
 
@@ -250,9 +188,8 @@ impl MemberArgs {
         if self.join.is_empty() {
             return Err(Usage("--bootstrap needs --join with all members".into()));
         }
-        let own = self.advertise.as_ref();
         let founds = self.id == Some(1);
-        let own = own.or(self.listen.as_ref());
+        let own = self.advertise.as_ref().or(self.listen.as_ref());
         self.join.retain(|member| Some(member) != own);
         self.init = founds && self.join.is_empty();
         Ok(founds)
@@ -264,10 +201,9 @@ fn serve_member(mut args: MemberArgs, session: &Session) -> anyhow::Result<()> {
     let (Some(id), Some(listen), Some(data), Some(cert)) =
         (args.id, args.listen, args.data, args.cert)
     else {
-        bail!("which member? give --id, --listen, --data and --cert");
+        bail!("a member needs --id, --listen, --data and --cert");
     };
-    let runtime = runtime()?;
-    let ended = runtime.block_on(async {
+    run_to_end(async {
         let identity = Identity::load(&cert)?;
         let options = CatalogueOptions {
             id,
@@ -308,16 +244,9 @@ fn serve_member(mut args: MemberArgs, session: &Session) -> anyhow::Result<()> {
                 why = catalogue.failed() => Some(why),
             },
         };
-        if timeout(CLOSE_WAIT, catalogue.shutdown()).await.is_err() {
-            tracing::warn!("not everything closed in time; nothing acknowledged is lost by that");
-        }
-        match why {
-            Some(why) => bail!("the catalogue stopped: {why}"),
-            None => Ok(()),
-        }
-    });
-    runtime.shutdown_timeout(SHUTDOWN_WAIT);
-    ended
+        close_in_time(catalogue.shutdown()).await;
+        why.map_or(Ok(()), |why| bail!("the catalogue stopped: {why}"))
+    })
 }
 
 /// Runs a node until SIGINT or SIGTERM.
@@ -329,42 +258,27 @@ pub fn server(mut args: ServerArgs, session: &Session) -> anyhow::Result<()> {
         return check::run(args, session);
     }
     let (Some(listen), Some(data), Some(cert)) = (args.listen, args.data, args.cert) else {
-        bail!("which node? give --listen, --data and --cert");
+        bail!("a node needs --listen, --data and --cert");
     };
     let bytes_beside_pools = crate::cgroup::fit(&mut args.memory, 1);
-    let runtime = runtime()?;
-    let ended = runtime.block_on(async {
+    run_to_end(async {
         let identity = Identity::load(&cert)?;
-        let options = NodeOptions {
-            listen: socket_addr(&listen).await?,
-            advertise: args.advertise,
-            catalogue: args.catalogue,
-            pools: args.memory,
-            data,
-            identity,
-            domain: args.domain,
-            http: optional_addr(args.http.as_ref()).await?,
-            metrics_names: !args.no_metrics_names,
-            threads: args
-                .threads
-                .unwrap_or_else(|| NodeOptions::threads_among(1)),
-            checkpoint_after: args.checkpoint_after,
-            busy_poll: Duration::from_micros(args.busy_poll_us),
-            local: !args.no_local,
-            rdma: args.rdma.into(),
-            links: links(args.no_gso),
-        };
+        let listen = socket_addr(&listen).await?;
+        let threads = args.serving.threads(1);
+        let mut settings =
+            args.serving
+                .settings(identity, listen, args.catalogue, args.memory, data, threads);
+        settings.options.advertise = args.advertise;
+        settings.options.domain = args.domain;
+        settings.options.http = optional_addr(args.http.as_ref()).await?;
+        settings.options.links = links(args.no_gso);
+        settings.bytes_beside_pools = bytes_beside_pools;
+        settings.socket_dir = args.socket_dir;
+        settings.scrub_interval = args.scrub_interval.map_or(settings.scrub_interval, |s| s.0);
         let terminated = terminated()?;
         tokio::pin!(terminated);
         loop {
-            let mut settings = NodeSettings::from(options.clone());
-            settings.tcp = args.tcp;
-            settings.disk_cache_bytes = args.disk_cache;
-            settings.cache_dir.clone_from(&args.cache_dir);
-            settings.bytes_beside_pools = bytes_beside_pools;
-            settings.fair_service = !args.no_fair_service;
-            settings.socket_dir.clone_from(&args.socket_dir);
-            settings.scrub_interval = args.scrub_interval.map_or(settings.scrub_interval, |s| s.0);
+            let settings = settings.clone();
             let starting = tokio::task::spawn_blocking(|| Node::start_with_settings(settings));
             let node = tokio::select! {
                 // A node that still waits for its catalogue has acknowledged nothing, so it is
@@ -391,9 +305,7 @@ pub fn server(mut args: ServerArgs, session: &Session) -> anyhow::Result<()> {
                 return why.map_or(Ok(()), Err);
             }
         }
-    });
-    runtime.shutdown_timeout(SHUTDOWN_WAIT);
-    ended
+    })
 }
 
 /// Prints `ready` once the node serves, then waits for ever. It returns only on an error.
@@ -405,6 +317,14 @@ async fn announce(node: &NodeHandle, session: &Session) -> anyhow::Error {
         Ok(()) => std::future::pending().await,
         Err(error) => error,
     }
+}
+
+/// Runs a server's main task, and then gives leftover tasks [`SHUTDOWN_WAIT`] to end.
+pub(super) fn run_to_end(task: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+    let runtime = runtime()?;
+    let ended = runtime.block_on(task);
+    runtime.shutdown_timeout(SHUTDOWN_WAIT);
+    ended
 }
 
 /// Returns a future that resolves on SIGINT or SIGTERM. Both handlers are installed immediately.

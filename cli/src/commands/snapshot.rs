@@ -1,6 +1,7 @@
 //! `mneme snapshot`: takes, restores, lists, verifies and deletes snapshots.
 
 use std::num::NonZeroU32;
+use std::ops::ControlFlow;
 
 use clap::{Args, Subcommand};
 use mneme_admin::snapshots::{
@@ -9,10 +10,9 @@ use mneme_admin::snapshots::{
 use mneme_proto::schema::TierChoice;
 
 use super::Session;
-use super::progress::interruptible;
+use super::progress::{interruptible, with_progress};
 use super::version::VersionArgs;
 use crate::failure::Usage;
-use crate::interrupt::Interrupt;
 
 /// Take and restore snapshots: each shard at one moment, with optimizer state and string ids.
 ///
@@ -50,7 +50,7 @@ enum Command {
         /// How many of the newest intact snapshots stay, for each set of tables. They are verified.
         #[arg(long, value_name = "N")]
         keep: NonZeroU32,
-        /// Delete nothing; name the snapshots that would go.
+        /// Delete nothing; name the snapshots that would be deleted.
         #[arg(long)]
         dry_run: bool,
     },
@@ -65,7 +65,7 @@ struct CreateArgs {
     #[arg(required_unless_present = "all", value_name = "TABLE")]
     tables: Vec<String>,
     /// Take all tables that you may read. An admin takes those of all tenants, and a backup of the
-    /// catalogue. A table that cannot be taken is named, and the command then ends as failed.
+    /// catalogue. If a table cannot be taken, the command names it and fails at the end.
     #[arg(long, conflicts_with = "tables")]
     all: bool,
     /// With --all: verify the snapshot, and then delete all but your newest N of all tables.
@@ -80,8 +80,8 @@ struct CreateArgs {
     /// Write only the rows that differ from this snapshot in the same place: a name, or `latest`.
     #[arg(long, value_name = "SNAPSHOT")]
     since: Option<String>,
-    /// With --since latest: make every N-th snapshot a full one, so that deleted rows go with the
-    /// snapshots before it [default: 14].
+    /// With --since latest: make every N-th snapshot a full one, so that pruning the earlier ones
+    /// removes deleted rows [default: 14].
     #[arg(long, value_name = "N", requires = "since")]
     full_every: Option<NonZeroU32>,
     /// Share the place's directory with this group of users, by name or number. They may then
@@ -108,7 +108,7 @@ struct RestoreArgs {
     /// Replace the rows of tables that exist. They keep their shards, copies, limits and grants.
     #[arg(long)]
     replace: bool,
-    /// Release the version that a sealed table keeps for a rollback first.
+    /// First release the version that a sealed table keeps for a rollback.
     #[arg(long, requires = "replace")]
     replace_previous: bool,
     /// Make sealed versions, without optimizer state, also of tables that were mutable. All tables
@@ -117,7 +117,7 @@ struct RestoreArgs {
     seal: bool,
     #[command(flatten)]
     version: VersionArgs,
-    /// Leave the sealed versions to wait for `table publish`.
+    /// Stage the sealed versions for `table publish`, instead of publishing them.
     #[arg(long)]
     no_publish: bool,
     /// Give the tables the grants that a snapshot of `create --all` has for them, although some may
@@ -143,7 +143,7 @@ struct RestoreArgs {
     /// Place each copy of a new table on N nodes [default: its shards are spread over all nodes].
     #[arg(long, value_name = "N")]
     nodes: Option<u32>,
-    /// The memory that the rows of new tables lie in [default: as in the snapshot].
+    /// The tier that holds the rows of new tables [default: as in the snapshot].
     /// disk serves sealed rows from their files.
     #[arg(long, value_name = "dram|cxl|disk|auto")]
     tier: Option<TierChoice>,
@@ -168,9 +168,13 @@ pub fn run(args: &SnapshotArgs, session: &Session) -> anyhow::Result<()> {
         }
         Command::Verify { snapshot } => {
             let name = snapshot.name.as_deref();
-            let never = Interrupt::default();
             let verified = in_place(session, &snapshot.place, |snapshots| {
-                interruptible(session, &never, |show| snapshots.verify_with(name, show))
+                with_progress(session, |show| {
+                    snapshots.verify_with(name, &mut |progress| {
+                        show(progress);
+                        ControlFlow::Continue(())
+                    })
+                })
             })?;
             session.print(&verified, || verified.text())
         }
@@ -211,22 +215,19 @@ fn in_place<T>(
 }
 
 fn create(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
-    let client = session.client()?;
-    let interrupt = Interrupt::watch()?;
     let snapshot = Snapshot::new(&args.tables, args.to.clone())
         .name(args.name.as_deref())
         .since(args.since.as_deref())
         .full_every(args.full_every)
         .group(args.group.as_deref())
         .deadline(session.deadline);
-    let created = interruptible(session, &interrupt, |show| snapshot.run_with(&client, show))?;
-    client.close();
+    let created = session
+        .with_client(|client| interruptible(session, |show| snapshot.run_with(client, show)))?;
     session.print(&created, || created.text())
 }
 
 fn create_all(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
     let client = session.client()?;
-    let interrupt = Interrupt::watch()?;
     let snapshot = SnapshotAll::new(args.to.clone())
         .name(args.name.as_deref())
         .since(args.since.as_deref())
@@ -234,17 +235,15 @@ fn create_all(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
         .group(args.group.as_deref())
         .keep(args.keep)
         .deadline(session.deadline);
-    let outcome = interruptible(session, &interrupt, |show| snapshot.run_with(&client, show));
+    let outcome = interruptible(session, |show| snapshot.run_with(&client, show));
     client.close();
-    let created = match &outcome {
-        Ok(created) => Some(created),
-        Err(SnapshotError::Incomplete(created)) => Some(&**created),
-        Err(_) => None,
+    let created = match outcome.as_ref().map_err(anyhow::Error::downcast_ref) {
+        Ok(created) => created,
+        Err(Some(SnapshotError::Incomplete(created))) => created,
+        Err(_) => return outcome.map(drop),
     };
-    if let Some(created) = created {
-        session.print(created, || created.text())?;
-    }
-    Ok(outcome.map(drop)?)
+    session.print(created, || created.text())?;
+    outcome.map(drop)
 }
 
 fn restore(args: &RestoreArgs, session: &Session) -> anyhow::Result<()> {
@@ -269,10 +268,8 @@ fn restore(args: &RestoreArgs, session: &Session) -> anyhow::Result<()> {
         .tier(args.tier)
         .deadline(session.deadline);
     let restore = renamed(restore, &args.names);
-    let client = session.client()?;
-    let interrupt = Interrupt::watch()?;
-    let restored = interruptible(session, &interrupt, |show| restore.run_with(&client, show))?;
-    client.close();
+    let restored = session
+        .with_client(|client| interruptible(session, |show| restore.run_with(client, show)))?;
     session.print(&restored, || restored.text())
 }
 

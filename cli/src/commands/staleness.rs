@@ -7,8 +7,8 @@ use super::Session;
 
 #[derive(Debug, Default, Args)]
 pub struct StalenessArgs {
-    /// Let any copy answer for mutable rows. Reads then go on through a fail-over, and may miss the
-    /// pushes of this last time: 1s to 30s, or 0s for none [default: as configured, else 0s].
+    /// Let any copy answer for mutable rows. Reads then go on through a fail-over, and may be this
+    /// much out of date: 1s to 30s, or 0s to read only primaries [default: as configured, else 0s].
     #[arg(long, value_name = "TIME")]
     max_staleness: Option<Span>,
 }

@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::Session;
-use super::table::{Limit, bytes_or_none};
+use super::table::{Limit, bytes_or_none, number_or_none};
 use crate::failure::Usage;
 
 /// Manage tenants: teams that share the cluster, each with its own tables, quotas and admins.
@@ -86,14 +86,6 @@ struct Report {
     /// What remains of the access of removed admins.
     #[serde(skip_serializing_if = "Remaining::is_empty")]
     remaining: Remaining,
-}
-
-fn number_or_none(text: &str) -> Result<Limit, String> {
-    match (text, text.parse()) {
-        ("none", _) => Ok(Limit(None)),
-        (_, Ok(number)) => Ok(Limit(Some(number))),
-        _ => Err(format!("'{text}' is neither a whole number nor none")),
-    }
 }
 
 impl Settings {

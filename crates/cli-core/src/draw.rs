@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words() {
+    fn distributions_are_parsed() {
         assert_eq!("uniform".parse(), Ok(Distribution::Uniform));
         assert_eq!(
             "zipf:1.05".parse(),

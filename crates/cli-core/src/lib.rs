@@ -1,4 +1,4 @@
-//! What rows pass through in the command line: the timed loops of `mneme bench` and `mneme demo`,
+//! The command line's code that loops over rows: the timed loops of `mneme bench` and `mneme demo`,
 //! files of keys, and rows as text. Releases optimize this crate, and not the rest of that program.
 //!
 //! Only `mneme-cli` calls it. Generic and async functions are compiled in their caller, so none of

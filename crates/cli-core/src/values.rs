@@ -1,6 +1,6 @@
 //! Rows as JSON and as text, and back: every value reads back to the same bits.
 
-use mneme_admin::text::{number, special};
+use mneme_admin::text::{joined, number, special};
 use mneme_proto::numeric::{narrow, widen};
 use mneme_proto::schema::{Dtype, RowSchema, StatePart};
 use serde::ser::{Serialize, Serializer};
@@ -30,20 +30,35 @@ pub struct StateValues<'a> {
     pub bits: bool,
 }
 
-/// One element of a row or a state.
-#[derive(Debug, Clone, Copy, PartialEq)]
+/// One element of a row or a state, as it is shown.
 enum Element {
-    /// A float, as its bits.
-    Float(Dtype, u32),
-    /// An i8 or u8.
-    Whole(Dtype, u8),
-    /// A counter in the optimizer state.
-    Count(u32),
+    Float(f32),
+    /// An i8, a u8, or a counter in the optimizer state.
+    Whole(i64),
+    /// The element's bits, most significant first, as in `0x3f800000`.
+    Hex(String),
+}
+
+impl Element {
+    /// Decodes little-endian `bytes`. Without a dtype they are a counter.
+    fn new(dtype: Option<Dtype>, bytes: &[u8], as_hex: bool) -> Self {
+        let bits = bytes.iter().rfold(0, |bits, b| bits << 8 | u32::from(*b));
+        match dtype {
+            _ if as_hex => Self::Hex(format!("{bits:#0width$x}", width = 2 + 2 * bytes.len())),
+            Some(Dtype::I8) => Self::Whole((bits as i8).into()),
+            Some(dtype) if dtype.is_float() => {
+                let mut value = [0.0];
+                widen(dtype, bytes, &mut value);
+                Self::Float(value[0])
+            }
+            _ => Self::Whole(bits.into()),
+        }
+    }
 }
 
 impl RowValues<'_> {
     fn json(&self) -> Box<RawValue> {
-        json(self.elements(), self.bits)
+        json(self.elements())
     }
 
     fn elements(&self) -> impl Iterator<Item = Element> {
@@ -51,103 +66,50 @@ impl RowValues<'_> {
         self.schema.planes.iter().flat_map(move |plane| {
             let (own, after) = rest.split_at(plane.bytes());
             rest = after;
-            let dtype = plane.dtype;
-            let chunks = own.chunks_exact(dtype.bytes() as usize);
-            chunks.map(move |chunk| {
-                if dtype.is_float() {
-                    Element::Float(dtype, bits_of(chunk))
-                } else {
-                    Element::Whole(dtype, chunk[0])
-                }
-            })
+            let chunks = own.chunks_exact(plane.dtype.bytes() as usize);
+            chunks.map(|chunk| Element::new(Some(plane.dtype), chunk, self.bits))
         })
     }
 
     /// The first values as text, followed by the number of omitted ones.
     #[must_use]
     pub fn text(&self) -> String {
-        text(self.elements(), self.elements().count(), self.bits)
+        let widths = self.schema.planes.iter().map(|plane| plane.width as usize);
+        text(self.elements(), widths.sum())
     }
 }
 
 impl StateValues<'_> {
     fn json(&self) -> Box<RawValue> {
-        json(self.elements(), self.bits)
+        json(self.elements())
     }
 
     fn elements(&self) -> impl Iterator<Item = Element> {
-        let count = self.part.count;
+        let dtype = (!self.part.count).then_some(Dtype::F32);
         let chunks = self.bytes.chunks_exact(4);
-        chunks.map(move |chunk| {
-            if count {
-                Element::Count(bits_of(chunk))
-            } else {
-                Element::Float(Dtype::F32, bits_of(chunk))
-            }
-        })
+        chunks.map(move |chunk| Element::new(dtype, chunk, self.bits))
     }
 
     /// The first values as text, followed by the number of omitted ones.
     #[must_use]
     pub fn text(&self) -> String {
-        text(self.elements(), self.bytes.len() / 4, self.bits)
+        text(self.elements(), self.bytes.len() / 4)
     }
 }
 
-/// Up to four bytes, little-endian.
-fn bits_of(bytes: &[u8]) -> u32 {
-    bytes
-        .iter()
-        .rev()
-        .fold(0, |bits, b| bits << 8 | u32::from(*b))
-}
-
-/// The value of a float element.
-fn value_of(dtype: Dtype, bits: u32) -> f32 {
-    let mut value = [0.0];
-    widen(
-        dtype,
-        &bits.to_le_bytes()[..dtype.bytes() as usize],
-        &mut value,
-    );
-    value[0]
-}
-
-/// The value of an i8 or u8 element.
-fn whole_of(dtype: Dtype, byte: u8) -> i16 {
-    match dtype {
-        Dtype::I8 => i16::from(byte as i8),
-        _ => i16::from(byte),
-    }
-}
-
-fn text(elements: impl Iterator<Item = Element>, count: usize, bits: bool) -> String {
-    let shown: Vec<String> = elements
+fn text(elements: impl Iterator<Item = Element>, count: usize) -> String {
+    let shown = elements
         .take(VALUES_SHOWN_MAX)
         .map(|element| match element {
-            element if bits => hex(element),
-            Element::Float(dtype, bits) => number(value_of(dtype, bits)),
-            Element::Whole(dtype, byte) => whole_of(dtype, byte).to_string(),
-            Element::Count(count) => count.to_string(),
-        })
-        .collect();
-    let rest = count - shown.len();
-    let more = if rest > 0 {
-        format!(" and {rest} more")
-    } else {
-        String::new()
-    };
-    format!("{}{more}", shown.join(" "))
-}
-
-/// `0x3f800000`: the element's bits, most significant first.
-fn hex(element: Element) -> String {
-    let (bits, bytes) = match element {
-        Element::Float(dtype, bits) => (bits, dtype.bytes()),
-        Element::Whole(dtype, byte) => (byte.into(), dtype.bytes()),
-        Element::Count(count) => (count, 4),
-    };
-    format!("{bits:#0width$x}", width = 2 + 2 * bytes as usize)
+            Element::Float(value) => number(value),
+            Element::Whole(value) => value.to_string(),
+            Element::Hex(text) => text,
+        });
+    let shown = joined(shown, " ");
+    match count.saturating_sub(VALUES_SHOWN_MAX) {
+        0 => shown,
+        rest => format!("{shown} and {rest} more"),
+    }
 }
 
 impl Serialize for RowValues<'_> {
@@ -163,30 +125,20 @@ impl Serialize for StateValues<'_> {
 }
 
 /// Writes the list here, because `Serialize` is generic and so is compiled in its caller.
-fn json(elements: impl Iterator<Item = Element>, bits: bool) -> Box<RawValue> {
-    let list = Vec::from_iter(elements.map(|element| Written { element, bits }));
-    to_raw_value(&list).expect("numbers and words are JSON")
+fn json(elements: impl Iterator<Item = Element>) -> Box<RawValue> {
+    to_raw_value(&Vec::from_iter(elements)).expect("numbers and words are JSON")
 }
 
-struct Written {
-    element: Element,
-    bits: bool,
-}
-
-impl Serialize for Written {
+impl Serialize for Element {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        match self.element {
-            element if self.bits => hex(element).serialize(to),
-            Element::Whole(dtype, byte) => whole_of(dtype, byte).serialize(to),
-            Element::Count(count) => count.serialize(to),
+        match self {
             // Written as f32: the shortest decimal that reads back to the same bits.
-            Element::Float(dtype, bits) => {
-                let value = value_of(dtype, bits);
-                match special(value) {
-                    Some(word) => word.serialize(to),
-                    None => value.serialize(to),
-                }
-            }
+            Self::Float(value) => match special(*value) {
+                Some(word) => word.serialize(to),
+                None => value.serialize(to),
+            },
+            Self::Whole(value) => value.serialize(to),
+            Self::Hex(text) => text.serialize(to),
         }
     }
 }
@@ -225,7 +177,7 @@ pub fn parse_rows(json: &str, schema: &RowSchema) -> Result<Vec<Vec<u8>>, String
 /// Parses one element. A number for a float dtype is parsed as f32 and then rounded to nearest
 /// even, like every other f32 that is pushed to the table.
 fn parse_element(token: &str, dtype: Dtype, out: &mut Vec<u8>) -> Result<(), String> {
-    let bad = || format!("{token} is no {dtype}");
+    let bad = || format!("{token} is not a valid {dtype}");
     let quoted = token.strip_prefix('"').and_then(|t| t.strip_suffix('"'));
     let size = dtype.bytes() as usize;
     if let Some(digits) = quoted.and_then(|word| word.strip_prefix("0x")) {
@@ -334,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn long_rows_are_cut_for_people() {
+    fn long_rows_are_shortened_in_text() {
         let schema = RowSchema::single(Dtype::U8, 100);
         let values = RowValues {
             schema: &schema,
@@ -360,12 +312,16 @@ mod tests {
                 &float,
                 "row 0, element 1: 1e39 is out of range of f32",
             ),
-            (r#"[[1,"nan"]]"#, &float, "\"nan\" is no f32"),
-            ("[[1,null]]", &float, "null is no f32"),
-            (r#"[[1,"0xzz"]]"#, &float, "is no f32"),
-            ("[[1,256]]", &byte, "row 0, element 1: 256 is no u8"),
-            ("[[1,-1]]", &byte, "-1 is no u8"),
-            ("[[1,0.5]]", &byte, "0.5 is no u8"),
+            (r#"[[1,"nan"]]"#, &float, "\"nan\" is not a valid f32"),
+            ("[[1,null]]", &float, "null is not a valid f32"),
+            (r#"[[1,"0xzz"]]"#, &float, "is not a valid f32"),
+            (
+                "[[1,256]]",
+                &byte,
+                "row 0, element 1: 256 is not a valid u8",
+            ),
+            ("[[1,-1]]", &byte, "-1 is not a valid u8"),
+            ("[[1,0.5]]", &byte, "0.5 is not a valid u8"),
             (r#"[[1,"0x100"]]"#, &byte, "has more bits than u8"),
         ] {
             let error = parse_rows(text, schema).expect_err(text);

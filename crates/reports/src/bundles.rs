@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use super::{rows_of, time};
 use crate::limits::LAST_USE_WAIT;
-use crate::text::{bytes, columns, count, fields, joined, of, plain};
+use crate::text::{bytes, columns, count, fields, joined, of, or_none, plain};
 
 /// A bundle as it is printed.
 #[derive(Debug, Clone, Serialize)]
@@ -25,7 +25,7 @@ pub struct BundleReport {
     unconfirmed_labels: BTreeMap<String, u64>,
     versions: Vec<VersionLine>,
     open: Option<OpenLine>,
-    /// Only admins see them.
+    /// Only admins see the grants.
     grants: BTreeMap<String, Level>,
     /// Whether the last backup was taken by a release that leaves bundles out.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -54,7 +54,7 @@ struct TableLine {
     /// The table's own name.
     table: String,
     id: u64,
-    /// Only a description has them.
+    /// Only `describe` fills in the figures.
     #[serde(flatten)]
     figures: Option<Figures>,
 }
@@ -157,25 +157,17 @@ impl BundleReport {
     }
 
     fn labels_text(&self) -> String {
-        let versions = self
-            .versions
-            .iter()
-            .rev()
-            .filter(|own| !own.labels.is_empty());
-        let labelled = versions.map(|own| {
-            format!(
-                "{} {} ({} old)",
-                own.labels.join("+"),
-                own.number,
-                time(own.age_s)
-            )
-        });
-        Some(joined(labelled, ", "))
-            .filter(|text| !text.is_empty())
-            .unwrap_or_else(|| "none".into())
+        let newest_first = self.versions.iter().rev();
+        let labelled = newest_first
+            .filter(|own| !own.labels.is_empty())
+            .map(|own| {
+                let age = time(own.age_s);
+                format!("{} {} ({age} old)", own.labels.join("+"), own.number)
+            });
+        or_none(Some(joined(labelled, ", ")).filter(|text| !text.is_empty()))
     }
 
-    /// What an operator must see, each after an empty line.
+    /// The notices for an operator, each after an empty line.
     fn notices(&self) -> String {
         let name = &self.listed_name;
         let open = self.open.iter().map(|OpenLine { number, age_s, .. }| {
@@ -237,18 +229,15 @@ impl VersionLine {
         title.push(of(self.tables.len() as u64, "table"));
         title.extend((!self.note.is_empty()).then(|| plain(&self.note).into_owned()));
         let line = |(short, line): (&String, &TableLine)| {
-            let cell = |text: fn(&Figures) -> String| line.figures.as_ref().map(text);
-            [
-                Some(short.clone()),
-                Some(line.table.clone()),
-                cell(|own| own.state.into()),
-                cell(|own| count(own.rows)),
-                cell(|own| bytes(own.bytes)),
-                line.figures
-                    .as_ref()
-                    .and_then(|own| own.pull_idle_s.map(time)),
-            ]
-            .map(|cell| cell.unwrap_or_else(|| "unknown".into()))
+            let figures = line.figures.as_ref();
+            let cells = [
+                figures.map(|own| own.state.into()),
+                figures.map(|own| count(own.rows)),
+                figures.map(|own| bytes(own.bytes)),
+                figures.and_then(|own| own.pull_idle_s.map(time)),
+            ];
+            let cells = cells.map(|cell| cell.unwrap_or_else(|| "unknown".into()));
+            [short.clone(), line.table.clone()].into_iter().chain(cells)
         };
         let header = [
             "table",

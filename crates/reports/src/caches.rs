@@ -106,7 +106,7 @@ impl CacheDescription {
         if all.is_empty() {
             return "no caches".into();
         }
-        // Scripts may read the other columns by position, so this one is last.
+        // Scripts may read the other columns by position, so the column `disk` is last.
         let has_disk = all.iter().any(|cache| cache.disk_bytes > 0);
         let line = |cache: &Self| {
             let usage = &cache.usage;

@@ -9,7 +9,7 @@ use mneme_proto::map::{ReplicaEntry, ReplicaRole, ShardEntry};
 use mneme_proto::tenant::{TENANT_DEFAULT, listed_name};
 use serde::Serialize;
 
-use crate::text::{columns, count, of};
+use crate::text::{columns, count, of, or_none};
 
 /// The fields about copies, which are flattened into a table's JSON.
 #[derive(Debug, Clone, Copy, Serialize)]
@@ -96,7 +96,7 @@ pub(super) struct SetLine {
     /// The node of the primary. Sealed shards have none, nor have mutable ones in a fail-over.
     primary: Option<String>,
     /// The nodes of the live copies, the primary's too.
-    live: Vec<String>,
+    pub(super) live: Vec<String>,
     /// The nodes in the replica set that are dead, or have lost or not loaded their copy.
     missing: Vec<String>,
 }
@@ -121,20 +121,15 @@ impl SetLine {
                 if copy.role == ReplicaRole::Primary && map.generation.0 == 0 {
                     line.primary = Some(node.name.clone());
                 }
-                if !is_live(map, copy) {
-                    line.missing.push(node.name.clone())
+                if is_live(map, copy) {
+                    line.live.push(node.name.clone());
                 } else {
-                    line.live.push(node.name.clone())
+                    line.missing.push(node.name.clone());
                 }
             }
             lines.push(line);
         }
         lines
-    }
-
-    /// The nodes of the live copies.
-    pub(super) fn live(&self) -> &[String] {
-        &self.live
     }
 
     /// How many shards each node is the primary of.
@@ -241,22 +236,17 @@ impl Verification {
     pub fn text(&self) -> String {
         let all = self.shards.len();
         let equal = self.with(Verdict::Equal).count();
-        let mut text = format!(
-            "table '{}': the copies of {equal} of {all} shards are equal",
-            listed_name(&self.tenant, &self.table, TENANT_DEFAULT)
-        );
+        let name = listed_name(&self.tenant, &self.table, TENANT_DEFAULT);
+        let mut text = format!("table '{name}': the copies of {equal} of {all} shards are equal");
         if self.on_disk {
-            let name = listed_name(&self.tenant, &self.table, TENANT_DEFAULT);
             text += &format!("\nno rows on disk were read: `mneme table scrub {name}` checks them");
         }
         if self.copies.replicas == 1 {
-            text += "\nit has one copy of each shard, so nothing was compared";
+            text += "\nthe table has one copy of each shard, so nothing was compared";
         }
-        text.extend(
-            self.copies
-                .shortage(all as u32)
-                .map(|line| format!("\n{line}")),
-        );
+        if let Some(line) = self.copies.shortage(all as u32) {
+            text += &format!("\n{line}");
+        }
         let shards = self
             .with(Verdict::Different)
             .chain(self.with(Verdict::Undecided));
@@ -268,7 +258,7 @@ impl Verification {
                 copy.node.clone(),
                 copy.index.to_string(),
                 count(copy.rows),
-                copy.digest.clone().unwrap_or_else(|| "none".into()),
+                or_none(copy.digest.as_ref()),
             ]
         });
         if self.equal {

@@ -22,7 +22,7 @@ use super::retention::RetentionLines;
 use super::tables::{kind_word, rows_of, tier_word};
 use super::versions::VersionNotes;
 use crate::limits::LAST_USE_WAIT;
-use crate::text::{bytes, columns, count, fields, joined, number, plain, shards_text};
+use crate::text::{bytes, columns, count, fields, joined, listed, number, or_none, plain};
 
 /// A table as `describe` prints it.
 #[derive(Debug, Serialize)]
@@ -135,7 +135,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// It sends no request, so a hashed table has 0 rows.
+    /// Reads the cached map and sends no request, so a hashed table shows 0 rows.
     #[must_use]
     pub fn of(table: &Table) -> Self {
         let spec = table.spec();
@@ -253,11 +253,9 @@ impl Description {
         }
         // Only the catalogue knows of staged versions, damage and failing disks.
         if table.map().allocated.0 != 0 {
-            described.versions = client
-                .health()?
-                .of_table(table.id())
-                .map(Into::into)
-                .unwrap_or_default();
+            if let Some(notes) = client.health()?.of_table(table.id()) {
+                described.versions = notes.into();
+            }
             if let Some(copies) = client.list_copies()?.iter().find(|c| c.table == table.id()) {
                 described.copies = copies.into();
             }
@@ -388,26 +386,20 @@ impl Description {
         if !self.uncounted.is_empty() {
             lines.push(("not counted", self.uncounted.join(", ")));
         }
-        lines.extend(
-            self.copies
-                .shortage(self.shards)
-                .map(|line| ("copies", line)),
-        );
+        let shortage = self.copies.shortage(self.shards);
+        lines.extend(shortage.map(|line| ("copies", line)));
         let mut by_node: BTreeMap<&str, Vec<&OutageLine>> = BTreeMap::new();
         for line in &self.out_of_service {
             by_node.entry(&line.node).or_default().push(line);
         }
         for (node, outages) in by_node {
-            let shards = shards_text(&Vec::from_iter(outages.iter().map(|line| line.shard)));
+            let shards = listed(outages.iter().map(|line| line.shard));
             let why = plain(&outages[0].why);
             lines.push(("out of service", format!("{shards} on {node}: {why}")));
         }
         lines.extend(self.versions.damage_text().map(|line| ("damage", line)));
-        lines.extend(
-            self.versions
-                .staged_text()
-                .map(|line| ("not published", line)),
-        );
+        let staged = self.versions.staged_text();
+        lines.extend(staged.map(|line| ("not published", line)));
         if !self.lost_shards.is_empty() {
             let lost = format!("{} of {}", self.lost_shards.len(), self.shards);
             lines.push(("lost shards", lost));
@@ -422,9 +414,6 @@ impl Description {
         let options = self.optimizer.options.iter();
         let options = joined(options.map(|(name, value)| format!("{name}={value}")), " ");
         let optimizer = format!("{} {options}", self.optimizer.name);
-        let padding = self.padding_key.clone().unwrap_or_else(|| "none".into());
-        let limit =
-            |limit: Option<u64>, text: fn(u64) -> String| limit.map_or_else(|| "none".into(), text);
         let [state, rows, memory] = self.condition();
         let mut lines = vec![
             ("name", self.name.clone()),
@@ -444,11 +433,11 @@ impl Description {
             ("init", self.init.to_string()),
             ("seed", self.seed.to_string()),
             ("default", number(self.default)),
-            ("padding key", padding),
-            ("most rows", limit(self.max_rows, count)),
-            ("most memory", limit(self.max_bytes, bytes)),
+            ("padding key", or_none(self.padding_key.as_ref())),
+            ("most rows", or_none(self.max_rows.map(count))),
+            ("most memory", or_none(self.max_bytes.map(bytes))),
             ("rounding", self.rounding.word().into()),
-            ("master copy", self.master.unwrap_or("none").into()),
+            ("master copy", or_none(self.master)),
             ("shards", self.shards.to_string()),
             ("generation", self.generation.to_string()),
         ];
@@ -522,26 +511,21 @@ impl Description {
         let mut nodes: BTreeMap<&str, (u64, u64, u64)> = BTreeMap::new();
         for shard in &self.placement {
             let set = self.replica_sets.get(shard.shard as usize);
-            for node in set.map_or(std::slice::from_ref(&shard.node), SetLine::live) {
+            for node in set.map_or(std::slice::from_ref(&shard.node), |set| &set.live) {
                 let sums = nodes.entry(node).or_default();
                 *sums = (sums.0 + 1, sums.1 + shard.rows, sums.2 + shard.bytes);
             }
         }
-        let rows = nodes.into_iter().map(|(node, (shards, rows, held))| {
-            [node.into(), shards.to_string(), count(rows), bytes(held)]
-        });
         let led = SetLine::primaries(&self.replica_sets);
-        if led.is_empty() {
-            return columns(&["node", "shards", "rows", self.size_label()], rows);
-        }
-        let rows = rows.map(|[node, shards, rows, memory]: [String; 4]| {
-            let primaries = led.get(node.as_str()).unwrap_or(&0).to_string();
-            [node, shards, primaries, rows, memory]
+        let mut header = vec!["node", "shards"];
+        header.extend((!led.is_empty()).then_some("primaries"));
+        header.extend(["rows", self.size_label()]);
+        let rows = nodes.into_iter().map(|(node, (shards, rows, held))| {
+            let mut cells = vec![node.into(), shards.to_string()];
+            cells.extend((!led.is_empty()).then(|| led.get(node).unwrap_or(&0).to_string()));
+            cells.into_iter().chain([count(rows), bytes(held)])
         });
-        columns(
-            &["node", "shards", "primaries", "rows", self.size_label()],
-            rows,
-        )
+        columns(&header, rows)
     }
 }
 

@@ -3,7 +3,6 @@
 
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientError, Refusal, TableId, TableKind, ViewHolder};
-use mneme_proto::control::NodeStatus;
 use mneme_proto::limits::ERROR_KEYS_NAMED_MAX;
 
 /// The views that block an operator's task, such as a drop or a drain.
@@ -31,24 +30,23 @@ impl Views {
     /// # Errors
     /// [`ClientError::Catalogue`]; [`ClientError::Node`] if a node that must answer does not.
     pub fn holders(&self, client: &Client, force: bool) -> Result<Vec<ViewHolder>, ClientError> {
-        let mut holders = match self {
-            Self::OfTable(id) => client.view_holders(Some(*id), None, force)?,
+        match self {
+            Self::OfTable(id) => client.view_holders(Some(*id), None, force),
             // A client whose access was revoked may hold such views, so each node must answer.
             Self::OfOldRegions(id) => {
-                let nodes = client.status()?.nodes;
-                let at = |node: &NodeStatus| {
-                    client.view_holders(Some(*id), Some(&node.entry.name), force)
-                };
-                nodes
-                    .iter()
-                    .map(at)
-                    .collect::<Result<Vec<_>, _>>()?
-                    .concat()
+                let mut holders = Vec::new();
+                for node in client.status()?.nodes {
+                    holders.extend(client.view_holders(
+                        Some(*id),
+                        Some(&node.entry.name),
+                        force,
+                    )?);
+                }
+                holders.retain(|holder| holder.is_retired);
+                Ok(holders)
             }
-            Self::OnNode(node) => client.view_holders(None, Some(node), force)?,
-        };
-        holders.retain(|holder| holder.is_retired || !matches!(self, Self::OfOldRegions(_)));
-        Ok(holders)
+            Self::OnNode(node) => client.view_holders(None, Some(node), force),
+        }
     }
 }
 

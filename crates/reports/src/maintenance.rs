@@ -137,14 +137,9 @@ impl Upkeep {
     #[must_use]
     pub fn version_text(&self) -> String {
         let mut releases = BTreeMap::<_, u64>::new();
-        for Process { versions, .. } in self
-            .processes
-            .iter()
-            .filter(|p| !p.versions.release.is_empty())
-        {
-            *releases
-                .entry((&versions.release, versions.max))
-                .or_default() += 1;
+        let versions = self.processes.iter().map(|process| &process.versions);
+        for known in versions.filter(|versions| !versions.release.is_empty()) {
+            *releases.entry((&known.release, known.max)).or_default() += 1;
         }
         let is_mixed = releases.len() > 1;
         let release = |((release, max), processes): ((&String, u32), u64)| {
@@ -219,17 +214,13 @@ impl Upkeep {
         ];
         head.extend((!self.draining.is_empty()).then(|| ("draining", self.draining.join(", "))));
         let line = |process: &Process| {
-            let Versions {
-                min, max, release, ..
-            } = &process.versions;
+            let versions = &process.versions;
             let name = format!("{} {}", process.role, process.name);
-            let speaks = format!("{min} to {max}");
-            [name, release.clone(), speaks]
+            let speaks = format!("{} to {}", versions.min, versions.max);
+            [name, versions.release.clone(), speaks]
         };
-        let processes = columns(
-            &["process", "release", "versions"],
-            self.processes.iter().map(line),
-        );
+        let header = ["process", "release", "versions"];
+        let processes = columns(&header, self.processes.iter().map(line));
         let moves = match self.moves_text() {
             none if none.is_empty() => "no copies move".into(),
             moves => moves,

@@ -51,7 +51,7 @@ impl From<RecoveredShard> for ShardLine {
 impl ShardLine {
     fn loss(&self) -> String {
         let pushes = match self.entries_lost {
-            Some(0) => "no push that is known".into(),
+            Some(0) => "no known push".into(),
             Some(entries) => format!("{} of the log (pushes)", of(entries, "record")),
             None => "an unknown number of pushes".into(),
         };
@@ -114,11 +114,9 @@ impl Recovery {
     #[must_use]
     pub fn text(&self) -> String {
         let line = |shard: &ShardLine| {
-            let number = shard.shard.to_string();
-            let node = shard.node.clone();
             [
-                number,
-                node,
+                shard.shard.to_string(),
+                shard.node.clone(),
                 count(shard.rows_kept),
                 shard.loss(),
                 plain(&shard.why).into(),

@@ -107,7 +107,6 @@ impl Remaining {
         run: impl FnOnce(&mut Search<'a>) -> Result<(), ClientError>,
     ) -> Self {
         let of = Grantee::of(principal);
-        let lines = Vec::new();
         // Nothing exceeds `admin`, and a tenant's grant is only a minimum for its clients.
         if level.is_some_and(|level| level == Level::Admin || of.name().is_none()) {
             return Self::default();
@@ -116,20 +115,17 @@ impl Remaining {
             client,
             of,
             level,
-            lines,
+            lines: Vec::new(),
         };
-        match run(&mut search) {
-            Ok(()) => {}
-            Err(ClientError::Refused(Refusal::NotPermitted { .. })) => {
-                search
-                    .lines
-                    .push("not known, since this client is no admin of it any more".into());
+        let failure = run(&mut search).err().map(|error| match error {
+            ClientError::Refused(Refusal::NotPermitted { .. }) => {
+                "not known, because this client has lost the admin access to list it".into()
             }
-            Err(error) => search.lines.push(format!("not known: {error}")),
-        }
-        Self {
-            lines: search.lines,
-        }
+            error => format!("not known: {error}"),
+        });
+        let mut lines = search.lines;
+        lines.extend(failure);
+        Self { lines }
     }
 
     /// Whether nothing remains.

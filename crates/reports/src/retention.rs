@@ -3,7 +3,7 @@
 use mneme_proto::retention::{Eviction, Retention, RetentionReport, Ttl};
 use serde::Serialize;
 
-use crate::text::{bytes, count, of};
+use crate::text::{bytes, count, of, or_none};
 
 /// A table's rules, and what they have done since it was created or reset.
 #[derive(Debug, Serialize)]
@@ -49,28 +49,24 @@ impl RetentionLines {
     }
 
     pub(super) fn lines(&self) -> Vec<(&'static str, String)> {
-        let or_none = |text: Option<String>| text.unwrap_or_else(|| "none".into());
         let admit_after = self.admit_after.map(|pushes| format!("{pushes} pushes"));
-        let ttl = self.ttl_ms.map(|ms| Ttl(ms).to_string());
         let mut lines = vec![
             ("admit after", or_none(admit_after)),
-            ("time to live", or_none(ttl)),
-            ("evict", or_none(self.evict.map(|evict| evict.to_string()))),
+            ("time to live", or_none(self.ttl_ms.map(Ttl))),
+            ("evict", or_none(self.evict)),
             ("admitted rows", count(self.admitted_rows)),
             ("refused rows", count(self.refused_rows)),
             ("expired rows", count(self.expired_rows)),
             ("evicted rows", count(self.evicted_rows)),
             ("ages and counts", bytes(self.usage_bytes)),
         ];
-        lines.extend(self.sketch.as_ref().map(|sketch| {
+        if let Some(sketch) = &self.sketch {
             let size = bytes(sketch.bytes);
             let keys = of(sketch.keys, "key");
             let rate = sketch.error_rate;
-            (
-                "sketch",
-                format!("{size}, counting {keys}, error rate {rate:.1e}"),
-            )
-        }));
+            let text = format!("{size}, counting {keys}, error rate {rate:.1e}");
+            lines.push(("sketch", text));
+        }
         lines
     }
 }

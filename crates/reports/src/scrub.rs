@@ -70,11 +70,8 @@ impl Scrub {
         for node in &self.nodes {
             let unchecked = node.failure.iter().map(|why| format!("not checked: {why}"));
             let found = node.repaired.iter().chain(&node.damaged).cloned();
-            lines.extend(
-                found
-                    .chain(unchecked)
-                    .map(|line| format!("{}: {line}", node.node)),
-            );
+            let name = &node.node;
+            lines.extend(found.chain(unchecked).map(|line| format!("{name}: {line}")));
         }
         lines.join("\n")
     }

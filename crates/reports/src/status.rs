@@ -190,11 +190,7 @@ impl Status {
 
     fn state_text(&self, node: &Node) -> String {
         let mut state = String::from(node.state);
-        if self
-            .upkeep
-            .as_ref()
-            .is_some_and(|u| u.is_draining(&node.name))
-        {
+        if self.upkeep.iter().any(|u| u.is_draining(&node.name)) {
             state += if node.shards == 0 {
                 ", drained"
             } else {
@@ -229,12 +225,11 @@ impl Status {
         let head = fields(head.into_iter().chain(version));
         let nodes = self.nodes.iter().map(|node| {
             let sum = |of: fn(&PoolReport) -> u64| node.pools.iter().map(of).sum();
-            let state = self.state_text(node);
             let disk = node.disk.clone().unwrap_or_default();
-            [
+            vec![
                 node.name.clone(),
                 node.address.clone(),
-                state,
+                self.state_text(node),
                 node.shards.to_string(),
                 bytes(sum(|pool| pool.used_bytes)),
                 bytes(sum(|pool| pool.limit_bytes)),
@@ -243,18 +238,10 @@ impl Status {
             ]
         });
         let waiting = self.awaiting_rebuild.iter().map(|node| {
-            let name = node.name.clone();
-            let address = node.address.clone();
-            let none = String::new;
-            [
-                name,
-                address,
+            vec![
+                node.name.clone(),
+                node.address.clone(),
                 "awaits rebuild".into(),
-                none(),
-                none(),
-                none(),
-                none(),
-                none(),
             ]
         });
         let header = [

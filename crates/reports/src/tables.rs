@@ -96,30 +96,18 @@ impl TableLine {
     }
 
     fn state_text(&self) -> String {
-        let state = match &self.outage {
-            Some(outage) => format!(
-                "{} {}",
-                outage.state(self.state, self.shards),
-                outage.nodes_text()
-            ),
+        let shards = self.shards;
+        let mut parts = vec![match &self.outage {
+            Some(outage) => outage.state(self.state, shards) + " " + &outage.nodes_text(),
             None => self.state.into(),
-        };
-        let restore = self.restoring.then(|| "restore incomplete".into());
-        let together = self.shards_in_one_domain.map(|shards| {
-            format!(
-                "{shards} of {} shards with copies in one failure domain",
-                self.shards
-            )
-        });
-        let parts = [
-            Some(state),
-            restore,
-            self.copies.shortage(self.shards),
-            together,
-            self.versions.damage_text(),
-            self.versions.staged_text(),
-        ];
-        Vec::from_iter(parts.into_iter().flatten()).join(", ")
+        }];
+        parts.extend(self.restoring.then(|| "restore incomplete".into()));
+        parts.extend(self.copies.shortage(shards));
+        let together = |n| format!("{n} of {shards} shards with copies in one failure domain");
+        parts.extend(self.shards_in_one_domain.map(together));
+        parts.extend(self.versions.damage_text());
+        parts.extend(self.versions.staged_text());
+        parts.join(", ")
     }
 
     fn rows_text(&self) -> String {

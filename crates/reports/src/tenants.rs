@@ -4,7 +4,7 @@ use mneme_client::blocking::Client;
 use mneme_client::{ClientError, TENANT_DEFAULT, TenantLimits, TenantStatus};
 use serde::Serialize;
 
-use crate::text::{bytes, columns, count, fields};
+use crate::text::{bytes, columns, count, fields, or_none};
 
 /// One tenant.
 #[derive(Debug, Serialize)]
@@ -86,11 +86,7 @@ impl TenantLine {
     #[must_use]
     pub fn text(&self) -> String {
         let [stored, tables, rows_per_s, bytes_per_s] = self.figures();
-        let admins = if self.admins.is_empty() {
-            "none".into()
-        } else {
-            self.admins.join(", ")
-        };
+        let admins = (!self.admins.is_empty()).then(|| self.admins.join(", "));
         let creators = if self.open {
             "also clients without a tenant"
         } else {
@@ -98,7 +94,7 @@ impl TenantLine {
         };
         fields([
             ("tenant", self.name.clone()),
-            ("admins", admins),
+            ("admins", or_none(admins)),
             ("creators", creators.into()),
             ("bytes", stored),
             ("tables", tables),

@@ -13,14 +13,14 @@ use mneme_proto::tenant::{full_name, listed_name, split_name};
 #[must_use]
 pub fn plain(text: &str) -> Cow<'_, str> {
     // Besides control characters, escape Unicode line separators and bidirectional overrides.
-    let obeyed =
+    let is_control =
         |c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    if !text.contains(obeyed) {
+    if !text.contains(is_control) {
         return Cow::Borrowed(text);
     }
     let mut shown = String::with_capacity(text.len() + 16);
     for c in text.chars() {
-        if obeyed(c) {
+        if is_control(c) {
             shown.extend(c.escape_default())
         } else {
             shown.push(c)
@@ -60,8 +60,7 @@ fn render(mut table: Table) -> String {
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
     }
-    let lines: Vec<String> = table.lines().map(|l| l.trim_end().to_owned()).collect();
-    lines.join("\n")
+    joined(table.lines().map(|line| line.trim_end().to_owned()), "\n")
 }
 
 /// The items as text, with a separator between them.
@@ -75,6 +74,11 @@ pub fn joined(items: impl IntoIterator<Item = impl ToString>, separator: &str) -
 pub fn listed(items: impl IntoIterator<Item = impl ToString>) -> String {
     let texts = Vec::from_iter(items.into_iter().map(|item| item.to_string()));
     mneme_files::listed(texts.iter().map(String::as_str))
+}
+
+/// A value as text, or `none`.
+pub(crate) fn or_none(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "none".into(), |value| value.to_string())
 }
 
 /// One line for each warning, to be appended to a report's text.
@@ -167,13 +171,8 @@ pub fn latency(microseconds: f64) -> String {
 /// A number for people: the shortest decimal that reads back to the same bits.
 #[must_use]
 pub fn number(value: f32) -> String {
-    match special(value) {
-        Some(word) => word.to_owned(),
-        None => {
-            let text = format!("{value:?}");
-            text.strip_suffix(".0").map_or(text.clone(), str::to_owned)
-        }
-    }
+    let text = special(value).map_or_else(|| format!("{value:?}"), str::to_owned);
+    text.strip_suffix(".0").unwrap_or(&text).to_owned()
 }
 
 /// The word for a value that JSON has no number for.
@@ -201,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_for_people() {
+    fn rates_sizes_and_counts_are_formatted() {
         let rates = [0.0, 0.5, 950.2, 999.7, 12_340.0, 4.56e6].map(rate);
         assert_eq!(rates, ["0", "0.50", "950", "1.00k", "12.3k", "4.56M"]);
         assert_eq!([0.25, 4560.0].map(latency), ["250 ns", "4.56 ms"]);
@@ -221,7 +220,7 @@ mod tests {
 
     /// A name cannot move the cursor, clear the screen or forge a line.
     #[test]
-    fn text_from_users_stays_text() {
+    fn control_characters_in_names_are_escaped() {
         assert_eq!(plain("größe 7"), "größe 7");
         assert_eq!(
             plain("a\x1b[2J\r\nb\u{9b}1m\u{202e}c"),

@@ -45,21 +45,13 @@ impl VersionNotes {
     #[must_use]
     pub fn staged_text(&self) -> Option<String> {
         let staged = self.staged.as_ref()?;
-        let age = String::from_iter(
-            staged
-                .staged_age_s
-                .map(|age_s| format!(" {} ago", time(age_s))),
-        );
-        Some(format!(
-            "generation {} staged{age}",
-            staged.staged_generation
-        ))
+        let mut text = format!("generation {} staged", staged.staged_generation);
+        text.extend(staged.staged_age_s.map(|s| format!(" {} ago", time(s))));
+        Some(text)
     }
 
     pub(super) fn damage_text(&self) -> Option<String> {
-        Some(format!(
-            "{} damaged",
-            of(self.damaged_shards?.get().into(), "shard")
-        ))
+        let shards = of(self.damaged_shards?.get().into(), "shard");
+        Some(format!("{shards} damaged"))
     }
 }

@@ -11,7 +11,7 @@ use crate::limits::{BENCH_CLIENTS_MAX, BENCH_CONNECT_ROWS, BENCH_TABLES_MAX};
 
 /// Measure what connecting costs: many clients pull from several tables.
 ///
-/// Makes small tables for it and drops them again.
+/// Creates small tables for the measurement, and drops them afterwards.
 #[derive(Debug, Args)]
 pub struct ConnectArgs {
     /// Clients, each with connections of its own.

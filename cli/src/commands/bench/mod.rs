@@ -5,7 +5,7 @@ mod connect;
 
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::bail;
 use clap::{Args, Subcommand};
 use mneme_cli_core::bench::{Job, Work};
 use mneme_cli_core::{Distribution, Figures, KeySpace};
@@ -35,7 +35,7 @@ enum BenchCommand {
     },
     /// Push rows: this CHANGES the table, so use one made for it.
     ///
-    /// Pushes small gradients, or assigns zeros where the table has no optimizer.
+    /// Pushes small gradients, or assigns zeros if the table has no optimizer.
     Push(Workload),
     Connect(connect::ConnectArgs),
 }
@@ -60,8 +60,8 @@ struct Workload {
     #[arg(long, value_name = "S", default_value_t = 5,
           value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
-    /// How keys are drawn: uniform, or zipf:S with an exponent like 1.05. Of a hashed table from
-    /// the keys that it has, or from 0 to 999,999 where it has none.
+    /// How keys are drawn: uniform, or zipf:S with an exponent like 1.05. For a hashed table they
+    /// are drawn from its keys, or from 0 to 999,999 if it is empty.
     #[arg(long, value_name = "HOW", default_value = "uniform")]
     keys: Distribution,
     /// The path to take [default: the cheapest].
@@ -72,11 +72,11 @@ struct Workload {
 /// A path on the command line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum PathWord {
-    /// The cheapest that there is.
+    /// The cheapest available path.
     Auto,
     /// Memory of nodes on this host, read in place.
     Local,
-    /// RDMA: rows by READ, all else by frames.
+    /// RDMA: rows by one-sided READ, and everything else by messages.
     Rdma,
     /// TCP, with TLS unless client and node both allow it in the clear.
     Tcp,
@@ -156,13 +156,10 @@ pub fn run(args: &BenchArgs, session: &Session) -> anyhow::Result<()> {
     let times = &measured.times;
     let path = measured.path;
     let figures = Figures::of(times, measured.errors, batch, value_bytes, job.time, path);
-    let printed = session.print(&figures, || figures.text());
-    printed.context("printing")?;
-    match &measured.error {
-        Some(error) => bail!(
-            "{} failed, the first one: {error}",
-            of(measured.errors, "call")
-        ),
-        None => Ok(()),
+    session.print(&figures, || figures.text())?;
+    if let Some(error) = &measured.error {
+        let calls = of(measured.errors, "call");
+        bail!("{calls} failed, the first one: {error}");
     }
+    Ok(())
 }

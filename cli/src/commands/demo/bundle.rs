@@ -4,11 +4,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use mneme_admin::NewBundleVersion;
+use mneme_cli_core::demo::Say;
 use mneme_client::blocking::{Bundle, Client};
 use mneme_client::{Dtype, LoadAt, LoadRows, PullOptions, RowSchema, TableKind, TableSpec};
 
-use super::print_step;
-use crate::commands::Session;
 use crate::output::count;
 
 const BUNDLE: &str = "ranker";
@@ -16,7 +15,7 @@ const TABLES: [&str; 2] = ["users", "items"];
 const ROWS: u64 = 1000;
 
 /// The longest wait for the reader to follow a label.
-const PATIENCE: Duration = Duration::from_secs(30);
+const FOLLOW_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Publishes a version in which every row holds the version's number.
 fn publish(client: &Client, number: u64) -> anyhow::Result<()> {
@@ -54,14 +53,14 @@ fn read_until(ranker: &Bundle, number: u64) -> anyhow::Result<u64> {
             return Ok(request);
         }
         ensure!(
-            begun.elapsed() < PATIENCE,
-            "the reader has not got version {number}"
+            begun.elapsed() < FOLLOW_TIMEOUT,
+            "the reader did not switch to version {number} in time"
         );
     }
-    unreachable!("the patience ends first")
+    unreachable!("the loop ends at its timeout")
 }
 
-pub(super) fn show(session: &Session, client: &Client) -> anyhow::Result<()> {
+pub(super) fn show(client: &Client, say: Say<'_>) -> anyhow::Result<()> {
     publish(client, 1)?;
     let ranker = client.bundle(BUNDLE)?;
     let requests = std::thread::scope(|scope| {
@@ -80,11 +79,10 @@ pub(super) fn show(session: &Session, client: &Client) -> anyhow::Result<()> {
         }
         anyhow::Ok(requests)
     })?;
-    let line = format!(
+    say(format!(
         "bundle '{BUNDLE}' of 2 tables went from version 1 to 2, and was rolled back: none of {} \
          requests mixed them",
         count(requests)
-    );
-    print_step(session, line);
+    ));
     Ok(())
 }

@@ -1,18 +1,17 @@
-//! `mneme demo`: the main job end to end on a real table, against a cluster that it starts
-//! itself. It fails when any row differs from its source.
+//! `mneme demo`: imports, pulls and training end to end on a real table, against a cluster that it
+//! starts itself. It fails when any row differs from its source.
 
 mod bundle;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
 use mneme_admin::reports::Whereabouts;
 use mneme_cli_core::demo::{Line, embeddings, engram, training};
 use mneme_client::blocking::Client;
-use mneme_client::{ClientConfig, PathChoice, Rdma, TcpMode};
+use mneme_client::{PathChoice, Rdma};
 use mneme_memory::PoolSpec;
 use mneme_server::limits::BUSY_POLL_US_DEFAULT;
 use serde::Serialize;
@@ -21,6 +20,7 @@ use super::bench::PathWord;
 use super::{Session, runtime};
 use crate::cluster::{Cluster, ClusterOptions};
 use crate::output::{bytes, columns, count};
+use crate::serving::ServingArgs;
 use crate::settings::ConfigFile;
 
 /// Nodes of the demo's cluster.
@@ -29,7 +29,7 @@ const NODES: u32 = 2;
 /// Memory of each node: the demo's tables take about 100 MiB together.
 const NODE_BYTES: u64 = 1 << 30;
 
-/// Show the main job on a real table: import, seal, pull, train, roll back.
+/// Run a demonstration on a real table: import, seal, pull, train, roll back.
 ///
 /// Starts a cluster of two nodes in a temporary directory, imports and seals the tensor, pulls
 /// random rows of it and compares them with the file bit for bit; fills an Engram table of 264 B
@@ -82,33 +82,29 @@ struct Report {
 /// from its source, or the training loss does not fall.
 pub fn run(args: &DemoArgs, session: &Session) -> anyhow::Result<()> {
     let path = args.path.map_or(PathChoice::Auto, PathChoice::from);
+    let mut serving = ServingArgs {
+        busy_poll_us: BUSY_POLL_US_DEFAULT,
+        no_local: !matches!(path, PathChoice::Auto | PathChoice::Local),
+        ..ServingArgs::default()
+    };
     // Enable RDMA only on request: on one host it is never the cheapest path.
-    let rdma = match path {
+    serving.rdma.rdma = match path {
         PathChoice::Rdma => Rdma::Open(Rdma::default().open()?),
         _ => Rdma::Off,
     };
     let dir = Temporary::new()?;
     let runtime = runtime()?;
+    let options = ClusterOptions {
+        dir: dir.0.clone(),
+        nodes: Some(NODES),
+        members: None,
+        listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
+        memory: vec![PoolSpec::dram(NODE_BYTES)],
+        http: None,
+        serving,
+    };
     let cluster = runtime.block_on(async {
-        let cluster = Cluster::start(ClusterOptions {
-            dir: dir.0.clone(),
-            nodes: Some(NODES),
-            members: None,
-            threads: None,
-            listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
-            memory: vec![PoolSpec::dram(NODE_BYTES)],
-            local: matches!(path, PathChoice::Auto | PathChoice::Local),
-            rdma,
-            tcp: TcpMode::default(),
-            fair_service: true,
-            busy_poll: Duration::from_micros(BUSY_POLL_US_DEFAULT),
-            http: None,
-            metrics_names: true,
-            checkpoint_after: None,
-            disk_cache: None,
-            cache_dir: None,
-        })
-        .await?;
+        let cluster = Cluster::start(options).await?;
         cluster.served().await?;
         anyhow::Ok(cluster)
     })?;
@@ -116,8 +112,7 @@ pub fn run(args: &DemoArgs, session: &Session) -> anyhow::Result<()> {
         session,
         format!("a cluster of {NODES} nodes in {}", dir.0.display()),
     );
-    let config = cluster.config().to_owned();
-    let shown = tour(args, session, &config, path);
+    let shown = tour(args, session, cluster.config(), path);
     runtime.block_on(cluster.shutdown());
     let report = shown?;
     session.print(&report, || {
@@ -144,33 +139,21 @@ fn tour(
     path: PathChoice,
 ) -> anyhow::Result<Report> {
     let file = ConfigFile::load(config)?;
-    let mut lines = Vec::new();
-    let inside = Session {
-        json: session.json,
-        file: Some(file),
-        deadline: session.deadline,
-    };
-    let client = Client::connect(ClientConfig {
-        path,
-        ..inside.client_config()?
-    })?;
-    let say = &|line| print_step(&inside, line);
-    lines.extend(embeddings::show(
-        &client,
-        &args.table,
-        &args.tensor,
-        inside.deadline,
-        say,
-    )?);
-    lines.extend(engram::show(&client, inside.step_deadline(), say)?);
+    let mut config = file.client()?.config;
+    config.path = path;
+    config.deadline = session.deadline.unwrap_or(config.deadline);
+    let client = Client::connect(config)?;
+    let say = &|line| print_step(session, line);
+    let mut lines = embeddings::show(&client, &args.table, &args.tensor, session.deadline, say)?;
+    lines.extend(engram::show(&client, session.step_deadline(), say)?);
     let trained = training::show(&client, say)?;
     lines.push(trained.line);
-    bundle::show(&inside, &client)?;
+    bundle::show(&client, say)?;
     let found = Whereabouts::of(&client.table(embeddings::TABLE)?, 1, path)?;
     if path != PathChoice::Auto {
-        lines
-            .iter_mut()
-            .for_each(|line| line.figures.path = found.chosen().into());
+        for line in &mut lines {
+            line.figures.path = found.chosen().into();
+        }
     }
     client.close();
     Ok(Report {

@@ -16,23 +16,15 @@ const EXTENT_BYTES: u64 = 2 << 20;
 
 /// Names of the devices that are RAM of a NUMA node.
 pub(super) fn of_node(host: &Host, node: u32) -> Vec<String> {
-    let ram = host
-        .sysfs()
-        .dax_devices()
-        .into_iter()
-        .filter(|d| d.mode == DaxMode::SystemRam && d.numa == Some(node));
-    ram.map(|device| device.name).collect()
+    let mut devices = host.sysfs().dax_devices();
+    devices.retain(|device| device.mode == DaxMode::SystemRam && device.numa == Some(node));
+    devices.into_iter().map(|device| device.name).collect()
 }
 
 pub(super) fn check(host: &Host) -> Vec<Finding> {
-    let findings: Vec<Finding> = host
-        .sysfs()
-        .dax_devices()
-        .into_iter()
-        .map(|device| diagnose(&device, host))
-        .collect();
-    if !findings.is_empty() {
-        return findings;
+    let devices = host.sysfs().dax_devices();
+    if !devices.is_empty() {
+        return devices.iter().map(|own| diagnose(own, host)).collect();
     }
     let found = Finding::ok(CHECK, "no device");
     let cxl = host.names("/sys/bus/cxl/devices");

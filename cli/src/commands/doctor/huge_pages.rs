@@ -1,4 +1,4 @@
-//! Huge pages, which save random reads of a large table most of their TLB misses.
+//! Huge pages, which avoid most TLB misses in random reads of a large table.
 
 use super::finding::Finding;
 use super::host::Host;
@@ -19,7 +19,7 @@ fn anonymous(host: &Host) -> Finding {
     match host.selected(ANONYMOUS).as_deref() {
         None => unsupported(CHECK, ANONYMOUS),
         Some("never") => Finding::ok(CHECK, "never").warn(
-            "indexes lie in small pages, which slows lookups in large tables",
+            "indexes use small pages, which slows lookups in large tables",
             format!("`echo madvise > {ANONYMOUS}`"),
         ),
         Some(mode) => Finding::ok(CHECK, mode),
@@ -38,7 +38,7 @@ fn shared(host: &Host) -> Finding {
             found.detail("nodes get huge pages for rows with MADV_COLLAPSE")
         }
         _ => found.warn(
-            "rows lie in small pages, which slows reads of large tables",
+            "rows use small pages, which slows reads of large tables",
             format!(
                 "use Linux 6.1 or later with `echo advise > {SHARED}`, or pools with `huge=2M`"
             ),

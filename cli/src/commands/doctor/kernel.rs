@@ -90,7 +90,7 @@ fn clock_source(host: &Host) -> Finding {
         Some(fast) => format!("`echo {fast} > {path}`"),
     };
     found.warn(
-        "pulls read the clock, and this one takes a system call",
+        "pulls read the clock, and this clock source needs a system call",
         remedy,
     )
 }

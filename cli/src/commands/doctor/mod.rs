@@ -20,8 +20,8 @@ use serde::Serialize;
 use self::finding::Finding;
 use self::host::Host;
 use super::Session;
-use super::serve::RdmaArgs;
 use crate::output::{fields, of};
+use crate::serving::RdmaArgs;
 
 /// Every check of /proc and /sys, in the order of the output.
 const CHECKS: &[fn(&Host) -> Vec<Finding>] = &[
@@ -72,16 +72,15 @@ impl Report {
 /// If writing to stdout fails, or a test cannot begin.
 pub fn run(args: DoctorArgs, session: &Session) -> anyhow::Result<()> {
     let report = match &args.rdma_test {
-        Some(node) => Report::new(rdma_test::check(node, args.rdma.into(), session)?),
+        Some(node) => Report::new(rdma_test::check(node, args.rdma.choice(), session)?),
         None => {
             let host = Host::at("/");
-            let mut findings = Report::of(&host, &args.rdma.into()).findings;
+            let mut findings = Report::of(&host, &args.rdma.choice()).findings;
             // A host needs no client configuration to be checked.
-            let shared = session
-                .client_settings()
-                .ok()
-                .and_then(|own| own.config.devices);
-            findings.extend(dax::check_shared(&host, &shared.unwrap_or_default()));
+            if let Ok(settings) = session.client_settings() {
+                let shared = settings.config.devices.unwrap_or_default();
+                findings.extend(dax::check_shared(&host, &shared));
+            }
             findings.extend(process::try_node());
             Report::new(findings)
         }

@@ -14,14 +14,10 @@ pub(super) fn check(host: &Host) -> Vec<Finding> {
     if host.text(ZONES).is_none() {
         return vec![Finding::unreadable(CHECK, ZONES)];
     }
-    let nodes = host
-        .sysfs()
-        .numa_nodes()
-        .into_iter()
-        .filter(|found| !found.has_cpus);
-    let findings: Vec<Finding> = nodes
-        .filter_map(|found| diagnose(&found, &dax::of_node(host, found.node)))
-        .collect();
+    let mut findings = Vec::new();
+    for memory in host.sysfs().numa_nodes().iter().filter(|n| !n.has_cpus) {
+        findings.extend(diagnose(memory, &dax::of_node(host, memory.node)));
+    }
     if findings.is_empty() {
         return vec![Finding::ok(CHECK, "no memory-only node")];
     }
@@ -49,6 +45,6 @@ fn diagnose(memory: &NumaNode, devices: &[String]) -> Option<Finding> {
         [] => "boot with memhp_default_state=online_kernel and without movable_node".into(),
         _ => chain(devices.iter().map(again).collect()),
     };
-    let why = format!("{share}% is in the movable zone, which pages leave when RDMA pins them");
+    let why = format!("{share}% is in the movable zone, so pages migrate away when RDMA pins them");
     Some(found.warn(why, remedy))
 }

@@ -16,7 +16,7 @@ pub(super) fn check(host: &Host) -> Vec<Finding> {
     vec![memlock(host), open_files(host)]
 }
 
-/// What a node would say at its start.
+/// Runs the checks that a node makes at its start.
 pub(super) fn try_node() -> Vec<Finding> {
     let node = preflight::Nodes {
         count: 1,

@@ -185,7 +185,7 @@ fn judge_used(port: &PortFacts, role: &str, choice: &DeviceChoice) -> Finding {
             "raise max_mr_size in the driver's settings",
         ),
         Some(_) if port.mtu_bytes < port.mtu_bytes_max => (
-            "large rows and frames take more packets than they must",
+            "large rows and frames take more packets than necessary",
             "set an MTU of 4200 or more on the interfaces and switches of the fabric",
         ),
         Some(_) => return finding,

@@ -31,7 +31,7 @@ pub(super) fn check(node: &str, rdma: Rdma, session: &Session) -> anyhow::Result
     Ok(findings.chain(unknown).collect())
 }
 
-/// What the reader of a bug report must know of a port's card and host.
+/// Describes a port's card, driver and host, for bug reports.
 fn identify(port: &str, host: &Host) -> String {
     let card = format!(
         "/sys/class/infiniband/{}",
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_that_is_slow_or_leads_nowhere_gets_a_warning() {
+    fn a_port_that_is_slow_or_misses_the_node_gets_a_warning() {
         let diagnose = |test| diagnose(test, &Host::at("/"));
         let mut test = RdmaPortTest::default();
         test.fault = Some("transport retry counter exceeded".into());

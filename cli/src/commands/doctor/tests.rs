@@ -124,7 +124,7 @@ fn huge_pages_of_rows_depend_on_mode_and_release() {
 }
 
 #[test]
-fn the_way_to_another_mode_depends_on_the_state_of_the_memory() {
+fn advice_for_system_ram_depends_on_whether_it_is_online() {
     for (zone, says) in [
         ("Normal\n managed 0", "offline"),
         ("Movable\n managed 512", "until the next boot"),
@@ -159,7 +159,7 @@ fn memory_only_nodes_must_be_online_and_not_movable() {
 }
 
 #[test]
-fn what_cannot_be_read_is_not_called_ok() {
+fn an_unreadable_setting_gives_a_warning() {
     let root = TempDir::new().unwrap();
     let text = report(&root).text();
     let start = "warning  memlock: unknown\n           /proc/self/limits cannot be read\n";

@@ -5,14 +5,14 @@ use clap::Args;
 use mneme_admin::capacity::check_cluster;
 use mneme_admin::reports::engram_lines;
 use mneme_proto::engram::{EngramLayer, EngramSpec};
-use mneme_proto::schema::{Dtype, Plane, TableKind, TableSpec, TierChoice};
+use mneme_proto::schema::{TableKind, TableSpec, TierChoice};
 use serde::Serialize;
 
 use super::Session;
 use super::numbers::NumbersArgs;
 use crate::commands::copies::CopyArgs;
-use crate::commands::table::create::{parse_plane, row_schema};
-use crate::output::{bytes, count, fields};
+use crate::commands::table::create::RowArgs;
+use crate::output::{bytes, count, fields, joined};
 
 /// Make a table of Engram rows from its model's parameters, and print its multipliers, primes and
 /// offsets.
@@ -25,26 +25,18 @@ pub struct CreateArgs {
     name: String,
     #[command(flatten)]
     numbers: NumbersArgs,
-    /// Element type of a row: f32, f16, bf16, f8e4m3, f8e5m2, i8 or u8.
-    #[arg(long, value_name = "DTYPE", requires = "dim")]
-    dtype: Option<Dtype>,
-    /// Elements of a row.
-    #[arg(long, value_name = "D", requires = "dtype")]
-    dim: Option<u32>,
-    /// A column group of its own, instead of --dtype and --dim; several are concatenated.
-    #[arg(long, value_name = "NAME:DTYPE:WIDTH", value_parser = parse_plane,
-          conflicts_with_all = ["dtype", "dim"])]
-    plane: Vec<Plane>,
+    #[command(flatten)]
+    row: RowArgs,
     /// Shards, a power of two [default: 16 for every node, rounded up].
     #[arg(long, value_name = "S")]
     shards: Option<u32>,
-    /// The memory that the rows lie in. auto: any.
-    /// disk serves sealed rows from their files.
+    /// The tier that holds the rows. auto takes any memory, and disk serves sealed rows from their
+    /// files.
     #[arg(long, value_name = "dram|cxl|disk|auto", default_value_t)]
     tier: TierChoice,
     #[command(flatten)]
     copies: CopyArgs,
-    /// Make nothing; print the numbers.
+    /// Create nothing; print the multipliers, primes and offsets.
     #[arg(long)]
     dry_run: bool,
 }
@@ -67,7 +59,8 @@ struct CreateReport<'a> {
 pub fn run(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
     let Some(numbers) = args.numbers.spec()? else {
         bail!(
-            "of which model? give --vocab, --heads, --sizes, --layers and --pad, or --metadata FILE"
+            "the model's parameters are missing: give --vocab, --heads, --sizes, --layers and \
+             --pad, or --metadata FILE"
         );
     };
     let rows = numbers.rows();
@@ -79,11 +72,7 @@ pub fn run(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
         shards: args.shards.unwrap_or(0),
         tier: args.tier,
         engram: Some(Box::new(numbers.clone())),
-        ..TableSpec::new(
-            args.name.clone(),
-            TableKind::Dense { rows },
-            row_schema(args.dtype.zip(args.dim), &args.plane)?,
-        )
+        ..TableSpec::new(&args.name, TableKind::Dense { rows }, args.row.schema()?)
     }
     .with_name_split();
     spec.validate()?;
@@ -107,34 +96,20 @@ pub fn run(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
 impl CreateReport<'_> {
     fn text(&self) -> String {
         let size = bytes(self.rows * u64::from(self.row_bytes));
-        let mut head = vec![
-            ("name", self.table.to_owned()),
-            (
-                "rows",
-                format!("{} of {} B, {size}", count(self.rows), self.row_bytes),
-            ),
-        ];
+        let rows = format!("{} of {} B, {size}", count(self.rows), self.row_bytes);
+        let mut head = vec![("name", self.table.to_owned()), ("rows", rows)];
         head.extend(engram_lines(self.numbers));
         let layers = self.numbers.layers.iter().map(layer_text);
-        format!(
-            "{}\n\n{}",
-            fields(head),
-            layers.collect::<Vec<_>>().join("\n\n")
-        )
+        format!("{}\n\n{}", fields(head), joined(layers, "\n\n"))
     }
 }
 
 fn layer_text(layer: &EngramLayer) -> String {
-    let joined = |numbers: &[u64]| {
-        let words: Vec<String> = numbers.iter().map(u64::to_string).collect();
-        words.join(" ")
-    };
-    let multipliers: Vec<String> = layer.multipliers.iter().map(i64::to_string).collect();
-    let primes: Vec<String> = layer.primes.iter().map(|p| joined(p)).collect();
+    let primes = layer.primes.iter().map(|primes| joined(primes, " "));
     fields([
         ("layer", layer.layer.to_string()),
-        ("multipliers", multipliers.join(" ")),
-        ("primes", primes.join(" | ")),
-        ("offsets", joined(&layer.offsets)),
+        ("multipliers", joined(&layer.multipliers, " ")),
+        ("primes", joined(primes, " | ")),
+        ("offsets", joined(&layer.offsets, " ")),
     ])
 }

@@ -13,13 +13,12 @@ use crate::commands::copies::CopyArgs;
 use crate::commands::parse_assignment;
 use crate::commands::progress::interruptible;
 use crate::commands::version::VersionArgs;
-use crate::interrupt::Interrupt;
 
 /// Load the Engram rows of a model into a table and publish them whole.
 ///
-/// The folder of a Qwen4 or DeepSeek-V4.1 model needs no options. A table that is there (`engram
-/// create`, or an earlier import) gets a new version; else it is made, with the numbers of
-/// config.json, of --metadata or of the parameters. FILE is read as `mneme import` reads it:
+/// The folder of a Qwen4 or DeepSeek-V4.1 model needs no options. An existing table (of `engram
+/// create` or an earlier import) gets a new version. Otherwise it is created, with the parameters
+/// from config.json, --metadata or the options. FILE is read as `mneme import` reads it:
 /// .safetensors, a .safetensors.index.json, a folder, .npz or .npy. Codes and scales in two tensors
 /// become one row each, the codes first. Everything is checked before the first row is stored.
 #[derive(Debug, Args)]
@@ -51,7 +50,7 @@ pub struct ImportArgs {
     /// Take rows without multipliers, primes and offsets: they are read by row ids, not by tokens.
     #[arg(long)]
     raw_index: bool,
-    /// Refuse a name that is there.
+    /// Fail if the table exists.
     #[arg(long)]
     create: bool,
     /// Make a new, mutable table that trains the rows with this optimizer, as in `table create`.
@@ -62,7 +61,7 @@ pub struct ImportArgs {
     #[arg(long, value_name = "K=V", num_args = 1.., value_parser = parse_assignment,
           requires = "optimizer")]
     opt: Vec<(String, String)>,
-    /// Leave the new version to wait for `table publish`.
+    /// Stage the new version for `table publish`, instead of publishing it.
     #[arg(long)]
     no_publish: bool,
     /// Release the version that is kept for a rollback first: the table then takes the memory of
@@ -73,7 +72,7 @@ pub struct ImportArgs {
     /// size].
     #[arg(long, value_name = "S", requires = "create")]
     shards: Option<NonZeroU32>,
-    /// The memory that the rows of the new table lie in [default: auto, which is any].
+    /// The tier that holds the rows of the new table [default: auto, which takes any memory].
     /// disk serves sealed rows from their files.
     #[arg(long, value_name = "dram|cxl|disk|auto", requires = "create")]
     tier: Option<TierChoice>,
@@ -89,10 +88,7 @@ pub struct ImportArgs {
 /// The Engram parameters or the file are invalid, or the cluster has too little memory; nothing is
 /// stored in these cases. A call to the cluster can also fail.
 pub fn run(args: &ImportArgs, session: &Session) -> anyhow::Result<()> {
-    let optimizer = args
-        .optimizer
-        .as_ref()
-        .map(|word| Optimizer::from_options(word, &args.opt));
+    let optimizer = |word| Optimizer::from_options(word, &args.opt);
     let import = EngramImport::new(&args.name, &args.file)
         .tensors(args.tensor.clone())
         .scales(args.scale.clone())
@@ -100,7 +96,7 @@ pub fn run(args: &ImportArgs, session: &Session) -> anyhow::Result<()> {
         .numbers(args.numbers.spec()?)
         .raw_index(args.raw_index)
         .create(args.create)
-        .optimizer(optimizer.transpose()?)
+        .optimizer(args.optimizer.as_deref().map(optimizer).transpose()?)
         .cast(args.version.cast)
         .quantize(args.version.quantize)
         .min_rows(args.version.min_rows.unwrap_or(0))
@@ -113,9 +109,7 @@ pub fn run(args: &ImportArgs, session: &Session) -> anyhow::Result<()> {
         .min_replicas(args.copies.min_replicas)
         .nodes(args.copies.nodes)
         .deadline(session.deadline);
-    let client = session.client()?;
-    let interrupt = Interrupt::watch()?;
-    let imported = interruptible(session, &interrupt, |show| import.run_with(&client, show))?;
-    client.close();
+    let imported = session
+        .with_client(|client| interruptible(session, |show| import.run_with(client, show)))?;
     session.print(&imported, || imported.text())
 }

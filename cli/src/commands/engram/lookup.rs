@@ -13,13 +13,13 @@ use super::Session;
 use crate::files;
 use crate::output::columns;
 
-/// Show the rows that a text's tokens have.
+/// Show the rows for a text's tokens.
 #[derive(Debug, Args)]
 pub struct LookupArgs {
     /// The table.
     name: String,
     /// The text: token ids joined by commas. Ids above the table's vocabulary are refused. A
-    /// negative one is a position without a token, such as an image's: no n-gram reaches over it.
+    /// negative one is a position without a token, such as an image's: no n-gram spans it.
     #[arg(
         long,
         value_name = "ID,..",
@@ -99,7 +99,7 @@ impl LookupArgs {
         rows: Option<&'a Vec<u8>>,
     ) -> Vec<Layer<'a>> {
         let Some(numbers) = &spec.engram else {
-            return Vec::new(); // there are row ids, so there are numbers
+            return Vec::new(); // Unreachable: only an Engram table has row ids.
         };
         let heads = numbers.heads_per_layer();
         let tokens = self.tokens.len();

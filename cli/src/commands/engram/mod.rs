@@ -10,7 +10,7 @@ use clap::{Args, Subcommand};
 
 use super::Session;
 
-/// Make, load and look up tables of Engram rows: those of the n-grams that end in a token.
+/// Create, load and look up Engram tables, whose rows are selected by hashed n-grams of tokens.
 #[derive(Debug, Args)]
 pub struct EngramArgs {
     #[command(subcommand)]

@@ -18,7 +18,7 @@ pub struct NumbersArgs {
     #[arg(long, value_name = "FILE",
           conflicts_with_all = ["vocab", "orders", "heads", "sizes", "layers", "pad", "model"])]
     metadata: Option<PathBuf>,
-    /// Token ids are below this; compressed ones, where there is a vocabulary map.
+    /// The size of the vocabulary; with a vocabulary map, its size after compression.
     #[arg(long, value_name = "V")]
     vocab: Option<u64>,
     /// Lengths of the n-grams [default: 2, 3 and so on, one for each of --sizes].
@@ -27,8 +27,8 @@ pub struct NumbersArgs {
     /// Heads of each order.
     #[arg(long, value_name = "H")]
     heads: Option<u32>,
-    /// The least number of rows of a head, for each order. Each head gets the smallest prime from
-    /// that number on that no other head has.
+    /// The least number of rows of a head, for each order. Each head gets the smallest prime that
+    /// is at least this number and that no other head has.
     #[arg(long, value_name = "R,..", value_delimiter = ',')]
     sizes: Vec<u64>,
     /// Layers of the model that have Engram rows.
@@ -64,20 +64,20 @@ impl NumbersArgs {
         if let Some(path) = &self.metadata {
             return self.read(path, vocabulary).map(Some);
         }
-        let said = [
+        let given = [
             ("--vocab", self.vocab.is_some()),
             ("--heads", self.heads.is_some()),
             ("--sizes", !self.sizes.is_empty()),
             ("--layers", !self.layers.is_empty()),
             ("--pad", self.pad.is_some()),
         ];
-        let missing: Vec<&str> = said.iter().filter(|s| !s.1).map(|s| s.0).collect();
+        let missing: Vec<&str> = given.iter().filter(|s| !s.1).map(|s| s.0).collect();
         let (Some(vocab), Some(heads), Some(pad), []) =
             (self.vocab, self.heads, self.pad, &missing[..])
         else {
             let has_others =
                 !self.orders.is_empty() || vocabulary.is_some() || self.model.is_some();
-            if missing.len() == said.len() && !has_others {
+            if missing.len() == given.len() && !has_others {
                 return Ok(None);
             }
             bail!(
@@ -103,7 +103,7 @@ impl NumbersArgs {
         let mut spec: EngramSpec = serde_json::from_slice(&json).with_context(named)?;
         match (spec.vocabulary, map) {
             (Some(own), Some(given)) if own != given => {
-                bail!("{}: it was made with another vocabulary map", named())
+                bail!("{} was made with another vocabulary map", named())
             }
             (own, given) => spec.vocabulary = own.or(given),
         }

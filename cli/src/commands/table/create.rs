@@ -26,22 +26,14 @@ pub struct CreateArgs {
     /// hashed: any u64 keys; dense: row ids from 0 to --rows.
     #[arg(long, value_enum)]
     kind: Kind,
-    /// What names the rows of a hashed table: u64 or string.
+    /// The type of a hashed table's keys: u64 or string.
     #[arg(long, value_name = "TYPE", default_value = "u64")]
     key_type: KeyType,
     /// Rows of a dense table. With --dry-run also the expected rows of a hashed one.
     #[arg(long, value_name = "N")]
     rows: Option<u64>,
-    /// Element type of a row: f32, f16, bf16, f8e4m3, f8e5m2, i8 or u8.
-    #[arg(long, value_name = "DTYPE", requires = "dim")]
-    dtype: Option<Dtype>,
-    /// Elements of a row.
-    #[arg(long, value_name = "D", requires = "dtype")]
-    dim: Option<u32>,
-    /// A column group, instead of --dtype and --dim. Several are concatenated.
-    #[arg(long, value_name = "NAME:DTYPE:WIDTH", value_parser = parse_plane,
-          conflicts_with_all = ["dtype", "dim"])]
-    plane: Vec<Plane>,
+    #[command(flatten)]
+    row: RowArgs,
     /// The rows that a hashed table will grow to. They decide its nodes and shards, and are no
     /// limit [default: it gets up to 8 nodes].
     #[arg(long, value_name = "N", conflicts_with_all = ["rows", "shards"])]
@@ -113,8 +105,8 @@ pub struct CreateArgs {
     max_bytes: Option<u64>,
     #[command(flatten)]
     retention: RetentionArgs,
-    /// The memory that the rows lie in. auto: any.
-    /// disk serves sealed rows from their files. The table waits for its first version.
+    /// The tier that holds the rows. auto takes any memory. disk serves sealed rows from their
+    /// files, so such a table has no rows until its first version.
     #[arg(long, value_name = "dram|cxl|disk|auto", default_value_t)]
     tier: TierChoice,
     /// Create nothing; print the memory that the table would need.
@@ -132,7 +124,7 @@ enum Kind {
 enum RoundingWord {
     /// To nearest, ties to even.
     Nearest,
-    /// Up or down at random, so that the average is right.
+    /// Up or down at random, so that the result is unbiased.
     Stochastic,
 }
 
@@ -150,11 +142,40 @@ enum Master {
     F32,
 }
 
+// A doc comment would replace the help text of the command that has these options.
+#[derive(Debug, Args)]
+pub struct RowArgs {
+    /// Element type of a row: f32, f16, bf16, f8e4m3, f8e5m2, i8 or u8.
+    #[arg(long, value_name = "DTYPE", requires = "dim")]
+    dtype: Option<Dtype>,
+    /// Elements of a row.
+    #[arg(long, value_name = "D", requires = "dtype")]
+    dim: Option<u32>,
+    /// A column group, instead of --dtype and --dim. Several are concatenated.
+    #[arg(long, value_name = "NAME:DTYPE:WIDTH", value_parser = parse_plane,
+          conflicts_with_all = ["dtype", "dim"])]
+    plane: Vec<Plane>,
+}
+
+impl RowArgs {
+    /// The rows that --dtype and --dim, or --plane describe.
+    ///
+    /// # Errors
+    /// Neither `--dtype` with `--dim` nor `--plane` was given.
+    pub fn schema(&self) -> anyhow::Result<RowSchema> {
+        let planes = self.plane.clone();
+        match self.dtype.zip(self.dim) {
+            Some((dtype, dim)) => Ok(RowSchema::single(dtype, dim)),
+            None if !planes.is_empty() => Ok(RowSchema { planes }),
+            None => bail!(
+                "the row format is missing: give --dtype and --dim, or --plane NAME:DTYPE:WIDTH"
+            ),
+        }
+    }
+}
+
 /// Parses a plane given as `NAME:DTYPE:WIDTH`.
-///
-/// # Errors
-/// The text does not have three parts, or its dtype or width is invalid.
-pub fn parse_plane(text: &str) -> Result<Plane, String> {
+fn parse_plane(text: &str) -> Result<Plane, String> {
     let parts: Vec<&str> = text.split(':').collect();
     let [name, dtype, width] = parts[..] else {
         return Err(format!("'{text}' is not NAME:DTYPE:WIDTH"));
@@ -164,22 +185,8 @@ pub fn parse_plane(text: &str) -> Result<Plane, String> {
         dtype: dtype.parse().map_err(|e| format!("{e}"))?,
         width: width
             .parse()
-            .map_err(|_| format!("width '{width}' is no number"))?,
+            .map_err(|_| format!("width '{width}' is not a number"))?,
     })
-}
-
-/// The rows that --dtype and --dim, or --plane describe.
-///
-/// # Errors
-/// Neither `--dtype` with `--dim` nor `--plane` was given.
-pub fn row_schema(single: Option<(Dtype, u32)>, planes: &[Plane]) -> anyhow::Result<RowSchema> {
-    match single {
-        Some((dtype, dim)) => Ok(RowSchema::single(dtype, dim)),
-        None if !planes.is_empty() => Ok(RowSchema {
-            planes: planes.to_vec(),
-        }),
-        None => bail!("what is a row? give --dtype and --dim, or --plane NAME:DTYPE:WIDTH"),
-    }
 }
 
 impl CreateArgs {
@@ -189,7 +196,9 @@ impl CreateArgs {
             // Importing an empty file creates a table of 0 rows, but a typed 0 is a mistake.
             (Kind::Dense, Some(0)) => bail!("rows: it must be at least 1"),
             (Kind::Dense, Some(rows)) => TableKind::Dense { rows },
-            (Kind::Dense, None) => bail!("--rows is missing: a dense table has a fixed number"),
+            (Kind::Dense, None) => {
+                bail!("--rows is missing: a dense table has a fixed number of rows")
+            }
             (Kind::Hashed, Some(_)) if !self.dry_run => {
                 bail!("--rows is for dense tables: a hashed one grows with its keys")
             }
@@ -198,7 +207,7 @@ impl CreateArgs {
             }
             (Kind::Hashed, _) => TableKind::Hashed,
         };
-        let schema = row_schema(self.dtype.zip(self.dim), &self.plane)?;
+        let schema = self.row.schema()?;
         let optimizer = match &self.optimizer {
             Some(word) => Optimizer::from_options(word, &self.opt)?,
             None => Optimizer::None,
@@ -334,7 +343,7 @@ mod tests {
                 &format!("{hashed} --rows {} --dry-run", u64::MAX),
                 "over the limit of 281474976710656",
             ),
-            ("t --kind hashed", "what is a row?"),
+            ("t --kind hashed", "the row format is missing"),
             ("t --kind hashed --dim 8", "--dtype"),
             (
                 "t --kind hashed --dtype f64 --dim 8",

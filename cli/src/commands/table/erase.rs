@@ -1,7 +1,5 @@
 //! `mneme table erase`: remove rows from tables and all their versions.
 
-use std::path::PathBuf;
-
 use anyhow::bail;
 use clap::Args;
 use mneme_admin::Erase;
@@ -10,38 +8,27 @@ use mneme_cli_core::key_files;
 use crate::commands::progress::interruptible;
 use crate::commands::{Session, keys};
 use crate::failure::Usage;
-use crate::interrupt::Interrupt;
 
 /// Erase rows from tables and all their versions, even protected ones. It needs the grant admin.
 ///
 /// A published version that has one of the rows is replaced by a copy without them. A previous or
 /// staged one is deleted, so the table may lose its rollback. Running loads are ended. The command
-/// fails while anything in the cluster may still hold the rows, names that, and can be repeated.
+/// fails if anything in the cluster may still hold the rows, and names it. It can be repeated.
 #[derive(Debug, Args)]
 pub struct EraseArgs {
     /// The tables, each before those that are published from it. BUNDLE:TABLE stands for that table
     /// in all versions of a bundle.
     #[arg(required = true, value_name = "TABLE")]
     tables: Vec<String>,
-    /// The keys or string ids, separated by commas.
-    #[arg(
-        long,
-        value_name = "K,..",
-        allow_hyphen_values = true,
-        required_unless_present = "keys_file"
-    )]
-    keys: Option<String>,
-    /// A file of keys instead: text with one on each line, an npy array, or a column of ids.
-    #[arg(long, value_name = "FILE", conflicts_with = "keys")]
-    keys_file: Option<PathBuf>,
-    /// The keys are string ids, and the tables have their rows under their hashes, as with torch's
-    /// `attach`.
+    #[command(flatten)]
+    given: keys::KeyArgs,
+    /// Hash the string ids to get the keys, as torch's `attach` does.
     #[arg(long)]
     hash_ids: bool,
     /// Delete all the mutable rows that a sealed version replaced, if they have one of the keys.
     #[arg(long)]
     release_mutable: bool,
-    /// Change nothing, and say what would go.
+    /// Change nothing, and say what would be erased.
     #[arg(long)]
     dry_run: bool,
 }
@@ -55,22 +42,18 @@ pub(super) fn run(args: &EraseArgs, session: &Session) -> anyhow::Result<()> {
         .dry_run(args.dry_run)
         .deadline(session.deadline);
     let key_type = erase.key_type(&client)?;
-    let erase = erase.keys(match &args.keys_file {
+    let with_hint = |error: anyhow::Error| match error.downcast() {
+        Ok(Usage(why)) => Usage(format!("{why}; for hashed string ids, give --hash-ids")).into(),
+        Err(error) => error,
+    };
+    let erase = erase.keys(match &args.given.keys_file {
         Some(path) => match key_files::of_file(path, key_type)? {
             (keys, None) => keys,
             (_, Some(guess)) => bail!("{guess}"),
         },
-        None => keys::of_argument(args.keys.as_deref().unwrap_or_default(), key_type).map_err(
-            |error| match error.downcast() {
-                Ok(Usage(why)) => {
-                    Usage(format!("{why}; for hashed string ids, give --hash-ids")).into()
-                }
-                Err(error) => error,
-            },
-        )?,
+        None => keys::of_argument(args.given.keys.as_deref(), key_type).map_err(with_hint)?,
     });
-    let interrupt = Interrupt::watch()?;
-    let erased = interruptible(session, &interrupt, |show| erase.run_with(&client, show))?;
+    let erased = interruptible(session, |show| erase.run_with(&client, show))?;
     client.close();
     session.print(&erased, || erased.text())?;
     match erased.remaining.first() {

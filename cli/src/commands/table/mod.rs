@@ -15,7 +15,7 @@ use anyhow::bail;
 use clap::{ArgGroup, Args, Subcommand};
 use mneme_admin::Awaited;
 use mneme_admin::reports::{Access, Description, Scrub, TableLine, Verification, list_text};
-use mneme_client::ChangeReport;
+use mneme_admin::text::warning_lines;
 use mneme_memory::parse_size;
 use mneme_proto::optimizer::Optimizer;
 use mneme_proto::retention::Retention;
@@ -24,7 +24,7 @@ use mneme_proto::table_limits::TableLimits;
 use mneme_proto::table_options::TableOptions;
 use serde::Serialize;
 
-use super::{Session, moves, parse_assignment};
+use super::{Session, moves, parse_assignment, unreached};
 use crate::output::print_stderr;
 use retention::RetentionArgs;
 
@@ -65,7 +65,7 @@ enum TableCommand {
     Scrub(Named),
     Views(views::ViewsArgs),
     /// List each principal and tenant that has access to a table, with the reason: a role, being
-    /// an admin of its tenant, a grant, or an open view. Only its admins may.
+    /// an admin of its tenant, a grant, or an open view. Only its admins may do this.
     Access(Named),
 }
 
@@ -92,7 +92,7 @@ struct SetArgs {
     opt: Vec<(String, String)>,
     /// The maximum number of rows, or none. Existing rows stay, even above it, unless the table
     /// evicts.
-    #[arg(long, value_name = "N", value_parser = rows_or_none, group = "change")]
+    #[arg(long, value_name = "N", value_parser = number_or_none, group = "change")]
     max_rows: Option<Limit>,
     /// The maximum memory, such as 500MiB, or none.
     #[arg(long, value_name = "B", value_parser = bytes_or_none, group = "change")]
@@ -130,7 +130,7 @@ struct SetArgs {
     #[arg(num_args = 0..=1, default_missing_value = "true")]
     padded: Option<bool>,
     /// Refuse to drop, reset or seal the table, or to replace its rows by another version. Pushes
-    /// go on. With --protect=drop, so do new versions of a sealed table, rollbacks and restores.
+    /// are allowed. --protect=drop also allows rollbacks, restores and new sealed versions.
     #[arg(
         long,
         value_name = "LEVEL",
@@ -166,13 +166,11 @@ enum Protection {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Limit(pub(super) Option<u64>);
 
-fn rows_or_none(text: &str) -> Result<Limit, String> {
-    match text {
-        "none" => Ok(Limit(None)),
-        rows => match rows.parse() {
-            Ok(rows) => Ok(Limit(Some(rows))),
-            Err(_) => Err("it is neither a number of rows nor 'none'".into()),
-        },
+pub(super) fn number_or_none(text: &str) -> Result<Limit, String> {
+    match (text, text.parse()) {
+        ("none", _) => Ok(Limit(None)),
+        (_, Ok(number)) => Ok(Limit(Some(number))),
+        _ => Err(format!("'{text}' is neither a whole number nor none")),
     }
 }
 
@@ -204,6 +202,7 @@ impl SetArgs {
             Some(Protection::Drop) => Some(TableOptions::PROTECT_FROM_DROP),
             None => self.no_protect.then_some("false"),
         };
+        let columns = self.columns.as_ref().map(|names| names.replace(", ", ","));
         let others = limits
             .chain(option(Optimizer::OPTION, self.optimizer.as_ref()))
             .chain(option(TableOptions::REPLICAS, self.replicas))
@@ -215,13 +214,7 @@ impl SetArgs {
             .chain(option("rdma_reads", self.rdma_reads))
             .chain(option(TableOptions::PADDED, self.padded))
             .chain(option(TableOptions::SIGNED_KEYS, self.signed_keys))
-            .chain(option(
-                TableOptions::COLUMNS,
-                self.columns
-                    .as_ref()
-                    .map(|names| names.replace(", ", ","))
-                    .as_ref(),
-            ))
+            .chain(option(TableOptions::COLUMNS, columns))
             .chain(option(
                 TableOptions::PREVIOUS_ON_DISK,
                 self.previous_on_disk,
@@ -243,6 +236,30 @@ struct Outcome<'a> {
     did: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     generation: Option<u64>,
+    /// Dead nodes, which did not confirm.
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    unreached: &'a [String],
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    warnings: &'a [String],
+}
+
+impl<'a> Outcome<'a> {
+    fn new(table: &'a str, did: &'static str, generation: Option<u64>) -> Self {
+        Self {
+            table,
+            did,
+            generation,
+            unreached: &[],
+            warnings: &[],
+        }
+    }
+
+    fn print(&self, session: &Session) -> anyhow::Result<()> {
+        let mut text = format!("table '{}' {}", session.listed(self.table)?, self.did);
+        text.extend(self.generation.map(|n| format!(", generation {n}")));
+        text += &unreached::note(self.unreached);
+        session.print(self, || text + &warning_lines(self.warnings))
+    }
 }
 
 /// Runs the command.
@@ -259,32 +276,15 @@ pub fn run(args: &TableArgs, session: &Session) -> anyhow::Result<()> {
         TableCommand::Access(args) => access(&args.name, session),
         TableCommand::Reset(args) => {
             session.with_client(|client| client.reset_table(&args.name).map(drop))?;
-            print_outcome(session, &args.name, "reset", None)
+            Outcome::new(&args.name, "reset", None).print(session)
         }
         TableCommand::Seal(args) => {
             let (client, table) = session.table(&args.name)?;
             let generation = table.seal(session.step_deadline())?;
             client.close();
-            print_outcome(session, &args.name, "sealed", Some(generation.0))
+            Outcome::new(&args.name, "sealed", Some(generation.0)).print(session)
         }
-        TableCommand::Set(args) => {
-            let options = args.options()?;
-            let client = session.client()?;
-            let report = client.set_table_with_report(&args.name, &options)?;
-            if args.wait {
-                moves::wait(&client, Awaited::Settings(args.name.clone()), session)?;
-            }
-            client.close();
-            if let Some((_, ttl)) = options
-                .iter()
-                .find(|(name, ttl)| name == "ttl" && ttl != "none")
-            {
-                print_stderr(&format!(
-                    "rows that are not pushed to for {ttl} will be removed"
-                ));
-            }
-            changed(session, &args.name, &report)
-        }
+        TableCommand::Set(args) => set(args, session),
         TableCommand::Compact(args) => compact::run(args, session),
         TableCommand::Publish(args) => publish::run(args, session),
         TableCommand::Rollback(args) => versions::rollback(args, session),
@@ -295,6 +295,27 @@ pub fn run(args: &TableArgs, session: &Session) -> anyhow::Result<()> {
         TableCommand::Verify(args) => verify(&args.name, session),
         TableCommand::Scrub(args) => scrub(&args.name, session),
     }
+}
+
+fn set(args: &SetArgs, session: &Session) -> anyhow::Result<()> {
+    let options = args.options()?;
+    let client = session.client()?;
+    let report = client.set_table_with_report(&args.name, &options)?;
+    if args.wait {
+        moves::wait(&client, Awaited::Settings(args.name.clone()), session)?;
+    }
+    client.close();
+    let ttl = options
+        .iter()
+        .find(|(name, ttl)| name == "ttl" && ttl != "none");
+    if let Some((_, ttl)) = ttl {
+        print_stderr(&format!(
+            "rows that are not pushed to for {ttl} will be removed"
+        ));
+    }
+    let mut outcome = Outcome::new(&args.name, "changed", None);
+    outcome.unreached = &report.unreached;
+    outcome.print(session)
 }
 
 fn describe(name: &str, session: &Session) -> anyhow::Result<()> {
@@ -314,7 +335,6 @@ fn scrub(name: &str, session: &Session) -> anyhow::Result<()> {
 
 fn verify(name: &str, session: &Session) -> anyhow::Result<()> {
     let (client, table) = session.table(name)?;
-
     let verification = Verification::run(&table, session.step_deadline())?;
     client.close();
     session.print(&verification, || verification.text())?;
@@ -330,43 +350,4 @@ fn list(session: &Session) -> anyhow::Result<()> {
     let tables = session.with_client(TableLine::all)?;
     let listed = TableList { tables };
     session.print(&listed, || list_text(&listed.tables))
-}
-
-/// What `table set` did.
-#[derive(Serialize)]
-struct Changed<'a> {
-    table: &'a str,
-    did: &'static str,
-    /// Dead nodes, which did not confirm.
-    #[serde(skip_serializing_if = "<[_]>::is_empty")]
-    unreached: &'a [String],
-}
-
-fn changed(session: &Session, table: &str, report: &ChangeReport) -> anyhow::Result<()> {
-    let changed = Changed {
-        table,
-        did: "changed",
-        unreached: &report.unreached,
-    };
-    let table = session.listed(table)?;
-    let text = || format!("table '{table}' changed{}", super::unreached::note(report));
-    session.print(&changed, text)
-}
-
-fn print_outcome(
-    session: &Session,
-    table: &str,
-    did: &'static str,
-    generation: Option<u64>,
-) -> anyhow::Result<()> {
-    let done = Outcome {
-        table,
-        did,
-        generation,
-    };
-    let table = session.listed(table)?;
-    session.print(&done, || match generation {
-        Some(generation) => format!("table '{table}' {did}, generation {generation}"),
-        None => format!("table '{table}' {did}"),
-    })
 }

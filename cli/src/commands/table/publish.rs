@@ -3,20 +3,20 @@
 use std::num::NonZeroU32;
 
 use clap::Args;
-use mneme_admin::text::warning_lines;
 use mneme_admin::{Publish, Published};
-use mneme_proto::quantization::Quantization;
-use mneme_proto::schema::{Dtype, TierChoice};
+use mneme_proto::schema::TierChoice;
 use serde::Serialize;
 
 use super::Outcome;
 use crate::commands::Session;
 use crate::commands::progress::interruptible;
-use crate::interrupt::Interrupt;
+use crate::commands::version::VersionArgs;
 
 /// Publish a version, at once for all readers: the staged one of `import --no-publish`, or a new
 /// one with the rows of another table.
 #[derive(Debug, Args)]
+#[command(mut_arg("cast", |cast| cast.requires("from")))]
+#[command(mut_arg("quantize", |quantize| quantize.requires("from")))]
 pub struct PublishArgs {
     /// The table. With --from it is created if it does not exist.
     name: String,
@@ -24,22 +24,12 @@ pub struct PublishArgs {
     /// that it had when it was read.
     #[arg(long, value_name = "TABLE")]
     from: Option<String>,
-    /// A repository through which the nodes pass the rows to each other, so that none passes
-    /// through this process. Each shard is then from one moment.
+    /// A repository through which the nodes exchange the rows, so that no row passes through this
+    /// process. Each shard is then copied as of a single moment.
     #[arg(long, value_name = "REPOSITORY", requires = "from")]
     through: Option<String>,
-    /// Round the rows to this dtype: f32, f16, bf16, f8e4m3 or f8e5m2.
-    #[arg(long, value_name = "DTYPE", requires = "from")]
-    cast: Option<Dtype>,
-    /// Store each value in 8 or 4 bits, with a scale and a bias for each row, and print the error.
-    /// All versions of a table have the same quantization.
-    #[arg(
-        long,
-        value_name = "int8|int4",
-        requires = "from",
-        conflicts_with = "cast"
-    )]
-    quantize: Option<Quantization>,
+    #[command(flatten)]
+    version: VersionArgs,
     /// The tier of a table that is created [default: that of --from]. One that exists must have it.
     #[arg(long, value_name = "dram|cxl|disk|auto", requires = "from")]
     tier: Option<TierChoice>,
@@ -49,17 +39,11 @@ pub struct PublishArgs {
     /// First release the version that is kept for a rollback, to make room.
     #[arg(long, requires = "from")]
     replace_previous: bool,
-    /// Refuse a version with fewer rows.
-    #[arg(long, value_name = "N")]
-    min_rows: Option<u64>,
-    /// Publish only if the table has this version at that moment; 0 stands for none.
-    #[arg(long, value_name = "N")]
-    if_version: Option<u64>,
     /// Shards of a table that is created, a power of two [default: those of --from if it is mutable
     /// and hashed, else by its size].
     #[arg(long, value_name = "S", requires = "from")]
     shards: Option<NonZeroU32>,
-    /// Leave the version to wait for `table publish NAME`.
+    /// Stage the version for `table publish NAME`, instead of publishing it.
     #[arg(long, requires = "from")]
     no_publish: bool,
 }
@@ -71,52 +55,34 @@ struct Report<'a> {
     published: &'a Published,
 }
 
-#[derive(Serialize)]
-struct StagedReport<'a> {
-    #[serde(flatten)]
-    outcome: Outcome<'a>,
-    #[serde(skip_serializing_if = "<[_]>::is_empty")]
-    warnings: &'a [String],
-}
-
 /// Runs the command.
 pub(super) fn run(args: &PublishArgs, session: &Session) -> anyhow::Result<()> {
-    let min_rows = args.min_rows.unwrap_or(0);
+    let min_rows = args.version.min_rows.unwrap_or(0);
     let Some(source) = &args.from else {
         let (client, table) = session.table(&args.name)?;
-        let report = table.publish_if(args.if_version, min_rows, session.step_deadline())?;
+        let report =
+            table.publish_if(args.version.if_version, min_rows, session.step_deadline())?;
         client.close();
-        let generation = report.generation.0;
-        let staged = StagedReport {
-            outcome: Outcome {
-                table: &args.name,
-                did: "published",
-                generation: Some(generation),
-            },
+        let outcome = Outcome {
             warnings: &report.warnings,
+            ..Outcome::new(&args.name, "published", Some(report.generation.0))
         };
-        let name = session.listed(&args.name)?;
-        let warnings = warning_lines(&report.warnings);
-        return session.print(&staged, || {
-            format!("table '{name}' published, generation {generation}{warnings}")
-        });
+        return outcome.print(session);
     };
     let publish = Publish::new(&args.name, source)
         .through(args.through.clone())
-        .cast(args.cast)
+        .cast(args.version.cast)
         .min_rows(min_rows)
-        .if_version(args.if_version)
+        .if_version(args.version.if_version)
         .shards(args.shards)
         .no_publish(args.no_publish)
         .tier(args.tier)
         .nodes(args.nodes)
-        .quantize(args.quantize)
+        .quantize(args.version.quantize)
         .replace_previous(args.replace_previous)
         .deadline(session.deadline);
-    let client = session.client()?;
-    let interrupt = Interrupt::watch()?;
-    let published = &interruptible(session, &interrupt, |show| publish.run_with(&client, show))?;
-    client.close();
+    let published = &session
+        .with_client(|client| interruptible(session, |show| publish.run_with(client, show)))?;
     let report = Report {
         did: if published.staged {
             "staged"

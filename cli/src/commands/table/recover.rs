@@ -3,10 +3,9 @@
 use anyhow::bail;
 use clap::Args;
 use mneme_admin::reports::Recovery;
-use mneme_admin::text::of;
 
 use crate::commands::Session;
-use crate::files::listed;
+use crate::output::{listed, of};
 
 /// Bring lost and damaged shards of a mutable table back with the rows that can still be read.
 ///
@@ -35,16 +34,14 @@ pub fn run(args: &RecoverArgs, session: &Session) -> anyhow::Result<()> {
     let mut recovery = Recovery::run(&table, false, deadline)?;
     let shards = of(recovery.shards() as u64, "shard");
     if recovery.shards() == 0 {
-        session.print(&recovery, || {
-            if recovery.dead_nodes().is_empty() {
-                format!("table '{name}' has no lost or damaged shard")
-            } else {
-                format!("table '{name}' has no lost or damaged shard on live nodes")
-            }
-        })?;
+        let mut text = format!("table '{name}' has no lost or damaged shard");
+        if !recovery.dead_nodes().is_empty() {
+            text += " on live nodes";
+        }
+        session.print(&recovery, || text)?;
     } else if !args.accept_loss {
         session.print(&recovery, || recovery.text())?;
-        let first = match listed(recovery.dead_copies().into_iter()) {
+        let first = match listed(recovery.dead_copies()) {
             nodes if nodes.is_empty() => nodes,
             nodes => format!("start {nodes} to recover from the copies there, or "),
         };
@@ -56,7 +53,7 @@ pub fn run(args: &RecoverArgs, session: &Session) -> anyhow::Result<()> {
             session.print(&recovery, || recovery.text())?;
         }
         recovery = Recovery::run(&table, true, deadline)?;
-        let given_up = match listed(recovery.dead_copies().into_iter()) {
+        let given_up = match listed(recovery.dead_copies()) {
             nodes if nodes.is_empty() => nodes,
             nodes => format!("; their copies on {nodes} are given up"),
         };
@@ -66,8 +63,8 @@ pub fn run(args: &RecoverArgs, session: &Session) -> anyhow::Result<()> {
     client.close();
     if let Some(node) = recovery.dead_nodes().first() {
         bail!(
-            "shards of '{name}' are on the dead node '{node}': start it, or give its rows up with \
-             `mneme node remove {node}` and recover the table then"
+            "shards of '{name}' are on the dead node '{node}': start it, or give up its rows with \
+             `mneme node remove {node}` and then recover the table"
         );
     }
     Ok(())

@@ -18,8 +18,8 @@ pub struct RetentionArgs {
     /// The memory for counting the pushes of keys without a row, 4 B a key [default: 16MiB].
     #[arg(long, value_name = "B", value_parser = parse_size)]
     sketch_bytes: Option<u64>,
-    /// Remove rows that were not pushed to for so long, such as 12h or 7d, or none. Pulls keep no
-    /// row alive.
+    /// Remove rows that were not pushed to for so long, such as 12h or 7d, or none. Pulls do not
+    /// extend a row's life.
     #[arg(long, value_name = "TIME")]
     ttl: Option<String>,
     /// At --max-rows or --max-bytes, remove the rows that were pushed to least recently (lru) or

@@ -89,16 +89,12 @@ pub fn run(args: &ScanArgs, session: &Session) -> anyhow::Result<()> {
     };
     session.print(&scanned, || {
         let rows = scanned.rows.iter();
-        let text = columns(
-            &["key", "values"],
-            rows.map(|r| [r.key.clone(), r.values.text()]),
-        );
-        match &scanned.missing_shards[..] {
-            [] => text,
-            missing => format!(
-                "{text}\n\nmissing shards: {} (by number)",
-                shards_text(missing)
-            ),
+        let cells = rows.map(|row| [row.key.clone(), row.values.text()]);
+        let mut text = columns(&["key", "values"], cells);
+        if !scanned.missing_shards.is_empty() {
+            let missing = shards_text(&scanned.missing_shards);
+            text += &format!("\n\nmissing shards: {missing} (by number)");
         }
+        text
     })
 }

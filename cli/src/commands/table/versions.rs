@@ -3,7 +3,7 @@
 
 use clap::{ArgGroup, Args};
 
-use super::{Outcome, print_outcome};
+use super::Outcome;
 use crate::commands::Session;
 
 /// Switch to the previously published version. Repeat it to switch back.
@@ -19,7 +19,7 @@ pub struct RollbackArgs {
     to_mutable: bool,
 }
 
-/// Delete rows that a table keeps beside those that it serves.
+/// Delete the versions or replaced rows that a table keeps but does not serve.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("what").required(true).multiple(true))]
 pub struct ReleaseArgs {
@@ -56,14 +56,10 @@ pub(super) fn rollback(args: &RollbackArgs, session: &Session) -> anyhow::Result
         );
     }
     client.close();
+    let done = Outcome::new(name, "rolled back", Some(generation));
     if generation != 0 {
-        return print_outcome(session, name, "rolled back", Some(generation));
+        return done.print(session);
     }
-    let done = Outcome {
-        table: name,
-        did: "rolled back",
-        generation: Some(generation),
-    };
     session.print(&done, || {
         format!(
             "table '{full}' rolled back to its mutable rows; generation {published} stays staged \
@@ -89,11 +85,7 @@ pub(super) fn release(args: &ReleaseArgs, session: &Session) -> anyhow::Result<(
         table.release_staged()?;
     }
     client.close();
-    let done = Outcome {
-        table: &args.name,
-        did: "released",
-        generation: None,
-    };
+    let done = Outcome::new(&args.name, "released", None);
     let name = session.listed(&args.name)?;
     let outcome = if had_any {
         "keeps no such rows any more"

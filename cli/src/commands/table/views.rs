@@ -5,7 +5,7 @@ use mneme_admin::Views;
 use mneme_client::ViewHolder;
 use serde_json::json;
 
-use super::print_outcome;
+use super::Outcome;
 use crate::commands::{Session, holders};
 use crate::output::{bytes, columns};
 
@@ -20,8 +20,8 @@ pub struct ViewsArgs {
     force: bool,
 }
 
-/// Remove a table and its rows. If processes have views of it, name them and wait until these are
-/// closed, or until --deadline.
+/// Remove a table and its rows. If processes have views of it, name them and wait until the views
+/// are closed, or until --deadline.
 #[derive(Debug, Args)]
 pub struct DropArgs {
     /// The table.
@@ -88,5 +88,5 @@ pub(super) fn drop(args: &DropArgs, session: &Session) -> anyhow::Result<()> {
         holders::wait(&client, &views, true, session)?;
     }
     client.close();
-    print_outcome(session, &args.name, "dropped", None)
+    Outcome::new(&args.name, "dropped", None).print(session)
 }

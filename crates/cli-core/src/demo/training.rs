@@ -126,11 +126,11 @@ fn backward(pairs: &[(u64, u64)], rows: &[f32], gradients: &mut [f32]) -> f64 {
         let span = at * DIM..(at + 1) * DIM;
         let u = &users[span.clone()];
         let i = &items[span.clone()];
-        let seen: f32 = (0..DIM)
+        let rating: f32 = (0..DIM)
             .map(|d| hidden(user_key(user), d) * hidden(item_key(item), d))
             .sum();
-        let said: f32 = u.iter().zip(i).map(|(a, b)| a * b).sum();
-        let error = said - seen;
+        let predicted: f32 = u.iter().zip(i).map(|(a, b)| a * b).sum();
+        let error = predicted - rating;
         loss += f64::from(error * error);
         for d in 0..DIM {
             user_gradients[span.start + d] = error * i[d];
