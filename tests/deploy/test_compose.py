@@ -70,7 +70,7 @@ def compose(tmp_path_factory: pytest.TempPathFactory, podman: Podman) -> Iterato
         yield compose
 
 
-def test_the_image_has_the_rdma_core_of_the_page(podman: Podman) -> None:
+def test_the_image_has_the_documented_release_of_rdma_core(podman: Podman) -> None:
     query = ["--entrypoint=dpkg-query", podman.image, "--show", "ibverbs-providers"]
     release = run("podman", "run", "--rm", "--network=none", *query).split()[1].split(".")[0]
     assert f"image has release {release}." in (ROOT / "docs/rdma.md").read_text()

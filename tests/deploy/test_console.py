@@ -209,7 +209,7 @@ def test_top_shows_reads_in_place_and_gives_the_terminal_back(shop: Shop, cache:
         run(*tmux, "kill-server")
 
 
-def test_a_killed_node_is_told_within_5_s_and_then_its_repair(page: Page, shop: Shop) -> None:
+def test_a_killed_node_is_shown_within_5_s_and_then_its_repair(page: Page, shop: Shop) -> None:
     shop.mneme("cluster set --repair-after 3s --copy-bandwidth 1MiB")
     expect(page.get_by_text("Nothing is wrong.")).to_be_visible()
     shop.nodes["node-2"].stop()

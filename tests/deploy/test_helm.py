@@ -65,7 +65,7 @@ def test_the_chart_has_the_version_of_the_binary() -> None:
         ("backup.repository=s3://bucket", "repository"),
     ],
 )
-def test_a_slip_in_the_values_is_named(values: str, word: str) -> None:
+def test_a_mistake_in_the_values_is_named(values: str, word: str) -> None:
     done = subprocess.run(["helm", "template", CHART, "--set", values], capture_output=True)
     assert done.returncode == 1 and word in done.stderr.decode()
 
@@ -82,7 +82,7 @@ def test_every_pod_takes_labels_and_annotations() -> None:
         assert metadata["annotations"]["prometheus.io/scrape"] == "false"
 
 
-def test_nodes_alone_take_their_annotations() -> None:
+def test_node_annotations_apply_only_to_nodes() -> None:
     objects = render("podAnnotations.a=all,podAnnotations.b=all,nodes.podAnnotations.b=node")
     for found in objects:
         if template := found.get("spec", {}).get("template"):
@@ -108,12 +108,12 @@ def test_every_group_of_values_refuses_an_unknown_key() -> None:
                 yield from groups(value, f"{above}{key}.")
 
     for group in groups(yaml.safe_load((CHART / "values.yaml").read_text()), ""):
-        test_a_slip_in_the_values_is_named(f"{group}misspelt=1", "misspelt")
+        test_a_mistake_in_the_values_is_named(f"{group}misspelt=1", "misspelt")
 
 
 @pytest.mark.parametrize("version", ["0.3.0", "0.4.0", "0.5.0", "0.6.0"])
 def test_released_values_give_what_the_defaults_give(tmp_path: pathlib.Path, version: str) -> None:
-    """`helm upgrade --reuse-values` puts them in the place of the chart's own."""
+    """`helm upgrade --reuse-values` uses them instead of the chart's defaults."""
     chart = shutil.copytree(CHART, tmp_path / "chart")
     shutil.copy(ROOT / f"tests/released/{version}/values.yaml", chart)
     values = f"{GATEWAY},nodes.socketDir=/run/mneme,resp.priorityClassName=high"

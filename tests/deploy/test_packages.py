@@ -65,7 +65,7 @@ def test_the_deb_installs_and_leaves_the_data(
     assert lines == [run(MNEME, "--version").strip(), "describe", "mneme 700"]
 
 
-def test_the_unit_takes_the_drop_in_of_the_page(tmp_path: pathlib.Path) -> None:
+def test_the_documented_drop_in_applies_to_the_unit(tmp_path: pathlib.Path) -> None:
     page = (ROOT / "docs/deployment.md").read_text()
     [block] = re.findall(r"^sudo mkdir -p /etc/systemd.*?^END$", page, re.M | re.S)
     script = f"""

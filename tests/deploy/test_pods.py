@@ -279,7 +279,7 @@ def test_a_bad_update_stops_at_its_first_pod_and_is_rolled_back(release: Release
     release.check_rows()
 
 
-def test_an_update_asks_the_cluster_what_readiness_does_not_tell(release: Release) -> None:
+def test_an_update_asks_the_cluster_whether_a_node_can_stop(release: Release) -> None:
     release.helm("install", CHART, "--set", f"{SMALL},members.replicas=1").succeed()
     release.create("t", "--replicas 2 --durability memory")
     nodes = release.pods("node")

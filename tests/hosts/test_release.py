@@ -122,7 +122,7 @@ def train(client: mneme.Client, replicas: int) -> dict[str, bytes]:
     return rows
 
 
-def test_both_processors_have_the_same_bits(binary: Binaries, tmp_path: Path) -> None:
+def test_x86_64_and_aarch64_compute_the_same_bits(binary: Binaries, tmp_path: Path) -> None:
     """I-10. Each node is the primary of half the shards. Then they swap their data directories."""
     with mneme.dev() as client:
         rows = train(client, replicas=1)

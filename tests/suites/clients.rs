@@ -15,7 +15,7 @@ const DESCRIPTORS_MORE: usize = 5;
 /// Stopped readers leave large responses unread. The pool's rows keep their memory, and other
 /// clients are served.
 #[test]
-fn stopped_readers_cost_no_rows() {
+fn stopped_readers_take_no_memory_from_rows() {
     const ROWS: u64 = 100_000;
     let mut dev = Dev::start_with(&["--nodes", "1", "--memory", "dram:96MiB"]);
     let rows = Rows::create(&dev.client(), hashed("wide", 128, Optimizer::None));
@@ -49,7 +49,7 @@ fn stopped_readers_cost_no_rows() {
 
 /// I-2: if a client is killed during a push, a shard applies all of its part or none.
 #[test]
-fn killed_clients_leave_no_half_push() {
+fn a_part_of_a_killed_clients_push_is_applied_whole_or_not_at_all() {
     const KEYS: u64 = 1500;
     let seed: u64 = rand::rng().random();
     println!("seed {seed}");

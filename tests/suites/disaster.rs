@@ -125,7 +125,7 @@ fn a_catalogue_without_its_disks_is_rebuilt_by_living_nodes() {
 }
 
 #[test]
-fn nodes_that_started_again_are_awaited_and_missed_by_name() {
+fn a_rebuild_waits_for_restarted_nodes_and_names_the_missing_ones() {
     let mut trio = Trio::start();
     let [sealed, mutable] = tables(&trio);
     let mneme = trio.mneme();
@@ -271,7 +271,7 @@ fn a_table_with_a_dead_node_does_not_look_healthy() {
 
 /// A rebuild notices an absent node even if no table on another node refers to it.
 #[test]
-fn a_node_that_shares_no_table_is_missed_too() {
+fn a_rebuild_notices_a_missing_node_that_shares_no_table() {
     let mut trio = Trio::start();
     let _table = Rows::create(&trio.client(), dense("t", 10, 1, sgd(1.0)));
     trio.nodes[0].kill();

@@ -148,7 +148,7 @@ fn a_load_cut_short_leaves_the_old_version() {
 /// Killed many times while it takes pushes: it starts again each time, and never answers with
 /// less than it acknowledged unless it says that the rows are lost.
 #[test]
-fn killed_again_and_again_it_starts_again() {
+fn dev_restarts_after_each_of_many_kills() {
     let mut dev = Dev::start();
     let _ = Rows::create(&dev.client(), in_memory(hashed("t", 1, sgd(1.0))));
     for _ in 0..5 {
@@ -171,7 +171,7 @@ fn killed_again_and_again_it_starts_again() {
 
 /// Rows of durability `memory` are also lost in a clean shutdown, and reported as lost.
 #[test]
-fn after_a_clean_end_mutable_rows_are_lost_too() {
+fn rows_of_durability_memory_are_lost_in_a_clean_shutdown_too() {
     let mut dev = Dev::start();
     Rows::create(&dev.client(), in_memory(hashed("t", 1, sgd(1.0)))).gradient(&[1], &[-1.0]);
     dev.stop_all();
@@ -182,7 +182,7 @@ fn after_a_clean_end_mutable_rows_are_lost_too() {
 /// I-3: a certificate identifies one node. A second process with it is refused while the first
 /// lives, whose rows stay. Once the first is gone with its disk, the next process takes its place.
 #[test]
-fn a_nodes_place_is_taken_when_it_is_free() {
+fn a_second_process_takes_a_nodes_name_only_after_the_first_is_gone() {
     let mut trio = Trio::start();
     let table = Rows::create(&trio.client(), dense("t", 1 << 20, 4, sgd(1.0)));
     let keys = [0, 200_000, 500_000, (1 << 20) - 1];

@@ -89,7 +89,7 @@ fn catch_up(fleet: &Fleet) {
 
 /// I-1, I-4: a catalogue started from old files exposes no stale rows, however high its revision.
 #[test]
-fn an_old_catalogue_serves_no_old_rows_however_far_it_has_caught_up() {
+fn an_old_catalogue_serves_no_stale_rows_however_high_its_revision() {
     let mut fleet = forked();
     catch_up(&fleet);
     until_refused(&mut fleet, 1);
@@ -177,7 +177,7 @@ fn a_rebuild_names_the_tables_of_the_backup_that_do_not_come_back() {
 
 /// I-1: a rebuild refuses nodes of two histories. Here `n0` has the higher revision but older rows.
 #[test]
-fn a_rebuild_does_not_compare_two_histories() {
+fn a_rebuild_refuses_nodes_of_two_histories() {
     let mut fleet = forked();
     catch_up(&fleet);
     fleet.start_again(0).line("ready");
@@ -300,7 +300,7 @@ fn a_rebuild_does_not_finalize_an_upgrade() {
     });
 }
 
-/// I-1: `n0` has a removed copy, which is all that is left when `n1` burns after a rebuild.
+/// I-1: `n0` has a removed copy, which is the only one left when `n1` is lost after a rebuild.
 #[test]
 fn a_rebuild_keeps_removed_copies() {
     let mut fleet = pair();
@@ -319,7 +319,7 @@ fn a_rebuild_keeps_removed_copies() {
     assert_eq!(count(&fleet, "t"), 1.0);
 }
 
-/// I-1: the catalogue has forgotten the copy on `n0`, and has no other that is left.
+/// I-1: the catalogue has forgotten the copy on `n0`, and all copies that it lists are lost.
 #[test]
 fn a_node_keeps_an_old_copy_of_a_shard_that_has_no_live_one() {
     let mut fleet = pair();
@@ -341,7 +341,7 @@ fn a_node_keeps_an_old_copy_of_a_shard_that_has_no_live_one() {
 /// I-1: a paused node that missed the changes also sets its old copies aside. A table may take
 /// pushes until its own map is applied, so each table needs its own copy of the log.
 #[test]
-fn a_node_that_was_away_keeps_such_a_copy_too() {
+fn a_paused_node_also_keeps_an_old_copy_of_a_shard_without_a_live_one() {
     let mut fleet = pair();
     fleet.ok(&format!("table create u {ROW} --replicas 2"));
     add(&fleet, "u");

@@ -253,7 +253,7 @@ fn assert_refusal(answer: &[u8]) {
 }
 
 #[test]
-fn claims_without_bytes_hold_no_memory() {
+fn a_frame_header_without_its_body_reserves_no_memory() {
     use zerocopy::IntoBytes;
     let mut target = Target::new();
     let identity = target.identity();

@@ -457,7 +457,7 @@ fn a_restore_switches_all_tables_or_says_which_it_has() {
     }
 }
 
-/// A kill leaves what a reader sees at that moment.
+/// A reader sees each state that a kill of the restore could leave behind.
 #[test]
 fn a_restored_table_is_never_served_without_its_protection() {
     let fleet = Fleet::start(&[64]);

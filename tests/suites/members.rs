@@ -85,7 +85,7 @@ fn commands_go_on_when_members_are_killed_or_restarted() {
 
 /// A leader that is paused for three election timeouts gives no stale answers when it wakes.
 #[test]
-fn a_leader_that_slept_does_not_speak_for_the_others() {
+fn a_paused_leader_gives_no_stale_answer_when_it_resumes() {
     let mut group = Group::start();
     let client = group.client();
     let rows = Rows::create(&client, dense("t", 1000, 4, sgd(1.0)));

@@ -88,7 +88,7 @@ fn leaves(group: &mut Fleet, id: u64) {
 /// The last membership change decides who votes, and a vote belongs to a disk, not to a member
 /// number.
 #[test]
-fn votes_follow_changes_and_disks() {
+fn votes_follow_membership_changes_and_belong_to_disks() {
     let mut group = Group::start();
     let small = with_shards(1, hashed("t", 1, sgd(1.0)));
     group.client().create_table(small).expect("a table");
@@ -190,7 +190,7 @@ fn cut_short(group: &mut Fleet) {
 /// A member that lost its disk and founds a new cluster misleads no client that can reach the
 /// others, even if it is listed first. Told to join them with that disk, it refuses and says why.
 #[test]
-fn who_founds_anew_misleads_nobody() {
+fn a_member_that_creates_a_new_cluster_by_mistake_misleads_no_client() {
     let mut group = Group::start();
     let spec = hashed("t", 1, sgd(1.0));
     group.client().create_table(spec).expect("a table");
@@ -226,7 +226,7 @@ fn doubled(group: &mut Fleet) {
 }
 
 #[test]
-fn a_member_that_nobody_lets_in_says_so() {
+fn a_member_that_cannot_join_logs_a_warning() {
     let mut group = Fleet::with_three_members(&[]);
     (1..=3).for_each(|id| group.member(id).kill());
     group.wipe_member(2);

@@ -67,7 +67,7 @@ fn arrives(rows: &Rows, network: &str) {
 
 #[test]
 #[ignore = "needs network namespaces"]
-fn a_bad_network_costs_time_and_no_more() {
+fn a_bad_network_delays_calls_but_corrupts_nothing() {
     let far = Far::start();
     far.hosts.at(CLIENT, || {
         let client = far.dev.client_by(PathChoice::Quic);

@@ -25,7 +25,7 @@ fn tables(mneme: &Mneme) -> Vec<String> {
 /// lease. The majority continues, and all agree once the partition heals.
 #[test]
 #[ignore = "needs network namespaces"]
-fn a_leader_without_its_majority_says_nothing() {
+fn a_leader_without_its_majority_gives_no_answer_and_no_lease() {
     let hosts = Hosts::new(OTHER_CLIENT);
     let topology = Topology {
         hosts: Some(hosts),

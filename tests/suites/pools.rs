@@ -75,7 +75,7 @@ impl Kept {
 /// The next process serves sealed rows in place, bit for bit, whether the last one was killed or
 /// stopped.
 #[test]
-fn sealed_rows_stay_where_they_are() {
+fn sealed_rows_are_served_in_place_after_a_restart() {
     let mut kept = Kept::start();
     let before = kept.regions();
     assert!(before.len() >= 2, "{before:?}");
@@ -158,7 +158,7 @@ fn copies(folder: &Path) -> Vec<PathBuf> {
 
 /// An unusable pool is refused at the start with a one-line error.
 #[test]
-fn pools_that_cannot_be_are_refused_at_the_start() {
+fn unusable_pools_are_refused_at_the_start() {
     let data = TempDir::new().expect("a folder");
     let file = data.path().join("file");
     fs::write(&file, "").expect("a file");

@@ -450,7 +450,7 @@ fn names_within_tenants_wait_for_cluster_version_2() {
     );
 }
 
-/// Until then the command works as in release 0.3.0, and says what the table lacks.
+/// Before cluster version 2 the command works as in release 0.3.0, and says what the table lacks.
 #[test]
 fn the_end_of_text_rule_waits_for_cluster_version_2() {
     let dev = Dev::over(unpack("0.3.0", "cluster"), &["--memory", "dram:256MiB"]);

@@ -26,7 +26,7 @@ fn sealed(trio: &Fleet) -> Rows {
 }
 
 #[test]
-fn an_outage_is_no_storm_and_ends() {
+fn an_outage_causes_no_retry_storm_and_clients_reconnect() {
     let mut trio = Trio::start();
     let rows = sealed(&trio);
     a_dead_node_costs_the_others_little(&mut trio, &rows);
@@ -155,7 +155,7 @@ fn a_bad_certificate_is_counted_and_not_used() {
 
 /// A process that cannot write its log still serves.
 #[test]
-fn a_full_disk_of_logs_stops_nobody() {
+fn a_process_that_cannot_write_its_log_lines_still_serves() {
     let data = TempDir::new().expect("a temporary directory");
     let options = ["--nodes", "1", "--memory", "dram:64MiB", "--log", "info"];
     let shell = ["-c", "exec \"$0\" \"$@\" 2>/dev/full"].map(String::from);

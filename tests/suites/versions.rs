@@ -145,7 +145,7 @@ fn no_push_is_lost_to_a_seal() {
 /// Versions on the command line: import beside the live version, publish, roll back and forth. A
 /// staged version stays staged across a restart.
 #[test]
-fn by_the_command_line() {
+fn versions_are_staged_published_and_rolled_back_by_commands() {
     let mut dev = Dev::start_with(&["--nodes", "2"]);
     let mneme = dev.mneme();
     let file = |name: &str, stamp: f32| {
@@ -174,7 +174,7 @@ fn by_the_command_line() {
 /// A table that `import --seal` creates holds its rows only once. It serves nothing until it is
 /// published, and says so, also after a restart.
 #[test]
-fn a_table_made_to_be_loaded() {
+fn a_table_created_for_a_load_serves_nothing_until_it_is_published() {
     let mut dev = Dev::start_with(&["--nodes", "2", "--memory", "dram:96MiB"]);
     let mneme = dev.mneme();
     // 80 MiB: twice that is more than the nodes have.
@@ -212,8 +212,8 @@ fn a_table_made_to_be_loaded() {
     assert_eq!(pulled["rows"][0]["values"][dim - 1], 0.0);
 }
 
-/// I-8: an old catalogue gives out generations that the right one has given out, or will. Rows that
-/// are staged under such a number would be published in place of the right load's.
+/// I-8: an old catalogue assigns generation numbers that the current one also assigns. Rows staged
+/// under such a number would be published instead of those of the current catalogue's load.
 #[test]
 fn nodes_begin_only_new_generations_of_their_catalogue() {
     let dev = Dev::start();

@@ -61,7 +61,7 @@ fn a_process_without_huge_pages_does_not_touch_a_device() {
 
 /// I-5, I-8: another host maps the shared device, though its configuration names no path or device.
 #[test]
-fn another_host_reads_a_shared_device_by_load() {
+fn another_host_maps_and_reads_a_shared_device() {
     Guest::new().cxl(256).run_pair(
         |peer| {
             let memory = "dax:/dev/dax0.0,trust=shared,coherence=sealed-only";
@@ -178,7 +178,7 @@ fn pages_of_a_numa_pool_are_on_its_node() {
 }
 
 #[test]
-fn a_movable_zone_is_not_to_be_pinned() {
+fn memory_in_a_movable_zone_counts_as_not_pinnable() {
     let guest = Guest::new().cxl(256).dax(Dax::Movable);
     guest.run(|| assert!(!can_be_pinned("numa:1,size=64MiB")));
 }

@@ -461,7 +461,7 @@ fn a_small_memlock_ends_in_quic(dev: &Fleet) {
 /// One range of CXL memory is used as a device, in a movable zone and in a zone that can be pinned.
 /// Only the movable zone is not read by RDMA.
 #[test]
-fn cxl_memory_is_read_where_it_stays_in_place() {
+fn rdma_reads_cxl_memory_unless_it_is_in_a_movable_zone() {
     Guest::new().rdma().cxl(256).run(|| {
         let read = |pool: &str| {
             let mut dev = Dev::start_with(&["--no-local", "--memory", pool]);

@@ -17,7 +17,7 @@ fn until_used(fleet: &Fleet, mib: u64) {
 }
 
 #[test]
-fn rows_go_where_there_is_room_or_nowhere() {
+fn an_import_uses_nodes_with_free_memory_or_stores_nothing() {
     let mut fleet = Fleet::start(&[64]);
     fleet.ok(&format!("table create old --kind hashed {WIDE}"));
     fleet.ok(&format!(
@@ -50,7 +50,7 @@ fn a_small_table_is_on_one_node_unless_it_is_given_shards() {
 }
 
 #[test]
-fn a_third_version_takes_the_room_of_the_first() {
+fn replace_previous_frees_the_memory_for_a_third_version() {
     let fleet = Fleet::start(&[32]);
     let first = || fleet.ok("pull t --keys 0")["rows"][0]["values"][0].clone();
     for (value, how) in [(1.0, "--create"), (2.0, "")] {
@@ -93,7 +93,7 @@ fn a_node_with_a_full_disk_is_named_and_passed_over() {
 }
 
 #[test]
-fn a_table_is_not_made_without_files_for_its_shards() {
+fn a_table_is_refused_if_its_shards_exceed_the_limit_of_open_files() {
     let mut fleet = Fleet::start(&[]);
     let before = Some("ulimit -n 256".into());
     fleet.add_ready(NodeSetup {
@@ -110,7 +110,7 @@ fn a_table_is_not_made_without_files_for_its_shards() {
 /// I-12: a table too large for the cgroup gets a limit error, and the node is not OOM-killed.
 #[test]
 #[ignore = "needs cgroups"]
-fn a_pool_keeps_to_its_cgroup() {
+fn a_pool_stays_within_the_limit_of_its_cgroup() {
     let cgroup = SmallCgroup::new(192);
     let mut fleet = Fleet::start(&[]);
     let before = Some(cgroup.enter());

@@ -54,7 +54,7 @@ fn asked(fleet: &Fleet, kind: &str) -> f64 {
 }
 
 #[test]
-fn a_nodes_death_and_restart_cost_other_nodes_no_map() {
+fn other_nodes_fetch_no_map_when_a_node_dies_and_restarts() {
     const TABLES: u32 = 40;
     let mut fleet = Fleet::start(&[64, 64]);
     for table in 0..TABLES {
@@ -132,7 +132,7 @@ fn a_node_serves_sealed_rows_before_it_can_register() {
 
 /// A named pipe in place of a shard's file simulates a disk that never answers.
 #[test]
-fn a_table_that_loads_slowly_holds_no_other_up() {
+fn a_table_that_loads_slowly_delays_no_other_table() {
     let mut fleet = Fleet::start(&[64]);
     write_rows(&fleet, "rows", 100, 1, 1.0);
     fleet.ok("import slow rows.npy --create --seal");

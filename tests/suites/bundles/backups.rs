@@ -65,7 +65,7 @@ fn a_backup_brings_versions_and_labels_to_another_cluster() {
 }
 
 #[test]
-fn a_bundle_that_was_dropped_comes_back_to_its_readers_and_takes_no_other_rows_for_its_own() {
+fn a_dropped_bundle_is_restored_for_its_readers_unless_its_names_are_reused() {
     let fleet = two_versions();
     let client = fleet.client();
     let reader = client.bundle("ranker").unwrap();

@@ -133,7 +133,7 @@ fn a_version_that_looks_broken_is_committed_only_by_force() {
 }
 
 #[test]
-fn a_nan_counts_until_its_own_row_is_replaced_or_deleted() {
+fn a_non_finite_row_blocks_a_commit_until_it_is_replaced_or_deleted() {
     let dev = Dev::start();
     let import = |rows: &str, options: &str| {
         std::fs::write(dev.path("rows.csv"), format!("id,x\n{rows}")).unwrap();
@@ -294,7 +294,7 @@ fn a_trainer_resumes_beside_the_tables_that_are_served() {
 }
 
 #[test]
-fn a_restore_over_a_table_that_is_being_read_names_bundles() {
+fn a_restore_over_a_table_that_is_being_read_recommends_bundles() {
     let dev = Dev::start();
     let client = dev.client();
     let rows = Rows::create(&client, hashed("users", 1, sgd(1.0)));

@@ -172,7 +172,7 @@ fn simulate(seed: u64, mistake: Option<Mistake>, usage: &mut CacheUsage) -> Resu
 
 /// I-14: a get returns all bytes of one put of its name, or a miss.
 #[test]
-fn no_seed_gets_other_bytes_than_those_of_its_name() {
+fn a_get_never_returns_the_bytes_of_another_name() {
     let all = 0..env_number::<u64>("MNEME_CACHE_SEEDS").unwrap_or(short_or_soak(SEEDS / 2, SEEDS));
     let seeds = env_number::<u64>("MNEME_CACHE_SEED").map_or(all, |seed| seed..seed + 1);
     let (count, mut hits, mut usage) = (seeds.end - seeds.start, 0, CacheUsage::default());
@@ -211,7 +211,7 @@ fn alone<F: Future<Output = ()> + 'static>(seed: u64, work: impl FnOnce(Client) 
 }
 
 #[test]
-fn a_small_value_takes_one_round_trip_unless_the_node_is_released() {
+fn a_small_value_takes_one_round_trip_except_from_an_older_release() {
     for (seed, length, round_trips) in [(0, INLINE, 1), (0, INLINE + 1, 3), (1, INLINE, 3)] {
         alone(seed, move |mut client| async move {
             client.put_zeros(&[0], length).await;

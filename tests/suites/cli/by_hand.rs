@@ -27,7 +27,7 @@ fn three_processes_serve_one_table() {
 
 /// Present, absent and unreachable are three different answers.
 #[test]
-fn a_dead_node_is_not_an_absent_key() {
+fn a_key_on_a_dead_node_is_not_reported_as_absent() {
     let mut trio = Trio::start();
     let client = trio.client();
     // Two blocks of rows.

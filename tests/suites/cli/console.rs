@@ -54,7 +54,7 @@ impl Page {
 }
 
 #[test]
-fn the_console_of_dev_wants_its_token_and_keeps_ids_as_text() {
+fn the_console_of_dev_requires_its_token_and_keeps_ids_as_text() {
     let mut dev = Dev::start_with(&[]);
     let said = dev.process().stderr();
     let url = said.lines().find_map(|line| line.strip_prefix("console "));
@@ -241,7 +241,7 @@ fn a_node_is_ready_for_the_next_restart_when_its_copies_are_back() {
 }
 
 #[test]
-fn members_with_one_command_found_one_cluster_once() {
+fn bootstrap_creates_exactly_one_cluster() {
     let folder = tempfile::tempdir().unwrap();
     let (mneme, path) = (
         Mneme::new().in_folder(folder.path()),

@@ -98,7 +98,7 @@ fn state_and_options_are_shown() {
 
 /// `--step` comes with gradients of a table with step=caller, and is refused elsewhere.
 #[test]
-fn steps_by_the_caller() {
+fn only_tables_with_step_caller_take_a_step_number() {
     let dev = Dev::start();
     let mneme = dev.mneme();
     create(

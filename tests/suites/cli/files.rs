@@ -26,7 +26,7 @@ fn export(mneme: &Mneme, table: &str, to: &str) {
 }
 
 #[test]
-fn dense_safetensors_there_and_back() {
+fn dense_safetensors_survive_a_round_trip() {
     let dev = Dev::start();
     let mneme = dev.mneme();
     let (from, from_text) = path(&dev, "in.safetensors");
@@ -62,7 +62,7 @@ fn dense_safetensors_there_and_back() {
 }
 
 #[test]
-fn dense_npy_there_and_back() {
+fn dense_npy_files_survive_a_round_trip() {
     let dev = Dev::start();
     let mneme = dev.mneme();
     let (from, from_text) = path(&dev, "in.npy");
@@ -78,7 +78,7 @@ fn dense_npy_there_and_back() {
 }
 
 #[test]
-fn byte_tables_there_and_back() {
+fn byte_tables_survive_a_round_trip() {
     let dev = Dev::start();
     let mneme = dev.mneme();
     let (from, from_text) = path(&dev, "in.npy");
@@ -97,7 +97,7 @@ fn byte_tables_there_and_back() {
 
 /// Keys make a table hashed; an export holds `keys` and `values`, in any order of rows.
 #[test]
-fn hashed_tables_there_and_back() {
+fn hashed_tables_survive_a_round_trip() {
     let dev = Dev::start();
     let mneme = dev.mneme();
     let keys: Vec<u64> = (0..400)
@@ -195,7 +195,7 @@ fn a_new_version_replaces_the_old_one() {
 
 /// More rows than the pools have room for: refused before the first is stored.
 #[test]
-fn what_does_not_fit_is_refused_first() {
+fn an_import_that_does_not_fit_is_refused_before_it_stores_a_row() {
     let dev = Dev::start_with(&["--nodes", "1", "--memory", "dram:16MiB"]);
     let mneme = dev.mneme();
     let (file, text) = path(&dev, "big.npy");

@@ -8,7 +8,7 @@ use tempfile::TempDir;
 
 /// SIGTERM and SIGINT end `mneme dev` cleanly, with code 0, within two seconds.
 #[test]
-fn signals_end_it_cleanly() {
+fn signals_end_dev_cleanly() {
     let mut dev = Dev::start();
     let mneme = dev.mneme();
     mneme.ok("table create t --kind hashed --dtype f32 --dim 2");
@@ -21,7 +21,7 @@ fn signals_end_it_cleanly() {
 
 /// Each region of a table is a file: a server uses all that its hard limit allows.
 #[test]
-fn it_may_open_as_many_files_as_the_hard_limit_says() {
+fn a_server_raises_its_limit_of_open_files_to_the_hard_limit() {
     let data = TempDir::new().expect("a directory");
     let program = binary().display().to_string();
     let low = r#"ulimit -Sn 256 && exec "$0" "$@""#;
@@ -43,7 +43,7 @@ fn it_may_open_as_many_files_as_the_hard_limit_says() {
 
 /// A connected client does not keep `mneme dev` from shutting down.
 #[test]
-fn clients_do_not_hold_up_its_end() {
+fn clients_do_not_delay_the_shutdown_of_dev() {
     let mut dev = Dev::start();
     let client = dev.client();
     client.list_tables().expect("a list");
@@ -91,7 +91,7 @@ fn ipv6_in_brackets_works() {
     assert!(bare.stderr.contains("brackets"), "{bare:#?}");
 }
 
-/// Options and environment variables are the same; nonsense is refused by name.
+/// Environment variables act like options, and an invalid value is refused with its name.
 #[test]
 fn options_are_checked_by_name() {
     let folder = tempfile::tempdir().expect("a temporary directory");
@@ -124,7 +124,7 @@ fn without_a_cluster_the_error_names_the_address() {
     Mneme::on("/nowhere/client.toml").refused(1, "table list", &["/nowhere/client.toml"]);
 }
 
-/// `--help` and `--version` print on stdout and succeed; no command is wrong usage.
+/// `--help` and `--version` print on stdout and succeed. A missing command is a usage error.
 #[test]
 fn help_and_usage() {
     let mneme = Mneme::new();
@@ -148,7 +148,7 @@ fn help_and_usage() {
 
 /// Nothing stays behind when a start fails.
 #[test]
-fn a_failed_start_ends() {
+fn a_start_on_a_port_in_use_exits_with_an_error() {
     let dev = Dev::start();
     let taken = dev.http_ports()[0];
     let folder = tempfile::tempdir().expect("a temporary directory");

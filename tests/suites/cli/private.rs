@@ -63,7 +63,7 @@ fn other_users_cannot_read_a_cluster() {
 /// I-13: `cert issue` does not give the role node to a name that merely begins with `node`, and
 /// prints what it issued.
 #[test]
-fn a_certificate_says_its_role_and_its_end() {
+fn cert_issue_prints_the_role_and_the_expiry() {
     let folder = tempfile::tempdir().expect("a folder");
     let mneme = Mneme::new().in_folder(folder.path());
     mneme.ok("cert init ca");
@@ -87,7 +87,7 @@ fn a_certificate_says_its_role_and_its_end() {
 
 /// A private key that other users can read causes a warning with the remedy, but no failure.
 #[test]
-fn an_open_private_key_is_named() {
+fn a_private_key_that_others_can_read_causes_a_warning() {
     let dev = Dev::start();
     let key = dev.path("certs/client/key.pem");
     fs::set_permissions(&key, Permissions::from_mode(0o644)).expect("changed");

@@ -67,7 +67,7 @@ fn a_publication_that_does_not_fit_changes_nothing() {
 }
 
 #[test]
-fn a_target_that_would_answer_otherwise_is_refused() {
+fn a_target_with_other_planes_padding_key_or_default_is_refused() {
     let dev = Dev::start();
     let create = |line: &str| {
         let line = format!("table create {line} --kind hashed");
@@ -102,7 +102,7 @@ fn a_source_that_is_reset_meanwhile_is_not_published() {
 }
 
 #[test]
-fn a_failed_publication_leaves_the_version_of_another() {
+fn a_failed_publication_keeps_a_version_that_was_published_meanwhile() {
     let dev = Dev::start();
     let client = dev.client();
     Rows::create(&client, hashed("train", 1, sgd(1.0))).assign(&[7], &[1.0]);
@@ -116,7 +116,7 @@ fn a_failed_publication_leaves_the_version_of_another() {
 }
 
 #[test]
-fn a_failed_import_leaves_the_version_of_another() {
+fn a_failed_import_keeps_a_version_that_was_published_meanwhile() {
     let dev = Dev::start();
     let client = dev.client();
     let folder = tempfile::tempdir().unwrap();

@@ -75,7 +75,7 @@ fn odd_values_survive_json() {
 
 /// Every mode, with the optimizer's state beside the row.
 #[test]
-fn modes_do_what_they_say() {
+fn each_push_mode_has_its_effect() {
     let dev = Dev::start();
     let mneme = dev.mneme();
     create(&mneme, "t", "--optimizer adagrad --opt lr=0.1 --opt acc0=7");
@@ -126,7 +126,7 @@ fn missing_keys_are_named() {
     assert_eq!(mneme.json("table describe t")["rows"], 2);
 }
 
-/// Errors leave stdout empty, with `--json` too unless it is JSON, and say what is wrong.
+/// An error says what is wrong, and prints nothing on stdout except JSON with `--json`.
 #[test]
 fn wrong_rows_are_refused() {
     let dev = Dev::start();
@@ -218,7 +218,7 @@ fn where_tells_the_place_and_the_paths() {
     assert!(mneme.ok("where d 42").stdout.contains("quic"));
 }
 
-/// A push from a file is the push of its keys and values.
+/// A push from a file has the same effect as a push of its keys and values.
 #[test]
 fn batches_come_from_files() {
     let dev = Dev::start();

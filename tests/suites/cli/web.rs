@@ -40,7 +40,7 @@ fn metrics_count_what_happens() {
 
 /// Processes that are started by hand serve HTTP only if `--http` is given.
 #[test]
-fn without_the_option_nothing_listens() {
+fn no_http_port_is_opened_without_the_option() {
     let mut group = Group::start();
     assert!((1..=3).all(|id| group.member(id).tcp_ports().is_empty()));
     let [for_rows] = group.nodes[0].tcp_ports()[..] else {

@@ -12,7 +12,7 @@ use super::{device, pool};
 
 /// I-1, I-6, I-8: a pool on a device survives kills of its node.
 #[test]
-fn kills_leave_nothing_wrong_and_leak_nothing() {
+fn a_pool_on_a_device_survives_kills_without_leaks() {
     survives_kills(device(32 << 20).path());
 }
 
@@ -35,7 +35,7 @@ fn misuse_is_named_with_its_remedy() {
 }
 
 #[test]
-fn nothing_is_formatted_over_without_the_operators_word() {
+fn a_device_with_other_data_is_formatted_only_with_the_erase_option() {
     let device = device(16 << 20);
     let bytes = || std::fs::read(device.path()).unwrap();
     // Some file systems begin with zeros, and so does a matrix whose first row is padding.
@@ -70,7 +70,7 @@ fn nothing_is_formatted_over_without_the_operators_word() {
 
 /// I-13: without `trust=shared`, clients cannot map the device and pull by frames.
 #[test]
-fn clients_get_no_device_that_is_not_one_trust_domain() {
+fn clients_cannot_map_a_device_without_trust_shared() {
     let device = device(16 << 20);
     let mut dev = Dev::start_with(&["--memory", &pool(&device, "")]);
     import(&dev, "hashed", 1);

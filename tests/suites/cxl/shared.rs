@@ -58,7 +58,7 @@ fn answers(rows: &Rows) -> bool {
 
 /// I-5, I-6, I-8: the pool fits four versions, so later ones reuse the extents of earlier ones.
 #[test]
-fn readers_see_whole_versions_by_load() {
+fn readers_of_a_shared_device_see_whole_versions() {
     let mut shared = Shared::start("sealed-only");
     import(&shared.dev, "hashed", 1);
     import_engram(&shared.dev);
@@ -138,7 +138,7 @@ fn a_reader_outlives_the_owners_process() {
 
 /// I-13: reads of mapped rows end when the grant is revoked.
 #[test]
-fn loads_end_with_the_grant() {
+fn reads_of_a_shared_device_end_with_the_grant() {
     let mut shared = Shared::start("sealed-only");
     import(&shared.dev, "dense", 1);
     let admin = shared.dev.mneme();

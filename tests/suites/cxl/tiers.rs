@@ -126,7 +126,7 @@ fn dev_takes_a_pool_of_each_tier() {
 
 /// A table that spans two pools takes at most 5 % more than the size of its rows.
 #[test]
-fn a_table_larger_than_one_pool_takes_its_size_once() {
+fn a_table_that_spans_two_pools_wastes_little_memory() {
     let mut fleet = Fleet::start(&[]);
     let numa = "numa:0,size=32MiB".into();
     fleet.add_ready(NodeSetup::with_mib(32).pool(numa));

@@ -108,7 +108,7 @@ fn a_view_ends_for_good_when_its_node_is_silent() {
     assert!(!view.is_valid());
 }
 
-/// I-7: the next process knows no view, neither of a current nor of a released version.
+/// I-7: after a restart the node has no views, either of a current or of a released version.
 #[test]
 fn a_restart_ends_all_views() {
     let mut owner = Owner::start(SHARED, OTHER_HOST);
@@ -201,7 +201,7 @@ fn a_view_takes_the_copies_on_the_devices_that_it_has() {
 }
 
 #[test]
-fn a_copy_on_this_host_that_has_no_views_gives_way_to_a_shared_one() {
+fn a_view_uses_a_shared_copy_if_the_local_one_allows_no_views() {
     let mut fleet = Fleet::start(&[]);
     let devices = [device(32 << 20), device(32 << 20)];
     for (device, (trust, options)) in devices.iter().zip([("", ""), (SHARED, "--no-local")]) {

@@ -130,7 +130,7 @@ fn every_acknowledged_push_is_there_once() {
 /// I-2: sessions are recovered too. A push that the kill has left without an answer is repeated at
 /// the next process and gets its outcome.
 #[test]
-fn a_patient_client_pushes_through_a_restart() {
+fn a_push_with_a_long_deadline_outlasts_a_restart() {
     let mut trio = Trio::start();
     let rows = Rows::create(&trio.client(), hashed("t", 1, sgd(1.0)));
     let keys: Vec<u64> = (0..256).collect();

@@ -154,7 +154,7 @@ fn lost_shards_begin_empty_and_the_others_keep_their_rows() {
 }
 
 #[test]
-fn describe_says_disk_when_the_rows_are_there() {
+fn describe_shows_durability_disk_only_once_all_rows_are_on_disk() {
     let fleet = Fleet::start(&[32]);
     let spec = with_shards(1, in_memory(hashed("t", 1, sgd(1.0))));
     Rows::create(&fleet.client(), spec).assign(&[1], &[1.0]);

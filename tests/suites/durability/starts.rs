@@ -52,7 +52,8 @@ fn a_directory_is_refused_to_another_node_until_it_is_renamed() {
     assert_rows(&fleet, "t", 1.0);
 }
 
-/// I-1: the catalogue's positions outlast a start over an older directory, and its pushes.
+/// I-1: the log positions in the catalogue survive a start over an older directory, and pushes to
+/// it.
 #[test]
 fn an_older_copy_of_a_directory_is_not_served() {
     let mut fleet = Fleet::start(&[32]);
@@ -110,7 +111,7 @@ fn an_accepted_loss_is_final() {
 }
 
 #[test]
-fn too_little_memory_costs_no_version() {
+fn a_start_with_too_little_memory_loses_no_version() {
     let mut fleet = Fleet::start(&[128]);
     Rows::create(&fleet.client(), dense("s", 20_000, 128, sgd(1.0))).assign(&[1], &[1.0; 128]);
     fleet.ok("table seal s");
@@ -147,7 +148,7 @@ fn too_little_memory_costs_no_version() {
 }
 
 #[test]
-fn a_start_over_an_empty_directory_costs_no_rollback() {
+fn a_start_over_an_empty_directory_keeps_the_previous_version() {
     let mut fleet = Fleet::start(&[32, 32]);
     fill(&fleet, "s", 1.0);
     fleet.ok("table seal s");

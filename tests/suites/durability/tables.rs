@@ -62,7 +62,7 @@ fn tables_come_back_as_they_were_left() {
     });
 }
 
-/// A volume that was not mounted costs no rows.
+/// No rows are lost if a node starts while its volume is not mounted.
 #[test]
 fn rows_are_back_after_a_start_over_the_wrong_directory() {
     let mut trio = Trio::start();
@@ -79,7 +79,7 @@ fn rows_are_back_after_a_start_over_the_wrong_directory() {
 
 /// A scan fails after a restart: rows return in other slots, so an old cursor would skip some.
 #[test]
-fn a_scan_does_not_go_on_over_a_restart() {
+fn a_scan_fails_after_a_restart() {
     let mut fleet = Fleet::start(&[32]);
     fleet.ok("table create t --kind hashed --dtype f32 --dim 1 --shards 1");
     let rows = Rows::open(&fleet.client(), "t");

@@ -172,7 +172,7 @@ fn a_checkpoint_that_does_not_fit_changes_nothing() {
 }
 
 #[test]
-fn a_table_keeps_its_rule_and_hands_it_to_its_copies() {
+fn the_end_of_text_rule_survives_imports_copies_and_restarts() {
     let mut dev = Dev::start();
     let folder = save(&dev, &config(), &shards());
     let mneme = dev.mneme();
@@ -308,7 +308,7 @@ fn nvfp4_rows_keep_their_scales_and_are_exported_as_they_came() {
 }
 
 #[test]
-fn rows_that_the_model_would_not_read_are_not_imported_in_silence() {
+fn rows_that_the_model_would_not_read_are_not_imported_silently() {
     let dev = Dev::start();
     let warns = |line: String, says: &str| {
         let warnings = dev.ok(&line)["warnings"].to_string();

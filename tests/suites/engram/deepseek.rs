@@ -123,7 +123,7 @@ fn a_folder_needs_no_options() {
 }
 
 #[test]
-fn a_folder_that_does_not_fit_is_refused_by_the_setting() {
+fn a_folder_with_a_wrong_setting_is_refused_and_the_setting_is_named() {
     let dev = Dev::start();
     let refused = |changes: Value, tensors: &[Tensor], says: &str| {
         let folder = save(&dev, &config(&changes), tensors);

@@ -14,7 +14,7 @@ fn words<'a>(start: &[&'a str], rest: &[&'a str]) -> Vec<&'a str> {
 
 /// `create` prints and stores the same hash parameters as the reference.
 #[test]
-fn parameters_make_the_numbers_of_the_reference() {
+fn hash_parameters_match_the_reference() {
     let dev = Dev::start();
     let mneme = dev.mneme();
     let row = ["--dtype", "f32", "--dim", "2"];
@@ -161,7 +161,7 @@ fn codes_and_scales_become_one_row() {
 /// A table made by `create` is loaded from a file whose tensors have the usual names, and gets a
 /// new version by another import; `--metadata` takes what `create` prints.
 #[test]
-fn a_made_table_is_loaded_and_loaded_again() {
+fn a_created_table_takes_an_import_and_then_a_new_version() {
     let dev = Dev::start();
     let mneme = dev.mneme();
     let planes = ["--plane", "weight:f8e4m3:16", "--plane", "scale:u8:1"];

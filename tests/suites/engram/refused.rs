@@ -66,7 +66,7 @@ fn missing_and_wrong_numbers_are_refused_by_name() {
 /// A table larger than the cluster is refused before anything is created, and the error gives the
 /// needed and the free bytes. The real model's table is 101 GB; a table of 420 rows then works.
 #[test]
-fn what_finds_no_room_is_refused_with_both_numbers() {
+fn a_table_that_does_not_fit_is_refused_with_the_needed_and_the_free_bytes() {
     let dev = Dev::start();
     let mneme = dev.mneme();
     let model = "engram create v41 --vocab 99092 --heads 8 --sizes 16000000,16000000,16000000 \
@@ -128,7 +128,7 @@ fn wrong_parameters_are_named() {
     mneme.refused(
         1,
         &[&["engram", "create", "t"][..], &row].concat(),
-        &["what is a row?"],
+        &["the row format is missing"],
     );
     let both = [&["engram", "create", "t", "--metadata", "x.json"][..], &row].concat();
     mneme.refused(2, &both, &["--metadata"]);

@@ -59,7 +59,7 @@ fn files_of_numpy_and_pyarrow() {
 
 /// Untyped `<V2` bytes need `--dtype` to be read as bf16.
 #[test]
-fn untyped_bytes_want_a_word() {
+fn untyped_bytes_need_the_dtype_option() {
     let site = Site::start();
     let file = site.path("x.npy");
     let text = site.text("x.npy");

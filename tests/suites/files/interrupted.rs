@@ -28,7 +28,7 @@ fn a_table_is_marked_until_its_import_has_ended() {
 }
 
 #[test]
-fn an_interrupted_replacement_costs_no_backup_and_can_be_repeated() {
+fn an_interrupted_replacement_loses_no_backup_and_can_be_repeated() {
     let fleet = Fleet::start(&[64]);
     let client = fleet.client();
     write_filled_npy(&fleet.path("old.npy"), &[100, 1], 1.0);
@@ -176,7 +176,7 @@ fn an_import_that_fails_because_its_mark_was_cleared_puts_it_back() {
 }
 
 #[test]
-fn a_reset_takes_a_marked_table_from_its_command() {
+fn a_reset_keeps_a_running_import_from_completing_its_table() {
     let fleet = Fleet::start(&[64]);
     let client = fleet.client();
     fleet.ok("table create t --kind hashed --dtype f32 --dim 1");

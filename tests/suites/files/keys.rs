@@ -110,7 +110,7 @@ fn keys_are_row_ids_of_a_dense_table() {
     assert_eq!(values(), Some(vec![50.0, 20.0, 30.0, 40.0]));
 }
 
-/// Of a sharded checkpoint only the files with the wanted tensor, and with keys, have to be there.
+/// A sharded checkpoint needs only the files that hold the wanted tensor and the keys.
 #[test]
 fn only_the_needed_files_of_a_checkpoint() {
     let site = Site::start();

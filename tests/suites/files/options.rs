@@ -123,7 +123,7 @@ fn replace_counts_on_the_memory_that_it_frees() {
 
 /// Each refusal is followed by the command that it advises.
 #[test]
-fn advice_on_optimizer_state_leads_somewhere() {
+fn the_advice_in_refusals_about_optimizer_state_works() {
     let site = Site::start();
     site.line(&format!("table create t {HASHED} --optimizer adagrad"));
     site.line("push t --mode gradient --keys 1 --values [[1]]");

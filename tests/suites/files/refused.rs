@@ -42,7 +42,7 @@ fn damaged_containers() {
 
 /// Unknown extensions, Git LFS pointers, missing files and folders without rows are refused.
 #[test]
-fn names_that_are_no_files_of_rows() {
+fn paths_that_hold_no_rows_are_refused() {
     let site = Site::start();
     site.refused(&site.write("x.pt", b"x"), &[], &["known format"]);
     let pointer = b"version 1\noid sha256:4d7a2146\nsize 12345\n";
@@ -88,7 +88,7 @@ fn dtypes_that_do_not_fit() {
 
 /// A refused import leaves a table that is there as it was: rows, state, generation.
 #[test]
-fn tables_stay_as_they_were() {
+fn a_refused_import_leaves_its_table_unchanged() {
     let site = Site::start();
     let rows = site.path("rows.npy");
     let keys = site.path("keys.npy");
@@ -132,7 +132,7 @@ fn tables_stay_as_they_were() {
 
 /// An npy file or a manifest whose rows exceed the free memory is refused before a table is made.
 #[test]
-fn more_than_there_is_room_for() {
+fn a_file_larger_than_the_free_memory_is_refused() {
     let site = Site::with("dram:16MiB");
     let rows = 40_000;
     let bytes = vec![0; rows * 1024];
@@ -149,7 +149,7 @@ fn more_than_there_is_room_for() {
 
 /// An import may reuse the memory of the rows that it overwrites, and that of a table just dropped.
 #[test]
-fn memory_that_is_used_again_is_no_reason() {
+fn an_import_may_reuse_the_memory_of_overwritten_or_dropped_rows() {
     let site = Site::with("dram:16MiB");
     let rows = 9_000;
     let file = site.text("x.npy");

@@ -17,7 +17,7 @@ fn create(fleet: &Fleet, name: &str, step: &str) -> Rows {
 }
 
 #[test]
-fn only_state_of_the_same_rule_keeps_its_steps() {
+fn imported_state_keeps_its_steps_only_under_the_same_step_rule() {
     let fleet = Fleet::start(&[256]);
     std::fs::create_dir(fleet.path("shared")).unwrap();
     fleet.ok(&format!(
@@ -64,7 +64,7 @@ fn a_delta_with_counts_of_updates_is_refused() {
 }
 
 #[test]
-fn a_written_row_has_missed_no_step() {
+fn an_assign_or_add_leaves_no_steps_to_catch_up() {
     let fleet = Fleet::start(&[64; 2]);
     for (name, rule) in [("adamw", ""), ("sgd", "--opt momentum=0.9")] {
         let shape = "--kind hashed --dtype bf16 --master f32 --dim 2 --shards 1 --replicas 2";

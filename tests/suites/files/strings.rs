@@ -138,7 +138,7 @@ fn no_row_is_made_without_its_id() {
 }
 
 #[test]
-fn keys_come_from_a_file_and_rows_go_through_a_link() {
+fn a_pull_reads_keys_from_a_file_and_writes_through_a_symlink() {
     let site = Site::start();
     site.write("w.vec", b"a 1\nb 2\n, 3\n");
     site.write("keys", b",\r\nnone\r\na\r\n");

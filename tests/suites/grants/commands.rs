@@ -10,7 +10,7 @@ use serde_json::json;
 /// I-13: `read` allows pulls and `write` allows pushes. Each refusal is one line that names the
 /// client, the action and the remedy.
 #[test]
-fn a_level_allows_what_it_says() {
+fn each_grant_level_allows_only_its_own_actions() {
     let trio = Trio::start();
     let admin = trio.mneme();
     let rows = Rows::create(&trio.client(), hashed("emb", 2, sgd(1.0)));
@@ -85,7 +85,7 @@ fn a_level_allows_what_it_says() {
 /// A client with the write grant may import versions. A table's first version ends everybody's
 /// pushes, so it needs an admin, and that is checked before any row is sent.
 #[test]
-fn a_writer_ends_nobodys_pushes() {
+fn the_write_grant_cannot_replace_a_mutable_table_by_a_version() {
     let trio = Trio::start();
     let admin = trio.mneme();
     let rows = Rows::create(&trio.client(), hashed("emb", 2, sgd(1.0)));
@@ -137,8 +137,8 @@ fn tables_of_all_tenants_are_counted_apart() {
     }
 }
 
-/// What a client makes is its own; a grant lives through a restart of the catalogue and ends for
-/// a client that is connected and warm.
+/// A client administers the tables that it creates. A grant survives a restart of the catalogue,
+/// and its revocation also reaches a client that is connected and warm.
 #[test]
 fn grants_outlive_the_catalogue_and_end_under_a_warm_client() {
     let mut trio = Trio::start();

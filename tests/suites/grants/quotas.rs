@@ -165,7 +165,7 @@ fn random_tables_stay_within_their_quota() {
 }
 
 #[test]
-fn backups_keep_little_memory_ready() {
+fn backups_reserve_little_memory_beyond_their_rows() {
     let mut red = Red::new();
     let create = "table create t --kind hashed --dtype f32 --dim 250 --shards 1 --replicas 2";
     red.ann.ok(create);

@@ -41,7 +41,7 @@ fn quota_of(error: &ClientError) -> (Quota, u64, u64) {
     }
 }
 
-/// I-13: a table is its tenant's, and others learn nothing of it without a grant.
+/// I-13: a table belongs to its tenant, and others learn nothing of it without a grant.
 #[test]
 fn two_teams_share_one_table_and_nothing_else() {
     let mut dev = Dev::start_with(&["--nodes", "2", "--log", "mneme::audit=info"]);
@@ -299,7 +299,7 @@ fn take_turns(path: PathChoice, tcp: TcpMode) {
 
 /// I-12, I-13: a cache counts towards its tenant's bytes, and a put towards its sender's rates.
 #[test]
-fn a_cache_is_its_tenants_like_a_table() {
+fn a_cache_counts_towards_its_tenants_quotas() {
     let mut dev = Dev::start();
     let admin = dev.mneme();
     admin.ok("tenant create red --max-bytes 12MiB");

@@ -143,7 +143,7 @@ fn the_memory_of_string_ids_counts() {
 }
 
 #[test]
-fn a_drained_node_is_no_place_for_a_copy() {
+fn a_drained_node_does_not_count_towards_min_replicas() {
     let mut fleet = Fleet::start(&[32; 3]);
     fleet.ok("node drain n2");
     fleet.ok(&format!(

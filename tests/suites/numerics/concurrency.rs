@@ -114,7 +114,7 @@ fn rows_are_never_torn() {
 
 /// When many threads create the same keys, each row is created once and all see the same values.
 #[test]
-fn first_touch_by_many_makes_one_row() {
+fn threads_that_create_the_same_key_get_one_row() {
     const THREADS: usize = 64;
     let dev = Dev::start();
     let init = Initializer::Normal {
@@ -151,7 +151,7 @@ fn first_touch_by_many_makes_one_row() {
 
 /// When concurrent pushes create a key, every push makes one step from the one initial row.
 #[test]
-fn first_touch_by_pushes_loses_no_step() {
+fn concurrent_pushes_that_create_a_key_lose_no_step() {
     const THREADS: usize = 16;
     let dev = Dev::start();
     let init = Initializer::Constant(5.0);

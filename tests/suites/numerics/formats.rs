@@ -110,7 +110,7 @@ fn results_that_do_not_fit_are_refused() {
 /// Values whose dtype, dim or size differs from the table's are refused with an error that gives
 /// both the found and the expected one. Nothing is applied.
 #[test]
-fn values_of_another_dtype_name_both_sides() {
+fn a_mismatch_of_values_names_the_found_and_the_expected_shape() {
     let dev = Dev::start();
     let rows = Rows::create(&dev.client(), narrow("t", Dtype::F16, 2, Optimizer::None));
     rows.assign(&[1, 2], &[1.0; 4]);

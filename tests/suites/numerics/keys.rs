@@ -8,7 +8,7 @@ use mneme_tests::rows::{Rows, hashed, sgd};
 
 /// No key is reserved: the ends of the range and the shards' borders are rows like others.
 #[test]
-fn every_key_is_a_key() {
+fn no_key_is_reserved() {
     let dev = Dev::start();
     let rows = Rows::create(&dev.client(), hashed("t", 1, sgd(1.0)));
     let keys = [

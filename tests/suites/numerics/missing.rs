@@ -98,7 +98,7 @@ fn absent_keys_answer_the_same_for_ever() {
 
 /// A stored row of zeros is reported as found, not as absent.
 #[test]
-fn zeros_that_are_there_are_found() {
+fn a_stored_row_of_zeros_is_reported_as_found() {
     let dev = Dev::start();
     let rows = Rows::create(&dev.client(), hashed("t", 2, Optimizer::None));
     rows.assign(&[5], &[0.0, 0.0]);

@@ -51,7 +51,7 @@ fn duplicates_are_one_adagrad_step() {
 
 /// Two pushes of one key are two steps, in either order.
 #[test]
-fn two_clients_are_two_steps() {
+fn pushes_of_two_clients_are_two_steps() {
     let dev = Dev::start();
     let first = Rows::create(&dev.client(), hashed("t", 1, adagrad(0.1, 1e-10, 7.0)));
     let second = Rows::open(&dev.client(), "t");

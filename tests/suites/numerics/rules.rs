@@ -54,7 +54,7 @@ fn rowwise_adagrad_with_weight_decay() {
 
 /// Adam with both positions of eps, and with L2 and decoupled weight decay.
 #[test]
-fn adam_forms() {
+fn adam_matches_each_form_of_eps_and_weight_decay() {
     let dev = Dev::start();
     let client = dev.client();
     for (word, options, from, gradient, wanted) in [
@@ -75,7 +75,7 @@ fn adam_forms() {
 /// Rows count their own steps; rows that are not in a push do not move; an explicit zero moves.
 /// Assign and add keep state and step, delete drops them.
 #[test]
-fn adam_steps_are_the_rows_own() {
+fn adam_counts_steps_for_each_row() {
     let dev = Dev::start();
     let rows = Rows::create(&dev.client(), hashed("t", 1, optimizer("adam", "")));
     rows.assign(&[1, 2, 3], &[1.0; 3]);
@@ -112,7 +112,7 @@ fn adam_steps_are_the_rows_own() {
 
 /// With `step=caller` no step is stored and every gradient needs one. Other tables refuse a step.
 #[test]
-fn adam_steps_by_the_caller() {
+fn adam_takes_its_step_number_from_the_caller() {
     let dev = Dev::start();
     let client = dev.client();
     let rows = Rows::create(&client, hashed("t", 1, optimizer("adam", "step=caller")));
@@ -139,7 +139,7 @@ fn adam_steps_by_the_caller() {
 
 /// FTRL matches the paper, and TensorFlow given equivalent parameters. Duplicates make one step.
 #[test]
-fn ftrl_forms() {
+fn ftrl_matches_the_paper_and_tensorflow() {
     let dev = Dev::start();
     let client = dev.client();
     let rows = Rows::create(

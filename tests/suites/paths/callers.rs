@@ -78,7 +78,7 @@ fn a_timeout_costs_no_handshake_and_the_node_drops_its_pull() {
     assert!(total(&dev, "expired_pulls") > 0.0);
 }
 
-/// The node is paused for all of the lease, of which the second half is due for renewal.
+/// The node is paused for the whole lease, whose renewal is due after half of it.
 #[test]
 fn reads_in_place_do_not_wait_to_renew_a_valid_lease() {
     let mut dev = Dev::start_with(&["--nodes", "1"]);

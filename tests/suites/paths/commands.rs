@@ -39,7 +39,7 @@ fn a_bench_takes_the_path_that_is_asked_for() {
 
 /// Set-up is paid once per client and node, not per table.
 #[test]
-fn connecting_is_paid_once() {
+fn a_client_connects_to_a_node_once_for_all_tables() {
     let dev = Dev::start();
     let args = "bench connect --clients 3 --tables 4";
     let report = dev.mneme().json(args);

@@ -33,7 +33,7 @@ fn train(config: &Path) {
 }
 
 #[test]
-fn the_gradients_of_bags_travel_in_place_of_those_of_keys() {
+fn a_push_of_bags_sends_one_gradient_for_each_bag() {
     let mut dev = Dev::start_with(&["--nodes", "1"]);
     train(dev.config());
     let bytes = http::series(&dev.process().metrics(), "mneme_pushed_bytes_total");
@@ -49,7 +49,7 @@ fn the_gradients_of_bags_travel_in_place_of_those_of_keys() {
 
 #[test]
 #[ignore = "needs released binaries"]
-fn a_client_adds_up_for_a_node_of_the_last_release() {
+fn a_client_sums_bags_itself_for_a_node_of_the_last_release() {
     let binaries = std::env::var_os("MNEME_RELEASED").unwrap();
     let binary = std::env::split_paths(&binaries).last().unwrap();
     let data = tempfile::TempDir::new().unwrap();

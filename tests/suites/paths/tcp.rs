@@ -175,10 +175,10 @@ fn a_node_that_has_just_gone_is_not_taken_for_one_without_tcp() {
     by_tcp(SOON).unwrap();
 }
 
-/// I-5: warm pulls of a blocking client, which need no runtime, have the rows and statuses of any
-/// other. The answer that a paused node sends too late is not taken for that of the next pull.
+/// I-5: warm pulls of a blocking client, which need no runtime, return the same rows and statuses
+/// as other pulls. The late answer of a paused node is not taken for that of the next pull.
 #[test]
-fn warm_pulls_have_their_own_rows_also_after_a_late_answer() {
+fn a_late_answer_is_not_taken_for_that_of_the_next_warm_pull() {
     let mut dev = Dev::start_with(&["--nodes", "2", "--no-local", "--tcp", "clear"]);
     let known = Vec::from_iter(0..40);
     let values = Vec::from_iter(known.iter().map(|key| *key as f32));
@@ -207,7 +207,7 @@ fn warm_pulls_have_their_own_rows_also_after_a_late_answer() {
 }
 
 #[test]
-fn warm_pulls_skip_the_runtime_whatever_their_deadline_and_they_have_spans() {
+fn warm_pulls_skip_the_runtime_with_any_deadline_and_are_traced() {
     // The node's pool is shared, but not with this host.
     let device = tempfile::NamedTempFile::new().unwrap();
     device.as_file().set_len(64 << 20).unwrap();
@@ -261,7 +261,7 @@ fn a_client_with_only_warm_pulls_follows_the_map() {
 
 /// A node whose TCP port belongs to another program serves by QUIC, and says so.
 #[test]
-fn a_taken_port_costs_only_speed() {
+fn a_node_whose_tcp_port_is_in_use_serves_by_quic() {
     let mut trio = Trio::start();
     trio.nodes[0].kill();
     let _other = std::net::TcpListener::bind(trio.address(0)).unwrap();
@@ -276,7 +276,7 @@ fn a_taken_port_costs_only_speed() {
 /// call fails, and a push that is repeated over QUIC takes effect once (I-2).
 #[test]
 #[ignore = "needs network namespaces"]
-fn a_firewall_that_drops_tcp_costs_no_call() {
+fn a_firewall_that_drops_tcp_fails_no_call() {
     let hosts = Hosts::new(2);
     let listen = format!("{}:0", hosts.address(1));
     let options = ["--nodes", "1", "--no-local", "--listen", &listen];

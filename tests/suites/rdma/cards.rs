@@ -92,7 +92,7 @@ fn an_engram_step_takes_one_round_trip_on_connectx() {
 }
 
 #[test]
-fn ports_that_lead_nowhere_or_elsewhere_are_passed_over() {
+fn ports_that_do_not_reach_the_node_are_skipped() {
     let fast = |mut own: Card| {
         own.gbits = 800;
         own
@@ -498,7 +498,7 @@ fn devices_are_listed_again_when_sysfs_changes() {
 
 also_on! {[
     a_copy_that_rdma_does_not_reach_is_passed_over,
-    ports_that_lead_nowhere_or_elsewhere_are_passed_over,
+    ports_that_do_not_reach_the_node_are_skipped,
     small_calls_take_the_near_card_and_large_ones_all_that_are_up,
     a_device_is_opened_again_after_a_fatal_event,
     a_failed_completion_queue_is_replaced,

@@ -188,9 +188,9 @@ fn nothing_lands_after_a_missed_deadline() {
     assert_eq!(reader.version(), 0);
 }
 
-/// The caller needs time for a pull into host memory.
+/// The refusal must come early, so that the caller has time for a pull into host memory instead.
 #[test]
-fn a_set_up_that_takes_long_is_a_refusal() {
+fn a_slow_set_up_is_refused_before_the_deadline() {
     let rig = Rig::new(2);
     create(&rig, 2);
     let reader = Reader::new(rig.client(PathChoice::Auto));
@@ -288,7 +288,7 @@ fn a_table_whose_restore_has_not_ended_is_refused() {
     assert_matches!(refused.refusal(), Some(Refusal::TableState { .. }));
 }
 
-/// I-13: a READ fails without a reason, but the caller gets the node's.
+/// I-13: a failed READ carries no reason, but the caller gets the node's reason.
 #[test]
 fn wrong_keys_lost_grants_and_refused_memory_are_errors() {
     let rig = Rig::new(1);
@@ -384,7 +384,7 @@ also_on! {[
     rows_land_from_several_nodes,
     failing_pairs_mix_no_versions,
     nothing_lands_after_a_missed_deadline,
-    a_set_up_that_takes_long_is_a_refusal,
+    a_slow_set_up_is_refused_before_the_deadline,
     a_range_of_a_dma_buf_is_written_at_its_offset,
     what_cannot_come_by_read_is_refused_before_any_write,
     wrong_keys_lost_grants_and_refused_memory_are_errors,

@@ -14,7 +14,7 @@ use super::rig::{PATIENCE, PROVIDER, Rig, scattered, values};
 
 /// A large pull fits through a short queue. The fabric panics if the queue overflows.
 #[test]
-fn a_short_queue_that_cuts_chains_brings_every_row() {
+fn a_large_pull_fits_through_a_short_queue() {
     let mut rig = Rig::new(1);
     rig.fill(dense("t", 20_000, 2, Optimizer::None), 20_000, true);
     rig.limit(|limits| (limits.depth, limits.reads) = (16, 4));
@@ -84,7 +84,7 @@ fn a_silent_node_leaves_staging_memory_for_the_others() {
 
 /// I-2, I-4, I-5: each thread increments its own rows, and must read every value back untorn.
 #[test]
-fn torn_rows_and_dying_pairs_cost_no_call_and_no_step() {
+fn torn_rows_and_failing_pairs_fail_no_call_and_lose_no_push() {
     const DIM: usize = 300;
     let rig = Rig::new(2);
     let client = rig.client(PathChoice::Rdma);
@@ -311,10 +311,10 @@ fn clients_that_come_and_go_leave_nothing() {
 }
 
 also_on! {[
-    a_short_queue_that_cuts_chains_brings_every_row,
+    a_large_pull_fits_through_a_short_queue,
     large_pulls_leave_room_for_a_small_one,
     a_silent_node_leaves_staging_memory_for_the_others,
-    torn_rows_and_dying_pairs_cost_no_call_and_no_step,
+    torn_rows_and_failing_pairs_fail_no_call_and_lose_no_push,
     a_port_that_goes_down_fails_no_call_and_is_used_again,
     rows_that_cannot_be_registered_come_by_frame,
 ] and [

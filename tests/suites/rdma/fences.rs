@@ -101,7 +101,7 @@ fn a_read_that_is_delayed_past_deregistration_finds_no_other_rows() {
 
 /// I-6: a delayed READ gets no wrong row when a restarted node has reused its rkey.
 #[test]
-fn a_key_of_an_earlier_life_opens_nothing() {
+fn an_rkey_from_before_a_restart_reads_no_wrong_row() {
     let mut rig = Rig::new(1);
     let before = window(&rig, &rig.fill(small("t"), 100, true));
     let other = impostor(&rig.client(PathChoice::Quic));
@@ -175,7 +175,7 @@ fn memory_is_given_back_only_when_it_is_deregistered() {
 
 /// I-13: READs end when the grant is revoked, or when the table sets `rdma_reads=false`.
 #[test]
-fn a_lost_grant_and_a_tables_ban_end_reads() {
+fn reads_end_with_a_revocation_or_with_rdma_reads_false() {
     let rig = Rig::new(1);
     rig.fill(small("t"), 100, true);
     let admin = rig.client(PathChoice::Rdma);
@@ -213,7 +213,7 @@ fn a_lost_grant_and_a_tables_ban_end_reads() {
 
 /// I-13: another principal cannot use a session.
 #[test]
-fn a_session_is_of_one_principal() {
+fn another_principal_cannot_use_a_session() {
     let rig = Rig::new(1);
     let session = session(&rig, "admin", &rig.fill(small("t"), 100, true));
     for request in [
@@ -267,10 +267,10 @@ fn a_domain_holds_only_what_all_its_readers_may_read() {
 
 also_on! {[
     a_read_that_is_delayed_past_deregistration_finds_no_other_rows,
-    a_key_of_an_earlier_life_opens_nothing,
+    an_rkey_from_before_a_restart_reads_no_wrong_row,
     mutable_rows_that_arrive_after_the_lease_do_not_count,
     memory_is_given_back_only_when_it_is_deregistered,
     a_domain_holds_only_what_all_its_readers_may_read,
 ] and [
-    a_lost_grant_and_a_tables_ban_end_reads,
+    reads_end_with_a_revocation_or_with_rdma_reads_false,
 ]}

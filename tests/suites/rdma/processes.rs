@@ -145,7 +145,7 @@ fn doctor_tries_every_feature_and_compares_the_bytes() {
 }
 
 #[test]
-fn a_required_path_that_is_left_is_logged() {
+fn a_fallback_from_a_required_path_is_logged() {
     let fabric = fabric();
     let (fleet, host) = cluster(&fabric, Card::new(IRDMA, "127.0.0.1"));
     fleet.ok("table create h --kind hashed --dtype f32 --dim 4 --rdma-reads false --optimizer sgd");

@@ -6,7 +6,8 @@ use mneme_tests::rows::{Rows, hashed, sgd, with_shards};
 use super::rig::Rig;
 use crate::replicas::workload::{self, KEYS};
 
-/// I-6, I-7: a reader by READ never sees a count go back, and reads the new primaries by READ too.
+/// I-6, I-7: a client that uses READs never sees a count decrease, and uses them at the new
+/// primaries too.
 #[test]
 fn reads_follow_a_fail_over() {
     let mut rig = Rig::new(3);

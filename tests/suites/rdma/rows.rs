@@ -107,7 +107,7 @@ fn a_hint_follows_pushes_deletes_and_growth() {
 }
 
 #[test]
-fn auto_comes_to_rdma_unless_the_configuration_forbids_it() {
+fn auto_switches_to_rdma_unless_the_configuration_forbids_it() {
     let rig = Rig::new(1);
     rig.fill(dense("t", 1000, 8, Optimizer::None), 1000, true);
     let keys = scattered(48, 1000);
@@ -184,7 +184,7 @@ fn rows_by_read_are_counted() {
 
 also_on! {[
     every_kind_of_table_is_read_as_quic_answers_it,
-    auto_comes_to_rdma_unless_the_configuration_forbids_it,
+    auto_switches_to_rdma_unless_the_configuration_forbids_it,
     a_shard_over_max_mr_size_has_several_windows,
     rows_by_read_are_counted,
 ] and [

@@ -249,7 +249,7 @@ fn an_erasure_counts_on_the_room_that_it_frees_and_reports_what_it_did_before_an
 }
 
 #[test]
-fn an_erasure_guesses_no_keys() {
+fn an_erasure_refuses_an_ambiguous_file_of_keys() {
     let dev = Dev::start_with(&["--nodes", "1"]);
     dev.ok("table create h --kind hashed --dtype f32 --dim 1");
     dev.ok("table create s --kind hashed --key-type string --dtype f32 --dim 1");

@@ -82,7 +82,7 @@ fn released_clients_count_exactly_once_through_a_fail_over() {
 /// In release 0.3.0, `table recover` asks every node that is listed as keeping a removed copy.
 #[test]
 #[ignore = "needs released binaries"]
-fn release_0_3_0_recovers_a_table_while_the_keeper_of_a_copy_is_dead() {
+fn release_0_3_0_recovers_a_table_while_a_node_with_a_removed_copy_is_dead() {
     let binaries = std::env::var_os("MNEME_RELEASED").unwrap();
     let binary = std::env::split_paths(&binaries).nth(2).unwrap();
     let mut fleet = Fleet::start(&[32; 2]);

@@ -70,7 +70,7 @@ fn all_processes_are_upgraded_one_by_one_under_load() {
 /// The procedure of the manual on nodes that are three quarters full. Each returning node is frozen
 /// until its primaries have given up on it.
 #[test]
-fn a_rolling_restart_copies_nothing_whole_and_leaves_the_primaries_even() {
+fn a_rolling_restart_needs_no_full_copy_and_leaves_the_primaries_even() {
     let mut fleet = Fleet::start(&[64; 4]);
     create(&fleet, "t", "--replicas 3");
     // The short form has one block of 2 MiB in each shard.

@@ -184,7 +184,7 @@ fn files_that_are_not_in_memory_come_from_another_copy() {
 }
 
 #[test]
-fn the_background_checks_what_is_due_whenever_the_node_started() {
+fn the_background_scrub_checks_overdue_files_after_a_restart() {
     let mut fleet = Fleet::start(&[256]);
     create(&fleet, "");
     seal(&fleet, 1);

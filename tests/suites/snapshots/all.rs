@@ -33,7 +33,7 @@ fn files(place: &std::path::Path, extension: &str) -> Vec<PathBuf> {
 }
 
 #[test]
-fn a_series_goes_on_while_tables_come_go_and_fall_sick() {
+fn a_series_continues_while_tables_are_created_dropped_or_unavailable() {
     let fleet = cluster(&[256; 2]);
     let client = fleet.client();
     let nightly = |name: &str| {
@@ -109,7 +109,7 @@ fn a_series_goes_on_while_tables_come_go_and_fall_sick() {
 }
 
 #[test]
-fn a_restore_takes_nothing_that_was_not_meant() {
+fn a_restore_refuses_an_ambiguous_table_or_snapshot() {
     let fleet = cluster(&[256]);
     for line in [
         &format!("table create t {SMALL}"),
@@ -206,7 +206,7 @@ fn leader(fleet: &mut Fleet, members: &[u64], answering: f64) -> (u64, String) {
 }
 
 #[test]
-fn the_next_leader_knows_the_ages_and_who_is_missing() {
+fn a_new_leader_reports_snapshot_ages_and_the_tables_left_out() {
     let mut fleet = Fleet::with_three_members(&[256]);
     fleet.ok(&format!("table create lost {SMALL} --durability memory"));
     fleet.ok(&format!("table create t {SMALL}"));

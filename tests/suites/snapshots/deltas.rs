@@ -92,7 +92,7 @@ fn deltas_lead_mutable_and_sealed_tables_to_the_later_snapshot() {
 }
 
 #[test]
-fn a_delta_is_taken_only_by_a_table_at_its_start() {
+fn a_delta_applies_only_to_a_table_at_its_earlier_snapshot() {
     let fleet = cluster(&[256; 2]);
     let client = fleet.client();
     fleet.ok("table create t --kind hashed --dtype f32 --dim 4 --optimizer sgd --shards 4");

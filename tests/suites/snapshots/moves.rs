@@ -120,7 +120,6 @@ fn a_hand_over_aborts_a_snapshot_and_a_new_copy_does_not() {
     assert_eq!(fleet.ok("snapshot create t --to shared")["rows"], 1000);
 }
 
-/// I-1: restored rows and deltas reach every copy, including those that a move is still filling.
 #[test]
 fn a_restore_outlasts_new_epochs_under_one_primary() {
     let fleet = cluster(&[256; 4]);
@@ -156,6 +155,7 @@ fn a_restore_outlasts_new_epochs_under_one_primary() {
     assert_eq!(table.describe().unwrap().rows, 12_000);
 }
 
+/// I-1: restored rows and deltas reach every copy, including those that a move is still filling.
 #[test]
 fn a_restore_and_a_delta_reach_joiners_and_backups() {
     let mut fleet = cluster(&[256; 3]);

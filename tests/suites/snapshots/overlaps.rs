@@ -90,7 +90,7 @@ fn a_dry_run_refuses_what_the_restore_would_and_changes_nothing() {
 }
 
 #[test]
-fn a_restore_that_cannot_succeed_costs_no_table_and_no_open_version() {
+fn a_restore_that_cannot_succeed_destroys_no_table_and_no_open_version() {
     let (fleet, client) = saved();
     fleet.ok("bundle begin ranker --number 1");
     fleet.ok("snapshot restore shared --as ranker.1.t");
@@ -218,7 +218,7 @@ fn no_rollback_serves_the_incomplete_rows_that_a_version_has_replaced() {
 }
 
 #[test]
-fn a_restore_that_refuses_erasures_fails_at_one_of_its_source() {
+fn refuse_erased_fails_a_restore_whose_source_is_erased_meanwhile() {
     let (fleet, client) = saved();
     let restore = restore_a().rename(None, "u").refuse_erased(true);
     let restored = during(&client, &restore, || {
@@ -230,7 +230,7 @@ fn a_restore_that_refuses_erasures_fails_at_one_of_its_source() {
 }
 
 #[test]
-fn a_full_quota_hides_no_fault_of_what_would_replace_an_open_version() {
+fn a_faulty_publish_keeps_the_open_version_even_at_a_full_quota() {
     let (fleet, client) = saved();
     fleet.ok("tenant create red");
     fleet.ok("snapshot create t --to ./own");

@@ -54,7 +54,7 @@ fn each_level_allows_its_commands() {
 }
 
 #[test]
-fn a_repository_is_checked_and_kept() {
+fn a_repository_is_checked_when_added_and_keeps_its_files_when_removed() {
     let mut fleet = cluster(&[256; 2]);
     let absent = fleet.path("absent");
     let add = format!("repository add other {}", absent.display());

@@ -174,7 +174,7 @@ fn a_lost_table_and_one_above_its_limit_come_back() {
 }
 
 #[test]
-fn slips_are_named() {
+fn mistakes_in_snapshot_commands_are_named() {
     let fleet = cluster(&[256]);
     for name in ["a", "b"] {
         fleet.ok(&format!("table create {name} {}", KINDS[0].1));

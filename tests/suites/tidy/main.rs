@@ -92,7 +92,7 @@ fn files_begin_with_what_they_are_for() {
 }
 
 #[test]
-fn files_have_one_subject() {
+fn rust_files_stay_within_the_line_limit() {
     let long = rust_sources().into_iter().filter_map(|s| {
         let lines = s.text.lines().count();
         (lines > FILE_LINES_MAX).then(|| format!("{}: {lines} lines", s.path))
@@ -154,7 +154,7 @@ fn lines_fit_the_page() {
 }
 
 #[test]
-fn names_say_something() {
+fn no_module_has_a_generic_name() {
     let empty = |part: &str| EMPTY_NAMES.contains(&part.trim_end_matches(".rs"));
     let found = rust_sources()
         .into_iter()

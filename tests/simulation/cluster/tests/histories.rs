@@ -116,7 +116,7 @@ fn no_seed_breaks_a_rule() {
 /// A seed gives the same history in another process, although memory addresses, hash keys and
 /// random numbers differ between processes.
 #[test]
-fn a_seed_is_one_history_in_every_process() {
+fn a_seed_gives_the_same_history_in_every_process() {
     for seed in [1, 2] {
         let history = run(seed, None).expect("every rule holds");
         let again = Command::new(std::env::current_exe().expect("this program"))
@@ -133,7 +133,7 @@ fn a_seed_is_one_history_in_every_process() {
 
 /// If syncs falsely succeed, power cuts lose acknowledged pushes, and the checks detect the loss.
 #[test]
-fn disks_that_lie_are_found() {
+fn the_checks_detect_disks_that_fake_their_syncs() {
     let rule = run_on_lying_disks(1).expect_err("acknowledged pushes are lost");
     let is_about_rows = rule.contains(" counts ") || rule.starts_with("not Recovered");
     assert!(is_about_rows, "{rule}");

@@ -72,14 +72,14 @@ fn no_seed_breaks_a_rule() {
 }
 
 #[test]
-fn a_seed_is_one_history() {
+fn a_seed_always_gives_the_same_history() {
     assert_eq!(run(0, None), run(0, None));
     assert_eq!(run(1, None), run(1, None));
     assert_ne!(run(0, None), run(1, None));
 }
 
 #[test]
-fn every_loose_reading_is_found() {
+fn the_checks_detect_each_weakened_rule_of_the_protocol() {
     let is_missed = |loose: &Loose| {
         let found = search(FOUND_WITHIN, |seed| run(seed, Some(*loose)).map(drop));
         println!("{loose:?}: {found:?}");

@@ -37,7 +37,7 @@ async fn halfway(scene: &Scene, fault: Fault) -> Table {
 
 /// I-1: a copy that has caught up has every push on its disk.
 #[test]
-fn a_copy_catches_up_and_is_then_enough_alone() {
+fn a_copy_that_has_caught_up_has_every_push() {
     for fault in [Fault::Kill, Fault::Isolation] {
         play(1, 2, async move |scene| {
             let table = create(scene, "t", 2, 1).await;
@@ -73,7 +73,7 @@ fn a_node_that_stalls_twice_in_its_catch_up_keeps_its_copies_beside_a_spare_node
 }
 
 #[test]
-fn a_copy_is_made_whole_after_its_primary_has_restarted() {
+fn a_catch_up_becomes_a_full_copy_if_its_primary_restarts() {
     play_with_limits(1, 2, &SLOW, async |scene| {
         let table = halfway(scene, Fault::Kill).await;
         scene.strike("node1", Fault::Kill).await;
@@ -84,9 +84,9 @@ fn a_copy_is_made_whole_after_its_primary_has_restarted() {
     });
 }
 
-/// The old rows are in the log of an earlier process, or of the one that runs.
+/// The old rows are in the log of either an earlier process or the running one.
 #[test]
-fn an_interrupted_catch_up_leaves_the_old_rows_to_a_recovery() {
+fn the_old_rows_can_be_recovered_after_an_interrupted_catch_up() {
     for fault in [Fault::Kill, Fault::Isolation] {
         play_with_limits(1, 2, &SLOW, async move |scene| {
             let table = halfway(scene, fault).await;

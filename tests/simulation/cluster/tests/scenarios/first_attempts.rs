@@ -25,7 +25,8 @@ async fn publish(table: &Table, value: f32) {
     loader.publish().await.unwrap();
 }
 
-/// I-8: the node still has the previous version, and the thread the maps of its previous call.
+/// I-8: the node still has the previous version, and the thread still has the maps of its last
+/// call.
 #[test]
 fn a_first_attempt_follows_a_publish() {
     play(1, 1, async |scene| {

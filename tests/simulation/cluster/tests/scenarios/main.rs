@@ -105,7 +105,7 @@ async fn has_all_copies(scene: &Scene) -> bool {
 }
 
 #[test]
-fn a_hang_that_all_copies_share_changes_no_set() {
+fn no_replica_set_changes_when_the_disks_of_all_copies_hang() {
     play(1, 3, async |scene| {
         let table = create(scene, "t", 3, 1).await;
         let epochs = || Vec::from_iter(table.map().shards.iter().map(|set| set.epoch));
@@ -152,7 +152,7 @@ fn a_primary_that_is_cut_off_drops_no_backups() {
 
 /// A primary that is cut off cannot fill the copy that its shard lacks. Its backup can.
 #[test]
-fn a_primary_that_is_cut_off_gives_way_to_its_only_backup_for_a_repair() {
+fn a_partitioned_primary_hands_over_to_its_only_backup_for_a_repair() {
     play(1, 3, async |scene| {
         let (short, whole) = (
             create(scene, "t", 2, 2).await,
@@ -173,7 +173,7 @@ fn a_primary_that_is_cut_off_gives_way_to_its_only_backup_for_a_repair() {
 }
 
 #[test]
-fn a_primary_that_is_cut_off_does_not_give_way_to_another_such_node() {
+fn a_partitioned_primary_does_not_hand_over_to_another_partitioned_node() {
     play(1, 4, async |scene| {
         let table = create(scene, "t", 3, 2).await;
         scene.strike("node1", Fault::CutFromNodes).await;
@@ -239,7 +239,7 @@ fn pushes_outlast_their_node_and_apply_once() {
     });
 }
 
-/// I-3, I-9: without a catalogue, sealed rows are read on, and mutable ones while the lease runs.
+/// I-3, I-9: without a catalogue, sealed rows stay readable, and mutable ones until the lease ends.
 #[test]
 fn no_warm_pull_waits_for_the_catalogue() {
     play(1, 2, async |scene| {
@@ -383,7 +383,7 @@ fn a_new_region_is_reported_when_the_catalogue_is_back() {
 }
 
 #[test]
-fn sealed_rows_come_from_all_near_copies_and_from_a_far_one_in_need() {
+fn sealed_pulls_use_all_near_copies_and_fall_back_to_a_far_one() {
     play(1, 3, async |scene| {
         let mut spec = spec("t");
         spec.shards = 32;
@@ -419,7 +419,7 @@ fn sealed_rows_come_from_all_near_copies_and_from_a_far_one_in_need() {
 }
 
 #[test]
-fn a_node_that_has_yet_to_hear_of_a_publish_has_no_different_copies() {
+fn verify_finds_no_difference_while_a_publish_has_not_reached_a_node() {
     play(1, 3, async |scene| {
         let table = create(scene, "t", 3, 1).await;
         scene.strike("node3", Fault::Distance).await;
@@ -458,7 +458,7 @@ fn a_count_after_a_publish_is_that_of_the_new_version() {
 }
 
 #[test]
-fn a_hung_disk_holds_up_no_rows_in_memory_or_with_another_copy() {
+fn a_hung_disk_blocks_only_pulls_of_rows_that_have_no_other_source() {
     play(1, 2, async |scene| {
         let in_memory = create(scene, "memory", 1, 1).await;
         in_memory.seal(None).await.unwrap();
@@ -491,9 +491,8 @@ fn a_hung_disk_holds_up_no_rows_in_memory_or_with_another_copy() {
     });
 }
 
-/// I-1: the only copy of a shard loses its record, which the node writes anew for other shards.
 #[test]
-fn a_hung_disk_keeps_no_large_message_from_a_backup_in_memory() {
+fn a_backup_with_a_hung_disk_takes_large_entries_of_a_table_in_memory() {
     play_with_limits(1, 2, &[("REPLICATION_FRAME_BYTES", 128)], async |scene| {
         let mut spec = spec("t");
         spec.durability = mneme_proto::schema::Durability::Memory;
@@ -506,6 +505,7 @@ fn a_hung_disk_keeps_no_large_message_from_a_backup_in_memory() {
     });
 }
 
+/// I-1: the only copy of a shard loses its record, which the node writes anew for other shards.
 #[test]
 fn a_last_copy_is_recovered_without_its_record() {
     play(1, 3, async |scene| {

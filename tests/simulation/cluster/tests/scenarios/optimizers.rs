@@ -73,7 +73,7 @@ fn rows_and_state_survive_a_kill_while_the_optimizer_is_set() {
 }
 
 #[test]
-fn a_copy_that_was_away_gets_the_state() {
+fn a_copy_that_was_away_gets_the_optimizer_state() {
     for fault in [Fault::Kill, Fault::Isolation] {
         play(1, 2, async move |scene| {
             let table = create(scene, "t", 2, 1).await;
@@ -129,7 +129,7 @@ fn a_comparison_finds_no_difference_while_the_optimizer_is_set() {
 /// I-10: no log entry has the initial rows of a dense table, nor FTRL's state for them, which
 /// depends on the learning rate.
 #[test]
-fn rows_without_a_push_outlast_a_new_seed_and_a_new_rate() {
+fn initial_rows_stay_the_same_after_a_new_seed_or_learning_rate() {
     for change in [("row_seed", "5:6"), ("lr", "0.01")] {
         play(1, 3, async move |scene| {
             let mut spec = spec("t");

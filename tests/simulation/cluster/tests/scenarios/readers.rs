@@ -20,7 +20,7 @@ async fn served_within(table: &Table, within: Duration) -> usize {
 }
 
 #[test]
-fn answers_count_until_the_deadline_also_beside_their_hedges() {
+fn a_slow_answer_is_accepted_until_the_deadline_even_if_it_was_hedged() {
     play(1, 2, async |scene| {
         let (mutable, sealed) = (
             create(scene, "m", 1, 1).await,
@@ -151,7 +151,7 @@ fn within_seconds(table: &Table, bound: u64) -> Table {
 }
 
 #[test]
-fn no_fault_of_one_machine_holds_up_a_reader_of_any_copy() {
+fn no_fault_of_one_machine_delays_a_pull_with_max_staleness() {
     play(1, 3, async |scene| {
         let sealed = create(scene, "s", 2, 1).await;
         sealed.seal(None).await.unwrap();
@@ -210,7 +210,7 @@ fn a_node_that_stalls_is_avoided_until_it_has_recovered() {
 
 /// I-15
 #[test]
-fn copies_that_hear_of_no_catalogue_answer_for_as_long_as_each_pull_allows() {
+fn without_a_catalogue_copies_answer_within_the_staleness_bound_of_each_pull() {
     play(1, 2, async |scene| {
         let table = create(scene, "t", 2, 1).await;
         let [short, long] = [3, 30].map(|bound| within_seconds(&table, bound));
@@ -227,7 +227,7 @@ fn copies_that_hear_of_no_catalogue_answer_for_as_long_as_each_pull_allows() {
 }
 
 #[test]
-fn a_drain_is_not_felt_by_the_readers_of_a_sealed_table_with_one_copy() {
+fn a_drain_does_not_disturb_the_readers_of_a_sealed_table_with_one_copy() {
     play(1, 2, async |scene| {
         let table = create(scene, "t", 1, 1).await;
         table.seal(None).await.unwrap();
@@ -262,7 +262,7 @@ fn a_stopping_node_serves_until_it_has_reached_a_leader() {
 }
 
 #[test]
-fn copies_that_nobody_has_read_since_an_outage_answer_in_the_next_one() {
+fn idle_copies_answer_stale_pulls_in_a_second_outage_of_the_catalogue() {
     play(1, 2, async |scene| {
         let table = within_seconds(&create(scene, "t", 2, 1).await, 10);
         scene.strike("member1", Fault::Kill).await;

@@ -26,7 +26,7 @@ async fn heal(scene: &Scene) {
 
 /// The procedure of the manual, with a stall in each catch-up.
 #[test]
-fn a_rolling_restart_of_full_nodes_copies_nothing_whole() {
+fn a_rolling_restart_of_full_nodes_needs_no_full_copy() {
     const ROWS: u64 = 60_000;
     const DIM: usize = 64;
     let limits = [("COPY_PIECE_BYTES", 1), ("POOL_MIB", 16)];

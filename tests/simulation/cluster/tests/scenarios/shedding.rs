@@ -118,9 +118,9 @@ fn only_whole_pulls_without_a_fast_copy_are_shed() {
     });
 }
 
-/// They wait for the log, so their times say nothing about those of other pulls.
+/// Such pulls wait for the log, so their latency says nothing about that of other pulls.
 #[test]
-fn pulls_that_create_rows_are_not_shed_and_have_no_other_pull_shed() {
+fn pulls_that_create_rows_are_not_shed_and_cause_no_shedding() {
     play(1, 1, async |scene| {
         let table = create(scene, "t", 1, 1).await;
         scene.strike("node1", Fault::Distance).await;
