@@ -262,8 +262,7 @@ impl Client {
             table: TableRef::Id(table.id()),
         };
         match self.ask_catalogue(request).await {
-            Ok(CatalogueResponse::Done { .. }) => Ok(()),
-            Ok(other) => Err(unexpected(&other)),
+            Ok(answer) => done(answer),
             // The table existed a moment ago, so an earlier attempt of this request dropped it,
             // together with this client's grant.
             Err(ClientError::Refused(
@@ -356,9 +355,8 @@ impl Client {
         while clock::since(since) < patience {
             tokio::time::sleep(PROGRESS_POLL_INTERVAL).await;
             let health = self.health().await.unwrap_or_default();
-            if let Some(notes) = health
-                .of_table(table.id())
-                .filter(|notes| notes.progress != progress)
+            if let Some(notes) = health.of_table(table.id())
+                && notes.progress != progress
             {
                 progress = notes.progress;
                 since = clock::now();

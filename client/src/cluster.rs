@@ -7,12 +7,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use futures::future::BoxFuture;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use mneme_host::clock;
 use mneme_host::sync::lock;
 use mneme_net::catalogue::MapFetcher;
-use mneme_net::{CatalogueError, CatalogueLink, Endpoint, Identity, LinkOptions};
+use mneme_net::{CatalogueError, CatalogueLink, Endpoint, Identity};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableSpec;
@@ -27,7 +26,6 @@ use crate::counts::{ClientCounts, JointCounts, TableCounts};
 use crate::error::ClientError;
 use crate::lateness::Overloads;
 use crate::limits::{HEDGE_SHARE, LAST_WORD, LINKS_CLOSED_WITHIN};
-use crate::paths::frames::io_threads::IoEndpoint;
 use crate::paths::frames::links::NodeLinks;
 use crate::retry::{Backoff, Budget};
 use crate::row_cache::RowCaches;
@@ -75,16 +73,11 @@ impl ClusterLinks {
         if config.tenant == TENANT_DEFAULT {
             config.tenant = identity.certificate().tenant_name().into();
         }
-        let options = LinkOptions {
-            segmentation_offload: config.segmentation_offload,
-            ..LinkOptions::default()
-        };
-        let endpoint = Endpoint::dialer(identity, options.clone()).map_err(ClientError::Socket)?;
-        let endpoints = IoEndpoint::all(&config, &endpoint, &options)?;
+        let (nodes, endpoint) = NodeLinks::new(identity, &settings)?;
         Ok(Self {
             catalogue: CatalogueLink::new(endpoint.clone(), config.catalogue.clone()),
             maps: MapFetcher::default(),
-            nodes: NodeLinks::new(endpoints, endpoint.background().clone(), &settings),
+            nodes,
             row_caches: RowCaches::new(settings.cache_bytes),
             budget: Budget::new(clock::now()),
             hedges: Budget::with_share(HEDGE_SHARE, clock::now()),
@@ -201,13 +194,7 @@ impl ClusterLinks {
     }
 
     pub(crate) fn silent_catalogue(&self, last: &str) -> ClientError {
-        let seeds: Vec<String> = self
-            .config
-            .catalogue
-            .iter()
-            .map(ToString::to_string)
-            .collect();
-        let seeds = seeds.join(",");
+        let seeds = Vec::from_iter(self.config.catalogue.iter().map(ToString::to_string)).join(",");
         let last = last.to_owned();
         ClientError::Catalogue(CatalogueError::Unreachable { seeds, last })
     }

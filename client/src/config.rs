@@ -185,11 +185,8 @@ impl ClientConfig {
         let text = read(path)?;
         let content = |why: String| ConfigError::content(path, why);
         let mut config: Self = toml::from_str(&text).map_err(|error| {
-            let is_unknown = |key: &&str| {
-                error
-                    .message()
-                    .starts_with(&format!("unknown field `{key}`"))
-            };
+            let message = error.message();
+            let is_unknown = |key: &&str| message.starts_with(&format!("unknown field `{key}`"));
             content(match ["tcp", "cache_bytes"].into_iter().find(is_unknown) {
                 Some(key) => format!(
                     "ClientConfig has no `{key}`: read the file with ClientSettings, and connect \

@@ -68,18 +68,17 @@ impl Stripe {
     }
 }
 
-impl ReadCounts {
-    pub(crate) const fn new() -> Self {
+impl Default for ReadCounts {
+    fn default() -> Self {
         Self([const { OnceLock::new() }; THREAD_STRIPES])
     }
+}
 
+impl ReadCounts {
     fn add_to(&self, sums: &mut Sums) {
         for own in self.0.iter().filter_map(OnceLock::get) {
-            sums.keys += own.shards.iter().map(read).sum::<u64>();
-            sums.total_ns += read(&own.total_ns);
-            for (sum, calls) in sums.latencies.iter_mut().zip(&own.latencies) {
-                *sum += read(calls);
-            }
+            let keys = own.shards.iter().map(read).sum();
+            sums.add(keys, read(&own.total_ns), own.latencies.iter().map(read));
         }
     }
 
@@ -139,7 +138,7 @@ impl ReadCounts {
 }
 
 /// The pulls or the pushes of a table.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct CallCounts {
     /// Its keys are not attributed to shards.
     calls: ReadCounts,
@@ -148,14 +147,6 @@ pub(crate) struct CallCounts {
 }
 
 impl CallCounts {
-    const fn new() -> Self {
-        Self {
-            calls: ReadCounts::new(),
-            failures: AtomicU64::new(0),
-            slow_calls: AtomicU64::new(0),
-        }
-    }
-
     #[inline]
     fn stripe(&self) -> &Stripe {
         self.calls.0[stripe()].get_or_init(|| Stripe::new(1))
@@ -235,22 +226,15 @@ impl TableCounts {
         let sums = &mut *lock(&self.reported);
         let reports = self.in_place.take(router, false);
         for report in reports.values() {
-            sums.keys += report.shards.iter().map(|(_, rows)| rows).sum::<u64>();
-            sums.total_ns += report.total_ns;
-            for (sum, calls) in sums.latencies.iter_mut().zip(&report.latencies) {
-                *sum += calls;
-            }
+            let keys = report.shards.iter().map(|(_, rows)| rows).sum();
+            sums.add(keys, report.total_ns, report.latencies.iter().copied());
         }
         reports
     }
 
     fn add_to(&self, [pulls, pushes]: &mut [Sums; 2]) {
         let reported = lock(&self.reported);
-        pulls.keys += reported.keys;
-        pulls.total_ns += reported.total_ns;
-        for (sum, calls) in pulls.latencies.iter_mut().zip(reported.latencies) {
-            *sum += calls;
-        }
+        pulls.add(reported.keys, reported.total_ns, reported.latencies);
         self.in_place.add_to(pulls);
         drop(reported);
         let missing = self.missing_keys.iter().filter_map(OnceLock::get);
@@ -373,10 +357,10 @@ impl ClientCounts {
         self.open.push(Arc::new(TableCounts {
             name,
             padding_key,
-            in_place: ReadCounts::new(),
+            in_place: ReadCounts::default(),
             reported: Mutex::default(),
-            pulls: CallCounts::new(),
-            pushes: CallCounts::new(),
+            pulls: CallCounts::default(),
+            pushes: CallCounts::default(),
             missing_keys: [const { OnceLock::new() }; _],
         }));
         Arc::clone(&self.open[self.open.len() - 1])

@@ -94,12 +94,12 @@ impl CreateOptions {
     /// # Errors
     /// [`SchemaError`] if a number of copies or nodes is 0 or too large.
     pub fn table_options(&self) -> Result<TableOptions, SchemaError> {
-        // One copy is sent as the default, which catalogues of earlier releases understand.
-        let copies = |name, number| match number {
+        let positive = |name, number| match number {
             Some(0) => Err(SchemaError::new(name, "it must be at least 1")),
-            None | Some(1) => Ok(0),
-            Some(number) => Ok(number),
+            number => Ok(number.unwrap_or(0)),
         };
+        // One copy is sent as the default, which catalogues of earlier releases understand.
+        let copies = |name, number: Option<u32>| positive(name, number.filter(|n| *n != 1));
         let mut options = TableOptions::default();
         options.protected = self.protected || self.protected_from_drop;
         options.protected_from_drop = self.protected_from_drop && !self.protected;
@@ -112,15 +112,7 @@ impl CreateOptions {
         options.pad_ends_text = self.pad_ends_text == Some(true);
         options.replicas = copies(TableOptions::REPLICAS, self.replicas)?;
         options.min_replicas = copies(TableOptions::MIN_REPLICAS, self.min_replicas)?;
-        options.nodes = match self.nodes {
-            Some(0) => {
-                return Err(SchemaError::new(
-                    TableOptions::NODES,
-                    "it must be at least 1",
-                ));
-            }
-            nodes => nodes.unwrap_or(0),
-        };
+        options.nodes = positive(TableOptions::NODES, self.nodes)?;
         options.validate()?;
         Ok(options)
     }

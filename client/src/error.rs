@@ -12,7 +12,7 @@ use mneme_proto::limits::ERROR_KEYS_NAMED_MAX;
 use mneme_proto::refusal::Refusal;
 
 use crate::config::ConfigError;
-use crate::router::MapError;
+use crate::router::{MapError, NodeRoute};
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
@@ -36,7 +36,7 @@ pub enum ClientError {
     /// Refused by the catalogue, by a node, or before anything was sent. Nothing changed, unless
     /// the message says otherwise.
     #[error(transparent)]
-    Refused(Refusal),
+    Refused(#[from] Refusal),
     /// Nodes did not answer in time, or cannot be reached.
     #[error(transparent)]
     Unavailable(Unavailable),
@@ -185,12 +185,6 @@ impl ClientError {
     }
 }
 
-impl From<Refusal> for ClientError {
-    fn from(refusal: Refusal) -> Self {
-        Self::Refused(refusal)
-    }
-}
-
 impl From<CatalogueError> for ClientError {
     fn from(error: CatalogueError) -> Self {
         match error {
@@ -302,6 +296,18 @@ pub struct UnavailableKeys {
     pub why: NodeFault,
 }
 
+impl UnavailableKeys {
+    /// `node` is `None` for keys whose shard has no primary.
+    pub(crate) fn new(node: Option<&NodeRoute>, positions: Vec<u32>, why: NodeFault) -> Self {
+        Self {
+            node: node.map_or("none".into(), |node| node.name.to_string()),
+            address: node.map_or("no address".into(), |node| node.address.to_string()),
+            positions,
+            why,
+        }
+    }
+}
+
 /// Keys of a table that were not served.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
@@ -316,11 +322,10 @@ pub struct Unavailable {
 
 impl Unavailable {
     pub(crate) const fn new(table: String, faults: Vec<UnavailableKeys>) -> Self {
-        let push = None;
         Self {
             table,
             faults,
-            push,
+            push: None,
         }
     }
 }
@@ -466,11 +471,10 @@ impl PushFailure {
     /// Creates the failure of a push to `table` from its parts' outcomes, ordered by shard.
     #[must_use]
     pub const fn new(table: String, parts: Vec<PartFate>) -> Self {
-        let source = RetainedPush(None);
         Self {
             table,
             parts,
-            source,
+            source: RetainedPush(None),
         }
     }
 

@@ -19,6 +19,10 @@ use crate::options::PathChoice;
 use crate::paths::frames::exchange::control;
 use crate::router::NodeRoute;
 
+fn live_nodes(map: &TableMap) -> impl Iterator<Item = &NodeEntry> {
+    map.nodes.iter().filter(|node| !node.dead)
+}
+
 #[mneme_macros::blocking]
 impl Client {
     /// The members of the catalogue, and whether each answers its leader. It needs the role
@@ -73,15 +77,11 @@ impl Client {
         maps: &[TableMap],
         within: Duration,
     ) -> Vec<Result<Option<LastUse>, String>> {
-        let live = maps
-            .iter()
-            .flat_map(|map| &map.nodes)
-            .filter(|node| !node.dead);
+        let live = maps.iter().flat_map(live_nodes);
         let nodes = BTreeMap::from_iter(live.map(|node| (node.node, node)));
         let request = NodeRequest::LastUse(maps.iter().map(|map| map.table).collect());
-        let answers = self
-            .ask_each(nodes.values().copied().collect(), &request, within)
-            .await;
+        let entries = nodes.values().copied().collect();
+        let answers = self.ask_each(entries, &request, within).await;
         let mut told = BTreeMap::new();
         for (node, answer) in nodes.keys().zip(answers) {
             if let Some(NodeResponse::LastUse(all)) = answer {
@@ -89,8 +89,7 @@ impl Client {
             }
         }
         let of_table = |map: &TableMap| {
-            let mut live = map.nodes.iter().filter(|node| !node.dead);
-            live.try_fold(None, |sum: Option<LastUse>, node| {
+            live_nodes(map).try_fold(None, |sum: Option<LastUse>, node| {
                 let own = told.get(&(node.node, map.table));
                 let own = *own.ok_or_else(|| node.name.clone())?;
                 Ok(Some(sum.map_or(own, |sum| sum.or(own))))

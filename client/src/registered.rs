@@ -160,10 +160,8 @@ impl Client {
     pub async fn test_rdma(&self, node: &str) -> Result<Vec<RdmaPortTest>, ClientError> {
         let nodes = self.live_nodes().await?;
         let Some(found) = nodes.iter().find(|found| *found.route.name == *node) else {
-            return Err(ClientError::Refused(Refusal::schema(
-                format!("node '{node}'"),
-                "no node of this name is alive: see `mneme status`",
-            )));
+            let why = "no node of this name is alive: see `mneme status`";
+            return Err(Refusal::schema(format!("node '{node}'"), why).into());
         };
         let tested = test_ports(&self.cluster().nodes.to(&found.route).quic).await;
         tested.map_err(|why| ClientError::Node {

@@ -5,10 +5,11 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use mneme_proto::bundle::BundleName;
 use mneme_proto::control::{NodeRequest, NodeResponse};
+use mneme_proto::map::TableMap;
 use mneme_proto::optimizer::Optimizer;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::retention::{Retention, Tightening, Ttl};
-use mneme_proto::schema::SchemaError;
+use mneme_proto::schema::TableSpec;
 use mneme_proto::table_options::TableOptions;
 
 use crate::client::Client;
@@ -39,35 +40,20 @@ impl Client {
             "max-bytes",
             Optimizer::OPTION,
         ];
-        if !options
-            .iter()
-            .any(|(option, _)| concerned.contains(&option.as_str()))
-        {
+        let has = |name: &str| options.iter().any(|(option, _)| option == name);
+        if !concerned.into_iter().any(has) {
             // The catalogue wants it to unprotect a table of a bundle. The oldest ones refuse it.
             let is_of_bundle = BundleName::of_table("", name).is_some();
-            let unprotects = options.iter().any(|own| own.0 == TableOptions::PROTECT);
+            let unprotects = has(TableOptions::PROTECT);
             options.extend(yes.into_iter().filter(|_| is_of_bundle && unprotects));
             return Ok(options);
         }
         let table = self.table(name).await?;
         let map = table.map();
-        let mut spec = map
-            .spec
-            .with_optimizer_of(&options)
-            .map_err(Refusal::from)?;
-        let mut retention = map.options.retention;
-        for (option, value) in &options {
-            spec.limits.set(option, value).map_err(Refusal::from)?;
-            retention.set(option, value).map_err(Refusal::from)?;
-        }
-        spec.validate()
-            .and_then(|()| retention.validate(&spec))
-            .map_err(Refusal::from)?;
+        let (spec, retention) = changed(&map, &options)?;
         let adds_state = spec.state_bytes() > map.spec.state_bytes();
-        if let Some(max) = spec
-            .rows_max()
-            .filter(|_| adds_state && retention.evict.is_none())
-        {
+        let max = spec.rows_max();
+        if let Some(max) = max.filter(|_| adds_state && retention.evict.is_none()) {
             let rows = table.describe().await?.rows;
             if rows > max.rows {
                 return Err(max.refusal(&spec.name, rows, 0, max.rows).into());
@@ -77,15 +63,29 @@ impl Client {
         let Some(tightening) = Tightening::of(before, (&spec, &retention)) else {
             return Ok(options);
         };
-        if !yes
-            .iter()
-            .any(|(_, value)| value.eq_ignore_ascii_case("true"))
-        {
+        let is_true = |(_, value): &(String, String)| value.eq_ignore_ascii_case("true");
+        if !yes.iter().any(is_true) {
             table.check_keeps_rows(tightening).await?;
         }
         options.push((Retention::YES.into(), true.to_string()));
         Ok(options)
     }
+}
+
+/// The spec and the retention that a table would have with these options.
+fn changed(
+    map: &TableMap,
+    options: &[(String, String)],
+) -> Result<(TableSpec, Retention), Refusal> {
+    let mut spec = map.spec.with_optimizer_of(options)?;
+    let mut retention = map.options.retention;
+    for (option, value) in options {
+        spec.limits.set(option, value)?;
+        retention.set(option, value)?;
+    }
+    spec.validate()?;
+    retention.validate(&spec)?;
+    Ok((spec, retention))
 }
 
 impl Table {
@@ -94,7 +94,7 @@ impl Table {
         let refuse = |what: String| {
             let why = format!("{what}: repeat it with --yes");
             let change = format!("the change of table '{}'", report.spec.full_name());
-            Err(Refusal::from(SchemaError::new(&change, why)).into())
+            Err(Refusal::schema(change, why).into())
         };
         let rows = report.rows;
         if report.generation.0 != 0 {
@@ -133,10 +133,8 @@ impl Table {
         };
         let nodes = cached.router().shards_by_node();
         let counts = nodes.iter().map(|(route, _)| async move {
-            match cached
-                .ask_node_patiently(route, request, false, patience)
-                .await?
-            {
+            let answer = cached.ask_node_patiently(route, request, false, patience);
+            match answer.await? {
                 NodeResponse::IdleRows(rows) => Ok(rows),
                 other => Err(unexpected(route, &other)),
             }

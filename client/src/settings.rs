@@ -104,17 +104,12 @@ impl ClientSettings {
             why: error.to_string().trim_end().to_owned(),
         };
         let mut keys: toml::Table = text.parse().map_err(invalid)?;
-        let tcp = keys.remove("tcp");
-        let cache_bytes = keys.remove("cache_bytes");
-        let max_staleness = keys.remove("max_staleness");
-        let slow_after = keys.remove("slow_after");
-        let shed_load = keys.remove("shed_load");
         let settings = Self {
-            shed_load: shed_load.map_or(Ok(true), parse_shed_load)?,
-            slow_after: parse_time("slow_after", slow_after)?.unwrap_or(SLOW_AFTER_DEFAULT),
-            tcp: tcp.map_or(Ok(TcpMode::default()), parse_tcp)?,
-            cache_bytes: cache_bytes.map_or(Ok(0), parse_cache_bytes)?,
-            max_staleness: parse_time("max_staleness", max_staleness)?,
+            shed_load: take(&mut keys, "shed_load", parse_bool)?.unwrap_or(true),
+            slow_after: take(&mut keys, "slow_after", parse_time)?.unwrap_or(SLOW_AFTER_DEFAULT),
+            tcp: take(&mut keys, "tcp", parse_tcp)?.unwrap_or_default(),
+            cache_bytes: take(&mut keys, "cache_bytes", parse_size)?.unwrap_or(0),
+            max_staleness: take(&mut keys, "max_staleness", parse_time)?,
             ..Self::from(keys.try_into::<ClientConfig>().map_err(invalid)?)
         };
         settings.validate()?;
@@ -150,55 +145,51 @@ impl ClientSettings {
         self.config.validate()?;
         check_staleness(self.max_staleness)
             .map_err(|why| ConfigError::value("max_staleness", why))?;
-        match (self.cache_bytes > 0).then(host_memory_bytes).flatten() {
-            Some(memory) if self.cache_bytes > memory => Err(ConfigError::Value {
-                field: "cache_bytes",
-                why: format!(
-                    "{} B are more than this host's {memory} B",
-                    self.cache_bytes
-                ),
-            }),
-            _ => Ok(()),
+        let bytes = self.cache_bytes;
+        if bytes > 0
+            && let Some(memory) = host_memory_bytes().filter(|memory| bytes > *memory)
+        {
+            let why = format!("{bytes} B are more than this host's {memory} B");
+            return Err(ConfigError::value("cache_bytes", why));
         }
+        Ok(())
     }
 }
 
-fn parse_tcp(value: toml::Value) -> Result<TcpMode, ConfigError> {
+/// Removes `key` and parses its value, if it has one. An error of `parse` follows the value.
+fn take<T>(
+    keys: &mut toml::Table,
+    key: &'static str,
+    parse: fn(&toml::Value) -> Result<T, &'static str>,
+) -> Result<Option<T>, ConfigError> {
+    let parse = |value| parse(&value).map_err(|why| format!("{value} {why}"));
+    let parsed = keys.remove(key).map(parse).transpose();
+    parsed.map_err(|why| ConfigError::value(key, why))
+}
+
+fn parse_tcp(value: &toml::Value) -> Result<TcpMode, &'static str> {
     let mode = value.as_str().and_then(|word| word.parse().ok());
-    mode.ok_or_else(|| ConfigError::Value {
-        field: "tcp",
-        why: format!("{value} is none of \"tls\", \"clear\", \"off\""),
-    })
+    mode.ok_or(r#"is none of "tls", "clear", "off""#)
 }
 
-fn parse_shed_load(value: toml::Value) -> Result<bool, ConfigError> {
-    let why = || format!("{value} is neither true nor false");
-    (value.as_bool()).ok_or_else(|| ConfigError::value("shed_load", why()))
+fn parse_bool(value: &toml::Value) -> Result<bool, &'static str> {
+    value.as_bool().ok_or("is neither true nor false")
 }
 
-fn parse_cache_bytes(value: toml::Value) -> Result<u64, ConfigError> {
-    let bytes = match &value {
+fn parse_size(value: &toml::Value) -> Result<u64, &'static str> {
+    let bytes = match value {
         toml::Value::Integer(bytes) => u64::try_from(*bytes).ok(),
         toml::Value::String(size) => mneme_memory::parse_size(size).ok(),
         _ => None,
     };
-    bytes.ok_or_else(|| ConfigError::Value {
-        field: "cache_bytes",
-        why: format!("{value} is no size: give a number of bytes, or a size such as \"1GiB\""),
-    })
+    bytes.ok_or(r#"is not a size: give a number of bytes, or a size such as "1GiB""#)
 }
 
-fn parse_time(
-    key: &'static str,
-    value: Option<toml::Value>,
-) -> Result<Option<Duration>, ConfigError> {
-    let parse = |value: toml::Value| {
-        let span = value.as_str().and_then(|text| text.parse::<Span>().ok());
-        let why = || format!("{value} is no time: give one such as \"10s\"");
-        span.map(|span| span.0)
-            .ok_or_else(|| ConfigError::value(key, why()))
-    };
-    value.map(parse).transpose()
+fn parse_time(value: &toml::Value) -> Result<Duration, &'static str> {
+    let span = value.as_str().and_then(|text| text.parse::<Span>().ok());
+    Ok(span
+        .ok_or(r#"is not a duration: give one such as "10s""#)?
+        .0)
 }
 
 pub(crate) fn check_staleness(bound: Option<Duration>) -> Result<(), String> {
@@ -289,10 +280,10 @@ mod tests {
     fn bad_values_are_named() {
         for (line, said) in [
             ("tcp = true", "tcp: true is none of"),
-            ("cache_bytes = -1", "cache_bytes: -1 is no size"),
+            ("cache_bytes = -1", "cache_bytes: -1 is not a size"),
             ("cache_bytes = '1000TiB'", "more than this host's"),
             ("shed_load = 1", "shed_load: 1 is neither true nor false"),
-            ("slow_after = 5", "slow_after: 5 is no time"),
+            ("slow_after = 5", "slow_after: 5 is not a duration"),
             ("cache = 1", "unknown field `cache`"),
             ("deadline = '0s'", "deadline"),
         ] {

@@ -96,6 +96,17 @@ impl Default for Sums {
     }
 }
 
+impl Sums {
+    /// Adds the keys, the time and the latency histogram of some calls.
+    pub(crate) fn add(&mut self, keys: u64, total_ns: u64, calls: impl IntoIterator<Item = u64>) {
+        self.keys += keys;
+        self.total_ns += total_ns;
+        for (sum, calls) in self.latencies.iter_mut().zip(calls) {
+            *sum += calls;
+        }
+    }
+}
+
 impl From<&Sums> for CallStats {
     fn from(sums: &Sums) -> Self {
         let tally = Tally {

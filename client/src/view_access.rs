@@ -21,8 +21,8 @@ const ENDED: u64 = u64::MAX;
 /// The connections and leases of a view, and what is known of its holder's access.
 #[derive(Debug)]
 pub(crate) struct ViewAccess {
-    links: Vec<HeldLink>,
-    leases: Vec<ViewLease>,
+    pub(crate) links: Vec<HeldLink>,
+    pub(crate) leases: Vec<ViewLease>,
     identity: Identity,
     /// When the newest certificate that was seen ends, in seconds since 1970.
     ends_s: AtomicU64,
@@ -45,14 +45,6 @@ impl ViewAccess {
             next_check_ns: AtomicU64::new(0),
             identity,
         }
-    }
-
-    pub(crate) fn hold(&mut self, link: HeldLink) {
-        self.links.push(link);
-    }
-
-    pub(crate) fn hold_lease(&mut self, lease: ViewLease) {
-        self.leases.push(lease);
     }
 
     /// Whether the holder may still read the view. Once false, it stays so.

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use mneme_host::blocking::Thread;
 use mneme_host::clock;
 use mneme_memory::InheritedWord;
-use mneme_net::{Endpoint, Identity, LinkOptions};
+use mneme_net::Identity;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use tokio::runtime::Builder;
 use tokio::sync::oneshot;
@@ -24,7 +24,6 @@ use crate::error::NodeFault;
 use crate::limits::{VIEW_CLOSED_WITHIN, VIEW_RENEWED_EVERY};
 use crate::options::{PathChoice, Transport};
 use crate::paths::frames::exchange::control;
-use crate::paths::frames::io_threads::IoEndpoint;
 use crate::paths::frames::links::{NodeLink, NodeLinks};
 use crate::router::NodeRoute;
 
@@ -117,9 +116,10 @@ impl Renewer {
         started: oneshot::Sender<Result<(), NodeFault>>,
         stopped: oneshot::Receiver<()>,
     ) {
-        let (endpoint, link) = match self.link() {
-            Ok(made) => made,
-            Err(why) => return drop(started.send(Err(why))),
+        let settings = self.config.clone().into();
+        let (endpoint, link) = match NodeLinks::new(self.identity.clone(), &settings) {
+            Ok((links, endpoint)) => (endpoint, links.to(&self.route)),
+            Err(why) => return drop(started.send(Err(cannot_renew(why)))),
         };
         let first = self.renew(&link, clock::now() + self.config.deadline).await;
         let is_held = first.is_ok();
@@ -140,20 +140,6 @@ impl Renewer {
         // If this fails, the node waits for the end of the lease.
         let _ = control(&link, PathChoice::Quic, &close, deadline).await;
         endpoint.close("the view closed", deadline).await;
-    }
-
-    /// Makes a link to the node that the current runtime drives.
-    fn link(&self) -> Result<(Endpoint, Arc<NodeLink>), NodeFault> {
-        let options = LinkOptions {
-            segmentation_offload: self.config.segmentation_offload,
-            ..LinkOptions::default()
-        };
-        let endpoint = Endpoint::dialer(self.identity.clone(), options.clone());
-        let endpoint = endpoint.map_err(cannot_renew)?;
-        let endpoints = IoEndpoint::all(&self.config, &endpoint, &options).map_err(cannot_renew)?;
-        let settings = self.config.clone().into();
-        let links = NodeLinks::new(endpoints, endpoint.background().clone(), &settings);
-        Ok((endpoint, links.to(&self.route)))
     }
 
     /// Renews the lease until it is lost, and returns why it was.

@@ -31,6 +31,7 @@ use crate::paths::frames::exchange::control;
 use crate::paths::frames::links::NodeLink;
 use crate::paths::frames::socket::SocketSession;
 use crate::router::{NodeRoute, Router};
+use crate::snapshots::Node;
 use crate::table::Table;
 use crate::view_access::ViewAccess;
 use crate::view_lease::ViewLease;
@@ -168,7 +169,7 @@ impl Table {
                 "'{name}' is hashed, so its rows have no fixed places"
             )));
         };
-        if router.map().options.cache_layout.is_some() {
+        if router.is_cache {
             return Err(not_for_caches("a view", name).into());
         }
         if router.state != TableState::Sealed {
@@ -300,7 +301,7 @@ impl ViewedNode<'_> {
             self.map(view, &found, files).await?;
         }
         let held = session.into_held().map_err(|fault| self.failed(fault))?;
-        view.access.hold(held);
+        view.access.links.push(held);
         Ok(())
     }
 
@@ -324,7 +325,7 @@ impl ViewedNode<'_> {
             if !is_renewed && !found.is_empty() {
                 let started = ViewLease::start(self.table.cluster(), &self.route, lease).await;
                 let started = started.map_err(|fault| self.failed(fault))?;
-                view.access.hold_lease(started);
+                view.access.leases.push(started);
                 is_renewed = true;
             }
             self.map(view, &found, files).await?;
@@ -367,10 +368,8 @@ impl ViewedNode<'_> {
         let mut files = files.into_iter();
         for found in shards {
             let file = found.has_file.then(|| files.next()).flatten();
-            let mapping = self
-                .table
-                .mapped()
-                .map(self.router, &self.route, found, file);
+            let mappings = self.table.mapped();
+            let mapping = mappings.map(self.router, &self.route, found, file);
             let mapped = mapping.await.transpose();
             let mapped = mapped.map_err(|error| Refusal::unavailable(error.to_string()))?;
             let shard = found.shard;
@@ -409,28 +408,19 @@ impl Client {
             (false, None) => HOLDERS_LISTED_WITHIN,
             (false, Some(_)) => self.config().deadline,
         };
-        let mut asking = Vec::new();
-        for node in &nodes {
-            asking.push(self.holders_at(&node.route, table, revoke, within));
-        }
+        let ask = |route| self.holders_at(route, table, revoke, within);
+        let answers = join_all(nodes.iter().map(|found| ask(&found.route))).await;
         let mut all = Vec::new();
-        for (found, holders) in nodes.iter().zip(join_all(asking).await) {
+        for (found, holders) in nodes.iter().zip(answers) {
+            let is_same = |live: &Node| live.route.id == found.route.id;
             match (holders, node) {
                 (Ok(holders), _) => all.extend(holders),
-                (Err(why), Some(node))
-                    if self
-                        .live_nodes()
-                        .await?
-                        .iter()
-                        .any(|live| live.route.id == found.route.id) =>
-                {
-                    return Err(ClientError::Node {
-                        node: node.into(),
-                        why,
-                    });
+                (Err(why), Some(node)) if self.live_nodes().await?.iter().any(is_same) => {
+                    let node = node.into();
+                    return Err(ClientError::Node { node, why });
                 }
                 (Err(why), _) => {
-                    tracing::debug!(node = %found.route.name, %why, "its views are not known")
+                    tracing::debug!(node = %found.route.name, %why, "cannot list the node's views")
                 }
             }
         }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Cache, Driver, Engram, Scan};
+use super::{Driver, Scan};
 
 /// An async handle, or a return value that contains some.
 pub(crate) trait IntoBlocking {
@@ -11,14 +11,15 @@ pub(crate) trait IntoBlocking {
     fn into_blocking(self, driver: &Arc<Driver>) -> Self::Blocking;
 }
 
-/// For handles that need nothing but the driver.
+/// For handles that need only the driver, and a blocking form of their `table` if they have one.
 macro_rules! with_driver {
-    ($($handle:ident),*) => {$(
+    ($($handle:ident $(with $table:ident)?),*) => {$(
         impl IntoBlocking for crate::$handle {
             type Blocking = super::$handle;
 
             fn into_blocking(self, driver: &Arc<Driver>) -> Self::Blocking {
                 super::$handle {
+                    $($table: self.$table().clone().into_blocking(driver),)?
                     inner: self,
                     driver: driver.clone(),
                 }
@@ -27,7 +28,7 @@ macro_rules! with_driver {
     )*};
 }
 
-with_driver!(Bundle, BundleVersion, Loader, Table);
+with_driver!(Bundle, BundleVersion, Loader, Table, Cache with table, Engram with table);
 
 impl IntoBlocking for crate::Scan {
     type Blocking = Scan;
@@ -35,30 +36,6 @@ impl IntoBlocking for crate::Scan {
     fn into_blocking(self, driver: &Arc<Driver>) -> Self::Blocking {
         Scan {
             failed: false,
-            inner: self,
-            driver: driver.clone(),
-        }
-    }
-}
-
-impl IntoBlocking for crate::Cache {
-    type Blocking = Cache;
-
-    fn into_blocking(self, driver: &Arc<Driver>) -> Self::Blocking {
-        Cache {
-            table: self.table().clone().into_blocking(driver),
-            inner: self,
-            driver: driver.clone(),
-        }
-    }
-}
-
-impl IntoBlocking for crate::Engram {
-    type Blocking = Engram;
-
-    fn into_blocking(self, driver: &Arc<Driver>) -> Self::Blocking {
-        Engram {
-            table: self.table().clone().into_blocking(driver),
             inner: self,
             driver: driver.clone(),
         }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use futures::FutureExt;
 use mneme_net::Role;
 use mneme_proto::backup::BackupStage;
 use mneme_proto::ids::TableId;
@@ -51,10 +52,8 @@ impl Client {
     #[doc(hidden)]
     pub fn note_snapshot(&self, began: Instant, tables: Vec<TableId>, backup: Option<BackupStage>) {
         // `call` fails only if the client is closed or interrupted.
-        let _ = self.driver.call(async {
-            self.inner.note_snapshot(began, tables, backup).await;
-            Ok(())
-        });
+        let noting = self.inner.note_snapshot(began, tables, backup);
+        let _ = self.driver.call(noting.map(Ok));
     }
 
     /// Has a thread of the client finish what a pull of an [`super::EventLoop`] has left behind.

@@ -23,10 +23,8 @@ impl LastFailures {
     pub(super) fn note_node(&self, node: &str, why: &NodeFault) {
         let kind = match why {
             NodeFault::Dead => {
-                return self.note(
-                    "dead",
-                    format!("node '{node}' is dead: see `mneme node list`"),
-                );
+                let message = format!("node '{node}' is dead: see `mneme node list`");
+                return self.note("dead", message);
             }
             NodeFault::Deadline(_) => "deadline",
             NodeFault::Unreachable(_) | NodeFault::Lost(_) => "unreachable",

@@ -176,20 +176,14 @@ impl Cache {
         values: &[&[&[u8]]],
         deadline: Option<Duration>,
     ) -> Result<Vec<bool>, ClientError> {
-        let puts = Vec::from_iter(
-            values
-                .iter()
-                .map(|value| Put::new(mneme_host::random(), value)),
-        );
+        let put = |value| Put::new(mneme_host::random(), value);
+        let puts = Vec::from_iter(values.iter().copied().map(put));
         let longest = puts.iter().map(Put::length).max();
         let limit = self.geometry.value_bytes_max();
         if let Some(asked) = longest.filter(|longest| *longest > limit) {
             let name = &self.table.spec().full_name();
-            return Err(ClientError::Refused(Refusal::too_large(
-                format!("bytes of one value of cache '{name}', an eighth of a shard"),
-                asked,
-                limit,
-            )));
+            let what = format!("bytes of one value of cache '{name}', an eighth of a shard");
+            return Err(Refusal::too_large(what, asked, limit).into());
         }
         let mut tasks = self.tasks(names, puts)?;
         // The first value of a repeated name must win, although names are sent in reverse order.
@@ -197,7 +191,7 @@ impl Cache {
         for (index, task) in tasks.iter_mut().enumerate() {
             let first = *firsts.entry(task.digest).or_insert(index);
             if first != index {
-                task.work = Put::new(mneme_host::random(), values[first]);
+                task.work = put(values[first]);
             }
         }
         Ok(are_some(&self.run(tasks, deadline).await?))
@@ -390,14 +384,9 @@ impl Cache {
         works: Vec<T>,
     ) -> Result<Vec<Task<T>>, ClientError> {
         if names.len() != works.len() {
-            let found = works.len();
-            let wanted = names.len();
-            let wanted = format!("one for each of {wanted} names");
-            return Err(ClientError::shape(
-                "the call",
-                format!("{found} values"),
-                wanted,
-            ));
+            let found = format!("{} values", works.len());
+            let wanted = format!("one for each of {} names", names.len());
+            return Err(ClientError::shape("the call", found, wanted));
         }
         let mut tasks = Vec::with_capacity(names.len());
         for (name, work) in names.iter().zip(works) {
@@ -431,17 +420,12 @@ impl Cache {
             if tasks.iter().any(|task| task.outcome == Err(Fault::Silent)) {
                 self.refresh_soon(&regions.router);
             }
-            if !tasks.iter().any(wants_map) || maps == CACHE_MAPS_MAX {
-                break;
-            }
-            if !self.refresh(&regions.router, deadline).await? {
+            let may_retry = maps < CACHE_MAPS_MAX && tasks.iter().any(wants_map);
+            if !may_retry || !self.refresh(&regions.router, deadline).await? {
                 break;
             }
         }
-        let outcome = |task: Task<T>| {
-            task.outcome
-                .or_else(|fault| self.miss(fault).map(|()| None))
-        };
+        let outcome = |task: Task<T>| task.outcome.or_else(|fault| self.miss(fault));
         tasks.into_iter().map(outcome).collect()
     }
 
@@ -476,7 +460,7 @@ impl Cache {
     }
 
     /// Records a fault as a miss, or returns it as the call's error.
-    fn miss(&self, fault: Fault) -> Result<(), ClientError> {
+    fn miss(&self, fault: Fault) -> Result<Option<u64>, ClientError> {
         if matches!(fault, Fault::Stale | Fault::Silent) {
             self.shared.failures.fetch_add(1, Ordering::Relaxed);
         }
@@ -484,7 +468,7 @@ impl Cache {
             Fault::Refused(refusal) => return Err(refusal.into()),
             Fault::Rejected(why) => return Err(ClientError::Unavailable(why)),
             // The cause was recorded in `last_failures` when the request failed.
-            Fault::Silent => return Ok(()),
+            Fault::Silent => return Ok(None),
             Fault::Stale => (
                 "stale_map",
                 "a shard has moved, and its new place is not known yet",
@@ -496,7 +480,7 @@ impl Cache {
             Fault::TooLong => ("too_long", "a value is longer than its buffers"),
         };
         self.shared.last_failures.note(kind, message);
-        Ok(())
+        Ok(None)
     }
 
     /// Runs the tasks that are new or need a newer map, routed by the map in `regions`.

@@ -172,16 +172,14 @@ impl Client {
     pub async fn cache(&self, name: &str, layout: Option<&str>) -> Result<Cache, ClientError> {
         let wanted = layout.map(parse_layout).transpose()?;
         let cache = Cache::of(self.table(name).await?)?;
-        let Some(wanted) = wanted else {
-            return Ok(cache);
-        };
-        let Some((field, why)) = difference(&parse_layout(cache.layout())?, &wanted) else {
-            return Ok(cache);
-        };
-        Err(ClientError::Refused(Refusal::schema(
-            format!("layout of cache '{name}', field '{field}'"),
-            format!("{why}: values of another layout need a cache of their own"),
-        )))
+        if let Some(wanted) = wanted
+            && let Some((field, why)) = difference(&parse_layout(cache.layout())?, &wanted)
+        {
+            let field = format!("layout of cache '{name}', field '{field}'");
+            let why = format!("{why}: values of another layout need a cache of their own");
+            return Err(Refusal::schema(field, why).into());
+        }
+        Ok(cache)
     }
 
     /// All caches that this client may read, of any tenant.
@@ -202,16 +200,12 @@ impl Client {
         time: Duration,
     ) -> Result<Vec<(Cache, CacheReport)>, ClientError> {
         let caches = self.caches_among(tables).await?;
-        let mut asking = Vec::new();
-        for cache in &caches {
-            asking.push(cache.report(cache.table.cluster().deadline(Some(time))));
-        }
-        let reports = join_all(asking).await;
+        let report = |cache| Cache::report(cache, self.cluster().deadline(Some(time)));
+        let reports = join_all(caches.iter().map(report)).await;
         // A node refuses if the grant has ended meanwhile.
         let all = caches.into_iter().zip(reports);
-        Ok(all
-            .filter_map(|(cache, report)| Some((cache, report.ok()?)))
-            .collect())
+        let reported = all.filter_map(|(cache, report)| Some((cache, report.ok()?)));
+        Ok(reported.collect())
     }
 
     async fn caches_among(&self, tables: &[TableSummary]) -> Result<Vec<Cache>, ClientError> {

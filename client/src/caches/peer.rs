@@ -83,12 +83,7 @@ impl NodePeer<'_> {
                 Fault::Refused(Refusal::unavailable(why))
             }
             NodeFault::Rejected(_) | NodeFault::Malformed(_) => {
-                let fault = UnavailableKeys {
-                    node: node.to_string(),
-                    address: self.link.route.address.to_string(),
-                    positions: Vec::new(),
-                    why,
-                };
+                let fault = UnavailableKeys::new(Some(&self.link.route), Vec::new(), why);
                 Fault::Rejected(Unavailable::new(cache.clone(), vec![fault]))
             }
             _ => {
@@ -138,9 +133,8 @@ impl Peer for NodePeer<'_> {
         let body = vec![Bytes::from(head), Bytes::from(payload)];
         let send = Outgoing::new(FrameKind::Fill, body, self.geometry.pieces_of(bytes), bytes);
         let path = self.table.cluster().config.path;
-        self.answer(response(
-            exchange_within_rate(&self.link, path, send, self.deadline).await,
-        ))
+        let exchanged = exchange_within_rate(&self.link, path, send, self.deadline).await;
+        self.answer(response(exchanged))
     }
 
     async fn read(&self, rows: &[u64], out: &mut [u8]) -> Result<(), Fault> {

@@ -227,13 +227,9 @@ impl<'a> Put<'a> {
         for part in &frame {
             let task = &tasks[part.task];
             let first = (part.offset / piece) as u32;
+            let bytes = part.bytes as u64;
             append_range(task.work.buffers, part.offset, part.bytes, &mut payload);
-            parts.push(FillPart::new(
-                task.at,
-                part.ticket,
-                first,
-                part.bytes as u64,
-            ));
+            parts.push(FillPart::new(task.at, part.ticket, first, bytes));
         }
         let filled = match peer.fill(parts, payload).await {
             Ok(CacheResponse::Filled(all)) if all.len() == frame.len() => Ok(all),
@@ -282,10 +278,8 @@ impl Operation for Put<'_> {
                 Reserved::Full => {}
             }
         }
-        let mut sending = Vec::new();
-        for frame in Self::frames(peer, &tickets) {
-            sending.push(Self::send(peer, tasks, frame));
-        }
+        let send = |frame| Self::send(peer, tasks, frame);
+        let sending = Vec::from_iter(Self::frames(peer, &tickets).into_iter().map(send));
         for (frame, filled) in transfer(sending).await {
             for (position, part) in frame.iter().enumerate() {
                 let task = &mut tasks[part.task];
@@ -352,11 +346,8 @@ impl Get<'_, '_> {
                 reads.add(index, &rows, value.length as usize, task.work.0);
             }
         }
-        let mut reading = Vec::new();
-        for read in reads.finish() {
-            reading.push(Self::read_one(peer, read));
-        }
-        transfer(reading).await
+        let read = |read| Self::read_one(peer, read);
+        transfer(reads.finish().into_iter().map(read).collect()).await
     }
 
     async fn read_one(peer: &impl Peer, mut read: Read<'_>) -> (Vec<usize>, Result<(), Fault>) {

@@ -31,7 +31,6 @@ use mneme_host::sync::lock;
 use mneme_proto::engram::EngramSpec;
 use mneme_proto::frame::Status;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::SchemaError;
 
 pub use ticket::Ticket;
 pub use vocabulary::Vocabulary;
@@ -139,7 +138,7 @@ impl Table {
                 "table '{}' has no multipliers, primes and offsets: make it by `mneme engram`",
                 spec.full_name()
             );
-            Refusal::from(SchemaError::new("engram", why))
+            Refusal::schema("engram", why)
         })?;
         // Validate again: the hash relies on these bounds, whatever the catalogue has sent.
         numbers.validate(numbers.rows()).map_err(Refusal::from)?;
@@ -249,28 +248,22 @@ impl Engram {
         buffers: &mut Buffers,
     ) -> Result<Shape, ClientError> {
         let shape = self.shape(texts, layer)?;
-        let Buffers {
-            compressed,
-            ids,
-            statuses,
-            ..
-        } = buffers;
         // Only the context that the n-grams need is read, so a long text costs nothing extra.
         let past = |text: &Tokens<'_>| text.first.min(self.hash.past());
         for (number, text) in texts.iter().enumerate() {
             self.check(text, text.first - past(text), number)?;
         }
-        ids.clear();
-        ids.reserve(shape.rows());
+        buffers.ids.clear();
+        buffers.ids.reserve(shape.rows());
         for at in self.hash.layers(layer).unwrap_or_default() {
             for text in texts {
                 let past = past(text);
                 let tokens = &text.ids[text.first - past..];
-                let tokens = self.vocabulary.compress(tokens, compressed);
-                self.hash.append(at, tokens, past, ids);
+                let tokens = self.vocabulary.compress(tokens, &mut buffers.compressed);
+                self.hash.append(at, tokens, past, &mut buffers.ids);
             }
         }
-        statuses.resize(ids.len(), Status::Missing);
+        buffers.statuses.resize(buffers.ids.len(), Status::Missing);
         Ok(shape)
     }
 
@@ -289,8 +282,7 @@ impl Engram {
     }
 
     fn buffers(&self) -> Buffers {
-        let mut spare = lock(&self.spare);
-        spare.pop().unwrap_or_default()
+        lock(&self.spare).pop().unwrap_or_default()
     }
 
     /// Keeps buffers for the next lookup, unless they have grown large or there are enough.

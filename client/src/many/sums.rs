@@ -24,11 +24,8 @@ impl Table {
         let bounds = [offsets, &[count]].concat();
         if bounds[0] != 0 || !bounds.is_sorted() {
             let wanted = format!("offsets that ascend from 0 to at most {count}");
-            return Err(ClientError::shape(
-                "the pull",
-                "other offsets".into(),
-                wanted,
-            ));
+            let found = "other offsets".into();
+            return Err(ClientError::shape("the pull", found, wanted));
         } else if out.len() != offsets.len() * dim {
             let found = format!("{} numbers", out.len());
             let wanted = format!("{} x {dim} numbers", offsets.len());

@@ -95,11 +95,8 @@ async fn await_recovery(map: Weak<CachedMap>, route: Arc<NodeRoute>, relapses: u
         let Some(map) = map.upgrade().filter(|map| !map.cluster.is_closed()) else {
             return;
         };
-        let is_listed = map
-            .router()
-            .nodes
-            .iter()
-            .any(|own| own.is_process_of(&route));
+        let is_same = |own: &Arc<NodeRoute>| own.is_process_of(&route);
+        let is_listed = map.router().nodes.iter().any(is_same);
         if is_listed && let Some(why) = map.probe(&route).await {
             map.prefer(|all| all.avoided.insert(process, why) != Some(why));
         } else {

@@ -34,12 +34,10 @@ impl CachedMap {
             match result {
                 Ok(()) => report.confirmed.push(node.name.to_string()),
                 Err(NodeFault::Dead) => report.unreached.push(node.name.to_string()),
-                Err(why) => faults.push(UnavailableKeys {
-                    node: node.name.to_string(),
-                    address: node.address.to_string(),
-                    positions: Vec::new(),
-                    why: NodeFault::Unconfirmed(Box::new(why)),
-                }),
+                Err(why) => {
+                    let why = NodeFault::Unconfirmed(Box::new(why));
+                    faults.push(UnavailableKeys::new(Some(node), Vec::new(), why));
+                }
             }
         }
         if faults.is_empty() {

@@ -163,10 +163,8 @@ impl CachedMap {
             return Err(Refusal::UnknownTable { table });
         }
         if router.revision >= cached.revision {
-            self.switches.fetch_add(
-                (router.generation != cached.generation).into(),
-                Ordering::SeqCst,
-            );
+            let is_switch = router.generation != cached.generation;
+            self.switches.fetch_add(is_switch.into(), Ordering::SeqCst);
             self.resets.follow(&cached, &router, &self.cluster.resets);
             self.replace(with_preference(router, &preference));
         }
@@ -299,10 +297,8 @@ impl CachedMap {
         deadline: Instant,
     ) -> Result<(), Refusal> {
         let fresh = if faults.any(wants_new_map) {
-            match self
-                .refresh(router, deadline.min(clock::now() + CONNECT_TIMEOUT))
-                .await
-            {
+            let until = deadline.min(clock::now() + CONNECT_TIMEOUT);
+            match self.refresh(router, until).await {
                 Ok(fresh) => fresh,
                 Err(ClientError::Refused(refusal)) if !refusal.is_transient() => {
                     return Err(refusal);

@@ -28,15 +28,10 @@ impl CachedMap {
     pub(crate) fn node_error(&self, route: &NodeRoute, fault: NodeFault) -> ClientError {
         match fault {
             NodeFault::Refused(refusal) => refusal.of_table(&self.router().name).into(),
-            why => ClientError::Unavailable(Unavailable::new(
-                self.router().name.clone(),
-                vec![UnavailableKeys {
-                    node: route.name.to_string(),
-                    address: route.address.to_string(),
-                    positions: Vec::new(),
-                    why,
-                }],
-            )),
+            why => {
+                let faults = vec![UnavailableKeys::new(Some(route), Vec::new(), why)];
+                ClientError::Unavailable(Unavailable::new(self.router().name.clone(), faults))
+            }
         }
     }
 
@@ -47,11 +42,8 @@ impl CachedMap {
         request: &NodeRequest,
         until: Instant,
     ) -> Result<(), ClientError> {
-        let mut asking = Vec::new();
-        for route in routes {
-            asking.push(self.ask_node_with_retries(route, request, until));
-        }
-        let mut answers = join_all(asking).await.into_iter();
+        let ask = |route| self.ask_node_with_retries(route, request, until);
+        let mut answers = join_all(routes.iter().map(ask)).await.into_iter();
         answers.try_for_each(|answer| answer.map(drop))
     }
 

@@ -73,10 +73,7 @@ impl<'a> Patience<'a> {
 
     /// Runs `work`, which looks at [`Patience::until`] itself.
     pub(crate) async fn watching<F: Future>(&self, nodes: &[Arc<NodeRoute>], work: F) -> F::Output {
-        let mut watches = FuturesUnordered::new();
-        for node in nodes {
-            watches.push(self.watch(node));
-        }
+        let mut watches = FuturesUnordered::from_iter(nodes.iter().map(|node| self.watch(node)));
         tokio::select! {
             biased;
             done = work => done,
@@ -92,12 +89,9 @@ impl<'a> Patience<'a> {
         let mut last = None;
         loop {
             sleep(PROGRESS_POLL_INTERVAL).await;
-            let asked = control(
-                &link,
-                self.cluster.config.path,
-                &NodeRequest::Progress(()),
-                self.cluster.deadline(None),
-            );
+            let path = self.cluster.config.path;
+            let deadline = self.cluster.deadline(None);
+            let asked = control(&link, path, &NodeRequest::Progress(()), deadline);
             if let Ok(NodeResponse::Progress(steps)) = asked.await
                 && last.replace(steps).is_some_and(|last| last != steps)
             {

@@ -19,6 +19,9 @@ use tokio::runtime::Handle;
 use crate::config::ClientConfig;
 use crate::limits::RDMA_RENEWED_EVERY;
 
+/// New queue pairs, which are not connected yet.
+pub(crate) type NewPairs<P> = Result<Vec<Unconnected<P>>, RdmaError>;
+
 /// A client's RDMA statistics.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize)]
 #[non_exhaustive]
@@ -167,11 +170,8 @@ impl Adapter {
     }
 
     fn live_landings(&self) -> Vec<Arc<Landing>> {
-        self.landings
-            .load()
-            .iter()
-            .filter_map(Weak::upgrade)
-            .collect()
+        let all = self.landings.load();
+        all.iter().filter_map(Weak::upgrade).collect()
     }
 
     fn parts_on<'a>(all: &'a mut Vec<Parts>, device: &Device) -> Result<&'a mut Parts, RdmaError> {
@@ -189,26 +189,18 @@ impl Adapter {
     }
 
     /// Creates `per_thread` queue pairs for READs on each runtime, listed round-robin by runtime.
-    pub(crate) fn read_pairs(
-        &self,
-        device: &Device,
-        per_thread: usize,
-    ) -> Result<Vec<Unconnected<ReadPair>>, RdmaError> {
+    pub(crate) fn read_pairs(&self, device: &Device, per_thread: usize) -> NewPairs<ReadPair> {
         let mut all = lock(&self.parts);
-        let Parts {
-            domain, readers, ..
-        } = Self::parts_on(&mut all, device)?;
-        for runtime in &self.runtimes[readers.len()..] {
-            readers.push(Reader::new(domain, runtime, self.busy_poll)?);
+        let parts = Self::parts_on(&mut all, device)?;
+        for runtime in &self.runtimes[parts.readers.len()..] {
+            let reader = Reader::new(&parts.domain, runtime, self.busy_poll)?;
+            parts.readers.push(reader);
         }
-        self.live_landings()
-            .iter()
-            .for_each(|landing| add(landing, domain));
-        let made: Result<Vec<_>, _> = readers
-            .iter()
-            .map(|reader| reader.pairs(per_thread))
-            .collect();
-        let mut made = made?;
+        for landing in &self.live_landings() {
+            add(landing, &parts.domain);
+        }
+        let made = parts.readers.iter().map(|reader| reader.pairs(per_thread));
+        let mut made = made.collect::<Result<Vec<_>, _>>()?;
         let mut pairs = Vec::new();
         for _ in 0..per_thread {
             pairs.extend(made.iter_mut().filter_map(Vec::pop));
@@ -217,28 +209,19 @@ impl Adapter {
     }
 
     /// Like [`Adapter::read_pairs`], for pairs whose completions are found by interrupts.
-    pub(crate) fn sleeping_pairs(
-        &self,
-        device: &Device,
-        per_thread: usize,
-    ) -> Result<Vec<Unconnected<ReadPair>>, RdmaError> {
+    pub(crate) fn sleeping_pairs(&self, device: &Device, per_thread: usize) -> NewPairs<ReadPair> {
         let mut all = lock(&self.parts);
-        let Parts {
-            domain, sleeper, ..
-        } = Self::parts_on(&mut all, device)?;
-        let reader = match sleeper {
+        let parts = Self::parts_on(&mut all, device)?;
+        let domain = &parts.domain;
+        let reader = match &mut parts.sleeper {
             Some(reader) => reader,
-            None => sleeper.insert(Reader::new(domain, &self.runtimes[0], Duration::ZERO)?),
+            none => none.insert(Reader::new(domain, &self.runtimes[0], Duration::ZERO)?),
         };
         reader.pairs(per_thread * self.threads())
     }
 
     /// Creates one queue pair for frames on each runtime.
-    pub(crate) fn frame_pairs(
-        &self,
-        device: &Device,
-        _per_thread: usize,
-    ) -> Result<Vec<Unconnected<FramePair>>, RdmaError> {
+    pub(crate) fn frame_pairs(&self, device: &Device, _per_thread: usize) -> NewPairs<FramePair> {
         let mut all = lock(&self.parts);
         let Parts { domain, ports, .. } = Self::parts_on(&mut all, device)?;
         for runtime in &self.runtimes[ports.len()..] {
@@ -326,11 +309,8 @@ impl Adapter {
     /// Counts and logs a failed set-up. Only the first is logged as a warning.
     pub(crate) fn setup_failed(&self, node: &str, why: impl Display) {
         self.fell_back();
-        self.warn(
-            Warning::SetUp,
-            node,
-            format_args!("calls take another path: {why}"),
-        );
+        let what = format_args!("calls take another path: {why}");
+        self.warn(Warning::SetUp, node, what);
     }
 
     /// Logs the first warning of each kind as such, and later ones for debugging.

@@ -29,6 +29,7 @@ mod trouble;
 mod waits;
 pub(crate) mod widen;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -40,7 +41,7 @@ use rustc_hash::FxHashSet;
 
 use crate::cluster::ClusterLinks;
 use crate::counts::{ReadCounts, TableCounts};
-use crate::error::{ClientError, NodeFault, Unavailable, UnavailableKeys};
+use crate::error::{ClientError, NodeFault, UnavailableKeys};
 use crate::lateness::Latencies;
 use crate::maps::CachedMap;
 use crate::options::Out;
@@ -49,7 +50,7 @@ use crate::paths::rows::{MappedTable, MappedTables};
 use crate::router::{NO_NODE, Router};
 use crate::row_cache::TableCache;
 use plan::FrameOptions;
-use scatter::{Failed, named};
+use scatter::{Failed, unavailable};
 
 /// Pulls rows of one table.
 #[derive(Debug)]
@@ -116,26 +117,17 @@ impl Failure {
         }
         let router = of.puller.map.router();
         let routes = of.options.routes(&router);
-        let mut failed = Vec::<Failed>::new();
+        let mut by_node = BTreeMap::<u32, Vec<u32>>::new();
         for (key, position) in of.keys.iter().zip(0..) {
             let node = (routes.shard(*key)).map_or(NO_NODE, |own| routes.node_of(own));
-            match failed.binary_search_by_key(&node, |own| own.node) {
-                Ok(at) => failed[at].positions.push(position),
-                Err(at) => {
-                    let (positions, why) = (vec![position], LATE);
-                    failed.insert(
-                        at,
-                        Failed {
-                            node,
-                            positions,
-                            why,
-                        },
-                    );
-                }
-            }
+            by_node.entry(node).or_default().push(position);
         }
-        let faults = failed.into_iter().map(|own| named(&router, own)).collect();
-        ClientError::Unavailable(Unavailable::new(router.name.clone(), faults))
+        let late = |(node, positions)| Failed {
+            node,
+            positions,
+            why: LATE,
+        };
+        unavailable(&router, by_node.into_iter().map(late).collect())
     }
 }
 
@@ -170,8 +162,8 @@ impl Puller {
             mapped: MappedTable::new(all, map.cluster.config.devices.clone()),
             remote: RemoteTable::default(),
             counts: map.cluster.counts_of(&map.router().spec),
-            read_in_place: ReadCounts::new(),
-            read_by_rdma: ReadCounts::new(),
+            read_in_place: ReadCounts::default(),
+            read_by_rdma: ReadCounts::default(),
             row_cache: TableCache::new(&map.cluster.row_caches),
             latencies: Latencies::default(),
             has_awaited_attach: false.into(),
@@ -195,14 +187,12 @@ fn check_missing(keys: &[u64], statuses: &[Status], missing: Missing) -> Result<
 #[cold]
 fn missing_keys(keys: &[u64], statuses: &[Status]) -> ClientError {
     let mut seen = FxHashSet::default();
-    let absent = keys
-        .iter()
-        .zip(statuses)
-        .filter(|(_, s)| **s == Status::Missing);
-    let mut named: Vec<u64> = absent
-        .map(|(&key, _)| key)
-        .filter(|&k| seen.insert(k))
-        .collect();
+    let mut named = Vec::new();
+    for (&key, &status) in keys.iter().zip(statuses) {
+        if status == Status::Missing && seen.insert(key) {
+            named.push(key);
+        }
+    }
     let total = named.len() as u64;
     named.truncate(ERROR_KEYS_NAMED_MAX);
     Refusal::MissingKeys { keys: named, total }.into()

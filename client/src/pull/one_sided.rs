@@ -18,9 +18,9 @@ use mneme_proto::rdma::Purpose;
 use super::Puller;
 use super::plan::{FrameOptions, Group, Plan};
 use super::reused::Pooled;
-use super::scatter::{Failed, fill_duplicates, named};
+use super::scatter::{Failed, fill_duplicates, unavailable};
 use crate::clock::{halfway, now_ns};
-use crate::error::{ClientError, Unavailable};
+use crate::error::ClientError;
 use crate::options::{Out, PathChoice};
 use crate::paths::frames::rdma_path::Call;
 use crate::paths::frames::rdma_rail::no_path;
@@ -236,9 +236,7 @@ async fn sources<'a>(
                     positions: plan.positions[keys].to_vec(),
                     why: no_path(why),
                 };
-                let table = router.name.clone();
-                let faults = vec![named(router, failed)];
-                return Err(ClientError::Unavailable(Unavailable::new(table, faults)));
+                return Err(unavailable(router, vec![failed]));
             }
         } else if !attached.rails[0].is_empty() {
             sources.push(ReadableNode {

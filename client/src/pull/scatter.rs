@@ -12,7 +12,7 @@ use mneme_proto::views::pad_to_8;
 use zerocopy::FromBytes;
 
 use super::plan::{FramePlan, Plan};
-use crate::error::{NodeFault, UnavailableKeys};
+use crate::error::{ClientError, NodeFault, Unavailable, UnavailableKeys};
 use crate::options::Out;
 use crate::paths::remote::hints::SlotHints;
 use crate::router::Router;
@@ -236,11 +236,12 @@ pub(crate) fn fill_duplicates_but(
 }
 
 pub(super) fn named(router: &Router, failed: Failed) -> UnavailableKeys {
-    let node = router.nodes.get(failed.node as usize);
-    UnavailableKeys {
-        node: node.map_or("none".into(), |n| n.name.to_string()),
-        address: node.map_or("no address".into(), |n| n.address.to_string()),
-        positions: failed.positions,
-        why: failed.why.of_table(&router.name),
-    }
+    let node = router.nodes.get(failed.node as usize).map(|node| &**node);
+    UnavailableKeys::new(node, failed.positions, failed.why.of_table(&router.name))
+}
+
+/// The error of a pull whose `failed` keys were not served.
+pub(super) fn unavailable(router: &Router, failed: Vec<Failed>) -> ClientError {
+    let faults = failed.into_iter().map(|own| named(router, own)).collect();
+    ClientError::Unavailable(Unavailable::new(router.name.clone(), faults))
 }

@@ -425,15 +425,13 @@ impl<'a> Pull<'a> {
 /// The error of a pull that failed for some keys. If every failure is a permanent refusal, the
 /// error is the first of these refusals.
 fn unavailable(table: String, faults: Vec<UnavailableKeys>) -> ClientError {
-    let refusal = |fault: &UnavailableKeys| match &fault.why {
-        NodeFault::Refused(refusal) if !refusal.is_transient() => Some(refusal.clone()),
-        _ => None,
-    };
-    let refusals: Option<Vec<Refusal>> = faults.iter().map(refusal).collect();
-    match refusals.and_then(|all| all.into_iter().next()) {
-        Some(refusal) => ClientError::Refused(refusal),
-        None => ClientError::Unavailable(Unavailable::new(table, faults)),
+    let is_lasting = |why: &NodeFault| matches!(why, NodeFault::Refused(r) if !r.is_transient());
+    if faults.iter().all(|fault| is_lasting(&fault.why))
+        && let Some(NodeFault::Refused(first)) = faults.first().map(|fault| &fault.why)
+    {
+        return first.clone().into();
     }
+    ClientError::Unavailable(Unavailable::new(table, faults))
 }
 
 /// Replaces each timeout in `failed` by a more specific fault from the previous try at that node,

@@ -20,10 +20,10 @@ use tokio::time::sleep_until;
 use super::PullArgs;
 use super::call::{self, Slot};
 use super::plan::FrameOptions;
-use super::scatter::{Failed, named};
+use super::scatter::{Failed, unavailable};
 use super::trouble::Trouble;
 use crate::clock::{halfway, now_ns};
-use crate::error::{ClientError, NodeFault, Unavailable};
+use crate::error::{ClientError, NodeFault};
 use crate::limits::{CALL_KEYS_MAX, DEVICE_PATH_RELAPSES};
 use crate::options::{Out, PathChoice};
 use crate::paths::frames::rdma_path;
@@ -68,13 +68,8 @@ impl<'a> PullArgs<'a> {
             // After that refusal the caller pulls in another way, which is counted.
             if !matches!(outcome, Err(ClientError::NotDirect { .. })) {
                 let mut trouble = None;
-                Trouble::count(
-                    &mut trouble,
-                    &pull.args,
-                    None,
-                    Some(&outcome),
-                    clock::since(begun),
-                );
+                let took = clock::since(begun);
+                Trouble::count(&mut trouble, &pull.args, None, Some(&outcome), took);
                 trouble.into_iter().for_each(|trouble| trouble.log(None));
             }
             outcome.map(drop)
@@ -396,11 +391,6 @@ impl DevicePull<'_> {
         }
         outcome.map(drop)
     }
-}
-
-fn unavailable(router: &Router, failed: Vec<Failed>) -> ClientError {
-    let faults = failed.into_iter().map(|own| named(router, own)).collect();
-    ClientError::Unavailable(Unavailable::new(router.name.clone(), faults))
 }
 
 /// Why no row of the table can be read by READ at present.

@@ -84,13 +84,7 @@ fn unavailable(router: &Router, failure: PushFailure) -> Unavailable {
         let Fate::NotSent(why) = part.fate.clone() else {
             continue;
         };
-        let node = router.node(part.shard);
-        let fault = UnavailableKeys {
-            node: node.map_or("none".into(), |n| n.name.to_string()),
-            address: node.map_or("no address".into(), |n| n.address.to_string()),
-            positions: Vec::new(),
-            why,
-        };
+        let fault = UnavailableKeys::new(router.node(part.shard).map(Arc::as_ref), Vec::new(), why);
         if !faults.contains(&fault) {
             faults.push(fault);
         }

@@ -70,13 +70,9 @@ pub(super) fn close_sessions(
         let router = map.router();
         let mut by_node = BTreeMap::new();
         for (shard, session) in sessions {
-            if let Some(route) = router
-                .node(shard)
-                .filter(|route| !route.dead && router.generation.0 == 0)
-            {
-                let (_, own) = by_node
-                    .entry(route.id)
-                    .or_insert_with(|| (route, Vec::new()));
+            let live = router.node(shard).filter(|route| !route.dead);
+            if let Some(route) = live.filter(|_| router.generation.0 == 0) {
+                let (_, own) = by_node.entry(route.id).or_insert((route, Vec::new()));
                 own.push((ShardIndex(shard), session));
             }
         }
@@ -173,7 +169,7 @@ impl<'a> Call<'a> {
         };
         match control(&self.node(shards[0])?, path, &request, self.timeout).await? {
             NodeResponse::Sessions(ids) if ids.len() == shards.len() => Ok(Reply::Opened(ids)),
-            _ => Err(malformed("it opened other sessions than were asked")),
+            _ => Err(malformed("the opened sessions do not match the request")),
         }
     }
 
@@ -194,7 +190,7 @@ impl<'a> Call<'a> {
                 let applied = applied.then(|| self.applied(part, missing));
                 Ok(Reply::Voided(applied))
             }
-            Ok(_) => Err(malformed("it did not tell the outcome of a sequence")),
+            Ok(_) => Err(malformed("the response lacks the outcome of a sequence")),
             Err(NodeFault::Refused(Refusal::Sequence { .. })) => {
                 Ok(Reply::Failed(NodeFault::Forgotten))
             }
@@ -341,7 +337,7 @@ fn decode(body: Body, parts: &[(Part, Sequence)]) -> Result<Vec<Result<Applied, 
     let view = PushedView::parse(&body).map_err(|error| error.to_string())?;
     let shards = view.outcomes.iter().map(|outcome| outcome.shard.get());
     if !shards.eq(parts.iter().map(|(part, _)| part.shard())) {
-        return Err("it answered other parts than were sent".into());
+        return Err("the answered parts do not match the sent ones".into());
     }
     let refusals: Vec<Refusal> = match view.refusals {
         [] => Vec::new(),
@@ -354,10 +350,8 @@ fn decode(body: Body, parts: &[(Part, Sequence)]) -> Result<Vec<Result<Applied, 
             results.push(Ok(Applied { rows, ignored }));
             continue;
         };
-        let refusal = refusals.get(at as usize);
-        results.push(Err(refusal
-            .ok_or("it refused a part without a reason")?
-            .clone()));
+        let refusal = refusals.get(at as usize).cloned();
+        results.push(Err(refusal.ok_or("it refused a part without a reason")?));
     }
     Ok(results)
 }

@@ -410,8 +410,8 @@ impl Router {
 
     /// Whether the map lists the node process of `route` as alive.
     pub(crate) fn lists_alive(&self, route: &NodeRoute) -> bool {
-        let mut nodes = self.nodes.iter();
-        nodes.any(|now| (now.id, now.incarnation, now.dead) == (route.id, route.incarnation, false))
+        let is_alive = |now: &Arc<NodeRoute>| now.is_process_of(route) && !now.dead;
+        self.nodes.iter().any(is_alive)
     }
 
     /// Groups shards by the nodes that hold a replica for which `is_wanted` is true. A shard with
@@ -453,11 +453,7 @@ impl Router {
 
     /// Shards by their primary: `(node, shards)` for every node that has one.
     pub(crate) fn shards_by_node(&self) -> Vec<(Arc<NodeRoute>, Vec<ShardIndex>)> {
-        let mut all: Vec<_> = self
-            .nodes
-            .iter()
-            .map(|node| (node.clone(), vec![]))
-            .collect();
+        let mut all: Vec<_> = self.nodes.iter().map(|n| (n.clone(), vec![])).collect();
         for shard in 0..self.shards() {
             if let Some((_, shards)) = all.get_mut(self.node_of(shard) as usize) {
                 shards.push(ShardIndex(shard));
@@ -525,17 +521,13 @@ fn check(map: &TableMap) -> Result<(), MapError> {
     spec.validate()
         .map_err(|e| MapError::Content(e.to_string()))?;
     if spec.shards == 0 || spec.shards > SHARDS_MAX || map.shards.len() != spec.shards as usize {
-        return wrong(format!(
-            "{} shards listed, {} said",
-            map.shards.len(),
-            spec.shards
-        ));
+        let listed = map.shards.len();
+        return wrong(format!("{listed} shards listed, {} expected", spec.shards));
     }
     for (index, shard) in map.shards.iter().enumerate() {
-        for replica in &shard.replicas {
-            if replica.node as usize >= map.nodes.len() {
-                return wrong(format!("shard {index} names node {} of none", replica.node));
-            }
+        let mut nodes = shard.replicas.iter().map(|replica| replica.node as usize);
+        if let Some(node) = nodes.find(|node| *node >= map.nodes.len()) {
+            return wrong(format!("shard {index} names the unlisted node {node}"));
         }
     }
     Ok(())

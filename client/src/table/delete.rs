@@ -77,16 +77,10 @@ impl Table {
             lr: None,
             path: self.cluster().config.path,
         };
-        match push(
-            &own.all.pushers,
-            &own.pusher,
-            &own.puller.counts,
-            prepared,
-            deadline,
-            Some(deleted),
-        )
-        .await
-        {
+        let pushers = &own.all.pushers;
+        let counts = &own.puller.counts;
+        let deleted = Some(deleted);
+        match push(pushers, &own.pusher, counts, prepared, deadline, deleted).await {
             Ok(_) => Ok(()),
             Err(NotPushed::Failed(error)) => Err(error),
             Err(NotPushed::OverLimit(..)) => unreachable!("a delete adds no rows"),

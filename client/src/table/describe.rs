@@ -143,11 +143,8 @@ fn region_of_version(
     let mut copies = map.shards.get(shard.0 as usize)?.replicas.iter();
     let own = copies.find(|copy| map.nodes[copy.node as usize].node == node);
     let listed = own.and_then(|copy| copy.region.clone());
-    Some(
-        listed
-            .filter(|listed| listed.digest != reported.digest)
-            .unwrap_or(reported),
-    )
+    let other_version = listed.filter(|listed| listed.digest != reported.digest);
+    Some(other_version.unwrap_or(reported))
 }
 
 /// A shard with its node, region and memory tier.
@@ -223,14 +220,12 @@ impl Table {
             let served = found.served.into_iter();
             shards.extend(served.filter_map(|(shard, region)| {
                 let region = region_of_version(&map, shard, route.id, region)?;
+                let medium = media.get(usize::from(region.medium));
                 Some(ShardReport {
                     shard,
                     node: route.id,
                     node_name: route.name.to_string(),
-                    tier: media
-                        .get(usize::from(region.medium))
-                        .filter(|m| !m.is_disk())
-                        .map(|m| m.tier),
+                    tier: medium.filter(|m| !m.is_disk()).map(|m| m.tier),
                     is_on_disk: entry.is_some_and(|entry| entry.has_on_disk(&region)),
                     region,
                 })

@@ -27,13 +27,10 @@ pub(crate) fn check_same(
     let Some(((field, has), (_, wants))) = pairs.find(|(has, wants)| has != wants) else {
         return Ok(());
     };
-    Err(Refusal::schema(
-        field,
-        format!(
-            "table '{}' exists with {has}, not {wants}: choose another name, or drop it",
-            wanted.full_name()
-        ),
-    ))
+    let name = wanted.full_name();
+    let why =
+        format!("table '{name}' exists with {has}, not {wants}: choose another name, or drop it");
+    Err(Refusal::schema(field, why))
 }
 
 fn settings(spec: &TableSpec, shards: u32, copies: u32) -> [(&'static str, String); 14] {
@@ -43,6 +40,8 @@ fn settings(spec: &TableSpec, shards: u32, copies: u32) -> [(&'static str, Strin
     };
     let planes = spec.schema.planes.iter();
     let planes = planes.map(|p| format!("{}:{}:{}", p.name, p.dtype, p.width));
+    let padding_key = spec.padding_key.map(|key| key.to_string());
+    let engram = spec.engram.as_ref().map(|numbers| format!("{numbers:?}"));
     let none = || "none".to_owned();
     [
         ("kind", kind),
@@ -52,18 +51,10 @@ fn settings(spec: &TableSpec, shards: u32, copies: u32) -> [(&'static str, Strin
         ("init", spec.init.to_string()),
         ("seed", spec.seed.to_string()),
         ("default", spec.default_value.to_string()),
-        (
-            "padding_key",
-            spec.padding_key.map_or_else(none, |key| key.to_string()),
-        ),
+        ("padding_key", padding_key.unwrap_or_else(none)),
         ("rounding", format!("{:?}", spec.rounding).to_lowercase()),
         ("master", spec.master.to_string()),
-        (
-            "engram",
-            spec.engram
-                .as_ref()
-                .map_or_else(none, |numbers| format!("{numbers:?}")),
-        ),
+        ("engram", engram.unwrap_or_else(none)),
         ("tier", spec.tier.to_string()),
         ("shards", shards.to_string()),
         ("replicas", copies.to_string()),

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::ids::NodeId;
 use mneme_proto::layout::Layout;
-use mneme_proto::map::{Descriptor, Medium, PathKind, RegionState};
+use mneme_proto::map::{Descriptor, Medium, PathCost, PathKind, RegionState};
 use mneme_proto::refusal::Refusal;
 
 use super::Table;
 use crate::error::ClientError;
 use crate::options::{PathChoice, PathReport, Transport, WhereReport};
-use crate::paths::cost::SOCKET_COST;
+use crate::paths::cost::{Observed, SOCKET_COST};
 use crate::paths::frames::links::NodeLink;
 use crate::paths::frames::rdma_path::RdmaNode;
 use crate::router::Router;
@@ -140,20 +140,14 @@ impl Table {
             predicted_us: us(predicted_ns),
             observed_us: seen_ns.map(us),
             chosen: path == chosen && !fails,
-            why: if path == chosen && !fails {
-                why
-            } else if path == Transport::Rdma {
-                rdma.err().unwrap_or("dearer")
-            } else if path == node.tcp.transport() {
-                tcp.err().unwrap_or("dearer")
-            } else if forced == PathChoice::Tcp {
-                "the configuration asks for tcp"
-            } else if forced == PathChoice::Rdma {
-                "the configuration asks for rdma"
-            } else if path == Transport::Local {
-                "not worth its set-up yet"
-            } else {
-                "dearer"
+            why: match (path, forced) {
+                _ if path == chosen && !fails => why,
+                (Transport::Rdma, _) => rdma.err().unwrap_or("dearer"),
+                _ if path == node.tcp.transport() => tcp.err().unwrap_or("dearer"),
+                (_, PathChoice::Tcp) => "the configuration asks for tcp",
+                (_, PathChoice::Rdma) => "the configuration asks for rdma",
+                (Transport::Local, _) => "not worth its set-up yet",
+                _ => "dearer",
             },
         };
         paths.into_iter().map(report).collect()
@@ -168,49 +162,36 @@ fn costs(
     is_readable: bool,
     bytes: u64,
 ) -> Vec<(Transport, u64, Option<u64>)> {
+    // The prediction is that of the row's own pool, because a node's pools were probed separately.
+    let path = |path, observed: &Observed, cost: &PathCost, of_pool: Option<PathKind>| {
+        let offered = of_pool.and_then(|kind| medium?.path(kind));
+        let predicted_ns = offered.map_or(cost, |own| &own.cost).predict_ns(1, bytes);
+        (path, predicted_ns, observed.estimate_ns(cost, 1, bytes))
+    };
+    let NodeLink { local, tcp, .. } = node;
     let mut paths = Vec::new();
-    // Use the cost of the row's own pool: a node's pools were probed separately.
-    let of_pool = |kind| Some(&medium?.path(kind)?.cost);
-    if let Some(cost) = node
-        .local
-        .load_cost()
-        .filter(|_| shares || node.local.offer().is_some())
+    if let Some(cost) = local.load_cost()
+        && (shares || local.offer().is_some())
     {
-        let (seen, cost) = if medium.is_some_and(Medium::is_disk) {
-            (
-                node.local.frames.estimate_ns(&SOCKET_COST, 1, bytes),
-                &SOCKET_COST,
-            )
+        paths.push(if medium.is_some_and(Medium::is_disk) {
+            path(Transport::Local, &local.frames, &SOCKET_COST, None)
         } else {
-            (
-                node.local.rows.estimate_ns(cost, 1, bytes),
-                of_pool(PathKind::Local).unwrap_or(cost),
-            )
-        };
-        paths.push((Transport::Local, cost.predict_ns(1, bytes), seen));
+            path(Transport::Local, &local.rows, cost, Some(PathKind::Local))
+        });
     }
     if node.route.rdma.is_some() {
         let RdmaNode { reads, frames, .. } = &node.rdma;
-        let (cost, observed) = if is_readable {
-            (&reads.cost, &reads.observed)
+        paths.push(if is_readable {
+            path(Transport::Rdma, &reads.observed, &reads.cost, None)
         } else {
-            (&frames.cost, &frames.observed)
-        };
-        paths.push((
-            Transport::Rdma,
-            cost.predict_ns(1, bytes),
-            observed.estimate_ns(cost, 1, bytes),
-        ));
+            path(Transport::Rdma, &frames.observed, &frames.cost, None)
+        });
     }
     let cost = &node.route.cost;
-    let seen = node.quic.observed.estimate_ns(cost, 1, bytes);
-    let cost = of_pool(PathKind::Quic).unwrap_or(cost);
-    paths.push((Transport::Quic, cost.predict_ns(1, bytes), seen));
+    let of_pool = Some(PathKind::Quic);
+    paths.push(path(Transport::Quic, &node.quic.observed, cost, of_pool));
     if node.route.tcp.is_some() {
-        let tcp = &node.tcp;
-        let cost = &node.tcp.cost;
-        let seen = tcp.observed.estimate_ns(cost, 1, bytes);
-        paths.push((tcp.transport(), cost.predict_ns(1, bytes), seen));
+        paths.push(path(tcp.transport(), &tcp.observed, &tcp.cost, None));
     }
     paths
 }

@@ -145,22 +145,17 @@ impl Table {
         })?;
         let is_asked = |shard: &ShardIndex| shards.binary_search(shard).is_ok();
         found.served.retain(|(shard, _)| is_asked(shard));
-        found
-            .out_of_service
-            .retain(|outage| is_asked(&outage.shard));
+        let outages = &mut found.out_of_service;
+        outages.retain(|outage| is_asked(&outage.shard));
         // The node reports nothing about a shard whose primary it is not, or not yet.
-        let told = found.served.iter().map(|(shard, _)| *shard);
-        let told: BTreeSet<_> = told
-            .chain(found.out_of_service.iter().map(|o| o.shard))
-            .collect();
-        let silent = shards.iter().filter(|shard| !told.contains(shard));
-        found
-            .out_of_service
-            .extend(silent.map(|&shard| ShardOutage {
-                shard,
-                why: AWAITS_COPY.into(),
-                is_recovering: true,
-            }));
+        let served = found.served.iter().map(|(shard, _)| *shard);
+        let reported = BTreeSet::from_iter(served.chain(outages.iter().map(|own| own.shard)));
+        let unreported = shards.iter().filter(|shard| !reported.contains(shard));
+        outages.extend(unreported.map(|&shard| ShardOutage {
+            shard,
+            why: AWAITS_COPY.into(),
+            is_recovering: true,
+        }));
         Ok((route, shards, Some(found)))
     }
 
@@ -172,16 +167,12 @@ impl Table {
     ) -> Result<Inspection, ClientError> {
         let cached = self.cached();
         let table = self.id();
-        let answer = match cached
-            .ask_node(route, &NodeRequest::Inspect { table }, deadline)
-            .await
-        {
+        let ask = |request| async move { cached.ask_node(route, &request, deadline).await };
+        let answer = match ask(NodeRequest::Inspect { table }).await {
             // Nodes of releases up to 0.2.0 do not know `Inspect`. They answer `Describe`, but
             // refuse it while a shard is out of service.
             Err(ClientError::Refused(Refusal::Version { .. })) => {
-                cached
-                    .ask_node(route, &NodeRequest::Describe { table }, deadline)
-                    .await?
+                ask(NodeRequest::Describe { table }).await?
             }
             answer => answer?,
         };
@@ -199,10 +190,8 @@ impl Table {
 
 /// The shards that wait for a promotion, by the node of their first live copy.
 fn without_primary(router: &Router) -> Vec<(Arc<NodeRoute>, Vec<ShardIndex>)> {
-    let mut vacant = (0..router.shards())
-        .filter(|s| router.node(*s).is_none())
-        .peekable();
-    if vacant.peek().is_none() {
+    let vacant = Vec::from_iter((0..router.shards()).filter(|s| router.node(*s).is_none()));
+    if vacant.is_empty() {
         return Vec::new();
     }
     let map = router.map();

@@ -8,7 +8,6 @@ use mneme_host::sync::lock;
 use mneme_net::background::boxed;
 use mneme_proto::ids::{Revision, TableId};
 use mneme_proto::refusal::Refusal;
-use tokio::task::AbortHandle;
 
 use super::Table;
 use super::reports::keep_reporting;
@@ -22,6 +21,7 @@ use crate::push::{Pusher, Pushers};
 use crate::router::Router;
 use crate::shared_map::SharedMap;
 use crate::stats::ClientStats;
+use crate::task::AbortOnDrop;
 
 /// What all handles to a table share.
 #[derive(Debug)]
@@ -44,12 +44,12 @@ impl Drop for TableShared {
 /// What all handles of a client share.
 #[derive(Debug)]
 pub(crate) struct Tables {
+    watching: Mutex<Option<AbortOnDrop<()>>>,
     pub(crate) cluster: Arc<ClusterLinks>,
     pub(crate) pushers: Arc<Pushers>,
     by_id: SharedMap<TableId, Weak<TableShared>>,
     mapped: Arc<MappedTables>,
     opened: Arc<Opened>,
-    watching: Mutex<Option<AbortHandle>>,
 }
 
 impl Tables {
@@ -71,16 +71,13 @@ impl Tables {
         };
         let listed = Arc::downgrade(&tables);
         let open = move || {
-            let in_use = listed
-                .upgrade()
-                .into_iter()
-                .flat_map(|tables| tables.in_use());
-            in_use.map(|table| table.map.router().table).collect()
+            let in_use = listed.upgrade().map_or_else(Vec::new, |all| all.in_use());
+            in_use.iter().map(|own| own.map.router().table).collect()
         };
         let catalogue = tables.cluster.catalogue.clone();
         let watching = watch(catalogue, revision, tables.opened.clone(), open, announce);
         let watching = tables.cluster.runtime.spawn(boxed(watching));
-        *lock(&tables.watching) = Some(watching.abort_handle());
+        *lock(&tables.watching) = Some(AbortOnDrop(watching));
         let reporting = keep_reporting(Arc::downgrade(&tables));
         tables.cluster.runtime.spawn(boxed(reporting));
         tables
@@ -94,12 +91,8 @@ impl Tables {
         let name = self
             .cluster
             .table_name(&router.spec.tenant, &router.spec.name);
-        let is_taken = |_| Refusal::Schema {
-            field: format!("table '{name}'"),
-            why: "an old catalogue has told this client that its id is another table's: connect \
-                  again"
-                .into(),
-        };
+        let why = "an outdated catalogue has reused the id of another open table: connect again";
+        let is_taken = |_| Refusal::schema(format!("table '{name}'"), why);
         let mut entry = self.by_id.entry(id).or_default();
         if let Some(shared) = entry.upgrade() {
             drop(entry);
@@ -170,14 +163,6 @@ impl Tables {
 
     /// Ends the watch of the catalogue.
     pub(crate) fn stop_watching(&self) {
-        if let Some(watching) = lock(&self.watching).take() {
-            watching.abort();
-        }
-    }
-}
-
-impl Drop for Tables {
-    fn drop(&mut self) {
-        self.stop_watching();
+        *lock(&self.watching) = None;
     }
 }

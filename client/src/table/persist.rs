@@ -13,16 +13,14 @@ use crate::maps::patience::Patience;
 
 impl Table {
     /// Sends a request that may take long to each live node with a copy.
-    pub(crate) async fn ask_copies(&self, request: &NodeRequest) -> Result<(), ClientError> {
+    async fn ask_copies(&self, request: &NodeRequest) -> Result<(), ClientError> {
         let cached = self.cached();
-        let router = cached.router();
-        let nodes = Vec::from_iter(router.live_copies().into_iter().map(|(route, _)| route));
+        let nodes = cached.router().live_copies();
         let patience = &Patience::new(self.cluster(), None, Duration::ZERO);
-        let mut asking = Vec::new();
-        for node in &nodes {
-            asking.push(cached.ask_node_patiently(node, request, true, patience));
-        }
-        try_join_all(asking).await.map(drop)
+        let ask = |route| cached.ask_node_patiently(route, request, true, patience);
+        try_join_all(nodes.iter().map(|(route, _)| ask(route)))
+            .await
+            .map(drop)
     }
 
     /// Checks that the nodes have the state of the optimizer that `options` name, or room for it.
@@ -30,19 +28,14 @@ impl Table {
         &self,
         options: &[(String, String)],
     ) -> Result<(), ClientError> {
-        let spec = self.spec();
-        let state_bytes = spec
-            .with_optimizer_of(options)
-            .map_err(Refusal::from)?
-            .state_bytes();
+        let spec = self.spec().with_optimizer_of(options);
+        let state_bytes = spec.map_err(Refusal::from)?.state_bytes();
         if state_bytes == 0 || self.state() != TableState::Mutable {
             return Ok(());
         }
-        self.ask_copies(&NodeRequest::CheckStateRoom {
-            table: self.id(),
-            state_bytes,
-        })
-        .await
+        let table = self.id();
+        let request = NodeRequest::CheckStateRoom { table, state_bytes };
+        self.ask_copies(&request).await
     }
 
     /// Waits until every node logs the table's pushes and has checkpoints of its earlier rows.
@@ -52,17 +45,12 @@ impl Table {
         if router.state != TableState::Mutable {
             return Ok(());
         }
-        let answers = self
-            .ask_copies(&NodeRequest::Persist {
-                table: router.table,
-            })
-            .await;
+        let table = router.table;
+        let answers = self.ask_copies(&NodeRequest::Persist { table }).await;
         answers.map_err(|error| {
-            ClientError::Refused(Refusal::table_state(
-                router.name.clone(),
-                "set to disk, but not all its rows are there yet",
-                format!("its nodes go on; set it again to wait for them ({error})"),
-            ))
+            let state = "set to disk, but not all its rows are there yet";
+            let remedy = format!("its nodes keep writing them; repeat the call to wait ({error})");
+            Refusal::table_state(&router.name, state, remedy).into()
         })
     }
 }

@@ -12,6 +12,7 @@ use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, CopyRemoval, NodeRequest, NodeResponse, TableRef,
 };
 use mneme_proto::ids::ShardIndex;
+use mneme_proto::map::NodeEntry;
 use mneme_proto::moves::{RemovedCopy, RemovedRows};
 use mneme_proto::recovery::Salvaged;
 use mneme_proto::refusal::Refusal;
@@ -119,16 +120,13 @@ impl Table {
         let soon = || patience.until().min(self.cluster().deadline(None));
         let mut router = cached.refresh(&cached.router(), soon()).await?;
         if router.generation.0 != 0 {
-            return Err(ClientError::Refused(Refusal::table_state(
-                router.spec.full_name(),
-                "sealed",
-                format!(
-                    "`mneme table scrub {0}` mends its files from other copies; else restore them \
-                     and restart the node, or import it again. `mneme export {0} FILE --partial` \
-                     saves the rows that can be read",
-                    self.name()
-                ),
-            )));
+            let remedy = format!(
+                "`mneme table scrub {0}` repairs its files from other copies; else restore them \
+                 and restart the node, or import it again. `mneme export {0} FILE --partial` \
+                 saves the rows that can be read",
+                self.name()
+            );
+            return Err(Refusal::table_state(router.spec.full_name(), "sealed", remedy).into());
         }
         let nodes = match cached.ask(CatalogueRequest::Status, soon()).await? {
             CatalogueResponse::Status(status) => status.nodes,
@@ -159,23 +157,20 @@ impl Table {
         for only in nodes.iter_mut().filter_map(|(_, only)| only.as_mut()) {
             only.retain(|shard| !is_restored(*shard));
         }
+        // The copies of a replicated shard are compared first, and only the best is salvaged.
+        let at_once = apply && !router.is_replicated;
+        let mut salvaged = self.salvage_on(&nodes, at_once, patience).await?;
         if router.is_replicated {
-            let planned = self.salvage_on(&nodes, false, patience).await?;
-            let best = best_copies(planned);
+            salvaged = best_copies(salvaged);
             for (route, only) in &mut nodes {
-                let own = best.iter().filter(|shard| *shard.node == *route.name);
+                let own = salvaged.iter().filter(|shard| *shard.node == *route.name);
                 *only = Some(own.map(|shard| shard.shard).collect());
             }
-            report.shards.extend(if apply {
-                self.salvage_on(&nodes, true, patience).await?
-            } else {
-                best
-            });
-        } else {
-            report
-                .shards
-                .extend(self.salvage_on(&nodes, apply, patience).await?);
+            if apply {
+                salvaged = self.salvage_on(&nodes, true, patience).await?;
+            }
         }
+        report.shards.extend(salvaged);
         report.shards.extend(restored);
         report.shards.shared_sort_by_key(|shard| shard.shard);
         for shard in &mut report.shards {
@@ -221,19 +216,16 @@ impl Table {
                 |now: &Router, copy: &RecoveredShard| now.node(copy.shard.0).is_some();
             let served = cached.until(|now| restored.iter().all(|copy| has_primary(now, copy)));
             let why = "a node is still reading a removed copy: see `mneme status`";
-            let served = patience
-                .run(&nodes, |until| timeout_at(until.into(), served))
-                .await;
-            served
-                .ok()
-                .and_then(Result::ok)
-                .ok_or_else(|| Refusal::unavailable(why))?;
+            let waited = patience.run(&nodes, |until| timeout_at(until.into(), served));
+            if !matches!(waited.await, Ok(Ok(()))) {
+                return Err(Refusal::unavailable(why).into());
+            }
         }
         Ok(restored)
     }
 
     /// The copies that have left their replica sets, and that their nodes still keep.
-    pub(super) async fn list_removed(
+    pub(crate) async fn list_removed(
         &self,
         until: Instant,
     ) -> Result<Vec<RemovedCopy>, ClientError> {
@@ -260,10 +252,8 @@ impl Table {
         for copies in all.chunk_by(|a, b| a.node.node == b.node.node) {
             let route = Arc::new(NodeRoute::of(&copies[0].node, None, Vec::new()));
             let request = NodeRequest::RemovedRows { table };
-            let kept = match cached
-                .ask_node_patiently(&route, &request, false, patience)
-                .await?
-            {
+            let answer = cached.ask_node_patiently(&route, &request, false, patience);
+            let kept = match answer.await? {
                 NodeResponse::RemovedRows(kept) => kept,
                 answer => return Err(unexpected(&route, &answer)),
             };
@@ -298,17 +288,15 @@ impl Table {
         apply: bool,
         patience: &Patience<'_>,
     ) -> Result<Vec<RecoveredShard>, ClientError> {
+        let cached = self.cached();
         let mut asking = Vec::new();
         for (route, only) in nodes.iter().filter(|(_, only)| *only != Some(Vec::new())) {
             let table = self.id();
             let only = only.clone();
             asking.push(async move {
                 let request = NodeRequest::Salvage { table, apply, only };
-                match self
-                    .cached()
-                    .ask_node_patiently(route, &request, false, patience)
-                    .await?
-                {
+                let answer = cached.ask_node_patiently(route, &request, false, patience);
+                match answer.await? {
                     NodeResponse::Salvaged(shards) => {
                         let shards = shards.into_iter();
                         Ok(shards.map(|s| RecoveredShard::of(route, s)).collect())
@@ -329,29 +317,25 @@ type Candidate = (Arc<NodeRoute>, Option<Vec<ShardIndex>>);
 /// copy that is not lost, or if all are lost. Otherwise a salvage would discard another copy's
 /// rows.
 fn candidates(router: &Router) -> Vec<Candidate> {
-    let mut nodes: Vec<Candidate> = if router.is_replicated {
-        router
-            .nodes
-            .iter()
-            .map(|n| (n.clone(), Some(Vec::new())))
-            .collect()
-    } else {
-        router.routes().into_iter().map(|n| (n, None)).collect()
-    };
-    let shards = router.map().shards.into_iter().zip(0..);
-    for (shard, index) in shards.filter(|_| router.is_replicated) {
+    if !router.is_replicated {
+        let live = router.routes().into_iter().filter(|route| !route.dead);
+        return live.map(|route| (route, None)).collect();
+    }
+    let mut by_node = vec![Vec::new(); router.nodes.len()];
+    for (shard, index) in router.map().shards.iter().zip(0..) {
         let left = shard.replicas.iter().filter(|copy| !copy.lost).count();
-        for copy in shard
-            .replicas
-            .iter()
-            .filter(|c| left == usize::from(!c.lost))
-        {
-            let only = nodes[copy.node as usize].1.get_or_insert_default();
-            only.push(ShardIndex(index));
+        for copy in &shard.replicas {
+            if left == usize::from(!copy.lost) {
+                by_node[copy.node as usize].push(ShardIndex(index));
+            }
         }
     }
-    nodes.retain(|(route, _)| !route.dead);
-    nodes
+    let nodes = router
+        .nodes
+        .iter()
+        .cloned()
+        .zip(by_node.into_iter().map(Some));
+    nodes.filter(|(route, _)| !route.dead).collect()
 }
 
 /// For each shard, the dead nodes that have a listed or a removed copy of it and may return.
@@ -362,20 +346,18 @@ fn dead_copies(
 ) -> Vec<Vec<String>> {
     let map = router.map();
     let mut copies = vec![Vec::new(); map.shards.len()];
-    let listed = map.shards.iter().enumerate().flat_map(|(index, shard)| {
-        let nodes = shard
-            .replicas
-            .iter()
-            .map(|copy| &map.nodes[copy.node as usize]);
-        nodes.map(move |node| (index, node))
-    });
-    let removed = removed
-        .iter()
-        .map(|copy| (copy.shard.0 as usize, &copy.node));
-    for (index, node) in listed.chain(removed) {
+    let mut add = |shard: usize, node: &NodeEntry| {
         if node.dead && is_listed(&node.name) {
-            copies[index].push(node.name.clone());
+            copies[shard].push(node.name.clone());
         }
+    };
+    for (index, shard) in map.shards.iter().enumerate() {
+        for copy in &shard.replicas {
+            add(index, &map.nodes[copy.node as usize]);
+        }
+    }
+    for copy in removed {
+        add(copy.shard.0 as usize, &copy.node);
     }
     copies
 }
@@ -401,18 +383,13 @@ fn on_dead_nodes(router: &Router, is_listed: impl Fn(&str) -> bool) -> RecoveryR
     let map = router.map();
     let mut report = RecoveryReport::default();
     for (shard, index) in map.shards.iter().zip(0..) {
-        let nodes = shard
-            .replicas
-            .iter()
-            .map(|copy| (copy, &router.nodes[copy.node as usize]));
         // In an unreplicated table, a second entry only replaces a dead node during a load.
         let members = if router.is_replicated { usize::MAX } else { 1 };
-        let nodes: Vec<_> = nodes.take(members).collect();
+        let copies = shard.replicas.iter().take(members);
+        let nodes = Vec::from_iter(copies.map(|copy| (copy, &router.nodes[copy.node as usize])));
         let is_lost = shard.replicas.iter().all(|copy| copy.lost);
-        if nodes
-            .iter()
-            .any(|(copy, node)| !node.dead && (is_lost || !copy.lost))
-        {
+        let mut live = nodes.iter().filter(|(_, node)| !node.dead);
+        if live.any(|(copy, _)| is_lost || !copy.lost) {
             continue;
         }
         let awaited = nodes.iter().filter(|(_, n)| n.dead && is_listed(&n.name));

@@ -6,8 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use futures::future::BoxFuture;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use mneme_host::clock;
 use mneme_host::sort::SharedSort;
 use mneme_net::background::boxed;
@@ -64,9 +63,7 @@ pub(super) async fn keep_reporting(tables: Weak<Tables>) {
 impl Tables {
     /// Reports what has been read since the last report.
     pub(crate) fn report_reads(&self, deadline: Instant) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            send(&self.cluster, take_due(self), deadline).await;
-        })
+        Box::pin(async move { send(&self.cluster, take_due(self), deadline).await })
     }
 }
 
@@ -80,8 +77,7 @@ fn take_due(tables: &Tables) -> Due {
         let whole = puller.counts.take_in_place(&router);
         for (node, reads) in [whole, in_place, by_rdma].into_iter().flatten() {
             if let Some(route) = router.nodes.get(node as usize).filter(|node| !node.dead) {
-                let empty = || (route.clone(), Vec::new());
-                due.entry(route.id).or_insert_with(empty).1.push(reads);
+                add(&mut due, route, reads);
             }
         }
     }
@@ -96,17 +92,19 @@ fn add_held(tables: &Tables, salt: u64, due: &mut Due) {
         let router = table.map.router();
         let mut nodes = Vec::from_iter(router.nodes.iter().filter(|node| !node.dead));
         nodes.shared_sort_by_key(|node| mix64(node.id.0 ^ salt));
+        let held = DirectReads {
+            table: router.table,
+            ..DirectReads::default()
+        };
         for route in nodes.into_iter().take(HANDLES_REPORTED_TO) {
-            let empty = || (route.clone(), Vec::new());
-            due.entry(route.id)
-                .or_insert_with(empty)
-                .1
-                .push(DirectReads {
-                    table: router.table,
-                    ..DirectReads::default()
-                });
+            add(due, route, held.clone());
         }
     }
+}
+
+fn add(due: &mut Due, route: &Arc<NodeRoute>, reads: DirectReads) {
+    let empty = || (route.clone(), Vec::new());
+    due.entry(route.id).or_insert_with(empty).1.push(reads);
 }
 
 async fn send(cluster: &ClusterLinks, due: Due, deadline: Instant) {

@@ -121,16 +121,12 @@ impl Table {
     /// As [`Table::scan`]; [`Refusal::TableState`] if a restore has left the table incomplete.
     pub async fn partitions(&self) -> Result<Vec<Partition>, ClientError> {
         let router = self.current_router().await?;
-        let Router {
-            table, generation, ..
-        } = *router;
-        Ok((0..router.shards())
-            .map(|shard| Partition {
-                table,
-                generation,
-                shard,
-            })
-            .collect())
+        let partition = |shard| Partition {
+            table: router.table,
+            generation: router.generation,
+            shard,
+        };
+        Ok((0..router.shards()).map(partition).collect())
     }
 
     /// Begins the scan of a partition. `deadline` applies to each step.
@@ -144,12 +140,8 @@ impl Table {
         deadline: Option<Duration>,
     ) -> Result<Scan, ClientError> {
         let router = self.current_router().await?;
-        let Partition {
-            table,
-            generation,
-            shard,
-        } = *partition;
-        if table != router.table || !router.can_scan(generation) {
+        let shard = partition.shard;
+        if partition.table != router.table || !router.can_scan(partition.generation) {
             let what = format!("partition {shard} of '{}'", router.spec.full_name());
             let why = "the table was replaced, or got another version and has not kept the one \
                        that was split: read it again";
@@ -157,7 +149,7 @@ impl Table {
         }
         let end = router.shards().min(shard.saturating_add(1));
         Ok(Scan {
-            generation,
+            generation: partition.generation,
             shard,
             end,
             ..self.scan_all(router, deadline)
@@ -212,20 +204,16 @@ impl Scan {
     /// Lets the nodes leave the rows out.
     #[doc(hidden)]
     #[must_use]
-    pub fn keys_only(self) -> Self {
-        Self {
-            keys_only: true,
-            ..self
-        }
+    pub fn keys_only(mut self) -> Self {
+        self.keys_only = true;
+        self
     }
 
     /// Passes over the rows on disk whose blocks are bad in every live copy.
     #[must_use]
-    pub fn skip_bad_blocks(self) -> Self {
-        Self {
-            lost_rows: Some(0),
-            ..self
-        }
+    pub fn skip_bad_blocks(mut self) -> Self {
+        self.lost_rows = Some(0);
+        self
     }
 
     /// The rows that [`Scan::skip_bad_blocks`] has passed over so far.
@@ -348,10 +336,8 @@ impl Scan {
     fn rows_per_step(&self, rows_max: u32) -> u32 {
         let spec = &self.router.spec;
         let stride = (spec.row_bytes() + spec.state_bytes() + 8) as usize;
-        rows_max.clamp(
-            1,
-            (SCAN_BYTES / stride).clamp(1, FRAME_KEYS_MAX as usize) as u32,
-        )
+        let most = (SCAN_BYTES / stride).clamp(1, FRAME_KEYS_MAX as usize);
+        rows_max.clamp(1, most as u32)
     }
 
     fn request(&self, shard: ShardIndex, rows_max: u32) -> NodeRequest {
@@ -374,40 +360,32 @@ impl Scan {
         shard: ShardIndex,
         rows_max: u32,
     ) -> Result<Step, ClientError> {
+        let cached = self.table.cached();
         let mut copies = self.router.live_copies();
         copies.retain(|(_, shards)| shards.contains(&shard));
         let mut rows = self.rows_per_step(rows_max);
         let mut deadline = self.table.cluster().deadline(self.deadline);
         while !copies.is_empty() {
-            let mut errors = Vec::new();
+            let request = self.request(shard, rows);
+            let mut has_other_error = false;
+            let mut is_being_repaired = false;
             for (route, _) in &copies {
-                match self
-                    .table
-                    .cached()
-                    .ask_node(route, &self.request(shard, rows), deadline)
-                    .await
-                {
+                match cached.ask_node(route, &request, deadline).await {
                     Ok(answer) => return Step::of(route, answer),
-                    Err(error) => errors.push(error),
+                    Err(ClientError::Refused(why)) if why.has_code(Code::BadBlock) => continue,
+                    Err(ClientError::Refused(why)) => {
+                        is_being_repaired |= why.is_transient() && !why.is_out_of_service();
+                    }
+                    Err(_) => {}
                 }
+                has_other_error = true;
             }
-            errors.retain(|error| {
-                !error
-                    .refusal()
-                    .is_some_and(|why| why.has_code(Code::BadBlock))
-            });
-            let is_being_mended = |why: &Refusal| why.is_transient() && !why.is_out_of_service();
-            if errors.is_empty() {
+            if !has_other_error {
                 self.cursor += u64::from(rows == 1);
                 self.lost_rows = Some(self.lost_rows() + u64::from(rows == 1));
                 rows = rows.div_ceil(2);
                 deadline = self.table.cluster().deadline(self.deadline);
-            } else if errors
-                .iter()
-                .filter_map(ClientError::refusal)
-                .any(is_being_mended)
-                && clock::now() < deadline
-            {
+            } else if is_being_repaired && clock::now() < deadline {
                 tokio::time::sleep(SCAN_MOVE_PAUSE).await;
             } else {
                 break;

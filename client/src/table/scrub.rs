@@ -74,11 +74,8 @@ impl Table {
         }
         routes.shared_sort_by(|a, b| a.name.cmp(&b.name));
         routes.dedup_by_key(|route| route.id);
-        let mut asking = Vec::new();
-        for route in &routes {
-            asking.push(self.scrub_node(route, deadline));
-        }
-        let nodes = try_join_all(asking).await?;
+        let scrub = |route| self.scrub_node(route, deadline);
+        let nodes = try_join_all(routes.iter().map(scrub)).await?;
         Ok(ScrubReport { nodes })
     }
 

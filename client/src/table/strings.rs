@@ -23,11 +23,8 @@ pub(crate) fn to_store(ids: &[impl AsRef<str>]) -> Result<(Vec<&str>, Vec<u64>),
     if let Some(id) = ids.iter().find(|id| id.len() > ID_BYTES_MAX) {
         let what = format!("id '{id:.20}...'");
         let found = format!("{} B", id.len());
-        return Err(ClientError::shape(
-            &what,
-            found,
-            format!("at most {ID_BYTES_MAX} B"),
-        ));
+        let wanted = format!("at most {ID_BYTES_MAX} B");
+        return Err(ClientError::shape(&what, found, wanted));
     }
     let keys = ids.iter().copied().map(string_key).collect();
     Ok((ids, keys))

@@ -140,15 +140,12 @@ impl Table {
                 let copies = found.values_mut().flatten();
                 copies.for_each(|copy| copy.digest = None);
             }
-            for shard in shards
-                .iter_mut()
-                .filter(|s| s.verdict == Verdict::Undecided)
-            {
+            let is_undecided = |shard: &VerifiedShard| shard.verdict == Verdict::Undecided;
+            for shard in shards.iter_mut().filter(|shard| is_undecided(shard)) {
                 shard.copies = found.remove(&shard.shard).unwrap_or_default();
                 shard.verdict = Verdict::of(&shard.copies);
             }
-            let is_open =
-                |s: &VerifiedShard| s.verdict == Verdict::Undecided && !s.copies.is_empty();
+            let is_open = |shard: &VerifiedShard| is_undecided(shard) && !shard.copies.is_empty();
             // Another round needs about as long as this one took.
             let is_late = clock::now() + VERIFY_PAUSE + 2 * clock::since(began) >= patience.until();
             let is_late = if patience.is_default {
@@ -215,17 +212,12 @@ impl Table {
         patience: &Patience<'_>,
     ) -> Result<Vec<CopyDigest>, ClientError> {
         if let Some(map) = sealed {
-            let served = self
-                .inspect(route, patience.until())
-                .await?
-                .served
-                .into_iter();
+            let served = self.inspect(route, patience.until()).await?.served;
             // Around a publish or a rollback, a node may serve another version than the map's.
-            let served = served.filter(|(shard, region)| {
+            let served = served.into_iter().filter(|(shard, region)| {
                 let sets = map.shards.get(shard.0 as usize).into_iter();
-                let mut listed = sets
-                    .flat_map(|set| &set.replicas)
-                    .flat_map(|copy| &copy.region);
+                let copies = sets.flat_map(|set| &set.replicas);
+                let mut listed = copies.flat_map(|copy| &copy.region);
                 listed.any(|listed| listed.generation == region.generation)
             });
             return Ok(Vec::from_iter(served.map(|(shard, region)| CopyDigest {
@@ -236,11 +228,9 @@ impl Table {
             })));
         }
         let request = NodeRequest::Digests { table: self.id() };
-        match self
-            .cached()
-            .ask_node_patiently(route, &request, false, patience)
-            .await?
-        {
+        let cached = self.cached();
+        let answer = cached.ask_node_patiently(route, &request, false, patience);
+        match answer.await? {
             NodeResponse::Digests(digests) => Ok(digests),
             other => Err(unexpected(route, &other)),
         }

@@ -26,12 +26,9 @@ fn key_for_each_node(router: &Router) -> Vec<u64> {
     nodes.shared_sort();
     nodes.dedup();
     for key in 0.. {
-        keys.extend(
-            router
-                .shard(key)
-                .ok()
-                .map(|shard| (router.node_of(shard), key)),
-        );
+        if let Ok(shard) = router.shard(key) {
+            keys.insert(router.node_of(shard), key);
+        }
         if keys.len() == nodes.len() {
             break;
         }

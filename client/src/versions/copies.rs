@@ -66,12 +66,7 @@ impl Participants {
         self.all().map(|node| node.route.clone()).collect()
     }
 
-    /// Those of [`Participants::all`] that have a copy of `shard`.
-    pub(super) fn of_shard(&self, shard: u32) -> impl Iterator<Item = &Participant> {
-        self.positions(shard).map(|at| self.at(at))
-    }
-
-    /// The positions of [`Participants::of_shard`], for [`Participants::at`].
+    /// The positions, for [`Participants::at`], of the remaining nodes with a copy of `shard`.
     pub(super) fn positions(&self, shard: u32) -> impl Iterator<Item = usize> {
         let copies = self.by_shard[shard as usize].iter().copied();
         copies.filter(|at| self.nodes[*at].takes_part())
@@ -93,7 +88,7 @@ impl Participants {
         let answer = self.map.while_alive(&node.route, request).await?;
         if answer.is_none() {
             node.is_left_out.store(true, Ordering::SeqCst);
-            let is_lost = |shard: &ShardIndex| self.of_shard(shard.0).next().is_none();
+            let is_lost = |shard: &ShardIndex| self.positions(shard.0).next().is_none();
             if node.shards.iter().any(is_lost) {
                 return Err(self.map.node_error(&node.route, NodeFault::Dead));
             }

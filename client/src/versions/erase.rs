@@ -5,17 +5,15 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use mneme_proto::control::{
-    CatalogueRequest, CatalogueResponse, NodeRequest, NodeResponse, TableRef,
-};
+use mneme_proto::control::{CatalogueRequest, NodeRequest, NodeResponse, TableRef};
 use mneme_proto::ids::{ShardIndex, TableGeneration};
 use mneme_proto::mix64::shard_of_key;
 use mneme_proto::publish::{EraseStep, FoundRows};
 
-use crate::cluster::{done, unexpected};
+use crate::cluster::done;
 use crate::error::ClientError;
 use crate::limits::{KEYS_SEARCHED_AT_ONCE, KEYS_SEARCHED_IN_FILES_AT_ONCE};
-use crate::maps;
+use crate::maps::nodes::unexpected;
 use crate::table::Table;
 
 #[mneme_macros::blocking]
@@ -70,14 +68,12 @@ impl Table {
                 keys: keys.to_vec(),
             };
             let live = Vec::from_iter(router.nodes.iter().filter(|node| !node.dead));
-            let mut asking = Vec::new();
-            for node in &live {
-                asking.push(cached.ask_node_with_retries(node, &request, until));
-            }
+            let ask = |node| cached.ask_node_with_retries(node, &request, until);
+            let answers = try_join_all(live.iter().copied().map(ask)).await?;
             let mut searched = BTreeSet::new();
-            for (node, answer) in live.iter().zip(try_join_all(asking).await?) {
+            for (node, answer) in live.iter().zip(answers) {
                 let NodeResponse::Found(own) = answer else {
-                    return Err(maps::nodes::unexpected(node, &answer));
+                    return Err(unexpected(node, &answer));
                 };
                 searched.extend(own.shards);
                 found.keys.extend(own.keys);
@@ -103,13 +99,7 @@ impl Table {
         let (cached, until) = (self.cached(), self.cluster().deadline(None));
         cached.fetch(until).await?;
         cached.confirm(until).await?;
-        let table = TableRef::Id(self.id());
-        let request = CatalogueRequest::ListRemovedCopies { table };
-        match cached.ask(request, self.cluster().deadline(None)).await? {
-            CatalogueResponse::RemovedCopies(all) => {
-                Ok(all.into_iter().map(|copy| copy.node.name).collect())
-            }
-            other => Err(unexpected(&other)),
-        }
+        let removed = self.list_removed(self.cluster().deadline(None)).await?;
+        Ok(removed.into_iter().map(|copy| copy.node.name).collect())
     }
 }

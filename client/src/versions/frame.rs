@@ -39,6 +39,18 @@ pub(super) struct LoadFrame {
 }
 
 impl LoadFrame {
+    /// A frame of `count` rows without keys or string ids.
+    pub(super) const fn new(shard: u32, first: u64, count: usize, rows: Bytes) -> Self {
+        Self {
+            shard,
+            first,
+            count,
+            keys: Vec::new(),
+            ids: Vec::new(),
+            rows,
+        }
+    }
+
     fn encode(self, table: TableId, generation: TableGeneration) -> Outgoing {
         let header = LoadHeader {
             table: table.0.into(),
@@ -74,7 +86,7 @@ pub(super) fn requests(
         let frame = frame.encode(table, generation);
         for node in copies {
             let (bytes, own) = open.entry(node).or_default();
-            *bytes += frame.body.iter().map(Bytes::len).sum::<usize>();
+            *bytes += frame.body_bytes();
             own.push(frame.clone());
             if *bytes >= limit!(PUSH_FRAME_BYTES) / 2 || own.len() == BATCH_ITEMS_MAX as usize {
                 requests.extend(open.remove(&node).map(|(_, own)| (node, own)));
@@ -115,12 +127,8 @@ fn joined(frames: &[Outgoing]) -> Outgoing {
         .map(|frame| Some((frame.kind, frame.body.clone())));
     let mut body = vec![Bytes::copy_from_slice(header.as_bytes())];
     body.extend(batch::encode(items.collect()));
-    Outgoing::new(
-        FrameKind::Load,
-        body,
-        rows,
-        frames.iter().map(|frame| frame.bytes).sum(),
-    )
+    let bytes = frames.iter().map(|frame| frame.bytes).sum();
+    Outgoing::new(FrameKind::Load, body, rows, bytes)
 }
 
 /// Sends a frame to one node; a repeat rewrites the same rows.

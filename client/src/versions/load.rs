@@ -211,19 +211,15 @@ impl Table {
             (LoadRows::Dense, Some(layout)) => {
                 Ok((0..shards).map(|s| layout.rows_of_shard(s)).collect())
             }
-            (LoadRows::Dense, None) => Err(kind_error("dense rows", "keys: it is hashed")),
-            (_, Some(_)) => Err(kind_error("keys", "rows: it is dense")),
+            (LoadRows::Dense, None) => Err(shape_error("dense rows", "keys: it is hashed")),
+            (_, Some(_)) => Err(shape_error("keys", "rows: it is dense")),
             (LoadRows::Keys(keys), None) => self.rows_per_shard(keys),
             (LoadRows::PerShard(counts), None) if counts.len() == shards as usize => {
                 Ok(counts.to_vec())
             }
             (LoadRows::PerShard(counts), None) => {
                 let found = format!("{} counts", counts.len());
-                Err(ClientError::shape(
-                    "the load",
-                    found,
-                    format!("{shards} shards"),
-                ))
+                Err(shape_error(found, format!("{shards} shards")))
             }
         }
     }
@@ -298,18 +294,14 @@ impl Loader {
             LoadAt::Keys(keys) => keys.len(),
         };
         if rows.len() != count * row_bytes {
-            let wanted = format!("{row_bytes} B a row");
-            return Err(ClientError::shape(
-                "the load",
-                format!("{} B", rows.len()),
-                wanted,
-            ));
+            let found = format!("{} B", rows.len());
+            return Err(shape_error(found, format!("{row_bytes} B a row")));
         }
         let frames = match (at, self.dense) {
             (LoadAt::Row(first), Some(layout)) => self.dense_frames(&layout, first, rows)?,
             (LoadAt::Keys(keys), None) => self.keyed_frames(keys, ids, &rows)?,
-            (LoadAt::Row(_), None) => return Err(kind_error("row ids", "keys: it is hashed")),
-            (LoadAt::Keys(_), Some(_)) => return Err(kind_error("keys", "row ids: it is dense")),
+            (LoadAt::Row(_), None) => return Err(shape_error("row ids", "keys: it is hashed")),
+            (LoadAt::Keys(_), Some(_)) => return Err(shape_error("keys", "row ids: it is dense")),
         };
         // The copies of a shard share the memory of its frames, and keyed rows go to all nodes at
         // once.
@@ -318,7 +310,7 @@ impl Loader {
         } else {
             0
         };
-        let window = spread.max(FRAMES_IN_FLIGHT * self.nodes.of_shard(0).count().max(1));
+        let window = spread.max(FRAMES_IN_FLIGHT * self.nodes.positions(0).count().max(1));
         for (node, frames) in frame::requests(frames, &self.nodes, self.table.id(), self.generation)
         {
             while self.sending.len() >= window {
@@ -531,14 +523,7 @@ impl Loader {
                 .min(self.frame_rows())
                 .min(left.len() / row_bytes);
             let here = left.split_to(run * row_bytes);
-            frames.push(LoadFrame {
-                shard,
-                first: local,
-                count: run,
-                keys: Vec::new(),
-                ids: Vec::new(),
-                rows: here,
-            });
+            frames.push(LoadFrame::new(shard, local, run, here));
             id += run as u64;
         }
         Ok(frames)
@@ -565,17 +550,8 @@ impl Loader {
             let place = match open[shard as usize] {
                 Some(place) if has_capacity(&frames[place].0) => place,
                 _ => {
-                    let frame = LoadFrame {
-                        shard,
-                        first: *next,
-                        count: 0,
-                        keys: Vec::new(),
-                        ids: Vec::new(),
-                        rows: Bytes::new(),
-                    };
-                    frames.push((frame, Vec::new()));
-                    open[shard as usize] = Some(frames.len() - 1);
-                    frames.len() - 1
+                    frames.push((LoadFrame::new(shard, *next, 0, Bytes::new()), Vec::new()));
+                    *open[shard as usize].insert(frames.len() - 1)
                 }
             };
             *next += 1;
@@ -636,6 +612,6 @@ impl Drop for Loader {
     }
 }
 
-fn kind_error(found: &str, wanted: &str) -> ClientError {
+fn shape_error(found: impl Into<String>, wanted: impl Into<String>) -> ClientError {
     ClientError::shape("the load", found.into(), wanted.into())
 }

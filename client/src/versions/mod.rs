@@ -46,15 +46,11 @@ pub fn check_version_rows(
     before: u64,
     min_rows: u64,
 ) -> Result<Option<String>, Refusal> {
-    let has = format!(
-        "the new version of '{name}' has {rows} row{}",
-        if rows == 1 { "" } else { "s" }
-    );
+    let plural = if rows == 1 { "" } else { "s" };
+    let has = format!("the new version of '{name}' has {rows} row{plural}");
     if rows < min_rows {
-        return Err(Refusal::schema(
-            "min-rows",
-            format!("{has}, fewer than {min_rows}: nothing was changed"),
-        ));
+        let why = format!("{has}, fewer than {min_rows}: nothing was changed");
+        return Err(Refusal::schema("min-rows", why));
     }
     let remedy = "check its source; --min-rows refuses such a version";
     Ok(match before {
@@ -149,17 +145,13 @@ impl Table {
         let until = self.cluster().deadline(deadline);
         let mut staged = self.versions_until(until).await?.staged;
         let newest = staged.pop().ok_or_else(|| {
-            self.no_version("to publish: load one and let it wait (`import --seal --no-publish`)")
+            self.refused("it has no version to publish: stage one (`import --seal --no-publish`)")
         })?;
         let generation = newest.generation;
         let published = self.cached().fetch(until).await?.generation;
         let name = self.name();
-        let mut warnings = Vec::from_iter(check_version_rows(
-            &name,
-            newest.rows(),
-            self.published_rows(),
-            min_rows,
-        )?);
+        let warning = check_version_rows(&name, newest.rows(), self.published_rows(), min_rows)?;
+        let mut warnings = Vec::from_iter(warning);
         if generation < published {
             warnings.push(format!(
                 "version {generation} is older than version {published}, which it has replaced: \
@@ -182,7 +174,7 @@ impl Table {
                 switch::switch_all(std::slice::from_ref(self), vec![switch], until).await?;
             }
         }
-        self.forget_versions(staged).await;
+        self.abandon_all(generations(&staged)).await;
         Ok(PublishReport {
             generation,
             warnings,
@@ -208,20 +200,17 @@ impl Table {
         if previous.is_none() {
             self.cached().fetch(until).await?;
         }
-        if previous.is_none()
-            && self.map().previous.0 == 0
-            && let Some(rows @ 1..) = self
-                .replaced_rows(deadline)
-                .await
-                .map_err(without_version)?
-        {
-            self.restore_mutable(rows, deadline).await?;
-            return Ok(TableGeneration(0));
+        if previous.is_none() && self.map().previous.0 == 0 {
+            let replaced = self.replaced_rows(deadline).await;
+            if let Some(rows @ 1..) = replaced.map_err(without_version)? {
+                self.restore_mutable(rows, deadline).await?;
+                return Ok(TableGeneration(0));
+            }
         }
         let previous = previous.ok_or_else(|| {
-            self.no_version(
-                "to go back to: none came before, or that was released, or a node lacks its \
-                 files or the memory for it",
+            self.refused(
+                "it has no version to go back to: there was none, it was released, or a node lacks \
+                 its files or the memory for it",
             )
         })?;
         self.publish_replicas(previous.generation, previous.replicas, until)
@@ -249,42 +238,32 @@ impl Table {
     /// the request; [`ClientError::Catalogue`].
     pub async fn release_staged(&self) -> Result<(), ClientError> {
         let loads = self.unpublished().await?;
-        let nodes = self.cached().router().nodes.clone();
-        for generation in &loads {
-            self.abandon(&nodes, *generation).await;
+        self.abandon_all(Vec::from_iter(loads.iter().copied()))
+            .await;
+        if self.unpublished().await?.is_disjoint(&loads) {
+            return Ok(());
         }
-        if !self.unpublished().await?.is_disjoint(&loads) {
-            Err(self.refused(
-                "its staged versions were not released: that takes the grant write, and a node \
-                 that answers",
-            ))
-        } else {
-            Ok(())
-        }
+        Err(self.refused(
+            "its staged versions were not released: check that this client has the grant write, \
+             and that the nodes are up",
+        ))
     }
 
     /// Tells the nodes to discard a load, unless it is published.
     #[doc(hidden)]
     pub async fn abandon_load(&self, generation: TableGeneration) -> Result<(), ClientError> {
         if self.unpublished().await?.contains(&generation) {
-            self.abandon(&self.cached().router().nodes.clone(), generation)
-                .await;
+            self.abandon_all(vec![generation]).await;
         }
         Ok(())
     }
 
     /// The versions that are staged or being loaded. Catalogues up to 0.4.0 tell only the first.
     async fn unpublished(&self) -> Result<BTreeSet<TableGeneration>, ClientError> {
-        let staged = self.versions().await?.staged.into_iter();
+        let mut all = generations(&self.versions().await?.staged);
         self.cached().fetch(self.cluster().deadline(None)).await?;
-        Ok(staged
-            .map(|version| version.generation)
-            .chain(self.map().loads.clone())
-            .collect())
-    }
-
-    fn no_version(&self, why: &str) -> ClientError {
-        self.refused(&format!("it has no version {why}"))
+        all.extend(self.map().loads);
+        Ok(all.into_iter().collect())
     }
 
     /// Discards the versions that were staged before `generation`.
@@ -294,16 +273,21 @@ impl Table {
     ) -> Result<(), ClientError> {
         let mut staged = self.versions().await?.staged;
         staged.retain(|version| version.generation < generation);
-        self.forget_versions(staged).await;
+        self.abandon_all(generations(&staged)).await;
         Ok(())
     }
 
-    async fn forget_versions(&self, versions: Vec<SealedVersion>) {
+    /// Tells all nodes of the table to discard these versions.
+    async fn abandon_all(&self, generations: Vec<TableGeneration>) {
         let nodes = self.cached().router().nodes.clone();
-        for version in versions {
-            self.abandon(&nodes, version.generation).await;
+        for generation in generations {
+            self.abandon(&nodes, generation).await;
         }
     }
+}
+
+fn generations(versions: &[SealedVersion]) -> Vec<TableGeneration> {
+    versions.iter().map(|version| version.generation).collect()
 }
 
 /// Extends the error of a failed rollback to mutable rows: no previous sealed version exists

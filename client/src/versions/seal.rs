@@ -45,11 +45,8 @@ impl Table {
         self.check_restored()?;
 
         // Sealing copies all rows, so extend the deadline according to the table's size.
-        let patience = &Patience::new(
-            self.cluster(),
-            deadline,
-            made_within(self.describe().await?.bytes),
-        );
+        let extra = made_within(self.describe().await?.bytes);
+        let patience = &Patience::new(self.cluster(), deadline, extra);
         let (generation, router) = self
             .begin_generation(false, false, patience.until())
             .await?;

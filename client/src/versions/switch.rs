@@ -81,16 +81,12 @@ async fn switch_in_turn(
         let router = table.cached().router();
         check_published(&router.spec, router.generation, switch.from)?;
     }
-    for (at, switch) in switches.into_iter().enumerate() {
-        if let Err(error) = tables[at]
-            .publish_replicas(switch.to, switch.replicas, until)
-            .await
-        {
+    for (at, (table, switch)) in tables.iter().zip(switches).enumerate() {
+        let publishing = table.publish_replicas(switch.to, switch.replicas, until);
+        if let Err(error) = publishing.await {
             // The publish may only have lost its reply.
-            tables[at]
-                .fetch_published(tables[at].cluster().deadline(None))
-                .await;
-            if tables[at].cached().router().generation == switch.to {
+            table.fetch_published(table.cluster().deadline(None)).await;
+            if table.cached().router().generation == switch.to {
                 continue;
             }
             for table in &tables[..at] {

@@ -51,10 +51,8 @@ impl IoEndpoint {
         }
         let start = |number| {
             let thread = IoThread::start(number, Duration::from_micros(config.busy_poll_us));
-            let thread = thread.map_err(|error| ConfigError::Value {
-                field: "io_threads",
-                why: format!("thread {number} cannot be started: {error}"),
-            })?;
+            let why = |error| format!("thread {number} cannot be started: {error}");
+            let thread = thread.map_err(|error| ConfigError::value("io_threads", why(error)))?;
             let within = thread.runtime.enter();
             let endpoint = Endpoint::dialer(endpoint.identity(), options.clone());
             drop(within);

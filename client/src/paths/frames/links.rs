@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::{join, join_all};
 use mneme_net::local::boot_id;
-use mneme_net::{Background, Endpoint, PeerLink};
+use mneme_net::{Endpoint, Identity, LinkOptions, PeerLink};
 use mneme_proto::ids::{Incarnation, NodeId};
 
 use super::coalescer::Coalescer;
@@ -20,6 +20,7 @@ use super::requests::Requests;
 use super::socket::LocalNode;
 use super::tcp::TcpNode;
 use crate::clock::now_ns;
+use crate::error::ClientError;
 use crate::lateness::{Overload, Strikes};
 use crate::limits::{
     COALESCED_FRAME, TCP_HEDGED_AFTER, TCP_HEDGED_TIMES_USUAL, TCP_LATE_ANSWER_TRUSTED,
@@ -122,28 +123,33 @@ impl fmt::Debug for NodeLink {
 }
 
 impl NodeLinks {
+    /// Opens the client's sockets. Returns the links, and the endpoint of the current runtime.
     pub(crate) fn new(
-        endpoints: Vec<IoEndpoint>,
-        background: Background,
+        identity: Identity,
         settings: &ClientSettings,
-    ) -> Self {
+    ) -> Result<(Self, Endpoint), ClientError> {
         let config = &settings.config;
+        let options = LinkOptions {
+            segmentation_offload: config.segmentation_offload,
+            ..LinkOptions::default()
+        };
+        let endpoint = Endpoint::dialer(identity, options.clone()).map_err(ClientError::Socket)?;
+        let endpoints = IoEndpoint::all(config, &endpoint, &options)?;
         let runtime = |endpoint: &IoEndpoint| endpoint.quic.background().runtime().clone();
+        let runtimes = endpoints.iter().map(runtime).collect();
         let dialer = Dialer {
-            adapter: Arc::new(Adapter::new(
-                config,
-                endpoints.iter().map(runtime).collect(),
-            )),
+            adapter: Arc::new(Adapter::new(config, runtimes)),
             endpoints,
-            background,
+            background: endpoint.background().clone(),
             connect_timeout: config.connect_timeout,
             tcp: settings.tcp,
         };
-        Self {
+        let links = Self {
             dialer: Arc::new(dialer),
             host: boot_id(),
             by_node: SharedMap::default(),
-        }
+        };
+        Ok((links, endpoint))
     }
 
     /// This host's boot id.
@@ -159,11 +165,8 @@ impl NodeLinks {
     pub(crate) async fn close_rdma(&self, deadline: Instant) {
         let nodes: Vec<Arc<NodeLink>> = self.by_node.iter().map(|node| node.clone()).collect();
         let close = |to: Arc<NodeLink>| async move {
-            join(
-                to.rdma.reads.close(&to.quic, deadline),
-                to.rdma.frames.close(&to.quic, deadline),
-            )
-            .await
+            let reads = to.rdma.reads.close(&to.quic, deadline);
+            join(reads, to.rdma.frames.close(&to.quic, deadline)).await
         };
         join_all(nodes.into_iter().map(close)).await;
     }
@@ -190,12 +193,8 @@ impl NodeLinks {
 
     /// The sockets of the client's own threads.
     pub(crate) fn of_io_threads(&self) -> impl Iterator<Item = &Endpoint> {
-        let own = self
-            .dialer
-            .endpoints
-            .iter()
-            .filter(|endpoint| endpoint.thread.is_some());
-        own.map(|endpoint| &endpoint.quic)
+        let all = self.dialer.endpoints.iter();
+        all.filter_map(|own| own.thread.is_some().then_some(&own.quic))
     }
 
     /// Returns the entry for a node, and creates it if needed. This does not dial.

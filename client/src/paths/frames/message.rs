@@ -51,7 +51,7 @@ impl Outgoing {
             || self.kind == FrameKind::Batch && !batch::has_push(&self.body)
     }
 
-    pub(super) fn body_bytes(&self) -> usize {
+    pub(crate) fn body_bytes(&self) -> usize {
         self.body.iter().map(Bytes::len).sum()
     }
 

@@ -20,7 +20,7 @@
 pub(crate) mod coalescer;
 pub(crate) mod exchange;
 pub(crate) mod flight;
-pub(crate) mod io_threads;
+mod io_threads;
 pub(crate) mod links;
 pub(crate) mod message;
 pub(crate) mod pool;

@@ -65,12 +65,8 @@ impl NodeLink {
     ) -> Result<(Transport, &'static str), &'static str> {
         let tcp = &self.tcp.path;
         let transport = self.tcp.transport();
-        let is_limited = || {
-            self.quic
-                .links
-                .iter()
-                .any(|l| l.tcp_limit_reached().is_some())
-        };
+        let links = &self.quic.links;
+        let is_limited = || links.iter().any(|link| link.tcp_limit_reached().is_some());
         match path {
             _ if tcp.mode() == TcpMode::Off => Err("the configuration forbids it"),
             PathChoice::Local | PathChoice::Quic | PathChoice::Rdma => {
@@ -80,9 +76,7 @@ impl NodeLink {
             _ if !tcp.is_open() && is_limited() => {
                 Err("a limit on connections or open files was reached")
             }
-            _ if tcp.breaker().has_failed()
-                || self.quic.links.iter().any(PeerLink::is_tcp_suspected) =>
-            {
+            _ if tcp.breaker().has_failed() || links.iter().any(PeerLink::is_tcp_suspected) => {
                 Err("it failed: is the node's port open for TCP?")
             }
             PathChoice::Tcp => Ok((transport, "the configuration says so")),

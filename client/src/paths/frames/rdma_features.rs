@@ -67,35 +67,26 @@ pub(super) async fn test_features(
         row_bytes: RDMA_TEST_BYTES,
         ..ROWS
     };
-    let polling: MakePairs<ReadPair> = Adapter::read_pairs;
-    let mut outcomes = vec![(
-        "a READ with a wrong key is refused",
-        tester.wrong_key().await,
-    )];
-    for (name, make, reads) in [
-        ("chains of READs", polling, ROWS),
-        (
-            "READs into a registered buffer, with two elements",
-            polling,
-            registered,
-        ),
-        ("a READ of many packets", polling, large),
-        ("completions by interrupt", Adapter::sleeping_pairs, ROWS),
-    ] {
-        outcomes.push((name, tester.read(make, reads).await));
-    }
-    if route.takes_frames() && !is_old {
-        outcomes.push(("an inline frame", tester.echo(16).await));
-        outcomes.push((
-            "a frame of many segments",
-            tester.echo(4 * RDMA_TEST_BYTES).await,
-        ));
-    }
-    let test = |(name, outcome): (_, Outcome)| RdmaFeatureTest {
-        name,
-        fault: outcome.err(),
+    let mut tests = Vec::new();
+    let mut add = |name, outcome: Outcome| {
+        let fault = outcome.err();
+        tests.push(RdmaFeatureTest { name, fault });
     };
-    outcomes.into_iter().map(test).collect()
+    let read = |reads| tester.read(Adapter::read_pairs, reads);
+    let wrong_key = tester.wrong_key().await;
+    add("a READ with a wrong key is refused", wrong_key);
+    add("chains of READs", read(ROWS).await);
+    let name = "READs into a registered buffer, with two elements";
+    add(name, read(registered).await);
+    add("a READ of many packets", read(large).await);
+    let sleeping = tester.read(Adapter::sleeping_pairs, ROWS).await;
+    add("completions by interrupt", sleeping);
+    if route.takes_frames() && !is_old {
+        add("an inline frame", tester.echo(16).await);
+        let segmented = tester.echo(4 * RDMA_TEST_BYTES).await;
+        add("a frame of many segments", segmented);
+    }
+    tests
 }
 
 impl Tester<'_> {
@@ -140,9 +131,8 @@ impl Tester<'_> {
                 .transpose()
         };
         let landing = in_device(register).await.map_err(|why| reason(&why))?;
-        if landing
-            .as_ref()
-            .is_some_and(|own| own.distance(&self.route.device).is_none())
+        if let Some(landing) = &landing
+            && landing.distance(&self.route.device).is_none()
         {
             return Err("the card has refused the buffer: check `ulimit -l`".into());
         }
@@ -161,16 +151,12 @@ impl Tester<'_> {
             wrong += usize::from(head.iter().chain(row).copied().ne(expected));
         };
         Reader::read(&Vec::from_iter(rail.spread(&reads)), to, soon(), check).await;
-        if landed < of.count {
+        let count = of.count;
+        if landed < count {
             let why = rail.broken().unwrap_or("no answer in time");
-            Err(format!(
-                "{landed} of {} READs have completed: {why}",
-                of.count
-            ))
+            Err(format!("{landed} of {count} READs have completed: {why}"))
         } else if wrong > 0 {
-            Err(format!(
-                "{wrong} of {landed} READs have brought wrong bytes"
-            ))
+            Err(format!("{wrong} of {landed} READs returned wrong bytes"))
         } else {
             Ok(())
         }

@@ -94,15 +94,11 @@ impl RdmaNode {
             return Err(why);
         }
         let (kind, why) = if self.frames.is_unsupported() {
-            (
-                Warning::NoFrames,
-                "a card has no shared receive queue, so only READs use RDMA",
-            )
+            let why = "a card has no shared receive queue, so only READs use RDMA";
+            (Warning::NoFrames, why)
         } else {
-            (
-                Warning::RequiredPathLeft,
-                "RDMA has failed: try `mneme doctor --rdma-test NODE`",
-            )
+            let why = "RDMA has failed: try `mneme doctor --rdma-test NODE`";
+            (Warning::RequiredPathLeft, why)
         };
         let what = format_args!("a call takes TCP or QUIC although its path is `rdma`: {why}");
         to.adapter().warn(kind, &to.route.name, what);

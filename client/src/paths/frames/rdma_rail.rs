@@ -18,11 +18,10 @@ use super::quic::QuicNode;
 use crate::error::NodeFault;
 use crate::limits::{CONNECT_TIMEOUT, RDMA_PAIRS_PER_THREAD_MAX, RDMA_READS_UNDER_WAY};
 use crate::options::Transport;
-use crate::paths::adapter::{Adapter, Warning};
+use crate::paths::adapter::{Adapter, NewPairs, Warning};
 
 /// Creates the client's queue pairs of a rail on a device. The `usize` is the count per I/O thread.
-pub(super) type MakePairs<P> =
-    fn(&Adapter, &Device, usize) -> Result<Vec<Unconnected<P>>, RdmaError>;
+pub(super) type MakePairs<P> = fn(&Adapter, &Device, usize) -> NewPairs<P>;
 
 #[derive(Debug)]
 pub(crate) struct Rail<P> {
@@ -100,21 +99,16 @@ async fn connect<P: Pair>(
     own: Vec<Unconnected<P>>,
     peers: Vec<PairAddress>,
 ) -> Result<Vec<P>, NodeFault> {
-    let connect = move || {
-        own.into_iter()
-            .zip(peers)
-            .map(|(pair, peer)| pair.connect(&peer))
-            .collect()
-    };
-    let pairs: Vec<P> = in_device(connect).await?;
+    let connecting = own
+        .into_iter()
+        .zip(peers)
+        .map(|(pair, peer)| pair.connect(&peer));
+    let pairs: Vec<P> = in_device(move || connecting.collect()).await?;
     let probed = timeout(CONNECT_TIMEOUT, try_join_all(pairs.iter().map(P::probe))).await;
-    probed
-        .unwrap_or(Err(RdmaError::Deadline))
-        .map_err(|error| {
-            no_path(format!(
-                "{error}: `mneme doctor --rdma-test NODE` shows which ports reach the node"
-            ))
-        })?;
+    if let Err(error) = probed.unwrap_or(Err(RdmaError::Deadline)) {
+        let advice = "`mneme doctor --rdma-test NODE` shows which ports reach the node";
+        return Err(no_path(format!("{error}: {advice}")));
+    }
     Ok(pairs)
 }
 
@@ -244,11 +238,9 @@ impl<P: Pair> Rail<P> {
 
     /// Why the rail has ended, if it has.
     pub(super) fn broken(&self) -> Option<&str> {
-        let gone = self
-            .route
-            .device
-            .has_ended()
-            .then_some("its device was removed");
-        gone.or_else(|| self.pairs.iter().find_map(|pair| pair.health().broken()))
+        if self.route.device.has_ended() {
+            return Some("its device was removed");
+        }
+        self.pairs.iter().find_map(|pair| pair.health().broken())
     }
 }

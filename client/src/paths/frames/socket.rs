@@ -95,26 +95,17 @@ pub(crate) async fn open_session(
         ));
     }
     let start = || start(local.clone(), to.clone());
-    match local.opening.join(to.background(), deadline, start).await {
-        Some(Ok(())) => local
-            .live()
-            .ok_or_else(|| NodeFault::Lost("it closed the session at once".into())),
-        Some(Err(why)) => Err(why),
-        None => Err(NodeFault::Deadline("a session at the node's socket")),
-    }
+    let opened = local.opening.join(to.background(), deadline, start).await;
+    opened.ok_or(NodeFault::Deadline("a session at the node's socket"))??;
+    let closed = || NodeFault::Lost("the node closed the session at once".into());
+    local.live().ok_or_else(closed)
 }
 
 pub(super) async fn start(local: Arc<LocalNode>, to: Arc<QuicNode>) -> Result<(), NodeFault> {
-    match SocketSession::open(&to, clock::now() + CONNECT_TIMEOUT).await {
-        Ok(session) => {
-            local.session.store(Some(Arc::new(session)));
-            Ok(())
-        }
-        Err(why) => {
-            local.breaker.failed(now_ns());
-            Err(why)
-        }
-    }
+    let opened = SocketSession::open(&to, clock::now() + CONNECT_TIMEOUT).await;
+    let session = opened.inspect_err(|_| local.breaker.failed(now_ns()))?;
+    local.session.store(Some(Arc::new(session)));
+    Ok(())
 }
 
 fn no_path(why: impl Into<String>) -> NodeFault {
@@ -124,24 +115,19 @@ fn no_path(why: impl Into<String>) -> NodeFault {
     }
 }
 
-/// Connects to the node's socket. A Unix socket has no certificates, so the client authenticates
-/// with a ticket that it first requests over QUIC.
-async fn open(to: &Arc<QuicNode>, until: Instant) -> Result<LocalLink, NodeFault> {
-    match to.control(&NodeRequest::LocalAccess, until).await {
-        Ok(NodeResponse::LocalAccess { socket, ticket }) => {
-            let connected = LocalLink::connect(&socket, ticket, until).await;
-            connected.map_err(|e| no_path(format!("the node's socket cannot be used: {e}")))
-        }
-        Ok(_) => Err(no_path("the node answered something else than was asked")),
-        Err(NodeFault::Refused(refusal)) => Err(no_path(refusal.to_string())),
-        Err(fault) => Err(fault),
-    }
-}
-
 impl SocketSession {
-    /// Opens a session that no other caller shares.
+    /// Opens a session that no other caller shares. A Unix socket has no certificates, so the
+    /// client authenticates with a ticket that it first requests over QUIC.
     pub(crate) async fn open(to: &Arc<QuicNode>, until: Instant) -> Result<Self, NodeFault> {
-        let link = open(to, until).await?;
+        let link = match to.control(&NodeRequest::LocalAccess, until).await {
+            Ok(NodeResponse::LocalAccess { socket, ticket }) => {
+                let connected = LocalLink::connect(&socket, ticket, until).await;
+                connected.map_err(|e| no_path(format!("the node's socket cannot be used: {e}")))
+            }
+            Ok(_) => Err(no_path("the node's response does not match the request")),
+            Err(NodeFault::Refused(refusal)) => Err(no_path(refusal.to_string())),
+            Err(fault) => Err(fault),
+        }?;
         let holder = LeaseState::default();
         Ok(Self { link, holder })
     }
@@ -167,13 +153,10 @@ impl SocketSession {
         let number = to.next_request();
         let called = self
             .link
-            .call_with_files(send.kind, number, send.body, deadline);
-        match called.await {
-            Ok((answer, files)) => Ok((
-                response(classify(send.kind, answer.kind, answer.body))?,
-                files,
-            )),
-            Err(error) => Err(NodeFault::Lost(error.to_string())),
-        }
+            .call_with_files(send.kind, number, send.body, deadline)
+            .await;
+        let (answer, files) = called.map_err(|error| NodeFault::Lost(error.to_string()))?;
+        let answer = response(classify(send.kind, answer.kind, answer.body))?;
+        Ok((answer, files))
     }
 }

@@ -128,18 +128,14 @@ impl NodeWindows {
             if let Some(why) = &attached.fault
                 && (has_windows || !is_required)
             {
-                self.link
-                    .quic
-                    .adapter()
-                    .setup_failed(&self.link.route.name, why);
+                let adapter = self.link.quic.adapter();
+                adapter.setup_failed(&self.link.route.name, why);
             }
             attached.fault.take_if(|_| has_windows);
             self.attached.store(Some(Arc::new(attached)));
         }
-        self.next_ns.store(
-            now_ns() + RDMA_ATTACHES_APART.as_nanos() as u64,
-            Ordering::Relaxed,
-        );
+        let next_ns = now_ns() + RDMA_ATTACHES_APART.as_nanos() as u64;
+        self.next_ns.store(next_ns, Ordering::Relaxed);
     }
 
     async fn ask(&self, session: RdmaReadSession) -> Option<Attached> {
@@ -153,27 +149,24 @@ impl NodeWindows {
             rails: vec![FxHashMap::default(); session.rails.len()],
             fault: None,
         };
-        let parts = |rail| {
-            own.chunks(RDMA_ATTACH_SHARDS_MAX)
-                .map(move |shards| (rail, shards))
-        };
-        for (rail, shards) in Vec::from_iter((0..session.rails.len()).flat_map(parts)) {
-            let request = RdmaRequest::Attach {
-                session: session.rails[rail].id,
-                table: router.table,
-                generation: router.generation,
-                shards: shards.to_vec(),
-            };
-            let answer = ask(&self.link.quic, request, clock::now() + RDMA_ATTACH_WITHIN).await;
-            let Ok(RdmaResponse::Attached { shards, fault }) = answer else {
-                // The pull falls back to frames, and gets the error there.
-                tracing::debug!(node = %self.link.route.name, ?answer, "it gave no windows");
-                return None;
-            };
-            attached.rails[rail].extend(shards.into_iter().map(|shard| (shard.shard.0, shard)));
-            attached.fault = attached
-                .fault
-                .or(fault.map(|why| format!("at the node: {why}")));
+        for (rail, windows) in session.rails.iter().zip(&mut attached.rails) {
+            for shards in own.chunks(RDMA_ATTACH_SHARDS_MAX) {
+                let request = RdmaRequest::Attach {
+                    session: rail.id,
+                    table: router.table,
+                    generation: router.generation,
+                    shards: shards.to_vec(),
+                };
+                let answer = ask(&self.link.quic, request, clock::now() + RDMA_ATTACH_WITHIN).await;
+                let Ok(RdmaResponse::Attached { shards, fault }) = answer else {
+                    // The pull falls back to frames, and gets the error there.
+                    tracing::debug!(node = %self.link.route.name, ?answer, "no RDMA windows");
+                    return None;
+                };
+                windows.extend(shards.into_iter().map(|shard| (shard.shard.0, shard)));
+                let fault = fault.map(|why| format!("at the node: {why}"));
+                attached.fault = attached.fault.or(fault);
+            }
         }
         Some(attached)
     }

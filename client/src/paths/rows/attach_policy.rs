@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use mneme_host::clock;
+use mneme_host::sync::lock;
 
 use super::MappedTable;
 use crate::clock::{halfway, now_ns};
@@ -117,14 +118,10 @@ impl MappedTable {
         let rows = keys as u64;
         let bytes = keys as u64 * u64::from(router.spec.row_bytes());
         let [socket, quic] = node.estimate_frames(rows, bytes);
-        let frames = match socket.setup_ns {
-            0 => socket.call_ns.min(quic.call_ns),
-            _ => quic.call_ns,
-        };
         // The map's set-up cost includes connecting the socket, which first needs a QUIC link.
-        let (connected_us, dial_ns) = match socket.setup_ns {
-            0 => (SOCKET_COST.setup_us, 0),
-            _ => (0, quic.setup_ns),
+        let (frames, connected_us, dial_ns) = match socket.setup_ns {
+            0 => (socket.call_ns.min(quic.call_ns), SOCKET_COST.setup_us, 0),
+            _ => (quic.call_ns, 0, quic.setup_ns),
         };
         let setup_ns = u64::from(cost.setup_us.saturating_sub(connected_us)) * 1000 + dial_ns;
         let ways = [
@@ -140,7 +137,7 @@ impl MappedTable {
                 setup_ns: quic.setup_ns.min(socket.setup_ns),
             },
         ];
-        if self.chooser().choose(&ways.map(Some)) != Some(Transport::Local) {
+        if lock(&self.chooser).choose(&ways.map(Some)) != Some(Transport::Local) {
             return AttachDecision::Skip;
         }
         self.breaker.probe(now_ns());

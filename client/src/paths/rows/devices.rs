@@ -31,12 +31,8 @@ impl Devices {
         paths: Option<&[PathBuf]>,
     ) -> Option<Arc<SharedDevice>> {
         let mut known = lock(&self.0);
-        known.retain(|_, found| {
-            found
-                .as_ref()
-                .err()
-                .is_none_or(|at| clock::since(*at) < DEVICE_SEARCHES_APART)
-        });
+        let is_old = |at: Instant| clock::since(at) >= DEVICE_SEARCHES_APART;
+        known.retain(|_, found| !matches!(found, Err(at) if is_old(*at)));
         let found = known
             .entry(pool)
             .or_insert_with(|| search(pool, paths).ok_or_else(clock::now));
@@ -56,13 +52,7 @@ impl Devices {
 }
 
 fn search(pool: PoolId, paths: Option<&[PathBuf]>) -> Option<Arc<SharedDevice>> {
-    let all = || {
-        Sysfs::default()
-            .dax_devices()
-            .iter()
-            .map(DaxDevice::path)
-            .collect()
-    };
+    let all = || Vec::from_iter(Sysfs::default().dax_devices().iter().map(DaxDevice::path));
     let open = |path: PathBuf| {
         let device = path.display();
         let opened = SharedDevice::open(&path).inspect_err(|why| match paths {
@@ -71,8 +61,6 @@ fn search(pool: PoolId, paths: Option<&[PathBuf]>) -> Option<Arc<SharedDevice>> 
         });
         opened.ok().filter(|device| device.pool() == pool)
     };
-    paths
-        .map_or_else(all, <[_]>::to_vec)
-        .into_iter()
-        .find_map(open)
+    let candidates = paths.map_or_else(all, <[_]>::to_vec);
+    candidates.into_iter().find_map(open)
 }

@@ -62,7 +62,7 @@ impl MappedTables {
 }
 
 /// The mappings of one table.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct MappedTable {
     mapped: ArcSwapOption<MappedShards>,
     /// Whether `mapped` was ever set. Pulls of other tables read only this.
@@ -85,15 +85,9 @@ pub(crate) struct MappedTable {
 impl MappedTable {
     pub(crate) fn new(all: &Arc<MappedTables>, device_paths: Option<Vec<PathBuf>>) -> Arc<Self> {
         let made = Arc::new(Self {
-            mapped: ArcSwapOption::empty(),
-            was_mapped: AtomicBool::new(false),
-            replaced: Mutex::default(),
-            attaching: SingleFlight::default(),
-            chooser: Mutex::default(),
-            breaker: Breaker::default(),
-            here: ArcSwapOption::empty(),
             all: all.clone(),
             device_paths,
+            ..Self::default()
         });
         all.tables().push(Arc::downgrade(&made));
         made
@@ -157,10 +151,6 @@ impl MappedTable {
         let paths = self.device_paths.as_deref();
         let find = |offer: &PoolOffer| Some((*offer, devices.find(offer.pool, paths)?));
         route.shared.iter().filter_map(find).collect()
-    }
-
-    fn chooser(&self) -> MutexGuard<'_, Chooser> {
-        lock(&self.chooser)
     }
 
     /// Replaces the current set with the result of `change`, unless that is `None`.

@@ -32,14 +32,10 @@ impl PartialEq for ReadSession {
 impl ReadSession {
     /// Returns the open session with the node, or opens one.
     pub(super) async fn open(to: &Arc<NodeLink>, deadline: Instant) -> Result<Self, NodeFault> {
-        match to.local.offer() {
-            Some(_) => open_session(&to.local, &to.quic, deadline)
-                .await
-                .map(Self::Socket),
-            None => PoolSession::open(&to.local.pool, &to.quic, deadline)
-                .await
-                .map(Self::Pool),
-        }
+        Ok(match to.local.offer() {
+            Some(_) => Self::Socket(open_session(&to.local, &to.quic, deadline).await?),
+            None => Self::Pool(PoolSession::open(&to.local.pool, &to.quic, deadline).await?),
+        })
     }
 
     #[inline]
@@ -64,18 +60,14 @@ impl ReadSession {
         deadline: Instant,
     ) -> Result<NodeResponse, NodeFault> {
         match self {
-            Self::Socket(socket) => Ok(socket
-                .control(&to.quic, &NodeRequest::Renew { applied }, deadline)
-                .await?
-                .0),
+            Self::Socket(socket) => {
+                let request = NodeRequest::Renew { applied };
+                Ok(socket.control(&to.quic, &request, deadline).await?.0)
+            }
             Self::Pool(pool) => {
                 let session = pool.number;
-                pool.control(
-                    &to.quic,
-                    &NodeRequest::PoolRenew { session, applied },
-                    deadline,
-                )
-                .await
+                let request = NodeRequest::PoolRenew { session, applied };
+                pool.control(&to.quic, &request, deadline).await
             }
         }
     }
@@ -105,10 +97,8 @@ impl ReadSession {
                     generation,
                     shards,
                 };
-                Ok((
-                    pool.control(&to.quic, &request, deadline).await?,
-                    Vec::new(),
-                ))
+                let answer = pool.control(&to.quic, &request, deadline).await?;
+                Ok((answer, Vec::new()))
             }
         }
     }

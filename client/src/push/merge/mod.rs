@@ -402,12 +402,9 @@ fn payload<'a>(
                 .with_usage(extras.with_usage)
                 .record_bytes();
             if keys > CALL_KEYS_MAX || rows.len() != keys * stride {
+                let found = format!("{} B", rows.len());
                 let wanted = format!("{keys} x {stride} B of rows with their state");
-                return Err(ClientError::shape(
-                    "the push",
-                    format!("{} B", rows.len()),
-                    wanted,
-                ));
+                return Err(ClientError::shape("the push", found, wanted));
             }
             Ok((stride, Cow::Borrowed(rows)))
         }
@@ -508,10 +505,8 @@ fn check_finite(
     if !infinite(bytes) {
         return Ok(());
     }
-    let index = bytes
-        .chunks_exact(value_bytes)
-        .position(infinite)
-        .unwrap_or_default();
+    let mut rows = bytes.chunks_exact(value_bytes);
+    let index = rows.position(infinite).unwrap_or_default();
     let what = if mode == PushMode::Gradient {
         "the gradient"
     } else {
