@@ -1,4 +1,4 @@
-//! Calls by which `mneme_admin` reports who has access, and tells the audit log of an export.
+//! The calls that `mneme_admin` needs to report who has access, and to log an export.
 
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
 use mneme_proto::refusal::Refusal;

@@ -86,7 +86,7 @@ impl Client {
 
 #[mneme_macros::blocking]
 impl Table {
-    /// When the table's newest complete snapshot was begun, whoever took it and wherever it lies.
+    /// When the newest complete snapshot of the table began, by any client and in any repository.
     ///
     /// # Errors
     /// [`ClientError::Refused`] if the table was dropped; [`ClientError::Catalogue`].

@@ -1,4 +1,4 @@
-//! The event that a slow or failed call leaves. It names no key, id or row.
+//! The log event of a slow or failed call. It contains no key, id or row.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
@@ -17,27 +17,27 @@ use crate::paths::frames::links::NodeLink;
 #[derive(Debug)]
 pub(crate) struct CallLog {
     pub(crate) slow_after: Duration,
-    /// For calls that fail quickly, and for slow ones, which the former must not hide.
+    /// Separate rate limits for quick failures and for slow calls, so that neither hides the other.
     limits: Mutex<[LogLimit; 2]>,
 }
 
 /// What is known of a slow or failed call.
 #[derive(Debug, Default)]
 pub(crate) struct CallEvent {
-    /// The first of the tables that were slow or have failed, their number and their keys.
+    /// The first table that was slow or has failed, the number of such tables, and their keys.
     pub(crate) table: String,
     pub(crate) tables: usize,
     pub(crate) keys: usize,
     pub(crate) took: Duration,
     pub(crate) is_slow: bool,
-    /// How it has ended, if not with success.
+    /// The kind of error, unless the call has succeeded.
     pub(crate) error: Option<String>,
     pub(crate) attempts: u32,
     /// The node for which it waited longest, and for how long.
     pub(crate) node: Option<(Arc<NodeLink>, Duration)>,
     /// The latest fault of a request, with its node.
     pub(crate) fault: Option<(Arc<str>, NodeFault)>,
-    /// Its waits for a map, between attempts, and for anything else before a request.
+    /// The time spent waiting for a map, in back-off, and for any other set-up before a request.
     pub(crate) map: Duration,
     pub(crate) back_off: Duration,
     pub(crate) set_up: Duration,
@@ -97,7 +97,7 @@ pub(crate) fn error_kind(error: &ClientError) -> String {
     }
 }
 
-/// Describes a fault. Of a refusal, which may name keys, it gives only the kind.
+/// Describes a fault. A refusal may name keys, so only its kind is given.
 fn fault_text(node: &str, fault: &NodeFault) -> String {
     match fault {
         NodeFault::Refused(refusal) => format!("node '{node}' refused: {}", kind_of(refusal)),

@@ -363,8 +363,8 @@ impl Client {
             }
         }
         Refusal::unavailable(format!(
-            "the reset of table '{}' has made no progress for {} s, and may still end: see `mneme \
-             status`",
+            "the reset of table '{}' has made no progress for {} s, but may still finish: see \
+             `mneme status`",
             table.name(),
             patience.as_secs()
         ))

@@ -41,11 +41,11 @@ pub(crate) struct ClusterLinks {
     pub(crate) nodes: NodeLinks,
     pub(crate) row_caches: Arc<RowCaches>,
     pub(crate) budget: Budget,
-    /// The budget for asking other copies beside a late one.
+    /// The budget for hedged reads at other copies.
     pub(crate) hedges: Budget,
-    /// Decides among equal copies. All tables share it, so that a call of many asks few nodes.
+    /// Breaks ties between equal copies. All tables share it, so a joint call asks few nodes.
     pub(crate) salt: u64,
-    /// That of new handles to tables.
+    /// The staleness bound of new table handles.
     pub(crate) max_staleness: Option<Duration>,
     /// The runtime for tasks that outlive a call.
     pub(crate) runtime: Handle,
@@ -114,7 +114,7 @@ impl ClusterLinks {
         self.is_closed.load(Ordering::Relaxed)
     }
 
-    /// The deadline of a call that starts now and may take `option`, or else the configured time.
+    /// The deadline of a call that starts now, with the timeout `option` or the configured one.
     pub(crate) fn deadline(&self, option: Option<Duration>) -> Instant {
         clock::now() + option.unwrap_or(self.config.deadline)
     }

@@ -184,7 +184,7 @@ pub(crate) struct TableCounts {
     /// Its name in [`crate::ClientStats`].
     pub(crate) name: String,
     padding_key: Option<u64>,
-    /// The pulls that a first read in place has answered since the last report, and before that.
+    /// The pulls that were answered in place since the last report. `reported` sums earlier ones.
     pub(crate) in_place: ReadCounts,
     reported: Mutex<Sums>,
     /// All other pulls.
@@ -255,7 +255,7 @@ struct JointStripe(Mutex<Joint>);
 
 #[derive(Debug)]
 struct Joint {
-    /// Each with its keys.
+    /// The tables, each with its number of keys.
     tables: Vec<(Arc<TableCounts>, u64)>,
     total_ns: u64,
     latencies: [u64; LATENCY_BUCKETS],
@@ -339,7 +339,8 @@ impl JointCounts {
     }
 }
 
-/// The counts of a client's tables. They outlast a table's handles, and go on under its name.
+/// The counts of a client's tables. They outlast a table's handles, and continue if a table of the
+/// same name is opened.
 #[derive(Debug, Default)]
 pub(crate) struct ClientCounts {
     open: Vec<Arc<TableCounts>>,

@@ -215,8 +215,8 @@ pub enum NodeFault {
     /// The node's lease at the catalogue has expired. Its mutable rows survive as long as its
     /// process does.
     #[error(
-        "it is dead: its rows are back with its process, or from its disk if they are sealed or \
-         their durability is `disk` (see `mneme node list`)"
+        "it is dead: its rows return with its process, or on a restart if they are sealed \
+         or their durability is `disk` (see `mneme node list`)"
     )]
     Dead,
     /// The link was lost while the call was under way.

@@ -145,7 +145,7 @@ mod tests {
 
     /// A call that never completes is cancelled when the interrupt is polled for the third time.
     #[test]
-    fn a_call_that_waits_is_ended_when_asked() {
+    fn an_interrupt_cancels_a_waiting_call() {
         static ASKED: AtomicU32 = AtomicU32::new(0);
         let third = Interrupt(|| ASKED.fetch_add(1, Ordering::Relaxed) == 2);
         let begun = std::time::Instant::now();
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_that_is_done_is_not_asked_about() {
+    fn a_finished_call_does_not_poll_its_interrupt() {
         let never = Interrupt(|| unreachable!("the call is done"));
         for interrupt in [Some(never), None] {
             let ended = Interrupts(interrupt, None).block_on(

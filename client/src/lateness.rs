@@ -12,7 +12,7 @@ use crate::limits::{
 /// The latencies of one table's frames at all its nodes, by size in powers of four. As for TCP's
 /// retransmissions (RFC 6298), each size has a moving mean and deviation, here in nanoseconds.
 ///
-/// A frame that was overtaken by its hedge is not recorded, so a slow node sets no standard.
+/// A frame that was overtaken by its hedge is not recorded, so a slow node does not raise the mean.
 #[derive(Debug, Default)]
 pub(crate) struct Latencies([[AtomicU64; 2]; 8]);
 
@@ -39,7 +39,7 @@ impl Latencies {
         Duration::from_nanos(late.clamp(third.min(ns(LATE_AFTER_MIN)), half))
     }
 
-    /// Records a latency. Of concurrent calls one may be lost, which does not matter to a mean.
+    /// Records a latency. A concurrent update may be lost, which is acceptable for a mean.
     pub(crate) fn record(&self, bytes: u64, took: Duration) {
         // One long pause must not delay the hedges of the next pulls.
         let unknown_ns = LATE_AFTER_UNKNOWN.as_nanos() as u64 / 2;
@@ -63,9 +63,9 @@ pub(crate) struct Overload {
     until_ns: AtomicU64,
     /// When it was last known to answer.
     heard_ns: AtomicU64,
-    /// The timely answers that would make up for the calls that it has not served in time.
+    /// A debt, in timely answers: missed deadlines and refusals raise it, and answers lower it.
     owed: AtomicU64,
-    /// When the next pull is let through, and the time that the last one had.
+    /// When the next probe is let through, and the timeout of the last probe.
     probe_ns: AtomicU64,
     probe_within_ns: AtomicU64,
     /// The times of calls since the first missed deadline, by the size of the call.
@@ -75,7 +75,7 @@ pub(crate) struct Overload {
 const PROBED_EVERY_NS: u64 = OVERLOAD_PROBED_EVERY.as_nanos() as u64;
 
 impl Overload {
-    /// Has the node measured after a call has `waited` for it in vain. Returns until when.
+    /// Measures the node after a call has `waited` for it in vain. Returns when that ends.
     pub(crate) fn watch(&self, now_ns: u64, waited: Duration) -> u64 {
         let until_ns = now_ns + (OVERLOAD_KEPT + 2 * waited).as_nanos() as u64;
         if self.until_ns.fetch_max(until_ns, Ordering::Relaxed) <= now_ns {
@@ -85,8 +85,8 @@ impl Overload {
         until_ns
     }
 
-    /// Records a late call of `bytes`, and the least that it needed, at a node that is answering.
-    /// Returns whether so many were late that calls may be refused.
+    /// Records a late call of `bytes` at a node that is answering. The call `needed` at least this
+    /// long. Returns whether so many were late that calls may be refused.
     pub(crate) fn missed(&self, now_ns: u64, bytes: u64, needed: Duration) -> bool {
         self.heard_ns.store(now_ns, Ordering::Relaxed);
         self.owe(ANSWERS_PER_MISS);
@@ -141,8 +141,9 @@ impl Overload {
         })
     }
 
-    /// Whether a call is sent at once whatever its deadline, to measure the node. One with twice
-    /// the time of the last is sent too, or hopeless calls would hide that the node has recovered.
+    /// Whether a call is sent as a probe, whatever its deadline. So is one with twice the timeout
+    /// of the last probe, because calls with hopeless deadlines would hide that the node has
+    /// recovered.
     pub(crate) fn takes_probe(&self, now_ns: u64, within: Duration) -> bool {
         let is_watched = now_ns < self.until_ns.load(Ordering::Relaxed);
         let within_ns = u64::try_from(within.as_nanos()).unwrap_or(u64::MAX);
@@ -162,9 +163,9 @@ impl Overload {
 pub(crate) struct Overloads {
     /// The setting `shed_load`.
     pub(crate) sheds: bool,
-    /// 0 unless there is one, so that other calls need not read the clock.
+    /// When the last overload ends. It is 0 without one, so that calls need not read the clock.
     until_ns: AtomicU64,
-    /// Until when one of them may refuse calls. A few misses do not make every call ask its nodes.
+    /// Until when some node may refuse calls. Only then does every call check its nodes.
     pub(crate) refuses_until_ns: AtomicU64,
 }
 
@@ -228,7 +229,7 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     #[test]
-    fn late_follows_the_latencies_of_each_size() {
+    fn the_lateness_threshold_follows_the_latencies_of_each_size() {
         let seen = Latencies::default();
         let late_after = |bytes| seen.late_after(bytes, 1000 * MS);
         for usual in [2 * MS, 80 * MS, MS] {

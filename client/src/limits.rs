@@ -85,7 +85,7 @@ pub const TENDED_EVERY: Duration = Duration::from_millis(20);
 /// Unused. It remains for programs that name it.
 pub const TENDED_TURNS: u32 = 16;
 
-/// After background calls have kept their thread busy for this long, another one drives the links.
+/// After jobs have kept their thread busy for this long, the background thread drives the links.
 pub(crate) const JOB_BURST_MAX: Duration = Duration::from_millis(1);
 
 /// The most I/O threads of a client. Each moves a gigabyte a second or more.
@@ -149,7 +149,7 @@ pub(crate) const RECOVERY_PROBES_APART: Duration = Duration::from_millis(60);
 pub(crate) const DISTANCE_INTERVALS: [Duration; 2] =
     [Duration::from_millis(500), Duration::from_secs(120)];
 
-/// A node that pulls are unsure of gets this many probes, about one in each [`COPY_SILENT_AFTER`].
+/// A node that may be down gets this many probes, about one in each [`COPY_SILENT_AFTER`].
 pub(crate) const LIVENESS_PROBES: usize = 16;
 
 /// The first and the longest pause between probes of a copy that reads avoid.
@@ -191,9 +191,9 @@ pub const COALESCE_KEYS_MAX: usize = 256;
 /// The number of keys at which a coalesced frame takes no further pull.
 pub const COALESCED_FRAME_KEYS: usize = 2048;
 
-/// A thread's small pull goes alone while fewer frames than this are in flight to its node, and so
-/// does any small push to its table. With so few callers, waking one costs more than a frame. Tasks
-/// share the frames of pulls from the second one on.
+/// A thread's small pull is sent alone while fewer frames than this are in flight to its node, and
+/// so is a small push to its table. With so few callers, waking one costs more than a frame. Async
+/// tasks already share pull frames while one frame is in flight.
 pub const COALESCED_IN_FLIGHT: u32 = 2;
 
 /// The most bytes of rows in a frame that callers share. A larger one would save little more.
@@ -215,7 +215,7 @@ pub(crate) const SPARE_FRAMES_MAX: usize = 4;
 /// Unless `coalesce_us` is changed, a pull then waits up to this long for the frame in flight.
 pub(crate) const CROWDED_WAIT: Duration = Duration::from_millis(1);
 
-/// That wait adds up to one round trip, so the node's shortest must be below this time.
+/// [`CROWDED_WAIT`] costs up to a round trip, so it applies only to nodes that are this near.
 pub(crate) const ROUND_TRIP_SHORT: Duration = Duration::from_micros(200);
 
 /// About the time that a core takes to switch to a thread that polls, and away from it.
@@ -244,8 +244,8 @@ pub const FRAME_ROWS_BYTES: usize = 1 << 20;
 /// added up by the client.
 pub(crate) const SUMMED_FRAME_BYTES: usize = 4 << 20;
 
-/// A push frame of sums stands for at most this many times [`PUSH_FRAME_BYTES`] of gradients. Each
-/// such frame carries all rows that are added up, so they should be few.
+/// A push frame of sums expands to at most this many times [`PUSH_FRAME_BYTES`] of gradients. Each
+/// such frame carries all rows that are added up, so there should be few frames.
 pub(crate) const SUMS_EXPANSION_MAX: usize = 8;
 
 /// The most frames in flight of a load, or of a pull or push to one node. More would only queue.
@@ -280,15 +280,15 @@ pub const PREFETCH_BYTES_KEPT: usize = 8 << 20;
 /// How long one watch request waits. The catalogue answers earlier if something changes.
 pub const WATCH_WAIT_MS: u32 = 10_000;
 
-/// The same for the watch of the open tables, which an idle client keeps renewing.
+/// How long one request waits in the watch of the open tables, which an idle client renews.
 pub(crate) const IDLE_WATCH_WAIT: Duration = Duration::from_secs(30);
 
-/// That watch begins again when a table is opened, but not before this age. The age doubles from
-/// the first value to the second until an answer comes, so that a slow one gets through.
+/// That watch restarts when a table is opened, but only once its request has this age. The age
+/// doubles from the first value to the second until an answer comes, so that a slow one arrives.
 pub(crate) const WATCH_RESTARTS_APART: [Duration; 2] =
     [Duration::from_millis(5), Duration::from_secs(1)];
 
-/// After how long a call that waits for a map has the watch check its member: first, and at most.
+/// The first and the longest wait for a map before the watch checks that its member still answers.
 pub(crate) const WATCH_HURRIED_AFTER: [Duration; 2] =
     [Duration::from_millis(300), Duration::from_secs(5)];
 
@@ -336,7 +336,7 @@ pub(crate) const CACHE_SHARD_BYTES: u64 = 1 << 30;
 /// A cache put reserves node memory in batches of at most this size. A larger value goes alone.
 pub(crate) const CACHE_RESERVED_BYTES: u64 = 32 << 20;
 
-/// A get from a cache with a disk asks for at most one part in this many of a shard at once. The
+/// A get from a cache with a disk asks for at most a shard's size divided by this at once. The
 /// values of a request must be in memory together, beside those of other clients.
 pub(crate) const CACHE_GOT_PART: u64 = 4;
 
@@ -380,7 +380,7 @@ pub(crate) const BATCH_BYTES: u64 = 1 << 20;
 /// must not delay the error until the deadline.
 pub const NEWER_VERSION_WAIT: Duration = Duration::from_millis(500);
 
-/// An idle dispatcher keeps at most this many cells for parts, which serve a push of half as many.
+/// An idle dispatcher keeps at most this many cells for parts. A push needs two for each part.
 pub(crate) const PART_CELLS_KEPT: usize = 1 << 11;
 
 /// The sizes of a push's values for which buffers are used again. An allocator keeps smaller ones
@@ -454,7 +454,7 @@ pub(crate) const HEDGES_AWAITED_MAX: Duration = Duration::from_secs(2);
 /// How often a waiting pull checks for a new map and for silent nodes.
 pub(crate) const PULL_REVIEWED_EVERY: Duration = Duration::from_millis(10);
 
-/// A first attempt that only waits for a silent node doubles that pause, up to this time.
+/// While a first attempt only waits for a silent node, that interval doubles up to this time.
 pub(crate) const FIRST_REVIEWED_EVERY_MAX: Duration = Duration::from_millis(40);
 
 /// How late the runtime's timers may fire. A simulated clock stands still while any task yields.
@@ -471,7 +471,8 @@ pub(crate) const OVERLOAD_KEPT: Duration = Duration::from_millis(100);
 /// over a quarter of its calls are late.
 pub(crate) const ANSWERS_PER_MISS: u64 = 3;
 
-/// The same for a pull that was refused. A node stays overloaded while over 6 % are.
+/// The timely answers that make up for a refused pull. An overload lasts while over 6 % are
+/// refused.
 pub(crate) const ANSWERS_PER_REFUSAL: u64 = 16;
 
 /// Pulls are refused only at a node that owes more answers than this, so not after one late frame.
@@ -489,8 +490,8 @@ pub(crate) const OVERLOAD_PROBED_EVERY: Duration = Duration::from_millis(1);
 /// equals the lease on mapped rows, so revoking a grant stops both kinds of read equally fast.
 pub(crate) const ROW_CACHE_LEASE: Duration = Duration::from_secs(2);
 
-/// How often a table's row cache looks whether its share has grown. Growing empties it, so it waits
-/// for an interval in which no other table has come.
+/// How often a table's row cache checks whether its share has grown. Growing empties it, so it
+/// waits for an interval in which no other table was added.
 pub(crate) const ROW_CACHE_REVIEWED_EVERY: Duration = Duration::from_millis(500);
 
 /// The RDMA READs that a thread can have in flight to one port. An Engram decoding step needs 48.
@@ -544,7 +545,7 @@ pub(crate) const RDMA_HINTS_DEFAULT: usize = 1_500_000;
 /// The keys of one search for an erasure: half a megabyte, which fits a control frame.
 pub(crate) const KEYS_SEARCHED_AT_ONCE: usize = 1 << 16;
 
-/// The same where each search reads whole files: half of the largest control frame.
+/// The keys of one such search if it reads whole files: half of the largest control frame.
 pub(crate) const KEYS_SEARCHED_IN_FILES_AT_ONCE: usize = 1 << 19;
 
 /// The default of `slow_after`. It is far above any healthy call of a serving path.
@@ -579,11 +580,11 @@ pub(crate) const READ_SAMPLE_KEYS: usize = 32;
 /// The timeout for reporting to a node how many rows the client read directly from its memory.
 pub(crate) const READS_REPORTED_WITHIN: Duration = Duration::from_secs(5);
 
-/// The tables of an open bundle are named in every so many of those reports, which come each
-/// second. A prune waits for at least two of them.
+/// The tables of an open bundle are named in every n-th of those reports, which come each second. A
+/// prune waits for at least two of them.
 pub(crate) const HANDLES_REPORTED_EVERY: u64 = 2;
 
-/// They are reported to this many of their nodes, so that one may fail.
+/// Each table of an open bundle is reported to this many of its nodes, so that one may fail.
 pub(crate) const HANDLES_REPORTED_TO: usize = 2;
 
 /// The least deadline of an edit of a bundle, and of each step in opening a version. A server's own
@@ -619,8 +620,8 @@ pub(crate) const PROGRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest wait for nodes that make progress.
 pub(crate) const LONG_WORK_MAX: Duration = Duration::from_secs(30 * 86_400);
 
-/// The default deadline of a step of the administrative tools. The nanosecond tells it from a
-/// caller's own ten minutes, which are not extended.
+/// The default deadline of a step of the administrative tools. The extra nanosecond distinguishes
+/// it from a caller's own ten minutes, which are not extended.
 #[doc(hidden)]
 pub const LONG_STEP_DEADLINE: Duration = Duration::new(600, 1);
 

@@ -86,7 +86,7 @@ impl Events {
             0 => self.queued.pop_front(),
             count => Some((
                 Level::WARN,
-                format!("{count} older log events were dropped, because nobody took them"),
+                format!("{count} older log events were dropped, because the queue was full"),
             )),
         }
     }

@@ -69,8 +69,8 @@ impl Client {
         }))
     }
 
-    /// When tables were last used, over all their live nodes. A table's result is the name of a
-    /// node that has not said so `within` this time, if there is one.
+    /// When each table was last used, on any of its live nodes. If one of those has not answered
+    /// `within` this time, the table's result is an error with that node's name.
     #[blocking(hidden)]
     pub(crate) async fn last_use(
         &self,

@@ -104,7 +104,7 @@ impl Table {
             };
         }
         if !(report.uncounted.is_empty() && report.lost.is_empty()) {
-            return refuse("it may remove rows, and not all shards can be asked how many".into());
+            return refuse("it may remove rows, and some shards cannot be counted".into());
         }
         let evicted = (tightening.rows_max).map_or(0, |max| report.rows_to_evict(max));
         if let Some(ms) = tightening.ttl_ms.filter(|_| rows > 0) {

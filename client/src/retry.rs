@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn only_faults_that_waiting_mends_are_retried_without_bound() {
+    fn only_transient_faults_are_retried_without_bound() {
         let tries = |fault: NodeFault| {
             let mut backoff = Backoff::default();
             (1..1000).find(|_| !backoff.failed(Retry::of(&fault)))

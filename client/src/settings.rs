@@ -257,7 +257,7 @@ mod tests {
     const BASE: &str = "catalogue = ['a:1']\nidentity = 'certs'\n";
 
     #[test]
-    fn later_keys_are_read_and_written() {
+    fn keys_beyond_client_config_are_read_and_written() {
         let text = format!(
             "{BASE}tcp = 'clear'\ncache_bytes = '2MiB'\nslow_after = '5ms'\nshed_load = false"
         );

@@ -1,4 +1,4 @@
-//! What a client has counted of its calls, as it reports that.
+//! The statistics that a client reports about its calls.
 
 use std::collections::BTreeMap;
 

@@ -36,7 +36,7 @@ impl Client {
         let mut all = self.tenants().await?.into_iter();
         all.find(|tenant| tenant.name == name).ok_or_else(|| {
             let field = format!("tenant '{name}'");
-            let why = "there is none that this client may see: see `mneme tenant list`";
+            let why = "it does not exist, or this client may not see it: run `mneme tenant list`";
             Refusal::schema(field, why).into()
         })
     }

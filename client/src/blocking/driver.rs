@@ -37,7 +37,7 @@ pub(crate) struct Driver {
     pub(super) jobs: Jobs,
     /// Busy polling outside the runtime, for each stripe of threads.
     polling: Vec<Arc<BusyPoll>>,
-    /// Each pull that waits outside the runtime has a clone, and so has each single push.
+    /// Counts the callers: each single push, and each pull outside the runtime, holds a clone.
     pub(super) waiting: Arc<()>,
     /// The cores on which the callers may run.
     pub(super) cores: usize,
@@ -184,7 +184,7 @@ fn start(runtime: Arc<Runtime>, pause: Arc<Pause>) -> SyncSender<Background> {
         .name("mneme-background".into())
         .spawn(drive);
     if let Err(error) = started {
-        tracing::warn!(%error, "no thread for a client's background: it goes on within calls only");
+        tracing::warn!(%error, "cannot start the background thread: its work runs only in calls");
     }
     sender
 }

@@ -41,7 +41,7 @@ impl Client {
         self.inner.cluster().table_name(&spec.tenant, &spec.name)
     }
 
-    /// A number that grows whenever [`Table::resets`] of one of its tables has a new last reset.
+    /// A counter that grows whenever the client learns of a reset of one of its open tables.
     #[doc(hidden)]
     #[must_use]
     pub fn resets_heard(&self) -> u64 {
@@ -56,7 +56,7 @@ impl Client {
         let _ = self.driver.call(noting.map(Ok));
     }
 
-    /// Has a thread of the client finish what a pull of an [`super::EventLoop`] has left behind.
+    /// Has a background thread finish the tasks that a pull in an [`super::EventLoop`] has left.
     #[doc(hidden)]
     pub fn hand_over_tasks(&self) {
         self.driver.hand_over_tasks();
@@ -108,7 +108,7 @@ impl Table {
         self.inner.cached().resets.get()
     }
 
-    /// Drops the handle. If it was the last one, returns what is left, for the caller to drop.
+    /// Drops the handle. If it was the last one, returns the shared state for the caller to drop.
     #[doc(hidden)]
     #[must_use]
     pub fn into_last(self) -> Option<impl Send> {

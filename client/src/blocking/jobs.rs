@@ -40,7 +40,7 @@ pub(super) struct Jobs {
 }
 
 impl Jobs {
-    /// Whether the jobs' thread drives the runtime. The last job to end hands over what is left.
+    /// Whether the jobs' thread drives the runtime. The last job hands unfinished tasks over.
     pub(super) fn are_running(&self) -> bool {
         self.running.load(Ordering::SeqCst) > 0
     }
@@ -55,7 +55,7 @@ impl Client {
         self.driver.spawner(false)
     }
 
-    /// Like [`Client::spawner`]. A job that only pulls names its number of keys, and has no order.
+    /// Like [`Client::spawner`]. A job that only pulls passes its number of keys, and is unordered.
     #[doc(hidden)]
     pub fn spawner_for(&self, pulled_keys: Option<usize>) -> io::Result<impl Fn(Job)> {
         (self.driver).spawner(pulled_keys.is_some_and(|keys| keys <= FRAME_KEYS_MAX as usize))

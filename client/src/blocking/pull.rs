@@ -25,10 +25,10 @@ use crate::{PullOptions, Status};
 
 /// What a thread keeps from call to call.
 struct Caller {
-    /// It sleeps on this while others read its answers.
+    /// The thread sleeps on this while another one reads its answers.
     signal: Arc<Signal>,
     waker: Waker,
-    /// Its latest calls in a row that were refused in an overload.
+    /// The number of consecutive calls that were refused in an overload.
     refusals: Cell<u32>,
 }
 
@@ -102,8 +102,7 @@ impl Driver {
             std::thread::yield_now();
         }
         if call.end() {
-            // Not left to the jobs' thread, which may be busy: other callers wait for a shared
-            // frame.
+            // Other callers wait for a shared frame, and the jobs' thread may be too busy for it.
             self.wake_background_thread();
         }
     }
@@ -131,8 +130,8 @@ impl Driver {
 }
 
 impl Table {
-    /// Reads rows in place, and gives them to `take` in pieces, each with its first position.
-    /// Unless it returns true, the caller must discard them all, and pull.
+    /// Reads rows in place, and passes them to `take` in pieces, each with its first position. If
+    /// this returns false, the caller must discard all pieces and make an ordinary pull.
     #[doc(hidden)]
     #[must_use]
     pub fn read_in_place(

@@ -48,7 +48,7 @@ impl Client {
         Ok(BundleName::parse(name, &self.config().tenant)?)
     }
 
-    /// A deadline that suits a step which no request waits for, however short the client's is.
+    /// The deadline of a background step, which stays long even if the client's default is short.
     fn patient_deadline(&self) -> Instant {
         let within = self.config().deadline.max(BUNDLE_STEP_DEADLINE);
         self.cluster().deadline(Some(within))
@@ -74,7 +74,7 @@ impl Client {
         Ok((record, list.now_ms))
     }
 
-    /// Changes a bundle. Returns the number of the version, if it has begun one.
+    /// Changes a bundle. If the edit begins a version, returns that version's number.
     #[doc(hidden)]
     #[blocking(uninterrupted)]
     pub async fn edit_bundle(
@@ -136,8 +136,8 @@ impl Client {
         let previous = number_of(PREVIOUS)?;
         if previous >= live {
             let why = format!(
-                "live is {live}, and previous is not older, so it may be rolled back already: \
-                 choose a version with `mneme bundle label {name} live NUMBER`"
+                "previous is not older than live (version {live}), so the bundle may be rolled \
+                 back already: choose a version with `mneme bundle label {name} live NUMBER`"
             );
             return Err(record.name.refused(why).into());
         }

@@ -99,8 +99,8 @@ impl Bundle {
         BundleVersion(self.shared.current.load_full())
     }
 
-    /// Why it may be behind its label, if the last attempt to follow has failed. It keeps its
-    /// version meanwhile, and tries again.
+    /// The error of the last attempt to follow the label, if that has failed. The bundle keeps its
+    /// current version meanwhile, and tries again.
     #[must_use]
     pub fn fault(&self) -> Option<String> {
         self.shared.fault.load().as_deref().cloned()
@@ -115,7 +115,7 @@ impl BundleVersion {
         self.0.number
     }
 
-    /// What its publisher has noted.
+    /// The publisher's note.
     #[must_use]
     pub fn note(&self) -> &str {
         &self.0.note
@@ -207,8 +207,8 @@ impl Reader {
         })
     }
 
-    /// Opens the selected version, beginning with this one. If the label moves meanwhile, it gives
-    /// that up for the next, so it never returns a version that was withdrawn.
+    /// Opens this version. If the label moves meanwhile, opens its new version instead, so that a
+    /// withdrawn version is never returned.
     async fn open_latest(
         &self,
         mut number: u64,
@@ -226,7 +226,7 @@ impl Reader {
                     match self.next(Some(known)).await {
                         Ok(now) if is_known(&now) => {}
                         Ok(now) => return now,
-                        // The check after the opening decides.
+                        // The error is ignored, because the label is checked again after opening.
                         Err(_) => tokio::time::sleep(FOLLOW_PAUSE_MAX).await,
                     }
                 }
@@ -250,7 +250,7 @@ impl Reader {
         self.version_in(answer.map_err(explained)?)
     }
 
-    /// Waits until the selected version is not the `known` one, or for some time.
+    /// Waits until the selected version differs from `known`, at most for `IDLE_WATCH_WAIT`.
     async fn next(&self, known: Option<(u64, u64)>) -> Result<(u64, VersionRecord), ClientError> {
         let request = self.request(known, IDLE_WATCH_WAIT.as_millis() as u32);
         let deadline = clock::now() + 2 * IDLE_WATCH_WAIT;

@@ -45,7 +45,7 @@ pub use open::CacheOptions;
 /// answer within the deadline means misses for its names, which [`Cache::failures`] counts. The
 /// `deadline` of a call is the client's default if it is `None`.
 ///
-/// A failure that will not pass is an error of every call. A revoked or expired certificate gives
+/// A permanent failure is an error of every call. A revoked or expired certificate gives
 /// [`ClientError::Unavailable`] or [`ClientError::Catalogue`].
 ///
 /// The names of one call count as used together, the first most recently. So a prompt whose blocks
@@ -475,7 +475,7 @@ impl Cache {
             ),
             Fault::NotStored => (
                 "not_stored",
-                "a shard had no room beside other puts, is not ready, or ended a put early",
+                "a shard was full of concurrent puts, is not ready, or ended a put early",
             ),
             Fault::TooLong => ("too_long", "a value is longer than its buffers"),
         };

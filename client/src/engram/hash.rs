@@ -128,7 +128,7 @@ mod tests {
 
     /// Checks every reference vector, both as a whole text and one token at a time.
     #[test]
-    fn rows_are_the_golden_ones() {
+    fn row_ids_match_the_golden_file() {
         for which in ["demo", "v41"] {
             let (spec, golden) = golden(which);
             let sequences = golden["sequences"].as_array().expect("a list");
@@ -171,7 +171,7 @@ mod tests {
     proptest! {
         /// Texts separated by images have the same rows as each has on its own.
         #[test]
-        fn images_part_a_text_in_texts(
+        fn images_split_a_text_into_independent_texts(
             texts in prop::collection::vec(prop::collection::vec(0i64..99_092, 0..6), 1..5),
             layer in 0usize..2,
         ) {

@@ -135,7 +135,7 @@ impl Table {
         let spec = self.spec();
         let numbers: &EngramSpec = spec.engram.as_ref().ok_or_else(|| {
             let why = format!(
-                "table '{}' has no multipliers, primes and offsets: make it by `mneme engram`",
+                "table '{}' has no multipliers, primes and offsets: create one with `mneme engram`",
                 spec.full_name()
             );
             Refusal::schema("engram", why)

@@ -136,7 +136,7 @@ impl<'a, T> TablePull<'a, T> {
         self
     }
 
-    /// Whether it takes more than a plain pull: it is of sums, or may create rows with string ids,
+    /// Whether the pull needs several steps: it sums rows, or may create rows with string ids,
     /// which takes a push between two pulls.
     pub(crate) fn has_steps(&self) -> bool {
         self.options.missing == Missing::Init && matches!(self.keys, Keys::Strings(_))
@@ -188,7 +188,7 @@ impl<'a, T> TablePull<'a, T> {
                     tables.reserve_exact(count - index);
                     tables.push(Slot::new(args, index));
                 } else {
-                    // Built where it stays, which saves a copy.
+                    // Building the slot in the vector saves a copy.
                     tables.extend(once_with(move || {
                         Slot::new(table.pull_args(keys, rows, own_statuses, options), index)
                     }));
@@ -296,13 +296,13 @@ impl Converted {
     }
 }
 
-/// The pulls of a call that have failed, by their index. After [`add_failures`], the first is last.
+/// A call's failed pulls, with their indexes. [`add_failures`] sorts them in descending order.
 type Failures = Vec<(usize, Failure)>;
 
 #[inline]
 pub(crate) fn add_failures(mut tables: Vec<Slot<'_>>, failures: &mut Failures) {
     if tables.iter().all(Slot::has_all_rows) {
-        // These own nothing, which the compiler cannot know.
+        // These slots own nothing, which the compiler cannot know, so skip their drop code.
         tables.into_iter().for_each(std::mem::forget);
     } else {
         failures.reserve(tables.len());

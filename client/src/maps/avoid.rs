@@ -54,7 +54,7 @@ impl CachedMap {
         self.prefer(|all| !std::mem::replace(&mut all.has_staleness, true));
     }
 
-    /// Chooses the routes again if `change` returns true.
+    /// Changes the preference, and rebuilds the routes if `change` returns true.
     fn prefer(&self, change: impl FnOnce(&mut Preference) -> bool) {
         let mut preference = self.preference();
         if change(&mut preference) {

@@ -18,7 +18,7 @@ use crate::limits::{COPY_SILENT_AFTER, DEATH_ANNOUNCED_WITHIN, WATCH_HURRIED_AFT
 use crate::router::{NodeRoute, Router};
 
 /// Why a request has ended when the map changed.
-pub(crate) const REROUTED: &str = "it has died, restarted or given the shard away";
+pub(crate) const REROUTED: &str = "the node has died, restarted or handed the shard over";
 
 impl CachedMap {
     /// Waits until `holds` is true of the current router.
@@ -72,7 +72,7 @@ impl CachedMap {
             biased;
             answer = request => Ok(answer),
             () = self.until(has_left) => Err(NodeFault::Lost(REROUTED.into())),
-            () = silence => Err(NodeFault::Lost("it is silent".into())),
+            () = silence => Err(NodeFault::Lost("the node is silent".into())),
         }
     }
 

@@ -85,7 +85,7 @@ mod tests {
     use crate::limits::CONNECT_TIMEOUT;
 
     #[test]
-    fn one_asks_until_the_newest_announcement_is_had() {
+    fn one_task_fetches_until_the_map_has_the_announced_revision() {
         let mut following = Following::default();
         assert!(following.announce(Revision(5)));
         assert_eq!(following.next(Revision(3), 0.5), Next::Ask);
@@ -119,7 +119,7 @@ mod tests {
     /// On a virtual clock, 2,000 clients learn of a publish at once, and the catalogue serves 100
     /// maps a second. Every client eventually gets the new map.
     #[test]
-    fn every_client_has_the_new_map_though_most_questions_fail() {
+    fn every_client_gets_the_new_map_although_most_requests_fail() {
         let mut rng = SmallRng::seed_from_u64(7);
         let mut clients: Vec<(Following, Revision)> = (0..2000)
             .map(|_| (Following::default(), Revision(1)))

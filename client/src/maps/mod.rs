@@ -48,12 +48,14 @@ use crate::retry::wants_new_map;
 use crate::router::{LocalOffer, Preference, Router};
 use follow::{Following, Next};
 
+const MAP_IS_LATE: &str = "the deadline passed while another call was fetching the map";
+
 /// This client's cached map of one table.
 #[derive(Debug)]
 pub(crate) struct CachedMap {
     pub(crate) cluster: Arc<ClusterLinks>,
     router: ArcSwap<Router>,
-    /// The address of `router`, which is cheaper to read.
+    /// The address of `router`, which is cheaper to load than the `ArcSwap`.
     current: AtomicUsize,
     /// Held while a newer map is being fetched.
     refreshing: Mutex<()>,
@@ -68,7 +70,7 @@ pub(crate) struct CachedMap {
     replaced: Notify,
     /// How often `router` has changed to another version.
     switches: AtomicU64,
-    /// Maps before this revision are those of a table that was dropped or is no longer granted.
+    /// The revision at which the table was dropped or its grant revoked, or 0.
     gone_at: AtomicU64,
     pub(crate) resets: resets::Resets,
 }
@@ -120,7 +122,7 @@ impl CachedMap {
             if !current.has_map_of(seen) {
                 return Ok(current);
             }
-            let _held = held.map_err(|_| self.cluster.silent_catalogue("another call's map"))?;
+            let _held = held.map_err(|_| self.cluster.silent_catalogue(MAP_IS_LATE))?;
             self.fetch_locked(deadline).await
         })
     }
@@ -131,7 +133,7 @@ impl CachedMap {
         // Serialize with other refreshes: a second copy of the same map, stored later, would
         // invalidate the RDMA READs in flight.
         let held = timeout_at(deadline.into(), self.refreshing.lock()).await;
-        let _held = held.map_err(|_| self.cluster.silent_catalogue("another call's map"))?;
+        let _held = held.map_err(|_| self.cluster.silent_catalogue(MAP_IS_LATE))?;
         self.fetch_locked(deadline).await
     }
 
@@ -145,7 +147,7 @@ impl CachedMap {
             .fetch(&cluster.catalogue, seen.table, known, ask);
         let map = timeout_at((deadline + LAST_WORD).into(), fetch)
             .await
-            .map_err(|_| cluster.silent_catalogue("another call's map"))?
+            .map_err(|_| cluster.silent_catalogue(MAP_IS_LATE))?
             .map_err(|error| error.of_table(&seen.name))?;
         Ok(self.store(Router::new(&map)?)?)
     }

@@ -44,12 +44,12 @@ impl<'a> Patience<'a> {
         }
     }
 
-    /// The deadline as it stands.
+    /// The current deadline.
     pub(crate) fn until(&self) -> Instant {
         *lock(&self.until)
     }
 
-    /// Runs `work`, which waits for `nodes` up to the time that it is given.
+    /// Runs `work`, which waits for `nodes` until the deadline that it is passed.
     pub(crate) async fn run<F: Future>(
         &self,
         nodes: &[Arc<NodeRoute>],
@@ -71,7 +71,7 @@ impl<'a> Patience<'a> {
         }
     }
 
-    /// Runs `work`, which looks at [`Patience::until`] itself.
+    /// Runs `work`, which checks [`Patience::until`] itself, and extends that while nodes progress.
     pub(crate) async fn watching<F: Future>(&self, nodes: &[Arc<NodeRoute>], work: F) -> F::Output {
         let mut watches = FuturesUnordered::from_iter(nodes.iter().map(|node| self.watch(node)));
         tokio::select! {

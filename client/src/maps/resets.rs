@@ -1,5 +1,5 @@
-//! Notices in its maps that a table was reset, as a restore also does. A trainer learns in this
-//! way, without a request, that its rows are gone.
+//! Detects from a table's maps that it was reset or restored. A trainer thus learns that its rows
+//! are gone without making a request.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -15,7 +15,7 @@ pub(crate) struct Resets {
 }
 
 impl Resets {
-    /// The map `after` replaces `before`. `heard` counts the resets of all tables.
+    /// Records a reset if the map `after` has a newer one than `before`. `heard` counts all resets.
     pub(super) fn follow(&self, before: &Router, after: &Router, heard: &AtomicU64) {
         if after.reset_at > before.reset_at {
             self.last.store(after.reset_at, Ordering::Relaxed);

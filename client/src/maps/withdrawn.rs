@@ -18,8 +18,8 @@ use crate::limits::{FROZEN_AFTER, WITHDRAWN_MAP_WAIT};
 use crate::router::Router;
 
 impl Router {
-    /// The revision that pulls name, so that nodes refuse a withdrawn version. It is 0 while this
-    /// client accepts such a version.
+    /// The revision that pulls send, so that nodes can refuse a withdrawn version. It is 0 while
+    /// this client accepts such a version.
     #[inline]
     pub(crate) fn named_revision(&self) -> Revision {
         let until_ns = self.tolerated_until_ns.load(Ordering::Relaxed);

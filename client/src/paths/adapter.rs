@@ -45,7 +45,7 @@ pub(crate) struct Counts {
     pub(crate) fallbacks: AtomicU64,
 }
 
-/// What a client warns of once.
+/// The kinds of warning, each of which a client logs only once.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Warning {
     SetUp,
@@ -256,7 +256,7 @@ impl Adapter {
         Ok(self.keep(landing.into()))
     }
 
-    /// Registers device memory with these ports. Fails if no port has it then.
+    /// Registers device memory with these ports. Fails if it is registered with none afterwards.
     fn offer(all: &mut Vec<Parts>, landing: &Landing, usable: &[Device]) -> Result<(), RdmaError> {
         let refused = Vec::from_iter(usable.iter().filter_map(|device| {
             let added = Self::parts_on(all, device).and_then(|own| landing.add(&own.domain));
@@ -275,7 +275,7 @@ impl Adapter {
                 return Err(error);
             };
             if gbits(device) > fastest {
-                tracing::warn!(%error, device = name, "calls take slower ports that write the GPU");
+                tracing::warn!(%error, device = name, "a faster port has refused the GPU memory");
             } else {
                 tracing::debug!(%error, device = name, "calls take other ports");
             }

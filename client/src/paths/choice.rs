@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_little_cheaper_is_no_reason_to_change() {
+    fn a_slightly_cheaper_path_does_not_replace_the_current_one() {
         let mut chooser = Chooser::default();
         assert_eq!(chooser.choose(&ways(100, 0, 110)), Some(Local));
         assert_eq!(chooser.choose(&ways(100, 0, 90)), Some(Local));

@@ -82,7 +82,7 @@ mod tests {
     };
 
     #[test]
-    fn follows_what_calls_take() {
+    fn the_estimate_follows_the_observed_times() {
         let observed = Observed::default();
         assert_eq!(observed.estimate_ns(&COST, 1, 264), None);
         for _ in 0..100 {

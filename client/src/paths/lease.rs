@@ -132,7 +132,7 @@ mod tests {
 
     /// An answer that takes longer than the lease yields no valid lease.
     #[test]
-    fn a_late_answer_is_counted_from_its_question() {
+    fn a_late_renewal_counts_from_when_it_was_sent() {
         let lease = Lease::default();
         let (sent, answered) = (1000 * MS, 4000 * MS);
         lease.renewed(sent, TWO_S, TWO_S);

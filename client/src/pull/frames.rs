@@ -38,7 +38,7 @@ pub(super) struct Sent {
 }
 
 impl PullArgs<'_> {
-    /// Asks for news of the catalogue if a node has been `silent` for long.
+    /// Has the catalogue watch check for a new map if a node has been `silent` for long.
     pub(super) fn hurry_catalogue(&self, silent: Duration) {
         if silent >= COPY_SILENT_AFTER || silent + silent >= self.within {
             self.puller.cluster.catalogue.hurry();
@@ -118,8 +118,8 @@ impl Pull<'_> {
             && !self.router.is_cache
     }
 
-    /// Whether the pull does not wait for this node, because `router` lists it as dead. Such a node
-    /// serves sealed rows if it is running, which a partial pull learns from probes.
+    /// Whether the pull skips this node because `router` lists it as dead. Such a node still serves
+    /// sealed rows if it is running, which a partial pull learns from probes.
     pub(super) fn skips(&self, router: &Router, to: &NodeLink) -> bool {
         let mut dead = router.nodes.iter().filter(|node| node.dead);
         let listed = dead.find(|node| node.is_process_of(&to.route));
@@ -186,7 +186,7 @@ impl Pull<'_> {
             }
             Err(error) => {
                 let node = &self.router.nodes[plan.cuts[frame].node as usize].name;
-                tracing::warn!(%node, %error, "a pull was answered with something else");
+                tracing::warn!(%node, %error, "the answer to a pull is malformed");
                 self.fail(plan, frame, NodeFault::Malformed(error.to_string()));
             }
         }
@@ -356,7 +356,7 @@ impl Pull<'_> {
                 && !self.has_others(plan, frame)
                 && shards().any(|shard| self.routes().others(shard).len() > cut.copy)
         {
-            NodeFault::Lost("it is silent".into())
+            NodeFault::Lost("the node is silent".into())
         } else if holds_others_up
             && silent >= COPY_SILENT_AFTER
             && self.attempt == 1

@@ -100,8 +100,8 @@ impl PullArgs<'_> {
         read.map(|()| counts.add_missing(missing)).is_some()
     }
 
-    /// Runs `read` under a valid lease and map. Unless that fails, it lists the positions which it
-    /// could not read. Succeeds if there are none.
+    /// Runs `read` under a valid lease and map. `read` lists the positions that it could not read,
+    /// and the result is `Some` only if there are none.
     #[inline(always)]
     fn checked_read(
         &mut self,

@@ -86,7 +86,7 @@ pub(crate) struct PullArgs<'a> {
     pub(crate) skips_cache: bool,
     /// Whether it is part of a [`call::Call`], which counts it.
     pub(crate) has_call: bool,
-    /// Whether all that can be mapped is mapped, and none of its keys is there.
+    /// Whether all mappable shards are mapped, and none of them has any of the keys.
     pub(crate) is_elsewhere: bool,
     /// The map with which some rows were read in place, and the positions that remain.
     pub(crate) read: Option<Box<(Arc<Router>, Vec<u32>)>>,
@@ -99,7 +99,7 @@ pub(crate) type Outcome = Result<Vec<UnavailableKeys>, ClientError>;
 #[derive(Debug)]
 pub(crate) enum Failure {
     Error(Box<ClientError>),
-    /// No key was served in time. In an overload most such errors are never read.
+    /// No key was served in time. The error is built lazily, because in an overload few are read.
     Late,
 }
 
@@ -142,7 +142,7 @@ impl PullArgs<'_> {
             && self.options.missing != Missing::Init
     }
 
-    /// Moves the pull elsewhere. What remains has no buffers.
+    /// Moves the arguments out, and leaves empty buffers behind.
     fn take(&mut self) -> Self {
         let out = Out {
             rows: std::mem::take(&mut self.out.rows),

@@ -15,7 +15,7 @@ pub(crate) trait Reused: Default + 'static {
     fn clear(&mut self);
 }
 
-/// Those of one thread, and the sum of their room.
+/// One thread's idle buffers, and the total number of keys that they have room for.
 pub(crate) struct Kept<T>(RefCell<(Vec<WithRoom<T>>, usize)>);
 
 type WithRoom<T> = (Box<T>, usize);
@@ -26,7 +26,7 @@ impl<T> Kept<T> {
     }
 }
 
-/// Empty buffers, which the thread that drops them keeps.
+/// Buffers from the pool. Dropping them clears them and returns them to the current thread.
 pub(crate) struct Pooled<T: Reused>(Option<Box<T>>);
 
 impl<T: Reused> Pooled<T> {

@@ -35,7 +35,7 @@ pub(super) struct Pull<'a> {
     pub(super) args: PullArgs<'a>,
     pub(super) router: Arc<Router>,
     pub(super) deadline: Instant,
-    /// Those of its table, or of its call if it has adopted the first attempt.
+    /// The latencies of its table, or those of its call if it has adopted the first attempt.
     pub(super) latencies: &'a Latencies,
     pub(super) stage: Stage,
     /// The positions that have no row yet; `None` for all.
@@ -63,7 +63,7 @@ pub(super) struct Faults {
     /// The frames for other copies that the call has not taken over yet.
     pub(super) unqueued: VecDeque<usize>,
     pub(super) backoff: Backoff,
-    /// The faults of the attempt before, by node.
+    /// The faults of the previous attempt, by node.
     causes: Vec<(u32, NodeFault)>,
     /// The latest fault of a request, for the log.
     pub(super) latest: Option<(Arc<NodeRoute>, NodeFault)>,
@@ -75,7 +75,7 @@ pub(super) struct Faults {
 pub(super) enum Stage {
     Map,
     Attach,
-    /// It has the number of reads that were not valid.
+    /// With the number of reads so far whose result was not valid.
     InPlace(u32),
     Cache,
     Frames,

@@ -166,7 +166,7 @@ impl DevicePull<'_> {
         let PullArgs { keys, options, .. } = self.args;
         let is_padding = |padding| keys.contains(&padding);
         let why = if router.state != TableState::Sealed || router.dense().is_none() {
-            "only a sealed dense table has rows that need no check by the CPU"
+            "it is not a sealed dense table, so the CPU must validate its rows"
         } else if !matches!(options.path, PathChoice::Auto | PathChoice::Rdma) {
             "the `path` is neither `auto` nor `rdma`"
         } else if options.missing == Missing::Init {
@@ -318,11 +318,11 @@ impl DevicePull<'_> {
             return Err(if is_awaited && !path.flapping.is_suspended(until_ns) {
                 NodeFault::Deadline("an RDMA session")
             } else {
-                no_path("it has failed recently: try `mneme doctor --rdma-test NODE`")
+                no_path("RDMA has failed recently: try `mneme doctor --rdma-test NODE`")
             });
         }
         let ready = node.ready(shards.rows, call).await;
-        let (session, attached) = ready.ok_or(NodeFault::Deadline("it to register its rows"))?;
+        let (session, attached) = ready.ok_or(NodeFault::Deadline("the node to register rows"))?;
         let distance = |rail: usize| {
             let distance = self.to.0.distance(&session.rails[rail].route.device);
             distance.filter(|_| attached.has_windows(rail))
@@ -344,7 +344,7 @@ impl DevicePull<'_> {
             };
             let Some((rail, (address, rkey))) = located() else {
                 node.refresh(&session);
-                let why = "no port has registered both its rows and the buffer";
+                let why = "no port has registered both the node's rows and the buffer";
                 return Err(no_path(attached.fault.as_deref().unwrap_or(why)));
             };
             rails[rail].push(Read {

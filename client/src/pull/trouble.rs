@@ -12,7 +12,7 @@ use crate::error::{ClientError, NodeFault};
 use crate::paths::frames::links::NodeLink;
 use crate::router::NodeRoute;
 
-/// What a call has met so far. A healthy call has none.
+/// The delays and faults of a call so far. A healthy call allocates none of this.
 pub(super) struct Trouble<'a> {
     cluster: &'a ClusterLinks,
     event: CallEvent,

@@ -302,9 +302,9 @@ impl FailedPush {
             let own = failed.owner.pusher.map.router();
             table.is_none_or(|table| (own.cluster, own.table) == (table.cluster, table.table))
         };
-        failed.filter(is_of_table).ok_or_else(|| {
-            Refusal::mode("resume", "the failure is not that of a push to this table")
-        })
+        failed
+            .filter(is_of_table)
+            .ok_or_else(|| Refusal::mode("resume", "the failure is not from a push to this table"))
     }
 
     fn part(&self, index: usize) -> Option<Part> {

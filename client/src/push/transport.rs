@@ -295,7 +295,7 @@ fn encode(router: &Router, node: &NodeLink, parts: &[(Part, Sequence)]) -> Outgo
         };
         head.extend_from_slice(part.as_bytes());
     }
-    // Neighbours in a push are neighbours in its buffers.
+    // Consecutive parts of a push are adjacent in its buffers, so one slice covers them.
     let runs = || parts.chunk_by(|(part, _), (next, _)| part.is_followed_by(next));
     let mut body = Vec::with_capacity(1 + 2 * runs().count());
     body.push(head.into());

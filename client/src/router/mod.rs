@@ -181,7 +181,7 @@ pub(crate) struct Router {
     pub(crate) tolerated_until_ns: Arc<AtomicU64>,
     /// The sum of the shards' epochs, which changes with every fail-over.
     pub(crate) epochs: u64,
-    /// Whether only primaries answer by these routes.
+    /// Whether these routes lead only to primaries.
     needs_primaries: bool,
     /// The routes of pulls with `max_staleness`, if the table is mutable and has such a handle.
     pub(crate) any_copy: Option<Box<Router>>,

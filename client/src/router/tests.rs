@@ -5,7 +5,7 @@ use crate::testing::{map, router, spec};
 use mneme_proto::schema::TableKind;
 
 #[test]
-fn keys_find_the_shard_that_proto_says() {
+fn keys_map_to_the_shards_the_protocol_defines() {
     let hashed = router(TableKind::Hashed, 4, 16, 3);
     for key in [0, 1, 42, u64::MAX] {
         assert_eq!(
@@ -31,7 +31,7 @@ fn keys_find_the_shard_that_proto_says() {
 }
 
 #[test]
-fn shards_of_one_node_stand_together() {
+fn shards_of_one_node_have_adjacent_ranks() {
     let router = router(TableKind::Hashed, 4, 16, 3);
     let nodes: Vec<u32> = (0..16)
         .map(|rank| router.node_of(router.shard_at(rank)))

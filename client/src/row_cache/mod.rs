@@ -44,7 +44,7 @@ pub(crate) struct RowCaches {
     bytes: u64,
     /// The tables that use the cache, each with the most bytes that it could fill.
     tables: Mutex<Vec<(Weak<Slot>, u64)>>,
-    /// How often a table has come that had no share.
+    /// The number of times that a table without a share has asked for one.
     arrivals: AtomicU64,
     hits: AtomicU64,
     misses: AtomicU64,

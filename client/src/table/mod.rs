@@ -112,7 +112,7 @@ impl Table {
             .map(|ms| Duration::from_millis(ms.get().into()))
     }
 
-    /// Has the table reported as in use for as long as this handle or a copy of it exists.
+    /// Reports the table as in use for as long as this handle or a clone of it exists.
     pub(crate) fn hold(&mut self) {
         self.hold = Some(Arc::clone(&self.shared.hold));
     }

@@ -143,8 +143,8 @@ impl Table {
         let shard = partition.shard;
         if partition.table != router.table || !router.can_scan(partition.generation) {
             let what = format!("partition {shard} of '{}'", router.spec.full_name());
-            let why = "the table was replaced, or got another version and has not kept the one \
-                       that was split: read it again";
+            let why = "the table was replaced, or has another version and dropped the \
+                       partition's: read it again with new partitions";
             return Err(Refusal::conflict(what, why).into());
         }
         let end = router.shards().min(shard.saturating_add(1));

@@ -36,9 +36,9 @@ impl Table {
         CatalogueRequest::Erase((TableRef::Id(self.id()), step).into())
     }
 
-    /// Searches a version at all live nodes. The result has the shards that were searched for all
-    /// keys. Version 0 stands for the mutable rows that the first version replaced. Those go
-    /// only as a whole, so their search ends with the first keys that it finds.
+    /// Searches a version on all live nodes. The result lists the shards that were searched for all
+    /// keys. Version 0 stands for the mutable rows that the first version replaced. Those can be
+    /// erased only as a whole, so their search ends with the first keys that it finds.
     #[doc(hidden)]
     pub async fn find_rows(
         &self,

@@ -114,7 +114,7 @@ impl Table {
         self.begin_load(rows, dense, false, deadline).await
     }
 
-    /// Like [`Table::load`], for the version that an erasure makes. It passes the protection.
+    /// Like [`Table::load`], for the version of an erasure, which the table's protection allows.
     #[doc(hidden)]
     pub async fn load_to_erase(
         &self,
@@ -378,7 +378,7 @@ impl Loader {
         done(self.table.cached().ask(request, self.until()).await?)
     }
 
-    /// Leaves a finished load with its nodes. The caller publishes or abandons it.
+    /// Drops the loader without discarding its finished load. The caller publishes or abandons it.
     #[doc(hidden)]
     pub fn keep(mut self) {
         self.over = true;

@@ -71,7 +71,8 @@ pub(super) async fn switch_all(
     Ok(())
 }
 
-/// What an older catalogue allows: this client compares, and rolls back after a failure.
+/// The fallback for an older catalogue: this client checks the versions, publishes the tables one
+/// by one, and rolls back after a failure.
 async fn switch_in_turn(
     tables: &[Table],
     switches: Vec<Switch>,

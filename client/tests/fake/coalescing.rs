@@ -67,7 +67,7 @@ async fn sharing_never_splits_the_frame_of_a_call() {
 }
 
 #[tokio::test]
-async fn the_bound_ends_the_wait() {
+async fn a_shared_frame_is_sent_when_its_wait_is_over() {
     let cluster = Cluster::start(1).await;
     let table = table_of(&cluster, 50).await;
     let node = &cluster.nodes[0];
@@ -153,7 +153,7 @@ async fn a_joined_pull_keeps_its_deadline() {
 
 /// With a low stream limit and half the pulls cancelled, the rest finish and no stream leaks.
 #[tokio::test]
-async fn a_small_stream_limit_holds_nobody_for_ever() {
+async fn a_small_stream_limit_blocks_no_call_for_ever() {
     let options = LinkOptions {
         streams_max: 4,
         ..LinkOptions::default()

@@ -211,7 +211,7 @@ async fn only_the_tables_own_vocabulary_map_is_taken() {
 
 /// A table without Engram parameters refuses lookups by tokens, but serves pulls by row id.
 #[tokio::test]
-async fn a_table_without_numbers_is_refused() {
+async fn a_table_without_hash_parameters_is_refused() {
     let cluster = Cluster::start(1).await;
     cluster.table(TableKind::Dense { rows: 10 }, 2, 1);
     let table = cluster.client().await.table("t").await.expect("there");

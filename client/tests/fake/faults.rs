@@ -14,7 +14,7 @@ use crate::node::Fault;
 
 /// A stale map costs one request to the catalogue, however many calls run into it.
 #[tokio::test]
-async fn a_wrong_epoch_is_cured_by_one_refresh() {
+async fn a_wrong_epoch_takes_one_map_refresh() {
     let (cluster, table) = Cluster::with_table(1, 1).await;
     // The node is ahead of the catalogue's map until the map changes.
     lock(&cluster.nodes[0].state.epochs).insert(0, 2);
@@ -172,7 +172,7 @@ async fn a_node_that_is_down_takes_only_its_own_keys() {
 
 /// A permanent refusal is not retried. A transient one is retried until the deadline.
 #[tokio::test]
-async fn only_passing_refusals_are_waited_out() {
+async fn only_transient_refusals_are_retried_until_the_deadline() {
     let (cluster, table) = Cluster::with_table(1, 1).await;
     let node = &cluster.nodes[0];
     let denied = Refusal::permission_denied("c", "read");
@@ -248,7 +248,7 @@ async fn only_a_whole_pull_waits_for_a_dead_node() {
 
 /// Connecting to an address where nobody listens fails, and names the address.
 #[tokio::test]
-async fn connecting_to_nobody_fails() {
+async fn connecting_without_a_catalogue_fails() {
     let cluster = Cluster::start(1).await;
     let mut config = cluster.config();
     config.catalogue = vec!["127.0.0.1:9".parse().expect("an address")];

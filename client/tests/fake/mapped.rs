@@ -79,7 +79,7 @@ async fn mapped_rows_need_no_frame() {
 /// With automatic paths a client sets nothing up for a few calls, and maps rows that it keeps
 /// reading.
 #[tokio::test]
-async fn rows_are_mapped_once_it_pays() {
+async fn rows_are_mapped_once_the_set_up_is_amortized() {
     let (cluster, local, table) = mapped_table().await;
     assert_eq!(found(&table, PathChoice::Auto).await, 0, "by a frame");
     assert_eq!(local.hellos.load(Ordering::SeqCst), 0);
@@ -109,7 +109,7 @@ async fn without_a_lease_frames_are_sent() {
 
 /// I-6: a recalled region is unmapped at the next renewal, and the node is told at once.
 #[tokio::test]
-async fn a_region_that_is_wanted_back_is_let_go() {
+async fn a_region_that_its_node_drains_is_unmapped() {
     let (_cluster, local, table) = mapped_table().await;
     local.lease_ms.store(100, Ordering::SeqCst);
     until_found(&table, "all regions", |rows| rows == KEYS.len()).await;

@@ -53,7 +53,7 @@ async fn the_later_push_wins() {
 
 /// A timed-out push may still arrive, so later pushes of its key wait until it is voided.
 #[test]
-fn a_push_in_doubt_is_closed_before_the_next_one() {
+fn a_push_in_doubt_is_voided_before_the_next_one() {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let cluster = runtime.block_on(Cluster::hashed(1, 1));
     let client = blocking::Client::connect(cluster.config()).expect("connected");
@@ -90,7 +90,7 @@ fn a_push_in_doubt_is_closed_before_the_next_one() {
 
 /// Pushes to different keys do not wait for each other, even if they share the padding key.
 #[tokio::test]
-async fn others_do_not_wait() {
+async fn pushes_of_other_keys_do_not_wait() {
     let cluster = Cluster::hashed(1, 1).await;
     cluster.change_spec(|spec| spec.padding_key = Some(0));
     let table = cluster.client().await.table("t").await.expect("there");
@@ -111,7 +111,7 @@ async fn others_do_not_wait() {
 
 /// A push proceeds while its future is not polled. Otherwise a later push would wait for ever.
 #[tokio::test]
-async fn a_future_that_rests_holds_nobody_up() {
+async fn an_unpolled_push_blocks_no_other() {
     let (cluster, table) = one_shard().await;
     let node = &cluster.nodes[0];
     node.fail([Fault::CutAfter]);

@@ -62,7 +62,7 @@ async fn what_is_empty_or_not_finite_is_not_sent() {
 
 /// I-2: a push whose answer is lost is resent with the same sequence number, and applied once.
 #[tokio::test]
-async fn a_lost_answer_is_no_second_step() {
+async fn a_push_whose_answer_is_lost_is_applied_once() {
     let (cluster, table) = Cluster::with_table(1, 1).await;
     let node = &cluster.nodes[0];
     for turn in 1..=5 {
@@ -141,7 +141,7 @@ async fn dropped_pushes_leave_no_gap() {
 
 /// A push that times out is in doubt, and can no longer take effect afterwards.
 #[tokio::test]
-async fn a_push_that_times_out_is_closed() {
+async fn a_push_that_times_out_is_voided() {
     let (cluster, table) = Cluster::with_table(1, 1).await;
     let node = &cluster.nodes[0];
     add(&table, &[1], &[1.0]).await.expect("applied");
@@ -160,7 +160,7 @@ async fn a_push_that_times_out_is_closed() {
 
 /// A session has at most 64 pushes in flight. Further pushes wait, and each is applied once.
 #[tokio::test]
-async fn the_window_holds_back_and_lets_go() {
+async fn a_full_session_window_delays_pushes_until_it_moves() {
     let (cluster, table) = Cluster::with_table(1, 1).await;
     let node = &cluster.nodes[0];
     add(&table, &[1], &[1.0]).await.expect("applied");
@@ -193,7 +193,7 @@ async fn the_window_holds_back_and_lets_go() {
 
 /// If one shard refuses its part, the other parts are applied, and the error lists each outcome.
 #[tokio::test]
-async fn a_refused_part_is_told_apart() {
+async fn a_refused_part_is_reported_separately() {
     let (cluster, table) = Cluster::with_table(2, 4).await;
     let refusal = Refusal::NonFinite {
         what: "the row".into(),

@@ -214,7 +214,7 @@ async fn closing_the_client_ends_its_pushes() {
 
 /// I-2: the pushes of a shared frame keep their own deadlines, and outlast the frame's delay.
 #[tokio::test]
-async fn pushes_of_one_call_end_apart_if_their_frame_is_late() {
+async fn pushes_of_one_call_end_independently_if_their_frame_is_late() {
     let (cluster, _) = two_nodes().await;
     let client = cluster.client().await;
     let table = client.table("t").await.expect("opened");

@@ -18,7 +18,7 @@ use std::time::Instant;
 
 use super::sync::{AtomicBool, AtomicU64, Mutex, SPARE_FRAMES_MAX, lock};
 
-/// A number of requests, the number and the size of their rows, and their own size.
+/// The number of requests, their number of rows, the bytes of those rows, and the encoded bytes.
 pub(crate) type Size = [u64; 4];
 
 /// The requests of a shared frame.
@@ -59,7 +59,7 @@ struct Frames<F: Frame> {
 struct SharedFrame<F: Frame> {
     home: Weak<Coalescer<F>>,
     state: Mutex<State<F>>,
-    /// With the time at which they came.
+    /// The answers, and the time at which they arrived.
     answers: OnceLock<(F::Answers, Instant)>,
 }
 
@@ -90,8 +90,8 @@ pub(crate) struct Awaited {
 }
 
 impl Awaited {
-    /// Whether every later answer wakes the call, which may no longer need all of them. The call
-    /// must then look for those that it has not been told of.
+    /// Sets whether each later answer wakes the call, which may no longer need all of them. The
+    /// call must then poll for the answers that came without waking it.
     pub(crate) fn wake_at_each(&self, is_on: bool) {
         self.wakes_at_each.store(is_on, Ordering::SeqCst);
     }
@@ -103,7 +103,7 @@ impl Awaited {
     }
 }
 
-/// Requests that want to enter.
+/// One caller's requests, as they are passed to [`Coalescer::enter`].
 pub(crate) struct Entry<'a> {
     pub(crate) size: Size,
     pub(crate) now: Instant,
@@ -130,12 +130,12 @@ struct FrameRef<F: Frame>(Arc<SharedFrame<F>>);
 pub(crate) struct Share<F: Frame> {
     frame: FrameRef<F>,
     caller: usize,
-    /// The waker that the frame has.
+    /// The waker that is registered with the frame.
     waker: Waker,
 }
 
-/// The duty to see that a shared frame is sent, and to read its answer. Dropping it wakes the
-/// callers.
+/// The handle of the caller that must have a shared frame sent, and read its answer. Dropping it
+/// wakes the frame's callers.
 pub(crate) struct Owner<F: Frame> {
     frame: FrameRef<F>,
     /// The number of frames that were in flight when this one was opened.
@@ -227,8 +227,8 @@ impl<F: Frame> Coalescer<F> {
 }
 
 impl<F: Frame> SharedFrame<F> {
-    /// Has a frame sent that admits no more callers. A woken thread may take the core, so no lock
-    /// may be held.
+    /// Closes the frame to further callers, and sends it if that is prepared. A woken thread may
+    /// take the core, so no lock may be held.
     fn close(&self) {
         let mut state = lock(&self.state);
         if !std::mem::replace(&mut state.is_closed, true) && state.is_wanted() {

@@ -83,7 +83,7 @@ impl Sent {
 }
 
 impl Flight {
-    /// Sends the requests, unless another caller has done that.
+    /// Sends the requests, unless another caller has already sent them.
     #[inline]
     pub(crate) fn start(&mut self, target: &Target, now: Instant, may_be_direct: bool) {
         let Target { to, path } = target;
@@ -210,8 +210,8 @@ pub(crate) struct SharedFlight {
     pub(crate) flight: Flight,
     /// Until the frame is due, the socket of the connection that is reserved for it.
     reserved: Option<Arc<OwnedFd>>,
-    /// If all callers wait for this frame, a yield would run each of those on this core in vain. So
-    /// its owner first polls for as long as that would take.
+    /// If all callers wait for this frame, a yield would only switch to each of them in vain. The
+    /// owner therefore spins until this time, which is as long as those switches would take.
     pub(crate) spins_until: Option<Instant>,
 }
 
@@ -269,7 +269,7 @@ impl SharedFlight {
         }
         let mut polled = self.flight.poll(&self.target, now, None);
         if polled.is_pending() && !is_direct {
-            // No call reviews it.
+            // No call reviews this frame, so an exchange must take care of hedging it.
             self.flight.drive(&self.target, now, None);
             polled = self.flight.poll(&self.target, now, Some(cx));
         }

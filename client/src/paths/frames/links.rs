@@ -102,7 +102,7 @@ impl NodeLink {
         left: Duration,
     ) -> Duration {
         let missed_ns = self.tcp.missed_ns.load(Ordering::Relaxed);
-        // If TCP has delivered what came too late for a call, the node is the slow part.
+        // If TCP has delivered an answer after its deadline, the node is slow and the path is fine.
         let is_slow = missed_ns > 0
             && now_ns() < missed_ns + TCP_LATE_ANSWER_TRUSTED.as_nanos() as u64
             && self.quic.drained_ns() > missed_ns;

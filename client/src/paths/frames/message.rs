@@ -55,8 +55,8 @@ impl Outgoing {
         self.body.iter().map(Bytes::len).sum()
     }
 
-    /// Makes a frame whose node adds up so many `bytes` count as so large that no batch exceeds the
-    /// limit of sums.
+    /// Raises the size of a frame for which the node adds up `bytes`, so that no batch of such
+    /// frames exceeds the limit on sums.
     pub(crate) fn adding(mut self, bytes: usize) -> Self {
         let share = (bytes as u64).div_ceil(SUMMED_BYTES_MAX as u64 / BATCH_BYTES);
         self.bytes = self.bytes.max(share);

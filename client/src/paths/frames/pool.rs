@@ -44,7 +44,7 @@ impl PoolSession {
         }
         let answer = to.control(&NodeRequest::PoolAccess, deadline).await?;
         let NodeResponse::PoolSession { session: number } = answer else {
-            let why = "it answered something else than was asked".into();
+            let why = "the node's response does not match the request".into();
             return Err(NodeFault::Malformed(why));
         };
         let session = Arc::new(Self {

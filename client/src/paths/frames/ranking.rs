@@ -124,7 +124,8 @@ impl NodeLink {
         lock(&self.rdma.chooser).best(&ways) == Some(Transport::Rdma)
     }
 
-    /// Whether frames with this path choice take TCP, because it works and has no rival.
+    /// Whether frames with this path choice take TCP, because it is open and no other path
+    /// competes.
     pub(crate) fn takes_tcp(&self, path: PathChoice) -> bool {
         let has_rival = self.local.offer().is_some() || self.may_take_rdma(path);
         self.tcp.path.is_open()
@@ -234,8 +235,8 @@ impl NodeLink {
         is_offered && !self.lacks_path[path as usize].load(Ordering::Relaxed)
     }
 
-    /// The link to a node that stops or dies outlasts its other paths. So a node is `lacking` a
-    /// path only if it does so on a new link too.
+    /// Retries on a new link. When a node stops, its other paths fail before its QUIC link does, so
+    /// the fault `lacking` is returned only if a new link lacks the path too.
     async fn reserve_on_new_link(
         &self,
         lacking: NodeFault,

@@ -174,7 +174,7 @@ impl Tester<'_> {
         if answer.body.into_contiguous() == body {
             Ok(())
         } else {
-            Err("other bytes have come back than were sent".into())
+            Err("the echoed bytes differ from the sent ones".into())
         }
     }
 }

@@ -75,8 +75,8 @@ impl RdmaNode {
         self.reads.history.has_worked.load(Ordering::Relaxed)
     }
 
-    /// Keeps the fault of a set-up for READs, for the frames that take their place. A frame gets
-    /// a node's refusal by itself.
+    /// Stores why READs could not be set up, for the frames that replace them. A refusal is not
+    /// stored, because the node would refuse a frame too.
     pub(crate) fn reads_failed(&self, why: NodeFault) {
         if why.is_final() || why.is_deadline() {
             *lock(&self.reads_fault) = Some(why);

@@ -34,7 +34,7 @@ pub(crate) struct Rail<P> {
     turn: AtomicUsize,
     /// The memory that the node offers for READs, if the rail is for a test.
     pub(super) window: Option<Window>,
-    /// What both ends send with.
+    /// The traffic class and service level of both ends.
     pub(super) qos: Qos,
 }
 
@@ -76,7 +76,7 @@ pub(crate) async fn ask(
 }
 
 pub(super) fn unexpected() -> NodeFault {
-    NodeFault::Malformed("the node answered something else than was asked".into())
+    NodeFault::Malformed("the node's response does not match the request".into())
 }
 
 /// Runs a blocking device operation on tokio's blocking pool.
@@ -183,7 +183,7 @@ impl<P: Pair> Rail<P> {
         let qos = peers.first().map_or(wanted, |peer| peer.qos.or(wanted));
         if wanted.or(qos) != qos {
             let what = "the node's traffic class and service level replace this client's: remove \
-                        `tclass` and `sl` from its setting `rdma`, or give both the same";
+                        `tclass` and `sl` from the client's `rdma`, or use the node's values";
             to.adapter().warn(Warning::OtherQos, &to.route.name, what);
         }
         let pairs = if [own.len(), threads].contains(&peers.len()) {

@@ -98,7 +98,7 @@ impl Ports {
         let mut routes = self.routes(to).await?;
         let mut fault = None;
         if routes.is_empty() {
-            let why = "no port of this host has the link layer and IP version of one of the node's";
+            let why = "no port of this host matches a node's port in link layer and IP version";
             return Err(no_path(format!(
                 "{why}: compare `mneme doctor` on both hosts"
             )));

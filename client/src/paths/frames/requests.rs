@@ -29,7 +29,7 @@ pub(crate) struct Requests {
     pub(crate) needs_node: bool,
     /// The latest of their deadlines. It is set before they are sent.
     pub(crate) deadline: Option<Instant>,
-    /// How far they are on their way over TCP without the runtime.
+    /// The state of a direct send, over TCP without the runtime.
     pub(super) direct: Direct,
 }
 
@@ -129,7 +129,7 @@ impl Requests {
         }
     }
 
-    /// Sends pulls on their reserved connection, if they have one. It is given up in any case.
+    /// Sends the pulls on their reserved connection, if any. The reservation ends in any case.
     #[inline]
     pub(super) fn send_reserved(&mut self, now: Instant) {
         if !matches!(self.direct, Direct::Reserved(_)) {
@@ -238,7 +238,7 @@ pub(crate) enum Reply<'a> {
     /// The answer to a pull, in one piece.
     Item(&'a [u8]),
     Frame(Exchanged),
-    /// The node wants it in a frame of its own.
+    /// The node did not answer it in a batch, so it must be sent in a frame of its own.
     Unanswered,
 }
 

@@ -38,7 +38,7 @@ pub(crate) enum Sending {
     /// Sent by the caller's thread, which may [wait](Sending::wait_directly) for the answer.
     Direct(Exchange, Sent),
     Alone(BoxFuture<'static, Exchanged>),
-    /// With the frame, for a node that takes no batches.
+    /// Part of a shared frame. The exchange is kept in case the node takes no batches.
     Joined(Share<Requests>, Exchange),
 }
 
@@ -85,7 +85,7 @@ impl Sending {
         }
     }
 
-    /// Where the frame goes that this one has joined.
+    /// The destination of the shared frame, if this one has joined any.
     pub(crate) fn joined(&self) -> Option<Target> {
         let Self::Joined(_, Exchange { to, path, .. }) = self else {
             return None;
@@ -116,7 +116,7 @@ impl Sending {
             Self::Joined(share, of) => (share, of),
         };
         let answered = poll_fn(|cx| poll_share(&mut share, &of, cx.waker()));
-        // The shared frame's timeout tells more, so it comes first if both are due.
+        // The shared frame's own timeout has a better error, so let it fire first.
         match timeout_at((of.deadline + TIMER_STEP).into(), answered).await {
             Err(_) => Exchanged::InDoubt(NodeFault::Deadline("the answer")),
             Ok(Some(exchanged)) => exchanged,

@@ -90,8 +90,8 @@ pub(crate) async fn open_session(
     }
     if local.offer().is_none() {
         return Err(no_path(
-            "the node is on another host, or does not offer it; a shared pool must be among \
-             `devices`, and of a coherence that allows this table",
+            "the node is on another host, or does not offer this path; a shared pool must be in \
+             `devices`, with a coherence that allows this table",
         ));
     }
     let start = || start(local.clone(), to.clone());

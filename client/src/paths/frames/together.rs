@@ -33,7 +33,7 @@ tokio::task_local! {
 struct Open {
     frame: SharedFlight,
     coalescer: Arc<Coalescer<Requests>>,
-    /// What is called once it is answered, or at `late_at`.
+    /// The callbacks to run when the frame is answered, or at `late_at`.
     waiting: Vec<Box<dyn FnOnce() + Send>>,
     late_at: Instant,
 }

@@ -51,7 +51,7 @@ impl MappedTable {
             let session = match ReadSession::open(&node, clock::now() + CONNECT_TIMEOUT).await {
                 Ok(session) => session,
                 Err(why) => {
-                    tracing::debug!(node = %route.name, ?why, "its memory cannot be mapped");
+                    tracing::debug!(node = %route.name, ?why, "cannot map the node's memory");
                     is_partial = true;
                     continue;
                 }
@@ -72,7 +72,7 @@ impl MappedTable {
                     }
                     Err(why) => {
                         // The pull falls back to frames, and gets the error there.
-                        tracing::debug!(node = %route.name, ?why, "it gave no shards to map");
+                        tracing::debug!(node = %route.name, ?why, "the node sent no shards to map");
                         is_partial = true;
                     }
                 }

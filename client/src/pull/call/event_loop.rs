@@ -40,7 +40,7 @@ pub enum Polled<T> {
     Ready(T),
     /// Poll it when its token is ready or its waker is woken, and at this time.
     Until(Instant),
-    /// The same, but other pulls of the loop wait for that poll, which is only microseconds away.
+    /// Like `Until`, but the time is microseconds away, and other pulls of the loop depend on it.
     Soon(Instant),
     /// Move it to the runtime.
     NeedsRuntime,
@@ -50,7 +50,7 @@ pub enum Polled<T> {
 struct Turn {
     of: EventLoop,
     token: u64,
-    /// Until when it waits and whether that is soon, unless it needs the runtime.
+    /// Until when the pull waits, and whether that is soon. `None` if it needs the runtime.
     wait: Cell<Option<(Instant, bool)>>,
 }
 
@@ -103,7 +103,7 @@ impl std::fmt::Debug for EventLoop {
     }
 }
 
-/// The coalescer that the loop which is polling has for a node.
+/// The coalescer for a node that belongs to the event loop which is polling.
 pub(super) fn coalescer(Target { to, path }: &Target) -> Arc<Coalescer<Requests>> {
     TURN.with(|turn| {
         let all = &mut *lock(&turn.of.0.coalescers);

@@ -19,7 +19,7 @@ use crate::router::Router;
 
 /// A table's part in the first attempt.
 pub(super) struct First {
-    /// The map by which it is made. All its frames name that map's generation (I-8).
+    /// The map of this attempt. All its frames name that map's generation (I-8).
     pub(super) router: Arc<Router>,
     /// Its frames and repeated keys in the plan. A lone key enters the plan only for a machine.
     pub(super) cuts: Range<usize>,
@@ -229,7 +229,8 @@ impl Call<'_, '_> {
         }
     }
 
-    /// Counts the tables that are at `from`, at once if they are of one client.
+    /// Counts the tables in the state `from`, and moves them to `to`. Tables of one client are
+    /// counted together.
     #[inline(always)]
     fn count(&mut self, [from, to]: [Progress; 2], took: Duration) {
         let has_failed = from == Progress::Late;

@@ -55,16 +55,16 @@ pub(crate) struct Call<'c, 'a> {
     has_queued: bool,
     driven_by: DrivenBy,
     begun: Instant,
-    /// When the latest table was served by the first attempt, unless all of these are counted.
+    /// When the first attempt last served a table; `None` once all served tables are counted.
     served_at: Option<Instant>,
     review_at: Option<Instant>,
     /// The shortest time that any table may take.
     within: Duration,
-    /// Those of the first table that has other copies. They time the whole first attempt.
+    /// The latencies of the first table that has other copies. They time the whole first attempt.
     latencies: Option<&'a Latencies>,
     /// Whether the client's calls were missing their deadlines when this one began.
     is_overloaded: bool,
-    /// Whether it is let through to nodes that are too slow, once that has been decided.
+    /// Whether the call is sent to overloaded nodes as a probe; `None` until that is decided.
     is_probe: Option<bool>,
     /// Whether it has dropped a request that was unanswered.
     has_abandoned: bool,
@@ -86,7 +86,7 @@ pub(crate) struct Slot<'a> {
     /// A table's machine takes the buffers from here.
     args: PullArgs<'a>,
     state: State<'a>,
-    /// The caller's number for it.
+    /// The table's index in the caller's list.
     pub(crate) index: usize,
 }
 
@@ -105,7 +105,7 @@ enum Progress {
     Served,
     /// It has no rows by its deadline, or was refused because it would have none.
     Late,
-    /// The same two, once they are in the statistics.
+    /// `Served` and `Late`, after they were added to the statistics.
     Counted,
     CountedLate,
 }
@@ -172,7 +172,7 @@ impl<'a> Slot<'a> {
         matches!(self.state, State::Plain(Progress::Counted))
     }
 
-    /// How its pull has ended. One that has not counts as interrupted.
+    /// The result of the table's pull. An unfinished pull counts as interrupted.
     #[inline]
     pub(crate) fn result(&mut self) -> Result<Vec<UnavailableKeys>, Failure> {
         match self.state {
@@ -231,7 +231,7 @@ impl<'c, 'a> Call<'c, 'a> {
     /// Goes on as a task of the runtime.
     pub(crate) async fn run(&mut self) {
         self.driven_by = DrivenBy::Task;
-        // The runtime has not seen what has come so far.
+        // The runtime has not been told of the bytes that have arrived so far.
         self.mark_readable(u64::MAX);
         self.work.shared.drain(..).for_each(SharedFlight::spawn);
         let mut timer = pin!(sleep_until(self.begun.into()));
@@ -343,7 +343,7 @@ impl<'c, 'a> Call<'c, 'a> {
         self.is_probe == Some(false) && self.work.nodes.iter().all(|own| own.heard.is_none())
     }
 
-    /// That of one of its nodes.
+    /// The coalescer of one of the call's nodes.
     pub(crate) fn coalescer(&self) -> Option<&Coalescer<Requests>> {
         let target = &self.work.nodes.first()?.target;
         Some(&target.to.coalescers[target.path as usize])

@@ -33,7 +33,7 @@ pub(super) struct Node {
     pub(super) queued: VecDeque<Box<Request>>,
     pub(super) open: Option<Box<Request>>,
     pub(super) in_flight: usize,
-    /// Its count of answers, and when that was last seen to change. `None` before a request.
+    /// The node's count of answers, and when that was last seen to change. `None` before a request.
     pub(super) heard: Option<(u64, Instant)>,
     /// When the call's latest wait for the node began, and when its last answer came.
     pub(super) awaited: Option<[Instant; 2]>,
@@ -47,7 +47,7 @@ pub(super) struct Node {
 #[derive(Default)]
 pub(super) struct Request {
     pub(super) items: Items,
-    /// Their encoded pulls. It is started only if they go alone.
+    /// The encoded pulls. This flight is started only if they share no frame with other calls.
     pub(super) flight: Flight,
     pub(super) way: Way,
     pub(super) node: usize,
@@ -60,9 +60,9 @@ pub(super) struct Request {
 #[derive(Default)]
 pub(super) struct Items {
     pub(super) all: Vec<Item>,
-    /// Whether other copies may answer any that belong to the first attempt.
+    /// Whether other copies may answer any item of the first attempt.
     pub(super) has_copies: bool,
-    /// Whether machines have queued any.
+    /// Whether a state machine has queued any item.
     pub(super) has_machines: bool,
 }
 
@@ -86,7 +86,7 @@ pub(super) enum Way {
     Shared(Share<Requests>),
 }
 
-/// Requests that have ended, for their buffers.
+/// Finished requests, whose buffers are reused.
 #[derive(Default)]
 pub(super) struct Spare {
     #[expect(clippy::vec_box, reason = "a request moves between lists")]
@@ -286,7 +286,7 @@ impl Call<'_, '_> {
             }
         }
         node.in_flight += 1;
-        // Without a link it is started all the same, so that later calls find one.
+        // An expired request is still started if there is no link, so that later calls find one.
         if left.is_zero() && to.quic.is_connected() {
             return;
         }

@@ -59,7 +59,7 @@ impl Call<'_, '_> {
         })
     }
 
-    /// Records the time of an answer. A caller that lacks a core gets it after its deadline.
+    /// Records the time of an answer. It may be late if the caller had to wait for a core.
     #[cold]
     pub(super) fn note_answer(&self, node: usize, now: Instant, is_late: bool) {
         let (to, took) = (&self.work.nodes[node].target.to, now - self.begun);

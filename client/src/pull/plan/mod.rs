@@ -70,7 +70,7 @@ pub(crate) struct FramePlan {
     pub(crate) hedge_of: Option<usize>,
     /// The number of its own hedges that are not served yet.
     pub(crate) hedges: usize,
-    /// Whether one of them never will be.
+    /// Whether one of its hedges has failed for good.
     pub(crate) has_failed_hedge: bool,
     /// How many other copies were asked for its keys before.
     pub(crate) copy: usize,

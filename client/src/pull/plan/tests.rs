@@ -144,7 +144,7 @@ proptest! {
 
     /// A refused shard does not affect the others, and all duplicates of its keys are retried.
     #[test]
-    fn refused_shards_leave_the_rest(
+    fn a_refused_shard_does_not_affect_other_rows(
         keys in prop::collection::vec(prop_oneof![0u64..10, 0u64..500], 1..200),
         refuse in prop::collection::vec(0u32..8, 0..8),
     ) {
@@ -161,7 +161,7 @@ proptest! {
 
     /// Frames hold each key once, one group per shard, one node, and keep within the limits.
     #[test]
-    fn frames_are_what_the_protocol_wants(
+    fn frames_hold_each_key_once_within_the_limits(
         keys in prop::collection::vec(0u64..5000, 1..2000),
         pending in any::<bool>(),
         row_bytes in prop_oneof![Just(8usize), Just(4096), Just(65_536)],
@@ -250,7 +250,7 @@ fn rows_out_of_range_stop_the_whole_plan() {
 }
 
 #[test]
-fn answers_that_are_none_are_refused() {
+fn malformed_answers_are_refused() {
     let router = router(TableKind::Hashed, 2, 4, 1);
     let keys = [1u64, 2, 3];
     let mut plan = Plan::default();

@@ -90,12 +90,12 @@ impl<'a> Context<'a> {
 #[derive(Debug)]
 pub(super) struct Dispatcher {
     router: Arc<Router>,
-    /// It has all unfinished parts, or none while those are of a single push.
+    /// The dependencies of all unfinished parts. It is empty while they all belong to one push.
     order: Order,
     parts: Parts,
     /// The pushes that are running, and failed ones that may be resumed.
     pushes: FxHashMap<PushId, PushState>,
-    /// By their index. It is empty until the first push.
+    /// The state of each shard, by index. It is empty until the first push.
     shards: Vec<ShardState>,
     /// The shards that have queued parts.
     queued_shards: Vec<u32>,

@@ -9,7 +9,7 @@ use crate::limits::PART_CELLS_KEPT;
 /// numbers whose cells are taken are skipped.
 #[derive(Debug, Default)]
 pub(super) struct Parts {
-    /// A power of two of them, of which at most half are taken.
+    /// Their number is a power of two, and at most half of them are taken.
     cells: Vec<Option<PartState>>,
     len: usize,
     next: u64,

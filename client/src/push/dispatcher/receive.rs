@@ -72,7 +72,7 @@ impl Dispatcher {
         }
     }
 
-    /// Ends the doubt about the parts that a late frame has not applied.
+    /// Handles the reply to a late frame: parts that it did not apply are no longer in doubt.
     fn handle_repeated(&mut self, id: RequestId, reply: &Reply) {
         let numbers = self.repeated.remove(&id).unwrap_or_default();
         for (at, number) in numbers.iter().enumerate() {

@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_is_bounded() {
+    fn idle_buffers_are_bounded() {
         let (home, bytes) = (Arc::default(), *PUSH_BUFFER_BYTES.end());
         let most = PUSH_BUFFERS_KEPT_BYTES / bytes;
         drop(Vec::from_iter(

@@ -1,7 +1,7 @@
-//! What is done to a push before anything is sent: shapes and values are checked as a whole,
-//! repeated keys merged, and the rest put in order by shard and key.
+//! Prepares a push before anything is sent: checks all its shapes and values, merges repeated keys,
+//! and sorts the keys by shard and key.
 //!
-//! Pure: what comes out depends on the push's bytes alone (I-10).
+//! This module is pure: the result depends only on the push's bytes (I-10).
 
 mod buffers;
 mod sums;
@@ -367,7 +367,7 @@ fn check_mode(spec: &TableSpec, mode: PushMode, step: u64) -> Result<(), Refusal
         }
         _ if step != 0 && !(mode == PushMode::Gradient && spec.optimizer.wants_step()) => {
             refused(format!(
-                "step {step} has no place in it: a number is for gradients of a table with \
+                "step {step} was given, but a step number is only for gradients of a table with \
                  step=caller"
             ))
         }

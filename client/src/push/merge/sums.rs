@@ -72,7 +72,7 @@ impl Merged {
         self.terms.slice(part.terms.clone())
     }
 
-    /// Whether a frame of so many keys should have their terms, which take `terms_bytes`.
+    /// Whether a frame of `keys` keys should carry their terms (`terms_bytes`) instead of the sums.
     pub(crate) const fn prefers_terms(&self, keys: usize, terms_bytes: usize) -> bool {
         terms_bytes + self.values.len() < keys * self.value_bytes
             && terms_bytes / size_of::<u32>() * self.value_bytes <= SUMMED_BYTES_MAX

@@ -80,7 +80,7 @@ fn the_last_assign_wins_and_a_delete_is_sent_once() {
 
 /// NaN, infinities and sums that overflow are refused, naming index and key.
 #[test]
-fn what_is_not_finite_is_named() {
+fn a_non_finite_value_is_reported_with_its_key() {
     let router = hashed(1);
     for bad in [f32::NAN, f32::INFINITY, f32::NEG_INFINITY] {
         for (mode, word) in [

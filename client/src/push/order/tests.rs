@@ -91,7 +91,7 @@ fn a_chain_travels_in_one_group() {
 
 /// Cancelling a waiting part does not let its dependents overtake its dependencies.
 #[test]
-fn what_is_given_up_still_stands_between() {
+fn an_abandoned_push_still_orders_its_neighbours() {
     let mut queue = Queue::new(None);
     let (first, _) = push(&mut queue, &[1]);
     let (second, _) = push(&mut queue, &[1, 2]);
@@ -106,7 +106,7 @@ fn what_is_given_up_still_stands_between() {
 
 /// Keys of finished pushes are forgotten even if the table is never idle.
 #[test]
-fn a_busy_table_does_not_grow() {
+fn the_queue_of_a_busy_table_stays_bounded() {
     let mut queue = Queue::new(None);
     let mut before = push(&mut queue, &[u64::MAX]).0;
     for round in 0..1000 {
@@ -179,7 +179,7 @@ proptest! {
     /// Under any mix of answers, resends and cancellations, a part is sent only once all earlier
     /// parts that share a key are finished or ahead in its frame. No part waits for ever.
     #[test]
-    fn nothing_overtakes_and_nothing_is_forgotten(steps in steps()) {
+    fn pushes_of_a_key_stay_in_order_and_none_is_lost(steps in steps()) {
         let mut queue = Queue::new(None);
         let mut world = World::default();
         let last = steps.len();
