@@ -7,12 +7,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use futures::future::BoxFuture;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use mneme_host::clock;
 use mneme_host::sync::lock;
 use mneme_net::catalogue::MapFetcher;
-use mneme_net::{CatalogueError, CatalogueLink, Endpoint, Identity, LinkOptions};
+use mneme_net::{CatalogueError, CatalogueLink, Endpoint, Identity};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableSpec;
@@ -27,7 +26,6 @@ use crate::counts::{ClientCounts, JointCounts, TableCounts};
 use crate::error::ClientError;
 use crate::lateness::Overloads;
 use crate::limits::{HEDGE_SHARE, LAST_WORD, LINKS_CLOSED_WITHIN};
-use crate::paths::frames::io_threads::IoEndpoint;
 use crate::paths::frames::links::NodeLinks;
 use crate::retry::{Backoff, Budget};
 use crate::row_cache::RowCaches;
@@ -43,11 +41,11 @@ pub(crate) struct ClusterLinks {
     pub(crate) nodes: NodeLinks,
     pub(crate) row_caches: Arc<RowCaches>,
     pub(crate) budget: Budget,
-    /// The budget for asking other copies beside a late one.
+    /// The budget for hedged reads at other copies.
     pub(crate) hedges: Budget,
-    /// Decides among equal copies. All tables share it, so that a call of many asks few nodes.
+    /// Breaks ties between equal copies. All tables share it, so a joint call asks few nodes.
     pub(crate) salt: u64,
-    /// That of new handles to tables.
+    /// The staleness bound of new table handles.
     pub(crate) max_staleness: Option<Duration>,
     /// The runtime for tasks that outlive a call.
     pub(crate) runtime: Handle,
@@ -75,16 +73,11 @@ impl ClusterLinks {
         if config.tenant == TENANT_DEFAULT {
             config.tenant = identity.certificate().tenant_name().into();
         }
-        let options = LinkOptions {
-            segmentation_offload: config.segmentation_offload,
-            ..LinkOptions::default()
-        };
-        let endpoint = Endpoint::dialer(identity, options.clone()).map_err(ClientError::Socket)?;
-        let endpoints = IoEndpoint::all(&config, &endpoint, &options)?;
+        let (nodes, endpoint) = NodeLinks::new(identity, &settings)?;
         Ok(Self {
             catalogue: CatalogueLink::new(endpoint.clone(), config.catalogue.clone()),
             maps: MapFetcher::default(),
-            nodes: NodeLinks::new(endpoints, endpoint.background().clone(), &settings),
+            nodes,
             row_caches: RowCaches::new(settings.cache_bytes),
             budget: Budget::new(clock::now()),
             hedges: Budget::with_share(HEDGE_SHARE, clock::now()),
@@ -121,7 +114,7 @@ impl ClusterLinks {
         self.is_closed.load(Ordering::Relaxed)
     }
 
-    /// The deadline of a call that starts now and may take `option`, or else the configured time.
+    /// The deadline of a call that starts now, with the timeout `option` or the configured one.
     pub(crate) fn deadline(&self, option: Option<Duration>) -> Instant {
         clock::now() + option.unwrap_or(self.config.deadline)
     }
@@ -201,13 +194,7 @@ impl ClusterLinks {
     }
 
     pub(crate) fn silent_catalogue(&self, last: &str) -> ClientError {
-        let seeds: Vec<String> = self
-            .config
-            .catalogue
-            .iter()
-            .map(ToString::to_string)
-            .collect();
-        let seeds = seeds.join(",");
+        let seeds = Vec::from_iter(self.config.catalogue.iter().map(ToString::to_string)).join(",");
         let last = last.to_owned();
         ClientError::Catalogue(CatalogueError::Unreachable { seeds, last })
     }

@@ -1,4 +1,4 @@
-//! What a client has counted of its calls, as it reports that.
+//! The statistics that a client reports about its calls.
 
 use std::collections::BTreeMap;
 
@@ -92,6 +92,17 @@ impl Default for Sums {
             slow_calls: 0,
             total_ns: 0,
             latencies: [0; _],
+        }
+    }
+}
+
+impl Sums {
+    /// Adds the keys, the time and the latency histogram of some calls.
+    pub(crate) fn add(&mut self, keys: u64, total_ns: u64, calls: impl IntoIterator<Item = u64>) {
+        self.keys += keys;
+        self.total_ns += total_ns;
+        for (sum, calls) in self.latencies.iter_mut().zip(calls) {
+            *sum += calls;
         }
     }
 }

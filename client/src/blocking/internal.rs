@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use futures::FutureExt;
 use mneme_net::Role;
 use mneme_proto::backup::BackupStage;
 use mneme_proto::ids::TableId;
@@ -40,7 +41,7 @@ impl Client {
         self.inner.cluster().table_name(&spec.tenant, &spec.name)
     }
 
-    /// A number that grows whenever [`Table::resets`] of one of its tables has a new last reset.
+    /// A counter that grows whenever the client learns of a reset of one of its open tables.
     #[doc(hidden)]
     #[must_use]
     pub fn resets_heard(&self) -> u64 {
@@ -51,13 +52,11 @@ impl Client {
     #[doc(hidden)]
     pub fn note_snapshot(&self, began: Instant, tables: Vec<TableId>, backup: Option<BackupStage>) {
         // `call` fails only if the client is closed or interrupted.
-        let _ = self.driver.call(async {
-            self.inner.note_snapshot(began, tables, backup).await;
-            Ok(())
-        });
+        let noting = self.inner.note_snapshot(began, tables, backup);
+        let _ = self.driver.call(noting.map(Ok));
     }
 
-    /// Has a thread of the client finish what a pull of an [`super::EventLoop`] has left behind.
+    /// Has a background thread finish the tasks that a pull in an [`super::EventLoop`] has left.
     #[doc(hidden)]
     pub fn hand_over_tasks(&self) {
         self.driver.hand_over_tasks();
@@ -109,7 +108,7 @@ impl Table {
         self.inner.cached().resets.get()
     }
 
-    /// Drops the handle. If it was the last one, returns what is left, for the caller to drop.
+    /// Drops the handle. If it was the last one, returns the shared state for the caller to drop.
     #[doc(hidden)]
     #[must_use]
     pub fn into_last(self) -> Option<impl Send> {

@@ -20,10 +20,10 @@ use tokio::time::sleep_until;
 use super::PullArgs;
 use super::call::{self, Slot};
 use super::plan::FrameOptions;
-use super::scatter::{Failed, named};
+use super::scatter::{Failed, unavailable};
 use super::trouble::Trouble;
 use crate::clock::{halfway, now_ns};
-use crate::error::{ClientError, NodeFault, Unavailable};
+use crate::error::{ClientError, NodeFault};
 use crate::limits::{CALL_KEYS_MAX, DEVICE_PATH_RELAPSES};
 use crate::options::{Out, PathChoice};
 use crate::paths::frames::rdma_path;
@@ -68,13 +68,8 @@ impl<'a> PullArgs<'a> {
             // After that refusal the caller pulls in another way, which is counted.
             if !matches!(outcome, Err(ClientError::NotDirect { .. })) {
                 let mut trouble = None;
-                Trouble::count(
-                    &mut trouble,
-                    &pull.args,
-                    None,
-                    Some(&outcome),
-                    clock::since(begun),
-                );
+                let took = clock::since(begun);
+                Trouble::count(&mut trouble, &pull.args, None, Some(&outcome), took);
                 trouble.into_iter().for_each(|trouble| trouble.log(None));
             }
             outcome.map(drop)
@@ -171,7 +166,7 @@ impl DevicePull<'_> {
         let PullArgs { keys, options, .. } = self.args;
         let is_padding = |padding| keys.contains(&padding);
         let why = if router.state != TableState::Sealed || router.dense().is_none() {
-            "only a sealed dense table has rows that need no check by the CPU"
+            "it is not a sealed dense table, so the CPU must validate its rows"
         } else if !matches!(options.path, PathChoice::Auto | PathChoice::Rdma) {
             "the `path` is neither `auto` nor `rdma`"
         } else if options.missing == Missing::Init {
@@ -323,11 +318,11 @@ impl DevicePull<'_> {
             return Err(if is_awaited && !path.flapping.is_suspended(until_ns) {
                 NodeFault::Deadline("an RDMA session")
             } else {
-                no_path("it has failed recently: try `mneme doctor --rdma-test NODE`")
+                no_path("RDMA has failed recently: try `mneme doctor --rdma-test NODE`")
             });
         }
         let ready = node.ready(shards.rows, call).await;
-        let (session, attached) = ready.ok_or(NodeFault::Deadline("it to register its rows"))?;
+        let (session, attached) = ready.ok_or(NodeFault::Deadline("the node to register rows"))?;
         let distance = |rail: usize| {
             let distance = self.to.0.distance(&session.rails[rail].route.device);
             distance.filter(|_| attached.has_windows(rail))
@@ -349,7 +344,7 @@ impl DevicePull<'_> {
             };
             let Some((rail, (address, rkey))) = located() else {
                 node.refresh(&session);
-                let why = "no port has registered both its rows and the buffer";
+                let why = "no port has registered both the node's rows and the buffer";
                 return Err(no_path(attached.fault.as_deref().unwrap_or(why)));
             };
             rails[rail].push(Read {
@@ -396,11 +391,6 @@ impl DevicePull<'_> {
         }
         outcome.map(drop)
     }
-}
-
-fn unavailable(router: &Router, failed: Vec<Failed>) -> ClientError {
-    let faults = failed.into_iter().map(|own| named(router, own)).collect();
-    ClientError::Unavailable(Unavailable::new(router.name.clone(), faults))
 }
 
 /// Why no row of the table can be read by READ at present.

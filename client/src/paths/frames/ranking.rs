@@ -65,12 +65,8 @@ impl NodeLink {
     ) -> Result<(Transport, &'static str), &'static str> {
         let tcp = &self.tcp.path;
         let transport = self.tcp.transport();
-        let is_limited = || {
-            self.quic
-                .links
-                .iter()
-                .any(|l| l.tcp_limit_reached().is_some())
-        };
+        let links = &self.quic.links;
+        let is_limited = || links.iter().any(|link| link.tcp_limit_reached().is_some());
         match path {
             _ if tcp.mode() == TcpMode::Off => Err("the configuration forbids it"),
             PathChoice::Local | PathChoice::Quic | PathChoice::Rdma => {
@@ -80,9 +76,7 @@ impl NodeLink {
             _ if !tcp.is_open() && is_limited() => {
                 Err("a limit on connections or open files was reached")
             }
-            _ if tcp.breaker().has_failed()
-                || self.quic.links.iter().any(PeerLink::is_tcp_suspected) =>
-            {
+            _ if tcp.breaker().has_failed() || links.iter().any(PeerLink::is_tcp_suspected) => {
                 Err("it failed: is the node's port open for TCP?")
             }
             PathChoice::Tcp => Ok((transport, "the configuration says so")),
@@ -130,7 +124,8 @@ impl NodeLink {
         lock(&self.rdma.chooser).best(&ways) == Some(Transport::Rdma)
     }
 
-    /// Whether frames with this path choice take TCP, because it works and has no rival.
+    /// Whether frames with this path choice take TCP, because it is open and no other path
+    /// competes.
     pub(crate) fn takes_tcp(&self, path: PathChoice) -> bool {
         let has_rival = self.local.offer().is_some() || self.may_take_rdma(path);
         self.tcp.path.is_open()
@@ -240,8 +235,8 @@ impl NodeLink {
         is_offered && !self.lacks_path[path as usize].load(Ordering::Relaxed)
     }
 
-    /// The link to a node that stops or dies outlasts its other paths. So a node is `lacking` a
-    /// path only if it does so on a new link too.
+    /// Retries on a new link. When a node stops, its other paths fail before its QUIC link does, so
+    /// the fault `lacking` is returned only if a new link lacks the path too.
     async fn reserve_on_new_link(
         &self,
         lacking: NodeFault,

@@ -75,8 +75,8 @@ impl RdmaNode {
         self.reads.history.has_worked.load(Ordering::Relaxed)
     }
 
-    /// Keeps the fault of a set-up for READs, for the frames that take their place. A frame gets
-    /// a node's refusal by itself.
+    /// Stores why READs could not be set up, for the frames that replace them. A refusal is not
+    /// stored, because the node would refuse a frame too.
     pub(crate) fn reads_failed(&self, why: NodeFault) {
         if why.is_final() || why.is_deadline() {
             *lock(&self.reads_fault) = Some(why);
@@ -94,15 +94,11 @@ impl RdmaNode {
             return Err(why);
         }
         let (kind, why) = if self.frames.is_unsupported() {
-            (
-                Warning::NoFrames,
-                "a card has no shared receive queue, so only READs use RDMA",
-            )
+            let why = "a card has no shared receive queue, so only READs use RDMA";
+            (Warning::NoFrames, why)
         } else {
-            (
-                Warning::RequiredPathLeft,
-                "RDMA has failed: try `mneme doctor --rdma-test NODE`",
-            )
+            let why = "RDMA has failed: try `mneme doctor --rdma-test NODE`";
+            (Warning::RequiredPathLeft, why)
         };
         let what = format_args!("a call takes TCP or QUIC although its path is `rdma`: {why}");
         to.adapter().warn(kind, &to.route.name, what);

@@ -1,7 +1,7 @@
-//! What is done to a push before anything is sent: shapes and values are checked as a whole,
-//! repeated keys merged, and the rest put in order by shard and key.
+//! Prepares a push before anything is sent: checks all its shapes and values, merges repeated keys,
+//! and sorts the keys by shard and key.
 //!
-//! Pure: what comes out depends on the push's bytes alone (I-10).
+//! This module is pure: the result depends only on the push's bytes (I-10).
 
 mod buffers;
 mod sums;
@@ -367,7 +367,7 @@ fn check_mode(spec: &TableSpec, mode: PushMode, step: u64) -> Result<(), Refusal
         }
         _ if step != 0 && !(mode == PushMode::Gradient && spec.optimizer.wants_step()) => {
             refused(format!(
-                "step {step} has no place in it: a number is for gradients of a table with \
+                "step {step} was given, but a step number is only for gradients of a table with \
                  step=caller"
             ))
         }
@@ -402,12 +402,9 @@ fn payload<'a>(
                 .with_usage(extras.with_usage)
                 .record_bytes();
             if keys > CALL_KEYS_MAX || rows.len() != keys * stride {
+                let found = format!("{} B", rows.len());
                 let wanted = format!("{keys} x {stride} B of rows with their state");
-                return Err(ClientError::shape(
-                    "the push",
-                    format!("{} B", rows.len()),
-                    wanted,
-                ));
+                return Err(ClientError::shape("the push", found, wanted));
             }
             Ok((stride, Cow::Borrowed(rows)))
         }
@@ -508,10 +505,8 @@ fn check_finite(
     if !infinite(bytes) {
         return Ok(());
     }
-    let index = bytes
-        .chunks_exact(value_bytes)
-        .position(infinite)
-        .unwrap_or_default();
+    let mut rows = bytes.chunks_exact(value_bytes);
+    let index = rows.position(infinite).unwrap_or_default();
     let what = if mode == PushMode::Gradient {
         "the gradient"
     } else {
