@@ -66,23 +66,23 @@ fn has_vote(group: &Membership<MemberId, MemberNode>, member: MemberId, disk: Di
 #[derive(Debug)]
 struct ElectionTimeout {
     drawn: u64,
-    now: Duration,
+    duration: Duration,
 }
 
 impl ElectionTimeout {
     fn new(disk: DiskId) -> Self {
-        let mut patience = Self {
+        let mut timeout = Self {
             drawn: disk.0,
-            now: Duration::ZERO,
+            duration: Duration::ZERO,
         };
-        patience.draw();
-        patience
+        timeout.draw();
+        timeout
     }
 
     fn draw(&mut self) {
         self.drawn = mix64(self.drawn.wrapping_add(1));
         let spread = ELECTION_MAX_MS - ELECTION_MIN_MS;
-        self.now = Duration::from_millis(ELECTION_MIN_MS + self.drawn % spread);
+        self.duration = Duration::from_millis(ELECTION_MIN_MS + self.drawn % spread);
     }
 }
 
@@ -116,7 +116,7 @@ impl Elections {
     }
 
     /// Answers the pre-vote of a member whose log ends at `candidate`.
-    pub async fn advise(&self, candidate: LogEnd) -> Reply {
+    pub async fn answer_pre_vote(&self, candidate: LogEnd) -> Reply {
         // Use the metrics instead of asking Raft's core, which may be waiting for the disk.
         if self.leads() {
             return if self.gives_way() {
@@ -143,11 +143,6 @@ impl Elections {
         self.alone.load(Ordering::Relaxed) && !self.leads()
     }
 
-    /// Whether this member's disk has room for entries.
-    pub fn has_room(&self) -> bool {
-        self.log.has_room().is_ok()
-    }
-
     /// Whether this member's disk has recently become full, so that it lets another member lead.
     pub fn gives_way(&self) -> bool {
         let full = lock(&self.full);
@@ -161,7 +156,11 @@ impl Elections {
         match &room {
             Ok(()) if full.take().is_some() => tracing::info!("the disk has room again"),
             Err(why) if full.is_none() => {
-                tracing::error!(%why, "this member takes only drops, releases and fail-overs");
+                tracing::error!(
+                    %why,
+                    "this member accepts only drops, releases and fail-overs until its disk has \
+                     room"
+                );
                 *full = Some(Instant::now());
             }
             _ => {}
@@ -181,7 +180,7 @@ impl Elections {
 
     /// Runs a pre-vote, and returns whether a majority would elect this member. `quiet` is how long
     /// it has heard no leader.
-    async fn is_wanted(&self, quiet: Duration) -> bool {
+    async fn wins_pre_vote(&self, quiet: Duration) -> bool {
         let membership = self.raft.metrics().borrow().membership_config.clone();
         let membership = membership.membership();
         let Ok(end) = self.log.end() else {
@@ -189,9 +188,8 @@ impl Elections {
         };
         let me = self.transport.me().0;
         let mut asked = JoinSet::new();
-        for (id, node) in membership.nodes().filter(|(id, _)| **id != me) {
+        for (&id, node) in membership.nodes().filter(|(id, _)| **id != me) {
             let transport = self.transport.clone();
-            let id = *id;
             let node = node.clone();
             let ask = Content::Election(end);
             asked.spawn(async move { (id, transport.send(id, &node, ask, ELECTION_ASK).await) });
@@ -210,7 +208,7 @@ impl Elections {
 
     /// Starts an election if this member is a voter, its election timeout has expired, and it wins
     /// the pre-vote. Returns the time until the next check, or `None` if Raft has stopped.
-    async fn elect_if_due(&self, patience: &mut ElectionTimeout) -> Option<Duration> {
+    async fn elect_if_due(&self, timeout: &mut ElectionTimeout) -> Option<Duration> {
         let group = {
             let metrics = self.raft.metrics().borrow().clone();
             metrics.running_state.ok()?;
@@ -218,43 +216,39 @@ impl Elections {
         };
         let has_room = self.check_disk();
         let alone = group.voter_ids().count() == 1;
-        self.raft
-            .runtime_config()
-            .heartbeat(alone || !self.gives_way());
+        let sends_heartbeats = alone || !self.gives_way();
+        self.raft.runtime_config().heartbeat(sends_heartbeats);
         let (me, node) = self.transport.me();
-        if self.leads()
-            || group
-                .get_node(&me)
-                .is_none_or(|listed| listed.disk != node.disk)
-        {
-            return Some(patience.now);
+        let is_listed = group.get_node(&me).is_some_and(|n| n.disk == node.disk);
+        if self.leads() || !is_listed {
+            return Some(timeout.duration);
         }
         let quiet = self.last_contact().await?.quiet;
         let unheard = quiet.as_millis() as u64 >= LEAD_DOUBT_MS;
         self.alone.store(unheard, Ordering::Relaxed);
         if !has_vote(&group, me, node.disk) {
-            return Some(patience.now);
+            return Some(timeout.duration);
         }
-        if !alone && quiet < patience.now {
-            return Some(patience.now - quiet);
+        if !alone && quiet < timeout.duration {
+            return Some(timeout.duration - quiet);
         }
         if !alone && !has_room && quiet < LEAD_BUSY {
-            return Some(patience.now);
+            return Some(timeout.duration);
         }
         // Check again: a leader may have been elected during the pre-vote.
-        if self.is_wanted(quiet).await && self.last_contact().await?.quiet >= quiet {
+        if self.wins_pre_vote(quiet).await && self.last_contact().await?.quiet >= quiet {
             self.raft.trigger().elect().await.ok()?;
         }
-        patience.draw();
+        timeout.draw();
         Some(ELECTION_ASK / 2)
     }
 }
 
 /// Runs the election timer until `elections` is dropped or Raft stops.
 async fn run(elections: Weak<Elections>, disk: DiskId) {
-    let mut patience = ElectionTimeout::new(disk);
+    let mut timeout = ElectionTimeout::new(disk);
     while let Some(member) = elections.upgrade() {
-        let Some(wait) = member.elect_if_due(&mut patience).await else {
+        let Some(wait) = member.elect_if_due(&mut timeout).await else {
             return;
         };
         drop(member);
@@ -280,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_votes_against_a_leader_that_is_heard() {
+    fn votes_are_refused_while_the_leader_is_heard() {
         let votes = |heard| would_vote(heard, end(1, 5), end(1, 5));
         assert!(!votes(silence(LEAD_LEASE / 2, true)));
         assert!(votes(silence(LEAD_LEASE, true)));
@@ -297,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_disk_that_the_group_knows_votes() {
+    fn a_member_votes_only_with_the_disk_that_the_group_knows() {
         let node = |disk| {
             let address = "m1:7400".into();
             let disk = DiskId(disk);
@@ -312,12 +306,12 @@ mod tests {
     }
 
     #[test]
-    fn patience_differs_between_members_and_stays_in_its_bounds() {
+    fn election_timeouts_differ_between_members_and_stay_in_bounds() {
         let draws = |disk| {
-            let mut patience = ElectionTimeout::new(DiskId(disk));
+            let mut timeout = ElectionTimeout::new(DiskId(disk));
             let draw = |_| {
-                patience.draw();
-                patience.now.as_millis() as u64
+                timeout.draw();
+                timeout.duration.as_millis() as u64
             };
             (0..50).map(draw).collect::<Vec<_>>()
         };

@@ -78,9 +78,6 @@ pub const SNAPSHOT_PIECE_BYTES: usize = 1 << 20;
 /// The largest Raft snapshot that a member accepts: ten times what the largest cluster needs.
 pub const SNAPSHOT_BYTES_MAX: usize = 1 << 30;
 
-#[doc(hidden)]
-pub use self::MESSAGE_BYTES_MAX as LETTER_BYTES_MAX;
-
 /// The largest message: one frame.
 pub const MESSAGE_BYTES_MAX: usize = mneme_proto::limits::FRAME_BODY_BYTES_MAX as usize;
 
@@ -126,9 +123,6 @@ pub(crate) const VOTER_ANSWERS_WITHIN: Duration = Duration::from_secs(3);
 
 /// The timeout of a ping to another member.
 pub const PING_WAIT: Duration = Duration::from_millis(500);
-
-#[doc(hidden)]
-pub use self::READY_POLL_INTERVAL as SETTLE_INTERVAL;
 
 /// The polling interval while a member waits for its group to be ready.
 pub const READY_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -186,13 +180,13 @@ pub const TABLES_MAX: usize = 16_384;
 /// The most grants on a table. Nodes receive them in the table's map, where this many take 150 KB.
 pub const GRANTS_MAX: usize = 1024;
 
-/// When a member says that it has not joined yet. A group that runs takes it in well before.
+/// How long a member tries to join before it warns. A running group admits it much sooner.
 pub(crate) const JOIN_WARNED_AFTER: Duration = Duration::from_secs(5);
 
 /// How many dropped tables keep the time of their last erasure: about a megabyte of names.
 pub(crate) const DROPPED_ERASURES_KEPT: usize = 4096;
 
-/// How many sources a table remembers. Each of its maps has them.
+/// How many sources of its versions a table remembers. They are sent with each of its maps.
 pub(crate) const TABLE_SOURCES_KEPT: usize = 16;
 
 /// The most bytes of one bundle's record: about 3,000 tables over all its versions.
@@ -201,14 +195,14 @@ pub(crate) const BUNDLE_BYTES_MAX: usize = 256 << 10;
 /// The most bytes of all bundles' records. Their list must fit one answer, and so must a backup.
 pub(crate) const BUNDLES_BYTES_MAX: usize = 4 << 20;
 
-/// The longest note of a bundle's version. Each reader gets it with each switch.
+/// The longest note of a bundle's version. It is sent to each reader that switches to the version.
 pub(crate) const BUNDLE_NOTE_BYTES_MAX: usize = 4 << 10;
 
 /// The most labels of a bundle. Each has a series in the metrics.
 pub(crate) const BUNDLE_LABELS_MAX: usize = 64;
 
-/// How many numbers stay reserved after their versions are gone. No publisher is paused while so
-/// many others come and go.
+/// How many numbers stay reserved after their versions are gone. A paused publisher is assumed to
+/// resume before this many other versions have come and gone.
 pub(crate) const BUNDLE_ENDED_KEPT: usize = 256;
 
 /// Repositories of a cluster. Their list, with all grants, must fit one answer.
@@ -291,7 +285,8 @@ pub const MAPS_BYTES: usize = MESSAGE_BYTES_MAX / 4;
 /// long, because the link detects a dead watcher.
 pub const WATCH_WAIT: Duration = Duration::from_secs(30);
 
-/// Clients whose watches are answered at once. Their next requests are some milliseconds of work.
+/// How many clients' watches are answered at a time. The requests that follow take a few
+/// milliseconds.
 pub(crate) const ANNOUNCEMENTS_BURST: usize = 32;
 
 /// The most threads that serve clients. One socket receives for all of them.
@@ -362,8 +357,8 @@ pub const JOINER_RESERVE_BYTES: u64 = 2 << 20;
 /// How long a node gets no joiner after one has failed on it.
 pub const MOVE_FAILURE_PAUSE: Duration = Duration::from_secs(5);
 
-/// How long a table's primaries stay after one has declined a hand-over. Each attempt makes the
-/// table's clients fetch its map.
+/// How long no hand-over is attempted in a table after one of its primaries has declined one. Each
+/// attempt makes the table's clients fetch its map.
 pub(crate) const HAND_OVER_PAUSE: Duration = Duration::from_secs(5);
 
 /// The longest pause before a shard whose copying keeps failing is tried again.
@@ -412,10 +407,6 @@ pub const TENANT_USAGE_KEPT: Duration = Duration::from_millis(250);
 /// How long a change of a tenant waits for nodes that are slow to confirm it: four heartbeats.
 pub const TENANT_CHANGE_WAIT: Duration = Duration::from_secs(2);
 
-/// Unused, and kept because a release exported it.
-#[doc(hidden)]
-pub const TENANT_CHANGE_LOOK: Duration = Duration::from_millis(20);
-
 /// The fraction of a tenant's rate limit that is split equally among all nodes, even idle ones.
 pub const RATE_FLOOR_PART: f64 = 0.01;
 
@@ -444,6 +435,6 @@ pub(crate) const NODE_PROBLEMS_MAX: usize = 8;
 /// A small domain would otherwise fill up, and refuse the pushes of all its tables.
 pub(crate) const SPREAD_LOAD_MAX: f64 = 0.75;
 
-/// How long a table's hand-overs are asked for while its primaries decline them. A table that is
-/// always scanned must not keep a rebalancing from ending.
+/// How long the leader keeps requesting hand-overs that a table's primaries decline. A table that
+/// is always scanned must not keep a rebalancing from ending.
 pub(crate) const HAND_OVER_WAIT_MS: u64 = 600_000;

@@ -286,7 +286,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_names_what_was_counted() {
+    fn the_metrics_text_shows_the_recorded_values() {
         let metrics = Metrics::default();
         metrics.count_request("get_map", "ok");
         metrics.count_request("get_map", "ok");

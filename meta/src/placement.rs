@@ -39,19 +39,8 @@ pub struct Target<'a> {
 
 /// Chooses `copies` nodes for each shard of a new table, the primary first. The result is empty if
 /// there are too few `targets`. If `spec` sets a number of shards, that number is kept and spread
-/// over as many nodes as possible.
-#[must_use]
-pub fn place(
-    spec: &TableSpec,
-    copies: u32,
-    expected_rows: Option<u64>,
-    targets: &[Target<'_>],
-) -> Vec<Vec<NodeId>> {
-    place_within(spec, copies, expected_rows, targets, None)
-}
-
-/// As [`place`], but spreads a given number of shards over at most `nodes_max` nodes for each copy.
-fn place_within(
+/// over as many nodes as possible, but at most `nodes_max` for each copy.
+fn place(
     spec: &TableSpec,
     copies: u32,
     expected_rows: Option<u64>,
@@ -88,8 +77,8 @@ fn place_within(
     sets
 }
 
-/// As [`place`], but follows [`TableOptions::nodes`]: the table then has that many disjoint replica
-/// sets, among which its shards are divided.
+/// Chooses the nodes of each shard of a new table, the primary first. With [`TableOptions::nodes`],
+/// the table has that many disjoint replica sets, among which its shards are divided.
 ///
 /// # Errors
 /// [`SchemaError`] if there are too few nodes or shards, or if the nodes lack the usual headroom
@@ -106,19 +95,14 @@ pub fn place_with(
     let most = targets.len() / copies;
     if nodes == 0 || most == 0 {
         let nodes_max = Some(options.nodes_max).filter(|most| *most > 0);
-        return Ok(place_within(
-            spec,
-            options.copies(),
-            expected_rows,
-            targets,
-            nodes_max,
-        ));
+        let sets = place(spec, options.copies(), expected_rows, targets, nodes_max);
+        return Ok(sets);
     }
     let refuse = |why| Err(SchemaError::new(TableOptions::NODES, why));
     if nodes > most {
         return refuse(format!(
-            "{nodes} per copy make {} nodes, and only {} can take shards: start more nodes, or ask \
-             for at most {most}",
+            "{nodes} nodes per copy need {} nodes in all, and only {} can take shards: start more \
+             nodes, or ask for at most {most}",
             nodes * copies,
             targets.len()
         ));
@@ -142,10 +126,8 @@ pub fn place_with(
     let least_free = |nodes: usize| {
         let mut best = with_rounds(roomy.clone());
         best.sort_by_key(|(round, _)| *round > nodes * copies.div_ceil(domains));
-        best[..nodes * copies]
-            .iter()
-            .map(|(_, target)| target.free_bytes)
-            .fold(u64::MAX, u64::min)
+        let free = best[..nodes * copies].iter().map(|(_, t)| t.free_bytes);
+        free.fold(u64::MAX, u64::min)
     };
     let enough = (nodes..most)
         .find(|&nodes| least_free(nodes) >= needed(nodes))
@@ -248,12 +230,8 @@ fn with_room<'a>(
 ) -> Vec<Target<'a>> {
     let rows = known_rows(spec, expected_rows);
     let bytes = rows.and_then(|rows| table_bytes(spec, rows).checked_div(spec.shards.into()));
-    let fit = Vec::from_iter(
-        targets
-            .iter()
-            .copied()
-            .filter(|target| Some(target.free_bytes) >= bytes),
-    );
+    let mut fit = targets.to_vec();
+    fit.retain(|target| Some(target.free_bytes) >= bytes);
     if fit.len() >= copies {
         fit
     } else {
@@ -349,10 +327,8 @@ fn share_out(shards: usize, targets: &[Target<'_>]) -> Vec<NodeId> {
     let next = |_| {
         let (at, shards) = given.pop_back()?;
         let heavier = (at, shards + 1);
-        given.insert(
-            given.partition_point(|other| order(other, &heavier).is_lt()),
-            heavier,
-        );
+        let position = given.partition_point(|other| order(other, &heavier).is_lt());
+        given.insert(position, heavier);
         Some(targets[at].node)
     };
     (0..shards).filter_map(next).collect()
@@ -380,7 +356,7 @@ mod tests {
 
     /// The nodes of a table with one copy.
     fn place(spec: &TableSpec, rows: Option<u64>, targets: &[Target<'_>]) -> Vec<NodeId> {
-        super::place(spec, 1, rows, targets).concat()
+        super::place(spec, 1, rows, targets, None).concat()
     }
 
     /// Shards by node.
@@ -393,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_and_shards_follow_the_size() {
+    fn node_and_shard_counts_grow_with_the_table() {
         let cluster = targets(&[1500 << 30; 200]);
         let shape = |spec: &TableSpec, rows| {
             let placed = place(spec, rows, &cluster);
@@ -451,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn shards_follow_free_memory() {
+    fn shards_are_placed_by_free_memory() {
         let hashed = spec(TableKind::Hashed);
         let placed = |free| counts(&place(&hashed, None, &targets(free)));
         assert_eq!(placed(&[100, 300]), [(0, 8), (1, 24)]);
@@ -462,7 +438,7 @@ mod tests {
     /// Small tables are spread in proportion to free memory, even before heartbeats report their
     /// usage.
     #[test]
-    fn small_tables_take_turns() {
+    fn small_tables_are_spread_by_free_memory() {
         let mut cluster = targets(&[1 << 30, 1 << 30, 2 << 30]);
         for _ in 0..400 {
             let placed = place(&spec(TableKind::Hashed), Some(10), &cluster);
@@ -478,7 +454,7 @@ mod tests {
         hashed.shards = 64;
         let cluster = targets(&[1000, 1001, 1002, 1003]);
         for copies in [2, 3, 4] {
-            let sets = super::place(&hashed, copies, None, &cluster);
+            let sets = super::place(&hashed, copies, None, &cluster, None);
             assert!(sets.iter().all(|set| counts(set).len() == copies as usize));
             let primaries: Vec<_> = sets.iter().map(|set| set[0]).collect();
             assert!(counts(&primaries).iter().all(|(_, count)| *count == 16));
@@ -488,9 +464,9 @@ mod tests {
             let led = sets.iter().filter(|set| set[0] == NodeId(0));
             assert_eq!(counts(&led.flatten().copied().collect::<Vec<_>>()).len(), 4);
         }
-        assert!(super::place(&hashed, 5, None, &cluster).is_empty());
+        assert!(super::place(&hashed, 5, None, &cluster, None).is_empty());
         // A nearly full node is used if there would otherwise be too few nodes.
-        assert!(!super::place(&hashed, 2, None, &targets(&[1, 300])).is_empty());
+        assert!(!super::place(&hashed, 2, None, &targets(&[1, 300]), None).is_empty());
     }
 
     #[test]
@@ -498,7 +474,7 @@ mod tests {
         let mut cluster = targets(&[1 << 40; 5]);
         cluster[4].domain = "other";
         for rows in [None, Some(10)] {
-            let sets = super::place(&spec(TableKind::Hashed), 2, rows, &cluster);
+            let sets = super::place(&spec(TableKind::Hashed), 2, rows, &cluster, None);
             assert!(!sets.is_empty() && sets.iter().all(|set| set.contains(&NodeId(4))));
         }
     }

@@ -118,6 +118,15 @@ pub enum StoreOpenError {
     },
 }
 
+impl StoreOpenError {
+    fn database(path: &Path, source: impl Into<redb::Error>) -> Self {
+        Self::Database {
+            path: path.to_owned(),
+            source: Box::new(source.into()),
+        }
+    }
+}
+
 /// Why reading or writing an open store failed. The member must stop: its disk is not to be
 /// trusted.
 #[derive(Debug, thiserror::Error)]
@@ -129,7 +138,7 @@ pub enum StoreError {
     #[error(transparent)]
     Database(#[from] redb::Error),
     /// The blocking task that did the disk I/O panicked or was cancelled.
-    #[error("the store's task ended: {0}")]
+    #[error("a task of the catalogue's store failed: {0}")]
     Task(#[from] tokio::task::JoinError),
 }
 
@@ -196,10 +205,7 @@ impl CatalogueStore {
             .create(&path)
             .map_err(|error| match error {
                 DatabaseError::DatabaseAlreadyOpen => StoreOpenError::InUse { path: path.clone() },
-                other => StoreOpenError::Database {
-                    path: path.clone(),
-                    source: Box::new(other.into()),
-                },
+                other => StoreOpenError::database(&path, other),
             })?;
         // Sync the directory, so that the file's name survives a power cut like its contents.
         disk::sync_folder(dir).map_err(directory_error)?;
@@ -222,10 +228,7 @@ impl CatalogueStore {
         let database = Database::builder()
             .set_cache_size(STORE_CACHE_BYTES)
             .create_with_backend(storage)
-            .map_err(|error| StoreOpenError::Database {
-                path: path.clone(),
-                source: Box::new(error.into()),
-            })?;
+            .map_err(|error| StoreOpenError::database(&path, error))?;
         Self::claimed(database, path, member, disk, None)
     }
 
@@ -240,8 +243,7 @@ impl CatalogueStore {
             Ok(found) => found,
             Err(StoreError::Format(source)) => return Err(StoreOpenError::Format { path, source }),
             Err(StoreError::Database(source)) => {
-                let source = Box::new(source);
-                return Err(StoreOpenError::Database { path, source });
+                return Err(StoreOpenError::database(&path, source));
             }
             Err(StoreError::Task(_)) => unreachable!("claim runs on this thread"),
         };
@@ -290,7 +292,7 @@ impl CatalogueStore {
         self.has_free(DISK_FLOOR_BYTES)
     }
 
-    /// Commits nothing, which takes a write and an fsync.
+    /// Probes the disk with an empty commit, which takes a write and an fsync.
     pub(crate) fn probe(&self) -> Result<(), StoreError> {
         if self.has_reserve().is_ok() {
             self.database().begin_write()?.commit()?;
@@ -308,7 +310,7 @@ impl CatalogueStore {
             return Ok(());
         }
         Err(format!(
-            "the disk under {} is full: {} MiB are free, {} must be",
+            "the disk under {} is full: {} MiB are free, and {} MiB are needed",
             folder.display(),
             free >> 20,
             DISK_FREE_MIN_BYTES >> 20
@@ -438,9 +440,8 @@ pub(crate) fn get<T: DeserializeOwned>(
     name: &'static str,
 ) -> Result<Option<T>, StoreError> {
     let record = table.get(name)?;
-    Ok(record
-        .map(|r| format::decode(name, r.value()))
-        .transpose()?)
+    let decoded = record.map(|record| format::decode(name, record.value()));
+    Ok(decoded.transpose()?)
 }
 
 /// Returns the record `name` of `facts`. If there is none, stores and returns `new`.
@@ -481,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_store_is_refused_by_name() {
+    fn the_error_for_a_newer_store_names_its_format() {
         let dir = tempfile::tempdir().unwrap();
         let store = CatalogueStore::open(dir.path(), 1).unwrap();
         let write = store.database().begin_write().unwrap();

@@ -53,7 +53,7 @@ pub enum FormatError {
         /// Its version.
         found: u32,
     },
-    /// Too short for a version, or of a version that never was.
+    /// The record is too short to hold a version, or its version is invalid.
     #[error("{what} is no catalogue record: {bytes} B, version {found}")]
     Unknown {
         /// The record.
@@ -93,18 +93,16 @@ pub fn encode<T: Serialize>(what: &'static str, value: &T) -> Result<Vec<u8>, Fo
         let mut record = record?;
         if version >= CATALOGUE_VERSION_TAGGED {
             // A member that skipped an optional field would have another state than the others.
-            record.splice(
-                VERSION_BYTES..VERSION_BYTES,
-                section.without_optional().to_bytes(),
-            );
+            let required = section.without_optional().to_bytes();
+            record.splice(VERSION_BYTES..VERSION_BYTES, required);
         }
         Ok(record)
     });
     written.map_err(|source| FormatError::Encode { what, source })
 }
 
-/// The cluster version from which all members can read `value`, or 0 if it fits format 5. What
-/// needs that format is refused where the request is answered.
+/// The cluster version from which all members can read `value`, or 0 if it fits format 5. The code
+/// that answers requests refuses those that need format 5 too early.
 pub(crate) fn cluster_version<T: Serialize>(value: &T) -> u32 {
     since::writing(CATALOGUE_VERSION_TAGGED - 1, |version| {
         let (_, section) = Section::collect(|| postcard::to_io(value, std::io::sink()));
@@ -166,7 +164,7 @@ mod tests {
     use crate::state::history::HistoryChange;
 
     #[test]
-    fn a_record_comes_back() {
+    fn a_record_round_trips() {
         let record = encode("pair", &(7u64, "x".to_string())).unwrap();
         assert_eq!(record[..4], CATALOGUE_VERSION_FIRST.to_le_bytes());
         let (number, text): (u64, String) = decode("pair", &record).unwrap();
@@ -213,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_record_is_refused_by_name() {
+    fn the_error_for_a_newer_record_names_its_format() {
         let mut record = encode("a log entry", &7u64).unwrap();
         record[..4].copy_from_slice(&(CATALOGUE_VERSION + 1).to_le_bytes());
         let error = decode::<u64>("a log entry", &record).unwrap_err();

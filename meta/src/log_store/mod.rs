@@ -87,13 +87,11 @@ impl LogStore {
     /// [`StoreError`]: the disk cannot be read or written.
     pub fn resign(&self, member: MemberId) -> Result<(), StoreError> {
         let vote = self.store.read::<Vote<MemberId>>(FACTS, VOTE)?;
-        match vote.filter(|vote| vote.committed && vote.leader_id.node_id == member) {
-            Some(vote) => {
-                let committed = false;
-                self.store.write_fact(VOTE, &Vote { committed, ..vote })
-            }
-            None => Ok(()),
+        if let Some(mut vote) = vote.filter(|v| v.committed && v.leader_id.node_id == member) {
+            vote.committed = false;
+            self.store.write_fact(VOTE, &vote)?;
         }
+        Ok(())
     }
 
     /// The id of the log's last entry.
@@ -219,20 +217,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: Send,
     {
         let entries: Vec<_> = entries.into_iter().collect();
-        let written = self
-            .store
-            .blocking(move |store| Self::write_entries(store, &entries))
-            .await;
-        match written {
-            Ok(()) => {
-                callback.log_io_completed(Ok(()));
-                Ok(())
-            }
-            Err(error) => {
-                callback.log_io_completed(Err(io::Error::other(error.to_string())));
-                Err(failed(StorageIOError::write_logs)(error))
-            }
-        }
+        let write = move |store: &_| Self::write_entries(store, &entries);
+        let written = self.store.blocking(write).await;
+        let flushed = written
+            .as_ref()
+            .map_err(|error| io::Error::other(error.to_string()));
+        callback.log_io_completed(flushed.copied());
+        written.map_err(failed(StorageIOError::write_logs))
     }
 
     async fn truncate(&mut self, log_id: LogId<MemberId>) -> StorageResult<()> {

@@ -53,7 +53,7 @@ impl Wire for Links {
             let answer = answer.await.map_err(|error| error.to_string())?;
             match answer.kind {
                 FrameKind::Member => Ok(answer.body.into_contiguous().to_vec()),
-                other => Err(format!("it answered a message with {other:?}")),
+                other => Err(format!("the member sent an unexpected reply: {other:?}")),
             }
         })
     }

@@ -13,7 +13,6 @@ pub mod transport;
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::future::Future;
 use std::pin::Pin;
 use std::time::Duration;
 
@@ -32,12 +31,6 @@ use crate::limits::{MEMBER_RETRY, SNAPSHOT_PIECE_BYTES};
 use crate::network::message::{Content, Piece, Reply};
 use crate::network::transport::{Transport, TransportError};
 use crate::raft::{MemberId, MemberNode, TypeConfig};
-
-#[doc(hidden)]
-pub use self::message as letter;
-
-#[doc(hidden)]
-pub use self::transport as post;
 
 /// The future of an encoded reply, or of a one-line reason why there is none.
 pub type Sent = Pin<Box<dyn Future<Output = Result<Vec<u8>, String>> + Send>>;
@@ -75,10 +68,6 @@ impl CertEnds {
 type RpcError = RPCError<MemberId, MemberNode, RaftError<MemberId>>;
 type SnapshotError = StreamingError<TypeConfig, Fatal<MemberId>>;
 
-/// Makes a [`Peer`] for each other member.
-#[derive(Debug, Clone)]
-pub struct Peers(pub Transport);
-
 /// Another member, as Raft talks to it.
 #[derive(Debug, Clone)]
 pub struct Peer {
@@ -87,12 +76,12 @@ pub struct Peer {
     node: MemberNode,
 }
 
-impl RaftNetworkFactory<TypeConfig> for Peers {
+impl RaftNetworkFactory<TypeConfig> for Transport {
     type Network = Peer;
 
     async fn new_client(&mut self, member: MemberId, node: &MemberNode) -> Peer {
         Peer {
-            transport: self.0.clone(),
+            transport: self.clone(),
             member,
             node: node.clone(),
         }

@@ -14,9 +14,6 @@ use crate::network::message::{Content, Message, Reply};
 use crate::network::{CertEnds, Wire};
 use crate::raft::{MemberId, MemberNode};
 
-#[doc(hidden)]
-pub use self::TransportError as PostError;
-
 /// Why a message got no usable reply.
 #[derive(Debug, thiserror::Error)]
 pub enum TransportError {
@@ -31,13 +28,13 @@ pub enum TransportError {
         why: String,
     },
     /// The process at the address is another member, or has another disk.
-    #[error("catalogue member {member} lost its disk: let the new one in with `mneme meta add`")]
+    #[error("catalogue member {member} lost its disk: admit its replacement with `mneme meta add`")]
     OtherDisk {
         /// The recipient.
         member: MemberId,
     },
     /// The member's reply does not match the request, or the member has stopped.
-    #[error("catalogue member {member} gave no proper answer: its log says more")]
+    #[error("catalogue member {member} gave no valid reply: see its log")]
     Odd {
         /// The recipient.
         member: MemberId,
@@ -52,9 +49,6 @@ pub enum TransportError {
     #[error(transparent)]
     Format(#[from] FormatError),
 }
-
-#[doc(hidden)]
-pub use self::Transport as Post;
 
 /// Sends this member's messages to the other members. Clones share their state.
 #[derive(Debug, Clone)]

@@ -22,9 +22,9 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Plans the hand-overs that follow a node's return. It leaves out the shards that lack a copy,
-    /// whose primaries know what that has missed, and those whose primaries count admissions or are
-    /// being restored.
+    /// Plans the hand-overs that follow a node's return. It skips shards that lack a copy, because
+    /// only their primaries know which changes that copy has missed. It also skips shards whose
+    /// primaries count admissions or are being restored.
     pub(super) fn even_primaries(&mut self, settled: &[Shard<'a>]) {
         for &shard in settled.iter().filter(|shard| shard.table.takes_pushes()) {
             let options = &shard.table.options;

@@ -7,7 +7,7 @@
 //!   failure domain.
 //! * `nodes`: the load of each node, and the choice of a joiner's node.
 //! * `balance`: the moves that even out memory, disks and primaries.
-//! * `returns`: the copies that are about to be back on a node that was away.
+//! * `returns`: the copies that a returning node is about to get back.
 
 mod balance;
 mod needs;
@@ -76,7 +76,7 @@ pub struct Observed {
     /// The shards whose copying has failed `CATCH_UP_TRIES` times.
     #[doc(hidden)]
     pub retried: BTreeSet<ShardId>,
-    /// The nodes that keep ending before they have their copies back.
+    /// The nodes that keep failing again before they have their copies back.
     #[doc(hidden)]
     pub relapsing: BTreeSet<NodeId>,
     /// Whether a node has returned since the primaries were last evened out.
@@ -278,7 +278,7 @@ impl<'a> Planner<'a> {
     /// Returns a reason to postpone a move: copying keeps failing, or the primary's disk is faulty.
     fn risk(&self, shard: Shard<'a>, plan: MovePlan) -> Option<String> {
         if let Some(why) = plan.joiner.and(self.observed.failing.get(&shard.id)) {
-            return Some(format!("its copying keeps failing: {why}"));
+            return Some(format!("copying the shard keeps failing: {why}"));
         }
         let primary = shard.set.primary().filter(|_| shard.table.takes_pushes())?;
         let node = self.nodes.0.get(&primary.node)?;
@@ -297,10 +297,8 @@ impl<'a> Planner<'a> {
         copy: &ReplicaRecord,
         version: TableGeneration,
     ) -> Condition {
-        self.observed
-            .copies
-            .of(self.state, shard.table)
-            .condition(shard.id, copy, version)
+        let health = self.observed.copies.of(self.state, shard.table);
+        health.condition(shard.id, copy, version)
     }
 
     /// Why no copy of the shard can be sent at present. A copy that is not good is still tried,

@@ -34,11 +34,8 @@ impl<'a> Planner<'a> {
 
     /// Adds a task that is ready unless there is an obstacle.
     fn add_unless(&mut self, shard: Shard<'a>, plan: MovePlan, obstacle: Option<String>) {
-        self.add(
-            shard,
-            plan,
-            obstacle.map_or(TaskState::Ready, TaskState::Waits),
-        );
+        let state = obstacle.map_or(TaskState::Ready, TaskState::Waits);
+        self.add(shard, plan, state);
     }
 
     /// Plans the removal of a surplus copy from a replica set: the copy on node `failed` if given,
@@ -48,27 +45,18 @@ impl<'a> Planner<'a> {
             let is_placed = !self.nodes.is_draining(copy.node)
                 && self.state.node_registry().sickness(copy.node).is_none()
                 && self.is_in_tier(shard, copy);
-            let holds = (
-                copy.contents.contains_key(&shard.table.previous),
-                !copy.lacks_mutable,
-            );
+            let has_previous = copy.contents.contains_key(&shard.table.previous);
+            let holds = (has_previous, !copy.lacks_mutable);
             let is_alone = self.nodes.beside(shard, copy.node, Some(copy.node)) == 0;
             let conditions = [shard.table.generation, shard.table.previous]
                 .map(|version| (version.0 > 0).then(|| self.condition(shard, copy, version)));
-            (
-                conditions,
-                is_placed,
-                holds,
-                is_alone,
-                shard.is_led_by(copy.node),
-            )
+            let is_primary = shard.is_led_by(copy.node);
+            (conditions, is_placed, holds, is_alone, is_primary)
         };
         // Among equally needed copies, remove the one on the fullest node.
         let load = |copy: &ReplicaRecord| {
-            self.nodes
-                .0
-                .get(&copy.node)
-                .map_or(0.0, |n| n.load(shard.store()))
+            let node = self.nodes.0.get(&copy.node);
+            node.map_or(0.0, |node| node.load(shard.store()))
         };
         let order = |a: &&ReplicaRecord, b: &&ReplicaRecord| {
             worth(a).cmp(&worth(b)).then(load(b).total_cmp(&load(a)))
@@ -100,16 +88,14 @@ impl<'a> Planner<'a> {
     /// have been read and checked if it is on disk.
     fn why_needed(&self, shard: Shard<'a>, leaver: NodeId) -> Option<TaskState> {
         let table = shard.table;
-        let leaving = shard
-            .set
-            .members()
-            .find(|copy| copy.node == leaver && !copy.gone && !table.loading)?;
+        let mut copies = shard.set.members();
+        let leaving = copies.find(|copy| copy.node == leaver && !copy.gone && !table.loading)?;
         let previous = Some(table.previous).filter(|g| g.0 > 0 && leaving.contents.contains_key(g));
         let can_check = |copy: &ReplicaRecord| {
-            self.state
-                .node(copy.node)
-                .is_some_and(|node| node.versions.max >= CLUSTER_VERSION_THIRD)
+            let node = self.state.node(copy.node);
+            node.is_some_and(|node| node.versions.max >= CLUSTER_VERSION_THIRD)
         };
+        let checked = &self.observed.copies.checked;
         for version in [table.generation].into_iter().chain(previous) {
             let is_good = |copy: &&ReplicaRecord| {
                 copy.node != leaver && self.condition(shard, copy, version) == Condition::Good
@@ -118,31 +104,23 @@ impl<'a> Planner<'a> {
                 let node = self.state.node(copy.node);
                 node.zip(copy.region(version))
                     .is_none_or(|(node, region)| !node.entry.has_on_disk(region))
-                    || self
-                        .observed
-                        .copies
-                        .checked
-                        .contains(&(copy.node, shard.id, version))
+                    || checked.contains(&(copy.node, shard.id, version))
             };
-            return Some(
-                match shard.set.members().filter(is_good).map(is_checked).max() {
-                    Some(true) => continue,
-                    Some(false) if shard.set.members().filter(is_good).any(can_check) => {
-                        TaskState::Local
-                    }
-                    Some(false) => TaskState::Waits(
-                        "the copy that stays cannot be checked: upgrade its node".into(),
-                    ),
-                    None if version == table.generation => {
-                        TaskState::Waits("no other copy is good: see `mneme status`".into())
-                    }
-                    None => TaskState::Waits(format!(
-                        "no other copy of the previous version is good: `mneme table release {} \
+            let good = || shard.set.members().filter(is_good);
+            let why = match good().map(is_checked).max() {
+                Some(true) => continue,
+                Some(false) if good().any(can_check) => return Some(TaskState::Local),
+                Some(false) => "the copy that stays cannot be checked: upgrade its node".into(),
+                None if version == table.generation => {
+                    "no other copy is good: see `mneme status`".into()
+                }
+                None => format!(
+                    "no other copy of the previous version is good: `mneme table release {} \
                      --previous` gives it up",
-                        table.spec.full_name()
-                    )),
-                },
-            );
+                    table.spec.full_name()
+                ),
+            };
+            return Some(TaskState::Waits(why));
         }
         None
     }
@@ -220,7 +198,7 @@ impl<'a> Planner<'a> {
             _ if live + awaited.len() + paused.len() >= copies && !paused.is_empty() => {
                 let name = &paused[0].record.entry.name;
                 Some(format!(
-                    "a copy to node '{name}' has just failed, and is tried again"
+                    "a copy to node '{name}' has just failed and will be retried"
                 ))
             }
             _ => {
@@ -261,10 +239,8 @@ impl<'a> Planner<'a> {
             let mut regions = [table.generation, table.previous].map(|g| copy.region(g));
             regions[1].take_if(|_| table.previous.0 == 0);
             let from = table.changes.regions_from;
-            let is_old = regions
-                .iter()
-                .flatten()
-                .any(|r| is_outdated(r.generation, from));
+            let mut regions = regions.into_iter().flatten();
+            let is_old = regions.any(|region| is_outdated(region.generation, from));
             let has_tier = free_bytes(&node.facts.pools, table.spec.tier).is_some();
             let cause = match (node.record.is_draining, self.is_in_tier(shard, copy)) {
                 (true, _) => MoveCause::Drain,
@@ -294,15 +270,12 @@ impl<'a> Planner<'a> {
             };
             self.add(shard, plan, state);
         }
+        let registry = self.state.node_registry();
         if let Some((cause, from)) = leaving {
             let chosen = self.nodes.choose(shard, Some(from));
             let plan = shard.moving(cause, from, chosen.as_ref().ok().copied());
             self.add_unless(shard, plan, chosen.err().or_else(|| self.obstacle(shard)));
-        } else if self
-            .state
-            .node_registry()
-            .shares_domain(shard.set, self.domains)
-        {
+        } else if registry.shares_domain(shard.set, self.domains) {
             self.spread(shard);
         }
     }

@@ -124,10 +124,8 @@ impl<'a> Nodes<'a> {
         let node = |record: &'a NodeRecord| {
             let facts = observed.nodes.get(&record.entry.node)?;
             let limits = facts.pools.iter().map(|pool| pool.limit_bytes);
-            let capacities = [
-                limits.fold(1, u64::saturating_add),
-                facts.free_disk_bytes.max(1),
-            ];
+            let memory_bytes = limits.fold(1, u64::saturating_add);
+            let capacities = [memory_bytes, facts.free_disk_bytes.max(1)];
             let node = Node {
                 record,
                 facts,
@@ -175,9 +173,8 @@ impl<'a> Nodes<'a> {
         if let Some(node) = plan.joiner.and_then(|node| self.0.get_mut(&node)) {
             let usage = &mut node.usage[shard.store() as usize];
             usage.bytes = usage.bytes.saturating_add(shard.stored_bytes());
-            usage.promised = usage
-                .promised
-                .saturating_add(shard.stored_bytes() + JOINER_RESERVE_BYTES);
+            let reserved = shard.stored_bytes() + JOINER_RESERVE_BYTES;
+            usage.promised = usage.promised.saturating_add(reserved);
             node.free_cache_dir_bytes =
                 (node.free_cache_dir_bytes).saturating_sub(shard.table.cache_file_bytes());
             node.tables.insert(shard.table.id);

@@ -1,6 +1,6 @@
-//! The copies that are about to be back on a node that was away. If another node of their shards
-//! stopped now, the shards would have fewer copies still, and a primary would take its knowledge of
-//! the missed changes with it.
+//! Finds the copies that a returning node is about to get back. The other nodes of these shards
+//! should not stop yet: the shards would lose another copy, and a stopped primary forgets which
+//! changes the returning copy has missed.
 
 use std::collections::BTreeSet;
 

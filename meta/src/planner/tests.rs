@@ -332,7 +332,7 @@ fn the_shards_with_the_fewest_copies_are_repaired_first() {
 }
 
 #[test]
-fn a_drain_moves_only_copies_and_says_what_it_lacks() {
+fn a_drain_moves_only_copies_and_reports_what_blocks_it() {
     let mut cluster = Cluster::new(&["", ""]);
     let alone = cluster.create(&[&[1], &[2]]);
     let copied = cluster.create(&[&[1, 2]]);

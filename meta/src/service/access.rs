@@ -138,16 +138,8 @@ enum Rule<'a> {
     Creators(&'a str, &'a str),
     /// Whoever may create the table of this tenant and name, or may write it.
     Writers(&'a str, &'a str),
-    /// Admins.
-    Admins,
-    /// Admins, and all nodes.
-    AdminsAndNodes,
-    /// Admins, and members of the catalogue.
-    AdminsAndMembers,
-    /// All nodes.
-    Nodes,
-    /// Members of the catalogue.
-    Members,
+    /// Principals with one of these roles.
+    Roles(&'static [Role]),
     /// The node of this name.
     NodeNamed(&'a str),
     /// The node with this id.
@@ -161,6 +153,8 @@ enum Rule<'a> {
     /// Whoever may make this edit of the bundle.
     Bundle(&'a BundleName, &'a BundleEdit),
 }
+
+const ADMINS: Rule<'_> = Rule::Roles(&[Role::Admin]);
 
 /// The rule for a request. The match is exhaustive, so a new request without a rule does not
 /// compile.
@@ -179,14 +173,14 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
         Ask::Health | Ask::NoteSnapshot(_) => Rule::Anyone,
         Ask::WatchTables { .. } | Ask::UpdateMaps(_) | Ask::ReadBundles(_) => Rule::Anyone,
         Ask::EditBundle(edit) => match &edit.1 {
-            BundleEdit::Restore(_) => Rule::Admins,
+            BundleEdit::Restore(_) => ADMINS,
             other => Rule::Bundle(&edit.0, other),
         },
-        Ask::Following(_) => Rule::Nodes,
+        Ask::Following(_) => Rule::Roles(&[Role::Node]),
         Ask::Refuses { name, .. } => Rule::NodeNamed(name),
         Ask::RememberWithLineage(told) => Rule::NodeNamed(&told.0.entry.name),
-        Ask::RejoinNode { .. } | Ask::Backup | Ask::RebuildFrom { .. } => Rule::Admins,
-        Ask::ChangeRepository(_) | Ask::SetReadOnly { .. } | Ask::ListMoves { .. } => Rule::Admins,
+        Ask::RejoinNode { .. } | Ask::Backup | Ask::RebuildFrom { .. } => ADMINS,
+        Ask::ChangeRepository(_) | Ask::SetReadOnly { .. } | Ask::ListMoves { .. } => ADMINS,
         Ask::Register(registration) => Rule::NodeNamed(&registration.name),
         Ask::Remember(records) => Rule::NodeNamed(&records.entry.name),
         Ask::Heartbeat { node, .. }
@@ -200,14 +194,14 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
         Ask::CreateTable { spec, .. } => Rule::Creators(&spec.tenant, &spec.name),
         Ask::DroppedErasure(table) => Rule::Creators(&table.0, &table.1),
         Ask::Tenant(request) => match request {
-            TenantRequest::Edit(_) => Rule::Admins,
+            TenantRequest::Edit(_) => ADMINS,
             TenantRequest::List => Rule::Anyone,
             TenantRequest::CheckRoom { tenant, table, .. }
             | TenantRequest::CheckMemory { tenant, table, .. } => Rule::Writers(tenant, table),
             TenantRequest::Claim { node, .. } => Rule::Node(*node),
         },
-        Ask::Join { .. } | Ask::AnnounceMember { .. } => Rule::Members,
-        Ask::AddMember { .. } => Rule::AdminsAndMembers,
+        Ask::Join { .. } | Ask::AnnounceMember { .. } => Rule::Roles(&[Role::Catalogue]),
+        Ask::AddMember { .. } => Rule::Roles(&[Role::Admin, Role::Catalogue]),
         Ask::RemoveMember { .. }
         | Ask::RemoveNode { .. }
         | Ask::RenameNode { .. }
@@ -218,8 +212,8 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
         | Ask::Answering
         | Ask::Rebuild { .. }
         | Ask::Revoke(_)
-        | Ask::Unrevoke { .. } => Rule::Admins,
-        Ask::Revocations | Ask::NodeState { .. } => Rule::AdminsAndNodes,
+        | Ask::Unrevoke { .. } => ADMINS,
+        Ask::Revocations | Ask::NodeState { .. } => Rule::Roles(&[Role::Admin, Role::Node]),
         Ask::GetMap { table } | Ask::Versions { table } => Rule::Table(table, Level::Read),
         Ask::NoteExport { table } | Ask::LastSnapshot { table } => Rule::Table(table, Level::Read),
         Ask::BeginLoad { table, .. } | Ask::ReleasePrevious { table } => Rule::NewVersion(table),
@@ -245,7 +239,7 @@ pub(super) fn level(peer: &Caller, table: &TableRecord, state: &State) -> Option
     level_by(peer, &table.spec.tenant, &table.grants, state)
 }
 
-/// The same for anything of `tenant` that has these grants.
+/// A principal's access level for any object of `tenant` that has these grants.
 pub(super) fn level_by(
     peer: &Caller,
     tenant: &str,
@@ -264,9 +258,8 @@ pub(super) fn level_by(
 }
 
 fn administers(peer: &Caller, tenant: &str, state: &State) -> bool {
-    state
-        .tenant(tenant)
-        .is_some_and(|t| t.has_admin(peer.grantee()))
+    let record = state.tenant(tenant);
+    record.is_some_and(|record| record.has_admin(peer.grantee()))
 }
 
 /// Checks that `peer` may create tables in `tenant`. A client whose certificate names a tenant may
@@ -282,13 +275,11 @@ pub(super) fn may_create(peer: &Caller, tenant: &str, state: &State) -> Result<(
             if !is_closed || administers(peer, tenant, state) {
                 return Ok(());
             }
-            format!("that takes a certificate from `mneme cert issue NAME --tenant {tenant}`")
+            format!("this needs a certificate from `mneme cert issue NAME --tenant {tenant}`")
         }
     };
-    Err(Refusal::permission_denied(
-        peer.to_string(),
-        format!("create tables in tenant '{tenant}': {why}"),
-    ))
+    let action = format!("create tables in tenant '{tenant}': {why}");
+    Err(Refusal::permission_denied(peer.to_string(), action))
 }
 
 /// Whether a principal may read a table, and so see it in lists.
@@ -296,14 +287,16 @@ pub(super) fn may_read(peer: &Caller, table: &TableRecord, state: &State) -> boo
     level(peer, table, state).is_some()
 }
 
+fn may_read_id(peer: &Caller, id: TableId, state: &State) -> bool {
+    let table = state.table(&TableRef::Id(id));
+    table.is_ok_and(|table| may_read(peer, table, state))
+}
+
 /// Whether a principal is told of a change. A dropped table has no grants left, so clients learn of
 /// the drop from its nodes when they ask for its rows.
 pub(super) fn may_watch(peer: &Caller, change: &Change, state: &State) -> bool {
     match change {
-        Change::Table(id) => {
-            let table = state.table(&TableRef::Id(*id));
-            table.is_ok_and(|table| may_read(peer, table, state))
-        }
+        Change::Table(id) => may_read_id(peer, *id, state),
         Change::Dropped(_) => peer.role != Role::Client,
         Change::Node(_) => true,
     }
@@ -323,12 +316,10 @@ pub(super) fn check(
 ) -> Result<(), Refusal> {
     if let CatalogueRequest::PublishAll(all) = request {
         // A refusal must say nothing about the tables of others (I-13).
-        let is_readable = |id| {
-            let table = state.table(&TableRef::Id(id));
-            table.is_ok_and(|table| may_read(peer, table, state))
-        };
         for switch in all {
-            switch.erasures.retain(|known| is_readable(known.table));
+            switch
+                .erasures
+                .retain(|known| may_read_id(peer, known.table, state));
         }
     }
     let action = word(request);
@@ -337,22 +328,16 @@ pub(super) fn check(
         Rule::Creators(tenant, name) => return bundles::check_creator(peer, tenant, name, state),
         Rule::Bundle(name, edit) => return bundles::check_edit(peer, name, edit, state),
         Rule::Writers(tenant, _) if may_create(peer, tenant, state).is_ok() => true,
-        Rule::Writers(tenant, name)
-            if bundles::check_creator(peer, tenant, name, state).is_ok() =>
-        {
-            true
-        }
         Rule::Writers(tenant, name) => {
+            if bundles::check_creator(peer, tenant, name, state).is_ok() {
+                return Ok(());
+            }
             let tenant = tenant.into();
             let name = name.into();
             let table = TableRef::Name { tenant, name };
             return permitted(peer, &table, Level::Write, action, state).map(drop);
         }
-        Rule::Admins => peer.role == Role::Admin,
-        Rule::AdminsAndNodes => matches!(peer.role, Role::Admin | Role::Node),
-        Rule::Nodes => peer.role == Role::Node,
-        Rule::Members => peer.role == Role::Catalogue,
-        Rule::AdminsAndMembers => matches!(peer.role, Role::Admin | Role::Catalogue),
+        Rule::Roles(roles) => roles.contains(&peer.role),
         Rule::NodeNamed(name) => peer.role == Role::Node && peer.name == name,
         Rule::Node(node) => {
             // An unknown node passes here and is refused later, by the check of its incarnation.
@@ -446,13 +431,10 @@ pub(super) fn check_made(
     if (&spec.tenant, &spec.name) == (tenant, name) {
         return Ok(());
     }
-    Err(Refusal::conflict(
-        format!("the request to create table '{tenant}/{name}'"),
-        format!(
-            "its number made table '{}' before; take another",
-            spec.full_name()
-        ),
-    ))
+    let what = format!("the request to create table '{tenant}/{name}'");
+    let other = spec.full_name();
+    let why = format!("its request number has already created table '{other}': use another number");
+    Err(Refusal::conflict(what, why))
 }
 
 /// One request of every kind.
@@ -505,7 +487,7 @@ mod tests {
     /// The table of requests to the catalogue in `docs/reference/requests.md`: a kind of request
     /// that has no row there fails.
     #[test]
-    fn every_request_to_the_catalogue_has_its_row() {
+    fn every_request_to_the_catalogue_has_a_row_in_the_reference() {
         let row = |request: &mut CatalogueRequest| {
             let name = format!("{request:?}");
             let end = name.find(|c: char| !c.is_alphanumeric());
@@ -514,11 +496,10 @@ mod tests {
                 Rule::Anyone => "every role; clients are shown what they are granted".into(),
                 Rule::Creators(..) | Rule::Writers(..) => "`client`, `admin`".into(),
                 Rule::Bundle(..) => "grant `write` or `admin` on the bundle, by the edit".into(),
-                Rule::Admins => "`admin`".into(),
-                Rule::AdminsAndNodes => "`admin`, `node`".into(),
-                Rule::AdminsAndMembers => "`admin`, `catalogue`".into(),
-                Rule::Nodes => "`node`; the request in it has its own rule".into(),
-                Rule::Members => "`catalogue`".into(),
+                Rule::Roles([Role::Node]) => "`node`; the request in it has its own rule".into(),
+                Rule::Roles(roles) => {
+                    Vec::from_iter(roles.iter().map(|role| format!("`{}`", role.word()))).join(", ")
+                }
                 Rule::NodeNamed(_) | Rule::Node(_) => "the `node` of that name".into(),
                 Rule::Table(_, level) => format!("grant `{level}`"),
                 Rule::NewVersion(_) | Rule::Publish(_) => {

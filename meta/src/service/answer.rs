@@ -1,8 +1,8 @@
 //! Requests and their answers.
 //!
 //! Only the leader answers, after a quorum round that began after the request arrived, so no answer
-//! is older than the last acknowledged change. Other members redirect to the leader. For when there
-//! is no leader, any member reports which members it can reach.
+//! is older than the last acknowledged change. Other members redirect to the leader. Any member
+//! reports which members it can reach, so that this works without a leader.
 
 use std::sync::Arc;
 
@@ -46,11 +46,8 @@ fn list_copies(view: &LeaderView<'_>, peer: &Caller) -> CatalogueResponse {
     let reports = view.leases.copy_reports();
     let shown = |t: &&TableRecord| t.is_replicated() && access::may_read(peer, t, state);
     let tables = state.tables().filter(shown);
-    CatalogueResponse::Copies(
-        tables
-            .map(|table| reports.of(state, table).copies())
-            .collect(),
-    )
+    let copies = tables.map(|table| reports.of(state, table).copies());
+    CatalogueResponse::Copies(copies.collect())
 }
 
 /// The answer to a command that only says that it is done.
@@ -93,10 +90,7 @@ fn identity(number: u64, request: &CatalogueRequest) -> u64 {
     digest.update(&number.to_le_bytes());
     digest.update(&request.to_required_bytes());
     let digest = digest.finish();
-    let (first, _) = digest
-        .as_ref()
-        .split_first_chunk()
-        .expect("it has 32 bytes");
+    let first = digest.as_ref().first_chunk().expect("it has 32 bytes");
     u64::from_le_bytes(*first)
 }
 
@@ -158,12 +152,9 @@ impl Member {
         let CatalogueRequest::GetMap { table } = request else {
             return self.answer_caller(peer, number, request).await.to_bytes();
         };
-        let answer = |()| {
-            Ok(self
-                .view
-                .read(|state| self.maps.answer(state, table, peer))?)
-        };
-        let map = self.linearizable().await.and_then(answer);
+        let answer = |state: &State| self.maps.answer(state, table, peer);
+        let confirmed = self.linearizable().await;
+        let map = confirmed.and_then(|()| Ok(self.view.read(answer)?));
         self.count_request(word, map.as_ref().err());
         map.unwrap_or_else(|declined| self.response(declined).to_bytes())
     }
@@ -319,10 +310,8 @@ impl Member {
             }
             Ask::UpdateMaps(tables) => {
                 let updates = self.maps.updates(&self.view, &tables, peer).await;
-                if updates
-                    .iter()
-                    .any(|update| matches!(update, MapUpdate::Refused(_)))
-                {
+                let is_refused = |update: &MapUpdate| matches!(update, MapUpdate::Refused(_));
+                if updates.iter().any(is_refused) {
                     self.check_no_rebuild_pending()?;
                 }
                 Ok(CatalogueResponse::MapUpdates(updates))
@@ -437,9 +426,8 @@ impl Member {
     }
 
     fn hello(&self) -> Answer {
-        let (cluster, revision, term, young) = self
-            .view
-            .read(|s| (s.cluster(), s.revision(), s.term(), s.is_young()));
+        let facts = |s: &State| (s.cluster(), s.revision(), s.term(), s.is_young());
+        let (cluster, revision, term, young) = self.view.read(facts);
         let cluster = cluster.ok_or_else(|| Refusal::Unavailable {
             why: if self.group.members().is_empty() && !self.was_emptied() {
                 NOT_FOUNDED.into()
@@ -565,7 +553,7 @@ impl LeaderView<'_> {
         })
     }
 
-    /// Adds the time to a command, from the cluster version on in which all members use it.
+    /// Adds the time to a command, if the cluster version is one in which all members use it.
     fn dated(&self, since: u32, command: Command) -> Command {
         if self.state.upkeep().version >= since {
             Command::Dated(now_ms(), command.into())

@@ -65,10 +65,8 @@ pub(super) fn describe(request: &CatalogueRequest, state: &State) -> Option<Stri
             }
             (_, EraseStep::BeginLoad | EraseStep::End(())) => return None,
             (table, EraseStep::Replace(Switch { from, to, .. })) => {
-                format!(
-                    "replaced version {from} of {} by {to} to erase rows",
-                    named(table)
-                )
+                let table = named(table);
+                format!("replaced version {from} of {table} by {to} to erase rows")
             }
             (table, _) => format!("released a version of {} to erase rows", named(table)),
         },
@@ -82,18 +80,14 @@ pub(super) fn describe(request: &CatalogueRequest, state: &State) -> Option<Stri
         }
         Ask::SetTable { table, options } => {
             let ends_restore = (TableOptions::RESTORING.into(), false.to_string());
-            let told = options
-                .iter()
-                .filter(|own| !TableOptions::is_of_fifth_version(own));
-            let set = Vec::from_iter(told.map(|(name, to)| format!("{name}={to}")));
+            let is_logged = |option: &&_| !TableOptions::is_of_fifth_version(option);
+            let logged = options.iter().filter(is_logged);
+            let set = Vec::from_iter(logged.map(|(name, to)| format!("{name}={to}"))).join(" ");
+            let table = named(table);
             if options.contains(&ends_restore) {
-                format!(
-                    "restored {} from a snapshot, or completed its import ({})",
-                    named(table),
-                    set.join(" ")
-                )
+                format!("restored {table} from a snapshot, or completed its import ({set})")
             } else {
-                format!("set {} of {}", set.join(" "), named(table))
+                format!("set {set} of {table}")
             }
         }
         Ask::Grant {
@@ -193,14 +187,10 @@ fn of_bundle(name: &BundleName, edit: &BundleEdit) -> String {
             Some(number) => format!("labelled version {number} of {bundle} as {label}"),
             None => format!("removed label {label} of {bundle}"),
         },
-        BundleEdit::Drop { number, unused } => {
-            let verb = if unused.is_some() {
-                "pruned"
-            } else {
-                "dropped"
-            };
-            format!("{verb} version {number} of {bundle}")
-        }
+        BundleEdit::Drop { number, unused } => match unused {
+            Some(_) => format!("pruned version {number} of {bundle}"),
+            None => format!("dropped version {number} of {bundle}"),
+        },
         BundleEdit::DropAll => format!("dropped {bundle}"),
         BundleEdit::Grant { principal, level } => granted(*level, &bundle, principal),
         BundleEdit::Restore(_) => format!("restored {bundle} from a backup"),

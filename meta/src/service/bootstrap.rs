@@ -72,9 +72,8 @@ impl Member {
                 running.map_err(|error| error.to_string())?;
                 let membership = metrics.membership_config.membership();
                 // While it catches up, a member sees memberships that list its former disk.
-                let known = membership
-                    .get_node(&self.id)
-                    .is_some_and(|listed| listed.disk == self.disk());
+                let listed = membership.get_node(&self.id);
+                let known = listed.is_some_and(|listed| listed.disk == self.disk());
                 (metrics.state, metrics.current_leader, known)
             };
             if *removed.borrow() {
@@ -91,11 +90,6 @@ impl Member {
             // Not every step changes Raft's metrics, so poll as well.
             let _ = timeout(READY_POLL_INTERVAL, metrics.changed()).await;
         }
-    }
-
-    #[doc(hidden)]
-    pub async fn settle(&self) -> Result<(), String> {
-        self.until_ready().await
     }
 
     /// If the cluster has no id yet, writes one with the newest cluster version. A crash after
@@ -142,8 +136,8 @@ impl Member {
             Ok(CatalogueResponse::Hello { cluster, .. }) if own != Some(cluster) => {
                 let seeds: Vec<_> = seeds.iter().map(ToString::to_string).collect();
                 Err(format!(
-                    "it is of another cluster than the one to join at {}: give it an empty \
-                     directory, or start it without --join",
+                    "it is of another cluster than the one to join at {}: give an empty --data, or \
+                     start without --join",
                     seeds.join(",")
                 ))
             }
@@ -174,7 +168,7 @@ impl Member {
         let warn = async {
             sleep(JOIN_WARNED_AFTER).await;
             tracing::warn!(
-                "not let in yet at {given}: --join needs the address of another member that runs"
+                "cannot join at {given} yet: --join needs the address of another member that runs"
             );
             std::future::pending().await
         };
@@ -203,7 +197,7 @@ impl Member {
                 Err(error) => {
                     let why = error.to_string();
                     if why != last_error {
-                        tracing::warn!(%why, "not let in yet");
+                        tracing::warn!(%why, "cannot join the catalogue yet");
                         last_error = why;
                     }
                 }
@@ -241,8 +235,7 @@ impl Catalogue {
         tokio::select! {
             ready = self.ready() => ready,
             why = self.found_among_new(), if !self.belongs && !self.member.was_emptied() => {
-                let path = self.path.clone();
-                Err(CatalogueOpenError::Raft { path, why })
+                Err(CatalogueOpenError::raft(&self.path, why))
             }
         }
     }

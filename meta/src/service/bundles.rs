@@ -42,10 +42,11 @@ fn permitted<'a>(
     let absent = match (found, has) {
         (Some(record), _) if has >= Some(needs) => return Ok(record),
         (None, _) if peer.role != Role::Client => return Err(name.unknown()),
-        (_, None) => "there may be none; else ",
+        (_, None) => "if it exists,  ",
         (_, Some(_)) => "",
     };
-    let (verb, who) = (needs.verb(), peer.recorded(state).name);
+    let verb = needs.verb();
+    let who = peer.recorded(state).name;
     let action = format!(
         "{verb} bundle '{name}': {absent}its admin can run \
          `mneme bundle grant {name} {who} {needs}`"
@@ -65,14 +66,7 @@ pub(super) fn check_edit(
             may_create(peer, &name.tenant, state)?;
             state.tables_under(name, None)
         }
-        (
-            _,
-            BundleEdit::Commit {
-                adopt: true,
-                number,
-                ..
-            },
-        ) => {
+        (_, BundleEdit::Commit { adopt, number, .. }) if *adopt => {
             permitted(peer, name, edit.needs(), state)?;
             state.tables_under(name, Some(*number))
         }
@@ -83,14 +77,13 @@ pub(super) fn check_edit(
             dropped.filter(|table| table.takes_pushes()).collect()
         }
     };
-    if tables
-        .iter()
-        .all(|table| level(peer, table, state) == Some(Level::Admin))
-    {
+    let is_admin = |table| level(peer, table, state) == Some(Level::Admin);
+    if tables.into_iter().all(is_admin) {
         return Ok(());
     }
     let action = format!(
-        "do this to bundle '{name}': it would take or drop tables '{}.*' that need the grant admin",
+        "edit bundle '{name}': the edit would take over or drop tables '{}.*', which needs the \
+         grant admin on them",
         name.name
     );
     Err(Refusal::permission_denied(peer.to_string(), action))
@@ -166,10 +159,8 @@ pub(super) fn version_ages(state: &State) -> Vec<(AgeLabels, u64)> {
         let BundleName { tenant, name } = record.name.clone();
         let of = |more| vec![("tenant", tenant.clone()), ("bundle", name.clone()), more];
         for (number, version) in &record.versions {
-            ages.push((
-                of(("version", number.to_string())),
-                age_s(version.committed_ms),
-            ));
+            let age_s = age_s(version.committed_ms);
+            ages.push((of(("version", number.to_string())), age_s));
         }
         for (label, number) in &record.labels {
             let age_s = age_s(record.versions[number].committed_ms);
@@ -268,8 +259,7 @@ impl Member {
         }))
     }
 
-    /// Waits while the selected version is the `known` one. It sleeps through all other changes but
-    /// those of bundles.
+    /// Waits while the selected version is the `known` one. Only changes of bundles wake it.
     async fn resolve(
         &self,
         peer: &Caller,

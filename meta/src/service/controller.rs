@@ -84,12 +84,8 @@ pub fn promotions(state: &State, leases: &Leases, now: Duration) -> Vec<Promotio
                 let is_sick = nodes.sickness(copy.node).is_some();
                 let was_deposed = is_sick && copy.node == shard.replicas[0].node;
                 let health = (nodes.has_sick_disk(copy.node), was_deposed, is_sick);
-                (
-                    has_fault(copy),
-                    health,
-                    is_draining,
-                    led.get(&copy.node).copied(),
-                )
+                let primaries = led.get(&copy.node).copied();
+                (has_fault(copy), health, is_draining, primaries)
             };
             if let Some(copy) = fit.min_by_key(rank) {
                 *led.entry(copy.node).or_default() += 1;
@@ -170,13 +166,9 @@ impl Member {
             self.record_diagnosis(command).await;
         }
         // Finish placing tables that are being created: their creators may have stopped waiting.
-        let unmade: Vec<_> = self.view.read(|state| {
-            let unmade = state
-                .tables()
-                .filter(|table| table.state() == TableState::Creating);
-            unmade.map(|table| table.id).collect()
-        });
-        for table in unmade {
+        let is_unmade = |table: &&TableRecord| table.state() == TableState::Creating;
+        let unmade = |state: &State| Vec::from_iter(state.tables().filter(is_unmade).map(|t| t.id));
+        for table in self.view.read(unmade) {
             if let Err(declined) = self.move_off_dead_nodes(table).await {
                 tracing::debug!(%table, ?declined, "shards stay on a dead node");
             }
@@ -194,7 +186,7 @@ impl Member {
                 tracing::warn!(%node, cause = sickness.word(), "a node is sick");
             }
             (Ok(_), _) => {
-                tracing::warn!("the primaries of sick nodes give way to other copies");
+                tracing::warn!("primaries on sick nodes are handed over to other copies");
                 mneme_host::reached("a primary was deposed");
                 self.leader
                     .update(|state, leases, now| leases.note_vacancies(state, now));
@@ -209,7 +201,7 @@ impl Member {
         match self.commit(Command::NodeDied { node, incarnation }).await {
             Ok(_) => tracing::warn!(%node, %incarnation, "a node is dead: its lease is over"),
             // The node has registered again, or another member has become leader.
-            Err(declined) => tracing::debug!(%node, ?declined, "not declared dead"),
+            Err(declined) => tracing::debug!(%node, ?declined, "a node could not be declared dead"),
         }
         self.leader.leases().0.acquit(term, node);
         self.wake_for_promotions();
@@ -311,7 +303,7 @@ mod tests {
 
     /// The leader hears from a newer incarnation before the state shows it.
     #[test]
-    fn a_newer_life_is_not_taken_for_the_old_one() {
+    fn a_new_incarnation_is_not_mistaken_for_the_old_one() {
         let mut state = State::default();
         let mut leases = Leases::new(START);
         register(&mut state);

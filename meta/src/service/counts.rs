@@ -53,10 +53,8 @@ impl Counts {
         for (index, primary) in shards.filter_map(|(at, s)| Some((at, s.replicas.first()?))) {
             // The count of a dead node includes shards that other nodes have taken over since.
             let is_stale = table.is_replicated() && state.is_dead(primary.node);
-            let more = match (
-                self.of(table, primary.node).filter(|_| !is_stale),
-                primary.region(table.generation),
-            ) {
+            let count = self.of(table, primary.node).filter(|_| !is_stale);
+            let more = match (count, primary.region(table.generation)) {
                 (Some(count), _) if count.shard.0 == index => (count.rows, count.bytes),
                 (None, Some(region)) => (region.rows, region.bytes),
                 _ => continue,

@@ -45,19 +45,16 @@ impl Member {
             let mut nodes: Vec<_> = state.nodes().map(node_status).collect();
             tenants::hide_others(peer, state, &mut nodes);
             let members = self.group.members();
+            let cert_ends = members.iter().map(|(_, at)| certs.of_member(at));
+            let is_readable = |table: &TableRecord| access::may_read(peer, table, state);
             ClusterStatus {
                 cluster: state.cluster().unwrap_or_default(),
                 revision: state.revision(),
                 leader: self.group.leader().map_or(0, |(id, _)| id),
-                member_certs_not_after_s: members
-                    .iter()
-                    .map(|(_, at)| certs.of_member(at))
-                    .collect(),
+                member_certs_not_after_s: cert_ends.collect(),
                 members,
                 nodes,
-                tables: leases
-                    .counts
-                    .summaries(state, |table| access::may_read(peer, table, state)),
+                tables: leases.counts.summaries(state, is_readable),
                 waiting,
             }
         });
@@ -76,31 +73,23 @@ impl Member {
         ];
         let (leases, now) = self.leader.leases();
         let (revision, alive, nodes, tables) = self.view.read(|state| {
-            let alive = state
-                .nodes()
-                .filter(|n| leases.is_alive(n.entry.node, now))
-                .count();
+            let is_alive = |node: &&NodeRecord| leases.is_alive(node.entry.node, now);
+            let alive = state.nodes().filter(is_alive).count();
             let count = |wanted| state.tables().filter(|t| t.state() == wanted).count();
             let tables = states.map(|wanted| (wanted.word(), count(wanted)));
             (state.revision(), alive, state.nodes().count(), tables)
         });
         let problems = self.view.read(|state| node_problems(state, &leases, now));
-        self.metrics
-            .set_problems(problems.iter().filter(|_| self.group.leads()));
+        let leads = self.group.leads();
+        self.metrics.set_problems(problems.iter().filter(|_| leads));
         let reports = leases.copy_reports();
         drop(leases);
         self.sample_snapshots();
-        let ages = self
-            .group
-            .leads()
-            .then(|| self.view.read(bundles::version_ages));
+        let ages = leads.then(|| self.view.read(bundles::version_ages));
         self.metrics.set_version_ages(&ages.unwrap_or_default());
         let voters = Vec::from_iter(raft.membership_config.voter_ids());
         let answers = |id: &&MemberId| self.transport.has_answered(**id, VOTER_ANSWERS_WITHIN);
-        let answering = self
-            .group
-            .leads()
-            .then(|| voters.iter().filter(answers).count());
+        let answering = leads.then(|| voters.iter().filter(answers).count());
         self.metrics.set_voters(voters.len(), answering);
         self.metrics
             .set_unhealthy(answering.map(|_| self.member_problems().len()));
@@ -156,7 +145,7 @@ pub(super) fn node_problems(state: &State, leases: &Leases, now: Duration) -> Ve
                      its network"
                         .into()
                 }
-                None => "it has recovered, and is used again if it stays well".into(),
+                None => "it has recovered, and will be used again if it stays healthy".into(),
             };
             problems.push(NodeProblem::new(&entry.name, sickness.word(), what));
         }
@@ -193,13 +182,9 @@ impl LeaderView<'_> {
                 sets.filter(|set| nodes.shares_domain(set, domains)).count() as u32;
             notes.staged = self.staged(table);
             if table.state() == TableState::Creating {
-                let nodes = table
-                    .nodes()
-                    .into_iter()
-                    .filter_map(|node| leases.health_of(node));
-                notes.progress = nodes
-                    .map(|health| health.progress)
-                    .fold(0, u64::wrapping_add);
+                let nodes = table.nodes().into_iter();
+                let progress = nodes.filter_map(|node| Some(leases.health_of(node)?.progress));
+                notes.progress = progress.fold(0, u64::wrapping_add);
             } else if !table.takes_pushes() {
                 notes.damaged_shards = reports.of(state, table).damaged_shards();
             }
@@ -215,15 +200,10 @@ impl LeaderView<'_> {
     fn staged(&self, table: &TableRecord) -> Option<StagedVersion> {
         table.loads.first()?;
         let version = self.state.versions(table).staged.pop()?;
-        let nodes = version
-            .replicas
-            .iter()
-            .filter_map(|copy| self.leases.health_of(copy.node));
-        let times = nodes.filter_map(|node| {
-            node.versions
-                .staged_at_s
-                .get(&(table.id, version.generation))
-        });
+        let key = (table.id, version.generation);
+        let nodes = version.replicas.iter().map(|copy| copy.node);
+        let reports = nodes.filter_map(|node| self.leases.health_of(node));
+        let times = reports.filter_map(|health| health.versions.staged_at_s.get(&key));
         let mut staged = StagedVersion::default();
         staged.generation = version.generation;
         staged.rows = version.rows();

@@ -1,69 +1,38 @@
 //! Incoming Raft messages. They are passed to Raft only if they name this member and its disk.
 
-use std::sync::{Arc, Mutex};
-
 use mneme_host::sync::lock;
 use openraft::{ServerState, Snapshot};
 use tokio::time::timeout;
 
 use super::member::Member;
-use crate::elections::Elections;
 use crate::limits::{ROUND_WAIT, SNAPSHOT_BYTES_MAX};
 use crate::log_store::format::{self, FormatError};
 use crate::network::message::{Content, Message, Piece, Reply};
-use crate::network::transport::Transport;
-use crate::raft::{DiskId, MemberId, MemberNode, Raft};
+use crate::raft::{MemberId, MemberNode};
 
-/// Handles messages from other members and assembles snapshots from their pieces. The buffer grows
-/// only by the bytes received (I-12).
-pub struct Inbox {
-    raft: Raft,
-    transport: Transport,
-    elections: Arc<Elections>,
-    former_disk: Option<DiskId>,
-    partial: Mutex<Option<PartialSnapshot>>,
-}
-
-/// A partly received snapshot.
+/// A partly received snapshot. Its buffer grows only by the bytes received (I-12).
 #[derive(Debug)]
-struct PartialSnapshot {
+pub(super) struct PartialSnapshot {
     id: String,
     bytes: Vec<u8>,
 }
 
-impl Inbox {
-    /// Creates the inbox of the member that owns `raft`, `transport` and `elections`.
-    #[must_use]
-    pub fn new(
-        raft: Raft,
-        transport: Transport,
-        elections: Arc<Elections>,
-        former_disk: Option<DiskId>,
-    ) -> Self {
-        Self {
-            raft,
-            transport,
-            elections,
-            former_disk,
-            partial: Mutex::default(),
-        }
-    }
-
-    /// Answers a message to `member`.
+impl Member {
+    /// Answers a message of another member.
     ///
     /// # Errors
     /// [`FormatError`]: the bytes are not a message that this release can decode.
-    pub async fn receive(&self, member: &Member, message: &[u8]) -> Result<Vec<u8>, FormatError> {
+    pub async fn receive(&self, message: &[u8]) -> Result<Vec<u8>, FormatError> {
         let message: Message = format::decode("a message", message)?;
-        let reply = self.reply(member, message).await;
+        let reply = self.reply(message).await;
         format::encode("a reply", &reply)
     }
 
-    async fn reply(&self, member: &Member, message: Message) -> Reply {
+    async fn reply(&self, message: Message) -> Reply {
         let (me, node) = self.transport.me();
         if (message.to, message.disk) != (me, node.disk) {
             // This is how a member whose store was emptied finds its group.
-            if Some(message.disk) == self.former_disk {
+            if Some(message.disk) == self.store.former_disk() {
                 self.transport.learn(message.from, &message.sender);
             }
             return Reply::NotMe;
@@ -77,12 +46,12 @@ impl Inbox {
             return Reply::Removed;
         }
         if let Content::Append(rpc) = &message.content {
-            member.note_committed(rpc.leader_commit.map_or(0, |id| id.index));
+            self.note_committed(rpc.leader_commit.map_or(0, |id| id.index));
         }
         match message.content {
             // Heartbeats are still answered: a full disk is no reason to depose the leader.
             Content::Append(rpc)
-                if !rpc.entries.is_empty() && member.store.has_reserve().is_err() =>
+                if !rpc.entries.is_empty() && self.store.has_reserve().is_err() =>
             {
                 Reply::Stopped("its disk is full".into())
             }
@@ -90,17 +59,17 @@ impl Inbox {
                 Ok(response) => Reply::Appended(response),
                 Err(error) => Reply::Stopped(error.to_string()),
             },
-            Content::Election(log) => self.elections.advise(log).await,
+            Content::Election(log) => self.elections.answer_pre_vote(log).await,
             Content::Vote(rpc) => match self.raft.vote(rpc).await {
                 Ok(response) => Reply::Voted(response),
                 Err(error) => Reply::Stopped(error.to_string()),
             },
-            Content::Snapshot(_) if !self.elections.has_room() => {
+            Content::Snapshot(_) if self.store.has_room().is_err() => {
                 Reply::Stopped("its disk is full".into())
             }
             Content::Snapshot(piece) => self.take_piece(piece).await,
             Content::Ping => Reply::Received,
-            Content::Health(due_index) => Reply::Health(member.own_problem(due_index)),
+            Content::Health(due_index) => Reply::Health(self.own_problem(due_index)),
             Content::Removed => {
                 self.transport.leave();
                 Reply::Received
@@ -126,7 +95,7 @@ impl Inbox {
 
     async fn take_piece(&self, piece: Piece) -> Reply {
         let whole = {
-            let mut partial = lock(&self.partial);
+            let mut partial = lock(&self.partial_snapshot);
             if piece.offset == 0 {
                 *partial = Some(PartialSnapshot {
                     id: piece.meta.snapshot_id.clone(),

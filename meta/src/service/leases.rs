@@ -30,7 +30,7 @@ struct LastHeartbeat {
 }
 
 /// When each node was last heard from in the current term. All times come from one injected clock.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Leases {
     term: u64,
     since: Duration,
@@ -52,16 +52,8 @@ impl Leases {
     #[must_use]
     pub fn new(now: Duration) -> Self {
         Self {
-            term: 0,
             since: now,
-            heard: BTreeMap::new(),
-            replaced: BTreeMap::new(),
-            condemned: BTreeSet::new(),
-            counts: Counts::default(),
-            moves: MoveReports::default(),
-            quotas: Quotas::default(),
-            health: HealthReports::default(),
-            is_recorded: false,
+            ..Self::default()
         }
     }
 
@@ -69,10 +61,8 @@ impl Leases {
     /// members may have led in between.
     pub fn lead(&mut self, term: u64, now: Duration) {
         if term != self.term {
-            *self = Self {
-                term,
-                ..Self::new(now)
-            };
+            *self = Self::new(now);
+            self.term = term;
         }
     }
 
@@ -97,14 +87,17 @@ impl Leases {
         }
     }
 
+    /// The node's last heartbeat, if this incarnation has sent it.
+    fn last_heartbeat(&self, node: NodeId, incarnation: Incarnation) -> Option<&LastHeartbeat> {
+        let heard = self.heard.get(&node);
+        heard.filter(|heard| heard.incarnation == incarnation)
+    }
+
     /// Whether the lease of an incarnation that can no longer renew it has expired. A new
     /// registration does not end the lease: clients may still read the old process's memory (I-3).
     #[must_use]
     pub fn has_ended(&self, node: NodeId, incarnation: Incarnation, now: Duration) -> bool {
-        let heard = self
-            .heard
-            .get(&node)
-            .filter(|h| h.incarnation == incarnation);
+        let heard = self.last_heartbeat(node, incarnation);
         let end = heard.map(|heard| heard.at + NODE_LEASE);
         let end = end.or_else(|| self.replaced.get(&incarnation).copied());
         now >= end.unwrap_or(self.since + NODE_LEASE)
@@ -113,9 +106,8 @@ impl Leases {
     /// Whether this incarnation of the node has sent a heartbeat within `PROMOTED_HEARD_WITHIN`.
     #[must_use]
     pub fn is_responsive(&self, node: NodeId, incarnation: Incarnation, now: Duration) -> bool {
-        self.heard.get(&node).is_some_and(|heard| {
-            heard.incarnation == incarnation && now < heard.at + PROMOTED_HEARD_WITHIN
-        })
+        let heard = self.last_heartbeat(node, incarnation);
+        heard.is_some_and(|heard| now < heard.at + PROMOTED_HEARD_WITHIN)
     }
 
     /// Records the disk report of a node that was just heard from.
@@ -126,16 +118,6 @@ impl Leases {
         self.heard.entry(node).and_modify(|h| h.disk = Some(disk));
     }
 
-    #[doc(hidden)]
-    pub fn hear(&mut self, id: NodeId, process: Incarnation, at: Duration, pools: Vec<PoolReport>) {
-        self.record_heartbeat(id, process, at, pools);
-    }
-
-    #[doc(hidden)]
-    pub fn hear_disk(&mut self, node: NodeId, disk: DiskReport) {
-        self.record_disk(node, disk);
-    }
-
     /// The node's latest disk report.
     #[must_use]
     pub fn disk(&self, node: NodeId) -> Option<&DiskReport> {
@@ -144,10 +126,8 @@ impl Leases {
 
     /// The disk fault that keeps a node from taking new shards, if any.
     pub(super) fn fault(&self, node: NodeId) -> Option<&str> {
-        self.disk(node)
-            .filter(|disk| disk.unwritable)?
-            .fault
-            .as_deref()
+        let disk = self.disk(node).filter(|disk| disk.unwritable)?;
+        disk.fault.as_deref()
     }
 
     /// Returns true, once, when the node's lease has expired and it must be declared dead. The node
@@ -255,18 +235,17 @@ impl Leases {
         let is_well =
             |node| self.fault(node).is_none() && state.node_registry().sickness(node).is_none();
         let is_fit = |node| self.is_alive(node, now) && is_well(node);
-        let fit = state
-            .nodes()
-            .filter(|n| !n.entry.dead && !n.is_draining && is_fit(n.entry.node));
-        fit.filter_map(|node| {
+        let open = state.nodes().filter(|n| !n.entry.dead && !n.is_draining);
+        let target = |node: &'a NodeRecord| {
             Some(Target {
                 node: node.entry.node,
                 domain: &node.entry.domain,
                 shards: node.shards,
                 free_bytes: self.free_bytes(node, tier)?,
             })
-        })
-        .collect()
+        };
+        let fit = open.filter(|node| is_fit(node.entry.node));
+        fit.filter_map(target).collect()
     }
 }
 
@@ -278,7 +257,7 @@ mod tests {
     const NODE: NodeId = NodeId(1);
 
     #[test]
-    fn a_node_is_alive_for_a_lease_after_its_last_sign() {
+    fn a_node_is_alive_for_a_lease_after_its_last_heartbeat() {
         let mut leases = Leases::new(START);
         // A new leader gives every node a full lease.
         assert!(leases.is_alive(NODE, START));
@@ -316,7 +295,7 @@ mod tests {
 
     /// A new incarnation may reach the leases before or after it reaches the state.
     #[test]
-    fn a_new_life_is_not_condemned_for_the_silence_of_the_old_one() {
+    fn a_new_incarnation_is_not_declared_dead_for_the_old_ones_silence() {
         let mut leases = Leases::new(START);
         leases.record_heartbeat(NODE, Incarnation(2), START, vec![]);
         let later = START + 2 * NODE_LEASE;

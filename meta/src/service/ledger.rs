@@ -370,11 +370,8 @@ impl Ledger {
         if load.claimed.is_empty() {
             let here = table.replicas().filter(|r| r.node == process.0).count();
             let whole = (own / here.max(1) as u64).saturating_mul(table.tally.replicas.into());
-            load.kept_bytes = whole.min(
-                limit
-                    .saturating_sub(others)
-                    .saturating_sub(cost.fixed_bytes),
-            );
+            let free = limit.saturating_sub(others);
+            load.kept_bytes = whole.min(free.saturating_sub(cost.fixed_bytes));
         }
         load.claimed.insert(process, own);
         // A refused load is abandoned, so on an error its claims are not put back into the ledger.

@@ -39,9 +39,8 @@ impl ClientThreads {
     }
 
     fn handle(&self) -> Handle {
-        self.0
-            .as_ref()
-            .map_or_else(Handle::current, |runtime| runtime.handle().clone())
+        let own = self.0.as_ref().map(Runtime::handle);
+        own.cloned().unwrap_or_else(Handle::current)
     }
 }
 
@@ -60,10 +59,8 @@ pub(super) async fn serve(member: Arc<Member>, endpoint: Endpoint, threads: Clie
     let mut links = JoinSet::new();
     endpoint.serve_clients_on(threads.handle());
     let watched = member.clone();
-    links.spawn_on(
-        boxed(async move { watched.watches.wake(&watched.view).await }),
-        &threads.handle(),
-    );
+    let waking = boxed(async move { watched.watches.wake(&watched.view).await });
+    links.spawn_on(waking, &threads.handle());
     let servers = FairSemaphore::new(SERVER_LINKS_MAX, 0);
     let clients = FairSemaphore::new(CLIENT_LINKS_MAX, 0);
     loop {
@@ -82,8 +79,7 @@ pub(super) async fn serve(member: Arc<Member>, endpoint: Endpoint, threads: Clie
                             links.spawn_on(serving, &runtime);
                         }
                         None => link.close(
-                            "the catalogue serves as many links of this client as it may: try \
-                             again later",
+                            "this client has too many open links to the catalogue: try again later",
                         ),
                     }
                 }
@@ -99,15 +95,12 @@ pub(super) async fn serve(member: Arc<Member>, endpoint: Endpoint, threads: Clie
 pub(super) async fn keep(member: Arc<Member>, links: Links) {
     loop {
         tokio::time::sleep(CATALOGUE_KEEP_ALIVE).await;
-        let others = member
-            .group
-            .members()
-            .into_iter()
-            .filter(|(id, _)| *id != member.id);
-        let peers = others.map(|(_, address)| links.to(&address));
-        peers
-            .filter(|peer| peer.live().is_none())
-            .for_each(|peer| peer.begin_dial());
+        for (id, address) in member.group.members() {
+            let peer = (id != member.id).then(|| links.to(&address));
+            if let Some(peer) = peer.filter(|peer| peer.live().is_none()) {
+                peer.begin_dial();
+            }
+        }
     }
 }
 
@@ -137,8 +130,11 @@ async fn serve_request(member: Arc<Member>, mut request: Request) {
     };
     let body = body.into_contiguous();
     let asked = match kind {
+        // A Raft message is processed to the end even if its sender has stopped waiting.
         FrameKind::Member if request.peer().role == Role::Catalogue => {
-            return serve_message(&member, request, &body).await;
+            let reply = member.receive(&body).await.map(Bytes::from);
+            let reply = reply.map_err(|error| Refusal::malformed(error.to_string()));
+            return send(request, kind, reply).await;
         }
         FrameKind::Control => {
             CatalogueRequest::from_bytes(&body).map_err(|error| error.to_string())
@@ -147,7 +143,7 @@ async fn serve_request(member: Arc<Member>, mut request: Request) {
     };
     let asked = match asked {
         Ok(asked) => asked,
-        Err(why) => return send(request, Err(Refusal::malformed(why))).await,
+        Err(why) => return send(request, kind, Err(Refusal::malformed(why))).await,
     };
     let number = header.request.get();
     let given_up = request.given_up();
@@ -175,37 +171,24 @@ async fn serve_request(member: Arc<Member>, mut request: Request) {
         response = answer => response,
         () = given_up, if !is_audited => return,
     };
-    send(request, within_limit(response)).await;
-}
-
-/// Answers a Raft message. It is processed to the end even if its sender has stopped waiting.
-async fn serve_message(member: &Member, request: Request, message: &[u8]) {
-    let sent = match member.receive(message).await {
-        Ok(reply) => request.answer(FrameKind::Member, vec![reply.into()]).await,
-        Err(error) => request.refuse(&Refusal::malformed(error.to_string())).await,
-    };
-    if let Err(error) = sent {
-        tracing::debug!(%error, "a member did not take the reply to its message");
-    }
+    send(request, kind, within_limit(response)).await;
 }
 
 fn within_limit(bytes: Bytes) -> Result<Bytes, Refusal> {
-    if bytes.len() > CONTROL_BODY_BYTES_MAX as usize {
-        return Err(Refusal::too_large(
-            "bytes of one answer",
-            bytes.len() as u64,
-            u64::from(CONTROL_BODY_BYTES_MAX),
-        ));
+    let limit = u64::from(CONTROL_BODY_BYTES_MAX);
+    let size = bytes.len() as u64;
+    if size > limit {
+        return Err(Refusal::too_large("bytes of one answer", size, limit));
     }
     Ok(bytes)
 }
 
-async fn send(request: Request, answer: Result<Bytes, Refusal>) {
+async fn send(request: Request, kind: FrameKind, answer: Result<Bytes, Refusal>) {
     let sent = match answer {
-        Ok(bytes) => request.answer(FrameKind::Control, vec![bytes]).await,
+        Ok(bytes) => request.answer(kind, vec![bytes]).await,
         Err(refusal) => request.refuse(&refusal).await,
     };
     if let Err(error) = sent {
-        tracing::debug!(%error, "an answer was not taken");
+        tracing::debug!(%error, "a reply could not be sent");
     }
 }

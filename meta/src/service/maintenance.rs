@@ -46,22 +46,23 @@ enum Reliance<'a> {
 impl LeaderView<'_> {
     /// Whether fresh heartbeats are needed. A death matters only if the request relies on some of
     /// the copies, and a new leader may not have heard of damage yet.
-    fn may_miss_a_death(&self, table: &TableRef, reliance: Reliance<'_>) -> Result<bool, Refusal> {
+    fn needs_fresh_heartbeats(
+        &self,
+        table: &TableRef,
+        reliance: Reliance<'_>,
+    ) -> Result<bool, Refusal> {
         let table = self.state.table(table)?;
         let reports = self.leases.copy_reports();
+        let mut damaged = reports.damaged.iter();
         let is_in_doubt = self.leases.led_for(self.now) < PROMOTED_HEARD_WITHIN
             || !reports.failing.is_empty()
-            || reports
-                .damaged
-                .iter()
-                .any(|(_, id, _)| id.table == table.id);
+            || damaged.any(|(_, id, _)| id.table == table.id);
+        let nodes = self.state.node_registry();
         Ok(match reliance {
             Reliance::Version(_, replicas) => {
                 is_in_doubt || replicas.len() < table.tally.replicas as usize
             }
-            Reliance::Load => !table
-                .spare_sick_copies(self.state.node_registry())
-                .is_empty(),
+            Reliance::Load => !table.spare_sick_copies(nodes).is_empty(),
             Reliance::Mutable => is_in_doubt || table.replicas().any(|copy| copy.lacks_mutable),
         })
     }
@@ -119,10 +120,9 @@ impl Member {
                 generation,
                 replicas,
             } => vec![publish(*table, *generation, replicas)],
-            Ask::PublishAll(all) => Vec::from_iter(
-                all.iter()
-                    .map(|own| publish(own.table, own.to, &own.replicas)),
-            ),
+            Ask::PublishAll(all) => {
+                Vec::from_iter(all.iter().map(|s| publish(s.table, s.to, &s.replicas)))
+            }
             Ask::BeginLoad { table, .. } => vec![(table.clone(), Reliance::Load)],
             Ask::Erase(erase) => match &erase.1 {
                 EraseStep::BeginLoad => vec![(erase.0.clone(), Reliance::Load)],
@@ -136,9 +136,8 @@ impl Member {
         };
         let mut needs_heartbeats = false;
         for (table, reliance) in &relied_on {
-            needs_heartbeats |= self
-                .leader
-                .read(|view| view.may_miss_a_death(table, *reliance))?;
+            let is_in_doubt = |view: &LeaderView<'_>| view.needs_fresh_heartbeats(table, *reliance);
+            needs_heartbeats |= self.leader.read(is_in_doubt)?;
         }
         let reports = if needs_heartbeats {
             self.leader.fresh_copy_reports().await
@@ -301,9 +300,8 @@ impl LeaderView<'_> {
             let problems = activity.problems.iter().cloned();
             let problems = problems.map(|(table, why)| ((*node, table), why));
             progress.problems.extend(problems);
-            progress.bytes_per_s = progress
-                .bytes_per_s
-                .saturating_add(activity.copied_bytes_per_s);
+            let rate = activity.copied_bytes_per_s;
+            progress.bytes_per_s = progress.bytes_per_s.saturating_add(rate);
         }
         progress
     }

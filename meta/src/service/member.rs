@@ -17,14 +17,14 @@ use crate::elections::Elections;
 use crate::limits::{ANNOUNCEMENTS_BURST, CLIENT_LINKS_MAX, REMOVALS_PER_ENTRY, WRITE_WAIT};
 use crate::log_store::LogStore;
 use crate::log_store::database::CatalogueStore;
-use crate::log_store::format::{self, FormatError};
+use crate::log_store::format;
 use crate::metrics::Metrics;
+use crate::network::Wire;
 use crate::network::transport::Transport;
-use crate::network::{Peers, Wire};
 use crate::raft::{DiskId, MemberId, MemberNode, Raft};
 use crate::service::clock::Clock;
 use crate::service::controller::control;
-use crate::service::inbox::Inbox;
+use crate::service::inbox::PartialSnapshot;
 use crate::service::leader::LeaderState;
 use crate::service::member_health::Findings;
 use crate::service::membership::{RaftGroup, maintain_membership};
@@ -79,8 +79,8 @@ pub struct Member {
     pub(super) mover: Arc<Notify>,
     pub(super) findings: Mutex<Findings>,
     pub(super) store: CatalogueStore,
-    elections: Arc<Elections>,
-    inbox: Inbox,
+    pub(super) elections: Arc<Elections>,
+    pub(super) partial_snapshot: Mutex<Option<PartialSnapshot>>,
     rebuild_records: Mutex<RebuildRecords>,
     rounds: Rounds,
 }
@@ -127,23 +127,17 @@ impl Member {
         let transport = Transport::new(setup.id, node, wire);
         let machine = StateMachine::open(setup.store.clone()).map_err(|e| e.to_string())?;
         let view = machine.view();
-        let peers = Peers(transport.clone());
+        let peers = transport.clone();
         let log = LogStore::open(setup.store.clone(), machine.installs());
         let log = log.map_err(|e| e.to_string())?;
         log.resign(setup.id).map_err(|e| e.to_string())?;
-        let raft = Raft::new(setup.id, setup.config, peers, log.clone(), machine)
-            .await
-            .map_err(|e| e.to_string())?;
+        let raft = Raft::new(setup.id, setup.config, peers, log.clone(), machine);
+        let raft = raft.await.map_err(|e| e.to_string())?;
         let elections = Elections::start(raft.clone(), log, transport.clone());
         let leader = LeaderState::new(view.clone(), setup.clock);
         let member = Arc::new(Self {
             id: setup.id,
-            inbox: Inbox::new(
-                raft.clone(),
-                transport.clone(),
-                elections.clone(),
-                setup.store.former_disk(),
-            ),
+            partial_snapshot: Mutex::default(),
             elections,
             store: setup.store,
             rounds: Rounds::new(raft.clone()),
@@ -170,14 +164,6 @@ impl Member {
         control(Arc::downgrade(&member), member.controller.clone());
         move_copies(Arc::downgrade(&member), member.mover.clone());
         Ok(member)
-    }
-
-    /// Answers a message of another member.
-    ///
-    /// # Errors
-    /// [`FormatError`]: the bytes are not a message that this release can decode.
-    pub async fn receive(&self, message: &[u8]) -> Result<Vec<u8>, FormatError> {
-        self.inbox.receive(self, message).await
     }
 
     /// The identity of the member's disk.
@@ -230,7 +216,7 @@ impl Member {
             self.store.has_reserve()
         } else {
             self.store.has_room().map_err(|full| {
-                format!("{full}: make room, as `mneme table release` and `table drop` do")
+                format!("{full}: make room, for example with `mneme table release` or `table drop`")
             })
         };
         room.map_err(Refusal::unavailable)?;
@@ -310,7 +296,7 @@ fn retire(member: &Arc<Member>) {
             return;
         };
         if let Err(error) = member.store.blocking(CatalogueStore::retire).await {
-            tracing::error!(%error, "that this member was taken out is not on its disk");
+            tracing::error!(%error, "cannot record this member's removal on its disk");
         }
         member.removed.send_replace(true);
     }));
@@ -318,8 +304,6 @@ fn retire(member: &Arc<Member>) {
 
 /// The refusal of a member whose Raft instance has stopped after a storage or internal fault.
 pub(super) fn stopped(error: &dyn std::error::Error) -> Declined {
-    Refusal::unavailable(format!(
-        "this catalogue member has stopped: {error}; restart it"
-    ))
-    .into()
+    let why = format!("this catalogue member has stopped: {error}; restart it");
+    Refusal::unavailable(why).into()
 }

@@ -49,12 +49,8 @@ impl Member {
             let due_index = self.applied_index();
             sleep(MEMBER_CHECK_INTERVAL).await;
             let mut asked = JoinSet::new();
-            for (&id, node) in self
-                .group
-                .membership()
-                .nodes()
-                .filter(|_| self.group.leads())
-            {
+            let membership = self.group.membership();
+            for (&id, node) in membership.nodes().filter(|_| self.group.leads()) {
                 let problem = Arc::clone(&self).problem_of(id, node.clone(), due_index);
                 asked.spawn(async move { Some((id, problem.await?)) });
             }
@@ -76,11 +72,9 @@ impl Member {
             CLUSTER_VERSION_THIRD.. => Content::Health(due_index),
             _ => Content::Ping,
         };
-        match self
-            .transport
-            .send(id, &node, question, MEMBER_CHECK_INTERVAL)
-            .await
-        {
+        let transport = &self.transport;
+        let reply = transport.send(id, &node, question, MEMBER_CHECK_INTERVAL);
+        match reply.await {
             Ok(Reply::Health(problem)) => problem,
             Ok(_) => None,
             Err(_) => Some("it does not answer the leader".into()),
@@ -104,15 +98,12 @@ impl Member {
 
     /// Fails with the reason if this member could not help to commit a change now.
     pub(super) fn check_storage(&self) -> Result<(), String> {
-        lock(&self.findings)
-            .disk_fault
-            .clone()
-            .map_or(Ok(()), Err)?;
+        if let Some(fault) = &lock(&self.findings).disk_fault {
+            return Err(fault.clone());
+        }
         self.store.has_room()?;
-        match lock(&self.findings)
-            .due_index
-            .saturating_sub(self.applied_index())
-        {
+        let due_index = lock(&self.findings).due_index;
+        match due_index.saturating_sub(self.applied_index()) {
             0 => Ok(()),
             entries => Err(format!(
                 "it is at least {entries} entries behind the leader"
@@ -129,10 +120,7 @@ impl Member {
     }
 
     fn applied_index(&self) -> u64 {
-        self.raft
-            .metrics()
-            .borrow()
-            .last_applied
-            .map_or(0, |id| id.index)
+        let applied = self.raft.metrics().borrow().last_applied;
+        applied.map_or(0, |id| id.index)
     }
 }

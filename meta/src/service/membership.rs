@@ -27,12 +27,11 @@ use crate::limits::{
 use crate::network::message::Content;
 use crate::network::transport::Transport;
 use crate::raft::{MemberId, MemberNode, Raft};
+use crate::service::answer::Answer;
 use crate::service::member::Declined;
 
 /// Join requests from known member ids on new disks, each with the time when it was last made.
 type Offers = BTreeMap<MemberId, (MemberNode, Instant)>;
-
-type Answer = Result<CatalogueResponse, Declined>;
 
 /// How many standbys to promote so that the number of voters is odd and at most five.
 fn new_votes(voters: usize, standbys: usize) -> usize {
@@ -41,7 +40,7 @@ fn new_votes(voters: usize, standbys: usize) -> usize {
     odd.saturating_sub(voters)
 }
 
-fn refusal(member: MemberId, why: String) -> Declined {
+fn refusal(member: MemberId, why: impl Into<String>) -> Declined {
     Refusal::schema(format!("catalogue member {member}"), why).into()
 }
 
@@ -203,8 +202,8 @@ impl RaftGroup {
                 let mut offers = lock(&self.offers);
                 offers.insert(id, (node, Instant::now()));
                 let why = format!(
-                    "it is on another disk: if the old one is gone for ever, let this one in with \
-                     `mneme meta add {id}`"
+                    "it has joined with another data directory: if that is lost for good, admit \
+                     this one with `mneme meta add {id}`"
                 );
                 return Err(refusal(id, why));
             }
@@ -221,9 +220,9 @@ impl RaftGroup {
             Some(new) => {
                 if let Some(old) = known {
                     if self.transport.ping(id, &old, PING_WAIT).await {
-                        let why = "it answers, on the disk that it had: end that process first, or \
-                                   give the new one another number";
-                        return Err(refusal(id, why.into()));
+                        let why = "it answers from its old disk: stop that process first, or give \
+                                   the new one another --id";
+                        return Err(refusal(id, why));
                     }
                     self.dismiss(id).await?;
                 }
@@ -231,8 +230,11 @@ impl RaftGroup {
             }
             None if known.is_some() => {}
             None => {
-                let start = format!("start it with `mneme meta --id {id} --join ADDR`");
-                return Err(refusal(id, format!("nobody asks to be it: {start}")));
+                let why = format!(
+                    "no process has asked to join with this id: start one with `mneme meta --id \
+                     {id} --join ADDR`"
+                );
+                return Err(refusal(id, why));
             }
         }
         self.give_votes().await
@@ -240,7 +242,10 @@ impl RaftGroup {
 
     async fn remove(&self, id: MemberId) -> Result<(), Declined> {
         let Some(node) = self.membership().get_node(&id).cloned() else {
-            return Err(refusal(id, "it is none: see `mneme meta list`".into()));
+            return Err(refusal(
+                id,
+                "there is no such member: see `mneme meta list`",
+            ));
         };
         self.dismiss(id).await?;
         if id == self.id {
@@ -258,21 +263,19 @@ impl RaftGroup {
         let membership = self.membership();
         let answering = self.answering(&membership).await;
         let voters: BTreeSet<_> = membership.voter_ids().collect();
-        let mut members: Vec<_> = membership
-            .nodes()
-            .map(|(id, node)| MemberStatus {
-                member: *id,
-                address: self.transport.address_of(*id, node),
-                role: if !voters.contains(id) {
-                    MemberRole::Standby
-                } else if *id == self.id && leads {
-                    MemberRole::Leader
-                } else {
-                    MemberRole::Voter
-                },
-                answers: answering.contains(id),
-            })
-            .collect();
+        let status = |(id, node): (&MemberId, &MemberNode)| MemberStatus {
+            member: *id,
+            address: self.transport.address_of(*id, node),
+            role: if !voters.contains(id) {
+                MemberRole::Standby
+            } else if *id == self.id && leads {
+                MemberRole::Leader
+            } else {
+                MemberRole::Voter
+            },
+            answers: answering.contains(id),
+        };
+        let mut members = Vec::from_iter(membership.nodes().map(status));
         let offers = lock(&self.offers);
         let fresh = offers.iter().filter(|(_, (_, at))| is_fresh(*at));
         members.extend(fresh.map(|(id, (node, _))| MemberStatus {
@@ -293,13 +296,11 @@ impl RaftGroup {
     /// Leaves the joint configuration, which needs two majorities, if a crash interrupted a change.
     async fn finish_change(&self) -> Result<(), Declined> {
         let membership = self.membership();
-        match &membership.get_joint_config()[..] {
-            [_, .., last] => {
-                let last = ChangeMembers::ReplaceAllVoters(last.clone());
-                self.change_raft(last).await
-            }
-            _ => Ok(()),
+        if let [_, .., last] = &membership.get_joint_config()[..] {
+            let last = ChangeMembers::ReplaceAllVoters(last.clone());
+            self.change_raft(last).await?;
         }
+        Ok(())
     }
 
     pub(super) async fn change_raft(
@@ -308,7 +309,7 @@ impl RaftGroup {
     ) -> Result<(), Declined> {
         let changed = self.raft.change_membership(change, false);
         let Ok(changed) = timeout(CATCH_UP_WAIT, changed).await else {
-            let why = "the change of members waits for a majority of old and new ones";
+            let why = "the membership change needs a majority of the old and of the new members";
             return Err(Refusal::unavailable(why).into());
         };
         changed.map(|_| ()).map_err(Declined::from)
@@ -320,7 +321,7 @@ impl RaftGroup {
         let added = self.raft.add_learner(id, node, true);
         match timeout(CATCH_UP_WAIT, added).await {
             Ok(added) => added.map(|_| ()).map_err(Declined::from),
-            Err(_) => Err(refusal(id, "it does not catch up: is it reachable?".into())),
+            Err(_) => Err(refusal(id, "it did not catch up: check its network")),
         }
     }
 
@@ -333,15 +334,13 @@ impl RaftGroup {
             return self.change_raft(gone).await;
         }
         if stay.is_empty() {
-            return Err(refusal(id, "it is the last one".into()));
+            return Err(refusal(id, "the last voter cannot be removed"));
         }
         let answering = self.answering(&membership).await;
         let there = stay.intersection(&answering).count();
         if there * 2 <= stay.len() {
-            let why = format!(
-                "of the {} that would be left to vote {there} answer: a majority must",
-                stay.len()
-            );
+            let voters = stay.len();
+            let why = format!("only {there} of the other {voters} voters answer, not a majority");
             return Err(refusal(id, why));
         }
         self.change_raft(ChangeMembers::ReplaceAllVoters(stay))
@@ -353,10 +352,7 @@ impl RaftGroup {
         let membership = self.membership();
         let answering = self.answering(&membership).await;
         let voters = membership.voter_ids().count();
-        let standbys: Vec<_> = membership
-            .learner_ids()
-            .filter(|id| answering.contains(id))
-            .collect();
+        let standbys = Vec::from_iter(membership.learner_ids().filter(|id| answering.contains(id)));
         let new = new_votes(voters, standbys.len());
         if new == 0 {
             return Ok(());
@@ -368,9 +364,8 @@ impl RaftGroup {
     /// The members that answer a ping.
     async fn answering(&self, membership: &Membership<MemberId, MemberNode>) -> BTreeSet<MemberId> {
         let mut asked = JoinSet::new();
-        for (id, node) in membership.nodes() {
+        for (&id, node) in membership.nodes() {
             let transport = self.transport.clone();
-            let id = *id;
             let node = node.clone();
             asked.spawn(async move { transport.ping(id, &node, PING_WAIT).await.then_some(id) });
         }
@@ -427,7 +422,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn votes_are_odd() {
+    fn the_number_of_voters_is_odd() {
         let cases = [
             ((1, 0), 0),
             ((1, 1), 0),

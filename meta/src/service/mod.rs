@@ -39,7 +39,7 @@ mod wait;
 mod watches;
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -129,6 +129,13 @@ pub enum CatalogueOpenError {
     },
 }
 
+impl CatalogueOpenError {
+    fn raft(path: &Path, why: String) -> Self {
+        let path = path.to_owned();
+        Self::Raft { path, why }
+    }
+}
+
 /// A running member. Dropping it stops the member shortly afterwards, as if it were killed. No
 /// acknowledged change is lost, with or without an orderly shutdown.
 pub struct Catalogue {
@@ -191,10 +198,7 @@ impl Catalogue {
         let endpoint = Endpoint::bind(options.listen, options.identity, options.links)?;
         let address = advertised(endpoint.local_addr(), options.advertise.as_ref())
             .map_err(CatalogueOpenError::Address)?;
-        let failed = |why: String| CatalogueOpenError::Raft {
-            path: path.clone(),
-            why,
-        };
+        let failed = |why| CatalogueOpenError::raft(&path, why);
         let setup = MemberSetup {
             id: options.id,
             store,
@@ -238,22 +242,16 @@ impl Catalogue {
             }
         };
         let mut serving = JoinSet::new();
-        serving.spawn(boxed(
-            member.group.clone().keep_addresses(options.join.clone()),
-        ));
+        let seeds = options.join.clone();
+        serving.spawn(boxed(member.group.clone().keep_addresses(seeds)));
         serving.spawn(boxed(member.clone().announce_versions(endpoint.clone())));
         serving.spawn(boxed(member.clone().watch_disk()));
         serving.spawn(boxed(member.clone().watch_members()));
-        serving.spawn(boxed(links::serve(
-            member.clone(),
-            endpoint.clone(),
-            threads,
-        )));
+        let accepting = links::serve(member.clone(), endpoint.clone(), threads);
+        serving.spawn(boxed(accepting));
         serving.spawn(boxed(links::keep(member.clone(), wire)));
-        serving.spawn(boxed(revocations::enforce(
-            member.view.clone(),
-            endpoint.guard(),
-        )));
+        let enforcing = revocations::enforce(member.view.clone(), endpoint.guard());
+        serving.spawn(boxed(enforcing));
         Ok(Self {
             member,
             endpoint,
@@ -285,10 +283,8 @@ impl Catalogue {
             self.member.group.until_votes_are_given().await;
             Ok(())
         };
-        ready.await.map_err(|why| CatalogueOpenError::Raft {
-            path: self.path.clone(),
-            why,
-        })?;
+        let failed = |why| CatalogueOpenError::raft(&self.path, why);
+        ready.await.map_err(failed)?;
         tracing::info!(
             id = self.member.id,
             addr = %self.local_addr(),
@@ -392,25 +388,19 @@ impl Catalogue {
     }
 
     /// Closes the links, stops Raft and unlocks the data directory, within two seconds.
-    pub async fn shutdown(self) {
+    pub async fn shutdown(mut self) {
         let deadline = now() + SHUTDOWN_TIMEOUT;
-        let Self {
-            member,
-            endpoint,
-            mut serving,
-            http,
-            released,
-            ..
-        } = self;
-        drop(http);
-        endpoint.close("the catalogue shuts down", deadline).await;
-        serving.shutdown().await;
-        if let Err(error) = member.raft.shutdown().await {
-            tracing::warn!(%error, "the catalogue's core had failed");
+        drop(self.http);
+        self.endpoint
+            .close("the catalogue shuts down", deadline)
+            .await;
+        self.serving.shutdown().await;
+        if let Err(error) = self.member.raft.shutdown().await {
+            tracing::warn!(%error, "Raft had failed before the catalogue shut down");
         }
-        drop(member);
+        drop(self.member);
         // The file lock is released when the last Raft task that holds the store ends.
-        if timeout_at(deadline.into(), released).await.is_err() {
+        if timeout_at(deadline.into(), self.released).await.is_err() {
             tracing::warn!("the catalogue's data directory is still in use");
         }
     }

@@ -41,14 +41,14 @@ pub(super) struct MoveReports {
     loads: BTreeMap<TableId, (TableGeneration, Duration)>,
     /// The process of each node that works, and `None` for a node that is dead or sick.
     processes: BTreeMap<NodeId, Option<Incarnation>>,
-    /// How many returns of nodes were seen, and after how many the primaries were even.
+    /// How many node returns the leader has seen, and that count when the primaries were last even.
     returns: (u64, u64),
     /// How often each node has returned since it last had all its mutable copies.
     relapses: BTreeMap<NodeId, u32>,
     declined: BTreeMap<TableId, Declines>,
 }
 
-/// When the primaries of a table have declined hand-overs, one attempt after the other.
+/// The times of a table's consecutive declined hand-overs.
 #[derive(Debug, Clone, Copy)]
 struct Declines {
     first: Duration,
@@ -94,7 +94,10 @@ impl MoveReports {
         let declines = Declines { first, last: now };
         self.declined.insert(table, declines);
         if declines.is_final() {
-            tracing::warn!(%table, "its primaries stay uneven: scans or snapshots keep reading it");
+            tracing::warn!(
+                %table,
+                "a table's primaries stay uneven, because scans or snapshots keep reading it"
+            );
         }
     }
 
@@ -154,11 +157,8 @@ impl MoveReports {
 fn lacking_copies(state: &State) -> BTreeSet<NodeId> {
     let mut nodes = BTreeSet::new();
     let is_served = |t: &&TableRecord| t.takes_pushes() && t.state() != TableState::Creating;
-    for table in state
-        .tables()
-        .filter(is_served)
-        .filter(|t| t.is_replicated())
-    {
+    let replicated = state.tables().filter(|table| table.is_replicated());
+    for table in replicated.filter(is_served) {
         for (id, set) in table.replica_sets() {
             let unserved = set.members().filter(|copy| !state.is_promotable(copy));
             nodes.extend(unserved.map(|copy| copy.node));
@@ -206,22 +206,12 @@ impl Leases {
         };
         let nodes = BTreeMap::from_iter(state.nodes().map(facts));
         let mut copies = self.copy_reports();
-        copies.silent.extend(
-            nodes
-                .iter()
-                .filter(|(_, facts)| !facts.is_responsive)
-                .map(|(id, _)| id),
-        );
-        let retried = self
-            .moves
-            .failed_shards
-            .iter()
-            .filter(|(_, failures)| failures.count >= CATCH_UP_TRIES);
-        let relapsing = self
-            .moves
-            .relapses
-            .iter()
-            .filter(|(_, n)| **n > CATCH_UP_TRIES);
+        let silent = nodes.iter().filter(|(_, facts)| !facts.is_responsive);
+        copies.silent.extend(silent.map(|(id, _)| id));
+        let failed = self.moves.failed_shards.iter();
+        let retried = failed.filter(|(_, failures)| failures.count >= CATCH_UP_TRIES);
+        let relapses = self.moves.relapses.iter();
+        let relapsing = relapses.filter(|(_, count)| **count > CATCH_UP_TRIES);
         Observed {
             relapsing: relapsing.map(|(node, _)| *node).collect(),
             retried: retried.map(|(shard, _)| *shard).collect(),
@@ -286,10 +276,8 @@ impl Member {
         let is_rebalancing = state.upkeep().is_rebalancing;
         let mut tasks = planner::plan(&state, &observed, is_rebalancing);
         // A removal takes effect at once, so it must not count on a node that has just been killed.
-        if tasks
-            .iter()
-            .any(|t| t.plan.cause == MoveCause::Trim && t.state == TaskState::Ready)
-        {
+        let trims = |t: &Task| t.plan.cause == MoveCause::Trim && t.state == TaskState::Ready;
+        if tasks.iter().any(trims) {
             let fresh = self.leader.fresh_copy_reports().await;
             (state, observed) = self.observe();
             observed.copies.silent.extend(fresh.silent);

@@ -138,9 +138,9 @@ impl Member {
         });
         self.leader.notify_renewal();
         let members = self.group.members().into_iter().map(|(_, at)| at).collect();
-        let alive = self.view.read(|state| {
+        self.view.read(|state| {
             state.check_incarnation(node, incarnation)?;
-            Ok::<_, Refusal>(CatalogueResponse::Alive {
+            Ok(CatalogueResponse::Alive {
                 revision: state.revision(),
                 term: state.term(),
                 revoked: state.revocations().changed,
@@ -151,8 +151,7 @@ impl Member {
                 settings: state.upkeep().settings,
                 tenants,
             })
-        });
-        Ok(alive?)
+        })
     }
 
     /// Removes copies from their replica sets at the request of their primary, `node`.

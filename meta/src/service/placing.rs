@@ -75,10 +75,8 @@ fn check_fits_memory(
         let need = needs.entry(copy.node).or_default();
         *need = on_disk.fold(*need, |sum, region| sum.saturating_add(region.bytes));
         // The refusal omits the free bytes, which would reveal other tenants' usage (I-13).
-        if leases
-            .free_bytes(node, tier)
-            .is_some_and(|free| free < *need)
-        {
+        let free = leases.free_bytes(node, tier);
+        if free.is_some_and(|free| free < *need) {
             let why = format!(
                 "the table needs at least {} of memory on node '{}', which has less free: add \
                  memory or nodes, or leave it on disk",
@@ -154,16 +152,12 @@ impl Member {
         options.row_seed.get_or_insert(RowSeed::of_new_table(&spec));
         let turn = self.placing.lock().await;
         let placed = self.leader.read(|view| {
-            let table = TableRef::Name {
-                tenant: spec.tenant.clone(),
-                name: spec.name.clone(),
-            };
             let choose = |targets: &[Target<'_>]| {
                 Ok(place_with(&spec, &options, expected_rows, targets)?.concat())
             };
             let placed = match view.place(&spec, &options, choose) {
                 // The request is a retry, or it is refused because the name is taken.
-                Err(_) if view.state.table(&table).is_ok() => Vec::new(),
+                Err(_) if view.state.is_name_taken(&spec) => Vec::new(),
                 placed => placed?,
             };
             view.check_creation(&spec, &options, loading, &placed)?;
@@ -232,9 +226,8 @@ impl LeaderView<'_> {
         };
         let is_unheard = |target: &Target<'_>| leases.health_of(target.node).is_none();
         if targets.iter().any(is_unheard) {
-            return Err(Refusal::unavailable(
-                "a node has not reported its disks yet",
-            ));
+            let why = "a node has not reported its disks yet";
+            return Err(Refusal::unavailable(why));
         }
         let mut free = leases.free_cache_dirs(state);
         targets.retain(|target| free.contains_key(&target.node));
@@ -321,10 +314,9 @@ impl LeaderView<'_> {
         check_tier(tier, pools())?;
         let fit = pools().filter_map(|pools| free_bytes(pools, tier)).count();
         if fit < copies as usize {
-            Err(too_few_nodes(copies, fit).into())
-        } else {
-            Ok(())
+            return Err(too_few_nodes(copies, fit).into());
         }
+        Ok(())
     }
 
     /// Chooses a live node for each shard of the table whose copies are all on dead nodes.
@@ -374,11 +366,8 @@ impl LeaderView<'_> {
             if sets[at].is_empty() {
                 return Err(Refusal::NoNodes);
             }
-            moves.extend(
-                sets[at][before[at].len()..]
-                    .iter()
-                    .map(|node| (index, *node)),
-            );
+            let added = &sets[at][before[at].len()..];
+            moves.extend(added.iter().map(|node| (index, *node)));
         }
         Ok(Some(moves))
     }

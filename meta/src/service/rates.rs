@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_goes_where_it_is_used_and_adds_up_to_its_limit() {
+    fn shares_of_a_rate_follow_usage_and_add_up_to_the_limit() {
         assert_eq!(shares(&[(0, false), (0, false)]), [1000, 1000]);
         assert_eq!(shares(&[(2000, true), (0, false)]), [1990, 10]);
         assert_eq!(shares(&[(3000, true), (200, false)]), [1790, 210]);

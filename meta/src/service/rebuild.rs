@@ -25,7 +25,7 @@ use crate::state::State;
 use crate::state::backup::{self, Restoration};
 use crate::state::command::{Command, Outcome};
 use crate::state::maintenance::Upkeep;
-use crate::state::rebuild::{plan_from, refused};
+use crate::state::rebuild::{plan, refused};
 use crate::state::record::TableRecord;
 
 /// The records received from one node so far.
@@ -84,10 +84,8 @@ impl RebuildRecords {
 
     /// The records of the nodes whose parts have all arrived.
     fn whole(&self) -> Vec<NodeRecords> {
-        let whole = self
-            .by_node
-            .values()
-            .filter(|sent| sent.missing().is_none());
+        let received = self.by_node.values();
+        let whole = received.filter(|sent| sent.missing().is_none());
         let records = |sent: &ReceivedRecords| NodeRecords {
             tables: sent.parts.values().flatten().cloned().collect(),
             ..sent.records.clone()
@@ -110,19 +108,14 @@ impl RebuildRecords {
             self.by_node
                 .retain(|_, sent| now < sent.received_at + REMEMBERED_WITHIN);
         }
-        let (longest, along, apart) = longest(&self.by_node);
-        let behind = |name: &&String| {
-            !self.by_node[&apart[0]]
-                .lineage
-                .diverges_from(&self.by_node[*name].lineage)
-        };
-        if apart.is_empty() {
+        let (longest, mut along, apart) = longest(&self.by_node);
+        let Some(other) = apart.first().map(|name| &self.by_node[name].lineage) else {
             return Ok(longest);
-        }
-        let along = Vec::from_iter(along.iter().filter(|name| !behind(name)).cloned());
+        };
+        along.retain(|name| other.diverges_from(&self.by_node[name].lineage));
         Err(refused(format!(
-            "the catalogue was once started from an old copy, and {} followed another one than {}: \
-             stop the nodes that followed the old copy, rebuild with --yes, and take them back \
+            "the catalogue was once started from an old copy, and {} followed another history than \
+             {}: stop the nodes that followed the old copy, rebuild with --yes, and readmit them \
              with `mneme node rejoin`",
             apart.join(", "),
             along.join(", "),
@@ -167,7 +160,7 @@ fn plan_rebuild(
     if let Some(backup) = &mut backup {
         drop_former_admins(backup, records);
     }
-    let (rebuilt, plan) = plan_from(records, backup.as_ref())?;
+    let (rebuilt, plan) = plan(records, backup.as_ref())?;
     let has_history = !lineage.leaders.is_empty();
     if upkeep.version == CLUSTER_VERSION_FIRST && !has_history && backup.is_none() {
         return Ok((Command::Rebuild(rebuilt), plan));
@@ -230,23 +223,18 @@ impl Member {
             return Ok(CatalogueResponse::Remembered { missing: None });
         }
         if !young {
-            return Err(Refusal::schema(
-                format!("node '{}'", records.entry.name),
-                format!(
-                    "it belongs to cluster {:016x}, and this catalogue has tables of another: give \
-                     the node its own catalogue, or an empty --data to begin anew",
-                    records.cluster.0
-                ),
-            )
-            .into());
+            let node = format!("node '{}'", records.entry.name);
+            let why = format!(
+                "it belongs to cluster {:016x}, and this catalogue has tables of another: give the \
+                 node its own catalogue, or an empty --data to begin anew",
+                records.cluster.0
+            );
+            return Err(Refusal::schema(node, why).into());
         }
         if records.parts > REMEMBER_PARTS_MAX {
-            return Err(Refusal::too_large(
-                "parts of what a node remembers",
-                records.parts.into(),
-                REMEMBER_PARTS_MAX.into(),
-            )
-            .into());
+            let what = "parts of a node's records";
+            let refusal = Refusal::too_large(what, records.parts.into(), REMEMBER_PARTS_MAX.into());
+            return Err(refusal.into());
         }
         let now = self.leader.now();
         let missing = self.rebuild_records().record(records, lineage, now);

@@ -13,9 +13,8 @@ fn repositories_of(state: &State, peer: &Caller) -> Vec<Repository> {
     let mut all = state.repositories().to_vec();
     if peer.role == Role::Client {
         for repository in &mut all {
-            repository
-                .grants
-                .retain(|grant| peer.grantees.contains(&grant.principal));
+            let grants = &mut repository.grants;
+            grants.retain(|grant| peer.grantees.contains(&grant.principal));
         }
         all.retain(|repository| !repository.grants.is_empty());
     }

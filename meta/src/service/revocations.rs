@@ -22,17 +22,17 @@ use crate::state_machine::StateView;
 /// the future.
 fn check(revocation: &Revocation, now: SystemTime) -> Result<(), Refusal> {
     let grantee = Grantee::of(&revocation.name);
-    let why = match grantee {
-        Grantee::Name(name) if (1..=NAME_BYTES_MAX).contains(&name.len()) => None,
-        Grantee::Name(_) => Some(format!("it takes 1 to {NAME_BYTES_MAX} characters")),
-        Grantee::Tenant(_) => Some(format!(
-            "'{grantee}' is no client: give NAME or TENANT/NAME"
-        )),
+    let refuse = |why| Err(Refusal::schema("name", why));
+    match grantee {
+        Grantee::Name(name) if (1..=NAME_BYTES_MAX).contains(&name.len()) => {}
+        Grantee::Name(_) => return refuse(format!("it takes 1 to {NAME_BYTES_MAX} characters")),
+        Grantee::Tenant(_) => {
+            return refuse(format!(
+                "'{grantee}' is not a client's name: give NAME or TENANT/NAME"
+            ));
+        }
         // The tenant need not exist: the certificates of a dropped one are still valid.
-        Grantee::InTenant { .. } => grantee.validate("name").map(|()| None)?,
-    };
-    if let Some(why) = why {
-        return Err(Refusal::schema("name", why));
+        Grantee::InTenant { .. } => grantee.validate("name")?,
     }
     let is_role = |word: &String| Role::ALL.iter().any(|role| role.word() == word);
     if let Some(word) = revocation.role.as_ref().filter(|word| !is_role(word)) {

@@ -70,15 +70,12 @@ impl Kept {
 impl SharedMaps {
     /// The archived map of a table, in the form that `peer` receives.
     pub(super) fn whole(&self, state: &State, table: &TableRecord, peer: &Caller) -> Vec<u8> {
-        match node_of(peer, state) {
-            Some(node) => state.map_on(table, node).to_bytes().into(),
-            None => lock(&self.0)
-                .current(state, table)
-                .0
-                .prepared
-                .archive
-                .to_vec(),
+        if let Some(node) = node_of(peer, state) {
+            return state.map_on(table, node).to_bytes().into();
         }
+        let mut kept = lock(&self.0);
+        let (map, _) = kept.current(state, table);
+        map.prepared.archive.to_vec()
     }
 
     /// The encoded answer to `GetMap`. Clients share one buffer.
@@ -95,13 +92,12 @@ impl SharedMaps {
         }
         let mut kept = lock(&self.0);
         let (map, _) = kept.current(state, table);
-        Ok(map
-            .answer
-            .get_or_init(|| encode(map.prepared.archive.to_vec()))
-            .clone())
+        let encoded = || encode(map.prepared.archive.to_vec());
+        Ok(map.answer.get_or_init(encoded).clone())
     }
 
-    /// The answers to `UpdateMaps`. Commands and heartbeats wait for one map at most.
+    /// The answers to `UpdateMaps`. It delays commands and heartbeats by the time for one map at
+    /// most.
     pub(super) async fn updates(
         &self,
         view: &StateView,
@@ -151,9 +147,8 @@ fn readable<'a>(
     let record = found?;
     peer.check_can_decode(&record.spec)?;
     if peer.role != Role::Node {
-        state
-            .history()
-            .check_undisputed(record, state.node_registry())?;
+        let nodes = state.node_registry();
+        state.history().check_undisputed(record, nodes)?;
     }
     Ok(record)
 }

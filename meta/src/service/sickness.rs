@@ -110,11 +110,8 @@ pub fn diagnose(state: &State, leases: &mut Leases, now: Duration) -> Vec<Comman
             recorded == Some(Sickness::CutOff) && !watched.health.unreached.is_empty();
         let is_cut_off = stays_cut_off || cut_off.contains(&node);
         let disk = watched.health.disk;
-        let sickness = watched.next_sickness(
-            disk.or(is_cut_off.then_some(Sickness::CutOff)),
-            recorded,
-            now,
-        );
+        let fault = disk.or(is_cut_off.then_some(Sickness::CutOff));
+        let sickness = watched.next_sickness(fault, recorded, now);
         if sickness != recorded {
             found.push(Diagnosis::Node(node, record.entry.incarnation, sickness));
         }
@@ -151,14 +148,11 @@ impl Leases {
             *cause = cause.chars().take(FAILURE_BYTES_MAX).collect();
             *what = what.chars().take(FAILURE_BYTES_MAX).collect();
         }
-        let watched = self
-            .health
-            .nodes
-            .entry(node)
-            .or_insert_with(|| HealthHistory {
-                healthy_since: now,
-                ..HealthHistory::default()
-            });
+        let nodes = &mut self.health.nodes;
+        let watched = nodes.entry(node).or_insert_with(|| HealthHistory {
+            healthy_since: now,
+            ..HealthHistory::default()
+        });
         watched.disk_fault_at = health.disk.map(|_| now).or(watched.disk_fault_at);
         watched.incarnation = incarnation;
         watched.health = health;
@@ -170,15 +164,12 @@ impl Leases {
         let mut reports = CopyReports::default();
         for (&node, HealthHistory { health, .. }) in &self.health.nodes {
             let own = |&(shard, version): &_| (node, shard, version);
-            reports
-                .failing
-                .extend(stops_reads(health.disk).then_some(node));
-            reports
-                .damaged
-                .extend(health.versions.damaged.iter().map(own));
-            reports
-                .checked
-                .extend(health.versions.checked.iter().map(own));
+            let versions = &health.versions;
+            if stops_reads(health.disk) {
+                reports.failing.insert(node);
+            }
+            reports.damaged.extend(versions.damaged.iter().map(own));
+            reports.checked.extend(versions.checked.iter().map(own));
         }
         reports
     }

@@ -375,11 +375,8 @@ impl LeaderView<'_> {
         loading: bool,
         placed: &[NodeId],
     ) -> Result<(), Refusal> {
-        let tenant = spec.tenant.clone();
-        let name = spec.name.clone();
-        let table = TableRef::Name { tenant, name };
         // The request is a retry, or it is refused because the name is taken.
-        if self.state.table(&table).is_ok() {
+        if self.state.is_name_taken(spec) {
             return Ok(());
         }
         let mut spec = spec.clone();

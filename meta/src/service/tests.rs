@@ -133,7 +133,7 @@ async fn thousands_of_watchers_share_one_map() {
 /// A watcher that has missed more changes than are kept is told to reload, and gets the revision
 /// from which to resume.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_gap_in_the_changes_is_told() {
+async fn a_gap_in_the_changes_is_reported() {
     let folder = tempfile::tempdir().unwrap();
     let catalogue = catalogue(&folder).await;
     let member = catalogue.member();

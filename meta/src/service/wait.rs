@@ -39,10 +39,8 @@ fn creation_progress(
     }
     let copies = record.options.copies();
     if is_new && record.tally.replicas < record.spec.shards * copies {
-        let nodes = record.nodes().len();
-        return Ok(CreationProgress::Failed(
-            too_few_nodes(copies, nodes).into(),
-        ));
+        let too_few = too_few_nodes(copies, record.nodes().len());
+        return Ok(CreationProgress::Failed(too_few.into()));
     }
     if let Some((shard, node, why)) = record.failure() {
         let name = state.node(node).map(|n| n.entry.name.clone());

@@ -1,5 +1,5 @@
-//! Watches: requests that wait for a change. One that names its tables sleeps through the changes
-//! of all others.
+//! Watches: requests that wait for a change. A watch that names tables is not woken by changes of
+//! other tables.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, Weak};
@@ -17,7 +17,7 @@ use crate::service::caller::Caller;
 use crate::service::member::Member;
 use crate::service::shared_maps::node_of;
 use crate::state::State;
-use crate::state::events::Since;
+use crate::state::events::{Since, table_of};
 use crate::state_machine::StateView;
 
 /// The waiting watches that name their tables or a bundle.
@@ -39,21 +39,11 @@ impl Watch {
             Change::Table(table) | Change::Dropped(table) => self.tables.contains(table),
             // A node that was removed may have been in any map.
             Change::Node(node) => {
+                let is_on_node = |table: &TableId| state.has_replica(*table, *node);
                 state.node(*node).is_none_or(|record| record.removed)
-                    || self
-                        .tables
-                        .iter()
-                        .any(|table| state.has_replica(*table, *node))
+                    || self.tables.iter().any(is_on_node)
             }
         }
-    }
-}
-
-/// The table of a change, or `None` if it may concern every table.
-const fn table_of(change: &Change) -> Option<TableId> {
-    match change {
-        Change::Table(table) | Change::Dropped(table) => Some(*table),
-        Change::Node(_) => None,
     }
 }
 
@@ -87,7 +77,7 @@ impl Watches {
             let since;
             (since, from) = view.read(|state| (state.since(from), state.revision()));
             let tables: Option<BTreeSet<_>> = match since {
-                // All watches move on before the changes that they have slept through are
+                // Wake all watches, so that they advance before the changes they skipped are
                 // discarded.
                 Since::Changes(changes) if skipped + changes.len() < EVENTS_KEPT / 4 => {
                     skipped += changes.len();
@@ -99,10 +89,8 @@ impl Watches {
                 }
             };
             for watch in lock(&self.of_tables).iter().filter_map(Weak::upgrade) {
-                if tables
-                    .as_ref()
-                    .is_none_or(|tables| !tables.is_disjoint(&watch.tables))
-                {
+                let concerns_watch = |tables: &BTreeSet<_>| !tables.is_disjoint(&watch.tables);
+                if tables.as_ref().is_none_or(concerns_watch) {
                     watch.woken.notify_one();
                 }
             }
@@ -130,11 +118,8 @@ impl Member {
         let node = self.view.read(|state| node_of(peer, state));
         let tables = tables.filter(|tables| tables.len() <= TABLES_MAX);
         let watch = tables.map(|tables| self.watches.add(tables));
-        let is_wanted = |change: &Change, state: &State| {
-            watch
-                .as_ref()
-                .is_none_or(|watch| watch.wants(change, state))
-        };
+        let is_wanted =
+            |change: &Change, state: &State| watch.as_ref().is_none_or(|w| w.wants(change, state));
         loop {
             revisions.borrow_and_update();
             let (since, revision) = self.view.read(|state| {

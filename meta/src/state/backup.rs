@@ -39,28 +39,22 @@ pub fn check(backup: &CatalogueBackup) -> Result<(), Refusal> {
     for tenant in &backup.tenants {
         TenantChange::default().apply(&mut { tenant.limits }, &mut Vec::new())?;
     }
+    let mut repositories = backup.repositories.iter();
+    let bundle_bytes: usize = backup.bundles.iter().map(BundleRecord::bytes).sum();
     let fits = backup.tenants.len() <= TENANTS_MAX
         && backup.repositories.len() <= REPOSITORIES_MAX
         && backup.revocations.len() <= REVOCATIONS_MAX
         && backup.tables.len() <= 2 * TABLES_MAX
         && backup.tables.iter().all(|t| t.grants.len() <= GRANTS_MAX)
-        && backup
-            .repositories
-            .iter()
-            .all(|r| r.grants.len() <= GRANTS_MAX)
-        && backup
-            .bundles
-            .iter()
-            .map(BundleRecord::bytes)
-            .sum::<usize>()
-            <= BUNDLES_BYTES_MAX
+        && repositories.all(|r| r.grants.len() <= GRANTS_MAX)
+        && bundle_bytes <= BUNDLES_BYTES_MAX
         && backup.draining.len() <= NODES_MAX
         && backup.lineage.leaders.len() <= LEADERS_KEPT
         && backup.lineage.revision.term() <= BACKUP_TERM_MAX
         && backup.settings.copy_bytes_per_s >= ClusterSettings::COPY_BYTES_PER_S_MIN;
     fits.then_some(()).ok_or_else(|| Refusal::Schema {
         field: "the backup".into(),
-        why: "it exceeds the limits of a catalogue, so no catalogue has written it".into(),
+        why: "it exceeds the catalogue's limits, so it cannot be a valid backup".into(),
     })
 }
 

@@ -34,7 +34,7 @@ pub(super) struct Bundles {
     records: BTreeMap<BundleName, BundleRecord>,
     /// The revision of the last change to any of them.
     changed: Revision,
-    /// What clients need not know of them. It is kept from cluster version 5 on.
+    /// Bookkeeping of version numbers that clients do not see, kept from cluster version 5 on.
     #[serde(
         deserialize_with = "mneme_proto::since::version::<8, _, _>",
         skip_serializing_if = "mneme_proto::since::omits::<8, _>"
@@ -62,7 +62,7 @@ impl Numbers {
         }
     }
 
-    /// Refuses an adoption that would give a number a second meaning, or pass a commit's checks.
+    /// Refuses an adoption that would reuse a number for other tables, or bypass a commit's checks.
     fn check_adoption(&self, record: &BundleRecord, number: u64) -> Result<(), Refusal> {
         let oldest = record.ended.keys().next();
         let is_forgotten = record.ended.len() == BUNDLE_ENDED_KEPT && Some(&number) < oldest;
@@ -137,7 +137,10 @@ impl Bundles {
     /// Refuses to drop a table that a committed version has.
     pub(super) fn check_droppable(&self, table: &TableRecord) -> Result<(), Refusal> {
         self.check_unowned(table, |name| {
-            format!("it goes with its versions: see `mneme bundle describe {name}`")
+            format!(
+                "it can be dropped only with the versions that use it: see `mneme bundle describe \
+                 {name}`"
+            )
         })
     }
 
@@ -229,7 +232,7 @@ fn check_drop(
             || !tables.iter().all(|table| unused.contains(table))
         {
             let what = format!("bundle '{name}'");
-            return Err(Refusal::conflict(what, format!("version {number} stays")));
+            return Err(Refusal::conflict(what, format!("version {number} is kept")));
         }
     }
     match record.labels_of(number).next() {
@@ -300,9 +303,8 @@ impl State {
         }
     }
 
-    /// What the right to an edit depends on beside grants: the mutable tables that it drops, or
-    /// `None` if it would create the bundle. Another edit may change that between the check and the
-    /// command.
+    /// The mutable tables that an edit would drop, or `None` if it would create the bundle. The
+    /// access check depends on this, and another edit may change it before the command is applied.
     pub(crate) fn at_stake(&self, name: &BundleName, edit: &BundleEdit) -> Option<Vec<TableId>> {
         let mut dropped = self.dropped_by(self.bundle(name)?, edit);
         dropped.retain(|id| self.tables[*id].takes_pushes());
@@ -331,7 +333,7 @@ impl State {
         let mut numbers = self.bundles.numbers.get(&name).cloned().unwrap_or_default();
         let mut begun = None;
         let is_dropped = edit == BundleEdit::DropAll;
-        // A full record must still allow a rollback, and whatever makes room.
+        // A full record must still allow a rollback, and edits that shrink it.
         let may_be_full = !matches!(edit, BundleEdit::Label { .. });
         match edit {
             BundleEdit::Begin {
@@ -348,10 +350,7 @@ impl State {
                 }
                 writers.extend(by);
                 // A number that was freed is taken again only on request.
-                let highest = record
-                    .ended
-                    .keys()
-                    .fold(record.last, |last, own| last.max(*own));
+                let highest = record.ended.keys().copied().fold(record.last, u64::max);
                 let last = if is_fifth { highest } else { record.last };
                 numbers.last_before_open = Some(record.last);
                 let open = OpenVersion {
@@ -455,12 +454,8 @@ impl State {
         check_limit(&what, more, bytes_before, BUNDLE_BYTES_MAX)?;
         let all: usize = self.bundles().map(BundleRecord::bytes).sum();
         if self.upkeep.version < CLUSTER_VERSION_FIFTH {
-            return check_limit(
-                "bytes of the records of bundles",
-                more,
-                all,
-                BUNDLES_BYTES_MAX,
-            );
+            let what = "bytes of the records of bundles";
+            return check_limit(what, more, all, BUNDLES_BYTES_MAX);
         }
         // A tenant gets half of what the others leave, so none can take all (I-13).
         let own = self.bundles().filter(|own| own.name.tenant == name.tenant);
@@ -503,12 +498,8 @@ impl State {
     ) -> Result<(), Refusal> {
         let name = record.name.clone();
         let number = check_number(open.number)?;
-        check_limit(
-            "bytes of the note",
-            open.note.len(),
-            0,
-            BUNDLE_NOTE_BYTES_MAX,
-        )?;
+        let note_bytes = open.note.len();
+        check_limit("bytes of the note", note_bytes, 0, BUNDLE_NOTE_BYTES_MAX)?;
         if number <= record.last {
             let open = String::from_iter(record.open.as_ref().map(|open| {
                 let number = open.number;
@@ -564,7 +555,7 @@ impl State {
         let mut version = match (record.open_as(number), committed) {
             (Some(open), _) => new(open.note.clone()),
             (None, Err(_)) if adopt => new(String::new()),
-            // A second adoption adds the reused tables that the first has forgotten.
+            // A second adoption adds the reused tables that the first has omitted.
             (None, committed) => committed?.1.clone(),
         };
         let prefix = format!("{}.{number}.", name.name);
@@ -582,13 +573,9 @@ impl State {
             return Err(name.refused(why));
         }
         for (short, from) in reuse {
-            let found = record
-                .resolve(&Selector::Number(from))?
-                .1
-                .tables
-                .get(&short);
+            let (_, source) = record.resolve(&Selector::Number(from))?;
             let absent = || name.refused(format!("version {from} has no table '{short}' to reuse"));
-            let found = *found.ok_or_else(absent)?;
+            let found = *source.tables.get(&short).ok_or_else(absent)?;
             if *version.tables.entry(short.clone()).or_insert(found) != found {
                 let why = format!("version {number} has a table '{short}' of its own: reuse none");
                 return Err(name.refused(why));
@@ -602,19 +589,11 @@ impl State {
 
     /// Gives a bundle that is being recovered the grants that all tables of a version have.
     fn adopt_grants(&self, record: &mut BundleRecord, version: &VersionRecord) {
-        let all = Vec::from_iter(
-            version
-                .tables
-                .values()
-                .map(|own| &self.tables[own.id].grants),
-        );
+        let tables = version.tables.values();
+        let all = Vec::from_iter(tables.map(|own| &self.tables[own.id].grants));
         for principal in all[0].keys() {
-            let lowest = all
-                .iter()
-                .map(|grants| grants.get(principal))
-                .min()
-                .flatten();
-            if let Some(level) = lowest {
+            let levels = all.iter().map(|grants| grants.get(principal));
+            if let Some(level) = levels.min().flatten() {
                 record.grants.entry(principal.clone()).or_insert(*level);
             }
         }

@@ -23,10 +23,9 @@ impl TableRecord {
     /// Refuses `what` for a cache.
     pub(super) fn check_not_cache(&self, what: &str) -> Result<(), Refusal> {
         if self.is_cache() {
-            Err(cache::not_for_caches(what, &self.spec.full_name()))
-        } else {
-            Ok(())
+            return Err(cache::not_for_caches(what, &self.spec.full_name()));
         }
+        Ok(())
     }
 }
 

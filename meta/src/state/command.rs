@@ -343,7 +343,7 @@ pub enum Command {
         Box<Command>,
     ),
     /// Changes a bundle. The string is the client that asks; `None` for a cluster admin. The list
-    /// is what `State::at_stake` has said when its right was checked.
+    /// is the result of `State::at_stake` at the time of the access check.
     EditBundle(
         #[serde(serialize_with = "mneme_proto::since::needs::<7, _, _>")] BundleName,
         Option<String>,

@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_few_map_is_a_map() {
+    fn few_map_behaves_like_a_btree_map() {
         let mut few = FewMap::default();
         let mut map = BTreeMap::new();
         for (key, value) in [(3, 'a'), (1, 'b'), (3, 'c'), (2, 'd')] {
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_leaves_copies_as_they_were() {
+    fn a_change_does_not_affect_earlier_clones() {
         let mut one = Shared::from(vec![1]);
         let other = one.clone();
         one.push(2);

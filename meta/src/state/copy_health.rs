@@ -16,7 +16,7 @@ use mneme_proto::refusal::Refusal;
 use super::State;
 use super::record::{MUTABLE, ReplicaRecord, ShardRecord, TableRecord};
 
-/// What a copy is worth for one version of a shard, in ascending order.
+/// The condition of a copy for one version of a shard, from worst to best.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Condition {
     /// Its node is away, or lacks the version.
@@ -75,9 +75,8 @@ impl CopyReports {
     ) -> Result<Vec<StopObstacle>, Refusal> {
         let node = state.nodes.existing(name)?.entry.node;
         let with_rows = state.tables().filter(|t| !t.loading && !t.is_cache());
-        Ok(with_rows
-            .filter_map(|table| self.of(state, table).stop_obstacle(node))
-            .collect())
+        let obstacle = |table| self.of(state, table).stop_obstacle(node);
+        Ok(with_rows.filter_map(obstacle).collect())
     }
 }
 
@@ -127,10 +126,8 @@ impl CopyHealth<'_> {
     }
 
     fn best_served(self, id: ShardId, set: &ShardRecord) -> Condition {
-        set.members()
-            .map(|copy| self.served(id, copy))
-            .max()
-            .unwrap_or_default()
+        let conditions = set.members().map(|copy| self.served(id, copy));
+        conditions.max().unwrap_or_default()
     }
 
     /// Counts the good copies. A mutable copy counts even while its node recovers it.
@@ -155,10 +152,8 @@ impl CopyHealth<'_> {
 
     /// Counts the shards that have copies on live nodes, but no good one.
     pub(crate) fn damaged_shards(self) -> u32 {
-        let best = self
-            .table
-            .replica_sets()
-            .map(|(id, set)| self.best_served(id, set));
+        let sets = self.table.replica_sets();
+        let best = sets.map(|(id, set)| self.best_served(id, set));
         best.filter(|best| matches!(best, Condition::Failing | Condition::Damaged))
             .count() as u32
     }
@@ -202,18 +197,11 @@ impl CopyHealth<'_> {
             return Ok(());
         }
         let is_good = |sealed: &&SealedReplica| {
-            let id = ShardId {
-                table: table.id,
-                shard: sealed.shard,
-            };
+            let id = table.shard_id(sealed.shard);
             self.of_region(id, sealed.node, version, &sealed.region) == Condition::Good
         };
-        let good = BTreeSet::from_iter(
-            named
-                .iter()
-                .filter(is_good)
-                .map(|r| (r.shard, r.node, r.incarnation)),
-        );
+        let good = named.iter().filter(is_good);
+        let good = BTreeSet::from_iter(good.map(|r| (r.shard, r.node, r.incarnation)));
         self.check_switch(&format!("version {version}"), |id, copy| {
             good.contains(&(id.shard, copy.node, copy.incarnation))
         })
@@ -255,10 +243,7 @@ impl CopyHealth<'_> {
     pub(crate) fn check_load(self) -> Result<(), Refusal> {
         let nodes = &self.state.nodes;
         for (shard, node) in self.table.spare_sick_copies(nodes) {
-            let id = ShardId {
-                table: self.table.id,
-                shard,
-            };
+            let id = self.table.shard_id(shard);
             let set = &self.table.shards[shard.0 as usize];
             let staying = set.members().filter(|copy| !nodes.has_sick_disk(copy.node));
             if staying.map(|copy| self.served(id, copy)).max() < Some(self.best_served(id, set)) {

@@ -1,5 +1,5 @@
-//! The steps of an erasure. They alone pass a table's protection, and change the rows of a version
-//! of a bundle.
+//! The steps of an erasure. Only they bypass a table's protection, and may change the rows of a
+//! bundle's version.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::state::command::{Move, Outcome};
 use crate::state::record::{MUTABLE, TableRecord};
 
 /// The last erasures of dropped tables, by their [`erased_name`], so that a restore can warn. A new
-/// table of such a name takes its erasure over, and so does every later version of a bundle.
+/// table of such a name inherits the erasure's time, and so does every later version of a bundle.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct DroppedErasures(BTreeMap<String, u64>);
 

@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn defaults_follow_the_design() {
+    fn default_shard_counts_match_the_design() {
         assert_eq!(shards_default(1), 16);
         assert_eq!(shards_default(2), 32);
         assert_eq!(shards_default(3), 64);

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use mneme_host::limit;
 use mneme_proto::control::Change;
-use mneme_proto::ids::Revision;
+use mneme_proto::ids::{Revision, TableId};
 use serde::{Deserialize, Serialize};
 
 use crate::limits::EVENTS_KEPT;
@@ -25,6 +25,14 @@ pub enum Since {
     Changes(Vec<Change>),
     /// Some of the changes were discarded, so the watcher must reload everything.
     Compacted,
+}
+
+/// The table of a change, or `None` if it may concern every table.
+pub(crate) const fn table_of(change: &Change) -> Option<TableId> {
+    match change {
+        Change::Table(table) | Change::Dropped(table) => Some(*table),
+        Change::Node(_) => None,
+    }
 }
 
 impl Events {
@@ -58,8 +66,6 @@ impl Events {
 
 #[cfg(test)]
 mod tests {
-    use mneme_proto::ids::TableId;
-
     use super::*;
 
     fn change(n: u64) -> Change {
@@ -67,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watcher_gets_what_came_after() {
+    fn a_watcher_gets_the_changes_after_its_revision() {
         let mut events = Events::default();
         events.push(Revision(1), change(1));
         events.push(Revision(3), change(2));
@@ -84,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_is_told_never_skipped() {
+    fn a_gap_is_reported_and_never_skipped() {
         let mut events = Events::default();
         for n in 1..=EVENTS_KEPT as u64 + 10 {
             events.push(Revision(n), change(n));
@@ -99,7 +105,7 @@ mod tests {
 
     /// One command may change more tables than the ring keeps.
     #[test]
-    fn a_revision_is_never_told_in_part() {
+    fn the_changes_of_one_revision_are_never_split() {
         let mut events = Events::default();
         for n in 1..=EVENTS_KEPT as u64 + 1 {
             events.push(Revision(7), change(n));

@@ -80,8 +80,7 @@ impl State {
     /// Removes copies from the sets that `primary` still leads in the epochs that it names.
     pub(super) fn remove_copies(
         &mut self,
-        primary: NodeId,
-        incarnation: Incarnation,
+        (primary, incarnation): (NodeId, Incarnation),
         table: TableId,
         copies: &[CopyRemoval],
     ) -> Result<Outcome, Refusal> {

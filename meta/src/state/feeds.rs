@@ -12,7 +12,7 @@ use mneme_proto::ids::{NodeId, Revision, TableId};
 use mneme_proto::mix64::mix64;
 
 use crate::state::State;
-use crate::state::events::{Events, Since};
+use crate::state::events::{Events, Since, table_of};
 use crate::state::record::ShardRecord;
 use crate::state::table_registry::TableRegistry;
 
@@ -82,29 +82,21 @@ impl State {
     /// Lists the node's shards in each table that changed for the node after revision `from` (I-3).
     #[must_use]
     pub fn assignments(&self, node: NodeId, from: Revision) -> Assignments {
-        let table_of = |change| match change {
-            Change::Table(table) | Change::Dropped(table) => Some(table),
-            Change::Node(_) => None,
-        };
         let (complete, tables): (_, BTreeSet<_>) = match self.since_on(node, from) {
-            Since::Changes(changes) => (false, changes.into_iter().filter_map(table_of).collect()),
+            Since::Changes(changes) => (false, changes.iter().filter_map(table_of).collect()),
             Since::Compacted => {
-                let here = self
-                    .tables()
-                    .filter(|table| self.has_replica(table.id, node));
-                (true, here.map(|table| table.id).collect())
+                let all = self.tables().map(|table| table.id);
+                (true, all.filter(|id| self.has_replica(*id, node)).collect())
             }
         };
         let assigned = |id| {
-            let shards = self
-                .tables
-                .shards_on(id, node)
-                .map(|(shard, set)| AssignedShard {
-                    shard,
-                    epoch: set.epoch,
-                    began: set.began(Some(node)),
-                    is_primary: set.is_led_by(node),
-                });
+            let sets = self.tables.shards_on(id, node);
+            let shards = sets.map(|(shard, set)| AssignedShard {
+                shard,
+                epoch: set.epoch,
+                began: set.began(Some(node)),
+                is_primary: set.is_led_by(node),
+            });
             (id, shards.collect())
         };
         let tables = tables.into_iter().map(assigned).collect();

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::limits::GRANTS_MAX;
 use crate::state::command::Outcome;
 use crate::state::table_registry::TableName;
-use crate::state::{State, limit_reached};
+use crate::state::{State, over_limit};
 
 /// The grants from a backup for tables that have yet to be restored.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -92,7 +92,7 @@ impl State {
         }
         if grants.len() > GRANTS_MAX.max(record.grants.len()) {
             let what = format!("grants of table '{}'", record.spec.full_name());
-            return Err(limit_reached(&what, GRANTS_MAX, GRANTS_MAX));
+            return Err(over_limit(&what, 1, GRANTS_MAX, GRANTS_MAX));
         }
         let id = record.id;
         self.advance();

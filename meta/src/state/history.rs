@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::state::State;
 use crate::state::command::Outcome;
-use crate::state::node_registry::NodeRegistry;
+use crate::state::node_registry::{NodeRegistry, refused};
 use crate::state::record::{ReplicaRecord, ShardRecord, TableRecord};
 
 /// All leaders so far, and the nodes that refuse this history. Empty in cluster version 1.
@@ -31,7 +31,7 @@ pub(crate) struct History {
 pub struct Refusing {
     /// How far it has followed that history.
     pub position: Position,
-    /// Whether an operator has told it to obey this catalogue.
+    /// Whether an operator has run `mneme node rejoin` for it.
     pub is_taken_back: bool,
 }
 
@@ -68,16 +68,13 @@ impl History {
 
     /// Whether a node of the set refuses the catalogue.
     pub(crate) fn is_disputed(&self, set: &ShardRecord, nodes: &NodeRegistry) -> bool {
-        !self.refusing.is_empty()
-            && set
-                .members()
-                .any(|copy| self.is_refused_by(copy.node, nodes))
+        let mut copies = set.members();
+        !self.refusing.is_empty() && copies.any(|copy| self.is_refused_by(copy.node, nodes))
     }
 
     fn is_refused_by(&self, node: NodeId, nodes: &NodeRegistry) -> bool {
-        let refusing = nodes
-            .get(node)
-            .and_then(|n| self.refusing.get(&n.entry.name));
+        let name = nodes.get(node).map(|node| &node.entry.name);
+        let refusing = name.and_then(|name| self.refusing.get(name));
         refusing.is_some_and(|refusing| !refusing.is_taken_back)
     }
 
@@ -195,10 +192,7 @@ impl State {
                 Some(_) => "it has not refused this catalogue, and is in use",
                 None => "no node of this name is known, or has refused this catalogue",
             };
-            return Err(Refusal::schema(
-                format!("node '{name}'"),
-                format!("{why}; see `mneme status`"),
-            ));
+            return Err(refused(name, format!("{why}; see `mneme status`")));
         }
         let known = self.node_named(name).map(|_| self.nodes.dead_named(name));
         let node = known.transpose()?;

@@ -84,11 +84,10 @@ impl Upkeep {
 
     /// Refuses `what` until the cluster has `version`.
     pub(crate) fn check_version(&self, what: &str, version: u32) -> Result<(), Refusal> {
-        if self.version >= version {
-            Ok(())
-        } else {
-            Err(Refusal::needs_cluster_version(what, version))
+        if self.version < version {
+            return Err(Refusal::needs_cluster_version(what, version));
         }
+        Ok(())
     }
 
     /// Refuses a `TENANT/NAME` grantee before cluster version 2: older servers cannot interpret it.
@@ -133,7 +132,9 @@ impl Upkeep {
             {
                 Err(Refusal::conflict(
                     format!("the upgrade to version {highest}"),
-                    format!("{who} speaks up to version {lowest}: upgrade it, or remove it"),
+                    format!(
+                        "{who} supports only versions up to {lowest}: upgrade it, or remove it"
+                    ),
                 ))
             }
             (lowest, _) => Ok(lowest.map_or(current, |(lowest, _)| current.max(*lowest))),
@@ -166,10 +167,8 @@ impl State {
                 let settings = &mut upkeep.settings;
                 let least = ClusterSettings::COPY_BYTES_PER_S_MIN;
                 if copy_bytes_per_s.is_some_and(|rate| rate < least) {
-                    return Err(Refusal::schema(
-                        "copy-bandwidth",
-                        format!("give at least {} a second", bytes(least)),
-                    ));
+                    let why = format!("give at least {} a second", bytes(least));
+                    return Err(Refusal::schema("copy-bandwidth", why));
                 }
                 settings.repair_after_ms = repair_after_ms.unwrap_or(settings.repair_after_ms);
                 settings.copy_bytes_per_s = copy_bytes_per_s.unwrap_or(settings.copy_bytes_per_s);

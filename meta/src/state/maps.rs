@@ -46,20 +46,18 @@ impl State {
                 nodes.len() as u32 - 1
             })
         };
-        let replica_entry = |told: bool, replica: &ReplicaRecord, role, node| ReplicaEntry {
-            node,
-            incarnation: replica.incarnation,
-            role,
-            region: replica
-                .region(table.generation)
-                .filter(|_| told && !replica.gone)
-                .cloned(),
-            lost: replica.gone,
-            copy: replica.copy,
-            digest: replica
-                .contents
-                .get(&table.generation)
-                .map_or(0, |contents| contents.digest),
+        let replica_entry = |told: bool, replica: &ReplicaRecord, role, node| {
+            let region = replica.region(table.generation);
+            let contents = replica.contents.get(&table.generation);
+            ReplicaEntry {
+                node,
+                incarnation: replica.incarnation,
+                role,
+                region: region.filter(|_| told && !replica.gone).cloned(),
+                lost: replica.gone,
+                copy: replica.copy,
+                digest: contents.map_or(0, |contents| contents.digest),
+            }
         };
         let shard_entry = |shard: &ShardRecord| {
             let is_sealed_for_client = reader.is_none() && !table.takes_pushes();

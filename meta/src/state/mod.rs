@@ -51,6 +51,7 @@ use mneme_proto::control::{Change, TableRef};
 use mneme_proto::ids::{ClusterId, Generation, Incarnation, NodeId, Revision, TableId};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::revocation::Revocations;
+use mneme_proto::schema::TableSpec;
 use serde::{Deserialize, Serialize};
 
 use crate::state::answers::Answers;
@@ -65,7 +66,7 @@ use crate::state::node_registry::NodeRegistry;
 use crate::state::record::{NodeRecord, ReplicaRecord, TableRecord};
 use crate::state::repositories::Repositories;
 use crate::state::snapshots::SnapshotTimes;
-use crate::state::table_registry::{Creation, TableRegistry};
+use crate::state::table_registry::{Creation, TableRegistry, name_of};
 use crate::state::tenants::Tenants;
 
 /// The last number given out of each kind (I-6).
@@ -229,14 +230,10 @@ impl State {
             Command::EditTenant(edit) => self.edit_tenant(edit),
             Command::ChangeSet(change) => self.change_set(change),
             Command::Promote(promotions) => Ok(self.promote(&promotions)),
-            Command::RemoveCopies { by, table, copies } => {
-                self.remove_copies(by.0, by.1, table, &copies)
-            }
+            Command::RemoveCopies { by, table, copies } => self.remove_copies(by, table, &copies),
             Command::MoveShards { table, moves } => self.move_shards(table, &moves),
             Command::StartMoves(plans) => Ok(self.start_moves(&plans)),
-            Command::FinishMoves { by, table, moves } => {
-                self.finish_moves(by.0, by.1, table, &moves)
-            }
+            Command::FinishMoves { by, table, moves } => self.finish_moves(by, table, &moves),
             Command::CancelMoves(moves) => Ok(self.cancel_moves(&moves)),
             Command::RestoreRemoved { table, copies } => self.restore_removed(&table, &copies),
             Command::NodeStopped { node, incarnation } => self.node_stopped(node, incarnation),
@@ -426,6 +423,11 @@ impl State {
         self.tables.find(table)
     }
 
+    /// Whether a table has the tenant and name of `spec`.
+    pub(crate) fn is_name_taken(&self, spec: &TableSpec) -> bool {
+        self.tables.names().contains_key(&name_of(spec))
+    }
+
     /// Checks that `incarnation` is the node's running one.
     ///
     /// # Errors
@@ -473,19 +475,14 @@ fn check_limit(what: &str, asked: usize, used: usize, limit: usize) -> Result<()
     if used + asked <= limit {
         return Ok(());
     }
-    Err(Refusal::Limit {
-        what: what.into(),
-        asked: asked as u64,
-        used: used as u64,
-        limit: limit as u64,
-    })
+    Err(over_limit(what, asked, used, limit))
 }
 
-/// Builds the refusal for adding one more `what` when `used` has reached `limit` (I-12).
-fn limit_reached(what: &str, used: usize, limit: usize) -> Refusal {
+/// The refusal of `asked` more of `what`, of which `used` exist and `limit` are allowed.
+fn over_limit(what: &str, asked: usize, used: usize, limit: usize) -> Refusal {
     Refusal::Limit {
         what: what.into(),
-        asked: 1,
+        asked: asked as u64,
         used: used as u64,
         limit: limit as u64,
     }

@@ -211,11 +211,8 @@ impl TableRecord {
         let mut smaller = set.clone();
         smaller.replicas.retain(|copy| copy.node != leaver);
         // Another copy may have failed since the move was planned.
-        Some(if live(&smaller) >= needed {
-            smaller
-        } else {
-            set
-        })
+        let keeps_enough = live(&smaller) >= needed;
+        Some(if keeps_enough { smaller } else { set })
     }
 
     /// Whether a move can still lead to the set that was planned.
@@ -327,8 +324,7 @@ impl State {
     /// set is unchanged, because the requesting primary waits for a new epoch.
     pub(super) fn finish_moves(
         &mut self,
-        node: NodeId,
-        incarnation: Incarnation,
+        (node, incarnation): (NodeId, Incarnation),
         id: TableId,
         moves: &[FinishedMove],
     ) -> Result<Outcome, Refusal> {

@@ -11,8 +11,13 @@ use mneme_proto::schema::validate_name;
 use serde::{Deserialize, Serialize};
 
 use crate::limits::NODES_MAX;
-use crate::state::limit_reached;
+use crate::state::over_limit;
 use crate::state::record::{MUTABLE, NodeRecord, ReplicaRecord, ShardRecord, TableRecord};
+
+/// The refusal of a request about the node `name`.
+pub(super) fn refused(name: &str, why: impl Into<String>) -> Refusal {
+    Refusal::schema(format!("node '{name}'"), why)
+}
 
 /// The nodes by id. A removed node keeps its record and its name while it has replicas.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -41,20 +46,16 @@ impl NodeRegistry {
 
     /// The node of this name, or a refusal that says where the names are listed.
     pub(super) fn existing(&self, name: &str) -> Result<&NodeRecord, Refusal> {
-        self.named(name).ok_or_else(|| Refusal::Schema {
-            field: format!("node '{name}'"),
-            why: "there is none: see `mneme node list`".into(),
-        })
+        let unknown = || refused(name, "there is none: see `mneme node list`");
+        self.named(name).ok_or_else(unknown)
     }
 
     /// The node of this name, which must be dead.
     pub(super) fn dead_named(&self, name: &str) -> Result<NodeId, Refusal> {
         let found = self.existing(name)?;
         if !found.entry.dead {
-            return Err(Refusal::schema(
-                format!("node '{name}'"),
-                "it is not dead: stop it, and wait until `mneme node list` shows that",
-            ));
+            let why = "it is not dead: stop it, and wait until `mneme node list` shows that";
+            return Err(refused(name, why));
         }
         Ok(found.entry.node)
     }
@@ -126,7 +127,7 @@ impl NodeRegistry {
                 node: node.name.clone(),
                 address: last.address.clone(),
             }),
-            None if self.0.len() == NODES_MAX => Err(limit_reached("nodes", NODES_MAX, NODES_MAX)),
+            None if self.0.len() == NODES_MAX => Err(over_limit("nodes", 1, NODES_MAX, NODES_MAX)),
             None => Ok(None),
         }
     }
@@ -146,10 +147,7 @@ impl NodeRegistry {
         let node = self.dead_named(from)?;
         validate_name("node", &to)?;
         if self.0.values().any(|other| other.entry.name == to) {
-            return Err(Refusal::schema(
-                format!("node '{to}'"),
-                "the name is taken: choose another",
-            ));
+            return Err(refused(&to, "the name is taken: choose another"));
         }
         self[node].entry.name = to;
         Ok(node)

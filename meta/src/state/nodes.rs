@@ -195,11 +195,9 @@ impl State {
     ) -> Result<Outcome, Refusal> {
         self.check_incarnation(node, incarnation)?;
         if !(1..=GENERATIONS_BLOCK_MAX).contains(&count) {
-            return Err(Refusal::too_large(
-                "region generations at once",
-                u64::from(count),
-                u64::from(GENERATIONS_BLOCK_MAX),
-            ));
+            let what = "region generations at once";
+            let limit = GENERATIONS_BLOCK_MAX.into();
+            return Err(Refusal::too_large(what, count.into(), limit));
         }
         self.advance();
         Ok(Outcome::Generations(self.given.take_generations(count)))
@@ -223,15 +221,12 @@ impl TableRecord {
             is_cache: self.is_cache(),
         };
         let mut previous_held = true;
-        for (index, shard) in self.shards.iter_mut().enumerate() {
+        let ids = (0..).map(ShardIndex).map(|shard| ShardId { table, shard });
+        for (id, shard) in ids.zip(&mut self.shards) {
             let led = shard.is_led_by(node);
             let next = Epoch(shard.epoch.0 + 1);
             let Some(replica) = shard.replica_mut(node) else {
                 continue;
-            };
-            let id = ShardId {
-                table,
-                shard: ShardIndex(index as u32),
             };
             let held = held.get(&id).map_or(&[][..], Vec::as_slice);
             let vacancy = Vacancy {
@@ -405,8 +400,6 @@ fn check_text(field: &str, text: &str) -> Result<(), Refusal> {
     if text.len() <= TEXT_BYTES_MAX {
         return Ok(());
     }
-    Err(Refusal::schema(
-        field,
-        format!("{} B are over the limit of {TEXT_BYTES_MAX} B", text.len()),
-    ))
+    let why = format!("{} B are over the limit of {TEXT_BYTES_MAX} B", text.len());
+    Err(Refusal::schema(field, why))
 }

@@ -56,16 +56,13 @@ impl State {
                 })
             }));
         }
+        let on_node = self.tables().filter(|table| table.is_on(node));
         NodeState {
             name: self.node(node).map(|node| node.entry.name.clone()),
             revision: self.revision,
             positions,
             last_table: self.given.table,
-            allocated: self
-                .tables()
-                .filter(|table| table.is_on(node))
-                .map(|table| (table.id, table.allocated))
-                .collect(),
+            allocated: on_node.map(|table| (table.id, table.allocated)).collect(),
         }
     }
 }

@@ -71,12 +71,8 @@ impl State {
                     }
                 }
                 check_published(&record.spec, record.generation, switch.from)?;
-                checked.extend(self.check_publish(
-                    switch.table,
-                    switch.to,
-                    switch.replicas,
-                    false,
-                )?);
+                let new = self.check_publish(switch.table, switch.to, switch.replicas, false)?;
+                checked.extend(new);
             }
         }
         Ok(self.flip_all(checked, true, now_ms))
@@ -101,11 +97,9 @@ impl State {
                 notes.entry(switch.to).or_default().published_ms = published_ms;
                 // A staged version that may replace the old one may replace its successor.
                 for base in notes.values_mut().filter_map(|note| note.base.as_mut()) {
-                    *base = if *base == switch.from {
-                        switch.to
-                    } else {
-                        *base
-                    };
+                    if *base == switch.from {
+                        *base = switch.to;
+                    }
                 }
                 record.spec = checked.spec;
                 record.flip(switch.to, record.previous, checked.named);
@@ -164,7 +158,7 @@ impl State {
                     let was_marked = notes_mark && record.options.restoring;
                     record.options.replaced = Some(ReplacedTable { kind, was_marked });
                 }
-                // A rollback keeps the time, so that old rows show as old.
+                // A rollback keeps the version's time, so that its age stays true.
                 if record.loads.contains(&checked.generation) {
                     let notes = &mut record.options.version_notes;
                     notes.entry(checked.generation).or_default().published_ms = now_ms;
@@ -190,7 +184,7 @@ impl State {
         self.advance();
         self.reshape(table, |record| {
             record.options.version_notes.insert(generation, note);
-            // Those of earlier versions stay, because a merge or a rollback keeps their rows.
+            // The sources of earlier versions stay, because a merge or a rollback keeps their rows.
             let all = &mut record.options.sources;
             for source in sources {
                 all.retain(|own| *own != source);
@@ -204,16 +198,13 @@ impl State {
     /// A table's published generation, and its previous and staged ones that are complete.
     #[must_use]
     pub fn versions(&self, table: &TableRecord) -> TableVersions {
-        let staged = table.loads.iter();
+        let version = |generation: &TableGeneration| table.version(*generation, &self.nodes);
+        let previous = Some(&table.previous).filter(|previous| **previous != MUTABLE);
         TableVersions {
             table: table.id,
             published: table.generation,
-            previous: Some(table.previous)
-                .filter(|previous| *previous != MUTABLE)
-                .and_then(|previous| table.version(previous, &self.nodes)),
-            staged: staged
-                .filter_map(|g| table.version(*g, &self.nodes))
-                .collect(),
+            previous: previous.and_then(version),
+            staged: table.loads.iter().filter_map(version).collect(),
         }
     }
 }
@@ -289,10 +280,8 @@ impl TableRecord {
     }
 
     fn given_up(&self, generation: TableGeneration) -> Refusal {
-        let what = format!(
-            "generation {generation} of table '{}'",
-            self.spec.full_name()
-        );
+        let name = self.spec.full_name();
+        let what = format!("generation {generation} of table '{name}'");
         Refusal::conflict(what, "its load was given up; load it again")
     }
 
@@ -431,8 +420,8 @@ impl TableRecord {
             for replica in self.holders(shard, generation, nodes, |r| of(r).is_some()) {
                 replicas += 1;
                 let what = || format!("shard {index} on node {}", replica.node);
-                let sealed =
-                    of(replica).ok_or_else(|| Refusal::conflict(what(), "it is not named"))?;
+                let sealed = of(replica)
+                    .ok_or_else(|| Refusal::conflict(what(), "the request omits this copy"))?;
                 replica
                     .check_sealed(generation, sealed)
                     .map_err(|why| Refusal::conflict(what(), why))?;

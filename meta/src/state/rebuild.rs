@@ -112,41 +112,35 @@ impl State {
     }
 }
 
-/// Builds the new state and the plan from `records`, which has one entry per node that answered.
-///
-/// # Errors
-/// [`Refusal::Schema`]: `records` is empty, or the nodes belong to different clusters.
-pub fn plan(records: &[NodeRecords]) -> Result<(Rebuilt, RebuildPlan), Refusal> {
-    plan_from(records, None)
-}
-
 /// Why a rebuild is refused.
 pub(crate) fn refused(why: String) -> Refusal {
     Refusal::schema("catalogue rebuild", why)
 }
 
-/// Like [`plan`], without the tables that `backup` knows to be dropped.
+/// Builds the new state and the plan from `records`, which has one entry per node that answered.
+/// It leaves out the tables that `backup` knows to be dropped.
 ///
 /// # Errors
-/// As [`plan`]; the backup is of another cluster.
-pub fn plan_from(
+/// [`Refusal::Schema`]: `records` is empty, or the nodes and the backup are not of one cluster.
+pub fn plan(
     records: &[NodeRecords],
     backup: Option<&CatalogueBackup>,
 ) -> Result<(Rebuilt, RebuildPlan), Refusal> {
     let Some(first) = records.first() else {
-        let why = "no node remembers a catalogue that was lost: are the nodes up, and is this the \
-                   catalogue that they ask?";
+        let why = "no node remembers a lost catalogue: check that the nodes run, and that their \
+                   --catalogue names this one";
         return Err(refused(why.into()));
     };
     if let Some(other) = records.iter().find(|r| r.cluster != first.cluster) {
         return Err(refused(format!(
-            "nodes '{}' and '{}' belong to different clusters: stop those of one",
+            "nodes '{}' and '{}' belong to different clusters: stop the nodes of one of them",
             first.entry.name, other.entry.name
         )));
     }
     if let Some(backup) = backup.filter(|backup| backup.cluster != first.cluster) {
         return Err(refused(format!(
-            "the backup is of cluster {:016x}, and the nodes are of {:016x}: give their own",
+            "the backup is of cluster {:016x}, and the nodes are of {:016x}: give a backup of \
+             their cluster",
             backup.cluster.0, first.cluster.0
         )));
     }
@@ -300,10 +294,8 @@ impl<'a> Sources<'a> {
     fn table(&mut self, record: &records::TableRecord) -> TableRecord {
         for node in &record.nodes {
             if !self.answered.contains_key(&node.node) {
-                let known = self
-                    .missing
-                    .entry(node.node)
-                    .or_insert_with(|| node.clone());
+                let known = self.missing.entry(node.node);
+                let known = known.or_insert_with(|| node.clone());
                 if known.incarnation < node.incarnation {
                     known.clone_from(node);
                 }
@@ -484,13 +476,9 @@ impl<'a> Sources<'a> {
 
     /// All nodes: those that answered, and those that only other nodes' records name.
     fn nodes(&self) -> (Vec<NodeRecord>, Vec<PlannedNode>) {
-        let answered = self.answered.values().map(|node| {
-            NodeRecord::new(
-                node.entry.clone(),
-                node.pools.clone(),
-                node.generations_from,
-            )
-        });
+        let answered = self.answered.values();
+        let answered =
+            answered.map(|n| NodeRecord::new(n.entry.clone(), n.pools.clone(), n.generations_from));
         let missing = self.missing.values().map(|entry| {
             let entry = NodeEntry {
                 dead: true,

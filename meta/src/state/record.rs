@@ -356,10 +356,8 @@ impl Tally {
         self.vacant = self.vacant - before.vacant + now.vacant;
         // Wrapping arithmetic, because a node may report any number of rows.
         self.rows = self.rows.wrapping_sub(before.rows).wrapping_add(now.rows);
-        self.bytes = self
-            .bytes
-            .wrapping_sub(before.bytes)
-            .wrapping_add(now.bytes);
+        let others = self.bytes.wrapping_sub(before.bytes);
+        self.bytes = others.wrapping_add(now.bytes);
     }
 }
 
@@ -405,12 +403,11 @@ impl TableRecord {
 
     /// Refuses another version of a protected table. A table without rows may get its first one.
     pub(super) fn check_replaceable(&self) -> Result<(), Refusal> {
-        let is_sealed = self.generation != MUTABLE;
         if self.loading {
-            Ok(())
-        } else {
-            self.check_unprotected("replaced by another version", is_sealed)
+            return Ok(());
         }
+        let is_sealed = self.generation != MUTABLE;
+        self.check_unprotected("replaced by another version", is_sealed)
     }
 
     /// The table's grants, by principal.
@@ -430,9 +427,13 @@ impl TableRecord {
 
     /// The replica sets, each with its shard's id.
     pub(crate) fn replica_sets(&self) -> impl Iterator<Item = (ShardId, &ShardRecord)> {
+        let ids = (0..).map(|index| self.shard_id(ShardIndex(index)));
+        ids.zip(&self.shards)
+    }
+
+    pub(super) const fn shard_id(&self, shard: ShardIndex) -> ShardId {
         let table = self.id;
-        let id = move |shard| ShardId { table, shard };
-        (0..).map(ShardIndex).map(id).zip(&self.shards)
+        ShardId { table, shard }
     }
 
     /// All replicas of all shards.

@@ -76,7 +76,7 @@ impl TableRecord {
         self.made = true;
         for shard in &mut self.shards {
             shard.epoch.0 += 1;
-            // An empty copy must not pass for a whole one (I-1).
+            // An empty copy must not be mistaken for a complete one (I-1).
             let all_lack = shard.members().all(|copy| copy.lacks_mutable);
             let has_rows = |copy: &ReplicaRecord| !copy.lacks_mutable || all_lack;
             let has_whole = shard.members().any(|copy| has_rows(copy) && !copy.gone);

@@ -287,7 +287,7 @@ pub(super) fn check_region(
 ) -> Result<(), Refusal> {
     if usize::from(region.medium) >= node.entry.media.len() {
         return Err(Refusal::malformed(format!(
-            "region {} stands in pool {} of node '{}', which told of {}",
+            "region {} is in pool {} of node '{}', which has registered only {} pools",
             region.region,
             region.medium,
             node.entry.name,
@@ -298,13 +298,10 @@ pub(super) fn check_region(
     let self_drawn =
         region.state == RegionState::Sealed && region.generation >= Generation::SELF_DRAWN;
     if !self_drawn && !generations.contains(&region.generation.0) {
-        return Err(Refusal::conflict(
-            format!("region {} of node '{}'", region.region, node.entry.name),
-            format!(
-                "its generation {} is none of this incarnation's",
-                region.generation
-            ),
-        ));
+        let what = format!("region {} of node '{}'", region.region, node.entry.name);
+        let generation = region.generation;
+        let why = format!("its generation {generation} was not given to this incarnation");
+        return Err(Refusal::conflict(what, why));
     }
     Ok(())
 }

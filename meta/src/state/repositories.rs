@@ -47,7 +47,7 @@ impl Repositories {
         validate_name("repository", &name)?;
         let url = normal_url(url)?;
         if let Some(other) = self.0.iter().find(|r| (r.name == name) != (r.url == url)) {
-            let why = format!("it is {} already: remove it first", other.url);
+            let why = format!("it already exists at {}: remove it first", other.url);
             return Err(refused(&other.name, why));
         }
         if let Err(at) = self.0.binary_search_by(|found| found.name.cmp(&name)) {

@@ -9,7 +9,7 @@ use mneme_proto::revocation::Revocation;
 
 use crate::limits::{REVOCATION_KEPT, REVOCATIONS_MAX};
 use crate::state::command::Outcome;
-use crate::state::{State, limit_reached};
+use crate::state::{State, over_limit};
 
 /// Whether every certificate that the revocation covers has expired anyway.
 fn is_over(revocation: &Revocation, now_ms: u64) -> bool {
@@ -41,7 +41,7 @@ pub(super) fn with(
             *until_ms = new.issued_until_ms.max(*until_ms);
         }
         Err(_) if list.len() >= REVOCATIONS_MAX => {
-            return Err(limit_reached("revoked names", list.len(), REVOCATIONS_MAX));
+            return Err(over_limit("revoked names", 1, list.len(), REVOCATIONS_MAX));
         }
         Err(at) => list.insert(at, new),
     }
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_revocation_is_taken_back() {
+    fn a_revocation_can_be_undone() {
         let mut state = State::default();
         for role in [None, Some("admin"), Some("client")] {
             revoke(&mut state, revocation("ann", role, NOW_MS));
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn the_list_is_bounded_and_what_is_over_leaves_it() {
+    fn the_list_is_bounded_and_drops_expired_entries() {
         let mut state = State::default();
         let kept_ms = REVOCATION_KEPT.as_millis() as u64;
         revoke(&mut state, revocation("old", None, NOW_MS - kept_ms - 1));

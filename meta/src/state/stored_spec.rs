@@ -100,7 +100,7 @@ mod tests {
     struct Holder(#[serde(with = "super")] TableSpec);
 
     #[test]
-    fn every_optimizer_comes_back() {
+    fn every_optimizer_round_trips() {
         for optimizer in Optimizer::DEFAULTS {
             let spec = TableSpec {
                 shards: 32,

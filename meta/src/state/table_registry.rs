@@ -63,9 +63,8 @@ impl TableRegistry {
         node: NodeId,
     ) -> impl Iterator<Item = (ShardIndex, &ShardRecord)> {
         self.records.get(&id).into_iter().flat_map(move |table| {
-            table
-                .shards_on(node)
-                .map(|shard| (shard, &table.shards[shard.0 as usize]))
+            let with_set = |shard: ShardIndex| (shard, &table.shards[shard.0 as usize]);
+            table.shards_on(node).map(with_set)
         })
     }
 
@@ -103,16 +102,6 @@ impl TableRegistry {
             .ok_or_else(|| Refusal::UnknownTable {
                 table: table.to_string(),
             })
-    }
-
-    /// The tables of a tenant, ordered by name.
-    pub(super) fn of_tenant<'a>(
-        &'a self,
-        tenant: &'a str,
-    ) -> impl Iterator<Item = &'a TableRecord> {
-        let from = self.names.range((tenant.to_owned(), String::new())..);
-        let own = from.take_while(move |((of, _), _)| of == tenant);
-        own.filter_map(|(_, id)| self.get(*id))
     }
 
     /// The tables of a tenant whose names begin with `start`, ordered by name.

@@ -10,10 +10,8 @@ use mneme_proto::map::TableState;
 use mneme_proto::optimizer::Optimizer;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::retention::{Retention, Tightening};
-use mneme_proto::schema::{Durability, SchemaError, TableSpec, TierChoice};
-use mneme_proto::schema::{Initializer, TableKind};
-use mneme_proto::table_options::RowSeed;
-use mneme_proto::table_options::TableOptions;
+use mneme_proto::schema::{Durability, Initializer, SchemaError, TableKind, TableSpec, TierChoice};
+use mneme_proto::table_options::{RowSeed, TableOptions};
 use mneme_proto::version::{CLUSTER_VERSION_FIFTH, CLUSTER_VERSION_FOURTH, CLUSTER_VERSION_THIRD};
 
 use crate::limits::{LOADS_OPEN_MAX, TERM_NUMBERS_BITS};
@@ -70,8 +68,7 @@ impl State {
         }
         options.retention.validate(&spec)?;
         let copies = options.copies() as usize;
-        let name = name_of(&spec);
-        if self.tables.names().contains_key(&name) {
+        if self.is_name_taken(&spec) {
             return Err(Refusal::TableExists { table: spec.name });
         }
         let is_admins_restore = options.restoring && creation.creator.is_none();
@@ -98,7 +95,7 @@ impl State {
             .chunks_exact(copies)
             .map(|set| ShardRecord::new(set.iter().map(process)))
             .collect();
-        let awaited = self.awaited_grants.take(&name, options.restoring);
+        let awaited = self.awaited_grants.take(&name_of(&spec), options.restoring);
         let awaited = awaited
             .into_iter()
             .map(|grant| (grant.principal, grant.level));
@@ -149,12 +146,10 @@ impl State {
 
     /// Undoes a creation whose shards could not be made; its request number may be tried again.
     pub(super) fn abandon_table(&mut self, table: TableId) -> Result<Outcome, Refusal> {
-        let record = self.tables.get(table);
-        let may_go = |table: &&TableRecord| self.bundles.check_droppable(table).is_ok();
-        if record
-            .filter(may_go)
-            .is_some_and(|t| t.state() == TableState::Creating)
-        {
+        let may_go = |record: &TableRecord| {
+            self.bundles.check_droppable(record).is_ok() && record.state() == TableState::Creating
+        };
+        if self.tables.get(table).is_some_and(may_go) {
             self.tables.forget_creation(table);
             self.remove_table(table);
         }
@@ -249,21 +244,16 @@ impl State {
             if record.state() != TableState::Mutable {
                 return Err(record.wrong_state("only a mutable table can be given an optimizer"));
             }
-            // The ages behind the rows of a restore could be taken for state.
+            // During a restore, the ages appended to rows could be mistaken for optimizer state.
             if record.options.restoring && record.options.retention.keeps_usage() {
                 return Err(Refusal::half_restored(&record.spec));
             }
         }
-        if let Some((name, _)) = options
-            .iter()
-            .find(|o| TableOptions::is_of_fourth_version(o))
-        {
+        let first = |is_new: fn(&(String, String)) -> bool| options.iter().find(|o| is_new(o));
+        if let Some((name, _)) = first(TableOptions::is_of_fourth_version) {
             self.upkeep.check_version(name, CLUSTER_VERSION_FOURTH)?;
         }
-        if let Some((name, _)) = options
-            .iter()
-            .find(|o| TableOptions::is_of_fifth_version(o))
-        {
+        if let Some((name, _)) = first(TableOptions::is_of_fifth_version) {
             self.upkeep.check_version(name, CLUSTER_VERSION_FIFTH)?;
         }
         let mut spec = record.spec.with_optimizer_of(options)?;
@@ -291,7 +281,8 @@ impl State {
                 _ => {
                     spec.optimizer.set(name, value)?;
                     if name != "lr" && !names_optimizer {
-                        let why = "it is fixed since the table was made; only lr can be changed";
+                        let why =
+                            "it cannot change after the table is created; only lr can be changed";
                         return Err(SchemaError::new(name, why).into());
                     }
                 }
@@ -415,13 +406,10 @@ impl TableRecord {
             return Ok(());
         }
         let name = self.spec.full_name();
-        Err(Refusal::table_state(
-            self.spec.name.clone(),
-            "on disk",
-            format!(
-                "only sealed rows can be; for mutable ones run `mneme table set {name} --tier auto`"
-            ),
-        ))
+        let remedy = format!(
+            "only sealed rows can be on disk: run `mneme table set {name} --tier auto` first"
+        );
+        Err(Refusal::table_state(&self.spec.name, "on disk", remedy))
     }
 
     /// Validates new settings for admission, expiry and eviction, and records in `settings` whether

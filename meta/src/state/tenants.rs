@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use crate::limits::GRANTS_MAX;
 use crate::state::command::Outcome;
 use crate::state::record::TableRecord;
-use crate::state::{State, limit_reached};
+use crate::state::{State, over_limit};
 
 /// A tenant.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,14 +50,6 @@ fn refused(name: &str, why: impl Into<String>) -> Refusal {
 pub(super) struct Tenants(BTreeMap<String, TenantRecord>);
 
 impl Tenants {
-    fn check_known(&self, name: &str) -> Result<(), Refusal> {
-        if name == TENANT_DEFAULT || self.0.contains_key(name) {
-            return Ok(());
-        }
-        let why = format!("there is none: an admin can run `mneme tenant create {name}`");
-        Err(refused(name, why))
-    }
-
     /// The grants that a table's nodes enforce: its own, and one for each admin of its tenant.
     pub(super) fn enforced_grants(&self, table: &TableRecord) -> Vec<Grant> {
         let tenant = self.0.get(&table.spec.tenant);
@@ -128,7 +120,7 @@ impl State {
 
     /// The tables of a tenant, ordered by name.
     pub fn tables_of<'a>(&'a self, tenant: &'a str) -> impl Iterator<Item = &'a TableRecord> {
-        self.tables.of_tenant(tenant)
+        self.tables.beginning_with(tenant, "").into_iter()
     }
 
     /// Refuses a tenant that principals cannot belong to, so that a mistyped name gives nobody a
@@ -137,7 +129,11 @@ impl State {
     /// # Errors
     /// [`Refusal::Schema`] unless the tenant has a record or is `default`.
     pub fn check_tenant(&self, name: &str) -> Result<(), Refusal> {
-        self.tenants.check_known(name)
+        if name == TENANT_DEFAULT || self.tenant(name).is_some() {
+            return Ok(());
+        }
+        let why = format!("there is none: an admin can run `mneme tenant create {name}`");
+        Err(refused(name, why))
     }
 
     pub(super) fn edit_tenant(&mut self, edit: TenantEdit) -> Result<Outcome, Refusal> {
@@ -176,11 +172,11 @@ impl State {
             other.map_or(Ok(()), |tenant| self.check_tenant(tenant))?;
         }
         if record.admins.len() > GRANTS_MAX {
-            return Err(limit_reached("admins of a tenant", GRANTS_MAX, GRANTS_MAX));
+            return Err(over_limit("admins of a tenant", 1, GRANTS_MAX, GRANTS_MAX));
         }
         let tenants = self.tenants.0.len() + usize::from(before.is_none());
         if tenants > TENANTS_MAX {
-            return Err(limit_reached("tenants", TENANTS_MAX, TENANTS_MAX));
+            return Err(over_limit("tenants", 1, TENANTS_MAX, TENANTS_MAX));
         }
         if before.as_ref() == Some(&record) {
             return Ok(self.done());
@@ -208,7 +204,10 @@ impl State {
             return Err(refused(name, why));
         }
         if self.tenants.0.remove(name).is_none() {
-            return Err(refused(name, "none was created: see `mneme tenant list`"));
+            return Err(refused(
+                name,
+                "no such tenant was created: see `mneme tenant list`",
+            ));
         }
         self.advance();
         let is_gone = |grantee: &String| Grantee::of(grantee).tenant() == Some(name);

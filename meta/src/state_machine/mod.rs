@@ -125,14 +125,12 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         }
         let meta = self.meta.clone();
         let state = self.state.clone();
-        let written = self
-            .store
-            .blocking(move |store| {
-                let record = format::encode("a snapshot", &state)?;
-                write_snapshot(store, &meta, &record)?;
-                Ok(record)
-            })
-            .await;
+        let write = move |store: &_| {
+            let record = format::encode("a snapshot", &state)?;
+            write_snapshot(store, &meta, &record)?;
+            Ok(record)
+        };
+        let written = self.store.blocking(write).await;
         let record = written.map_err(|error| write_failed(&self.meta, &error))?;
         Ok(Snapshot {
             meta: self.meta.clone(),
@@ -155,10 +153,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     {
         let view = self.view.clone();
         Ok(view.change(|state| {
-            entries
-                .into_iter()
-                .map(|entry| self.apply_entry(state, entry))
-                .collect()
+            let apply = |entry| self.apply_entry(state, entry);
+            entries.into_iter().map(apply).collect()
         }))
     }
 
@@ -187,10 +183,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let failed = |error: StoreError| write_failed(meta, &error);
         let state: State = format::decode("a snapshot", &snapshot).map_err(|e| failed(e.into()))?;
         let kept = meta.clone();
-        self.store
-            .blocking(move |store| write_snapshot(store, &kept, &snapshot))
-            .await
-            .map_err(failed)?;
+        let write = move |store: &_| write_snapshot(store, &kept, &snapshot);
+        self.store.blocking(write).await.map_err(failed)?;
         self.installs.send_replace(());
         self.view.change(|current| *current = state);
         self.applied = meta.last_log_id;

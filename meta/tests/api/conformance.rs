@@ -28,7 +28,7 @@ fn openraft_suite() {
 /// A restarted leader must be elected again: its log may end with entries that are committed later,
 /// and it must not answer without them.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_led_asks_for_votes_again_when_it_starts() {
+async fn a_restarted_leader_must_be_elected_again() {
     let (_dir, mut log, _) = InTemporaryDirectory.build().await.expect("a store");
     let led = Vote::new_committed(3, 1);
     log.save_vote(&led).await.expect("a vote is kept");

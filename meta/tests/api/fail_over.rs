@@ -397,7 +397,7 @@ fn a_rebuild_keeps_the_newest_set_and_its_furthest_copy_leads() {
     let mut records = vec![stale, set.records(1, 7), set.records(2, 8)];
     let table = set.table;
     let mut rebuild = |records: &[NodeRecords]| {
-        let (rebuilt, plan) = plan(records).unwrap();
+        let (rebuilt, plan) = plan(records, None).unwrap();
         assert_eq!(plan.tables[0].fate, Fate::Whole);
         set.cluster = Cluster::new();
         set.apply(Command::Rebuild(rebuilt));
@@ -523,7 +523,7 @@ fn judge_halves(set: &mut Set, reporters: &[usize], disk_of_3: Option<Sickness>)
             unreached: across.map(|by| ids[(at + by) % 4].0).collect(),
             ..NodeHealth::default()
         };
-        leases.hear(node, incarnation, now, vec![]);
+        leases.record_heartbeat(node, incarnation, now, vec![]);
         leases.record_health(node, incarnation, 0.into(), health, now);
     }
     let commands = diagnose(&set.cluster.state, &mut leases, now);

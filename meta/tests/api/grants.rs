@@ -101,7 +101,7 @@ async fn listed(caller: &Caller) -> Vec<String> {
 
 /// I-13: without a grant, a table looks as if it did not exist, in lists, maps and watches alike.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_not_granted_is_not_there() {
+async fn tables_without_a_grant_are_invisible() {
     let (site, catalogue) = Site::founded().await;
     let node = TestNode::enter(&site, &catalogue, "n1").await;
     let from = node.caller.revision().await;

@@ -64,7 +64,7 @@ fn kill_after(mut child: Child, answers: usize) -> Generation {
 
 /// I-6: no generation that was answered before a kill is given again after it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_answered_survives_kill_9() {
+async fn acknowledged_changes_survive_kill_9() {
     let dir = tempfile::tempdir().unwrap();
     Site::make(dir.path());
     let mut clusters = Vec::new();

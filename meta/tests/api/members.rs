@@ -149,7 +149,7 @@ async fn without_its_leader_a_standby_is_not_ready() {
 /// A member that lost its disk has lost its votes, so it is not admitted until an operator confirms
 /// it. It then catches up from a snapshot.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wiped_member_is_a_new_one() {
+async fn a_wiped_member_must_be_admitted_again() {
     let site = Site::new();
     let mut group = three(&site).await;
     let way = site.catalogue(&group.iter().collect::<Vec<_>>(), Role::Admin, "a");
@@ -250,7 +250,7 @@ async fn members_leave_for_ever() {
     assert!(gone.await.contains("taken out"));
     assert_eq!(roles(&members(&way).await), [(2, MemberRole::Leader)]);
     let last = refused(&way, CatalogueRequest::RemoveMember { member: 2 }).await;
-    assert_contains!(last, "it is the last one");
+    assert_contains!(last, "the last voter cannot be removed");
 }
 
 /// A member that was removed while it was down learns so when it restarts, and stays out even with
@@ -280,7 +280,7 @@ async fn members_taken_out_while_away_stay_out() {
 
 /// Without a majority nothing is answered, and the error says what is missing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_minority_says_that_it_is_one() {
+async fn a_minority_reports_that_it_has_no_majority() {
     let site = Site::new();
     let mut group = three(&site).await;
     let way = site.catalogue(&group.iter().collect::<Vec<_>>(), Role::Admin, "a");

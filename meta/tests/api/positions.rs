@@ -64,7 +64,7 @@ fn a_position_goes_back_only_with_a_reset() {
 }
 
 #[test]
-fn a_shard_that_took_pushes_is_back_only_further_on() {
+fn a_lost_shard_returns_only_with_a_later_log_position() {
     let (mut cluster, table, first) = one_shard();
     report(&mut cluster, table, &first, 9);
     let next = restart(&mut cluster, table, Held::Untouched);

@@ -75,7 +75,7 @@ fn rebuild(records: &[NodeRecords]) -> (Cluster, RebuildPlan) {
     let mut state = State::default();
     let cluster = ClusterId(5);
     state.apply(Command::Found { cluster });
-    let (rebuilt, plan) = plan(records).unwrap();
+    let (rebuilt, plan) = plan(records, None).unwrap();
     let outcome = state.apply(Command::Rebuild(rebuilt));
     assert_matches!(outcome, Outcome::Done { .. });
     (Cluster { state }, plan)
@@ -89,7 +89,7 @@ fn fates(plan: &RebuildPlan) -> Vec<(Fate, usize)> {
 }
 
 #[test]
-fn what_living_nodes_remember_comes_back_whole() {
+fn a_rebuild_restores_all_that_live_nodes_remember() {
     let mut lost = Lost::new();
     let before = lost.cluster.state.clone();
     let (mut cluster, plan) = rebuild(&[lost.records(0, true), lost.records(1, true)]);
@@ -138,7 +138,7 @@ fn what_was_revoked_stays_revoked() {
 
 /// A staged version stays staged if all processes that hold it are still running.
 #[test]
-fn versions_that_wait_are_remembered_by_those_who_hold_them() {
+fn a_rebuild_restores_staged_versions_from_their_nodes() {
     let mut lost = Lost::new();
     let load = lost.cluster.begin_load(lost.sealed);
     let mut staged = lost.cluster.sealed(lost.sealed, &mut lost.nodes);
@@ -174,7 +174,7 @@ fn versions_that_wait_are_remembered_by_those_who_hold_them() {
 
 /// I-6: no id is reused, although no node knows the last ones that were given out.
 #[test]
-fn numbers_go_on_above_all_that_were_seen() {
+fn ids_after_a_rebuild_exceed_all_earlier_ones() {
     let lost = Lost::new();
     let before = &lost.cluster.state;
     let (mut cluster, _) = rebuild(&[lost.records(0, true), lost.records(1, true)]);
@@ -254,16 +254,16 @@ fn the_newest_record_of_a_table_counts() {
 fn only_a_new_catalogue_is_rebuilt_and_of_one_cluster() {
     let mut lost = Lost::new();
     let records = [lost.records(0, true), lost.records(1, true)];
-    let (rebuilt, _) = plan(&records).unwrap();
+    let (rebuilt, _) = plan(&records, None).unwrap();
     let before = lost.cluster.state.clone();
     refusal_of(lost.cluster.state.apply(Command::Rebuild(rebuilt)));
     assert_eq!(lost.cluster.state, before);
 
     let [mine, mut other] = records;
     other.cluster = ClusterId(6);
-    let refused = plan(&[mine, other]).unwrap_err().to_string();
+    let refused = plan(&[mine, other], None).unwrap_err().to_string();
     assert_contains!(refused, "'n1' and 'n2'");
-    let nobody = plan(&[]).unwrap_err().to_string();
+    let nobody = plan(&[], None).unwrap_err().to_string();
     assert_contains!(nobody, "no node remembers");
 }
 

@@ -55,7 +55,7 @@ impl Peer {
 
 /// Reusing the number of a successful request does not get other requests past the access check.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_number_is_no_licence() {
+async fn a_reused_request_number_bypasses_no_check() {
     let (site, catalogue) = Site::founded().await;
     tokio::spawn(TestNode::enter(&site, &catalogue, "n1").await.run(false));
     let ann = Peer::new(&catalogue, "ann");
@@ -93,7 +93,7 @@ async fn a_number_is_no_licence() {
 /// If the first attempt removed the grant or the table, the retry is told only that it was done. A
 /// retry whose answer would reveal the table's current state is refused.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_repeat_shows_nothing_new() {
+async fn a_repeated_request_reveals_nothing_new() {
     let (site, catalogue) = Site::founded().await;
     tokio::spawn(TestNode::enter(&site, &catalogue, "n1").await.run(false));
     let ann = Peer::new(&catalogue, "ann");

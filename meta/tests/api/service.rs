@@ -78,7 +78,7 @@ async fn a_table_that_does_not_fit_is_refused_and_leaves_no_trace() {
 /// Everything that was answered is on disk: a copy of the files, taken while the member runs,
 /// is what `kill -9` leaves.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_killed_member_comes_back_with_what_it_answered() {
+async fn a_killed_member_restarts_with_its_acknowledged_changes() {
     let (site, catalogue) = Site::founded().await;
     let cluster = catalogue.cluster();
     let client = site.dial(&catalogue, Role::Client, "c").await;
@@ -178,7 +178,7 @@ async fn a_dropped_member_stops_and_lets_its_directory_go() {
 
 /// I-13: the certificate decides who speaks for a node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_speaks_for_another_node() {
+async fn requests_on_behalf_of_another_node_are_refused() {
     let (site, catalogue) = Site::founded().await;
     let n1 = TestNode::enter(&site, &catalogue, "n1").await;
     let n2 = TestNode::enter(&site, &catalogue, "n2").await;
@@ -243,7 +243,7 @@ async fn watchers_wait_and_are_woken() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_no_control_request_is_refused() {
+async fn anything_but_a_control_request_is_refused() {
     let (site, catalogue) = Site::founded().await;
     let client = site.dial(&catalogue, Role::Client, "c").await;
     let deadline = Instant::now() + PATIENCE;

@@ -213,7 +213,7 @@ fn a_copy_that_its_node_still_holds_counts() {
 }
 
 #[test]
-fn the_next_primary_is_a_copy_that_is_there() {
+fn the_next_primary_is_an_available_copy() {
     let mut sets = Sets::of(3);
     sets.restart(0, &[]);
     sets.restart(1, &[]);
@@ -240,7 +240,7 @@ fn the_next_primary_is_a_copy_that_is_there() {
 
 /// I-3: a request that was made before something else happened does nothing.
 #[test]
-fn a_change_is_refused_when_anything_that_it_names_is_over() {
+fn a_change_that_names_anything_outdated_is_refused() {
     let mut sets = Sets::of(2);
     let joins = sets.change(sets.add(2));
     let leaves = sets.change(sets.remove(1));

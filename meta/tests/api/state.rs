@@ -30,7 +30,7 @@ fn the_first_cluster_id_stays() {
 
 /// I-6: the same name is the same node, with a new incarnation.
 #[test]
-fn a_node_that_registers_again_is_fenced_from_its_old_life() {
+fn registering_again_fences_the_old_incarnation() {
     let mut cluster = Cluster::new();
     let old = cluster.register("n1", vec![]);
     let new = cluster.register("n1", vec![]);
@@ -49,7 +49,7 @@ fn a_node_that_registers_again_is_fenced_from_its_old_life() {
 
 /// I-3: a process that is not known to have ended is replaced only once it is declared dead.
 #[test]
-fn only_what_ended_or_died_is_replaced() {
+fn only_an_ended_or_dead_process_is_replaced() {
     let mut cluster = Cluster::new();
     let old = cluster.register("n1", vec![]);
     let before = cluster.state.clone();
@@ -119,7 +119,7 @@ fn a_table_is_mutable_once_every_shard_serves() {
 }
 
 #[test]
-fn shards_without_a_number_follow_the_nodes() {
+fn the_default_shard_count_follows_the_number_of_nodes() {
     let mut cluster = Cluster::new();
     for n in 0..3 {
         cluster.register(&format!("n{n}"), vec![]);
@@ -406,7 +406,7 @@ fn watchers_see_what_happened_and_a_future_revision_is_a_reload() {
 }
 
 #[test]
-fn a_snapshot_of_the_state_is_the_state() {
+fn the_state_round_trips_through_a_snapshot() {
     let (mut cluster, mut nodes, table) = Cluster::with_table(["n1", "n2"]);
     cluster.import(table, &mut nodes);
     let bytes = postcard::to_stdvec(&cluster.state).unwrap();
