@@ -36,20 +36,15 @@ impl NodeProbe {
         let engine = self.node.engine();
         let table = |table: &Arc<Table>| {
             let (tenant, name) = self.labels(table);
+            let sessions = table.shards().map(|(_, s)| s.core().sessions().bytes());
+            let keeps_usage = table.rules.retention.keeps_usage();
             TableFigures {
                 tenant,
                 table: name,
                 rows: table.rows(),
                 bytes: table.bytes(),
-                session_bytes: table
-                    .shards()
-                    .map(|(_, shard)| shard.core().sessions().bytes())
-                    .sum(),
-                retention: table
-                    .rules
-                    .retention
-                    .keeps_usage()
-                    .then(|| table.retention_report()),
+                session_bytes: sessions.sum(),
+                retention: keeps_usage.then(|| table.retention_report()),
             }
         };
         let pool = |(at, pool): (usize, &Arc<Pool>)| {
@@ -142,9 +137,8 @@ impl Probe for StartupProbe {
     }
 
     fn health(&self) -> Result<(), String> {
-        self.0
-            .get()
-            .ok_or("not ready: it waits for the catalogue")?
+        let node = self.0.get();
+        node.ok_or("not ready: it waits for the catalogue")?
             .health()
     }
 

@@ -183,11 +183,8 @@ fn regions() -> Vec<Lack> {
     let tried = match trial::run() {
         Ok(tried) => tried,
         Err(error) => {
-            return vec![Lack::fatal(
-                CALLS,
-                format!("no row can be stored: {error}"),
-                REMEDY,
-            )];
+            let why = format!("no row can be stored: {error}");
+            return vec![Lack::fatal(CALLS, why, REMEDY)];
         }
     };
     let steps = [

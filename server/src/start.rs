@@ -7,8 +7,6 @@ use std::path::PathBuf;
 use std::sync::{Arc, Once, mpsc};
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures::future::{BoxFuture, FutureExt};
 use mneme_host::blocking::{Thread, cores};
 use mneme_memory::pool::machine_bytes;
 use mneme_memory::{Pool, PoolSpec};
@@ -19,10 +17,7 @@ use mneme_net::http::HttpServer;
 use mneme_net::local::boot_id;
 use mneme_net::rdma::Rdma;
 use mneme_net::tcp::TcpMode;
-use mneme_net::{Certificate, Endpoint, HostPort, Identity, LinkOptions};
-use mneme_proto::control::{NodeRequest, NodeResponse};
-use mneme_proto::ids::{ShardIndex, TableId};
-use mneme_proto::refusal::Refusal;
+use mneme_net::{Endpoint, HostPort, Identity, LinkOptions};
 use mneme_proto::schema::validate_name;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
@@ -37,9 +32,8 @@ use crate::limits::{
 };
 use crate::node::directory::DataDir;
 use crate::node::{Node, NodeError, Process};
-use crate::service::{Background, Bound, Listen, Resources, Threads};
+use crate::service::{Bound, Listen, Resources, Threads};
 use crate::sharing::rdma::RdmaSharing;
-use crate::tables::Table;
 
 /// What a node is started with. Its name is its certificate's.
 #[derive(Debug, Clone)]
@@ -152,12 +146,10 @@ impl NodeSettings {
             && let Err(error) = CacheDir::check(dir)
         {
             let dir = dir.display();
-            let why = format!("--cache-dir {dir}: {error}: give a directory that takes files");
+            let why = format!("--cache-dir {dir}: {error}: give a writable directory");
             // A drive that has failed must not keep the node's tables down.
-            let has_data = options
-                .data
-                .read_dir()
-                .is_ok_and(|mut all| all.next().is_some());
+            let entries = options.data.read_dir();
+            let has_data = entries.is_ok_and(|mut all| all.next().is_some());
             let is_no_folder = [ErrorKind::NotADirectory, ErrorKind::AlreadyExists];
             if !has_data || is_no_folder.contains(&error.kind()) {
                 return Err(NodeError::Options(why));
@@ -188,7 +180,8 @@ impl NodeSettings {
         Ok((pools, directory, listen))
     }
 
-    /// Without a limit, a node takes a sixteenth of a large host's memory at most.
+    /// The memory that the node may use beside its pools. Without a limit, that is a sixteenth of
+    /// the host's memory, or the default if that is more.
     fn budget(&self) -> Budget {
         let of_host = || (machine_bytes().unwrap_or(0) / 16).max(Budget::default().bytes);
         Budget {
@@ -227,10 +220,8 @@ impl NodeOptions {
             return Err(NodeError::Options(why.into()));
         }
         if !(1..=SERVING_THREADS_MAX).contains(&self.threads) {
-            let why = format!(
-                "--threads {}: give 1 to {SERVING_THREADS_MAX}",
-                self.threads
-            );
+            let threads = self.threads;
+            let why = format!("--threads {threads}: give 1 to {SERVING_THREADS_MAX}");
             return Err(NodeError::Options(why));
         }
         validate_name("domain", &self.domain).map_err(|error| NodeError::Options(error.to_string()))
@@ -265,13 +256,10 @@ impl Node {
     /// As [`Node::start`].
     pub fn start_with_settings(settings: NodeSettings) -> Result<NodeHandle, NodeError> {
         let (pools, directory, listen) = settings.open()?;
-        let budget = settings.budget();
-        let options = settings.options;
-        let cache_dir = settings.cache_dir;
+        let scrub_interval = settings.scrub_interval;
+        let sending_threads = settings.options.threads / SERVING_THREADS_PER_SENDING_THREAD;
         let background = Builder::new_multi_thread()
-            .worker_threads(
-                BACKGROUND_THREADS + options.threads / SERVING_THREADS_PER_SENDING_THREAD,
-            )
+            .worker_threads(BACKGROUND_THREADS + sending_threads)
             .thread_name("mneme-background")
             .enable_all()
             .build()?;
@@ -281,19 +269,16 @@ impl Node {
         background.spawn(boxed({
             let bound = bound.clone();
             async move {
-                let started = enter(budget, options, pools, directory, cache_dir, &bound).await;
+                let started = enter(settings, pools, directory, &bound).await;
                 // The send fails only if the thread that waits below has ended.
                 let _ = done.send(started);
             }
         }));
-        let started = started.recv().unwrap_or_else(|_| {
-            Err(NodeError::Options(
-                "the node's background ended while it started".into(),
-            ))
-        });
+        let failed = |_| NodeError::Options("the task that starts the node has panicked".into());
+        let started = started.recv().map_err(failed).flatten();
         match started {
             Ok((node, http)) => {
-                let tasks = node.spawn_tasks(background.handle(), settings.scrub_interval);
+                let tasks = node.spawn_tasks(background.handle(), scrub_interval);
                 let (stop, thread) = serving.serve(resources(&node, background.handle()));
                 Ok(NodeHandle {
                     node,
@@ -328,16 +313,9 @@ pub fn run_simulated(
     Box::pin(async move {
         let (pools, directory, listen) = settings.open()?;
         let (bound, serve) = crate::service::on_this_thread(&listen).map_err(NodeError::from)?;
-        let (node, _) = enter(
-            settings.budget(),
-            settings.options,
-            pools,
-            directory,
-            settings.cache_dir,
-            &bound,
-        )
-        .await?;
-        let _tasks = node.spawn_tasks(&Handle::current(), settings.scrub_interval);
+        let scrub_interval = settings.scrub_interval;
+        let (node, _) = enter(settings, pools, directory, &bound).await?;
+        let _tasks = node.spawn_tasks(&Handle::current(), scrub_interval);
         let stop = async {
             started(Arc::clone(&node)).await;
             node.hand_over().await;
@@ -366,13 +344,13 @@ fn resources(node: &Arc<Node>, background: &Handle) -> Resources {
 
 /// Registers the node, if its catalogue is there, and starts its HTTP service.
 async fn enter(
-    budget: Budget,
-    options: NodeOptions,
+    settings: NodeSettings,
     pools: Vec<Arc<Pool>>,
     directory: DataDir,
-    cache_dir: Option<PathBuf>,
     bound: &Bound,
 ) -> Result<(Arc<Node>, Option<HttpServer>), NodeError> {
+    let budget = settings.budget();
+    let options = settings.options;
     let endpoint = &bound.endpoint;
     let address = advertised(endpoint.local_addr(), options.advertise.as_ref())
         .map_err(NodeError::Options)?;
@@ -394,7 +372,7 @@ async fn enter(
         rdma: RdmaSharing::open(&options.rdma),
         pools,
         directory,
-        cache_dir,
+        cache_dir: settings.cache_dir,
         checkpoint_after: options.checkpoint_after,
         budget,
         catalogue: CatalogueLink::new(dialer.clone(), options.catalogue),
@@ -411,53 +389,6 @@ async fn enter(
     };
     starting.0.get_or_init(|| shown);
     Ok((node, http))
-}
-
-impl Background for Node {
-    fn refresh(&self, table: TableId) -> BoxFuture<'_, Result<Arc<Table>, Refusal>> {
-        Box::pin(self.local_copies().refresh(table))
-    }
-
-    fn record_first_push<'a>(
-        &'a self,
-        table: &'a Table,
-        shards: Vec<ShardIndex>,
-    ) -> BoxFuture<'a, Result<(), Refusal>> {
-        Box::pin(self.local_copies().record_first_push(table, shards))
-    }
-
-    fn load_rows(&self, body: Bytes) -> BoxFuture<'_, Result<(), Refusal>> {
-        Box::pin(self.loads().load_rows(body))
-    }
-
-    fn control<'a>(
-        &'a self,
-        peer: &'a Certificate,
-        request: NodeRequest,
-    ) -> BoxFuture<'a, Result<NodeResponse, Refusal>> {
-        Box::pin(self.answer_control(peer, request))
-    }
-
-    fn grantee_of(&self, peer: &Certificate) -> String {
-        Self::grantee_of(self, peer)
-    }
-
-    fn cluster_version(&self) -> u32 {
-        Self::cluster_version(self)
-    }
-
-    fn read_file<'a>(
-        &'a self,
-        joiner: &'a str,
-        table: TableId,
-        request: Bytes,
-    ) -> BoxFuture<'a, Result<Vec<Bytes>, Refusal>> {
-        Box::pin(async move { self.offers().read_file(joiner, table, &request).await })
-    }
-
-    fn stopped(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.failed().map(drop))
-    }
 }
 
 /// Ends a node's tasks before their runtime, because a task that is working on shards would outlive
@@ -513,10 +444,9 @@ impl NodeHandle {
     pub async fn hand_over(&self) {
         if let Some((background, _)) = &self.background {
             let node = Arc::clone(&self.node);
+            let task = background.spawn(boxed(async move { node.hand_over().await }));
             // If the task has panicked, the panic hook has printed that already.
-            let _ = background
-                .spawn(boxed(async move { node.hand_over().await }))
-                .await;
+            let _ = task.await;
         }
     }
 

@@ -44,15 +44,12 @@ fn in_repository(request: &PlaceRequest) -> Option<String> {
         PlaceRequest::Commit { manifest } => {
             let manifest = Manifest::decode("", manifest).ok()?;
             let tables = Vec::from_iter(manifest.tables.iter().map(|t| t.spec.full_name()));
-            format!(
-                "wrote snapshot {} of {} into",
-                manifest.name,
-                if tables.is_empty() {
-                    "all its tables".into()
-                } else {
-                    tables.join(", ")
-                }
-            )
+            let tables = if tables.is_empty() {
+                "all its tables".into()
+            } else {
+                tables.join(", ")
+            };
+            format!("wrote snapshot {} of {tables} into", manifest.name)
         }
         PlaceRequest::Read {
             file: StoredFile::Manifest(name),

@@ -64,10 +64,9 @@ pub fn check_directory(root: &Path) -> Result<DirectoryCheck, NodeError> {
     };
     let own = check.own_records(&directory, &tables);
     for table in &tables {
-        table
-            .damage
-            .iter()
-            .for_each(|error| check.note(Some(table), None, error));
+        for error in &table.damage {
+            check.note(Some(table), None, error);
+        }
         match (&table.record, own) {
             (Some(record), Some(own)) => check.missing_shards(&directory, table, record, own),
             (None, _) => {
@@ -103,11 +102,8 @@ impl DirectoryCheck {
 
     fn note_if_missing(&mut self, table: Option<&StoredTable>, file: &Path) {
         if !file.exists() {
-            self.note(
-                table,
-                None,
-                format!("{}: the file is missing", file.display()),
-            );
+            let what = format!("{}: the file is missing", file.display());
+            self.note(table, None, what);
         }
     }
 
@@ -143,12 +139,8 @@ impl DirectoryCheck {
         record: &TableRecord,
         own: IncarnationRecord,
     ) {
-        let is_own = |node: u32| {
-            record
-                .nodes
-                .get(node as usize)
-                .is_some_and(|n| n.node == own.node)
-        };
+        let node_at = |at: u32| record.nodes.get(at as usize).map(|entry| entry.node);
+        let is_own = |at| node_at(at) == Some(own.node);
         let is_mutable = record.state != TableState::Loading && record.generation.0 == 0;
         for (shard, entry) in (0..).map(ShardIndex).zip(&record.shards) {
             // A lost replica other than the first only takes loads in place of a dead node.
@@ -158,21 +150,15 @@ impl DirectoryCheck {
             }
             let versions = [record.generation, record.previous];
             for generation in versions.into_iter().filter(|generation| generation.0 != 0) {
-                if !table
-                    .sealed
-                    .get(&generation)
-                    .is_some_and(|files| files.contains_key(&shard))
-                {
+                let files = table.sealed.get(&generation);
+                if !files.is_some_and(|files| files.contains_key(&shard)) {
                     let folder = directory.sealed_dir(table.table, generation);
                     let what =
                         format!("{}: the file of shard {shard} is missing", folder.display());
                     self.note(Some(table), Some(shard), what);
                 }
             }
-            let is_recorded = table
-                .mutable
-                .get(&shard)
-                .is_some_and(|r| r.began == entry.began);
+            let is_recorded = table.mutable.get(&shard).map(|r| r.began) == Some(entry.began);
             if is_mutable && record.spec.durability == Durability::Disk && !is_recorded {
                 let file = directory.table_dir(table.table).join("mutable");
                 let what = format!("{}: the record of shard {shard} is missing", file.display());
@@ -209,10 +195,7 @@ impl DirectoryCheck {
                 self.note(Some(table), Some(*shard), error);
             }
         }
-        let are_kept = table
-            .record
-            .as_ref()
-            .is_some_and(|r| r.options.replaced.is_some());
+        let are_kept = table.record.iter().any(|r| r.options.replaced.is_some());
         for (shard, record) in table.mutable.iter().filter(|_| are_kept) {
             let needs_file = record.touched && record.journal.is_none();
             if needs_file && !table.replaced.contains_key(shard) {

@@ -1,6 +1,10 @@
-//! Control requests that take long enough to be worked on in the background: loads, seals, scans,
-//! descriptions.
+//! The requests that serving threads hand to the background because they may take long: loads,
+//! seals, scans, descriptions.
 
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::future::{BoxFuture, FutureExt};
 use mneme_host::blocking::block_in_place;
 use mneme_host::sort::SharedSort;
 use mneme_net::Certificate;
@@ -10,16 +14,66 @@ use mneme_proto::map::Descriptor;
 use mneme_proto::recovery::{Inspection, ShardOutage};
 use mneme_proto::refusal::Refusal;
 
+use super::error::internal;
 use super::{Node, audit};
+use crate::bulk::scan::Page;
 use crate::limits::TIMED_BLOCKS;
-use crate::tables::{LocalShard, Outage, Table};
+use crate::service::Background;
+use crate::tables::{LocalShard, MutableShard, Outage, Table};
+
+impl Background for Node {
+    fn refresh(&self, table: TableId) -> BoxFuture<'_, Result<Arc<Table>, Refusal>> {
+        Box::pin(self.local_copies.refresh(table))
+    }
+
+    fn record_first_push<'a>(
+        &'a self,
+        table: &'a Table,
+        shards: Vec<ShardIndex>,
+    ) -> BoxFuture<'a, Result<(), Refusal>> {
+        Box::pin(self.local_copies.record_first_push(table, shards))
+    }
+
+    fn load_rows(&self, body: Bytes) -> BoxFuture<'_, Result<(), Refusal>> {
+        Box::pin(self.loads.load_rows(body))
+    }
+
+    fn control<'a>(
+        &'a self,
+        peer: &'a Certificate,
+        request: NodeRequest,
+    ) -> BoxFuture<'a, Result<NodeResponse, Refusal>> {
+        Box::pin(self.answer_control(peer, request))
+    }
+
+    fn grantee_of(&self, peer: &Certificate) -> String {
+        self.catalogue.grantee_of(peer)
+    }
+
+    fn cluster_version(&self) -> u32 {
+        self.catalogue.cluster_version()
+    }
+
+    fn read_file<'a>(
+        &'a self,
+        joiner: &'a str,
+        table: TableId,
+        request: Bytes,
+    ) -> BoxFuture<'a, Result<Vec<Bytes>, Refusal>> {
+        Box::pin(async move { self.offers.read_file(joiner, table, &request).await })
+    }
+
+    fn stopped(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.failed().map(drop))
+    }
+}
 
 impl Node {
     /// Works on a control request of `peer`, other than those about sessions.
     ///
     /// # Errors
     /// The request's refusal.
-    pub(crate) async fn answer_control(
+    async fn answer_control(
         &self,
         peer: &Certificate,
         request: NodeRequest,
@@ -37,16 +91,6 @@ impl Node {
             _ => {}
         }
         answer
-    }
-
-    /// The name for `peer` in the grant that a permission error suggests.
-    pub(crate) fn grantee_of(&self, peer: &Certificate) -> String {
-        self.catalogue.grantee_of(peer)
-    }
-
-    /// The cluster version as of the last heartbeat.
-    pub(crate) fn cluster_version(&self) -> u32 {
-        self.catalogue.cluster_version()
     }
 
     async fn work_on(
@@ -98,11 +142,15 @@ impl Node {
                 min_count,
                 keys_only,
             } => {
-                let mut answer = self
-                    .scan(
-                        table, shard, generation, cursor, rows_max, with_state, min_count,
-                    )
-                    .await?;
+                let page = Page {
+                    shard,
+                    generation,
+                    cursor,
+                    rows_max,
+                    with_state,
+                    min_count,
+                };
+                let mut answer = self.scan(table, page).await?;
                 if keys_only && let NodeResponse::Rows { rows, .. } = &mut answer {
                     *rows = Vec::new();
                 }
@@ -132,17 +180,15 @@ impl Node {
                 let answer = self.snapshots.answer_repository(peer, &name, request).await;
                 answer.map(NodeResponse::Repository)
             }
-            _ => Err(Refusal::internal(
-                "sessions and links belong to the serving thread",
-            )),
+            _ => Err(internal("a session request reached a background task")),
         }
     }
 
     async fn describe(&self, table: TableId) -> Result<NodeResponse, Refusal> {
         let table = self.local_copies.table(table).await?;
         // The shards of a backup that is out of service are described by their primaries.
-        let mut out = table.places.iter().filter(|local| local.outage.is_some());
-        if !table.is_mutable() || out.any(LocalShard::is_primary) {
+        let mut outages = table.places.iter().filter(|local| local.outage.is_some());
+        if !table.is_mutable() || outages.any(LocalShard::is_primary) {
             table.check_in_service()?;
         }
         Ok(NodeResponse::Shards(self.served(&table)))
@@ -195,14 +241,10 @@ impl Node {
     /// The regions of the shards that are served.
     fn served(&self, table: &Table) -> Vec<(ShardIndex, Descriptor)> {
         let pools = self.pools();
-        let mutable = table
-            .primaries()
-            .map(|(s, m)| (s, pools.describe_mutable(m.core().rows())));
-        let sealed = table
-            .sealed
-            .get(&table.generation)
-            .into_iter()
-            .flat_map(|set| set.iter());
+        let describe = |rows: &MutableShard| pools.describe_mutable(rows.core().rows());
+        let mutable = table.primaries().map(|(at, rows)| (at, describe(rows)));
+        let published = table.sealed.get(&table.generation);
+        let sealed = published.into_iter().flat_map(|set| set.iter());
         let sealed = sealed.map(|(shard, sealed)| (*shard, pools.describe_sealed(sealed)));
         mutable.chain(sealed).collect()
     }

@@ -42,11 +42,9 @@ impl Node {
                 }
             }
             sleep(DISK_LOOK_INTERVAL).await;
-            self.catalogue
-                .health
-                .set_progress(self.storage.progress.load(Ordering::Relaxed));
-            let of_caches = self.engine().cache_dir.problem();
-            (self.catalogue.health).set_problem(NodeProblem::CACHE_DISK, of_caches);
+            let board = &self.catalogue.health;
+            board.set_progress(self.storage.progress.load(Ordering::Relaxed));
+            board.set_problem(NodeProblem::CACHE_DISK, self.engine().cache_dir.problem());
             if let Some(ended) = probe.take_if(|probe| probe.is_finished()) {
                 probed = ended.await.ok().flatten();
             }
@@ -71,8 +69,8 @@ impl Node {
             (self.catalogue.health).set_problem(NodeProblem::DAMAGED_FILE, self.damage());
             let catalogue = Arc::clone(&self.catalogue);
             let storage = Arc::clone(&self.storage);
-            // If `keep` has panicked, the panic hook has printed that already.
-            let _ = spawn_blocking(move || keep(&catalogue, &storage.directory)).await;
+            // If `store_and_report` has panicked, the panic hook has printed that already.
+            let _ = spawn_blocking(move || store_and_report(&catalogue, &storage.directory)).await;
             sleep(DISK_PROBE_INTERVAL).await;
         }
     }
@@ -96,7 +94,7 @@ fn check(directory: &DataDir, writes: bool) -> Fault {
     })
 }
 
-fn keep(catalogue: &CatalogueConnection, directory: &DataDir) {
+fn store_and_report(catalogue: &CatalogueConnection, directory: &DataDir) {
     if let Err(error) = catalogue.follower.store() {
         tracing::debug!(%error, "the catalogue's history is not stored yet");
     }

@@ -134,17 +134,14 @@ fn count(table: &Table) -> Option<TableCount> {
 
 /// Gives huge pages to some of the sealed rows that were loaded without them.
 fn gather_sealed(tables: &[Arc<Table>], has_pulls: bool) {
-    let sets = tables
-        .iter()
-        .filter_map(|table| table.sealed.get(&table.generation));
+    let sets = tables.iter().filter_map(|t| t.sealed.get(&t.generation));
     let (bytes, shards) = if has_pulls {
         (GATHERED_BYTES_BESIDE_PULLS, 1)
     } else {
         (GATHERED_BYTES_AT_ONCE, 4)
     };
-    let small = sets
-        .flat_map(|set| set.values())
-        .filter_map(|shard| shard.small_pages(bytes));
+    let published = sets.flat_map(|set| set.values());
+    let small = published.filter_map(|shard| shard.small_pages(bytes));
     small.take(shards).for_each(SmallPages::gather);
 }
 
@@ -156,11 +153,8 @@ fn maintain_memory(table: &Table) {
             // Commit the entries that no request waits for, such as those of cancelled requests.
             mutable.commit();
             mutable.core().unlogged().expire_digest(now_ms());
-            while mutable
-                .core()
-                .unlogged()
-                .advance_index_growth(INDEX_STEPS_AT_ONCE)?
-            {}
+            let grow = |steps| mutable.core().unlogged().advance_index_growth(steps);
+            while grow(INDEX_STEPS_AT_ONCE)? {}
             let grown = mutable
                 .core()
                 .unlogged()
@@ -172,7 +166,7 @@ fn maintain_memory(table: &Table) {
         };
         if let Err(error) = maintain() {
             let table = &table.spec.full_name();
-            tracing::warn!(%table, %shard, %error, "an index could not end its growth");
+            tracing::warn!(%table, %shard, %error, "cannot finish resizing an index");
         }
     }
 }

@@ -44,10 +44,10 @@ mod verify_sealed;
 mod views;
 mod watch;
 
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use mneme_memory::Pool;
 use mneme_net::background::boxed;
 use mneme_net::catalogue::CatalogueLink;
@@ -152,11 +152,9 @@ impl Node {
         let (log, log_threads) =
             Log::start(directory.log_folder()?, &journals, process.checkpoint_after)?;
         log.await_acknowledged();
-        let tables = found
-            .into_iter()
-            .map(|t| (t.table, HeldTable::found(t, &log)));
-        let tables: Vec<_> = tables.collect();
-        let applicant = Registrant {
+        let hold = |stored: StoredTable| (stored.table, HeldTable::found(stored, &log));
+        let tables: Vec<_> = found.into_iter().map(hold).collect();
+        let registrant = Registrant {
             name: process.name,
             address: process.address,
             domain: process.domain,
@@ -168,7 +166,7 @@ impl Node {
             ownership: &ownership,
             held: tables.iter().flat_map(|(id, t)| t.contents(*id)).collect(),
         };
-        let mut registered = applicant.register(&link, own).await?;
+        let mut registered = registrant.register(&link, own).await?;
         // Clients may still read the memory of an earlier process in this directory.
         let lease = ownership
             .last
@@ -178,11 +176,8 @@ impl Node {
             registration,
             ownership,
         });
-        let sharing = Arc::new(SharedRegions::new(
-            process.socket,
-            Arc::clone(&registered.pools),
-            process.rdma,
-        ));
+        let pools = Arc::clone(&registered.pools);
+        let sharing = Arc::new(SharedRegions::new(process.socket, pools, process.rdma));
         let engine = Arc::new(Engine::within(process.budget, lease, Arc::clone(&log)));
         if let Some(path) = process.cache_dir {
             engine.cache_dir.open(path);
@@ -221,12 +216,10 @@ impl Node {
     ) -> JoinSet<()> {
         let mut tasks = JoinSet::new();
         if let Some(pending) = self.pending.clone() {
-            tasks.spawn_on(
-                boxed(Arc::clone(self).serve_unregistered(pending)),
-                background,
-            );
+            let serve = Arc::clone(self).serve_unregistered(pending);
+            tasks.spawn_on(boxed(serve), background);
         }
-        let of_registered: [Pin<Box<dyn Future<Output = ()> + Send>>; _] = [
+        let after_registration: [BoxFuture<()>; _] = [
             Box::pin(Arc::clone(&self.catalogue).heartbeats()),
             Box::pin(self.catalogue.follower.link.clone().keep_links()),
             Box::pin(Arc::clone(&self.catalogue).deliver_reports()),
@@ -245,7 +238,7 @@ impl Node {
             Box::pin(Arc::clone(&self.scrubber).renew_log(scrub_interval)),
             Box::pin(Arc::clone(self).watch_for_rebuild()),
         ];
-        for task in of_registered {
+        for task in after_registration {
             let registration = Arc::clone(&self.catalogue.registration);
             let task = async move {
                 registration.registered().await;
@@ -253,30 +246,23 @@ impl Node {
             };
             tasks.spawn_on(boxed(task), background);
         }
-        tasks.spawn_on(boxed(Arc::clone(&self.scrubber).mend_blocks()), background);
-        tasks.spawn_on(boxed(Arc::clone(&self.scrubber).close_files()), background);
-        tasks.spawn_on(
-            boxed(Arc::clone(&self.scrubber).keep_versions()),
-            background,
-        );
-        tasks.spawn_on(
-            boxed(verify_adopted(Arc::clone(&self.local_copies))),
-            background,
-        );
-        tasks.spawn_on(
-            boxed(Arc::clone(&self.catalogue).maintain_sessions()),
-            background,
-        );
-        tasks.spawn_on(boxed(Arc::clone(self).watch_views()), background);
-        tasks.spawn_on(boxed(Arc::clone(self).watch_devices()), background);
         let sharing = Arc::clone(self.sharing());
+        let releasing = Arc::clone(self.sharing());
         let engine = Arc::clone(self.engine());
-        tasks.spawn_on(
-            boxed(async move { sharing.rdma().maintain(&engine.tables).await }),
-            background,
-        );
-        let sharing = Arc::clone(self.sharing());
-        tasks.spawn_on(boxed(async move { sharing.release().await }), background);
+        let at_once: [BoxFuture<()>; _] = [
+            Box::pin(Arc::clone(&self.scrubber).mend_blocks()),
+            Box::pin(Arc::clone(&self.scrubber).close_files()),
+            Box::pin(Arc::clone(&self.scrubber).keep_versions()),
+            Box::pin(verify_adopted(Arc::clone(&self.local_copies))),
+            Box::pin(Arc::clone(&self.catalogue).maintain_sessions()),
+            Box::pin(Arc::clone(self).watch_views()),
+            Box::pin(Arc::clone(self).watch_devices()),
+            Box::pin(async move { sharing.rdma().maintain(&engine.tables).await }),
+            Box::pin(async move { releasing.release().await }),
+        ];
+        for task in at_once {
+            tasks.spawn_on(task, background);
+        }
         tasks
     }
 
@@ -320,7 +306,7 @@ impl Node {
         &self.catalogue.registration.address
     }
 
-    /// The node's tables, for requests that may wait for the catalogue or the disk.
+    /// The node's copies of shards.
     pub(crate) fn local_copies(&self) -> &LocalCopies {
         &self.local_copies
     }
@@ -328,16 +314,6 @@ impl Node {
     /// The memory of the snapshots that are being taken.
     pub(crate) fn snapshot_bytes(&self) -> u64 {
         self.snapshots.used_bytes()
-    }
-
-    /// The files that other nodes may fetch.
-    pub(crate) const fn offers(&self) -> &Offers {
-        &self.offers
-    }
-
-    /// The node's loads of sealed versions.
-    pub(crate) const fn loads(&self) -> &Loads {
-        &self.loads
     }
 
     /// Whether all shards that belong here are made or recovered, and the lease is live.

@@ -159,25 +159,17 @@ impl Offers {
             })?
             .ok_or(Refusal::NotServed { shard })?;
         let pause_us = pacer.send(bytes.len(), clock::now()).as_micros() as u64;
-        Ok(vec![
-            Bytes::copy_from_slice(&pause_us.to_le_bytes()),
-            bytes.into(),
-        ])
+        let prefix = Bytes::copy_from_slice(&pause_us.to_le_bytes());
+        Ok(vec![prefix, bytes.into()])
     }
 
     /// Lists a shard's files and makes them available to the requesting node. Refuses unless the
     /// catalogue lists that node as the shard's joiner or as one of its replicas (I-13).
     async fn make_offer(&self, key: &OfferKey) -> Result<FileList, Refusal> {
-        let id = key.0;
-        let shard = key.1;
-        let epoch = key.2;
-        let reader = &key.3;
-        let map = self.local_copies.catalogue.map_of(id).await?;
-        let places = self
-            .local_copies
-            .catalogue
-            .registration
-            .local_shards_of(&map)?;
+        let &(id, shard, epoch, ref reader) = key;
+        let catalogue = &self.local_copies.catalogue;
+        let map = catalogue.map_of(id).await?;
+        let places = catalogue.registration.local_shards_of(&map)?;
         let local = places.get(shard.0 as usize).filter(|local| local.mine);
         let local = local.ok_or(Refusal::NotServed { shard })?;
         let joiner = local.joining_peer().filter(|_| local.epoch == epoch);
@@ -212,11 +204,8 @@ impl Offers {
             // and may need a block next to one that is bad here.
             let rows = rows.filter(|rows| is_joiner || rows.disk().is_none());
             let served = |rows: Arc<SealedShard>| {
-                Origin::Served(
-                    Arc::downgrade(&rows),
-                    rows.image(),
-                    file.path(directory, id, shard),
-                )
+                let path = file.path(directory, id, shard);
+                Origin::Served(Arc::downgrade(&rows), rows.image(), path)
             };
             (file, rows.map_or_else(|| on_disk(file), served))
         };
@@ -261,10 +250,8 @@ impl Offers {
         if let Ok(held) = timeout(OFFER_LOCK_WAIT, cell.lock()).await {
             let sets = held.versions.sealed.iter();
             let versions = sets.filter_map(|(of, set)| Some(loaded(*of, set.get(&shard)?)));
-            return (
-                versions.chain(unloaded(&held)).collect(),
-                are_kept.then(|| replaced(&held)),
-            );
+            let versions = versions.chain(unloaded(&held)).collect();
+            return (versions, are_kept.then(|| replaced(&held)));
         }
         let table = self.local_copies.engine.tables.get(map.table);
         // If the served table lags behind the map, it may lack a version that the task holding the
@@ -282,12 +269,11 @@ impl Offers {
         if !are_kept && is_loaded(map.previous) {
             return (versions, None);
         }
-        let Ok(stored) =
-            block_in_place(|| self.local_copies.storage.directory.stored_table(map.table))
-        else {
+        let storage = &self.local_copies.storage;
+        let Ok(stored) = block_in_place(|| storage.directory.stored_table(map.table)) else {
             return (versions, Some((ReplacedShard::Writing, None)));
         };
-        let held = block_in_place(|| HeldTable::found(stored, &self.local_copies.storage.log));
+        let held = block_in_place(|| HeldTable::found(stored, &storage.log));
         let mut on_disk = unloaded(&held);
         on_disk.retain(|(of, ..)| !is_loaded(*of));
         versions.append(&mut on_disk);

@@ -59,10 +59,7 @@ impl OpenLoad {
         Self {
             row_bytes,
             used_ms: now_ms().into(),
-            claimed_id_bytes: shards
-                .keys()
-                .map(|shard| (*shard, Default::default()))
-                .collect(),
+            claimed_id_bytes: shards.keys().map(|at| (*at, 0.into())).collect(),
             shards,
             permit,
             claimed: Capacity::default().into(),
@@ -224,8 +221,7 @@ impl OpenLoads {
 
     /// Forgets all loads and seals of a table.
     pub(crate) fn forget_table(&self, table: TableId) {
-        lock(&self.open).retain(|(of, _), _| *of != table);
-        lock(&self.seals).retain(|(of, _), _| *of != table);
+        self.keep(table, |_| false);
     }
 
     /// Forgets a table's loads and seals whose generations are not `wanted`.
@@ -288,11 +284,14 @@ impl Drop for Copying<'_> {
     }
 }
 
+/// The refusal of a request for the load of `generation`.
+pub(super) fn conflict(generation: TableGeneration, why: &str) -> Refusal {
+    Refusal::conflict(format!("the load of generation {generation}"), why)
+}
+
 fn unknown((_, generation): LoadKey) -> Refusal {
-    Refusal::conflict(
-        format!("the load of generation {generation}"),
-        "this node does not know it (it restarted, or the load was idle): load again",
-    )
+    let why = "this node does not know it (it restarted, or the load was idle): load again";
+    conflict(generation, why)
 }
 
 #[cfg(test)]
@@ -355,7 +354,7 @@ mod tests {
     /// A seal blocks pushes, so a seal that nobody publishes is aborted soon. It is never aborted
     /// while its rows are being copied, however long that takes.
     #[test]
-    fn a_seal_waits_from_the_end_of_its_copy() {
+    fn a_seal_is_idle_only_from_the_end_of_its_copy() {
         let loads = OpenLoads::default();
         let key = (TableId(1), TableGeneration(2));
         let copying = loads.copying(key);

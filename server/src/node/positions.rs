@@ -70,11 +70,8 @@ impl PositionReporter {
         let mut journals: FxHashMap<_, _> = before.iter().copied().collect();
         let logged = positions.iter().map(|copy| copy.position);
         journals.extend(logged.map(|at| (JournalId(at.journal), at.index)));
-        let mut journals = Vec::from_iter(
-            journals
-                .into_iter()
-                .filter(|(id, _)| storage.log.holds(*id)),
-        );
+        journals.retain(|id, _| storage.log.holds(*id));
+        let mut journals = Vec::from_iter(journals);
         journals.shared_sort_by_key(|(id, _)| id.0);
         if journals != before
             && let Err(error) = block_in_place(|| storage.directory.put_positions(&journals))
@@ -84,10 +81,8 @@ impl PositionReporter {
         if let Err(error) = block_in_place(|| self.local_copies.catalogue.follower.store()) {
             tracing::debug!(%error, "the catalogue's history was not written");
         }
-        if !matches!(
-            timeout(CLOSE_WAIT, self.report(positions)).await,
-            Ok(Ok(()))
-        ) {
+        let reported = timeout(CLOSE_WAIT, self.report(positions)).await;
+        if !matches!(reported, Ok(Ok(()))) {
             tracing::info!("the catalogue was not told where the log ends");
         }
     }
@@ -107,21 +102,13 @@ impl PositionReporter {
         let catalogue = &self.local_copies.catalogue;
         let mut reported = self.reported.lock().await;
         let term = catalogue.term();
-        let is_known =
-            |copy: &&CopyPosition| reported.0 == term && reported.1.get(&copy.shard) == Some(*copy);
-        let changed: Vec<_> = positions
-            .iter()
-            .filter(|copy| !is_known(copy))
-            .copied()
-            .collect();
+        let (known_term, known) = &*reported;
+        let is_new =
+            |copy: &CopyPosition| *known_term != term || known.get(&copy.shard) != Some(copy);
+        let changed = Vec::from_iter(positions.iter().copied().filter(is_new));
         catalogue.report_positions(&changed).await?;
-        *reported = (
-            term,
-            positions
-                .into_iter()
-                .map(|copy| (copy.shard, copy))
-                .collect(),
-        );
+        let by_shard = positions.into_iter().map(|copy| (copy.shard, copy));
+        *reported = (term, by_shard.collect());
         Ok(())
     }
 }

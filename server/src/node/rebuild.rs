@@ -57,7 +57,7 @@ impl Node {
             }
             match self.remembered().await.tell(&catalogue).await {
                 Ok(()) => other = Some(catalogue),
-                Err(error) => tracing::warn!(%error, "the new catalogue was not told everything"),
+                Err(error) => tracing::warn!(%error, "cannot send records to the new catalogue"),
             }
         }
     }

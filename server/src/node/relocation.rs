@@ -207,15 +207,11 @@ impl Relocator {
 
     /// The memory that the table's largest shard on this node needs.
     fn largest_shard(&self, id: TableId) -> u64 {
-        let table = self.engine.tables.get(id);
-        let mutable = table
-            .iter()
-            .flat_map(|t| t.shards())
-            .map(|(_, s)| s.core().rows().bytes());
-        let sealed = table
-            .iter()
-            .flat_map(|t| t.sealed.values())
-            .flat_map(|set| set.values());
+        let Some(table) = self.engine.tables.get(id) else {
+            return 0;
+        };
+        let mutable = table.shards().map(|(_, s)| s.core().rows().bytes());
+        let sealed = table.sealed.values().flat_map(|set| set.values());
         let sealed = sealed.map(|s| s.disk().map_or(s.bytes(), |disk| disk.file_bytes()));
         mutable.chain(sealed).max().unwrap_or(0)
     }
@@ -230,10 +226,7 @@ impl Relocator {
         let pacer = &self.engine.pacer;
         let mut numbers = self.catalogue.numbers(2).await?;
         let pools = self.local_copies.held.lock(table.id).await.pools.clone();
-        let maker = self
-            .storage
-            .shard_maker(&table.spec, &table.rules)
-            .by_record(&pools);
+        let maker = self.storage.shard_maker(table).by_record(&pools);
         let store = block_in_place(|| maker.mutable_store(index, &mut numbers));
         let store = store.map_err(|error| refusal_of(&error))?;
         check_room(table, &store, shard.reader.rows())?;
@@ -243,10 +236,8 @@ impl Relocator {
             core.unlogged().begin_relocation(store);
         }
 
-        let progress = self
-            .catalogue
-            .activity
-            .copying(table.rules.shard_id(index.0));
+        let id = table.rules.shard_id(index.0);
+        let progress = self.catalogue.activity.copying(id);
         // A cache begins empty in its new region.
         let mut cursor = table.rules.cache.is_none().then_some(0);
         let mut copied = 0;
@@ -270,10 +261,8 @@ impl Relocator {
                 return Ok(());
             }
             if let Some(old) = self.switch_region(table, &mut held, index, shard)? {
-                return self
-                    .local_copies
-                    .publish_regions(table.id, &mut held, vec![old])
-                    .await;
+                let copies = &self.local_copies;
+                return copies.publish_regions(table.id, &mut held, vec![old]).await;
             }
             drop(held);
             sleep(RETRY_PAUSE[0]).await;
@@ -353,14 +342,9 @@ impl Relocator {
         let began = clock::now();
         let mut numbers = self.catalogue.numbers(1).await?;
         let pools = cell.lock().await.pools.clone();
-        let maker = self
-            .storage
-            .shard_maker(&table.spec, &table.rules)
-            .by_record(&pools);
-        let path = self
-            .storage
-            .directory
-            .sealed_file(table.id, generation, index, digest);
+        let maker = self.storage.shard_maker(table).by_record(&pools);
+        let directory = &self.storage.directory;
+        let path = directory.sealed_file(table.id, generation, index, digest);
         let file = SealedFile { digest, path };
         if let Some(refusal) = lock(&self.unmovable).get(&file.path) {
             return Err(refusal.clone());

@@ -16,7 +16,7 @@ pub(super) async fn until_done<T, F: Future<Output = Result<T, Refusal>>>(
     loop {
         match step().await {
             Ok(done) => return done,
-            Err(refusal) => tracing::warn!(%refusal, "{what} is tried again"),
+            Err(refusal) => tracing::warn!(%refusal, "{what} failed and is tried again"),
         }
         // Yield first: a stopped node has no timers, so its tasks must end here before they sleep.
         yield_now().await;

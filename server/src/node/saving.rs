@@ -1,4 +1,4 @@
-//! Writes copies that take no more entries to their files.
+//! Saves closed and removed copies, which accept no more log entries, to their files.
 
 use std::sync::Arc;
 
@@ -60,16 +60,17 @@ impl Saver {
             let mut held = self.held.lock(table).await;
             block_in_place(|| match written {
                 Ok(Some(file)) if job.is_cancelled() && held.copies.file(shard) != Some(file) => {
+                    let name = file.name(shard);
                     // The table's folder may be gone.
-                    let _ = self
-                        .storage
-                        .directory
-                        .remove_replaced(table, &file.name(shard));
+                    let _ = self.storage.directory.remove_replaced(table, &name);
                     Ok(())
                 }
                 _ if job.is_cancelled() => Ok(()),
                 Err(refusal) if is_removed => {
-                    tracing::warn!(%table, %shard, %refusal, "a removed copy is not kept");
+                    tracing::warn!(
+                        %table, %shard, %refusal,
+                        "cannot save a removed copy: it is discarded"
+                    );
                     self.storage.finish_save(table, &mut held, shard, None)
                 }
                 file => self.storage.finish_save(table, &mut held, shard, file?),

@@ -2,7 +2,7 @@
 
 use mneme_host::blocking::block_in_place;
 use mneme_proto::control::NodeResponse;
-use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
+use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
 
 use super::Node;
@@ -34,35 +34,14 @@ impl Node {
         Ok(NodeResponse::IdleRows(rows))
     }
 
-    #[allow(clippy::too_many_arguments, reason = "the fields of the request")]
-    pub(super) async fn scan(
-        &self,
-        table: TableId,
-        shard: ShardIndex,
-        generation: TableGeneration,
-        cursor: u64,
-        rows_max: u32,
-        with_state: bool,
-        min_count: u32,
-    ) -> Result<NodeResponse, Refusal> {
-        let known = self
-            .engine()
-            .tables
-            .get(table)
-            .filter(|t| t.knows_generation(generation));
-        let table = match known {
+    /// Reads one page. It fetches the table's map first if the page's version is unknown here.
+    pub(super) async fn scan(&self, table: TableId, page: Page) -> Result<NodeResponse, Refusal> {
+        let known = self.engine().tables.get(table);
+        let table = match known.filter(|table| table.knows_generation(page.generation)) {
             Some(table) => table,
             None => self.local_copies.refresh(table).await?,
         };
         let moment = self.engine().moment();
-        let page = Page {
-            shard,
-            generation,
-            cursor,
-            rows_max,
-            with_state,
-            min_count,
-        };
         block_in_place(|| page.read(&table, moment))
     }
 }

@@ -29,10 +29,8 @@ impl Node {
         // Collect the records before loading rows, which may take a long time.
         let remembered = self.remembered().await;
         let mut loading = JoinSet::new();
-        let node = Arc::clone(&self);
-        loading.spawn(boxed(
-            async move { node.local_copies.follow_records().await },
-        ));
+        let copies = Arc::clone(&self.local_copies);
+        loading.spawn(boxed(async move { copies.follow_records().await }));
         loop {
             match self.try_to_register(&pending, &remembered).await {
                 Ok(()) if self.catalogue.registration.is_registered() => return,
@@ -63,17 +61,14 @@ impl Node {
             return self.catalogue.register_late(registration, ownership).await;
         }
         if !found.young {
-            return Err(self
-                .storage
-                .directory
-                .other_cluster(own, found.cluster)
-                .into());
+            let directory = &self.storage.directory;
+            return Err(directory.other_cluster(own, found.cluster).into());
         }
         if !awaits_rebuild.swap(true, Ordering::Relaxed) {
             log_awaiting_rebuild();
         }
         if let Err(error) = remembered.tell(&link).await {
-            tracing::warn!(%error, "the new catalogue was not told everything");
+            tracing::warn!(%error, "cannot send records to the new catalogue");
         }
         Ok(())
     }

@@ -63,11 +63,9 @@ pub(super) async fn replace_damaged(
     // Release the damaged shard first: there may not be enough memory for both copies.
     local_copies.republish(table, &held);
     drop((sealed, held));
-    local_copies
-        .storage
-        .sharing
-        .retire(table, Dropped::Sealed(served));
-    local_copies.storage.sharing.until_drained().await;
+    let sharing = &local_copies.storage.sharing;
+    sharing.retire(table, Dropped::Sealed(served));
+    sharing.until_drained().await;
     while let Err(refusal) = local_copies.refresh(table).await {
         if matches!(refusal, Refusal::UnknownTable { .. }) {
             return;

@@ -55,10 +55,8 @@ impl Node {
         let mut first = None;
         loop {
             let after = all.keys().next_back().copied().unwrap_or_default();
-            let answer = self
-                .catalogue
-                .ask(CatalogueRequest::NodeTables { node, after })
-                .await?;
+            let request = CatalogueRequest::NodeTables { node, after };
+            let answer = self.catalogue.ask(request).await?;
             let CatalogueResponse::Maps { revision, maps } = answer else {
                 return Err(unexpected(&answer));
             };
@@ -89,12 +87,12 @@ impl Node {
         self.local_copies.all_followed();
     }
 
-    /// Applies some maps at a time, not counting those that take longer than `patience`. Where that
+    /// Applies some maps at a time, not counting those that take longer than `wait_max`. Where that
     /// fails, the table's map is fetched again.
     async fn follow_each(
         self: Arc<Self>,
         maps: impl IntoIterator<Item = Fetched>,
-        patience: Duration,
+        wait_max: Duration,
     ) {
         let mut tasks = JoinSet::new();
         let permits = Arc::new(Semaphore::new(TABLES_AT_ONCE));
@@ -103,7 +101,7 @@ impl Node {
             let turn = Arc::clone(&permits).acquire_owned().await;
             tasks.spawn(boxed(async move {
                 let mut follow = pin!(async { node.local_copies.follow(map?).await.map(drop) });
-                let in_time = timeout(patience, &mut follow).await;
+                let in_time = timeout(wait_max, &mut follow).await;
                 drop(turn);
                 let followed = match in_time {
                     Ok(followed) => followed,

@@ -147,7 +147,7 @@ fn a_load_that_the_catalogue_gave_up_is_dropped() {
 /// Rows, log and sessions continue in a later epoch, and a request with the old epoch is told the
 /// new one (I-3).
 #[test]
-fn rows_live_on_in_a_later_epoch() {
+fn rows_survive_a_change_of_epoch() {
     let (world, _node, client) = World::with_table(spec(1, sgd(1.0)));
     until("the table", || client.open(1).is_ok());
     let session = client.open(1).unwrap();

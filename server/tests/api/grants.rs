@@ -229,7 +229,7 @@ fn every_frame_needs_its_level() {
 /// A grant applies to the first request after it. A revocation applies to the first frame after the
 /// node has heard of it, even on open links and sessions.
 #[test]
-fn a_grant_comes_and_goes_under_a_link() {
+fn grant_changes_apply_to_an_open_link() {
     let (world, node, owner) = World::with_table(spec(1, sgd(1.0)));
     let session = owner.open(1).unwrap();
     let push = |client: &Client, sequence, value: f32| {

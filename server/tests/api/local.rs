@@ -53,7 +53,7 @@ fn filled(world: &World, client: &Client) -> (Client, mneme_proto::ids::SessionI
 }
 
 #[test]
-fn both_doors_lead_to_the_same_rows() {
+fn the_local_socket_and_the_network_serve_the_same_rows() {
     let (world, node, client) = World::with_client();
     let (here, session) = filled(&world, &client);
     for door in [&client, &here] {
@@ -216,7 +216,7 @@ fn without_a_grant_there_is_no_lease_on_its_regions() {
 }
 
 #[test]
-fn only_holders_of_a_ticket_are_let_in() {
+fn a_local_session_needs_a_ticket() {
     let world = World::new();
     let node = world.start();
     world.create(spec(1, sgd(1.0)));

@@ -134,7 +134,7 @@ fn a_reset_begins_a_new_epoch() {
 /// I-3: a renewal takes effect only after the node has stopped serving its reassigned shards,
 /// whether or not its watch delivers changes meanwhile.
 #[test]
-fn a_renewal_does_not_outlive_what_was_taken() {
+fn a_lease_renewal_stops_reassigned_shards() {
     let (world, node, client) = World::with_client();
     world.create(spec(1, sgd(1.0)));
     let session = client.open(1).unwrap();
@@ -431,7 +431,7 @@ fn other_principals_are_denied() {
 
 /// The counter of non-finite pushes, and the node's health, over HTTP.
 #[test]
-fn http_tells_health_and_metrics() {
+fn http_serves_health_and_metrics() {
     let (_world, node, client) = World::with_table(spec(1, sgd(1.0)));
     let session = client.open(1).unwrap();
     let nan = bytes(&[f32::NAN]);

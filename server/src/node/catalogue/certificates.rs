@@ -67,16 +67,14 @@ impl CatalogueConnection {
         if known.changed == changed {
             return;
         }
-        let new = match self.ask(CatalogueRequest::Revocations).await {
-            Ok(CatalogueResponse::Revocations(new)) => new,
-            Ok(other) => {
-                tracing::warn!(refusal = %unexpected(&other), "no list of revoked certificates");
-                return;
-            }
-            Err(refusal) => {
-                tracing::warn!(%refusal, "no list of revoked certificates");
-                return;
-            }
+        let fetched = match self.ask(CatalogueRequest::Revocations).await {
+            Ok(CatalogueResponse::Revocations(new)) => Ok(new),
+            Ok(other) => Err(unexpected(&other)),
+            Err(refusal) => Err(refusal),
+        };
+        let new = match fetched {
+            Ok(new) => new,
+            Err(refusal) => return tracing::warn!(%refusal, "cannot fetch the revocation list"),
         };
         let guards = self.revoked.guards.iter();
         guards.for_each(|guard| guard.revoke(&new.list));
@@ -84,7 +82,7 @@ impl CatalogueConnection {
         match block_in_place(|| self.directory.put_revocations(&new)) {
             Ok(()) => *known = new,
             // The next heartbeat fetches and writes the list again.
-            Err(error) => tracing::warn!(%error, "revoked certificates are not on disk"),
+            Err(error) => tracing::warn!(%error, "cannot store the revocation list"),
         }
     }
 }

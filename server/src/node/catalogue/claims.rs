@@ -32,10 +32,10 @@ impl CatalogueConnection {
             incarnation: self.registration.incarnation(),
             claim,
         });
-        match self.ask_until(clock::now() + CLAIM_DEADLINE, request).await {
-            Ok(CatalogueResponse::Claimed { spare_rows }) => Ok(spare_rows),
-            Ok(other) => Err(unexpected(&other)),
-            Err(refusal) => Err(refusal),
+        let deadline = clock::now() + CLAIM_DEADLINE;
+        match self.ask_until(deadline, request).await? {
+            CatalogueResponse::Claimed { spare_rows } => Ok(spare_rows),
+            other => Err(unexpected(&other)),
         }
     }
 }

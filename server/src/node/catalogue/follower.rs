@@ -38,7 +38,7 @@ pub(crate) enum AskError {
     Catalogue(CatalogueError),
     /// The catalogue has another history.
     OtherHistory(DataError),
-    /// The catalogue has this other history, and an operator has told the node to obey it.
+    /// The catalogue has this other history, and an operator has run `mneme node rejoin`.
     TakenBack(Lineage),
 }
 
@@ -54,7 +54,7 @@ impl From<AskError> for NodeError {
             AskError::Catalogue(error) => error.into(),
             AskError::OtherHistory(error) => error.into(),
             AskError::TakenBack(_) => {
-                tracing::warn!("the node was taken back, and starts again");
+                tracing::warn!("the node restarts after `mneme node rejoin`");
                 Self::Rebuilt
             }
         }
@@ -106,10 +106,8 @@ impl Follower {
     /// Writes the history to the data directory if it has changed since the last write. Blocks.
     pub(crate) fn store(&self) -> Result<(), DataError> {
         let mut stored = lock(&self.stored);
-        if self
-            .position()
-            .is_some_and(|position| Some(position) != *stored)
-        {
+        let position = self.position();
+        if position.is_some() && position != *stored {
             let followed = lock(&self.followed).clone();
             self.directory.put_lineage(&followed)?;
             *stored = followed.1.end();
@@ -122,7 +120,7 @@ impl Follower {
     pub(super) fn change_history(&self, lineage: Lineage) -> Result<(), DataError> {
         let folder = self.directory.copy_all_aside()?;
         let folder = folder.display();
-        tracing::warn!("the node obeys this catalogue again; its former files are in {folder}");
+        tracing::warn!("the node has rejoined this catalogue; its former files are in {folder}");
         lock(&self.followed).1 = lineage;
         self.store()
     }

@@ -69,9 +69,8 @@ impl CatalogueConnection {
         };
         let deadline = clock::now() + NODE_LEASE_HELD;
         let fault = self.engine.disk_fault().map(|f| f.0);
-        let health = self
-            .health
-            .report(fault, self.engine.cache_dir.room_bytes());
+        let cache_dir_bytes = self.engine.cache_dir.room_bytes();
+        let health = self.health.report(fault, cache_dir_bytes);
         let unreached = health.unreached.clone();
         let answer = self.follower.ask_with(beat, Some(health), deadline).await;
         let (answer, probe) = answer.map_err(|error| self.refusal_of(error))?;
@@ -117,11 +116,11 @@ impl CatalogueConnection {
                 self.extend_lease(sent_ms, revision);
                 self.record_term(term);
                 self.follow_revocations(revoked).await;
-                roster
-                    .into_iter()
-                    .for_each(|roster| self.record_roster(roster));
+                if let Some(roster) = roster {
+                    self.record_roster(roster);
+                }
             }
-            Ok(other) => tracing::warn!(refusal = %unexpected(&other), "no lease renewal"),
+            Ok(other) => tracing::warn!(refusal = %unexpected(&other), "the lease was not renewed"),
             // This release does not support the cluster version.
             Err(refusal @ Refusal::Conflict { .. }) => {
                 self.stop.request(NodeError::Refused(refusal))
@@ -137,7 +136,7 @@ impl CatalogueConnection {
         {
             match block_in_place(|| self.directory.put_roster(&roster)) {
                 Ok(()) => *kept = roster,
-                Err(error) => tracing::debug!(%error, "the roster was not kept"),
+                Err(error) => tracing::debug!(%error, "cannot store the list of nodes"),
             }
         }
     }

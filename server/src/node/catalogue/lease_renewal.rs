@@ -40,16 +40,13 @@ struct KnownAssignments {
 impl KnownAssignments {
     /// Returns a copy of `table` with the assignments applied. Returns `None` if the assignments
     /// are no newer than the table's map, or change nothing.
-    fn cut(&self, table: &Table) -> Option<Arc<Table>> {
+    fn applied_to(&self, table: &Table) -> Option<Arc<Table>> {
         let (revision, kept) = match self.tables.get(&table.id) {
             Some((revision, kept)) => (*revision, kept.as_slice()),
             None => (self.complete, &[][..]),
         };
         let served = self.served.get(&table.id).copied().unwrap_or_default();
-        (served < revision)
-            .then(|| keep_only(table, kept))
-            .flatten()
-            .map(Arc::new)
+        (served < revision).then(|| keep_only(table, kept).map(Arc::new))?
     }
 }
 
@@ -126,18 +123,14 @@ impl CatalogueConnection {
             let listed = assignments.tables.iter();
             listed.filter_map(|(id, _)| tables.get(*id)).collect()
         };
-        let listed = assignments.tables.into_iter();
-        heard
-            .tables
-            .extend(listed.map(|(id, kept)| (id, (revision, kept))));
-        let cut: Vec<_> = concerned
-            .iter()
-            .filter_map(|table| heard.cut(table))
-            .collect();
-        tables.replace(&cut);
+        for (id, kept) in assignments.tables {
+            heard.tables.insert(id, (revision, kept));
+        }
+        let changed = Vec::from_iter(concerned.iter().filter_map(|table| heard.applied_to(table)));
+        tables.replace(&changed);
         // RDMA READs ignore region headers, so deregister now: the next heartbeat confirms that
         // these copies have stopped, and their successors may then serve.
-        for table in &cut {
+        for table in &changed {
             for (_, shard) in table.shards().filter(|(_, shard)| !shard.is_serving()) {
                 let region = shard.core().rows().header().region;
                 self.sharing.rdma().deregister(table.id, region);
@@ -180,7 +173,7 @@ impl CatalogueConnection {
         let revision = table.revision;
         let mut heard = lock(&self.assigned.0);
         heard.served.insert(table.id, revision);
-        let mut table = heard.cut(&table).unwrap_or(table);
+        let mut table = heard.applied_to(&table).unwrap_or(table);
         match heard.grants.get(&table.id) {
             Some((newer, grants)) if *newer > revision => {
                 Arc::make_mut(&mut table).grants = Arc::clone(grants)

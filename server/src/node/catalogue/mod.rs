@@ -281,21 +281,15 @@ impl CatalogueConnection {
         let known = known.as_ref().map(|(revision, map)| (*revision, &map[..]));
         let deadline = clock::now() + CATALOGUE_DEADLINE;
         let ask = |request| self.ask_until(deadline, request);
-        self.decode_map(
-            self.fetcher
-                .fetch(&self.follower.link, table, known, ask)
-                .await?,
-        )
+        let archive = self.fetcher.fetch(&self.follower.link, table, known, ask);
+        self.decode_map(archive.await?)
     }
 
     /// Decodes a map that the catalogue has sent, and keeps its archive.
     pub(super) fn decode_map(&self, archive: Bytes) -> Result<TableMap, Refusal> {
         let map = TableMap::from_bytes(&archive).map_err(internal)?;
-        if map
-            .nodes
-            .iter()
-            .any(|entry| entry.node == self.registration.node)
-        {
+        let own = self.registration.node;
+        if map.nodes.iter().any(|entry| entry.node == own) {
             lock(&self.maps).insert(map.table, (map.revision, archive));
         }
         Ok(map)

@@ -28,12 +28,10 @@ impl NumberBlock {
 
     /// Returns a random block outside the range that catalogues allocate from (I-6), for a process
     /// that serves without a catalogue.
-    pub(crate) fn of_nobody() -> Self {
+    pub(crate) fn self_drawn() -> Self {
         let next = Generation::SELF_DRAWN.0 | mneme_host::random::<u64>() >> 2;
-        Self {
-            next,
-            end: u64::MAX,
-        }
+        let end = u64::MAX;
+        Self { next, end }
     }
 
     /// The next number, as a region generation.
@@ -49,13 +47,10 @@ impl NumberBlock {
     /// Takes the first `count` numbers out of the block.
     pub(crate) fn split(&mut self, count: u64) -> Self {
         assert!(count <= self.left(), "more numbers than the block has");
-        let end = self.next + count;
-        let taken = Self {
-            next: self.next,
-            end,
-        };
-        self.next = end;
-        taken
+        let next = self.next;
+        self.next += count;
+        let end = self.next;
+        Self { next, end }
     }
 
     /// Takes the next number, which has never been used (I-6), as a region's id and generation.
@@ -109,10 +104,8 @@ impl CatalogueConnection {
                 other => return Err(unexpected(&other)),
             }
             if block.left() < count {
-                let why = format!(
-                    "{count} region generations were asked, {} came",
-                    block.left()
-                );
+                let given = block.left();
+                let why = format!("the catalogue gave {given} of {count} region generations");
                 return Err(Refusal::internal(why));
             }
         }

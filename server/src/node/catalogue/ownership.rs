@@ -112,12 +112,12 @@ impl Ownership {
         let offline = self.check_name(self.name.as_deref(), name);
         // If the name differs from the recorded one, only the catalogue can confirm that the node
         // was renamed.
-        let patience = match offline {
+        let wait_max = match offline {
             Ok(()) => MAJORITY_WAIT,
             Err(_) => CATALOGUE_DEADLINE,
         };
         let found = if self.has_tables {
-            find_majority(catalogue, patience).await?
+            find_majority(catalogue, wait_max).await?
         } else {
             Some(wait_for_catalogue(catalogue).await?)
         };

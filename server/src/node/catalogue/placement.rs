@@ -17,11 +17,7 @@ impl Registration {
     /// another process (incarnation) of this node: such a map must not create or drop shards.
     pub(crate) fn local_shards_of(&self, map: &TableMap) -> Result<Vec<LocalShard>, Refusal> {
         let ours = self.incarnation();
-        let own = |node: u32| {
-            map.nodes
-                .get(node as usize)
-                .is_some_and(|n| n.node == self.node)
-        };
+        let own = |at: u32| map.nodes.get(at as usize).map(|n| n.node) == Some(self.node);
         let local = |shard: &ShardEntry| {
             let replica = shard.replicas.iter().find(|r| own(r.node));
             if let Some(replica) = replica.filter(|r| r.incarnation != ours) {
@@ -50,10 +46,8 @@ impl Registration {
         for (shard, copy) in map.moves.kept.iter().filter(|_| map.generation.0 == 0) {
             if let Some(local) = places.get_mut(shard.0 as usize) {
                 local.kept = Some(Epoch(copy.0));
-                local.is_kept_alone = map
-                    .live_copies(&map.shards[shard.0 as usize])
-                    .next()
-                    .is_none();
+                let entry = &map.shards[shard.0 as usize];
+                local.is_kept_alone = map.live_copies(entry).next().is_none();
             }
         }
         Ok(places)
@@ -76,18 +70,13 @@ impl Registration {
                 hands_over: entry.hands_over,
             }));
         } else if joiner.is_some_and(|node| (node.node, node.incarnation) == own) {
-            let live = map
-                .live_copies(shard)
-                .map(|copy| &map.nodes[copy.node as usize]);
-            let mut sources: Vec<_> = live.map(|node| peer(node, false)).collect();
+            let source = |copy: &ReplicaEntry| peer(&map.nodes[copy.node as usize], false);
+            let mut sources: Vec<_> = map.live_copies(shard).map(source).collect();
             // Prefer the leaving node, which may hold unique files. Rotate the rest by shard.
             let turn = entry.shard.0 as usize % sources.len().max(1);
             sources.rotate_left(turn);
             sources.shared_sort_by_key(|source| Some(source.member.node) != entry.leaver);
-            let primary = shard
-                .primary()
-                .and_then(|copy| map.nodes.get(copy.node as usize));
-            local.role = ShardRole::Backup(primary.map(|node| node.name.clone()));
+            local.role = backup_role(map, shard);
             local.moving = Some(Arc::new(MoveRole::Joiner { sources }));
         }
     }
@@ -101,13 +90,18 @@ fn role_of(map: &TableMap, shard: &ShardEntry, own: &ReplicaEntry) -> ShardRole 
         return ShardRole::default();
     }
     let node_of = |replica: &ReplicaEntry| map.nodes.get(replica.node as usize);
-    let primary = shard.primary();
-    if primary.is_none_or(|primary| primary.node != own.node) {
-        return ShardRole::Backup(primary.and_then(node_of).map(|node| node.name.clone()));
+    if shard.primary().map(|primary| primary.node) != Some(own.node) {
+        return backup_role(map, shard);
     }
     let others = shard.replicas.iter().filter(|other| other.node != own.node);
     let peers = others.filter_map(|replica| Some(peer(node_of(replica)?, replica.lost)));
     ShardRole::Primary(peers.collect())
+}
+
+/// The role of a backup of `shard`, which names the primary.
+fn backup_role(map: &TableMap, shard: &ShardEntry) -> ShardRole {
+    let name = |copy: &ReplicaEntry| Some(map.nodes.get(copy.node as usize)?.name.clone());
+    ShardRole::Backup(shard.primary().and_then(name))
 }
 
 /// The name and address by which to dial `node`. `is_gone` says that it has lost its copy.

@@ -141,12 +141,8 @@ impl Registrant<'_> {
             succeeds,
         };
         if let OwnCatalogue::Away(entered) = own {
-            return Ok(self.registered(
-                entered,
-                NumberBlock::of_nobody(),
-                pools,
-                Some(registration),
-            ));
+            let numbers = NumberBlock::self_drawn();
+            return Ok(self.registered(entered, numbers, pools, Some(registration)));
         }
         let (entered, numbers, revision) = ask_to_register(catalogue, registration).await?;
         let is_recorded = record(self.directory, self.ownership, &entered, &self.name)?;
@@ -169,6 +165,7 @@ impl Registrant<'_> {
         pools: Pools,
         pending: Option<NodeRegistration>,
     ) -> Registered {
+        let own = (entered.incarnation, numbers.first());
         let registration = Registration {
             cluster: entered.cluster,
             node: entered.node,
@@ -176,11 +173,7 @@ impl Registrant<'_> {
             address: self.address,
             domain: self.domain,
             last: entered.incarnation,
-            own: watch::Sender::new(
-                pending
-                    .is_none()
-                    .then(|| (entered.incarnation, numbers.first())),
-            ),
+            own: watch::Sender::new(pending.is_none().then_some(own)),
         };
         Registered {
             registration: Arc::new(registration),
@@ -196,22 +189,16 @@ impl Registrant<'_> {
     /// Returns the node's pools after checking that their contents belong to this cluster. Pools on
     /// a device are also claimed for this node.
     fn pools(&self, cluster: ClusterId) -> Result<Pools, NodeError> {
-        for pool in self
-            .pools
-            .iter()
-            .filter(|pool| pool.spec().device.is_some())
-        {
+        let is_on_device = |pool: &&Arc<Pool>| pool.spec().device.is_some();
+        for pool in self.pools.iter().filter(is_on_device) {
             pool.claim(&Owner {
                 cluster,
                 name: self.name.clone(),
                 directory: self.directory.id()?,
             })?;
         }
-        Ok(
-            Pools::new(self.pools, cluster, &self.address, self.host.as_deref())?
-                .with_rdma(self.rdma)
-                .with_tcp(self.tcp),
-        )
+        let pools = Pools::new(self.pools, cluster, &self.address, self.host.as_deref())?;
+        Ok(pools.with_rdma(self.rdma).with_tcp(self.tcp))
     }
 }
 
@@ -255,7 +242,7 @@ fn record(
     match directory.put_identity(own, name) {
         Ok(()) => Ok(true),
         Err(error) if ownership.last.is_some_and(is_same) => {
-            tracing::warn!("{error}: the record is written when there is room");
+            tracing::warn!("{error}: the record will be written when the disk has room");
             Ok(false)
         }
         Err(error) => Err(error.into()),
@@ -293,7 +280,7 @@ pub(super) async fn wait_for_catalogue(
     if let Ok(found) = timeout(SILENCE_TOLD, &mut finding).await {
         return found;
     }
-    tracing::warn!("no member of the catalogue answers yet: it is asked again");
+    tracing::warn!("no member of the catalogue answers yet: the node keeps trying");
     finding.await
 }
 
@@ -340,11 +327,8 @@ async fn ask_to_register(
                 node,
                 incarnation,
             };
-            Ok((
-                entered,
-                NumberBlock::new(first_generation, generations),
-                revision,
-            ))
+            let numbers = NumberBlock::new(first_generation, generations);
+            Ok((entered, numbers, revision))
         }
         other => Err(unexpected(&other).into()),
     }

@@ -86,12 +86,9 @@ impl DataDir {
     fn free_name_aside(&self, name: &str) -> Result<PathBuf, DataError> {
         let aside = self.root.join("aside");
         make_dir(&aside)?;
-        let numbered = (1..).map(|number| format!("{name}.{number}"));
-        let mut paths = std::iter::once(name.to_owned())
-            .chain(numbered)
-            .map(|n| aside.join(n));
-        Ok(paths
-            .find(|path| !path.exists())
-            .expect("the numbers do not end"))
+        let numbered = (1..).map(|number| aside.join(format!("{name}.{number}")));
+        let mut paths = std::iter::once(aside.join(name)).chain(numbered);
+        let free = paths.find(|path| !path.exists());
+        Ok(free.expect("the numbers do not end"))
     }
 }

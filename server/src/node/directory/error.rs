@@ -33,7 +33,7 @@ pub enum DataError {
     /// The directory was made by a node of another cluster.
     #[error(
         "{} has tables of cluster {found:016x}, the catalogue is that of cluster {wanted:016x}: \
-         name its own catalogue, or use another --data", path.display(), found = found.0,
+         give the node its own --catalogue, or another --data", path.display(), found = found.0,
         wanted = wanted.0
     )]
     OtherCluster {

@@ -22,10 +22,8 @@ pub(super) fn entries(dir: &Path) -> Result<Vec<(String, PathBuf)>, DataError> {
     };
     let entry = |entry: io::Result<fs::DirEntry>| {
         let entry = entry.map_err(|e| DataError::file(dir, e))?;
-        Ok((
-            entry.file_name().to_string_lossy().into_owned(),
-            entry.path(),
-        ))
+        let name = entry.file_name().to_string_lossy().into_owned();
+        Ok((name, entry.path()))
     };
     let mut entries = read.map(entry).collect::<Result<Vec<_>, _>>()?;
     entries.shared_sort();

@@ -57,27 +57,22 @@ pub use records::{IncarnationRecord, IncarnationRecord as Life, MutableRecord};
 pub use replaced::ReplacedFile;
 pub(crate) use tables::StoredTable;
 
-/// The names of the files and folders that belong in a data directory.
-const OWN_NAMES: [&str; 18] = [
-    "lock",
+/// The records at the top of a data directory. Each may have a leftover `NAME.tmp` beside it.
+const RECORD_NAMES: [&str; 7] = [
     "id",
-    "id.tmp",
     "life",
-    "life.tmp",
     "lineage",
-    "lineage.tmp",
     "owner",
-    "owner.tmp",
     "positions",
-    "positions.tmp",
     "roster",
-    "roster.tmp",
     "revoked",
-    "revoked.tmp",
-    "tables",
-    "aside",
-    "wal",
 ];
+
+/// Whether a file or folder of this name belongs in a data directory.
+fn is_own_name(name: &str) -> bool {
+    ["lock", "tables", "aside", "wal"].contains(&name)
+        || RECORD_NAMES.contains(&name.strip_suffix(".tmp").unwrap_or(name))
+}
 
 /// All mutable shards of a table on this node.
 pub type MutableRecords = BTreeMap<ShardIndex, MutableRecord>;
@@ -123,8 +118,7 @@ impl DataDir {
                 "it is the data directory of a catalogue member: give the node its own --data";
             return Err(DataError::record(root, why));
         }
-        let own = |name: &str| OWN_NAMES.contains(&name);
-        private::directory(root, own)
+        private::directory(root, is_own_name)
             .and_then(|()| private::directory(&root.join("tables"), |_| true))
             .map_err(|e| DataError::file(root, e))?;
         let path = root.join("lock");
@@ -141,14 +135,10 @@ impl DataDir {
     /// Opens and locks a directory that exists, and changes nothing in it.
     pub(crate) fn open_existing(root: &Path) -> Result<Self, DataError> {
         fs::metadata(root).map_err(|e| DataError::file(root, e))?;
-        if !["tables", "life", "owner", "wal"]
-            .iter()
-            .any(|name| root.join(name).exists())
-        {
-            return Err(DataError::record(
-                root,
-                "it is not the data directory of a node",
-            ));
+        let has = |name| root.join(name).exists();
+        if !["tables", "life", "owner", "wal"].into_iter().any(has) {
+            let why = "it is not the data directory of a node";
+            return Err(DataError::record(root, why));
         }
         Self::locked(root, File::open(root.join("lock")).ok())
     }
@@ -339,10 +329,7 @@ impl DataDir {
     /// # Errors
     /// [`DataError::File`].
     pub fn put_mutable(&self, table: TableId, records: &MutableRecords) -> Result<(), DataError> {
-        let records: Vec<_> = records
-            .iter()
-            .map(|(shard, record)| (*shard, *record))
-            .collect();
+        let records = Vec::from_iter(records.clone());
         write_record(&self.table_dir(table).join("mutable"), &records)
     }
 

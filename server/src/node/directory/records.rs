@@ -148,10 +148,8 @@ pub(super) fn read_record_as<T>(
 ) -> Result<Option<T>, DataError> {
     let bytes = match fs::metadata(path) {
         Ok(meta) if meta.len() > RECORD_BYTES_MAX => {
-            let why = format!(
-                "{} B are over the limit of {RECORD_BYTES_MAX} B",
-                meta.len()
-            );
+            let size = meta.len();
+            let why = format!("{size} B are over the limit of {RECORD_BYTES_MAX} B");
             return Err(DataError::record(path, why));
         }
         Ok(_) => fs::read(path).map_err(|e| DataError::file(path, e))?,
@@ -159,10 +157,8 @@ pub(super) fn read_record_as<T>(
         Err(e) => return Err(DataError::file(path, e)),
     };
     let Some((header, body)) = bytes.split_at_checked(HEADER_BYTES) else {
-        return Err(DataError::record(
-            path,
-            format!("{} B are no record", bytes.len()),
-        ));
+        let why = format!("it has {} B, too few for a record", bytes.len());
+        return Err(DataError::record(path, why));
     };
     let word = |at: usize| u32::from_le_bytes([0, 1, 2, 3].map(|i| header[at + i]));
     if header[..4] != MAGIC {
@@ -170,7 +166,7 @@ pub(super) fn read_record_as<T>(
     }
     let format = word(4);
     if !(FORMAT_1..=FORMAT).contains(&format) {
-        let why = format!("it was made by format {format}, this version has {FORMAT}");
+        let why = format!("it has format {format}, and this release reads 1 to {FORMAT}");
         return Err(DataError::record(path, why));
     }
     let found = crc32c::crc32c(body);

@@ -39,11 +39,8 @@ impl ReplacedFile {
 /// Lists the replaced shards in a table's folder. If a shard has several files, only the newest
 /// copy is listed.
 pub(super) fn list(table: &Path) -> Result<BTreeMap<ShardIndex, ReplacedFile>, DataError> {
-    let entries = entries(&table.join(FOLDER))?;
-    let mut files: Vec<_> = entries
-        .iter()
-        .filter_map(|(name, _)| ReplacedFile::parse(name))
-        .collect();
+    let entries = entries(&table.join(FOLDER))?.into_iter();
+    let mut files = Vec::from_iter(entries.filter_map(|(name, _)| ReplacedFile::parse(&name)));
     files.shared_sort_by_key(|(_, file)| file.began);
     Ok(files.into_iter().collect())
 }

@@ -27,7 +27,7 @@ fn record(table: TableId) -> TableRecord {
 const TABLE: TableId = TableId(7);
 
 #[test]
-fn what_was_put_is_found_and_what_was_dropped_is_not() {
+fn stored_tables_are_found_until_they_are_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let data = DataDir::open(dir.path()).unwrap();
     assert_matches!(DataDir::open(dir.path()), Err(DataError::Locked { .. }));
@@ -68,7 +68,7 @@ fn what_was_put_is_found_and_what_was_dropped_is_not() {
 
 /// `golden/` has a table's record as a node of version 1 left it.
 #[test]
-fn what_version_1_left_is_found() {
+fn records_of_format_1_are_read() {
     let dir = tempfile::tempdir().unwrap();
     let data = DataDir::open(dir.path()).unwrap();
     let table = dir.path().join("tables/7");
@@ -84,7 +84,7 @@ fn what_version_1_left_is_found() {
 }
 
 #[test]
-fn damage_and_other_versions_are_named() {
+fn errors_name_damage_and_unknown_formats() {
     let dir = tempfile::tempdir().unwrap();
     let data = DataDir::open(dir.path()).unwrap();
     data.put_table(&record(TABLE)).unwrap();
@@ -98,7 +98,7 @@ fn damage_and_other_versions_are_named() {
         (&flipped[..], "damaged"),
         (&newer[..], "format 9"),
         (&whole[..whole.len() - 1], "damaged"),
-        (&whole[..7], "no record"),
+        (&whole[..7], "too few for a record"),
         (b"something else", "not a record"),
     ] {
         fs::write(&path, bytes).unwrap();

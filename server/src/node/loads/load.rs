@@ -11,7 +11,7 @@ use mneme_memory::{SealedBuilder, plan};
 use mneme_net::Principal;
 use mneme_proto::batch;
 use mneme_proto::control::NodeResponse;
-use mneme_proto::frame::{FrameError, FrameKind, LoadHeader, LoadView};
+use mneme_proto::frame::{FrameKind, LoadHeader, LoadView};
 use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
 
@@ -47,7 +47,7 @@ impl Loads {
             return Err(conflict(generation, FINISHED));
         }
         let permit = (self.open).permit((table.id, generation), loader, &table.spec.tenant)?;
-        let maker = self.storage.shard_maker(&table.spec, &table.rules);
+        let maker = self.storage.shard_maker(&table);
         for (shard, rows) in &shards {
             if !table.owns(*shard) {
                 return Err(Refusal::NotServed { shard: *shard });
@@ -80,19 +80,18 @@ impl Loads {
         // Some pools clear all pages now, which takes long, so shards are built in parallel. With
         // several pools or on disk they are built serially, because each depends on the space left.
         let shards = match maker.choice.count() {
-            1 if !table.rules.on_disk => self.local_copies.engine.in_bulk(specs, build),
+            1 if !table.rules.on_disk => self.engine.in_bulk(specs, build),
             _ => block_in_place(|| specs.map(build).collect()),
         }?;
         let shards = shards.into_iter().collect();
         let load = OpenLoad::new(table.rules.row_bytes as u32, shards, permit);
         *load.claimed.lock().await = capacity;
         self.open.insert((table.id, generation), load);
-        if self.local_copies.engine.tables.get(table.id).is_none() {
+        if self.engine.tables.get(table.id).is_none() {
             // The table was dropped during the allocation, so the load will never be finished.
             self.open.forget_table(table.id);
-            return Err(Refusal::UnknownTable {
-                table: table.spec.name.clone(),
-            });
+            let table = table.spec.name.clone();
+            return Err(Refusal::UnknownTable { table });
         }
         Ok(NodeResponse::Done)
     }
@@ -137,11 +136,11 @@ impl Loads {
         generation: TableGeneration,
     ) -> Result<(), Refusal> {
         if generation.0 == 0 || table.sealed.contains_key(&generation) {
-            let why = "it is published: ask the catalogue for another";
+            let why = "this version is already published: begin a new load";
             return Err(conflict(generation, why));
         }
         if !(self.catalogue.map_of(table.id).await?.loads).contains(&generation) {
-            let why = "the node's catalogue has not begun it, or has given it up: load again";
+            let why = "the node's catalogue does not list it as an open load: load again";
             return Err(conflict(generation, why));
         }
         Ok(())
@@ -153,22 +152,17 @@ impl Loads {
     /// [`Refusal::Malformed`], [`Refusal::Shape`], or [`Refusal::Conflict`] if the load is unknown.
     /// After an error, none of the rows of the shard concerned has been stored.
     pub(crate) async fn load_rows(&self, body: Bytes) -> Result<(), Refusal> {
-        let shares_core = self.local_copies.engine.shares_core();
+        let shares_core = self.engine.shares_core();
         let Some(several) = LoadHeader::several(&body) else {
             return self.load_shard(&body, shares_core).await;
         };
         for item in batch::parse(several).map_err(malformed)? {
-            match item {
+            let own = match item {
                 // The caller's grant was checked for the outer header (I-13).
-                Some((FrameKind::Load, own)) if load_of(own) == load_of(&body) => {
-                    self.load_shard(own, shares_core).await?
-                }
-                _ => {
-                    return Err(Refusal::malformed(
-                        "a load frame holds rows of one load only",
-                    ));
-                }
-            }
+                Some((FrameKind::Load, own)) if load_of(own) == load_of(&body) => own,
+                _ => return Err(malformed("a load frame holds rows of one load only")),
+            };
+            self.load_shard(own, shares_core).await?;
         }
         Ok(())
     }
@@ -224,15 +218,12 @@ impl Loads {
             let sealed = builder.finish().map_err(|error| seal_refused(&error))?;
             Ok::<_, Refusal>((shard, Arc::new(sealed)))
         };
-        let sealed = self
-            .local_copies
-            .engine
-            .in_bulk(load.take_shards(), finish)?;
+        let sealed = self.engine.in_bulk(load.take_shards(), finish)?;
         let sealed = sealed.into_iter().collect();
         self.stage(&table, generation, sealed).await
     }
 }
 
-fn malformed(error: FrameError) -> Refusal {
+fn malformed(error: impl ToString) -> Refusal {
     Refusal::malformed(error.to_string())
 }

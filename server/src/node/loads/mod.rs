@@ -12,16 +12,17 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use mneme_proto::ids::{ShardIndex, TableGeneration};
+use mneme_proto::ids::ShardIndex;
 use mneme_proto::refusal::Refusal;
 
 use super::catalogue::CatalogueConnection;
 use super::local_copies::LocalCopies;
-use super::open_loads::OpenLoads;
+use super::open_loads::{OpenLoads, conflict};
 use super::relocation::Relocator;
 use super::storage::Storage;
 use crate::bulk::restore::RestoredRows;
 use crate::bulk::seal::seal_refused;
+use crate::engine::Engine;
 use crate::tables::Table;
 
 /// Builds sealed versions and stages them until the catalogue publishes them.
@@ -29,6 +30,7 @@ use crate::tables::Table;
 pub(crate) struct Loads {
     local_copies: Arc<LocalCopies>,
     catalogue: Arc<CatalogueConnection>,
+    engine: Arc<Engine>,
     storage: Arc<Storage>,
     relocator: Arc<Relocator>,
     /// Shared with [`LocalCopies`], which ends the loads that a newer map does not list.
@@ -40,6 +42,7 @@ impl Loads {
         Self {
             local_copies: Arc::clone(local_copies),
             catalogue: Arc::clone(&local_copies.catalogue),
+            engine: Arc::clone(&local_copies.engine),
             storage: Arc::clone(&local_copies.storage),
             relocator: Arc::clone(relocator),
             open: Arc::clone(&local_copies.open_loads),
@@ -62,8 +65,4 @@ impl RestoredRows for Loads {
 }
 
 /// The reason for refusing a load whose version number is already staged.
-const FINISHED: &str = "it is finished: ask the catalogue for another";
-
-fn conflict(generation: TableGeneration, why: &str) -> Refusal {
-    Refusal::conflict(format!("the load of generation {generation}"), why)
-}
+const FINISHED: &str = "this version is already staged: begin a new load";

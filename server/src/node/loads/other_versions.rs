@@ -1,5 +1,6 @@
 //! Reads the previous and the staged versions after a start, when the published ones are served.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 
 use mneme_proto::ids::TableGeneration;
@@ -12,40 +13,26 @@ use crate::tables::Table;
 impl Loads {
     /// Reads the versions that the first maps have left on disk. No table is locked meanwhile.
     pub(crate) async fn load_other_versions(&self) {
-        for id in self.local_copies.held.ids() {
-            let held = self.local_copies.held.lock(id).await;
-            let unread = held
-                .versions
-                .files
-                .iter()
-                .filter(|(_, files)| held.versions.defers_versions && !files.is_empty());
-            let unread = Vec::from_iter(unread.map(|(version, _)| *version));
-            let mut wanted = held.versions.staged.clone();
+        let tables = &self.local_copies.held;
+        for id in tables.ids() {
+            let held = tables.lock(id).await;
+            let versions = &held.versions;
+            let is_unread =
+                |(_, files): &(_, &BTreeMap<_, _>)| versions.defers_versions && !files.is_empty();
+            let unread = Vec::from_iter(versions.files.iter().filter(is_unread).map(|(of, _)| *of));
+            let mut wanted = versions.staged.clone();
             drop(held);
-            if let Some(table) = self
-                .local_copies
-                .engine
-                .tables
-                .get(id)
-                .map(|table| without_rows(&table))
-            {
+            if let Some(table) = self.engine.tables.get(id).map(|table| without_rows(&table)) {
                 wanted.insert(table.previous);
-                for version in unread
-                    .iter()
-                    .filter(|v| wanted.contains(v) && !table.keeps_on_disk(**v))
-                {
-                    self.load_version(&table, *version).await;
+                for &version in &unread {
+                    if wanted.contains(&version) && !table.keeps_on_disk(version) {
+                        self.load_version(&table, version).await;
+                    }
                 }
             }
-            self.local_copies
-                .held
-                .lock(id)
-                .await
-                .versions
-                .defers_versions = false;
+            tables.lock(id).await.versions.defers_versions = false;
             if !unread.is_empty() {
-                // This serves and reports them. It tries failed files again, and notes their
-                // errors.
+                // This serves and reports them, retries failed files and records their errors.
                 self.local_copies.follow_table(id).await;
             }
         }
@@ -54,21 +41,15 @@ impl Loads {
     async fn load_version(&self, table: &Table, version: TableGeneration) {
         let held = self.local_copies.held.lock(table.id).await;
         let files = held.versions.unread(version);
-        let maker = self
-            .storage
-            .shard_maker(&table.spec, &table.rules)
-            .by_record(&held.pools);
+        let maker = self.storage.shard_maker(table).by_record(&held.pools);
         drop(held);
         let numbers = || self.catalogue.numbers(files.len() as u64);
         let mut numbers = until_done("reading a version", numbers).await;
         let shards = files.iter().map(|file| (file, numbers.split(1)));
-        let Ok(read) = self
-            .local_copies
-            .engine
-            .in_bulk(shards, |((shard, file), mut numbers)| {
-                let rows = maker.load(version, *shard, file, false, &mut numbers);
-                Ok::<_, Infallible>(rows.map(|rows| (*shard, rows)))
-            });
+        let Ok(read) = self.engine.in_bulk(shards, |((shard, file), mut numbers)| {
+            let rows = maker.load(version, *shard, file, false, &mut numbers);
+            Ok::<_, Infallible>(rows.map(|rows| (*shard, rows)))
+        });
         let mut held = self.local_copies.held.lock(table.id).await;
         let unread = held.versions.unread(version);
         for (shard, rows) in read.into_iter().flatten() {

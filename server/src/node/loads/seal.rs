@@ -20,7 +20,7 @@ use crate::limits::SEAL_ENTRY_WAIT;
 use crate::log::Primary;
 use crate::shard::rows::Capacity;
 use crate::shard::work::Work;
-use crate::tables::{Commit, LocalShard, MutableShard, Outage, Table};
+use crate::tables::{Commit, LocalShard, MutableShard, Outage, SealedSet, Table};
 
 /// Counts the rows and string-id bytes in the table's mutable shards on this node.
 fn capacity_of_rows(table: &Table) -> Capacity {
@@ -68,7 +68,7 @@ impl Loads {
         let shards = Vec::from_iter(table.shards().map(|(_, shard)| &**shard));
         set_sealed(shards.clone(), generation, true).await?;
         until_sealed(&shards, generation).await?;
-        let maker = self.storage.shard_maker(&table.spec, &table.rules);
+        let maker = self.storage.shard_maker(&table);
         // Allocate serially, so that each shard's choice of a pool sees the previous allocations.
         let begin = |(index, shard)| {
             let shard: &Arc<MutableShard> = shard;
@@ -88,12 +88,9 @@ impl Loads {
         };
         let begun: Result<Vec<_>, Refusal> =
             block_in_place(|| yielding::scope(|| table.shards().map(begin).collect()));
-        let sealed = begun.and_then(|begun| self.local_copies.engine.in_bulk(begun, copy));
-        let staged = match sealed {
-            Ok(sealed) => {
-                self.stage(&table, generation, sealed.into_iter().collect())
-                    .await
-            }
+        let sealed = begun.and_then(|begun| self.engine.in_bulk(begun, copy));
+        let staged = match sealed.map(SealedSet::from_iter) {
+            Ok(sealed) => self.stage(&table, generation, sealed).await,
             Err(refusal) => Err(refusal),
         };
         drop(copying);

@@ -29,18 +29,14 @@ impl Loads {
         sealed: BTreeMap<ShardIndex, Arc<SealedShard>>,
     ) -> Result<NodeResponse, Refusal> {
         let _staging = self.lock_staging(table.id).await;
-        // An abort after this check waits for that lock, and then finds the staged
-        // generation.
+        // An abort after this check waits for that lock, and then finds the staged generation.
         if self.open.was_given_up((table.id, generation)) {
-            let why = "it was given up while it was being sealed";
+            let why = "it was aborted while it was being sealed";
             return Err(conflict(generation, why));
         }
         let unwritten = sealed.values().filter(|shard| !shard.has_file());
-        self.storage.check_room(
-            unwritten
-                .map(|shard| self.storage.pools.describe_sealed(shard).bytes)
-                .sum(),
-        )?;
+        let bytes = unwritten.map(|shard| self.storage.pools.describe_sealed(shard).bytes);
+        self.storage.check_room(bytes.sum())?;
         let unknown = || Refusal::UnknownTable {
             table: table.spec.name.clone(),
         };
@@ -56,10 +52,7 @@ impl Loads {
         let revision = held.revision;
         drop(held);
         let save = |(rows, path): (&Arc<SealedShard>, PathBuf)| rows.save(&path).map_err(internal);
-        let saved = self
-            .local_copies
-            .engine
-            .in_bulk(sealed.values().zip(paths), save);
+        let saved = self.engine.in_bulk(sealed.values().zip(paths), save);
         let mut held = self.local_copies.held.lock(table.id).await;
         let saved = held.record.as_ref().ok_or_else(unknown).and(saved);
         if let Err(refusal) = saved {
@@ -103,10 +96,7 @@ impl Loads {
     ) -> Option<Vec<SealedReplica>> {
         let _staging = self.lock_staging(table.id).await;
         let held = self.local_copies.held.lock(table.id).await;
-        held.versions
-            .sealed
-            .get(&generation)
-            .map(|set| self.replicas(set))
+        Some(self.replicas(held.versions.sealed.get(&generation)?))
     }
 
     fn replicas(&self, set: &SealedSet) -> Vec<SealedReplica> {
@@ -157,9 +147,8 @@ impl Loads {
                 held.reported.clear();
                 return Ok(NodeResponse::Done);
             } else if map.loads.contains(&generation) && first.is_some_and(is_stale) {
-                return Err(Refusal::unavailable(
-                    "the catalogue has not given the load up yet",
-                ));
+                let why = "the catalogue has not aborted the load yet";
+                return Err(Refusal::unavailable(why));
             }
         }
         if held.versions.staged.remove(&generation) {
@@ -184,26 +173,21 @@ impl Loads {
     /// meanwhile are only removed from the list.
     pub(crate) async fn forget_idle_loads(&self) {
         // Also time the seals that arrived by replication: their client may never call this node.
-        let tables = self.local_copies.engine.tables.all();
+        let tables = self.engine.tables.all();
         for table in tables.iter().filter(|table| table.is_replicated) {
             for load in table.shards().flat_map(|(_, s)| s.core().pending_seals()) {
                 self.open.time_seal((table.id, load), now_ms());
             }
         }
         for (table, generation) in self.open.idle(now_ms()) {
-            let published = self
-                .local_copies
-                .engine
-                .tables
-                .get(table)
-                .is_some_and(|t| t.sealed.contains_key(&generation));
-            if published {
+            let is_published = |table: Arc<Table>| table.sealed.contains_key(&generation);
+            if self.engine.tables.get(table).is_some_and(is_published) {
                 self.open.end_seal((table, generation));
                 continue;
             }
-            tracing::warn!(%table, %generation, "an idle load is forgotten");
+            tracing::warn!(%table, %generation, "an idle load is aborted");
             if let Err(refusal) = self.abandon_load(table, generation).await {
-                tracing::warn!(%table, %generation, %refusal, "an idle load could not be dropped");
+                tracing::warn!(%table, %generation, %refusal, "cannot abort an idle load");
             }
         }
     }

@@ -39,13 +39,9 @@ impl LocalCopies {
                 "no optimizer has {state_bytes} B of state"
             )));
         }
-        let bytes = table
-            .shards()
-            .map(|(_, shard)| shard.reader.rows())
-            .sum::<u64>();
-        self.storage
-            .wait_for_memory(&table, bytes * u64::from(state_bytes))
-            .await;
+        let rows: u64 = table.shards().map(|(_, shard)| shard.reader.rows()).sum();
+        let bytes = rows * u64::from(state_bytes);
+        self.storage.wait_for_memory(&table, bytes).await;
 
         // State that is being added must not count twice.
         let _idle = self.lock_preparing(table.id).await;
@@ -53,13 +49,11 @@ impl LocalCopies {
         let mut charges = Vec::new();
         for (_, shard) in held.copies.loaded() {
             let core = shard.core();
-            if core.rows().state_bytes() == 0 {
-                let added = core
-                    .rows()
-                    .new_state(RegionId(0), vec![0; state_bytes as usize]);
-                let charge = added
-                    .bytes_needed()
-                    .and_then(|bytes| Charge::new(core.rows().pool(), bytes));
+            let rows = core.rows();
+            if rows.state_bytes() == 0 {
+                let added = rows.new_state(RegionId(0), vec![0; state_bytes as usize]);
+                let needed = added.bytes_needed();
+                let charge = needed.and_then(|bytes| Charge::new(rows.pool(), bytes));
                 charges.push(charge.map_err(|error| refusal_of(&error))?);
             }
         }
@@ -86,10 +80,8 @@ impl LocalCopies {
 
         let mut numbers = self.catalogue.numbers(shards.len() as u64).await?;
         let mut prepared = Vec::from_iter(shards.into_iter().map(|shard| {
-            let added = shard
-                .core()
-                .rows()
-                .new_state(numbers.draw().0, initial.clone());
+            let (region, _) = numbers.draw();
+            let added = shard.core().rows().new_state(region, initial.clone());
             (shard, added)
         }));
         block_in_place(|| fill(&mut prepared)).map_err(|error| refusal_of(&error))?;
@@ -142,6 +134,6 @@ pub(super) fn add_state(
 /// Whether no copy can have logged an entry with state.
 pub(super) fn has_no_state(held: &HeldTable) -> bool {
     let mut loaded = held.copies.loaded();
-    held.copies.out().next().is_none()
+    held.copies.journal_only().next().is_none()
         && loaded.all(|(_, rows)| rows.core().rows().state_bytes() == 0)
 }

@@ -37,14 +37,10 @@ impl LocalCopies {
         let Some(served) = self.engine.tables.get(table.id) else {
             return Ok(());
         };
-        let maker = self.storage.shard_maker(&served.spec, &served.rules);
-        let maker = maker.by_record(&held.pools);
-        let stores = empty
-            .into_iter()
-            .map(|index| Ok((index, maker.mutable_store(index, &mut numbers)?)));
-        let stores: Vec<_> = stores
-            .collect::<Result<_, _>>()
-            .map_err(|error| refusal_of(&error))?;
+        let maker = self.storage.shard_maker(&served).by_record(&held.pools);
+        let new_store = |index| Ok((index, maker.mutable_store(index, &mut numbers)?));
+        let stores: Result<Vec<_>, _> = empty.into_iter().map(new_store).collect();
+        let stores = stores.map_err(|error| refusal_of(&error))?;
         let mut drained = Vec::new();
         for (index, store) in stores {
             if let State::Listed(rows) = held.copies.state(index)

@@ -149,7 +149,7 @@ impl LocalCopies {
         // to open it on disk.
         let files: usize = held.versions.files.values().map(BTreeMap::len).sum();
         let mut numbers = self.catalogue.numbers(3 * files as u64).await?;
-        held.show(&mut table);
+        held.put_rows_into(&mut table);
         let mut ready = Vec::new();
         let is_mutable = table.is_mutable();
         let places = (0..).map(ShardIndex).zip(&mut table.places);
@@ -306,14 +306,12 @@ impl LocalCopies {
     fn log_lost_shards(&self, table: &Table) {
         let lost = table.places.iter().filter(|p| p.lost && p.outage.is_none());
         let shards = lost.count();
+        let folder = self.storage.directory.table_dir(table.id);
+        let folder = folder.display();
         if shards > 0 && table.is_replicated && !table.is_lost {
-            let folder = self.storage.directory.table_dir(table.id);
             let name = &table.spec.full_name();
-            let folder = folder.display();
             tracing::warn!("{folder} lacks {shards} copies of '{name}'; other nodes serve them");
         } else if shards > 0 && (table.is_sealed() || table.spec.durability == Durability::Disk) {
-            let folder = self.storage.directory.table_dir(table.id);
-            let folder = folder.display();
             let lost = table.lost();
             tracing::error!("{folder} lacks {shards} shards, or is an older copy: {lost}");
         }
@@ -348,14 +346,12 @@ impl LocalCopies {
                 led.any(|(at, _)| !members(known, at).is_subset(&members(&record, at)))
             });
             // A recovery could not read entries with state that the record lacks.
-            let adds_state = held
-                .record
-                .as_ref()
-                .is_some_and(|known| known.spec.state_bytes() != map.spec.state_bytes());
+            let known_state = held.record.as_ref().map(|known| known.spec.state_bytes());
+            let adds_state = known_state.is_some_and(|bytes| bytes != map.spec.state_bytes());
             if !directory.has_table(map.table) || adds_state || removes && table.is_mutable() {
                 return Err(internal(error));
             }
-            tracing::warn!("{error}: the record is written when the disk takes it");
+            tracing::warn!("{error}: the record will be written when the disk works");
             lock(&self.unwritten).insert(map.table);
         }
         held.record = Some(record);
@@ -388,11 +384,8 @@ impl LocalCopies {
 
 /// Returns the nodes that hold a replica of `shard` according to `record`.
 fn members(record: &TableRecord, shard: usize) -> BTreeSet<NodeId> {
-    let copies = record
-        .shards
-        .get(shard)
-        .into_iter()
-        .flat_map(|s| &s.replicas);
+    let entry = record.shards.get(shard);
+    let copies = entry.into_iter().flat_map(|entry| &entry.replicas);
     let nodes = copies.filter_map(|copy| record.nodes.get(copy.node as usize));
     nodes.map(|entry| entry.node).collect()
 }

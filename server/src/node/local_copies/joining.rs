@@ -35,7 +35,7 @@ impl LocalCopies {
         if held.revision.0 == 0
             && let Err(error) = block_in_place(|| self.storage.directory.clear_joining(table.id))
         {
-            tracing::warn!(%error, "files of interrupted copies stay");
+            tracing::warn!(%error, "cannot delete the files of interrupted copies");
         }
         let Some(this) = self.this.upgrade().filter(|_| table.is_moving) else {
             return;
@@ -67,12 +67,7 @@ impl LocalCopies {
     /// Builds this node's new copy of `shard`. The task is aborted when a map ends the move.
     async fn join(self: Arc<Self>, table: Arc<Table>, shard: ShardIndex) {
         // The node's own shards come first: they need the memory that a joiner would take.
-        let _ = self
-            .followed
-            .subscribe()
-            .wait_for(|followed| *followed)
-            .await;
-        self.recovering.emptied().await;
+        self.until_recovered().await;
         let epoch = table.places[shard.0 as usize].epoch;
         let ended = if table.is_sealed() {
             let join = SealedJoin {
@@ -88,10 +83,8 @@ impl LocalCopies {
         let failed = |refusal: Refusal| Some(MoveEnd::Failed(refusal.to_string()));
         if let Some(end) = ended.unwrap_or_else(failed) {
             let finished = FinishedMove { shard, epoch, end };
-            let finish = || {
-                self.catalogue
-                    .finish_moves(table.id, vec![finished.clone()])
-            };
+            let catalogue = &self.catalogue;
+            let finish = || catalogue.finish_moves(table.id, vec![finished.clone()]);
             until_done("ending a move", finish).await;
         }
     }
@@ -112,16 +105,13 @@ impl LocalCopies {
             tracing::info!("the copy of shard {index} of '{name}' has caught up");
             return Ok(());
         };
-        tracing::info!(
-            "shard {index} of '{name}' is copied whole: {}",
-            why.sentence
-        );
+        let reason = why.sentence;
+        tracing::info!("shard {index} of '{name}' is copied whole: {reason}");
         // The removed copy occupies the shard's record on disk, and memory that the new one needs.
-        self.put_removed_away(id, |removed| removed == index)
-            .await?;
+        self.save_removed(id, |removed| removed == index).await?;
         self.check_resources(2).map_err(Refusal::unavailable)?;
         let mut numbers = self.catalogue.numbers(2).await?;
-        let maker = self.storage.shard_maker(&table.spec, &table.rules);
+        let maker = self.storage.shard_maker(table);
         let turn = self.engine.pacer.turn().await;
         let made = block_in_place(|| maker.mutable(index, epoch, epoch, &mut numbers));
         drop(turn);
@@ -219,15 +209,14 @@ impl LocalCopies {
         let mut held = self.lock_for_move(id, index, epoch).await?;
         let mut record = held.copies.record(index);
         record.iter_mut().for_each(|record| record.began = epoch);
-        block_in_place(|| {
-            self.storage
-                .store_records(id, &mut held, &[(index, record)])
-        })?;
+        let changes = [(index, record)];
+        block_in_place(|| self.storage.store_records(id, &mut held, &changes))?;
         rows.change(Primary::finish_joining);
         Ok(None)
     }
 
-    /// Changes the copy that takes the primary's messages.
+    /// Applies `event` to a joiner, and republishes the table so that the primary's messages reach
+    /// it.
     fn change_joiner(&self, table: TableId, held: &mut HeldTable, at: ShardIndex, event: Event) {
         block_in_place(|| self.storage.change(table, held, at, event));
         self.republish(table, held);
@@ -237,6 +226,6 @@ impl LocalCopies {
 /// Clones `table` without its shards, so that a long task does not keep their memory alive.
 pub(crate) fn without_rows(table: &Table) -> Table {
     let mut table = table.clone();
-    HeldTable::default().show(&mut table);
+    HeldTable::default().put_rows_into(&mut table);
     table
 }

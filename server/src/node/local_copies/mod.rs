@@ -88,12 +88,7 @@ impl LocalCopies {
         Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             relocation_due: Notify::new(),
-            replication: Replication::new(
-                Arc::clone(&engine),
-                Arc::clone(&catalogue),
-                Arc::clone(&storage.sharing),
-                Arc::clone(&links),
-            ),
+            replication: Replication::new(&engine, &catalogue, &storage.sharing, &links),
             fetcher: Fetcher {
                 catalogue: Arc::clone(&catalogue),
                 engine: Arc::clone(&engine),
@@ -127,13 +122,9 @@ impl LocalCopies {
         };
         let mut promised = lock(&self.promised);
         promised.retain(|regions| regions.strong_count() > 0);
-        let making = promised
-            .iter()
-            .filter_map(Weak::upgrade)
-            .map(|regions| *regions);
-        let later: u64 = making
-            .chain(self.engine.tables.all().iter().map(unmapped))
-            .sum();
+        let making = promised.iter().filter_map(Weak::upgrade);
+        let making: u64 = making.map(|regions| *regions).sum();
+        let later = making + self.engine.tables.all().iter().map(unmapped).sum::<u64>();
         check_mappings(MAPPINGS_PER_REGION * regions, MAPPINGS_PER_REGION * later)?;
         let own = Arc::new(regions);
         promised.push(Arc::downgrade(&own));
@@ -147,6 +138,13 @@ impl LocalCopies {
             block_in_place(|| pools.iter().for_each(|pool| pool.discard_kept()));
             self.storage.unverified.begin();
         }
+    }
+
+    /// Waits until every table's map has been applied and every table is recovered.
+    pub(super) async fn until_recovered(&self) {
+        // The sender is in `self`, so the channel cannot close.
+        let _ = self.followed.subscribe().wait_for(|done| *done).await;
+        self.recovering.emptied().await;
     }
 
     /// Drops a table that was absent from the catalogue at revision `missed`, unless the node has
@@ -201,11 +199,7 @@ impl LocalCopies {
             may_miss_rows |= misses_replaced.unwrap_or(table.is_sealed());
             misses_rows |= misses_replaced == Some(true);
             let on_disk = table.spec.durability == Durability::Disk;
-            for local in table
-                .places
-                .iter()
-                .filter(|own| own.mine && table.is_mutable())
-            {
+            for (_, local) in table.own_shards().filter(|_| table.is_mutable()) {
                 may_miss_rows |= local.outage.is_some();
                 misses_rows |= local.lost && on_disk;
                 pins_log |= matches!(local.outage, Some(Outage::Failed(_))) && on_disk;

@@ -34,11 +34,8 @@ impl LocalCopies {
     pub(super) async fn follow_record(&self, table: TableId) -> Option<Arc<Table>> {
         let cell = self.held.known_cell(table)?;
         let mut held = cell.lock().await;
-        let record = held
-            .record
-            .as_ref()
-            .filter(|record| record.generation.0 != 0);
-        let mut map = record?.map(self.catalogue.registration.cluster);
+        let record = held.record.as_ref().filter(|r| r.generation.0 != 0)?;
+        let mut map = record.map(self.catalogue.registration.cluster);
         if self.catalogue.registration.is_registered() {
             return None;
         }
@@ -47,12 +44,10 @@ impl LocalCopies {
             replica.incarnation = self.catalogue.registration.incarnation();
         }
         let mut table = self.table_of(&map).ok()?;
-        let numbers = &mut NumberBlock::of_nobody();
+        let numbers = &mut NumberBlock::self_drawn();
         let failures = &mut Failures::new();
-        block_in_place(|| {
-            self.storage
-                .load_sealed(&mut table, &mut held, numbers, failures)
-        });
+        let storage = &self.storage;
+        block_in_place(|| storage.load_sealed(&mut table, &mut held, numbers, failures));
         Some(self.publish(table, &held))
     }
 }

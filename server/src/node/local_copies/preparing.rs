@@ -118,10 +118,8 @@ impl LocalCopies {
             Work::AddState(rules, lacking) => match self.prepare_state(&rules, lacking).await {
                 Ok(state) => done.state = state,
                 Err(why) if has_no_state(&*self.held.lock(table.id).await) => {
-                    tracing::warn!(
-                        "table '{}' cannot get its optimizer state: {why}",
-                        rules.name
-                    );
+                    let name = &rules.name;
+                    tracing::warn!("table '{name}' cannot get its optimizer state: {why}");
                     done.is_state_refused = true;
                 }
                 Err(why) => return Err(why),
@@ -151,19 +149,14 @@ impl LocalCopies {
             }
         }
         let held = self.held.lock(table.id).await;
-        let maker = storage
-            .shard_maker(&table.spec, rules)
-            .by_record(&held.pools);
+        let maker = storage.shard_maker(table).by_record(&held.pools);
         let copy = |at: ShardIndex| (at, table.places[at.0 as usize].began);
         let with_file = |(at, copy)| (at, copy, held.copies.file_of(at, copy));
         let copies = Vec::from_iter(shards.into_iter().map(copy).map(with_file));
         drop(held);
         let make = |(at, copy, file)| {
-            (
-                at,
-                copy,
-                storage.make(table, at, file, &maker, &mut numbers),
-            )
+            let made = storage.make(table, at, file, &maker, &mut numbers);
+            (at, copy, made)
         };
         Ok(block_in_place(|| copies.into_iter().map(make).collect()))
     }

@@ -16,7 +16,7 @@ use crate::tables::Table;
 impl LocalCopies {
     /// Serves `table` with the rows in `held`. Nothing else gives rows to requests.
     pub(super) fn publish(&self, mut table: Table, held: &HeldTable) -> Arc<Table> {
-        held.show(&mut table);
+        held.put_rows_into(&mut table);
         // The last owner of dropped rows frees them, which must not delay a lease renewal.
         let before = self.engine.tables.get(table.id);
         let table = self.catalogue.serve(Arc::new(table));

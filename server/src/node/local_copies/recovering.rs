@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout_at};
 use super::LocalCopies;
 use crate::limits::RECOVERY_WAIT;
 use crate::log::{JournalId, LogError, Targets};
-use crate::node::storage::{Event, HeldTable, Rows};
+use crate::node::storage::{Event, HeldTable, Rows, ShardMaker};
 use crate::parallel::parallel_map;
 use crate::shard::refusal_of;
 use crate::shard::rules::TableRules;
@@ -30,7 +30,7 @@ impl RecoveringTables {
     pub(super) fn of(tables: &[(TableId, HeldTable)]) -> Self {
         let on_disk = tables
             .iter()
-            .filter(|(_, held)| held.copies.out().next().is_some());
+            .filter(|(_, held)| held.copies.journal_only().next().is_some());
         Self {
             began: Instant::now(),
             left: watch::Sender::new(on_disk.map(|(id, _)| *id).collect()),
@@ -80,11 +80,8 @@ pub(crate) fn note_results<'a>(
     copies: impl IntoIterator<Item = &'a mut Recovered>,
     results: impl IntoIterator<Item = Result<(), LogError>>,
 ) {
-    for ((.., rows), result) in copies
-        .into_iter()
-        .filter(|(.., rows)| rows.is_ok())
-        .zip(results)
-    {
+    let targets = copies.into_iter().filter(|(.., rows)| rows.is_ok());
+    for ((.., rows), result) in targets.zip(results) {
         if let Err(error) = result {
             *rows = Err(error);
         }
@@ -114,7 +111,7 @@ impl LocalCopies {
         let options = record.options.clone();
         // The journals of a sealed table are those of the mutable table that it replaced.
         spec.kind = options.replaced.map_or(spec.kind, |replaced| replaced.kind);
-        let wanted = Vec::from_iter(held.copies.out().filter_map(|index| {
+        let wanted = Vec::from_iter(held.copies.journal_only().filter_map(|index| {
             let record = held.copies.record(index).filter(|_| is_wanted(index))?;
             Some((index, record.began, record.journal?.id))
         }));
@@ -123,16 +120,13 @@ impl LocalCopies {
         let mut numbers = self.catalogue.numbers(2 * wanted.len() as u64).await?;
         let rules = TableRules::with_options(table, &spec, &options);
         let rules = Arc::new(rules.in_cluster(&self.catalogue.version));
-        let maker = self.storage.shard_maker(&spec, &rules).by_record(&pools);
+        let maker = ShardMaker::new(&self.storage, &spec, &rules).by_record(&pools);
         let shards = wanted.into_iter().map(|shard| (shard, numbers.split(2)));
         block_in_place(|| {
             parallel_map(shards, |((index, began, journal), mut numbers)| {
                 let made = maker.mutable(index, began, began, &mut numbers);
-                Ok((
-                    index,
-                    journal,
-                    made.map_err(|error| LogError::Memory(refusal_of(&error))),
-                ))
+                let made = made.map_err(|error| LogError::Memory(refusal_of(&error)));
+                Ok((index, journal, made))
             })
         })
     }
@@ -145,10 +139,8 @@ impl LocalCopies {
             if self.storage.log.holds(journal) {
                 self.storage.change(id, held, index, Event::Read(rows));
                 if let Some(outage @ Outage::Failed(_)) = held.copies.state(index).outage() {
-                    tracing::error!(
-                        "shard {index} of '{name}' is {}",
-                        outage.explain(name, false)
-                    );
+                    let state = outage.explain(name, false);
+                    tracing::error!("shard {index} of '{name}' is {state}");
                 }
             }
         }

@@ -37,8 +37,7 @@ impl Lookup {
 impl Lookups {
     /// Forgets the latest lookup of a changed table, so that the next one need not wait.
     pub(super) fn forget(&self, table: TableId) {
-        let mut lookups = lock(&self.0);
-        lookups.remove(&table);
+        lock(&self.0).remove(&table);
     }
 
     /// The cell for a table's latest lookup. Old cells are dropped, so that requests for unknown

@@ -30,8 +30,8 @@ impl LocalCopies {
             && self.catalogue.cluster_version() >= CLUSTER_VERSION_THIRD
     }
 
-    /// Puts the removed copies away that are not about to catch up. `waiting_ms` is the time since
-    /// which they have waited in vain, and is kept between calls.
+    /// Saves the removed copies that are not about to catch up to their files. `waiting_ms` is when
+    /// they began to wait for a catch-up; the caller keeps it between calls.
     pub(crate) async fn review_removed(&self, waiting_ms: &mut u64) {
         if self.catalogue.cluster_version() == 0 {
             return;
@@ -48,20 +48,15 @@ impl LocalCopies {
         let is_urgent = self.engine.disk_fault().is_some() || self.storage.log.is_filling_disk();
         let due_in = |table: &Arc<Table>| {
             let are_all_due = is_over || is_urgent || !self.may_catch_up(table);
-            let alone = (0..)
-                .zip(&table.places)
-                .filter(|(_, local)| local.is_kept_alone);
-            (
-                table.id,
-                are_all_due,
-                Vec::from_iter(alone.map(|(shard, _)| ShardIndex(shard))),
-            )
+            let places = (0..).map(ShardIndex).zip(&table.places);
+            let alone = places.filter_map(|(at, local)| local.is_kept_alone.then_some(at));
+            (table.id, are_all_due, Vec::from_iter(alone))
         };
         let due = Vec::from_iter(tables.iter().map(due_in));
         drop(tables);
         for (table, are_all_due, alone) in due {
             let is_due = |shard| are_all_due || alone.contains(&shard);
-            if let Err(refusal) = self.put_removed_away(table, is_due).await {
+            if let Err(refusal) = self.save_removed(table, is_due).await {
                 tracing::debug!(%table, %refusal, "a removed copy stays in memory");
             }
         }
@@ -75,7 +70,7 @@ impl LocalCopies {
         let is_due = |_, state: &State| matches!(state, State::Interrupted);
         while let Some((mut held, first)) = self.held.begin_job(table, is_due).await {
             // One pass over the log reads them all.
-            let others = Vec::from_iter(held.copies.out());
+            let others = Vec::from_iter(held.copies.journal_only());
             let mut jobs = vec![first];
             for shard in others {
                 if is_due(shard, held.copies.state(shard)) {
@@ -101,7 +96,7 @@ impl LocalCopies {
     }
 
     /// Writes the table's removed copies that are due to their files.
-    pub(super) async fn put_removed_away(
+    pub(super) async fn save_removed(
         &self,
         table: TableId,
         is_due: impl Fn(ShardIndex) -> bool + Sync,
@@ -115,7 +110,7 @@ impl LocalCopies {
     pub(crate) async fn removed_rows(&self, id: TableId) -> Result<NodeResponse, Refusal> {
         self.recovering.emptied().await;
         let table = self.refresh(id).await?;
-        self.put_removed_away(id, |_| true).await?;
+        self.save_removed(id, |_| true).await?;
         let files = self.held.lock(id).await.copies.files().clone();
         let folder = self.storage.directory.replaced_path(id);
         let places = (0..).map(ShardIndex).zip(&table.places);
@@ -126,8 +121,7 @@ impl LocalCopies {
             let rows = file.rows;
             Some(RemovedRows { shard, rows, index })
         });
-        Ok(NodeResponse::RemovedRows(block_in_place(|| {
-            readable.collect()
-        })))
+        let readable = block_in_place(|| readable.collect());
+        Ok(NodeResponse::RemovedRows(readable))
     }
 }

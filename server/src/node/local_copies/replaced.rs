@@ -44,9 +44,7 @@ impl LocalCopies {
             .map(|(index, local)| (index, state_of(&held, index, local.began)))
             .collect();
         let failure = self.saver.write_failure(table.id);
-        let is_written = !shards
-            .iter()
-            .any(|(_, state)| *state == ReplacedShard::Writing);
+        let is_written = shards.iter().all(|(_, s)| *s != ReplacedShard::Writing);
         let obstacle = match failure.filter(|_| !is_written) {
             Some(why) => Some(format!(
                 "it is still in memory and cannot be written: {why}"
@@ -57,11 +55,8 @@ impl LocalCopies {
         if let Some(why) = obstacle.as_ref().filter(|_| table.is_replicated) {
             // Refuse, since a client would skip a copy reported as missing, and these are intact.
             let node = &self.catalogue.registration.name;
-            return Err(Refusal::table_state(
-                table.spec.name.clone(),
-                "sealed",
-                format!("its mutable rows on node '{node}' cannot be restored: {why}"),
-            ));
+            let why = format!("its mutable rows on node '{node}' cannot be restored: {why}");
+            return Err(Refusal::table_state(&table.spec.name, "sealed", why));
         }
         if let (Some(why), Some((_, state))) = (obstacle, shards.first_mut()) {
             *state = ReplacedShard::Missing(why);
@@ -114,11 +109,8 @@ impl LocalCopies {
         let needed = rows * (u64::from(row_bytes) + state_bytes + 8) + DISK_RESERVE_BYTES;
         let free = self.storage.log.figures().free_bytes;
         (rows > 0 && table.spec.durability == Durability::Disk && needed > free).then(|| {
-            format!(
-                "the node needs {} of disk space and has {} free",
-                bytes(needed),
-                bytes(free)
-            )
+            let [needed, free] = [needed, free].map(bytes);
+            format!("the node needs {needed} of disk space and has {free} free")
         })
     }
 

@@ -53,12 +53,7 @@ impl SealedJoin<'_> {
     /// Copies a sealed shard, each file from the first source that has it intact. The copy is made
     /// without the previous version or the replaced rows if no source has them intact.
     pub(super) async fn run(&self) -> Result<MoveEnd, Refusal> {
-        let Self {
-            table,
-            shard,
-            epoch,
-            ..
-        } = *self;
+        let Self { table, shard, .. } = *self;
         let Some(MoveRole::Joiner { sources }) = table.places[shard.0 as usize].moving.as_deref()
         else {
             return Err(Refusal::NotServed { shard });
@@ -73,6 +68,7 @@ impl SealedJoin<'_> {
             .wanted
             .extend(keeps_replaced.then_some(Part::Replaced));
         let id = table.rules.shard_id(shard.0);
+        let epoch = self.epoch;
         loop {
             for peer in sources {
                 if !fetch.wanted.is_empty() {
@@ -101,10 +97,9 @@ impl SealedJoin<'_> {
 
     /// Locks the table, unless the move has ended.
     async fn lock(&self) -> Result<OwnedMutexGuard<HeldTable>, Refusal> {
-        let locking = self
-            .local_copies
-            .lock_for_move(self.table.id, self.shard, self.epoch);
-        locking.await
+        let Self { shard, epoch, .. } = *self;
+        let table = self.table.id;
+        self.local_copies.lock_for_move(table, shard, epoch).await
     }
 
     /// Fetches those files in `fetch.wanted` that `source` has, and records the outcome in `fetch`.
@@ -199,10 +194,7 @@ impl SealedJoin<'_> {
             return Ok(checked.map(|()| None));
         };
         let mut numbers = self.local_copies.catalogue.numbers(1).await?;
-        let maker = self
-            .local_copies
-            .storage
-            .shard_maker(&table.spec, &table.rules);
+        let maker = self.local_copies.storage.shard_maker(table);
         let stored = SealedFile {
             digest,
             path: path.clone(),
@@ -212,10 +204,7 @@ impl SealedJoin<'_> {
             block_in_place(|| maker.load(generation, shard, &stored, on_disk, &mut numbers));
         Ok(match loaded {
             Ok(loaded) if loaded.digests().combined == digest => Ok(Some(loaded)),
-            Ok(_) => Err(LogError::invalid(
-                path,
-                "it has another digest than its name",
-            )),
+            Ok(_) => Err(LogError::invalid(path, "its digest differs from its name")),
             Err(error) => Err(load_error(path, error)),
         })
     }

@@ -1,5 +1,5 @@
-//! Finds keys in the versions of a table that no pull reads, so that an erasure gives up only those
-//! that hold one.
+//! Searches the versions of a table that no pull reads for keys, so that an erasure releases only
+//! the versions that contain one of its keys.
 
 use mneme_host::blocking::block_in_place;
 use mneme_host::clock;

@@ -1,4 +1,4 @@
-//! Finds the rows on disk that a map would have deleted although they may be the last good ones.
+//! Detects maps that would delete rows on disk which may be the last good copy.
 //!
 //! A map explains why a copy or a version is gone if the catalogue has known it, and the shard has
 //! a live copy. A catalogue that was rebuilt without this node has not known it. If a shard has no

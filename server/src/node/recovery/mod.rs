@@ -62,11 +62,8 @@ impl Recovery {
                 copies.push(until_done("the recovery of a table", make).await);
             }
             let targets = targets(copies.iter().flatten());
-            let results = block_in_place(|| {
-                self.storage
-                    .log
-                    .recover_all(targets, &self.progress.done_bytes)
-            });
+            let done_bytes = &self.progress.done_bytes;
+            let results = block_in_place(|| self.storage.log.recover_all(targets, done_bytes));
             note_results(copies.iter_mut().flatten(), results);
             for recovered in tables.into_iter().zip(copies) {
                 // The receiver ends only with the node.
@@ -108,10 +105,8 @@ impl Recovery {
         for copy in copies.iter().filter(|c| tables.contains(&c.shard.table)) {
             let cell = self.local_copies.held.cell(copy.shard.table);
             let record = cell.lock().await.copies.record(copy.shard.shard);
-            if let Some(journal) = record
-                .filter(|r| r.began == copy.began)
-                .and_then(|r| r.journal)
-            {
+            let record = record.filter(|record| record.began == copy.began);
+            if let Some(journal) = record.and_then(|record| record.journal) {
                 let index = acknowledged.entry(journal.id).or_default();
                 *index = copy.position.index.max(*index);
             }

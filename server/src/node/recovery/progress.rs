@@ -1,4 +1,4 @@
-//! The log lines that tell how far a recovery is.
+//! Logs the progress of a recovery.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -62,7 +62,7 @@ impl Recovery {
         let known = catalogue.positions().await?;
         let wanted = self.wanted(&table, &known, only.as_deref()).await?;
         let mut numbers = catalogue.numbers(2 * wanted.len() as u64).await?;
-        let maker = self.storage.shard_maker(&table.spec, &table.rules);
+        let maker = self.storage.shard_maker(&table);
         let wanted = wanted.into_iter().map(|shard| (shard, numbers.split(2)));
         let (salvaged, shards) = block_in_place(|| self.read(&table, &maker, wanted.collect()))?;
         if apply {
@@ -84,10 +84,8 @@ impl Recovery {
         let places = places.filter(|(at, _)| only.is_none_or(|o| o.contains(&ShardIndex(*at))));
         for (index, local) in places.filter(|(_, p)| p.mine && p.mutable.is_none()) {
             // A salvaged copy would replace another copy that has all rows.
-            let set = held
-                .record
-                .iter()
-                .flat_map(|r| &r.shards[index as usize].replicas);
+            let record = held.record.iter();
+            let set = record.flat_map(|r| &r.shards[index as usize].replicas);
             if set.filter(|replica| !replica.lost).count() > usize::from(!local.lost) {
                 continue;
             }
@@ -95,15 +93,12 @@ impl Recovery {
                 Some(outage @ Outage::Recovering) => {
                     return Err(Refusal::unavailable(table.outage_line(index, outage)));
                 }
-                Some(Outage::Failed(error)) if matches!(**error, LogError::Memory(_)) => {
-                    return Err(Refusal::table_state(
-                        &table.spec.name,
-                        "not damaged",
-                        table.outage_line(index, &Outage::Failed(Arc::clone(error))),
-                    ));
+                Some(outage @ Outage::Failed(error)) if matches!(**error, LogError::Memory(_)) => {
+                    let why = table.outage_line(index, outage);
+                    return Err(Refusal::table_state(&table.spec.name, "not damaged", why));
                 }
                 Some(Outage::Failed(error)) => error.to_string(),
-                None if local.lost => "its node does not hold it".into(),
+                None if local.lost => "the node has lost its rows".into(),
                 None => continue,
             };
             let shard = ShardIndex(index);
@@ -148,10 +143,8 @@ impl Recovery {
                 .map_err(|error| refusal_of(&error))
         })?;
         let sources = made.iter().map(|(wanted, rows)| {
-            (
-                wanted.source.unwrap_or(NO_JOURNAL),
-                (wanted.known.index, Some(&**rows.primary())),
-            )
+            let journal = wanted.source.unwrap_or(NO_JOURNAL);
+            (journal, (wanted.known.index, Some(&**rows.primary())))
         });
         let losses = self.storage.log.salvage(sources.collect());
         let losses = losses.map_err(|error| match error {
@@ -186,10 +179,9 @@ impl Recovery {
         let begin = |(_, rows): &(_, Arc<MutableShard>)| on_disk.then(|| log.begin(rows.primary()));
         let journals: Vec<_> = shards.iter().map(begin).collect();
         if let Err(refusal) = self.record(table, &shards, &journals).await {
-            journals
-                .iter()
-                .flatten()
-                .for_each(|new| log.discard(new.id));
+            for new in journals.iter().flatten() {
+                log.discard(new.id);
+            }
             return Err(refusal);
         }
         // The new positions tell the catalogue that lost shards are back. The report includes
@@ -197,10 +189,8 @@ impl Recovery {
         let table = local_copies.refresh(table.id).await?;
         let touched = table.shards().filter(|(_, rows)| rows.is_touched());
         let positions = touched.map(|(shard, rows)| position_of(table.id, shard, rows));
-        local_copies
-            .catalogue
-            .report_positions(&Vec::from_iter(positions))
-            .await?;
+        let positions = Vec::from_iter(positions);
+        local_copies.catalogue.report_positions(&positions).await?;
         local_copies.follow_change(table.id).await?;
         // Report again: the catalogue ignored these shards' regions while it considered them lost.
         local_copies.report_again(table.id).await

@@ -61,17 +61,17 @@ impl Drop for Task {
 
 impl Replication {
     pub(super) fn new(
-        engine: Arc<Engine>,
-        catalogue: Arc<CatalogueConnection>,
-        sharing: Arc<SharedRegions>,
-        links: Arc<Links>,
+        engine: &Arc<Engine>,
+        catalogue: &Arc<CatalogueConnection>,
+        sharing: &Arc<SharedRegions>,
+        links: &Arc<Links>,
     ) -> Self {
         Self {
             shared: Arc::new(Shared {
-                engine,
-                catalogue,
-                sharing,
-                links,
+                engine: Arc::clone(engine),
+                catalogue: Arc::clone(catalogue),
+                sharing: Arc::clone(sharing),
+                links: Arc::clone(links),
             }),
             running: Mutex::default(),
         }
@@ -139,16 +139,10 @@ impl Replication {
     }
 
     fn start(&self, table: TableId, peer: Peer, shards: Vec<ShardIndex>) -> (Arc<Sender>, Task) {
-        let Shared {
-            engine,
-            catalogue,
-            links,
-            ..
-        } = &*self.shared;
         let sender = Arc::new(Sender::new(
-            Arc::clone(engine),
-            Arc::clone(links),
-            catalogue.clone(),
+            Arc::clone(&self.shared.engine),
+            Arc::clone(&self.shared.links),
+            self.shared.catalogue.clone(),
             table,
             peer,
             shards,

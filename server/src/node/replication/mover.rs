@@ -37,11 +37,8 @@ pub(super) async fn run(shared: Arc<Shared>, table: TableId) {
         if ended.is_empty() {
             continue;
         }
-        let sent = Vec::from_iter(
-            ended
-                .iter()
-                .map(|end| (end.shard, (end.epoch, clock::now()))),
-        );
+        let now = clock::now();
+        let sent = Vec::from_iter(ended.iter().map(|end| (end.shard, (end.epoch, now))));
         match shared.catalogue.finish_moves(table, ended).await {
             Ok(()) => told.extend(sent),
             Err(refusal) => {
@@ -63,7 +60,7 @@ fn advance(
     let Some(table) = shared.engine.tables.get(id) else {
         return ended;
     };
-    // An older leader would ask again at once.
+    // A leader of an older release would restart a declined move at once.
     let may_decline = shared.catalogue.cluster_version() >= CLUSTER_VERSION_FOURTH;
     let is_moving = |index: &ShardIndex| table.places[index.0 as usize].moving.is_some();
     for (index, shard) in table.primaries().filter(|(index, _)| is_moving(index)) {
@@ -90,12 +87,8 @@ fn advance(
             shared.sharing.rdma().deregister(id, region);
             shard.wake_senders();
         }
-        let begin = || {
-            shared
-                .catalogue
-                .activity
-                .copying(table.rules.shard_id(index.0))
-        };
+        let activity = &shared.catalogue.activity;
+        let begin = || activity.copying(table.rules.shard_id(index.0));
         let shown = before.remove(&index).unwrap_or_else(begin);
         shown.set(copied, shard.reader.rows());
         progress.insert(index, shown);

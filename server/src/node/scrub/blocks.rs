@@ -1,6 +1,7 @@
 //! Mending the bad blocks of shards on disk. A read that meets one is refused, and its client tries
 //! again, here or at another copy. Meanwhile the block is fetched and written in place.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use mneme_host::blocking::block_in_place;
@@ -56,9 +57,7 @@ impl Scrubber {
                 let file = OwnFile {
                     shard: index,
                     kind: Kind::Sealed(shard.file),
-                    path: shard
-                        .file
-                        .path(&self.local_copies.storage.directory, table, index),
+                    path: self.path_of(&shard),
                 };
                 for block in shard.rows.take_bad_blocks() {
                     let what = format!("shard {index} of '{name}': {}", file.path.display());
@@ -82,6 +81,11 @@ impl Scrubber {
                 sleep(MEND_PAUSE).await;
             }
         }
+    }
+
+    fn path_of(&self, shard: &OnDisk) -> PathBuf {
+        let directory = &self.local_copies.storage.directory;
+        shard.file.path(directory, shard.id.table, shard.id.shard)
     }
 
     /// The shards on disk that pulls may read, each with the name of its table.
@@ -130,18 +134,13 @@ impl Scrubber {
         let local_copies = &self.local_copies;
         let rows = &of.rows;
         // An operator may have put the file back.
-        let path = of
-            .file
-            .path(&local_copies.storage.directory, of.id.table, of.id.shard);
-        block_in_place(|| of.shard.reopen(&path));
+        block_in_place(|| of.shard.reopen(&self.path_of(of)));
         if block_in_place(|| rows.is_intact(block)) {
             return Ok(None);
         }
         let write = |bytes: &[u8]| block_in_place(|| rows.mend_with(block, bytes));
-        let fetching =
-            local_copies
-                .fetcher
-                .fetch_piece(of.id, of.file, rows.offset_of(block), &write);
+        let fetcher = &local_copies.fetcher;
+        let fetching = fetcher.fetch_piece(of.id, of.file, rows.offset_of(block), &write);
         let origin = match fetching.await {
             Ok(()) => FROM_A_COPY,
             Err(why) => match block_in_place(|| rows.mend_checksums(block)) {

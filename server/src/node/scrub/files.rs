@@ -47,11 +47,8 @@ impl Scrubber {
     /// Returns the table's sealed files that failed to load because they are damaged.
     pub(super) async fn unloadable(&self, table: TableId) -> Vec<PathBuf> {
         let held = self.local_copies.held.lock(table).await;
-        let damaged = held
-            .versions
-            .unloaded
-            .iter()
-            .filter(|(_, error)| error.is_damage());
+        let unloaded = held.versions.unloaded.iter();
+        let damaged = unloaded.filter(|(_, error)| error.is_damage());
         let files = damaged.filter_map(|((of, shard), _)| held.versions.files.get(of)?.get(shard));
         files.map(|file| file.path.clone()).collect()
     }
@@ -67,19 +64,13 @@ impl Scrubber {
         let places = (0..).map(ShardIndex).zip(&table.places);
         for (shard, local) in places.filter(|(_, p)| p.mine || p.kept.is_some()) {
             let mut add = |kind, path| files.push(OwnFile { shard, kind, path });
+            let path_of = |file: ShardFile| file.path(&storage.directory, id, shard);
             if local.lost && local.kept.is_none() {
                 // A copy that lacks the published version may be the only one of a staged version.
                 for file in versions_of(held, shard) {
-                    if held
-                        .versions
-                        .staged
-                        .iter()
-                        .any(|load| file.part() == Part::Version(*load))
-                    {
-                        add(
-                            Kind::Sealed(file),
-                            file.path(&local_copies.storage.directory, id, shard),
-                        );
+                    let mut staged = held.versions.staged.iter();
+                    if staged.any(|load| file.part() == Part::Version(*load)) {
+                        add(Kind::Sealed(file), path_of(file));
                     }
                 }
                 continue;
@@ -88,11 +79,9 @@ impl Scrubber {
                 add(Kind::Missing(part), folder.join(format!("{shard}.*")));
             };
             let versions = versions_of(held, shard);
-            let staged = held
-                .versions
-                .staged_elsewhere
-                .iter()
-                .filter(|load| local.mine && held.versions.open_loads.contains(load));
+            let staged = held.versions.staged_elsewhere.iter();
+            let staged =
+                staged.filter(|load| local.mine && held.versions.open_loads.contains(load));
             for &version in staged.chain([&record.previous]) {
                 let part = Part::Version(version);
                 if version.0 != 0 && !versions.iter().any(|file| file.part() == part) {
@@ -108,10 +97,7 @@ impl Scrubber {
                 add_missing(Part::Replaced, storage.directory.replaced_path(id));
             }
             for file in versions {
-                add(
-                    Kind::Sealed(file),
-                    file.path(&local_copies.storage.directory, id, shard),
-                );
+                add(Kind::Sealed(file), path_of(file));
             }
             if let Some(file) = replaced {
                 let began = file.began;
@@ -122,7 +108,7 @@ impl Scrubber {
                 } else {
                     Kind::Removed
                 };
-                add(kind, file.path(&local_copies.storage.directory, id, shard));
+                add(kind, path_of(file));
             }
             if let Some(journal) = mutable.and_then(|record| record.journal)
                 && held.copies.state(shard).outage().is_none()

@@ -67,7 +67,7 @@ struct Pass {
 }
 
 impl Pass {
-    /// All files, for somebody who waits.
+    /// A requested scrub: it checks all files, at the higher rate.
     const REQUESTED: Self = Self {
         interval: Duration::ZERO,
         bytes_per_s: SCRUB_REQUESTED_BYTES_PER_S,
@@ -77,10 +77,8 @@ impl Pass {
 impl Node {
     /// Counts the copies of replicated tables that are served from damaged files.
     pub(crate) fn damaged_copies(&self) -> usize {
-        let damaged = self
-            .catalogue
-            .health
-            .versions(|health| health.damaged.clone());
+        let board = &self.catalogue.health;
+        let damaged = board.versions(|health| health.damaged.clone());
         let is_served = |(id, version): &(ShardId, _)| {
             let table = self.engine().tables.get(id.table);
             table.is_some_and(|t| t.copies > 1 && t.rules.on_disk && t.generation == *version)
@@ -122,16 +120,9 @@ impl Scrubber {
         }
     }
 
-    async fn until_recovered(&self) {
-        let mut followed = self.local_copies.followed.subscribe();
-        // The sender lives as long as `LocalCopies`.
-        let _ = followed.wait_for(|followed| *followed).await;
-        self.local_copies.recovering.emptied().await;
-    }
-
     /// Checks each file once in `interval`.
     pub(super) async fn run(self: Arc<Self>, interval: Duration) {
-        self.until_recovered().await;
+        self.local_copies.until_recovered().await;
         let pass = Pass {
             interval,
             bytes_per_s: SCRUB_BYTES_PER_S,
@@ -293,13 +284,8 @@ impl Scrubber {
         }
         let mut damaged = lock(&self.damaged);
         if let Some(version) = file.version() {
-            let key = (
-                ShardId {
-                    table,
-                    shard: file.shard,
-                },
-                version,
-            );
+            let shard = file.shard;
+            let key = (ShardId { table, shard }, version);
             self.local_copies.catalogue.health.versions(|health| {
                 if is_damaged {
                     health.damaged.insert(key)

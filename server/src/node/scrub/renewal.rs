@@ -31,7 +31,7 @@ impl Scrubber {
             Ok(renewed) if renewed <= clock::wall() => *lock(&self.renewed) = Some(renewed),
             _ => self.note_renewal(clock::wall()),
         }
-        self.until_recovered().await;
+        self.local_copies.until_recovered().await;
         loop {
             // Release 0.5.0 would take a renewal's record for that of a missing shard.
             let may_renew = self.local_copies.catalogue.cluster_version() >= CLUSTER_VERSION_FOURTH;
@@ -39,11 +39,8 @@ impl Scrubber {
                 self.renew().await;
             }
             let left = Some(interval.saturating_sub(self.log_age())).filter(|own| !own.is_zero());
-            sleep(
-                left.unwrap_or(interval)
-                    .clamp(SCRUB_PAUSE[0], SCRUB_PAUSE[1]),
-            )
-            .await;
+            let [shortest, longest] = SCRUB_PAUSE;
+            sleep(left.unwrap_or(interval).clamp(shortest, longest)).await;
         }
     }
 

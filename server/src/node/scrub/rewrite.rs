@@ -53,12 +53,10 @@ impl Scrubber {
         let cell = local_copies.held.cell(table);
         let in_memory =
             |held: &HeldTable| held.versions.sealed.get(&generation)?.get(&shard).cloned();
-        let Some(rows) = in_memory(&*cell.lock().await) else {
-            return self
-                .fetch(table, file, Part::Version(generation), pass)
-                .await;
-        };
         let version = ShardFile::Version { generation, digest };
+        let Some(rows) = in_memory(&*cell.lock().await) else {
+            return self.fetch(table, file, version.part(), pass).await;
+        };
         if let Some(image) = block_in_place(|| rows.checked_image()) {
             let save = || self.save(table, file, version, &image, &rows, pass);
             let Some(on_disk) = OnDisk::of(generation, &rows) else {
@@ -74,9 +72,7 @@ impl Scrubber {
             block_in_place(|| rows.reopen(&file.path));
             return Ok(origin);
         }
-        let fetched = self
-            .fetch(table, file, Part::Version(generation), pass)
-            .await;
+        let fetched = self.fetch(table, file, version.part(), pass).await;
         // Damaged rows must not be served, whether or not there is a file to load now.
         let path = file.path.clone();
         let stored = SealedFile { digest, path };
@@ -95,10 +91,8 @@ impl Scrubber {
         rows: &SealedShard,
         pass: Pass,
     ) -> Result<(), String> {
-        self.local_copies
-            .storage
-            .check_room(image.bytes())
-            .map_err(line)?;
+        let storage = &self.local_copies.storage;
+        storage.check_room(image.bytes()).map_err(line)?;
         let temporary = self.temporary(table, old).await?;
         let saved = block_in_place(|| {
             let mut file = private::create(&temporary.0)?;
@@ -140,12 +134,10 @@ impl Scrubber {
         };
         // The limit on copying paces the transfer.
         let progress = |_| drop(self.pace(0, pass));
-        let fetching = self
-            .local_copies
-            .fetcher
-            .fetch_part(id, part, &temporary, &progress, &check);
-        self.install(table, file, fetching.await?, &temporary)
-            .await?;
+        let fetcher = &self.local_copies.fetcher;
+        let fetching = fetcher.fetch_part(id, part, &temporary, &progress, &check);
+        let fetched = fetching.await?;
+        self.install(table, file, fetched, &temporary).await?;
         if let Err(refusal) = self.local_copies.refresh(table).await {
             tracing::debug!(%table, %refusal, "a fetched file is loaded with the next map");
         }

@@ -92,14 +92,10 @@ impl Scrubber {
 
     /// Marks the files that an earlier process has found damaged.
     fn recall_damage(&self, id: TableId, held: &HeldTable) {
-        for file in self
-            .list(id, held)
-            .iter()
-            .filter(|file| file.version().is_some())
-        {
-            if block_in_place(|| file.path.metadata()?.modified()).is_ok_and(|at| at == UNIX_EPOCH)
-            {
-                self.note(id, file, true);
+        for file in self.list(id, held) {
+            let modified = || file.path.metadata()?.modified();
+            if file.version().is_some() && block_in_place(modified).ok() == Some(UNIX_EPOCH) {
+                self.note(id, &file, true);
             }
         }
     }
@@ -156,13 +152,8 @@ impl Scrubber {
         let mut staged = Vec::new();
         if work.lacks_load {
             staged = catalogue.staged_of(table).await.unwrap_or_default();
-            self.local_copies
-                .held
-                .lock(table)
-                .await
-                .versions
-                .staged_elsewhere
-                .clone_from(&staged);
+            let mut held = self.local_copies.held.lock(table).await;
+            held.versions.staged_elsewhere.clone_from(&staged);
         }
         for file in &self.files_of(table).await {
             let shard = file.shard;
@@ -175,18 +166,14 @@ impl Scrubber {
                         tracing::warn!(%table, %shard, %why, "a staged version was not fetched")
                     }
                 }
-            } else if let Some(key) = file
-                .version()
-                .map(|version| (ShardId { table, shard }, version))
+            } else if let Some(version) = file.version()
+                && let key = (ShardId { table, shard }, version)
                 && work.unchecked.contains(&key)
             {
                 let _turn = self.turn.lock().await;
                 let report = &mut ScrubReport::default();
-                if self
-                    .scrub_file(table, file, Pass::REQUESTED, report)
-                    .await
-                    .is_ok()
-                {
+                let scrubbed = self.scrub_file(table, file, Pass::REQUESTED, report).await;
+                if scrubbed.is_ok() {
                     catalogue
                         .health
                         .versions(|health| health.checked.insert(key));

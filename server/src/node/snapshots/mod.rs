@@ -82,18 +82,12 @@ impl Snapshots {
         let engine = &self.local_copies.engine;
         let table = self.local_copies.table(table).await?;
         let owner = peer.qualified();
+        let catalogue = &self.local_copies.catalogue;
         let may_get_state = table.is_mutable() && table.rules.state_bytes == 0;
         // The manifest may name an optimizer whose state this node has yet to add.
         if may_get_state
             && matches!(request, SnapshotRequest::Write { .. })
-            && self
-                .local_copies
-                .catalogue
-                .map_of(table.id)
-                .await?
-                .spec
-                .state_bytes()
-                > 0
+            && catalogue.map_of(table.id).await?.spec.state_bytes() > 0
         {
             let why = format!("the node has not added its optimizer state yet: {TAKE_AGAIN}");
             return Err(Refusal::Snapshot { why });
@@ -113,11 +107,9 @@ impl Snapshots {
                     let why = "sgd with step=catch_up needs a client of 0.6.0 or later".into();
                     return Err(Refusal::Snapshot { why });
                 }
-                let begun = block_in_place(|| {
-                    engine
-                        .lanes
-                        .begin(&table, &owner, lane, generation, with_usage, &shards)
-                })?;
+                let lanes = &engine.lanes;
+                let begin = || lanes.begin(&table, &owner, lane, generation, with_usage, &shards);
+                let begun = block_in_place(begin)?;
                 // Check the lease last: during a pause, another node may have taken over (I-3).
                 if let (0, Err(refusal)) = (generation.0, engine.moment().check_lease()) {
                     engine.lanes.end(&table, &owner, lane);
@@ -196,13 +188,12 @@ impl Snapshots {
         request: PlaceRequest,
     ) -> Result<PlaceResponse, Refusal> {
         let mut opened = self.open(peer, repository, request.needs()).await?;
+        let caller = peer.qualified().to_string();
         if let Some(action) = request.only_for_admins()
             && peer.principal.role != Role::Admin
         {
-            return Err(Refusal::permission_denied(
-                peer.qualified().to_string(),
-                format!("{action} repository '{repository}'"),
-            ));
+            let action = format!("{action} repository '{repository}'");
+            return Err(Refusal::permission_denied(caller, action));
         }
         match request {
             // Connect anew, so that a probe of a wrong address fails at once.
@@ -223,7 +214,6 @@ impl Snapshots {
                 | PlaceRequest::Read { .. }
                 | PlaceRequest::Prune { .. }
         );
-        let caller = peer.qualified().to_string();
         let execute = move || Ok(opened.store.execute(&caller, request)?);
         if is_long {
             self.read(execute).await
@@ -233,16 +223,12 @@ impl Snapshots {
     }
 
     async fn check_writable(&self, name: &str) -> Result<(), Refusal> {
-        match self
-            .local_copies
-            .catalogue
-            .ask(CatalogueRequest::ListReadOnly)
-            .await
-        {
+        let catalogue = &self.local_copies.catalogue;
+        match catalogue.ask(CatalogueRequest::ListReadOnly).await {
             Ok(CatalogueResponse::ReadOnly(all)) if all.iter().any(|other| other == name) => {
                 let why = format!(
-                    "repository '{name}' is read-only: an admin repeats `mneme repository add` to \
-                     make it writable, or to see why it is not"
+                    "repository '{name}' is read-only: an admin can run `mneme repository add` \
+                     again, which makes it writable or shows why it cannot"
                 );
                 Err(Refusal::Snapshot { why })
             }

@@ -26,10 +26,8 @@ impl Freeing {
         let least = Instant::now() + FREEING_WAIT;
         while shards.pop_if(|shard| !is_pending(shard)).is_some() {}
         let begins = shards.last().map_or(least, |(_, until)| least.max(*until));
-        shards.push((
-            lifetime,
-            begins + Duration::from_secs_f64(bytes as f64 / FREEING_BYTES_PER_S),
-        ));
+        let takes = Duration::from_secs_f64(bytes as f64 / FREEING_BYTES_PER_S);
+        shards.push((lifetime, begins + takes));
     }
 
     /// Waits for the shards that were dropped before this call.

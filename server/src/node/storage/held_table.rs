@@ -58,7 +58,7 @@ pub(crate) struct Join {
 
 impl HeldTable {
     /// Puts the rows that requests and primaries may use into `table`.
-    pub(crate) fn show(&self, table: &mut Table) {
+    pub(crate) fn put_rows_into(&self, table: &mut Table) {
         let is_mutable = table.is_mutable();
         for (index, local) in (0..).map(ShardIndex).zip(&mut table.places) {
             let state = self.copies.state(index);
@@ -68,22 +68,15 @@ impl HeldTable {
             let joiner = state.joining().filter(|_| local.joins());
             local.joiner = joiner.map(|rows| Arc::new(Arc::clone(rows).into()));
         }
-        let set = |version| {
-            Some((
-                version,
-                Arc::new(self.versions.sealed.get(&version)?.clone()),
-            ))
-        };
+        let sealed = &self.versions.sealed;
+        let set = |version| Some((version, Arc::new(sealed.get(&version)?.clone())));
         let readable = [table.generation, table.previous].into_iter();
         table.sealed = readable.filter_map(set).collect();
     }
 
     /// The join of a shard, unless the move of `epoch` has ended.
     pub(crate) fn join(&mut self, shard: ShardIndex, epoch: Epoch) -> Result<&mut Join, Refusal> {
-        let join = self
-            .joins
-            .get_mut(&shard)
-            .filter(|join| join.epoch == epoch);
+        let join = self.joins.get_mut(&shard).filter(|j| j.epoch == epoch);
         join.ok_or(Refusal::NotServed { shard })
     }
 
@@ -108,12 +101,12 @@ impl HeldTable {
             shard: ShardId { table, shard },
             held,
         };
-        self.whole().into_iter().map(shard).collect()
+        self.intact().into_iter().map(shard).collect()
     }
 
     /// The table's intact contents: rows in memory, and those that a starting process finds on
     /// disk.
-    pub(crate) fn whole(&self) -> Vec<(ShardIndex, HeldContents)> {
+    fn intact(&self) -> Vec<(ShardIndex, HeldContents)> {
         let mutable = self.copies.records().iter().filter_map(|(shard, record)| {
             let began = record.began;
             let on_disk = record.journal.is_some() || self.copies.file_of(*shard, began).is_some();
@@ -135,16 +128,14 @@ impl HeldTable {
 
     /// Returns whether the table is sealed and the mutable rows that it replaced are to be kept.
     pub(crate) fn keeps_replaced(&self) -> bool {
-        self.record
-            .as_ref()
-            .is_some_and(|record| record.options.replaced.is_some())
+        self.record.iter().any(|r| r.options.replaced.is_some())
     }
 
     /// The table's record and intact contents, for rebuilding a lost catalogue.
     pub(crate) fn remembered(&self) -> Option<RememberedTable> {
         Some(RememberedTable {
             record: self.record.clone()?,
-            held: self.whole(),
+            held: self.intact(),
             positions: Vec::new(),
         })
     }

@@ -32,7 +32,8 @@ impl HeldTables {
         self.cell(table).lock_owned().await
     }
 
-    /// Locks the table and begins a job of the first copy that `is_due`, after the job before it.
+    /// Locks the table and begins a job on the first copy that `is_due`. It first waits for that
+    /// copy's previous job.
     pub(crate) async fn begin_job(
         &self,
         table: TableId,

@@ -53,24 +53,23 @@ impl Storage {
         for (generation, set) in &mut versions.sealed {
             if let Some(shard) = set.remove(&index) {
                 let digest = shard.digests().combined;
-                paths.push(
-                    self.directory
-                        .sealed_file(table.id, *generation, index, digest),
-                );
+                let directory = &self.directory;
+                paths.push(directory.sealed_file(table.id, *generation, index, digest));
                 self.sharing.retire(table.id, Dropped::Sealed(shard));
             }
         }
-        let unloaded = versions
-            .files
-            .values_mut()
-            .filter_map(|set| set.remove(&index));
-        paths.extend(unloaded.map(|file| file.path));
+        for set in versions.files.values_mut() {
+            paths.extend(set.remove(&index).map(|file| file.path));
+        }
         versions.unloaded.retain(|(_, shard), _| *shard != index);
         for path in paths {
             // Only a shard that was on disk has this file.
             let _ = std::fs::remove_file(checksum_path(&path));
             if let Err(error) = std::fs::remove_file(&path) {
-                tracing::warn!(path = %path.display(), %error, "the file of a moved shard stays");
+                tracing::warn!(
+                    path = %path.display(), %error,
+                    "cannot delete a moved shard's file"
+                );
             }
         }
     }

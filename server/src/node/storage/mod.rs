@@ -72,7 +72,6 @@ impl Storage {
         sharing: Arc<SharedRegions>,
         disk: Arc<SharedDisk>,
     ) -> Self {
-        let unverified = Unverified::default();
         Self {
             cluster,
             pools,
@@ -80,7 +79,7 @@ impl Storage {
             log,
             sharing,
             disk,
-            unverified,
+            unverified: Unverified::default(),
             freeing: Default::default(),
             progress: AtomicU64::new(0),
             known_positions: OnceLock::new(),
@@ -102,11 +101,8 @@ impl Storage {
     pub(crate) fn check_room(&self, bytes: u64) -> Result<(), Refusal> {
         let free = self.log.figures().free_bytes;
         if bytes.saturating_add(DISK_RESERVE_BYTES + COPY_PIECE_BYTES) > free {
-            return Err(Refusal::too_large(
-                "bytes of the node's disk",
-                bytes,
-                free.saturating_sub(DISK_RESERVE_BYTES),
-            ));
+            let room = free.saturating_sub(DISK_RESERVE_BYTES);
+            return Err(Refusal::too_large("bytes of the node's disk", bytes, room));
         }
         Ok(())
     }
@@ -121,10 +117,8 @@ impl Storage {
     /// again, so a failed write is only logged.
     pub(crate) fn record_pools(&self, table: TableId, held: &mut HeldTable) {
         let mutable = held.copies.loaded().map(|(index, shard)| {
-            (
-                (TableGeneration(0), index),
-                Arc::clone(shard.core().rows().pool()),
-            )
+            let pool = Arc::clone(shard.core().rows().pool());
+            ((TableGeneration(0), index), pool)
         });
         let mutable: Vec<_> = mutable.collect();
         let mut shards = self.pools.recorded(&held.pools);
@@ -146,7 +140,7 @@ impl Storage {
         if record != held.pools {
             match self.directory.put_pools(table, &record) {
                 Ok(()) => held.pools = record,
-                Err(error) => tracing::warn!(%table, %error, "its shards' pools were not recorded"),
+                Err(error) => tracing::warn!(%table, %error, "cannot record the shards' pools"),
             }
         }
     }
@@ -172,10 +166,15 @@ impl Storage {
             match copied.and_then(|()| self.directory.set_aside(table)) {
                 Ok(path) => tracing::warn!(
                     %table, path = %path.display(),
-                    "the catalogue may have forgotten a table: its files are kept aside"
+                    "the catalogue may have forgotten a table: its files were moved to `aside`"
                 ),
                 // The table's journals keep their files, and the next start tries again.
-                Err(error) => return tracing::warn!(%table, %error, "a table was not kept aside"),
+                Err(error) => {
+                    return tracing::warn!(
+                        %table, %error,
+                        "cannot move a table to `aside`"
+                    );
+                }
             }
         } else if let Err(error) = self.directory.drop_table(table) {
             tracing::warn!(%table, %error, "a dropped table's files could not be removed");
@@ -202,7 +201,11 @@ impl Storage {
             let path = self.directory.copy_table_aside(table).map_err(internal)?;
             held.aside_after = Some(held.revision);
             let path = path.display();
-            tracing::warn!(%table, %path, "the catalogue cannot explain some rows: they are kept");
+            tracing::warn!(
+                %table, %path,
+                "the catalogue drops rows that may be the last good copy: they were saved in \
+                 `aside`"
+            );
         }
         Ok(())
     }

@@ -34,7 +34,7 @@ impl Storage {
                 Effect::Discard(journal) => self.log.discard(journal),
                 Effect::Delete => {
                     if let Err(refusal) = self.set_file(id, held, at, None) {
-                        tracing::warn!(%refusal, "the file of a removed copy stays");
+                        tracing::warn!(%refusal, "cannot delete the file of a removed copy");
                     }
                 }
             }
@@ -85,8 +85,8 @@ impl Storage {
     /// Creates a copy that the map places here, from the `file` that it was saved to if it has one.
     ///
     /// # Errors
-    /// The text for the catalogue, and the error. It is one if the copy is behind the log position
-    /// that the catalogue had recorded when this process started (I-1).
+    /// Returns the text for the catalogue and the error. It is also an error if the copy is behind
+    /// the log position that the catalogue had recorded when this process started (I-1).
     pub(crate) fn make(
         &self,
         table: &Table,
@@ -112,7 +112,7 @@ impl Storage {
         let known = known.and_then(|known| known.get(&table.rules.shard_id(index.0)));
         let last = rows.core().held().index;
         if known.is_some_and(|known| known.began == rows.began && known.position.index > last) {
-            let why = "its rows are missing or older than the catalogue knows them";
+            let why = "its rows are missing, or older than the catalogue has recorded";
             let folder = self.directory.table_dir(table.id);
             return Err(with_line(LogError::invalid(&folder, why)));
         }
@@ -180,7 +180,7 @@ impl Storage {
             // A full disk must not keep a table of durability `memory` from being served. The
             // table's record is written before its first push at the latest.
             let name = table.spec.full_name();
-            tracing::debug!(table = %name, %refusal, "its record is not written");
+            tracing::debug!(table = %name, %refusal, "cannot write the records of mutable shards");
         }
         for (_, journal, rows) in ending {
             rows.change(Primary::detach);

@@ -120,9 +120,7 @@ impl Storage {
         held: &mut HeldTable,
         numbers: &mut NumberBlock,
     ) {
-        let maker = self
-            .shard_maker(&table.spec, &table.rules)
-            .by_record(&held.pools);
+        let maker = self.shard_maker(table).by_record(&held.pools);
         let on_disk = table.keeps_on_disk(generation);
         let mut unread = Vec::new();
         let versions = &mut held.versions;
@@ -156,11 +154,8 @@ impl Storage {
             match loaded.map_err(Arc::new) {
                 Ok(sealed) => versions.add(generation, shard, sealed),
                 Err(error) => {
-                    if versions
-                        .unloaded
-                        .insert((generation, shard), Arc::clone(&error))
-                        .is_none()
-                    {
+                    let key = (generation, shard);
+                    if versions.unloaded.insert(key, Arc::clone(&error)).is_none() {
                         first_new.get_or_insert((shard, Outage::Failed(error)));
                     }
                 }
@@ -233,7 +228,7 @@ pub(crate) fn check_version(
     let between = |bytes| between(bytes).map_err(std::io::Error::other);
     let found = SealedShard::check_file(path, cluster, shard, &between);
     if found.map_err(|error| load_error(path, error))? != digest {
-        let why = "it holds other rows than its name says";
+        let why = "its digest differs from its name";
         return Err(LogError::invalid(path, why));
     }
     Ok(())

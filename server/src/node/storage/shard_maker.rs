@@ -23,7 +23,7 @@ use crate::pools::{PoolChoice, PoolRecord, ShardPools};
 use crate::resources::check_disk_room;
 use crate::shard::rules::TableRules;
 use crate::shard::{Shard, refusal_of};
-use crate::tables::MutableShard;
+use crate::tables::{MutableShard, Table};
 
 /// The settings and pools that all shards of a table are created with.
 pub(crate) struct ShardMaker<'a> {
@@ -35,23 +35,27 @@ pub(crate) struct ShardMaker<'a> {
 }
 
 impl Storage {
-    pub(crate) fn shard_maker<'a>(
-        &'a self,
+    pub(crate) fn shard_maker<'a>(&'a self, table: &'a Table) -> ShardMaker<'a> {
+        ShardMaker::new(self, &table.spec, &table.rules)
+    }
+}
+
+impl<'a> ShardMaker<'a> {
+    pub(crate) fn new(
+        storage: &'a Storage,
         spec: &'a TableSpec,
         rules: &'a Arc<TableRules>,
-    ) -> ShardMaker<'a> {
-        ShardMaker {
-            storage: self,
-            choice: self.pools.choice(spec.tier),
+    ) -> Self {
+        Self {
+            storage,
+            choice: storage.pools.choice(spec.tier),
             recorded: ShardPools::new(),
             spec,
             rules,
         }
     }
-}
 
-impl ShardMaker<'_> {
-    /// Makes the shards that `record` lists return to their previous pools.
+    /// Places the shards that `record` lists in their previous pools.
     pub(crate) fn by_record(mut self, record: &PoolRecord) -> Self {
         self.recorded = self.storage.pools.recorded(record);
         self
@@ -134,12 +138,10 @@ impl ShardMaker<'_> {
         numbers: &mut NumberBlock,
     ) -> Option<Arc<SealedShard>> {
         let load = self.load_as(shard, numbers);
-        let adopt = |pool| match SealedShard::adopt(&file.path, pool, &load) {
-            Ok(adopted) => adopted,
-            Err(error) => {
-                tracing::warn!(%error, "a kept region cannot be used");
-                None
-            }
+        let adopt = |pool| {
+            let warn = |error: &_| tracing::warn!(%error, "a kept region cannot be used");
+            let adopted = SealedShard::adopt(&file.path, pool, &load);
+            adopted.inspect_err(warn).ok()?
         };
         // Search only the pools that the table may use now. A fallback pool, used while the table's
         // tier was missing, may since have become shared (I-13).

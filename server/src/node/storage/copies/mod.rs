@@ -345,7 +345,7 @@ impl Copies {
     }
 
     /// The shards whose copies are only in their journals.
-    pub(crate) fn out(&self) -> impl Iterator<Item = ShardIndex> {
+    pub(crate) fn journal_only(&self) -> impl Iterator<Item = ShardIndex> {
         (self.states()).filter_map(|(shard, state)| state.outage().map(|_| shard))
     }
 
@@ -372,7 +372,7 @@ impl Copies {
         records.any(|record| record.journal.is_some())
     }
 
-    /// Sets a record, which is stored with the next call of [`Copies::store`]. Returns the last.
+    /// Sets a record, which the next [`Copies::store`] writes. Returns the previous record.
     pub(crate) fn note(
         &mut self,
         shard: ShardIndex,
@@ -381,8 +381,8 @@ impl Copies {
         self.records.insert(shard, record)
     }
 
-    /// Has `write` store the records with `changes`, in which `None` deletes a record. The changes
-    /// take effect only if that succeeds.
+    /// Calls `write` with the records after `changes`, in which `None` deletes a record. The
+    /// changes take effect only if that succeeds.
     pub(super) fn store(
         &mut self,
         changes: &[(ShardIndex, Option<MutableRecord>)],
