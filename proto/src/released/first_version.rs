@@ -1,7 +1,7 @@
 //! The first wire version of each request, so that no server is sent one that it would misread.
 //!
-//! The matches are exhaustive: a new request does not compile until it has its version. Version 3
-//! also stands for the two before it, whose frozen copies say what they lack.
+//! The matches are exhaustive: a new request does not compile until it has its version. Requests
+//! of versions 1 and 2 are listed as 3; their frozen copies decide what those versions lack.
 
 use std::mem::offset_of;
 
@@ -61,7 +61,7 @@ fn is_by_key(push: &[u8]) -> bool {
     push.get(offset_of!(PushHeader, flags)) == Some(&PUSH_BY_KEY)
 }
 
-/// Bytes that are no request have version 0: it is for the server to refuse them.
+/// The first wire version of a control message. A malformed one gets 0, and the server refuses it.
 fn of_control(server: Server, message: &[u8]) -> u16 {
     let of_tags = match tags::cluster_version(message) {
         0 => 0,

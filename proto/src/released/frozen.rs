@@ -10,6 +10,11 @@
 //!   version, or `None` if there is none.
 //! * For any other change, declare the type as it was and implement [`Frozen`] for it by hand.
 
+use crate::ids::{
+    ClusterId, Epoch, Generation, Incarnation, NodeId, PoolId, RegionId, Revision, SessionId,
+    ShardIndex, TableGeneration, TableId,
+};
+
 /// A type of an older version.
 pub(crate) trait Frozen: Sized {
     /// The corresponding current type.
@@ -60,26 +65,9 @@ macro_rules! same {
 same!(
     bool, u8, u16, u32, u64, i16, i64, f32, f64, String, [u8; 16], [u8; 32]
 );
-same!(
-    crate::ids::ClusterId,
-    crate::ids::TableId,
-    crate::ids::NodeId
-);
-same!(
-    crate::ids::Incarnation,
-    crate::ids::RegionId,
-    crate::ids::Generation
-);
-same!(
-    crate::ids::TableGeneration,
-    crate::ids::Epoch,
-    crate::ids::Revision
-);
-same!(
-    crate::ids::SessionId,
-    crate::ids::ShardIndex,
-    crate::ids::PoolId
-);
+same!(ClusterId, TableId, NodeId, PoolId, RegionId, SessionId);
+same!(Incarnation, Generation, TableGeneration);
+same!(Epoch, Revision, ShardIndex);
 
 impl<T: Frozen> Frozen for Vec<T> {
     type Today = Vec<T::Today>;
@@ -256,26 +244,4 @@ macro_rules! frozen {
     (@open $whose:ident; $message:expr) => { None };
 }
 
-/// Declares `ArchivedMap`: an encoded table map inside an answer. `$map` is the map's frozen type.
-macro_rules! archived_map {
-    ($map:ty) => {
-        #[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-        pub(crate) struct ArchivedMap(Vec<u8>);
-
-        impl $crate::frozen::Frozen for ArchivedMap {
-            type Today = Vec<u8>;
-
-            fn freeze(today: Vec<u8>) -> Option<Self> {
-                let map = <$map>::freeze($crate::codec::decode(&today).ok()?)?;
-                Some(Self($crate::codec::encode(&map).to_vec()))
-            }
-
-            fn today(self) -> Option<Vec<u8>> {
-                let map = $crate::codec::decode::<$map>(&self.0).ok()?.today()?;
-                Some($crate::codec::encode(&map).to_vec())
-            }
-        }
-    };
-}
-
-pub(crate) use {archived_map, frozen};
+pub(crate) use frozen;

@@ -102,20 +102,18 @@ impl Translation {
         kind: FrameKind,
         body: Bytes,
     ) -> Result<Bytes, Refusal> {
+        let too_old = Refusal::Version {
+            theirs: self.version,
+            ours: WIRE_VERSION,
+        };
         if is_unreleased(kind, &body) {
-            let theirs = self.version;
-            let ours = WIRE_VERSION;
-            return Err(Refusal::Version { theirs, ours });
+            return Err(too_old);
         }
         let Some(conversion) = self.of_request(server, kind) else {
             return Ok(body);
         };
-        (conversion.to_current)(&body)
-            .map_err(malformed)?
-            .ok_or(Refusal::Version {
-                theirs: self.version,
-                ours: WIRE_VERSION,
-            })
+        let current = (conversion.to_current)(&body).map_err(malformed)?;
+        current.ok_or(too_old)
     }
 
     /// Converts a current request for a server of this version.
@@ -159,7 +157,7 @@ impl Translation {
         };
         let why = match frozen {
             Ok(Some(frozen)) => return (kind, vec![frozen]),
-            Ok(None) => "the answer takes a newer client: upgrade it".into(),
+            Ok(None) => "this client is too old to read the answer: upgrade the client".into(),
             Err(error) => error.to_string(),
         };
         // Every version has this refusal, so the recursion ends.
@@ -184,7 +182,7 @@ impl Translation {
         };
         current?.ok_or_else(|| CodecError {
             what: "answer",
-            why: "it is not one to a client".into(),
+            why: "it is meant for a node, not for a client".into(),
         })
     }
 
@@ -219,19 +217,16 @@ fn malformed(error: CodecError) -> Refusal {
     Refusal::malformed(error.to_string())
 }
 
-/// Returns the position of the header field that holds the length of a frame's refusals.
-const fn refusals_at(kind: FrameKind) -> Option<Range<usize>> {
+/// Returns the position of the header field that holds the length of a frame's refusals, or `None`
+/// if the frame that begins with `start` has no refusals.
+fn refusals_in(kind: FrameKind, start: &[u8]) -> Option<Range<usize>> {
     let at = match kind {
         FrameKind::Pulled => offset_of!(PulledHeader, refusals_bytes),
         FrameKind::Pushed => offset_of!(PushedHeader, refusals_bytes),
         _ => return None,
     };
-    Some(at..at + size_of::<u32>())
-}
-
-/// Like `refusals_at`, but `None` if the frame that begins with `start` has no refusals.
-fn refusals_in(kind: FrameKind, start: &[u8]) -> Option<Range<usize>> {
-    refusals_at(kind).filter(|at| start.get(at.clone()).is_some_and(|bytes| bytes != [0; 4]))
+    let field = at..at + size_of::<u32>();
+    (start.get(field.clone())? != [0; 4]).then_some(field)
 }
 
 /// Recodes the refusals at the end of an answer. `at` is the position of their length.
@@ -240,18 +235,13 @@ fn with_refusals(
     mut body: Vec<u8>,
     recode: Recode,
 ) -> Result<Option<Bytes>, CodecError> {
-    let bytes = u32::from_le_bytes(
-        body[at.clone()]
-            .try_into()
-            .expect("the range has four bytes"),
-    );
-    let start = body
-        .len()
-        .checked_sub(bytes as usize)
-        .ok_or_else(|| CodecError {
-            what: "refusals",
-            why: format!("{bytes} B of {}", body.len()),
-        })?;
+    let field = body[at.clone()].try_into();
+    let bytes = u32::from_le_bytes(field.expect("the range has four bytes"));
+    let Some(start) = body.len().checked_sub(bytes as usize) else {
+        let what = "refusals";
+        let why = format!("{bytes} B are claimed in a body of {} B", body.len());
+        return Err(CodecError { what, why });
+    };
     let Some(refusals) = recode(&body[start..])? else {
         return Ok(None);
     };

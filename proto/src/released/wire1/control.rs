@@ -1,15 +1,18 @@
 //! Clients' requests to the catalogue and to nodes, and their answers, frozen at wire version 1.
+//!
+//! Version 1 lacks every variant that version 2 lacks. `wire2` lists those one by one, so that the
+//! compiler stops there for a new variant.
 
 use super::refusal::Refusal;
-use super::tables::{Descriptor, Grant, Level, NodeEntry, TableMap, TableSpec, TableState, Tier};
-use crate::frozen::{archived_map, frozen};
+use super::tables::{
+    ArchivedMap, Descriptor, Grant, Level, NodeEntry, TableSpec, TableSummary, Tier,
+};
+use crate::frozen::frozen;
 use crate::ids::{
     ClusterId, Epoch, Incarnation, NodeId, RegionId, Revision, SessionId, ShardIndex,
     TableGeneration, TableId,
 };
 use crate::{control, member, records};
-
-archived_map!(TableMap);
 
 frozen! {
     enum CatalogueRequest = control::CatalogueRequest {
@@ -50,25 +53,7 @@ frozen! {
         Rebuild { dry_run: bool, sure: bool },
         Answering,
     } else {
-        Today::Revoke(_) | Today::Unrevoke { .. } | Today::Revocations => None,
-        Today::ReleasePrevious { .. } | Today::RemoveNode { .. } => None,
-        Today::RestoreMutable { .. } | Today::ReleaseMutable { .. } => None,
-        Today::NodeState { .. } | Today::ReportPositions { .. } => None,
-        Today::RenameNode { .. } | Today::ReplaceLostShards { .. } => None,
-        Today::RemoveCopies { .. } | Today::ListCopies => None,
-        Today::ChangeRepository(_) | Today::ListRepositories => None,
-        Today::FinishMoves { .. } | Today::NodeStops { .. } | Today::AnnounceMember { .. } => None,
-        Today::Maintain(_) | Today::ListMoves { .. } | Today::Stoppable { .. } => None,
-        Today::ListRemovedCopies { .. } | Today::RestoreRemovedCopies { .. } => None,
-        Today::Tenant(_) | Today::Following(_) | Today::Refuses { .. } => None,
-        Today::RejoinNode { .. } | Today::RememberWithLineage(_) => None,
-        Today::Backup | Today::RebuildFrom { .. } | Today::Health => None,
-        Today::NoteExport { .. } | Today::NoteSnapshot(_) | Today::LastSnapshot { .. } => None,
-        Today::WatchTables { .. } | Today::UpdateMaps(_) => None,
-        Today::PublishAll(_) | Today::NoteVersion { .. } | Today::Erase(_) => None,
-        Today::EditBundle(_) | Today::ReadBundles(_) | Today::EvenPrimaries(_) => None,
-        Today::DroppedErasure(_) => None,
-        Today::SetReadOnly { .. } | Today::ListReadOnly => None,
+        _ => None,
     }
 
     enum CatalogueResponse = control::CatalogueResponse {
@@ -99,14 +84,7 @@ frozen! {
         Remembered: nodes,
         Rebuilt(plan: RebuildPlan),
     } else {
-        Today::Revocations(_) => None,
-        Today::NodeState(_) | Today::Copies(_) => None,
-        Today::Repositories(_) => None,
-        Today::Maintenance(_) | Today::StopObstacles(_) | Today::RemovedCopies(_) => None,
-        Today::Tenants(_) | Today::Claimed { .. } => None,
-        Today::Followed(_) | Today::Rejoins(_) | Today::Backup(_) | Today::Health(_) => None,
-        Today::ReadOnly(_) | Today::LastSnapshot(_) | Today::MapUpdates(_) => None,
-        Today::Bundles(_) | Today::BundleBegun(_) | Today::DroppedErasure(_) => None,
+        _ => None,
     }
 
     enum TableRef = control::TableRef {
@@ -134,14 +112,6 @@ frozen! {
     struct SealedVersion = control::SealedVersion {
         generation: TableGeneration,
         replicas: Vec<SealedReplica>,
-    }
-    struct TableSummary = control::TableSummary {
-        table: TableId,
-        spec: TableSpec,
-        state: TableState,
-        generation: TableGeneration,
-        rows: u64,
-        bytes: u64,
     }
 
     struct ClusterStatus = control::ClusterStatus {
@@ -228,19 +198,7 @@ frozen! {
         Renew { applied: u64 },
         Attach { table: TableId, generation: TableGeneration, shards: Vec<ShardIndex> },
     } else {
-        Today::Persist { .. } | Today::Rdma(_) => None,
-        Today::Replaced { .. } => None,
-        Today::ResolveSequence { .. } | Today::RefreshTable { .. } => None,
-        Today::PoolAccess | Today::PoolRenew { .. } | Today::PoolAttach { .. } => None,
-        Today::Inspect { .. } | Today::Salvage { .. } | Today::Digests { .. } => None,
-        Today::RemovedRows { .. } | Today::CountIdleRows { .. } | Today::Traffic(_) => None,
-        Today::Cache { .. } | Today::View { .. } | Today::Holders { .. } => None,
-        Today::LeaseView { .. } | Today::RenewView { .. } | Today::CloseView { .. } => None,
-        Today::TcpTicket | Today::Scrub { .. } | Today::TimeDisk { .. } => None,
-        Today::CloseSessions { .. } | Today::Progress(()) | Today::CheckStateRoom { .. } => None,
-        Today::LocateRows { .. } | Today::MergeRows { .. } | Today::LastUse(_) => None,
-        Today::FindRows { .. } => None,
-        Today::Snapshot { .. } | Today::Repository { .. } => None,
+        _ => None,
     }
 
     enum NodeResponse = control::NodeResponse {
@@ -255,15 +213,7 @@ frozen! {
         Lease { sealed_ms: u32, mutable_ms: u32, drained: u64, detach: Vec<RegionId> },
         Attached { drained: u64, shards: Vec<AttachedShard> },
     } else {
-        Today::PoolSession { .. } => None,
-        Today::Rdma(_) | Today::Replaced(_) => None,
-        Today::Resolved { .. } => None,
-        Today::Inspected(_) | Today::Salvaged(_) | Today::Digests(_) => None,
-        Today::RemovedRows(_) | Today::IdleRows(_) | Today::Traffic(_) => None,
-        Today::Cache(_) | Today::Holders(_) | Today::ViewLease { .. } => None,
-        Today::TcpTicket { .. } | Today::Scrubbed(_) | Today::Clients(_) => None,
-        Today::Snapshot(_) | Today::Repository(_) | Today::DiskTimes { .. } => None,
-        Today::Progress(_) | Today::Slots(_) | Today::LastUse(_) | Today::Found(_) => None,
+        _ => None,
     }
     struct AttachedShard = control::AttachedShard {
         shard: ShardIndex,

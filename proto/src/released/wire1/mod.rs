@@ -2,7 +2,7 @@
 //! [`released`](crate::released) says what to do here when a current message changes.
 
 pub(crate) mod control;
-mod refusal;
+pub(crate) mod refusal;
 pub(crate) mod tables;
 
 use bytes::Bytes;

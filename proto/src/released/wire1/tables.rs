@@ -90,45 +90,80 @@ frozen! {
 
     struct Grant = grant::Grant { principal: String, level: Level }
     enum Level = grant::Level { Read, Write, Admin }
-}
-
-frozen! {
-    struct TableMap = map::TableMap {
-        cluster: ClusterId,
-        table: TableId,
-        revision: Revision,
-        spec: TableSpec,
-        state: TableState,
-        generation: TableGeneration,
-        previous: TableGeneration,
-        #[rkyv(with = Packed)]
-        nodes: Vec<NodeEntry>,
-        #[rkyv(with = Packed)]
-        shards: Vec<ShardEntry>,
-        grants: Vec<Grant>,
-        loads: Vec<TableGeneration>,
-        allocated: TableGeneration;
-        moves: Default::default(),
-        options: Default::default(),
-    }
     enum TableState = map::TableState { Creating, Mutable, Sealed, Lost, Loading }
-
-    /// What a node keeps of a table beside its rows.
-    struct TableRecord = records::TableRecord {
-        table: TableId,
-        revision: Revision,
-        spec: TableSpec,
-        state: TableState,
-        generation: TableGeneration,
-        previous: TableGeneration,
-        #[rkyv(with = Packed)]
-        nodes: Vec<NodeEntry>,
-        #[rkyv(with = Packed)]
-        shards: Vec<ShardRecord>,
-        grants: Vec<Grant>;
-        options: Default::default(),
-    }
 }
+
+/// Declares the types that contain a table's spec. Versions 1 and 2 differ only in that spec.
+macro_rules! types_with_spec {
+    ($spec:ty) => {
+        frozen! {
+            struct TableMap = map::TableMap {
+                cluster: ClusterId,
+                table: TableId,
+                revision: Revision,
+                spec: $spec,
+                state: TableState,
+                generation: TableGeneration,
+                previous: TableGeneration,
+                #[rkyv(with = Packed)]
+                nodes: Vec<NodeEntry>,
+                #[rkyv(with = Packed)]
+                shards: Vec<ShardEntry>,
+                grants: Vec<Grant>,
+                loads: Vec<TableGeneration>,
+                allocated: TableGeneration;
+                moves: Default::default(),
+                options: Default::default(),
+            }
+
+            /// What a node keeps of a table beside its rows.
+            struct TableRecord = records::TableRecord {
+                table: TableId,
+                revision: Revision,
+                spec: $spec,
+                state: TableState,
+                generation: TableGeneration,
+                previous: TableGeneration,
+                #[rkyv(with = Packed)]
+                nodes: Vec<NodeEntry>,
+                #[rkyv(with = Packed)]
+                shards: Vec<ShardRecord>,
+                grants: Vec<Grant>;
+                options: Default::default(),
+            }
+
+            struct TableSummary = crate::control::TableSummary {
+                table: TableId,
+                spec: $spec,
+                state: TableState,
+                generation: TableGeneration,
+                rows: u64,
+                bytes: u64,
+            }
+        }
+
+        /// An encoded table map inside an answer.
+        #[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+        pub(crate) struct ArchivedMap(Vec<u8>);
+
+        impl $crate::frozen::Frozen for ArchivedMap {
+            type Today = Vec<u8>;
+
+            fn freeze(today: Vec<u8>) -> Option<Self> {
+                let map = TableMap::freeze($crate::codec::decode(&today).ok()?)?;
+                Some(Self($crate::codec::encode(&map).to_vec()))
+            }
+
+            fn today(self) -> Option<Vec<u8>> {
+                let map = $crate::codec::decode::<TableMap>(&self.0).ok()?.today()?;
+                Some($crate::codec::encode(&map).to_vec())
+            }
+        }
+    };
+}
+pub(crate) use types_with_spec;
+
+types_with_spec!(TableSpec);
 
 // These types are elements of `Packed` lists, which are encoded with serde.
 frozen! {

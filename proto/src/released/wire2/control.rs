@@ -1,8 +1,8 @@
 //! Clients' requests to the catalogue and to nodes, and their answers, frozen at wire version 2.
 
 use super::refusal::Refusal;
-use super::tables::{TableMap, TableSpec};
-use crate::frozen::{archived_map, frozen};
+use super::tables::{ArchivedMap, TableSpec, TableSummary};
+use crate::frozen::frozen;
 use crate::ids::{
     ClusterId, Epoch, Generation, PoolId, RegionId, Revision, SessionId, ShardIndex,
     TableGeneration, TableId,
@@ -10,10 +10,8 @@ use crate::ids::{
 use crate::wire1::control::{
     Change, MemberStatus, PoolReport, RebuildPlan, SealedReplica, TableRef, TableVersions,
 };
-use crate::wire1::tables::{Descriptor, Grant, Level, NodeEntry, TableState};
+use crate::wire1::tables::{Descriptor, Grant, Level, NodeEntry};
 use crate::{control, rdma, revocation};
-
-archived_map!(TableMap);
 
 frozen! {
     enum CatalogueRequest = control::CatalogueRequest {
@@ -116,14 +114,6 @@ frozen! {
         Today::Bundles(_) | Today::BundleBegun(_) | Today::DroppedErasure(_) => None,
     }
 
-    struct TableSummary = control::TableSummary {
-        table: TableId,
-        spec: TableSpec,
-        state: TableState,
-        generation: TableGeneration,
-        rows: u64,
-        bytes: u64,
-    }
     struct ClusterStatus = control::ClusterStatus {
         cluster: ClusterId,
         revision: Revision,

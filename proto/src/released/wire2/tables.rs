@@ -5,7 +5,7 @@ use crate::ids::{ClusterId, Revision, TableGeneration, TableId};
 use crate::packed::Packed;
 use crate::wire1::tables::{
     EngramSpec, Grant, Initializer, NodeEntry, Optimizer, Rounding, RowSchema, ShardEntry,
-    ShardRecord, TableKind, TableLimits, TableState,
+    ShardRecord, TableKind, TableLimits, TableState, types_with_spec,
 };
 use crate::{map, records, schema};
 
@@ -35,38 +35,6 @@ frozen! {
     enum TierChoice = schema::TierChoice { Auto, Dram, Cxl } else {
         schema::TierChoice::Disk => None,
     }
-
-    struct TableMap = map::TableMap {
-        cluster: ClusterId,
-        table: TableId,
-        revision: Revision,
-        spec: TableSpec,
-        state: TableState,
-        generation: TableGeneration,
-        previous: TableGeneration,
-        #[rkyv(with = Packed)]
-        nodes: Vec<NodeEntry>,
-        #[rkyv(with = Packed)]
-        shards: Vec<ShardEntry>,
-        grants: Vec<Grant>,
-        loads: Vec<TableGeneration>,
-        allocated: TableGeneration;
-        moves: Default::default(),
-        options: Default::default(),
-    }
-
-    struct TableRecord = records::TableRecord {
-        table: TableId,
-        revision: Revision,
-        spec: TableSpec,
-        state: TableState,
-        generation: TableGeneration,
-        previous: TableGeneration,
-        #[rkyv(with = Packed)]
-        nodes: Vec<NodeEntry>,
-        #[rkyv(with = Packed)]
-        shards: Vec<ShardRecord>,
-        grants: Vec<Grant>;
-        options: Default::default(),
-    }
 }
+
+types_with_spec!(TableSpec);
