@@ -4,6 +4,7 @@
 //! `tests/fuzz` has a libFuzzer target for each, and the tests run all of them over the kept
 //! corpora with seeded mutations.
 
+use crate::cache::FillView;
 use crate::codec;
 use crate::control::{CatalogueRequest, CatalogueResponse, NodeRequest, NodeResponse};
 use crate::frame::{
@@ -32,37 +33,31 @@ pub fn frame(data: &[u8]) {
     views(data);
 }
 
-/// Parses a body as every kind of view, and formats each view so that all its bytes are read.
+/// Parses a body as every kind of view.
 fn views(body: &[u8]) {
     let (pull, terms) = split_pull(body);
     if let Ok(view) = PullView::parse(pull) {
-        let terms = Terms::parse(terms, view.keys.len(), 4);
-        std::hint::black_box(format!("{view:?} {terms:?}").len());
+        read_all((view, Terms::parse(terms, view.keys.len(), 4)));
     }
     if let Ok(view) = PushView::parse(body) {
         if let Some((terms, rows)) = Terms::of_push(&view) {
             let dim = view.header.value_bytes.get() as usize / 4;
             terms.add_up_f32(rows, dim, &mut vec![0.0; view.keys.len() * dim]);
         }
-        std::hint::black_box(format!("{view:?}").len());
+        read_all(view);
     }
-    if let Ok(view) = PulledView::parse(body) {
-        std::hint::black_box(format!("{view:?}").len());
-    }
-    if let Ok(view) = PushedView::parse(body) {
-        std::hint::black_box(format!("{view:?}").len());
-    }
-    if let Ok(view) = crate::cache::FillView::parse(body) {
-        std::hint::black_box(format!("{:?}", Vec::from_iter(view.contents())).len());
-    }
-    if let Ok(items) = crate::batch::parse(body) {
-        std::hint::black_box(format!("{items:?}").len());
-    }
+    read_all(PulledView::parse(body));
+    read_all(PushedView::parse(body));
+    read_all(FillView::parse(body).map(|view| Vec::from_iter(view.contents())));
+    read_all(crate::batch::parse(body));
     for row_bytes in [1, 4, 264, ROW_BYTES_MAX] {
-        if let Ok(view) = LoadView::parse(body, row_bytes) {
-            std::hint::black_box(format!("{view:?}").len());
-        }
+        read_all(LoadView::parse(body, row_bytes));
     }
+}
+
+/// Formats a value, so that all its bytes are read.
+fn read_all(value: impl std::fmt::Debug) {
+    std::hint::black_box(format!("{value:?}").len());
 }
 
 /// Decodes a control message: the first byte chooses the type, and the rest is its archive. A table

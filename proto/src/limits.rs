@@ -65,10 +65,10 @@ pub const DENSE_ROWS_MAX: u64 = 1 << 48;
 /// The longest name of a table, tenant, plane or node.
 pub const NAME_BYTES_MAX: usize = 128;
 
-/// The longest name of a bundle or a label. It leaves a table's name room for a number and more.
+/// The longest name of a bundle or a label. A table's name must also fit a number and a short name.
 pub(crate) const BUNDLE_WORD_BYTES_MAX: usize = 64;
 
-/// The highest number of a bundle's version, which every reader of JSON keeps exact.
+/// The highest number of a bundle's version, which every JSON parser represents exactly.
 pub(crate) const BUNDLE_NUMBER_MAX: u64 = (1 << 53) - 1;
 
 /// The most tenants in the catalogue. It bounds the answer to a heartbeat, which may list them all.
@@ -196,11 +196,11 @@ pub const EVICTED_AHEAD_ONE_IN: u64 = 100;
 /// Eviction keeps at most this many rows free: tens of milliseconds of pushes at the highest rate.
 pub const EVICTED_AHEAD_ROWS_MAX: u64 = 1 << 18;
 
-// A full pull answer of the largest rows must be splittable: one row always fits a frame.
-/// How often a catch-up is begun before the copy is made anew.
+/// How often a catch-up is attempted before the copy is rebuilt in full.
 #[doc(hidden)]
 pub const CATCH_UP_TRIES: u32 = 3;
 
+// A full pull answer of the largest rows must be splittable: one row always fits a frame.
 const _: () = assert!(ROW_BYTES_MAX < FRAME_BODY_BYTES_MAX / 4);
 // Keys of a full frame fit its body.
 const _: () = assert!((FRAME_KEYS_MAX as u64) * 8 < FRAME_BODY_BYTES_MAX as u64);

@@ -142,7 +142,7 @@ mod tests {
 
     /// The records are in a list, so that reading one byte too many would corrupt the next one.
     #[test]
-    fn a_field_is_looked_for_where_it_was_written() {
+    fn a_field_is_read_only_from_versions_that_have_it() {
         let first = |number| First {
             name: "a".into(),
             number,

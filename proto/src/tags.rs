@@ -100,9 +100,9 @@ pub struct Tag<const NUMBER: u16, const CLUSTER_VERSION: u32 = 0>;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TagError {
     /// The reader does not know the required field with this tag.
-    #[error("it has a field of a newer release (tag {0}): upgrade the older one")]
+    #[error("it has a field of a newer release (tag {0}): upgrade the older process")]
     Unknown(u16),
-    /// The bytes are no section.
+    /// The bytes are not a valid section.
     #[error("its tagged fields are damaged: {0}")]
     Damaged(#[from] postcard::Error),
 }

@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn items_come_back_and_no_other_length_is_accepted() {
+    fn a_batch_round_trips_and_wrong_lengths_are_refused() {
         let parts = vec![Bytes::from_static(b"ab"), Bytes::from_static(b"c")];
         let body = encode(vec![Some((FrameKind::Pushed, parts)), None]).concat();
         assert_eq!(body, b"\x02\0\0\0\x04\0\0\0\x03\0\0\0\0\0\0\0\0\0\0\0abc");

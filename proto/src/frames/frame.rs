@@ -382,7 +382,7 @@ impl PullHeader {
         lower
     }
 
-    /// Lets any copy of mutable rows answer that lags by at most `bound_ms`.
+    /// Allows an answer from any copy of mutable rows that lags by at most `bound_ms`.
     pub const fn set_max_staleness(&mut self, bound_ms: u16) {
         let [low, high] = bound_ms.to_le_bytes();
         self.flags |= PULL_FROM_ANY_COPY;

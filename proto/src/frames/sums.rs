@@ -39,7 +39,7 @@ pub fn split_pull(body: &[u8]) -> (&[u8], &[u8]) {
 }
 
 impl<'a> Terms<'a> {
-    /// Reads terms that name any of so many `rows`. Returns them and the number of their sums, each
+    /// Parses terms whose indexes are below `rows`. Returns them and the number of their sums, each
     /// of which takes `sum_bytes`.
     ///
     /// # Errors
@@ -56,13 +56,13 @@ impl<'a> Terms<'a> {
             last_row = last_row.max(term.get() % FIRST);
         }
         let why = if terms.first().is_none_or(|term| term.get() < FIRST) {
-            "they do not begin with a sum"
+            "the first term does not begin a sum"
         } else if last_row as usize >= rows {
-            "one names a row that the frame lacks"
+            "a term names a row that the frame lacks"
         } else if terms.len() * sum_bytes > SUMMED_BYTES_MAX
             || sums as usize * sum_bytes > FRAME_BODY_BYTES_MAX as usize
         {
-            "they are too many"
+            "the frame has too many terms or sums"
         } else {
             return Ok((Self(terms), sums as usize));
         };

@@ -169,7 +169,7 @@ impl<'a> PullView<'a> {
 }
 
 impl<'a> PushView<'a> {
-    /// The size of the values of its keys, in whatever form they have come.
+    /// The size of the values of its keys, whether or not they were sent as sums.
     #[doc(hidden)]
     #[must_use]
     pub const fn values_bytes(&self) -> usize {

@@ -24,7 +24,7 @@ use crate::tenant::split_name;
 
 /// The label that readers follow by default.
 pub const LIVE: &str = "live";
-/// The label that gets the version which [`LIVE`] leaves.
+/// The label of the version that [`LIVE`] pointed to before its last move.
 pub const PREVIOUS: &str = "previous";
 /// The short name of the table with a model's dense weights. Its rows are bytes, so it is never
 /// converted, cached or compared with its predecessor.
@@ -61,7 +61,7 @@ impl BundleName {
         check_word("bundle", &self.name)
     }
 
-    /// The bundle, the number and the short name that a table's name has the form of.
+    /// Splits a table's name of the form `BUNDLE.NUMBER.SHORT` into these parts.
     #[must_use]
     pub fn of_table<'a>(tenant: &str, table: &'a str) -> Option<(Self, u64, &'a str)> {
         let (name, rest) = table.split_once('.')?;
@@ -91,7 +91,7 @@ impl fmt::Display for BundleName {
     }
 }
 
-/// A dot would make the names of tables ambiguous, and a first digit those of versions.
+/// A dot would make table names ambiguous, and a leading digit would look like a version number.
 fn check_word(field: &str, word: &str) -> Result<(), Refusal> {
     let is_legal = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-');
     if word.len() <= BUNDLE_WORD_BYTES_MAX
@@ -121,7 +121,7 @@ pub fn check_label(label: &str) -> Result<(), Refusal> {
 /// # Errors
 /// [`Refusal::Schema`].
 pub fn check_number(number: u64) -> Result<u64, Refusal> {
-    let why = || format!("{number} is not within 1 and {BUNDLE_NUMBER_MAX}");
+    let why = || format!("{number} is not between 1 and {BUNDLE_NUMBER_MAX}");
     match number {
         1..=BUNDLE_NUMBER_MAX => Ok(number),
         _ => Err(Refusal::schema("number", why())),

@@ -34,7 +34,7 @@ use crate::table_options::TableOptions;
 use crate::tags;
 use crate::views::{malformed, take};
 
-/// The name of a cache's room on disk in errors.
+/// The name of a cache's disk capacity in errors.
 #[doc(hidden)]
 pub const DISK_BYTES: &str = "disk bytes";
 
@@ -70,14 +70,14 @@ impl CacheGeometry {
         }
     }
 
-    /// The same cache with this much room on disk.
+    /// The same cache with this disk capacity.
     #[doc(hidden)]
     #[must_use]
     pub const fn with_disk(self, disk_bytes: u64) -> Self {
         Self { disk_bytes, ..self }
     }
 
-    /// The cache's room on disk, over all shards; 0 if it has none.
+    /// The cache's disk capacity, over all shards; 0 if it has none.
     #[must_use]
     pub const fn disk_bytes(&self) -> u64 {
         self.disk_bytes
@@ -151,7 +151,7 @@ pub fn validate(spec: &TableSpec, options: &TableOptions) -> Result<(), SchemaEr
     let Some(layout) = &options.cache_layout else {
         return match options.cache_disk_bytes {
             0 => Ok(()),
-            _ => wrong(DISK_BYTES, "it is for caches"),
+            _ => wrong(DISK_BYTES, "only a cache has this option"),
         };
     };
     if layout.len() > CACHE_LAYOUT_BYTES_MAX {
@@ -176,7 +176,7 @@ pub fn validate(spec: &TableSpec, options: &TableOptions) -> Result<(), SchemaEr
             && rows.rows() / shards <= u32::MAX.into()
     };
     if !is_plain || !rows.is_some_and(is_even) {
-        return wrong("cache", "it is a dense table of u8 rows in equal shards");
+        return wrong("cache", "it must be a dense u8 table with equal shards");
     }
     match CacheGeometry::of(spec, options).filter(CacheGeometry::has_disk) {
         Some(cache) if cache.disk_bytes < cache.bytes() => {
@@ -186,7 +186,7 @@ pub fn validate(spec: &TableSpec, options: &TableOptions) -> Result<(), SchemaEr
         }
         Some(cache) if cache.shard_blocks() > u32::MAX.into() => wrong(
             DISK_BYTES,
-            "a shard's file has at most 2^32 pieces: give less, more shards or larger pieces",
+            "a shard's file has at most 2^32 pieces: use less disk, more shards or larger pieces",
         ),
         _ => Ok(()),
     }
@@ -200,7 +200,7 @@ pub fn validate_piece(bytes: u64) -> Result<(), SchemaError> {
     if bytes.is_power_of_two() && CACHE_PIECE_BYTES.contains(&bytes) {
         return Ok(());
     }
-    let why = format!("{bytes} B is none of 4KiB, 8KiB, 16KiB, 32KiB and 64KiB");
+    let why = format!("{bytes} B is not 4KiB, 8KiB, 16KiB, 32KiB or 64KiB");
     Err(SchemaError::new("piece", why))
 }
 
@@ -209,7 +209,7 @@ pub fn validate_piece(bytes: u64) -> Result<(), SchemaError> {
 pub fn not_for_caches(what: &str, table: &str) -> Refusal {
     Refusal::mode(
         what,
-        format!("'{table}' is a cache, whose values are put and got by name"),
+        format!("'{table}' is a cache, whose values are accessed by name with put and get"),
     )
 }
 
@@ -379,7 +379,7 @@ pub struct CacheUsage {
     /// Values on disk. Some of them are in memory too.
     #[rkyv(with = tags::DiskValues)]
     pub disk_values: u64,
-    /// The room that these take, in bytes.
+    /// The disk space of these values, in bytes.
     #[rkyv(with = tags::DiskUsedBytes)]
     pub disk_used_bytes: u64,
     /// Values that were read back from disk.

@@ -16,7 +16,7 @@ use crate::refusal::Refusal;
 use crate::tags::Section;
 pub use crate::tags::align;
 
-/// Bytes that are no valid archive of the wanted message.
+/// Bytes that are not a valid archive of the expected message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("malformed {what}: {why}")]
 pub struct CodecError {
@@ -46,10 +46,12 @@ impl<T> Message for T where
 {
 }
 
-/// The last part of a type's path, for messages.
-fn short_name<T>() -> &'static str {
-    let full = std::any::type_name::<T>();
-    full.rsplit("::").next().unwrap_or(full)
+/// The error for an invalid archive of `T`, which it names by the last part of the type's path.
+fn malformed<T>(cause: impl ToString) -> CodecError {
+    let path = std::any::type_name::<T>();
+    let what = path.rsplit("::").next().unwrap_or(path);
+    let why = cause.to_string();
+    CodecError { what, why }
 }
 
 /// The kind of a message for errors: its variant's name, without what it holds.
@@ -112,10 +114,7 @@ where
     let decode = || -> Result<T, Box<dyn std::error::Error>> {
         Section::of(bytes)?.supply(|| Ok(rkyv::from_bytes::<T, Error>(&align(bytes))?))
     };
-    decode().map_err(|error| CodecError {
-        what: short_name::<T>(),
-        why: error.to_string(),
-    })
+    decode().map_err(malformed::<T>)
 }
 
 /// Validates `bytes` (aligned, as [`align`] returns them) and lends the archive in place. It has no
@@ -128,10 +127,7 @@ where
     T: Archive,
     T::Archived: for<'a> CheckBytes<HighValidator<'a, Error>>,
 {
-    rkyv::access::<T::Archived, Error>(bytes).map_err(|error| CodecError {
-        what: short_name::<T>(),
-        why: error.to_string(),
-    })
+    rkyv::access::<T::Archived, Error>(bytes).map_err(malformed::<T>)
 }
 
 /// Gives a large message the methods `to_bytes` and `from_bytes`. [`encode_bytes`] and [`decode`]

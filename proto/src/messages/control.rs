@@ -392,7 +392,7 @@ pub enum CatalogueRequest {
     /// Asks for the maps of tables, each with the revision of the map that the caller has, or 0.
     UpdateMaps(Vec<(TableId, Revision)>),
     /// `Publish` for several tables, all or none, if each has the version that the caller expects.
-    /// A table that has its new version already is passed over.
+    /// A table that has its new version already is skipped.
     #[doc(hidden)]
     PublishAll(Vec<Switch>),
     /// Record something about a version that is being loaded. The answer is `Done`.

@@ -1,4 +1,4 @@
-//! Whom a grant, an entry in a tenant's list of admins or a revocation is for.
+//! The clients to which a grant, a revocation or an entry in a tenant's list of admins applies.
 //!
 //! All three store a string. No name has a slash or a colon, so the forms cannot be confused.
 
@@ -93,8 +93,8 @@ impl<'a> Grantee<'a> {
     #[must_use]
     pub fn replaces(self, level: Option<Level>, owner: &str, held: (Grantee<'_>, Level)) -> bool {
         let is_creators = held.0.tenant() == Some(owner) && held.1 == Level::Admin;
-        let goes_along = level.is_none_or(|level| is_creators && level < Level::Admin);
-        self == held.0 || goes_along && self.removes(held.0)
+        let also_removes = level.is_none_or(|level| is_creators && level < Level::Admin);
+        self == held.0 || also_removes && self.removes(held.0)
     }
 }
 

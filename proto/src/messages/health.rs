@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mneme_macros::serializable;
+use mneme_macros::{Word, serializable};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::ids::{NodeId, ShardId, TableGeneration, TableId};
@@ -10,16 +10,20 @@ use crate::tags;
 
 /// Why a node that renews its lease cannot do its work.
 #[serializable]
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Word)]
 #[non_exhaustive]
 pub enum Sickness {
     /// Its disk completes no write.
+    #[word = "disk_hung"]
     DiskHung,
     /// Its disk is full.
+    #[word = "disk_full"]
     DiskFull,
     /// Its disk reports errors.
+    #[word = "disk_failed"]
     DiskFailed,
     /// The node cannot reach the backups of its shards, although they reach each other.
+    #[word = "cut_off"]
     CutOff,
 }
 
@@ -31,25 +35,14 @@ impl Sickness {
         Self::DiskFailed,
         Self::CutOff,
     ];
-
-    /// The name in JSON and in metrics.
-    #[must_use]
-    pub const fn word(self) -> &'static str {
-        match self {
-            Self::DiskHung => "disk_hung",
-            Self::DiskFull => "disk_full",
-            Self::DiskFailed => "disk_failed",
-            Self::CutOff => "cut_off",
-        }
-    }
 }
 
-/// What a node says of its health with each heartbeat.
+/// The health that a node reports with each heartbeat.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct NodeHealth {
     /// What is wrong with its disk. The heartbeat's disk report has the details.
     pub disk: Option<Sickness>,
-    /// The backups' nodes of each shard for which this node is primary and can reach no backup.
+    /// For each shard whose primary is this node and reaches none of its backups: their nodes.
     pub unreached: Vec<NodeId>,
     /// The nodes that the catalogue asked this node to probe, and that have just answered.
     pub reached: Vec<NodeId>,
@@ -73,11 +66,11 @@ pub struct NodeHealth {
 #[doc(hidden)]
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct VersionHealth {
-    /// The files that are damaged, and that it could not mend.
+    /// The damaged files that the node could not repair.
     pub damaged: BTreeSet<(ShardId, TableGeneration)>,
-    /// The shards on disk that it has read and checked since their sets have had too many copies.
+    /// The shards on disk that the node has verified since their replica sets got surplus copies.
     pub checked: BTreeSet<(ShardId, TableGeneration)>,
-    /// When it stored each staged version, in seconds since 1970.
+    /// When the node stored each staged version, in seconds since 1970.
     pub staged_at_s: BTreeMap<(TableId, TableGeneration), u64>,
 }
 
@@ -176,9 +169,7 @@ impl ClusterHealth {
     /// The notes on a table, if there are any.
     #[must_use]
     pub fn of_table(&self, table: TableId) -> Option<&TableNotes> {
-        let at = self
-            .tables
-            .binary_search_by_key(&table, |notes| notes.table);
-        at.ok().map(|at| &self.tables[at])
+        let at = self.tables.binary_search_by_key(&table, |own| own.table);
+        self.tables.get(at.ok()?)
     }
 }

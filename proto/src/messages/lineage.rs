@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restored_catalogue_never_catches_up() {
+    fn a_catalogue_restored_from_an_old_copy_diverges_at_any_revision() {
         let followed = lineage(&[(1, 0)], 20);
         assert!(lineage(&[(1, 0), (2, 20)], 20).continues(&followed));
         let restored = lineage(&[(1, 0), (3, 10)], 500);
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rebuild_takes_in_the_nodes_that_knew_more_of_the_same_history() {
+    fn a_rebuild_accepts_nodes_whose_history_extends_its_own() {
         let rebuilt = lineage(&[(1, 0), (100, 20)], REBUILT + 5);
         assert!(rebuilt.was_rebuilt_without(&lineage(&[(1, 0), (2, 25)], 30)));
         assert!(!rebuilt.was_rebuilt_without(&lineage(&[(1, 0), (3, 10)], 500)));

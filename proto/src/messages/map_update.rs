@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_move_costs_one_shard_and_fits_no_other_map() {
+    fn the_delta_of_one_move_is_small_and_applies_only_to_its_base() {
         let mut placed = Vec::from_iter((0..4096).map(|shard| shard % 1000));
         let (before, other) = (map(1, &placed, 7), map(1, &placed, 8));
         placed[0] = 500;

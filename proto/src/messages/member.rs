@@ -1,8 +1,5 @@
 //! The status of the catalogue's members, as its leader reports it.
 
-// rkyv's resolver enums repeat the fields of struct variants without their docs.
-#![allow(missing_docs)]
-
 use mneme_macros::Word;
 use rkyv::{Archive, Deserialize, Serialize};
 

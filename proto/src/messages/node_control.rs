@@ -191,7 +191,7 @@ pub enum NodeRequest {
         table: TableId,
         sessions: Vec<(ShardIndex, SessionId)>,
     },
-    /// Ask whether the node's long work goes on.
+    /// Ask whether the node's long-running work is making progress.
     #[doc(hidden)]
     Progress(()),
     /// Check that the node has room for optimizer state in its copies of a table that has none.

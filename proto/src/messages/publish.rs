@@ -72,8 +72,8 @@ impl KnownErasure {
     }
 }
 
-/// The name under which a table's erasures outlast it. The names of a bundle's tables never return,
-/// so these count as `TENANT/BUNDLE:TABLE`.
+/// The name under which a table's erasures outlast it. A bundle never reuses a table's name,
+/// so its tables count as `TENANT/BUNDLE:TABLE`.
 #[must_use]
 pub fn erased_name(tenant: &str, table: &str) -> String {
     match BundleName::of_table(tenant, table) {
@@ -101,7 +101,7 @@ impl Source {
     }
 }
 
-/// A step of an erasure. It passes the table's protection, and needs the grant `admin`.
+/// A step of an erasure. It ignores the table's protection, and needs the grant `admin`.
 #[serializable]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EraseStep {

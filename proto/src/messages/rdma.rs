@@ -25,12 +25,12 @@ pub struct PairAddress {
     pub first_packet: u32,
     /// The most outstanding READs that its device allows on one pair (`max_rd_atomic`).
     pub reads_max: u8,
-    /// What its end is configured to send with.
+    /// The quality of service that this end is configured with.
     #[rkyv(with = tags::PairQos)]
     pub qos: Qos,
 }
 
-/// The quality of service of a queue pair's packets. `None` is not configured.
+/// The quality of service of a queue pair's packets. `None` means not configured.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Qos {
     /// The traffic class.

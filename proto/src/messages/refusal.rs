@@ -36,7 +36,7 @@ pub enum Refusal {
         "the client speaks protocol version {theirs}, the server {ours}: upgrade the older one"
     )]
     Version { theirs: u16, ours: u16 },
-    /// Bytes that are no valid request.
+    /// The bytes are not a valid request.
     #[error("malformed request: {why}")]
     Malformed { why: String },
     /// The principal may not do this.
@@ -60,17 +60,17 @@ pub enum Refusal {
     },
     /// Rows were lost with their node's memory or disk.
     #[error(
-        "the rows of table '{table}' are lost with a node: if its --data or a file there is only \
-         misplaced, put that back and restart the node. Else `mneme table recover {table}` keeps \
-         what is left of a mutable table. `mneme import` of all rows and `mneme table reset \
-         {table}` drop what is left, which `export --partial` saves. A table that is on disk or \
-         quantized cannot be reset: import or publish a new version"
+        "the rows of table '{table}' are lost with a node: if the node's --data or a file in it \
+         was only misplaced, put that back and restart the node. Otherwise `mneme table recover \
+         {table}` keeps what is left of a mutable table. `mneme import` of all rows and `mneme \
+         table reset {table}` drop what is left, so save it first with `export --partial`. A table \
+         that is on disk or quantized cannot be reset: import or publish a new version"
     )]
     TableLost { table: String },
     /// No node can hold a shard.
     #[error("no storage node is available: start one with `mneme server`")]
     NoNodes,
-    /// The shard is not served here (any more).
+    /// This node does not serve the shard.
     #[error("this node does not serve shard {shard}")]
     NotServed { shard: ShardIndex },
     /// The request has the wrong epoch for the shard; `current` is the right one (I-3).
@@ -185,8 +185,8 @@ pub enum Refusal {
     /// Another process runs as this node, and its lease may still be valid. It can be replaced only
     /// when it is known to have ended or is declared dead (I-3).
     #[error(
-        "node '{node}' runs at {address}: a certificate is one node, so stop that process, or give \
-         this one a certificate of its own (`mneme cert issue`)"
+        "node '{node}' runs at {address}: a certificate identifies one node, so stop that process, \
+         or give this one a certificate of its own (`mneme cert issue`)"
     )]
     NodeRuns { node: String, address: String },
     /// Two string ids have the same key.
@@ -331,8 +331,8 @@ impl Refusal {
             table: spec.name.clone(),
             state: "being restored or imported, or that was interrupted".into(),
             remedy: format!(
-                "let a running one end; otherwise repeat the restore or import with --replace, or \
-                 accept its rows with `mneme table set {} --opt restoring=false`",
+                "wait if it is still running; otherwise repeat the restore or import with \
+                 --replace, or accept its rows with `mneme table set {} --opt restoring=false`",
                 spec.full_name()
             ),
         }
@@ -342,7 +342,7 @@ impl Refusal {
     #[doc(hidden)]
     #[must_use]
     pub fn taken_over(spec: &TableSpec) -> Self {
-        let why = "another restore, import or reset has taken it over: let that one end";
+        let why = "another restore, import or reset has taken it over: wait for that to end";
         Self::conflict(format!("table '{}'", spec.full_name()), why)
     }
 
@@ -424,16 +424,10 @@ fn as_int64(key: u64) -> String {
 }
 
 fn missing_keys_line(keys: &[u64], total: u64) -> String {
-    let named: Vec<String> = keys
-        .iter()
-        .take(ERROR_KEYS_NAMED_MAX)
-        .map(u64::to_string)
-        .collect();
-    let rest = total.saturating_sub(named.len() as u64);
-    let more = if rest > 0 {
-        format!(" and {rest} more")
-    } else {
-        String::new()
+    let named = Vec::from_iter(keys.iter().take(ERROR_KEYS_NAMED_MAX).map(u64::to_string));
+    let more = match total.saturating_sub(named.len() as u64) {
+        0 => String::new(),
+        rest => format!(" and {rest} more"),
     };
     let have = if total == 1 { "key has" } else { "keys have" };
     format!("{total} {have} no row: {}{more}", named.join(", "))

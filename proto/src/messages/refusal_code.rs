@@ -1,7 +1,7 @@
-//! Codes of refusals: the causes that a peer acts on, and that a refusal's variant does not tell.
+//! Codes of refusals: the causes that a peer acts on, and that a refusal's variant does not show.
 //!
 //! A code crosses the wire as a number in a tagged field, so a peer may word its refusals as it
-//! likes. Peers of wire 4 and older have no numbers, and go by the phrases in this file.
+//! likes. Peers of wire 4 and older have no numbers, and match the phrases in this file.
 //!
 //! Programs build and match the variants of [`Refusal`], which therefore cannot gain a field.
 //! Within a process the phrase stands for the code: decoding adds it to a text that lacks it. No

@@ -92,8 +92,8 @@ pub fn check_local(path: &Path) -> Result<(), String> {
     };
     match text.split_once(":/") {
         Some((scheme, _)) if is_scheme(scheme) => Err(format!(
-            "it is a URL ({scheme}://), and a path on this host is needed; begin a folder of that \
-             name with ./"
+            "it is a URL ({scheme}://), but a path on this host is needed; for a folder of that \
+             name, begin the path with ./"
         )),
         _ => Ok(()),
     }
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_url_is_no_local_path() {
+    fn a_url_is_refused_as_a_local_path() {
         let is_local = |text: &&str| check_local(Path::new(text)).is_ok();
         let urls = [
             "s3://b/a",

@@ -280,7 +280,7 @@ pub enum SnapshotRequest {
         generation: TableGeneration,
         shards: Vec<ShardIndex>,
         with_usage: bool,
-        /// The state of a row as the client knows it. Clients before 0.6.0 do not say.
+        /// The size of a row's state as the client knows it. Clients before 0.6.0 omit it.
         #[rkyv(with = crate::tags::StateBytes)]
         state_bytes: u32,
     },

@@ -115,7 +115,7 @@ pub struct TableOptions {
     #[rkyv(with = crate::tags::FilledFrom)]
     #[serde(default, with = "crate::tags::FilledFrom")]
     pub filled_from: Option<(RowSeed, Option<u64>)>,
-    /// The room for a cache's cold values on the disks of its nodes, or 0. It is fixed at creation.
+    /// The disk space for a cache's cold values on its nodes, or 0. It is fixed at creation.
     #[rkyv(with = crate::tags::CacheDiskBytes)]
     #[serde(default, with = "crate::tags::CacheDiskBytes")]
     pub cache_disk_bytes: u64,
@@ -137,7 +137,7 @@ pub struct TableOptions {
     #[serde(skip)]
     pub nodes_max: u32,
     /// While it is `restoring`: the random number of the last restore or import that has emptied
-    /// it, or 0. The resets of two may be one, so only this tells them which may go on.
+    /// it, or 0. Two resets can merge into one, so only this shows which job may continue.
     #[doc(hidden)]
     #[rkyv(with = crate::tags::RestoreId)]
     #[serde(default, with = "crate::tags::RestoreId")]
@@ -273,9 +273,9 @@ impl TableOptions {
         } else if names.iter().map(String::len).sum::<usize>() > COLUMN_NAMES_BYTES_MAX {
             format!("the names have over {COLUMN_NAMES_BYTES_MAX} B together")
         } else if names.len() != dim {
-            format!("{} are named, and a row has {dim} elements", names.len())
+            format!("{} are named, but a row has {dim} elements", names.len())
         } else if BTreeSet::from_iter(names).len() < dim {
-            "a name stands twice".into()
+            "a name appears twice".into()
         } else {
             return Ok(());
         };

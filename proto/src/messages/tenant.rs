@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-use mneme_macros::serializable;
+use mneme_macros::{Word, serializable};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::capacity::MemoryNeed;
@@ -73,18 +73,22 @@ impl TableSpec {
     }
 }
 
-/// The resource that a tenant's limit applies to.
+/// The resource that a tenant's limit applies to. Its `word` is its option, without the dashes.
 #[serializable]
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Word)]
 #[non_exhaustive]
 pub enum Quota {
     /// The bytes of the tenant's own tables, with all replicas and versions.
+    #[word = "max-bytes"]
     Bytes,
     /// The number of the tenant's own tables.
+    #[word = "max-tables"]
     Tables,
     /// The rows per second that the tenant's clients request, over all nodes and tables.
+    #[word = "rows-per-s"]
     RowsPerS,
     /// The bytes of rows per second that the tenant's clients request.
+    #[word = "bytes-per-s"]
     BytesPerS,
 }
 
@@ -94,17 +98,6 @@ impl Quota {
 
     /// The quotas that are rates. Arrays of two figures are in this order.
     pub const RATES: [Self; 2] = [Self::RowsPerS, Self::BytesPerS];
-
-    /// The name of the quota's option, without the dashes in front.
-    #[must_use]
-    pub const fn word(self) -> &'static str {
-        match self {
-            Self::Bytes => "max-bytes",
-            Self::Tables => "max-tables",
-            Self::RowsPerS => "rows-per-s",
-            Self::BytesPerS => "bytes-per-s",
-        }
-    }
 }
 
 /// A tenant's limits. `None` means no limit.
@@ -202,7 +195,7 @@ impl TenantChange {
     ///
     /// # Errors
     /// [`SchemaError`] for a value that is out of range, or for the removal of a principal that is
-    /// no admin. Both arguments may be partly changed then.
+    /// not an admin. Both arguments may then be partly changed.
     pub fn apply(
         &self,
         limits: &mut TenantLimits,
@@ -228,7 +221,7 @@ impl TenantChange {
         for (principal, is_admin) in &self.admins {
             let grantee = Grantee::of(principal);
             if grantee.name().is_none() {
-                let why = format!("'{principal}' is no client: give NAME or TENANT/NAME");
+                let why = format!("'{principal}' does not name a client: give NAME or TENANT/NAME");
                 return Err(SchemaError::new("admin", why));
             }
             grantee.validate("admin")?;
@@ -242,7 +235,7 @@ impl TenantChange {
             admins.retain(|admin| !grantee.removes(Grantee::of(admin)));
             // Fail, so that a mistyped name does not look like a successful removal.
             if admins.len() == before {
-                let why = format!("'{principal}' is none: see `mneme tenant describe`");
+                let why = format!("'{principal}' is not an admin: see `mneme tenant describe`");
                 return Err(SchemaError::new("admin", why));
             }
         }

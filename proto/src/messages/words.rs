@@ -9,7 +9,7 @@ use crate::grant::Level;
 use crate::map::{Coherence, PathKind, TableState, TierChoice};
 use crate::quantization::Quantization;
 use crate::retention::Eviction;
-use crate::schema::{KeyType, Rounding, SchemaError};
+use crate::schema::{Dtype, Durability, KeyType, Rounding, SchemaError};
 
 /// Returns the element of `all` that is displayed as `word`.
 ///
@@ -18,8 +18,9 @@ use crate::schema::{KeyType, Rounding, SchemaError};
 pub fn parse<T: Copy + fmt::Display>(field: &str, word: &str, all: &[T]) -> Result<T, SchemaError> {
     let words: Vec<String> = all.iter().map(T::to_string).collect();
     let found = words.iter().position(|known| known == word);
-    let unknown = || SchemaError::new(field, format!("'{word}' is none of {}", words.join(", ")));
-    found.map(|at| all[at]).ok_or_else(unknown)
+    let why = || format!("'{word}' is unknown; known: {}", words.join(", "));
+    let at = found.ok_or_else(|| SchemaError::new(field, why()))?;
+    Ok(all[at])
 }
 
 macro_rules! words {
@@ -45,6 +46,8 @@ macro_rules! words {
 
 words! {
     Coherence, "coherence": Host | MultiHost | SealedOnly;
+    Dtype, "dtype": F32 | F16 | Bf16 | F8e4m3 | F8e5m2 | I8 | U8;
+    Durability, "durability": Memory | Disk;
     EngramModel, "model": DeepSeek | Qwen4Exp;
     Eviction, "evict": Lru | Lfu;
     KeyType, "key-type": U64 | String;

@@ -17,7 +17,7 @@ pub struct Errors {
     pub count: u64,
 }
 
-// A row that would make one of them NaN is refused.
+// No field is ever NaN: a row that would cause one is refused.
 impl Eq for Errors {}
 
 impl std::ops::AddAssign for Errors {

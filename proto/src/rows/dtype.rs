@@ -2,8 +2,6 @@
 
 use mneme_macros::{Word, serializable};
 
-use crate::schema_error::SchemaError;
-
 /// Element type of a plane.
 #[serializable]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Word)]
@@ -69,23 +67,5 @@ impl Dtype {
             Self::I8 => 127.0,
             Self::U8 => 255.0,
         }
-    }
-}
-
-impl std::str::FromStr for Dtype {
-    type Err = SchemaError;
-
-    fn from_str(word: &str) -> Result<Self, SchemaError> {
-        let found = Self::ALL.into_iter().find(|d| d.word() == word);
-        found.ok_or_else(|| {
-            let why = format!("'{word}' is unknown; known: {}", Self::WORDS);
-            SchemaError::new("dtype", why)
-        })
-    }
-}
-
-impl std::fmt::Display for Dtype {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(self.word())
     }
 }

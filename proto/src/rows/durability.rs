@@ -1,11 +1,6 @@
 //! What an acknowledged push survives (I-1).
 
-use std::fmt;
-use std::str::FromStr;
-
 use mneme_macros::{Word, serializable};
-
-use crate::schema_error::SchemaError;
 
 /// Where a table's mutable rows are when a push is acknowledged. Sealed rows are always on disk.
 #[serializable]
@@ -28,26 +23,5 @@ impl Durability {
     #[must_use]
     pub fn option(self) -> (String, String) {
         (Self::OPTION.into(), self.word().into())
-    }
-}
-
-impl fmt::Display for Durability {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.word())
-    }
-}
-
-impl FromStr for Durability {
-    type Err = SchemaError;
-
-    fn from_str(word: &str) -> Result<Self, SchemaError> {
-        match word {
-            "memory" => Ok(Self::Memory),
-            "disk" => Ok(Self::Disk),
-            _ => {
-                let why = format!("'{word}' is neither memory nor disk");
-                Err(SchemaError::new(Self::OPTION, why))
-            }
-        }
     }
 }

@@ -75,7 +75,7 @@ impl std::str::FromStr for Initializer {
                 Err(bad(format!("the deviation {std} is negative")))
             }
             _ => {
-                let why = "it is none of zeros, constant:V, uniform:A:B, normal:MEAN:STD";
+                let why = "use zeros, constant:V, uniform:A:B or normal:MEAN:STD";
                 Err(bad(why.into()))
             }
         }

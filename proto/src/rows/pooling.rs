@@ -29,7 +29,7 @@ pub enum Format<'a> {
 pub struct Piece<'a> {
     /// The rows. An empty one is left out of its bag.
     pub rows: &'a [&'a [u8]],
-    /// The position of the first in the list.
+    /// The position of the first row in the list.
     pub first: usize,
     /// The position at which each bag begins, and then the end of the last. They ascend from 0.
     pub bounds: &'a [usize],
@@ -40,7 +40,7 @@ pub struct Piece<'a> {
 /// A row of `dim` elements for each bag.
 #[derive(Debug)]
 pub struct Sums<'a> {
-    /// It begins with the first row.
+    /// The elements, from the start of the first row on.
     pub values: &'a mut [f32],
     /// The elements of a row.
     pub dim: usize,
@@ -66,7 +66,7 @@ impl Piece<'_> {
         }
     }
 
-    /// The bags that have rows in it, or begin at its end.
+    /// The bags that have rows in this piece, or begin at its end.
     #[inline(always)]
     fn bags(&self) -> impl Iterator<Item = Bag> {
         let (first, end) = (self.first, self.first + self.rows.len());
@@ -246,7 +246,7 @@ impl<'a> Format<'a> {
         N
     }
 
-    /// The whole bytes of so many elements, without a scale and a bias.
+    /// The size in whole bytes of `elements` elements, without a scale and a bias.
     #[inline(always)]
     fn bytes_of(self, elements: usize) -> usize {
         match self {

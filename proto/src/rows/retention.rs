@@ -228,13 +228,10 @@ impl Retention {
             }
         }
         if retention.sketch_bytes > 0 && !retention.filters_keys() {
-            Err(SchemaError::new(
-                Self::SKETCH_BYTES,
-                "it needs --admit-after",
-            ))
-        } else {
-            Ok(retention)
+            let why = "it needs --admit-after";
+            return Err(SchemaError::new(Self::SKETCH_BYTES, why));
         }
+        Ok(retention)
     }
 
     /// Checks the rules against their table.
@@ -242,51 +239,38 @@ impl Retention {
     /// # Errors
     /// [`SchemaError`] that names the option.
     pub fn validate(&self, spec: &TableSpec) -> Result<(), SchemaError> {
-        let refuse = |option, why: String| Err(SchemaError::new(option, why));
         let options = [
             (Self::ADMIT_AFTER, self.filters_keys()),
             (Self::TTL, self.ttl_ms.is_some()),
             (Self::EVICT, self.evict.is_some()),
         ];
-        if let Some((option, _)) = options.into_iter().find(|(_, is_on)| *is_on)
+        let [least_ms, most_ms] = [TTL.start(), TTL.end()].map(|ttl| ttl.as_millis() as u64);
+        let is_bad_ttl = |ms| !(least_ms..=most_ms).contains(&ms);
+        let (option, why) = if let Some((option, _)) = options.into_iter().find(|(_, on)| *on)
             && spec.kind != TableKind::Hashed
         {
-            return refuse(
-                option,
-                "it is for hashed tables: a dense one has all its rows".into(),
-            );
-        }
-        if self.admit_after > ADMIT_AFTER_MAX {
-            return refuse(
-                Self::ADMIT_AFTER,
-                format!("it is at most {ADMIT_AFTER_MAX}"),
-            );
-        }
-        if self.filters_keys() && !spec.schema.is_float() {
+            let why = "it is for hashed tables: a dense one has all its rows";
+            (option, why.into())
+        } else if self.admit_after > ADMIT_AFTER_MAX {
+            let why = format!("it must be at most {ADMIT_AFTER_MAX}");
+            (Self::ADMIT_AFTER, why)
+        } else if self.filters_keys() && !spec.schema.is_float() {
             let why = "it counts gradient and add pushes, which rows of i8 and u8 do not take";
-            return refuse(Self::ADMIT_AFTER, why.into());
-        }
-        if self.sketch_bytes > 0 && !SKETCH_BYTES.contains(&self.sketch_bytes) {
-            let [least, most] = [SKETCH_BYTES.start(), SKETCH_BYTES.end()];
-            return refuse(
-                Self::SKETCH_BYTES,
-                format!("it is from {least} to {most} B"),
-            );
-        }
-        let [least, most] = [TTL.start(), TTL.end()].map(|ttl| ttl.as_millis() as u64);
-        if self.ttl_ms.is_some_and(|ms| !(least..=most).contains(&ms)) {
-            return refuse(
-                Self::TTL,
-                format!("it is from {} to {}", Ttl(least), Ttl(most)),
-            );
-        }
-        if self.evict.is_some() && spec.rows_max().is_none() {
-            return refuse(
-                Self::EVICT,
-                "it needs a limit: give --max-rows or --max-bytes, or --evict none".into(),
-            );
-        }
-        Ok(())
+            (Self::ADMIT_AFTER, why.into())
+        } else if self.sketch_bytes > 0 && !SKETCH_BYTES.contains(&self.sketch_bytes) {
+            let (least, most) = SKETCH_BYTES.into_inner();
+            let why = format!("it must be from {least} to {most} B");
+            (Self::SKETCH_BYTES, why)
+        } else if self.ttl_ms.is_some_and(is_bad_ttl) {
+            let why = format!("it must be from {} to {}", Ttl(least_ms), Ttl(most_ms));
+            (Self::TTL, why)
+        } else if self.evict.is_some() && spec.rows_max().is_none() {
+            let why = "it needs a limit: give --max-rows or --max-bytes, or --evict none";
+            (Self::EVICT, why.into())
+        } else {
+            return Ok(());
+        };
+        Err(SchemaError::new(option, why))
     }
 }
 
@@ -342,9 +326,8 @@ impl Ttl {
 
     fn parse(text: &str) -> Result<Self, SchemaError> {
         let number = text.trim_end_matches(char::is_alphabetic);
-        let unit = Self::UNITS
-            .iter()
-            .find(|(unit, _)| *unit == &text[number.len()..]);
+        let suffix = &text[number.len()..];
+        let unit = Self::UNITS.iter().find(|(unit, _)| *unit == suffix);
         match (number.parse::<f64>(), unit) {
             (Ok(number), Some((_, ms))) if number >= 0.0 => {
                 Ok(Self((number * *ms as f64).round() as u64))

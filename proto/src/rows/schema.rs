@@ -118,17 +118,12 @@ impl RowSchema {
                 return Err(SchemaError::new("dim", why));
             }
             if planes[..i].iter().any(|p| p.name == plane.name) {
-                return Err(SchemaError::new(
-                    "plane",
-                    format!("'{}' appears twice", plane.name),
-                ));
+                let why = format!("'{}' appears twice", plane.name);
+                return Err(SchemaError::new("plane", why));
             }
         }
-        let bytes: u64 = planes
-            .iter()
-            .map(|p| u64::from(p.dtype.bytes()) * u64::from(p.width))
-            .sum();
-        if bytes > u64::from(ROW_BYTES_MAX) {
+        let bytes: usize = planes.iter().map(Plane::bytes).sum();
+        if bytes > ROW_BYTES_MAX as usize {
             let why = format!("a row of {bytes} B is over the limit of {ROW_BYTES_MAX} B");
             return Err(SchemaError::new("dim", why));
         }
@@ -325,17 +320,18 @@ impl TableSpec {
         self.validate_values()?;
         match (&self.engram, self.kind) {
             (Some(engram), TableKind::Dense { rows }) => engram.validate(rows),
-            (Some(_), TableKind::Hashed) => Err(SchemaError::new(
-                "engram",
-                "its rows are those of a dense table",
-            )),
+            (Some(_), TableKind::Hashed) => {
+                Err(SchemaError::new("engram", "an Engram table must be dense"))
+            }
             (None, _) => Ok(()),
         }
     }
 
     fn validate_key_type(&self) -> Result<(), SchemaError> {
         let why = match (self.key_type, self.kind, self.padding_key) {
-            (KeyType::String, TableKind::Dense { .. }, _) => "strings are ids of hashed tables",
+            (KeyType::String, TableKind::Dense { .. }, _) => {
+                "only a hashed table can have string ids"
+            }
             (KeyType::String, _, Some(_)) => "a table of string ids has no padding key",
             _ => return Ok(()),
         };
@@ -371,14 +367,14 @@ impl TableSpec {
 
     fn validate_schema(&self) -> Result<(), SchemaError> {
         self.schema.validate()?;
-        match self.kind {
-            TableKind::Dense { rows } if rows > DENSE_ROWS_MAX => {
+        match (self.kind, self.padding_key) {
+            (TableKind::Dense { rows }, _) if rows > DENSE_ROWS_MAX => {
                 let why = format!("{rows} is over the limit of {DENSE_ROWS_MAX}");
                 Err(SchemaError::new("rows", why))
             }
-            TableKind::Dense { rows } if self.padding_key.is_some_and(|key| key >= rows) => {
-                let key = self.padding_key.unwrap_or_default();
-                let why = format!("{key} is no row: the table has {rows} of them, from 0 on");
+            (TableKind::Dense { rows }, Some(key)) if key >= rows => {
+                let why =
+                    format!("{key} is out of range: the table has {rows} rows, numbered from 0");
                 Err(SchemaError::new("padding-key", why))
             }
             _ => Ok(()),
@@ -466,12 +462,9 @@ impl TableSpec {
         };
         spec.optimizer = Optimizer::from_options(word, &[])?;
         let named = spec.optimizer;
-        let lr = self
-            .optimizer
-            .to_set()
-            .into_iter()
-            .find(|(name, _)| name == "lr");
-        let own = lr.iter().chain(options);
+        let current = self.optimizer.to_set();
+        let lr = current.iter().find(|(name, _)| name == "lr");
+        let own = lr.into_iter().chain(options);
         spec.optimizer
             .set_all(own.filter(|(name, _)| named.has_option(name)))?;
 
@@ -490,7 +483,7 @@ impl TableSpec {
                 "table '{table}' has {name} {own}, not {new}, and its state was computed with \
                  that: use another table"
             ),
-            // The first state of these depends on the row.
+            // With ftrl or a master copy, a row's initial state depends on its values.
             Some(_) if self.master || matches!(spec.optimizer, Optimizer::Ftrl { .. }) => format!(
                 "with ftrl or a master copy, table '{table}' must be created with its optimizer"
             ),

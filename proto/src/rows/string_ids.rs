@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_that_of_its_keys_or_none() {
+    fn an_id_list_is_accepted_only_if_it_matches_its_keys() {
         let (ids, mut bytes) = (["", "ü", "sku-17"], Vec::new());
         ids.iter().for_each(|id| append(&mut bytes, id));
         let keys = ids.map(string_key);

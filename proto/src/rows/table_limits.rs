@@ -164,7 +164,7 @@ mod tests {
 
     /// On one node the limit is exact; over several no node refuses too early, nor holds much more.
     #[test]
-    fn shares_allow_for_what_hashing_does() {
+    fn shares_allow_for_uneven_hashing() {
         let max = RowsMax {
             rows: 1_000_000,
             row_bytes: None,
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_without_room_are_refused() {
+    fn limits_below_the_minimum_size_are_refused() {
         let check = |kind, limits| {
             let refused = spec(kind, limits).validate_limits();
             refused.map_err(|e| e.to_string())

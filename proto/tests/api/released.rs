@@ -100,7 +100,7 @@ fn answers<T: Message>(
 }
 
 #[test]
-fn clients_ask_as_they_did() {
+fn requests_of_released_clients_match_their_golden_bytes() {
     for wire in RELEASED {
         let (catalogue, node) = (Server::Catalogue, Server::Node);
         let closed = requests(
@@ -122,7 +122,7 @@ fn clients_ask_as_they_did() {
 }
 
 #[test]
-fn clients_are_answered_as_they_were() {
+fn answers_to_released_clients_match_their_golden_bytes() {
     for wire in RELEASED {
         let control = FrameKind::Control;
         let (catalogue, node) = (Server::Catalogue, Server::Node);
@@ -154,7 +154,7 @@ fn clients_are_answered_as_they_were() {
 
 /// Data frames are the same in all versions. Only the refusals at their end need translation.
 #[test]
-fn data_frames_are_as_they_were() {
+fn data_frames_of_released_versions_match_their_golden_bytes() {
     for wire in RELEASED {
         let frames = [
             ("frame_pull", frames::pull()),
@@ -186,7 +186,7 @@ fn data_frames_are_as_they_were() {
 
 /// I-12: a length that is too long is an error, not a panic.
 #[test]
-fn refusals_that_are_not_there_are_an_error() {
+fn a_refusals_length_beyond_the_body_is_an_error() {
     for wire in RELEASED {
         let mut pushed = frames::pushed().split_off(FRAME_HEADER_BYTES);
         pushed[4..8].copy_from_slice(&u32::MAX.to_le_bytes());
@@ -196,7 +196,7 @@ fn refusals_that_are_not_there_are_an_error() {
 }
 
 #[test]
-fn what_is_no_archive_is_named() {
+fn a_malformed_request_is_refused_with_its_type_name() {
     for wire in RELEASED {
         let noise = Bytes::from_static(&[7; 40]);
         let refused = wire.request_today(Server::Node, FrameKind::Control, noise);

@@ -43,7 +43,7 @@ fn name(request: &impl Debug) -> String {
 }
 
 #[test]
-fn every_request_to_a_node_has_its_row() {
+fn every_request_to_a_node_is_documented_with_its_level() {
     let frames = [
         (FrameKind::Pull, Level::of_pull(Missing::Default), ""),
         (

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::pcg64::Pcg64;
-use super::{EngramLayer, EngramSpec, VocabularyDigest};
-use crate::limits::{DENSE_ROWS_MAX, ENGRAM_HEADS_MAX, ENGRAM_ORDER_MAX, ENGRAM_VOCAB_MAX};
+use super::{EngramLayer, EngramSpec, VocabularyDigest, check_vocab};
+use crate::limits::{DENSE_ROWS_MAX, ENGRAM_HEADS_MAX, ENGRAM_ORDER_MAX};
 use crate::schema_error::SchemaError;
 use mneme_macros::Word;
 
@@ -90,18 +90,13 @@ impl EngramGeometry {
     pub fn spec_of(&self, model: EngramModel) -> Result<EngramSpec, SchemaError> {
         self.check()?;
         if model == EngramModel::Qwen4Exp && !self.layers.is_sorted() {
-            return Err(SchemaError::new(
-                "layers",
-                format!("those of {model} ascend"),
-            ));
+            let why = format!("{model} needs them in ascending order");
+            return Err(SchemaError::new("layers", why));
         }
         let mut taken = BTreeSet::new();
         let layer = |(rank, &layer): (usize, &u32)| {
-            let primes: Vec<Vec<u64>> = self
-                .sizes
-                .iter()
-                .map(|&size| primes_from(size, self.heads, &mut taken))
-                .collect();
+            let primes_of_order = |&size: &u64| primes_from(size, self.heads, &mut taken);
+            let primes = Vec::from_iter(self.sizes.iter().map(primes_of_order));
             let mut rows = 0;
             let offsets = primes.iter().flatten().map(|prime| {
                 rows += prime;
@@ -151,20 +146,15 @@ impl EngramGeometry {
     /// Checks the bounds that must hold before the search for primes. `validate` checks the result.
     fn check(&self) -> Result<(), SchemaError> {
         let wrong = |field: &str, why: String| Err(SchemaError::new(field, why));
-        if !(1..=ENGRAM_VOCAB_MAX).contains(&self.vocab) {
-            let why = format!("{} is not within 1 to {ENGRAM_VOCAB_MAX}", self.vocab);
-            return wrong("vocab", why);
-        }
+        check_vocab(self.vocab)?;
         if self.orders.last().is_some_and(|&o| o > ENGRAM_ORDER_MAX) {
-            return wrong(
-                "orders",
-                format!("n-grams have up to {ENGRAM_ORDER_MAX} tokens"),
-            );
+            let why = format!("n-grams have up to {ENGRAM_ORDER_MAX} tokens");
+            return wrong("orders", why);
         }
         if self.sizes.len() != self.orders.len() {
             let sizes = self.sizes.len();
             let orders = self.orders.len();
-            return wrong("sizes", format!("{sizes} of them for {orders} orders"));
+            return wrong("sizes", format!("{sizes} given for {orders} orders"));
         }
         let heads = u64::from(self.heads) * (self.sizes.len() * self.layers.len()) as u64;
         if heads > u64::from(ENGRAM_HEADS_MAX) {

@@ -22,9 +22,6 @@
 //! spec: it takes half a megabyte and would be sent with every table map, and whoever has the
 //! tokenizer has it already. The spec holds its digest, so a client rejects a different map.
 
-// rkyv's resolver enums repeat the fields of struct variants without their docs.
-#![allow(missing_docs)]
-
 mod geometry;
 mod pcg64;
 
@@ -116,23 +113,17 @@ impl EngramSpec {
     /// [`SchemaError`] naming the field and the layer.
     pub fn validate(&self, rows: u64) -> Result<(), SchemaError> {
         let wrong = |field: &str, why: String| Err(SchemaError::new(field, why));
-        if !(1..=ENGRAM_VOCAB_MAX).contains(&self.vocab) {
-            let why = format!("{} is not within 1 to {ENGRAM_VOCAB_MAX}", self.vocab);
-            return wrong("vocab", why);
-        }
+        check_vocab(self.vocab)?;
         if !u64::try_from(self.pad).is_ok_and(|pad| pad < self.vocab) {
-            let why = format!(
-                "{} is no id of the vocabulary: 0 to {}",
-                self.pad,
-                self.vocab - 1
-            );
+            let last = self.vocab - 1;
+            let why = format!("{} is outside the vocabulary's ids, 0 to {last}", self.pad);
             return wrong("pad", why);
         }
-        let ascend = self.orders.windows(2).all(|pair| pair[0] < pair[1]);
+        let ascend = self.orders.is_sorted_by(|a, b| a < b);
         let within = |order: &u32| (1..=ENGRAM_ORDER_MAX).contains(order);
         if self.orders.is_empty() || !ascend || !self.orders.iter().all(within) {
             let orders = &self.orders;
-            let why = format!("{orders:?} is no ascending list of 1 to {ENGRAM_ORDER_MAX}");
+            let why = format!("{orders:?} must ascend, within 1 to {ENGRAM_ORDER_MAX}");
             return wrong("orders", why);
         }
         let heads = u64::from(self.heads) * self.orders.len() as u64 * self.layers.len() as u64;
@@ -148,16 +139,14 @@ impl EngramSpec {
         }
         for (at, layer) in self.layers.iter().enumerate() {
             if self.layers[..at].iter().any(|l| l.layer == layer.layer) {
-                return wrong("layers", format!("layer {} stands twice", layer.layer));
+                return wrong("layers", format!("layer {} appears twice", layer.layer));
             }
             self.validate_layer(layer)?;
         }
-        if self.rows() != rows {
-            let sum = self.rows();
-            return wrong(
-                "rows",
-                format!("the primes sum to {sum}, the table has {rows}"),
-            );
+        let sum = self.rows();
+        if sum != rows {
+            let why = format!("the primes sum to {sum}, the table has {rows}");
+            return wrong("rows", why);
         }
         Ok(())
     }
@@ -170,34 +159,26 @@ impl EngramSpec {
         let longest = self.orders.last().copied().unwrap_or_default() as usize;
         if layer.multipliers.len() != longest || layer.multipliers.contains(&0) {
             let found = &layer.multipliers;
-            let why =
-                format!("{found:?}; one for each of {longest} tokens is wanted, none of it 0");
+            let why = format!("{found:?} given; {longest} nonzero numbers are needed");
             return wrong("multipliers", why);
         }
-        let per_order = layer.primes.iter().map(Vec::len);
-        if !per_order.eq(self.orders.iter().map(|_| self.heads as usize)) {
-            let lengths: Vec<usize> = layer.primes.iter().map(Vec::len).collect();
+        let lengths = Vec::from_iter(layer.primes.iter().map(Vec::len));
+        if lengths != vec![self.heads as usize; self.orders.len()] {
             let heads = self.heads;
             let orders = self.orders.len();
-            let why =
-                format!("{lengths:?} of them; {heads} for each of {orders} orders are wanted");
+            let why = format!("{lengths:?} given; each of {orders} orders needs {heads}");
             return wrong("primes", why);
         }
         let heads = self.heads_per_layer();
         if layer.offsets.len() != heads {
-            let why = format!("{} of them for {heads} heads", layer.offsets.len());
+            let why = format!("{} given for {heads} heads", layer.offsets.len());
             return wrong("offsets", why);
         }
         let mut sum = 0u64;
-        for (head, (&prime, &offset)) in layer
-            .primes
-            .iter()
-            .flatten()
-            .zip(&layer.offsets)
-            .enumerate()
-        {
+        let primes = layer.primes.iter().flatten();
+        for (head, (&prime, &offset)) in primes.zip(&layer.offsets).enumerate() {
             if prime == 0 || prime > DENSE_ROWS_MAX - sum {
-                let why = format!("{prime} for head {head}, after {sum} rows; 1 to 2^48 in all");
+                let why = format!("{prime} for head {head} must be 1 to 2^48 - {sum}");
                 return wrong("primes", why);
             }
             if offset != sum {
@@ -211,6 +192,14 @@ impl EngramSpec {
         }
         Ok(())
     }
+}
+
+fn check_vocab(vocab: u64) -> Result<(), SchemaError> {
+    if (1..=ENGRAM_VOCAB_MAX).contains(&vocab) {
+        return Ok(());
+    }
+    let why = format!("{vocab} is not between 1 and {ENGRAM_VOCAB_MAX}");
+    Err(SchemaError::new("vocab", why))
 }
 
 #[cfg(test)]

@@ -71,17 +71,17 @@ fn every_refusal_names_its_field() {
     refused(
         |s| s.layers[0].offsets.clear(),
         420,
-        "offsets: of layer 1: 0 of them for 4 heads",
+        "offsets: of layer 1: 0 given for 4 heads",
     );
     refused(
         |s| s.layers[0].primes.clear(),
         420,
-        "primes: of layer 1: [] of them",
+        "primes: of layer 1: [] given",
     );
     refused(
         |s| s.layers[0].primes[1] = vec![107],
         420,
-        "primes: of layer 1: [2, 1] of them",
+        "primes: of layer 1: [2, 1] given",
     );
     refused(
         |s| s.layers[0].primes[0][0] = 0,
@@ -98,7 +98,7 @@ fn every_refusal_names_its_field() {
         420,
         "multipliers: of layer 1:",
     );
-    refused(|s| s.layers[0].multipliers[0] = 0, 420, "none of it 0");
+    refused(|s| s.layers[0].multipliers[0] = 0, 420, "nonzero numbers");
     refused(
         |s| s.layers.clear(),
         0,
@@ -107,7 +107,7 @@ fn every_refusal_names_its_field() {
     refused(
         |s| s.layers.push(s.layers[0].clone()),
         840,
-        "layers: layer 1 stands twice",
+        "layers: layer 1 appears twice",
     );
     refused(|s| s.heads = u32::MAX, 420, "heads:");
     refused(|s| s.orders = vec![3, 2], 420, "orders: [3, 2]");
@@ -117,7 +117,7 @@ fn every_refusal_names_its_field() {
     refused(
         |s| s.pad = 1000,
         420,
-        "pad: 1000 is no id of the vocabulary: 0 to 999",
+        "pad: 1000 is outside the vocabulary's ids, 0 to 999",
     );
     refused(|s| s.pad = -1, 420, "pad: -1");
 }
@@ -136,7 +136,7 @@ fn geometries_out_of_bounds_are_refused_before_any_search() {
     refused(|g| g.pad = 1000, "pad:");
     refused(|g| g.orders = vec![2, u32::MAX], "orders:");
     refused(|g| g.orders = vec![3, 3], "orders:");
-    refused(|g| g.sizes = vec![100], "sizes: 1 of them for 2 orders");
+    refused(|g| g.sizes = vec![100], "sizes: 1 given for 2 orders");
     refused(
         |g| g.sizes = vec![100, u64::MAX],
         "sizes: a table has up to",

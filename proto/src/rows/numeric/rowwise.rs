@@ -126,7 +126,7 @@ fn decode(quantization: Quantization, dim: usize, rows: &[u8], to: &mut [f32]) {
     }
 }
 
-/// Calls `store` with each element of `to` and a row's value, from byte `start` of its codes on.
+/// Calls `store` with each element of `to` and its decoded value. The codes begin at byte `start`.
 #[inline(always)]
 pub(crate) fn decode_part(
     quantization: Quantization,

@@ -49,7 +49,7 @@ fn golden_formats() {
 /// All 65536 f16 and bf16 patterns and all 256 of each fp8 come back through f32; a signalling
 /// NaN comes back quiet.
 #[test]
-fn every_pattern_comes_back() {
+fn every_bit_pattern_round_trips_through_f32() {
     for (dtype, layout) in FLOATS {
         for bits in 0..1u32 << (dtype.bytes() * 8) {
             let value = widen_one(dtype, bits);
@@ -93,7 +93,7 @@ fn values_are_those_of_the_definition() {
 
 /// Edge cases: ties, overflow, subnormals and NaN.
 #[test]
-fn edges() {
+fn ties_overflow_subnormals_and_nan_round_as_specified() {
     for (value, bits) in [
         (65504.0, 0x7BFF),
         (65519.996, 0x7BFF),
@@ -176,7 +176,7 @@ proptest! {
 
     /// Stochastic rounding gives one of the two neighbours, and keeps what is representable.
     #[test]
-    fn stochastic_is_a_neighbour(bits in any::<u32>(), seed in any::<u64>()) {
+    fn stochastic_rounding_gives_a_neighbour(bits in any::<u32>(), seed in any::<u64>()) {
         let value = f32::from_bits(bits);
         for (dtype, layout) in FLOATS {
             let size = dtype.bytes() as usize;
@@ -228,7 +228,7 @@ fn stochastic_means_are_right() {
 }
 
 #[test]
-fn whole_numbers() {
+fn i8_and_u8_round_to_the_nearest_integer() {
     let mut bytes = [0; 4];
     narrow(Dtype::I8, &[-128.0, 127.0, -1.0, 2.5], &mut bytes);
     assert_eq!(bytes, [0x80, 0x7F, 0xFF, 2]);

@@ -168,14 +168,14 @@ pub struct StatePart {
 /// The value of the option `step` for [`Optimizer::catches_up`].
 const CATCH_UP: &str = "catch_up";
 
-/// A rule that catches up stores its momentum times this power of two, which loses no bit. The
+/// With `step=catch_up` the momentum is stored multiplied by this power of two, which is exact. The
 /// product is far from a number that a caller may write by mistake, and stays short in JSON.
 const MARK: f64 = -1_048_576.0;
 
-/// A smaller momentum leaves nothing to catch up.
+/// With a smaller momentum, missed steps have almost no effect.
 const CATCH_UP_MOMENTUM_MIN: f64 = 0.001;
 
-/// A stored momentum as its value, and whether the rule catches up.
+/// Splits a stored momentum into its value and whether `step` is `catch_up`.
 fn split(stored: f64) -> (f64, bool) {
     let is_marked = stored <= MARK * CATCH_UP_MOMENTUM_MIN;
     (if is_marked { stored / MARK } else { stored }, is_marked)
@@ -193,13 +193,10 @@ fn join(momentum: f64, catches_up: bool) -> f64 {
 fn set_momentum(to: &mut f64, momentum: f64, catches_up: bool) -> Result<(), SchemaError> {
     *to = join(momentum, catches_up);
     if split(*to).1 == catches_up {
-        Ok(())
-    } else {
-        Err(SchemaError::new(
-            "step",
-            format!("catch_up needs a momentum or a beta1 of at least {CATCH_UP_MOMENTUM_MIN}"),
-        ))
+        return Ok(());
     }
+    let why = format!("catch_up needs a momentum or a beta1 of at least {CATCH_UP_MOMENTUM_MIN}");
+    Err(SchemaError::new("step", why))
 }
 
 /// An option that can be set.
@@ -341,7 +338,7 @@ impl Optimizer {
         }
     }
 
-    /// The same rule with the plain momentum in its field.
+    /// The same optimizer with the plain momentum, without the mark of `step=catch_up`.
     #[doc(hidden)]
     #[must_use]
     pub fn unmarked(mut self) -> Self {
@@ -388,13 +385,10 @@ impl Optimizer {
     /// The options of `set_table` that give a table this optimizer.
     #[must_use]
     pub fn to_set(&self) -> Vec<(String, String)> {
-        let options = self
-            .options()
-            .into_iter()
-            .map(|(name, value)| (name.into(), value.to_string()));
+        let as_text = |(name, value): (&str, OptionValue)| (name.into(), value.to_string());
+        let mut options = Vec::from_iter(self.options().into_iter().map(as_text));
+        options.push((Self::OPTION.into(), self.word().into()));
         options
-            .chain([(Self::OPTION.into(), self.word().into())])
-            .collect()
     }
 
     /// Sets one option. [`Optimizer::validate`] checks the value's range.
@@ -403,53 +397,42 @@ impl Optimizer {
     /// [`SchemaError`] if the optimizer has no such option, or the value cannot be parsed.
     pub fn set(&mut self, name: &str, value: &str) -> Result<(), SchemaError> {
         let word = self.word();
-        let known = self.options();
-        let refused = |why: String| Err(SchemaError::new(name, why));
-        let wanted =
-            |one: &str, other: &str| format!("'{value}' is unknown; known: {one}, {other}");
-        match self.field(name) {
-            None => {
-                let known: Vec<&str> = known.into_iter().map(|(name, _)| name).collect();
-                refused(if known.is_empty() {
-                    format!("{word} has no such option, nor any other")
-                } else {
-                    format!("{word} has no such option; it has: {}", known.join(", "))
-                })
-            }
-            Some(Field::Number(to)) => match value.parse() {
-                Ok(number) => {
-                    *to = number;
-                    Ok(())
-                }
-                Err(_) => refused(format!("'{value}' is not a number")),
+        let options = self.options();
+        let refused = |why: String| SchemaError::new(name, why);
+        let unknown = |known: &str| Err(refused(format!("'{value}' is unknown; known: {known}")));
+        let Some(field) = self.field(name) else {
+            let known = Vec::from_iter(options.into_iter().map(|(name, _)| name));
+            return Err(refused(match known[..] {
+                [] => format!("{word} has no such option, nor any other"),
+                _ => format!("{word} has no such option; it has: {}", known.join(", ")),
+            }));
+        };
+        let not_a_number = |_| refused(format!("'{value}' is not a number"));
+        match (field, value) {
+            (Field::Number(to), _) => *to = value.parse().map_err(not_a_number)?,
+            (Field::Momentum(to), _) => match value.parse().map_err(not_a_number)? {
+                number if split(number).1 => return Err(out_of_range(name, number, BELOW_ONE)),
+                number if number < 0.0 => *to = number,
+                number => set_momentum(to, number, split(*to).1)?,
             },
-            Some(Field::Momentum(to)) => match value.parse::<f64>() {
-                Ok(number) if split(number).1 => Err(out_of_range(name, number, BELOW_ONE)),
-                Ok(number) if number < 0.0 => set_to(to, number),
-                Ok(number) => set_momentum(to, number, split(*to).1),
-                Err(_) => refused(format!("'{value}' is not a number")),
-            },
-            Some(Field::Step(by, momentum)) => {
+            (Field::Step(by, momentum), _) => {
                 match (by, value) {
                     (None, CATCH_UP) => {}
                     (Some(by), "row" | CATCH_UP) => *by = StepBy::Row,
                     (Some(by), "caller") => *by = StepBy::Caller,
-                    (Some(_), _) => return refused(wanted("row, caller", CATCH_UP)),
-                    (None, _) => return refused(format!("sgd takes only step={CATCH_UP}")),
+                    (Some(_), _) => return unknown(&format!("row, caller, {CATCH_UP}")),
+                    (None, _) => return Err(refused(format!("sgd takes only step={CATCH_UP}"))),
                 }
-                set_momentum(momentum, split(*momentum).0, value == CATCH_UP)
+                set_momentum(momentum, split(*momentum).0, value == CATCH_UP)?;
             }
-            Some(Field::EpsForm(to)) => match value {
-                "standard" => set_to(to, EpsForm::Standard),
-                "torch_sparse" => set_to(to, EpsForm::TorchSparse),
-                _ => refused(wanted("standard", "torch_sparse")),
-            },
-            Some(Field::Decay(to)) => match value {
-                "l2" => set_to(to, Decay::L2),
-                "decoupled" => set_to(to, Decay::Decoupled),
-                _ => refused(wanted("l2", "decoupled")),
-            },
+            (Field::EpsForm(to), "standard") => *to = EpsForm::Standard,
+            (Field::EpsForm(to), "torch_sparse") => *to = EpsForm::TorchSparse,
+            (Field::EpsForm(_), _) => return unknown("standard, torch_sparse"),
+            (Field::Decay(to), "l2") => *to = Decay::L2,
+            (Field::Decay(to), "decoupled") => *to = Decay::Decoupled,
+            (Field::Decay(_), _) => return unknown("l2, decoupled"),
         }
+        Ok(())
     }
 
     /// This optimizer with another learning rate.
@@ -551,18 +534,12 @@ impl Optimizer {
             };
             // The formulas use f32, so check the value as they will see it.
             let seen = value as f32;
-            let below_one = matches!(name, "momentum" | "beta1" | "beta2");
-            let positive = name == "lr" && matches!(self, Self::Ftrl { .. });
-            let wanted = match (below_one, positive) {
-                (true, _) => BELOW_ONE,
-                (_, true) => "finite and > 0",
-                _ => "finite and >= 0",
+            let (is_in_range, wanted) = match (name, self) {
+                ("momentum" | "beta1" | "beta2", _) => (seen < 1.0, BELOW_ONE),
+                ("lr", Self::Ftrl { .. }) => (seen > 0.0, "finite and > 0"),
+                _ => (true, "finite and >= 0"),
             };
-            let legal = seen.is_finite()
-                && value >= 0.0
-                && (!below_one || seen < 1.0)
-                && (!positive || seen > 0.0);
-            if !legal {
+            if !(seen.is_finite() && value >= 0.0 && is_in_range) {
                 return Err(out_of_range(name, value, wanted));
             }
         }
@@ -607,11 +584,6 @@ fn out_of_range(name: &str, value: f64, wanted: &str) -> SchemaError {
         _ => format!("{value:e}"),
     };
     SchemaError::new(name, format!("{value} is refused: it must be {wanted}"))
-}
-
-fn set_to<T>(to: &mut T, value: T) -> Result<(), SchemaError> {
-    *to = value;
-    Ok(())
 }
 
 #[cfg(test)]

@@ -108,7 +108,7 @@ fn bad_values_are_refused_by_name() {
 }
 
 #[test]
-fn state_of_each() {
+fn each_optimizer_has_its_state_size() {
     let bytes = |word: &str, options: &str| {
         let parts = made(word, options).expect("legal").state_parts(8);
         parts.iter().map(|p| p.elements * 4).sum::<u32>()
@@ -124,7 +124,7 @@ fn state_of_each() {
 }
 
 #[test]
-fn an_older_client_sees_a_rule_that_catches_up_as_one_that_it_knows() {
+fn an_older_client_decodes_catch_up_as_the_plain_optimizer() {
     use crate::codec::{align, decode, encode};
     for (word, momentum) in [("sgd", "momentum"), ("adam", "beta1"), ("adamw", "beta1")] {
         let options = [("step", "catch_up"), (momentum, "0.5")].map(|(k, v)| (k.into(), v.into()));
