@@ -48,8 +48,9 @@ pub enum Error {
 }
 
 impl Error {
-    pub(crate) fn damaged(file: String, why: impl Into<String>) -> Self {
-        let why = why.into();
+    pub(crate) fn damaged(file: impl Into<String>, why: impl ToString) -> Self {
+        let file = file.into();
+        let why = why.to_string();
         Self::Damaged { file, why }
     }
 }

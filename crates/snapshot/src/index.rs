@@ -17,7 +17,7 @@ use crate::chunk::{ChunkWriter, Kind};
 use crate::limits::{
     EARLIER_FILES_MAX, HASHES_PER_CHUNK, HASHES_READ_BYTES, INDEX_BYTES_MAX, ROWS_CHUNK_BYTES_MAX,
 };
-use crate::read::{Files, read_chunks};
+use crate::read::{Files, end_of, read_chunks};
 
 /// A key with the hashes of its row and of its optimizer state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -131,7 +131,7 @@ impl Index {
         read_chunks(files, &file, &[shard.index], Kind::Index, |_, payload| {
             let decoded = postcard::from_bytes(payload).ok();
             index = decoded
-                .filter(|index: &Self| index.is_possible() && index.rows() == shard.rows)
+                .filter(|index: &Self| index.is_well_formed() && index.rows() == shard.rows)
                 .ok_or_else(|| files.invalid(&file, shard.index))?;
             Ok(())
         })?;
@@ -140,11 +140,11 @@ impl Index {
 
     /// Whether the index is well formed. No chunk is then larger than its limit or listed twice, so
     /// the size of the files bounds the time and memory for reading the shard (I-12).
-    fn is_possible(&self) -> bool {
-        let is_before =
-            |a: &ChunkRef, b: &ChunkRef| a.offset.saturating_add(a.bytes.into()) <= b.offset;
+    fn is_well_formed(&self) -> bool {
+        let is_before = |a: &ChunkRef, b: &ChunkRef| end_of(a) <= b.offset;
+        let is_within_limit = |chunk: &ChunkRef| chunk.bytes <= ROWS_CHUNK_BYTES_MAX;
         let fits = |chunk: &RowsChunk| {
-            chunk.at.bytes <= ROWS_CHUNK_BYTES_MAX
+            is_within_limit(&chunk.at)
                 && chunk.rows <= FRAME_KEYS_MAX.min(chunk.at.bytes / size_of::<u64>() as u32)
                 && [0, chunk.rows.div_ceil(8) as usize].contains(&chunk.current.len())
         };
@@ -157,10 +157,7 @@ impl Index {
         };
         self.layers.len() <= EARLIER_FILES_MAX + 1
             && self.layers.iter().enumerate().all(is_sound)
-            && self
-                .hashes
-                .iter()
-                .all(|chunk| chunk.bytes <= ROWS_CHUNK_BYTES_MAX)
+            && self.hashes.iter().all(is_within_limit)
             && self.hashes.is_sorted_by(is_before)
     }
 

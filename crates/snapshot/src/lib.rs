@@ -14,7 +14,7 @@
 //! * `chunk`, `index` and `manifest` are the formats, which `docs/reference/formats.md` describes.
 //! * `write` turns the pieces of a lane into files, and `read` gives the rows back.
 //! * `place` lists, commits and deletes snapshots, and frees the files that none needs.
-//! * `probe` tries what a new repository allows.
+//! * `probe` tests which operations a new repository allows.
 //! * `series` decides which snapshots a prune keeps.
 //!
 //! Nodes call this crate for repositories, and `mneme_admin` for directories on the caller's host.

@@ -1,5 +1,8 @@
 //! Every bound of snapshot files, with its reason.
 
+// A build without S3 uses none of its bounds.
+#![cfg_attr(not(feature = "s3"), allow(dead_code))]
+
 use std::time::Duration;
 
 use mneme_proto::limits::{CONTROL_BODY_BYTES_MAX, PUSH_VALUE_BYTES_MAX, SNAPSHOT_CHUNK_BYTES};
@@ -50,7 +53,7 @@ pub const EARLIER_FILES_MAX: usize = 32;
 /// The age at which `prune` assumes that the writer of an unfinished snapshot has died.
 pub const UNFINISHED_KEPT: Duration = Duration::from_secs(24 * 3600);
 
-/// The same for the files of a job that publishes a version, which may run for days.
+/// Like [`UNFINISHED_KEPT`], for a job that publishes a version, which may run for days.
 pub(crate) const STAGING_KEPT: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// The threads with which `prune` reads a snapshot that it keeps. Several let reading and hashing
@@ -65,17 +68,14 @@ pub const S3_PART_BYTES: u64 = 8 << 20;
 pub(crate) const DISK_SPARED_BYTES: u64 = 128 << 20;
 
 /// The most parts that S3 takes for one object.
-#[cfg(feature = "s3")]
 pub(crate) const S3_PARTS_MAX: u64 = 10_000;
 
 /// The parts or ranges that an export or an import has under way. One connection to Amazon's S3
 /// carries less than 100 MB/s.
-#[cfg(feature = "s3")]
 pub(crate) const S3_PARTS_AT_ONCE: usize = 8;
 
 /// The size from which a request waits for its turn on a slow link. A smaller one hardly delays the
 /// part that is being sent.
-#[cfg(feature = "s3")]
 pub(crate) const S3_TURN_BYTES_MIN: u64 = 256 << 10;
 
 /// How long a failing request to S3 is retried. This outlasts a one-minute outage, and is well
@@ -83,23 +83,18 @@ pub(crate) const S3_TURN_BYTES_MIN: u64 = 256 << 10;
 pub const S3_RETRIED_FOR: Duration = Duration::from_secs(120);
 
 /// The retry limit for a server that has never answered, whose address is more likely wrong.
-#[cfg(feature = "s3")]
 pub(crate) const S3_FIRST_RETRIED_FOR: Duration = Duration::from_secs(10);
 
 /// The first and the longest pause before a request to S3 is repeated.
-#[cfg(feature = "s3")]
 pub(crate) const S3_PAUSES: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2)];
 
 /// How long a request to S3 must keep failing before a warning is logged.
-#[cfg(feature = "s3")]
 pub(crate) const S3_WARNED_AFTER: Duration = Duration::from_secs(5);
 
 /// How long a failed upload waits for S3 to drop its parts, before its error is reported.
-#[cfg(feature = "s3")]
 pub(crate) const S3_ABORT_WAIT: Duration = Duration::from_secs(2);
 
 /// Attempts of an export's upload if the server loses it, as some servers do when they restart.
-#[cfg(feature = "s3")]
 pub(crate) const S3_UPLOAD_ATTEMPTS: usize = 3;
 
 const _: () = assert!(

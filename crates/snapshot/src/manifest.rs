@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use crate::limits::{MANIFEST_BYTES_MAX, MANIFEST_PART_BYTES, MANIFEST_PARTS_MAX, ROWS_MAX};
-use crate::read::Files;
+use crate::read::{Files, read_checked};
 use crate::series::Coverage;
 use crate::{Error, FORMAT_VERSION, FORMAT_VERSION_PARTS, FORMAT_VERSION_QUANTIZED};
 
@@ -39,7 +39,7 @@ pub struct Manifest {
     /// Present if the snapshot covers all tables that its creator could read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub all: Option<Coverage>,
-    /// For an incremental snapshot, unless its chain has one of release 0.5.0 or older.
+    /// Set for an incremental snapshot, unless release 0.5.0 or older took one in its chain.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub chain: Option<Chain>,
 }
@@ -181,23 +181,18 @@ impl StoredTable {
         let optimizer = Optimizer::from_options(self.spec.optimizer.word(), &options);
         self.spec.optimizer = optimizer.map_err(|error| error.to_string())?;
         self.spec.validate().map_err(|error| error.to_string())?;
+        let name = self.spec.full_name();
         let listed = self.shards.iter().map(|shard| shard.shard.0);
         if self.shards.is_empty() || !listed.eq(0..self.spec.shards) {
-            return Err(format!(
-                "it lacks shards of table '{}'",
-                self.spec.full_name()
-            ));
+            return Err(format!("it lacks shards of table '{name}'"));
         }
         let is_possible = |shard: &StoredShard| {
             shard.written_rows <= shard.rows
                 && shard.id_bytes <= shard.rows.saturating_mul(2 * ID_BYTES_MAX as u64)
         };
-        let rows_max = self
-            .spec
-            .dense_layout()
-            .map_or(ROWS_MAX, |layout| layout.rows());
+        let layout = self.spec.dense_layout();
+        let rows_max = layout.map_or(ROWS_MAX, |layout| layout.rows());
         if self.rows() > rows_max || !self.shards.iter().all(is_possible) {
-            let name = self.spec.full_name();
             return Err(format!(
                 "it counts more rows or ids than table '{name}' can have"
             ));
@@ -271,11 +266,9 @@ impl Manifest {
                 write(file, std::mem::take(&mut part))?;
             }
         }
-        Ok(Self {
-            tables: Vec::new(),
-            ..self.clone()
-        }
-        .encode_with(parts)?)
+        let mut head = self.clone();
+        head.tables.clear();
+        Ok(head.encode_with(parts)?)
     }
 
     fn encode_with(&self, parts: Vec<u32>) -> Result<Vec<u8>, Error> {
@@ -316,8 +309,7 @@ impl Manifest {
         struct Version {
             format: u16,
         }
-        let damaged = |why: String| Error::damaged(file.to_owned(), why);
-        let malformed = |error: serde_json::Error| damaged(error.to_string());
+        let malformed = |error| Error::damaged(file, error);
         let Version { format } = serde_json::from_slice(bytes).map_err(malformed)?;
         if format > FORMAT_VERSION_PARTS {
             let file = file.to_owned();
@@ -327,24 +319,26 @@ impl Manifest {
         let envelope: Envelope<'_> = serde_json::from_slice(bytes).map_err(malformed)?;
         let text = envelope.snapshot.get();
         if format == 0 || crc32c::crc32c(text.as_bytes()) != envelope.checksum {
-            return Err(damaged("it fails its checksum".into()));
+            return Err(Error::damaged(file, "it fails its checksum"));
         }
         let mut manifest: Self = serde_json::from_str(text).map_err(malformed)?;
-        validate_name("name", &manifest.name).map_err(|error| damaged(error.to_string()))?;
+        validate_name("name", &manifest.name).map_err(|why| Error::damaged(file, why))?;
         if (format == FORMAT_VERSION_PARTS) == envelope.parts.is_empty()
             || envelope.parts.len() > MANIFEST_PARTS_MAX
         {
-            return Err(damaged("its list of parts is wrong".into()));
+            return Err(Error::damaged(file, "its list of parts is wrong"));
         }
-        manifest.complete().map_err(damaged)?;
+        manifest.complete(file)?;
         Ok((manifest, envelope.parts))
     }
 
-    fn complete(&mut self) -> Result<(), String> {
-        self.tables.iter_mut().try_for_each(StoredTable::complete)?;
+    fn complete(&mut self, file: &str) -> Result<(), Error> {
+        let damaged = |why: String| Error::damaged(file, why);
+        let mut tables = self.tables.iter_mut();
+        tables.try_for_each(|table| table.complete().map_err(damaged))?;
         match self.info().rows {
             ..=ROWS_MAX => Ok(()),
-            _ => Err(format!("it counts more than {ROWS_MAX} rows")),
+            _ => Err(damaged(format!("it counts more than {ROWS_MAX} rows"))),
         }
     }
 
@@ -379,22 +373,13 @@ impl Manifest {
                 snapshot: manifest.id,
                 lane,
             });
-            let damaged = |why: String| Error::damaged(files.path(&part), why);
-            let bytes = match files.read(&part, 0, MANIFEST_BYTES_MAX as u64)? {
-                Some(bytes) if crc32c::crc32c(&bytes) == checksum => bytes,
-                Some(_) => return Err(damaged("it fails its checksum".into()).into()),
-
-                None => return Err(damaged("it is missing".into()).into()),
-            };
+            let bytes = read_checked(files, &part, checksum)?;
             for table in serde_json::Deserializer::from_slice(&bytes).into_iter() {
-                manifest
-                    .tables
-                    .push(table.map_err(|error| damaged(error.to_string()))?);
+                let table = table.map_err(|why| Error::damaged(files.path(&part), why))?;
+                manifest.tables.push(table);
             }
         }
-        manifest
-            .complete()
-            .map_err(|why| Error::damaged(file.into(), why))?;
+        manifest.complete(file)?;
         Ok(manifest)
     }
 

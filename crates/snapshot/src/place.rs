@@ -34,7 +34,7 @@ use crate::store::{ANNOUNCEMENT_END, DATA, MANIFEST_END, Store, name_of};
 /// Stands for the newest complete snapshot, so no snapshot may have this name.
 pub const LATEST: &str = "latest";
 
-/// Begins the name of an unfinished snapshot that carries the rows of a version.
+/// The prefix of the name of an unfinished snapshot that carries the rows of a version.
 pub const STAGING: &str = "staging-";
 
 /// The age at which a prune removes the unfinished snapshot of this name.
@@ -185,7 +185,8 @@ impl Store {
         base: Option<String>,
     ) -> Result<(), Error> {
         if name == LATEST {
-            let why = format!("'{LATEST}' stands for the newest snapshot: choose another name");
+            let why =
+                format!("'{LATEST}' is reserved for the newest snapshot: choose another name");
             return Err(Error::Refused(why));
         }
         let manifest = StoredFile::Manifest(name.clone());
@@ -206,12 +207,9 @@ impl Store {
             needs: needs.copied().collect(),
         };
         let bytes = serde_json::to_vec(&announcement).expect("it holds only plain values");
-        // `begin` must be quick, and a crash ends any snapshot but that of a job.
-        self.put(
-            &announcement_of(id),
-            &bytes,
-            announcement.name.starts_with(STAGING),
-        )?;
+        // `begin` must be quick, and only the snapshot of a job continues after a crash.
+        let is_durable = announcement.name.starts_with(STAGING);
+        self.put(&announcement_of(id), &bytes, is_durable)?;
         match base {
             Some(base) if read(&base.name)?.id != base.id => {
                 Err(Self::unknown(self.place(), &base.name))
@@ -267,10 +265,8 @@ impl Store {
         if self.list("")?.iter().all(|(other, _)| other != file) {
             return Ok(());
         }
-        let why = format!(
-            "{} is listed, but not found: try again",
-            self.describe(file)
-        );
+        let path = self.describe(file);
+        let why = format!("{path} is listed, but not found: try again");
         Err(Error::Refused(why))
     }
 
@@ -340,7 +336,10 @@ impl Store {
         let unfinished = contents.unfinished.iter();
         let unfinished = unfinished.filter(|(_, announced)| names.contains(&announced.name));
         let unfinished: Vec<_> = unfinished.map(|(id, _)| *id).collect();
-        self.remove_all(names.clone(), &names, &unfinished)
+        let mut removed = Removed::default();
+        self.remove_all(&names, &unfinished, &mut removed)?;
+        removed.removed = names;
+        Ok(removed)
     }
 
     fn prune(&self, keep: u32, dry_run: bool) -> Result<Removed, Error> {
@@ -366,11 +365,8 @@ impl Store {
         let (surplus, warning) = self.surplus(&contents.complete, keep as usize)?;
         // Verifying may have taken long, so check that no snapshot was deleted meanwhile.
         let left = BTreeSet::from_iter(self.outline()?.complete.iter().map(|found| found.id));
-        if let Some(gone) = contents
-            .complete
-            .iter()
-            .find(|listed| !left.contains(&listed.id))
-        {
+        let is_gone = |listed: &&Manifest| !left.contains(&listed.id);
+        if let Some(gone) = contents.complete.iter().find(is_gone) {
             let name = &gone.name;
             let why = format!(
                 "snapshot '{name}' was deleted meanwhile, so nothing was pruned: try again"
@@ -379,24 +375,18 @@ impl Store {
         }
         let old = Vec::from_iter(surplus.iter().map(|manifest| manifest.name.clone()));
         let mut stale = Vec::from_iter(surplus.iter().map(|manifest| manifest.id));
-        let mut names = old.clone();
-
-        for (id, announced) in contents.really_unfinished() {
-            if announced.created_ms
-                < now_ms().saturating_sub(kept_unfinished(&announced.name).as_millis() as u64)
-            {
-                names.push(announced.name.clone());
+        let mut removed = Removed::default();
+        removed.removed.clone_from(&old);
+        for (id, announced) in contents.uncommitted() {
+            let kept_ms = kept_unfinished(&announced.name).as_millis() as u64;
+            if announced.created_ms < now_ms().saturating_sub(kept_ms) {
+                removed.removed.push(announced.name.clone());
                 stale.push(*id);
             }
         }
-        let mut removed = if dry_run {
-            Removed {
-                removed: names,
-                ..Removed::default()
-            }
-        } else {
-            self.remove_all(names, &old, &stale)?
-        };
+        if !dry_run {
+            self.remove_all(&old, &stale, &mut removed)?;
+        }
         let warnings = warning.into_iter().chain(removed.warning);
         removed.warning = warnings.reduce(|first, second| format!("{first}; {second}"));
         Ok(removed)
@@ -423,7 +413,7 @@ impl Store {
             Ok(()) => Ok(true),
             Err(fault @ Error::Damaged { .. }) => {
                 let name = &manifest.name;
-                let why = format!("snapshot '{name}' stays and does not count: {fault}");
+                let why = format!("snapshot '{name}' is kept, but not counted: {fault}");
                 warning.get_or_insert(why);
                 Ok(false)
             }
@@ -454,25 +444,20 @@ impl Store {
         })
     }
 
-    /// Removes manifests and announcements, and frees files. `names` are for the report.
+    /// Removes manifests and announcements, and frees files.
     fn remove_all(
         &self,
-        names: Vec<String>,
         manifests: &[String],
         announcements: &[SnapshotId],
-    ) -> Result<Removed, Error> {
+        report: &mut Removed,
+    ) -> Result<(), Error> {
         for name in manifests {
             self.remove(&format!("{name}{MANIFEST_END}"))?;
         }
         for id in announcements {
             self.remove(&announcement_of(*id))?;
         }
-        let mut removed = Removed {
-            removed: names,
-            ..Removed::default()
-        };
-        self.free(None, &mut removed)?;
-        Ok(removed)
+        self.free(None, report)
     }
 
     /// Deletes the data files that nothing needs: those of the snapshot `only`, or else all.
@@ -495,7 +480,7 @@ impl Store {
             whole.insert(manifest.id);
             rows.extend(manifest.needs.iter().copied());
         }
-        // After a power failure, no manifest may come back without its files.
+        // Sync first, so that a power failure cannot bring back a manifest whose files are gone.
         self.sync_removals()?;
         for (file, bytes) in files {
             let Some((id, is_rows)) = owner_of(&file) else {
@@ -513,7 +498,7 @@ impl Store {
 
 impl Contents {
     /// The announcements of snapshots that have no manifest.
-    fn really_unfinished(&self) -> impl Iterator<Item = (&SnapshotId, &Announcement)> {
+    fn uncommitted(&self) -> impl Iterator<Item = (&SnapshotId, &Announcement)> {
         let is_complete = |id: &SnapshotId| self.complete.iter().any(|m| m.id == *id);
         self.unfinished
             .iter()
@@ -534,7 +519,7 @@ impl Contents {
             fault,
         };
         let mut infos: Vec<_> = self.complete.iter().map(Manifest::info).collect();
-        for (_, found) in self.really_unfinished() {
+        for (_, found) in self.uncommitted() {
             let state = SnapshotState::Unfinished;
             infos.push(incomplete(&found.name, state, found.created_ms, None));
         }

@@ -15,7 +15,7 @@ use zerocopy::little_endian::U64;
 use crate::Error;
 use crate::chunk::{Kind, payload_of};
 use crate::index::{Index, RowHashes, RowsChunk};
-use crate::limits::{GAP_BYTES_MAX, S3_PART_BYTES};
+use crate::limits::{GAP_BYTES_MAX, MANIFEST_BYTES_MAX, S3_PART_BYTES};
 use crate::store::{Store, name_of};
 
 /// The files of a *place* (a directory or repository), read directly or through a node.
@@ -48,10 +48,8 @@ pub trait Files {
 
     /// The error for a chunk with a correct checksum but invalid contents.
     fn invalid(&self, file: &StoredFile, chunk: ChunkRef) -> Error {
-        let why = format!(
-            "the chunk at offset {} contradicts the manifest",
-            chunk.offset
-        );
+        let offset = chunk.offset;
+        let why = format!("the chunk at offset {offset} contradicts the manifest");
         Error::damaged(self.path(file), why)
     }
 }
@@ -99,12 +97,24 @@ impl Row<'_> {
     pub fn append_to(&self, payload: &mut Vec<u8>, clock: Option<AgeClock>) {
         payload.extend_from_slice(self.record);
         if let Some((clock, usage)) = clock.zip(payload.last_chunk_mut()) {
-            *usage = clock
-                .portable(Usage::at_end_of(self.record))
-                .0
-                .to_le_bytes();
+            let portable = clock.portable(Usage::at_end_of(self.record));
+            *usage = portable.0.to_le_bytes();
         }
     }
+}
+
+/// Reads a small file whose CRC32C is in a manifest.
+pub(crate) fn read_checked<F: Files + ?Sized>(
+    files: &F,
+    file: &StoredFile,
+    checksum: u32,
+) -> Result<Vec<u8>, F::Error> {
+    let why = match files.read(file, 0, MANIFEST_BYTES_MAX as u64)? {
+        Some(bytes) if crc32c::crc32c(&bytes) == checksum => return Ok(bytes),
+        Some(_) => "it fails its checksum",
+        None => "it is missing",
+    };
+    Err(Error::damaged(files.path(file), why).into())
 }
 
 /// Calls `each` with the position in `chunks` and the checked payload of each chunk of a file.
@@ -138,16 +148,14 @@ pub(crate) fn read_chunks<F: Files + ?Sized>(
             };
             start = chunk.offset;
         }
-        let payload = payload_of(&held[(chunk.offset - start) as usize..], *chunk, kind);
-        each(
-            at,
-            payload.map_err(|why| Error::damaged(files.path(file), why))?,
-        )?;
+        let payload = payload_of(&held[(chunk.offset - start) as usize..], *chunk, kind)
+            .map_err(|why| Error::damaged(files.path(file), why))?;
+        each(at, payload)?;
     }
     Ok(())
 }
 
-const fn end_of(chunk: &ChunkRef) -> u64 {
+pub(crate) const fn end_of(chunk: &ChunkRef) -> u64 {
     chunk.offset.saturating_add(chunk.bytes as u64)
 }
 

@@ -7,9 +7,8 @@ use mneme_proto::snapshot::{SnapshotId, StoredFile};
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
-use crate::limits::MANIFEST_BYTES_MAX;
 use crate::manifest::Manifest;
-use crate::read::Files;
+use crate::read::{Files, read_checked};
 use crate::store::{Store, name_of};
 
 /// The extra manifest fields of a snapshot of all tables. Release 0.3.0 ignores them.
@@ -69,13 +68,7 @@ impl Manifest {
         let Some(checksum) = self.all.as_ref().and_then(|all| all.catalogue) else {
             return Ok(None);
         };
-        let file = StoredFile::Catalogue(self.id);
-        let why = match files.read(&file, 0, MANIFEST_BYTES_MAX as u64)? {
-            Some(bytes) if crc32c::crc32c(&bytes) == checksum => return Ok(Some(bytes)),
-            Some(_) => "it fails its checksum",
-            None => "it is missing",
-        };
-        Err(Error::damaged(files.path(&file), why).into())
+        read_checked(files, &StoredFile::Catalogue(self.id), checksum).map(Some)
     }
 }
 

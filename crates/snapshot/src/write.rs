@@ -224,13 +224,12 @@ impl<'a> LaneWriter<'a> {
     /// end; 0 if it has no base.
     #[must_use]
     pub fn base_bytes(&self, shard: ShardIndex) -> u64 {
-        let base = self.bases.iter().find(|base| base.shard == shard);
-        base.map_or(0, |base| {
-            let changed_bytes = 2 * SNAPSHOT_CHUNK_BYTES as u64;
-            base.rows
-                .saturating_mul(BASE_BYTES_PER_ROW)
-                .saturating_add(changed_bytes)
-        })
+        let Some(base) = self.bases.iter().find(|base| base.shard == shard) else {
+            return 0;
+        };
+        let changed_bytes = 2 * SNAPSHOT_CHUNK_BYTES as u64;
+        let hashes_bytes = base.rows.saturating_mul(BASE_BYTES_PER_ROW);
+        hashes_bytes.saturating_add(changed_bytes)
     }
 
     /// Removes and returns a shard's base. If it was not read yet, the shard is written in full.
@@ -264,7 +263,7 @@ impl<'a> LaneWriter<'a> {
     pub fn add(&mut self, piece: &Piece) -> Result<(), Error> {
         let rows = &piece.rows;
         if rows.records.len() != rows.keys.len() * self.to.shape.record_bytes() {
-            return Err(Error::Refused("a node sent rows of another size".into()));
+            return Err(Error::Refused("a node sent rows of the wrong size".into()));
         }
         if let PieceKind::End {
             rows,
@@ -309,11 +308,9 @@ impl<'a> LaneWriter<'a> {
             self.needs.extend(earlier);
             index.layers.append(&mut base.index.layers);
         }
-        if index.rows() != rows {
-            let why = format!(
-                "shard {shard} had {rows} rows, but {} arrived",
-                index.rows()
-            );
+        let arrived = index.rows();
+        if arrived != rows {
+            let why = format!("shard {shard} had {rows} rows, but {arrived} arrived");
             return Err(Error::Refused(why));
         }
         self.ended.push(StoredShard {
@@ -336,11 +333,9 @@ impl<'a> LaneWriter<'a> {
     pub fn finish(self) -> Result<Written, Error> {
         let bytes = self.to.rows.finish()? + self.to.indexes.finish()?;
         // Whoever has abandoned the snapshot may have listed its files before these appeared.
-        if let Err(gone @ Error::Refused(_)) = self.store.announced(self.file.snapshot)
-            && self
-                .store
-                .check_gone(&announcement_of(self.file.snapshot))
-                .is_ok()
+        let id = self.file.snapshot;
+        if let Err(gone @ Error::Refused(_)) = self.store.announced(id)
+            && self.store.check_gone(&announcement_of(id)).is_ok()
         {
             self.store.discard(self.file);
             return Err(gone);

@@ -78,7 +78,7 @@ impl Buffers {
 
     fn explain(&self, error: &io::Error) -> io::Error {
         let folder = self.folder.display();
-        io::Error::other(format!("a part of it cannot be kept in {folder}: {error}"))
+        io::Error::other(format!("cannot buffer an upload part in {folder}: {error}"))
     }
 
     pub(crate) fn append(&self, part: &mut Part, piece: &[u8]) -> io::Result<()> {
@@ -131,7 +131,7 @@ mod tests {
 
     /// I-12: the memory of uploads is bounded.
     #[tokio::test]
-    async fn any_number_of_parts_is_filled_within_the_shares() {
+    async fn upload_parts_stay_within_the_memory_budgets() {
         let folder = tempfile::TempDir::new().unwrap();
         let buffers = Buffers::new(8, folder.path());
         let mut parts = Vec::from_iter((0..5).map(|_| Part::new(4).unwrap()));

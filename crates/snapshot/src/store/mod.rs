@@ -53,7 +53,7 @@ pub(crate) trait Backend: Debug + Send + Sync {
 
     /// Lets a group of users read all files, and add and remove some.
     fn share(&self, _group: &str) -> io::Result<()> {
-        let why = "only a directory is shared with a group: a bucket has policies of its own";
+        let why = "only a directory can be shared with a group: for S3, use a bucket policy";
         Err(io::Error::new(ErrorKind::Unsupported, why))
     }
 
@@ -96,10 +96,8 @@ impl Store {
     #[must_use]
     pub fn directory(path: &Path) -> Self {
         let place = path.display().to_string();
-        Self::over(
-            place.strip_suffix('/').unwrap_or(&place),
-            Directory::new(path),
-        )
+        let place = place.strip_suffix('/').unwrap_or(&place);
+        Self::over(place, Directory::new(path))
     }
 
     /// The place of a repository: an absolute path, or an S3 URL. Errors call it by its `name`. The
@@ -117,9 +115,11 @@ impl Store {
         if !url.starts_with(S3_SCHEME) {
             return Ok(Self::over(name, Directory::new(Path::new(url))));
         }
+        let file = url.to_owned();
+        let opened = s3::open(url, buffers, is_server_known);
         Ok(Self {
             place: name.to_owned(),
-            backend: s3::open(url, buffers, is_server_known).map_err(failed(url))?,
+            backend: opened.map_err(|cause| Error::Io { file, cause })?,
         })
     }
 
@@ -139,7 +139,10 @@ impl Store {
     }
 
     fn about<T>(&self, name: &str, result: io::Result<T>) -> Result<T, Error> {
-        result.map_err(|cause| failed(&self.describe(name))(cause))
+        result.map_err(|cause| Error::Io {
+            file: self.describe(name),
+            cause,
+        })
     }
 
     pub(crate) fn create(&self, name: &str, bytes_max: u64) -> Result<Box<dyn Upload>, Error> {
@@ -188,13 +191,6 @@ impl Store {
 
     pub(crate) fn sync_removals(&self) -> Result<(), Error> {
         self.about("", self.backend.sync_removals())
-    }
-}
-
-fn failed(file: &str) -> impl FnOnce(io::Error) -> Error + '_ {
-    move |cause| Error::Io {
-        file: file.to_owned(),
-        cause,
     }
 }
 

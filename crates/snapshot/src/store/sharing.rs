@@ -57,11 +57,8 @@ impl Modes {
 
     pub(super) fn create_file(self, path: &Path) -> io::Result<File> {
         let mut options = OpenOptions::new();
-        let file = options
-            .write(true)
-            .create_new(true)
-            .mode(self.file)
-            .open(path)?;
+        options.write(true).create_new(true).mode(self.file);
+        let file = options.open(path)?;
         undo_umask(&file, self.file)?;
         Ok(file)
     }
@@ -71,16 +68,10 @@ fn undo_umask(file: &File, mode: u32) -> io::Result<()> {
     if file.metadata()?.mode() & mode == mode {
         return Ok(());
     }
+    // Some file systems fix the modes when they are mounted, and refuse changes.
+    let refusals = [ErrorKind::PermissionDenied, ErrorKind::Unsupported];
     match file.set_permissions(Permissions::from_mode(mode)) {
-        // Some file systems fix the modes when they are mounted, and refuse changes.
-        Err(e)
-            if matches!(
-                e.kind(),
-                ErrorKind::PermissionDenied | ErrorKind::Unsupported
-            ) =>
-        {
-            Ok(())
-        }
+        Err(error) if refusals.contains(&error.kind()) => Ok(()),
         changed => changed,
     }
 }
@@ -146,7 +137,7 @@ pub(super) fn share(root: &Path, group: &str) -> io::Result<()> {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) if error.kind() == ErrorKind::PermissionDenied && may_stay(path) => {}
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-                let why = format!("only its owner can share it, as a member of group '{group}'");
+                let why = format!("only its owner can share it, and must be in group '{group}'");
                 return Err(io::Error::new(error.kind(), why));
             }
             other => other?,

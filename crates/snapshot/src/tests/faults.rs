@@ -101,7 +101,7 @@ fn a_crash_at_any_step_leaves_only_whole_snapshots() {
 }
 
 #[test]
-fn a_full_disk_is_named_and_leaves_nothing_behind() {
+fn a_full_disk_is_reported_and_leaves_no_files() {
     for first in 0.. {
         let (folder, store) = place();
         let full = failing(folder.path(), first, false);
@@ -154,7 +154,7 @@ fn any_flipped_bit_and_a_missing_last_byte_are_found() {
 }
 
 #[test]
-fn a_newer_manifest_is_refused_by_name_and_keeps_all_files() {
+fn a_manifest_of_a_newer_format_is_refused_and_no_file_is_freed() {
     let (folder, store) = place();
     take(&store, 1, None, &changed()).unwrap();
     let newer = r#"{"format": 4, "anything": []}"#;
@@ -211,7 +211,7 @@ impl Backend for Interleaved {
 
 /// Before each step of one deletion in turn, a writer builds on a base that is then deleted too.
 #[test]
-fn two_deleters_leave_a_writer_the_files_of_its_base() {
+fn concurrent_deletes_keep_the_base_files_of_a_writer() {
     thread_local! {
         static AT: Cell<usize> = const { Cell::new(0) };
         static WRITTEN: RefCell<Option<Manifest>> = const { RefCell::new(None) };

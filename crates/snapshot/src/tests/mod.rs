@@ -259,7 +259,7 @@ fn nothing_is_pruned_if_the_snapshot_to_keep_was_deleted_meanwhile() {
 }
 
 #[test]
-fn a_snapshot_of_another_table_of_the_name_does_not_count() {
+fn prune_does_not_count_snapshots_of_another_table_with_the_same_name() {
     let (_folder, store) = place();
     let mut earlier = write(&store, 1, None, &changed()).unwrap();
     earlier.tables[0].spec.schema = RowSchema::single(Dtype::F32, 2);
@@ -269,7 +269,7 @@ fn a_snapshot_of_another_table_of_the_name_does_not_count() {
 }
 
 #[test]
-fn a_long_chain_lets_go_of_old_files() {
+fn a_long_incremental_chain_stops_using_old_files() {
     let (_folder, store) = place();
     let mut model = rows(0..200, 0);
     take(&store, 1, None, &model).unwrap();
@@ -323,7 +323,7 @@ fn an_unfinished_snapshot_is_deleted_apart_from_its_second_attempt() {
 }
 
 #[test]
-fn names_are_not_reused_and_stay_in_their_place() {
+fn a_name_cannot_be_reused_or_escape_its_directory() {
     let (folder, store) = place();
     take(&store, 1, None, &changed()).unwrap();
     for (name, why) in [

@@ -100,7 +100,7 @@ impl Mirror {
         let path = self.path_of(key);
         let made = path.parent().map_or(Ok(()), fs::create_dir_all);
         let made = made.and_then(|()| File::create(&path));
-        let why = |error| format!("'{key}' cannot be made a file in TMPDIR: {error}");
+        let why = |error| format!("cannot create a file in TMPDIR for '{key}': {error}");
         made.map(drop).map_err(|error| io::Error::other(why(error)))
     }
 

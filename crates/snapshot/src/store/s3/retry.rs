@@ -102,7 +102,7 @@ impl Retrying {
     /// Makes an attempt. Parts that share a slow link may all time out, so after a timeout they go
     /// one at a time, until one is so quick that all could share the link again.
     ///
-    /// `failing_since` moves up to the last arrival of a part, because waiting for one's turn is no
+    /// `failing_since` moves up to the last arrival of a part, because waiting for a turn is not a
     /// failure.
     async fn attempt_in_turn(&self, request: &HttpRequest, failing_since: &mut Instant) -> Attempt {
         let bytes = request.body().content_length() as u64;
@@ -200,7 +200,7 @@ impl HttpService for Retrying {
                 tracing::warn!(
                     host,
                     why,
-                    "requests to S3 fail: each is repeated for {time:?}"
+                    "requests to S3 are failing: each is retried for {time:?}"
                 );
             }
             tokio::time::sleep(pause).await;

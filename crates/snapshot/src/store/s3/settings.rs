@@ -87,10 +87,9 @@ impl Settings {
             text.contains("://") && reqwest::Url::parse(text).is_ok_and(is_http) && is_word(text)
         };
         for (name, value) in &self.0 {
-            let is_endpoint = ENDPOINTS.contains(&name.as_str());
-            if is_endpoint && !is_url(value) {
+            if ENDPOINTS.contains(&name.as_str()) && !is_url(value) {
                 return Err(format!(
-                    "AWS_ENDPOINT_URL or {name} is no URL: it must begin with http:// or https://"
+                    "AWS_ENDPOINT_URL or {name} is not a URL: begin it with http:// or https://"
                 ));
             }
             let is_valid = match name.as_str() {
@@ -189,7 +188,7 @@ impl Settings {
         let attempts = self.get("AWS_MAX_ATTEMPTS").map(str::parse).transpose();
         let is_plain = |url: &str| url.to_ascii_lowercase().starts_with("http:");
         let retries = Retries {
-            attempts_max: attempts.map_err(|_| "AWS_MAX_ATTEMPTS is no number above 0")?,
+            attempts_max: attempts.map_err(|_| "AWS_MAX_ATTEMPTS must be a number above 0")?,
             allows_http: ENDPOINTS.iter().filter_map(|n| self.get(n)).any(is_plain),
             is_server_known,
         };
@@ -238,12 +237,15 @@ mod tests {
                 "METADATA_ENDPOINT=http://localhost EC2_METADATA_DISABLED=true",
                 "no credentials",
             ),
-            (&format!("{KEY} ENDPOINT_URL=localhost:9000"), "is no URL"),
+            (
+                &format!("{KEY} ENDPOINT_URL=localhost:9000"),
+                "is not a URL",
+            ),
             (&format!("{KEY} SESSION_TOKEN=a\nb"), "special character"),
             ("METADATA_ENDPOINT=localhost:1", "malformed"),
             (&format!("{KEY} REGION='own'"), "malformed"),
             (&format!("{KEY} CA_BUNDLE=/dev/null"), "no certificate"),
-            (&format!("{KEY} MAX_ATTEMPTS=0"), "no number"),
+            (&format!("{KEY} MAX_ATTEMPTS=0"), "a number above 0"),
         ] {
             assert!(builder(bad).unwrap_err().contains(why), "{bad}");
         }

@@ -69,11 +69,8 @@ impl NewObject {
 
     /// Collects the results of the parts already sent. With `all`, waits for every part.
     fn collect(&mut self, all: bool) -> io::Result<()> {
-        while self
-            .sending
-            .front()
-            .is_some_and(|part| all || part.is_finished())
-        {
+        let is_due = |part: &JoinHandle<_>| all || part.is_finished();
+        while self.sending.front().is_some_and(is_due) {
             let part = self.sending.pop_front().expect("there is one");
             self.bucket.run(async { part.await? }).map_err(forgotten)?;
         }
@@ -94,11 +91,8 @@ impl NewObject {
             self.upload = Some(self.bucket.run(begin)?);
         }
         let (payload, permit) = self.take_part()?;
-        let request = self
-            .upload
-            .as_mut()
-            .expect("it has begun")
-            .put_part(payload);
+        let upload = self.upload.as_mut().expect("it has begun");
+        let request = upload.put_part(payload);
         let sending = self.bucket.runtime().spawn(async move {
             let _permit = permit;
             request.await
