@@ -172,7 +172,7 @@ function nodes({ nodes, unanswered }, showsAll) {
     isMany && h("div.tiles", { "aria-hidden": "true" }, nodes.map(tile)),
     table(columns, showsAll ? sorted : sorted.slice(0, NODES_SHOWN)),
     unanswered.length > 0 &&
-      note(`The rates lack ${listed(unanswered)}, from which the console got no answer.`),
+      note(`The rates exclude ${listed(unanswered)}, from which the console got no answer.`),
   );
 }
 

@@ -73,7 +73,7 @@ export function trafficPage(overview, { parameters }) {
     ),
     more,
     overview.unanswered.length > 0 &&
-      note(`The rates lack ${listed(overview.unanswered)}, from which the console got no answer.`),
+      note(`The rates exclude ${listed(overview.unanswered)}, from which the console got no answer.`),
     paths(overview),
   ];
 }

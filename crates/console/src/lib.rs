@@ -14,7 +14,7 @@
 //!
 //! * `state` turns the cluster's answers into what is shown: problems, lists, events and history.
 //!   It does no I/O.
-//! * `monitor` asks the cluster once a second, however many people look.
+//! * `monitor` asks the cluster once a second, however many users are watching.
 //! * `web` serves that as JSON, with the page in `assets`. `top` draws it with ratatui.
 //!
 //! The command line calls this crate. It promises: it changes nothing in a cluster; it is an

@@ -79,11 +79,8 @@ fn of_tables(before: &Overview, now: &Overview, changes: &mut Changes) {
     let lost = that(|was, is| was.state != is.state && is.state == TableState::Lost);
     changes.add(Some(Severity::Critical), lost, ["lost rows"; 2]);
     let short = that(|was, is| was.under_replicated_shards == 0 && is.under_replicated_shards > 0);
-    changes.add(
-        Some(Severity::Warning),
-        short,
-        ["lacks copies", "lack copies"],
-    );
+    let verb = ["lacks copies", "lack copies"];
+    changes.add(Some(Severity::Warning), short, verb);
     let repaired = that(|was, is| was.under_replicated_shards > 0 && !is.is_troubled());
     let verb = [
         "is repaired: it has all its copies again",
@@ -91,11 +88,8 @@ fn of_tables(before: &Overview, now: &Overview, changes: &mut Changes) {
     ];
     changes.add(None, repaired, verb);
     let published = that(|was, is| was.generation != is.generation);
-    changes.add(
-        None,
-        published,
-        ["changed its version", "changed their versions"],
-    );
+    let verb = ["changed its version", "changed their versions"];
+    changes.add(None, published, verb);
     // Not "created" or "dropped": a changed grant also adds a table to the list or removes it.
     for (of, other, verb) in [(before, now, "disappeared"), (now, before, "appeared")] {
         let only = of.tables.iter().filter(|t| other.table(t.id).is_none());

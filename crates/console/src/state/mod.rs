@@ -88,7 +88,7 @@ pub(crate) struct Overview {
     /// Ordered by id. There may be thousands, so they are sent in pages.
     #[serde(skip)]
     pub(crate) tables: Vec<Table>,
-    /// Only their own page needs them.
+    /// Not sent with the overview, because only the page of bundles needs them.
     #[serde(skip)]
     pub(crate) bundles: Vec<BundleReport>,
     #[serde(skip)]
@@ -108,7 +108,6 @@ impl Overview {
             viewer: self.viewer.clone(),
             cluster: format!("{:016x}", seen.status.cluster.0),
             version: Upkeep::from(seen.upkeep.clone()).version_text(),
-            problems: Vec::new(),
             members: lists::members(&seen),
             nodes: lists::nodes(&seen),
             tiers: lists::tiers(&seen.status),
@@ -127,8 +126,7 @@ impl Overview {
             busiest: busiest.collect(),
             unanswered: seen.traffic.unanswered.clone(),
             tables,
-            bundles: Vec::new(),
-            traffic: Traffic::default(),
+            ..Self::default()
         };
         next.problems = problems::find(&next, &seen);
         next.traffic = seen.traffic;
@@ -195,6 +193,15 @@ impl<'a> Subject<'a> {
             names += &format!(" and {} more", all - NAMES_LISTED_MAX);
         }
         format!("{all} {noun}s ({names}) {many}.")
+    }
+
+    /// Like [`Subject::says`], for predicates that differ only in their verb.
+    fn says_with(&self, one: &str, many: &str, rest: &str) -> String {
+        self.says(&format!("{one} {rest}"), &format!("{many} {rest}"))
+    }
+
+    fn has(&self, what: &str) -> String {
+        self.says_with("has", "have", what)
     }
 
     /// The argument for a suggested command: the only name, or the placeholder `NAME`.

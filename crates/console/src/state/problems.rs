@@ -1,4 +1,4 @@
-//! What is wrong with a cluster, in words, each with its remedy. Commands stand in backticks.
+//! What is wrong with a cluster, in words, each with its remedy. Commands are in backticks.
 
 use mneme_admin::text::of;
 use mneme_client::{MemberRole, MoveCause, PoolReport, TableState, TenantStatus};
@@ -37,6 +37,14 @@ impl Found {
             what,
             remedy: remedy.into(),
         });
+    }
+
+    fn critical(&mut self, what: String, remedy: impl Into<String>) {
+        self.add(Severity::Critical, what, remedy);
+    }
+
+    fn warning(&mut self, what: String, remedy: impl Into<String>) {
+        self.add(Severity::Warning, what, remedy);
     }
 }
 
@@ -90,43 +98,30 @@ fn table_argument(now: &Overview, is_one: impl Fn(&Table) -> bool) -> &str {
 fn of_catalogue(now: &Overview, seen: &Observation, found: &mut Found) {
     if let Some(waiting) = Subject::new("Node", seen.status.waiting.iter().map(|node| &node.0)) {
         let what = "a catalogue that has lost its disks";
-        found.add(
-            Severity::Critical,
-            waiting.says(&format!("remembers {what}"), &format!("remember {what}")),
+        found.critical(
+            waiting.says_with("remembers", "remember", what),
             "Check the catalogue's `--data` first. If its disks are lost, check `mneme catalogue \
-             rebuild --dry-run`, then run it without the option. Create no table before.",
+             rebuild --dry-run`, then run it without the option. Create no tables until then.",
         );
     } else if now.nodes.is_empty() {
         let what = "The cluster has no storage node.".into();
-        found.add(Severity::Warning, what, "Start one with `mneme server`.");
+        found.warning(what, "Start one with `mneme server`.");
     }
     let absent = now.members.iter().filter(|m| m.answers == Some(false));
     if let Some(absent) = Subject::new("Member", absent.map(|member| &member.name)) {
-        found.add(
-            Severity::Warning,
-            absent.says("does not answer", "do not answer"),
-            "Start the process again. The catalogue stops unless more than half of its members \
-             run.",
-        );
+        let remedy = "Restart the process. The catalogue needs more than half of its members.";
+        found.warning(absent.says("does not answer", "do not answer"), remedy);
     }
     for member in seen.members.iter().filter(|member| member.answers) {
         if let Some(problem) = seen.health.members.get(&member.member) {
-            let what = format!("Member {}: {problem}.", member.member);
-            found.add(
-                Severity::Warning,
-                what,
-                "Stop no other member until it is well. Its log has the details.",
-            );
+            let remedy = "Stop no other member until it has recovered. Its log has the details.";
+            found.warning(format!("Member {}: {problem}.", member.member), remedy);
         }
     }
-    for member in seen
-        .members
-        .iter()
-        .filter(|m| m.role == MemberRole::Waiting)
-    {
+    let members = seen.members.iter();
+    for member in members.filter(|member| member.role == MemberRole::Waiting) {
         let id = member.member;
-        found.add(
-            Severity::Warning,
+        found.warning(
             format!("Member {id} waits to be admitted with a new disk."),
             format!("If its old disk is gone for ever, run `mneme meta add {id}`."),
         );
@@ -135,34 +130,25 @@ fn of_catalogue(now: &Overview, seen: &Observation, found: &mut Found) {
 
 fn of_processes(now: &Overview, found: &mut Found) {
     if let Some(dead) = nodes(now, |node| node.state == "dead") {
-        let has_shards = nodes(now, |node| node.state == "dead" && node.shards > 0).is_some();
+        let what = dead.says("is dead", "are dead");
         let name = dead.argument();
-        let (severity, remedy) = if has_shards {
-            (
-                Severity::Critical,
-                format!(
-                    "Start the process again, or check its network. If it is gone for ever, `mneme \
-                     node drain {name}` makes its copies again at once."
-                ),
-            )
+        if nodes(now, |node| node.state == "dead" && node.shards > 0).is_some() {
+            let remedy = format!(
+                "Start the process again, or check its network. If it is gone for ever, `mneme \
+                 node drain {name}` re-creates its copies on other nodes now."
+            );
+            found.critical(what, remedy);
         } else {
-            (
-                Severity::Warning,
-                format!(
-                    "No shard is listed there any more. Start the process again, or forget it \
-                     with `mneme node remove {name}`."
-                ),
-            )
-        };
-        found.add(severity, dead.says("is dead", "are dead"), remedy);
+            let remedy = format!(
+                "No shard is listed there any more. Start the process again, or forget it with \
+                 `mneme node remove {name}`."
+            );
+            found.warning(what, remedy);
+        }
     }
     if let Some(silent) = nodes(now, |node| node.state == "silent") {
-        found.add(
-            Severity::Warning,
-            silent.says(
-                "has stopped sending heartbeats",
-                "have stopped sending heartbeats",
-            ),
+        found.warning(
+            silent.has("stopped sending heartbeats"),
             "Check the process, its host's load and the network. A node is dead when its lease \
              ends.",
         );
@@ -184,18 +170,15 @@ fn of_health(seen: &Observation, found: &mut Found) {
 }
 
 fn of_storage(now: &Overview, seen: &Observation, found: &mut Found) {
-    let is_told = |node: &Node| {
-        let mut told = seen.health.nodes.iter();
-        told.any(|problem| problem.node == node.name && problem.is_of_disk())
+    let is_reported = |node: &Node| {
+        let mut reported = seen.health.nodes.iter();
+        reported.any(|problem| problem.node == node.name && problem.is_of_disk())
     };
-    let live = now
-        .nodes
-        .iter()
-        .filter(|n| n.state != "dead" && !is_told(n));
-    let faults = live.filter_map(|node| Some((&node.name, node.disk.fault.as_ref()?)));
+    let live = now.nodes.iter().filter(|node| node.state != "dead");
+    let unreported = live.filter(|node| !is_reported(node));
+    let faults = unreported.filter_map(|node| Some((&node.name, node.disk.fault.as_ref()?)));
     for (name, fault) in faults.take(PROBLEMS_OF_A_KIND_MAX) {
-        found.add(
-            Severity::Critical,
+        found.critical(
             format!("Node {name} has a disk fault: {fault}."),
             "Check its data directory and its log. `mneme table list` marks the tables with \
              shards out of service.",
@@ -207,28 +190,20 @@ fn of_storage(now: &Overview, seen: &Observation, found: &mut Found) {
     let is_full = |pool: &PoolReport| pool.used_bytes > pool.limit_bytes / 100 * POOL_FULL_PERCENT;
     if let Some(full) = with_pool(is_full) {
         let what = format!("used over {POOL_FULL_PERCENT} % of a memory pool");
-        found.add(
-            Severity::Warning,
-            full.says(&format!("has {what}"), &format!("have {what}")),
+        found.warning(
+            full.has(&what),
             "A full pool refuses new rows. Add a node and run `mneme node rebalance`, or free \
              memory with `mneme table release`, `compact` or `drop`.",
         );
     }
     if let Some(damaged) = with_pool(|pool| pool.damaged_regions > 0) {
-        let what = "found damaged regions in a pool";
-        found.add(
-            Severity::Warning,
-            damaged.says(&format!("has {what}"), &format!("have {what}")),
-            "They are not served. Check the memory or the device, and read the node's log.",
-        );
+        let remedy = "They are not served. Check the memory or device, and read the node's log.";
+        found.warning(damaged.has("found damaged regions in a pool"), remedy);
     }
     if let Some(starting) = nodes(now, |n| n.state != "dead" && n.disk.recovering_shards > 0) {
-        let what = "recovering shards from disk";
-        found.add(
-            Severity::Warning,
-            starting.says(&format!("is {what}"), &format!("are {what}")),
-            "Wait: each table serves as soon as its shards are read.",
-        );
+        let what = starting.says_with("is", "are", "recovering shards from disk");
+        let remedy = "Wait: each table serves as soon as its shards are read.";
+        found.warning(what, remedy);
     }
 }
 
@@ -236,8 +211,7 @@ fn of_tables(now: &Overview, found: &mut Found) {
     let is_lost = |table: &Table| table.state == TableState::Lost;
     if let Some(lost) = tables(now, is_lost) {
         let name = table_argument(now, is_lost);
-        found.add(
-            Severity::Critical,
+        found.critical(
             lost.says(
                 "has lost rows and serves nothing",
                 "have lost rows and serve nothing",
@@ -254,12 +228,11 @@ fn of_tables(now: &Overview, found: &mut Found) {
         let all = now.tables.iter().filter(|table| is_cut_off(table));
         let shards = all.map(|table| u64::from(table.unavailable_shards));
         let what = format!("{} that no node serves", of(shards.sum(), "shard"));
-        found.add(
-            Severity::Critical,
-            cut_off.says(&format!("has {what}"), &format!("have {what}")),
+        found.critical(
+            cut_off.has(&what),
             format!(
                 "Start the dead nodes. Afterwards `mneme table set {} --replicas 2` lets a table \
-                 outlast such a loss.",
+                 survive such a loss.",
                 table_argument(now, is_cut_off)
             ),
         );
@@ -267,9 +240,8 @@ fn of_tables(now: &Overview, found: &mut Found) {
     let is_short = |table: &Table| table.below_min_shards > table.unavailable_shards;
     if let Some(short) = tables(now, is_short) {
         let why = "pushes to shards with fewer copies than min-replicas";
-        found.add(
-            Severity::Critical,
-            short.says(&format!("refuses {why}"), &format!("refuse {why}")),
+        found.critical(
+            short.says_with("refuses", "refuse", why),
             format!(
                 "Start the missing nodes, wait for the repair, or accept the risk with `mneme \
                  table set {} --min-replicas 1`.",
@@ -284,21 +256,17 @@ fn of_caches(now: &Overview, found: &mut Found) {
     let caches = now.tables.iter().filter(|table| table.cache.is_some());
     let cut_off = caches.filter(|cache| cache.unavailable_shards > 0);
     if let Some(cut_off) = Subject::new("Cache", cut_off.map(|cache| &cache.label)) {
-        let what = "shards that no node serves, whose values are misses";
-        found.add(
-            Severity::Warning,
-            cut_off.says(&format!("has {what}"), &format!("have {what}")),
-            "Start the dead nodes, or wait for the repair. The shards return empty.",
-        );
+        let what = cut_off.has("shards that no node serves, whose values are misses");
+        let remedy = "Start the dead nodes, or wait for the repair. The shards come back empty.";
+        found.warning(what, remedy);
     }
 }
 
 fn of_notes(now: &Overview, found: &mut Found) {
     let is_damaged = |table: &Table| table.versions.damaged_shards.is_some();
     if let Some(damaged) = tables(now, is_damaged) {
-        found.add(
-            Severity::Critical,
-            damaged.says("has damaged rows on disk", "have damaged rows on disk"),
+        found.critical(
+            damaged.has("damaged rows on disk"),
             format!(
                 "Run `mneme table scrub {0}`. If damage stays, import the table again; `mneme \
                  export {0} FILE --partial` saves the other rows.",
@@ -308,8 +276,7 @@ fn of_notes(now: &Overview, found: &mut Found) {
     }
     let is_restoring = |table: &Table| table.restoring;
     if let Some(half) = tables(now, is_restoring) {
-        found.add(
-            Severity::Critical,
+        found.critical(
             half.says(
                 "is half restored and refuses pulls",
                 "are half restored and refuse pulls",
@@ -323,15 +290,10 @@ fn of_notes(now: &Overview, found: &mut Found) {
     }
     if let Some(close) = tables(now, |table| table.shards_in_one_domain > 0) {
         let shards = now.tables.iter().map(|t| u64::from(t.shards_in_one_domain));
-        let what = format!(
-            "copies of {} in one failure domain",
-            of(shards.sum(), "shard")
-        );
-        found.add(
-            Severity::Warning,
-            close.says(&format!("has {what}"), &format!("have {what}")),
-            "They move apart by themselves when a node of another domain has room.",
-        );
+        let shards = of(shards.sum(), "shard");
+        let what = close.has(&format!("copies of {shards} in one failure domain"));
+        let remedy = "The copies move automatically when a node in another domain has room.";
+        found.warning(what, remedy);
     }
 }
 
@@ -344,21 +306,17 @@ fn of_copies(now: &Overview, found: &mut Found) {
         let remedy = match repairs().find_map(|group| group.waits_for.as_ref()) {
             _ if repairs().any(|group| group.running > 0) => "The repair is under way.".into(),
             Some(why) => format!("The repair waits: {why}."),
-            None => "The cluster makes them again by itself while another copy is alive.".into(),
+            None => "The cluster re-creates them automatically if another copy is alive.".into(),
         };
-        let what = short.says(&format!("lacks {what}"), &format!("lack {what}"));
-        found.add(Severity::Warning, what, remedy);
+        found.warning(short.says_with("lacks", "lack", &what), remedy);
     }
     let others = now.moves.iter().filter(|m| !is_repair(m) && m.running == 0);
     let blocked = others.filter_map(|group| Some((group, group.waits_for.as_ref()?)));
     for (group, why) in blocked.take(PROBLEMS_OF_A_KIND_MAX) {
         let table = &group.label;
         let cause = group.cause.word();
-        found.add(
-            Severity::Warning,
-            format!("Copies of table {table} cannot move ({cause}): {why}."),
-            "The move goes on by itself when the obstacle is gone.",
-        );
+        let what = format!("Copies of table {table} cannot move ({cause}): {why}.");
+        found.warning(what, "The move resumes when the obstacle is gone.");
     }
 }
 
@@ -370,9 +328,8 @@ fn of_tenants(seen: &Observation, found: &mut Found) {
     let names = seen.tenants.iter().filter(is_full).map(|t| &t.name);
     if let Some(full) = Subject::new("Tenant", names) {
         let what = format!("used over {QUOTA_FULL_PERCENT} % of max-bytes");
-        found.add(
-            Severity::Warning,
-            full.says(&format!("has {what}"), &format!("have {what}")),
+        found.warning(
+            full.has(&what),
             format!(
                 "New rows are refused at the limit. Drop tables, or raise it with `mneme tenant \
                  set {} --max-bytes SIZE`.",
@@ -390,8 +347,7 @@ fn of_certificates(now: &Overview, found: &mut Found) {
     let nodes = nodes(now, |node| expires(node.cert_not_after_s));
     let within = format!("within {} days", CERT_WARNINGS[0].as_secs() / 86_400);
     for subject in members.into_iter().chain(nodes) {
-        found.add(
-            Severity::Warning,
+        found.warning(
             subject.says(
                 &format!("has a certificate that expires {within}"),
                 &format!("have certificates that expire {within}"),

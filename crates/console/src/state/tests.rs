@@ -90,7 +90,7 @@ fn said(overview: &Overview) -> Vec<&str> {
 }
 
 #[test]
-fn a_death_and_its_repair_are_told() {
+fn a_dead_node_and_its_repair_appear_as_problems_and_events() {
     let before = Overview::default().next(healthy(3, 1), NOW_MS);
     assert!(before.problems.is_empty() && before.events.is_empty());
     let during = before.next(repairing(1000), NOW_MS + 1000);
@@ -137,7 +137,7 @@ fn events_of_one_second_are_in_the_order_of_cause_and_effect() {
 }
 
 #[test]
-fn a_large_outage_is_a_few_sentences_and_a_small_document() {
+fn a_large_outage_gives_few_problems_and_a_small_overview() {
     let mut seen = healthy(200, 3000);
     (seen.status.nodes[..100].iter_mut()).for_each(|node| node.entry.dead = true);
     seen.status.nodes[150].pools[0].used_bytes = 1000 << 20;
@@ -156,7 +156,7 @@ fn a_large_outage_is_a_few_sentences_and_a_small_document() {
 }
 
 #[test]
-fn a_silent_catalogue_leaves_the_last_lists() {
+fn the_last_lists_stay_while_the_catalogue_does_not_answer() {
     let before = Overview::default().next(healthy(2, 1), NOW_MS);
     let silent = before.unanswered("it has no leader", NOW_MS + 1000);
     let silent = silent.unanswered("it has no leader", NOW_MS + 2000);

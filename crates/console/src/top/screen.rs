@@ -5,7 +5,7 @@ use mneme_admin::reports::{CacheLine, Rates};
 use mneme_admin::text::{bytes, count, of, plain, rate};
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
-use ratatui::style::{Color, Style, Stylize};
+use ratatui::style::{Color, Stylize};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Paragraph, Row, Sparkline, Table, Wrap};
 
@@ -138,11 +138,8 @@ fn summary(now: &Overview) -> Vec<Line<'static>> {
     }
     if !now.unanswered.is_empty() {
         let nodes = of(now.unanswered.len() as u64, "node");
-        lines.push(
-            format!("the rates lack {nodes} that did not answer")
-                .dim()
-                .into(),
-        );
+        let note = format!("the rates exclude {nodes} that did not answer");
+        lines.push(note.dim().into());
     }
     lines
 }
@@ -154,11 +151,8 @@ fn problems(now: &Overview) -> Vec<Line<'static>> {
             Severity::Warning => Color::Yellow,
         };
         let what = plain(&problem.what).into_owned().fg(color).bold();
-        Line::from(vec![
-            what,
-            " ".into(),
-            plain(&problem.remedy).into_owned().into(),
-        ])
+        let remedy = plain(&problem.remedy).into_owned();
+        Line::from(vec![what, " ".into(), remedy.into()])
     };
     if now.problems.is_empty() && now.time_ms != 0 {
         vec!["Nothing is wrong.".green().into()]
@@ -241,11 +235,7 @@ impl Screen {
                 .map_or_else(|| entry.rates.cells(), CacheLine::cells);
             let figures = cells.into_iter().chain([memory]).collect();
             let row = row(entry.name, &entry.state, figures);
-            row.style(if entry.is_troubled {
-                Style::new().red()
-            } else {
-                Style::new()
-            })
+            if entry.is_troubled { row.red() } else { row }
         };
         let titles = match LISTS[self.list] {
             "cache" => CacheLine::HEADER,
@@ -271,7 +261,7 @@ mod tests {
 
     /// A terminal may have any size, and an error may hold any text.
     #[test]
-    fn text_from_the_cluster_stays_text_at_any_size() {
+    fn escape_sequences_are_never_drawn_at_any_terminal_size() {
         let overview = Overview::default().unanswered("\x1b[2Jgone", 1);
         let history = History::default().chart(Grouping::Total);
         for (width, height, list) in [(1, 1, 0), (20, 5, 1), (80, 24, 2), (200, 60, 3)] {

@@ -1,8 +1,8 @@
 //! Authenticates requests, and restricts what a browser may do with the responses.
 //!
-//! The token stands in the query or in an `Authorization: Bearer` header. A browser sends neither
-//! for scripts and styles, so the page sets a cookie. Browsers show cookies to every port of a
-//! host, so that cookie is another secret, and opens nothing but those files.
+//! The token is sent in the query or in an `Authorization: Bearer` header. A browser sends neither
+//! for scripts and styles, so the page sets a cookie. Browsers send cookies to every port of a
+//! host, so that cookie is a separate secret that gives access to those files only.
 
 use std::sync::Arc;
 

@@ -160,22 +160,23 @@ async fn table(
 async fn answer(ask: impl FnOnce() -> Result<Value, Failure> + Send + 'static) -> Response {
     let (status, why) = match tokio::task::spawn_blocking(ask).await {
         Ok(Ok(answer)) => return Json(answer).into_response(),
-        Ok(Err(Failure::NoPage)) => (StatusCode::NOT_FOUND, "there is no such page".into()),
-        Ok(Err(Failure::Key(why))) => (StatusCode::BAD_REQUEST, why),
-        Ok(Err(Failure::Cluster(error))) => (status_of(&error), error.to_string()),
+        Ok(Err(failure)) => (status_of(&failure), failure.to_string()),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
     };
     (status, Json(json!({ "error": why }))).into_response()
 }
 
-const fn status_of(error: &ClientError) -> StatusCode {
-    match error {
-        ClientError::Refused(
+const fn status_of(failure: &Failure) -> StatusCode {
+    match failure {
+        Failure::NoPage => StatusCode::NOT_FOUND,
+        Failure::Key(_) => StatusCode::BAD_REQUEST,
+        Failure::Cluster(ClientError::Refused(refusal)) => match refusal {
             Refusal::UnknownTable { .. }
             | Refusal::UnknownBundle { .. }
-            | Refusal::NotPermitted { .. },
-        ) => StatusCode::NOT_FOUND,
-        ClientError::Refused(Refusal::RowOutOfRange { .. }) => StatusCode::BAD_REQUEST,
-        _ => StatusCode::BAD_GATEWAY,
+            | Refusal::NotPermitted { .. } => StatusCode::NOT_FOUND,
+            Refusal::RowOutOfRange { .. } => StatusCode::BAD_REQUEST,
+            _ => StatusCode::BAD_GATEWAY,
+        },
+        Failure::Cluster(_) => StatusCode::BAD_GATEWAY,
     }
 }

@@ -12,18 +12,14 @@ use crate::limits::{EXAMPLE_KEYS, VALUES_SHOWN_MAX};
 use crate::state::{Overview, table_label};
 
 /// Why a request for the details of a table or key failed.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(super) enum Failure {
+    #[error("there is no such page")]
     NoPage,
-    /// The text is not a key of the table.
+    #[error("'{0}' is not a key of this table: give a whole number from 0 to 2^64 - 1")]
     Key(String),
-    Cluster(ClientError),
-}
-
-impl From<ClientError> for Failure {
-    fn from(error: ClientError) -> Self {
-        Self::Cluster(error)
-    }
+    #[error(transparent)]
+    Cluster(#[from] ClientError),
 }
 
 /// Each copy of a shard as the index of its node in the map, and its role.
@@ -125,10 +121,7 @@ pub(super) fn row(client: &Client, table: &Table, text: &str) -> Result<Value, F
     let mut values = vec![0.0; spec.schema.dim() as usize];
     let key = match spec.key_type {
         KeyType::String => string_key(text),
-        KeyType::U64 => text.trim().parse().map_err(|_| {
-            let what = "a whole number from 0 to 2^64 - 1";
-            Failure::Key(format!("'{text}' is not a key of this table: give {what}"))
-        })?,
+        KeyType::U64 => text.trim().parse().map_err(|_| Failure::Key(text.into()))?,
     };
     let located = table.where_key(key)?;
     let map = table.map();

@@ -1,7 +1,7 @@
 //! The web console: a listener on a thread of its own, and the routes behind it.
 //!
 //! * `access` lets only requests with the token in, and sets the headers that confine the page.
-//! * `assets` has the page. `api` has the JSON routes, and `details` what they ask the cluster.
+//! * `assets` has the page. `api` has the JSON routes, and `details` their queries to the cluster.
 
 mod access;
 mod api;
@@ -74,7 +74,7 @@ impl ConsoleSettings {
 pub enum ConsoleError {
     /// The token and the rows would cross a network unencrypted.
     #[error(
-        "the console cannot listen on {0} without TLS: take a loopback address, or run `mneme \
+        "the console cannot listen on {0} without TLS: use a loopback address, or run `mneme \
          console` with --tls-cert and --tls-key"
     )]
     NeedsTls(SocketAddr),
@@ -111,7 +111,7 @@ pub struct Console {
 
 impl Console {
     /// Starts the console on threads of its own, and returns when it listens. It does not wait for
-    /// the cluster: the page says if that does not answer.
+    /// the cluster: the page reports a cluster that does not answer.
     ///
     /// # Errors
     /// [`ConsoleError`].
