@@ -16,7 +16,7 @@ use std::thread::{self, JoinHandle};
 use futures::FutureExt;
 use mneme_host::sync::lock;
 
-use crate::error::{Error, MNEME_ERROR_OTHER, Result};
+use crate::error::{Error, Result};
 
 thread_local! {
     /// Whether this thread runs callbacks, and so must not wait for one.
@@ -73,7 +73,7 @@ impl Callbacks {
 }
 
 pub fn no_thread(why: io::Error) -> Error {
-    Error::new(MNEME_ERROR_OTHER, format!("cannot start a thread: {why}"))
+    Error::other(format!("cannot start a thread: {why}"))
 }
 
 /// Background calls that have not ended, numbered in the order of their start.

@@ -18,7 +18,7 @@ pub type mneme_bundle = Handle<(blocking::Bundle, Arc<Connection>)>;
 /// The tables of one version. Take one for each request, so that it mixes no two versions.
 pub type mneme_bundle_version = Handle<Version>;
 
-/// What a version is.
+/// The description of a bundle's version.
 #[repr(C)]
 pub struct mneme_bundle_version_info {
     size: u32,
@@ -27,7 +27,7 @@ pub struct mneme_bundle_version_info {
     number: u64,
     /// When it was committed, in milliseconds since 1970.
     committed_ms: u64,
-    /// What its publisher has noted, up to any NUL. Valid until the version is closed.
+    /// Its publisher's note, up to any NUL. Valid until the version is closed.
     note: *const c_char,
 }
 

@@ -43,9 +43,8 @@ pub unsafe extern "C" fn mneme_cache_open(
         handle::open("cache", cache, || {
             let connection = handle::get("client", client)?;
             let layout = foreign::optional_text("layout", layout)?;
-            let opened = connection
-                .client
-                .cache(foreign::text("name", name)?, layout);
+            let name = foreign::text("name", name)?;
+            let opened = connection.client.cache(name, layout);
             Ok(Cache {
                 inner: opened.map_err(|error| connection.lookup_error("cache", error))?,
                 _connection: Arc::clone(connection),
@@ -100,19 +99,13 @@ pub unsafe extern "C" fn mneme_cache_get(
         call(cache, names, count, "lengths", lengths, |cache, names| {
             let mut all = Vec::new();
             for buffer in foreign::slice("buffers", buffers, total_parts(count, parts)?)? {
-                all.push(foreign::slice_mut(
-                    "data",
-                    buffer.data.cast(),
-                    buffer.length,
-                )?);
+                let data = buffer.data.cast();
+                all.push(foreign::slice_mut("data", data, buffer.length)?);
             }
             let mut into = Vec::from_iter(all.chunks_mut(parts));
-            let found = cache
-                .get(names, &mut into, deadline(deadline_us))?
-                .into_iter();
-            Ok(found
-                .map(|length| length.map_or(-1, u64::cast_signed))
-                .collect())
+            let found = cache.get(names, &mut into, deadline(deadline_us))?;
+            let signed = |length: Option<u64>| length.map_or(-1, u64::cast_signed);
+            Ok(found.into_iter().map(signed).collect())
         })
     }
 }
@@ -134,7 +127,7 @@ pub unsafe extern "C" fn mneme_cache_exists(
     }
 }
 
-/// Like `mneme_cache_exists`, but it counts no hits or misses. Earlier names outlast later ones.
+/// Like `mneme_cache_exists`, but it counts no hits or misses. Later names are evicted first.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn mneme_cache_touch(
     cache: *const mneme_cache,
@@ -213,7 +206,7 @@ unsafe fn slices<'a>(name: &str, list: *const mneme_bytes, count: usize) -> Resu
 
 fn total_parts(count: usize, parts: usize) -> Result<usize> {
     match parts {
-        0 => Err(Error::invalid("`parts` is 0: a value has at least one")),
+        0 => Err(Error::invalid("`parts` must be at least 1")),
         _ => foreign::product("parts", count, parts),
     }
 }

@@ -84,7 +84,11 @@ impl Error {
         Self::new(MNEME_ERROR_INVALID, message)
     }
 
-    /// The error for a value that is none of the constants which begin with `prefix`.
+    pub fn other(message: impl Into<String>) -> Self {
+        Self::new(MNEME_ERROR_OTHER, message)
+    }
+
+    /// The error for a value that matches no constant with this `prefix`.
     pub fn unknown(name: &str, value: u32, prefix: &str) -> Self {
         Self::invalid(format!(
             "`{name}` has the unknown value {value}: use {prefix}*"
@@ -94,8 +98,7 @@ impl Error {
     pub fn of_panic(payload: Box<dyn Any + Send>) -> Self {
         let text = payload.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| payload.downcast_ref::<&str>().copied());
-        let message = format!("internal error: {}", text.unwrap_or("a panic"));
-        Self::new(MNEME_ERROR_OTHER, message)
+        Self::other(format!("internal error: {}", text.unwrap_or("a panic")))
     }
 
     pub const fn code(&self) -> c_int {
@@ -149,9 +152,7 @@ fn refusal_code(refusal: &Refusal) -> c_int {
 }
 
 pub fn code_of(result: &Result) -> c_int {
-    result
-        .as_ref()
-        .map_or_else(|error| error.code, |()| MNEME_OK)
+    result.as_ref().map_or_else(Error::code, |()| MNEME_OK)
 }
 
 /// Runs the body of an exported function. An error or a panic becomes a code and a message.

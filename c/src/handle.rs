@@ -9,7 +9,7 @@ use std::ptr::{NonNull, null_mut};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::background::drop_on_new_thread;
-use crate::error::{Error, MNEME_ERROR_FORKED, MNEME_ERROR_OTHER, Result, boundary};
+use crate::error::{Error, MNEME_ERROR_FORKED, Result, boundary};
 use crate::foreign::checked;
 
 /// Changes in the child with every fork.
@@ -25,10 +25,7 @@ pub fn watch_forks() -> Result {
     if !IS_WATCHING.load(Ordering::Acquire) {
         // SAFETY: the handler only changes an atomic, which is async-signal-safe.
         if unsafe { libc::pthread_atfork(None, None, Some(in_child)) } != 0 {
-            return Err(Error::new(
-                MNEME_ERROR_OTHER,
-                "pthread_atfork: out of memory",
-            ));
+            return Err(Error::other("pthread_atfork: out of memory"));
         }
         IS_WATCHING.store(true, Ordering::Release);
     }
@@ -42,10 +39,7 @@ fn reseed_after_fork(forks: u64) -> Result {
     }
     if SEEDED_AT.get() != forks {
         if rand::rng().reseed().is_err() || rand_of_quinn::rng().reseed().is_err() {
-            return Err(Error::new(
-                MNEME_ERROR_OTHER,
-                "the system gives no random numbers",
-            ));
+            return Err(Error::other("cannot get random numbers from the system"));
         }
         SEEDED_AT.set(forks);
     }
@@ -166,7 +160,7 @@ pub unsafe fn close<T: Send + 'static>(handle: *mut Handle<T>) {
 }
 
 /// Like [`close`], for a handle that a request may open and close. `release` gives up its
-/// references, and returns what nobody else has. Only that takes a thread.
+/// references, and returns any last reference. Only that is dropped on a new thread.
 ///
 /// # Safety
 /// As [`take`].

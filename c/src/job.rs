@@ -30,9 +30,9 @@ pub type mneme_job = Handle<Job>;
 /// it has returned. A client's callbacks run one at a time on a thread of their own. They may call
 /// any function, `mneme_error_message` too, and must not throw.
 ///
-/// Inside a callback no call waits for another callback. That of a job which is closed there may
-/// still be due, so keep its context until it has run. A callback may close its own job while a
-/// wait or a cancel is blocked on it, but not if any call on that handle may yet begin.
+/// Inside a callback no call waits for another callback. If it closes another job, that job's
+/// callback may still be due, so keep its context until it has run. A callback may close its own
+/// job while a wait or a cancel is blocked on it, but not if a new call on that handle may begin.
 pub type mneme_callback = Option<unsafe extern "C" fn(context: *mut c_void, code: c_int)>;
 
 /// The word of a job that has succeeded. That of a failed one is `MNEME_DONE` plus its error.
@@ -226,7 +226,7 @@ pub fn start(
     let has_callback = completion.callback.is_some();
     if slot.is_none() && completion.word.is_none() && !has_callback {
         return Err(Error::invalid(
-            "give `job`, a word or a callback, to learn of the pull's end",
+            "nothing would signal the pull's end: give `job`, a `word` or a `callback`",
         ));
     }
     let spawn = table

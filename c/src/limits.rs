@@ -18,5 +18,5 @@ pub const PUSHES_MAX: usize = 64;
 /// New background pushes are refused while this many failures await `mneme_flush`.
 pub const PUSH_FAILURES_MAX: usize = 64;
 
-/// The room that the message of an error begins with.
+/// The initial capacity of an error message.
 pub const MESSAGE_BYTES_USUAL: usize = 256;

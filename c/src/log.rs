@@ -5,12 +5,12 @@ use std::ffi::{c_char, c_int};
 use ::mneme_client::log_queue::{self, Level};
 
 use crate::client::mneme_client;
-use crate::error::{Error, MNEME_ERROR_OTHER, boundary};
+use crate::error::{Error, boundary};
 use crate::{foreign, handle};
 
-/// No event waits.
+/// The log is empty.
 pub const MNEME_LOG_NONE: u32 = 0;
-/// The library has given something up.
+/// An operation of the library has failed for good.
 pub const MNEME_LOG_ERROR: u32 = 1;
 /// Something needs attention, such as a certificate that expires.
 pub const MNEME_LOG_WARNING: u32 = 2;
@@ -62,7 +62,7 @@ pub unsafe extern "C" fn mneme_client_stats(
         // SAFETY: the conventions.
         let stats = unsafe { handle::get("client", client) }?.client.stats();
         let text = serde_json::to_string(&stats);
-        let text = text.map_err(|error| Error::new(MNEME_ERROR_OTHER, error.to_string()))?;
+        let text = text.map_err(|error| Error::other(error.to_string()))?;
         if !needed_bytes.is_null() {
             // SAFETY: the conventions.
             unsafe { foreign::checked("needed_bytes", needed_bytes)?.write(text.len() + 1) };

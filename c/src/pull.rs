@@ -32,7 +32,7 @@ pub const MNEME_MISSING_INIT: u32 = 2;
 
 /// Convert each row to `dim` floats. The buffer must be aligned for them.
 pub const MNEME_PULL_F32: u32 = 1;
-/// Succeed although nodes do not answer. It needs `statuses`.
+/// Succeed even if some nodes do not answer. It needs `statuses`.
 pub const MNEME_PULL_PARTIAL: u32 = 2;
 
 /// How to pull.
@@ -302,7 +302,7 @@ impl Pull {
         Self::of(format, count, (rows, rows_bytes), statuses, options.kind()?)
     }
 
-    /// Only the callers' contracts make its result safe to use.
+    /// The result is safe to use only under the contract of [`Pull::new`].
     #[inline(always)]
     fn of(
         format: &RowFormat,

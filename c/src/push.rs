@@ -82,7 +82,7 @@ pub unsafe extern "C" fn mneme_push(
 /// Copies a push and applies it in the background. Pushes of a client to one key keep their order.
 /// `mneme_flush` tells the result. If this call fails, nothing was queued.
 ///
-/// It waits for room. The push then has its whole deadline.
+/// It blocks while too many pushes to the table are in flight. The deadline starts afterwards.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn mneme_push_async(
     table: *const mneme_table,
@@ -129,13 +129,9 @@ pub unsafe extern "C" fn mneme_flush(
 pub unsafe extern "C" fn mneme_resume(failed: *const mneme_failed_push, deadline_us: u64) -> c_int {
     boundary(|| {
         // SAFETY: the conventions.
-        let FailedPush {
-            failure,
-            connection,
-        } = unsafe { handle::get("failed", failed)? };
-        connection
-            .client
-            .resume(failure, foreign::deadline(deadline_us))?;
+        let failed = unsafe { handle::get("failed", failed)? };
+        let deadline = foreign::deadline(deadline_us);
+        failed.connection.client.resume(&failed.failure, deadline)?;
         Ok(())
     })
 }

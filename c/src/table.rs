@@ -132,9 +132,9 @@ pub unsafe extern "C" fn mneme_table_get_plane(
 ) -> c_int {
     // SAFETY: the conventions.
     boundary(|| unsafe {
-        let plane = handle::get("table", table)?.plane(index as usize);
-        let plane =
-            plane.ok_or_else(|| Error::invalid(format!("the table has no plane {index}")))?;
+        let Some(plane) = handle::get("table", table)?.plane(index as usize) else {
+            return Err(Error::invalid(format!("the table has no plane {index}")));
+        };
         foreign::fill("info", info, plane)
     })
 }
@@ -217,6 +217,7 @@ impl Table {
     fn plane(&self, index: usize) -> Option<mneme_plane_info> {
         let planes = &self.format.spec.schema.planes;
         let plane = planes.get(index)?;
+        let offset_bytes: usize = planes[..index].iter().map(|plane| plane.bytes()).sum();
         Some(mneme_plane_info {
             size: 0,
             dtype: match plane.dtype {
@@ -229,10 +230,7 @@ impl Table {
                 Dtype::U8 => MNEME_DTYPE_U8,
             },
             width: plane.width,
-            offset_bytes: planes[..index]
-                .iter()
-                .map(|plane| plane.bytes() as u32)
-                .sum(),
+            offset_bytes: offset_bytes as u32,
             name: self.plane_names[index].as_ptr(),
         })
     }

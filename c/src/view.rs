@@ -105,7 +105,7 @@ pub unsafe extern "C" fn mneme_view_get_shard(
     })
 }
 
-/// 1 while the memory holds the version and may be read, and then 0. Rows count only if this
+/// 1 while the memory holds the version and may be read, and then 0. Use rows only if this
 /// returns 1 after they were read.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn mneme_view_is_valid(view: *const mneme_view) -> c_int {

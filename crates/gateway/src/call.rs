@@ -79,7 +79,7 @@ impl Call {
             }
             Some(current) => {
                 let what = format!("table '{}'", current.full_name);
-                let why = "it was created again with other keys or rows: repeat the command";
+                let why = "it was recreated with another key or row format: repeat the command";
                 return self.fail(kind, &Refusal::conflict(what, why).into());
             }
             None => (target, Err(error)),
@@ -146,29 +146,22 @@ impl Call {
                 let positions = all.faults.iter().flat_map(|fault| &fault.positions);
                 Some(positions.map(|at| self.keys[*at as usize]).collect())
             }
-            (Kind::Assign, _, Some(push)) => Some(
-                push.keys_not_applied()
-                    .into_iter()
-                    .chain(push.keys_in_doubt())
-                    .collect(),
-            ),
+            (Kind::Assign, _, Some(push)) => {
+                let not_applied = push.keys_not_applied().into_iter();
+                Some(not_applied.chain(push.keys_in_doubt()).collect())
+            }
             (Kind::Delete, ..) => {
                 let keys = self.keys.iter().zip(&self.had_rows);
-                Some(
-                    keys.filter_map(|(key, had)| had.is_none().then_some(*key))
-                        .collect(),
-                )
+                let unanswered = keys.filter(|(_, had_row)| had_row.is_none());
+                Some(unanswered.map(|(key, _)| *key).collect())
             }
             _ => None,
         };
         let failed = failed.filter(|keys| !keys.is_empty());
         let failure = Rc::new(error.into());
         let has_failed = |key| failed.as_ref().is_none_or(|keys| keys.contains(key));
-        let failures = self
-            .keys
-            .iter()
-            .map(|key| has_failed(key).then(|| Rc::clone(&failure)));
-        self.failures = failures.collect();
+        let failure_of = |key| has_failed(key).then(|| Rc::clone(&failure));
+        self.failures = self.keys.iter().map(failure_of).collect();
     }
 
     /// Fails all keys without a call.
@@ -271,13 +264,9 @@ impl Call {
 
 /// Whether the error concerns particular keys, so that other keys of the table may succeed.
 const fn is_about_keys(error: &ClientError) -> bool {
-    let is_about_table = matches!(
-        error,
-        ClientError::Refused(Refusal::TableState { .. } | Refusal::TableLost { .. })
-    );
-    matches!(
-        error,
-        ClientError::Refused(_) | ClientError::PartlyRefused(_)
-    ) && !is_about_table
-        && !is_missing(error)
+    match error {
+        ClientError::Refused(Refusal::TableState { .. } | Refusal::TableLost { .. }) => false,
+        ClientError::Refused(_) | ClientError::PartlyRefused(_) => !is_missing(error),
+        _ => false,
+    }
 }

@@ -83,7 +83,7 @@ pub(crate) async fn drained(draining: &mut Draining) {
 async fn evicted<T>(share: &Share<'_>, counters: &Counters) -> io::Result<T> {
     share.overdue().await;
     counters.add(Count::Evicted, 1);
-    tracing::warn!("a slow client was disconnected, because others wait for --max-buffer-bytes");
+    tracing::warn!("a slow client was disconnected, because --max-buffer-bytes is used up");
     Err(io::ErrorKind::TimedOut.into())
 }
 

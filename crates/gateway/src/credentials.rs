@@ -76,9 +76,9 @@ impl<T> Loaded<T> {
         match contents.and_then(|contents| (self.parse)(&self.files, &contents)) {
             Ok(value) => {
                 self.value.send_replace(value);
-                tracing::info!("{} was read again", self.files[0].1.display());
+                tracing::info!("{} was reloaded", self.files[0].1.display());
             }
-            Err(why) => tracing::warn!("{why}; what was read before stays in use"),
+            Err(why) => tracing::warn!("{why}; the previous contents stay in use"),
         }
     }
 }
@@ -152,6 +152,6 @@ fn tls(files: &[File], contents: &[Vec<u8>]) -> Result<Arc<ServerConfig>, String
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .and_then(|config| config.with_no_client_auth().with_single_cert(chain, key))
-        .map_err(|why| unusable(&files[1], format!("it does not fit --tls-cert: {why}")))?;
+        .map_err(|why| unusable(&files[1], format!("it does not match --tls-cert: {why}")))?;
     Ok(Arc::new(config))
 }

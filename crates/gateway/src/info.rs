@@ -1,5 +1,5 @@
-//! What a gateway counts, and the reply to `INFO`. The names are those of Redis, which monitors
-//! know, except for those that begin with `mneme`.
+//! What a gateway counts, and the reply to `INFO`. Fields have the names that Redis gives them,
+//! so that monitoring tools work. Fields that begin with `mneme` are our own.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -52,12 +52,8 @@ impl Counters {
 
 /// Whether an `INFO` asks for a section.
 pub(crate) fn asks_for(request: Request<'_>, section: &str) -> bool {
-    let names = [section, "all", "default", "everything"];
-    let is_named = |word: &[u8]| {
-        names
-            .iter()
-            .any(|own| word.eq_ignore_ascii_case(own.as_bytes()))
-    };
+    let names = [section, "all", "default", "everything"].map(str::as_bytes);
+    let is_named = |word: &[u8]| names.iter().any(|own| word.eq_ignore_ascii_case(own));
     request.len() == 1 || request.arguments().any(is_named)
 }
 

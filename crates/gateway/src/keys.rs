@@ -52,14 +52,10 @@ impl Keys {
         mut mappings: Vec<Mapping>,
         padded: Vec<String>,
     ) -> Result<Self, GatewayError> {
-        mappings.sort_by(|a, b| {
-            (Reverse(a.prefix.len()), &a.prefix).cmp(&(Reverse(b.prefix.len()), &b.prefix))
-        });
+        mappings.sort_by_key(|mapping| (Reverse(mapping.prefix.len()), mapping.prefix.clone()));
         mappings.dedup();
-        if let Some([a, b]) = mappings
-            .windows(2)
-            .find(|pair| pair[0].prefix == pair[1].prefix)
-        {
+        let is_conflict = |pair: &&[Mapping]| pair[0].prefix == pair[1].prefix;
+        if let Some([a, b]) = mappings.windows(2).find(is_conflict) {
             let prefix = &a.prefix;
             let a = &a.table;
             let b = &b.table;
@@ -69,9 +65,8 @@ impl Keys {
         let is_mapped =
             |name: &String| mappings.is_empty() || mappings.iter().any(|m| m.table == *name);
         if let Some(name) = padded.iter().find(|name| !is_mapped(name)) {
-            return Err(GatewayError::Options(format!(
-                "--padded {name}: no --map names this table"
-            )));
+            let line = format!("--padded {name}: no --map names this table");
+            return Err(GatewayError::Options(line));
         }
         let recorded = Mutex::default();
         Ok(Self {
@@ -123,7 +118,7 @@ impl Keys {
                 key.strip_prefix(mapping.prefix.as_bytes())?,
             ))
         });
-        found.ok_or_else(|| format!("key {} has no prefix that --map gives a table", quoted(key)))
+        found.ok_or_else(|| format!("key {} does not begin with any --map prefix", quoted(key)))
     }
 
     /// Validates a table name from [`Keys::split`], so a key cannot name another tenant's table.
@@ -131,7 +126,7 @@ impl Keys {
         let is_name =
             |name: &&str| !self.mappings.is_empty() || validate_name("table", name).is_ok();
         let name = str::from_utf8(table).ok().filter(is_name);
-        name.ok_or_else(|| format!("{} is no name of a table", quoted(table)))
+        name.ok_or_else(|| format!("{} is not a valid table name", quoted(table)))
     }
 }
 

@@ -129,13 +129,10 @@ impl<'a> Scan<'a> {
     /// Collects keys, and returns the next cursor.
     async fn advance(&mut self, tables: &Tables) -> Result<u64, Failure> {
         // The cached table list suffices within a table. The next table comes from a fresh list.
-        let Cursor {
-            tag: own, position, ..
-        } = self.cursor;
+        let own = self.cursor.tag;
         let has_own = |listed: &Rc<[Listed]>| listed.iter().any(|table| tag(table) == own);
-        let mut known = tables
-            .last_list()
-            .filter(|list| position > 0 && has_own(list));
+        let is_within = self.cursor.position > 0;
+        let mut known = tables.last_list().filter(|list| is_within && has_own(list));
         let mut fresh = None;
         for step in 0.. {
             known.take_if(|_| self.cursor.tag != own);
@@ -192,11 +189,8 @@ impl<'a> Scan<'a> {
             None => (index + 1, 0),
         };
         if self.cursor.position >> POSITION_BITS != 0 {
-            let line = format!(
-                "table '{}' has too many rows for SCAN: export it",
-                table.name
-            );
-            return Err(line.into());
+            let name = &table.name;
+            return Err(format!("table '{name}' has too many rows for SCAN: export it").into());
         }
         Ok(next.is_some() || index + 1 < shards)
     }
@@ -241,18 +235,14 @@ impl<'a> Scan<'a> {
         } else {
             rows.ids
         };
-        for (id, prefix) in ids
-            .iter()
-            .flat_map(|id| table.prefixes.iter().map(move |p| (id, p)))
-        {
-            let key = format!("{prefix}{id}");
-            // Skip a key that a longer prefix maps to another row.
-            let split = tables.keys.split(key.as_bytes());
-            if split.is_ok_and(|(_, rest)| rest.len() == id.len())
-                && glob::matches(self.pattern, key.as_bytes())
-            {
-                self.keys.push(key);
-            }
+        for id in &ids {
+            let keys = table.prefixes.iter().map(|prefix| format!("{prefix}{id}"));
+            self.keys.extend(keys.filter(|key| {
+                // Skip a key that a longer prefix maps to another row.
+                let split = tables.keys.split(key.as_bytes());
+                split.is_ok_and(|(_, rest)| rest.len() == id.len())
+                    && glob::matches(self.pattern, key.as_bytes())
+            }));
         }
     }
 }

@@ -77,12 +77,12 @@ impl GatewayOptions {
         let is_protected = self.password_file.is_some() && self.tls.is_some();
         let line = if !is_protected && !self.listen.ip().to_canonical().is_loopback() {
             format!(
-                "{} is no loopback address, and all clients act with the gateway's certificate: \
-                 `mneme resp` needs --password-file, --tls-cert and --tls-key for it",
+                "{} is not a loopback address, and all clients act with the gateway's \
+                 certificate: give `mneme resp` --password-file, --tls-cert and --tls-key",
                 self.listen
             )
         } else if !(1..=THREADS_MAX).contains(&self.threads) {
-            format!("--threads: a gateway has 1 to {THREADS_MAX}")
+            format!("--threads: it must be from 1 to {THREADS_MAX}")
         } else if self.connections_max == 0 {
             "--max-connections: it must be at least 1".into()
         } else {

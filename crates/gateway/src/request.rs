@@ -229,7 +229,7 @@ mod tests {
 
     /// I-12: an oversized length is refused before its bytes arrive.
     #[test]
-    fn a_claim_is_refused_before_its_bytes_arrive() {
+    fn a_bad_length_is_refused_before_its_bytes_arrive() {
         for (input, error) in [
             (&b"*1048577"[..], ProtocolError::Count),
             (b"*-1\r\n", ProtocolError::Count),

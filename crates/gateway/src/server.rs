@@ -102,14 +102,14 @@ impl Gateway {
     /// Checks that the cluster answers, and has the tables that the options name.
     ///
     /// # Errors
-    /// [`GatewayError::Client`]; [`GatewayError::Options`] if a padded table has other rows.
+    /// [`GatewayError::Client`]; [`GatewayError::Options`] if a table's rows cannot be padded.
     pub async fn check_tables(&self) -> Result<(), GatewayError> {
         let missing = self.missing_tables().await?.into_iter().next();
         missing.map_or(Ok(()), |error| Err(error.into()))
     }
 
     /// Like [`Gateway::check_tables`], but a table that does not exist yet, or has no grant for the
-    /// gateway yet, is no error. Returns why each such table cannot be opened.
+    /// gateway yet, is not an error. Returns why each such table cannot be opened.
     ///
     /// # Errors
     /// As [`Gateway::check_tables`].
@@ -224,11 +224,7 @@ fn spawn_worker(
     let thread = thread::Builder::new()
         .name(format!("mneme-resp-{number}"))
         .spawn(move || {
-            let tables = Rc::new(Tables::new(
-                Arc::clone(&shared.keys),
-                shared.settings.clone(),
-                Arc::clone(&shared.counters[number]),
-            ));
+            let tables = Rc::new(Tables::new(&shared, number));
             let connections = LocalSet::new();
             connections.block_on(&runtime, work(receiver, &shared, &tables));
             runtime.block_on(async {
@@ -265,7 +261,7 @@ async fn work(
             let connections = draining.receiver_count();
             tracing::warn!(
                 connections,
-                "connections were closed within a command or a reply"
+                "shutdown timed out and closed busy connections"
             );
         }
     }

@@ -42,7 +42,7 @@ fn is(argument: Option<&[u8]>, word: &str) -> bool {
     argument.is_some_and(|argument| argument.eq_ignore_ascii_case(word.as_bytes()))
 }
 
-/// Whether an argument is short enough for a client's name, which the memory budget ignores.
+/// Whether an argument is short enough for a client's name. The budget does not count names.
 fn is_name(argument: Option<&[u8]>) -> bool {
     argument.is_some_and(|name| name.len() <= STRANGER_BYTES_MAX)
 }
@@ -153,10 +153,8 @@ impl<'a> Session<'a> {
             (Ok(_), Some(own)) if own.bytes.len() + request.bytes.len() > REQUEST_BYTES_MAX => {
                 own.is_aborted = true;
                 let most = REQUEST_BYTES_MAX >> 20;
-                self.replies.error(
-                    "ERR",
-                    format!("a transaction has at most {most} MiB: split it"),
-                );
+                let line = format!("a transaction has at most {most} MiB: split it");
+                self.replies.error("ERR", line);
             }
             (Ok(_), Some(own)) => {
                 let bytes = own.bytes.len() + request.bytes.len();
@@ -250,10 +248,8 @@ impl<'a> Session<'a> {
     async fn execute(&mut self) {
         let transaction = self.transaction.take().unwrap_or_default();
         if transaction.is_aborted {
-            return self.replies.error(
-                "EXECABORT",
-                "Transaction discarded because of previous errors.",
-            );
+            let line = "Transaction discarded because of previous errors.";
+            return self.replies.error("EXECABORT", line);
         }
         self.replies.array(transaction.commands);
         let mut parser = Parser::default();
@@ -280,6 +276,7 @@ impl<'a> Session<'a> {
     /// Answers a command that is about the connection.
     fn answer(&mut self, command: Command, request: Request<'_>) {
         let first = request.get(1);
+        let second = request.get(2);
         let replies = &mut self.replies;
         match command {
             Command::Ping if first.is_none() => replies.status("PONG"),
@@ -300,13 +297,8 @@ impl<'a> Session<'a> {
             Command::Describe if first.is_none() => replies.array(0),
             Command::Describe if is(first, "docs") => replies.map(0),
             Command::Client if is(first, "setinfo") && request.len() == 4 => replies.status("OK"),
-            Command::Client
-                if is(first, "setname") && request.len() == 3 && is_name(request.get(2)) =>
-            {
-                self.name = request
-                    .get(2)
-                    .filter(|name| !name.is_empty())
-                    .map(Vec::from);
+            Command::Client if is(first, "setname") && request.len() == 3 && is_name(second) => {
+                self.name = second.filter(|name| !name.is_empty()).map(Vec::from);
                 replies.status("OK");
             }
             Command::Client if is(first, "getname") => replies.bulk(self.name.as_deref()),
@@ -341,23 +333,18 @@ impl<'a> Session<'a> {
         let is_right = is_known && user.is_none_or(|user| user == b"default");
         self.is_logged_in |= is_right;
         if !is_right {
-            self.replies.error(
-                "WRONGPASS",
-                "invalid username-password pair or user is disabled.",
-            );
+            let line = "invalid username-password pair or user is disabled.";
+            self.replies.error("WRONGPASS", line);
         }
         is_right
     }
 
     fn hello(&mut self, request: Request<'_>) {
+        let replies = &mut self.replies;
         let is_resp3 = match request.get(1) {
-            None => self.replies.is_resp3,
+            None => replies.is_resp3,
             Some(version @ (b"2" | b"3")) => version == b"3",
-            Some(_) => {
-                return self
-                    .replies
-                    .error("NOPROTO", "unsupported protocol version");
-            }
+            Some(_) => return replies.error("NOPROTO", "unsupported protocol version"),
         };
         let mut at = 2;
         let mut name = None;
@@ -371,19 +358,15 @@ impl<'a> Session<'a> {
                 name = request.get(at + 1);
                 at += 2;
             } else {
-                return self.replies.error(
-                    "ERR",
-                    format!("Syntax error in HELLO option {}", quoted(option)),
-                );
+                let line = format!("Syntax error in HELLO option {}", quoted(option));
+                return self.replies.error("ERR", line);
             }
         }
+        let replies = &mut self.replies;
         if !self.is_logged_in {
-            return self
-                .replies
-                .error("NOAUTH", "HELLO must be called with AUTH, or after it");
+            return replies.error("NOAUTH", "HELLO must be called with AUTH, or after it");
         }
         self.name = name.map(Vec::from).or(self.name.take());
-        let replies = &mut self.replies;
         replies.is_resp3 = is_resp3;
         replies.map(7);
         for word in ["server", "mneme", "version", REDIS_VERSION, "proto"] {

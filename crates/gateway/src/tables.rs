@@ -20,6 +20,7 @@ use crate::info::Counters;
 use crate::keys::{Keys, integer};
 use crate::limits::{INFO_KEYS_KEPT, INFO_KEYS_WITHIN, REOPEN_EVERY};
 use crate::reply::quoted;
+use crate::shared::Shared;
 
 /// The bytes of a padded row's length.
 const LENGTH_BYTES: usize = size_of::<u32>();
@@ -119,12 +120,12 @@ impl Target {
         } else {
             (
                 integer(rest),
-                "its keys are decimal numbers from -2^63 and below 2^64",
+                "its keys are decimal numbers from -2^63 to 2^64 - 1",
             )
         };
         key.ok_or_else(|| {
             format!(
-                "{} is no key of table '{}': {wanted}",
+                "{} is not a key of table '{}': {wanted}",
                 quoted(rest),
                 self.full_name
             )
@@ -223,11 +224,11 @@ pub(crate) struct Tables {
 }
 
 impl Tables {
-    pub(crate) fn new(keys: Arc<Keys>, settings: ClientSettings, counters: Arc<Counters>) -> Self {
+    pub(crate) fn new(shared: &Shared, thread: usize) -> Self {
         Self {
-            keys,
-            counters,
-            settings,
+            keys: Arc::clone(&shared.keys),
+            counters: Arc::clone(&shared.counters[thread]),
+            settings: shared.settings.clone(),
             client: OnceCell::new(),
             open: RefCell::default(),
             outage: RefCell::default(),
@@ -287,13 +288,12 @@ impl Tables {
         let mut all = self.client().await?.list_tables().await?;
         all.retain(|table| !matches!(table.state, TableState::Creating | TableState::Loading));
         all.sort_by_key(|table| table.table);
+        let tenant = &self.settings.config.tenant;
         let listed = all.into_iter().map(|table| Listed {
             id: table.table,
             name: table.spec.full_name(),
             shards: table.spec.shards,
-            prefixes: self
-                .keys
-                .prefixes(&table.spec, &self.settings.config.tenant),
+            prefixes: self.keys.prefixes(&table.spec, tenant),
             rows: table.rows,
         });
         let listed: Rc<[_]> = listed.filter(|table| !table.prefixes.is_empty()).collect();
@@ -327,12 +327,9 @@ impl Tables {
         {
             return keys;
         }
-        let listed = timeout(INFO_KEYS_WITHIN, self.list()).await;
+        let listed = timeout(INFO_KEYS_WITHIN, self.list()).await.ok();
         let keys_of = |table: &Listed| table.rows * table.prefixes.len() as u64;
-        let keys = listed
-            .ok()
-            .and_then(Result::ok)
-            .map(|all| all.iter().map(keys_of).sum());
+        let keys = listed.and_then(|all| Some(all.ok()?.iter().map(keys_of).sum()));
         self.reported.set(Some((Instant::now(), keys)));
         keys
     }
