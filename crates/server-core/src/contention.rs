@@ -1,5 +1,5 @@
 //! Contention between serving threads: striped counters that avoid it, and a lock function that
-//! measures it.
+//! measures it. It also has the loop in which a task waits for a condition.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use mneme_host::clock;
 use prometheus_client::metrics::counter::Atomic;
+use tokio::sync::Notify;
 
 use crate::limits::COUNTER_STRIPES;
 
@@ -89,6 +90,17 @@ pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// How often and how long this thread has waited in [`lock`] since it last asked.
 pub(crate) fn take_waits() -> (u64, Duration) {
     WAITS.take()
+}
+
+/// Calls `find` now and after each notification of `changed`, until it returns a value.
+pub(crate) async fn wait_for<T>(changed: &Notify, mut find: impl FnMut() -> Option<T>) -> T {
+    loop {
+        let notified = changed.notified();
+        if let Some(found) = find() {
+            return found;
+        }
+        notified.await;
+    }
 }
 
 #[cfg(test)]

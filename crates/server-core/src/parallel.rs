@@ -1,6 +1,7 @@
 //! Parallel work on many shards, for the steps that visit all rows of a table: sealing, computing
 //! digests and writing files. It runs on background threads only, so no pull waits for it.
 
+use std::panic::resume_unwind;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -14,14 +15,10 @@ use mneme_host::sync::lock;
 ///
 /// # Errors
 /// The first failure in item order. No new item is started after a failure.
-pub fn parallel_map<I, A, E>(
+pub fn parallel_map<I, A: Send, E: Send>(
     items: impl IntoIterator<Item = I, IntoIter: Send>,
     work: impl Fn(I) -> Result<A, E> + Sync,
-) -> Result<Vec<A>, E>
-where
-    A: Send,
-    E: Send,
-{
+) -> Result<Vec<A>, E> {
     let items = items.into_iter();
     // Counting the cores reads files.
     let is_small = matches!(items.size_hint(), (_, Some(0 | 1)));
@@ -58,10 +55,7 @@ pub(crate) fn map_on_threads<I, A: Send, E: Send>(
         let others: Vec<_> = (1..threads.min(most)).map_while(spawn).collect();
         let mut done = run();
         for other in others {
-            match other.join() {
-                Ok(more) => done.extend(more),
-                Err(panic) => std::panic::resume_unwind(panic),
-            }
+            done.extend(other.join().unwrap_or_else(|panic| resume_unwind(panic)));
         }
         done
     });

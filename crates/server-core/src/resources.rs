@@ -16,7 +16,7 @@ use rustix::process::{Resource, getrlimit};
 
 use crate::limits::{
     DISK_FREE_MIN_BYTES, FILES_SPARE, MAPPINGS_COUNTED_EVERY, MAPPINGS_PER_REGION, MAPPINGS_SPARE,
-    MAPPINGS_SPARE_PER_CORE, TCP_CONNECTIONS_MAX,
+    MAPPINGS_SPARE_PER_CORE, TCP_CONNECTIONS_MAX, check_limit,
 };
 
 /// Checks that the disk under `folder` is not full.
@@ -39,10 +39,7 @@ pub fn check_disk(folder: &Path) -> Result<(), String> {
 pub fn check_disk_room(folder: &Path, bytes: u64) -> Result<(), Refusal> {
     let free = mneme_host::disk::free_bytes(folder).unwrap_or(u64::MAX / 2);
     let limit = free.saturating_sub(DISK_FREE_MIN_BYTES);
-    if bytes <= limit {
-        return Ok(());
-    }
-    Err(Refusal::too_large("bytes of the node's disk", bytes, limit))
+    check_limit("bytes of the node's disk", bytes, 0, limit)
 }
 
 /// Checks that this process may open `more` files.

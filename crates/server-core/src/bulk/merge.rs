@@ -10,6 +10,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::snapshot::RowBatch;
 use zerocopy::IntoBytes;
 
+use super::search::slot_of;
 use crate::tables::{Source, Table};
 
 /// The slots in which a sealed version has these keys, and `u64::MAX` for those that it lacks.
@@ -20,11 +21,7 @@ pub fn locate(
 ) -> Result<Vec<u64>, Refusal> {
     let locate = |key: &u64| {
         let shard = ShardIndex(shard_of_key(*key, table.rules.shards));
-        let rows = sealed(table, generation, shard)?;
-        let slot = rows
-            .disk()
-            .map_or_else(|| rows.locate(*key), |disk| disk.locate(*key));
-        Ok(slot.unwrap_or(u64::MAX))
+        Ok(slot_of(sealed(table, generation, shard)?, *key).unwrap_or(u64::MAX))
     };
     keys.iter().map(locate).collect()
 }
@@ -43,10 +40,9 @@ pub fn load_frame(
         ));
     }
     let mut batch = RowBatch::default();
-    batch
-        .records
-        .reserve(step.slots as usize * base.row_bytes());
-    let mut changes = step.changes(base.row_bytes());
+    let row_bytes = base.row_bytes();
+    batch.records.reserve(step.slots as usize * row_bytes);
+    let mut changes = step.changes(row_bytes);
     let add = |key, old: &[u8]| match changes.next() {
         Some(Change::Kept) => batch.push(key, old, &[], base.ids().get(key)),
         Some(Change::Replaced(new)) => batch.push(key, new, &[], base.ids().get(key)),

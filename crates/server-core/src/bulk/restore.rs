@@ -111,8 +111,9 @@ impl Restore {
                 target.session = session;
             }
             let is_new = |shard: &ShardIndex| {
-                let mutable = table.places[shard.0 as usize].mutable.as_ref();
-                mutable.is_some_and(|mutable| !mutable.is_touched())
+                table
+                    .mutable_copy(shard.0)
+                    .is_some_and(|copy| !copy.is_touched())
             };
             let new = Vec::from_iter(targets.iter().map(|target| target.shard).filter(is_new));
             if !new.is_empty() {
@@ -235,8 +236,7 @@ impl Restore {
             Ok(())
         })?;
         let view = PushView::parse(&body).map_err(|error| Refusal::internal(error.to_string()))?;
-        let assigning = self.engine.assign(&self.table, &view, scratch);
-        block_on(assigning)
+        block_on(self.engine.assign(&self.table, &view, scratch))
     }
 
     /// Adds rows to the load. For a dense table, `local` is the first row's index in its shard.
@@ -254,25 +254,21 @@ impl Restore {
         let row_bytes = self.table.rules.row_bytes;
         let spec = &self.table.spec;
         let sums = &mut self.targets[target].sums;
-        let body = frame(
-            header.as_bytes().to_vec(),
-            rows,
-            local.is_none(),
-            |row, body| {
-                let stored = match &mut self.conversion {
-                    Some(conversion) => {
-                        let given = &row.record[..conversion.from.row_bytes() as usize];
-                        sums.add_source(spec, row.key, given);
-                        row.converted(conversion)
-                            .map_err(|why| Refusal::schema(Conversion::FIELD, why))?
-                    }
-                    None => &row.record[..row_bytes],
-                };
-                sums.non_finite_rows += spec.schema.non_finite_rows(stored, row_bytes);
-                body.extend_from_slice(stored);
-                Ok(())
-            },
-        )?;
+        let append = |row: &Row<'_>, body: &mut Vec<u8>| {
+            let stored = match &mut self.conversion {
+                Some(conversion) => {
+                    let given = &row.record[..conversion.from.row_bytes() as usize];
+                    sums.add_source(spec, row.key, given);
+                    row.converted(conversion)
+                        .map_err(|why| Refusal::schema(Conversion::FIELD, why))?
+                }
+                None => &row.record[..row_bytes],
+            };
+            sums.non_finite_rows += spec.schema.non_finite_rows(stored, row_bytes);
+            body.extend_from_slice(stored);
+            Ok(())
+        };
+        let body = frame(header.as_bytes().to_vec(), rows, local.is_none(), append)?;
         block_on(self.node.load(body.into()))
     }
 }
@@ -285,11 +281,8 @@ fn frame(
     has_keys: bool,
     mut append: impl FnMut(&Row<'_>, &mut Vec<u8>) -> Result<(), Refusal>,
 ) -> Result<Vec<u8>, Refusal> {
-    body.reserve(
-        rows.iter()
-            .map(|row| size_of::<u64>() + row.record.len())
-            .sum(),
-    );
+    let record_bytes: usize = rows.iter().map(|row| row.record.len()).sum();
+    body.reserve(rows.len() * size_of::<u64>() + record_bytes);
     for row in rows.iter().filter(|_| has_keys) {
         body.extend_from_slice(&row.key.to_le_bytes());
     }

@@ -32,35 +32,28 @@ pub struct Page {
 impl Page {
     /// Reads the page, and returns it with the next cursor.
     pub fn read(self, table: &Table, moment: Moment) -> Result<NodeResponse, Refusal> {
-        let Self {
-            shard,
-            generation,
-            cursor,
-            rows_max,
-            with_state,
-            min_count,
-        } = self;
+        let Self { shard, cursor, .. } = self;
         let rules = &*table.rules;
-        let state_bytes = if with_state && !table.is_sealed() {
+        let state_bytes = if self.with_state && !table.is_sealed() {
             rules.state_bytes
         } else {
             0
         };
         let stride = rules.row_bytes + state_bytes;
         let bytes = stride + size_of::<u64>() + rules.id_bytes_max();
-        let rows_max = (rows_max as usize).clamp(1, (SCAN_PAGE_BYTES / bytes).max(1));
+        let rows_max = (self.rows_max as usize).clamp(1, (SCAN_PAGE_BYTES / bytes).max(1));
         let mut page = RowBatch::default();
         page.records.reserve(rows_max * stride);
         let mut add = |local_key, row: &[u8], state: &[u8], id: Option<&str>| {
             let key = rules.key_of(shard.0, local_key);
             page.push(key, row, &state[..state_bytes], id);
         };
-        let next = match table.current_source(generation, shard)? {
+        let next = match table.current_source(self.generation, shard)? {
             Source::Mutable(mutable) => {
                 moment.check_lease()?;
                 scan_mutable(rules, shard, mutable, cursor, rows_max, |row| {
                     // A row without a push count has had at least the push that created it.
-                    if row.usage().count().max(1) >= min_count {
+                    if row.usage().count().max(1) >= self.min_count {
                         add(row.local_key, row.values, row.state, row.string_id());
                     }
                 })
@@ -104,10 +97,8 @@ fn scan_mutable(
     };
     let slot = if cursor == 0 { 0 } else { cursor ^ mark };
     if rules.dense.is_none() && slot >> CURSOR_SLOT_BITS != 0 {
-        return Err(Refusal::conflict(
-            format!("shard {shard}"),
-            "it was reset or moved, or its node restarted, during the scan: begin again",
-        ));
+        let why = "it was reset or moved, or its node restarted, during the scan: begin again";
+        return Err(Refusal::conflict(format!("shard {shard}"), why));
     }
     let next = visit_batch(core.rows(), slot, rows_max, visit);
     if rules.dense.is_none() {

@@ -27,15 +27,19 @@ pub fn by_shard(table: &Table, keys: &[u64]) -> Vec<Wanted> {
     wanted
 }
 
-/// The wanted keys that a shard has rows of, or `None` if it cannot be read.
+/// The slot of a key in a hashed shard, whether that is in memory or on disk.
+pub(super) fn slot_of(rows: &SealedShard, key: u64) -> Option<u64> {
+    (rows.disk()).map_or_else(|| rows.locate(key), |disk| disk.locate(key))
+}
+
+/// The wanted keys for which a shard has rows, or `None` if the shard cannot be read.
 #[must_use]
 pub fn search(table: &Table, rows: &SealedShard, wanted: &Wanted) -> Option<Vec<u64>> {
     let default_row = table.spec.default_row();
     let mut found = Vec::new();
     for (&local, &key) in wanted {
         if rows.keyed() {
-            let slot = (rows.disk()).map_or_else(|| rows.locate(key), |disk| disk.locate(key));
-            found.extend(slot.map(|_| key));
+            found.extend(slot_of(rows, key).map(|_| key));
         } else if local < rows.rows() {
             let take = |_, row: &[u8]| found.extend((row != default_row).then_some(key));
             rows.each_from(local, 1, take).ok()?;

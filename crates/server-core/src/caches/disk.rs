@@ -12,7 +12,7 @@ use std::ops::Range;
 use mneme_host::random::HashMap;
 use mneme_proto::cache::{Digest, Located, Ticket};
 
-use super::{Directory, Filler, State};
+use super::{Directory, Entry, Filler, State};
 use crate::limits::{CACHE_COPY_INDEX_BYTES, CACHE_EVICTABLE_PART};
 
 /// The copies in a shard's file. They are evicted by the least recent use of their values.
@@ -237,10 +237,8 @@ impl Directory {
     /// Marks a name as recently used. If a get with this much `room` needs it loaded first, returns
     /// the number of its pieces.
     pub fn pieces_to_load(&mut self, digest: &Digest, room: u64) -> Option<u64> {
-        if self
-            .mark_used(digest)
-            .is_some_and(|own| self.is_published(own))
-        {
+        let number = self.mark_used(digest);
+        if number.is_some_and(|number| self.is_published(number)) {
             return None;
         }
         let length = self.copies.get(digest)?.length;
@@ -279,16 +277,9 @@ impl Directory {
     pub fn is_loading(&mut self, digest: &Digest, now_ms: u64) -> bool {
         self.expire(now_ms);
         let entry = self.names.get(digest).map(|number| &self.entries[number]);
-        let is_load = |state: &State| {
-            matches!(
-                state,
-                State::Reserved {
-                    by: Filler::Load,
-                    ..
-                }
-            )
-        };
-        self.copies.is_usable && entry.is_some_and(|entry| is_load(&entry.state))
+        let is_load =
+            |entry: &Entry| matches!(entry.state, State::Reserved { by, .. } if by == Filler::Load);
+        self.copies.is_usable && entry.is_some_and(is_load)
     }
 
     /// Ends a load. `checksum` is that of the bytes that were filled in, if all could be read.

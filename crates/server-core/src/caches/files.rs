@@ -161,21 +161,13 @@ impl Handles {
     fn create(folder: &Path) -> io::Result<Self> {
         let path = folder.join(format!("mneme-cache-{:016x}", mneme_host::random::<u64>()));
         let mut options = OpenOptions::new();
-        options.read(true);
-        let mut direct = options.clone();
-        let cached = options
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(&path)?;
-        let direct = direct
-            .custom_flags(OFlags::DIRECT.bits() as i32)
-            .open(&path);
+        let mut direct = options.read(true).clone();
+        options.write(true).create_new(true).mode(0o600);
+        direct.custom_flags(OFlags::DIRECT.bits() as i32);
+        let cached = options.open(&path)?;
+        let direct = direct.open(&path).ok();
         std::fs::remove_file(&path)?;
-        Ok(Self {
-            cached,
-            direct: direct.ok(),
-        })
+        Ok(Self { cached, direct })
     }
 }
 

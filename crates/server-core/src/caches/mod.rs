@@ -256,14 +256,11 @@ impl Directory {
 
     fn located(&self, number: u64, room: u64) -> Located {
         let entry = &self.entries[&number];
+        let pieces = (entry.length <= room).then(|| entry.pieces.to_vec());
         Located {
             length: entry.length,
             ticket: self.ticket(number),
-            pieces: if entry.length <= room {
-                entry.pieces.to_vec()
-            } else {
-                Vec::new()
-            },
+            pieces: pieces.unwrap_or_default(),
             is_on_disk: false,
         }
     }
@@ -282,10 +279,8 @@ impl Directory {
             return Some(Fetched::Located(value));
         }
         let mut bytes = vec![0; value.length as usize];
-        for (part, slot) in bytes
-            .chunks_mut(self.geometry.piece_bytes())
-            .zip(value.pieces)
-        {
+        let parts = bytes.chunks_mut(self.geometry.piece_bytes());
+        for (part, slot) in parts.zip(value.pieces) {
             part.copy_from_slice(&piece(slot)[..part.len()]);
         }
         Some(Fetched::Inline(bytes))

@@ -108,10 +108,10 @@ impl Engine {
         sender: &str,
         body: &Bytes,
     ) -> Result<Option<(TableId, Bytes)>, Refusal> {
-        let (header, piece) =
-            PieceHeader::ref_from_prefix(body).map_err(|_| Refusal::Malformed {
-                why: format!("{} B are less than the header of a primary", body.len()),
-            })?;
+        let Ok((header, piece)) = PieceHeader::ref_from_prefix(body) else {
+            let why = format!("a replication frame of {} B has no full header", body.len());
+            return Err(Refusal::malformed(why));
+        };
         let id = TableId(header.table.get());
         if header.offset == 0 && header.bytes == piece.len() as u64 {
             return Ok(Some((id, body.slice_ref(piece))));
@@ -147,18 +147,13 @@ impl Engine {
         let arrived = clock::now();
         // A node without a lease may never get the map.
         let is_fetching = is_fetching && self.moment().lease_live;
-        let bytes = |append: &Append<'_>| {
-            append
-                .entries
-                .iter()
-                .map(|entry| entry.len())
-                .sum::<usize>()
-        };
+        let entries = appends.iter().flat_map(|append| &append.entries);
+        let logged_bytes = entries.map(|entry| entry.len()).sum();
         let hangs = || Verdict::Unready(DISK_HANGS.into());
         let admitted = match table {
             Some(table) => tokio::select! {
                 biased;
-                room = self.room_in_log(table, appends.iter().map(bytes).sum()) => {
+                room = self.room_in_log(table, logged_bytes) => {
                     room.map_err(|refusal| Verdict::Unready(refusal.to_string()))
                 }
                 () = self.until_disk_hangs() => Err(hangs()),
@@ -191,10 +186,8 @@ impl Engine {
                 accept(backups, &message, &appends, &mut Work::default())
             });
             accepted.await.unwrap_or_else(|panic| {
-                (
-                    vec![Verdict::Unready(panic.to_string()); appends.len()],
-                    None,
-                )
+                let verdict = Verdict::Unready(panic.to_string());
+                (vec![verdict; appends.len()], None)
             })
         };
         if let Some(flush) = flush {

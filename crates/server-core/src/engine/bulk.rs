@@ -41,9 +41,8 @@ impl BulkPace {
         let cost =
             Duration::from_secs_f64(self.load * bytes_per_thread / BUSY_SNAPSHOT_BYTES_PER_S);
         // Lanes that pushes have hurried leave no long debt.
-        let start = self
-            .next_piece
-            .map_or(now, |at| at.clamp(now, now + TICK_INTERVAL));
+        let due = self.next_piece.unwrap_or(now);
+        let start = due.clamp(now, now + TICK_INTERVAL);
         *self.next_piece.insert(start + cost)
     }
 }
@@ -54,10 +53,8 @@ impl Engine {
     pub fn has_pulls(&self) -> bool {
         let cost =
             self.metrics.pulls.get() * REQUEST_COST_BYTES as u64 + self.metrics.pulled_bytes.get();
-        lock(&self.bulk_pace).measure(
-            cost as f64 / self.budget.serving_threads as f64,
-            clock::now(),
-        ) > 0.0
+        let per_thread = cost as f64 / self.budget.serving_threads as f64;
+        lock(&self.bulk_pace).measure(per_thread, clock::now()) > 0.0
     }
 
     /// Whether pulls have no other core than those of bulk work.

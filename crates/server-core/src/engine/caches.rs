@@ -21,7 +21,7 @@ use super::cache_transfers::Mover;
 use crate::caches::Directory;
 use crate::caches::files::ShardFile;
 use crate::clock::now_ms;
-use crate::limits::{INLINE_ANSWER_BYTES_MAX, INLINE_VALUE_BYTES_MAX};
+use crate::limits::{INLINE_ANSWER_BYTES_MAX, INLINE_VALUE_BYTES_MAX, check_limit};
 use crate::log::Primary;
 use crate::tables::{MutableShard, Table};
 
@@ -174,7 +174,8 @@ impl Engine {
     ) -> Result<Vec<Option<CacheShard<'a>>>, Refusal> {
         let geometry = table.rules.cache;
         let geometry = geometry.ok_or_else(|| cache::no_cache(&table.spec.full_name()))?;
-        check_limit("names", targets.len() as u64, CACHE_NAMES_MAX as u64)?;
+        let what = "names in one request to a cache";
+        check_limit(what, targets.len() as u64, 0, CACHE_NAMES_MAX as u64)?;
         self.moment().check_lease()?;
         let new_file = || {
             let bytes = geometry.shard_blocks() * geometry.piece_bytes() as u64;
@@ -233,20 +234,7 @@ fn check_located(table: &Table, rooms: impl Iterator<Item = u64>) -> Result<(), 
         let geometry = table.rules.cache?;
         Some(geometry.pieces_of(room.min(geometry.value_bytes_max())))
     };
-    check_limit(
-        "pieces",
-        rooms.filter_map(pieces).sum(),
-        CACHE_LOCATED_PIECES_MAX,
-    )
-}
-
-fn check_limit(what: &str, asked: u64, limit: u64) -> Result<(), Refusal> {
-    if asked <= limit {
-        return Ok(());
-    }
-    Err(Refusal::too_large(
-        format!("{what} in one request to a cache"),
-        asked,
-        limit,
-    ))
+    let what = "pieces in one request to a cache";
+    let asked = rooms.filter_map(pieces).sum();
+    check_limit(what, asked, 0, CACHE_LOCATED_PIECES_MAX)
 }

@@ -373,13 +373,9 @@ impl Engine {
         loop {
             let groups = view.groups.iter().map(|g| (g.shard.get(), g.keys.get()));
             let keys = keys_by_shard(groups, view.keys);
+            let admit = || table.allowance.admit(table, PushMode::Assign, keys.clone());
             let may_insert = match self.room_in_log(table, reply.len()).await {
-                Ok(()) => {
-                    self.admitted(table, || {
-                        table.allowance.admit(table, PushMode::Assign, keys.clone())
-                    })
-                    .await
-                }
+                Ok(()) => self.admitted(table, admit).await,
                 Err(refusal) => Err(refusal),
             };
             let mut commit = Commit::default();
@@ -615,13 +611,12 @@ impl Engine {
 /// # Errors
 /// [`Refusal::Malformed`] if `body` is shorter than a header.
 pub fn load_of(body: &[u8]) -> Result<(TableId, TableGeneration), Refusal> {
-    let (header, _) = LoadHeader::ref_from_prefix(body).map_err(|_| Refusal::Malformed {
-        why: format!("malformed load: {} B are less than its header", body.len()),
-    })?;
-    Ok((
-        TableId(header.table.get()),
-        TableGeneration(header.generation.get()),
-    ))
+    let Ok((header, _)) = LoadHeader::ref_from_prefix(body) else {
+        let why = format!("a load frame of {} B has no full header", body.len());
+        return Err(Refusal::malformed(why));
+    };
+    let generation = TableGeneration(header.generation.get());
+    Ok((TableId(header.table.get()), generation))
 }
 
 #[cfg(test)]

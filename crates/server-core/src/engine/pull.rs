@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use mneme_memory::sealed::disk::{DiskRows, RowReads};
-use mneme_memory::{BatchOutcome, KeySource, ReadError};
+use mneme_memory::{BatchOutcome, ReadError};
 use mneme_proto::frame::{
     GroupOutcome, Missing, PULL_WITH_STATE, PullGroup, PullView, PulledHeader, Status,
 };
@@ -245,10 +245,8 @@ pub(super) fn refuse_group(
     let first: usize = view.groups[..number].iter().map(keys_of).sum();
     let end = first + keys_of(&view.groups[number]);
     let statuses = &mut reply[layout.statuses_at..][first..end];
-    pulled.found -= statuses
-        .iter()
-        .filter(|s| **s == Status::Found as u8)
-        .count();
+    let is_found = |status: &&u8| **status == Status::Found as u8;
+    pulled.found -= statuses.iter().filter(is_found).count();
     statuses.fill(0);
     reply[layout.rows_at..][first * layout.row_bytes..end * layout.row_bytes].fill(0);
 }
@@ -263,16 +261,11 @@ pub fn insert<'t>(
     commit: &mut Commit<'t>,
     scratch: &mut Scratch,
 ) -> Vec<Result<(), Refusal>> {
-    let PullContext {
-        table,
-        view,
-        layout,
-        moment,
-    } = ask;
+    let PullContext { view, moment, .. } = ask;
     let mut at = 0;
     let make = |group: &PullGroup| {
         let to = at + group.keys.get() as usize;
-        let statuses = &reply[layout.statuses_at..][at..to];
+        let statuses = &reply[ask.layout.statuses_at..][at..to];
         let missing = view.keys[at..to].iter().zip(statuses);
         let missing = missing.filter(|(_, status)| **status == Status::Missing as u8);
         let keys: Vec<U64> = missing.map(|(key, _)| *key).collect();
@@ -284,7 +277,7 @@ pub fn insert<'t>(
         may_insert.as_ref().map_err(Refusal::clone)?;
         let shard = group.shard.get();
         let epoch = Epoch(group.epoch.get());
-        commit.order(table.mutable(shard, epoch)?, |core| {
+        commit.order(ask.table.mutable(shard, epoch)?, |core| {
             core.init(epoch, &keys, moment.now_ms, &mut scratch.work)
         })
     };
@@ -430,13 +423,9 @@ fn locate_on_disk(
     });
     let cold = disk.read_hot(&Vec::from_iter(rows), part.rows);
     if !cold.is_empty() {
-        let rows = cold
-            .into_iter()
-            .map(|(slot, at)| (slot, on_disk.offset + at * part.row_bytes));
-        on_disk
-            .reads
-            .get_or_insert_default()
-            .add(disk, on_disk.number, rows);
+        let with_offset = |(slot, at)| (slot, on_disk.offset + at * part.row_bytes);
+        let reads = on_disk.reads.get_or_insert_default();
+        reads.add(disk, on_disk.number, cold.into_iter().map(with_offset));
     }
     let missing = part.keys.len() - found;
     BatchOutcome { found, missing }
@@ -540,6 +529,3 @@ fn read_refused(error: &ReadError, shard: u32) -> Refusal {
         other => Refusal::internal(other.to_string()),
     }
 }
-
-// Asserts at compile time that a batch of local row numbers can be read like a batch of keys.
-const _: fn(&Vec<u64>) -> usize = <Vec<u64> as KeySource>::count;

@@ -36,10 +36,8 @@ impl BytesByTenant {
 
     /// Whether the node is above `limit`, and `tenant` above an equal share of it (I-13).
     fn exceeds(&self, tenant: &str, limit: u64) -> bool {
-        self.0
-            .get(tenant)
-            .is_some_and(|own| own * self.0.len() as u64 > limit)
-            && self.total() > limit
+        let is_above_share = |own: &u64| own * self.0.len() as u64 > limit;
+        self.0.get(tenant).is_some_and(is_above_share) && self.total() > limit
     }
 }
 
@@ -51,10 +49,9 @@ impl Engine {
         let limit = self.budget.sessions();
         if used.exceeds(&table.spec.tenant, limit.saturating_sub(asked)) {
             let what = "bytes of a node's push sessions (use fewer clients or shards, or leave \
-                        more memory beside its pools)"
-                .into();
+                        more memory beside its pools)";
             return Err(Refusal::Limit {
-                what,
+                what: what.into(),
                 asked,
                 used: used.total(),
                 limit,
@@ -85,10 +82,7 @@ impl Engine {
     pub fn review_sessions(&self, tables: &[Arc<Table>], now_ms: u64) {
         let mut used = BytesByTenant::default();
         for table in tables {
-            let bytes = table
-                .primaries()
-                .map(|(_, shard)| shard.core().sessions().bytes());
-            used.add(&table.spec.tenant, bytes.sum());
+            used.add(&table.spec.tenant, session_bytes(table));
         }
         let near = self.budget.sessions() - self.budget.sessions() / SESSIONS_EXPIRED_PART as u64;
         let period = now_ms / limit!(SESSIONS_EXPIRED_EVERY_MS);
@@ -101,12 +95,23 @@ impl Engine {
             } else {
                 continue;
             };
-            for (_, shard) in table.primaries() {
-                shard.core().expire_idle_sessions(idle_ms, now_ms);
-                shard.wake_senders();
-            }
+            expire_idle(table, idle_ms, now_ms);
         }
         *lock(&self.session_bytes) = used;
+    }
+}
+
+/// The memory of the sessions of a table's primaries.
+fn session_bytes(table: &Table) -> u64 {
+    let shards = table.primaries();
+    shards.map(|(_, own)| own.core().sessions().bytes()).sum()
+}
+
+/// Ends the sessions of a table's primaries that have been idle for `idle_ms`.
+fn expire_idle(table: &Table, idle_ms: u64, now_ms: u64) {
+    for (_, shard) in table.primaries() {
+        shard.core().expire_idle_sessions(idle_ms, now_ms);
+        shard.wake_senders();
     }
 }
 
@@ -147,23 +152,18 @@ pub fn review(tables: &[Arc<Table>], now_ms: u64) {
     for table in tables {
         tenants.entry(&table.spec.tenant).or_default().push(table);
     }
-    let bytes = |(_, shard): (_, &Arc<MutableShard>)| shard.core().sessions().bytes();
     let notes = |(_, shard): (_, &Arc<MutableShard>)| shard.core().sessions().notes_bytes();
     for tables in tenants.into_values() {
         let copies = || tables.iter().flat_map(|table| table.shards());
-        let primaries = || tables.iter().flat_map(|table| table.primaries());
         let mut keeps_notes = true;
         if let Some((quota, quota_bytes)) = tables[0].allowance.limited_quota() {
-            let used = primaries().map(bytes).sum();
+            let used = tables.iter().copied().map(session_bytes).sum();
             let limit = budget(quota_bytes);
             quota.session_bytes.store(used, Ordering::Relaxed);
             keeps_notes = copies().map(notes).sum::<u64>() < limit;
             if used > limit - limit / SESSIONS_EXPIRED_PART as u64 {
-                for (_, shard) in primaries() {
-                    shard
-                        .core()
-                        .expire_idle_sessions(limit!(SESSION_IDLE_MS_MIN), now_ms);
-                    shard.wake_senders();
+                for table in &tables {
+                    expire_idle(table, limit!(SESSION_IDLE_MS_MIN), now_ms);
                 }
             }
         }

@@ -92,10 +92,8 @@ impl<T> Deficits<T> {
     /// `may_send`. A queue that has only skipped sends keeps its deficit.
     pub(super) fn pop(&mut self, may_send: impl Fn(usize) -> bool) -> Option<Waiting<T>> {
         let next_of = |at: usize, queue: &Queue<T>| {
-            queue
-                .waiting
-                .iter()
-                .position(|next| !next.is_send || may_send(at))
+            let may_run = |next: &Waiting<T>| !next.is_send || may_send(at);
+            queue.waiting.iter().position(may_run)
         };
         let is_ready = |at: usize, queue: &Queue<T>| next_of(at, queue).is_some();
         let queues = self.queues.iter().enumerate();

@@ -18,11 +18,25 @@ pub use health::*;
 #[doc(hidden)]
 pub use memory::*;
 use mneme_proto::limits::{CONTROL_BODY_BYTES_MAX, FRAME_BODY_BYTES_MAX, FRAME_KEYS_MAX};
+use mneme_proto::refusal::Refusal;
 pub use rdma::*;
 #[doc(hidden)]
 pub use recovery::*;
 pub use scrub::*;
 pub use snapshots::*;
+
+/// Refuses with [`Refusal::Limit`] if `asked` more of `what` would take `used` above `limit`.
+pub(crate) fn check_limit(what: &str, asked: u64, used: u64, limit: u64) -> Result<(), Refusal> {
+    if used.saturating_add(asked) <= limit {
+        return Ok(());
+    }
+    Err(Refusal::Limit {
+        what: what.into(),
+        asked,
+        used,
+        limit,
+    })
+}
 
 /// The most memory for one shard's push sessions: twice what 40,000 pushing clients need.
 pub const SESSIONS_BYTES_MAX: u64 = 8 << 20;

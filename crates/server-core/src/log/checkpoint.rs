@@ -22,10 +22,11 @@ use super::journal::Journal;
 use super::primary::Primary;
 use super::{JournalId, LOG_VERSION, LogError};
 use crate::limits::{CHECKPOINT_PIECE_BYTES, CHECKPOINT_SYNC_BYTES, CHECKPOINT_SYNCS_MERGED};
+use crate::shard::Shard;
 use crate::shard::copy::index_of_head;
 use crate::shard::entry::Body;
+use crate::shard::record::FormatError;
 use crate::shard::work::Work;
-use crate::shard::{Shard, Unfit};
 
 const SUFFIX: &str = ".checkpoint";
 /// The end of the name of a checkpoint that is being written.
@@ -117,10 +118,8 @@ fn copy(
     shard.copy_head(&mut head);
     let index = shard.last();
     drop(shard);
-    Ok((
-        index,
-        write_copy(file, journal.id, head, Vec::new(), locked, between)?,
-    ))
+    let bytes = write_copy(file, journal.id, head, Vec::new(), locked, between)?;
+    Ok((index, bytes))
 }
 
 /// Writes a checkpoint file: `head`, all rows, and then the encoded entries of `tail`. It calls
@@ -208,15 +207,12 @@ pub(super) fn read(
     let mut reader = Reader::new(file)?;
     let header = reader.header(journal)?;
     let mut work = Work::default();
-    let mut record = Vec::new();
-    reader.next(&mut record)?;
-    shard.take_head(&record).map_err(|e| reader.damaged(e))?;
+    reader.decode_next(|head| shard.take_head(head))?;
     let rows = header.rows.get().max(rows_after(shard.last()));
     shard.reserve(rows).map_err(LogError::Memory)?;
     let mut seen = shard.last();
     while reader.offset < header.bytes.get() {
-        reader.next(&mut record)?;
-        work.entry.decode(&record).map_err(|e| reader.damaged(e))?;
+        reader.decode_next(|piece| work.entry.decode(piece))?;
         let taken = match work.entry.body {
             Body::Rows => {
                 seen = seen.max(work.entry.index);
@@ -224,11 +220,8 @@ pub(super) fn read(
             }
             _ => shard.replay(&mut work, seen),
         };
-        taken.map_err(|unfit| match unfit {
-            Unfit::Room(refusal) => LogError::Memory(refusal),
-            other => reader.damaged(other),
-        })?;
-        between(record.len() as u64)?;
+        taken.map_err(|unfit| LogError::of_unfit(unfit, |why| reader.damaged(why)))?;
+        between(reader.record.len() as u64)?;
     }
     file.evict();
     Ok(seen)
@@ -238,10 +231,8 @@ pub(super) fn read(
 pub(super) fn index(disk: &dyn Disk, journal: JournalId) -> Result<LogIndex> {
     let file = disk.expect(&name(journal))?;
     let mut reader = Reader::new(&*file)?;
-    let mut head = Vec::new();
     reader.header(journal)?;
-    reader.next(&mut head)?;
-    index_of_head(&head).map_err(|e| reader.damaged(e))
+    reader.decode_next(index_of_head)
 }
 
 /// Checks every byte of a checkpoint on the disk, and returns the index of its head.
@@ -256,14 +247,11 @@ pub(super) fn check(
         return Err(reader.damaged("the checkpoint has another length than its header says"));
     }
     let mut work = Work::default();
-    let mut record = Vec::new();
     let mut evicted = 0;
-    reader.next(&mut record)?;
-    let index = index_of_head(&record).map_err(|e| reader.damaged(e))?;
+    let index = reader.decode_next(index_of_head)?;
     while reader.offset < reader.bytes {
-        reader.next(&mut record)?;
-        work.entry.decode(&record).map_err(|e| reader.damaged(e))?;
-        between(record.len() as u64)?;
+        reader.decode_next(|piece| work.entry.decode(piece))?;
+        between(reader.record.len() as u64)?;
         if reader.offset - evicted >= CHECKPOINT_SYNC_BYTES {
             file.evict();
             evicted = reader.offset;
@@ -296,7 +284,6 @@ pub(super) fn read_intact(
     let mut reader = Reader::new(file)?;
     let mut readable = Readable::default();
     let mut work = Work::default();
-    let mut record = Vec::new();
     let end = match reader.header(journal) {
         Ok(header) => header.bytes.get(),
         Err(error) => {
@@ -309,14 +296,14 @@ pub(super) fn read_intact(
     };
     let mut is_head = true;
     while reader.offset < end {
-        if let Err(error) = reader.next(&mut record) {
+        if let Err(error) = reader.next() {
             readable.damage.get_or_insert(error);
             break;
         }
         let decoded = if std::mem::take(&mut is_head) {
-            index_of_head(&record).map(|index| readable.index = index)
+            index_of_head(&reader.record).map(|index| readable.index = index)
         } else {
-            match work.entry.decode(&record) {
+            match work.entry.decode(&reader.record) {
                 Ok(()) => Ok(take(&mut work).map(|()| readable.seen = work.entry.index)?),
                 Err(error) => Err(error),
             }
@@ -334,6 +321,8 @@ struct Reader<'a> {
     /// The offset of the record that is being read.
     start: u64,
     offset: u64,
+    /// The record that was read last.
+    record: Vec<u8>,
 }
 
 impl<'a> Reader<'a> {
@@ -343,6 +332,7 @@ impl<'a> Reader<'a> {
             bytes: file.bytes()?,
             start: 0,
             offset: 0,
+            record: Vec::new(),
         })
     }
 
@@ -385,13 +375,24 @@ impl<'a> Reader<'a> {
         is_read && header.crc == header.own_crc() && header.journal != journal.0
     }
 
-    fn next(&mut self, record: &mut Vec<u8>) -> Result<()> {
+    fn next(&mut self) -> Result<()> {
         self.start = self.offset;
         mneme_host::progress::note();
         let mut length = U32::ZERO;
         self.fill(length.as_mut_bytes())?;
         self.check_left(length.get() as usize)?;
-        record.resize(length.get() as usize, 0);
-        self.fill(record)
+        self.record.resize(length.get() as usize, 0);
+        self.file.read(self.offset, &mut self.record)?;
+        self.offset += u64::from(length.get());
+        Ok(())
+    }
+
+    /// Reads the next record. An error of `decode` counts as damage of that record.
+    fn decode_next<T>(
+        &mut self,
+        decode: impl FnOnce(&[u8]) -> Result<T, FormatError>,
+    ) -> Result<T> {
+        self.next()?;
+        decode(&self.record).map_err(|error| self.damaged(error))
     }
 }

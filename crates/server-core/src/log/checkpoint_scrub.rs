@@ -47,7 +47,7 @@ impl Log {
     /// # Errors
     /// Why there is no new checkpoint.
     #[doc(hidden)]
-    pub async fn rewrite_checkpoint(&self, id: JournalId) -> std::result::Result<(), String> {
+    pub async fn rewrite_checkpoint(&self, id: JournalId) -> Result<(), String> {
         let gone = "its shard is not in memory";
         let journal = self.journal(id).ok_or(gone)?;
         let shard = journal.state().shard.upgrade().ok_or(gone)?;

@@ -176,12 +176,8 @@ impl Checkpointer {
             make_room(CHECKPOINT_COST_BYTES_MIN.saturating_sub(bytes));
             Ok(())
         };
-        map_on_threads(
-            plan.threads(start, largest.unwrap_or(0), free),
-            in_time,
-            make,
-        )
-        .map(drop)
+        let threads = plan.threads(start, largest.unwrap_or(0), free);
+        map_on_threads(threads, in_time, make).map(drop)
     }
 
     /// Writes one checkpoint. Gives up without an error if the shard is dropped meanwhile.

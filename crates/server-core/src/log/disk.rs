@@ -14,7 +14,7 @@ use rustix::fs::{Advice, fadvise};
 use super::LogError;
 use crate::limits::DISK_RESERVE_BYTES;
 
-pub(super) type Result<T> = std::result::Result<T, LogError>;
+pub(super) type Result<T, E = LogError> = std::result::Result<T, E>;
 
 /// One folder without subfolders. Changes of names are durable after [`Disk::sync`].
 pub(super) trait Disk: Debug + Send + Sync {
@@ -78,7 +78,7 @@ struct OpenFile {
     file: File,
 }
 
-fn at<T>(path: &Path, done: std::result::Result<T, impl Into<io::Error>>) -> Result<T> {
+fn at<T>(path: &Path, done: Result<T, impl Into<io::Error>>) -> Result<T> {
     done.map_err(|error| LogError::file(path, error.into()))
 }
 

@@ -8,6 +8,8 @@ use std::sync::Arc;
 use mneme_proto::readable;
 use mneme_proto::refusal::Refusal;
 
+use crate::shard::Unfit;
+
 /// Why the log, or one shard's part of it, cannot be used.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum LogError {
@@ -66,6 +68,14 @@ impl LogError {
             path: path.to_owned(),
             offset,
             why: why.to_string(),
+        }
+    }
+
+    /// The error for rows that a shard has rejected: for lack of memory, or else as `damaged`.
+    pub(super) fn of_unfit(unfit: Unfit, damaged: impl FnOnce(Unfit) -> Self) -> Self {
+        match unfit {
+            Unfit::Room(refusal) => Self::Memory(refusal),
+            other => damaged(other),
         }
     }
 

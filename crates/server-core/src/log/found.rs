@@ -50,9 +50,8 @@ impl Stored<'_> {
     }
 
     pub(super) fn decode(&self, work: &mut Work) -> Result<()> {
-        self.record
-            .decode(&mut work.entry)
-            .map_err(|error| self.damaged(error))
+        let decoded = self.record.decode(&mut work.entry);
+        decoded.map_err(|error| self.damaged(error))
     }
 }
 
@@ -92,10 +91,8 @@ impl Found {
 
     /// The bytes that a pass reads at most.
     pub(super) fn bytes(&self) -> u64 {
-        self.extents
-            .iter()
-            .map(|e| e.end.offset - e.start.offset)
-            .sum()
+        let bytes = |extent: &Extent| extent.end.offset - extent.start.offset;
+        self.extents.iter().map(bytes).sum()
     }
 
     /// Checks that `runs` include all entries after `last`. A gap in the log has lost none of them
@@ -147,10 +144,8 @@ impl Found {
         }));
         for extent in &self.extents {
             open.retain(|(reader, span, ..)| reader.state.is_ok() && span.end >= extent.start);
-            let mut due = Vec::from_iter(
-                open.iter_mut()
-                    .filter(|(_, span, ..)| span.start < extent.end),
-            );
+            let mut due = Vec::from_iter(&mut open);
+            due.retain(|(_, span, ..)| span.start < extent.end);
             if due.is_empty() {
                 continue;
             }
@@ -196,9 +191,8 @@ fn by_journal<'a>(
     let mut group = extent.start;
     while group < extent.end {
         let changed = || LogError::damaged(path, group.offset, "it has changed while it was read");
-        let bytes = bytes
-            .get((group.offset - extent.start.offset) as usize..)
-            .ok_or_else(changed)?;
+        let at = (group.offset - extent.start.offset) as usize;
+        let bytes = bytes.get(at..).ok_or_else(changed)?;
         let header = Header::parse_any(bytes).ok_or_else(changed)?;
         for record in header.records(bytes).ok_or_else(changed)? {
             let offset = group.offset + record.offset;

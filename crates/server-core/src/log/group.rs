@@ -121,6 +121,11 @@ impl NewRecord {
         Self { head, contents }
     }
 
+    /// A record without contents, which begins a journal or a renewed log.
+    pub(super) fn empty(journal: JournalId, index: LogIndex) -> Self {
+        Self::new(journal, Kind::Entry, index, 0, Bytes::new())
+    }
+
     pub(super) fn parts(&self) -> [&[u8]; 2] {
         [self.head.as_bytes(), &self.contents]
     }

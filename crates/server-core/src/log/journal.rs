@@ -87,6 +87,11 @@ impl Journal {
         lock(&self.state)
     }
 
+    /// The lowest index that the journal's checkpoint may have.
+    pub(super) fn checkpoint_index_min(&self) -> LogIndex {
+        self.state().checkpointed.max(self.base)
+    }
+
     /// Queues an entry, which replaces the journal's entries from its index on. `rows` is an upper
     /// bound on the shard's rows once it is applied.
     pub(super) fn append(&self, entry: &Entry, encoded: Bytes, rows: u64) {

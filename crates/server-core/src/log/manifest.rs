@@ -197,7 +197,7 @@ impl Manifest {
     }
 
     /// The head and what follows it, if the checksum is right.
-    fn checked(bytes: &[u8]) -> std::result::Result<(&Head, &[u8]), String> {
+    fn checked(bytes: &[u8]) -> Result<(&Head, &[u8]), String> {
         let (bytes, crc) = bytes.split_last_chunk().ok_or(SHORT)?;
         let (head, rest) = Head::ref_from_prefix(bytes).map_err(|_| SHORT)?;
         if head.magic != MAGIC || crc32c(bytes) != u32::from_le_bytes(*crc) {
@@ -206,7 +206,7 @@ impl Manifest {
         Ok((head, rest))
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> std::result::Result<Self, String> {
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, String> {
         let (head, rest) = Self::checked(bytes)?;
         super::check_version(head.version.get())?;
         let pairs = <[[U64; 2]]>::ref_from_bytes(rest).map_err(|_| SHORT)?;

@@ -175,11 +175,8 @@ impl Log {
     fn read(disk: Arc<dyn Disk>, records: &[JournalRecord]) -> Result<(Self, Opened), LogError> {
         let files = disk.list()?;
         let (mut manifest, manifest_fault) = Manifest::load(&*disk, &files)?.unwrap_or_else(|| {
-            let path = disk.path().join(manifest::NAME);
-            (
-                Manifest::new(),
-                Some(LogError::invalid(&path, "the file is missing")),
-            )
+            let fault = LogError::invalid(&disk.path().join(manifest::NAME), "the file is missing");
+            (Manifest::new(), Some(fault))
         });
         if manifest_fault.is_some() && manifest.segments.is_empty() && !records.is_empty() {
             // The log's files were deleted. List a segment that does not exist, so that recovery
@@ -187,11 +184,9 @@ impl Log {
             let bytes = SEGMENT_BYTES_MIN;
             manifest.segments.push(SegmentFile { id: 1, bytes });
         }
-        let segment_ids = files
-            .iter()
-            .filter_map(|(name, _)| SegmentFile::id_in(name));
-        let last_segment_id = segment_ids.max().unwrap_or(0);
         let mut files: FxHashMap<_, _> = files.into_iter().collect();
+        let segment_ids = files.keys().filter_map(|name| SegmentFile::id_in(name));
+        let last_segment_id = segment_ids.max().unwrap_or(0);
         let queue = Arc::new(Queue::new(manifest.bytes_of_segments()));
         let mut checkpointed: FxHashMap<_, _> = manifest.checkpoints.iter().copied().collect();
         let mut journals = FxHashMap::default();
@@ -215,9 +210,8 @@ impl Log {
             SegmentFile::id_in(name).is_some() || checkpoint::journal_in(name).is_some()
         };
         // The checkpointer removes these leftover files before it writes a checkpoint.
-        let leftovers = files
-            .keys()
-            .filter(|name| name.ends_with(checkpoint::TEMPORARY));
+        let is_temporary = |name: &&String| name.ends_with(checkpoint::TEMPORARY);
+        let leftovers = files.keys().filter(is_temporary);
         queue.state().garbage.extend(leftovers.cloned());
         let unclaimed = Unclaimed {
             files: files.into_keys().filter(is_own).collect(),
@@ -233,14 +227,12 @@ impl Log {
             awaits_acknowledged: false.into(),
             counters: Counters::default(),
         };
-        Ok((
-            log,
-            Opened {
-                manifest,
-                manifest_fault,
-                last_segment_id,
-            },
-        ))
+        let opened = Opened {
+            manifest,
+            manifest_fault,
+            last_segment_id,
+        };
+        Ok((log, opened))
     }
 
     /// Keeps new records off the disk until [`Log::set_acknowledged`] is called. They could
@@ -281,13 +273,7 @@ impl Log {
         journal.state().shard = Arc::downgrade(shard);
         lock(&self.journals).insert(id, Arc::clone(&journal));
         // This record tells a recovery that no earlier gap in the log concerns this journal.
-        self.queue.append(group::NewRecord::new(
-            id,
-            group::Kind::Entry,
-            base,
-            0,
-            bytes::Bytes::new(),
-        ));
+        self.queue.append(group::NewRecord::empty(id, base));
         primary.attach(&journal);
         self.queue.writer.ring();
         record
@@ -348,10 +334,8 @@ impl Log {
         self.queue.writer.ring();
         let outcome = || {
             let mut state = self.queue.state();
-            match state
-                .renewal
-                .take_if(|own| matches!(own, Renewal::Ended(_)))
-            {
+            let has_ended = |renewal: &mut Renewal| matches!(renewal, Renewal::Ended(_));
+            match state.renewal.take_if(has_ended) {
                 Some(Renewal::Ended(outcome)) => Some(outcome),
                 _ => state.failed.clone().map(Err),
             }
@@ -441,11 +425,8 @@ impl Log {
     /// Fails with `Interrupted` if the journal was discarded or the log is closed, to end long work
     /// on it.
     fn check_wanted(&self, journal: &Journal) -> Result<(), LogError> {
-        if self.holds(journal.id) && !self.is_closed() {
-            Ok(())
-        } else {
-            Err(LogError::Interrupted)
-        }
+        self.journal(journal.id).ok_or(LogError::Interrupted)?;
+        self.check_open()
     }
 }
 

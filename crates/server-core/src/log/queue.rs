@@ -16,6 +16,7 @@ use super::manifest::Manifest;
 use super::segments::Cut;
 use super::{LogError, Position};
 use crate::clock::now_ms;
+use crate::contention::wait_for;
 use crate::limits::{
     LOG_BACKLOG_BYTES_MAX, LOG_ROOM_RESERVED_MS, LOG_SHARED_BYTES, LOG_STALL, SMALL_PUSH_BYTES,
 };
@@ -162,14 +163,8 @@ impl Queue {
     }
 
     /// Calls `check` after each change of the queue until it gives `Some`, and returns that value.
-    pub(super) async fn until<T>(&self, mut check: impl FnMut() -> Option<T>) -> T {
-        loop {
-            let changed = self.changed.notified();
-            if let Some(found) = check() {
-                return found;
-            }
-            changed.await;
-        }
+    pub(super) fn until<T>(&self, check: impl FnMut() -> Option<T>) -> impl Future<Output = T> {
+        wait_for(&self.changed, check)
     }
 
     /// Waits until all records up to `end` are durable.
@@ -218,9 +213,11 @@ impl Queue {
             self.checkpointer.ring();
             let in_turn = |state: &mut State| {
                 let end = state.end.max(state.promised);
-                (end < state.limit)
-                    .then(|| (state.promised, state.promised_ms) = (end + bytes, now_ms()))
-                    .is_some()
+                if end < state.limit {
+                    state.promised = end + bytes;
+                    state.promised_ms = now_ms();
+                }
+                end < state.limit
             };
             let as_small = |state: &mut State| {
                 let left = state.small_bytes.checked_sub(bytes + PAGE_BYTES);

@@ -22,7 +22,6 @@ use super::runs::{Location, Runs};
 use super::scan::scan;
 use super::{JournalId, Log, LogError, Position};
 use crate::limits::CHECKPOINT_PIECE_BYTES;
-use crate::shard::Unfit;
 use crate::shard::entry::Body;
 use crate::shard::work::Work;
 
@@ -58,14 +57,10 @@ impl Replay<'_> {
             }
         };
         self.first.get_or_insert(stored.location);
-        let committed = self
-            .uncommitted
-            .partition_point(|(index, _)| *index <= core.last());
+        let is_committed = |(index, _): &(LogIndex, _)| *index <= core.last();
+        let committed = self.uncommitted.partition_point(is_committed);
         self.uncommitted.drain(..committed);
-        taken.map_err(|unfit| match unfit {
-            Unfit::Room(refusal) => LogError::Memory(refusal),
-            other => stored.damaged(other),
-        })
+        taken.map_err(|unfit| LogError::of_unfit(unfit, |why| stored.damaged(why)))
     }
 }
 
@@ -79,16 +74,10 @@ impl Log {
     /// Bytes that the recovery of a journal goes through.
     #[must_use]
     pub fn bytes_to_recover(&self, id: JournalId) -> u64 {
-        let runs = self
-            .found
-            .get()
-            .map(|found| found.runs_of(id))
-            .unwrap_or_default();
-        let logged: u64 = runs
-            .after(runs.checkpointed)
-            .iter()
-            .map(|run| run.bytes)
-            .sum();
+        let runs = self.found.get().map(|found| found.runs_of(id));
+        let runs = runs.unwrap_or_default();
+        let replayed = runs.after(runs.checkpointed);
+        let logged: u64 = replayed.iter().map(|run| run.bytes).sum();
         logged + self.journal(id).map_or(0, |j| j.state().checkpoint_bytes)
     }
 
@@ -131,9 +120,7 @@ impl Log {
         targets: Targets<'a>,
     ) -> BoxFuture<'a, Result<Vec<Result<()>>>> {
         Box::pin(async move {
-            let pins = targets
-                .iter()
-                .filter_map(|(id, _)| self.journal(*id)?.state().pin);
+            let pins = (targets.iter()).filter_map(|(id, _)| self.journal(*id)?.state().pin);
             let pin = pins.min().ok_or(LogError::Interrupted)?;
             let (manifest, next_group) = self.queue.segments_from(pin).await?;
             block_in_place(|| {
@@ -184,10 +171,8 @@ impl Log {
             let replay: Replay<'_> = state?;
             let mut primary = lock(replay.shard);
             if primary.last() < replay.seen {
-                return Err(self.unfit(
-                    id,
-                    format!("it needs entry {}, which the log lacks", replay.seen),
-                ));
+                let why = format!("it needs entry {}, which the log lacks", replay.seen);
+                return Err(self.unfit(id, why));
             }
             self.check_acknowledged(id, primary.held().index)?;
             primary.reattach(&replay.journal);
@@ -195,12 +180,8 @@ impl Log {
             let mut state = replay.journal.state();
             state.pin = position(replay.first);
             state.checkpointed = replay.checkpointed;
-            state.recovered(
-                replay
-                    .uncommitted
-                    .iter()
-                    .filter_map(|(index, at)| Some((*index, position(Some(*at))?))),
-            );
+            let with_position = |(index, at)| Some((index, position(Some(at))?));
+            state.recovered(replay.uncommitted.into_iter().filter_map(with_position));
             state.shard = Arc::downgrade(replay.shard);
             Ok(())
         };
@@ -219,11 +200,12 @@ impl Log {
             progress.fetch_add(bytes, Ordering::Relaxed);
             self.check_wanted(&journal)
         };
-        let least = journal.state().checkpointed.max(journal.base);
+        let least = journal.checkpoint_index_min();
         let rows_after = |index| {
             runs.after(index)
                 .iter()
-                .fold(0, |most, run| run.rows.max(most))
+                .map(|run| run.rows)
+                .fold(0, u64::max)
         };
         let mut primary = lock(shard);
         let core = primary.unlogged();

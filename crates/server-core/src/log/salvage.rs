@@ -18,7 +18,6 @@ use super::runs::Runs;
 use super::scan::scan;
 use super::{JournalId, JournalRecord, Log, LogError, Primary};
 use crate::parallel::parallel_map;
-use crate::shard::Unfit;
 use crate::shard::entry::Body;
 use crate::shard::work::Work;
 
@@ -106,10 +105,9 @@ impl Log {
         let found = Found::new(&opened.manifest, &mut scanned);
         let source = |j: &JournalRecord| (j.id, (j.base.max(log.acknowledged(j.id)), None));
         let losses = log.read_intact(&found, journals.iter().map(source).collect())?;
-        let damaged = journals
-            .iter()
-            .zip(losses)
-            .filter_map(|(j, losses)| Some((j.id, losses.damage?)));
+        let damage_of =
+            |(record, losses): (&JournalRecord, Losses)| Some((record.id, losses.damage?));
+        let damaged = journals.iter().zip(losses).filter_map(damage_of);
         Ok(LogCheck {
             manifest: opened.manifest_fault,
             damaged: damaged.collect(),
@@ -135,15 +133,12 @@ impl Log {
                 Default::default()
             }
         };
-        found.pass(
-            &*self.disk,
-            &mut readers,
-            older,
-            |salvage, stored, work| match stored.decode(work) {
-                Ok(()) if stored.record.kind != Kind::Begin => self.keep(salvage, work),
-                _ => Ok(()),
-            },
-        );
+        found.pass(&*self.disk, &mut readers, older, |salvage, stored, work| {
+            if stored.decode(work).is_ok() && stored.record.kind != Kind::Begin {
+                self.keep(salvage, work)?;
+            }
+            Ok(())
+        });
         parallel_map(&readers, |reader| {
             let salvage = reader.state.as_ref().map_err(Clone::clone)?;
             let read = |_| self.read_pieces(reader.id, &mut |work| self.keep(salvage, work));
@@ -162,22 +157,17 @@ impl Log {
             Ok(())
         });
         let finish = |reader: Reader<Salvage<'_>>| {
-            let Salvage {
-                shard,
-                index,
-                intact,
-                mut losses,
-            } = reader.state?;
-            let missing = (losses.last.0 - index.0).saturating_sub(intact);
+            let salvage = reader.state?;
+            let mut losses = salvage.losses;
+            let missing = (losses.last.0 - salvage.index.0).saturating_sub(salvage.intact);
             if missing > 0 && losses.damage.is_none() {
                 let why = format!("the log lacks {missing} acknowledged entries of the shard");
                 losses.damage = Some(LogError::invalid(self.disk.path(), why));
             }
             losses.entries = (missing < ENTRIES_SKIPPED).then_some(missing);
-            if let Some(shard) = shard {
-                lock(shard)
-                    .unlogged()
-                    .skip_to(LogIndex(losses.last.0 + ENTRIES_SKIPPED));
+            if let Some(shard) = salvage.shard {
+                let last = LogIndex(losses.last.0 + ENTRIES_SKIPPED);
+                lock(shard).unlogged().skip_to(last);
             }
             Ok(losses)
         };
@@ -192,23 +182,17 @@ impl Log {
         runs: &Runs,
         acknowledged: LogIndex,
     ) -> Result<(LogIndex, Losses)> {
-        let Readable {
-            index,
-            seen,
-            damage,
-        } = self.read_pieces(id, &mut |_| Ok(()))?;
-        let least = self
-            .journal(id)
-            .map(|j| j.state().checkpointed.max(j.base))
-            .unwrap_or_default();
+        let read = self.read_pieces(id, &mut |_| Ok(()))?;
+        let index = read.index;
+        let least = self.journal(id).map(|own| own.checkpoint_index_min());
+        let least = least.unwrap_or_default();
         let is_old = || self.unfit(id, format!("the checkpoint of entry {least} is missing"));
-        let damage = damage.or_else(|| (index < least).then(is_old));
+        let damage = read.damage.or_else(|| (index < least).then(is_old));
+        let known = [index, read.seen, least, acknowledged];
         let losses = Losses {
             entries: None,
             checkpoint: damage.is_some(),
-            last: [index, seen, least, acknowledged]
-                .into_iter()
-                .fold(runs.last(), LogIndex::max),
+            last: known.into_iter().fold(runs.last(), LogIndex::max),
             damage: damage.or(found.check(runs, index).err()),
         };
         Ok((index, losses))
@@ -227,13 +211,11 @@ impl Log {
 
     /// Stores the rows of `work.entry`.
     fn keep(&self, salvage: &Salvage<'_>, work: &mut Work) -> Result<()> {
-        match salvage
-            .shard
-            .map(|shard| lock(shard).unlogged().take_effects(work))
-        {
-            None | Some(Ok(())) => self.check_open(),
-            Some(Err(Unfit::Room(refusal))) => Err(LogError::Memory(refusal)),
-            Some(Err(other)) => Err(LogError::invalid(self.disk.path(), other)),
+        if let Some(shard) = salvage.shard {
+            let taken = lock(shard).unlogged().take_effects(work);
+            let invalid = |why| LogError::invalid(self.disk.path(), why);
+            taken.map_err(|unfit| LogError::of_unfit(unfit, invalid))?;
         }
+        self.check_open()
     }
 }

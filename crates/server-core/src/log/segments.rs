@@ -8,13 +8,12 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use mneme_host::limit;
 use mneme_proto::ids::LogIndex;
 use zerocopy::IntoBytes;
 
 use super::disk::{Disk, DiskFile, Result};
-use super::group::{HEADER_BYTES, Header, Kind, NewRecord, PAGE_BYTES, RESTART_STEP, span};
+use super::group::{HEADER_BYTES, Header, NewRecord, PAGE_BYTES, RESTART_STEP, span};
 use super::manifest::{Manifest, SegmentFile};
 use super::runs::Location;
 use super::scan::Scan;
@@ -112,9 +111,7 @@ impl Segments {
     /// Makes the last group durable: it may be in the page cache only (I-1). It is written anew,
     /// not only synced, because its pages may be those that a failed fsync left clean.
     pub(super) fn rewrite_tail(&self, location: Location, bytes: u64) -> Result<()> {
-        let file = self
-            .disk
-            .expect(&self.manifest.segments[location.segment].name())?;
+        let file = self.open(location.segment)?;
         let mut tail = vec![0; bytes.min(file.bytes()? - location.offset) as usize];
         file.read(location.offset, &mut tail)?;
         file.write(location.offset, &[&tail])?;
@@ -125,7 +122,7 @@ impl Segments {
     /// group.
     pub(super) fn resume(&mut self) -> Result<()> {
         if let Some(current) = self.used.len().checked_sub(1) {
-            let file = self.disk.expect(&self.manifest.segments[current].name())?;
+            let file = self.open(current)?;
             file.write(self.offset, &[&self.end_mark()])?;
             file.sync()?;
             self.file = Some(file);
@@ -137,10 +134,7 @@ impl Segments {
     /// segment can contain. The existing segments are not changed, so a missing one can still be
     /// put back.
     pub(super) fn restart(&mut self) {
-        let last = Used {
-            first_group: self.next_group,
-            end: self.used.back().map_or(0, |used| used.end),
-        };
+        let last = self.next_used();
         self.used.resize(self.manifest.segments.len(), last);
         self.offset = self.manifest.segments.last().map_or(0, |last| last.bytes);
         self.next_id = self.next_id.max(self.next_group / RESTART_STEP + 1);
@@ -152,14 +146,29 @@ impl Segments {
         let first = self.used.partition_point(|used| used.end <= position);
         let manifest = Manifest {
             log: self.manifest.log,
-            first_group: self
-                .used
-                .get(first)
-                .map_or(self.next_group, |used| used.first_group),
+            first_group: self.first_group_of(first),
             segments: self.manifest.segments[first..self.used.len()].to_vec(),
             checkpoints: Vec::new(),
         };
         (manifest, self.next_group)
+    }
+
+    fn open(&self, segment: usize) -> Result<Box<dyn DiskFile>> {
+        self.disk.expect(&self.manifest.segments[segment].name())
+    }
+
+    /// The number of a segment's first group. For a spare segment it is that of the next group.
+    fn first_group_of(&self, segment: usize) -> u64 {
+        let used = self.used.get(segment);
+        used.map_or(self.next_group, |used| used.first_group)
+    }
+
+    /// The state of a segment that follows the used ones and has no record yet.
+    fn next_used(&self) -> Used {
+        Used {
+            first_group: self.next_group,
+            end: self.used.back().map_or(0, |used| used.end),
+        }
     }
 
     /// Bytes of all files.
@@ -203,44 +212,34 @@ impl Segments {
     }
 
     /// Switches to the next segment, which has space for at least `record_bytes`.
-    pub(super) fn advance(&mut self, record_bytes: u64) -> std::result::Result<(), WriteFailure> {
+    pub(super) fn advance(&mut self, record_bytes: u64) -> Result<(), WriteFailure> {
         self.provide(record_bytes)?;
         let next = self.manifest.segments[self.used.len()];
         let written = &self.manifest.segments[..self.used.len()];
         if written.last().is_some_and(|last| last.id > next.id) {
             mneme_host::reached("a log segment was reused");
         }
-        self.file = Some(
-            self.disk
-                .expect(&next.name())
-                .map_err(WriteFailure::Transient)?,
-        );
+        let file = self.open(self.used.len());
+        self.file = Some(file.map_err(WriteFailure::Transient)?);
         self.offset = 0;
-        self.used.push_back(Used {
-            first_group: self.next_group,
-            end: self.used.back().map_or(0, |used| used.end),
-        });
+        self.used.push_back(self.next_used());
         Ok(())
     }
 
     /// Makes the file of a next segment with space for at least `record_bytes`, if there is none.
-    pub(super) fn prepare(&mut self, record_bytes: u64) -> std::result::Result<(), WriteFailure> {
+    pub(super) fn prepare(&mut self, record_bytes: u64) -> Result<(), WriteFailure> {
         let needed = span(record_bytes) + PAGE_BYTES;
         let spare = self.manifest.segments.get(self.used.len());
         // A spare segment may be retired and still wait for its cut.
         let spare = spare.filter(|spare| !self.retired.contains(&spare.id));
-        if self
-            .unlisted
-            .as_ref()
-            .or(spare)
-            .is_some_and(|spare| spare.bytes >= needed)
-        {
+        let next = self.unlisted.as_ref().or(spare);
+        if next.is_some_and(|next| next.bytes >= needed) {
             return Ok(());
         }
         self.make_next(needed)
     }
 
-    fn make_next(&mut self, needed_bytes: u64) -> std::result::Result<(), WriteFailure> {
+    fn make_next(&mut self, needed_bytes: u64) -> Result<(), WriteFailure> {
         let segment = SegmentFile {
             id: self.next_id,
             bytes: (self.next_bytes().max(needed_bytes)).next_multiple_of(PAGE_BYTES),
@@ -259,7 +258,7 @@ impl Segments {
 
     /// Goes on in a new file, and has the next cuts remove all others instead of reusing them.
     /// Returns the position before which records are in those.
-    pub(super) fn renew(&mut self) -> std::result::Result<Position, WriteFailure> {
+    pub(super) fn renew(&mut self) -> Result<Position, WriteFailure> {
         // Pushes are refused unless there is also room for a new spare segment.
         let room = self.disk.check_room(2 * self.next_bytes());
         room.map_err(WriteFailure::Transient)?;
@@ -269,7 +268,7 @@ impl Segments {
         // Segments are ordered by their first groups, so this one gets a group even on an idle
         // node.
         let end = self.used.back().map_or(0, |used| used.end);
-        let record = NewRecord::new(NO_JOURNAL, Kind::Entry, LogIndex(0), 0, Bytes::new());
+        let record = NewRecord::empty(NO_JOURNAL, LogIndex(0));
         self.write(&[&record], end).map_err(WriteFailure::Fatal)?;
         self.retired = old;
         Ok(end)
@@ -282,7 +281,7 @@ impl Segments {
     }
 
     /// Ensures that the next segment exists and has space for at least `record_bytes`.
-    pub(super) fn provide(&mut self, record_bytes: u64) -> std::result::Result<(), WriteFailure> {
+    pub(super) fn provide(&mut self, record_bytes: u64) -> Result<(), WriteFailure> {
         self.prepare(record_bytes)?;
         let Some(segment) = self.unlisted.take() else {
             return Ok(());
@@ -307,7 +306,7 @@ impl Segments {
     }
 
     /// Truncates segments from the front. Returns the names of the files that have left the log.
-    pub(super) fn cut(&mut self, cut: Cut) -> std::result::Result<Vec<String>, WriteFailure> {
+    pub(super) fn cut(&mut self, cut: Cut) -> Result<Vec<String>, WriteFailure> {
         self.segment_bytes = cut.segment_bytes;
         let closed = self.used.iter().take(self.used.len().saturating_sub(1));
         let count = closed.take_while(|used| used.end <= cut.floor).count();
@@ -328,10 +327,9 @@ impl Segments {
         }
         let differs = self.must_store_manifest || cut.checkpoints != self.manifest.checkpoints;
         if count > 0 || !unlisted.is_empty() || differs {
-            let first = self.used.get(count);
             self.replace(Manifest {
                 log: self.manifest.log,
-                first_group: first.map_or(self.next_group, |used| used.first_group),
+                first_group: self.first_group_of(count),
                 segments,
                 checkpoints: cut.checkpoints,
             })?;
@@ -340,7 +338,7 @@ impl Segments {
         Ok(unlisted)
     }
 
-    fn replace(&mut self, manifest: Manifest) -> std::result::Result<(), WriteFailure> {
+    fn replace(&mut self, manifest: Manifest) -> Result<(), WriteFailure> {
         manifest
             .prepare(&*self.disk)
             .map_err(WriteFailure::Transient)?;

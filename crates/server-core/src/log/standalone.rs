@@ -32,12 +32,8 @@ impl Log {
         disk.check_room(lock(shard).copy_bytes())?;
         let closed = lock(shard);
         closed.copy_head_without_sessions(&mut head);
-        let tail = closed.uncommitted_after(closed.last()).map(|entry| {
-            let mut bytes = Vec::new();
-            entry.encode(&mut bytes);
-            bytes
-        });
-        let tail = Vec::from_iter(tail);
+        let tail = closed.uncommitted_after(closed.last());
+        let tail = tail.map(|entry| entry.to_bytes().into()).collect();
         drop(closed);
         let temporary = format!("{name}.tmp");
         let mut between = |_| {
@@ -57,9 +53,8 @@ impl Log {
     pub fn check_standalone(folder: &Path, name: &str) -> Result<LogIndex> {
         let file = Folder::read_only(folder.to_owned())?.expect(name)?;
         let readable = checkpoint::read_intact(&*file, NO_JOURNAL, &mut |_| Ok(()))?;
-        readable
-            .damage
-            .map_or(Ok(readable.index.max(readable.seen)), Err)
+        let last = readable.index.max(readable.seen);
+        readable.damage.map_or(Ok(last), Err)
     }
 
     /// Passes the local keys of a standalone checkpoint to `take`, some at a time.

@@ -63,12 +63,9 @@ impl Writer {
     pub(super) fn start(log: &Arc<Log>, opened: Opened) -> Result<Self> {
         let mut scan = scan(log, &opened.manifest, u64::MAX)?;
         let last_entry = |journal: Arc<Journal>| {
-            let logged = scan.records.get(&journal.id);
-            let checkpointed = journal.state().checkpointed.max(journal.base);
-            (
-                journal.id,
-                logged.map_or(checkpointed, |runs| runs.last().max(checkpointed)),
-            )
+            let logged = scan.records.get(&journal.id).map(|runs| runs.last());
+            let last = logged.unwrap_or_default();
+            (journal.id, last.max(journal.checkpoint_index_min()))
         };
         let end = LogEnd {
             is_missing: scan.lacks_end,
@@ -160,7 +157,7 @@ impl Writer {
 
     /// Makes a spare segment if there is none. A truncation and each step here take two syncs, so
     /// the records that gather meanwhile are written in between.
-    fn provide_spare(&mut self) -> std::result::Result<(), WriteFailure> {
+    fn provide_spare(&mut self) -> Result<(), WriteFailure> {
         self.write_backlog()?;
         self.segments.prepare(0)?;
         self.write_backlog()?;
@@ -174,7 +171,7 @@ impl Writer {
         self.backlog.extend(state.records.drain(..));
     }
 
-    fn write_backlog(&mut self) -> std::result::Result<(), WriteFailure> {
+    fn write_backlog(&mut self) -> Result<(), WriteFailure> {
         self.take_queued();
         let mut is_first_segment = true;
         while let Some(first) = self.backlog.front() {
@@ -208,7 +205,7 @@ impl Writer {
 }
 
 /// A fatal failure becomes the outer error, a transient one the inner error.
-fn split_fatal<T>(done: std::result::Result<T, WriteFailure>) -> Result<Result<T>> {
+fn split_fatal<T>(done: Result<T, WriteFailure>) -> Result<Result<T>> {
     match done {
         Ok(done) => Ok(Ok(done)),
         Err(WriteFailure::Transient(error)) => Ok(Err(error)),

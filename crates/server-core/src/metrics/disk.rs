@@ -42,21 +42,12 @@ pub fn text_of_caches(own: &CacheMetrics) -> String {
     let bytes = own.bytes.clone();
     registry.register("disk_bytes", "The size of the files in --cache-dir", bytes);
     let mut add = |name, help, counter: &Counter| registry.register(name, help, counter.clone());
-    add(
-        "disk_written_bytes",
-        "Bytes written to these files",
-        &own.written_bytes,
-    );
+    let help = "Bytes written to these files";
+    add("disk_written_bytes", help, &own.written_bytes);
     add("disk_hits", "Values read back from them", &own.hits);
-    add(
-        "disk_errors",
-        "Failed writes, and values that could not be read back",
-        &own.errors,
-    );
-    add(
-        "evicted_unwritten",
-        "Values lost because they left memory before they were on disk",
-        &own.evicted_unwritten,
-    );
+    let help = "Failed writes, and values that could not be read back";
+    add("disk_errors", help, &own.errors);
+    let help = "Values lost because they left memory before they were on disk";
+    add("evicted_unwritten", help, &own.evicted_unwritten);
     text_of(&registry)
 }

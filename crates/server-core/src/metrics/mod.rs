@@ -8,7 +8,6 @@ mod tenants;
 pub mod copies;
 #[doc(hidden)]
 pub mod disk;
-mod retention;
 mod scrape;
 #[doc(hidden)]
 pub mod scrub;
@@ -127,23 +126,6 @@ struct ThreadLabel {
     thread: usize,
 }
 
-#[derive(Debug)]
-struct ThreadFamilies {
-    answered: Family<ThreadLabel, Counter>,
-    lock_waits: Family<ThreadLabel, Counter>,
-    lock_wait_s: Family<ThreadLabel, Counter<f64>>,
-}
-
-impl ThreadFamilies {
-    fn new(r: &mut Registry) -> Self {
-        Self {
-            answered: metric(r, "thread_answered", "Requests answered, by thread"),
-            lock_waits: metric(r, "lock_waits", "Waits for a shard's lock"),
-            lock_wait_s: with_unit(r, "lock_wait", "Time in these waits", Unit::Seconds),
-        }
-    }
-}
-
 /// The counters of one serving thread.
 #[derive(Debug)]
 pub(crate) struct ThreadMetrics {
@@ -204,7 +186,9 @@ pub struct Metrics {
     /// Requests being worked on.
     pub requests: Box<Striped>,
     requests_shown: Gauge,
-    threads: ThreadFamilies,
+    thread_answered: Family<ThreadLabel, Counter>,
+    lock_waits: Family<ThreadLabel, Counter>,
+    lock_wait_s: Family<ThreadLabel, Counter<f64>>,
     refusals: Family<RefusalLabel, Counter>,
 }
 
@@ -250,7 +234,9 @@ impl Metrics {
             tcp_connections: metric(r, "tcp_connections", "TCP connections open"),
             local_connections: metric(r, "local_connections", "Connections to the local socket"),
             requests: Box::default(),
-            threads: ThreadFamilies::new(r),
+            thread_answered: metric(r, "thread_answered", "Requests answered, by thread"),
+            lock_waits: metric(r, "lock_waits", "Waits for a shard's lock"),
+            lock_wait_s: with_unit(r, "lock_wait", "Time in these waits", Unit::Seconds),
             requests_shown: metric(r, "requests", "Requests being worked on"),
             refusals: metric(r, "refusals", "Requests and parts refused, by kind"),
             registry,
@@ -259,12 +245,11 @@ impl Metrics {
 
     /// The counters of the serving thread with this number.
     pub(crate) fn of_thread(&self, thread: usize) -> ThreadMetrics {
-        let all = &self.threads;
         let label = &ThreadLabel { thread };
         ThreadMetrics {
-            answered: all.answered.get_or_create_owned(label),
-            lock_waits: all.lock_waits.get_or_create_owned(label),
-            lock_wait_s: all.lock_wait_s.get_or_create_owned(label),
+            answered: self.thread_answered.get_or_create_owned(label),
+            lock_waits: self.lock_waits.get_or_create_owned(label),
+            lock_wait_s: self.lock_wait_s.get_or_create_owned(label),
         }
     }
 

@@ -6,7 +6,6 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 
-use super::retention::RetentionMetrics;
 use super::{Figures, GaugeFamily, PoolLabel, TableLabel, metric, tenants, with_unit};
 use crate::limits::METRIC_TABLES_MAX;
 
@@ -23,7 +22,7 @@ pub(super) fn registry_of(figures: &Figures) -> Registry {
     registry
 }
 
-fn gauge(registry: &mut Registry, name: &str, help: &str) -> Gauge {
+pub(super) fn gauge(registry: &mut Registry, name: &str, help: &str) -> Gauge {
     metric(registry, name, help)
 }
 
@@ -36,7 +35,18 @@ fn register_tables(r: &mut Registry, figures: &Figures) {
     let rows: Gauges = metric(r, "table_rows", "Rows held of a table");
     let bytes: Gauges = with_unit(r, "table", "Memory held of a table", Unit::Bytes);
     let sessions: Gauges = with_unit(r, "push_sessions", "Memory of sessions", Unit::Bytes);
-    let retention = RetentionMetrics::new(r);
+    // These counts belong to shards and follow their primaries from node to node, so they are
+    // gauges. A table's sum over all nodes only grows.
+    let counts = [
+        ("table_admitted_rows", "Rows that keys got by enough pushes"),
+        ("table_refused_rows", "Pushed rows dropped before admission"),
+        ("table_expired_rows", "Rows removed for their age"),
+        ("table_evicted_rows", "Rows removed at the table's limit"),
+    ];
+    let counts: [Gauges; 4] = counts.map(|(name, help)| metric(r, name, help));
+    let sketch: Gauges = with_unit(r, "table_sketch", "Memory for counting pushes", Unit::Bytes);
+    let help = "Memory of the rows' ages and counts";
+    let usage: Gauges = with_unit(r, "table_usage", help, Unit::Bytes);
     for (at, own) in figures.tables.iter().enumerate() {
         let (tenant, table) = if at < METRIC_TABLES_MAX {
             (own.tenant.clone(), own.table.clone())
@@ -47,7 +57,13 @@ fn register_tables(r: &mut Registry, figures: &Figures) {
         rows.get_or_create(label).inc_by(own.rows);
         bytes.get_or_create(label).inc_by(own.bytes);
         sessions.get_or_create(label).inc_by(own.session_bytes);
-        own.retention.inspect(|report| retention.add(label, report));
+        if let Some(report) = &own.retention {
+            for (gauge, (_, count)) in counts.iter().zip(report.counts.named()) {
+                gauge.get_or_create(label).inc_by(count);
+            }
+            sketch.get_or_create(label).inc_by(report.sketch_bytes);
+            usage.get_or_create(label).inc_by(report.usage_bytes);
+        }
     }
 }
 

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
+use super::scrape::gauge;
 use super::{metric, text_of};
 
 #[derive(Debug)]
@@ -20,8 +20,6 @@ pub struct ScrubMetrics {
     pub found: Counter,
     #[doc(hidden)]
     pub repaired: Counter,
-    remaining: Gauge,
-    log_age: Gauge,
 }
 
 impl ScrubMetrics {
@@ -34,16 +32,6 @@ impl ScrubMetrics {
             bytes: metric(r, "scrub_bytes", "Bytes read for these checks"),
             found: metric(r, "scrub_damaged_files", "Files found damaged or missing"),
             repaired: metric(r, "scrub_repaired_files", "Damaged files written again"),
-            remaining: metric(
-                r,
-                "damaged_files",
-                "Files that are still damaged or missing",
-            ),
-            log_age: metric(
-                r,
-                "log_age_seconds",
-                "Time since the files of the log were replaced",
-            ),
             registry,
         }
     }
@@ -51,8 +39,11 @@ impl ScrubMetrics {
     /// The metrics as Prometheus text, without the closing `# EOF` line.
     #[doc(hidden)]
     pub fn text(&self, remaining: usize, log_age: Duration) -> String {
-        self.log_age.set(log_age.as_secs() as i64);
-        self.remaining.set(remaining as i64);
-        text_of(&self.registry)
+        let sampled = &mut Registry::with_prefix("mneme");
+        let help = "Files that are still damaged or missing";
+        gauge(sampled, "damaged_files", help).set(remaining as i64);
+        let help = "Time since the files of the log were replaced";
+        gauge(sampled, "log_age_seconds", help).set(log_age.as_secs() as i64);
+        text_of(&self.registry) + &text_of(sampled)
     }
 }

@@ -75,6 +75,7 @@ impl Correction {
 
 impl Adam {
     pub(super) fn new(written: &schema::Adam, decay: Decay, catches_up: bool) -> Self {
+        let exact_keep = keep_of(written.lr, written.weight_decay, decay);
         Self {
             lr: written.lr as f32,
             beta1: written.beta1 as f32,
@@ -83,11 +84,8 @@ impl Adam {
             rest2: (1.0 - written.beta2) as f32,
             eps: written.eps as f32,
             l2: l2_of(written.weight_decay, decay),
-            keep: keep_of(written.lr, written.weight_decay, decay),
-            exact_keep: match decay {
-                Decay::L2 => 1.0,
-                Decay::Decoupled => 1.0 - written.lr * written.weight_decay,
-            },
+            keep: exact_keep as f32,
+            exact_keep,
             catches_up,
             written: *written,
         }

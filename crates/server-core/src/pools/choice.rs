@@ -23,11 +23,7 @@ impl<'a> PoolChoice<'a> {
         let of_tier = |pool: &Arc<Pool>| tier.admits(pool.spec().tier);
         let has_tier = all.iter().any(of_tier);
         let fits = |pool: &&Arc<Pool>| of_tier(pool) || !(has_tier || pool.spec().is_shared());
-        let pools: Vec<_> = all
-            .iter()
-            .filter(fits)
-            .map(|p| (p, p.free_bytes()))
-            .collect();
+        let pools = Vec::from_iter(all.iter().filter(fits).map(|p| (p, p.free_bytes())));
         let dealt = Mutex::new(vec![0; pools.len()]);
         Self { tier, pools, dealt }
     }
@@ -67,11 +63,8 @@ impl<'a> PoolChoice<'a> {
     pub fn for_parts(&self, parts: &[u64]) -> Result<&'a Arc<Pool>, PoolError> {
         let rank = |pool: &&Arc<Pool>| {
             let fits = has_room(pool, parts);
-            (
-                fits,
-                fits && pool.spec().tier == Tier::Dram,
-                pool.free_bytes(),
-            )
+            let is_dram = pool.spec().tier == Tier::Dram;
+            (fits, fits && is_dram, pool.free_bytes())
         };
         self.iter().max_by_key(rank).ok_or_else(|| self.none())
     }

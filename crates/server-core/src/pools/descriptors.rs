@@ -74,14 +74,12 @@ pub(super) fn medium(
     });
     let shared = pool.id().filter(|_| spec.coherence().reaches_hosts(true));
     let shared = shared.map(|id| PathEntry::of_pool(id, load));
+    let numa = pool.numa().and_then(|node| i16::try_from(node).ok());
     Ok(Medium {
         tier: spec.tier,
         coherence: spec.coherence(),
         page_bytes: pool.page_bytes() as u32,
-        numa: pool
-            .numa()
-            .and_then(|n| i16::try_from(n).ok())
-            .unwrap_or(-1),
+        numa: numa.unwrap_or(-1),
         // The cheapest first.
         paths: local.into_iter().chain(shared).chain([quic]).collect(),
     })
@@ -96,21 +94,17 @@ impl Pools {
             locator: device.to_owned(),
             cost: RDMA_COST,
         });
-        for pool in self
-            .iter()
-            .filter(|pool| device.is_some() && !pool.can_be_pinned())
-        {
+        let is_left_out = |pool: &&Arc<Pool>| device.is_some() && !pool.can_be_pinned();
+        for pool in self.iter().filter(is_left_out) {
             tracing::warn!(
                 pool = %pool.spec(),
                 "its rows go by frame, not by RDMA READ: pages on a disk cannot be pinned, nor \
                  those of a NUMA node that was not brought online with `daxctl ... --no-movable`"
             );
         }
-        for medium in &mut self.media {
-            medium.paths.extend(rdma.clone());
-            medium
-                .paths
-                .shared_sort_by_key(|path| path.kind == PathKind::Quic);
+        for Medium { paths, .. } in &mut self.media {
+            paths.extend(rdma.clone());
+            paths.shared_sort_by_key(|path| path.kind == PathKind::Quic);
         }
         self
     }

@@ -65,10 +65,7 @@ fn measure(pool: &Arc<Pool>, cluster: ClusterId) -> Result<PathCost, PoolError> 
 }
 
 /// A dense shard in which each row starts with the index of another. They form one cycle.
-struct Probe {
-    shard: SealedShard,
-    rows: u64,
-}
+struct Probe(SealedShard);
 
 impl Probe {
     /// Builds the probe's shard. It carries the cluster's id, so that a probe left in a pool's
@@ -97,16 +94,15 @@ impl Probe {
         builder
             .put(0, &[], &bytes)
             .expect("as many rows as the spec has");
-        let shard = builder.finish().expect("all rows came");
-        Ok(Self { shard, rows })
+        Ok(Self(builder.finish().expect("all rows came")))
     }
 
     /// The time to read one row when each read depends on the previous one.
     fn chase_ns(&self) -> u32 {
         let mut row = [0; SMALL_BYTES as usize];
-        per_turn_ns(&self.shard, PROBE_ROWS, || {
+        per_turn_ns(&self.0, PROBE_ROWS, || {
             for _ in 0..PROBE_ROWS {
-                let read = self.shard.read_one(u64::from_le_bytes(row), &mut row);
+                let read = self.0.read_one(u64::from_le_bytes(row), &mut row);
                 read.expect("the ring stays among the rows");
             }
         })
@@ -114,16 +110,13 @@ impl Probe {
 
     /// The time per row within a batch.
     fn batch_ns(&self) -> u32 {
-        let mut at = 0;
-        let keys = (0..self.rows.min(PROBE_ROWS as u64)).map(|_| {
-            at = next(at, self.rows);
-            at
-        });
-        let keys: Vec<u64> = keys.collect();
-        let mut out = vec![0; keys.len() * self.shard.row_bytes()];
+        let rows = self.0.rows();
+        let ring = std::iter::successors(Some(0), |at| Some(next(*at, rows)));
+        let keys = Vec::from_iter(ring.skip(1).take(PROBE_ROWS.min(rows as usize)));
+        let mut out = vec![0; keys.len() * self.0.row_bytes()];
         let mut status = vec![0; keys.len()];
-        per_turn_ns(&self.shard, keys.len(), || {
-            let read = self.shard.read_batch(&keys, &mut out, &mut status);
+        per_turn_ns(&self.0, keys.len(), || {
+            let read = self.0.read_batch(&keys, &mut out, &mut status);
             read.expect("the ring stays among the rows");
         })
     }

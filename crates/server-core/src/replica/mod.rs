@@ -522,6 +522,11 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         if may_order && self.shard.order_seal(load, seals, now_ms, work) {
             self.propose(work);
         }
+        self.write_soon();
+    }
+
+    /// Has the store write its entries, although no request waits for them.
+    fn write_soon(&mut self) {
         if let Some(store) = &mut self.store {
             store.write_soon();
         }

@@ -175,16 +175,13 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             return;
         };
         moving.heard_ms = now_ms;
+        let may_begin = moving.phase == Phase::Probing && is_serving;
         match verdict {
-            Verdict::Empty if moving.phase == Phase::Probing && is_serving => {
+            Verdict::Empty if may_begin => {
                 moving.phase = Phase::Copying(held);
                 self.backups.push(Progress::of_joiner(node));
             }
-            Verdict::Kept(entries)
-                if moving.phase == Phase::Probing
-                    && moving.source == Source::AllRows
-                    && is_serving =>
-            {
+            Verdict::Kept(entries) if may_begin && moving.source == Source::AllRows => {
                 match self.shard.begin_catch_up(node, entries) {
                     Ok(base) => {
                         moving.source = Source::Changes(base);
@@ -231,11 +228,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         let is_silent = now_ms >= moving.heard_ms + JOINER_SILENCE.as_millis() as u64;
         let needs_changes =
             matches!(moving.source, Source::Changes(_)) && moving.stage < Stage::Filled;
-        if needs_changes
-            && !moving
-                .joiner
-                .is_some_and(|node| self.shard.has_changes_for(node))
-        {
+        let has_changes = |node| self.shard.has_changes_for(node);
+        if needs_changes && !moving.joiner.is_some_and(has_changes) {
             self.give_up("it has missed too much to catch up".into());
         } else if let Some(removal) = joiner.and_then(|joiner| joiner.removal.as_ref()) {
             self.give_up(removal.to_string());

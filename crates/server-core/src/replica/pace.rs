@@ -42,10 +42,8 @@ impl Pacer {
     /// together, and their threads would leave the serving threads a small share of the cores.
     #[doc(hidden)]
     pub async fn turn(&self) -> Option<SemaphorePermit<'_>> {
-        timeout(COPY_TURN_WAIT, self.turns.acquire())
-            .await
-            .ok()?
-            .ok()
+        let acquired = timeout(COPY_TURN_WAIT, self.turns.acquire()).await;
+        acquired.ok()?.ok()
     }
 
     /// Sets the limit.

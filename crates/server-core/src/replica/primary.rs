@@ -90,10 +90,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             };
             self.backups.push(backup);
         }
-        for removed in before
-            .iter()
-            .filter(|backup| may_return && !backup.is_joiner)
-        {
+        for removed in before.iter().filter(|b| may_return && !b.is_joiner) {
             self.shard.note_changes_for(removed.node);
         }
         self.shard
@@ -111,9 +108,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             self.shard.order_opening(now_ms, work);
             self.propose(work);
         }
-        if let Some(store) = &mut self.store {
-            store.write_soon();
-        }
+        self.write_soon();
         if is_current {
             return self.begin_serving();
         }
@@ -204,9 +199,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         };
         let parts = append.parts_with(shard.encoded_after(from), bytes_max);
         let copied = append.part.row_bytes();
-        if let Some(backup) = self
-            .backup_mut(node)
-            .filter(|b| b.asking == MemoryRequest::Due)
+        if let Some(backup) = self.backup_mut(node)
+            && backup.asking == MemoryRequest::Due
         {
             backup.asking = MemoryRequest::Sent;
         }
@@ -340,11 +334,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     }
 
     fn all_unreached_for(&self, time: Duration) -> Vec<NodeId> {
-        let live = || {
-            self.backups
-                .iter()
-                .filter(|b| !b.is_joiner && b.absence.is_none())
-        };
+        let is_live = |b: &&Progress| !b.is_joiner && b.absence.is_none();
+        let live = || self.backups.iter().filter(is_live);
         if live().count() > 1 && live().all(|b| b.silence.unreached_for() >= Some(time)) {
             live().map(|backup| backup.node).collect()
         } else {

@@ -181,9 +181,8 @@ impl Progress {
             self.absence.clone()
         } else if is_silent && is_awaited || silence.unheard >= BACKUP_IDLE_SILENCE {
             let is_reached = silence.unreached_for().is_none();
-            Some(Removal::Silent(
-                silence.refusal.clone().filter(|_| is_reached),
-            ))
+            let why = silence.refusal.clone().filter(|_| is_reached);
+            Some(Removal::Silent(why))
         } else if silence.stalled >= stall && is_awaited {
             Some(Removal::Stalled)
         } else {

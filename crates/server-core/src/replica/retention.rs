@@ -30,9 +30,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
 
     fn propose_unawaited(&mut self, work: &mut Work) {
         self.propose(work);
-        if let Some(store) = &mut self.store {
-            store.write_soon();
-        }
+        self.write_soon();
     }
 
     /// Lets the rows age, and removes some that have expired. Call it at every
@@ -95,15 +93,9 @@ pub fn evict<R: Rows, S: LogStore<R>, G: DerefMut<Target = Replica<R, S>>>(
         let sample = |(at, size): (usize, &u64)| {
             let mut shard = lock(at);
             let own = (EVICTION_SAMPLE_ROWS * size).div_ceil(rows);
-            let is_open = shard.may_remove(work);
-            is_open.then(|| {
-                (
-                    at,
-                    shard
-                        .shard
-                        .sample_ranks(policy, own, is_spared, now_ms, &mut ranks),
-                    0,
-                )
+            shard.may_remove(work).then(|| {
+                let now = (shard.shard).sample_ranks(policy, own, is_spared, now_ms, &mut ranks);
+                (at, now, 0)
             })
         };
         let mut open = Vec::from_iter(sizes.iter().enumerate().filter_map(sample));
@@ -115,15 +107,11 @@ pub fn evict<R: Rows, S: LogStore<R>, G: DerefMut<Target = Replica<R, S>>>(
         open.rotate_left(first);
         let before = evicted;
         while evicted < most && !open.is_empty() {
-            open.retain_mut(|(at, now, ends)| {
+            open.retain_mut(|&mut (at, now, ref mut ends)| {
                 if evicted < most {
-                    let cutoff = Cutoff {
-                        policy,
-                        now: *now,
-                        rank,
-                    };
+                    let cutoff = Cutoff { policy, now, rank };
                     let left = most - evicted;
-                    let swept = lock(*at).evict_rows(cutoff, left, is_spared, now_ms, work);
+                    let swept = lock(at).evict_rows(cutoff, left, is_spared, now_ms, work);
                     evicted += swept.rows;
                     *ends += u32::from(swept.has_ended);
                 }

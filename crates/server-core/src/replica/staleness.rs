@@ -18,12 +18,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             *last = held.min(*last);
             *last > self.shard.last()
         });
-        if self
-            .arrivals
-            .last()
-            .map_or(self.shard.last(), |(last, _)| *last)
-            < held
-        {
+        let noted = self.arrivals.last().map(|(last, _)| *last);
+        if noted.unwrap_or(self.shard.last()) < held {
             self.arrivals.push((held, now_ms));
         }
     }

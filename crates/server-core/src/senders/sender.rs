@@ -26,7 +26,7 @@ use crate::limits::{
     BACKUP_LOOK_INTERVAL, BACKUP_PROBE_AFTER, COMMIT_NEWS_DELAY, COPY_PIECE_BYTES_BESIDE_PUSHES,
     JOINER_SILENCE, MOVE_LOOK_INTERVAL, REPLICATION_FRAME_BYTES, RETRY_PAUSE,
 };
-use crate::replica::{Reply, Verdict};
+use crate::replica::{Removal, Reply, Verdict};
 use crate::tables::{MutableShard, Peer};
 
 /// The state of that task.
@@ -166,9 +166,7 @@ impl Sender {
             if message.bytes == 0 {
                 // The commit point usually travels with the next entries.
                 let news = message.omits_news.then_some(COMMIT_NEWS_DELAY);
-                let copy = message
-                    .has_joiner
-                    .then(|| due.saturating_duration_since(began));
+                let copy = has_joiner.then(|| due.saturating_duration_since(began));
                 match news.into_iter().chain(copy).min() {
                     Some(most) => with_news = self.sleep(most).await,
                     None => self.woken.notified().await,
@@ -285,8 +283,7 @@ impl Sender {
         let now_ms = now_ms();
         let mut confirmed = None;
         for reply in replies {
-            let local = table.places.get(reply.shard.0 as usize);
-            let Some(shard) = local.and_then(|local| local.mutable.as_ref()) else {
+            let Some(shard) = table.mutable_copy(reply.shard.0) else {
                 continue;
             };
             if matches!(
@@ -356,7 +353,6 @@ impl Sender {
             let now_ms = now_ms();
             let mut removals = Vec::new();
             let mut is_owed = false;
-
             let mut unreached = Vec::new();
             let can_be_deposed = self.catalogue.can_depose();
             self.each_shard(0, |index, shard| {
@@ -381,12 +377,10 @@ impl Sender {
             asked.retain(|_, at| clock::since(*at) < BACKUP_LOOK_INTERVAL);
             let awaits_map = !removals.is_empty();
             removals.retain(|(copy, _)| !asked.contains_key(&(copy.shard, copy.epoch)));
-            if let Some((_, why)) = removals.first() {
-                let why = why.to_string();
-                let sets =
-                    Vec::from_iter(removals.iter().map(|(copy, _)| (copy.shard, copy.epoch)));
-                self.remove(removals.into_iter().map(|r| r.0).collect(), &why)
-                    .await;
+            let (copies, reasons): (Vec<_>, Vec<_>) = removals.into_iter().unzip();
+            if let Some(why) = reasons.first() {
+                let sets = Vec::from_iter(copies.iter().map(|copy| (copy.shard, copy.epoch)));
+                self.remove(copies, why).await;
                 asked.extend(sets.into_iter().map(|set| (set, clock::now())));
             }
             let is_idle = !awaits_map && !is_owed && !self.is_sending.load(Ordering::Relaxed);
@@ -397,7 +391,7 @@ impl Sender {
         }
     }
 
-    async fn remove(&self, copies: Vec<CopyRemoval>, why: &str) {
+    async fn remove(&self, copies: Vec<CopyRemoval>, why: &Removal) {
         let Some(table) = self.engine.tables.get(self.table) else {
             return;
         };

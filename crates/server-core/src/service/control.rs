@@ -15,7 +15,9 @@ use mneme_proto::version::CLUSTER_VERSION_THIRD;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::caches::check_not_cache;
-use super::{Answer, Answered, Caller, RequestContext, Service, control_answer, malformed};
+use super::{
+    Answer, Answered, Caller, RequestContext, Service, answer_with_files, control_answer, malformed,
+};
 use crate::sharing::{Reader, Viewer};
 use crate::tables::{Table, access};
 
@@ -164,9 +166,7 @@ impl Service {
             NodeRequest::Traffic(asked) => self.answer_traffic(peer, asked).await?,
             NodeRequest::LastUse(tables) => self.answer_last_use(peer, tables).await?,
             NodeRequest::LocalHello { .. } => {
-                return Err(malformed(
-                    "a hello belongs at the start of a local connection",
-                ));
+                return Err(malformed("a hello must begin a local connection"));
             }
             NodeRequest::Scan { .. }
             | NodeRequest::Snapshot {
@@ -251,10 +251,8 @@ impl Service {
                 _permit: permit,
             }))
         };
-        Ok(Answer::new(
-            FrameKind::Control,
-            vec![self.in_background(reading).await?],
-        ))
+        let page = self.in_background(reading).await?;
+        Ok(Answer::new(FrameKind::Control, vec![page]))
     }
 
     async fn attach(
@@ -268,11 +266,7 @@ impl Service {
         let lease = Arc::clone(&self.engine.lease);
         // Opening files takes microseconds each, and there may be hundreds.
         let attaching = async move { sharing.attach(&lease, reader, &table, generation, &shards) };
-        let (answer, files) = self.in_background(attaching).await?;
-        Ok(Answer {
-            files,
-            ..control_answer(&answer)
-        })
+        self.in_background(attaching).await.map(answer_with_files)
     }
 
     /// Confirms that the node has fetched and applied the table's newest map. Fails without a
@@ -315,20 +309,17 @@ const fn attached_generation(request: &NodeRequest) -> Option<TableGeneration> {
 /// Whether the node knows the epochs and generation that a request names.
 fn knows_map(table: &Table, request: &NodeRequest) -> bool {
     let knows_roles = || shards_of(request).into_iter().all(|s| table.knows_role(s));
+    let knows = |(shard, epoch): &(ShardIndex, Epoch)| table.knows_epoch(shard.0, epoch.0);
     match request {
         NodeRequest::VoidSequence { .. } | NodeRequest::Scan { .. } => knows_roles(),
         NodeRequest::Snapshot { request, .. } => {
             let read = request.generation_read();
-            let shards = request.shards();
+            let is_here = |shard: u32| table.owns(shard.into()) && table.knows_epoch(shard, 0);
             read.is_none_or(|generation| table.knows_generation(generation))
-                && shards
-                    .iter()
-                    .all(|shard| table.owns((*shard).into()) && table.knows_epoch(*shard, 0))
+                && request.shards().into_iter().all(is_here)
                 && knows_roles()
         }
-        NodeRequest::OpenSessions { shards, .. } => shards
-            .iter()
-            .all(|(shard, epoch)| table.knows_epoch(shard.0, epoch.0)),
+        NodeRequest::OpenSessions { shards, .. } => shards.iter().all(knows),
         NodeRequest::LocateRows { generation, .. } => table.knows_generation(*generation),
         NodeRequest::ResolveSequence { shard, epoch, .. } => table.knows_epoch(shard.0, epoch.0),
         NodeRequest::Cache { request, .. } => {
@@ -344,7 +335,6 @@ fn knows_map(table: &Table, request: &NodeRequest) -> bool {
         NodeRequest::Rdma(RdmaRequest::Attach {
             generation, shards, ..
         }) => {
-            let knows = |(shard, epoch): &(ShardIndex, Epoch)| table.knows_epoch(shard.0, epoch.0);
             table.knows_generation(*generation) && (table.is_sealed() || shards.iter().all(knows))
         }
         _ => true,

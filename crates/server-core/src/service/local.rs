@@ -15,8 +15,8 @@ use tokio::sync::{mpsc, watch};
 
 use super::{Answer, Arrival, Caller, Service, malformed};
 use crate::limits::{PIECE_BYTES, RETRY_PAUSE};
-use crate::sharing::ViewId;
 use crate::sharing::tickets::LocalPeer;
+use crate::sharing::{ViewId, view_denied};
 
 /// Accepts connections for ever, and distributes them to the serving threads round-robin.
 pub(super) async fn distribute(
@@ -51,13 +51,11 @@ pub(super) async fn serve(service: &Rc<Service>, mut arrivals: mpsc::Receiver<Lo
         };
         let service = Rc::clone(service);
         let strangers = service.limits.strangers.clone();
-        let stranger = strangers.take(vec![Party::User(requests.user())]);
+        let user = requests.user();
+        let stranger = strangers.take(vec![Party::User(user)]);
         tokio::task::spawn_local(async move {
             let Some(stranger) = stranger.await else {
-                tracing::debug!(
-                    user = requests.user(),
-                    "a user has too many new connections"
-                );
+                tracing::debug!(user, "a user has too many new connections");
                 return;
             };
             let greeted = greet(&service, &mut requests).await;
@@ -93,27 +91,7 @@ async fn greet(
     let Some((_, kind, body)) = requests.first().await? else {
         return Ok(None);
     };
-    let hello = match kind {
-        FrameKind::Control => NodeRequest::from_bytes(&body).map_err(malformed),
-        _ => Err(Refusal::malformed(format!("{kind:?} before a hello"))),
-    };
-    let entered = match hello {
-        Ok(NodeRequest::LocalHello { ticket }) => {
-            match service
-                .limits
-                .local
-                .try_take(vec![Party::User(requests.user())])
-            {
-                Some(permit) => service.sharing.enter(&ticket).map(|p| (p, permit)),
-                None => Err(Refusal::unavailable(
-                    "the node serves as many local connections of this user as it may",
-                )),
-            }
-        }
-        Ok(other) => Err(Refusal::malformed(format!("{other:?} before a hello"))),
-        Err(refusal) => Err(refusal),
-    };
-    let (peer, permit) = match entered {
+    let (peer, permit) = match authenticate(service, requests.user(), kind, &body) {
         Ok(entered) => entered,
         Err(refusal) => {
             service.engine.metrics.refused(&refusal);
@@ -121,17 +99,35 @@ async fn greet(
             return Ok(None);
         }
     };
-    let session = NodeResponse::LocalSession {
-        session: peer.token,
-    }
-    .to_bytes();
-    let greeting = requests.answer(FrameKind::Control, vec![session], &[]);
+    let session = peer.token;
+    let hello = NodeResponse::LocalSession { session }.to_bytes();
+    let greeting = requests.answer(FrameKind::Control, vec![hello], &[]);
     if let Err(error) = greeting.await {
         service.sharing.leave(&peer);
         return Err(error);
     }
     service.busy.begin();
     Ok(Some((peer, permit)))
+}
+
+/// Checks the first frame of a connection from the Unix user `user`, and takes a permit for it.
+fn authenticate(
+    service: &Service,
+    user: u32,
+    kind: FrameKind,
+    body: &[u8],
+) -> Result<(LocalPeer, FairPermit), Refusal> {
+    if kind != FrameKind::Control {
+        return Err(malformed(format!("{kind:?} before a hello")));
+    }
+    let request = NodeRequest::from_bytes(body).map_err(malformed)?;
+    let NodeRequest::LocalHello { ticket } = request else {
+        return Err(malformed(format!("{request:?} before a hello")));
+    };
+    let permit = service.limits.local.try_take(vec![Party::User(user)]);
+    let why = "the node serves as many local connections of this user as it may";
+    let permit = permit.ok_or_else(|| Refusal::unavailable(why))?;
+    Ok((service.sharing.enter(&ticket)?, permit))
 }
 
 async fn serve_connection(
@@ -198,11 +194,7 @@ async fn keep_view(
         has_view = async { is_denied.wait_for(|is| *is).await.is_ok() } => has_view,
     };
     if has_view {
-        let refusal = Refusal::permission_denied(
-            peer.certificate.qualified().to_string(),
-            "read its view any more",
-        );
-        requests.refuse(&refusal).await?;
+        requests.refuse(&view_denied(&peer.certificate)).await?;
         requests.next().await?;
     }
     Ok(())

@@ -40,10 +40,8 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use zerocopy::FromBytes;
 
-use crate::engine::pull;
 use crate::engine::pull_frame::FrameReader;
-use crate::engine::push;
-use crate::engine::{Engine, Scratch, Sent, load_of, sums};
+use crate::engine::{Engine, Scratch, Sent, load_of, pull, push, sums};
 use crate::gate::RequestScheduler;
 use crate::limits::{
     GATHER_COST_PART, GATHER_PIECE_BYTES, LOCAL_CONNECTIONS_MAX, LOCAL_STRANGERS_MAX,
@@ -53,8 +51,7 @@ use crate::metrics::ThreadMetrics;
 use crate::resources::tcp_connections_max;
 use crate::sharing::SharedRegions;
 use crate::sharing::tickets::LocalPeer;
-use crate::tables::Table;
-use crate::tables::access;
+use crate::tables::{Table, access};
 
 use admission::{Admissions, RequestContext};
 pub use background::Background;
@@ -167,7 +164,6 @@ async fn serve(listeners: Listeners, resources: Resources) {
         sharing: resources.sharing,
         background: resources.background,
         runtime: resources.runtime,
-
         admissions: Admissions::start(listeners.fair_service),
         busy,
     });
@@ -239,12 +235,10 @@ impl Service {
             FrameKind::Load => self.load(context, body).await,
             FrameKind::Fill => self.fill(context, &body).await,
             FrameKind::Control => self.control(context, &body).await,
-            FrameKind::Pulled | FrameKind::Pushed | FrameKind::Refused => Err(Refusal::malformed(
-                format!("{kind:?} is an answer, not a request"),
-            )),
-            FrameKind::Member => Err(Refusal::malformed(
-                "catalogue members speak to each other, and so do nodes",
-            )),
+            FrameKind::Pulled | FrameKind::Pushed | FrameKind::Refused => {
+                Err(malformed(format!("{kind:?} is an answer, not a request")))
+            }
+            FrameKind::Member => Err(malformed("clients may not send Member frames")),
         };
         answered.map(Some)
     }
@@ -441,12 +435,9 @@ impl Caller<'_> {
 
     /// The caller's session on the local socket, or a refusal if it used another transport.
     fn local(&self) -> Result<&LocalPeer, Refusal> {
-        self.local.ok_or_else(|| {
-            Refusal::mode(
-                "reading regions in place",
-                "it takes a connection to the node's local socket",
-            )
-        })
+        let why = "it needs a connection to the node's local socket";
+        let refusal = || Refusal::mode("reading regions in place", why);
+        self.local.ok_or_else(refusal)
     }
 }
 
@@ -476,6 +467,18 @@ fn kind_word(kind: FrameKind) -> &'static str {
 
 fn control_answer(answer: &NodeResponse) -> Answer {
     Answer::new(FrameKind::Control, vec![answer.to_bytes()])
+}
+
+fn answer_with_files((response, files): (NodeResponse, Vec<OwnedFd>)) -> Answer {
+    let answer = control_answer(&response);
+    Answer { files, ..answer }
+}
+
+/// Refuses a control request over a path that is not encrypted, because the answers to such
+/// requests contain secrets: tickets and rkeys.
+fn unencrypted_control(path: &str) -> Refusal {
+    let why = "it is not encrypted: send it over QUIC";
+    Refusal::mode(format!("a control request over {path}"), why)
 }
 
 fn malformed(error: impl ToString) -> Refusal {

@@ -16,7 +16,7 @@ use mneme_proto::traffic::TrafficPath;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::unbounded_channel;
 
-use super::{Arrival, Caller, Service};
+use super::{Arrival, Caller, Service, unencrypted_control};
 use crate::sharing::rdma::{DeviceWork, FrameThread, RdmaSharing, Wanted};
 use crate::tables::Table;
 
@@ -40,11 +40,7 @@ async fn serve_request(service: Rc<Service>, certificate: Arc<Certificate>, fram
         let body = frame.body.clone();
         return frame.answer(FrameKind::Control, vec![body]);
     } else if frame.kind == FrameKind::Control {
-        // Refused, because answers to control requests contain secrets: tickets and rkeys.
-        let refusal = Refusal::mode(
-            "a control request over RDMA",
-            "it is not encrypted: send it over QUIC",
-        );
+        let refusal = unencrypted_control("RDMA");
         return frame.answer(FrameKind::Refused, vec![refusal.to_bytes()]);
     }
     let caller = Caller {
@@ -122,10 +118,8 @@ impl Service {
                 .await
             }
             RdmaRequest::Close { session } => {
-                self.in_device(DeviceWork::Pairs, move |rdma| {
-                    Ok(rdma.close((&peer.qualified(), session)))
-                })
-                .await
+                let close = move |rdma: &RdmaSharing| Ok(rdma.close((&peer.qualified(), session)));
+                self.in_device(DeviceWork::Pairs, close).await
             }
         }
     }

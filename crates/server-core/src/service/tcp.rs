@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 
 use super::admission::ThreadTenant;
 use super::pulls::{Declined, answer_kind};
-use super::{Answer, Arrival, Caller, RequestContext, Service};
+use super::{Answer, Arrival, Caller, RequestContext, Service, unencrypted_control};
 
 /// Serves the connections that are assigned to this thread.
 pub(super) async fn serve(service: &Rc<Service>, mut arrivals: mpsc::Receiver<TcpArrival>) {
@@ -125,11 +125,7 @@ async fn serve_connection(
             return Ok(());
         };
         if kind == FrameKind::Control && !requests.is_encrypted() {
-            // Refused, because control answers contain secrets: tickets and rkeys.
-            let refusal = Refusal::mode(
-                "a control request over TCP in the clear",
-                "it is not encrypted: send it over QUIC",
-            );
+            let refusal = unencrypted_control("TCP in the clear");
             requests.refuse(&refusal).await?;
             continue;
         }
@@ -215,15 +211,14 @@ impl Service {
 
     /// Issues a ticket for one connection in the clear.
     pub(super) fn tcp_ticket(&self, caller: Caller<'_>) -> Result<NodeResponse, Refusal> {
-        let tickets = self.tcp_tickets.as_ref().ok_or_else(|| Refusal::Mode {
-            mode: "TCP without encryption".into(),
-            why: "this node was not started with --tcp clear".into(),
-        })?;
-        match tickets.issue(caller.certificate, clock::now()) {
-            Some(ticket) => Ok(NodeResponse::TcpTicket { ticket }),
-            None => Err(Refusal::Unavailable {
-                why: "this client has too many unused tickets".into(),
-            }),
-        }
+        let Some(tickets) = &self.tcp_tickets else {
+            let why = "this node was not started with --tcp clear";
+            return Err(Refusal::mode("TCP without encryption", why));
+        };
+        let exhausted = || Refusal::unavailable("this client has too many unused tickets");
+        let ticket = tickets
+            .issue(caller.certificate, clock::now())
+            .ok_or_else(exhausted)?;
+        Ok(NodeResponse::TcpTicket { ticket })
     }
 }

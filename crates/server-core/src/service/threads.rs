@@ -76,12 +76,9 @@ impl Threads {
         let (resources, wanted) = oneshot::channel();
         let serving = (0..listen.threads).map(ServingThread::spawn);
         let serving = serving.collect::<io::Result<Vec<_>>>()?;
+        let workers = serving.len().div_ceil(SERVING_THREADS_PER_HANDSHAKE_THREAD);
         let handshakes = Builder::new_multi_thread()
-            .worker_threads(
-                listen
-                    .threads
-                    .div_ceil(SERVING_THREADS_PER_HANDSHAKE_THREAD),
-            )
+            .worker_threads(workers)
             .thread_name("mneme-handshake")
             .enable_all()
             .build()?;
@@ -104,13 +101,10 @@ impl Threads {
     /// # Errors
     /// [`NetError`] if the endpoint cannot be bound or the listening thread has ended.
     pub fn bound(&self) -> Result<Bound, NetError> {
-        self.bound.recv().unwrap_or_else(|_| {
-            let source = io::Error::other("the listening thread ended");
-            Err(NetError::Socket {
-                addr: self.addr,
-                source,
-            })
-        })
+        self.bound.recv().map_err(|_| NetError::Socket {
+            addr: self.addr,
+            source: io::Error::other("the listening thread ended"),
+        })?
     }
 
     /// Starts serving. The threads stop when the returned sender is used or dropped.

@@ -165,9 +165,8 @@ impl Service {
             tables.retain(|id| engine.tables.get(*id).is_some_and(may_read));
             let mut all = engine.traffic.last_use(tables);
             for (id, last) in &mut all {
-                last.has_views = !sharing
-                    .view_holders(|viewed| viewed.id == *id, true)
-                    .is_empty();
+                let holders = sharing.view_holders(|viewed| viewed.id == *id, true);
+                last.has_views = !holders.is_empty();
             }
             Ok(NodeResponse::LastUse(all))
         })
@@ -186,10 +185,8 @@ impl Service {
         let peer = peer.clone();
         self.in_background(async move {
             let granted = |id, level| {
-                engine
-                    .tables
-                    .get(id)
-                    .filter(|table| access::may(&peer, table, level))
+                let table = engine.tables.get(id)?;
+                access::may(&peer, &table, level).then_some(table)
             };
             let own = peer.qualified();
             Ok(match request {

@@ -9,7 +9,7 @@ use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
 use tokio::time::timeout;
 
-use super::{Answer, Answered, Caller, Service, control_answer};
+use super::{Answered, Caller, Service, answer_with_files};
 use crate::limits::CLIENT_LEASE;
 use crate::sharing::{ViewId, Viewer};
 use crate::tables::{Table, access};
@@ -25,11 +25,7 @@ impl Service {
         let sharing = Arc::clone(&self.sharing);
         let table = Arc::clone(table);
         let opening = async move { sharing.open_view(viewer, &table, generation, &shards) };
-        let (answer, files) = self.in_background(opening).await?;
-        Ok(Answer {
-            files,
-            ..control_answer(&answer)
-        })
+        self.in_background(opening).await.map(answer_with_files)
     }
 
     /// Ends the caller's view that has this lease, if there is one.
@@ -38,9 +34,8 @@ impl Service {
         caller: Caller<'_>,
         lease: u64,
     ) -> Result<NodeResponse, Refusal> {
-        let view = self
-            .sharing
-            .close_view(&ViewId::of_lease(caller.certificate, lease));
+        let id = ViewId::of_lease(caller.certificate, lease);
+        let view = self.sharing.close_view(&id);
         let free = async move {
             block_in_place(|| drop(view));
             Ok(NodeResponse::Done)

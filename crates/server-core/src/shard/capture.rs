@@ -128,8 +128,7 @@ impl<R: Rows> Shard<R> {
     #[cold]
     pub(super) fn apply_captured(&mut self, effects: &Effects) {
         self.captures.retain(|capture| !capture.saved.is_closed());
-        let mut slots = Vec::new();
-        self.rows.locate_each(&effects.local_keys, &mut slots);
+        let mut slots = self.slots_of(&effects.local_keys);
         self.save(&effects.local_keys, &slots);
         effects.apply(&mut self.rows);
         if !effects.removes && slots.contains(&None) {

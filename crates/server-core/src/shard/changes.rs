@@ -57,15 +57,12 @@ impl<R: Rows> Shard<R> {
 
     /// Notes all changes from now on, for the copy on `node`.
     pub(crate) fn note_changes_for(&mut self, node: NodeId) {
-        let since = self.recent_entries().collect();
-        self.changes.insert(
-            node,
-            Changes {
-                since,
-                epoch: self.epoch,
-                ..Changes::default()
-            },
-        );
+        let changes = Changes {
+            since: self.recent_entries().collect(),
+            epoch: self.epoch,
+            ..Changes::default()
+        };
+        self.changes.insert(node, changes);
     }
 
     /// Forgets the changes of the nodes that `is_away` rejects.
@@ -81,8 +78,7 @@ impl<R: Rows> Shard<R> {
     /// Notes effects that were just applied.
     #[cold]
     pub(super) fn note_changes(&mut self, effects: &Effects) {
-        let mut slots = Vec::new();
-        self.rows.locate_each(&effects.local_keys, &mut slots);
+        let slots = self.slots_of(&effects.local_keys);
         let most = (self.rows.len() / NOTED_DELETIONS_PART).max(limit!(NOTED_DELETIONS_MIN));
         self.changes.retain(|_, changes| {
             for (local_key, slot) in effects.local_keys.iter().zip(&slots) {
@@ -136,20 +132,17 @@ impl<R: Rows> Shard<R> {
         let Some(first) = cursor.checked_sub(changes.deleted_before) else {
             let end = changes.deleted_before.min(cursor + most as u64);
             let keys = &changes.deleted[cursor as usize..end as usize];
-            let mut slots = Vec::new();
-            self.rows.locate_each(keys, &mut slots);
+            let slots = self.slots_of(keys);
             let absent = keys.iter().zip(slots).filter(|(_, slot)| slot.is_none());
             effects.local_keys.extend(absent.map(|(key, _)| key));
             effects.removes = true;
             return Some(end);
         };
         let mut slots = changes.slots_from(first);
-        for slot in slots
-            .by_ref()
-            .take(most)
-            .filter(|slot| self.rows.is_used(*slot))
-        {
-            self.add_rows(slot, 1, effects);
+        for slot in slots.by_ref().take(most) {
+            if self.rows.is_used(slot) {
+                self.add_rows(slot, 1, effects);
+            }
         }
         self.add_usages(effects);
         slots.next().map(|slot| changes.deleted_before + slot)

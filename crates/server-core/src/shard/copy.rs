@@ -8,7 +8,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mneme_proto::ids::{Epoch, LogIndex, TableGeneration};
+use mneme_memory::Slot;
+use mneme_proto::ids::{Epoch, LogIndex};
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -201,10 +202,7 @@ impl Applied {
             epoch: Epoch(head.epoch.get()),
             index: LogIndex(head.index.get()),
             time_ms: head.time_ms.get(),
-            seals: seals
-                .iter()
-                .map(|load| TableGeneration(load.get()))
-                .collect(),
+            seals: seals.iter().map(|load| load.get().into()).collect(),
             sessions: Sessions::of_parts(sessions.iter().map(session), notes),
             retained,
         })
@@ -256,13 +254,17 @@ impl<R: Rows> Shard<R> {
             })
     }
 
+    /// The slot of each local key that has a row.
+    pub(super) fn slots_of(&self, local_keys: &[u64]) -> Vec<Option<Slot>> {
+        let mut slots = Vec::new();
+        self.rows.locate_each(local_keys, &mut slots);
+        slots
+    }
+
     pub(super) fn add_usages(&self, effects: &mut Effects) {
         if self.rows.usage_bytes() > 0 {
-            let mut slots = Vec::new();
-            self.rows.locate_each(&effects.local_keys, &mut slots);
-            effects
-                .usages
-                .extend(slots.iter().flatten().map(|slot| self.rows.usage(*slot)));
+            let slots = self.slots_of(&effects.local_keys).into_iter().flatten();
+            (effects.usages).extend(slots.map(|slot| self.rows.usage(slot)));
         }
     }
 

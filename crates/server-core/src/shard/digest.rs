@@ -30,11 +30,8 @@ impl<R: Rows> Shard<R> {
     /// followed. Up to `points_max` positions are kept.
     #[doc(hidden)]
     pub fn begin_digest(&mut self, points_max: usize) {
-        if self
-            .digest
-            .as_ref()
-            .is_none_or(|digest| digest.points.len() == 1)
-        {
+        let current = self.digest.as_ref();
+        if current.is_none_or(|digest| digest.points.len() == 1) {
             self.digest = Some(Box::new(RunningDigest {
                 cursor: Some(0),
                 points_max,
@@ -46,17 +43,15 @@ impl<R: Rows> Shard<R> {
     /// Sums the next rows. Returns false if none were left.
     #[doc(hidden)]
     pub fn advance_digest(&mut self) -> bool {
-        let Some(cursor) = self.digest.as_ref().and_then(|digest| digest.cursor) else {
+        let most = self.rows_in(CAPTURED_BYTES_AT_ONCE).min(ROWS_PER_COPY);
+        let Some(digest) = &mut self.digest else {
+            return false;
+        };
+        let Some(cursor) = digest.cursor else {
             return false;
         };
         let mut keys = Vec::new();
-        let most = self.rows_in(CAPTURED_BYTES_AT_ONCE).min(ROWS_PER_COPY);
-        let next = self
-            .rows
-            .each_from(cursor, most, &mut |key, _, _| keys.push(key));
-        self.digest
-            .iter_mut()
-            .for_each(|digest| digest.cursor = next);
+        digest.cursor = (self.rows).each_from(cursor, most, &mut |key, _, _| keys.push(key));
         self.correct_digest(&keys, 0);
         true
     }
@@ -72,10 +67,8 @@ impl<R: Rows> Shard<R> {
     /// Sets the end of the digest unless it has one, so that its rows are read again after that.
     #[doc(hidden)]
     pub fn keep_digest(&mut self, until_ms: u64) {
-        if let Some(digest) = self
-            .digest
-            .as_mut()
-            .filter(|digest| digest.cursor.is_none())
+        if let Some(digest) = &mut self.digest
+            && digest.cursor.is_none()
         {
             digest.until_ms.get_or_insert(until_ms);
         }
@@ -90,22 +83,18 @@ impl<R: Rows> Shard<R> {
     /// What the rows of `local_keys` contribute to the digest.
     #[cold]
     pub(super) fn digest_of(&self, local_keys: &[u64]) -> u64 {
-        let end = self
-            .digest
-            .as_ref()
-            .map_or(0, |digest| digest.cursor.unwrap_or(u64::MAX));
-        let mut slots = Vec::new();
+        let digest = self.digest.as_ref();
+        let end = digest.map_or(0, |digest| digest.cursor.unwrap_or(u64::MAX));
+        let slots = self.slots_of(local_keys);
         let mut row = vec![0; self.rules.row_bytes];
         let mut state = vec![0; self.rules.state_bytes];
-        self.rows.locate_each(local_keys, &mut slots);
         let hashes = local_keys.iter().zip(slots).filter_map(|(key, slot)| {
             let slot = slot.filter(|slot| slot.number() < end)?;
             self.rows.read(slot, &mut row, &mut state);
             let id = self.rows.ids().get(*key).unwrap_or_default();
             let crc = crc32c_append(crc32c_append(crc32c(&row), &state), id.as_bytes());
-            Some(mix64(
-                mix64(*key).wrapping_add(self.rows.usage(slot).0) ^ u64::from(crc),
-            ))
+            let usage = self.rows.usage(slot).0;
+            Some(mix64(mix64(*key).wrapping_add(usage) ^ u64::from(crc)))
         });
         hashes.fold(0, u64::wrapping_add)
     }
@@ -121,9 +110,8 @@ impl<R: Rows> Shard<R> {
             if digest.points.len() == digest.points_max {
                 digest.points.pop_front();
             }
-            digest
-                .points
-                .push_back((self.applied.index, self.rows.len(), digest.sum));
+            let point = (self.applied.index, self.rows.len(), digest.sum);
+            digest.points.push_back(point);
         }
     }
 }

@@ -299,11 +299,8 @@ impl Effects {
     pub(super) fn read(&mut self, count: usize, removes: bool, bytes: &[u8]) {
         let (local_keys, rows) = bytes.split_at(count * 8);
         let (local_keys, _) = local_keys.as_chunks::<8>();
-        self.local_keys.extend(
-            local_keys
-                .iter()
-                .map(|local_key| u64::from_le_bytes(*local_key)),
-        );
+        let local_keys = local_keys.iter().map(|bytes| u64::from_le_bytes(*bytes));
+        self.local_keys.extend(local_keys);
         self.removes = removes;
         if removes || rows.is_empty() {
             return;

@@ -174,8 +174,7 @@ impl Entry {
     /// The entry's epoch and index.
     #[must_use]
     pub const fn id(&self) -> EntryId {
-        let epoch = self.epoch;
-        let index = self.index;
+        let Self { epoch, index, .. } = *self;
         EntryId { epoch, index }
     }
 
@@ -241,9 +240,7 @@ impl Entry {
         let row_bytes = head.row_bytes.get();
         let state_bytes = head.state_bytes.get();
         if rows > FRAME_KEYS_MAX as usize || row_bytes > ROW_BYTES_MAX {
-            return Err(damaged(
-                "it has more rows, or larger ones, than a push may have",
-            ));
+            return Err(damaged("its rows exceed the limits of a push"));
         }
         if head.removes > 1 || head.zero != [0; 2] || text_bytes > REFUSED_TEXT_BYTES_MAX {
             return Err(damaged("it has fields of no known meaning"));

@@ -105,12 +105,10 @@ impl Shard<MutableWriter> {
     #[doc(hidden)]
     pub fn check_state_of(&self, rules: &TableRules) -> Result<(), Refusal> {
         if rules.state_bytes == self.rules.state_bytes {
-            Ok(())
-        } else {
-            Err(Refusal::unavailable(
-                "the table is being given its optimizer",
-            ))
+            return Ok(());
         }
+        let why = "the table is being given its optimizer";
+        Err(Refusal::unavailable(why))
     }
 
     /// Switches to the store `rows`, which must have the same rows, and returns the old store. The

@@ -543,10 +543,8 @@ impl<R: Rows> Shard<R> {
         };
         if !self.waiting.is_empty() {
             self.waiting.map();
-            if let Some(index) = self
-                .waiting
-                .settles(session, sequence)
-                .filter(|_| sequence > 0)
+            if let Some(index) = self.waiting.settles(session, sequence)
+                && sequence > 0
             {
                 return Ok(Some(Ordered::InFlight(index)));
             }

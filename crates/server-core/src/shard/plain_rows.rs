@@ -8,6 +8,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::retention::Usage;
 
 use super::rows::{Rows, TakeRow};
+use crate::limits::check_limit;
 
 /// Row and state of each key.
 #[derive(Debug, Default)]
@@ -58,11 +59,7 @@ impl Rows for PlainRows {
     }
 
     fn locate_each(&self, local_keys: &[u64], slots: &mut Vec<Option<Slot>>) {
-        let slot = |local_key: &u64| {
-            self.slots
-                .contains_key(local_key)
-                .then_some(Slot::hint(*local_key))
-        };
+        let slot = |local_key: &u64| self.slots.get(local_key).map(|_| Slot::hint(*local_key));
         slots.clear();
         slots.extend(local_keys.iter().map(slot));
     }
@@ -76,25 +73,13 @@ impl Rows for PlainRows {
     }
 
     fn reserve(&mut self, rows: u64) -> Result<(), Refusal> {
-        let used = self.slots.len() as u64;
-        match self.room {
-            Some(limit) if limit < used + rows => Err(Refusal::Limit {
-                what: "rows".into(),
-                asked: rows,
-                used,
-                limit,
-            }),
-            _ => Ok(()),
-        }
+        check_limit("rows", rows, self.len(), self.room.unwrap_or(u64::MAX))
     }
 
     fn set(&mut self, local_key: u64, _hint: Option<Slot>, row: &[u8], state: &[u8]) -> Slot {
         self.slots.insert(local_key, (row.to_vec(), state.to_vec()));
-        let used = self.slots.len() as u64;
-        assert!(
-            self.room.is_none_or(|limit| used <= limit),
-            "memory was reserved when the row was ordered"
-        );
+        let fits = self.room.is_none_or(|limit| self.len() <= limit);
+        assert!(fits, "memory was reserved when the row was ordered");
         Slot::hint(local_key)
     }
 

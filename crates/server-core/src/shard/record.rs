@@ -82,10 +82,7 @@ pub(super) fn check(what: &'static str, known: u16, record: &[u8]) -> Result<(),
         return Err(FormatError::damaged(what, "its checksum is another"));
     }
     if prefix.zero != 0 {
-        return Err(FormatError::damaged(
-            what,
-            "it has fields of no known meaning",
-        ));
+        return Err(FormatError::damaged(what, "a reserved field is not zero"));
     }
     Ok(())
 }

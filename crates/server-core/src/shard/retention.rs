@@ -110,11 +110,8 @@ impl<R: Rows> Shard<R> {
     /// times a second, so a long gap means a pause or outage, and is capped so that rows do not
     /// age.
     pub(super) fn time_at(&mut self, now_ms: u64) -> u64 {
-        let gap_ms_max = self
-            .rules
-            .retention
-            .ttl_ms
-            .map_or(u64::MAX, |_| AGEING_GAP_MS_MAX);
+        let ttl_ms = self.rules.retention.ttl_ms;
+        let gap_ms_max = ttl_ms.map_or(u64::MAX, |_| AGEING_GAP_MS_MAX);
         self.time.at(now_ms, self.last_ms(), gap_ms_max)
     }
 

@@ -7,7 +7,7 @@
 
 use mneme_memory::Charge;
 use mneme_proto::mix64::mix64;
-use mneme_proto::refusal::Refusal;
+use mneme_proto::refusal::{POOL_BYTES, Refusal};
 
 use super::rows::Rows;
 use super::rules::TableRules;
@@ -45,9 +45,7 @@ impl Sketch {
         let bytes = Self::bytes_for(rules);
         let _charge = rows.charge(bytes).map_err(|mut refusal| {
             if let Refusal::Limit { what, .. } = &mut refusal {
-                *what =
-                    "bytes of the node's pool for the table's sketch (lower its --sketch-bytes)"
-                        .into();
+                *what = format!("{POOL_BYTES} for the table's sketch (lower its --sketch-bytes)");
             }
             refusal
         })?;

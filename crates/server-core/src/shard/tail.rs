@@ -13,13 +13,12 @@ use super::rows::{Capacity, Rows};
 use super::sketch::is_admitted;
 use super::waiting::{PendingEffect, Waiting};
 use super::work::Work;
-use super::{Shard, Unfit};
+use super::{Applied, Shard, Unfit};
 
 impl<R: Rows> Shard<R> {
     /// The last applied entry.
     pub fn applied(&self) -> EntryId {
-        let epoch = self.applied.epoch;
-        let index = self.applied.index;
+        let Applied { epoch, index, .. } = self.applied;
         EntryId { epoch, index }
     }
 
@@ -92,10 +91,8 @@ impl<R: Rows> Shard<R> {
 
     /// Reduces `local_keys` to those for which a push of `mode` would now insert a row.
     pub(crate) fn keep_new(&mut self, local_keys: &mut Vec<u64>, mode: PushMode) {
-        let mut slots = Vec::new();
-        self.rows.locate_each(local_keys, &mut slots);
+        let mut slots = self.slots_of(local_keys).into_iter();
         self.waiting.map();
-        let mut slots = slots.into_iter();
         let sketch = self.upkeep.sketch.as_ref();
         local_keys.retain(|local_key| {
             let is_new = match (self.waiting.row(*local_key), slots.next().flatten()) {
@@ -142,9 +139,8 @@ impl<R: Rows> Shard<R> {
         let found = work.entry.index;
         let epoch = work.entry.epoch;
         if epoch > self.epoch {
-            let current = self.epoch;
             return Err(Unfit::Epoch {
-                current,
+                current: self.epoch,
                 found: epoch,
             });
         }

@@ -129,11 +129,8 @@ impl Waiting {
         } else if !self.rows.is_empty() {
             // A busy shard always has a waiting entry, so the map must shrink entry by entry.
             for local_key in &entry.effects.local_keys {
-                if self
-                    .rows
-                    .get(local_key)
-                    .is_some_and(|by| by.0 == entry.index.0)
-                {
+                let last_change = self.rows.get(local_key);
+                if last_change.is_some_and(|(index, _)| *index == entry.index.0) {
                     self.rows.remove(local_key);
                 }
             }

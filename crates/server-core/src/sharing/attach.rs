@@ -11,6 +11,7 @@ use mneme_proto::refusal::Refusal;
 
 use super::SharedRegions;
 use crate::clock::Lease;
+use crate::limits::check_limit;
 use crate::sharing::client_leases::SessionNumber;
 use crate::tables::{Source, Table};
 
@@ -40,13 +41,8 @@ impl SharedRegions {
         shards: &[ShardIndex],
     ) -> Result<(NodeResponse, Vec<OwnedFd>), Refusal> {
         table.check_restored()?;
-        if shards.len() > LOCAL_FILES_MAX {
-            return Err(Refusal::too_large(
-                "shards attached by one request",
-                shards.len() as u64,
-                LOCAL_FILES_MAX as u64,
-            ));
-        }
+        let what = "shards attached by one request";
+        check_limit(what, shards.len() as u64, 0, LOCAL_FILES_MAX as u64)?;
         let (Reader::Local(session) | Reader::Pool(session)) = reader;
         let is_local = matches!(reader, Reader::Local(_));
         // Read this first, so that the client can detect a drain that starts during the attach.
@@ -61,10 +57,8 @@ impl SharedRegions {
                 Source::Mutable(mutable) => {
                     moment.check_lease()?;
                     let core = mutable.core();
-                    (
-                        self.pools.describe_mutable(core.rows()),
-                        core.rows().region().cloned(),
-                    )
+                    let rows = core.rows();
+                    (self.pools.describe_mutable(rows), rows.region().cloned())
                 }
                 Source::Sealed(sealed) => {
                     (self.pools.describe_sealed(sealed), sealed.region().cloned())
@@ -75,11 +69,8 @@ impl SharedRegions {
                 let coherence = memory.pool().spec().coherence();
                 memory.is_shared() && (is_local || coherence.reaches_hosts(is_sealed))
             });
-            let file = memory
-                .as_deref()
-                .filter(|_| is_local)
-                .map(file_of)
-                .transpose()?;
+            let passed = memory.as_deref().filter(|_| is_local);
+            let file = passed.map(file_of).transpose()?;
             if memory.is_some() {
                 let header = || match source {
                     Source::Mutable(mutable) => mutable.reader.header(),

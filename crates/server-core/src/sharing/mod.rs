@@ -18,12 +18,13 @@ use mneme_memory::{RegionHeader, RegionState, SealedShard};
 use mneme_net::{Certificate, Principal};
 use mneme_proto::control::NodeResponse;
 use mneme_proto::ids::{RegionId, ShardIndex, TableId};
+use mneme_proto::map::Medium;
 use mneme_proto::refusal::Refusal;
 use rustc_hash::FxHashMap;
 use tokio::sync::{Notify, watch};
 
 use crate::clock::now_ms;
-use crate::limits::REGIONS_PER_SESSION_MAX;
+use crate::limits::{REGIONS_PER_SESSION_MAX, check_limit};
 use crate::pools::Pools;
 use crate::sharing::client_leases::{ClientLeases, LeaseFigures, SessionNumber};
 use crate::sharing::pool_sessions::PoolSessions;
@@ -32,7 +33,7 @@ use crate::sharing::tickets::{LocalPeer, Tickets, Token};
 use crate::tables::MutableShard;
 
 pub use attach::Reader;
-pub(crate) use views::{ViewId, Viewer};
+pub(crate) use views::{ViewId, Viewer, view_denied};
 
 /// The state of everything that a node shares with clients. A dropped region that no client has
 /// attached is released at once.
@@ -85,10 +86,6 @@ impl Dropped {
     }
 }
 
-fn token() -> Token {
-    mneme_host::random()
-}
-
 impl SharedRegions {
     /// Shares the regions of `pools`. `socket` names the local socket; `None` disables local
     /// access.
@@ -121,7 +118,7 @@ impl SharedRegions {
         let socket = self.socket.clone().ok_or_else(|| {
             Refusal::mode("local access", "this node was started with --no-local")
         })?;
-        let ticket = token();
+        let ticket = mneme_host::random();
         lock(&self.tickets).issue(certificate, ticket, now_ms());
         Ok(NodeResponse::LocalAccess { socket, ticket })
     }
@@ -133,7 +130,7 @@ impl SharedRegions {
     /// [`Refusal::PermissionDenied`] if the token is unknown, used or expired, or there are too
     /// many sessions.
     pub fn enter(&self, shown: &Token) -> Result<LocalPeer, Refusal> {
-        let peer = lock(&self.tickets).enter(shown, token(), now_ms());
+        let peer = lock(&self.tickets).enter(shown, mneme_host::random(), now_ms());
         peer.ok_or_else(|| Refusal::PermissionDenied {
             principal: "the holder of an unknown or used ticket".into(),
             action: "use the node's local socket: ask the node for a new one".into(),
@@ -150,20 +147,13 @@ impl SharedRegions {
     /// # Errors
     /// [`Refusal::Mode`] where no pool is shared with other hosts; [`Refusal::Limit`].
     pub fn pool_access(&self, peer: &Principal) -> Result<NodeResponse, Refusal> {
-        if !self
-            .pools
-            .media()
-            .iter()
-            .any(|medium| medium.coherence.reaches_hosts(true))
-        {
-            return Err(Refusal::mode(
-                "reading a shared pool",
-                "no pool of this node has coherence=sealed-only or multi-host",
-            ));
+        let is_shared = |medium: &Medium| medium.coherence.reaches_hosts(true);
+        if !self.pools.media().iter().any(is_shared) {
+            let why = "no pool of this node has coherence=sealed-only or multi-host";
+            return Err(Refusal::mode("reading a shared pool", why));
         }
-        let session = lock(&self.pool_sessions)
-            .open(peer, mneme_host::random(), now_ms())?
-            .0;
+        let SessionNumber(session) =
+            lock(&self.pool_sessions).open(peer, mneme_host::random(), now_ms())?;
         Ok(NodeResponse::PoolSession { session })
     }
 
@@ -225,15 +215,9 @@ impl SharedRegions {
         header: impl Fn() -> RegionHeader,
     ) -> Result<(), Refusal> {
         let mut regions = lock(&self.regions);
-        let used = regions.leases.attached_by(session);
-        if used >= REGIONS_PER_SESSION_MAX {
-            return Err(Refusal::Limit {
-                what: "regions attached by one client".into(),
-                asked: 1,
-                used: used as u64,
-                limit: REGIONS_PER_SESSION_MAX as u64,
-            });
-        }
+        let used = regions.leases.attached_by(session) as u64;
+        let what = "regions attached by one client";
+        check_limit(what, 1, used, REGIONS_PER_SESSION_MAX as u64)?;
         // Read the header under the lock that `retire` takes after closing the region. Either this
         // sees the closed state, or `retire` sees this attachment.
         let header = header();
@@ -288,10 +272,7 @@ impl SharedRegions {
         let now_ms = now_ms();
         let mut regions = lock(&self.regions);
         let due = regions.leases.released(now_ms);
-        let due: Vec<_> = due
-            .iter()
-            .filter_map(|region| regions.dropped.remove(region))
-            .collect();
+        let due = Vec::from_iter(due.iter().filter_map(|id| regions.dropped.remove(id)));
         let next_ms = regions.leases.next_release_ms();
         drop(regions);
         if !due.is_empty() {

@@ -6,7 +6,7 @@ use mneme_host::random::HashMap;
 use mneme_net::Principal;
 use mneme_proto::refusal::Refusal;
 
-use crate::limits::{LOCAL_SESSION_IDLE, POOL_SESSIONS_MAX};
+use crate::limits::{LOCAL_SESSION_IDLE, POOL_SESSIONS_MAX, check_limit};
 use crate::sharing::client_leases::SessionNumber;
 
 /// By principal, when each session was last used.
@@ -25,14 +25,8 @@ impl PoolSessions {
     ) -> Result<SessionNumber, Refusal> {
         let left = POOL_SESSIONS_MAX - self.0.values().map(HashMap::len).sum::<usize>();
         let own = self.0.entry(peer.clone()).or_default();
-        if own.len() >= left {
-            return Err(Refusal::Limit {
-                what: "sessions of one principal on shared pools".into(),
-                asked: 1,
-                used: own.len() as u64,
-                limit: left as u64,
-            });
-        }
+        let what = "sessions of one principal on shared pools";
+        check_limit(what, 1, own.len() as u64, left as u64)?;
         // The top bit separates these numbers from the sequential ones of local sessions.
         let session = SessionNumber(drawn | 1 << 63);
         own.insert(session, now_ms);
@@ -48,10 +42,8 @@ impl PoolSessions {
     ) -> Result<SessionNumber, Refusal> {
         let session = SessionNumber(session);
         let used_ms = self.0.get_mut(peer).and_then(|own| own.get_mut(&session));
-        *used_ms.ok_or_else(|| Refusal::Mode {
-            mode: "reading a shared pool".into(),
-            why: "the node does not know this session: open a new one".into(),
-        })? = now_ms;
+        let why = "the node does not know this session: open a new one";
+        *used_ms.ok_or_else(|| Refusal::mode("reading a shared pool", why))? = now_ms;
         Ok(session)
     }
 
@@ -60,10 +52,8 @@ impl PoolSessions {
         let before_ms = now_ms.saturating_sub(LOCAL_SESSION_IDLE.as_millis() as u64);
         let mut ended = Vec::new();
         self.0.retain(|_, own| {
-            ended.extend(
-                own.extract_if(|_, used_ms| *used_ms < before_ms)
-                    .map(|(session, _)| session),
-            );
+            let idle = own.extract_if(|_, used_ms| *used_ms < before_ms);
+            ended.extend(idle.map(|(session, _)| session));
             !own.is_empty()
         });
         ended

@@ -29,7 +29,7 @@ use super::attach::file_of;
 use super::client_leases::SessionNumber;
 use super::tickets::{LocalPeer, Token};
 use crate::clock::now_ms;
-use crate::limits::{LEASED_VIEWS_MAX, VIEW_LEASE};
+use crate::limits::{LEASED_VIEWS_MAX, VIEW_LEASE, check_limit};
 use crate::tables::access::{self, Grants};
 use crate::tables::{SealedSet, Table};
 
@@ -173,8 +173,13 @@ fn is_retired(shard: &SealedShard) -> bool {
     shard.header().state != RegionState::Sealed
 }
 
-fn refused(why: String) -> Refusal {
+fn refused(why: impl Into<String>) -> Refusal {
     Refusal::mode("a view", why)
+}
+
+/// The refusal for the holder of a view whose grant or certificate was revoked.
+pub(crate) fn view_denied(holder: &Certificate) -> Refusal {
+    Refusal::permission_denied(holder.qualified().to_string(), "read its view any more")
 }
 
 /// Returns the shard if it can be viewed, or `None` if the viewer's host cannot reach its memory.
@@ -224,22 +229,16 @@ fn viewed<'a>(
 
 /// Checks that a new view's principal holds fewer leases than remain free for others (I-12, I-13).
 fn check_room(views: &BTreeMap<ViewId, View>, id: &ViewId) -> Result<(), Refusal> {
-    let ViewId::Lease(principal, _) = id else {
-        return Ok(());
+    let principal = match id {
+        ViewId::Lease(principal, _) if !views.contains_key(id) => principal,
+        _ => return Ok(()),
     };
     let leased = views.values().filter(|view| view.viewer.is_leasing());
     let left = LEASED_VIEWS_MAX - leased.count();
     let is_own = |id: &&ViewId| matches!(id, ViewId::Lease(holder, _) if holder == principal);
     let own = views.keys().filter(is_own).count();
-    if own >= left && !views.contains_key(id) {
-        return Err(Refusal::Limit {
-            what: "views of one principal on dax: pools".into(),
-            asked: 1,
-            used: own as u64,
-            limit: left as u64,
-        });
-    }
-    Ok(())
+    let what = "views of one principal on dax: pools";
+    check_limit(what, 1, own as u64, left as u64)
 }
 
 impl SharedRegions {
@@ -302,7 +301,7 @@ impl SharedRegions {
             is_dropped: false,
         });
         if (view.table.id, view.generation) != (table.id, generation) {
-            return Err(refused("a view has one version of one table".into()));
+            return Err(refused("a view has one version of one table"));
         }
         view.shards.append(&mut held);
         Ok((answer, files))
@@ -320,13 +319,10 @@ impl SharedRegions {
         let mut views = lock(&self.views.0);
         let Some(view) = views.get_mut(&ViewId::of_lease(certificate, lease)) else {
             let why = "its lease is over, it was ended by force, or the node has restarted";
-            return Err(refused(why.into()));
+            return Err(refused(why));
         };
         if *view.is_denied.borrow() {
-            return Err(Refusal::permission_denied(
-                certificate.qualified().to_string(),
-                "read its view any more",
-            ));
+            return Err(view_denied(certificate));
         }
         view.viewer.certificate = Arc::new(certificate.clone());
         view.viewer.hold = Hold::new_lease();
@@ -343,10 +339,9 @@ impl SharedRegions {
     #[doc(hidden)]
     pub fn expire_views(&self) -> Vec<View> {
         let now_ms = now_ms();
-        take(
-            &mut lock(&self.views.0),
-            |view| matches!(view.viewer.hold, Hold::Lease { until_ms } if until_ms < now_ms),
-        )
+        let has_expired =
+            |view: &View| matches!(view.viewer.hold, Hold::Lease { until_ms } if until_ms < now_ms);
+        take(&mut lock(&self.views.0), has_expired)
     }
 
     /// Subscribes to the flag that says that access to `peer`'s view is revoked, if it has a view.

@@ -16,8 +16,9 @@ use mneme_proto::snapshot::{
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
+use super::Lanes;
 use crate::clock::now_ms;
-use crate::contention::lock;
+use crate::contention::{lock, wait_for};
 use crate::limits::{
     LANE_FULL_MAX_MS, LANE_IDLE_MS, LANE_MEMORY_PAUSE, LANE_POLL_WAIT, LANE_SAVED_BYTES_MAX,
     LANE_SAVED_BYTES_MIN,
@@ -72,12 +73,11 @@ struct Status {
 impl Lane {
     /// Fixes the point of each shard, one after the other, under the shard's lock (I-11).
     pub(super) fn begin(
+        lanes: &Lanes,
         table: &Table,
         generation: TableGeneration,
         with_usage: bool,
         shards: &[ShardIndex],
-        node_saved_bytes: &Arc<AtomicUsize>,
-        saved_bytes_max: usize,
     ) -> Result<Self, Refusal> {
         if !shards.is_sorted_by(|a, b| a < b) {
             let why = "the shards of a lane must ascend strictly";
@@ -90,9 +90,9 @@ impl Lane {
             shape: RowShape::of(&table.spec, generation.0 != 0).with_usage(with_usage),
             rows: 0,
             taken_rows: AtomicU64::new(0),
-            saved: SavedRows::new(with_usage, node_saved_bytes).into(),
+            saved: SavedRows::new(with_usage, &lanes.saved_bytes).into(),
             points: Mutex::default(),
-            saved_bytes_max,
+            saved_bytes_max: lanes.budget.saved_rows(),
             walked_bytes: AtomicUsize::new(0),
             status: Mutex::default(),
             changed: Notify::new(),
@@ -207,8 +207,7 @@ impl Lane {
         let all = (point.rows as usize).saturating_mul(self.shape.record_bytes());
         batch.records.reserve(most.min(all));
         if self.generation.0 == 0 {
-            let local = table.places.get(point.shard.0 as usize)?;
-            let mutable = local.mutable.as_ref()?;
+            let mutable = table.mutable_copy(point.shard.0)?;
             while !point.is_walked && !batch.is_full() {
                 point.is_walked = mutable.core().unlogged().walk(&self.saved, &mut batch)?;
             }
@@ -255,22 +254,13 @@ impl Lane {
     /// # Errors
     /// Why the lane has failed.
     pub async fn poll(&self) -> Result<SnapshotResponse, Refusal> {
-        let finished = async {
-            loop {
-                let changed = self.changed.notified();
-                if !self.is_being_written() {
-                    return;
-                }
-                changed.await;
-            }
-        };
+        let finished = wait_for(&self.changed, || (!self.is_being_written()).then_some(()));
         let _ = timeout(LANE_POLL_WAIT, finished).await;
-        match lock(&self.status).outcome.clone() {
-            Some(outcome) => outcome.map(SnapshotResponse::Written),
-            None => Ok(SnapshotResponse::Rows(
-                self.taken_rows.load(Ordering::Relaxed),
-            )),
+        if let Some(outcome) = lock(&self.status).outcome.clone() {
+            return outcome.map(SnapshotResponse::Written);
         }
+        let rows = self.taken_rows.load(Ordering::Relaxed);
+        Ok(SnapshotResponse::Rows(rows))
     }
 
     pub fn is_being_written(&self) -> bool {
@@ -312,13 +302,11 @@ impl Lane {
             return None;
         }
         let since_ms = *status.full_since_ms.get_or_insert(now_ms);
-        let slow = (
-            since_ms + LANE_FULL_MAX_MS,
-            "its files were written too slowly",
-        );
-        let silent = (status.heard_ms + LANE_FULL_MAX_MS, "its client was silent");
+        let slow = (since_ms, "its files were written too slowly");
+        let silent = (status.heard_ms, "its client was silent");
         drop(status);
-        let (until_ms, why) = slow.min(silent);
+        let (from_ms, why) = slow.min(silent);
+        let until_ms = from_ms + LANE_FULL_MAX_MS;
         if now_ms < until_ms {
             return Some(until_ms - now_ms);
         }

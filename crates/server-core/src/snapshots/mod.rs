@@ -16,7 +16,7 @@ use mneme_proto::snapshot::LANE_FORGOTTEN;
 use rustc_hash::FxHashMap;
 
 use crate::contention::lock;
-use crate::limits::{Budget, LANES_MAX, LANES_PER_TABLE_MAX};
+use crate::limits::{Budget, LANES_MAX, LANES_PER_TABLE_MAX, check_limit};
 use crate::tables::Table;
 
 pub use lane::Lane;
@@ -59,33 +59,13 @@ impl Lanes {
         if let Some(lane) = lock(&self.open).get(&key) {
             return Ok(Arc::clone(lane));
         }
-        let lane = Arc::new(Lane::begin(
-            table,
-            generation,
-            with_usage,
-            shards,
-            &self.saved_bytes,
-            self.budget.saved_rows(),
-        )?);
+        let lane = Arc::new(Lane::begin(self, table, generation, with_usage, shards)?);
         let mut open = lock(&self.open);
         let of_table = open.keys().filter(|(of, ..)| *of == table.id).count();
-        for (what, used, limit) in [
-            ("lanes of snapshots on the node", open.len(), LANES_MAX),
-            (
-                "lanes of snapshots of the table",
-                of_table,
-                LANES_PER_TABLE_MAX,
-            ),
-        ] {
-            if used >= limit {
-                return Err(Refusal::Limit {
-                    what: what.into(),
-                    asked: 1,
-                    used: used as u64,
-                    limit: limit as u64,
-                });
-            }
-        }
+        let what = "lanes of snapshots on the node";
+        check_limit(what, 1, open.len() as u64, LANES_MAX as u64)?;
+        let what = "lanes of snapshots of the table";
+        check_limit(what, 1, of_table as u64, LANES_PER_TABLE_MAX as u64)?;
         let lane = Arc::clone(open.entry(key).or_insert(lane));
         self.count.store(open.len(), Ordering::Relaxed);
         Ok(lane)

@@ -162,14 +162,9 @@ pub fn permitted(
             if has >= Some(needs) {
                 return Ok(table);
             }
-            let is_foreign = peer
-                .tenant
-                .as_ref()
-                .is_some_and(|t| *t != table.spec.tenant);
-            let name = if is_foreign {
-                table.spec.full_name()
-            } else {
-                table.spec.name.clone()
+            let name = match &peer.tenant {
+                Some(tenant) if *tenant != table.spec.tenant => table.spec.full_name(),
+                _ => table.spec.name.clone(),
             };
             (has.map(|_| name), has)
         }

@@ -15,11 +15,8 @@ use crate::shard::work::Work;
 
 /// The table's eviction policy; `None` if it has none or is being restored.
 pub(super) fn policy(table: &Table) -> Option<Eviction> {
-    table
-        .rules
-        .retention
-        .evict
-        .filter(|_| !table.rules.is_restoring)
+    let rules = &table.rules;
+    rules.retention.evict.filter(|_| !rules.is_restoring)
 }
 
 /// The part of an evicting table's row limit that falls to `shards` shards. The parts of all nodes
@@ -71,13 +68,8 @@ pub(super) fn make_room(
     let work = &mut Work::default();
     let lock = |at: usize| shards[at].core();
     let is_own = |key| keys.contains(&key);
-    let evicted = evict(
-        (shards.len(), lock),
-        (policy, rows, rows),
-        &is_own,
-        now_ms(),
-        work,
-    );
+    let wanted = (policy, rows, rows);
+    let evicted = evict((shards.len(), lock), wanted, &is_own, now_ms(), work);
     shards.iter().for_each(|shard| shard.wake_senders());
     if evicted == rows {
         return Ok(());

@@ -49,10 +49,7 @@ impl GivenAway {
     /// A former table that has all shards of a pull.
     pub(crate) fn table_of(&self, view: &PullView<'_>) -> Option<Arc<Table>> {
         let serves = |old: &&Arc<Table>| {
-            let mut shards = view
-                .groups
-                .iter()
-                .map(|group| ShardIndex(group.shard.get()));
+            let mut shards = view.groups.iter().map(|own| ShardIndex(own.shard.get()));
             view.header.table == old.id.0
                 && view.header.generation == old.generation.0
                 && shards.all(|shard| old.sealed[&old.generation].contains_key(&shard))

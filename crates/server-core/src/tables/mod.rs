@@ -21,6 +21,7 @@ use mneme_proto::ids::TableId;
 use rustc_hash::FxHashMap;
 use tokio::sync::Notify;
 
+use crate::contention::wait_for;
 pub use commit::{Commit, InDoubt};
 pub use mutable_shard::MutableShard;
 pub use table::{
@@ -74,7 +75,7 @@ impl Tables {
     }
 
     /// Publishes a changed copy of the map. `change` runs again if another thread was faster.
-    fn change(&self, change: impl Fn(&mut FxHashMap<TableId, Arc<Table>>)) {
+    fn change(&self, change: impl Fn(&mut TablesById)) {
         self.map.rcu(|map| {
             let mut map = FxHashMap::clone(map);
             change(&mut map);
@@ -91,14 +92,8 @@ impl Tables {
     }
 
     /// Calls `find` now and after each change of any table, until it returns something.
-    pub(crate) async fn until_some<T>(&self, find: impl Fn() -> Option<T>) -> T {
-        loop {
-            let changed = self.changed.notified();
-            if let Some(found) = find() {
-                return found;
-            }
-            changed.await;
-        }
+    pub(crate) fn until_some<T>(&self, find: impl Fn() -> Option<T>) -> impl Future<Output = T> {
+        wait_for(&self.changed, find)
     }
 
     /// All tables, each looked up in its turn. For slow loops, in which [`Tables::all`] would keep

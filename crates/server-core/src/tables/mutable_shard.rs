@@ -9,6 +9,7 @@ use tokio::sync::Notify;
 
 use crate::caches::Directory;
 use crate::caches::files::ShardFile;
+use crate::contention::lock;
 use crate::limits::ROWS_PER_COPY;
 use crate::log::{LogError, Primary};
 use crate::shard::Shard;
@@ -89,16 +90,22 @@ impl MutableShard {
         if began == self.began {
             return self;
         }
-        Arc::new(Self {
+        let reader = self.core().rows().reader();
+        Arc::new(self.with_same_core(began, reader, self.generation))
+    }
+
+    /// A shard that shares this one's core, and so its log and its sessions.
+    fn with_same_core(&self, began: Epoch, reader: MutableReader, generation: Generation) -> Self {
+        Self {
             began,
-            reader: self.core().rows().reader(),
-            generation: self.generation,
+            reader,
+            generation,
             core: Arc::clone(&self.core),
             touched: self.is_touched().into(),
             directory: Mutex::default(),
             cache_file: OnceLock::new(),
             signals: Arc::clone(&self.signals),
-        })
+        }
     }
 
     /// Locks the core, to order and apply entries. Large entries hold the lock for long, so
@@ -106,7 +113,7 @@ impl MutableShard {
     pub fn core(&self) -> MutexGuard<'_, Primary> {
         // Poisoning is ignored: a panic under the lock leaves an entry unapplied and its caller
         // unanswered.
-        crate::contention::lock(&self.core)
+        lock(&self.core)
     }
 
     /// Visits all rows, and releases the lock between batches so that pushes do not wait long.
@@ -130,7 +137,7 @@ impl MutableShard {
 
     /// Locks the directory of a cache. The caller must have locked the core.
     pub(crate) fn directory(&self) -> MutexGuard<'_, Option<Box<Directory>>> {
-        crate::contention::lock(&self.directory)
+        lock(&self.directory)
     }
 
     /// The core's mutex, which the log locks itself when it writes a checkpoint.
@@ -212,14 +219,14 @@ impl MutableShard {
     /// Sets how the tasks that send to the shard's backups are woken, and those that remove them.
     #[doc(hidden)]
     pub fn set_senders(&self, senders: Vec<Arc<Notify>>, removers: Vec<Arc<Notify>>) {
-        *crate::contention::lock(&self.signals.removers) = removers;
-        *crate::contention::lock(&self.signals.senders) = senders;
+        *lock(&self.signals.removers) = removers;
+        *lock(&self.signals.senders) = senders;
     }
 
     /// Tells the tasks that send to the shard's backups that there may be something to send.
     #[doc(hidden)]
     pub fn wake_senders(&self) {
-        let senders = crate::contention::lock(&self.signals.senders);
+        let senders = lock(&self.signals.senders);
         senders.iter().for_each(|sender| sender.notify_one());
     }
 
@@ -227,7 +234,7 @@ impl MutableShard {
     pub(crate) fn awaited(&self) -> Awaited<'_> {
         self.signals.waiting.fetch_add(1, Ordering::Relaxed);
         self.wake_senders();
-        let removers = crate::contention::lock(&self.signals.removers);
+        let removers = lock(&self.signals.removers);
         removers.iter().for_each(|remover| remover.notify_one());
         Awaited(&self.signals)
     }
@@ -298,16 +305,7 @@ impl MutableShard {
         rules: &Arc<TableRules>,
         index: ShardIndex,
     ) -> (Self, Self) {
-        let moved = Self {
-            began: self.began,
-            reader: rows.reader(),
-            generation: rows.header().generation,
-            core: Arc::clone(&self.core),
-            touched: self.is_touched().into(),
-            directory: Mutex::default(),
-            cache_file: OnceLock::new(),
-            signals: Arc::clone(&self.signals),
-        };
+        let moved = self.with_same_core(self.began, rows.reader(), rows.header().generation);
         let old = core.unlogged().exchange_rows(rows);
         let old = Shard::new(Arc::clone(rules), index.0, core.epoch(), old);
         (moved, Self::new(old, self.began, self.generation))

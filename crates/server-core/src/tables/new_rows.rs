@@ -33,9 +33,8 @@ impl NewRows {
             keys.retain(|key| table.rules.padding_key != Some(*key));
             keys.sort_unstable();
             keys.dedup();
-            let local = table.places.get(shard as usize);
             // A shard that is not here refuses its part anyway.
-            if let Some(mutable) = local.and_then(|local| local.mutable.as_ref()) {
+            if let Some(mutable) = table.mutable_copy(shard) {
                 mutable.core().unlogged().keep_new(&mut keys, mode);
                 let new = all.entry(shard).or_default();
                 new.rows += keys.len() as u64;
@@ -58,11 +57,8 @@ impl NewRows {
     /// The room that the node's primaries take with these rows, as a quota counts it.
     pub(super) fn room_of_table(&self, table: &Table) -> u64 {
         let new = |shard: u32| self.0.get(&shard).copied().unwrap_or_default();
-        let shards = table.primaries();
-        in_rows(
-            table,
-            shards.map(|(at, s)| s.core().capacity_with(new(at.0))),
-        )
+        let rooms = (table.primaries()).map(|(at, shard)| shard.core().capacity_with(new(at.0)));
+        in_rows(table, rooms)
     }
 }
 

@@ -21,7 +21,7 @@ use std::sync::{Arc, Mutex};
 
 use mneme_memory::StringIds;
 use mneme_proto::frame::PushMode;
-use mneme_proto::ids::{ShardIndex, TableGeneration};
+use mneme_proto::ids::TableGeneration;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::retention::rows_to_evict;
 use mneme_proto::string_ids::IdList;
@@ -175,17 +175,11 @@ impl Allowance {
         if table.rules.dense.is_some() || max.is_none() && quota.is_none() {
             return Ok(Admission::Free);
         }
-        let all = keys.clone().map(|(_, keys)| keys.len() as u64).sum();
+        let all: u64 = keys.clone().map(|(_, keys)| keys.len() as u64).sum();
         // A table's own limit counts rows only.
         let (limit, ids) = quota.map_or((u64::MAX, IdList(&[])), |(_, limit)| (limit, ids));
         let id_bytes = ids.map(StringIds::cost).sum();
-        let most = in_rows(
-            table,
-            [Capacity {
-                rows: all,
-                id_bytes,
-            }],
-        );
+        let most = all + table.spec.quota_rows_for_ids(id_bytes, false);
         let look_up = || NewRows::of(table, mode, keys.clone(), ids);
         let shared = self.share.read().await;
         // Spending credit on new keys only is safe under the shared lock: if an existing key is
@@ -219,11 +213,7 @@ impl Allowance {
             _ => u64::MAX,
         };
         if let Some(max) = exceeded {
-            let own = || {
-                keys.flat_map(|(_, keys)| keys)
-                    .map(|key| key.get())
-                    .collect()
-            };
+            let own = keys.flat_map(|(_, keys)| keys).map(|key| key.get());
             let evicted = evict_for(table, share, rows, new, own)?;
             rows -= evicted.ok_or_else(|| max.refusal(&table.spec.name, new, rows, share))?;
         }
@@ -276,15 +266,11 @@ impl Allowance {
         };
         // At the catalogue, this count supersedes all earlier grants.
         lock(&self.granted).rows = 0;
-        let spare = quota
-            .claim(Claim::Rows { count, more })
-            .await
-            .inspect_err(|refusal| {
-                if refusal.is_transient() {
-                    lock(&self.granted).silent_until_ms =
-                        now_ms() + CLAIM_DEADLINE.as_millis() as u64;
-                }
-            })?;
+        let claimed = quota.claim(Claim::Rows { count, more }).await;
+        if claimed.as_ref().is_err_and(Refusal::is_transient) {
+            lock(&self.granted).silent_until_ms = now_ms() + CLAIM_DEADLINE.as_millis() as u64;
+        }
+        let spare = claimed?;
         lock(&self.granted).rows = after.saturating_add(spare);
         Ok(spare)
     }
@@ -333,15 +319,13 @@ impl Allowance {
     /// [`Refusal::Unavailable`] if the catalogue does not answer.
     #[doc(hidden)]
     pub async fn report_replaced(&self, table: &Table, room: Capacity) -> Result<(), Refusal> {
-        let first = (0..)
-            .zip(&table.places)
-            .find(|(_, local)| local.is_primary());
+        let first = table.own_shards().find(|(_, local)| local.is_primary());
         let (Some((quota, _)), Some((shard, local))) = (self.limited_quota(), first) else {
             return Ok(());
         };
         let count = RowCount {
             table: table.id,
-            shard: ShardIndex(shard),
+            shard,
             began: local.began,
             rows: in_rows(table, [room]),
             sequence: quota.next_sequence(),
@@ -413,12 +397,12 @@ fn evict_for(
     share: u64,
     rows: u64,
     new: u64,
-    own: impl FnOnce() -> FxHashSet<u64>,
+    own: impl Iterator<Item = u64>,
 ) -> Result<Option<u64>, Refusal> {
     let Some(policy) = eviction::policy(table) else {
         return Ok(None);
     };
-    let own = own();
+    let own: FxHashSet<u64> = own.collect();
     if own.len() as u64 > share {
         return Ok(None);
     }

@@ -341,10 +341,8 @@ impl Table {
     /// The regions that clients must no longer read in place or by RDMA.
     #[doc(hidden)]
     pub fn withdrawn_regions(&self) -> Vec<RegionId> {
-        let set = self
-            .sealed
-            .get(&self.previous)
-            .filter(|_| self.check_not_withdrawn(self.previous).is_err());
+        let is_withdrawn = self.check_not_withdrawn(self.previous).is_err();
+        let set = self.sealed.get(&self.previous).filter(|_| is_withdrawn);
         let shards = set.into_iter().flat_map(|set| set.values());
         shards.map(|shard| shard.header().region).collect()
     }
@@ -470,10 +468,8 @@ impl Table {
     #[doc(hidden)]
     pub fn outage_line(&self, shard: u32, outage: &Outage) -> String {
         let name = &self.spec.full_name();
-        format!(
-            "shard {shard} of '{name}' is {}",
-            outage.explain(name, self.is_sealed())
-        )
+        let state = outage.explain(name, self.is_sealed());
+        format!("shard {shard} of '{name}' is {state}")
     }
 
     /// Refuses an operation on all rows while some shards are on disk but not in memory.
@@ -577,6 +573,11 @@ impl Table {
     pub fn shards(&self) -> impl Iterator<Item = (ShardIndex, &Arc<MutableShard>)> {
         let held = self.places.iter().enumerate();
         held.filter_map(|(i, p)| p.mutable.as_ref().map(|m| (ShardIndex(i as u32), m)))
+    }
+
+    /// This node's mutable copy of a shard, in any role.
+    pub(crate) fn mutable_copy(&self, shard: u32) -> Option<&MutableShard> {
+        self.places.get(shard as usize)?.mutable.as_deref()
     }
 
     fn local_shard(&self, shard: u32) -> Result<&LocalShard, Refusal> {

@@ -24,16 +24,18 @@ fn labelled(flows: &Flows) -> impl Iterator<Item = (String, &Tally)> {
     })
 }
 
+fn describe(out: &mut String, name: &str, kind: &str, help: &str) -> fmt::Result {
+    writeln!(out, "# HELP {name} {help}\n# TYPE {name} {kind}")
+}
+
 fn write(out: &mut String, ledger: &Ledger, tables: &[(TableId, (String, String))]) -> fmt::Result {
     let name = "mneme_traffic_rows";
-    writeln!(out, "# HELP {name} Keys pulled and pushed, by path.")?;
-    writeln!(out, "# TYPE {name} counter")?;
+    describe(out, name, "counter", "Keys pulled and pushed, by path.")?;
     for (labels, tally) in labelled(&ledger.of_node) {
         writeln!(out, "{name}_total{{{labels}}} {}", tally.rows)?;
     }
     let name = "mneme_table_traffic_rows";
-    writeln!(out, "# HELP {name} Keys pulled and pushed, by table.")?;
-    writeln!(out, "# TYPE {name} counter")?;
+    describe(out, name, "counter", "Keys pulled and pushed, by table.")?;
     for (id, (tenant, table)) in tables {
         for (labels, tally) in ledger.of_tables.get(id).into_iter().flat_map(labelled) {
             let labels = format!(r#"tenant="{tenant}",table="{table}",{labels}"#);
@@ -41,11 +43,8 @@ fn write(out: &mut String, ledger: &Ledger, tables: &[(TableId, (String, String)
         }
     }
     let name = "mneme_table_idle_seconds";
-    writeln!(
-        out,
-        "# HELP {name} Time since a table's last pull or push at this node."
-    )?;
-    writeln!(out, "# TYPE {name} gauge")?;
+    let help = "Time since a table's last pull or push at this node.";
+    describe(out, name, "gauge", help)?;
     for (id, (tenant, table)) in tables {
         let last = ledger.last_use(*id);
         for (operation, idle_ms) in [("pull", last.pull_idle_ms), ("push", last.push_idle_ms)] {
@@ -54,8 +53,8 @@ fn write(out: &mut String, ledger: &Ledger, tables: &[(TableId, (String, String)
         }
     }
     let name = "mneme_traffic_latency_seconds";
-    writeln!(out, "# HELP {name} Latency of pulls and pushes, by path.")?;
-    writeln!(out, "# TYPE {name} histogram")?;
+    let help = "Latency of pulls and pushes, by path.";
+    describe(out, name, "histogram", help)?;
     for (labels, tally) in labelled(&ledger.of_node) {
         let mut below = 0.0;
         for bucket in 0..LATENCY_BUCKETS - 1 {

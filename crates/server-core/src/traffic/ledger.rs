@@ -148,23 +148,22 @@ impl Ledger {
     /// many tables, only the busiest are returned.
     pub(super) fn rates(&self, shown: impl Fn(TableId) -> bool) -> Vec<TableTraffic> {
         let mut sums = FxHashMap::<TableId, (Flows, BTreeMap<ShardIndex, f64>)>::default();
-        for (counts, weight) in self
+        let totals = self
             .window()
-            .filter(|(counts, _)| shown(counts.total.table))
-        {
-            let (flows, shards) = sums.entry(counts.total.table).or_default();
-            flows.add(&counts.total.flows, weight);
-            for (shard, rows) in &counts.total.shards {
+            .map(|(counts, weight)| (&counts.total, weight));
+        for (total, weight) in totals.filter(|(total, _)| shown(total.table)) {
+            let (flows, shards) = sums.entry(total.table).or_default();
+            flows.add(&total.flows, weight);
+            for (shard, rows) in &total.shards {
                 *shards.entry(*shard).or_default() += weight * rows;
             }
         }
         let mut rates = Vec::with_capacity(sums.len());
         for (table, (flows, shards)) in sums {
-            let shards = shards.into_iter().collect();
             rates.push(TableTraffic {
                 table,
                 flows,
-                shards,
+                shards: shards.into_iter().collect(),
             });
         }
         let rows = |of: &TableTraffic| of.flows.0.iter().map(|flow| flow.2.rows).sum::<f64>();

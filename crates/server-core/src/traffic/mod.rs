@@ -185,12 +185,9 @@ impl Traffic {
     /// Locks this thread's counts until the counter is dropped.
     pub(crate) fn counter<'a>(&'a self, served: Served<'a>) -> Counter<'a> {
         let own = lock(&self.stripes[stripe()].0);
+        let client = own.clients.get(served.client).copied();
         Counter {
-            client: own
-                .clients
-                .get(served.client)
-                .copied()
-                .unwrap_or(UNNUMBERED),
+            client: client.unwrap_or(UNNUMBERED),
             latency_bucket: latency_bucket(served.took_ns),
             own,
             served,

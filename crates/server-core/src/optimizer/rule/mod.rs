@@ -112,7 +112,7 @@ impl From<&Optimizer> for Rule {
                 eps: eps as f32,
                 acc0: acc0 as f32,
                 l2: l2_of(weight_decay, decay),
-                keep: keep_of(lr, weight_decay, decay),
+                keep: keep_of(lr, weight_decay, decay) as f32,
             },
             Optimizer::Adam(adam) => Self::Adam(Adam::new(&adam, Decay::L2, catches_up)),
             Optimizer::AdamW(adam) => Self::Adam(Adam::new(&adam, Decay::Decoupled, catches_up)),
@@ -142,10 +142,10 @@ pub(super) fn l2_of(weight_decay: f64, decay: Decay) -> f32 {
 }
 
 /// The factor that decoupled weight decay applies to the row; exactly 1 without such decay.
-pub(super) fn keep_of(lr: f64, weight_decay: f64, decay: Decay) -> f32 {
+pub(super) fn keep_of(lr: f64, weight_decay: f64, decay: Decay) -> f64 {
     match decay {
         Decay::L2 => 1.0,
-        Decay::Decoupled => (1.0 - lr * weight_decay) as f32,
+        Decay::Decoupled => 1.0 - lr * weight_decay,
     }
 }
 

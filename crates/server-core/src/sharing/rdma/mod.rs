@@ -22,7 +22,6 @@ use mneme_host::sync::lock;
 use mneme_memory::exposed::ExposedSlab;
 use mneme_net::rdma::{Device, Devices, FramePort, Rdma, RdmaError, ReadTargets};
 use mneme_net::{Certificate, FairSemaphore, Principal};
-use mneme_proto::grant::Level;
 use mneme_proto::ids::{Epoch, RegionId, ShardIndex, TableGeneration, TableId};
 use mneme_proto::limits::RDMA_ATTACH_SHARDS_MAX;
 use mneme_proto::rdma::{RdmaResponse, ShardWindows};
@@ -34,7 +33,7 @@ use crate::clock::{Lease, now_ms};
 use crate::limits::{
     CLIENT_LEASE, RDMA_CALLS_AT_ONCE, RDMA_PAIRS_MAX, RDMA_TENDED_EVERY, RDMA_WARNINGS_APART,
 };
-use crate::tables::{Source, Table, Tables, access};
+use crate::tables::{Source, Table, Tables};
 use domains::{Domains, ReadDomain};
 pub use opening::Wanted;
 pub use ports::FrameThread;
@@ -88,13 +87,6 @@ pub struct RdmaFigures {
     pub failures: u64,
 }
 
-/// Whether the table exists and `peer` may not READ it.
-fn is_forbidden(tables: &Tables, peer: &Certificate, table: TableId) -> bool {
-    tables
-        .get(table)
-        .is_some_and(|table| !table.spec.rdma_reads || !access::may(peer, &table, Level::Read))
-}
-
 fn check_count(what: &str, asked: usize, limit: usize) -> Result<(), Refusal> {
     if (1..=limit).contains(&asked) {
         return Ok(());
@@ -119,12 +111,10 @@ impl RdmaSharing {
             Ok(devices)
         });
         let first = devices.as_ref().ok().map(|devices| devices.all().remove(0));
+        let is_up = first.as_ref().is_some_and(|own| own.check_port().is_ok());
         Self {
             devices,
-            is_up: first
-                .as_ref()
-                .is_some_and(|device| device.check_port().is_ok())
-                .into(),
+            is_up: is_up.into(),
             first_port: first.map(|device| device.name().into()),
             sessions: Mutex::default(),
             pair_permits: FairSemaphore::new(RDMA_PAIRS_MAX, 0),
@@ -170,10 +160,8 @@ impl RdmaSharing {
 
     /// Waits for a permit to run one blocking device operation of this kind.
     pub async fn turn(&self, work: DeviceWork) -> SemaphorePermit<'_> {
-        self.permits[work as usize]
-            .acquire()
-            .await
-            .expect("nobody closes it")
+        let permit = self.permits[work as usize].acquire().await;
+        permit.expect("the semaphore is never closed")
     }
 
     /// Registers the `wanted` shards for READs by `peer`, and returns their windows. Blocks.
@@ -194,10 +182,8 @@ impl RdmaSharing {
             return Ok(RdmaResponse::Closed);
         };
         let Some(reader) = session.reader().filter(|_| table.spec.rdma_reads).cloned() else {
-            return Err(Refusal::mode(
-                "RDMA READs",
-                "the table forbids them, or the session is not for READs",
-            ));
+            let why = "the table forbids them, or the session is not for READs";
+            return Err(Refusal::mode("RDMA READs", why));
         };
         if !reader.add_table(table) {
             session.has_outgrown_domain = true;
@@ -205,9 +191,7 @@ impl RdmaSharing {
         }
         session.tables.insert(table.id);
         drop(sessions);
-        let ReadDomain {
-            targets, windows, ..
-        } = &*reader.domain;
+        let domain = &reader.domain;
         let mut shards = Vec::new();
         let mut fault = None;
         for &(shard, epoch) in wanted {
@@ -217,7 +201,7 @@ impl RdmaSharing {
             };
             if slab.can_be_pinned() {
                 let generation = slab.header().generation;
-                let (windows, registered) = windows.register(targets.domain(), slab);
+                let (windows, registered) = domain.windows.register(domain.targets.domain(), slab);
                 shards.push(ShardWindows {
                     shard,
                     generation,
@@ -241,12 +225,9 @@ impl RdmaSharing {
         // that lease is renewed.
         let now_ms = now_ms();
         let own_ms = own.left_ms(now_ms);
-        let forbidden = |peer: &Certificate, table| is_forbidden(tables, peer, table);
         let mut sessions = lock(&self.sessions);
-        let Some(session) = sessions
-            .of(peer, session)
-            .filter(|s| !s.is_over(now_ms, forbidden))
-        else {
+        let session = sessions.of(peer, session);
+        let Some(session) = session.filter(|own| !own.is_over(now_ms, tables)) else {
             return RdmaResponse::Closed;
         };
         session.renewed_ms = now_ms;
@@ -255,13 +236,10 @@ impl RdmaSharing {
             let mut tables = session.tables.iter();
             tables.any(|table| reader.domain.windows.has_stale_rows(*table))
         });
+        let mutable_ms = if is_stale { 0 } else { lease_ms.min(own_ms) };
         RdmaResponse::Lease {
             sealed_ms: lease_ms as u32,
-            mutable_ms: if is_stale {
-                0
-            } else {
-                lease_ms.min(own_ms) as u32
-            },
+            mutable_ms: mutable_ms as u32,
         }
     }
 
@@ -310,10 +288,9 @@ impl RdmaSharing {
     }
 
     fn maintain_once(&self, tables: &Tables, now_ms: u64) {
-        let forbidden = |peer: &Certificate, table| is_forbidden(tables, peer, table);
         let usable = self.usable().unwrap_or_default();
         drop(self.close_where(|session| {
-            session.is_over(now_ms, forbidden)
+            session.is_over(now_ms, tables)
                 || !usable.contains(&session.device)
                 || session.reader().is_some_and(|r| r.reaches_too_much(tables))
         }));
@@ -332,11 +309,8 @@ impl RdmaSharing {
     fn failed(&self, error: &RdmaError) -> String {
         self.failures.fetch_add(1, Ordering::Relaxed);
         let now_ms = now_ms();
-        if self.quiet_ms.swap(
-            now_ms + RDMA_WARNINGS_APART.as_millis() as u64,
-            Ordering::Relaxed,
-        ) < now_ms
-        {
+        let quiet_ms = now_ms + RDMA_WARNINGS_APART.as_millis() as u64;
+        if self.quiet_ms.swap(quiet_ms, Ordering::Relaxed) < now_ms {
             tracing::warn!("clients fall back to another path: {error}");
         }
         error.to_string()
@@ -346,17 +320,13 @@ impl RdmaSharing {
     #[must_use]
     pub fn figures(&self) -> RdmaFigures {
         let domains = self.domains.all();
+        let devices = self.devices.iter().flat_map(Devices::all);
         RdmaFigures {
             domains: domains.len() as u64,
             is_offered: self.is_up.load(Ordering::Relaxed),
             pairs: self.pair_permits.taken() as u64,
             windows: domains.iter().map(|domain| domain.windows.count()).sum(),
-            registered_bytes: self
-                .devices
-                .iter()
-                .flat_map(Devices::all)
-                .map(|device| device.registered_bytes())
-                .sum(),
+            registered_bytes: devices.map(|device| device.registered_bytes()).sum(),
             failures: self.failures.load(Ordering::Relaxed),
         }
     }

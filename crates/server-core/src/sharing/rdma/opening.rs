@@ -114,17 +114,15 @@ impl RdmaSharing {
         };
         let all = wanted.pairs.len();
         let taken = self.pair_permits.taken();
-        let with_spares = (taken + all <= RDMA_SPARE_PAIRS_BELOW)
-            .then(|| take(all))
-            .flatten();
-        let permits =
-            with_spares
-                .or_else(|| take(wanted.needed.min(all)))
-                .ok_or(RdmaError::Limit {
-                    what: "queue pairs on a node, and a share of them from one principal",
-                    asked: (taken + all) as u64,
-                    limit: RDMA_PAIRS_MAX as u64,
-                })?;
+        let with_spares = (taken + all <= RDMA_SPARE_PAIRS_BELOW).then_some(all);
+        let permits = with_spares
+            .and_then(take)
+            .or_else(|| take(wanted.needed.min(all)));
+        let permits = permits.ok_or(RdmaError::Limit {
+            what: "queue pairs on a node, and a share of them from one principal",
+            asked: (taken + all) as u64,
+            limit: RDMA_PAIRS_MAX as u64,
+        })?;
         wanted.pairs.truncate(permits.len());
         Ok(permits)
     }
@@ -163,13 +161,8 @@ impl RdmaSharing {
             Purpose::Test => {
                 let test = self.ports.test_window(&device)?;
                 let _targets = connect_all(addresses, || test.targets.pair())?;
-                (
-                    Pairs::Test {
-                        _targets,
-                        window: test.window(),
-                    },
-                    None,
-                )
+                let window = test.window();
+                (Pairs::Test { _targets, window }, None)
             }
         };
         Ok(RdmaSession {

@@ -75,10 +75,8 @@ impl Ports {
             match FramePort::new(&device.domain()?, &thread.runtime, thread.busy_poll) {
                 Ok(made) => ports.push(Arc::new(made)),
                 Err(error) => {
-                    at = threads
-                        .iter()
-                        .position(|(_, ports)| on_device(ports).is_some())
-                        .ok_or(error)?
+                    let mut ports = threads.iter().map(|(_, ports)| on_device(ports));
+                    at = ports.position(|port| port.is_some()).ok_or(error)?;
                 }
             }
         }
@@ -92,10 +90,8 @@ impl Ports {
 
     pub(super) fn test_window(&self, device: &Device) -> Result<Arc<TestWindow>, RdmaError> {
         let mut all = lock(&self.tests);
-        if let Some(found) = all
-            .iter()
-            .find(|test| test.targets.domain().device() == device)
-        {
+        let is_on_device = |test: &&Arc<TestWindow>| test.targets.domain().device() == device;
+        if let Some(found) = all.iter().find(is_on_device) {
             return Ok(Arc::clone(found));
         }
         let targets = ReadTargets::new(device.domain()?)?;

@@ -7,11 +7,13 @@ use std::sync::Arc;
 use mneme_host::random::HashMap;
 use mneme_net::rdma::{Device, FramePair, Pair, ReadTarget};
 use mneme_net::{Certificate, FairPermit, Principal};
+use mneme_proto::grant::Level;
 use mneme_proto::ids::TableId;
 use mneme_proto::rdma::Window;
 
 use super::domains::Reader;
 use crate::limits::RDMA_SESSION_IDLE;
+use crate::tables::{Table, Tables, access};
 
 /// A session's queue pairs.
 #[derive(Debug)]
@@ -53,20 +55,17 @@ impl RdmaSession {
     }
 
     /// Whether the session must end: it was not renewed in time, a pair has failed, or it holds
-    /// remote keys of a table that is `forbidden` to it (I-13).
-    pub(super) fn is_over(
-        &self,
-        now_ms: u64,
-        forbidden: impl Fn(&Certificate, TableId) -> bool,
-    ) -> bool {
+    /// remote keys of a table that it may not READ (I-13).
+    pub(super) fn is_over(&self, now_ms: u64, tables: &Tables) -> bool {
+        let is_forbidden = |table: Arc<Table>| {
+            !table.spec.rdma_reads || !access::may(&self.certificate, &table, Level::Read)
+        };
+        let mut read_tables = self.tables.iter().filter_map(|id| tables.get(*id));
         let has_failed = |pair: &FramePair| pair.health().broken().is_some();
         now_ms > self.renewed_ms + RDMA_SESSION_IDLE.as_millis() as u64
             || self.has_outgrown_domain
             || matches!(&self.pairs, Pairs::Frames(pairs) if pairs.iter().any(has_failed))
-            || self
-                .tables
-                .iter()
-                .any(|table| forbidden(&self.certificate, *table))
+            || read_tables.any(is_forbidden)
     }
 }
 

@@ -100,12 +100,9 @@ impl Windows {
         };
         let before = pinned.windows.len();
         let extended = pinned.extend(domain, &region.slab);
-        self.count
-            .fetch_add((pinned.windows.len() - before) as u64, Ordering::Relaxed);
-        (
-            pinned.windows.iter().map(|(window, ..)| *window).collect(),
-            extended,
-        )
+        let windows = Vec::from_iter(pinned.windows.iter().map(|(window, ..)| *window));
+        (self.count).fetch_add((windows.len() - before) as u64, Ordering::Relaxed);
+        (windows, extended)
     }
 
     /// Deregisters a region, and returns once every READ of it fails. If the device refuses,
