@@ -31,10 +31,8 @@ const ALIGNMENT: usize = 4096;
 
 /// A node's `--cache-dir`, with its threads and its health.
 #[derive(Debug, Default)]
-#[doc(hidden)]
 pub struct CacheDir {
     path: OnceLock<PathBuf>,
-    #[doc(hidden)]
     pub metrics: CacheMetrics,
     /// Started by the first cache that needs them.
     threads: OnceLock<Option<NiceThreads>>,
@@ -49,7 +47,6 @@ pub struct CacheDir {
 
 /// What has become of all files. `metrics::disk` describes each figure.
 #[derive(Debug, Default)]
-#[doc(hidden)]
 pub struct CacheMetrics {
     pub(crate) bytes: Gauge,
     pub(crate) written_bytes: Counter,
@@ -87,26 +84,22 @@ impl Activity {
 
 impl CacheDir {
     /// Makes the directory if necessary, and checks that it takes files.
-    #[doc(hidden)]
     pub fn check(path: &Path) -> io::Result<()> {
         std::fs::create_dir_all(path)?;
         Handles::create(path)?;
         disk::free_bytes(path).map(drop)
     }
 
-    #[doc(hidden)]
     pub fn open(&self, path: PathBuf) {
         self.path.get_or_init(|| path);
         self.measure();
     }
 
-    #[doc(hidden)]
     pub fn is_open(&self) -> bool {
         self.path.get().is_some()
     }
 
     /// Updates [`CacheDir::room_bytes`]. It may wait for the disk.
-    #[doc(hidden)]
     pub fn measure(&self) {
         if let Some(free) = self.path.get().and_then(|own| disk::free_bytes(own).ok()) {
             let all = free + self.metrics.bytes.get() as u64;
@@ -116,7 +109,6 @@ impl CacheDir {
     }
 
     /// The bytes that the files of all caches may take together; 0 without a directory.
-    #[doc(hidden)]
     pub fn room_bytes(&self) -> u64 {
         self.room_bytes.load(Ordering::Relaxed)
     }
@@ -126,7 +118,6 @@ impl CacheDir {
     }
 
     /// What an operator must know, if some cache cannot use its file.
-    #[doc(hidden)]
     pub fn problem(&self) -> Option<String> {
         let (failure, until_ms) = &*lock(&self.failure);
         let why = if self.hangs(now_ms()) {

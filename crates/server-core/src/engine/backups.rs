@@ -88,7 +88,6 @@ impl Pieces {
     }
 
     /// Frees the partial messages that their senders have abandoned.
-    #[doc(hidden)]
     pub fn forget_old(&self, now_ms: u64) {
         let kept_ms = REPLICATION_PIECES_KEPT.as_millis() as u64;
         let mut all = lock(&self.0);

@@ -47,9 +47,9 @@ impl BulkPace {
     }
 }
 
+#[doc(hidden)]
 impl Engine {
     /// Measures the recent pulls. Returns whether there were any.
-    #[doc(hidden)]
     pub fn has_pulls(&self) -> bool {
         let cost =
             self.metrics.pulls.get() * REQUEST_COST_BYTES as u64 + self.metrics.pulled_bytes.get();
@@ -58,13 +58,11 @@ impl Engine {
     }
 
     /// Whether pulls have no other core than those of bulk work.
-    #[doc(hidden)]
     pub fn shares_core(&self) -> bool {
         self.has_pulls() && cores() < BULK_CORES_PART
     }
 
     /// Applies `work` to many shards in parallel, on few cores if the node serves pulls.
-    #[doc(hidden)]
     pub fn in_bulk<I, A: Send, E: Send>(
         &self,
         items: impl IntoIterator<Item = I, IntoIter: Send>,
@@ -85,7 +83,6 @@ impl Engine {
     }
 
     /// Pauses a lane for the rows that it has walked, unless pushes would soon wait for it.
-    #[doc(hidden)]
     pub async fn pace_lane(&self, lane: &Lane) {
         let bytes = lane.take_walked_bytes() as f64 / self.budget.serving_threads as f64;
         if self.has_pulls() {

@@ -26,12 +26,9 @@ use crate::pools::Pools;
 #[derive(Debug)]
 #[doc(hidden)]
 pub struct DiskReads {
-    #[doc(hidden)]
     pub shared: Arc<SharedDisk>,
     /// Changes when there are bad blocks to mend or files to close.
-    #[doc(hidden)]
     pub work_due: watch::Receiver<()>,
-    #[doc(hidden)]
     pub metrics: DiskMetrics,
     /// Started by the first pull that needs them.
     threads: OnceLock<NiceThreads>,
@@ -72,7 +69,6 @@ impl DiskReads {
 
     /// Lets hot rows use a pool's free memory too, unless their size is set. A node that serves
     /// from disk may leave it all unused.
-    #[doc(hidden)]
     pub fn borrow_from(&self, pools: &Pools, budget: Budget) {
         let own = budget.hot_rows();
         let lender = pools.iter().find(|pool| pool.is_ordinary());

@@ -146,7 +146,6 @@ fn admit(table: &Table, sessions: usize) -> Result<(), Refusal> {
 /// Recounts each tenant's session bytes, and expires idle sessions if it is near its budget. Open
 /// sessions still grow by their *notes* (details of push outcomes), so shards stop storing notes
 /// once the notes alone fill the budget.
-#[doc(hidden)]
 pub fn review(tables: &[Arc<Table>], now_ms: u64) {
     let mut tenants = BTreeMap::<&str, Vec<&Table>>::new();
     for table in tables {

@@ -71,7 +71,6 @@ struct Rates {
 pub struct Tenants {
     known: Mutex<Known>,
     /// The claims on byte quotas that wait to be sent to the catalogue.
-    #[doc(hidden)]
     pub claims: Arc<Claims>,
 }
 
@@ -262,6 +261,7 @@ impl Known {
     }
 }
 
+#[doc(hidden)]
 impl Engine {
     /// Looks up or creates a tenant, and redivides the budgets. Serving threads cache the result.
     pub(crate) fn tenant(&self, name: &str) -> Arc<Tenant> {
@@ -273,7 +273,6 @@ impl Engine {
     }
 
     /// The byte quota of the tables of this tenant.
-    #[doc(hidden)]
     pub fn byte_quota(&self, tenant: &str) -> Arc<ByteQuota> {
         let mut known = lock(&self.tenants.known);
         let limit = known.shares.get(tenant).and_then(|s| s.limits.max_bytes);
@@ -282,7 +281,6 @@ impl Engine {
     }
 
     /// The tenants' part of a heartbeat.
-    #[doc(hidden)]
     pub fn tenant_report(&self, viewed: Vec<Viewed>) -> TenantReport {
         let mut known = lock(&self.tenants.known);
         let now = clock::now();
@@ -310,7 +308,6 @@ impl Engine {
     }
 
     /// Applies the limits in a heartbeat's answer, unless a newer answer was applied already.
-    #[doc(hidden)]
     pub fn follow_tenants(&self, shares: TenantShares) {
         let mut known = lock(&self.tenants.known);
         let now = clock::now();
@@ -340,14 +337,12 @@ impl Engine {
     }
 
     /// The bytes of all tenants' answers that are under way.
-    #[doc(hidden)]
     pub fn reply_bytes(&self) -> usize {
         let known = lock(&self.tenants.known);
         known.tenants.values().map(|t| t.replies.used_bytes()).sum()
     }
 
     /// The tenants' figures for `/metrics`, ordered by name.
-    #[doc(hidden)]
     pub fn tenant_figures(&self) -> Vec<TenantFigures> {
         let known = lock(&self.tenants.known);
         let figures = |tenant: &Arc<Tenant>| TenantFigures {

@@ -7,14 +7,10 @@ use super::{LOG_BACKLOG_BYTES_MAX, REPLY_BYTES_MAX, REPLY_IDLE_BYTES_MAX, SAVED_
 /// The bytes that a node may use beside its pools (I-12). Each use has a fixed share, so that none
 /// starves another. The rest is for the program, links and frames.
 #[derive(Debug, Clone, Copy)]
-#[doc(hidden)]
 pub struct Budget {
-    #[doc(hidden)]
     pub bytes: u64,
-    #[doc(hidden)]
     pub serving_threads: usize,
     /// The bytes for the hot rows of tables on disk, if an operator has set them.
-    #[doc(hidden)]
     pub disk_cache: Option<u64>,
 }
 
@@ -82,7 +78,6 @@ pub(crate) const HOT_ROWS_BYTES_MAX: u64 = if cfg!(mneme_simulation) {
 pub(crate) const CACHE_COPY_INDEX_BYTES: u64 = 256;
 
 /// The rows of a sealed table that get huge pages at each tick while pulls wait for that.
-#[doc(hidden)]
 pub const GATHERED_BYTES_BESIDE_PULLS: u64 = 8 << 20;
 
 /// The bytes of rows in a page of a scan.
@@ -95,7 +90,6 @@ pub(crate) const SESSION_IDLE_MS_MAX: u64 = 86_400_000;
 pub(crate) const SESSIONS_EXPIRED_EVERY_MS: u64 = 600_000;
 
 /// The mappings that are counted for a region: its rows, and its index or the ages of its rows.
-#[doc(hidden)]
 pub const MAPPINGS_PER_REGION: u64 = 2;
 
 /// For how long a count of the mappings serves. Counting 30,000 takes a few percent of that.

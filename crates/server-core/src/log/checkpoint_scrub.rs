@@ -12,16 +12,15 @@ use super::standalone::NO_JOURNAL;
 use super::{JournalId, Log, LogError};
 use crate::limits::SCRUB_SLOTS_AT_ONCE;
 
+#[doc(hidden)]
 impl Log {
     /// The path of a journal's checkpoint, if it should have one.
-    #[doc(hidden)]
     pub fn checkpoint_path(&self, id: JournalId) -> Option<PathBuf> {
         let has_one = self.journal(id)?.state().checkpoint_bytes > 0;
         has_one.then(|| self.disk.path().join(checkpoint::name(id)))
     }
 
     /// Checks that a recovery could begin with a journal's checkpoint.
-    #[doc(hidden)]
     pub fn scrub_checkpoint(&self, id: JournalId, between: &mut Between<'_>) -> Result<()> {
         // Read before the file is opened, because a newer checkpoint may replace it at any time.
         let least = self.journal(id).map(|journal| journal.state().checkpointed);
@@ -34,7 +33,6 @@ impl Log {
     }
 
     /// Checks a standalone checkpoint.
-    #[doc(hidden)]
     pub fn scrub_standalone(path: &Path, between: &mut Between<'_>) -> Result<()> {
         let folder = Folder::read_only(path.parent().unwrap_or(path).to_owned())?;
         let file = folder.expect(&path.file_name().unwrap_or_default().to_string_lossy())?;
@@ -46,7 +44,6 @@ impl Log {
     ///
     /// # Errors
     /// Why there is no new checkpoint.
-    #[doc(hidden)]
     pub async fn rewrite_checkpoint(&self, id: JournalId) -> Result<(), String> {
         let gone = "its shard is not in memory";
         let journal = self.journal(id).ok_or(gone)?;
@@ -81,13 +78,11 @@ impl Log {
     }
 
     /// A number that grows while a checkpoint is written.
-    #[doc(hidden)]
     pub fn checkpoint_progress(&self) -> u64 {
         self.counters.checkpoint_pieces.load(Ordering::Relaxed)
     }
 
     /// Fails with `Interrupted` once the node stops.
-    #[doc(hidden)]
     pub fn check_open(&self) -> Result<()> {
         if self.is_closed() {
             Err(LogError::Interrupted)

@@ -44,10 +44,8 @@ struct Salvage<'a> {
 #[doc(hidden)]
 pub struct Losses {
     /// Acknowledged entries that are known to be missing, if they can be counted.
-    #[doc(hidden)]
     pub entries: Option<u64>,
     /// Whether rows of the checkpoint are missing.
-    #[doc(hidden)]
     pub checkpoint: bool,
     /// The last entry that the files or the catalogue know of.
     last: LogIndex,
@@ -60,16 +58,14 @@ pub struct Losses {
 #[doc(hidden)]
 pub struct LogCheck {
     /// Why the manifest is unusable, or `None` if it is usable.
-    #[doc(hidden)]
     pub manifest: Option<LogError>,
     /// The journals that cannot be recovered, each with its first damage.
-    #[doc(hidden)]
     pub damaged: Vec<(JournalId, LogError)>,
 }
 
+#[doc(hidden)]
 impl Log {
     /// Whether an unrecovered journal has any log record or a checkpoint file to salvage.
-    #[doc(hidden)]
     pub fn has_remains(&self, id: JournalId) -> bool {
         let logged = self.found.get().map(|found| found.runs_of(id).all.len());
         logged > Some(0) || matches!(self.disk.open(&checkpoint::name(id)), Ok(Some(_)))
@@ -80,7 +76,6 @@ impl Log {
     ///
     /// # Errors
     /// [`LogError::Memory`] if the rows do not fit; [`LogError::File`] if a file cannot be opened.
-    #[doc(hidden)]
     pub fn salvage(&self, sources: Vec<Source<'_>>) -> Result<Vec<Losses>> {
         let Some(found) = self.found.get() else {
             return Err(self.failure().unwrap_or(LogError::Interrupted));
@@ -93,7 +88,6 @@ impl Log {
     ///
     /// # Errors
     /// [`LogError`] if a file cannot be read, or is of a newer format.
-    #[doc(hidden)]
     pub fn check(
         folder: PathBuf,
         journals: &[JournalRecord],

@@ -18,10 +18,10 @@ pub(super) struct Unclaimed {
     pub(super) checkpoints: Vec<(JournalId, LogIndex)>,
 }
 
+#[doc(hidden)]
 impl Log {
     /// Removes the files that no journal claims, and lets their records be cut off. The caller must
     /// know that every shard of the node has its journal or is gone.
-    #[doc(hidden)]
     pub fn release_unclaimed(&self) {
         let Some(found) = self.found.get() else {
             return;
@@ -36,7 +36,6 @@ impl Log {
     }
 
     /// Whether it keeps files or records that no journal claims.
-    #[doc(hidden)]
     pub fn has_unclaimed(&self) -> bool {
         let (Some(unclaimed), Some(found)) = (&*lock(&self.unclaimed), self.found.get()) else {
             return false;

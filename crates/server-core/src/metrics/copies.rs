@@ -8,31 +8,23 @@ use super::{metric, text_of};
 
 /// Why a copy gets all rows of its shard, and does not catch up.
 #[derive(Debug, Clone, Copy)]
-#[doc(hidden)]
 pub struct WhyWhole {
     label: &'static str,
-    #[doc(hidden)]
     pub sentence: &'static str,
 }
 
 impl WhyWhole {
-    #[doc(hidden)]
     pub const NEW: Self = Self::of("new", "this node has no earlier copy");
-    #[doc(hidden)]
     pub const NOT_LOGGED: Self = Self::of(
         "not_logged",
         "a catch-up needs durability `disk` and cluster version 3",
     );
-    #[doc(hidden)]
     pub const UNLOADED: Self = Self::of("unloaded", "the earlier copy is no longer in memory");
-    #[doc(hidden)]
     pub const OPTIMIZER: Self = Self::of("optimizer", "the table was given an optimizer");
-    #[doc(hidden)]
     pub const LOG_SPACE: Self = Self::of(
         "log_space",
         "the node's write-ahead log is filling its disk",
     );
-    #[doc(hidden)]
     pub const CHANGES_UNKNOWN: Self = Self::of(
         "changes_unknown",
         "its primary cannot send only the changes, and logs why",
@@ -44,16 +36,13 @@ impl WhyWhole {
 }
 
 #[derive(Debug)]
-#[doc(hidden)]
 pub struct CopyMetrics {
     registry: Registry,
-    #[doc(hidden)]
     pub caught_up: Counter,
     made_whole: Family<[(&'static str, &'static str); 1], Counter>,
 }
 
 impl CopyMetrics {
-    #[doc(hidden)]
     pub fn new() -> Self {
         let mut registry = Registry::with_prefix("mneme");
         let r = &mut registry;
@@ -80,7 +69,6 @@ impl CopyMetrics {
         metrics
     }
 
-    #[doc(hidden)]
     pub fn count_whole(&self, why: WhyWhole) {
         self.made_whole
             .get_or_create(&[("reason", why.label)])
@@ -88,7 +76,6 @@ impl CopyMetrics {
     }
 
     /// The metrics as Prometheus text, without the closing `# EOF` line.
-    #[doc(hidden)]
     pub fn text(&self) -> String {
         text_of(&self.registry)
     }

@@ -7,12 +7,10 @@ use super::{SharedCounter, metric, text_of};
 use crate::caches::files::CacheMetrics;
 
 #[derive(Debug)]
-#[doc(hidden)]
 pub struct DiskMetrics {
     registry: Registry,
     pub(crate) blocks: SharedCounter,
     pub(crate) missed_blocks: Counter,
-    #[doc(hidden)]
     pub mended_blocks: Counter,
 }
 
@@ -29,14 +27,12 @@ impl DiskMetrics {
     }
 
     /// The metrics as Prometheus text, without the closing `# EOF` line.
-    #[doc(hidden)]
     pub fn text(&self) -> String {
         text_of(&self.registry)
     }
 }
 
 /// As [`DiskMetrics::text`], for the files of caches.
-#[doc(hidden)]
 pub fn text_of_caches(own: &CacheMetrics) -> String {
     let mut registry = Registry::with_prefix("mneme_cache");
     let bytes = own.bytes.clone();

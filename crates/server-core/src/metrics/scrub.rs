@@ -9,21 +9,15 @@ use super::scrape::gauge;
 use super::{metric, text_of};
 
 #[derive(Debug)]
-#[doc(hidden)]
 pub struct ScrubMetrics {
     registry: Registry,
-    #[doc(hidden)]
     pub files: Counter,
-    #[doc(hidden)]
     pub bytes: Counter,
-    #[doc(hidden)]
     pub found: Counter,
-    #[doc(hidden)]
     pub repaired: Counter,
 }
 
 impl ScrubMetrics {
-    #[doc(hidden)]
     pub fn new() -> Self {
         let mut registry = Registry::with_prefix("mneme");
         let r = &mut registry;
@@ -37,7 +31,6 @@ impl ScrubMetrics {
     }
 
     /// The metrics as Prometheus text, without the closing `# EOF` line.
-    #[doc(hidden)]
     pub fn text(&self, remaining: usize, log_age: Duration) -> String {
         let sampled = &mut Registry::with_prefix("mneme");
         let help = "Files that are still damaged or missing";

@@ -100,9 +100,9 @@ impl Capture {
     }
 }
 
+#[doc(hidden)]
 impl<R: Rows> Shard<R> {
     /// Whether a snapshot is still scanning the slots, so that rows must not change slots.
-    #[doc(hidden)]
     pub fn is_captured(&self) -> bool {
         self.captures.iter().any(|c| !c.saved.is_closed())
     }
@@ -119,7 +119,6 @@ impl<R: Rows> Shard<R> {
     }
 
     /// Whether such a scan is under way. One that stays idle counts as abandoned.
-    #[doc(hidden)]
     pub const fn is_scanned(&self, now_ms: u64) -> bool {
         self.scans.0 > 0 && now_ms < self.scans.1 + SCAN_IDLE_MS
     }

@@ -46,6 +46,7 @@ impl Changes {
     }
 }
 
+#[doc(hidden)]
 impl<R: Rows> Shard<R> {
     /// The last applied entry and those that follow it.
     pub(crate) fn recent_entries(&self) -> impl Iterator<Item = EntryId> {
@@ -66,7 +67,6 @@ impl<R: Rows> Shard<R> {
     }
 
     /// Forgets the changes of the nodes that `is_away` rejects.
-    #[doc(hidden)]
     pub fn keep_changes(&mut self, is_away: impl Fn(NodeId) -> bool) {
         self.changes.retain(|node, _| is_away(*node));
     }
@@ -152,7 +152,6 @@ impl<R: Rows> Shard<R> {
     ///
     /// # Errors
     /// [`Unfit`], if the shard does not hold `base` or the head is damaged.
-    #[doc(hidden)]
     pub fn skip_ahead(&mut self, base: LogIndex, head: &[u8]) -> Result<(), Unfit> {
         self.commit_exactly(base)?;
         self.take_head(head).map_err(|_| Unfit::Shape(base))?;
@@ -165,7 +164,6 @@ impl<R: Rows> Shard<R> {
     ///
     /// # Errors
     /// [`Unfit`]. The shard may then have dropped uncommitted entries.
-    #[doc(hidden)]
     pub fn take_changes(&mut self, work: &mut Work) -> Result<(), Unfit> {
         self.commit_exactly(work.entry.index)?;
         self.take_rows(work)?;

@@ -25,10 +25,10 @@ pub(super) struct RunningDigest {
     until_ms: Option<u64>,
 }
 
+#[doc(hidden)]
 impl<R: Rows> Shard<R> {
     /// Begins to read the rows, unless that is under way, or was done a moment ago and pushes have
     /// followed. Up to `points_max` positions are kept.
-    #[doc(hidden)]
     pub fn begin_digest(&mut self, points_max: usize) {
         let current = self.digest.as_ref();
         if current.is_none_or(|digest| digest.points.len() == 1) {
@@ -41,7 +41,6 @@ impl<R: Rows> Shard<R> {
     }
 
     /// Sums the next rows. Returns false if none were left.
-    #[doc(hidden)]
     pub fn advance_digest(&mut self) -> bool {
         let most = self.rows_in(CAPTURED_BYTES_AT_ONCE).min(ROWS_PER_COPY);
         let Some(digest) = &mut self.digest else {
@@ -57,7 +56,6 @@ impl<R: Rows> Shard<R> {
     }
 
     /// The digests that are known, oldest first.
-    #[doc(hidden)]
     pub fn digests(&self) -> impl Iterator<Item = (LogIndex, u64, u64)> {
         self.digest
             .iter()
@@ -65,7 +63,6 @@ impl<R: Rows> Shard<R> {
     }
 
     /// Sets the end of the digest unless it has one, so that its rows are read again after that.
-    #[doc(hidden)]
     pub fn keep_digest(&mut self, until_ms: u64) {
         if let Some(digest) = &mut self.digest
             && digest.cursor.is_none()
@@ -74,7 +71,6 @@ impl<R: Rows> Shard<R> {
         }
     }
 
-    #[doc(hidden)]
     pub fn expire_digest(&mut self, now_ms: u64) {
         self.digest
             .take_if(|digest| digest.until_ms.is_some_and(|until_ms| until_ms <= now_ms));

@@ -241,6 +241,7 @@ fn check_room(views: &BTreeMap<ViewId, View>, id: &ViewId) -> Result<(), Refusal
     check_limit(what, 1, own as u64, left as u64)
 }
 
+#[doc(hidden)]
 impl SharedRegions {
     /// Adds shards to the view of `viewer`, whose read access has been checked. Returns the answer,
     /// and on this host a file descriptor for each shard that has rows.
@@ -336,7 +337,6 @@ impl SharedRegions {
     }
 
     /// Removes and returns the views whose leases have expired.
-    #[doc(hidden)]
     pub fn expire_views(&self) -> Vec<View> {
         let now_ms = now_ms();
         let has_expired =
@@ -353,7 +353,6 @@ impl SharedRegions {
 
     /// Ends the sessions of views whose holders have lost access. Returns the viewed tables that
     /// `grants_of` does not know, whose grants the caller must fetch from the catalogue.
-    #[doc(hidden)]
     pub fn check_views(
         &self,
         is_revoked: impl Fn(&Certificate) -> bool,
@@ -380,13 +379,11 @@ impl SharedRegions {
     }
 
     /// Updates the grants in a table's views. Used for tables that are no longer on this node.
-    #[doc(hidden)]
     pub fn set_view_grants(&self, table: TableId, grants: &Arc<Grants>) {
         self.for_views_of(table, |view| view.table.grants = Arc::clone(grants));
     }
 
     /// Notes that a table with views is dropped.
-    #[doc(hidden)]
     pub fn note_dropped(&self, table: TableId) {
         self.for_views_of(table, |view| view.is_dropped = true);
     }
@@ -410,7 +407,6 @@ impl SharedRegions {
     }
 
     /// Sums the bytes that views hold of each version. A shard in several views counts once.
-    #[doc(hidden)]
     pub fn viewed(&self) -> Vec<Viewed> {
         let mut versions = BTreeMap::new();
         let mut counted = BTreeSet::new();

@@ -9,6 +9,7 @@ use mneme_proto::refusal::Refusal;
 use super::{MutableShard, Table};
 use crate::clock::Moment;
 
+#[doc(hidden)]
 impl Table {
     /// This node's copy of a group's shard, if the pull has a bound and the copy is within it. The
     /// copy's role does not matter, and neither does the end of the node's lease.
@@ -35,13 +36,11 @@ impl Table {
 
     /// Notes that the lease which was renewed at `renewed_ms` has run out. No change of grants
     /// waits for such a node, so later renewals keep its copies recent only once it has a new map.
-    #[doc(hidden)]
     pub fn note_lapse(&self, renewed_ms: u64) {
         self.lapsed_ms.fetch_min(renewed_ms, Ordering::Relaxed);
     }
 
     /// Whether [`Table::note_lapse`] was called since the map was fetched.
-    #[doc(hidden)]
     pub fn has_lapsed(&self) -> bool {
         self.lapsed_ms.load(Ordering::Relaxed) < u64::MAX
     }

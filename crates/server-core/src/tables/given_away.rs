@@ -19,7 +19,6 @@ pub struct GivenAway(ArcSwap<Vec<Arc<Table>>>);
 impl GivenAway {
     /// Keeps `before` for a while if it has published rows that are not this node's in `table`.
     /// Another version or other grants end that at once.
-    #[doc(hidden)]
     pub fn follow(self: &Arc<Self>, before: Option<Arc<Table>>, table: &Table) {
         let agrees = |old: &Table| old.generation == table.generation && old.grants == table.grants;
         self.retain(|old| old.id != table.id || agrees(old));
@@ -41,7 +40,6 @@ impl GivenAway {
     }
 
     /// Stops serving a table that was dropped.
-    #[doc(hidden)]
     pub fn forget(&self, table: TableId) {
         self.retain(|old| old.id != table);
     }

@@ -37,7 +37,6 @@ impl Default for Claims {
 
 impl Claims {
     /// Waits for the next claim.
-    #[doc(hidden)]
     pub async fn next(&self) -> Option<PendingClaim> {
         self.receiver.lock().await.recv().await
     }

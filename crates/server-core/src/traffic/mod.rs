@@ -255,7 +255,6 @@ impl Traffic {
     }
 
     /// Collects the threads' counts, and follows the node's `tables`.
-    #[doc(hidden)]
     pub fn tick(&self, tables: impl Iterator<Item = TableId>) {
         self.collect().retain(&tables.collect());
     }
@@ -284,7 +283,6 @@ impl Traffic {
 
     /// The totals as Prometheus text. `tables` get series of their own, with the labels tenant and
     /// table.
-    #[doc(hidden)]
     pub fn text(&self, tables: &[(TableId, (String, String))]) -> String {
         exposition::text(&self.collect(), tables)
     }
