@@ -116,7 +116,7 @@ impl Moment {
         if self.lease_live {
             return Ok(());
         }
-        let why = "the node's lease with the catalogue is over: mutable rows wait for it";
+        let why = "the node's lease with the catalogue is over, so it serves no mutable rows";
         Err(Refusal::unavailable(why))
     }
 }
@@ -128,7 +128,7 @@ mod tests {
     /// I-3: the lease counts from the renewal's sending, ends early, and is never shortened by a
     /// late answer.
     #[test]
-    fn a_lease_ends_before_the_catalogues() {
+    fn a_lease_expires_earlier_at_the_node_than_at_the_catalogue() {
         let lease = Lease::default();
         assert!(!lease.is_live(0));
         lease.renewed(1000);

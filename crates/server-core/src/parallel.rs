@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_stand_in_order() {
+    fn results_are_in_the_order_of_the_items() {
         let squares = parallel_map(0..1000_u64, |n| Ok::<_, ()>(n * n)).expect("no failure");
         assert!(squares.iter().zip(0..).all(|(square, n)| *square == n * n));
         assert_eq!(parallel_map([], |n: u8| Ok::<_, ()>(n)), Ok(vec![]));
@@ -78,7 +78,7 @@ mod tests {
 
     /// Every item before the failure was begun, and few after it.
     #[test]
-    fn a_failure_ends_it() {
+    fn no_item_is_started_after_a_failure() {
         let begun = AtomicUsize::new(0);
         let failed = parallel_map(0..1_000_000, |n| {
             begun.fetch_add(1, Ordering::Relaxed);

@@ -31,7 +31,7 @@ pub fn check_disk(folder: &Path) -> Result<(), String> {
     let free = free >> 20;
     let least = DISK_FREE_MIN_BYTES >> 20;
     Err(format!(
-        "the disk under its --data is full: {free} MiB are free, {least} must be"
+        "the disk under its --data is full: {free} MiB are free, but {least} MiB are needed"
     ))
 }
 
@@ -83,8 +83,8 @@ pub fn check_mappings(more: u64, promised: u64) -> Result<(), String> {
 struct LastCount(Option<(Instant, u64)>);
 
 impl LastCount {
-    /// Gives out `more` mappings, or returns how many are in use. A count serves for a moment,
-    /// until half of the room that it found is given out.
+    /// Grants `more` mappings, or returns how many are in use. A count is reused for
+    /// `MAPPINGS_COUNTED_EVERY`, or until half of the mappings that it found free are granted.
     fn take(
         &mut self,
         more: u64,

@@ -13,7 +13,7 @@ use zerocopy::IntoBytes;
 use super::search::slot_of;
 use crate::tables::{Source, Table};
 
-/// The slots in which a sealed version has these keys, and `u64::MAX` for those that it lacks.
+/// The slot of each key in a sealed version, or `u64::MAX` for a key that it lacks.
 pub fn locate(
     table: &Table,
     generation: TableGeneration,
@@ -26,7 +26,8 @@ pub fn locate(
     keys.iter().map(locate).collect()
 }
 
-/// The frame that puts the rows of one step into the load `generation`, unless no row is left.
+/// Builds the frame that adds one step's rows to the load `generation`. Returns `None` if the step
+/// deletes all its rows.
 pub fn load_frame(
     table: &Table,
     generation: TableGeneration,
@@ -36,7 +37,7 @@ pub fn load_frame(
     let base = sealed(table, step.base, step.shard)?;
     if step.first.saturating_add(step.slots.into()) > base.rows() {
         return Err(Refusal::malformed(
-            "a merge names slots that its base lacks",
+            "a merge names slots beyond the end of its base version",
         ));
     }
     let mut batch = RowBatch::default();
@@ -76,8 +77,6 @@ fn sealed(
 ) -> Result<&SealedShard, Refusal> {
     match table.current_source(generation, shard)? {
         Source::Sealed(rows) => Ok(rows),
-        Source::Mutable(_) => Err(Refusal::malformed(
-            "the base of a merge is a sealed version",
-        )),
+        Source::Mutable(_) => Err(Refusal::malformed("a merge needs a sealed base")),
     }
 }

@@ -148,7 +148,7 @@ impl Restore {
             wanted.row_bytes = shape.row_bytes;
         }
         if shape != wanted {
-            let why = "its rows have another size than those of the table".into();
+            let why = "the snapshot's rows differ in size from those of the table".into();
             return Err(Refusal::Snapshot { why });
         }
         let files = Refusing(store);

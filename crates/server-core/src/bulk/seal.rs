@@ -32,7 +32,7 @@ pub fn copy_rows_by_key(
             .reader
             .read_batch(keys, &mut batch.records, &mut statuses);
         if !read.is_ok_and(|read| read.found == keys.len()) {
-            let why = "it was given up while its rows were copied";
+            let why = "it was aborted while the rows were being copied";
             return Err(Refusal::conflict("the seal", why));
         }
         shard.core().rows().ids.list(keys, &mut batch.ids);

@@ -9,7 +9,7 @@ use mneme_proto::mix64::shard_of_key;
 use crate::log::Log;
 use crate::tables::Table;
 
-/// The keys of one shard, by their local keys: their row numbers there, if the table is dense.
+/// The keys to find in one shard, by local key. In a dense table that is the row number there.
 pub type Wanted = BTreeMap<u64, u64>;
 
 /// Groups keys by their shards.

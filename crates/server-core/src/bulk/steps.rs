@@ -1,5 +1,5 @@
-//! Steps of long work on a shard, whose own methods are generic and would be compiled in their
-//! caller.
+//! Non-generic wrappers for the steps of long work on a shard. The shard's own methods are generic,
+//! and would be compiled in the calling crate, without this crate's optimization.
 
 use mneme_proto::ids::ShardIndex;
 use mneme_proto::refusal::Refusal;

@@ -24,8 +24,8 @@ pub(super) struct Copies {
     free: Vec<u32>,
     /// Blocks that have never been used.
     unused: Range<u32>,
-    /// The memory that this index takes, and what it may take beyond that for the cold values which
-    /// are still in memory (I-12).
+    /// The memory that this index takes, and its limit (I-12). The copies of cold values that are
+    /// still in memory may exceed the limit.
     index_bytes: u64,
     index_bytes_max: u64,
     /// While it is false, the directory behaves as if there were no copies.
@@ -155,7 +155,7 @@ impl Directory {
         self.copies.index_bytes_max = bytes;
     }
 
-    /// Says whether the file can be read and written at present. Copies outlast a pause.
+    /// Says whether the file can be read and written at present. Copies are kept while it cannot.
     pub const fn set_file_usable(&mut self, is_usable: bool) {
         self.copies.is_usable = is_usable;
     }
@@ -171,7 +171,8 @@ impl Directory {
         self.next_to_spill().is_some()
     }
 
-    /// The coldest value without a copy, if too little memory could be evicted without a loss.
+    /// The least recently used value without a copy on disk. Returns `None` while enough memory is
+    /// free or holds values that have a copy.
     fn next_to_spill(&mut self) -> Option<u64> {
         let enough = self.geometry.shard_pieces() / CACHE_EVICTABLE_PART;
         while self.copies.is_usable && self.free.len() as u64 + self.cold_pieces < enough {

@@ -26,7 +26,7 @@ use crate::limits::{
     DISK_READ_STALL,
 };
 
-/// What direct I/O needs of addresses, offsets and lengths.
+/// The alignment of addresses, offsets and lengths that direct I/O requires.
 const ALIGNMENT: usize = 4096;
 
 /// A node's `--cache-dir`, with its threads and its health.
@@ -37,15 +37,15 @@ pub struct CacheDir {
     /// Started by the first cache that needs them.
     threads: OnceLock<Option<NiceThreads>>,
     room_bytes: AtomicU64,
-    /// Held while a file takes its room.
+    /// Held while a file's disk space is allocated.
     creating: Mutex<()>,
     reads: Activity,
     writes: Activity,
-    /// The latest failure of a file, and until when that file rests.
+    /// The latest failure of a file, and until when that file is not used.
     failure: Mutex<(String, u64)>,
 }
 
-/// What has become of all files. `metrics::disk` describes each figure.
+/// The metrics of all files. `metrics::disk` describes each.
 #[derive(Debug, Default)]
 pub struct CacheMetrics {
     pub(crate) bytes: Gauge,
@@ -83,7 +83,7 @@ impl Activity {
 }
 
 impl CacheDir {
-    /// Makes the directory if necessary, and checks that it takes files.
+    /// Makes the directory if necessary, and checks that files can be created in it.
     pub fn check(path: &Path) -> io::Result<()> {
         std::fs::create_dir_all(path)?;
         Handles::create(path)?;
@@ -117,7 +117,7 @@ impl CacheDir {
         self.reads.hangs(now_ms) || self.writes.hangs(now_ms)
     }
 
-    /// What an operator must know, if some cache cannot use its file.
+    /// A message for the operator, if some cache cannot use its file.
     pub fn problem(&self) -> Option<String> {
         let (failure, until_ms) = &*lock(&self.failure);
         let why = if self.hangs(now_ms()) {
@@ -127,7 +127,7 @@ impl CacheDir {
         } else {
             return None;
         };
-        Some(format!("a cache has only its memory, because {why}"))
+        Some(format!("a cache runs without its disk, because {why}"))
     }
 
     pub(crate) fn threads(&self) -> Option<&NiceThreads> {
@@ -212,22 +212,22 @@ impl ShardFile {
         now_ms >= self.rests_until_ms.load(Ordering::Relaxed) && !self.dir.hangs(now_ms)
     }
 
-    /// Lets the file rest, and tells operators why.
+    /// Stops using the file for a while, and tells operators why.
     pub(crate) fn fail(&self, error: &io::Error) {
         let why = match error.kind() {
-            _ if !self.dir.is_open() => "it was started without --cache-dir: give one".into(),
+            _ if !self.dir.is_open() => "the node was started without --cache-dir: give one".into(),
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
                 "the disk under its --cache-dir is full: make room".into()
             }
             _ => format!("the disk under its --cache-dir fails: {error}: check it"),
         };
-        tracing::warn!("a cache of this node has only its memory, because {why}");
+        tracing::warn!("a cache of this node runs without its disk, because {why}");
         let until_ms = now_ms() + CACHE_DISK_PAUSE_MS;
         self.rests_until_ms.store(until_ms, Ordering::Relaxed);
         *lock(&self.dir.failure) = (why, until_ms);
     }
 
-    /// Makes the file with all its room, unless it exists or has to wait for that room.
+    /// Creates the file and allocates its space, unless it exists or must wait for free space.
     pub(crate) fn create(&self) -> io::Result<()> {
         if self.exists() {
             return Ok(());

@@ -45,7 +45,7 @@ pub(crate) const FILE_REQUEST: u64 = 1;
 /// The kind of a primary's message to a backup.
 pub(crate) const APPENDS: u64 = 0;
 
-/// Why a node refuses what would wait for its disk.
+/// The reason with which a node refuses requests that would wait for its hung disk.
 pub(crate) const DISK_HANGS: &str = "its disk hangs";
 
 /// The messages of which only the first pieces have arrived, by table and sending node.
@@ -162,8 +162,8 @@ impl Engine {
         let backup = |append: &Append<'_>| {
             let shard = backup_for(table, is_fetching, sender, append)?;
             admitted.clone()?;
-            // The primary removes this copy now. Once the node has gone, its host may stop the
-            // leader.
+            // Make the primary remove this copy now. Once this node has stopped, its host may also
+            // stop the catalogue's leader, which the removal needs.
             if self.lease.has_ended() && !append.entries.is_empty() {
                 return Err(Verdict::Unready("its node is stopping".into()));
             }
@@ -221,7 +221,7 @@ impl Engine {
 type Backup = Result<Arc<MutableShard>, Verdict>;
 
 /// Whether a message is little work, and need not wait for a lock. `bytes` is its size, or the
-/// memory that it wants ready if that is more. Even a short message may commit all entries that its
+/// memory that it reserves if that is more. Even a short message may commit all entries that its
 /// backups hold.
 fn is_quick(bytes: usize, backups: &[Backup]) -> bool {
     let held = backups.iter().flatten().map(|shard| {
@@ -275,7 +275,7 @@ fn backup_for(
     let shard = append.shard.0;
     let epoch = append.epoch;
     let local = table.and_then(|table| table.places.get(shard as usize));
-    let no_backup = || Verdict::Unready(format!("it is no backup in epoch {epoch}"));
+    let no_backup = || Verdict::Unready(format!("it is not a backup in epoch {epoch}"));
     if local.is_some_and(|local| matches!(local.outage, Some(Outage::Recovering))) {
         return Err(Verdict::Recovering);
     }
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_entry_its_memory_and_its_commit_leave_the_serving_thread_free_for_probes() {
+    fn large_replication_messages_are_handled_off_the_serving_thread() {
         for (rows, is_large) in [(8, false), (REPLICATION_FRAME_BYTES as u64 / 4096, true)] {
             let mut spec = spec("t");
             spec.schema = RowSchema::single(Dtype::F32, 1024);
@@ -386,7 +386,7 @@ mod tests {
     /// The primaries of thousands of tables repeat their messages. To fetch and apply a map for
     /// each would starve the recovery.
     #[test]
-    fn a_backup_that_is_being_recovered_needs_no_map_to_say_so() {
+    fn a_recovering_backup_answers_without_fetching_a_map() {
         let mut table = table(1, spec("t"));
         table.places[0].mutable = None;
         table.places[0].outage = Some(Outage::Recovering);

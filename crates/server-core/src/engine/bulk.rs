@@ -25,7 +25,7 @@ pub(super) struct BulkPace {
 }
 
 impl BulkPace {
-    /// Takes the cost of all pulls so far, for each serving thread. Returns the load.
+    /// Updates and returns the load. `cost_bytes` is the cost of all pulls so far per thread.
     fn measure(&mut self, cost_bytes: f64, now: Instant) -> f64 {
         let (at, before) = *self.counted.get_or_insert((now, cost_bytes));
         if now >= at + PULLS_MEASURED_FOR {
@@ -40,7 +40,7 @@ impl BulkPace {
     fn pay(&mut self, bytes_per_thread: f64, now: Instant) -> Instant {
         let cost =
             Duration::from_secs_f64(self.load * bytes_per_thread / BUSY_SNAPSHOT_BYTES_PER_S);
-        // Lanes that pushes have hurried leave no long debt.
+        // A lane skips its pauses while pushes wait for it, so the accumulated delay is capped.
         let due = self.next_piece.unwrap_or(now);
         let start = due.clamp(now, now + TICK_INTERVAL);
         *self.next_piece.insert(start + cost)
@@ -57,7 +57,7 @@ impl Engine {
         lock(&self.bulk_pace).measure(per_thread, clock::now()) > 0.0
     }
 
-    /// Whether pulls have no other core than those of bulk work.
+    /// Whether the node serves pulls, and has too few cores to keep bulk work apart from them.
     pub fn shares_core(&self) -> bool {
         self.has_pulls() && cores() < BULK_CORES_PART
     }

@@ -24,7 +24,7 @@ use crate::limits::{CACHE_EXTENT_BYTES, CACHE_LOADED_PART, DISK_READ_STALL};
 use crate::log::Primary;
 use crate::tables::{MutableShard, Table};
 
-/// A shard as a disk thread knows it. A thread that hangs does not keep the shard's memory.
+/// A disk thread's handle to a shard. It is weak, so that a hung thread does not keep the memory.
 pub(super) struct Mover {
     rows: Weak<MutableShard>,
     geometry: CacheGeometry,
@@ -136,8 +136,8 @@ impl Mover {
     }
 }
 
-/// Reserves memory for a load, once that loses no other value. While puts lose values anyway, it
-/// does not wait, because they would take all the room that the writer makes.
+/// Reserves memory for a load. It first waits until that evicts no value without a copy on disk,
+/// unless puts evict such values anyway: they would take all the room that the writer frees.
 async fn begin_load(
     shard: CacheShard<'_>,
     file: &ShardFile,

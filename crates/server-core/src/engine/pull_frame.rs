@@ -42,7 +42,7 @@ pub(crate) struct FrameReader {
     local_keys: Vec<u64>,
 }
 
-/// What the answer to a frame takes.
+/// The resources that the answer to a frame needs.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Demand {
     pub(crate) rows: usize,
@@ -340,7 +340,7 @@ impl PlannedPull<'_> {
         Layout::of(&self.view, self.table.rules.row_bytes)
     }
 
-    /// Writes all that is neither a status nor a row.
+    /// Writes the header, the groups' outcomes and the padding.
     #[inline(always)]
     fn write_head(&self, layout: Layout, reply: &mut [u8]) {
         pull::finish(&self.view, layout, 0, reply);

@@ -188,7 +188,7 @@ impl Pushed {
             Ok(Outcome::Voided) => Some(Refusal::Sequence {
                 shard: ShardIndex(part.shard.get()),
                 sequence: part.sequence.get(),
-                why: "its session gave it up before it arrived".into(),
+                why: "the client gave this push up before it arrived".into(),
             }),
             Err(refusal) => Some(refusal),
         };

@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_earns_only_a_short_burst() {
+    fn an_idle_bucket_allows_only_a_short_burst() {
         let start = Instant::now();
         let (mut bucket, later) = (TokenBucket::new(1000.0, start), start + RATE_BURST * 100);
         assert_eq!(bucket.wait(later), Duration::ZERO);

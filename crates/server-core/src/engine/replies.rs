@@ -158,7 +158,7 @@ impl Replies {
 
     fn full(&self) -> Refusal {
         let why = format!(
-            "{} B of answers are under way to slow readers, {} are allowed: try again",
+            "{} B of answers wait for slow readers, and the node's limit is {} B: try again",
             self.used_bytes(),
             self.limit_bytes.load(Ordering::Relaxed)
         );
@@ -247,7 +247,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_large_answer_that_waits_is_not_passed() {
+    async fn small_replies_do_not_overtake_a_waiting_large_one() {
         let replies = Arc::new(Replies::with_limit(4 * REPLY_UNIT_BYTES));
         let held = replies.try_reserve(1).expect("room");
         let mut large = Box::pin(replies.reserve(4 * REPLY_UNIT_BYTES));

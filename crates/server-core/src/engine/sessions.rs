@@ -62,7 +62,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Ends sessions. Nothing waits for these entries, so they have no silent backup removed.
+    /// Ends sessions. No request waits for these entries, so they do not cause the removal of a
+    /// silent backup.
     pub(crate) fn close_sessions(&self, table: &Table, sessions: &[(ShardIndex, SessionId)]) {
         let moment = self.moment();
         if !moment.lease_live || self.disk_fault().is_some() {

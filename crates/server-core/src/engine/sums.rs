@@ -18,7 +18,7 @@ pub(crate) struct Wanted<'a> {
     layout: Layout,
     /// The size of the answer.
     pub(crate) bytes: usize,
-    /// The size of what is added up.
+    /// The total size of the rows that are added up.
     pub(crate) added_bytes: usize,
 }
 

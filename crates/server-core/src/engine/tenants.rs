@@ -242,7 +242,7 @@ impl Known {
     }
 
     /// Divides the node's budgets among the active tenants. An inactive tenant has the share that
-    /// it would get by becoming active, so its first request waits for nobody.
+    /// it would get by becoming active, so its first request need not wait.
     fn share_budgets(&self, budget: Budget, now: Instant) {
         let weight = |tenant: &Tenant| tenant.share.weight.load(Ordering::Relaxed) as usize;
         let active_weight = |tenant: &Tenant| {

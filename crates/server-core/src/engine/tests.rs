@@ -320,7 +320,7 @@ proptest! {
 
     /// I-10: the memory store and a plain map hold the same bits after the same pushes.
     #[test]
-    fn the_memory_store_is_the_plain_one(
+    fn the_memory_store_matches_the_plain_store(
         parts in prop::collection::vec(
             (0u8..4, prop::collection::btree_set(0u64..300, 0..40), any::<i16>()), 1..30,
         ),

@@ -165,7 +165,7 @@ mod tests {
 
     /// I-13: a tenant that asks for less than its share never waits behind a flood.
     #[test]
-    fn a_light_tenant_passes_a_flood() {
+    fn a_light_tenant_does_not_wait_behind_a_busy_one() {
         let mut deficits = backlog(&[(1, 64 << 10)], true);
         let light = deficits.add_queue();
         for _ in 0..1_000 {
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tenant_without_room_on_its_links_holds_nobody_up() {
+    fn a_tenant_that_cannot_send_does_not_block_others() {
         let mut deficits = backlog(&[(1000, 64 << 10), (1, 64 << 10)], true);
         assert!(deficits.pop(|_| false).is_none());
         for _ in 0..100 {

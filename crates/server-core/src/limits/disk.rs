@@ -25,12 +25,11 @@ pub const SCRUB_BLOCKS_AT_ONCE: u64 = 256;
 /// The blocks that are timed for `mneme where`: enough for a median, and quick on a slow disk.
 pub const TIMED_BLOCKS: usize = 5;
 
-/// A cache with a disk writes its coldest values until one part in this many of a shard is free or
-/// has copies. That much can be put in a burst before a value is lost.
+/// A cache with a disk writes out its coldest values until 1/N of a shard is free or has a copy on
+/// disk. A burst of puts of that size then loses no value.
 pub(crate) const CACHE_EVICTABLE_PART: u64 = 2;
 
-/// One request loads at most one part in this many of a cache's shard, or it would evict its own
-/// values.
+/// One request loads at most 1/N of a cache's shard, or it would evict its own values.
 pub(crate) const CACHE_LOADED_PART: u64 = 2;
 
 /// The most bytes of one read or write of a cache's file. Each thread has a buffer of this size.
@@ -49,10 +48,10 @@ pub(crate) const CACHE_FILE_ALLOCATED_BYTES: u64 = 4 << 30;
 /// was cleared or dropped stays until the leases of its readers have ended.
 pub(crate) const CACHE_FILE_FREED_WITHIN_MS: u64 = 30_000;
 
-/// How often it looks for that room meanwhile.
+/// How often the node checks for that room meanwhile.
 pub(crate) const CACHE_FILE_RETRIED_AFTER_MS: u64 = 100;
 
-/// Caches leave one part in this many of the space under `--cache-dir` free.
+/// Caches leave 1/N of the space under `--cache-dir` free.
 pub(crate) const CACHE_DISK_SPARE_PART: u64 = 20;
 
 /// A cache's file has failed after this many read errors in a row. Fewer may be one bad sector.

@@ -7,6 +7,7 @@ use super::{LOG_BACKLOG_BYTES_MAX, REPLY_BYTES_MAX, REPLY_IDLE_BYTES_MAX, SAVED_
 /// The bytes that a node may use beside its pools (I-12). Each use has a fixed share, so that none
 /// starves another. The rest is for the program, links and frames.
 #[derive(Debug, Clone, Copy)]
+#[doc(hidden)]
 pub struct Budget {
     pub bytes: u64,
     pub serving_threads: usize,
@@ -77,7 +78,8 @@ pub(crate) const HOT_ROWS_BYTES_MAX: u64 = if cfg!(mneme_simulation) {
 /// The memory that the index of a cache's file takes for a value, without the list of its blocks.
 pub(crate) const CACHE_COPY_INDEX_BYTES: u64 = 256;
 
-/// The rows of a sealed table that get huge pages at each tick while pulls wait for that.
+/// The bytes of a sealed table that are converted to huge pages at each tick while the node serves
+/// pulls, which wait for the conversion.
 pub const GATHERED_BYTES_BESIDE_PULLS: u64 = 8 << 20;
 
 /// The bytes of rows in a page of a scan.
@@ -92,7 +94,7 @@ pub(crate) const SESSIONS_EXPIRED_EVERY_MS: u64 = 600_000;
 /// The mappings that are counted for a region: its rows, and its index or the ages of its rows.
 pub const MAPPINGS_PER_REGION: u64 = 2;
 
-/// For how long a count of the mappings serves. Counting 30,000 takes a few percent of that.
+/// How long a count of the mappings is reused. Counting 30,000 takes a few percent of that.
 pub(crate) const MAPPINGS_COUNTED_EVERY: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// The mappings that stay free for threads, buffers and shards that grow. A thread takes four.
@@ -103,8 +105,8 @@ pub(crate) const MAPPINGS_SPARE_PER_CORE: u64 = 32;
 /// The time over which a node measures how busy it is with pulls.
 pub(crate) const PULLS_MEASURED_FOR: Duration = Duration::from_millis(50);
 
-/// The pulls that take about a quarter of a thread, in bytes a second with the cost of their
-/// requests. From there on, background work gives way to them in full.
+/// The rate of pulls that takes about a quarter of a thread, including the fixed cost of requests.
+/// At this rate and above, background work is slowed the most.
 pub(crate) const BUSY_BYTES_PER_S: f64 = 200e6;
 
 /// The rate at which a busy node reads rows for snapshots, for each serving thread. It takes about

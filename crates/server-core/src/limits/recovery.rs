@@ -2,10 +2,10 @@
 
 use super::CHECKPOINT_PIECE_BYTES;
 
-/// The size that a smaller checkpoint counts as, because it too needs its fsyncs.
+/// A checkpoint counts as at least this size, because even a small one needs its fsyncs.
 pub(crate) const CHECKPOINT_COST_BYTES_MIN: u64 = 4 * CHECKPOINT_PIECE_BYTES;
 
-/// The most fsyncs of a checkpoint that become one where they are slow.
+/// On a disk with slow fsyncs, up to this many of a checkpoint's fsyncs are merged into one.
 pub(crate) const CHECKPOINT_SYNCS_MERGED: u64 = 8;
 
 /// The most checkpoints that are written at once. The simulation has one thread.

@@ -54,11 +54,12 @@ pub const OFFER_IDLE: Duration = Duration::from_secs(30);
 #[doc(hidden)]
 pub const VERSIONS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The shortest and the longest pause before it asks again whether other nodes have ended a load.
+/// The shortest and the longest pause before a node asks again whether others have ended a load.
 #[doc(hidden)]
 pub const STAGED_POLL: [Duration; 2] = [VERSIONS_INTERVAL, Duration::from_secs(10)];
 
-/// The same before it reads files again, unless the replica sets have changed.
+/// The shortest and the longest pause before a node reads a version's files again, unless the
+/// replica sets have changed.
 #[doc(hidden)]
 pub const VERSIONS_RETRY: [Duration; 2] = [VERSIONS_INTERVAL, Duration::from_secs(86_400)];
 

@@ -105,7 +105,7 @@ fn copy(
         let shard = lock(shard);
         let is_exact =
             journal.state().caught_up == caught_up && caught_up <= journal.queue.durable();
-        let is_same = shard.writes_to(journal) && region(&shard) == first_region;
+        let is_same = shard.journal_id() == Some(journal.id) && region(&shard) == first_region;
         (is_exact && is_same && !shard.is_mixed())
             .then_some(shard)
             .ok_or(LogError::Interrupted)
@@ -244,7 +244,7 @@ pub(super) fn check(
     file.evict();
     let mut reader = Reader::new(file)?;
     if reader.header(journal)?.bytes != reader.bytes {
-        return Err(reader.damaged("the checkpoint has another length than its header says"));
+        return Err(reader.damaged("the checkpoint's length does not match its header"));
     }
     let mut work = Work::default();
     let mut evicted = 0;
@@ -344,7 +344,7 @@ impl<'a> Reader<'a> {
         if bytes as u64 <= self.bytes - self.offset {
             Ok(())
         } else {
-            Err(self.damaged("the checkpoint ends within it"))
+            Err(self.damaged("the checkpoint ends in the middle of this record"))
         }
     }
 
@@ -359,7 +359,7 @@ impl<'a> Reader<'a> {
         let mut header = Header::new_zeroed();
         self.fill(header.as_mut_bytes())?;
         if header.magic != MAGIC || header.crc != header.own_crc() {
-            return Err(self.damaged("the checkpoint's header has another checksum"));
+            return Err(self.damaged("the checkpoint's header has a wrong checksum"));
         }
         super::check_version(header.version.get()).map_err(|why| self.damaged(why))?;
         if header.journal != journal.0 {

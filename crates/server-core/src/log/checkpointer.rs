@@ -47,7 +47,7 @@ impl Checkpointer {
             let before = self.log.checkpoint_progress();
             let made = self.make_paced(&plan, &due);
             if let Err(error) = &made {
-                tracing::warn!("a checkpoint was not made and is tried again: {error}");
+                tracing::warn!("a checkpoint failed, and will be retried: {error}");
             }
             let queue = &self.log.queue;
             let rests = self.log.checkpoint_progress() == before || made.is_err();
@@ -133,7 +133,9 @@ impl Checkpointer {
         let mut removed = Ok(());
         for name in garbage {
             if let Err(error) = disk.remove(&name) {
-                tracing::warn!("a file stays until the log is renewed: {error}");
+                tracing::warn!(
+                    "cannot remove a file, which stays until the log is renewed: {error}"
+                );
                 self.not_removed.push(name);
                 removed = Err(error);
             }
@@ -159,7 +161,7 @@ impl Checkpointer {
         let free = self.log.counters.free_bytes.load(Ordering::Relaxed);
         let in_time = due.iter().take_while(|_| clock::since(began) < LOG_TICK);
         let make = |journal: &Arc<Journal>| {
-            // Somebody waits for a first checkpoint, so it is not paced.
+            // A caller waits for a first checkpoint, so it is not paced.
             let is_paced = self.log.is_based(journal.id);
             self.make(journal, &mut |bytes| {
                 make_room(bytes);

@@ -95,7 +95,7 @@ impl LogError {
         }
     }
 
-    /// What an operator does about a shard that is out of service for this reason.
+    /// What an operator should do about a shard that is out of service for this reason.
     #[must_use]
     pub const fn remedy(&self) -> &'static str {
         match self {

@@ -37,7 +37,7 @@ pub(super) struct Reader<T> {
     pub(super) state: Result<T>,
 }
 
-/// A record with its place.
+/// A record with its location.
 pub(super) struct Stored<'a> {
     pub(super) record: Record<'a>,
     pub(super) location: Location,

@@ -201,7 +201,7 @@ impl Manifest {
         let (bytes, crc) = bytes.split_last_chunk().ok_or(SHORT)?;
         let (head, rest) = Head::ref_from_prefix(bytes).map_err(|_| SHORT)?;
         if head.magic != MAGIC || crc32c(bytes) != u32::from_le_bytes(*crc) {
-            return Err("the manifest has another checksum".into());
+            return Err("the manifest has a wrong checksum".into());
         }
         Ok((head, rest))
     }

@@ -362,8 +362,8 @@ impl Log {
         self.queue.admit(bytes as u64).await
     }
 
-    /// Whether the log takes two thirds of its room, which only a journal without checkpoints
-    /// causes.
+    /// Whether the log takes two thirds of the disk space that is available to it. That happens
+    /// only if a journal gets no checkpoints.
     #[doc(hidden)]
     pub fn is_filling_disk(&self) -> bool {
         let free = self.counters.free_bytes.load(Ordering::Relaxed);
@@ -456,7 +456,7 @@ fn check_version(found: u32) -> Result<(), String> {
     match found {
         LOG_VERSION => Ok(()),
         _ => Err(format!(
-            "it is of log format {found}, this release reads {LOG_VERSION}: upgrade it"
+            "it is of log format {found}, but this release reads {LOG_VERSION}: upgrade mneme"
         )),
     }
 }

@@ -98,11 +98,6 @@ impl Primary {
         self.store().map(|own| own.0.id)
     }
 
-    /// Whether its entries go to this journal.
-    pub(super) fn writes_to(&self, journal: &Journal) -> bool {
-        self.store().is_some_and(|own| own.0.id == journal.id)
-    }
-
     /// What must be awaited before this copy holds all its uncommitted entries on disk.
     #[must_use]
     pub fn flush(&self) -> Option<Flush> {

@@ -54,7 +54,7 @@ pub(super) struct State {
     promised_ms: u64,
     /// The bytes that small pushes may add beyond the limit, so that they wait for no large ones.
     small_bytes: u64,
-    /// Those who wait in [`Queue::segments_from`].
+    /// The pending calls of [`Queue::segments_from`].
     pub(super) asked_segments: Vec<(Position, oneshot::Sender<(Manifest, u64)>)>,
     /// The next truncation for the writer to carry out.
     pub(super) cut: Option<Cut>,
@@ -92,7 +92,8 @@ impl State {
             self.promised = 0;
         }
         let raised = self.limit.saturating_add(bytes);
-        // Room that is saved up long before the limit would be missing when pushes wait.
+        // Raise the limit only when the log is near it. Otherwise it would reach `most` early, and
+        // could not rise while pushes wait.
         if self.limit < self.end + LOG_BACKLOG_BYTES_MAX / 2 {
             self.limit = self.limit.max(raised.min(most));
         }

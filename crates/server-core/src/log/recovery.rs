@@ -244,8 +244,8 @@ impl Log {
             return Ok(());
         }
         let why = format!(
-            "the log is older than it was, or has lost its end: the shard ends at entry {last}, \
-             and entry {acknowledged} was acknowledged"
+            "the log is an outdated copy, or has lost its end: the shard ends at entry {last}, \
+             but entry {acknowledged} was acknowledged"
         );
         Err(LogError::invalid(self.disk.path(), why))
     }

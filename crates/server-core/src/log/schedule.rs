@@ -184,7 +184,7 @@ mod tests {
 
     /// I-1: the log keeps an unrecovered shard's records, and pushes to other shards go on.
     #[test]
-    fn a_shard_that_is_not_recovered_holds_the_log_and_stalls_nobody() {
+    fn an_unrecovered_shard_pins_the_log_without_stalling_pushes() {
         let mut shards = [shard(0), shard(9 * GB)];
         shards[0].is_live = false;
         let plan = Schedule::new(None).plan(&shards, 9 * GB, ROOM, 0);

@@ -147,7 +147,9 @@ impl Writer {
         let was_full = log.queue.state().no_segment.is_some();
         match (&no_segment, was_full) {
             (None, false) => return Ok(()),
-            (Some(error), false) => tracing::error!("pushes to disk are refused: {error}"),
+            (Some(error), false) => {
+                tracing::error!("pushes with durability disk are refused: {error}")
+            }
             (None, true) => tracing::info!("the disk has room: pushes go on"),
             (Some(_), true) => {}
         }

@@ -43,6 +43,7 @@ pub struct CopyMetrics {
 }
 
 impl CopyMetrics {
+    #[doc(hidden)]
     pub fn new() -> Self {
         let mut registry = Registry::with_prefix("mneme");
         let r = &mut registry;

@@ -329,7 +329,7 @@ mod tests {
 
     /// The number of series is bounded, dropped tables vanish, and label values are escaped.
     #[test]
-    fn series_are_bounded_and_vanish() {
+    fn series_are_bounded_and_end_with_their_tables() {
         let metrics = Metrics::new();
         metrics.refused(&Refusal::NonFinite {
             what: "the gradient".into(),

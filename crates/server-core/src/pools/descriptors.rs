@@ -98,7 +98,7 @@ impl Pools {
         for pool in self.iter().filter(is_left_out) {
             tracing::warn!(
                 pool = %pool.spec(),
-                "its rows go by frame, not by RDMA READ: pages on a disk cannot be pinned, nor \
+                "RDMA READs cannot reach this pool: pages on a disk cannot be pinned, nor \
                  those of a NUMA node that was not brought online with `daxctl ... --no-movable`"
             );
         }

@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_holds_while_no_pool_has_gone_or_shrunk() {
+    fn a_recorded_assignment_applies_unless_a_pool_is_missing_or_smaller() {
         let (before, shard) = (pools(&[2, 4]), (TableGeneration(3), ShardIndex(1)));
         let record = before.record(&PoolRecord::default(), &[(shard, &before.pools[1])].into());
         let found = |mib: &[u64]| {

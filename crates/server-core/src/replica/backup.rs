@@ -87,7 +87,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         let is_backup = matches!(self.role, Role::Backup(_));
         let epoch = self.shard.epoch();
         if !is_backup || append.epoch != epoch || self.shard.is_replaced() {
-            return Verdict::Unready(format!("it is no backup in epoch {}", append.epoch));
+            return Verdict::Unready(format!("it is not a backup in epoch {}", append.epoch));
         }
         self.take(append, keep, work)
             .unwrap_or_else(|verdict| verdict)
@@ -160,7 +160,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             }
             (Stage::Empty, _) => Err(Verdict::Empty),
             (_, CopyPart::Probe | CopyPart::StartOver) => {
-                Err(Verdict::Unready("its copy has begun".into()))
+                Err(Verdict::Unready("it is already receiving the copy".into()))
             }
             _ => Ok(()),
         }

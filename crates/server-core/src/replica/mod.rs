@@ -377,7 +377,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         if self.is_serving() {
             Ok(())
         } else {
-            Err(not_serving(self.shard.table_name(), self.shard.index()))
+            Err(not_serving(&self.shard.rules().name, self.shard.index()))
         }
     }
 

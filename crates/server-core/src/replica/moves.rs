@@ -54,7 +54,7 @@ enum Phase {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Source {
     AllRows,
-    /// All rows, once its node has put the removed copy away that it offers.
+    /// All rows, once the joiner's node has set aside its removed copy, which cannot catch up.
     AllRowsAgain,
     /// The changes since this entry.
     Changes(LogIndex),
@@ -149,7 +149,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         self.moving.as_ref().map_or(0, |moving| moving.rows.0)
     }
 
-    /// Returns once why the joiner's removed copy was turned down.
+    /// Takes the reason why the joiner's removed copy cannot catch up. Only one call returns it.
     #[doc(hidden)]
     pub fn take_why_whole(&mut self) -> Option<&'static str> {
         self.moving.as_mut()?.why_whole.take()
@@ -179,7 +179,10 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         match verdict {
             Verdict::Empty if may_begin => {
                 moving.phase = Phase::Copying(held);
-                self.backups.push(Progress::of_joiner(node));
+                self.backups.push(Progress {
+                    is_joiner: true,
+                    ..Progress::new(node)
+                });
             }
             Verdict::Kept(entries) if may_begin && moving.source == Source::AllRows => {
                 match self.shard.begin_catch_up(node, entries) {

@@ -84,7 +84,7 @@ impl Pacer {
         *until = (*until).max(Some(now + COPY_PAUSE_MAX.min(took * COPY_PAUSE_FACTOR)));
     }
 
-    /// Whether pushes have met pieces a moment ago.
+    /// Whether copying has recently been paused for a push.
     pub(crate) fn has_paused(&self, now: Instant) -> bool {
         lock(&self.paused_until).is_some_and(|until| now < until + COPY_PAUSE_MAX)
     }

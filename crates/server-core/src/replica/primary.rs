@@ -235,7 +235,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
                 if backup.asking == MemoryRequest::Sent {
                     backup.asking = MemoryRequest::No;
                 }
-                backup.acquit();
+                backup.reset_silence();
             }
             Verdict::Empty | Verdict::Kept(_) => {}
             Verdict::Busy => {
@@ -248,7 +248,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             Verdict::Unready(why) => backup.silence.note_refusal(why),
             Verdict::Unfit(why) => backup.removal = Some(Removal::Unfit(why)),
             Verdict::Ahead if backup.is_joiner => {
-                backup.removal = Some(Removal::Unfit("it has other entries".into()));
+                backup.removal = Some(Removal::Unfit("its log differs from the primary's".into()));
             }
             Verdict::Ahead => {
                 self.demote();
@@ -291,7 +291,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         if is_owed {
             backup.check_silence(now_ms, is_awaited, is_starting);
         } else {
-            backup.acquit();
+            backup.reset_silence();
         }
         if backup.is_joiner {
             // `advance_move` drops an overdue joiner.
@@ -365,13 +365,13 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         if working >= least {
             return Ok(());
         }
-        let table = self.shard.table_name();
+        let table = &self.shard.rules().name;
         let shard = self.shard.index();
         let remedy =
             format!("`mneme table set {table} --min-replicas {working}` lets pushes go on");
         if 1 + self.backups.iter().filter(|b| !b.is_joiner).count() >= least {
             let why = format!(
-                "{working} of the {least} copies that shard {shard} of '{table}' needs answer: \
+                "shard {shard} of '{table}' needs {least} copies, but can reach only {working}: \
                  start the other nodes, or {remedy}"
             );
             return Err(Refusal::unavailable(why));

@@ -153,13 +153,6 @@ impl Progress {
         }
     }
 
-    pub(super) fn of_joiner(node: NodeId) -> Self {
-        Self {
-            is_joiner: true,
-            ..Self::new(node)
-        }
-    }
-
     /// Updates how long the backup has owed an answer, and sets `removal` if it is overdue. The
     /// timeout is much longer while no request waits, so that a node that is restarted in a quiet
     /// moment keeps its copies.
@@ -193,7 +186,7 @@ impl Progress {
     }
 
     /// Notes that the backup owes nothing, or has just confirmed a message.
-    pub(super) fn acquit(&mut self) {
+    pub(super) fn reset_silence(&mut self) {
         self.silence = Silence::default();
         self.removal.take_if(|removal| !removal.is_final());
     }

@@ -39,13 +39,13 @@ pub(super) struct Used {
 }
 
 impl Used {
-    /// Takes the size of a pull's answer.
+    /// Counts the size of a pull's answer.
     pub(super) fn pull(&self, bytes: usize) -> Result<(), Refusal> {
         let what = "bytes of the answer to a batch";
         take(&self.pulled, bytes, BATCH_PULLED_BYTES_MAX, what)
     }
 
-    /// Takes the size of the rows that a request adds up.
+    /// Counts the size of the rows that a request adds up.
     pub(super) fn add_up(&self, bytes: usize) -> Result<(), Refusal> {
         let what = "bytes that a batch adds up";
         take(&self.added, bytes, SUMMED_BYTES_MAX, what)

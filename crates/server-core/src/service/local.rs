@@ -31,7 +31,7 @@ pub(super) async fn distribute(
             // The send fails only when the node is stopping.
             Ok(arrival) => drop(thread.send(arrival).await),
             Err(error) => {
-                tracing::warn!(%error, "no connection to the local socket: too many open files?");
+                tracing::warn!(%error, "cannot accept a local connection: too many open files?");
                 tokio::time::sleep(RETRY_PAUSE[1]).await;
             }
         }
@@ -125,7 +125,7 @@ fn authenticate(
         return Err(malformed(format!("{request:?} before a hello")));
     };
     let permit = service.limits.local.try_take(vec![Party::User(user)]);
-    let why = "the node serves as many local connections of this user as it may";
+    let why = "this user has reached its limit of local connections to the node";
     let permit = permit.ok_or_else(|| Refusal::unavailable(why))?;
     Ok((service.sharing.enter(&ticket)?, permit))
 }

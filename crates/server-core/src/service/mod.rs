@@ -391,7 +391,7 @@ impl Service {
         found
     }
 
-    /// Like [`Service::permitted`], but goes on once `known` has a table. After a hand-over the
+    /// Like [`Service::permitted`], but returns once `known` has a table. After a hand-over the
     /// node's watch often brings the map before this request may ask for it.
     async fn permitted_once(
         &self,

@@ -80,7 +80,7 @@ impl Service {
             client: caller.certificate,
             kind,
             body,
-            // Clients learned to name their deadline and to send a pull again in one release.
+            // A client that sends its deadline also resends a pull that a batch leaves unanswered.
             may_skip: caller.arrival.useful_for.is_some(),
         };
         let reader = &mut *self.frame_reader.borrow_mut();

@@ -23,7 +23,7 @@ pub(super) async fn serve(service: &Rc<Service>, endpoint: &Endpoint, thread: us
         let peer = link.certificate().qualified();
         let parties = vec![Party::at(host), Party::Principal(peer.clone())];
         let Some(permit) = service.limits.links.try_take(parties) else {
-            link.close("the node serves as many links of this client as it may: try again later");
+            link.close("this client has reached its limit of links to the node: try again later");
             continue;
         };
         let service = Rc::clone(service);

@@ -48,7 +48,7 @@ async fn admit(service: &Service, mut requests: TcpRequests) -> Result<(), NetEr
     ];
     let metrics = &service.engine.metrics;
     let Some(_permit) = service.limits.tcp.try_take(parties) else {
-        let why = "the node serves as many TCP connections of this client as it may";
+        let why = "this client has reached its limit of TCP connections to the node";
         let refusal = Refusal::unavailable(why);
         metrics.refused(&refusal);
         return requests.refuse(&refusal).await;

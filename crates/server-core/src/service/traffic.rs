@@ -188,6 +188,7 @@ impl Service {
                 let table = engine.tables.get(id)?;
                 access::may(&peer, &table, level).then_some(table)
             };
+            let is_shown = |id| granted(id, Level::Read).is_some();
             let own = peer.qualified();
             Ok(match request {
                 TrafficRequest::Report(all) => {
@@ -198,19 +199,12 @@ impl Service {
                     }
                     NodeResponse::Done
                 }
-                TrafficRequest::Rates => {
-                    let is_shown = |id| granted(id, Level::Read).is_some();
-                    NodeResponse::Traffic(engine.traffic.rates(is_shown))
-                }
+                TrafficRequest::Rates => NodeResponse::Traffic(engine.traffic.rates(is_shown)),
                 TrafficRequest::Clients => {
                     let shows_links =
                         |client: &Principal| own.role == Role::Admin || *client == own;
                     let shows_rates = |client: &Principal, id| {
-                        if *client == own {
-                            granted(id, Level::Read).is_some()
-                        } else {
-                            granted(id, Level::Admin).is_some()
-                        }
+                        *client == own && is_shown(id) || granted(id, Level::Admin).is_some()
                     };
                     NodeResponse::Clients(engine.traffic.clients(shows_links, shows_rates))
                 }

@@ -108,7 +108,7 @@ impl<R: Rows> Shard<R> {
         let is_common = |entry: &&EntryId| changes.since.contains(entry) || is_later(entry);
         let common = held.iter().find(is_common);
         let common = common.filter(|entry| entry.index <= self.applied.index);
-        let common = common.ok_or("it has other entries than it had at its removal")?;
+        let common = common.ok_or("its log has changed since its removal")?;
         changes.deleted_before = changes.deleted.len() as u64;
         changes.tries += 1;
         if changes.tries <= CATCH_UP_TRIES {

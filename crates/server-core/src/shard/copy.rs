@@ -177,18 +177,18 @@ impl Applied {
             let (note, more) = NoteRecord::ref_from_prefix(rest).map_err(|_| short())?;
             let text = more.split_at_checked(note.text_bytes.get() as usize);
             let (text, more) = text.ok_or_else(short)?;
-            let text = std::str::from_utf8(text).map_err(|_| damaged("a text is none"))?;
+            let text = std::str::from_utf8(text).map_err(|_| damaged("a text is not UTF-8"))?;
             let settled = Settled::of(note.settled, note.missing.get(), || Refused {
                 code: note.code.get(),
                 text: text.to_owned(),
             });
             let settled = settled.filter(|_| text.len() <= REFUSED_TEXT_BYTES_MAX);
-            let settled = settled.ok_or_else(|| damaged("a sequence's outcome is none"))?;
+            let settled = settled.ok_or_else(|| damaged("a sequence's outcome is invalid"))?;
             notes.insert((note.session.get(), note.sequence.get()), settled);
             rest = more;
         }
         if !rest.is_empty() || head.zero.get() != 0 {
-            return Err(damaged("there is more of it than it says"));
+            return Err(damaged("it has trailing bytes, or a reserved field is set"));
         }
         let session = |record: &SessionRecord| {
             let session = Session {

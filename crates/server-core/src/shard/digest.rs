@@ -27,8 +27,8 @@ pub(super) struct RunningDigest {
 
 #[doc(hidden)]
 impl<R: Rows> Shard<R> {
-    /// Begins to read the rows, unless that is under way, or was done a moment ago and pushes have
-    /// followed. Up to `points_max` positions are kept.
+    /// Starts a new digest, unless one is being computed, or a recent one has been updated by
+    /// pushes. Up to `points_max` positions are kept.
     pub fn begin_digest(&mut self, points_max: usize) {
         let current = self.digest.as_ref();
         if current.is_none_or(|digest| digest.points.len() == 1) {
@@ -62,7 +62,7 @@ impl<R: Rows> Shard<R> {
             .flat_map(|digest| digest.points.iter().copied())
     }
 
-    /// Sets the end of the digest unless it has one, so that its rows are read again after that.
+    /// Sets when a finished digest expires, unless that is set. A later request reads all rows.
     pub fn keep_digest(&mut self, until_ms: u64) {
         if let Some(digest) = &mut self.digest
             && digest.cursor.is_none()

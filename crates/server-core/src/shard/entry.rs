@@ -243,7 +243,7 @@ impl Entry {
             return Err(damaged("its rows exceed the limits of a push"));
         }
         if head.removes > 1 || head.zero != [0; 2] || text_bytes > REFUSED_TEXT_BYTES_MAX {
-            return Err(damaged("it has fields of no known meaning"));
+            return Err(damaged("its header has an invalid field"));
         }
         let removes = head.removes == 1;
         let row = if removes {
@@ -252,7 +252,7 @@ impl Entry {
             u64::from(row_bytes) + u64::from(state_bytes)
         };
         // Nothing is allocated for more rows than there are bytes (I-12).
-        let misfit = || damaged("its length is not that of its rows");
+        let misfit = || damaged("its length does not match its rows");
         let ids_at = text_bytes + rows * (8 + row as usize);
         let (rest, ids) = rest.split_at_checked(ids_at).ok_or_else(misfit)?;
         let usages = extension.usages.get() as usize;
@@ -261,8 +261,8 @@ impl Entry {
             .filter(|_| usages == 0 || usages == rows && !removes)
             .ok_or_else(misfit)?;
         let (text, effects) = rest.split_at(text_bytes);
-        let text = std::str::from_utf8(text).map_err(|_| damaged("its text is none"))?;
-        self.body = head.body(text).ok_or_else(|| damaged("its kind is none"))?;
+        let text = std::str::from_utf8(text).map_err(|_| damaged("its text is not UTF-8"))?;
+        self.body = head.body(text).ok_or_else(|| damaged("unknown kind"))?;
         self.epoch = Epoch(head.epoch.get());
         self.index = LogIndex(head.index.get());
         self.time_ms = head.time_ms.get();

@@ -132,7 +132,7 @@ pub struct Shard<R> {
     /// The number of unfinished scans, and the time of their last page.
     scans: (u32, u64),
     digest: Option<Box<digest::RunningDigest>>,
-    /// What the copies that this primary has removed have missed.
+    /// For each copy that this primary has removed, the changes that it has missed.
     changes: BTreeMap<NodeId, changes::Changes>,
     rows: R,
     relocation: relocation::Relocation<R>,
@@ -223,11 +223,6 @@ impl<R: Rows> Shard<R> {
         self.captures.retain(|_| is_served);
         self.upkeep.sketch.take_if(|_| !is_served);
         self.rows.set_served(is_served.then_some(self.epoch));
-    }
-
-    /// The shard's table, as `TENANT/TABLE`.
-    pub(crate) fn table_name(&self) -> &str {
-        &self.rules.name
     }
 
     /// Checks that a request is of the shard's epoch (I-3) and that pushes are taken.
@@ -550,14 +545,16 @@ impl<R: Rows> Shard<R> {
             }
             let used_ms = self.applied.sessions.used_ms(session);
             if used_ms.is_some_and(|used_ms| self.waiting.ends(used_ms)) {
-                return Err(Refusal::unavailable("the push session ends: push again"));
+                return Err(Refusal::unavailable("the session is expiring: push again"));
             }
         }
         match self.applied.sessions.standing(session, sequence) {
             None => Err(Refusal::UnknownSession { shard }),
             Some(SequenceState::Fresh) => Ok(None),
             Some(SequenceState::Settled(settled)) => Ok(Some(Ordered::Settled(settled))),
-            Some(SequenceState::Forgotten) if sequence == 0 => refused("they start at 1".into()),
+            Some(SequenceState::Forgotten) if sequence == 0 => {
+                refused("sequences start at 1".into())
+            }
             Some(SequenceState::Forgotten) => refused("its outcome is no longer kept".into()),
             Some(SequenceState::Ahead(open)) => refused(format!(
                 "sequence {open} was neither pushed nor given up yet"

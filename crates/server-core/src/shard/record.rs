@@ -8,7 +8,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FormatError {
     /// The record has a format version that this release does not know.
-    #[error("a {what} of version {found}; this release reads up to {known}: upgrade it")]
+    #[error("a {what} of version {found}; this release reads up to {known}: upgrade mneme")]
     Version {
         /// The kind of record that was expected.
         what: &'static str,
@@ -79,7 +79,7 @@ pub(super) fn check(what: &'static str, known: u16, record: &[u8]) -> Result<(),
         return Err(FormatError::Version { what, found, known });
     }
     if prefix.crc.get() != crc(record) {
-        return Err(FormatError::damaged(what, "its checksum is another"));
+        return Err(FormatError::damaged(what, "its checksum is wrong"));
     }
     if prefix.zero != 0 {
         return Err(FormatError::damaged(what, "a reserved field is not zero"));

@@ -39,7 +39,7 @@ impl Refused {
 
     /// Decodes the refusal for the client. Returns `None` for a code or text that this release does
     /// not know.
-    fn told(&self) -> Option<Refusal> {
+    fn decode(&self) -> Option<Refusal> {
         let fields: Vec<&str> = self.text.split(BETWEEN).collect();
         let word = |at: usize| fields.get(at).map(|field| (*field).to_owned());
         let number = |at: usize| fields.get(at)?.parse::<u64>().ok();
@@ -141,9 +141,9 @@ impl From<&Refusal> for Refused {
 
 impl From<&Refused> for Refusal {
     fn from(refused: &Refused) -> Self {
-        refused.told().unwrap_or_else(|| {
+        refused.decode().unwrap_or_else(|| {
             let why = match refused.text.as_str() {
-                "" => "the node does not keep why: push again to see it",
+                "" => "the node has not kept the reason: push again to see it",
                 text => text,
             };
             // Clients of every release treat this refusal as the sequence's final outcome.
@@ -158,7 +158,7 @@ mod tests {
 
     /// I-2: a repeat is refused in the same words, with the same numbers.
     #[test]
-    fn a_refusal_comes_back_as_it_was() {
+    fn a_stored_refusal_round_trips() {
         let word = || "a key, \"of\" 3\nlines".to_owned();
         let all = [
             Refusal::malformed(word()),
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn other_codes_and_long_texts_are_told_as_they_are() {
+    fn unknown_codes_keep_their_text_and_long_texts_are_truncated() {
         let unknown = Refused {
             code: 999,
             text: "of a later release".into(),
@@ -211,6 +211,6 @@ mod tests {
         let long = Refusal::malformed("ü".repeat(REFUSED_TEXT_BYTES_MAX));
         assert_eq!(Refused::from(&long).text.len(), REFUSED_TEXT_BYTES_MAX);
         let line = Refusal::from(&Refused::without_reason()).to_string();
-        assert!(line.contains("does not keep why"), "{line}");
+        assert!(line.contains("has not kept the reason"), "{line}");
     }
 }

@@ -387,7 +387,7 @@ fn check_payload(mode: PushMode, value_bytes: u32, wanted: usize) -> Result<(), 
 pub fn check_spec(spec: &TableSpec) -> Result<(), Refusal> {
     spec.validate()?;
     if spec.shards == 0 {
-        return Err(Refusal::schema("shards", "it must be effective"));
+        return Err(Refusal::schema("shards", "it must be at least 1"));
     }
     debug_assert!(spec.optimizer == Optimizer::None || spec.schema.is_float());
     Ok(())

@@ -67,7 +67,7 @@ mod tests {
 
     /// I-12, I-13: sessions are bounded for each principal, private to it, and expire when idle.
     #[test]
-    fn a_session_is_its_principals_and_lasts_while_it_is_used() {
+    fn a_session_belongs_to_its_principal_and_expires_when_idle() {
         let [red, blue] = ["red", "blue"].map(principal);
         let mut sessions = PoolSessions::default();
         let opened: Vec<_> = (1..)

@@ -163,7 +163,7 @@ mod tests {
     use crate::testing::client;
 
     #[test]
-    fn a_ticket_is_good_once_and_not_for_long() {
+    fn a_ticket_works_once_and_expires() {
         let mut tickets = Tickets::default();
         tickets.issue(&client("ann"), [1; 32], 0);
         assert!(tickets.enter(&[9; 32], [8; 32], 0).is_none());
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_crowds_out_others() {
+    fn the_tickets_of_one_principal_do_not_evict_those_of_another() {
         let mut tickets = Tickets::default();
         tickets.issue(&client("ann"), [255; 32], 0);
         for token in 0..=TICKETS_PER_PRINCIPAL_MAX {

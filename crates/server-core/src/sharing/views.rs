@@ -257,9 +257,8 @@ impl SharedRegions {
         shards: &[ShardIndex],
     ) -> Result<(NodeResponse, Vec<OwnedFd>), Refusal> {
         if shards.len() > LOCAL_FILES_MAX {
-            return Err(refused(format!(
-                "a request has up to {LOCAL_FILES_MAX} shards"
-            )));
+            let why = format!("one request may name at most {LOCAL_FILES_MAX} shards");
+            return Err(refused(why));
         }
         let mut held = SealedSet::new();
         let mut attached = Vec::new();
@@ -302,7 +301,7 @@ impl SharedRegions {
             is_dropped: false,
         });
         if (view.table.id, view.generation) != (table.id, generation) {
-            return Err(refused("a view has one version of one table"));
+            return Err(refused("its shards must be of one version of one table"));
         }
         view.shards.append(&mut held);
         Ok((answer, files))

@@ -99,7 +99,7 @@ impl Lanes {
     fn end_where(&self, ends: impl Fn(&LaneKey, &Lane) -> bool) {
         let mut open = lock(&self.open);
         for (_, lane) in open.extract_if(|key, lane| ends(key, lane)) {
-            lane.fail("it was given up");
+            lane.fail("the snapshot was given up");
         }
         self.count.store(open.len(), Ordering::Relaxed);
     }

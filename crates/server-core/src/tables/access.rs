@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_level_allows_what_is_below_it() {
+    fn a_level_includes_the_lower_levels() {
         let table = granted(&[("ann", Level::Write)]);
         for (name, level, allowed) in [
             ("ann", Level::Read, true),
@@ -226,7 +226,7 @@ mod tests {
 
     /// I-13: a table that is not granted and one that is not there look the same.
     #[test]
-    fn a_name_does_not_leak() {
+    fn a_refusal_does_not_reveal_whether_a_table_exists() {
         let (ann, bob) = (client("ann"), client("bob"));
         let table = granted(&[("ann", Level::Read)]);
         let id = table.id;

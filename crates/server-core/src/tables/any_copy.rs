@@ -34,8 +34,8 @@ impl Table {
         (current_ms > 0 && moment.now_ms < current_ms + bound_ms / 10 * 9).then_some(copy)
     }
 
-    /// Notes that the lease which was renewed at `renewed_ms` has run out. No change of grants
-    /// waits for such a node, so later renewals keep its copies recent only once it has a new map.
+    /// Notes that the lease which was renewed at `renewed_ms` has expired. The node may have missed
+    /// a change of grants since, so later renewals count for its copies only once it has a new map.
     pub fn note_lapse(&self, renewed_ms: u64) {
         self.lapsed_ms.fetch_min(renewed_ms, Ordering::Relaxed);
     }
@@ -45,20 +45,19 @@ impl Table {
         self.lapsed_ms.load(Ordering::Relaxed) < u64::MAX
     }
 
-    /// Refuses a pull with a bound for which [`Table::recent_copy`] has none, unless the node is
-    /// the shard's primary and has its lease, or has another reason to refuse.
+    /// Refuses a pull with `max_staleness` for which [`Table::recent_copy`] has found no copy. It
+    /// passes if the node is the primary and has its lease, or if a later check refuses it.
     pub(crate) fn check_not_stale(&self, group: &PullGroup, moment: Moment) -> Result<(), Refusal> {
         let shard = group.shard.get();
         let local = self.places.get(shard as usize);
         let why =
             match local.filter(|own| own.mutable.is_some() && own.epoch.0 == group.epoch.get()) {
                 Some(_) if !moment.lease_live => "the node has no lease with the catalogue",
-                Some(local) if !local.is_primary() => "its primary has not confirmed it",
+                Some(local) if !local.is_primary() => "the primary has not confirmed this copy",
                 _ => return Ok(()),
             };
         let name = self.spec.full_name();
-        Err(Refusal::unavailable(format!(
-            "its rows of '{name}' may be older than max_staleness: {why}"
-        )))
+        let why = format!("this node's rows of '{name}' may be older than max_staleness: {why}");
+        Err(Refusal::unavailable(why))
     }
 }

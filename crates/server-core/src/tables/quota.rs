@@ -87,6 +87,6 @@ impl ByteQuota {
         let _ = self.claims.sender.send((claim, outcome));
         answered
             .await
-            .unwrap_or_else(|_| Err(Refusal::unavailable("the node stops")))
+            .unwrap_or_else(|_| Err(Refusal::unavailable("the node is stopping")))
     }
 }

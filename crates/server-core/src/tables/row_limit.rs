@@ -59,8 +59,8 @@ pub fn keys_by_shard<'a>(
 /// One table's allowance on this node.
 #[derive(Debug)]
 pub struct Allowance {
-    /// This node's share by the newest map, for which alone there is credit. Inserts hold the lock
-    /// shared; counting holds it exclusively.
+    /// This node's share according to the newest map. Credit is given only within it. Inserts hold
+    /// the lock shared; counting holds it exclusively.
     share: RwLock<u64>,
     /// How many more rows may be admitted without counting.
     credit: AtomicU64,
@@ -247,7 +247,7 @@ impl Allowance {
         table: &Table,
         new: &NewRows,
     ) -> Result<u64, Refusal> {
-        // Not the backups: one may hold its lock for long, and this thread answers probes too.
+        // Skip the backups: one may hold its lock for long, and this thread also answers probes.
         (table.primaries()).for_each(|(_, shard)| shard.core().has_quota = true);
         let after = new.room_of_table(table);
         let rows = room_taken(table);
@@ -257,7 +257,7 @@ impl Allowance {
             return Ok(granted.saturating_sub(after));
         }
         if now_ms() < lock(&self.granted).silent_until_ms {
-            let why = "the catalogue does not answer the claim of a byte quota: try again";
+            let why = "the catalogue does not answer a request for more byte quota: try again";
             return Err(Refusal::unavailable(why));
         }
         // Without a primary here, every part is refused anyway.
@@ -425,8 +425,8 @@ pub fn check_load(table: &Table, rows: u64) -> Result<(), Refusal> {
     }
 }
 
-/// This node's share of the row limit, in proportion to the shards whose primary it is. The rows of
-/// one that is being made cannot be counted yet, so no other may use its part.
+/// This node's share of the row limit, in proportion to the shards whose primary it is. A shard
+/// that is being created is left out, because its rows cannot be counted yet.
 #[must_use]
 pub fn share(table: &Table, max: RowsMax) -> u64 {
     let primaries = table.places.iter().filter(|p| p.is_primary());

@@ -219,8 +219,8 @@ pub struct Table {
     /// When this node first heard that `generation` is published.
     #[doc(hidden)]
     pub published_ms: u64,
-    /// The last renewal before the node's lease has run out; `u64::MAX` if it has not since this
-    /// map.
+    /// When the node's lease was last renewed before it expired; `u64::MAX` if it has not expired
+    /// since this map was fetched.
     #[doc(hidden)]
     pub lapsed_ms: Arc<AtomicU64>,
     /// Whether this node has a part in a move of any shard.
@@ -464,7 +464,7 @@ impl Table {
         Refusal::unavailable(why)
     }
 
-    /// Says why a shard is not served, and what brings it back.
+    /// Says why a shard is not served, and how to restore it.
     #[doc(hidden)]
     pub fn outage_line(&self, shard: u32, outage: &Outage) -> String {
         let name = &self.spec.full_name();

@@ -74,7 +74,7 @@ impl Ledger {
         self.used(table, now_ms).held_ms = Some(now_ms);
     }
 
-    /// A table's last use. One that the ledger meets for the first time counts as used now.
+    /// A table's last use. A table that is new to the ledger counts as used now.
     fn used(&mut self, table: TableId, now_ms: u64) -> &mut Used {
         self.used.entry(table).or_insert(Used {
             pulled_ms: now_ms,
@@ -111,7 +111,7 @@ impl Ledger {
         }
     }
 
-    /// Follows the node's tables: meets the new ones, and forgets all others.
+    /// Starts tracking those of `tables` that are new, and forgets all tables that are not listed.
     pub(super) fn retain(&mut self, tables: &FxHashSet<TableId>) {
         self.of_tables.retain(|table, _| tables.contains(table));
         self.used.retain(|table, _| tables.contains(table));

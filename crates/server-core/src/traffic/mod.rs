@@ -1,7 +1,7 @@
 //! The node's counts of pulls and pushes by table, path, shard and client.
 //!
 //! Each serving thread counts under a lock that it shares with no other. These counts are collected
-//! into a [`Ledger`] at every tick and whenever somebody asks. Clients report the rows that they
+//! into a [`Ledger`] at every tick and on request. Clients report the rows that they
 //! read in place or by READ, which the node never sees.
 
 mod clients;
@@ -194,7 +194,7 @@ impl Traffic {
         }
     }
 
-    /// Notes a use that is no pull, and that keeps the table from a prune of its bundle.
+    /// Notes a use other than a pull, so that a prune of the table's bundle keeps the table.
     pub(crate) fn hold(&self, table: TableId) {
         lock(&self.ledger).hold(table, now_ms());
     }
@@ -259,7 +259,7 @@ impl Traffic {
         self.collect().retain(&tables.collect());
     }
 
-    /// For how long each of these tables has not been used. It knows nothing of views.
+    /// For how long each of these tables has not been used. Views are not considered.
     pub(crate) fn last_use(&self, tables: Vec<TableId>) -> Vec<(TableId, LastUse)> {
         let ledger = self.collect();
         Vec::from_iter(tables.into_iter().map(|id| (id, ledger.last_use(id))))

@@ -77,7 +77,7 @@ fn uncommitted_entries_outlive_restarts_and_checkpoints_until_they_are_replaced(
 
 /// No checkpoint frees such an entry, so pushes must not wait for one.
 #[test]
-fn an_entry_that_was_ordered_alone_and_waits_for_a_primary_stalls_nobody() {
+fn an_unreplicated_entry_that_waits_for_a_primary_does_not_stall_the_log() {
     let mut rig = Rig::open(FakeDisk::default(), &[]).unwrap();
     rig.begin(empty_shard());
     lock(&rig.shards[0]).open_session(EPOCH, 0, || 1).unwrap();

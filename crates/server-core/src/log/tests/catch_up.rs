@@ -96,7 +96,7 @@ impl Pair {
 
 /// I-1, I-10: a power cut leaves the copy as it was, until the last record is on disk.
 #[test]
-fn a_catch_up_counts_whole_or_not_at_all() {
+fn a_catch_up_is_recovered_atomically() {
     let mut pair = Pair::returned();
     let before = contents(&lock(&pair.restarted().shards[0]));
     while !pair.is_filled() {

@@ -111,7 +111,7 @@ fn spoiled(before: &Rig, disk: &FakeDisk, model: &Model, name: &str, case: &str)
 
 /// I-1: after damage to any file, each shard recovers all acknowledged entries or reports an error.
 #[test]
-fn damage_is_named_or_harmless() {
+fn damage_is_either_reported_or_harmless() {
     let model = Model::new();
     for seed in seeds() {
         let (whole, rig) = worked(seed);
@@ -204,7 +204,7 @@ fn a_renewed_log_does_not_go_on_in_an_old_spare_segment() {
 }
 
 #[test]
-fn a_log_that_was_removed_is_no_empty_one_and_takes_new_shards() {
+fn a_deleted_log_is_not_mistaken_for_an_empty_one_and_accepts_new_shards() {
     let (old, disk) = (worked(0).1.records, FakeDisk::default());
     let mut rig = Rig::open(disk.clone(), &old).unwrap();
     assert!(rig.recover(old[0]).is_err());

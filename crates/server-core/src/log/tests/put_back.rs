@@ -47,7 +47,7 @@ fn add_shard(rig: &mut Rig) {
 
 /// I-1: restoring a missing or faulty file recovers its rows, even after new shards were logged.
 #[test]
-fn a_file_that_is_put_back_brings_its_rows_though_new_shards_were_written() {
+fn a_restored_file_is_recovered_even_after_new_shards_were_written() {
     let model = Model::new();
     for seed in seeds() {
         let (whole, mut before) = worked(seed);

@@ -91,7 +91,7 @@ fn an_entry_is_applied_when_it_is_durable() {
 
 /// I-2: voiding a sequence returns the same outcome before and after its entry is committed.
 #[test]
-fn a_void_tells_the_outcome_before_and_after_the_commit() {
+fn voiding_returns_the_outcome_before_and_after_the_commit() {
     let mut replica = replica();
     add_one(&mut replica, 1);
     for _ in 0..2 {

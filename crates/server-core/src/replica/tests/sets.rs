@@ -175,7 +175,7 @@ fn a_refusal_shows_only_briefly_that_a_backup_is_reached() {
         primary.lead(EPOCH, &[MEMBER, third], 1, 0);
         primary.write_append(OTHER, usize::MAX, &mut bytes);
         let append = &Append::parse_all(&bytes).expect("a message")[0];
-        let why = || "it is no backup".to_owned();
+        let why = || "it is not a backup".to_owned();
         for now_ms in (0..=2000).step_by(100) {
             if now_ms == 0 || !is_cut_off {
                 primary.confirm(OTHER, append.reply(Verdict::Unready(why())), now_ms);
@@ -193,7 +193,7 @@ fn a_refusal_shows_only_briefly_that_a_backup_is_reached() {
 
 /// While no request waits, a refused message is repeated only after a pause.
 #[test]
-fn an_idle_primary_that_is_cut_off_after_a_refusal_says_so() {
+fn an_idle_primary_reports_being_cut_off_after_a_refusal() {
     let third = Member {
         node: NodeId(3),
         ..MEMBER
@@ -206,7 +206,7 @@ fn an_idle_primary_that_is_cut_off_after_a_refusal_says_so() {
         let append = &Append::parse_all(&bytes).expect("a message")[0];
         let is_reported = (0..5 * pause_ms).step_by(100).any(|now_ms| {
             if now_ms == 0 || !is_cut_off && now_ms % pause_ms == 0 {
-                let refusal = Verdict::Unready("it is no backup".into());
+                let refusal = Verdict::Unready("it is not a backup".into());
                 primary.confirm(OTHER, append.reply(refusal), now_ms);
             }
             let removals = [OTHER, third.node].map(|n| primary.check_backup(n, now_ms, false));
@@ -383,7 +383,7 @@ fn a_copy_is_as_old_as_the_first_arrival_of_its_oldest_unapplied_push() {
 
 /// I-15
 #[test]
-fn a_joiner_has_no_age_and_neither_have_entries_from_disk() {
+fn staleness_is_unknown_for_a_joiner_and_for_recovered_entries() {
     let (mut primary, mut backup) = pair(1, None);
     add_one(&mut primary, 2);
     let mut bytes = Vec::new();

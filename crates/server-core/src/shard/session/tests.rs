@@ -28,7 +28,7 @@ fn sequence_zero_and_unknown_sessions_are_never_fresh() {
 }
 
 #[test]
-fn the_window_stands_on_the_lowest_open_sequence() {
+fn the_window_starts_at_the_lowest_open_sequence() {
     let mut sessions = opened();
     let standing = |sessions: &Sessions, sequence| sessions.standing(ID, sequence).expect("open");
     assert_eq!(standing(&sessions, SESSION_WINDOW), SequenceState::Fresh);
@@ -86,7 +86,7 @@ fn a_full_shard_expires_the_sessions_that_are_idle_longest() {
 /// I-12: notes stay within their byte limit, however long the refusals are. I-2: a retry of a
 /// refused push is still refused if its note was not kept.
 #[test]
-fn refusals_beyond_their_room_are_kept_without_a_reason() {
+fn refusals_beyond_the_memory_limit_are_kept_without_a_reason() {
     let mut sessions = Sessions::default();
     let long = "x".repeat(1000);
     for id in 1..=100 {

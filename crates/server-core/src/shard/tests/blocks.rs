@@ -158,7 +158,7 @@ fn the_first_bad_row_of_any_block_is_named() {
 }
 
 #[test]
-fn the_keys_of_a_part_are_placed_as_each_is_alone() {
+fn the_keys_of_a_part_get_the_same_local_keys_as_single_keys() {
     let rng = &mut StdRng::seed_from_u64(123);
     // A block of the layout has 32 of these rows.
     let spec = TableSpec {

@@ -97,7 +97,7 @@ fn an_entry_of_a_shard_with_backups_carries_the_commit_point() {
 }
 
 #[test]
-fn copies_begin_as_the_release_began_them() {
+fn the_heads_of_copies_are_written_as_the_release_wrote_them() {
     let head = head();
     check_golden("copy_v1.bin", &head);
     let rules = Arc::new(TableRules::new(TableId(7), &table(1, sgd(1.0))));
@@ -150,7 +150,7 @@ fn entries_and_copies_with_usages_are_written_as_the_release_wrote_them() {
 
 /// Damaged or truncated entries, and those of a later format, fail to decode with a specific error.
 #[test]
-fn other_bytes_are_refused() {
+fn damaged_or_unknown_bytes_are_refused() {
     let (_, set) = entries().swap_remove(0);
     let mut bytes = Vec::new();
     set.encode(&mut bytes);

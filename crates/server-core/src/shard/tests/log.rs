@@ -223,7 +223,7 @@ fn a_session_that_ends_takes_no_push() {
 /// I-12: memory is reserved for all entries that wait together, so that a commit never finds the
 /// pool full.
 #[test]
-fn entries_that_wait_do_not_share_their_room() {
+fn uncommitted_entries_reserve_memory_separately() {
     let wide = Arc::new(TableRules::new(TableId(7), &table(64, sgd(1.0))));
     let mut primary = Member::new(&wide, memory(&wide));
     let pool = Pool::open(PoolSpec::dram(1 << 20)).expect("a pool");
@@ -264,7 +264,7 @@ fn entries_that_wait_do_not_share_their_room() {
 
 /// Entries must arrive in order; those of a new epoch replace uncommitted ones.
 #[test]
-fn a_later_epoch_replaces_what_waits() {
+fn a_later_epoch_replaces_uncommitted_entries() {
     let rules = counter();
     let mut old = Member::new(&rules, PlainRows::default());
     let mut new = Member::new(&rules, PlainRows::default());

@@ -103,7 +103,7 @@ fn table(dim: u32, optimizer: Optimizer) -> TableSpec {
 
 /// I-2: a retried delete reports the same missing keys as its first attempt.
 #[test]
-fn a_delete_by_key_tells_a_repeat_the_same_keys() {
+fn a_repeated_delete_by_key_reports_the_same_keys() {
     let mut t = Bench::new(&table(1, sgd(1.0)));
     t.push(PushMode::Assign, &[1, 31], &[1.0, 2.0]);
     let (part, keys) = (t.part(32, 2), Vec::from_iter((0..32).map(U64::new)));
@@ -272,7 +272,7 @@ fn the_padding_key_is_ignored_and_counted() {
 
 /// A new row starts with the initializer's values, whether a gradient, an add or `init` creates it.
 #[test]
-fn new_rows_are_the_initializers() {
+fn new_rows_come_from_the_initializer() {
     let init = uniform(-1.0, 1.0);
     let mut t = Bench::new(&TableSpec {
         init,
@@ -362,7 +362,7 @@ fn keys_must_ascend() {
 
 /// I-3: the refusal of a wrong epoch names the current epoch, and leaves the sequence unsettled.
 #[test]
-fn a_wrong_epoch_is_told_the_right_one() {
+fn the_refusal_of_a_wrong_epoch_names_the_current_one() {
     let mut t = Bench::new(&table(1, sgd(1.0)));
     let mut part = t.part(1, 1);
     part.epoch = 2.into();
@@ -386,7 +386,7 @@ fn a_wrong_epoch_is_told_the_right_one() {
 
 /// I-2: session ids are random, so a log never accepts a session of another log.
 #[test]
-fn sessions_are_named_by_what_is_drawn() {
+fn session_ids_come_from_the_random_source() {
     let mut t = Bench::new(&table(1, sgd(1.0)));
     let mut drawn = [0, t.session.0, 0, 12].into_iter();
     let draw = || drawn.next().expect("not drawn on");

@@ -54,7 +54,7 @@ fn stochastic_rounding_repeats_and_differs() {
 /// Updates go to the f32 master copy, and the row is its rounded value. An assign sets both, and so
 /// does the creation of a row.
 #[test]
-fn a_master_copy_stands_behind_the_state() {
+fn the_master_copy_is_stored_after_the_state() {
     let adagrad = Optimizer::adagrad(1e-3);
     let init = Initializer::Constant(0.1);
     let mut t = Bench::new(&TableSpec {

@@ -21,7 +21,7 @@ fn renew(leases: &mut ClientLeases, who: SessionNumber, applied: u64, now_ms: u6
 }
 
 #[test]
-fn what_was_never_shared_goes_at_once() {
+fn a_region_that_was_never_attached_is_released_at_once() {
     let mut leases = ClientLeases::default();
     assert!(leases.drain(A, region(A, 0), 5));
     // Attached, but without a lease there is no reader.
@@ -73,7 +73,7 @@ fn the_last_acknowledgement_releases_at_once() {
 
 /// I-3: a client's lease on mutable rows is no longer than the node's own.
 #[test]
-fn a_nodes_short_lease_shortens_its_clients() {
+fn the_lease_of_a_node_bounds_those_of_its_clients() {
     let mut leases = ClientLeases::default();
     for (own_ms, mutable_ms) in [(2700, 2000), (2000, 2000), (350, 350), (0, 0)] {
         let renewal = leases.renew(ANN, 0, 0, own_ms, |_| true);
@@ -83,7 +83,7 @@ fn a_nodes_short_lease_shortens_its_clients() {
 
 /// I-13: losing a grant detaches the regions of that table and no others.
 #[test]
-fn a_grant_that_is_gone_detaches() {
+fn a_revoked_grant_detaches_its_regions() {
     let mut leases = ClientLeases::default();
     renew(&mut leases, ANN, 0, 0);
     let regions = [(A, 0), (A, 1), (B, 0)].map(|(table, at)| (table, region(table, at)));
@@ -107,7 +107,7 @@ fn a_grant_that_is_gone_detaches() {
 }
 
 #[test]
-fn a_session_that_is_over_leaves_nothing() {
+fn an_ended_session_leaves_no_state() {
     let mut leases = ClientLeases::default();
     renew(&mut leases, ANN, 0, 0);
     leases.attach(ANN, A, region(A, 0));
@@ -173,7 +173,7 @@ impl Client {
 /// I-6, I-7 and I-13 over many random histories. No pull returns bytes of a released region, or of
 /// a table whose grant was revoked more than a lease ago. No drain lasts longer than a lease.
 #[test]
-fn no_pull_returns_what_was_released() {
+fn no_pull_returns_rows_of_a_released_region() {
     let lease_ms = CLIENT_LEASE.as_millis() as u64;
     let (mut returned, mut released) = (0, 0);
     for seed in 0..300 {

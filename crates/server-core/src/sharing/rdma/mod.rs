@@ -91,9 +91,8 @@ fn check_count(what: &str, asked: usize, limit: usize) -> Result<(), Refusal> {
     if (1..=limit).contains(&asked) {
         return Ok(());
     }
-    Err(Refusal::malformed(format!(
-        "{asked} {what} in one request: it takes 1 to {limit}"
-    )))
+    let why = format!("{asked} {what} in one request, but 1 to {limit} are allowed");
+    Err(Refusal::malformed(why))
 }
 
 impl RdmaSharing {
@@ -133,7 +132,7 @@ impl RdmaSharing {
         match self.usable().map(names) {
             Ok(device) => tracing::info!(device, "serving over RDMA too, not encrypted"),
             Err(why) if self.devices.is_ok() => {
-                tracing::warn!("clients use QUIC until this is mended: {why}")
+                tracing::warn!("RDMA is unusable, so clients use QUIC for now: {why}")
             }
             Err(RdmaError::Off) => {}
             Err(why) => tracing::warn!("clients on other hosts use TCP or QUIC: {why}"),
