@@ -1,6 +1,7 @@
 //! Parallel work on many shards, for the steps that visit all rows of a table: sealing, computing
 //! digests and writing files. It runs on background threads only, so no pull waits for it.
 
+use std::panic::resume_unwind;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -14,14 +15,10 @@ use mneme_host::sync::lock;
 ///
 /// # Errors
 /// The first failure in item order. No new item is started after a failure.
-pub fn parallel_map<I, A, E>(
+pub fn parallel_map<I, A: Send, E: Send>(
     items: impl IntoIterator<Item = I, IntoIter: Send>,
     work: impl Fn(I) -> Result<A, E> + Sync,
-) -> Result<Vec<A>, E>
-where
-    A: Send,
-    E: Send,
-{
+) -> Result<Vec<A>, E> {
     let items = items.into_iter();
     // Counting the cores reads files.
     let is_small = matches!(items.size_hint(), (_, Some(0 | 1)));
@@ -58,10 +55,7 @@ pub(crate) fn map_on_threads<I, A: Send, E: Send>(
         let others: Vec<_> = (1..threads.min(most)).map_while(spawn).collect();
         let mut done = run();
         for other in others {
-            match other.join() {
-                Ok(more) => done.extend(more),
-                Err(panic) => std::panic::resume_unwind(panic),
-            }
+            done.extend(other.join().unwrap_or_else(|panic| resume_unwind(panic)));
         }
         done
     });
@@ -76,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_stand_in_order() {
+    fn results_are_in_the_order_of_the_items() {
         let squares = parallel_map(0..1000_u64, |n| Ok::<_, ()>(n * n)).expect("no failure");
         assert!(squares.iter().zip(0..).all(|(square, n)| *square == n * n));
         assert_eq!(parallel_map([], |n: u8| Ok::<_, ()>(n)), Ok(vec![]));
@@ -84,7 +78,7 @@ mod tests {
 
     /// Every item before the failure was begun, and few after it.
     #[test]
-    fn a_failure_ends_it() {
+    fn no_item_is_started_after_a_failure() {
         let begun = AtomicUsize::new(0);
         let failed = parallel_map(0..1_000_000, |n| {
             begun.fetch_add(1, Ordering::Relaxed);

@@ -10,9 +10,10 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::snapshot::RowBatch;
 use zerocopy::IntoBytes;
 
+use super::search::slot_of;
 use crate::tables::{Source, Table};
 
-/// The slots in which a sealed version has these keys, and `u64::MAX` for those that it lacks.
+/// The slot of each key in a sealed version, or `u64::MAX` for a key that it lacks.
 pub fn locate(
     table: &Table,
     generation: TableGeneration,
@@ -20,16 +21,13 @@ pub fn locate(
 ) -> Result<Vec<u64>, Refusal> {
     let locate = |key: &u64| {
         let shard = ShardIndex(shard_of_key(*key, table.rules.shards));
-        let rows = sealed(table, generation, shard)?;
-        let slot = rows
-            .disk()
-            .map_or_else(|| rows.locate(*key), |disk| disk.locate(*key));
-        Ok(slot.unwrap_or(u64::MAX))
+        Ok(slot_of(sealed(table, generation, shard)?, *key).unwrap_or(u64::MAX))
     };
     keys.iter().map(locate).collect()
 }
 
-/// The frame that puts the rows of one step into the load `generation`, unless no row is left.
+/// Builds the frame that adds one step's rows to the load `generation`. Returns `None` if the step
+/// deletes all its rows.
 pub fn load_frame(
     table: &Table,
     generation: TableGeneration,
@@ -39,14 +37,13 @@ pub fn load_frame(
     let base = sealed(table, step.base, step.shard)?;
     if step.first.saturating_add(step.slots.into()) > base.rows() {
         return Err(Refusal::malformed(
-            "a merge names slots that its base lacks",
+            "a merge names slots beyond the end of its base version",
         ));
     }
     let mut batch = RowBatch::default();
-    batch
-        .records
-        .reserve(step.slots as usize * base.row_bytes());
-    let mut changes = step.changes(base.row_bytes());
+    let row_bytes = base.row_bytes();
+    batch.records.reserve(step.slots as usize * row_bytes);
+    let mut changes = step.changes(row_bytes);
     let add = |key, old: &[u8]| match changes.next() {
         Some(Change::Kept) => batch.push(key, old, &[], base.ids().get(key)),
         Some(Change::Replaced(new)) => batch.push(key, new, &[], base.ids().get(key)),
@@ -80,8 +77,6 @@ fn sealed(
 ) -> Result<&SealedShard, Refusal> {
     match table.current_source(generation, shard)? {
         Source::Sealed(rows) => Ok(rows),
-        Source::Mutable(_) => Err(Refusal::malformed(
-            "the base of a merge is a sealed version",
-        )),
+        Source::Mutable(_) => Err(Refusal::malformed("a merge needs a sealed base")),
     }
 }

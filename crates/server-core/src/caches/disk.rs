@@ -12,7 +12,7 @@ use std::ops::Range;
 use mneme_host::random::HashMap;
 use mneme_proto::cache::{Digest, Located, Ticket};
 
-use super::{Directory, Filler, State};
+use super::{Directory, Entry, Filler, State};
 use crate::limits::{CACHE_COPY_INDEX_BYTES, CACHE_EVICTABLE_PART};
 
 /// The copies in a shard's file. They are evicted by the least recent use of their values.
@@ -24,8 +24,8 @@ pub(super) struct Copies {
     free: Vec<u32>,
     /// Blocks that have never been used.
     unused: Range<u32>,
-    /// The memory that this index takes, and what it may take beyond that for the cold values which
-    /// are still in memory (I-12).
+    /// The memory that this index takes, and its limit (I-12). The copies of cold values that are
+    /// still in memory may exceed the limit.
     index_bytes: u64,
     index_bytes_max: u64,
     /// While it is false, the directory behaves as if there were no copies.
@@ -155,7 +155,7 @@ impl Directory {
         self.copies.index_bytes_max = bytes;
     }
 
-    /// Says whether the file can be read and written at present. Copies outlast a pause.
+    /// Says whether the file can be read and written at present. Copies are kept while it cannot.
     pub const fn set_file_usable(&mut self, is_usable: bool) {
         self.copies.is_usable = is_usable;
     }
@@ -171,7 +171,8 @@ impl Directory {
         self.next_to_spill().is_some()
     }
 
-    /// The coldest value without a copy, if too little memory could be evicted without a loss.
+    /// The least recently used value without a copy on disk. Returns `None` while enough memory is
+    /// free or holds values that have a copy.
     fn next_to_spill(&mut self) -> Option<u64> {
         let enough = self.geometry.shard_pieces() / CACHE_EVICTABLE_PART;
         while self.copies.is_usable && self.free.len() as u64 + self.cold_pieces < enough {
@@ -237,10 +238,8 @@ impl Directory {
     /// Marks a name as recently used. If a get with this much `room` needs it loaded first, returns
     /// the number of its pieces.
     pub fn pieces_to_load(&mut self, digest: &Digest, room: u64) -> Option<u64> {
-        if self
-            .mark_used(digest)
-            .is_some_and(|own| self.is_published(own))
-        {
+        let number = self.mark_used(digest);
+        if number.is_some_and(|number| self.is_published(number)) {
             return None;
         }
         let length = self.copies.get(digest)?.length;
@@ -279,16 +278,9 @@ impl Directory {
     pub fn is_loading(&mut self, digest: &Digest, now_ms: u64) -> bool {
         self.expire(now_ms);
         let entry = self.names.get(digest).map(|number| &self.entries[number]);
-        let is_load = |state: &State| {
-            matches!(
-                state,
-                State::Reserved {
-                    by: Filler::Load,
-                    ..
-                }
-            )
-        };
-        self.copies.is_usable && entry.is_some_and(|entry| is_load(&entry.state))
+        let is_load =
+            |entry: &Entry| matches!(entry.state, State::Reserved { by, .. } if by == Filler::Load);
+        self.copies.is_usable && entry.is_some_and(is_load)
     }
 
     /// Ends a load. `checksum` is that of the bytes that were filled in, if all could be read.

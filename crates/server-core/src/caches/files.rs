@@ -26,30 +26,27 @@ use crate::limits::{
     DISK_READ_STALL,
 };
 
-/// What direct I/O needs of addresses, offsets and lengths.
+/// The alignment of addresses, offsets and lengths that direct I/O requires.
 const ALIGNMENT: usize = 4096;
 
 /// A node's `--cache-dir`, with its threads and its health.
 #[derive(Debug, Default)]
-#[doc(hidden)]
 pub struct CacheDir {
     path: OnceLock<PathBuf>,
-    #[doc(hidden)]
     pub metrics: CacheMetrics,
     /// Started by the first cache that needs them.
     threads: OnceLock<Option<NiceThreads>>,
     room_bytes: AtomicU64,
-    /// Held while a file takes its room.
+    /// Held while a file's disk space is allocated.
     creating: Mutex<()>,
     reads: Activity,
     writes: Activity,
-    /// The latest failure of a file, and until when that file rests.
+    /// The latest failure of a file, and until when that file is not used.
     failure: Mutex<(String, u64)>,
 }
 
-/// What has become of all files. `metrics::disk` describes each figure.
+/// The metrics of all files. `metrics::disk` describes each.
 #[derive(Debug, Default)]
-#[doc(hidden)]
 pub struct CacheMetrics {
     pub(crate) bytes: Gauge,
     pub(crate) written_bytes: Counter,
@@ -86,27 +83,23 @@ impl Activity {
 }
 
 impl CacheDir {
-    /// Makes the directory if necessary, and checks that it takes files.
-    #[doc(hidden)]
+    /// Makes the directory if necessary, and checks that files can be created in it.
     pub fn check(path: &Path) -> io::Result<()> {
         std::fs::create_dir_all(path)?;
         Handles::create(path)?;
         disk::free_bytes(path).map(drop)
     }
 
-    #[doc(hidden)]
     pub fn open(&self, path: PathBuf) {
         self.path.get_or_init(|| path);
         self.measure();
     }
 
-    #[doc(hidden)]
     pub fn is_open(&self) -> bool {
         self.path.get().is_some()
     }
 
     /// Updates [`CacheDir::room_bytes`]. It may wait for the disk.
-    #[doc(hidden)]
     pub fn measure(&self) {
         if let Some(free) = self.path.get().and_then(|own| disk::free_bytes(own).ok()) {
             let all = free + self.metrics.bytes.get() as u64;
@@ -116,7 +109,6 @@ impl CacheDir {
     }
 
     /// The bytes that the files of all caches may take together; 0 without a directory.
-    #[doc(hidden)]
     pub fn room_bytes(&self) -> u64 {
         self.room_bytes.load(Ordering::Relaxed)
     }
@@ -125,8 +117,7 @@ impl CacheDir {
         self.reads.hangs(now_ms) || self.writes.hangs(now_ms)
     }
 
-    /// What an operator must know, if some cache cannot use its file.
-    #[doc(hidden)]
+    /// A message for the operator, if some cache cannot use its file.
     pub fn problem(&self) -> Option<String> {
         let (failure, until_ms) = &*lock(&self.failure);
         let why = if self.hangs(now_ms()) {
@@ -136,7 +127,7 @@ impl CacheDir {
         } else {
             return None;
         };
-        Some(format!("a cache has only its memory, because {why}"))
+        Some(format!("a cache runs without its disk, because {why}"))
     }
 
     pub(crate) fn threads(&self) -> Option<&NiceThreads> {
@@ -161,21 +152,13 @@ impl Handles {
     fn create(folder: &Path) -> io::Result<Self> {
         let path = folder.join(format!("mneme-cache-{:016x}", mneme_host::random::<u64>()));
         let mut options = OpenOptions::new();
-        options.read(true);
-        let mut direct = options.clone();
-        let cached = options
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(&path)?;
-        let direct = direct
-            .custom_flags(OFlags::DIRECT.bits() as i32)
-            .open(&path);
+        let mut direct = options.read(true).clone();
+        options.write(true).create_new(true).mode(0o600);
+        direct.custom_flags(OFlags::DIRECT.bits() as i32);
+        let cached = options.open(&path)?;
+        let direct = direct.open(&path).ok();
         std::fs::remove_file(&path)?;
-        Ok(Self {
-            cached,
-            direct: direct.ok(),
-        })
+        Ok(Self { cached, direct })
     }
 }
 
@@ -229,22 +212,22 @@ impl ShardFile {
         now_ms >= self.rests_until_ms.load(Ordering::Relaxed) && !self.dir.hangs(now_ms)
     }
 
-    /// Lets the file rest, and tells operators why.
+    /// Stops using the file for a while, and tells operators why.
     pub(crate) fn fail(&self, error: &io::Error) {
         let why = match error.kind() {
-            _ if !self.dir.is_open() => "it was started without --cache-dir: give one".into(),
+            _ if !self.dir.is_open() => "the node was started without --cache-dir: give one".into(),
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
                 "the disk under its --cache-dir is full: make room".into()
             }
             _ => format!("the disk under its --cache-dir fails: {error}: check it"),
         };
-        tracing::warn!("a cache of this node has only its memory, because {why}");
+        tracing::warn!("a cache of this node runs without its disk, because {why}");
         let until_ms = now_ms() + CACHE_DISK_PAUSE_MS;
         self.rests_until_ms.store(until_ms, Ordering::Relaxed);
         *lock(&self.dir.failure) = (why, until_ms);
     }
 
-    /// Makes the file with all its room, unless it exists or has to wait for that room.
+    /// Creates the file and allocates its space, unless it exists or must wait for free space.
     pub(crate) fn create(&self) -> io::Result<()> {
         if self.exists() {
             return Ok(());

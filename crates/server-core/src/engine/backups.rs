@@ -45,7 +45,7 @@ pub(crate) const FILE_REQUEST: u64 = 1;
 /// The kind of a primary's message to a backup.
 pub(crate) const APPENDS: u64 = 0;
 
-/// Why a node refuses what would wait for its disk.
+/// The reason with which a node refuses requests that would wait for its hung disk.
 pub(crate) const DISK_HANGS: &str = "its disk hangs";
 
 /// The messages of which only the first pieces have arrived, by table and sending node.
@@ -88,7 +88,6 @@ impl Pieces {
     }
 
     /// Frees the partial messages that their senders have abandoned.
-    #[doc(hidden)]
     pub fn forget_old(&self, now_ms: u64) {
         let kept_ms = REPLICATION_PIECES_KEPT.as_millis() as u64;
         let mut all = lock(&self.0);
@@ -108,10 +107,10 @@ impl Engine {
         sender: &str,
         body: &Bytes,
     ) -> Result<Option<(TableId, Bytes)>, Refusal> {
-        let (header, piece) =
-            PieceHeader::ref_from_prefix(body).map_err(|_| Refusal::Malformed {
-                why: format!("{} B are less than the header of a primary", body.len()),
-            })?;
+        let Ok((header, piece)) = PieceHeader::ref_from_prefix(body) else {
+            let why = format!("a replication frame of {} B has no full header", body.len());
+            return Err(Refusal::malformed(why));
+        };
         let id = TableId(header.table.get());
         if header.offset == 0 && header.bytes == piece.len() as u64 {
             return Ok(Some((id, body.slice_ref(piece))));
@@ -147,18 +146,13 @@ impl Engine {
         let arrived = clock::now();
         // A node without a lease may never get the map.
         let is_fetching = is_fetching && self.moment().lease_live;
-        let bytes = |append: &Append<'_>| {
-            append
-                .entries
-                .iter()
-                .map(|entry| entry.len())
-                .sum::<usize>()
-        };
+        let entries = appends.iter().flat_map(|append| &append.entries);
+        let logged_bytes = entries.map(|entry| entry.len()).sum();
         let hangs = || Verdict::Unready(DISK_HANGS.into());
         let admitted = match table {
             Some(table) => tokio::select! {
                 biased;
-                room = self.room_in_log(table, appends.iter().map(bytes).sum()) => {
+                room = self.room_in_log(table, logged_bytes) => {
                     room.map_err(|refusal| Verdict::Unready(refusal.to_string()))
                 }
                 () = self.until_disk_hangs() => Err(hangs()),
@@ -168,8 +162,8 @@ impl Engine {
         let backup = |append: &Append<'_>| {
             let shard = backup_for(table, is_fetching, sender, append)?;
             admitted.clone()?;
-            // The primary removes this copy now. Once the node has gone, its host may stop the
-            // leader.
+            // Make the primary remove this copy now. Once this node has stopped, its host may also
+            // stop the catalogue's leader, which the removal needs.
             if self.lease.has_ended() && !append.entries.is_empty() {
                 return Err(Verdict::Unready("its node is stopping".into()));
             }
@@ -191,10 +185,8 @@ impl Engine {
                 accept(backups, &message, &appends, &mut Work::default())
             });
             accepted.await.unwrap_or_else(|panic| {
-                (
-                    vec![Verdict::Unready(panic.to_string()); appends.len()],
-                    None,
-                )
+                let verdict = Verdict::Unready(panic.to_string());
+                (vec![verdict; appends.len()], None)
             })
         };
         if let Some(flush) = flush {
@@ -229,7 +221,7 @@ impl Engine {
 type Backup = Result<Arc<MutableShard>, Verdict>;
 
 /// Whether a message is little work, and need not wait for a lock. `bytes` is its size, or the
-/// memory that it wants ready if that is more. Even a short message may commit all entries that its
+/// memory that it reserves if that is more. Even a short message may commit all entries that its
 /// backups hold.
 fn is_quick(bytes: usize, backups: &[Backup]) -> bool {
     let held = backups.iter().flatten().map(|shard| {
@@ -283,7 +275,7 @@ fn backup_for(
     let shard = append.shard.0;
     let epoch = append.epoch;
     let local = table.and_then(|table| table.places.get(shard as usize));
-    let no_backup = || Verdict::Unready(format!("it is no backup in epoch {epoch}"));
+    let no_backup = || Verdict::Unready(format!("it is not a backup in epoch {epoch}"));
     if local.is_some_and(|local| matches!(local.outage, Some(Outage::Recovering))) {
         return Err(Verdict::Recovering);
     }
@@ -360,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_entry_its_memory_and_its_commit_leave_the_serving_thread_free_for_probes() {
+    fn large_replication_messages_are_handled_off_the_serving_thread() {
         for (rows, is_large) in [(8, false), (REPLICATION_FRAME_BYTES as u64 / 4096, true)] {
             let mut spec = spec("t");
             spec.schema = RowSchema::single(Dtype::F32, 1024);
@@ -394,7 +386,7 @@ mod tests {
     /// The primaries of thousands of tables repeat their messages. To fetch and apply a map for
     /// each would starve the recovery.
     #[test]
-    fn a_backup_that_is_being_recovered_needs_no_map_to_say_so() {
+    fn a_recovering_backup_answers_without_fetching_a_map() {
         let mut table = table(1, spec("t"));
         table.places[0].mutable = None;
         table.places[0].outage = Some(Outage::Recovering);

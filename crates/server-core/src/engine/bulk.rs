@@ -25,7 +25,7 @@ pub(super) struct BulkPace {
 }
 
 impl BulkPace {
-    /// Takes the cost of all pulls so far, for each serving thread. Returns the load.
+    /// Updates and returns the load. `cost_bytes` is the cost of all pulls so far per thread.
     fn measure(&mut self, cost_bytes: f64, now: Instant) -> f64 {
         let (at, before) = *self.counted.get_or_insert((now, cost_bytes));
         if now >= at + PULLS_MEASURED_FOR {
@@ -40,34 +40,29 @@ impl BulkPace {
     fn pay(&mut self, bytes_per_thread: f64, now: Instant) -> Instant {
         let cost =
             Duration::from_secs_f64(self.load * bytes_per_thread / BUSY_SNAPSHOT_BYTES_PER_S);
-        // Lanes that pushes have hurried leave no long debt.
-        let start = self
-            .next_piece
-            .map_or(now, |at| at.clamp(now, now + TICK_INTERVAL));
+        // A lane skips its pauses while pushes wait for it, so the accumulated delay is capped.
+        let due = self.next_piece.unwrap_or(now);
+        let start = due.clamp(now, now + TICK_INTERVAL);
         *self.next_piece.insert(start + cost)
     }
 }
 
+#[doc(hidden)]
 impl Engine {
     /// Measures the recent pulls. Returns whether there were any.
-    #[doc(hidden)]
     pub fn has_pulls(&self) -> bool {
         let cost =
             self.metrics.pulls.get() * REQUEST_COST_BYTES as u64 + self.metrics.pulled_bytes.get();
-        lock(&self.bulk_pace).measure(
-            cost as f64 / self.budget.serving_threads as f64,
-            clock::now(),
-        ) > 0.0
+        let per_thread = cost as f64 / self.budget.serving_threads as f64;
+        lock(&self.bulk_pace).measure(per_thread, clock::now()) > 0.0
     }
 
-    /// Whether pulls have no other core than those of bulk work.
-    #[doc(hidden)]
+    /// Whether the node serves pulls, and has too few cores to keep bulk work apart from them.
     pub fn shares_core(&self) -> bool {
         self.has_pulls() && cores() < BULK_CORES_PART
     }
 
     /// Applies `work` to many shards in parallel, on few cores if the node serves pulls.
-    #[doc(hidden)]
     pub fn in_bulk<I, A: Send, E: Send>(
         &self,
         items: impl IntoIterator<Item = I, IntoIter: Send>,
@@ -88,7 +83,6 @@ impl Engine {
     }
 
     /// Pauses a lane for the rows that it has walked, unless pushes would soon wait for it.
-    #[doc(hidden)]
     pub async fn pace_lane(&self, lane: &Lane) {
         let bytes = lane.take_walked_bytes() as f64 / self.budget.serving_threads as f64;
         if self.has_pulls() {

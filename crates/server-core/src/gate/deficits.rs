@@ -92,10 +92,8 @@ impl<T> Deficits<T> {
     /// `may_send`. A queue that has only skipped sends keeps its deficit.
     pub(super) fn pop(&mut self, may_send: impl Fn(usize) -> bool) -> Option<Waiting<T>> {
         let next_of = |at: usize, queue: &Queue<T>| {
-            queue
-                .waiting
-                .iter()
-                .position(|next| !next.is_send || may_send(at))
+            let may_run = |next: &Waiting<T>| !next.is_send || may_send(at);
+            queue.waiting.iter().position(may_run)
         };
         let is_ready = |at: usize, queue: &Queue<T>| next_of(at, queue).is_some();
         let queues = self.queues.iter().enumerate();
@@ -167,7 +165,7 @@ mod tests {
 
     /// I-13: a tenant that asks for less than its share never waits behind a flood.
     #[test]
-    fn a_light_tenant_passes_a_flood() {
+    fn a_light_tenant_does_not_wait_behind_a_busy_one() {
         let mut deficits = backlog(&[(1, 64 << 10)], true);
         let light = deficits.add_queue();
         for _ in 0..1_000 {
@@ -178,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tenant_without_room_on_its_links_holds_nobody_up() {
+    fn a_tenant_that_cannot_send_does_not_block_others() {
         let mut deficits = backlog(&[(1000, 64 << 10), (1, 64 << 10)], true);
         assert!(deficits.pop(|_| false).is_none());
         for _ in 0..100 {

@@ -8,6 +8,8 @@ use std::sync::Arc;
 use mneme_proto::readable;
 use mneme_proto::refusal::Refusal;
 
+use crate::shard::Unfit;
+
 /// Why the log, or one shard's part of it, cannot be used.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum LogError {
@@ -69,6 +71,14 @@ impl LogError {
         }
     }
 
+    /// The error for rows that a shard has rejected: for lack of memory, or else as `damaged`.
+    pub(super) fn of_unfit(unfit: Unfit, damaged: impl FnOnce(Unfit) -> Self) -> Self {
+        match unfit {
+            Unfit::Room(refusal) => Self::Memory(refusal),
+            other => damaged(other),
+        }
+    }
+
     /// The error for a file or folder that is readable but has invalid contents.
     #[doc(hidden)]
     pub fn invalid(path: &Path, why: impl Display) -> Self {
@@ -85,7 +95,7 @@ impl LogError {
         }
     }
 
-    /// What an operator does about a shard that is out of service for this reason.
+    /// What an operator should do about a shard that is out of service for this reason.
     #[must_use]
     pub const fn remedy(&self) -> &'static str {
         match self {

@@ -16,6 +16,7 @@ use super::manifest::Manifest;
 use super::segments::Cut;
 use super::{LogError, Position};
 use crate::clock::now_ms;
+use crate::contention::wait_for;
 use crate::limits::{
     LOG_BACKLOG_BYTES_MAX, LOG_ROOM_RESERVED_MS, LOG_SHARED_BYTES, LOG_STALL, SMALL_PUSH_BYTES,
 };
@@ -53,7 +54,7 @@ pub(super) struct State {
     promised_ms: u64,
     /// The bytes that small pushes may add beyond the limit, so that they wait for no large ones.
     small_bytes: u64,
-    /// Those who wait in [`Queue::segments_from`].
+    /// The pending calls of [`Queue::segments_from`].
     pub(super) asked_segments: Vec<(Position, oneshot::Sender<(Manifest, u64)>)>,
     /// The next truncation for the writer to carry out.
     pub(super) cut: Option<Cut>,
@@ -91,7 +92,8 @@ impl State {
             self.promised = 0;
         }
         let raised = self.limit.saturating_add(bytes);
-        // Room that is saved up long before the limit would be missing when pushes wait.
+        // Raise the limit only when the log is near it. Otherwise it would reach `most` early, and
+        // could not rise while pushes wait.
         if self.limit < self.end + LOG_BACKLOG_BYTES_MAX / 2 {
             self.limit = self.limit.max(raised.min(most));
         }
@@ -162,14 +164,8 @@ impl Queue {
     }
 
     /// Calls `check` after each change of the queue until it gives `Some`, and returns that value.
-    pub(super) async fn until<T>(&self, mut check: impl FnMut() -> Option<T>) -> T {
-        loop {
-            let changed = self.changed.notified();
-            if let Some(found) = check() {
-                return found;
-            }
-            changed.await;
-        }
+    pub(super) fn until<T>(&self, check: impl FnMut() -> Option<T>) -> impl Future<Output = T> {
+        wait_for(&self.changed, check)
     }
 
     /// Waits until all records up to `end` are durable.
@@ -218,9 +214,11 @@ impl Queue {
             self.checkpointer.ring();
             let in_turn = |state: &mut State| {
                 let end = state.end.max(state.promised);
-                (end < state.limit)
-                    .then(|| (state.promised, state.promised_ms) = (end + bytes, now_ms()))
-                    .is_some()
+                if end < state.limit {
+                    state.promised = end + bytes;
+                    state.promised_ms = now_ms();
+                }
+                end < state.limit
             };
             let as_small = |state: &mut State| {
                 let left = state.small_bytes.checked_sub(bytes + PAGE_BYTES);

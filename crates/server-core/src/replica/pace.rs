@@ -42,10 +42,8 @@ impl Pacer {
     /// together, and their threads would leave the serving threads a small share of the cores.
     #[doc(hidden)]
     pub async fn turn(&self) -> Option<SemaphorePermit<'_>> {
-        timeout(COPY_TURN_WAIT, self.turns.acquire())
-            .await
-            .ok()?
-            .ok()
+        let acquired = timeout(COPY_TURN_WAIT, self.turns.acquire()).await;
+        acquired.ok()?.ok()
     }
 
     /// Sets the limit.
@@ -86,7 +84,7 @@ impl Pacer {
         *until = (*until).max(Some(now + COPY_PAUSE_MAX.min(took * COPY_PAUSE_FACTOR)));
     }
 
-    /// Whether pushes have met pieces a moment ago.
+    /// Whether copying has recently been paused for a push.
     pub(crate) fn has_paused(&self, now: Instant) -> bool {
         lock(&self.paused_until).is_some_and(|until| now < until + COPY_PAUSE_MAX)
     }

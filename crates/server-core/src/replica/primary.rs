@@ -90,10 +90,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             };
             self.backups.push(backup);
         }
-        for removed in before
-            .iter()
-            .filter(|backup| may_return && !backup.is_joiner)
-        {
+        for removed in before.iter().filter(|b| may_return && !b.is_joiner) {
             self.shard.note_changes_for(removed.node);
         }
         self.shard
@@ -111,9 +108,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             self.shard.order_opening(now_ms, work);
             self.propose(work);
         }
-        if let Some(store) = &mut self.store {
-            store.write_soon();
-        }
+        self.write_soon();
         if is_current {
             return self.begin_serving();
         }
@@ -204,9 +199,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         };
         let parts = append.parts_with(shard.encoded_after(from), bytes_max);
         let copied = append.part.row_bytes();
-        if let Some(backup) = self
-            .backup_mut(node)
-            .filter(|b| b.asking == MemoryRequest::Due)
+        if let Some(backup) = self.backup_mut(node)
+            && backup.asking == MemoryRequest::Due
         {
             backup.asking = MemoryRequest::Sent;
         }
@@ -241,7 +235,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
                 if backup.asking == MemoryRequest::Sent {
                     backup.asking = MemoryRequest::No;
                 }
-                backup.acquit();
+                backup.reset_silence();
             }
             Verdict::Empty | Verdict::Kept(_) => {}
             Verdict::Busy => {
@@ -254,7 +248,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             Verdict::Unready(why) => backup.silence.note_refusal(why),
             Verdict::Unfit(why) => backup.removal = Some(Removal::Unfit(why)),
             Verdict::Ahead if backup.is_joiner => {
-                backup.removal = Some(Removal::Unfit("it has other entries".into()));
+                backup.removal = Some(Removal::Unfit("its log differs from the primary's".into()));
             }
             Verdict::Ahead => {
                 self.demote();
@@ -297,7 +291,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         if is_owed {
             backup.check_silence(now_ms, is_awaited, is_starting);
         } else {
-            backup.acquit();
+            backup.reset_silence();
         }
         if backup.is_joiner {
             // `advance_move` drops an overdue joiner.
@@ -340,11 +334,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     }
 
     fn all_unreached_for(&self, time: Duration) -> Vec<NodeId> {
-        let live = || {
-            self.backups
-                .iter()
-                .filter(|b| !b.is_joiner && b.absence.is_none())
-        };
+        let is_live = |b: &&Progress| !b.is_joiner && b.absence.is_none();
+        let live = || self.backups.iter().filter(is_live);
         if live().count() > 1 && live().all(|b| b.silence.unreached_for() >= Some(time)) {
             live().map(|backup| backup.node).collect()
         } else {
@@ -374,13 +365,13 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         if working >= least {
             return Ok(());
         }
-        let table = self.shard.table_name();
+        let table = &self.shard.rules().name;
         let shard = self.shard.index();
         let remedy =
             format!("`mneme table set {table} --min-replicas {working}` lets pushes go on");
         if 1 + self.backups.iter().filter(|b| !b.is_joiner).count() >= least {
             let why = format!(
-                "{working} of the {least} copies that shard {shard} of '{table}' needs answer: \
+                "shard {shard} of '{table}' needs {least} copies, but can reach only {working}: \
                  start the other nodes, or {remedy}"
             );
             return Err(Refusal::unavailable(why));

@@ -165,9 +165,8 @@ impl Service {
             tables.retain(|id| engine.tables.get(*id).is_some_and(may_read));
             let mut all = engine.traffic.last_use(tables);
             for (id, last) in &mut all {
-                last.has_views = !sharing
-                    .view_holders(|viewed| viewed.id == *id, true)
-                    .is_empty();
+                let holders = sharing.view_holders(|viewed| viewed.id == *id, true);
+                last.has_views = !holders.is_empty();
             }
             Ok(NodeResponse::LastUse(all))
         })
@@ -186,11 +185,10 @@ impl Service {
         let peer = peer.clone();
         self.in_background(async move {
             let granted = |id, level| {
-                engine
-                    .tables
-                    .get(id)
-                    .filter(|table| access::may(&peer, table, level))
+                let table = engine.tables.get(id)?;
+                access::may(&peer, &table, level).then_some(table)
             };
+            let is_shown = |id| granted(id, Level::Read).is_some();
             let own = peer.qualified();
             Ok(match request {
                 TrafficRequest::Report(all) => {
@@ -201,19 +199,12 @@ impl Service {
                     }
                     NodeResponse::Done
                 }
-                TrafficRequest::Rates => {
-                    let is_shown = |id| granted(id, Level::Read).is_some();
-                    NodeResponse::Traffic(engine.traffic.rates(is_shown))
-                }
+                TrafficRequest::Rates => NodeResponse::Traffic(engine.traffic.rates(is_shown)),
                 TrafficRequest::Clients => {
                     let shows_links =
                         |client: &Principal| own.role == Role::Admin || *client == own;
                     let shows_rates = |client: &Principal, id| {
-                        if *client == own {
-                            granted(id, Level::Read).is_some()
-                        } else {
-                            granted(id, Level::Admin).is_some()
-                        }
+                        *client == own && is_shown(id) || granted(id, Level::Admin).is_some()
                     };
                     NodeResponse::Clients(engine.traffic.clients(shows_links, shows_rates))
                 }

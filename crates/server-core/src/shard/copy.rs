@@ -8,7 +8,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mneme_proto::ids::{Epoch, LogIndex, TableGeneration};
+use mneme_memory::Slot;
+use mneme_proto::ids::{Epoch, LogIndex};
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -176,18 +177,18 @@ impl Applied {
             let (note, more) = NoteRecord::ref_from_prefix(rest).map_err(|_| short())?;
             let text = more.split_at_checked(note.text_bytes.get() as usize);
             let (text, more) = text.ok_or_else(short)?;
-            let text = std::str::from_utf8(text).map_err(|_| damaged("a text is none"))?;
+            let text = std::str::from_utf8(text).map_err(|_| damaged("a text is not UTF-8"))?;
             let settled = Settled::of(note.settled, note.missing.get(), || Refused {
                 code: note.code.get(),
                 text: text.to_owned(),
             });
             let settled = settled.filter(|_| text.len() <= REFUSED_TEXT_BYTES_MAX);
-            let settled = settled.ok_or_else(|| damaged("a sequence's outcome is none"))?;
+            let settled = settled.ok_or_else(|| damaged("a sequence's outcome is invalid"))?;
             notes.insert((note.session.get(), note.sequence.get()), settled);
             rest = more;
         }
         if !rest.is_empty() || head.zero.get() != 0 {
-            return Err(damaged("there is more of it than it says"));
+            return Err(damaged("it has trailing bytes, or a reserved field is set"));
         }
         let session = |record: &SessionRecord| {
             let session = Session {
@@ -201,10 +202,7 @@ impl Applied {
             epoch: Epoch(head.epoch.get()),
             index: LogIndex(head.index.get()),
             time_ms: head.time_ms.get(),
-            seals: seals
-                .iter()
-                .map(|load| TableGeneration(load.get()))
-                .collect(),
+            seals: seals.iter().map(|load| load.get().into()).collect(),
             sessions: Sessions::of_parts(sessions.iter().map(session), notes),
             retained,
         })
@@ -256,13 +254,17 @@ impl<R: Rows> Shard<R> {
             })
     }
 
+    /// The slot of each local key that has a row.
+    pub(super) fn slots_of(&self, local_keys: &[u64]) -> Vec<Option<Slot>> {
+        let mut slots = Vec::new();
+        self.rows.locate_each(local_keys, &mut slots);
+        slots
+    }
+
     pub(super) fn add_usages(&self, effects: &mut Effects) {
         if self.rows.usage_bytes() > 0 {
-            let mut slots = Vec::new();
-            self.rows.locate_each(&effects.local_keys, &mut slots);
-            effects
-                .usages
-                .extend(slots.iter().flatten().map(|slot| self.rows.usage(*slot)));
+            let slots = self.slots_of(&effects.local_keys).into_iter().flatten();
+            (effects.usages).extend(slots.map(|slot| self.rows.usage(slot)));
         }
     }
 

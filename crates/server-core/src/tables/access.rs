@@ -162,14 +162,9 @@ pub fn permitted(
             if has >= Some(needs) {
                 return Ok(table);
             }
-            let is_foreign = peer
-                .tenant
-                .as_ref()
-                .is_some_and(|t| *t != table.spec.tenant);
-            let name = if is_foreign {
-                table.spec.full_name()
-            } else {
-                table.spec.name.clone()
+            let name = match &peer.tenant {
+                Some(tenant) if *tenant != table.spec.tenant => table.spec.full_name(),
+                _ => table.spec.name.clone(),
             };
             (has.map(|_| name), has)
         }
@@ -208,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_level_allows_what_is_below_it() {
+    fn a_level_includes_the_lower_levels() {
         let table = granted(&[("ann", Level::Write)]);
         for (name, level, allowed) in [
             ("ann", Level::Read, true),
@@ -231,7 +226,7 @@ mod tests {
 
     /// I-13: a table that is not granted and one that is not there look the same.
     #[test]
-    fn a_name_does_not_leak() {
+    fn a_refusal_does_not_reveal_whether_a_table_exists() {
         let (ann, bob) = (client("ann"), client("bob"));
         let table = granted(&[("ann", Level::Read)]);
         let id = table.id;

@@ -19,7 +19,6 @@ pub struct GivenAway(ArcSwap<Vec<Arc<Table>>>);
 impl GivenAway {
     /// Keeps `before` for a while if it has published rows that are not this node's in `table`.
     /// Another version or other grants end that at once.
-    #[doc(hidden)]
     pub fn follow(self: &Arc<Self>, before: Option<Arc<Table>>, table: &Table) {
         let agrees = |old: &Table| old.generation == table.generation && old.grants == table.grants;
         self.retain(|old| old.id != table.id || agrees(old));
@@ -41,7 +40,6 @@ impl GivenAway {
     }
 
     /// Stops serving a table that was dropped.
-    #[doc(hidden)]
     pub fn forget(&self, table: TableId) {
         self.retain(|old| old.id != table);
     }
@@ -49,10 +47,7 @@ impl GivenAway {
     /// A former table that has all shards of a pull.
     pub(crate) fn table_of(&self, view: &PullView<'_>) -> Option<Arc<Table>> {
         let serves = |old: &&Arc<Table>| {
-            let mut shards = view
-                .groups
-                .iter()
-                .map(|group| ShardIndex(group.shard.get()));
+            let mut shards = view.groups.iter().map(|own| ShardIndex(own.shard.get()));
             view.header.table == old.id.0
                 && view.header.generation == old.generation.0
                 && shards.all(|shard| old.sealed[&old.generation].contains_key(&shard))

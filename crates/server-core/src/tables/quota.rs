@@ -37,7 +37,6 @@ impl Default for Claims {
 
 impl Claims {
     /// Waits for the next claim.
-    #[doc(hidden)]
     pub async fn next(&self) -> Option<PendingClaim> {
         self.receiver.lock().await.recv().await
     }
@@ -88,6 +87,6 @@ impl ByteQuota {
         let _ = self.claims.sender.send((claim, outcome));
         answered
             .await
-            .unwrap_or_else(|_| Err(Refusal::unavailable("the node stops")))
+            .unwrap_or_else(|_| Err(Refusal::unavailable("the node is stopping")))
     }
 }

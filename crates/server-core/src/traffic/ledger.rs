@@ -74,7 +74,7 @@ impl Ledger {
         self.used(table, now_ms).held_ms = Some(now_ms);
     }
 
-    /// A table's last use. One that the ledger meets for the first time counts as used now.
+    /// A table's last use. A table that is new to the ledger counts as used now.
     fn used(&mut self, table: TableId, now_ms: u64) -> &mut Used {
         self.used.entry(table).or_insert(Used {
             pulled_ms: now_ms,
@@ -111,7 +111,7 @@ impl Ledger {
         }
     }
 
-    /// Follows the node's tables: meets the new ones, and forgets all others.
+    /// Starts tracking those of `tables` that are new, and forgets all tables that are not listed.
     pub(super) fn retain(&mut self, tables: &FxHashSet<TableId>) {
         self.of_tables.retain(|table, _| tables.contains(table));
         self.used.retain(|table, _| tables.contains(table));
@@ -148,23 +148,22 @@ impl Ledger {
     /// many tables, only the busiest are returned.
     pub(super) fn rates(&self, shown: impl Fn(TableId) -> bool) -> Vec<TableTraffic> {
         let mut sums = FxHashMap::<TableId, (Flows, BTreeMap<ShardIndex, f64>)>::default();
-        for (counts, weight) in self
+        let totals = self
             .window()
-            .filter(|(counts, _)| shown(counts.total.table))
-        {
-            let (flows, shards) = sums.entry(counts.total.table).or_default();
-            flows.add(&counts.total.flows, weight);
-            for (shard, rows) in &counts.total.shards {
+            .map(|(counts, weight)| (&counts.total, weight));
+        for (total, weight) in totals.filter(|(total, _)| shown(total.table)) {
+            let (flows, shards) = sums.entry(total.table).or_default();
+            flows.add(&total.flows, weight);
+            for (shard, rows) in &total.shards {
                 *shards.entry(*shard).or_default() += weight * rows;
             }
         }
         let mut rates = Vec::with_capacity(sums.len());
         for (table, (flows, shards)) in sums {
-            let shards = shards.into_iter().collect();
             rates.push(TableTraffic {
                 table,
                 flows,
-                shards,
+                shards: shards.into_iter().collect(),
             });
         }
         let rows = |of: &TableTraffic| of.flows.0.iter().map(|flow| flow.2.rows).sum::<f64>();

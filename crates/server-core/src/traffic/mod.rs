@@ -1,7 +1,7 @@
 //! The node's counts of pulls and pushes by table, path, shard and client.
 //!
 //! Each serving thread counts under a lock that it shares with no other. These counts are collected
-//! into a [`Ledger`] at every tick and whenever somebody asks. Clients report the rows that they
+//! into a [`Ledger`] at every tick and on request. Clients report the rows that they
 //! read in place or by READ, which the node never sees.
 
 mod clients;
@@ -185,19 +185,16 @@ impl Traffic {
     /// Locks this thread's counts until the counter is dropped.
     pub(crate) fn counter<'a>(&'a self, served: Served<'a>) -> Counter<'a> {
         let own = lock(&self.stripes[stripe()].0);
+        let client = own.clients.get(served.client).copied();
         Counter {
-            client: own
-                .clients
-                .get(served.client)
-                .copied()
-                .unwrap_or(UNNUMBERED),
+            client: client.unwrap_or(UNNUMBERED),
             latency_bucket: latency_bucket(served.took_ns),
             own,
             served,
         }
     }
 
-    /// Notes a use that is no pull, and that keeps the table from a prune of its bundle.
+    /// Notes a use other than a pull, so that a prune of the table's bundle keeps the table.
     pub(crate) fn hold(&self, table: TableId) {
         lock(&self.ledger).hold(table, now_ms());
     }
@@ -258,12 +255,11 @@ impl Traffic {
     }
 
     /// Collects the threads' counts, and follows the node's `tables`.
-    #[doc(hidden)]
     pub fn tick(&self, tables: impl Iterator<Item = TableId>) {
         self.collect().retain(&tables.collect());
     }
 
-    /// For how long each of these tables has not been used. It knows nothing of views.
+    /// For how long each of these tables has not been used. Views are not considered.
     pub(crate) fn last_use(&self, tables: Vec<TableId>) -> Vec<(TableId, LastUse)> {
         let ledger = self.collect();
         Vec::from_iter(tables.into_iter().map(|id| (id, ledger.last_use(id))))
@@ -287,7 +283,6 @@ impl Traffic {
 
     /// The totals as Prometheus text. `tables` get series of their own, with the labels tenant and
     /// table.
-    #[doc(hidden)]
     pub fn text(&self, tables: &[(TableId, (String, String))]) -> String {
         exposition::text(&self.collect(), tables)
     }
